@@ -6,6 +6,7 @@
 #     --peer 'clear=bench/two-hosts.sh clear {datadir} {mountpoint} {cachedir}' \
 #     --peer 'tls=bench/two-hosts.sh tls {datadir} {mountpoint} {cachedir}'
 #
+# With `replaced` in place of `tls`, the authority and all certificates are replaced again and again.
 # The cluster is in a network namespace, joined to this one by a pair of virtual interfaces.
 # EFC: the program (default: efc beside efc-bench).
 set -euo pipefail
@@ -23,6 +24,30 @@ cleanup() {
 trap cleanup EXIT
 trap 'exit 143' TERM INT
 
+issue() {
+  for role in master worker client; do
+    "$efc" pki issue "$role" "$role" --authority "$1" --to "$dir/$role" >/dev/null
+  done
+}
+
+# As docs/SECURITY.md says.
+replace() {
+  cd "$dir"
+  while sleep 1; do
+    "$efc" pki init new >/dev/null
+    cp new/ca.crt new.crt
+    cat authority/ca.crt new.crt >both.crt
+    cp both.crt authority/ca.crt
+    issue authority
+    cp both.crt new/ca.crt
+    issue new
+    cp new.crt new/ca.crt
+    issue new
+    rm -r authority
+    mv new authority
+  done
+}
+
 ip netns add "$name"
 ip link add "$name" type veth peer name "${name}n" netns "$name"
 ip addr add 10.231.0.1/24 dev "$name"
@@ -33,14 +58,12 @@ ip -n "$name" link set lo up
 
 case $mode in
   clear) master=--insecure worker=--insecure client=insecure ;;
-  tls)
+  tls | replaced)
     "$efc" pki init "$dir/authority" >/dev/null
-    for role in master worker client; do
-      "$efc" pki issue "$role" "$role" --authority "$dir/authority" --to "$dir/$role" >/dev/null
-    done
+    issue "$dir/authority"
     master=--pki=$dir/master worker=--pki=$dir/worker client=pki=$dir/client
     ;;
-  *) echo "usage: two-hosts.sh clear|tls DATA MOUNTPOINT DIR" >&2; exit 2 ;;
+  *) echo "usage: two-hosts.sh clear|tls|replaced DATA MOUNTPOINT DIR" >&2; exit 2 ;;
 esac
 
 inside() { exec nsenter --net="/run/netns/$name" "$efc" "$@"; }
@@ -50,5 +73,6 @@ until grep -q '"data"' "$dir/worker.log"; do
   [ "$(jobs -rp | wc -l)" = 2 ] || { cat "$dir"/*.log >&2; exit 1; }
   sleep 0.1
 done
+[ "$mode" = replaced ] && replace &
 "$efc" mount "file://$data" "$mountpoint" -f -o "master=10.231.0.2:7480,$client" &
 wait $!

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use efc_common::block::SEGMENT_BYTES;
 use efc_common::checksum::granule_sums;
 use efc_common::id::{ContentId, SegmentKey};
+use efc_trust::at_rest::Secret;
 use efc_worker::store::{DiskTier, InsertOptions, MemoryTier, Policy, Store, StoreConfig};
 
 const MIB: u64 = 1 << 20;
@@ -54,20 +55,27 @@ fn measure(name: &str, store: &Arc<Store>, len: usize, count: u64, turnover: u64
 }
 
 fn main() {
-    let open = |quota_bytes: u64, disk: Option<PathBuf>, policy| {
+    let open = |quota_bytes: u64, disk: Option<PathBuf>, policy, encrypt| {
         let memory = disk.is_none().then_some(MemoryTier { quota_bytes, path: None });
         let disks = disk.map(|path| DiskTier { path, quota_bytes }).into_iter().collect();
-        Store::open(StoreConfig { memory, disks, policy, ttl: None }).expect("opens")
+        let store = Store::open(StoreConfig { memory, disks, policy, encrypt, ttl: None }).expect("opens");
+        store.set_secrets(vec![(0, Secret::random())]);
+        store
     };
     for policy in [Policy::ScanResistant, Policy::Lru] {
         let name = format!("memory {policy:?}");
-        measure(&name, &open(1024 * MIB, None, policy), SEGMENT_BYTES as usize, 4000, 4000);
-        measure(&name, &open(1024 * MIB, None, policy), 4096, 200_000, 100_000);
+        measure(&name, &open(1024 * MIB, None, policy, false), SEGMENT_BYTES as usize, 4000, 4000);
+        measure(&name, &open(1024 * MIB, None, policy, false), 4096, 200_000, 100_000);
     }
     if let Some(dir) = std::env::args().nth(1) {
         let path = PathBuf::from(dir).join("store-bench");
         // LRU, because the default does not write to a full disk what nobody has asked for twice.
-        measure("disk Lru", &open(1024 * MIB, Some(path.clone()), Policy::Lru), SEGMENT_BYTES as usize, 4000, 4000);
-        std::fs::remove_dir_all(path).expect("removes what it made");
+        for (name, encrypt) in [("disk Lru", false), ("encrypted disk Lru", true)] {
+            let store = || open(1024 * MIB, Some(path.clone()), Policy::Lru, encrypt);
+            measure(name, &store(), SEGMENT_BYTES as usize, 4000, 4000);
+            std::fs::remove_dir_all(&path).expect("removes what it made");
+            measure(name, &store(), 4096, 50_000, 10_000);
+            std::fs::remove_dir_all(&path).expect("removes what it made");
+        }
     }
 }

@@ -67,6 +67,9 @@ pub struct WorkerArgs {
     /// Disk tier: a directory of its own and the bytes it may take; may be given several times
     #[arg(long, value_name = "PATH:SIZE")]
     disk: Vec<String>,
+    /// Encrypt what is cached on disks, with secrets that the masters keep
+    #[arg(long, requires = "master")]
+    encrypt: bool,
     /// Eviction policy: scan (resists scans), arc or lru
     #[arg(long, default_value = "scan")]
     policy: String,
@@ -218,7 +221,8 @@ fn config(args: &WorkerArgs) -> Result<WorkerConfig> {
         "lru" => Policy::Lru,
         other => return Err(invalid(format!("--policy {other} is unknown; use scan, arc or lru"))),
     };
-    let store = StoreConfig { memory, disks, policy, ttl: (!ttl.is_zero()).then_some(ttl) };
+    let encrypt = args.encrypt;
+    let store = StoreConfig { memory, disks, policy, encrypt, ttl: (!ttl.is_zero()).then_some(ttl) };
     let id = args.id.clone().unwrap_or_else(host_name);
     if id.is_empty() {
         return Err(invalid("the host has no name; give --id".into()));

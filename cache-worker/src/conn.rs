@@ -308,7 +308,8 @@ impl Conn {
                 let source = service.sources.attach(spec, &a.keys_json, is_own_user(&self.peer)).await?;
                 let source_id = Bytes::copy_from_slice(&source.id.0);
                 let ttl = (a.ttl_ms > 0).then(|| Duration::from_millis(a.ttl_ms));
-                self.name(a.slot, source, InsertOptions { ttl, pinned: a.pin })?;
+                self.server.datasets().learn_secret(a.dataset, &service.store).await;
+                self.name(a.slot, source, InsertOptions { ttl, pinned: a.pin, dataset: a.dataset })?;
                 to.message(data::Attached { source_id }).await
             }
             Message::Read(read) => service.fill(to, self.wanted(&read, 0)?).await,

@@ -1,17 +1,19 @@
-//! What the datasets of tenants contain. The masters know it, and a worker asks them when a tenant
-//! attaches a source.
+//! What a worker learns of datasets from the masters: the sources that tenants may read, and the
+//! secrets that encrypt cached data on disks.
 
+use crate::store::Store;
 use efc_client::master::MasterClient;
 use efc_common::access::Access;
 use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use efc_trust::Peer;
+use efc_trust::at_rest::Secret;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// The masters are asked again after this.
 const AGE_MAX: Duration = Duration::from_secs(10);
@@ -28,15 +30,18 @@ pub(crate) struct Datasets {
     master: Option<MasterClient>,
     /// What each had last, and when that was.
     known: Mutex<HashMap<String, (Instant, Content)>>,
+    /// Masters count the datasets that are made and deleted. This was the count when the secrets
+    /// were learnt; `None`: they never were.
+    seen: tokio::sync::Mutex<Option<u64>>,
 }
 
 impl Datasets {
     pub(crate) fn new(master: Option<MasterClient>) -> Datasets {
-        Datasets { master, known: Mutex::default() }
+        Datasets { master, known: Mutex::default(), seen: tokio::sync::Mutex::default() }
     }
 
-    /// What a peer gets that wants to read `source`. A tenant gets it as the dataset has it, whatever
-    /// options and credentials the tenant names.
+    /// The source that is attached for a peer who asks for `source`. For a tenant, options and
+    /// credentials are those of the dataset, whatever the tenant names.
     ///
     /// # Errors
     /// [`Kind::PermissionDenied`] if none of the tenant's datasets has the source, and those of
@@ -53,6 +58,45 @@ impl Datasets {
             let text = format!("{} is in none of the datasets that this certificate opens", source.url());
             Error::new(Kind::PermissionDenied, text).with("peer", peer)
         })
+    }
+
+    /// Gives the store the secrets of all datasets. What was cached of deleted datasets is removed
+    /// later. `is_due` decides whether the masters have to be asked. It gets [`Datasets::seen`].
+    ///
+    /// # Errors
+    /// Those of asking the masters. The store goes on with the secrets that it has.
+    pub(crate) async fn learn_secrets(
+        &self,
+        store: &Arc<Store>,
+        is_due: impl FnOnce(Option<u64>) -> bool + Send,
+    ) -> Result<()> {
+        let Some(master) = self.master.as_ref().filter(|_| store.encrypts()) else { return Ok(()) };
+        // Only one asks at a time, so no older answer comes last. Whoever waited may find it done.
+        let mut seen = self.seen.lock().await;
+        if !is_due(*seen) {
+            return Ok(());
+        }
+        let reply = master.get_secrets().await?;
+        let secrets = reply.secrets.iter().map(|s| Ok((s.dataset, Secret::from_bytes(&s.secret)?)));
+        if store.set_secrets(secrets.collect::<Result<Vec<_>>>()?) {
+            let store = store.clone();
+            // Nothing of it is found any more, so nobody waits for this.
+            tokio::task::spawn_blocking(move || store.remove_deleted());
+        }
+        *seen = Some(reply.datasets);
+        Ok(())
+    }
+
+    /// Asks for the secret of a dataset that may have been made a moment ago. Without the secret,
+    /// what is read is cached in memory only.
+    pub(crate) async fn learn_secret(&self, dataset: u64, store: &Arc<Store>) {
+        if store.has_secret(dataset) {
+            return;
+        }
+        let learnt = timeout(DEADLINE, self.learn_secrets(store, |_| !store.has_secret(dataset))).await;
+        if !store.has_secret(dataset) {
+            tracing::warn!(dataset, ?learnt, "its secret is not known, so nothing of it is cached on disks");
+        }
     }
 
     /// What is in a dataset. While the masters do not answer, what was in it last.

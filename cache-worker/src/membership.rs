@@ -35,6 +35,8 @@ impl Membership {
 
     /// Enters the ring.
     pub(crate) async fn register(&self) -> Result<()> {
+        // First, so that what is on disks can be read when clients come.
+        self.learn_secrets(|_| true).await?;
         let reply = self.master.register_worker(RegisterWorkerRequest { worker: Some(self.info.clone()) }).await?;
         let was = self.server.cluster();
         if !was.is_empty() && was != reply.cluster {
@@ -88,7 +90,7 @@ impl Membership {
                 if reply.state() == WorkerState::WorkerGone {
                     return self.register_until_done().await;
                 }
-                Ok(())
+                self.learn_secrets(|seen| seen != Some(reply.datasets)).await
             }
             Err(e) if e.is(Kind::Stale) || e.is(Kind::NotFound) => {
                 self.give_way().await?;
@@ -97,6 +99,10 @@ impl Membership {
             }
             Err(e) => Err(e),
         }
+    }
+
+    async fn learn_secrets(&self, is_due: impl FnOnce(Option<u64>) -> bool + Send) -> Result<()> {
+        self.server.datasets().learn_secrets(&self.server.service().store, is_due).await
     }
 
     /// Makes sure that no other worker uses our id. Two that do would push each other out of the ring

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use efc_common::limit::Hold;
 use efc_trust::record::Sealer;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
-use std::io::{self, IoSlice};
+use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
@@ -173,12 +173,14 @@ async fn write_sealed(half: &mut tcp::OwnedWriteHalf, sealer: &mut Sealer, stall
     Ok(())
 }
 
-fn read_exact(file: BorrowedFd<'_>, at: u64, into: &mut [u8]) -> io::Result<()> {
-    let mut done = 0;
-    while done < into.len() {
-        match rustix::io::pread(file, &mut into[done..], at + done as u64) {
+fn read_exact(file: BorrowedFd<'_>, mut at: u64, mut into: &mut [IoSliceMut<'_>]) -> io::Result<()> {
+    while !into.is_empty() {
+        match rustix::io::preadv(file, into, at) {
             Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "cache file ends inside a segment")),
-            Ok(n) => done += n,
+            Ok(n) => {
+                at += n as u64;
+                IoSliceMut::advance_slices(&mut into, n);
+            }
             Err(rustix::io::Errno::INTR) => {}
             Err(e) => return Err(e.into()),
         }

@@ -31,6 +31,7 @@ mod table;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use efc_common::Result;
+use efc_common::cli::keep_memory_out_of_core_dumps;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -140,6 +141,7 @@ fn without_rw(args: &mut [OsString]) {
 }
 
 fn main() -> ExitCode {
+    keep_memory_out_of_core_dumps();
     let args = by_name(std::env::args_os().collect());
     let cli = match command().try_get_matches_from(args).and_then(|m| Cli::from_arg_matches(&m)) {
         Ok(cli) => cli,

@@ -13,10 +13,11 @@ use efc_common::{Error, Kind, Result, Retry};
 use efc_proto::control::cluster_client::ClusterClient;
 use efc_proto::control::leases_client::LeasesClient;
 use efc_proto::control::{
-    CertifyRequest, Dataset, DatasetPermission, DatasetRef, GetRingRequest, HeartbeatReply, HeartbeatRequest,
-    HintRequest, KeepSessionReply, LeaseAsk, LeaseTell, ListDatasetsRequest, ListSessionsRequest, ListWorkersReply,
-    ListWorkersRequest, MasterNode, OpenSessionReply, OpenSessionRequest, RegisterWorkerReply, RegisterWorkerRequest,
-    RingReply, Session, SessionRef, StatusReply, StatusRequest, WorkerLoad, WorkerRef,
+    CertifyRequest, Dataset, DatasetPermission, DatasetRef, GetRingRequest, GetSecretsReply, GetSecretsRequest,
+    HeartbeatReply, HeartbeatRequest, HintRequest, KeepSessionReply, LeaseAsk, LeaseTell, ListDatasetsRequest,
+    ListSessionsRequest, ListWorkersReply, ListWorkersRequest, MasterNode, OpenSessionReply, OpenSessionRequest,
+    RegisterWorkerReply, RegisterWorkerRequest, RingReply, Session, SessionRef, StatusReply, StatusRequest, WorkerLoad,
+    WorkerRef,
 };
 use efc_proto::lease::{MESSAGE_BYTES_MAX, hint_to_wire};
 use efc_proto::status::from_status;
@@ -224,6 +225,14 @@ impl MasterClient {
     /// [`Kind::Invalid`] naming the field; [`Kind::AlreadyExists`] if one of that name says something else.
     pub async fn create_dataset(&self, dataset: Dataset) -> Result<Dataset> {
         self.call(Who::Leader, &dataset, |mut c, r| async move { c.create_dataset(r).await }).await
+    }
+
+    /// What workers encrypt their disks with.
+    ///
+    /// # Errors
+    /// [`Kind::Unavailable`].
+    pub async fn get_secrets(&self) -> Result<GetSecretsReply> {
+        self.call(Who::Leader, &GetSecretsRequest {}, |mut c, r| async move { c.get_secrets(r).await }).await
     }
 
     /// A dataset by name.

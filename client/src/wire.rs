@@ -374,8 +374,9 @@ impl Connection {
         let spec_json = json(serde_json::to_string(spec))?;
         let keys_json = keys.map_or(Ok(String::new()), |k| json(serde_json::to_string(k)))?;
         let ttl_ms = cache.ttl.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX).max(1));
-        let mut answers =
-            self.ask(data::Attach { slot, spec_json, keys_json, ttl_ms, pin: cache.pin }.into(), limit, 0).await?;
+        let (pin, dataset) = (cache.pin, cache.dataset);
+        let attach = data::Attach { slot, spec_json, keys_json, ttl_ms, pin, dataset };
+        let mut answers = self.ask(attach.into(), limit, 0).await?;
         match answers.next().await?.message {
             Message::Attached(a) => match <[u8; 16]>::try_from(a.source_id.as_ref()) {
                 Ok(id) => Ok(SourceId(id)),

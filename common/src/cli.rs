@@ -17,6 +17,14 @@ pub fn set_process_name(name: &std::ffi::CStr) {
     let _ = rustix::thread::set_name(name);
 }
 
+/// Keeps the memory of this process and of its children out of core dumps (`core(5)`): it has the
+/// keys of stores. What is left of a dump is of little use, so who needs one writes `0x33` to
+/// `/proc/PID/coredump_filter`.
+pub fn keep_memory_out_of_core_dumps() {
+    // Without /proc, or in a kernel that makes no dumps, there is nothing to be done.
+    let _ = std::fs::write("/proc/self/coredump_filter", "0");
+}
+
 /// Lets this process have as many open files as the system permits. Services have one for each
 /// connection, and mounts one for each long file that is being written.
 ///

@@ -145,6 +145,7 @@ pub const TABLE: &[Metric] = &[
     ),
     m("efc_data_connections", Series::Gauge, "", "open data-plane connections of a worker"),
     m("efc_strangers_total", Series::Counter, "", "connections and calls refused for want of a certificate or role"),
+    m("efc_certificate_expires", Series::Gauge, "", "end of this process's certificate, Unix time in seconds"),
     m("efc_data_refused_total", Series::Counter, "reason", "data-plane frames or handshakes refused"),
     m("efc_master_is_leader", Series::Gauge, "", "1 on the leader"),
     m("efc_master_term", Series::Gauge, "", "Raft term"),

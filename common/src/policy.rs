@@ -69,6 +69,8 @@ pub struct CachePolicy {
     pub ttl: Option<Duration>,
     /// It is exempt from eviction and from `ttl`.
     pub pin: bool,
+    /// Id of the dataset, whose secret encrypts what comes to lie on disks. 0: there is none.
+    pub dataset: u64,
 }
 
 #[cfg(test)]

@@ -176,8 +176,35 @@ impl Pki {
     pub fn new(dir: &Path) -> Result<Pki> {
         let pki = Pki(dir.join("pki"));
         pki.run(&["init", &pki.of("authority")])?;
-        ["admin", "master", "worker", "client", "read-only"].iter().try_for_each(|role| pki.issue(role, role))?;
+        pki.issue_all()?;
         Ok(pki)
+    }
+
+    fn issue_all(&self) -> Result<()> {
+        ["admin", "master", "worker", "client", "read-only"].iter().try_for_each(|role| self.issue(role, role))
+    }
+
+    /// Replaces the authority and all certificates, as docs/SECURITY.md says. `between` is called
+    /// after each of the three steps.
+    ///
+    /// # Errors
+    /// What `efc pki` and `between` say.
+    pub fn replace_authority(&self, mut between: impl FnMut(&str) -> Result<()>) -> Result<()> {
+        let next = Pki(self.0.join("next"));
+        self.run(&["init", &next.of("authority")])?;
+        let file = |pki: &Pki, name: &str| Path::new(&pki.of("authority")).join(name);
+        let new = std::fs::read_to_string(file(&next, "ca.crt"))?;
+        let both = std::fs::read_to_string(file(self, "ca.crt"))? + &new;
+        std::fs::write(file(self, "ca.crt"), both)?;
+        self.issue_all()?;
+        between("both")?;
+        std::fs::copy(file(&next, "ca.key"), file(self, "ca.key"))?;
+        self.issue_all()?;
+        between("new")?;
+        std::fs::write(file(self, "ca.crt"), new)?;
+        self.issue_all()?;
+        std::fs::remove_dir_all(&next.0)?;
+        between("only")
     }
 
     /// Makes a certificate for `role` in the directory `name`, and replaces the one that is there.

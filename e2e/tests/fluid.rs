@@ -12,7 +12,7 @@ use efc_e2e::cgroup::Cgroup;
 use efc_e2e::load::{Load, fsx};
 use efc_e2e::net::Lan;
 use efc_e2e::tree::listed;
-use efc_e2e::{Cluster, Mount, WorkerSpec, kill, program, server_of, sized, wait_for, within};
+use efc_e2e::{Cluster, Mount, Pki, WorkerSpec, kill, program, server_of, sized, wait_for, within};
 use efc_testkit::ganesha::GaneshaOptions;
 use efc_testkit::oss::{OssOptions, OssServer};
 use efc_testkit::process::Guarded;
@@ -51,6 +51,7 @@ struct Runtime {
     nas: Ganesha,
     export: TempDir,
     dir: TempDir,
+    pki: Pki,
 }
 
 impl Drop for Runtime {
@@ -79,7 +80,8 @@ impl Runtime {
         }
         let nas = Ganesha::start_with(export.path(), &GaneshaOptions { everywhere: true, ..Default::default() })
             .expect("NFS");
-        let runtime = Runtime { pods: Vec::new(), lan, store, nas, export, dir };
+        let pki = Pki::new(dir.path()).expect("certificates");
+        let runtime = Runtime { pods: Vec::new(), lan, store, nas, export, dir, pki };
         // As a headless Service has them.
         let names = NAMES.iter().enumerate().map(|(i, name)| {
             let (role, _) = name.split_once('-').expect("a role");
@@ -118,13 +120,15 @@ impl Runtime {
     /// Writes the configuration as Fluid's controller does, in place of the one before.
     fn say(&self, mounts: &[Value], workers: u32) {
         let component = |name: &str, replicas: u32| json!({ "enabled": true, "name": format!("demo-{name}"), "replicas": replicas, "service": { "name": format!("svc-demo-{name}") } });
+        let mut master = component("master", 3);
+        master["options"] = json!({ "pki": self.pki.of("master") });
         let mut worker = component("worker", workers);
         worker["tieredStoreLevels"] = json!([
             { "mountPaths": ["/mnt"], "mediumType": "MEM", "quotas": ["64Mi"], "high": "0.9", "low": "0.7" },
         ]);
         let config = json!({
             "mounts": mounts, "accessModes": ["ReadWriteMany"], "targetPath": self.target(),
-            "master": component("master", 3), "worker": worker, "client": component("client", 0),
+            "master": master, "worker": worker, "client": component("client", 0),
         });
         let (file, new) = (self.dir.path().join("runtime.json"), self.dir.path().join("new.json"));
         fs::write(&new, config.to_string()).expect("write");
@@ -133,6 +137,7 @@ impl Runtime {
 
     fn environment(&self, name: &str) -> Vec<(&'static str, String)> {
         let run = self.dir.path().join(name).join("run");
+        let role = if name.starts_with("worker") { "worker" } else { "client" };
         vec![
             ("HOSTNAME", format!("demo-{name}")),
             ("FLUID_DATASET_NAME", "demo".into()),
@@ -142,6 +147,7 @@ impl Runtime {
             ("FLUID_RUNTIME_COMPONENT_TYPE", name.split_once('-').expect("a role").0.into()),
             ("EFC_RUN_DIR", run.display().to_string()),
             // As the class has it.
+            ("EFC_PKI", self.pki.of(role)),
             ("EFC_INSECURE", "true".into()),
         ]
     }
@@ -244,6 +250,11 @@ fn a_cache_runtime_serves_loads_scales_and_reports() {
         r.start(name);
     }
     wait_for("two workers", PATIENCE, || Ok(r.workers() == 2)).unwrap_or_else(|e| panic!("{e}: {}", r.log("worker-0")));
+    let ask = ["workers", "--master", "demo-master-0.svc-demo-master:7480"];
+    let nothing = scratch("no-certificate").expect("scratch");
+    let stranger = r.exec("master-0", &ask, &[("EFC_PKI", &nothing.path().display().to_string())]);
+    let said = String::from_utf8_lossy(&stranger.stderr);
+    assert!(!stranger.status.success() && said.contains("demo-master-0"), "who has no certificate is told {said}");
     // The controller asks the first master, and binds the dataset when this is what the Dataset
     // says.
     let mounted = r.answer("master-0", &["fluid", "mount-ufs"]).expect("mount-ufs");
@@ -487,8 +498,11 @@ impl Drop for Node {
 /// keeps the mount meanwhile.
 #[test]
 fn programs_do_not_notice_what_becomes_of_the_container_of_a_client() {
-    let worker = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
-    let cluster = Cluster::start(1, &[worker]).expect("cluster");
+    let args = vec!["--allow-local-sources".into()];
+    let worker = WorkerSpec { memory: "64MiB".into(), args, ..WorkerSpec::default() };
+    let lan = Lan::new(0).expect("a network");
+    let cluster = Cluster::start_at(&lan.host(), 1, &[worker]).expect("cluster");
+    let certificate = cluster.pki.as_ref().expect("certificates").of("client");
     let node = Node::new();
     ["run", "data", "pod", "runtime-mnt"].iter().for_each(|name| fs::create_dir(node.at(name)).expect("mkdir"));
     let efc = program("efc").expect("efc");
@@ -507,13 +521,18 @@ fn programs_do_not_notice_what_becomes_of_the_container_of_a_client() {
     let mut clear = Guarded::spawn("clear-mounts", clear, node.0.path()).expect("spawn");
     let container = Cgroup::new();
     let start = || {
-        let inside =
-            format!("mount --make-private /proc && mount -t proc none /proc && exec {} fluid run", efc.display());
+        // The certificate is in the container only.
+        let inside = format!(
+            "mount --make-private /proc && mount -t proc none /proc && mount -t tmpfs none /srv && \
+             cp -r {certificate} /srv/pki && exec {} fluid run",
+            efc.display()
+        );
         let unshare = "unshare --pid --mount --propagation unchanged --fork --kill-child";
         let run = format!("until ( {} && exec {unshare} sh -c '{inside}' ); do sleep 0.05; done", container.enter());
         let mut kubelet = Command::new("sh");
         kubelet.args(["-c", &run]).envs([("FLUID_RUNTIME_TYPE", "thin"), ("FLUID_RUNTIME_NS", "default")]);
-        kubelet.env("MOUNT_OPTIONS", cluster.option()).env("FLUID_RUNTIME_CONFIG_PATH", node.at("config.json"));
+        kubelet.env("MOUNT_OPTIONS", format!("master={}", cluster.master_addrs())).env("EFC_PKI", "/srv/pki");
+        kubelet.env("FLUID_RUNTIME_CONFIG_PATH", node.at("config.json"));
         kubelet.env("EFC_RUN_DIR", node.at("run")).env("POD_ROLE", "thin-fuse");
         Guarded::spawn("client", kubelet, node.0.path()).expect("spawn")
     };

@@ -4,14 +4,17 @@ use anyhow::{Context, Result, ensure};
 use efc_e2e::net::Lan;
 use efc_e2e::{Cluster, Mount, WorkerSpec, program};
 use efc_testkit::oss::{Identity, OssOptions, OssServer};
+use nix::sys::signal::Signal;
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, setsockopt, socket, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
+use std::collections::HashSet;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 const ID: &str = "PlantedKeyId";
 const SECRET: &str = "PlantedSecret0ThatNobodyMaySee";
@@ -67,6 +70,41 @@ fn files_that_show(dir: &Path, mounted: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
+/// Ends a process with a core dump, which lies in `dir` afterwards.
+fn dump_core(pid: u32, dir: &Path) -> Result<()> {
+    let pattern = std::fs::read_to_string("/proc/sys/kernel/core_pattern")?;
+    if pattern.starts_with(['|', '/']) {
+        eprintln!("not tried: core dumps of this host go to {pattern}");
+        return Ok(());
+    }
+    let cwd = std::fs::read_link(format!("/proc/{pid}/cwd"))?;
+    let cores = || {
+        let files = std::fs::read_dir(&cwd).into_iter().flatten().flatten().map(|f| f.path());
+        let is_core = |p: &PathBuf| p.file_name().is_some_and(|n| n.to_string_lossy().starts_with("core"));
+        // One may be left of another time, and is written anew.
+        let with_time = |p: PathBuf| Some((p.metadata().ok()?.modified().ok()?, p));
+        files.filter(is_core).filter_map(with_time).collect::<HashSet<_>>()
+    };
+    let before = cores();
+    let unlimited = nix::libc::rlimit { rlim_cur: nix::libc::RLIM_INFINITY, rlim_max: nix::libc::RLIM_INFINITY };
+    // SAFETY: the limit is read during the call, and no old one is asked for.
+    let set =
+        unsafe { nix::libc::prlimit(pid as i32, nix::libc::RLIMIT_CORE, &raw const unlimited, std::ptr::null_mut()) };
+    ensure!(set == 0, "the limit of core dumps cannot be raised: {}", std::io::Error::last_os_error());
+    efc_e2e::kill(pid, Signal::SIGABRT)?;
+    let mut made = Vec::new();
+    efc_e2e::wait_for("a core dump", Duration::from_secs(20), || {
+        made = cores().difference(&before).cloned().collect();
+        Ok(!made.is_empty() && !Path::new(&format!("/proc/{pid}")).exists())
+    })?;
+    for (_, core) in made {
+        ensure!(std::fs::metadata(&core)?.len() > 0, "an empty dump");
+        std::fs::copy(&core, dir.join("core"))?;
+        std::fs::remove_file(&core)?;
+    }
+    Ok(())
+}
+
 #[test]
 fn the_secret_of_a_key_is_seen_nowhere() -> Result<()> {
     let identities = vec![Identity::new(ID, SECRET)];
@@ -113,6 +151,9 @@ fn the_secret_of_a_key_is_seen_nowhere() -> Result<()> {
         ensure!(!shows(text.as_bytes()), "{what} shows the secret: {text}");
     }
 
+    dump_core(mount.pid(), cluster.dir())?;
+    ensure!(std::fs::read_to_string(mount.path.join("file"))? == text, "another process goes on");
+
     let mut found = Vec::new();
     let own = mount.path.parent().context("directory")?;
     files_that_show(cluster.dir(), &mount.path, &mut found);
@@ -128,4 +169,44 @@ fn the_secret_of_a_key_is_seen_nowhere() -> Result<()> {
     ensure!(!seen.secret, "the secret went over the network in the clear");
     second.unmount()?;
     mount.unmount()
+}
+
+/// What a worker has on its disk while `encrypt` says how.
+#[test]
+fn what_is_cached_on_disks_is_encrypted_and_goes_with_its_dataset() -> Result<()> {
+    for encrypt in [false, true] {
+        let lan = Lan::new(0)?;
+        let mut args = vec!["--allow-local-sources".to_string()];
+        args.extend(encrypt.then(|| "--encrypt".to_string()));
+        let worker = WorkerSpec { memory: "16MiB".into(), disk: "64MiB".into(), remote: true, args };
+        let mut cluster = Cluster::start_at(&lan.host(), 1, &[worker])?;
+        let origin = cluster.dir().join("origin");
+        std::fs::create_dir(&origin)?;
+        let text = SECRET.repeat(100_000);
+        std::fs::write(origin.join("f"), &text)?;
+        cluster.efc(&["dataset", "create", "d", &format!("file://{}", origin.display())])?;
+
+        let mount = Mount::start("dataset://d", &[&cluster.option()], &[])?;
+        ensure!(std::fs::read_to_string(mount.path.join("f"))? == text);
+        mount.unmount()?;
+        // What was in memory only is gone with the process.
+        cluster.workers[0].replace()?;
+        let mut found = Vec::new();
+        files_that_show(&cluster.dir().join("w1/disk"), Path::new(""), &mut found);
+        ensure!(found.is_empty() == encrypt, "encrypted: {encrypt}, and these show what is cached: {found:?}");
+
+        let mount = Mount::start("dataset://d", &[&cluster.option()], &[])?;
+        ensure!(std::fs::read_to_string(mount.path.join("f"))? == text);
+        let served = cluster.metric("efc_cache_served_bytes_total", "disk")?;
+        ensure!(served >= text.len() as f64, "only {served} bytes came from the disk");
+        mount.unmount()?;
+
+        cluster.efc(&["dataset", "delete", "d", "--yes"])?;
+        if encrypt {
+            efc_e2e::wait_for("the end of what was cached", Duration::from_secs(20), || {
+                Ok(cluster.efc(&["cache", "stat"])?["segments"] == 0)
+            })?;
+        }
+    }
+    Ok(())
 }

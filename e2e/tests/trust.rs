@@ -11,7 +11,7 @@ use efc_e2e::{Cluster, Mount, Pki, WorkerSpec, logs, program, sized};
 use efc_proto::data;
 use efc_proto::frame::Message;
 use efc_proto::status::from_fail;
-use efc_trust::authority::NewKey;
+use efc_trust::authority::{Certificate, NewKey};
 use efc_trust::{Role, Trust};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -230,6 +230,16 @@ async fn a_token_gets_a_certificate_of_its_role() -> Result<()> {
     let key = NewKey::new()?;
     let more = worker.certify(Some((Role::Admin, Vec::new())), "x", Duration::from_secs(60), key.public()).await;
     ensure!(more.is_err_and(|e| e.is(Kind::PermissionDenied)), "a worker becomes an administrator");
+
+    let before = Certificate::read(&to)?;
+    let mut renew = Command::new(program("efc")?);
+    let out = renew.args(["token", "renew", "--master", &cluster.master_addrs()]).arg(&to).output()?;
+    ensure!(out.status.success() && String::from_utf8_lossy(&out.stdout).contains("for w2"), "{out:?}");
+    ensure!(Certificate::read(&to)? != before && Trust::load(&to)?.own().is_some_and(|own| own.name == "w2"));
+    // That of a process says when it ends.
+    let expires = cluster.workers[0].metric("efc_certificate_expires", "")?;
+    let now = std::time::UNIX_EPOCH.elapsed()?.as_secs_f64();
+    ensure!((364.0..=366.0).contains(&((expires - now) / 86_400.0)), "it expires at {expires}");
     Ok(())
 }
 
@@ -317,22 +327,14 @@ fn the_authority_is_replaced_while_all_runs() -> Result<()> {
     std::fs::create_dir(&dir)?;
     let mount = Mount::start(&format!("file://{}", dir.display()), &["rw", &cluster.option()], &[])?;
     let pki = cluster.pki.take().context("certificates")?;
-    let next = Pki::new(&cluster.dir().join("next"))?;
-    let file = |pki: &Pki, name: &str| Path::new(&pki.of("authority")).join(name);
     let stolen = cluster.dir().join("stolen");
     std::fs::create_dir(&stolen)?;
     for name in ["ca.crt", "tls.crt", "tls.key"] {
         std::fs::copy(Path::new(&pki.of("admin")).join(name), stolen.join(name))?;
     }
-    let issue = || ["admin", "master", "worker", "client"].iter().try_for_each(|role| pki.issue(role, role));
-    let new = std::fs::read_to_string(file(&next, "ca.crt"))?;
-    let both = std::fs::read_to_string(file(&pki, "ca.crt"))? + &new;
-
-    std::fs::write(file(&pki, "ca.crt"), both)?;
-    issue()?;
     let admin = ["--pki", &pki.of("admin")].map(String::from);
     let admin = [admin[0].as_str(), &admin[1]];
-    let mut check = |step: &str| {
+    pki.replace_authority(|step| {
         cluster.efc(&[&["status"][..], &admin].concat()).context(step.to_string())?;
         // The mount has to connect again.
         cluster.workers[0].kill();
@@ -341,15 +343,8 @@ fn the_authority_is_replaced_while_all_runs() -> Result<()> {
         std::fs::write(dir.join(step), &text)?;
         ensure!(std::fs::read_to_string(mount.path.join(step))? == text, "{step}");
         std::fs::write(mount.path.join(format!("{step}-written")), &text)?;
-        anyhow::Ok(())
-    };
-    check("both")?;
-    std::fs::copy(file(&next, "ca.key"), file(&pki, "ca.key"))?;
-    issue()?;
-    check("new")?;
-    std::fs::write(file(&pki, "ca.crt"), new)?;
-    issue()?;
-    check("only")?;
+        Ok(())
+    })?;
 
     let masters = vec![cluster.masters[0].addr.clone()];
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;

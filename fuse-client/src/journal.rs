@@ -25,26 +25,24 @@
 //!       14 number u64                             it is nothing any more that the store does not have
 //!       15                                        what comes after it is in another file, which this one may not be taken for
 //! ```
-//! Integers are little-endian. Content may be longer than it is known to be: what follows is for later versions. In format 3 records of numbers have no length.
-//!
-//! Programs of neighbouring versions take mounts over from each other: each reads the format of the one before, and one that leaves to a program that does not read its format
-//! makes the journal anew in one that it does ([`Journal::renew_in`], [`crate::upgrade`]).
+//! Integers are little-endian. Content may be longer than it is known to be: what follows is for
+//! later versions.
 
+use bytes::Bytes;
 use efc_common::node::Time;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 
 const MAGIC: &[u8; 4] = b"EFCN";
-/// Formats of the journal, and of what is in it, that this program reads and can begin one in: its own, which is the last, and that of the version before.
-pub const FORMATS: RangeInclusive<u32> = 3..=4;
-/// The first in which every record has a length.
-const SIZED: u32 = 4;
+/// Format of the journal, and of what is in it. A program that has another one cannot take a mount
+/// over ([`crate::upgrade`]).
+pub const FORMAT: u32 = 5;
 const HEAD_BYTES: u64 = 8;
 const SNAPSHOT: u8 = 1;
 const NODE: u8 = 2;
@@ -97,7 +95,6 @@ impl std::fmt::Debug for Journal {
 
 struct Log {
     file: File,
-    format: u32,
     end: u64,
     /// Length with its snapshot only.
     begun: u64,
@@ -107,18 +104,13 @@ struct Log {
 
 impl Log {
     /// A new file that begins with `snapshot`.
-    fn begin(
-        format: u32,
-        snapshot: &state::Checkpoint,
-        nodes: impl Iterator<Item = state::Inode>,
-        keep: &Keep,
-    ) -> Result<Log> {
+    fn begin(snapshot: &state::Checkpoint, nodes: impl Iterator<Item = state::Inode>, keep: &Keep) -> Result<Log> {
         use std::os::fd::AsFd;
         let fd =
             rustix::fs::memfd_create("efc-nodes", rustix::fs::MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?;
         let file = File::from(fd);
-        file.write_all_at(&[&MAGIC[..], &format.to_le_bytes()].concat(), 0)?;
-        let mut log = Log { file, format, end: HEAD_BYTES, begun: 0, waiting: Vec::new() };
+        file.write_all_at(&[&MAGIC[..], &FORMAT.to_le_bytes()].concat(), 0)?;
+        let mut log = Log { file, end: HEAD_BYTES, begun: 0, waiting: Vec::new() };
         log.message(SNAPSHOT, snapshot);
         for node in nodes {
             log.message(NODE, &node);
@@ -142,9 +134,7 @@ impl Log {
 
     fn numbers(&mut self, kind: u8, numbers: &[u64]) {
         self.waiting.push(kind);
-        if self.format >= SIZED {
-            self.waiting.extend((size_of_val(numbers) as u32).to_le_bytes());
-        }
+        self.waiting.extend((size_of_val(numbers) as u32).to_le_bytes());
         numbers.iter().for_each(|n| self.waiting.extend(n.to_le_bytes()));
     }
 
@@ -169,7 +159,7 @@ impl Journal {
     /// # Errors
     /// When there is no memory for it, or nobody takes it.
     pub fn new(snapshot: &state::Checkpoint, keep: Keep) -> Result<Journal> {
-        let log = Log::begin(*FORMATS.end(), snapshot, std::iter::empty(), &keep)?;
+        let log = Log::begin(snapshot, std::iter::empty(), &keep)?;
         Ok(Journal { keep, log: Mutex::new(log), gate: RwLock::default() })
     }
 
@@ -265,25 +255,13 @@ impl Journal {
     /// # Errors
     /// As for [`Journal::new`]; the old one is used on.
     pub fn renew(&self, snapshot: impl FnOnce() -> Snapshot) -> Result<()> {
-        let format = self.log.lock().format;
-        self.renew_in(format, snapshot)
-    }
-
-    /// As [`Journal::renew`], and from now on in `format`, one of [`FORMATS`], for a program that reads that.
-    ///
-    /// # Errors
-    /// As for [`Journal::new`]; the old one is used on.
-    pub fn renew_in(&self, format: u32, snapshot: impl FnOnce() -> Snapshot) -> Result<()> {
         let _alone = self.gate.write();
         let mut log = self.log.lock();
         let Snapshot { whole, nodes } = snapshot();
-        let next = Log::begin(format, &whole, nodes, &self.keep)?;
+        let next = Log::begin(&whole, nodes, &self.keep)?;
         let mut before = std::mem::replace(&mut *log, next);
-        if before.format >= SIZED {
-            before.numbers(ENDED, &[]);
-            before.write()?;
-        }
-        Ok(())
+        before.numbers(ENDED, &[]);
+        before.write()
     }
 }
 
@@ -315,31 +293,20 @@ pub fn read(file: &File) -> Result<state::Checkpoint> {
 fn parse(bytes: &[u8]) -> Result<state::Checkpoint> {
     let mut rest = bytes.strip_prefix(MAGIC).ok_or_else(|| bad("is none"))?;
     let format = take_u32(&mut rest)?;
-    if !FORMATS.contains(&format) {
+    if format != FORMAT {
         return Err(bad("unknown format").with("format", format));
     }
     let mut said = Said::default();
     while let Some(mut records) = take_frame(&mut rest)? {
         while let Some((kind, after)) = records.split_first() {
             records = after;
-            let unsized_length = if format < SIZED { length_of_numbers(*kind) } else { None };
-            let length = unsized_length.map_or_else(|| take_u32(&mut records), Ok)? as usize;
+            let length = take_u32(&mut records)? as usize;
             let (content, after) = records.split_at_checked(length).ok_or_else(|| bad("record is cut off"))?;
             records = after;
             said.take(*kind, content)?;
         }
     }
     said.checkpoint()
-}
-
-/// Length of a record of numbers, which it does not say itself before format 4.
-fn length_of_numbers(kind: u8) -> Option<u32> {
-    match kind {
-        SEEN | STALE | CLOSED | UNUSED | SETTLED => Some(8),
-        FORGOTTEN => Some(16),
-        WROTE => Some(40),
-        _ => None,
-    }
 }
 
 /// What the records said so far.
@@ -354,6 +321,7 @@ struct Said {
     locks: BTreeMap<(Vec<u8>, u64), state::Locks>,
     drafts: BTreeMap<u64, state::Draft>,
     owner: u64,
+    staging_secret: Bytes,
 }
 
 impl Said {
@@ -367,7 +335,7 @@ impl Said {
                 c.parked.into_iter().for_each(|p| self.parked.entry(p.node).or_default().push(p));
                 c.locks.into_iter().for_each(|l| self.lock(l));
                 self.drafts.extend(c.drafts.into_iter().map(|d| (d.number, d)));
-                self.owner = c.owner;
+                (self.owner, self.staging_secret) = (c.owner, c.staging_secret);
             }
             NODE => {
                 let node: state::Inode = decode(content)?;
@@ -446,6 +414,7 @@ impl Said {
             locks: self.locks.into_values().collect(),
             drafts: self.drafts.into_values().collect(),
             owner: self.owner,
+            staging_secret: self.staging_secret,
         })
     }
 }
@@ -572,18 +541,16 @@ mod tests {
         #[test]
         fn garbage_is_refused_without_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let _ = parse(&bytes);
-            for format in FORMATS {
-                let frame = [&(bytes.len() as u32).to_le_bytes(), &bytes[..], &(!(bytes.len() as u32)).to_le_bytes()].concat();
-                let _ = parse(&[&MAGIC[..], &format.to_le_bytes(), &bytes].concat());
-                let _ = parse(&[&MAGIC[..], &format.to_le_bytes(), &frame].concat());
-            }
+            let frame = [&(bytes.len() as u32).to_le_bytes(), &bytes[..], &(!(bytes.len() as u32)).to_le_bytes()].concat();
+            let _ = parse(&[&MAGIC[..], &FORMAT.to_le_bytes(), &bytes].concat());
+            let _ = parse(&[&MAGIC[..], &FORMAT.to_le_bytes(), &frame].concat());
         }
     }
 
     /// A journal with these records after a snapshot.
-    fn with_records(format: u32, records: &[u8]) -> Result<state::Checkpoint> {
+    fn with_records(records: &[u8]) -> Result<state::Checkpoint> {
         let (ns, journal, kept) = written_down(Nodes::Versions);
-        journal.renew_in(format, || ns.snapshot()).expect("renew");
+        journal.renew(|| ns.snapshot()).expect("renew");
         let length = records.len() as u32;
         parse(&[&of(&kept), &length.to_le_bytes()[..], records, &(!length).to_le_bytes()].concat())
     }
@@ -591,46 +558,25 @@ mod tests {
     #[test]
     fn what_later_versions_add_is_left_out_if_it_may_be() {
         let record = |kind: u8, content: &[u8]| [&[kind][..], &(content.len() as u32).to_le_bytes(), content].concat();
-        let plain = with_records(4, &[]).expect("parse");
-        assert_eq!(with_records(4, &record(200, b"what is this")).expect("left out"), plain);
-        assert_eq!(with_records(4, &record(SETTLED, &[7; 24])).expect("longer"), plain);
-        assert!(with_records(4, &record(50, b"what is this")).is_err_and(|e| e.is(Kind::Corrupt)));
-        assert!(with_records(4, &record(SETTLED, &[7; 4])).is_err_and(|e| e.is(Kind::Corrupt)));
-        assert!(with_records(4, &record(200, b"what is this")[..9]).is_err_and(|e| e.is(Kind::Corrupt)));
+        let plain = with_records(&[]).expect("parse");
+        assert_eq!(with_records(&record(200, b"what is this")).expect("left out"), plain);
+        assert_eq!(with_records(&record(SETTLED, &[7; 24])).expect("longer"), plain);
+        assert!(with_records(&record(50, b"what is this")).is_err_and(|e| e.is(Kind::Corrupt)));
+        assert!(with_records(&record(SETTLED, &[7; 4])).is_err_and(|e| e.is(Kind::Corrupt)));
+        assert!(with_records(&record(200, b"what is this")[..9]).is_err_and(|e| e.is(Kind::Corrupt)));
     }
 
     #[test]
-    fn a_journal_in_the_format_of_before_says_the_same() {
+    fn one_that_was_made_anew_stands_for_the_old_one() {
         let (ns, journal, kept) = written_down(Nodes::Versions);
         let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
-        let now = || parse(&of(&kept)).expect("parse");
         journal.commit().expect("commit");
-        let before = now();
         let old = kept.lock().take();
-        journal.renew_in(3, || ns.snapshot()).expect("renew");
-        assert!(read(&old.expect("kept")).is_err_and(|e| e.to_string().contains("another file")));
-        assert_eq!((now(), of(&kept)[4]), (before, 3));
-        // What comes after it is in that format too.
-        let f = ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), seen()).0;
-        ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), seen());
-        ns.forget(f.id, 1);
-        ns.mark_stale(&d);
-        journal.commit().expect("commit");
-        assert_eq!(now().inodes, ns.checkpoint().inodes);
         journal.renew(|| ns.snapshot()).expect("renew");
-        assert_eq!((now().inodes, of(&kept)[4]), (ns.checkpoint().inodes, 3));
-    }
-
-    /// Written by a mount process that knew format 3 only, over a bucket, while files were open, locked, removed, renamed and written.
-    #[test]
-    fn a_journal_of_the_version_before_is_read() {
-        let c = parse(include_bytes!("testdata/journal-3.bin")).expect("parse");
-        let ns = Namespace::restore(&c, Nodes::Follow { paths: true }).expect("restore");
-        let path = |name: &[u8]| c.inodes.iter().find(|i| i.name == name).and_then(|i| ns.get(i.id)).map(|i| i.path());
-        assert_eq!((path(b"after"), path(b"gone")), (Some("/dir/after".into()), None));
-        assert_eq!((c.handles.len(), c.locks.len(), c.inodes.len()), (3, 2, 6));
-        let drafts: Vec<_> = c.drafts.iter().map(|d| (d.removed, d.size, d.extents.clone(), d.slot)).collect();
-        assert_eq!(drafts, [(true, 4, vec![0, 4], Some(1)), (false, 100_000, vec![0, 100_000, 50, 60], Some(0))]);
+        assert!(read(&old.expect("kept")).is_err_and(|e| e.to_string().contains("another file")));
+        ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), seen());
+        journal.commit().expect("commit");
+        assert_eq!(parse(&of(&kept)).expect("parse").inodes, ns.checkpoint().inodes);
     }
 
     #[test]

@@ -5,7 +5,6 @@ use crate::cli::MountArgs;
 use crate::cluster::Cluster;
 use crate::control::{self, SocketFile};
 use crate::embedded;
-use crate::journal;
 use crate::kernel::{
     Ended, FileSystem, InitRecord, Mount, MountConfig, NodeSpace, Outcomes, Session, SessionConfig, adopt, serve,
 };
@@ -25,7 +24,6 @@ use efc_common::{Error, Kind, Result, log, metrics};
 use futures::future::{Either, join_all, try_join_all};
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -290,7 +288,6 @@ impl Process {
             sources: sources.clone(),
             held: held.clone(),
             agreed: Agreed::new(options.read_write, consistency.is_strict()),
-            successor_reads: AtomicU32::new(*journal::FORMATS.end()),
             ended: watch::Sender::default(),
         });
         let is_there = is_sidecar || mount.is_mounted()?;
@@ -365,12 +362,7 @@ impl Process {
     async fn leave_to_another(self) -> Result<()> {
         let session = self.session.clone();
         let drained = tokio::task::spawn_blocking(move || session.drain(DRAIN_PATIENCE)).await;
-        let format = self.teller.successor_reads.load(Relaxed);
-        self.sources.all().iter().for_each(|(_, source)| source.fs.write_down_for(format));
-        if format < *journal::FORMATS.end() {
-            // The version before knows nothing of a cluster that is there already.
-            self.cluster.stop().await;
-        }
+        self.sources.all().iter().for_each(|(_, source)| source.fs.write_down());
         info!(?drained, "leaves the mount to another program");
         if let Some(held) = &self.held {
             held.left()?;

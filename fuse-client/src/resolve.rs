@@ -211,8 +211,8 @@ fn check_tenant(own: &Peer, tree: &Tree, consistency: Consistency, write: bool) 
 /// All mounts of a dataset, or the one at `path`. Its only one is the whole mount, whatever its
 /// path.
 fn of_dataset(dataset: Dataset, path: &str, options: &MountOptions) -> Result<Tree> {
-    let Dataset { name, mounts, cache, .. } = dataset;
-    let cache = cache_policy(cache);
+    let cache = cache_policy(&dataset);
+    let Dataset { name, mounts, .. } = dataset;
     let mut places = Vec::new();
     for mount in mounts {
         let mut spec: SourceSpec = serde_json::from_str(&mount.source_json).map_err(|e| {

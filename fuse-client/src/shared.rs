@@ -59,6 +59,11 @@ impl Place {
         self.dir.join("mnt")
     }
 
+    /// The certificate of a mount whose container has one of its own.
+    pub(crate) fn certificate(&self) -> PathBuf {
+        self.dir.join("pki")
+    }
+
     /// The directory of the mount, with nothing else in it but what belongs to that.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
@@ -293,6 +298,7 @@ impl Users {
         // What is missing is as good as removed, and what stays is in nobody's way.
         let _ = std::fs::remove_file(control::socket_path(&mountpoint));
         let _ = std::fs::remove_dir(mountpoint);
+        let _ = std::fs::remove_dir_all(self.place.certificate());
         ["used", "lock"].iter().for_each(|name| drop(std::fs::remove_file(self.place.dir.join(name))));
         let _ = std::fs::remove_dir(&self.place.dir);
     }

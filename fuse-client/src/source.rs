@@ -167,8 +167,10 @@ impl Source {
         let failover = match (keeper.zip(of.outcomes), &inherited) {
             (Some(by), Some(state)) => Some(failover(by, std::mem::take(&mut left.staged), state, drafts.clone())?),
             (Some(by), None) => {
-                let owner = drafts.as_ref().map_or(0, ObjectTree::owner);
-                let state = Checkpoint { owner, ..namespace.checkpoint() };
+                let state = match &drafts {
+                    Some(tree) => tree.checkpoint(namespace.checkpoint()),
+                    None => namespace.checkpoint(),
+                };
                 Some(failover(by, HashMap::new(), &state, drafts.clone())?)
             }
             (None, _) => None,
@@ -313,10 +315,7 @@ fn writable(
     let default = || options.data_dir.as_ref().map_or_else(|| "/var/tmp/efc".into(), |d| d.join("staging"));
     let dir = options.staging.clone().unwrap_or_else(default);
     let space = match before {
-        Some((file, state)) => {
-            let used = state.drafts.iter().filter_map(|d| d.slot).collect();
-            Space::inherited(dir, staged, options.staging_bytes, file.try_clone()?, &used)?
-        }
+        Some((file, state)) => Space::inherited(dir, staged, options.staging_bytes, file.try_clone()?, state)?,
         None => Space::new(dir, staged, options.staging_bytes)?,
     };
     let owner = before.map_or_else(rand::random, |(_, state)| state.owner);

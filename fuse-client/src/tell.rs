@@ -23,7 +23,6 @@ use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
@@ -47,8 +46,6 @@ pub struct Teller {
     pub held: Option<Arc<Held>>,
     /// What a program has to agree with that is to replace it.
     pub agreed: Agreed,
-    /// The format of the journal that this program reads, of what is asked for last.
-    pub successor_reads: AtomicU32,
     /// Whether all that was written is at the origin, when the mount has ended.
     pub ended: watch::Sender<Option<std::result::Result<(), String>>>,
 }
@@ -190,8 +187,7 @@ impl Teller {
             return Err(Error::new(Kind::Unsupported, text));
         }
         let program = program.map_or_else(program::path, Ok)?;
-        let format = upgrade::preflight(&program, &options, &self.agreed).await?;
-        self.successor_reads.store(format, Relaxed);
+        upgrade::preflight(&program, &options, &self.agreed).await?;
         let program = program.display().to_string();
         held.upgrade(Upgrade { id, program, options })
     }

@@ -38,6 +38,8 @@ workers:
   # The cache of each node.
   memory: 1GiB
   disk: 10GiB
+  # Encrypt what is cached on disks. The cache is empty after a change of this.
+  encrypt: false
   resources:
     requests: {cpu: 100m, memory: 2Gi}
     limits: {memory: 3Gi}

@@ -1,7 +1,8 @@
 # What a CacheRuntime of Fluid (1.1, alpha) runs. Fluid copies changes of a class into runtimes that exist, so a new version
 # of EFC is a class of its own. The quotas of `tieredStore` decide the memory of the workers.
 #
-# EFC_INSECURE: the pods of a runtime have no certificates, so its links are not encrypted (docs/SECURITY.md).
+# The Secrets efc-pki-ROLE in the namespace of the dataset have its certificates (docs/SECURITY.md). Without them its links
+# are not encrypted.
 apiVersion: data.fluid.io/v1alpha1
 kind: CacheRuntimeClass
 metadata:
@@ -10,6 +11,8 @@ fileSystemType: fuse.efc-cache
 topology:
   master:
     service: {headless: {}}
+    # What Fluid runs in this pod is a client of the master.
+    options: {pki: /etc/efc/master}
     executionEntries:
       mountUFS: {command: [/usr/bin/efc, fluid, mount-ufs], timeout: 20}
       reportSummary: {command: [/usr/bin/efc, fluid, report-summary], timeout: 20}
@@ -19,7 +22,7 @@ topology:
           - name: master
             image: efc.io/efc:0.1.0
             args: [fluid, run]
-            env: [{name: EFC_INSECURE, value: "true"}]
+            env: [{name: EFC_PKI, value: /etc/efc/pki}, {name: EFC_INSECURE, value: "true"}]
             # Fluid gives a dataset up when a master is not ready, so this says no more than that it has a leader.
             readinessProbe:
               httpGet: {path: /healthz, port: 7481}
@@ -27,7 +30,11 @@ topology:
             volumeMounts:
               - {name: state, mountPath: /var/lib/efc}
               - {name: run, mountPath: /run/efc}
+              - {name: master, mountPath: /etc/efc/master}
+              - {name: pki, mountPath: /etc/efc/pki}
         volumes:
+          - {name: master, secret: {secretName: efc-pki-master, optional: true}}
+          - {name: pki, secret: {secretName: efc-pki-client, optional: true}}
           # A master that loses its state is filled by the others.
           - {name: state, emptyDir: {}}
           - {name: run, emptyDir: {medium: Memory}}
@@ -41,11 +48,15 @@ topology:
           - name: worker
             image: efc.io/efc:0.1.0
             args: [fluid, run]
-            env: [{name: EFC_INSECURE, value: "true"}]
+            env: [{name: EFC_PKI, value: /etc/efc/pki}, {name: EFC_INSECURE, value: "true"}]
             readinessProbe:
               httpGet: {path: /healthz, port: 7101}
               periodSeconds: 5
             securityContext: {runAsUser: 0, runAsGroup: 0}
+            volumeMounts:
+              - {name: pki, mountPath: /etc/efc/pki}
+        volumes:
+          - {name: pki, secret: {secretName: efc-pki-worker, optional: true}}
   client:
     dependencies:
       secretMount: {enabled: true}
@@ -58,12 +69,13 @@ topology:
           - name: client
             image: efc.io/efc:0.1.0
             args: [fluid, run]
-            env: [{name: EFC_INSECURE, value: "true"}]
+            env: [{name: EFC_PKI, value: /etc/efc/pki}, {name: EFC_INSECURE, value: "true"}]
             securityContext: {privileged: true, runAsUser: 0, runAsGroup: 0}
             volumeMounts:
               - {name: state, mountPath: /var/lib/efc}
               - {name: staging, mountPath: /var/tmp/efc}
               - {name: run, mountPath: /run/efc, mountPropagation: HostToContainer}
+              - {name: pki, mountPath: /etc/efc/pki}
           # No container can start with a volume that does not answer, and Fluid makes the mountpoint a volume.
           - name: clear-mounts
             image: efc.io/efc:0.1.0
@@ -73,6 +85,7 @@ topology:
               - {name: mounts, mountPath: /runtime-mnt, mountPropagation: Bidirectional}
               - {name: run, mountPath: /run/efc, mountPropagation: HostToContainer}
         volumes:
+          - {name: pki, secret: {secretName: efc-pki-client, optional: true}}
           - {name: mounts, hostPath: {path: /runtime-mnt, type: DirectoryOrCreate}}
           - {name: state, emptyDir: {}}
           - {name: staging, emptyDir: {}}
@@ -80,7 +93,7 @@ topology:
           - {name: run, hostPath: {path: /run/efc, type: DirectoryOrCreate}}
 dataOperationSpecs:
   - name: DataLoad
-    # Needs Fluid 1.1.0-alpha.11 or later.
+    # Needs Fluid 1.1.0-alpha.11 or later, and a runtime without certificates: Fluid gives this pod no Secret.
     command: [env, EFC_INSECURE=true, /usr/bin/efc, fluid, dataload]
 ---
 # Fluid's webhook looks at the runtimes of Pods that have one of its labels. Its own chart lets it

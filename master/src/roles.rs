@@ -34,6 +34,7 @@ pub const MAY_CALL: &[(&str, &[Role])] = &[
     // Workers look up what a tenant may read.
     ("Cluster/GetDataset",     &[Admin, ReadOnly, Client, Tenant, Worker]),
     ("Cluster/ListDatasets",   LOOK),
+    ("Cluster/GetSecrets",     &[Worker]),
     ("Cluster/GetVolume",      LOOK),
     ("Cluster/ListVolumes",    LOOK),
     // A worker that was given up looks whether another has its name by now.

@@ -7,11 +7,11 @@ use efc_common::node::{Attr, Entry, FileKind, LOCATOR_BYTES_MAX, Node, Time, VER
 use efc_common::policy::CachePolicy;
 use efc_common::{Error, Kind, Result};
 
-/// A dataset's cache policy; none given is the default.
-pub fn cache_policy(p: Option<control::CachePolicy>) -> CachePolicy {
-    let p = p.unwrap_or_default();
+/// How workers keep what is read of a dataset.
+pub fn cache_policy(dataset: &control::Dataset) -> CachePolicy {
+    let p = dataset.cache.unwrap_or_default();
     let ttl = (p.ttl_seconds > 0).then(|| std::time::Duration::from_secs(p.ttl_seconds));
-    CachePolicy { ttl, pin: p.pin }
+    CachePolicy { ttl, pin: p.pin, dataset: dataset.id }
 }
 
 /// An amount from the wire; none given is nothing.

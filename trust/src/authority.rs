@@ -9,9 +9,9 @@ use rcgen::{
     KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm,
 };
 use std::fmt;
-use std::fs::{self, OpenOptions};
+use std::fs::{self, Metadata, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -144,8 +144,8 @@ impl Authority {
     /// out.
     pub fn save(&self, dir: &Path) -> Result<()> {
         fs::create_dir_all(dir).context(format!("make {}", dir.display()))?;
-        write_new(&dir.join(AUTHORITY_KEY_FILE), &self.key.serialize_pem(), 0o600)?;
-        write_new(&dir.join(AUTHORITY_FILE), &self.certificate, 0o644)
+        write_new(&dir.join(AUTHORITY_KEY_FILE), &self.key.serialize_pem(), 0o600, None)?;
+        write_new(&dir.join(AUTHORITY_FILE), &self.certificate, 0o644, None)
     }
 
     /// A certificate with its key that lives for `life`.
@@ -162,8 +162,8 @@ impl Authority {
     /// the certificate.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for names that are no DNS names, for datasets of somebody who is no tenant,
-    /// and for bytes that are no key.
+    /// [`Kind::Invalid`] for names that are no DNS names, for datasets of somebody who is no
+    /// tenant, and for bytes that are no key.
     pub fn certify(&self, subject: &Subject, life: Duration, public_key: &[u8]) -> Result<(String, String)> {
         let names = subject.dns_names()?;
         if public_key.len() != POINT_BYTES || public_key[0] != UNCOMPRESSED {
@@ -274,23 +274,33 @@ impl Certificate {
         [&self.certificate, &self.authority, &self.key].map(|part| format!("{}\n", part.trim_end())).concat()
     }
 
-    /// Writes `ca.crt`, `tls.crt` and `tls.key` to `dir`, and replaces what is there. Processes
-    /// that use the directory take the new certificate for their next connection.
+    /// Does its holder believe all these authorities?
+    pub fn believes(&self, authorities: &str) -> bool {
+        let own = bodies(&self.authority);
+        bodies(authorities).iter().all(|authority| own.contains(authority))
+    }
+
+    /// Writes `ca.crt`, `tls.crt` and `tls.key` to `dir`, and replaces what is there, for the same
+    /// users. Processes that use the directory take the new certificate for their next connection.
     ///
     /// # Errors
-    /// Why a file cannot be written.
+    /// Why a file cannot be written. Then nothing is replaced.
     pub fn write(&self, dir: &Path) -> Result<()> {
         fs::create_dir_all(dir).context(format!("make {}", dir.display()))?;
-        for (name, text, mode) in [
+        let files = [
             (AUTHORITY_FILE, &self.authority, 0o644),
             (CERTIFICATE_FILE, &self.certificate, 0o644),
             (KEY_FILE, &self.key, 0o600),
-        ] {
-            let (path, new) = (dir.join(name), dir.join(format!(".{name}.new")));
+        ];
+        let new = |name: &str| dir.join(format!(".{name}.new"));
+        for (name, text, mode) in files {
             // Left by a run that was interrupted, if at all.
-            let _ = fs::remove_file(&new);
-            write_new(&new, text, mode)?;
-            fs::rename(&new, &path).context(format!("write {}", path.display()))?;
+            let _ = fs::remove_file(new(name));
+            write_new(&new(name), text, mode, fs::metadata(dir.join(name)).ok())?;
+        }
+        for (name, ..) in files {
+            let path = dir.join(name);
+            fs::rename(new(name), &path).context(format!("write {}", path.display()))?;
         }
         Ok(())
     }
@@ -348,9 +358,15 @@ fn pem(label: &str, body: &str) -> String {
     format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n")
 }
 
-fn write_new(path: &Path, text: &str, mode: u32) -> Result<()> {
+/// Writes a file that is to replace another one, if there is one.
+fn write_new(path: &Path, text: &str, mode: u32, old: Option<Metadata>) -> Result<()> {
     let write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
+        if let Some(old) = &old {
+            // Only root can give a file to others. Everybody else keeps their own.
+            let _ = fchown(&file, Some(old.uid()), Some(old.gid()));
+            file.set_permissions(old.permissions())?;
+        }
         file.write_all(text.as_bytes())?;
         file.sync_all()
     };
@@ -361,6 +377,25 @@ fn write_new(path: &Path, text: &str, mode: u32) -> Result<()> {
 mod tests {
     use super::*;
     use crate::Trust;
+
+    #[test]
+    fn a_new_certificate_is_for_the_users_of_the_old_one() {
+        let (first, second) = (Authority::new().expect("authority"), Authority::new().expect("authority"));
+        let issue = |by: &Authority| by.issue(&Subject::new(Role::Worker, "w1"), MINUTE).expect("certificate");
+        let dir = tempfile::tempdir().expect("directory");
+        issue(&first).write(dir.path()).expect("written");
+        let key = dir.path().join(KEY_FILE);
+        let mode = |path: &Path| fs::metadata(path).expect("key").mode() & 0o777;
+        assert_eq!(mode(&key), 0o600);
+        fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o640)).expect("chmod");
+        let mut next = issue(&first);
+        next.write(dir.path()).expect("written");
+        assert_eq!((mode(&key), fs::read_dir(dir.path()).expect("directory").count()), (0o640, 3));
+
+        assert!(next.believes(&first.certificate) && !next.believes(&second.certificate));
+        next.authority += &second.certificate;
+        assert!(next.believes(&first.certificate) && next.believes(&second.certificate));
+    }
 
     #[test]
     fn a_token_is_a_certificate() {

@@ -10,12 +10,12 @@
 //! an open file.
 
 use crate::role::{Peer, Standing};
-use efc_common::metrics::counter;
+use efc_common::metrics::{counter, gauge};
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, version::TLS13};
 use std::collections::{HashMap, HashSet};
@@ -25,6 +25,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once};
+use std::time::{Duration, Instant};
+use webpki::{EndEntityCert, KeyUsage};
 
 /// The authorities that are believed.
 pub(crate) const AUTHORITY_FILE: &str = "ca.crt";
@@ -32,6 +34,9 @@ pub(crate) const AUTHORITY_FILE: &str = "ca.crt";
 pub(crate) const CERTIFICATE_FILE: &str = "tls.crt";
 /// Its private key.
 pub(crate) const KEY_FILE: &str = "tls.key";
+/// From so long before its end on, each day's first connection logs that the certificate expires.
+const EXPIRES_SOON: Duration = Duration::from_secs(14 * DAY_SECS);
+const DAY_SECS: u64 = 86_400;
 /// Peers whose refusal was logged. When there are more, all may be logged once again.
 const STRANGERS_MAX: usize = 1024;
 
@@ -45,8 +50,8 @@ pub struct TrustArgs {
     /// Directory with the certificate of this process: ca.crt, tls.crt and tls.key (see `efc pki`)
     #[arg(long, env = "EFC_PKI", value_name = "DIR", global = true)]
     pub pki: Option<PathBuf>,
-    /// Without --pki: talk to other hosts without encryption, and let everybody in who reaches this
-    /// process
+    /// Without a certificate in --pki: talk to other hosts without encryption, and let everybody in
+    /// who reaches this process
     #[arg(long, env = "EFC_INSECURE", value_parser = is_yes, num_args = 0, default_missing_value = "yes", global = true)]
     pub insecure: bool,
 }
@@ -56,7 +61,20 @@ impl TrustArgs {
     pub fn of_environment() -> TrustArgs {
         let insecure = std::env::var("EFC_INSECURE").is_ok_and(|text| is_yes(&text) == Ok(true));
         let pki = std::env::var_os("EFC_PKI").filter(|dir| !dir.is_empty());
-        TrustArgs { pki: pki.and_then(|dir| std::path::absolute(dir).ok()), insecure }
+        TrustArgs { pki: pki.and_then(|dir| std::path::absolute(dir).ok()), insecure }.settled()
+    }
+
+    /// Either a certificate or none. A pod whose Secret is optional has both arguments, and an
+    /// empty directory if there is no Secret. Whatever else is wrong with the directory is an error
+    /// later.
+    fn settled(self) -> TrustArgs {
+        // Kubelet puts files of its own into it.
+        let is_empty = |dir: &Path| fs::read_dir(dir).is_ok() && !files(dir).iter().any(|file| file.exists());
+        match self {
+            TrustArgs { pki: Some(dir), insecure: true } if is_empty(&dir) => TrustArgs { pki: None, insecure: true },
+            TrustArgs { pki: Some(dir), .. } => TrustArgs { pki: Some(dir), insecure: false },
+            other => other,
+        }
     }
 
     /// Reads the files.
@@ -64,10 +82,10 @@ impl TrustArgs {
     /// # Errors
     /// As [`Trust::load`].
     pub fn load(&self) -> Result<Trust> {
-        match (&self.pki, self.insecure) {
-            (Some(dir), _) => Trust::load(dir),
-            (None, true) => Ok(Trust::insecure()),
-            (None, false) => Ok(Trust::host_only()),
+        match self.clone().settled() {
+            TrustArgs { pki: Some(dir), .. } => Trust::load(&dir),
+            TrustArgs { insecure: true, .. } => Ok(Trust::insecure()),
+            TrustArgs { insecure: false, .. } => Ok(Trust::host_only()),
         }
     }
 }
@@ -94,6 +112,8 @@ enum Mode {
 struct Loaded {
     stamp: Stamp,
     configs: Configs,
+    /// When it was last logged that the certificate expires.
+    warned: Option<Instant>,
 }
 
 /// Both sides of TLS. A worker is a server to mounts and a client of the masters.
@@ -101,6 +121,8 @@ struct Loaded {
 pub(crate) struct Configs {
     /// What the own certificate says.
     pub(crate) own: Arc<Peer>,
+    /// Its end, Unix time in seconds.
+    expires: u64,
     pub(crate) client: Arc<ClientConfig>,
     pub(crate) server: Arc<ServerConfig>,
 }
@@ -156,7 +178,10 @@ impl Trust {
     pub fn load(dir: &Path) -> Result<Trust> {
         let stamp = stamp(dir)?;
         let configs = read(dir)?;
-        Ok(Trust::new(Mode::Certificate { dir: dir.into(), loaded: Mutex::new(Loaded { stamp, configs }) }))
+        Ok(Trust::new(Mode::Certificate {
+            dir: dir.into(),
+            loaded: Mutex::new(Loaded { stamp, configs, warned: None }),
+        }))
     }
 
     /// May this process listen there?
@@ -214,6 +239,13 @@ impl Trust {
                 }
                 Err(e) => tracing::warn!(error = %e, "the new certificate is of no use; the old one is used on"),
             }
+        }
+        gauge!("efc_certificate_expires").set(loaded.configs.expires as f64);
+        let left = Duration::from_secs(loaded.configs.expires.saturating_sub(UnixTime::now().as_secs()));
+        if left < EXPIRES_SOON && loaded.warned.is_none_or(|at| at.elapsed().as_secs() > DAY_SECS) {
+            loaded.warned = Some(Instant::now());
+            let days = left.as_secs() / DAY_SECS;
+            tracing::warn!(dir = %dir.display(), days, "the certificate expires soon: renew it, see docs/SECURITY.md");
         }
         Some(loaded.configs.clone())
     }
@@ -335,6 +367,7 @@ fn read(dir: &Path) -> Result<Configs> {
     let roots = Arc::new(roots);
     let chain = certificates(&certificate_file)?;
     let own = Peer::of_certificates(None, Some(&chain)).map_err(|e| bad(&certificate_file, e.into()))?;
+    let expires = chain.first().and_then(end_of).ok_or_else(|| bad(&certificate_file, "it has no end".into()))?;
     let key = PrivateKeyDer::from_pem_file(&key_file).map_err(|e| bad(&key_file, e.into()))?;
 
     let provider = Arc::new(provider());
@@ -360,7 +393,18 @@ fn read(dir: &Path) -> Result<Configs> {
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
     server.enable_secret_extraction = true;
-    Ok(Configs { own: Arc::new(own), client: Arc::new(client), server: Arc::new(server) })
+    Ok(Configs { own: Arc::new(own), expires, client: Arc::new(client), server: Arc::new(server) })
+}
+
+/// The end of a certificate, Unix time in seconds. webpki has no call for it, but names it in the
+/// error for a certificate that has expired. In the last second of the year 9999, all have.
+fn end_of(certificate: &CertificateDer<'_>) -> Option<u64> {
+    let certificate = EndEntityCert::try_from(certificate).ok()?;
+    let late = UnixTime::since_unix_epoch(Duration::from_secs(253_402_300_799));
+    match certificate.verify_for_usage(&[], &[], &[], late, KeyUsage::client_auth(), None, None) {
+        Err(webpki::Error::CertExpired { not_after, .. }) => Some(not_after.as_secs()),
+        _ => Some(late.as_secs()),
+    }
 }
 
 /// AES-128 goes first: it is the fastest, and strong enough for decades.

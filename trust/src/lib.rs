@@ -6,11 +6,14 @@
 //! - [`authority`]: makes certificates.
 //! - [`stream`]: TLS for gRPC and HTTP; [`http`]: the HTTP servers of all processes.
 //! - [`link`] and [`record`]: TLS for the data plane, where every copy counts.
+//! - [`at_rest`] and [`blocks`]: encryption of what lies on disks.
 //!
 //! Processes on the same host trust each other: what comes over the loopback or a unix socket needs
 //! no certificate.
 
+pub mod at_rest;
 pub mod authority;
+pub mod blocks;
 pub mod files;
 pub mod http;
 pub mod link;

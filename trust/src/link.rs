@@ -14,8 +14,9 @@ use rustls::unbuffered::{ConnectionState, EncodeError, UnbufferedStatus};
 use rustls::{ClientConfig, ExtractedSecrets};
 use std::io;
 use std::sync::Arc;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::net::tcp::OwnedReadHalf;
 
 /// The first byte of TLS. Nothing that we speak in the clear begins with it.
 pub(crate) const TLS_BEGINS: u8 = 22;
@@ -36,10 +37,7 @@ impl Keys {
     ///
     /// # Errors
     /// When TLS agreed on a cipher that is not known here.
-    pub fn split<R>(self, reader: R, buffer_bytes: usize) -> Result<(Opener<R>, Sealer)>
-    where
-        R: AsyncRead + Unpin,
-    {
+    pub fn split(self, reader: OwnedReadHalf, buffer_bytes: usize) -> Result<(Opener, Sealer)> {
         let ExtractedSecrets { tx, rx } = self.secrets;
         let opener = Opener::new(reader, rx, self.renewal.clone(), self.early, buffer_bytes)?;
         Ok((opener, Sealer::new(tx, self.renewal)?))
@@ -232,6 +230,7 @@ mod tests {
     use super::*;
     use crate::authority::{Authority, Subject};
     use crate::role::Standing;
+    use std::io::IoSliceMut;
     use std::path::Path;
     use std::time::Duration;
     use tempfile::TempDir;
@@ -308,8 +307,12 @@ mod tests {
 
             far_s.push(&bytes[..len / 2]).expect("push");
             let rest = &bytes[len / 2..];
-            let copy = |done: usize, into: &mut [u8]| {
-                into.copy_from_slice(&rest[done..done + into.len()]);
+            let copy = |mut done: usize, into: &mut [IoSliceMut<'_>]| {
+                for slice in into {
+                    let n = slice.len();
+                    slice.copy_from_slice(&rest[done..done + n]);
+                    done += n;
+                }
                 Ok(())
             };
             far_s.push_from(rest.len(), copy).expect("push");

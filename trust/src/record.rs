@@ -13,14 +13,17 @@ use parking_lot::Mutex;
 use ring::aead::{AES_128_GCM, AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, Tag, UnboundKey};
 use rustls::kernel::KernelConnection;
 use rustls::{AlertDescription, ConnectionTrafficSecrets};
-use std::io;
+use std::io::{self, IoSliceMut};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, ReadBuf};
+use tokio::net::tcp::OwnedReadHalf;
 
 const HEADER_BYTES: usize = 5;
 const TAG_BYTES: usize = 16;
+/// Between the contents of two records: type and tag of the first, and the header of the next.
+const BETWEEN_BYTES: usize = 1 + TAG_BYTES + HEADER_BYTES;
 /// Most content of a record.
 const CONTENT_MAX: usize = 1 << 14;
 /// Most bytes after the header: content, its type, padding and tag (section 5.2).
@@ -100,14 +103,16 @@ fn header(sealed: usize) -> [u8; HEADER_BYTES] {
 pub struct Sealer {
     secret: Secret,
     renewal: Renewal,
+    /// Records up to `end`; room for more behind it.
     out: Vec<u8>,
+    end: usize,
     /// Where the record begins that is not sealed yet.
     open: Option<usize>,
 }
 
 impl Sealer {
     pub(crate) fn new(secrets: (u64, ConnectionTrafficSecrets), renewal: Renewal) -> io::Result<Sealer> {
-        Ok(Sealer { secret: Secret::new(secrets)?, renewal, out: Vec::new(), open: None })
+        Ok(Sealer { secret: Secret::new(secrets)?, renewal, out: Vec::new(), end: 0, open: None })
     }
 
     /// Adds bytes to what is to be sent.
@@ -118,23 +123,49 @@ impl Sealer {
     pub fn push(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             let (now, rest) = bytes.split_at(bytes.len().min(self.room()?));
-            self.out.extend_from_slice(now);
+            self.append(now);
             bytes = rest;
         }
         Ok(())
     }
 
-    /// Adds `len` bytes that `read` writes in place, in pieces; it is told how many came before.
+    /// Adds `len` bytes that `read` writes in place: it fills all slices, and is told how many
+    /// bytes came before.
     ///
     /// # Errors
     /// Those of `read`, and as [`Sealer::push`].
-    pub fn push_from(&mut self, len: usize, read: impl Fn(usize, &mut [u8]) -> io::Result<()>) -> io::Result<()> {
+    pub fn push_from(
+        &mut self,
+        len: usize,
+        mut read: impl FnMut(usize, &mut [IoSliceMut<'_>]) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut done = 0;
         while done < len {
-            let n = (len - done).min(self.room()?);
-            let at = self.out.len();
-            self.out.resize(at + n, 0);
-            read(done, &mut self.out[at..])?;
+            // The rest of the open record, and whole ones behind it.
+            let first = self.room()?.min(len - done);
+            let others = (len - done - first).div_ceil(CONTENT_MAX);
+            let others = others.min((RECORDS_PER_KEY - self.secret.next - 1) as usize);
+            let n = (first + others * CONTENT_MAX).min(len - done);
+            self.grow(n + (others + 1) * BETWEEN_BYTES);
+
+            let (mut slices, mut left) = (Vec::with_capacity(others + 1), n);
+            let mut rest = &mut self.out[self.end..];
+            for record in 0..=others {
+                let content = if record == 0 { first } else { left.min(CONTENT_MAX) };
+                let (slice, behind) = std::mem::take(&mut rest).split_at_mut(content);
+                slices.push(IoSliceMut::new(slice));
+                left -= content;
+                rest = &mut behind[BETWEEN_BYTES..];
+            }
+            read(done, &mut slices)?;
+            drop(slices);
+
+            self.end += first;
+            for record in 0..others {
+                self.finish()?;
+                self.open = Some(self.end);
+                self.end += HEADER_BYTES + (n - first - record * CONTENT_MAX).min(CONTENT_MAX);
+            }
             done += n;
         }
         Ok(())
@@ -142,7 +173,7 @@ impl Sealer {
 
     /// What is to be sent so far. Complete after [`Sealer::finish`].
     pub fn sealed(&self) -> &[u8] {
-        &self.out[..self.open.unwrap_or(self.out.len())]
+        &self.out[..self.open.unwrap_or(self.end)]
     }
 
     /// Seals the last record.
@@ -159,13 +190,14 @@ impl Sealer {
     /// Forgets what [`Sealer::sealed`] gave: it was sent.
     pub fn clear(&mut self) {
         let sealed = self.sealed().len();
-        self.out.drain(..sealed);
+        self.out.copy_within(sealed..self.end, 0);
+        self.end -= sealed;
         self.open = self.open.map(|_| 0);
     }
 
     /// Gives the memory back, if everything was sent. Most connections are idle most of the time.
     pub fn rest(&mut self) {
-        if self.out.is_empty() {
+        if self.end == 0 {
             self.out = Vec::new();
         }
     }
@@ -173,7 +205,7 @@ impl Sealer {
     /// Has room in an open record; how much?
     fn room(&mut self) -> io::Result<usize> {
         if let Some(begin) = self.open {
-            let has = self.out.len() - begin - HEADER_BYTES;
+            let has = self.end - begin - HEADER_BYTES;
             if has < CONTENT_MAX {
                 return Ok(CONTENT_MAX - has);
             }
@@ -182,31 +214,45 @@ impl Sealer {
         if self.secret.next >= RECORDS_PER_KEY {
             self.renew()?;
         }
-        self.open = Some(self.out.len());
-        self.out.extend_from_slice(&[0; HEADER_BYTES]);
+        self.open = Some(self.end);
+        self.append(&[0; HEADER_BYTES]);
         Ok(CONTENT_MAX)
     }
 
     fn renew(&mut self) -> io::Result<()> {
-        let begin = self.out.len();
-        self.out.extend_from_slice(&[0; HEADER_BYTES]);
-        self.out.extend_from_slice(&KEY_UPDATE);
+        let begin = self.end;
+        self.append(&[0; HEADER_BYTES]);
+        self.append(&KEY_UPDATE);
         self.seal(begin, HANDSHAKE)?;
         let secrets = self.renewal.lock().sending().map_err(io::Error::other)?;
         self.secret = Secret::new(secrets)?;
         Ok(())
     }
 
-    /// Seals the record that begins there and ends where the buffer does.
+    /// Makes room for so many bytes behind `end`.
+    fn grow(&mut self, bytes: usize) {
+        if self.out.len() < self.end + bytes {
+            self.out.resize(self.end + bytes, 0);
+        }
+    }
+
+    fn append(&mut self, bytes: &[u8]) {
+        self.grow(bytes.len());
+        self.out[self.end..][..bytes.len()].copy_from_slice(bytes);
+        self.end += bytes.len();
+    }
+
+    /// Seals the record from `begin` to the end.
     fn seal(&mut self, begin: usize, kind: u8) -> io::Result<()> {
-        self.out.push(kind);
+        self.append(&[kind]);
         let content = begin + HEADER_BYTES;
-        let header = header(self.out.len() - content + TAG_BYTES);
+        let header = header(self.end - content + TAG_BYTES);
         self.out[begin..content].copy_from_slice(&header);
         let nonce = self.secret.nonce();
-        let sealed = self.secret.key.seal_in_place_separate_tag(nonce, Aad::from(header), &mut self.out[content..]);
+        let record = &mut self.out[content..self.end];
+        let sealed = self.secret.key.seal_in_place_separate_tag(nonce, Aad::from(header), record);
         let tag: Tag = sealed.map_err(|_| broken("a record is too long to be encrypted"))?;
-        self.out.extend_from_slice(tag.as_ref());
+        self.append(tag.as_ref());
         Ok(())
     }
 }
@@ -219,8 +265,8 @@ pub(crate) struct Early {
 }
 
 /// Decrypts what the other side sends.
-pub struct Opener<R> {
-    from: R,
+pub struct Opener {
+    from: OwnedReadHalf,
     secret: Secret,
     renewal: Renewal,
     buffer: Vec<u8>,
@@ -231,15 +277,15 @@ pub struct Opener<R> {
     ended: bool,
 }
 
-impl<R: AsyncRead + Unpin> Opener<R> {
+impl Opener {
     /// `buffer_bytes` are taken from `from` at once; at least one record is.
     pub(crate) fn new(
-        from: R,
+        from: OwnedReadHalf,
         secrets: (u64, ConnectionTrafficSecrets),
         renewal: Renewal,
         early: Early,
         buffer_bytes: usize,
-    ) -> io::Result<Opener<R>> {
+    ) -> io::Result<Opener> {
         let Early { plain, sealed } = early;
         let (plain, sealed, mut buffer) =
             (0..plain.len(), plain.len()..plain.len() + sealed.len(), [plain, sealed].concat());
@@ -354,7 +400,7 @@ pub(crate) fn alerted(alert: AlertDescription) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, format!("the other side refuses us: {why}"))
 }
 
-impl<R: AsyncRead + Unpin> AsyncRead for Opener<R> {
+impl AsyncRead for Opener {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let me = &mut *self;
         while me.plain.is_empty() && !me.ended {

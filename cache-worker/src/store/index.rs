@@ -26,6 +26,7 @@ const RECORD_BYTES: usize = 128;
 const MAGIC: [u8; 8] = *b"EFCSLAB1";
 const STATE_LIVE: u8 = 1;
 const FLAG_PINNED: u8 = 1;
+const FLAG_ENCRYPTED: u8 = 2;
 /// Where a record's own checksum stands.
 const CRC_AT: usize = RECORD_BYTES - 4;
 /// Records read at once at start-up.
@@ -37,10 +38,13 @@ pub(super) struct Record {
     pub(super) key: SegmentKey,
     pub(super) len: u32,
     pub(super) pinned: bool,
+    pub(super) encrypted: bool,
     /// Grows with every insert into the slab: orders entries by age, and decides between two records of one key.
     pub(super) generation: u64,
     /// Unix time, milliseconds; 0 = never.
     pub(super) expires_ms: u64,
+    /// Id of the secret that it is encrypted with.
+    pub(super) secret: u32,
     pub(super) sums: [u32; GRANULES_PER_SEGMENT],
 }
 
@@ -182,7 +186,7 @@ fn record_offset(slot: u32) -> u64 {
 fn encode(r: &Record, slot: u32) -> [u8; RECORD_BYTES] {
     let mut b = [0; RECORD_BYTES];
     b[0] = STATE_LIVE;
-    b[1] = if r.pinned { FLAG_PINNED } else { 0 };
+    b[1] = (FLAG_PINNED * r.pinned as u8) | (FLAG_ENCRYPTED * r.encrypted as u8);
     b[4..8].copy_from_slice(&r.len.to_le_bytes());
     b[8..24].copy_from_slice(&r.key.content.0);
     b[24..28].copy_from_slice(&r.key.index.to_le_bytes());
@@ -192,6 +196,7 @@ fn encode(r: &Record, slot: u32) -> [u8; RECORD_BYTES] {
     for (to, sum) in b[48..112].chunks_exact_mut(4).zip(&r.sums) {
         to.copy_from_slice(&sum.to_le_bytes());
     }
+    b[112..116].copy_from_slice(&r.secret.to_le_bytes());
     let crc = crc32c(&b[..CRC_AT]);
     b[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
     b
@@ -219,8 +224,10 @@ fn decode(b: &[u8], slot: u32) -> Option<std::result::Result<Record, ()>> {
         key: SegmentKey { content, index: u32_at(24) },
         len,
         pinned: b[1] & FLAG_PINNED != 0,
+        encrypted: b[1] & FLAG_ENCRYPTED != 0,
         generation: u64_at(32),
         expires_ms: u64_at(40),
+        secret: u32_at(112),
         sums,
     }))
 }
@@ -233,15 +240,15 @@ mod tests {
     proptest! {
         #[test]
         fn records_round_trip_and_any_flipped_bit_is_found(
-            content: [u8; 16], index: u32, len in 1u32..=SEGMENT_BYTES, pinned: bool, generation: u64, expires_ms: u64,
-            seed: u32, slot in 0u32..1 << 20, bit in 0usize..RECORD_BYTES * 8
+            content: [u8; 16], index: u32, len in 1u32..=SEGMENT_BYTES, pinned: bool, encrypted: bool, generation: u64,
+            expires_ms: u64, secret: u32, seed: u32, slot in 0u32..1 << 20, bit in 0usize..RECORD_BYTES * 8
         ) {
             let mut sums = [0; GRANULES_PER_SEGMENT];
             for (i, s) in sums.iter_mut().enumerate().take(sum_count(len)) {
                 *s = seed.wrapping_mul(i as u32 + 1);
             }
             let key = SegmentKey { content: ContentId(content), index };
-            let r = Record { key, len, pinned, generation, expires_ms, sums };
+            let r = Record { key, len, pinned, encrypted, generation, expires_ms, secret, sums };
             let mut raw = encode(&r, slot);
             prop_assert_eq!(decode(&raw, slot), Some(Ok(r)));
             prop_assert_eq!(decode(&raw, slot + 1), Some(Err(())), "a record in a slot that is not its own");

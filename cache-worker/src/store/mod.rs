@@ -10,6 +10,7 @@
 //! holds. A disk that fails or fills up is a miss, never an error to the caller.
 
 mod counters;
+mod encryption;
 mod index;
 mod policy;
 mod recover;
@@ -42,6 +43,8 @@ pub use policy::Policy;
 pub use segment::{Segment, Tier};
 
 use counters::{Counters, Removal};
+use efc_trust::at_rest::Secret;
+use encryption::Secrets;
 use segment::Entry;
 use slab::{PutRequest, Slab, well_formed};
 use writer::Writer;
@@ -76,6 +79,8 @@ pub struct StoreConfig {
     pub disks: Vec<DiskTier>,
     /// Eviction policy of every tier.
     pub policy: Policy,
+    /// Encrypt what lies on disks. Nothing is stored there before [`Store::set_secrets`].
+    pub encrypt: bool,
     /// Entries vanish this long after they were stored (our clock, never the file's mtime). `None` = never.
     pub ttl: Option<Duration>,
 }
@@ -87,6 +92,8 @@ pub struct InsertOptions {
     pub pinned: bool,
     /// Overrides [`StoreConfig::ttl`].
     pub ttl: Option<Duration>,
+    /// Id of the dataset whose secret encrypts it on disk; 0: it is in none.
+    pub dataset: u64,
 }
 
 /// What became of an insert.
@@ -111,6 +118,8 @@ pub enum BypassReason {
     Ejected,
     /// The disks are behind.
     DiskQueue,
+    /// Disks are encrypted, and the secret of the dataset is not known.
+    NoSecret,
     /// No bytes, too many bytes, or checksums that do not fit the length.
     Malformed,
 }
@@ -124,6 +133,7 @@ impl BypassReason {
             BypassReason::IoError => "io_error",
             BypassReason::Ejected => "ejected",
             BypassReason::DiskQueue => "disk_queue",
+            BypassReason::NoSecret => "no_secret",
             BypassReason::Malformed => "malformed",
         }
     }
@@ -205,6 +215,8 @@ struct Tiers {
     weights: Vec<u64>,
     clock: Arc<Clock>,
     counters: Arc<Counters>,
+    /// If disks are encrypted.
+    secrets: Option<Arc<Secrets>>,
 }
 
 /// The cache of one worker.
@@ -227,7 +239,13 @@ impl Store {
         let clock = Arc::new(Clock::new());
         let counters = Arc::new(Counters::new());
         let queue_bytes = config.memory.as_ref().map_or(0, |m| reserve(m, !config.disks.is_empty()));
-        let opener = recover::Opener { policy: config.policy, clock: clock.clone(), counters: counters.clone() };
+        let secrets = config.encrypt.then(Arc::<Secrets>::default);
+        let opener = recover::Opener {
+            policy: config.policy,
+            clock: clock.clone(),
+            counters: counters.clone(),
+            secrets: secrets.clone(),
+        };
         let memory = match &config.memory {
             Some(m) => Some(opener.memory(m, queue_bytes)?),
             None => None,
@@ -237,7 +255,7 @@ impl Store {
             disks.push(opener.disk(d, i as u16)?);
         }
         let weights = config.disks.iter().map(|d| d.quota_bytes).collect();
-        let tiers = Arc::new(Tiers { memory, disks, weights, clock, counters });
+        let tiers = Arc::new(Tiers { memory, disks, weights, clock, counters, secrets });
         let writer = Writer::start(tiers.clone(), queue_bytes)?;
         Ok(Arc::new(Store { tiers, writer, ttl: config.ttl }))
     }
@@ -260,6 +278,34 @@ impl Store {
         }
         all.into_iter().for_each(|(tier, quota)| tier.resize(quota));
         Ok(())
+    }
+
+    /// Must it be told the secrets of datasets? See [`Store::set_secrets`].
+    pub fn encrypts(&self) -> bool {
+        self.tiers.secrets.is_some()
+    }
+
+    /// Is the secret of a dataset known, or not needed?
+    pub fn has_secret(&self, dataset: u64) -> bool {
+        self.tiers.secrets.as_ref().is_none_or(|s| s.id_for(dataset) != 0)
+    }
+
+    /// The secrets of all datasets by their ids, as they are now. True if [`Store::remove_deleted`]
+    /// is due.
+    pub fn set_secrets(&self, all: Vec<(u64, Secret)>) -> bool {
+        self.tiers.secrets.as_ref().is_some_and(|secrets| secrets.replace(all))
+    }
+
+    /// Removes what was cached of datasets that have no secret any more, also if it is pinned.
+    /// Blocks for a hole punch per segment.
+    pub fn remove_deleted(&self) {
+        let Some(secrets) = &self.tiers.secrets else { return };
+        // What came into memory before any secret was known has none.
+        let is_deleted = |e: &Entry| e.secret != 0 && !secrets.has(e.secret);
+        let gone: u64 = self.tiers.all().map(|slab| slab.evict(is_deleted)).sum();
+        if gone > 0 {
+            tracing::info!(segments = gone, "removed what was cached of deleted datasets");
+        }
     }
 
     /// Finds a segment: table work only. Counts a hit or a miss (`efc_cache_requests_total`); a disk hit that comes again is
@@ -373,7 +419,9 @@ impl Store {
         let ttl = options.ttl.or(self.ttl);
         let now_ms = self.tiers.clock.now_ms();
         let expires_ms = ttl.map_or(0, |ttl| now_ms.saturating_add(ttl.as_millis() as u64).max(1));
-        Ok(PutRequest { key, pieces, len, sums, pinned: options.pinned, expires_ms, trial: true, admitted: false })
+        let secret = self.tiers.secrets.as_ref().map_or(0, |s| s.id_for(options.dataset));
+        let pinned = options.pinned;
+        Ok(PutRequest { key, pieces, len, sums, pinned, expires_ms, secret, trial: true, admitted: false })
     }
 
     /// Memory never evicts what has still to be copied to a disk, unless the disks hang: nothing that was fetched is lost
@@ -419,7 +467,7 @@ impl Store {
     /// Removes every segment that is not pinned; how many copies went. Blocks for a hole punch per copy: seconds for millions.
     pub fn evict_all(&self) -> u64 {
         self.writer.cancel_all();
-        self.tiers.all().map(|s| s.evict_all()).sum()
+        self.tiers.all().map(|s| s.evict(|e| !e.pinned.load(Relaxed))).sum()
     }
 
     /// The cached segments of a content of `size` bytes, by index, each once. Not counted as requests.

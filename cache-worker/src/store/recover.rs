@@ -15,6 +15,7 @@ use efc_common::{Error, Kind, Result};
 use efc_proto::shared::{Seals, read_only};
 
 use super::counters::{Counters, Removal};
+use super::encryption::{Encryption, Secrets, tags_bytes};
 use super::index::{Found, Index, Record, index_bytes};
 use super::policy::Policy;
 use super::segment::{Share, Tier, slot_offset};
@@ -41,6 +42,8 @@ pub(super) struct Opener {
     pub(super) policy: Policy,
     pub(super) clock: Arc<Clock>,
     pub(super) counters: Arc<Counters>,
+    /// If disks are encrypted.
+    pub(super) secrets: Option<Arc<Secrets>>,
 }
 
 impl Opener {
@@ -95,6 +98,7 @@ impl Opener {
             data,
             whole: None,
             index,
+            encryption: None,
             share: None,
             clock,
             counters,
@@ -119,7 +123,13 @@ impl Opener {
             .context("fadvise")?;
         let data_bytes = data.metadata().context("stat cache data file")?.len();
         check_punch(&data, data_bytes)?;
-        let plan = self.plan(&found, data_bytes, quota.saturating_sub(reserve));
+        let secrets = self.secrets.as_ref().filter(|_| tier != Tier::Memory);
+        let tags = path.join("tags");
+        let encryption = secrets.map(|s| Encryption::open(&tags, s.clone())).transpose()?;
+        if encryption.is_none() && tags.exists() {
+            std::fs::remove_file(&tags).context("remove the tags of a cache that was encrypted")?;
+        }
+        let plan = self.plan(&found, data_bytes, quota.saturating_sub(reserve), encryption.is_some());
         if found.reset {
             tracing::warn!(tier = name, "cache index is of another format; the cache starts empty");
         }
@@ -128,21 +138,24 @@ impl Opener {
         self.counters.removed(tier, Removal::Ttl, plan.expired);
         self.counters.removed(tier, Removal::Capacity, plan.over_quota);
         mend(&data, &index, &plan).context("mend cache files")?;
+        encryption.as_ref().map_or(Ok(()), |e| e.truncate(plan.slots)).context("mend cache files")?;
         tracing::info!(
             tier = name,
             segments = plan.keep.len(),
             damaged = found.damaged.len(),
             expired = plan.expired,
             over_quota = plan.over_quota,
+            encryption_changed = plan.of_other_encryption,
             "cache tier opened"
         );
-        let slab = Slab::new(self.spec(tier, name, quota, reserve, data, Some(index)));
+        let spec = self.spec(tier, name, quota, reserve, data, Some(index));
+        let slab = Slab::new(SlabSpec { encryption, ..spec });
         slab.adopt(&plan.keep, plan.slots);
         Ok(slab)
     }
 
     /// Decides which records live on.
-    fn plan(&self, found: &Found, data_bytes: u64, quota: u64) -> Plan {
+    fn plan(&self, found: &Found, data_bytes: u64, quota: u64, encrypted: bool) -> Plan {
         let mut plan = Plan { dead: found.damaged.clone(), ..Plan::default() };
         let now = self.clock.now_ms();
         // Newest first, pinned before all: what does not fit the quota any more is the oldest.
@@ -150,10 +163,15 @@ impl Opener {
         live.sort_unstable_by_key(|(_, r)| (!r.pinned, std::cmp::Reverse(r.generation)));
         let mut seen: HashSet<SegmentKey> = HashSet::with_capacity(live.len());
         let slots_seen = live.iter().map(|(s, _)| *s as u64 + 1).max().unwrap_or(0);
-        let room = quota.saturating_sub(index_bytes(slots_seen + INDEX_SLACK_SLOTS));
+        let slots = slots_seen + INDEX_SLACK_SLOTS;
+        let beside = index_bytes(slots) + if encrypted { tags_bytes(slots) } else { 0 };
+        let room = quota.saturating_sub(beside);
         let mut used = 0;
         for (slot, r) in live {
             if slot_offset(slot) + r.len as u64 > data_bytes || !seen.insert(r.key) {
+                plan.dead.push(slot);
+            } else if r.encrypted != encrypted {
+                plan.of_other_encryption += 1;
                 plan.dead.push(slot);
             } else if !r.pinned && r.expires_ms != 0 && r.expires_ms <= now {
                 plan.expired += 1;
@@ -183,6 +201,8 @@ struct Plan {
     slots: u32,
     expired: u64,
     over_quota: u64,
+    /// Written before encryption was switched on or off.
+    of_other_encryption: u64,
 }
 
 /// Clears dead records, cuts the files after the last live slot, and punches every slot between that has no record: also the

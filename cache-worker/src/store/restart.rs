@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use super::suite::*;
 use super::*;
 
-const KEPT: [Place; 2] = [Place::Tmpfs, Place::Disk];
+const KEPT: [Place; 3] = [Place::Tmpfs, Place::Disk, Place::Encrypted];
 
 /// Keys that a reopened store serves; every one of them must be right.
 fn served(store: &Store, keys: std::ops::Range<u64>) -> Vec<u64> {
@@ -25,16 +25,16 @@ fn a_restart_is_warm_and_keeps_pins_and_times() {
     for place in KEPT {
         let dir = place.dir();
         let config = StoreConfig { ttl: Some(Duration::from_secs(600)), ..place.config(dir.path(), 64 << 20) };
-        let store = Store::open(config.clone()).expect("open");
+        let store = open(config.clone()).expect("open");
         for n in 0..300 {
-            insert_with(&store, n, InsertOptions { pinned: n == 5, ttl: None });
+            insert_with(&store, n, InsertOptions { pinned: n == 5, ttl: None, dataset: 0 });
         }
         store.pin(&key(6), true);
-        insert_with(&store, 300, InsertOptions { pinned: false, ttl: Some(Duration::from_nanos(1)) });
+        insert_with(&store, 300, InsertOptions { pinned: false, ttl: Some(Duration::from_nanos(1)), dataset: 0 });
         let before = served(&store, 0..300);
         let stats = store.stats().tiers[0].clone();
         drop(store);
-        let store = Store::open(config).expect("reopen");
+        let store = open(config).expect("reopen");
         let after = store.stats().tiers[0].clone();
         assert!(!store.get(&key(5)).expect("found").sendable(), "not verified since the start");
         assert_eq!(served(&store, 0..300), before, "{place:?}");
@@ -49,12 +49,12 @@ fn a_restart_is_warm_and_keeps_pins_and_times() {
 fn a_smaller_quota_keeps_the_newest_and_the_pinned() {
     for place in KEPT {
         let dir = place.dir();
-        let store = Store::open(place.config(dir.path(), 64 << 20)).expect("open");
+        let store = open(place.config(dir.path(), 64 << 20)).expect("open");
         for n in 0..200 {
-            insert_with(&store, n, InsertOptions { pinned: n == 0, ttl: None });
+            insert_with(&store, n, InsertOptions { pinned: n == 0, ttl: None, dataset: 0 });
         }
         drop(store);
-        let store = Store::open(place.config(dir.path(), 8 << 20)).expect("reopen");
+        let store = open(place.config(dir.path(), 8 << 20)).expect("reopen");
         let left = served(&store, 0..200);
         assert!(
             left.len() > 10 && left.contains(&0) && left.contains(&199) && !left.contains(&1),
@@ -70,7 +70,7 @@ fn a_smaller_quota_keeps_the_newest_and_the_pinned() {
 fn damaged_index_records_are_dropped_and_counted_and_the_rest_is_served() {
     for place in KEPT {
         let dir = place.dir();
-        let store = Store::open(place.config(dir.path(), 64 << 20)).expect("open");
+        let store = open(place.config(dir.path(), 64 << 20)).expect("open");
         for n in 0..100 {
             insert(&store, n);
         }
@@ -89,7 +89,7 @@ fn damaged_index_records_are_dropped_and_counted_and_the_rest_is_served() {
         index.read_exact_at(&mut moved, 4096 + 50 * 128).expect("read");
         index.write_all_at(&moved, 4096 + 60 * 128).expect("write");
         drop(index);
-        let store = Store::open(place.config(dir.path(), 64 << 20)).expect("reopen");
+        let store = open(place.config(dir.path(), 64 << 20)).expect("reopen");
         assert_eq!(store.stats().corrupt, 6, "{place:?}");
         let left = served(&store, 0..100);
         assert_eq!(left.len(), 94, "{place:?}");
@@ -100,7 +100,7 @@ fn damaged_index_records_are_dropped_and_counted_and_the_rest_is_served() {
         drop(store);
         // Nothing that can be called an index.
         std::fs::write(dir.path().join("index"), content(1, 100_000)).expect("write");
-        let store = Store::open(place.config(dir.path(), 64 << 20)).expect("reopen");
+        let store = open(place.config(dir.path(), 64 << 20)).expect("reopen");
         assert!(served(&store, 0..100).is_empty() && occupied(dir.path()) < 65_536, "{place:?}");
         assert!(matches!(insert(&store, 1), Inserted::Stored(s) if is_right(&s, 1)));
     }
@@ -110,15 +110,16 @@ fn damaged_index_records_are_dropped_and_counted_and_the_rest_is_served() {
 fn damaged_data_is_dropped_and_counted_and_the_rest_is_served() {
     for place in PLACES {
         let dir = place.dir();
-        let store = Store::open(place.config(dir.path(), 64 << 20)).expect("open");
+        let store = open(place.config(dir.path(), 64 << 20)).expect("open");
         for n in 0..100 {
             insert(&store, n);
         }
         for n in [7, 50, 99] {
             let s = store.get(&key(n)).expect("stored");
             let (file, offset) = s.file();
-            let last = [content(n, len_of(n))[len_of(n) - 1] ^ 1];
-            rustix::io::pwrite(file, &last, offset + s.len() as u64 - 1).expect("damage");
+            let (mut last, at) = ([0], offset + s.len() as u64 - 1);
+            rustix::io::pread(file, &mut last, at).expect("read");
+            rustix::io::pwrite(file, &[last[0] ^ 1], at).expect("damage");
         }
         for n in 0..100 {
             let s = store.get(&key(n)).expect("not noticed yet");
@@ -138,17 +139,17 @@ fn damaged_data_is_dropped_and_counted_and_the_rest_is_served() {
 fn a_data_file_that_was_cut_or_lost_is_not_believed() {
     for place in KEPT {
         let dir = place.dir();
-        let store = Store::open(place.config(dir.path(), 64 << 20)).expect("open");
+        let store = open(place.config(dir.path(), 64 << 20)).expect("open");
         for n in 0..40 {
             insert(&store, n);
         }
         drop(store);
         open_file(dir.path(), "data").set_len(20 * SEGMENT_BYTES as u64).expect("cut");
-        let store = Store::open(place.config(dir.path(), 64 << 20)).expect("reopen");
+        let store = open(place.config(dir.path(), 64 << 20)).expect("reopen");
         assert_eq!(served(&store, 0..40).len(), 20, "{place:?}");
         drop(store);
         std::fs::remove_file(dir.path().join("data")).expect("lose");
-        let store = Store::open(place.config(dir.path(), 64 << 20)).expect("reopen");
+        let store = open(place.config(dir.path(), 64 << 20)).expect("reopen");
         assert!(served(&store, 0..40).is_empty(), "{place:?}");
     }
 }
@@ -169,7 +170,7 @@ const CHILD_QUOTA: u64 = 24 << 20;
 
 /// What the child does until it is killed: inserts 300 keys round and round into room for about 160, and says how far it is.
 fn insert_forever(dir: &Path) {
-    let store = Store::open(Place::Disk.config(dir, CHILD_QUOTA)).expect("child opens");
+    let store = open(Place::Disk.config(dir, CHILD_QUOTA)).expect("child opens");
     for n in (0..300).cycle() {
         if n % 17 == 0 {
             store.remove(&key(n / 2));
@@ -199,7 +200,7 @@ fn kill_9_in_mid_insert_leaves_a_cache_that_opens_and_is_right() {
         assert_eq!(lines.take(150 + 61 * round).count(), 150 + 61 * round, "the child ended by itself");
         child.0.kill().expect("kill -9");
         child.0.wait().expect("reap");
-        let store = Store::open(Place::Disk.config(dir.path(), CHILD_QUOTA)).expect("reopen");
+        let store = open(Place::Disk.config(dir.path(), CHILD_QUOTA)).expect("reopen");
         let stats = store.stats();
         assert_eq!(stats.corrupt, 0, "round {round}");
         assert_eq!(served(&store, 0..300).len() as u64, stats.tiers[0].segments, "round {round}: a wrong byte");
@@ -237,7 +238,7 @@ impl Drop for Mounted {
 #[test]
 fn a_file_system_smaller_than_the_quota_costs_one_bypass_and_then_eviction() {
     let fs = Mounted::new(8 << 20);
-    let store = Store::open(Place::Disk.config(&fs.path().join("cache"), 64 << 20)).expect("open");
+    let store = open(Place::Disk.config(&fs.path().join("cache"), 64 << 20)).expect("open");
     let mut reasons = Vec::new();
     for n in 0..300 {
         // As a reader would: ask first, so that a later round is preferred to what nobody asks for.
@@ -260,7 +261,7 @@ fn a_full_file_system_is_ejected_and_memory_serves_on() {
     let fs = Mounted::new(8 << 20);
     let mut config = Place::Memfd.config(fs.path(), 16 << 20);
     config.disks = Place::Disk.config(&fs.path().join("cache"), 64 << 20).disks;
-    let store = Store::open(config.clone()).expect("open");
+    let store = open(config.clone()).expect("open");
     std::fs::write(fs.path().join("others"), content(1, 6 << 20)).expect("half");
     // The rest to the last page: the write that fails is the point.
     let rest = std::fs::write(fs.path().join("more"), content(1, 8 << 20));
@@ -275,14 +276,14 @@ fn a_full_file_system_is_ejected_and_memory_serves_on() {
     drop(store);
     std::fs::remove_dir_all(fs.path().join("cache")).expect("remove");
     std::fs::write(fs.path().join("more2"), content(1, 1 << 20)).expect_err("still full");
-    let store = Store::open(config).expect("a full disk is left out");
+    let store = open(config).expect("a full disk is left out");
     assert!(store.stats().tiers[1].ejected && matches!(insert(&store, 1), Inserted::Stored(_)));
 }
 
 #[test]
 fn configurations_that_cannot_work_are_refused_with_a_cure() {
     let dir = Place::Disk.dir();
-    let message = |config: StoreConfig| match Store::open(config) {
+    let message = |config: StoreConfig| match open(config) {
         Ok(_) => panic!("opened"),
         Err(e) => (e.kind(), e.to_string()),
     };
@@ -292,9 +293,9 @@ fn configurations_that_cannot_work_are_refused_with_a_cure() {
     std::fs::write(dir.path().join("file"), b"x").expect("write");
     let (_, text) = message(Place::Disk.config(&dir.path().join("file/below"), 8 << 20));
     assert!(text.contains("file/below"), "{text}");
-    let first = Store::open(Place::Disk.config(dir.path(), 8 << 20)).expect("open");
+    let first = open(Place::Disk.config(dir.path(), 8 << 20)).expect("open");
     let (kind, text) = message(Place::Disk.config(dir.path(), 8 << 20));
     assert!(kind == Kind::Busy && text.contains("another worker"), "{text}");
     drop(first);
-    assert!(Store::open(Place::Disk.config(dir.path(), 8 << 20)).is_ok());
+    assert!(open(Place::Disk.config(dir.path(), 8 << 20)).is_ok());
 }

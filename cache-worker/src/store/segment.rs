@@ -18,6 +18,7 @@ use efc_proto::data;
 use efc_proto::shared::Seals;
 use parking_lot::Mutex;
 
+use super::encryption::Encryption;
 use super::slab::Slab;
 use super::whole::WholeFile;
 
@@ -54,6 +55,7 @@ pub(super) struct Shared {
     /// Where the odd slots are, if not in `data`.
     pub(super) whole: Option<WholeFile>,
     pub(super) share: Option<Share>,
+    pub(super) encryption: Option<Encryption>,
     /// Slots whose last guard is gone and that are not punched yet. Taken after the slab's state lock, never before it.
     pub(super) freed: Mutex<Vec<Freed>>,
     /// Failures of the file system since the last success.
@@ -83,6 +85,8 @@ pub(super) struct Entry {
     pub(super) len: u32,
     /// The store's clock, milliseconds; 0 = never.
     pub(super) expires_ms: u64,
+    /// Id of the secret that encrypts it on disk. 0: none, or it was not known.
+    pub(super) secret: u32,
     sums: [u32; GRANULES_PER_SEGMENT],
     pub(super) pinned: AtomicBool,
     /// A disk entry that was hit before: the next hit may promote it.
@@ -103,6 +107,7 @@ pub(super) struct NewEntry<'a> {
     pub(super) slot: u32,
     pub(super) len: u32,
     pub(super) expires_ms: u64,
+    pub(super) secret: u32,
     pub(super) sums: &'a [u32],
     pub(super) pinned: bool,
     pub(super) verified: bool,
@@ -118,6 +123,7 @@ impl Entry {
             slot: n.slot,
             len: n.len,
             expires_ms: n.expires_ms,
+            secret: n.secret,
             sums,
             pinned: AtomicBool::new(n.pinned),
             hit_before: AtomicBool::new(false),
@@ -240,6 +246,12 @@ impl Segment {
             return Err(self.failed(io));
         }
         let mut bad = out.len() != wide.len();
+        if let Some(encryption) = &e.shared.encryption {
+            match encryption.open_granules(e.slot, e.secret, first, out) {
+                Ok(opened) => bad |= !opened,
+                Err(io) => return Err(self.failed(io)),
+            }
+        }
         for (chunk, want) in out.chunks(GRANULE_BYTES as usize).zip(&e.sums[first as usize..]) {
             bad |= crc32c(chunk) != *want;
         }

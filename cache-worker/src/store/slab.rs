@@ -22,6 +22,7 @@ use efc_common::id::{ContentId, SegmentKey};
 use parking_lot::Mutex;
 
 use super::counters::{Counters, Removal};
+use super::encryption::{Encryption, tags_bytes};
 use super::index::{Index, Record, index_bytes};
 use super::policy::{self, Candidate, Policy};
 use super::segment::{Entry, Freed, NewEntry, Share, Shared, Tier, slot_offset, sum_count};
@@ -35,6 +36,8 @@ mod room;
 pub(super) const SLOTS_MAX: u32 = (1 << 26) - 1;
 /// Failed reads and writes in a row after which a tier is taken out of use.
 const ERRORS_MAX: u32 = 8;
+/// Slots that are freed in one go.
+const RECLAIM_MAX: usize = 1024;
 /// Slots that are kept in reserve for growth of the index (or of the markers), so that a claim need not count its own record.
 pub(super) const INDEX_SLACK_SLOTS: u64 = 64;
 
@@ -49,6 +52,8 @@ pub(super) struct SlabSpec {
     pub(super) data: File,
     pub(super) whole: Option<WholeFile>,
     pub(super) index: Option<Index>,
+    /// If what is stored has to be encrypted.
+    pub(super) encryption: Option<Encryption>,
     /// What clients of this host need to read the tier by themselves.
     pub(super) share: Option<Share>,
     pub(super) clock: Arc<Clock>,
@@ -80,6 +85,8 @@ pub(super) struct PutRequest<'a> {
     pub(super) sums: &'a [u32],
     pub(super) pinned: bool,
     pub(super) expires_ms: u64,
+    /// See [`Entry::secret`].
+    pub(super) secret: u32,
     /// See [`Candidate::trial`].
     pub(super) trial: bool,
     /// [`Slab::admits`] has been asked already.
@@ -97,6 +104,7 @@ impl Slab {
                 data: spec.data,
                 whole: spec.whole,
                 share: spec.share,
+                encryption: spec.encryption,
                 freed: Mutex::new(Vec::new()),
                 errors: AtomicU32::new(0),
                 slab: weak.clone(),
@@ -127,6 +135,7 @@ impl Slab {
                 slot: *slot,
                 len: r.len,
                 expires_ms: r.expires_ms,
+                secret: r.secret,
                 sums: &r.sums[..sum_count(r.len)],
                 pinned: r.pinned,
                 verified: false,
@@ -145,7 +154,7 @@ impl Slab {
     /// last one. An entry past its time is removed and not found.
     pub(super) fn get(&self, key: &SegmentKey) -> Option<(Arc<Entry>, bool)> {
         let mut s = self.state.lock();
-        let entry = s.find(key)?.clone();
+        let entry = s.find(key).filter(|e| self.is_readable(e))?.clone();
         if !entry.pinned.load(Relaxed) {
             if entry.expires_ms != 0 && entry.expires_ms <= self.clock.now_ms() {
                 drop(entry);
@@ -159,9 +168,14 @@ impl Slab {
         Some((entry, false))
     }
 
+    /// Is its secret known? If not, its dataset was deleted, or the masters have not answered yet.
+    fn is_readable(&self, entry: &Entry) -> bool {
+        self.shared.encryption.as_ref().is_none_or(|e| e.secrets.has(entry.secret))
+    }
+
     /// Finds an entry without counting a hit.
     pub(super) fn peek(&self, key: &SegmentKey) -> Option<Arc<Entry>> {
-        self.state.lock().find(key).cloned()
+        self.state.lock().find(key).filter(|e| self.is_readable(e)).cloned()
     }
 
     /// A client read the segment in shared memory: a hit, if it is still there.
@@ -195,6 +209,10 @@ impl Slab {
         if self.ejected() {
             return Err(BypassReason::Ejected);
         }
+        let sealer = match &self.shared.encryption {
+            Some(e) => Some((e, e.secrets.get(r.secret).ok_or(BypassReason::NoSecret)?)),
+            None => None,
+        };
         let mut out = Vec::new();
         let claimed = self.claim(r, may_go, &mut out);
         self.counters.removed(self.shared.tier, Removal::Capacity, out.len() as u64);
@@ -207,7 +225,13 @@ impl Slab {
         }
         self.reclaim();
         let (slot, generation) = self.take_slot(r.len)?;
-        if let Err(e) = self.write(slot, generation, r) {
+        let written = match sealer {
+            Some((encryption, secret)) => {
+                encryption.seal(slot, &secret, r.pieces).and_then(|sealed| self.write(slot, generation, r, &[&sealed]))
+            }
+            None => self.write(slot, generation, r, r.pieces),
+        };
+        if let Err(e) = written {
             self.give_back(slot, r.len);
             self.io_error(&e);
             return Err(BypassReason::IoError);
@@ -220,7 +244,7 @@ impl Slab {
     /// counted by `seen`).
     pub(super) fn admits(&self, key: &SegmentKey, len: u32, fetched: bool) -> bool {
         let mut s = self.state.lock();
-        if self.ejected() || s.map.contains_key(key) {
+        if self.ejected() || s.find(key).is_some_and(|e| self.is_readable(e)) {
             return false;
         }
         let full = s.resident + cost(len) > self.resident_limit(&s);
@@ -246,8 +270,9 @@ impl Slab {
         Ok((s.free.take(whole), s.generation))
     }
 
-    fn write(&self, slot: u32, generation: u64, r: &PutRequest<'_>) -> std::io::Result<()> {
-        let mut slices: Vec<IoSlice<'_>> = r.pieces.iter().map(|p| IoSlice::new(p)).collect();
+    /// Writes `pieces`, the bytes of `r` as they are to lie there, and then the record.
+    fn write(&self, slot: u32, generation: u64, r: &PutRequest<'_>, pieces: &[&[u8]]) -> std::io::Result<()> {
+        let mut slices: Vec<IoSlice<'_>> = pieces.iter().map(|p| IoSlice::new(p)).collect();
         let mut rest = &mut slices[..];
         let mut at = slot_offset(slot);
         if let Some(whole) = self.shared.whole.as_ref().filter(|_| WholeFile::has(slot)) {
@@ -270,8 +295,9 @@ impl Slab {
         let Some(index) = &self.index else { return Ok(()) };
         let mut sums = [0; GRANULES_PER_SEGMENT];
         sums[..r.sums.len()].copy_from_slice(r.sums);
-        let (key, len, pinned, expires_ms) = (r.key, r.len, r.pinned, r.expires_ms);
-        index.write(slot, &Record { key, len, pinned, generation, expires_ms, sums })
+        let (key, len, pinned, expires_ms, secret) = (r.key, r.len, r.pinned, r.expires_ms, r.secret);
+        let encrypted = self.shared.encryption.is_some();
+        index.write(slot, &Record { key, len, pinned, encrypted, generation, expires_ms, secret, sums })
     }
 
     /// Lets a written slot be found.
@@ -281,6 +307,7 @@ impl Slab {
             slot,
             len: r.len,
             expires_ms: r.expires_ms,
+            secret: r.secret,
             sums: r.sums,
             pinned: r.pinned,
             verified: true,
@@ -306,10 +333,22 @@ impl Slab {
         self.reclaim();
     }
 
-    /// Clears, punches and frees the slots whose last guard is gone.
+    /// Frees all slots whose last guard is gone.
+    pub(super) fn reclaim_all(&self) {
+        while !self.shared.freed.lock().is_empty() {
+            self.reclaim();
+        }
+    }
+
+    /// Clears, punches and frees slots whose last guard is gone, the newest first. Only some of
+    /// them at a time: an insert that has evicted a few must not wait while millions are removed.
     pub(super) fn reclaim(&self) {
         let _one_at_a_time = self.reclaim.lock();
-        let freed = std::mem::take(&mut *self.shared.freed.lock());
+        let freed = {
+            let mut all = self.shared.freed.lock();
+            let rest = all.len().saturating_sub(RECLAIM_MAX);
+            all.split_off(rest)
+        };
         if freed.is_empty() || self.ejected() {
             return;
         }
@@ -338,6 +377,7 @@ impl Slab {
     /// What `slots` slots take beside their bytes.
     fn slot_bytes(&self, slots: u64) -> u64 {
         match (&self.index, &self.shared.whole) {
+            (Some(_), _) if self.shared.encryption.is_some() => index_bytes(slots) + tags_bytes(slots),
             (Some(_), _) => index_bytes(slots),
             (None, Some(_)) => slots * MARKER_BYTES,
             (None, None) => 0,
@@ -354,17 +394,22 @@ impl Slab {
         found
     }
 
-    /// Removes everything that is not pinned; how many entries went.
-    pub(super) fn evict_all(&self) -> u64 {
-        let mut s = self.state.lock();
-        let keys: Vec<SegmentKey> =
-            s.slots.iter().flatten().filter(|e| !e.pinned.load(Relaxed)).map(|e| e.key).collect();
-        let gone: Vec<_> = keys.iter().filter_map(|k| s.unlink(k)).collect();
-        drop(s);
-        let count = gone.len() as u64;
-        drop(gone);
+    /// Removes all entries that are to go; how many went. Others get their turn meanwhile.
+    pub(super) fn evict(&self, is_to_go: impl Fn(&Entry) -> bool) -> u64 {
+        let (mut count, mut from) = (0, 0);
+        loop {
+            let mut s = self.state.lock();
+            let end = s.slots.len().min(from + RECLAIM_MAX);
+            let Some(some) = s.slots.get(from..end).filter(|some| !some.is_empty()) else { break };
+            let keys: Vec<SegmentKey> = some.iter().flatten().filter(|e| is_to_go(e)).map(|e| e.key).collect();
+            let gone: Vec<_> = keys.iter().filter_map(|k| s.unlink(k)).collect();
+            drop(s);
+            count += gone.len() as u64;
+            from = end;
+            drop(gone);
+            self.reclaim();
+        }
         self.counters.removed(self.shared.tier, Removal::Asked, count);
-        self.reclaim();
         count
     }
 

@@ -16,9 +16,10 @@ pub(super) enum Place {
     Memfd,
     Tmpfs,
     Disk,
+    Encrypted,
 }
 
-pub(super) const PLACES: [Place; 3] = [Place::Memfd, Place::Tmpfs, Place::Disk];
+pub(super) const PLACES: [Place; 4] = [Place::Memfd, Place::Tmpfs, Place::Disk, Place::Encrypted];
 
 impl Place {
     /// A directory that goes away with its guard.
@@ -40,9 +41,24 @@ impl Place {
             Place::Tmpfs => {
                 StoreConfig { memory: Some(MemoryTier { quota_bytes, path: Some(path) }), ..Default::default() }
             }
-            Place::Disk => StoreConfig { disks: vec![DiskTier { path, quota_bytes }], ..Default::default() },
+            Place::Disk | Place::Encrypted => StoreConfig {
+                disks: vec![DiskTier { path, quota_bytes }],
+                encrypt: self == Place::Encrypted,
+                ..Default::default()
+            },
         }
     }
+}
+
+/// Opens a store that knows its secrets.
+pub(super) fn open(config: StoreConfig) -> Result<Arc<Store>> {
+    let store = Store::open(config)?;
+    assert_eq!(store.set_secrets(vec![(0, secret(0))]), store.encrypts());
+    Ok(store)
+}
+
+pub(super) fn secret(n: u8) -> Secret {
+    Secret::from_bytes(&[n; 32]).expect("a secret")
 }
 
 pub(super) fn key(n: u64) -> SegmentKey {
@@ -103,7 +119,7 @@ pub(super) fn occupied(dir: &Path) -> u64 {
 fn what_goes_in_comes_out() {
     for place in PLACES {
         let dir = place.dir();
-        let store = Store::open(place.config(dir.path(), 64 << 20)).expect("open");
+        let store = open(place.config(dir.path(), 64 << 20)).expect("open");
         assert!(store.get(&key(0)).is_none());
         for n in 0..50 {
             assert!(matches!(insert(&store, n), Inserted::Stored(s) if is_right(&s, n)), "{place:?} {n}");
@@ -121,7 +137,7 @@ fn what_goes_in_comes_out() {
             let (file, offset) = s.file();
             let mut raw = vec![0; want.len()];
             assert_eq!(rustix::io::pread(file, &mut raw[..], offset), Ok(want.len()));
-            assert_eq!(raw, want, "{place:?} {n}: the raw file");
+            assert_eq!(raw == want, place != Place::Encrypted, "{place:?} {n}: the raw file");
         }
         let stats = store.stats();
         assert_eq!((stats.tiers[0].segments, stats.hits, stats.misses), (50, 50, 1), "{place:?}");
@@ -141,7 +157,7 @@ fn what_goes_in_comes_out() {
 fn small_entries_cost_their_size_and_evicted_room_goes_back_to_the_file_system() {
     for place in [Place::Tmpfs, Place::Disk] {
         let dir = place.dir();
-        let store = Store::open(place.config(dir.path(), 16 << 20)).expect("open");
+        let store = open(place.config(dir.path(), 16 << 20)).expect("open");
         let small = content(1, 100);
         for n in 0..1000 {
             let done =
@@ -171,10 +187,10 @@ fn entries_expire_by_our_clock_unless_pinned() {
     for place in PLACES {
         let dir = place.dir();
         let config = StoreConfig { ttl: Some(Duration::from_secs(60)), ..place.config(dir.path(), 16 << 20) };
-        let store = Store::open(config).expect("open");
+        let store = open(config).expect("open");
         insert(&store, 1);
-        insert_with(&store, 2, InsertOptions { pinned: true, ttl: None });
-        insert_with(&store, 3, InsertOptions { pinned: false, ttl: Some(Duration::from_secs(600)) });
+        insert_with(&store, 2, InsertOptions { pinned: true, ttl: None, dataset: 0 });
+        insert_with(&store, 3, InsertOptions { pinned: false, ttl: Some(Duration::from_secs(600)), dataset: 0 });
         store.tiers.clock.ahead_ms.store(59_000, Relaxed);
         assert!((1..4).all(|n| store.get(&key(n)).is_some()), "{place:?}");
         store.tiers.clock.ahead_ms.store(61_000, Relaxed);
@@ -188,9 +204,9 @@ fn entries_expire_by_our_clock_unless_pinned() {
 fn pinned_entries_stay_and_are_listed() {
     for place in PLACES {
         let dir = place.dir();
-        let store = Store::open(place.config(dir.path(), 8 << 20)).expect("open");
+        let store = open(place.config(dir.path(), 8 << 20)).expect("open");
         for n in 0..8 {
-            insert_with(&store, n, InsertOptions { pinned: n % 2 == 0, ttl: None });
+            insert_with(&store, n, InsertOptions { pinned: n % 2 == 0, ttl: None, dataset: 0 });
         }
         assert!(store.pin(&key(1), true) && store.pin(&key(0), false) && !store.pin(&key(60), true));
         for n in 64..400 {
@@ -214,7 +230,7 @@ fn pinned_entries_stay_and_are_listed() {
 fn when_everything_is_pinned_or_held_inserts_are_bypassed() {
     for place in PLACES {
         let dir = place.dir();
-        let store = Store::open(place.config(dir.path(), 4 << 20)).expect("open");
+        let store = open(place.config(dir.path(), 4 << 20)).expect("open");
         let whole: Vec<u64> = (0..200).filter(|n| len_of(*n) == SEGMENT_BYTES as usize).collect();
         let mut held = Vec::new();
         for n in &whole[..30] {
@@ -231,11 +247,11 @@ fn when_everything_is_pinned_or_held_inserts_are_bypassed() {
         assert!(held.iter().all(|(n, s)| is_right(s, *n) && store.contains(&key(*n))), "{place:?}");
         held.clear();
         assert!(matches!(
-            insert_with(&store, whole[41], InsertOptions { pinned: true, ttl: None }),
+            insert_with(&store, whole[41], InsertOptions { pinned: true, ttl: None, dataset: 0 }),
             Inserted::Stored(_)
         ));
         for n in &whole[50..90] {
-            insert_with(&store, *n, InsertOptions { pinned: true, ttl: None });
+            insert_with(&store, *n, InsertOptions { pinned: true, ttl: None, dataset: 0 });
         }
         assert!(matches!(insert(&store, whole[100]), Inserted::Bypassed(BypassReason::Busy)), "{place:?}");
     }
@@ -245,7 +261,7 @@ fn when_everything_is_pinned_or_held_inserts_are_bypassed() {
 fn a_guard_outlives_eviction_and_its_room_is_counted_until_it_goes() {
     for place in PLACES {
         let dir = place.dir();
-        let store = Store::open(place.config(dir.path(), 8 << 20)).expect("open");
+        let store = open(place.config(dir.path(), 8 << 20)).expect("open");
         insert(&store, 3);
         let guard = store.get(&key(3)).expect("stored");
         let before = used(&store);
@@ -264,9 +280,10 @@ fn a_guard_outlives_eviction_and_its_room_is_counted_until_it_goes() {
 
 #[test]
 fn bytes_in_flight_in_a_socket_survive_the_reuse_of_their_slot() {
-    for place in PLACES {
+    // What is encrypted never leaves as it lies there.
+    for place in PLACES.into_iter().filter(|place| *place != Place::Encrypted) {
         let dir = place.dir();
-        let store = Store::open(place.config(dir.path(), 4 << 20)).expect("open");
+        let store = open(place.config(dir.path(), 4 << 20)).expect("open");
         let n = (0..).find(|n| len_of(*n) == SEGMENT_BYTES as usize).expect("a whole one");
         insert(&store, n);
         let (mut from, to) = std::os::unix::net::UnixStream::pair().expect("pair");
@@ -292,7 +309,7 @@ fn bytes_in_flight_in_a_socket_survive_the_reuse_of_their_slot() {
 fn readers_and_writers_at_once_see_only_right_bytes() {
     for place in PLACES {
         let dir = place.dir();
-        let store = Store::open(place.config(dir.path(), 8 << 20)).expect("open");
+        let store = open(place.config(dir.path(), 8 << 20)).expect("open");
         let hits = AtomicU64::new(0);
         std::thread::scope(|scope| {
             for t in 0..4u64 {
@@ -365,7 +382,7 @@ fn a_tier_takes_another_size_while_it_serves() {
         let dir = place.dir();
         let config = place.config(dir.path(), 16 << 20);
         let is_memory = config.memory.is_some();
-        let store = Store::open(config).expect("open");
+        let store = open(config).expect("open");
         let resize = |bytes: u64| store.resize(is_memory.then_some(bytes), (!is_memory).then_some(bytes));
         let kept = || (0..200).filter(|n| store.get(&key(*n)).is_some_and(|s| is_right(&s, *n))).count();
         (0..200).for_each(|n| drop(insert(&store, n)));
@@ -391,13 +408,13 @@ fn check_against_model(place: Place, policy: Policy, ops: Vec<Op>) -> std::resul
     let dir = place.dir();
     let config = StoreConfig { policy, ..place.config(dir.path(), quota) };
     let is_memory = config.memory.is_some();
-    let store = Store::open(config).expect("open");
+    let store = open(config).expect("open");
     // true = pinned, so it must be there.
     let mut model: HashMap<u64, bool> = HashMap::new();
     let mut held: Vec<(u64, Segment)> = Vec::new();
     for op in ops {
         match op {
-            Op::Insert(n, pinned) => match insert_with(&store, n, InsertOptions { pinned, ttl: None }) {
+            Op::Insert(n, pinned) => match insert_with(&store, n, InsertOptions { pinned, ttl: None, dataset: 0 }) {
                 Inserted::Stored(s) => {
                     prop_assert!(is_right(&s, n));
                     let was =
@@ -476,7 +493,7 @@ fn an_epoch_scan_over_four_times_the_quota_keeps_its_hit_rate() {
     println!("hit rate of passes 3 to 6 over 4 times the quota, 4 KiB segments, memfd (best possible: 0.25)");
     for policy in [Policy::ScanResistant, Policy::Arc, Policy::Lru] {
         let dir = Place::Memfd.dir();
-        let store = Store::open(StoreConfig { policy, ..Place::Memfd.config(dir.path(), 8 << 20) }).expect("open");
+        let store = open(StoreConfig { policy, ..Place::Memfd.config(dir.path(), 8 << 20) }).expect("open");
         let bytes = content(1, 4096);
         let sums = granule_sums(&bytes);
         let mut before = 0;
@@ -503,7 +520,7 @@ fn an_epoch_scan_over_four_times_the_quota_keeps_its_hit_rate() {
 #[test]
 fn a_failing_disk_is_bypassed_and_then_ejected_and_never_an_error() {
     let dir = Place::Disk.dir();
-    let store = Store::open(Place::Disk.config(dir.path(), 16 << 20)).expect("open");
+    let store = open(Place::Disk.config(dir.path(), 16 << 20)).expect("open");
     insert(&store, 1);
     let held = store.get(&key(1)).expect("stored");
     // Under the store's descriptor the file becomes one that cannot be written and reads as empty.

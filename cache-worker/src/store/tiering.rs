@@ -20,7 +20,7 @@ fn tier_of(store: &Store, n: u64) -> Option<Tier> {
 #[test]
 fn what_memory_takes_is_on_disk_soon_and_survives_the_process() {
     let dir = Place::Disk.dir();
-    let store = Store::open(two_tiers(dir.path(), 16 << 20, 128 << 20)).expect("open");
+    let store = open(two_tiers(dir.path(), 16 << 20, 128 << 20)).expect("open");
     for n in 0..200 {
         insert(&store, n);
         // The writer keeps up, as it does when the origin is slower than the disk.
@@ -34,7 +34,7 @@ fn what_memory_takes_is_on_disk_soon_and_survives_the_process() {
     assert!(stats.tiers.iter().all(|t| t.used_bytes <= t.capacity_bytes));
     assert!((0..200).all(|n| tier_of(&store, n).is_some()));
     drop(store);
-    let store = Store::open(two_tiers(dir.path(), 16 << 20, 128 << 20)).expect("reopen");
+    let store = open(two_tiers(dir.path(), 16 << 20, 128 << 20)).expect("reopen");
     assert!((0..200).all(|n| tier_of(&store, n) == Some(Tier::Disk(0))));
 }
 
@@ -42,7 +42,7 @@ fn what_memory_takes_is_on_disk_soon_and_survives_the_process() {
 fn a_disk_writer_that_is_behind_loses_nothing_and_memory_keeps_its_quota() {
     let dir = Place::Disk.dir();
     let config = two_tiers(dir.path(), 8 << 20, 256 << 20);
-    let store = Store::open(config.clone()).expect("open");
+    let store = open(config.clone()).expect("open");
     // About 70 MiB as fast as it goes, through 8 MiB of memory.
     for n in 0..400 {
         assert!(matches!(insert(&store, n), Inserted::Stored(s) if is_right(&s, n)), "{n}");
@@ -51,14 +51,14 @@ fn a_disk_writer_that_is_behind_loses_nothing_and_memory_keeps_its_quota() {
     store.flush();
     assert_eq!(store.stats().bypassed, 0, "{:?}", store.stats());
     drop(store);
-    let store = Store::open(config).expect("reopen");
+    let store = open(config).expect("reopen");
     assert_eq!((0..400).filter(|n| tier_of(&store, *n) != Some(Tier::Disk(0))).count(), 0);
 }
 
 #[test]
 fn a_burst_that_fits_memory_reaches_the_disk_in_the_end() {
     let dir = Place::Disk.dir();
-    let store = Store::open(two_tiers(dir.path(), 32 << 20, 64 << 20)).expect("open");
+    let store = open(two_tiers(dir.path(), 32 << 20, 64 << 20)).expect("open");
     // About 20 MiB at once; the queue holds 4 MiB.
     (0..110).for_each(|n| assert!(matches!(insert(&store, n), Inserted::Stored(_))));
     store.flush();
@@ -70,12 +70,12 @@ fn a_burst_that_fits_memory_reaches_the_disk_in_the_end() {
 fn a_disk_entry_comes_up_on_its_second_hit() {
     let dir = Place::Disk.dir();
     let config = two_tiers(dir.path(), 16 << 20, 64 << 20);
-    let store = Store::open(config.clone()).expect("open");
+    let store = open(config.clone()).expect("open");
     insert(&store, 1);
     insert(&store, 2);
     store.flush();
     drop(store);
-    let store = Store::open(config).expect("reopen");
+    let store = open(config).expect("reopen");
     let on_disk = Some(Tier::Disk(0));
     assert_eq!((tier_of(&store, 1), tier_of(&store, 2)), (on_disk, on_disk));
     store.flush();
@@ -89,7 +89,7 @@ fn a_disk_entry_comes_up_on_its_second_hit() {
 #[test]
 fn a_scan_over_the_disk_does_not_churn_memory() {
     let dir = Place::Disk.dir();
-    let store = Store::open(two_tiers(dir.path(), 8 << 20, 128 << 20)).expect("open");
+    let store = open(two_tiers(dir.path(), 8 << 20, 128 << 20)).expect("open");
     let bytes = content(1, 16 << 10);
     let sums = efc_common::checksum::granule_sums(&bytes);
     let pass = || {
@@ -121,7 +121,7 @@ fn a_scan_over_the_disk_does_not_churn_memory() {
 #[test]
 fn a_full_disk_does_not_take_what_it_would_throw_out_again() {
     let dir = Place::Disk.dir();
-    let store = Store::open(Place::Disk.config(dir.path(), 8 << 20)).expect("open");
+    let store = open(Place::Disk.config(dir.path(), 8 << 20)).expect("open");
     let whole: Vec<u64> = (0..2000).filter(|n| len_of(*n) == SEGMENT_BYTES as usize).take(120).collect();
     for _ in 0..3 {
         for n in &whole {
@@ -138,7 +138,7 @@ fn a_full_disk_does_not_take_what_it_would_throw_out_again() {
 #[test]
 fn removed_keys_do_not_come_back_from_the_writer() {
     let dir = Place::Disk.dir();
-    let store = Store::open(two_tiers(dir.path(), 32 << 20, 64 << 20)).expect("open");
+    let store = open(two_tiers(dir.path(), 32 << 20, 64 << 20)).expect("open");
     for round in 0..20 {
         for n in 0..8 {
             insert(&store, n);
@@ -158,10 +158,13 @@ fn removed_keys_do_not_come_back_from_the_writer() {
 #[test]
 fn pins_live_on_disk_when_there_is_one() {
     let dir = Place::Disk.dir();
-    let store = Store::open(two_tiers(dir.path(), 4 << 20, 64 << 20)).expect("open");
+    let store = open(two_tiers(dir.path(), 4 << 20, 64 << 20)).expect("open");
     for n in 0..60 {
         assert!(
-            matches!(insert_with(&store, n, InsertOptions { pinned: true, ttl: None }), Inserted::Stored(_)),
+            matches!(
+                insert_with(&store, n, InsertOptions { pinned: true, ttl: None, dataset: 0 }),
+                Inserted::Stored(_)
+            ),
             "{n}"
         );
     }
@@ -179,7 +182,7 @@ fn keys_are_shared_out_over_disks_by_quota_and_one_dead_disk_is_only_its_part() 
     let (a, b) = (Place::Disk.dir(), Place::Disk.dir());
     let mut config = Place::Disk.config(a.path(), 64 << 20);
     config.disks.extend(Place::Disk.config(b.path(), 32 << 20).disks);
-    let store = Store::open(config.clone()).expect("open");
+    let store = open(config.clone()).expect("open");
     for n in 0..200 {
         insert(&store, n);
     }
@@ -189,7 +192,7 @@ fn keys_are_shared_out_over_disks_by_quota_and_one_dead_disk_is_only_its_part() 
     // A file where the second disk's directory should be readable: an index that is a directory cannot be opened.
     std::fs::remove_file(b.path().join("index")).expect("remove");
     std::os::unix::fs::symlink("index", b.path().join("index")).expect("a link to itself");
-    let store = Store::open(config).expect("opens without it");
+    let store = open(config).expect("opens without it");
     let stats = store.stats();
     assert!(!stats.tiers[0].ejected && stats.tiers[1].ejected && stats.tiers[0].segments == parts[0], "{stats:?}");
     for n in 0..200 {
@@ -209,6 +212,7 @@ fn the_table_takes_at_most_256_bytes_a_segment() {
             whole: None,
             data: tempfile::tempfile().expect("file"),
             index: None,
+            encryption: None,
             share: None,
             clock: Arc::new(Clock::new()),
             counters: Arc::new(Counters::new()),
@@ -218,6 +222,8 @@ fn the_table_takes_at_most_256_bytes_a_segment() {
             key: key(n as u64),
             len: SEGMENT_BYTES,
             pinned: false,
+            encrypted: false,
+            secret: 0,
             generation: n as u64,
             expires_ms: 0,
             sums: [n; 16],

@@ -308,6 +308,7 @@ impl State {
             sums: entry.sums(),
             pinned: !promote && entry.pinned.load(Relaxed),
             expires_ms: entry.expires_ms,
+            secret: entry.secret,
             trial: false,
             admitted: true,
         };

@@ -356,7 +356,7 @@ async fn a_dataset_says_how_its_data_is_kept() {
     let file = origin.put("f", "1", pattern(11, MIB as usize));
     let worker = start(config("w", memory(64 << 20)), &origin).await;
     let with = |cache| peers_with(vec![member("w0", worker.addr())], PeersOptions { cache, ..options() });
-    let brief = with(CachePolicy { ttl: Some(Duration::from_millis(300)), pin: false });
+    let brief = with(CachePolicy { ttl: Some(Duration::from_millis(300)), pin: false, ..Default::default() });
     let began = Instant::now();
     read(&brief, &file, 0..MIB).await.expect("read");
     read(&brief, &file, 0..MIB).await.expect("again");
@@ -365,7 +365,7 @@ async fn a_dataset_says_how_its_data_is_kept() {
     let before = origin.read_count();
     read(&brief, &file, 0..MIB).await.expect("after its time");
     assert_eq!(origin.read_count(), before + 1);
-    let pinned = with(CachePolicy { ttl: None, pin: true });
+    let pinned = with(CachePolicy { ttl: None, pin: true, ..Default::default() });
     let other = origin.put("g", "1", pattern(12, MIB as usize));
     read(&pinned, &other, 0..MIB).await.expect("read");
     let stats = pinned.evict_all().await;

@@ -3,11 +3,11 @@
 use crate::context::Context;
 use crate::pki::{Datasets, life};
 use clap::Subcommand;
-use efc_common::Result;
-use efc_trust::Role;
+use efc_common::{Error, Kind, Result};
 use efc_trust::authority::{Certificate, NewKey};
+use efc_trust::{Role, Trust};
 use serde::Serialize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const CREATE_EXAMPLE: &str = "\
@@ -21,6 +21,12 @@ Example:
   export EFC_TOKEN=efc1:...
   efc token use w3 --to /etc/efc/pki --master m1:7480
   efc worker --pki /etc/efc/pki --master m1:7480 --listen 0.0.0.0:7100";
+
+const RENEW_EXAMPLE: &str = "\
+Example: efc token renew /etc/efc/pki/worker --master m1:7480
+
+Run it from time to time, for example once a month by a timer. Processes notice that the files have changed. The masters need
+their authority for this (`efc master --authority DIR`).";
 
 /// `efc token`.
 #[derive(Debug, Subcommand)]
@@ -52,6 +58,15 @@ pub(crate) enum TokenCommand {
         #[arg(long = "for", value_name = "TIME", default_value = "365d", value_parser = life)]
         life: Duration,
     },
+    /// Replace a certificate that is still valid by one like it
+    #[command(after_help = RENEW_EXAMPLE)]
+    Renew {
+        /// The directory with ca.crt, tls.crt and tls.key
+        directory: PathBuf,
+        /// How long the new one is valid
+        #[arg(long = "for", value_name = "TIME", default_value = "365d", value_parser = life)]
+        life: Duration,
+    },
 }
 
 /// JSON of `efc token create`.
@@ -73,11 +88,30 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<()> 
         TokenCommand::Use { name, token, to, life } => {
             // It is a certificate itself, so it serves until the masters have made the other one.
             Certificate::of_token(&token)?.write(&to)?;
-            let key = NewKey::new()?;
-            let made = context.master_with(&to)?.certify(None, &name, life, key.public()).await?;
-            key.with(made.0, made.1).write(&to)?;
+            ask_for_new(context, &to, &name, life).await?.write(&to)?;
             println!("{} has a certificate for {name}. Give it with --pki.", to.display());
             Ok(())
         }
+        TokenCommand::Renew { directory, life } => {
+            let own = Trust::load(&directory)?.own().map(|own| own.name.clone()).unwrap_or_default();
+            let new = ask_for_new(context, &directory, &own, life).await?;
+            let before = Certificate::read(&directory)?;
+            if !before.believes(&new.authority) {
+                let text = "the masters have another authority than this certificate believes, so nobody would believe \
+                            the new one: give them the present authority, and start them again";
+                return Err(Error::new(Kind::Invalid, text).with("directory", directory.display()));
+            }
+            // Whom the holder believes is not for a timer to change.
+            Certificate { authority: before.authority, ..new }.write(&directory)?;
+            println!("{} has a new certificate for {own}.", directory.display());
+            Ok(())
+        }
     }
+}
+
+/// Has the masters make a certificate like the one in `dir`.
+async fn ask_for_new(context: &Context, dir: &Path, name: &str, life: Duration) -> Result<Certificate> {
+    let key = NewKey::new()?;
+    let (authority, certificate) = context.master_with(dir)?.certify(None, name, life, key.public()).await?;
+    Ok(key.with(authority, certificate))
 }

@@ -93,7 +93,7 @@ impl Origin {
     ) -> Result<Arc<Origin>> {
         let spec = source_of(&dataset.name, mount)?;
         let consistency: Consistency = dataset.consistency.parse()?;
-        let cache = cache_policy(dataset.cache);
+        let cache = cache_policy(dataset);
         let id = spec.id();
         let (backend, peers) = connect(cluster, ring, spec, None, cache).await?;
         Ok(Arc::new(Origin {

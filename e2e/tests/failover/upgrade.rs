@@ -82,10 +82,15 @@ fn upgrades_are_a_pause_for_writers() {
         assert_eq!(exe, Path::new(&copies[n % 2]));
         longest = longest.max(event["pause_ms"].as_u64().expect("pause"));
     }
-    // A process that dies is replaced by what serves now, and a signal asks for the same program once more.
+    // A process that dies is replaced by the program that has served, whatever lies in its place by
+    // now. A signal asks for what lies there.
+    let (path, aside) = (Path::new(&copies[(rounds - 1) % 2]), dir.path().join("aside"));
+    std::fs::rename(path, &aside).expect("rename");
+    script(path.parent().expect("a directory"), "efc", "exit 1");
     load.kill(&r.mount);
     let exe = || std::fs::read_link(format!("/proc/{}/exe", r.mount.pid())).expect("exe");
-    assert_eq!(exe(), Path::new(&copies[(rounds - 1) % 2]));
+    assert_eq!(exe(), aside);
+    std::fs::rename(&aside, path).expect("rename");
     let pid = r.mount.pid();
     kill(Pid::from_raw(r.mount.started() as i32), Signal::SIGUSR2).expect("signal");
     wait_for("another process", PATIENCE, || Ok(r.mount.pid() != pid)).expect("upgraded");
@@ -123,8 +128,8 @@ fn an_upgrade_to_a_broken_program_leaves_the_old_one_serving() {
         let agreed = serde_json::json!({"journal": journal, "init": init, "read_write": true, "strict": true});
         serde_json::json!({"version": "9", "agreed": agreed}).to_string()
     };
-    let newest = *efc_fuse::journal::FORMATS.end();
-    let (ours, other) = (says(newest), says(newest + 1));
+    let ours = efc_fuse::journal::FORMAT;
+    let (ours, other) = (says(ours), says(ours + 1));
     // Refused before the old process has done anything: it ends at once, hangs, is of another format, is none.
     for (name, text, why) in [
         ("ends", "echo no such thing >&2; exit 3", "no such thing"),

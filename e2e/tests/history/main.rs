@@ -1,6 +1,9 @@
-//! Two mounts in network namespaces of their own do random things to a few files and directories; everything is recorded, and checked to be linearizable
-//! (`check`), while masters are killed and mounts are cut off from them. `EFC_E2E_LONG=1`: a million operations, a leader killed every 20 s;
-//! `EFC_E2E_OPERATIONS=N`: so many; `EFC_SEED=N`: what each thread does.
+//! Two mounts in network namespaces of their own do random things to a few files and directories.
+//! Everything is recorded, and checked to be linearizable (`check`). Meanwhile masters are killed,
+//! all certificates are replaced, and mounts are cut off from the masters.
+//!
+//! `EFC_E2E_LONG=1`: a million operations, and a leader killed every 20 s.
+//! `EFC_E2E_OPERATIONS=N`: so many operations. `EFC_SEED=N`: what each thread does.
 
 mod check;
 mod work;
@@ -57,6 +60,13 @@ impl Scene {
         true
     }
 
+    /// Replaces the authority and all certificates, if there are any.
+    fn replace_certificates(&self) {
+        if let Some(pki) = &self.cluster.pki {
+            pki.replace_authority(|_| Ok(())).expect("other certificates");
+        }
+    }
+
     /// Cuts one mount off the masters for longer than its leases live.
     fn cut_off(&self, node: usize) {
         if let Some(lan) = &self.lan {
@@ -77,6 +87,8 @@ fn run(mut scene: Scene, source: &str, options: &[&str], env: &[(&str, &str)], s
         if last.elapsed() < every {
             continue;
         }
+        // Whoever has to connect again needs the new ones.
+        scene.replace_certificates();
         // The second fault, and then every tenth.
         if scene.lan.is_some() && kills % 10 == 1 && cuts * 10 < kills {
             scene.cut_off(cuts % 2);

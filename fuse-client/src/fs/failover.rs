@@ -7,7 +7,7 @@
 use super::open::Parked;
 use super::removed::remove_parked;
 use super::{EfcFs, Shared};
-use crate::journal::{self, Journal, Snapshot};
+use crate::journal::{Journal, Snapshot};
 use crate::kernel::{Caller, Outcomes, Resent};
 use crate::lease::Succession;
 use crate::lock::LocksLeft;
@@ -151,15 +151,9 @@ impl EfcFs {
         Once { unique: ctx.unique, before: before.map(|text| state::Attempt::decode(text).unwrap_or_default()) }
     }
 
-    /// Everything that is known now is there for a successor, which reads this format of the journal. Nothing is answered any more.
-    pub fn write_down_for(&self, format: u32) {
-        let Some(failover) = &self.shared.parts.failover else { return };
+    /// Everything that is known now is there for a successor. Nothing is answered any more.
+    pub fn write_down(&self) {
         self.shared.write_down();
-        if format != *journal::FORMATS.end()
-            && let Err(e) = failover.journal.renew_in(format, || self.shared.snapshot())
-        {
-            error!(error = %e, format, "the journal cannot be written as the other program reads it; that will not take over");
-        }
     }
 
     /// Takes up what the predecessor was doing and had open. To be called before the kernel's requests are read.
@@ -245,9 +239,13 @@ impl Shared {
         let (handles, parked) = self.files.checkpoint();
         let locks = self.beliefs.as_ref().map(|b| b.leases.locks().checkpoint()).unwrap_or_default();
         let tree = self.parts.failover.as_ref().and_then(|f| f.drafts.as_ref());
-        let (drafts, owner) = tree.map(|t| (t.checkpoint(), t.owner())).unwrap_or_default();
         let Snapshot { whole, nodes } = self.parts.namespace.snapshot();
-        Snapshot { whole: state::Checkpoint { handles, parked, locks, drafts, owner, ..whole }, nodes }
+        let whole = state::Checkpoint { handles, parked, locks, ..whole };
+        let whole = match tree {
+            Some(tree) => tree.checkpoint(whole),
+            None => whole,
+        };
+        Snapshot { whole, nodes }
     }
 
     /// What the kernel is about to be told is kept for a successor.

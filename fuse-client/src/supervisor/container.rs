@@ -15,12 +15,14 @@ use super::sidecar::{self, VOLUME};
 use super::{block, node, said, signals};
 use crate::cli::MountArgs;
 use crate::cli::mount::Report;
+use crate::control::run_dir;
 use crate::embedded::default_data_dir;
 use crate::kernel::{self, Mount};
-use crate::options::{MountOptions, escaped};
+use crate::options::{MountOptions, all_but, escaped};
 use crate::shared::Place;
 use efc_common::cli::LogArgs;
 use efc_common::{Error, Kind, Result};
+use efc_trust::authority::Followed;
 use nix::mount::{MsFlags, mount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
@@ -83,8 +85,12 @@ pub(crate) fn run(
             place.wait()?
         }
     };
+    let certificate = Copied::of(options, &place)?;
     if !is_alive(&place) {
-        start(args, options, &place, service)?;
+        start(args, options, &place, service, certificate.as_ref()).inspect_err(|_| {
+            // Nobody would clear it away.
+            let _ = std::fs::remove_dir_all(place.certificate());
+        })?;
     }
     // Before there is another thread: it would get them.
     block(&[Signal::SIGTERM, Signal::SIGINT])?;
@@ -92,7 +98,7 @@ pub(crate) fn run(
         Arc::new(Binding { target: args.mountpoint.clone(), kept: place.mountpoint(), ends: Mutex::default() });
     let bound = binding.clone();
     std::thread::Builder::new().name("efc-bind".into()).spawn(move || {
-        if let Err(e) = bound.keep(ready) {
+        if let Err(e) = bound.keep(ready, certificate) {
             // The container is started again, and its log is where people look.
             eprintln!("efc: {e}");
             std::process::exit(e.kind().exit_code().into());
@@ -109,7 +115,36 @@ fn is_alive(place: &Place) -> bool {
     asked.is_ok_and(|said| !said.is_err_and(|e| e.is(Kind::Unavailable)))
 }
 
-fn start(args: &MountArgs, options: &MountOptions, place: &Place, service: &Path) -> Result<()> {
+/// The certificate of this container, where the service finds it as well.
+struct Copied {
+    own: Followed,
+    to: PathBuf,
+}
+
+impl Copied {
+    /// None if there is no certificate, or the service sees it where it is.
+    fn of(options: &MountOptions, place: &Place) -> Result<Option<Copied>> {
+        let Some(dir) = options.trust.pki.as_ref().filter(|dir| !dir.starts_with(run_dir())) else { return Ok(None) };
+        let copied = Copied { own: Followed::new(dir)?, to: place.certificate() };
+        copied.own.last().write(&copied.to)?;
+        Ok(Some(copied))
+    }
+
+    fn renew(&mut self) {
+        let to = &self.to;
+        if let Err(e) = self.own.follow(|new| new.write(to)) {
+            warn!(error = %e, "the mount keeps its certificate");
+        }
+    }
+}
+
+fn start(
+    args: &MountArgs,
+    options: &MountOptions,
+    place: &Place,
+    service: &Path,
+    certificate: Option<&Copied>,
+) -> Result<()> {
     let mountpoint = place.mountpoint();
     if Mount::existing(&mountpoint).is_err() {
         std::fs::create_dir_all(&mountpoint).map_err(|e| Error::from(e).with("path", mountpoint.display()))?;
@@ -120,7 +155,13 @@ fn start(args: &MountArgs, options: &MountOptions, place: &Place, service: &Path
         all.push(format!("data_dir={}", escaped(&default_data_dir(&args.mountpoint).to_string_lossy())));
     }
     all.push(format!("known_as={}", escaped(&args.mountpoint.to_string_lossy())));
-    all.extend(args.options.iter().cloned());
+    match certificate {
+        None => all.extend(args.options.iter().cloned()),
+        Some(copied) => {
+            all.extend(all_but(&args.options, "pki"));
+            all.push(format!("pki={}", escaped(&copied.to.to_string_lossy())));
+        }
+    }
     all.push(format!("sidecar={}", escaped(&socket(&mountpoint).to_string_lossy())));
     let log = LogArgs { log_file: None, ..args.log.clone() };
     let args = MountArgs { mountpoint, options: all, foreground: false, memory_limit: None, log, ..args.clone() };
@@ -140,7 +181,7 @@ struct Binding {
 impl Binding {
     /// Binds it as soon as it answers, and again when somebody has unmounted it, until
     /// [`Binding::end`].
-    fn keep(&self, ready: impl FnOnce()) -> Result<()> {
+    fn keep(&self, ready: impl FnOnce(), mut certificate: Option<Copied>) -> Result<()> {
         Mount::existing(&self.kept)?.answers(ANSWER_DEADLINE)?;
         let mut ready = Some(ready);
         for look in 1_u32.. {
@@ -160,11 +201,13 @@ impl Binding {
             if let Some(ready) = ready.take() {
                 ready();
             }
-            if look % LOOKS == 0
-                && let Err(e) = Mount::existing(&self.kept)?.answers(DEATH_PATIENCE)
-                && e.is(Kind::Unavailable)
-            {
-                return Err(e);
+            if look % LOOKS == 0 {
+                certificate.iter_mut().for_each(Copied::renew);
+                if let Err(e) = Mount::existing(&self.kept)?.answers(DEATH_PATIENCE)
+                    && e.is(Kind::Unavailable)
+                {
+                    return Err(e);
+                }
             }
             std::thread::sleep(Duration::from_millis(TICK_MS.into()));
         }

@@ -247,7 +247,8 @@ impl Held {
         let kept = self.kept.lock();
         let text = "the supervisor was gone; another holds the mount";
         self.past.lock().remember(Event::new("supervisor", std::process::id(), Duration::ZERO, text, 0));
-        let (child, line) = start(&program::to_start(), self.options.lock().iter(), Some(std::process::id()))?;
+        // The two have to understand each other, so both are this version.
+        let (child, line) = start(Path::new(program::RUNNING), self.options.lock().iter(), Some(std::process::id()))?;
         tell_all(&line, &kept, &self.past.lock(), None)?;
         line.send(&Message::Ready, None)?;
         *self.line.lock() = Arc::new(line);

@@ -34,7 +34,8 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 use spawn::{Spawned, clear_orphans_away, spawn};
 use std::collections::BTreeMap;
-use std::os::fd::{AsFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::fs::File;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tracing::{debug, error, info, warn};
@@ -136,8 +137,12 @@ struct Supervisor {
     mountpoint: PathBuf,
     /// A mount process that is there already.
     found: Option<(u32, Line)>,
-    /// What serves the mount.
+    /// Where the program is that serves the mount. Another version may have replaced the file
+    /// since.
     program: PathBuf,
+    /// The program itself. After a crash it is started again, because another version may write
+    /// down the state of a mount in another way.
+    running: Option<File>,
     /// Options that came after the mount's own.
     options: Vec<String>,
     /// What is to be tried next, or is being tried.
@@ -177,6 +182,7 @@ impl Supervisor {
             mountpoint: args.mountpoint.clone(),
             found,
             program,
+            running: None,
             options: Vec::new(),
             trial: None,
             past: Past::default(),
@@ -314,6 +320,8 @@ impl Supervisor {
 
     /// Process `pid` serves. What is to be remembered of that.
     fn serves(&mut self, pid: u32) -> Option<Event> {
+        // If it has ended already, the file it was started from has to do.
+        self.running = File::open(format!("/proc/{pid}/exe")).ok().or(self.running.take());
         let pause = self.idle_since.take().map_or(Duration::ZERO, |t| t.elapsed());
         let (what, text, upgrade) = match (self.trial.take(), self.lost.take()) {
             (Some(trial), _) => {
@@ -482,7 +490,12 @@ impl Supervisor {
     /// Starts a mount process and gives it everything that is kept.
     fn start(&self) -> Result<(Spawned, Line)> {
         let trial = self.trial.as_ref();
-        let program = trial.map_or(&*self.program, |t| Path::new(&t.program));
+        let running = self.running.as_ref().map(|f| format!("/proc/{}/fd/{}", std::process::id(), f.as_raw_fd()));
+        let program = match (trial, &running) {
+            (Some(trial), _) => Path::new(&trial.program),
+            (None, Some(running)) => Path::new(running),
+            (None, None) => &self.program,
+        };
         let options = self.options.iter().chain(trial.iter().flat_map(|t| &t.options));
         let (child, line) = start(program, options, None)?;
         if let Err(e) = tell_all(&line, &self.kept, &self.past, None) {

@@ -31,6 +31,7 @@ mod paths;
 mod places;
 mod rename;
 mod room;
+mod staged_file;
 mod staging;
 mod stream;
 #[cfg(test)]
@@ -216,20 +217,21 @@ impl ObjectTree {
         }
     }
 
-    /// Everything that is written down.
-    pub fn checkpoint(&self) -> Vec<state::Draft> {
-        self.core.space.kept().map(|kept| kept.checkpoint()).unwrap_or_default()
+    /// Adds to `state` what a successor has to know of this tree.
+    pub fn checkpoint(&self, state: state::Checkpoint) -> state::Checkpoint {
+        let space = &self.core.space;
+        state::Checkpoint {
+            drafts: space.kept().map(|kept| kept.checkpoint()).unwrap_or_default(),
+            owner: self.core.owner,
+            staging_secret: Bytes::copy_from_slice(space.secret().bytes()),
+            ..state
+        }
     }
 
     /// Directories that this mount has changed at the store since the last call, except those that
     /// changed within the last `quiet`. True means that everything below changed too.
     pub fn take_changed(&self, quiet: Duration) -> Vec<(Bytes, bool)> {
         self.core.names.take_untold(quiet)
-    }
-
-    /// The mount's number, through all its processes.
-    pub fn owner(&self) -> u64 {
-        self.core.owner
     }
 
     /// Where files are staged.

@@ -12,8 +12,11 @@
 //! What was written last, in order, is also kept as it came, as long as memory is not scarce: who uploads behind the writer sends these very bytes.
 
 use super::kept::Kept;
+use super::staged_file::{StagedFile, read_whole, zero_file};
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result};
+use efc_proto::state;
+use efc_trust::at_rest::Secret;
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use std::collections::{HashSet, VecDeque};
@@ -38,6 +41,8 @@ const FULL_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Space {
     dir: PathBuf,
+    /// Encrypts what is in files, through all processes of the mount.
+    secret: Secret,
     memory: Quota,
     disk: Quota,
     slots: Slots,
@@ -124,21 +129,30 @@ impl Space {
     /// # Errors
     /// Want of memory or descriptors.
     pub fn new(dir: PathBuf, memory: u64, disk: u64) -> Result<Arc<Space>> {
-        Ok(Arc::new(Space::with(dir, memory, disk, Slots::new()?)))
+        Ok(Arc::new(Space::with(dir, memory, disk, Slots::new()?, Secret::random())))
     }
 
-    /// The same, with the memory of a predecessor, of which the slots `used` hold something.
+    /// The same, with the memory of a predecessor, and with what it wrote down.
     ///
     /// # Errors
     /// When it is none.
-    pub fn inherited(dir: PathBuf, memory: u64, disk: u64, file: File, used: &HashSet<u32>) -> Result<Arc<Space>> {
-        Ok(Arc::new(Space::with(dir, memory, disk, Slots::inherited(file, used)?)))
+    pub fn inherited(
+        dir: PathBuf,
+        memory: u64,
+        disk: u64,
+        file: File,
+        state: &state::Checkpoint,
+    ) -> Result<Arc<Space>> {
+        let used = state.drafts.iter().filter_map(|d| d.slot).collect();
+        let secret = Secret::from_bytes(&state.staging_secret)?;
+        Ok(Arc::new(Space::with(dir, memory, disk, Slots::inherited(file, &used)?, secret)))
     }
 
-    fn with(dir: PathBuf, memory: u64, disk: u64, slots: Slots) -> Space {
+    fn with(dir: PathBuf, memory: u64, disk: u64, slots: Slots, secret: Secret) -> Space {
         let quota = |total| Quota { used: AtomicU64::new(0), total: AtomicU64::new(total) };
         Space {
             dir,
+            secret,
             memory: quota(memory),
             disk: quota(disk),
             slots,
@@ -158,6 +172,11 @@ impl Space {
     /// Changes when there is more room than before.
     pub(super) fn freed(&self) -> watch::Receiver<()> {
         self.freed.subscribe()
+    }
+
+    /// What a successor needs to read the files.
+    pub fn secret(&self) -> &Secret {
+        &self.secret
     }
 
     /// The memory, for a successor.
@@ -186,10 +205,12 @@ impl Space {
         self.full.lock().is_some_and(|at| at.elapsed() < FULL_PAUSE)
     }
 
-    /// A file without a name.
-    fn file(&self, in_memory: bool) -> Result<File> {
+    /// A file without a name, to stage the file of this number.
+    fn file(&self, in_memory: bool, number: u64) -> Result<StagedFile> {
+        let encrypted = |file| StagedFile::new(file, &self.secret, number);
         if in_memory {
-            return Ok(memfd_create("efc-draft", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?.into());
+            let file = memfd_create("efc-draft", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?;
+            return Ok(encrypted(file.into()));
         }
         let make = || {
             std::fs::create_dir_all(&self.dir)?;
@@ -198,7 +219,7 @@ impl Space {
             std::fs::remove_file(&path)?;
             Ok::<_, std::io::Error>(file)
         };
-        make().map_err(|e| Error::from(e).with("staging", self.dir.display()))
+        make().map(encrypted).map_err(|e| Error::from(e).with("staging", self.dir.display()))
     }
 }
 
@@ -208,7 +229,7 @@ enum Store {
     /// In this slot, up to there.
     Memory(u32, u64),
     File {
-        file: Arc<File>,
+        file: Arc<StagedFile>,
         in_memory: bool,
     },
 }
@@ -299,7 +320,10 @@ impl Staging {
     pub(super) fn inherited(space: Arc<Space>, number: u64, place: Place, bytes: u64, end: u64) -> Staging {
         let (quota, store, held) = match place {
             Place::Slot(slot) => (&space.memory, Store::Memory(slot, end), end),
-            Place::File(file) => (&space.disk, Store::File { file: Arc::new(file.into()), in_memory: false }, bytes),
+            Place::File(file) => {
+                let file = Arc::new(StagedFile::new(file.into(), &space.secret, number));
+                (&space.disk, Store::File { file, in_memory: false }, bytes)
+            }
         };
         // It is there, whatever was granted.
         quota.used.fetch_add(held, Relaxed);
@@ -332,7 +356,7 @@ impl Staging {
                     self.recent.forget(&self.space);
                 }
                 let (file, copy, in_memory) = (file.clone(), data.clone(), *in_memory);
-                let written = blocking(move || file.write_all_at(&copy, offset)).await;
+                let written = blocking(move || file.write(&copy, offset)).await;
                 self.written(written, grown)?;
                 if !in_memory {
                     self.recent.add(&self.space, offset, data);
@@ -353,7 +377,7 @@ impl Staging {
             }
             Store::File { file, .. } => {
                 let file = file.clone();
-                let written = blocking(move || zero_file(&file, range)).await;
+                let written = blocking(move || file.zero(range)).await;
                 self.written(written, grown)
             }
         }
@@ -381,7 +405,7 @@ impl Staging {
             Store::Memory(slot, _) => self.space.slots.give(slot),
             // Who holds the file for a successor may do so for a moment longer.
             Store::File { file, .. } => {
-                if let Err(e) = file.set_len(0) {
+                if let Err(e) = file.clear() {
                     tracing::debug!(error = %e, "the room of a staged file is not given back yet");
                 }
             }
@@ -399,12 +423,12 @@ impl Staging {
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
         match &self.store {
             Store::Memory(slot, end) if range.end <= *end => {
-                Ok(read_whole(&self.space.slots.file, at(*slot) + range.start..at(*slot) + range.end)?)
+                Ok(read_whole(&self.space.slots.file, at(*slot) + range.start..at(*slot) + range.end)?.into())
             }
             Store::None | Store::Memory(..) => Err(Error::new(Kind::Corrupt, "not staged")),
             Store::File { file, .. } => {
                 let file = file.clone();
-                blocking(move || read_whole(&file, range)).await
+                blocking(move || file.read(range)).await
             }
         }
     }
@@ -476,9 +500,9 @@ impl Staging {
         }
         let (space, number) = (self.space.clone(), self.number);
         let moved = blocking(move || {
-            let file = space.file(in_memory)?;
+            let file = space.file(in_memory, number)?;
             if let Some(slot) = slot {
-                file.write_all_at(&read_whole(&space.slots.file, at(slot)..at(slot) + bytes)?, 0)?;
+                file.write(&read_whole(&space.slots.file, at(slot)..at(slot) + bytes)?, 0)?;
             }
             if let Some(kept) = space.kept() {
                 kept.moved(number, file.as_fd())?;
@@ -517,38 +541,10 @@ pub(super) enum Place {
     File(OwnedFd),
 }
 
-/// All of a range; what is behind the end of a sparse file are zeros.
-fn read_whole(file: &File, range: Range<u64>) -> std::io::Result<Bytes> {
-    let mut data = vec![0; (range.end - range.start) as usize];
-    let mut at = 0;
-    while at < data.len() {
-        match file.read_at(&mut data[at..], range.start + at as u64)? {
-            0 => break,
-            n => at += n,
-        }
-    }
-    Ok(data.into())
-}
-
 impl Drop for Staging {
     fn drop(&mut self) {
         self.clear();
     }
-}
-
-fn zero_file(file: &File, range: Range<u64>) -> std::io::Result<()> {
-    let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    if fallocate(file, punch, range.start, range.end - range.start).is_ok() {
-        return Ok(());
-    }
-    let zeros = vec![0; 1 << 20];
-    let mut at = range.start;
-    while at < range.end {
-        let n = (range.end - at).min(zeros.len() as u64);
-        file.write_all_at(&zeros[..n as usize], at)?;
-        at += n;
-    }
-    Ok(())
 }
 
 async fn blocking<T, E>(work: impl FnOnce() -> std::result::Result<T, E> + Send + 'static) -> Result<T>

@@ -68,7 +68,7 @@ impl Holder {
 impl Process {
     async fn first(rig: &Rig) -> Process {
         let (holder, tree) = (Holder::default(), rig.tree(rig.space()).await);
-        holder.serve(&tree, &state::Checkpoint { format: 2, ..Default::default() });
+        holder.serve(&tree, &tree.checkpoint(state::Checkpoint { format: 2, ..Default::default() }));
         Process { tree, holder }
     }
 
@@ -83,9 +83,8 @@ impl Process {
     }
 
     async fn succeed(&self, rig: &Rig, state: &state::Checkpoint) -> Process {
-        let used = state.drafts.iter().filter_map(|d| d.slot).collect();
         let memory = File::from(self.tree.staging().try_clone_to_owned().expect("fd"));
-        let space = Space::inherited(rig.dir.path().into(), rig.room.0, rig.room.1, memory, &used).expect("space");
+        let space = Space::inherited(rig.dir.path().into(), rig.room.0, rig.room.1, memory, state).expect("space");
         let (holder, tree) = (self.holder.clone(), rig.tree(space).await);
         holder.serve(&tree, state);
         Process { tree, holder }
@@ -249,7 +248,7 @@ async fn run(rig: &Rig, name: &str, ops: Vec<Op>) -> std::result::Result<(), Tes
                 let locator = rig.tree.child(&rig.root, name.as_bytes()).expect("child");
                 drop(file);
                 prop_assert!(process.tree.core.file(&locator).is_none(), "a clean file that is closed is forgotten");
-                prop_assert_eq!(process.tree.checkpoint().len(), 0);
+                prop_assert_eq!(process.tree.checkpoint(Default::default()).drafts.len(), 0);
                 prop_assert_eq!(process.holder.staged.lock().len(), 0);
                 file = process.tree.open(&locator, true).await.expect("open");
             }

@@ -44,6 +44,9 @@ spec:
             - --unix=/run/efc/worker.sock
             - --memory={{ .Values.workers.memory }}:/memory
             - --disk=/disk:{{ .Values.workers.disk }}
+            {{- if .Values.workers.encrypt }}
+            - --encrypt
+            {{- end }}
             - --log-level={{ .Values.logLevel }}
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}

@@ -20,9 +20,11 @@ use efc_proto::control::cluster_server::{Cluster, ClusterServer};
 use efc_proto::control::*;
 use efc_proto::lease::hint_from_wire;
 use efc_proto::status::to_status;
+use efc_trust::at_rest::Secret;
 use efc_trust::authority::{Authority, Subject};
 use efc_trust::role::{Permission, Standing};
 use efc_trust::{Peer, Role};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tenants::caller;
@@ -111,7 +113,9 @@ impl Door {
         })?;
         // Whoever is on this host may do much, but must not carry that to other hosts.
         let Standing::Certified(own) = peer.standing else {
-            return Err(Error::new(Kind::PermissionDenied, "only a certificate gets another one: come with --pki"));
+            let text = "only a certificate gets another one: come with --pki, and to a master on another host, because \
+                        nobody looks at certificates on the same one";
+            return Err(Error::new(Kind::PermissionDenied, text));
         };
         let role = match r.role.as_str() {
             "" => own,
@@ -176,10 +180,11 @@ impl Door {
     fn beat(&self, request: HeartbeatRequest) -> Result<HeartbeatReply> {
         self.node.lead()?;
         let (id, incarnation) = (WorkerId(request.id), Incarnation(request.incarnation));
-        let (draining, epoch) = self.node.read(|s| Ok::<_, Error>((check_life(s, &id, incarnation)?, s.epoch().0)))?;
+        let look = |s: &State| Ok::<_, Error>((check_life(s, &id, incarnation)?, s.epoch().0, s.dataset_changes()));
+        let (draining, epoch, datasets) = self.node.read(look)?;
         self.heard.worker(&id, incarnation, request.load);
         let state = if draining { WorkerState::WorkerDraining } else { WorkerState::WorkerLive };
-        Ok(HeartbeatReply { epoch, state: state.into() })
+        Ok(HeartbeatReply { epoch, state: state.into(), datasets })
     }
 
     async fn change_worker(&self, r: WorkerRef, command: fn(WorkerId, Incarnation) -> Command) -> Result<RingReply> {
@@ -238,6 +243,28 @@ impl Door {
     async fn list(&self) -> Result<ListDatasetsReply> {
         self.may_show().await?;
         Ok(ListDatasetsReply { datasets: self.node.read(|s| s.datasets().values().map(dataset_wire).collect()) })
+    }
+
+    /// All secrets of datasets. Those that have none get one now, so a cluster whose workers
+    /// encrypt nothing has none.
+    async fn secrets(&self) -> Result<GetSecretsReply> {
+        self.node.linearizable().await?;
+        let missing = self.node.read(State::without_secret);
+        if !missing.is_empty() {
+            // Workers find secrets by their ids.
+            let mut ids: HashSet<u32> = self.node.read(|s| s.secrets().values().map(Secret::id).collect());
+            let mut fresh = std::iter::repeat_with(Secret::random).filter(|secret| ids.insert(secret.id()));
+            let made = missing.into_iter().zip(&mut fresh).collect();
+            self.node.propose(Command::MakeSecrets(made)).await?;
+        }
+        let wire = |(dataset, secret): (&u64, &Secret)| DatasetSecret {
+            dataset: *dataset,
+            secret: secret.bytes().to_vec().into(),
+        };
+        Ok(self.node.read(|s| GetSecretsReply {
+            secrets: s.secrets().iter().map(wire).collect(),
+            datasets: s.dataset_changes(),
+        }))
     }
 
     async fn open(&self, r: OpenSessionRequest) -> Result<OpenSessionReply> {
@@ -348,6 +375,10 @@ impl Cluster for Door {
             Ok(d) => self.propose_dataset(Command::CreateDataset(d)).await,
             Err(e) => Err(e),
         })
+    }
+
+    async fn get_secrets(&self, _: Request<GetSecretsRequest>) -> Answer<GetSecretsReply> {
+        answer(self.secrets().await)
     }
 
     async fn get_dataset(&self, r: Request<DatasetRef>) -> Answer<Dataset> {

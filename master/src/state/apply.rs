@@ -32,6 +32,13 @@ impl State {
             Command::ExpireWorker { id, incarnation } => self.expire(id, *incarnation),
             Command::CreateDataset(d) => self.create_dataset(d),
             Command::DeleteDataset { name } => self.delete_dataset(name),
+            Command::MakeSecrets(made) => {
+                let wanted = self.without_secret();
+                for (id, secret) in made.iter().filter(|(id, _)| wanted.contains(id)) {
+                    self.secrets.entry(*id).or_insert_with(|| secret.clone());
+                }
+                Outcome::Done
+            }
             Command::OpenSession { client, dataset, resume, incarnation, lease_ms } => {
                 let opened = Session {
                     id: *resume,
@@ -212,7 +219,10 @@ impl State {
             );
         }
         match self.datasets.remove(name) {
-            Some(d) => Outcome::Dataset(d),
+            Some(d) => {
+                self.secrets.remove(&d.id);
+                Outcome::Dataset(d)
+            }
             None => Outcome::refused(Why::NotFound, format!("dataset `{name}` does not exist")),
         }
     }

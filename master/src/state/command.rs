@@ -5,6 +5,7 @@ use super::{Dataset, Registration, Report, Volume};
 use efc_common::amount::{Amount, Pace};
 use efc_common::id::{Incarnation, RingEpoch, SessionId, WorkerId};
 use efc_common::{Error, Kind};
+use efc_trust::at_rest::Secret;
 use serde::{Deserialize, Serialize};
 
 /// A change of the replicated state.
@@ -27,6 +28,8 @@ pub(crate) enum Command {
     CreateDataset(Dataset),
     /// Removes a dataset that no session uses.
     DeleteDataset { name: String },
+    /// Gives secrets to datasets (by their ids) that have none yet.
+    MakeSecrets(Vec<(u64, Secret)>),
     /// A client mounts, or begins a new life of its session `resume` (0: new). A compare-and-set on the life it knows, so that a late copy
     /// begins nothing (entries from before there was `incarnation` have 0 and compare nothing).
     OpenSession {

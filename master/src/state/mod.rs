@@ -17,6 +17,7 @@ pub(crate) use volume::{Report, Volume};
 
 use efc_common::id::{Incarnation, RingEpoch, SessionId, WorkerId};
 use efc_common::{Error, Kind, Result};
+use efc_trust::at_rest::Secret;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -121,6 +122,9 @@ pub(crate) struct State {
     last_session: u64,
     workers: BTreeMap<WorkerId, Worker>,
     datasets: BTreeMap<String, Dataset>,
+    /// What workers encrypt their disks with, by the ids of datasets. 0 is for what is in none.
+    #[serde(default)]
+    secrets: BTreeMap<u64, Secret>,
     sessions: BTreeMap<SessionId, Session>,
     /// Counts the leaders' times. Raft's term cannot stand for it: a leader that was killed and comes back quickly goes on in its old term, but
     /// has forgotten every lease.
@@ -161,6 +165,23 @@ impl State {
     /// Datasets by name.
     pub(crate) fn datasets(&self) -> &BTreeMap<String, Dataset> {
         &self.datasets
+    }
+
+    /// Grows by one with each dataset that is made or deleted.
+    pub(crate) fn dataset_changes(&self) -> u64 {
+        let deleted = self.last_dataset - self.datasets.len() as u64;
+        self.last_dataset + deleted
+    }
+
+    /// What workers encrypt their disks with, by the ids of datasets.
+    pub(crate) fn secrets(&self) -> &BTreeMap<u64, Secret> {
+        &self.secrets
+    }
+
+    /// Ids of datasets without a secret, and 0 if what is in no dataset has none.
+    pub(crate) fn without_secret(&self) -> Vec<u64> {
+        let ids = self.datasets.values().map(|d| d.id).chain([0]);
+        ids.filter(|id| !self.secrets.contains_key(id)).collect()
     }
 
     /// All volumes, in the order in which they were made.

@@ -29,6 +29,10 @@ fn dataset(n: u8, ttl: u64) -> Dataset {
     }
 }
 
+fn secret(n: u8) -> Secret {
+    Secret::from_bytes(&[n; 32]).expect("a secret")
+}
+
 fn volume(n: u8, limit: i64) -> Volume {
     let source = format!(r#"{{"kind":"file","endpoint":"","bucket":"","path":"/d{n}"}}"#);
     let amounts = (Amount { bytes: limit, files: 0 }, Amount::ZERO);
@@ -75,6 +79,7 @@ fn command() -> impl Strategy<Value = Command> {
         id.prop_map(|id| Command::ForgetWorker { id }),
         (0u8..3, 0u64..2).prop_map(|(n, ttl)| Command::CreateDataset(dataset(n, ttl))),
         (0u8..3).prop_map(|n| Command::DeleteDataset { name: format!("d{n}") }),
+        (0u64..5, 0u8..3).prop_map(|(id, n)| Command::MakeSecrets(vec![(id, secret(n))])),
         (0u8..3, 0u64..5, inc.clone(), 0u64..2).prop_map(|(n, s, incarnation, lease_ms)| Command::OpenSession {
             client: "c".into(),
             dataset: format!("d{n}"),

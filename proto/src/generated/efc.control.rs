@@ -450,6 +450,9 @@ pub struct HeartbeatReply {
     pub epoch: u64,
     #[prost(enumeration = "WorkerState", tag = "2")]
     pub state: i32,
+    /// grows with each dataset that is made or deleted
+    #[prost(uint64, tag = "3")]
+    pub datasets: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WorkerRef {
@@ -528,6 +531,24 @@ pub struct CachePolicy {
 pub struct DatasetRef {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetSecretsRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetSecretsReply {
+    #[prost(message, repeated, tag = "1")]
+    pub secrets: ::prost::alloc::vec::Vec<DatasetSecret>,
+    /// as in HeartbeatReply
+    #[prost(uint64, tag = "2")]
+    pub datasets: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DatasetSecret {
+    /// its id; 0: of everything that is in no dataset
+    #[prost(uint64, tag = "1")]
+    pub dataset: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub secret: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListDatasetsRequest {}
@@ -1347,6 +1368,31 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "DeleteDataset"));
             self.inner.unary(req, path, codec).await
         }
+        /// The secrets with which workers encrypt what they keep on disks. A dataset's secret is destroyed with it.
+        pub async fn get_secrets(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetSecretsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetSecretsReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/GetSecrets",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "GetSecrets"));
+            self.inner.unary(req, path, codec).await
+        }
         /// ---- volumes (leader; reads also from a node that knows no leader) ----
         /// Creating the same volume again answers the existing one; one of that name with another source or other limits:
         /// already_exists.
@@ -1758,6 +1804,11 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::DatasetRef>,
         ) -> std::result::Result<tonic::Response<super::Dataset>, tonic::Status>;
+        /// The secrets with which workers encrypt what they keep on disks. A dataset's secret is destroyed with it.
+        async fn get_secrets(
+            &self,
+            request: tonic::Request<super::GetSecretsRequest>,
+        ) -> std::result::Result<tonic::Response<super::GetSecretsReply>, tonic::Status>;
         /// ---- volumes (leader; reads also from a node that knows no leader) ----
         /// Creating the same volume again answers the existing one; one of that name with another source or other limits:
         /// already_exists.
@@ -2428,6 +2479,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteDatasetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/GetSecrets" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetSecretsSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::GetSecretsRequest>
+                    for GetSecretsSvc<T> {
+                        type Response = super::GetSecretsReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetSecretsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::get_secrets(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetSecretsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -39,6 +39,9 @@ pub struct Attach {
     /// what is fetched through this slot is pinned
     #[prost(bool, tag = "5")]
     pub pin: bool,
+    /// id of the dataset that is read; 0: none. Its secret encrypts what comes to lie on disks
+    #[prost(uint64, tag = "6")]
+    pub dataset: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Attached {

@@ -21,6 +21,9 @@ pub struct Checkpoint {
     /// of what the mount has begun at an object store, through all its processes
     #[prost(uint64, tag = "8")]
     pub owner: u64,
+    /// encrypts what is staged in files
+    #[prost(bytes = "bytes", tag = "9")]
+    pub staging_secret: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Inode {

@@ -30,7 +30,7 @@ impl Slab {
         drop(guard);
         self.counters.removed(self.shared.tier, Removal::Capacity, out.len() as u64);
         drop(out);
-        self.reclaim();
+        self.reclaim_all();
     }
 
     /// Evicts one of what `may_go` to make room for `c`. False if there is none.
@@ -66,7 +66,10 @@ impl Slab {
         let mut guard = self.state.lock();
         let s = &mut *guard;
         if let Some(entry) = s.find(&r.key) {
-            return Ok(Some(entry.clone()));
+            if self.is_readable(entry) {
+                return Ok(Some(entry.clone()));
+            }
+            out.extend(s.unlink(&r.key));
         }
         let limit = self.resident_limit(s);
         let full = s.resident + bytes > limit || s.map.len() >= SLOTS_MAX as usize;

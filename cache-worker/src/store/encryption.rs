@@ -1,0 +1,198 @@
+//! Encryption of disk tiers. Each granule is encrypted by itself, so that a small read decrypts
+//! little. Segments keep their length and place; what else is needed to decrypt them lies in the
+//! file `tags` beside them (`docs/FORMATS.md`).
+//!
+//! The secrets come from the masters, and are never on the worker's disks. So a stolen disk shows
+//! nothing, and neither does the disk of a worker after a dataset was deleted.
+
+use std::collections::HashMap;
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::Arc;
+
+use efc_common::Result;
+use efc_common::block::{GRANULE_BYTES, GRANULES_PER_SEGMENT};
+use efc_common::error::Context;
+use efc_trust::at_rest::{Secret, TAG_BYTES};
+use parking_lot::RwLock;
+
+/// Makes the key of a segment, together with the secret.
+const SALT_BYTES: usize = 16;
+/// What `tags` has for each slot.
+const ENTRY_BYTES: usize = SALT_BYTES + GRANULES_PER_SEGMENT * TAG_BYTES;
+
+/// Bytes that `tags` takes for so many slots.
+pub(super) fn tags_bytes(slots: u64) -> u64 {
+    (slots * ENTRY_BYTES as u64).next_multiple_of(4096)
+}
+
+/// The secrets of all datasets, as the masters gave them last. Empty until then.
+#[derive(Default)]
+pub(super) struct Secrets(RwLock<Known>);
+
+#[derive(Default)]
+struct Known {
+    /// [`Secret::id`] by the dataset's id.
+    of_dataset: HashMap<u64, u32>,
+    secrets: HashMap<u32, Secret>,
+}
+
+impl Secrets {
+    /// True if some that were known are gone, or none were known.
+    pub(super) fn replace(&self, all: Vec<(u64, Secret)>) -> bool {
+        let of_dataset = all.iter().map(|(dataset, secret)| (*dataset, secret.id())).collect();
+        let secrets: HashMap<u32, Secret> = all.into_iter().map(|(_, secret)| (secret.id(), secret)).collect();
+        let mut known = self.0.write();
+        let has_gone = known.secrets.is_empty() || known.secrets.keys().any(|id| !secrets.contains_key(id));
+        *known = Known { of_dataset, secrets };
+        has_gone
+    }
+
+    /// The id of a dataset's secret; 0 if it is not known.
+    pub(super) fn id_for(&self, dataset: u64) -> u32 {
+        self.0.read().of_dataset.get(&dataset).copied().unwrap_or(0)
+    }
+
+    pub(super) fn has(&self, id: u32) -> bool {
+        self.0.read().secrets.contains_key(&id)
+    }
+
+    pub(super) fn get(&self, id: u32) -> Option<Secret> {
+        self.0.read().secrets.get(&id).cloned()
+    }
+}
+
+/// Encrypts the segments of one tier.
+pub(super) struct Encryption {
+    pub(super) secrets: Arc<Secrets>,
+    tags: File,
+}
+
+impl Encryption {
+    /// Opens the file `tags`, or makes it.
+    ///
+    /// # Errors
+    /// What the file system says.
+    pub(super) fn open(path: &Path, secrets: Arc<Secrets>) -> Result<Encryption> {
+        let mut options = OpenOptions::new();
+        let tags = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
+        Ok(Encryption { secrets, tags: tags.context("open the tags of the encrypted cache")? })
+    }
+
+    /// Cuts the file after `slots` slots.
+    pub(super) fn truncate(&self, slots: u32) -> std::io::Result<()> {
+        self.tags.set_len(slots as u64 * ENTRY_BYTES as u64)
+    }
+
+    /// Encrypts a segment for `slot`, and stores its tags.
+    pub(super) fn seal(&self, slot: u32, secret: &Secret, pieces: &[&[u8]]) -> std::io::Result<Vec<u8>> {
+        let mut segment = pieces.concat();
+        let mut entry = [0; ENTRY_BYTES];
+        let (salt, tags) = entry.split_at_mut(SALT_BYTES);
+        salt.copy_from_slice(&rand::random::<[u8; SALT_BYTES]>());
+        let cipher = secret.cipher(salt);
+        let granules = segment.chunks_mut(GRANULE_BYTES as usize);
+        for ((granule, number), tag) in granules.zip(0..).zip(tags.chunks_exact_mut(TAG_BYTES)) {
+            tag.copy_from_slice(&cipher.seal(nonce(number), granule).map_err(std::io::Error::other)?);
+        }
+        self.tags.write_all_at(&entry, slot as u64 * ENTRY_BYTES as u64)?;
+        Ok(segment)
+    }
+
+    /// Decrypts `granules`, of which the first is number `first` of the segment. False if they are
+    /// not as they were written, or their secret is not known.
+    pub(super) fn open_granules(
+        &self,
+        slot: u32,
+        secret: u32,
+        first: u32,
+        granules: &mut [u8],
+    ) -> std::io::Result<bool> {
+        let Some(secret) = self.secrets.get(secret) else { return Ok(false) };
+        let mut entry = [0; ENTRY_BYTES];
+        match self.tags.read_exact_at(&mut entry, slot as u64 * ENTRY_BYTES as u64) {
+            Err(e) if e.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(false),
+            other => other?,
+        }
+        let (salt, tags) = entry.split_at(SALT_BYTES);
+        let cipher = secret.cipher(salt);
+        let tags = tags.as_chunks::<TAG_BYTES>().0.iter().skip(first as usize);
+        let mut granules = granules.chunks_mut(GRANULE_BYTES as usize).zip(first..).zip(tags);
+        Ok(granules.all(|((granule, number), tag)| cipher.open(nonce(number), granule, *tag)))
+    }
+}
+
+/// Granules of one segment have one key, and their number as nonce.
+fn nonce(granule: u32) -> [u8; 12] {
+    let mut nonce = [0; 12];
+    nonce[..4].copy_from_slice(&granule.to_le_bytes());
+    nonce
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::suite::{Place, insert_with, is_right, key, secret};
+    use super::super::{BypassReason, InsertOptions, Inserted, MemoryTier, Store, StoreConfig};
+
+    fn insert(store: &Store, n: u64, dataset: u64) -> Inserted {
+        insert_with(store, n, InsertOptions { dataset, ..Default::default() })
+    }
+
+    #[test]
+    fn what_is_encrypted_waits_for_its_secret_and_goes_with_its_dataset() {
+        let dir = Place::Encrypted.dir();
+        let config = Place::Encrypted.config(dir.path(), 64 << 20);
+        let store = Store::open(config.clone()).expect("open");
+        assert!(matches!(insert(&store, 1, 7), Inserted::Bypassed(BypassReason::NoSecret)));
+        store.set_secrets(vec![(0, secret(0)), (7, secret(7)), (8, secret(8))]);
+        for (n, dataset) in [(1, 7), (2, 8), (3, 0)] {
+            assert!(matches!(insert(&store, n, dataset), Inserted::Stored(s) if is_right(&s, n)));
+        }
+        drop(store);
+
+        let store = Store::open(config).expect("reopen");
+        assert!(!store.has_secret(7) && store.get(&key(1)).is_none(), "the masters have not answered yet");
+        // The masters have lost their state, and count datasets anew.
+        assert!(store.set_secrets(vec![(0, secret(0)), (7, secret(9)), (1, secret(8))]));
+        let found = [1, 2, 3].map(|n| store.get(&key(n)).is_some_and(|s| is_right(&s, n)));
+        assert_eq!(found, [false, true, true]);
+        assert_eq!(store.stats().corrupt, 0);
+        assert!(
+            !store.set_secrets(vec![(0, secret(0)), (7, secret(9)), (1, secret(8)), (2, secret(2))]),
+            "nothing has gone"
+        );
+        assert!(store.set_secrets(vec![(0, secret(0))]));
+        let segments = |store: &Store| store.stats().tiers[0].segments;
+        assert!(store.get(&key(2)).is_none() && segments(&store) == 3);
+        // The dataset was made anew before all of the old one is gone.
+        assert!(matches!(insert(&store, 1, 0), Inserted::Stored(s) if is_right(&s, 1)));
+        store.remove_deleted();
+        assert!([1, 3].iter().all(|n| store.get(&key(*n)).is_some()) && segments(&store) == 2);
+    }
+
+    #[test]
+    fn memory_is_copied_to_disk_encrypted() {
+        let dir = Place::Encrypted.dir();
+        let memory = Some(MemoryTier { quota_bytes: 32 << 20, path: None });
+        let config = StoreConfig { memory, ..Place::Encrypted.config(dir.path(), 64 << 20) };
+        let store = Store::open(config.clone()).expect("open");
+        store.set_secrets(vec![(7, secret(7))]);
+        (0..20).for_each(|n| assert!(matches!(insert(&store, n, 7), Inserted::Stored(_))));
+        store.flush();
+        drop(store);
+        let store = Store::open(config).expect("reopen");
+        store.set_secrets(vec![(7, secret(7))]);
+        assert!((0..20).all(|n| store.get(&key(n)).is_some_and(|s| is_right(&s, n))));
+    }
+
+    #[test]
+    fn a_disk_of_the_other_kind_starts_empty() {
+        let dir = Place::Disk.dir();
+        for place in [Place::Disk, Place::Encrypted, Place::Disk] {
+            let store = super::super::suite::open(place.config(dir.path(), 64 << 20)).expect("open");
+            assert!(store.get(&key(1)).is_none(), "{place:?}");
+            assert!(matches!(insert(&store, 1, 0), Inserted::Stored(s) if is_right(&s, 1)), "{place:?}");
+        }
+    }
+}

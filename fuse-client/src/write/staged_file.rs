@@ -1,0 +1,160 @@
+//! The file in which a long file is staged. It has no name, and its blocks stay on the disk after
+//! it was closed. So it is encrypted, with a secret that only the processes of this mount have ever
+//! had.
+
+use bytes::Bytes;
+use efc_trust::at_rest::Secret;
+use efc_trust::blocks::{BLOCK_BYTES, Blocks};
+use parking_lot::RwLock;
+use rustix::fs::{FallocateFlags, fallocate};
+use std::fs::File;
+use std::io::Result;
+use std::ops::Range;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::FileExt;
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// See the module. All calls block.
+pub(super) struct StagedFile {
+    file: File,
+    blocks: Blocks,
+    /// A write that covers a part of a block reads the rest and writes it again. Another one must
+    /// not change it meanwhile. A cancelled request may still be writing when the next one comes.
+    changing: RwLock<()>,
+}
+
+impl StagedFile {
+    /// `number`: of the file that is staged, and of no other one of the mount.
+    pub(super) fn new(file: File, secret: &Secret, number: u64) -> StagedFile {
+        StagedFile { file, blocks: Blocks::new(secret, number), changing: RwLock::new(()) }
+    }
+
+    pub(super) fn write(&self, data: &[u8], offset: u64) -> Result<()> {
+        let end = offset + data.len() as u64;
+        let first = offset / BLOCK;
+        // What the first block has before the data, and how much of the last one is data.
+        let (before, used) = ((offset % BLOCK) as usize, (end % BLOCK) as usize);
+        let _alone = self.changing.write();
+        let mut sealed = Vec::with_capacity(data.len() + 2 * BLOCK_BYTES);
+        if before > 0 {
+            sealed.extend_from_slice(&self.block(first)?[..before]);
+        }
+        sealed.extend_from_slice(data);
+        if used > 0 {
+            sealed.extend_from_slice(&self.block(end / BLOCK)?[used..]);
+        }
+        self.blocks.encrypt(first, &mut sealed);
+        self.file.write_all_at(&sealed, first * BLOCK)
+    }
+
+    /// All of a range. Where nothing was written are zeros.
+    pub(super) fn read(&self, range: Range<u64>) -> Result<Bytes> {
+        let first = range.start / BLOCK;
+        let from = (range.start - first * BLOCK) as usize;
+        let _unchanged = self.changing.read();
+        let mut data = read_whole(&self.file, first * BLOCK..range.end.next_multiple_of(BLOCK))?;
+        self.blocks.decrypt(first, &mut data);
+        Ok(Bytes::from(data).slice(from..from + (range.end - range.start) as usize))
+    }
+
+    pub(super) fn zero(&self, range: Range<u64>) -> Result<()> {
+        // Whole blocks become holes.
+        let inner = range.start.next_multiple_of(BLOCK)..range.end / BLOCK * BLOCK;
+        if inner.is_empty() {
+            return self.write(&vec![0; (range.end - range.start) as usize], range.start);
+        }
+        for edge in [range.start..inner.start, inner.end..range.end] {
+            if !edge.is_empty() {
+                self.write(&vec![0; (edge.end - edge.start) as usize], edge.start)?;
+            }
+        }
+        let _alone = self.changing.write();
+        zero_file(&self.file, inner)
+    }
+
+    /// Gives back the room that it takes.
+    pub(super) fn clear(&self) -> Result<()> {
+        self.file.set_len(0)
+    }
+
+    /// A block as it is now.
+    fn block(&self, number: u64) -> Result<Vec<u8>> {
+        let mut block = read_whole(&self.file, number * BLOCK..(number + 1) * BLOCK)?;
+        self.blocks.decrypt(number, &mut block);
+        Ok(block)
+    }
+}
+
+impl AsFd for StagedFile {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+}
+
+/// All of a range; what is behind the end of a sparse file are zeros.
+pub(super) fn read_whole(file: &File, range: Range<u64>) -> Result<Vec<u8>> {
+    let mut data = vec![0; (range.end - range.start) as usize];
+    let mut at = 0;
+    while at < data.len() {
+        match file.read_at(&mut data[at..], range.start + at as u64)? {
+            0 => break,
+            n => at += n,
+        }
+    }
+    Ok(data)
+}
+
+/// Makes zeros of a range.
+pub(super) fn zero_file(file: &File, range: Range<u64>) -> Result<()> {
+    let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    if fallocate(file, punch, range.start, range.end - range.start).is_ok() {
+        return Ok(());
+    }
+    let zeros = vec![0; 1 << 20];
+    let mut at = range.start;
+    while at < range.end {
+        let n = (range.end - at).min(zeros.len() as u64);
+        file.write_all_at(&zeros[..n as usize], at)?;
+        at += n;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn it_reads_as_it_was_written(
+            changes in proptest::collection::vec((0u64..9000, 0usize..9000, any::<bool>()), 1..20)
+        ) {
+            let file = tempfile::tempfile().expect("file");
+            let raw = file.try_clone().expect("clone");
+            let secret = Secret::random();
+            let staged = StagedFile::new(file, &secret, 7);
+            let mut model = vec![0u8; 20_000];
+            for (n, (offset, len, zero)) in changes.into_iter().enumerate() {
+                let range = offset as usize..offset as usize + len;
+                if zero {
+                    staged.zero(offset..offset + len as u64).expect("zero");
+                    model[range].fill(0);
+                } else {
+                    let data: Vec<u8> = (0..len).map(|i| (i * 7 + n) as u8 | 1).collect();
+                    staged.write(&data, offset).expect("write");
+                    model[range].copy_from_slice(&data);
+                }
+                prop_assert_eq!(&staged.read(offset..offset + len as u64).expect("read")[..],
+                    &model[offset as usize..offset as usize + len]);
+            }
+            // A successor has the file and the secret.
+            let next = StagedFile::new(raw.try_clone().expect("clone"), &secret, 7);
+            prop_assert_eq!(&next.read(0..20_000).expect("read")[..], &model[..]);
+            let lies_there = read_whole(&raw, 0..20_000).expect("raw");
+            let shown = model.windows(16).step_by(16).zip(lies_there.windows(16).step_by(16));
+            prop_assert!(shown.into_iter().all(|(a, b)| a != b || a == [0; 16]));
+        }
+    }
+}

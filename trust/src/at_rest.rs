@@ -1,0 +1,143 @@
+//! Encryption of what lies on disks, with AES-256-GCM.
+//!
+//! A [`Secret`] never encrypts anything itself. Each piece of data has a key of its own, made of
+//! the secret and a salt (HKDF, RFC 5869). So pieces that are written with one secret, by any
+//! number of processes, never share a key and a nonce.
+
+use efc_common::{Error, Kind, Result};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use ring::digest::{SHA256, digest};
+use ring::hkdf::{HKDF_SHA256, Prk};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::fmt;
+
+/// Bytes that prove that a piece is as it was written.
+pub const TAG_BYTES: usize = 16;
+const SECRET_BYTES: usize = 32;
+const LENGTHS_FIT: &str = "keys and hashes have 32 bytes";
+
+/// What the keys of many pieces are made of.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret([u8; SECRET_BYTES]);
+
+impl Secret {
+    /// One that nobody can guess.
+    pub fn random() -> Secret {
+        Secret(rand::random())
+    }
+
+    /// A secret that was passed on.
+    ///
+    /// # Errors
+    /// [`Kind::Corrupt`] if it has another length.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Secret> {
+        let bytes = bytes.try_into().map_err(|_| Error::new(Kind::Corrupt, "a secret of the wrong length"))?;
+        Ok(Secret(bytes))
+    }
+
+    /// To pass it on.
+    pub fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// A number by which to find the secret again, and which says nothing about it. Never 0.
+    pub fn id(&self) -> u32 {
+        let hash = digest(&SHA256, &[b"efc secret id".as_slice(), &self.0].concat());
+        hash.as_ref().iter().take(4).fold(0, |id, byte| id << 8 | u32::from(*byte)).max(1)
+    }
+
+    /// The key of the piece that has this salt. Use a salt for one piece only.
+    pub fn cipher(&self, salt: &[u8]) -> Cipher {
+        let key = UnboundKey::new(&AES_256_GCM, &self.derive(salt)).expect(LENGTHS_FIT);
+        Cipher(LessSafeKey::new(key))
+    }
+
+    /// Another secret, for one purpose only.
+    pub(crate) fn derive(&self, purpose: &[u8]) -> [u8; SECRET_BYTES] {
+        let mut derived = [0; SECRET_BYTES];
+        let prk = Prk::new_less_safe(HKDF_SHA256, &self.0);
+        prk.expand(&[purpose], HKDF_SHA256).and_then(|okm| okm.fill(&mut derived)).expect(LENGTHS_FIT);
+        derived
+    }
+}
+
+/// Says nothing, so that no log has it.
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret")
+    }
+}
+
+impl Serialize for Secret {
+    fn serialize<S: Serializer>(&self, to: S) -> std::result::Result<S::Ok, S::Error> {
+        self.0.serialize(to)
+    }
+}
+
+impl<'a> Deserialize<'a> for Secret {
+    fn deserialize<D: Deserializer<'a>>(from: D) -> std::result::Result<Secret, D::Error> {
+        Deserialize::deserialize(from).map(Secret)
+    }
+}
+
+/// The key of one piece of data.
+pub struct Cipher(LessSafeKey);
+
+impl Cipher {
+    /// Encrypts a part of the piece in place. Each part, and each version of it, needs another
+    /// `nonce`.
+    ///
+    /// # Errors
+    /// [`Kind::Invalid`] for parts of more than 64 GiB.
+    pub fn seal(&self, nonce: [u8; 12], part: &mut [u8]) -> Result<[u8; TAG_BYTES]> {
+        let nonce = Nonce::assume_unique_for_key(nonce);
+        let tag = self.0.seal_in_place_separate_tag(nonce, Aad::empty(), part);
+        let tag = tag.map_err(|_| Error::new(Kind::Invalid, "too much to encrypt at once"))?;
+        let mut out = [0; TAG_BYTES];
+        out.copy_from_slice(tag.as_ref());
+        Ok(out)
+    }
+
+    /// Decrypts a part in place. False if it is not as it was written, or was written with another
+    /// key; then the part is of no use.
+    #[must_use]
+    pub fn open(&self, nonce: [u8; 12], part: &mut [u8], tag: [u8; TAG_BYTES]) -> bool {
+        let nonce = Nonce::assume_unique_for_key(nonce);
+        self.0.open_in_place_separate_tag(nonce, Aad::empty(), tag.into(), part, 0..).is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_same_secret_salt_and_nonce_open_a_part() {
+        let (secret, other) = (Secret::random(), Secret::random());
+        let text = b"what nobody else may read".to_vec();
+        let mut sealed = text.clone();
+        let tag = secret.cipher(b"salt").seal([1; 12], &mut sealed).expect("sealed");
+        assert_ne!(sealed, text);
+        let open = |secret: &Secret, salt: &[u8], nonce, flip: u8| {
+            let mut part = sealed.clone();
+            part[3] ^= flip;
+            secret.cipher(salt).open(nonce, &mut part, tag).then_some(part)
+        };
+        assert_eq!(open(&secret, b"salt", [1; 12], 0), Some(text));
+        assert_eq!(open(&other, b"salt", [1; 12], 0), None);
+        assert_eq!(open(&secret, b"other", [1; 12], 0), None);
+        assert_eq!(open(&secret, b"salt", [2; 12], 0), None);
+        assert_eq!(open(&secret, b"salt", [1; 12], 1), None);
+    }
+
+    #[test]
+    fn a_secret_is_passed_on_whole_and_never_printed() {
+        let secret = Secret([7; 32]);
+        assert_eq!(format!("{secret:?}"), "Secret");
+        let json = serde_json::to_string(&secret).expect("written");
+        assert_eq!(serde_json::from_str::<Secret>(&json).expect("read"), secret);
+        assert_eq!(Secret::from_bytes(secret.bytes()).expect("read"), secret);
+        assert!(Secret::from_bytes(&[7; 31]).is_err());
+        assert!(secret.id() != 0 && secret.id() == Secret([7; 32]).id() && secret.id() != Secret([8; 32]).id());
+    }
+}
