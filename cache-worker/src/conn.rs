@@ -219,11 +219,19 @@ async fn greet<R: AsyncRead + Unpin>(
 /// Sends answers until all askers are gone.
 async fn write_answers(mut writer: WriteHalf, mut answers: mpsc::Receiver<Outgoing>, stall: Duration) -> Result<()> {
     let mut batch = Vec::with_capacity(ANSWERS_MAX);
-    while answers.recv_many(&mut batch, ANSWERS_MAX).await > 0 {
-        writer.send(&batch, stall).await?;
-        batch.clear();
+    loop {
+        tokio::select! {
+            biased;
+            count = answers.recv_many(&mut batch, ANSWERS_MAX) => {
+                if count == 0 {
+                    return Ok(());
+                }
+                writer.send(&batch, stall).await?;
+                batch.clear();
+            }
+            () = writer.free_buffer_when_idle() => {}
+        }
     }
-    Ok(())
 }
 
 impl Conn {
@@ -304,12 +312,13 @@ impl Conn {
         let service = self.server.service();
         match message {
             Message::Attach(a) => {
-                let spec = self.server.datasets().source_for(&self.peer, checked_spec(&a.spec_json)?).await?;
+                let asked = checked_spec(&a.spec_json)?;
+                let (spec, dataset) = self.server.datasets().source_for(&self.peer, asked, a.dataset).await?;
                 let source = service.sources.attach(spec, &a.keys_json, is_own_user(&self.peer)).await?;
                 let source_id = Bytes::copy_from_slice(&source.id.0);
                 let ttl = (a.ttl_ms > 0).then(|| Duration::from_millis(a.ttl_ms));
-                self.server.datasets().learn_secret(a.dataset, &service.store).await;
-                self.name(a.slot, source, InsertOptions { ttl, pinned: a.pin, dataset: a.dataset })?;
+                self.server.datasets().learn_secret(dataset, &service.store).await;
+                self.name(a.slot, source, InsertOptions { ttl, pinned: a.pin, dataset })?;
                 to.message(data::Attached { source_id }).await
             }
             Message::Read(read) => service.fill(to, self.wanted(&read, 0)?).await,

@@ -22,14 +22,18 @@ const DEADLINE: Duration = Duration::from_millis(700);
 /// Datasets that are remembered.
 const DATASETS_MAX: usize = 10_000;
 
-/// The sources of one dataset, as JSON.
-type Content = Arc<[String]>;
+/// The id and the sources of one dataset.
+#[derive(Default)]
+struct Content {
+    id: u64,
+    sources: Access,
+}
 
 /// See the module.
 pub(crate) struct Datasets {
     master: Option<MasterClient>,
     /// What each had last, and when that was.
-    known: Mutex<HashMap<String, (Instant, Content)>>,
+    known: Mutex<HashMap<String, (Instant, Arc<Content>)>>,
     /// Masters count the datasets that are made and deleted. This was the count when the secrets
     /// were learnt; `None`: they never were.
     seen: tokio::sync::Mutex<Option<u64>>,
@@ -40,21 +44,20 @@ impl Datasets {
         Datasets { master, known: Mutex::default(), seen: tokio::sync::Mutex::default() }
     }
 
-    /// The source that is attached for a peer who asks for `source`. For a tenant, options and
-    /// credentials are those of the dataset, whatever the tenant names.
+    /// The source and the dataset id to attach for a peer that asks for these. A tenant chooses
+    /// neither options nor credentials, and only among the ids of its datasets with that source.
+    /// Otherwise it could cache data under a secret that outlives the dataset.
     ///
     /// # Errors
-    /// [`Kind::PermissionDenied`] if none of the tenant's datasets has the source, and those of
-    /// asking the masters.
-    pub(crate) async fn source_for(&self, peer: &Peer, source: SourceSpec) -> Result<SourceSpec> {
+    /// [`Kind::PermissionDenied`] if none of the tenant's datasets has the source, and the errors
+    /// of asking the masters.
+    pub(crate) async fn source_for(&self, peer: &Peer, source: SourceSpec, dataset: u64) -> Result<(SourceSpec, u64)> {
         if !peer.is_tenant() {
-            return Ok(source);
+            return Ok((source, dataset));
         }
-        let mut access = Access::default();
-        for sources in try_join_all(peer.datasets.iter().map(|p| self.content(&p.dataset))).await? {
-            sources.iter().try_for_each(|source| access.add(source, false))?;
-        }
-        access.find(&source).cloned().ok_or_else(|| {
+        let owned = try_join_all(peer.datasets.iter().map(|p| self.content(&p.dataset))).await?;
+        let matching = owned.iter().filter_map(|d| Some((d.sources.find(&source)?.clone(), d.id)));
+        matching.max_by_key(|(_, id)| *id == dataset).ok_or_else(|| {
             let text = format!("{} is in none of the datasets that this certificate opens", source.url());
             Error::new(Kind::PermissionDenied, text).with("peer", peer)
         })
@@ -100,7 +103,7 @@ impl Datasets {
     }
 
     /// What is in a dataset. While the masters do not answer, what was in it last.
-    async fn content(&self, dataset: &str) -> Result<Content> {
+    async fn content(&self, dataset: &str) -> Result<Arc<Content>> {
         let last = self.known.lock().get(dataset).cloned();
         if let Some((at, content)) = &last
             && at.elapsed() < AGE_MAX
@@ -110,8 +113,12 @@ impl Datasets {
         let Some(master) = &self.master else {
             return Err(Error::new(Kind::PermissionDenied, "this worker has no masters, which know the datasets"));
         };
-        let content: Content = match master.with_deadline(DEADLINE).get_dataset(dataset).await {
-            Ok(dataset) => dataset.mounts.into_iter().map(|m| m.source_json).collect(),
+        let content = match master.with_deadline(DEADLINE).get_dataset(dataset).await {
+            Ok(dataset) => {
+                let mut sources = Access::default();
+                dataset.mounts.iter().try_for_each(|m| sources.add(&m.source_json, false))?;
+                Arc::new(Content { id: dataset.id, sources })
+            }
             // It opens nothing.
             Err(e) if e.is(Kind::NotFound) => Arc::default(),
             Err(e) => return last.map(|(_, content)| content).ok_or(e),

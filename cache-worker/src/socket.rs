@@ -20,6 +20,8 @@ use crate::store::Segment;
 
 /// Encrypted bytes that are sent at once.
 const SEALED_BYTES: usize = 256 << 10;
+/// A link that has sent nothing for this long is idle.
+const IDLE_AFTER: Duration = Duration::from_millis(200);
 /// Slices of one system call (`UIO_MAXIOV`).
 const SLICES_MAX: usize = 1024;
 
@@ -66,6 +68,16 @@ impl WriteHalf {
             }
         }
         self.write_all(&mut slices, false, stall).await
+    }
+
+    /// Frees the buffer of an encrypted link once it has been idle for a moment. Never returns. A
+    /// busy link keeps its buffer, because a new one would have to be zeroed for each answer.
+    pub(crate) async fn free_buffer_when_idle(&mut self) {
+        if let WriteHalf::Sealed(_, sealer) = self {
+            tokio::time::sleep(IDLE_AFTER).await;
+            sealer.rest();
+        }
+        std::future::pending().await
     }
 
     /// Sends a small frame whose first byte carries `files` (`SCM_RIGHTS`); only a unix socket can.
@@ -158,9 +170,7 @@ async fn send_sealed(
         }
     }
     sealer.finish()?;
-    write_sealed(half, sealer, stall).await?;
-    sealer.rest();
-    Ok(())
+    write_sealed(half, sealer, stall).await
 }
 
 async fn write_sealed(half: &mut tcp::OwnedWriteHalf, sealer: &mut Sealer, stall: Duration) -> io::Result<()> {

@@ -17,11 +17,15 @@ pub fn set_process_name(name: &std::ffi::CStr) {
     let _ = rustix::thread::set_name(name);
 }
 
-/// Keeps the memory of this process and of its children out of core dumps (`core(5)`): it has the
-/// keys of stores. What is left of a dump is of little use, so who needs one writes `0x33` to
-/// `/proc/PID/coredump_filter`.
+/// Keeps the keys of stores out of core dumps of this process and its children (`core(5)`).
+///
+/// Even a dump without memory has the vector registers, where copies leave parts of keys. So dumps
+/// are switched off, and the filter only matters if somebody raises the limit again.
 pub fn keep_memory_out_of_core_dumps() {
-    // Without /proc, or in a kernel that makes no dumps, there is nothing to be done.
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    // Unlike 0, a limit of 1 also stops dumps that are piped to a program.
+    let _ = setrlimit(Resource::Core, Rlimit { current: Some(1), ..getrlimit(Resource::Core) });
+    // This fails without /proc, and in a kernel that makes no dumps.
     let _ = std::fs::write("/proc/self/coredump_filter", "0");
 }
 

@@ -72,6 +72,9 @@ fn files_that_show(dir: &Path, mounted: &Path, found: &mut Vec<PathBuf>) {
 
 /// Ends a process with a core dump, which lies in `dir` afterwards.
 fn dump_core(pid: u32, dir: &Path) -> Result<()> {
+    let limits = std::fs::read_to_string(format!("/proc/{pid}/limits"))?;
+    let limit = limits.lines().find_map(|l| l.strip_prefix("Max core file size")?.split_whitespace().next());
+    ensure!(limit == Some("1"), "core dumps are not switched off: {limit:?}");
     let pattern = std::fs::read_to_string("/proc/sys/kernel/core_pattern")?;
     if pattern.starts_with(['|', '/']) {
         eprintln!("not tried: core dumps of this host go to {pattern}");

@@ -300,8 +300,9 @@ impl Store {
     /// Blocks for a hole punch per segment.
     pub fn remove_deleted(&self) {
         let Some(secrets) = &self.tiers.secrets else { return };
-        // What came into memory before any secret was known has none.
-        let is_deleted = |e: &Entry| e.secret != 0 && !secrets.has(e.secret);
+        // Segments that were cached before any secret was known go too, because nothing ties
+        // them to their dataset.
+        let is_deleted = |e: &Entry| !secrets.has(e.secret);
         let gone: u64 = self.tiers.all().map(|slab| slab.evict(is_deleted)).sum();
         if gone > 0 {
             tracing::info!(segments = gone, "removed what was cached of deleted datasets");

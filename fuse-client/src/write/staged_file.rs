@@ -25,7 +25,7 @@ pub(super) struct StagedFile {
 }
 
 impl StagedFile {
-    /// `number`: of the file that is staged, and of no other one of the mount.
+    /// The key is derived from `secret` and `number`, which no other live staged file has.
     pub(super) fn new(file: File, secret: &Secret, number: u64) -> StagedFile {
         StagedFile { file, blocks: Blocks::new(secret, number), changing: RwLock::new(()) }
     }

@@ -10,6 +10,8 @@ use rocksdb::{
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -43,7 +45,11 @@ impl Db {
     /// # Errors
     /// [`Kind::Invalid`] if the directory belongs to another node, [`Kind::Busy`] if a process has it open, else the I/O error.
     pub(crate) fn open(dir: &Path, node: u64) -> Result<(Self, Identity)> {
-        std::fs::create_dir_all(dir).map_err(|e| Error::from(e).with("data-dir", dir.display()))?;
+        // The database holds the secrets of datasets, so other users must not read it.
+        let path = dir.join("raft");
+        std::fs::create_dir_all(&path)
+            .and_then(|()| std::fs::set_permissions(&path, Permissions::from_mode(0o700)))
+            .map_err(|e| Error::from(e).with("data-dir", dir.display()))?;
         let mut options = Options::default();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
@@ -59,7 +65,7 @@ impl Db {
             o.set_compression_type(DBCompressionType::None);
             ColumnFamilyDescriptor::new(*name, o)
         };
-        let db = DB::open_cf_descriptors(&options, dir.join("raft"), FAMILIES.iter().map(family)).map_err(|e| {
+        let db = DB::open_cf_descriptors(&options, path, FAMILIES.iter().map(family)).map_err(|e| {
             let e = match e.to_string().contains("lock") {
                 true => Error::new(Kind::Busy, "another `efc master` has this data directory open").caused_by(e),
                 false => failed("open", e),
