@@ -45,6 +45,10 @@ def linked(name):
 
 version = sys.argv[1]
 components = [crate(p) for p in crates(json.load(sys.stdin)) if p["name"] != "efc"] + [linked(name) for name in LINKED]
+# The dashboard embeds these (master/src/dashboard/assets/vendor).
+for name, release, licence in [("idiomorph", "0.8.0", "0BSD"), ("uplot", "1.6.32", "MIT")]:
+    purl = f"pkg:npm/{name}@{release}"
+    components.append({"type": "library", "name": name, "version": release, "purl": purl, "licenses": [{"expression": licence}]})
 json.dump(
     {
         "bomFormat": "CycloneDX",

@@ -7,6 +7,7 @@ use crate::tree::around::Around;
 use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage};
 use async_trait::async_trait;
 use bytes::Bytes;
+use efc_common::events::{self, EventKind};
 use efc_common::id::SourceId;
 use efc_common::metrics::{counter, histogram};
 use efc_common::node::Node;
@@ -196,6 +197,12 @@ impl Counters {
         self.errors.fetch_add(1, Relaxed);
         let label = self.series[request as usize].label;
         counter!("efc_origin_errors_total", "kind" => label, "error" => e.kind().name()).increment(1);
+        if e.is(efc_common::Kind::PermissionDenied) {
+            events::record(
+                EventKind::Refusal,
+                "The origin refused access. Check the credentials and their permissions.",
+            );
+        }
     }
 
     fn received(&self, bytes: u64) {

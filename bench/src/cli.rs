@@ -3,7 +3,7 @@
 use crate::data::{Data, Plan};
 use crate::run::{Measured, Settings, Test, load, place, run};
 use crate::tool::{Kind, Tool, clean_up};
-use crate::{juicefs, names, proc, report, tmpfs, writes};
+use crate::{dashboard, juicefs, names, proc, report, tmpfs, writes};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, Subcommand};
 use efc_testkit::S3Ro;
@@ -35,6 +35,21 @@ enum Mode {
     Writes(Writes),
     /// Memory of a mount process for each name that the kernel knows.
     Names(Names),
+    /// Time of each page of the dashboard and memory of its master, with 30 days of history.
+    Dashboard(Dashboard),
+}
+
+#[derive(Debug, clap::Args)]
+struct Dashboard {
+    /// Simulated mounts.
+    #[arg(long, default_value_t = 200)]
+    mounts: usize,
+    /// Datasets that each of them reads all the time.
+    #[arg(long, default_value_t = 20)]
+    datasets: usize,
+    /// Write the result as JSON to this file.
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -155,6 +170,7 @@ pub fn main() -> ExitCode {
         Some(Mode::WarmVsTmpfs(args)) => on_data(&args.common, 1.0, |bench| warm_vs_tmpfs(args, bench)),
         Some(Mode::Writes(args)) => measure_writes(args),
         Some(Mode::Names(args)) => measure_names(args),
+        Some(Mode::Dashboard(args)) => measure_dashboard(args),
         None => on_data(&cli.compare.common, if cli.compare.quick { 0.1 } else { 1.0 }, |b| compare(&cli.compare, b)),
     };
     match done {
@@ -416,6 +432,22 @@ fn measure_names(args: &Names) -> Result<()> {
         n.bytes_per_name
     );
     save(&args.json, &json!({ "machine": machine(start_load), "efc_options": args.efc_options, "names": n }))
+}
+
+fn measure_dashboard(args: &Dashboard) -> Result<()> {
+    ensure!(args.mounts > 0 && args.datasets > 0, "mounts and datasets must be at least 1");
+    let start_load = load();
+    eprintln!("writing 30 days of history, then reporting for a minute");
+    let cost = dashboard::run(args.mounts, args.datasets)?;
+    for page in &cost.pages {
+        println!("{:<36}{:>7} KB {:>4?} ms", page.path, page.bytes / 1000, page.ms);
+    }
+    let (history, memory) = (cost.history_bytes >> 20, cost.extra_memory_bytes >> 20);
+    println!("history {history} MiB, extra memory at the peak {memory} MiB (goals: 300 ms a page, 64 MiB)");
+    save(
+        &args.json,
+        &json!({ "machine": machine(start_load), "mounts": args.mounts, "datasets": args.datasets, "dashboard": cost }),
+    )
 }
 
 fn save(file: &Option<PathBuf>, result: &Value) -> Result<()> {

@@ -7,6 +7,7 @@
 
 pub mod ballast;
 pub mod cli;
+pub mod dashboard;
 pub mod data;
 pub mod juicefs;
 pub mod names;

@@ -7,6 +7,7 @@
 //! - A waiter that goes away does not end the flight. A flight that fails gives all its waiters the error, and the next ask
 //!   starts anew.
 
+use crate::fetched::Fetched;
 use crate::source::Source;
 use crate::store::{InsertOptions, Segment, Store};
 use bytes::Bytes;
@@ -71,14 +72,17 @@ pub(crate) struct Flight {
     pub(crate) file: Arc<FileVersion>,
     /// Indexes of its segments.
     pub(crate) segments: Range<u32>,
+    /// This worker has fetched one of them before.
+    pub(crate) refetched: bool,
     state: Mutex<State>,
     progress: watch::Sender<Progress>,
 }
 
 impl Flight {
-    fn new(file: Arc<FileVersion>, segments: Range<u32>) -> Arc<Self> {
+    fn new(file: Arc<FileVersion>, segments: Range<u32>, fetched: &Fetched) -> Arc<Self> {
+        let refetched = segments.clone().any(|index| fetched.contains(&file.key(index)));
         let state = State { filled: vec![None; segments.len()], error: None };
-        Arc::new(Flight { file, segments, state: Mutex::new(state), progress: watch::Sender::default() })
+        Arc::new(Flight { file, segments, refetched, state: Mutex::new(state), progress: watch::Sender::default() })
     }
 
     /// The bytes of the file it fetches.
@@ -140,12 +144,14 @@ pub(crate) enum Piece {
 pub(crate) struct Flights {
     store: Arc<Store>,
     flying: Mutex<HashMap<SegmentKey, Arc<Flight>>>,
+    fetched: Fetched,
     joined: Counter,
 }
 
 impl Flights {
     pub(crate) fn new(store: Arc<Store>) -> Self {
-        Flights { store, flying: Mutex::default(), joined: counter!("efc_flight_waiters_total") }
+        let fetched = Fetched::new(store.stats().tiers.iter().map(|tier| tier.capacity_bytes).sum());
+        Flights { store, fetched, flying: Mutex::default(), joined: counter!("efc_flight_waiters_total") }
     }
 
     /// Finds `index` of the file in the store. An entry whose length does not fit is not believed.
@@ -179,11 +185,11 @@ impl Flights {
             match (&mut run, piece.is_none()) {
                 (Some(r), true) => r.end = index + 1,
                 (None, true) => run = Some(index..index + 1),
-                (Some(_), false) => new.extend(run.take().map(|r| Flight::new(file.clone(), r))),
+                (Some(_), false) => new.extend(run.take().map(|r| Flight::new(file.clone(), r, &self.fetched))),
                 (None, false) => {}
             }
         }
-        new.extend(run.map(|r| Flight::new(file.clone(), r)));
+        new.extend(run.map(|r| Flight::new(file.clone(), r, &self.fetched)));
         for flight in &new {
             for index in flight.segments.clone() {
                 flying.insert(file.key(index), flight.clone());
@@ -204,6 +210,9 @@ pub(crate) struct Landing {
 impl Landing {
     /// Ends it, with the error if it failed.
     pub(crate) fn end(self, error: Option<Error>) {
+        if error.is_none() {
+            self.flight.segments.clone().for_each(|index| self.flights.fetched.insert(&self.flight.file.key(index)));
+        }
         self.flight.state.lock().error = error;
     }
 }

@@ -29,7 +29,7 @@ pub(crate) fn serve(server: Arc<Server>, listener: TcpListener, metrics: Option<
         .with_state(Shared { server: server.clone(), metrics });
     let (trust, group) = (server.trust().clone(), tasks.clone());
     tasks.spawn(async move {
-        if let Err(e) = efc_trust::http::serve(app, listener, &trust, &["/healthz"], &group).await {
+        if let Err(e) = efc_trust::http::serve(app, listener, &trust, vec!["/healthz"], &group).await {
             tracing::error!(error = %e, "http server ended");
         }
     });

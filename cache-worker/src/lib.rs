@@ -4,10 +4,12 @@
 //! what is missing, `listing` keeps shared directories, `store` keeps the bytes, `membership` the place in the ring. [`Worker`] puts
 //! them together here, and [`cli`] is the command `efc worker`.
 
+mod agent;
 pub mod cli;
 mod conn;
 mod datasets;
 mod fetch;
+mod fetched;
 mod flight;
 mod http;
 mod listing;
@@ -21,7 +23,9 @@ pub mod store;
 pub use server::Limits;
 pub use source::Connector;
 
+use agent::WorkerSubject;
 use datasets::Datasets;
+use efc_client::agent::Agent;
 use efc_client::master::MasterClient;
 use efc_client::peers::host_name;
 use efc_common::error::Context;
@@ -30,6 +34,7 @@ use efc_common::metrics::{counter, gauge};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::WorkerInfo;
+use efc_proto::telemetry::Reporter;
 use efc_trust::Trust;
 use fetch::Fetcher;
 use listing::Listings;
@@ -213,10 +218,13 @@ impl Worker {
             metrics_addr: self.http.map(|a| a.to_string()).unwrap_or_default(),
             ..Default::default()
         };
-        let membership = Membership::new(master, self.server.clone(), info);
+        let membership = Membership::new(master.clone(), self.server.clone(), info);
         // Without masters we wait, but serve: clients that know the ring from before come already.
         membership.register_until_done().await?;
         membership.keep(&self.beats);
+        let reporter = Reporter { node: host_name(), worker: config.id.clone(), ..Reporter::default() };
+        let subject = Arc::new(WorkerSubject { server: self.server.clone(), master: master.clone() });
+        Agent::start(master, reporter, subject, &self.beats);
         self.membership = Some(membership);
         Ok(())
     }

@@ -16,11 +16,14 @@ use efc_common::block::{FILE_BYTES_MAX, GRANULE_BYTES, SEGMENT_BYTES, block_of, 
 use efc_common::limit::{ByteBudget, Hold};
 use efc_common::metrics::{Counter, counter};
 use efc_common::node::{LOCATOR_BYTES_MAX, VERSION_BYTES_MAX};
+use efc_common::usage::Usage;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
+use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Instant;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
@@ -76,6 +79,8 @@ pub(crate) struct Service {
     pub(crate) listings: Arc<Listings>,
     pub(crate) budget: ByteBudget,
     pub(crate) served: Served,
+    /// What was fetched ahead of any read since the last report.
+    pub(crate) preloaded: Mutex<Usage>,
     tier_reads: Arc<Semaphore>,
 }
 
@@ -156,7 +161,16 @@ impl Service {
         budget: ByteBudget,
     ) -> Self {
         let tier_reads = Arc::new(Semaphore::new(TIER_READS_MAX));
-        Service { store, fetcher, sources, listings, budget, served: Served::new(), tier_reads }
+        Service {
+            store,
+            fetcher,
+            sources,
+            listings,
+            budget,
+            served: Served::new(),
+            preloaded: Mutex::default(),
+            tier_reads,
+        }
     }
 
     /// Checks a read and looks its segments up.
@@ -209,7 +223,9 @@ impl Service {
         let mut at = w.first;
         while at < w.end() {
             let offset = segment_range(w.file.size, at).start + w.part_of(at).start as u64;
-            let mut run = Run::default();
+            let (mut run, begun) = (Run::default(), Instant::now());
+            let first = &w.pieces[(at - w.first) as usize];
+            let refetched = matches!(first, Some(Piece::Flying { flight, .. }) if flight.refetched);
             while at < w.end() && self.extend(&mut run, &mut w, at, to).await? {
                 at += 1;
             }
@@ -217,7 +233,9 @@ impl Service {
             let (sums, places) = (std::mem::take(&mut run.sums), std::mem::take(&mut run.places));
             let (placed, bulk) = if places.is_empty() { (0, run.bytes) } else { (run.bytes as u32, 0) };
             let tier = run.tier.into();
-            let head = data::Data { item: w.item, offset, sums, last, tier, filled: 0, places, placed };
+            let spent_us = u32::try_from(begun.elapsed().as_micros()).unwrap_or(u32::MAX);
+            let head =
+                data::Data { item: w.item, offset, sums, last, tier, filled: 0, places, placed, spent_us, refetched };
             self.served.add(run.tier, run.bytes);
             to.send(&head.into(), run.parts, bulk, run.holds).await?;
         }
@@ -353,6 +371,9 @@ impl Service {
             if *started {
                 let range = flight.range();
                 filled += range.end - range.start;
+                let mut preloaded = self.preloaded.lock();
+                preloaded.preloaded_bytes += range.end - range.start;
+                preloaded.preloaded_requests += 1;
             }
         }
         let (item, offset) = (w.item, w.wide.start);

@@ -22,7 +22,7 @@ pub(crate) struct Context {
     #[arg(long = "master", env = "EFC_MASTER", value_name = "HOST:PORT,...", global = true)]
     masters: Vec<String>,
     #[command(flatten)]
-    trust: TrustArgs,
+    pub(crate) trust: TrustArgs,
     /// Format of the answer
     #[arg(short, long, value_enum, default_value = "table", global = true)]
     output: Output,
@@ -71,6 +71,11 @@ impl Context {
     /// As [`Context::master`], and when the certificate is of no use.
     pub(crate) fn master_with(&self, pki: &Path) -> Result<MasterClient> {
         MasterClient::new(self.addresses(), &Trust::load(pki)?)
+    }
+
+    /// Whether a person watches the output.
+    pub(crate) fn is_interactive(&self) -> bool {
+        self.output == Output::Table && std::io::IsTerminal::is_terminal(&std::io::stdout())
     }
 
     /// Prints `value` as JSON, or the text that `people` makes of it.

@@ -54,6 +54,11 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
     (
         "Diagnose",
         &[
+            ("dashboard", "efc dashboard /mnt"),
+            ("top", "efc top --master m1:7480"),
+            ("why", "efc why /mnt/train/a.tar"),
+            ("logs", "efc logs /mnt"),
+            ("bundle", "efc bundle /mnt > bundle.json"),
             ("doctor", "efc doctor s3://bucket -o endpoint=http://10.0.0.5:9000"),
             ("history", "efc history /mnt"),
             ("completion", "efc completion bash > /etc/bash_completion.d/efc"),

@@ -7,6 +7,7 @@ use efc_common::error::Context as _;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::{self, Request};
 use efc_fuse::kernel::is_efc;
+use efc_proto::telemetry::JobProgress;
 use serde::Deserialize;
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -127,6 +128,15 @@ pub(crate) struct WarmLine {
     pub(crate) errors: Vec<serde_json::Value>,
     /// The last line.
     pub(crate) done: bool,
+}
+
+impl From<JobProgress> for WarmLine {
+    fn from(
+        JobProgress { files, files_total, bytes, bytes_total, origin_bytes, failed, errors, .. }: JobProgress,
+    ) -> WarmLine {
+        let errors = errors.into_iter().map(Into::into).collect();
+        WarmLine { files, files_total, bytes, bytes_total, origin_bytes, failed, errors, done: false }
+    }
 }
 
 /// Has the process behind `mountpoint` warm `paths`, and hands each progress line to `each`.

@@ -3,6 +3,7 @@
 use efc_common::block::BLOCK_BYTES;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
+use efc_proto::telemetry::JobProgress;
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -108,6 +109,21 @@ impl Progress {
     pub(crate) fn failures(&self) -> (u64, Vec<Failure>) {
         let f = self.failures.lock();
         (f.count, f.listed.clone())
+    }
+
+    /// The counters as the masters want them.
+    pub(crate) fn for_dashboard(&self) -> JobProgress {
+        let failures = self.failures.lock();
+        JobProgress {
+            files: self.files.load(Relaxed),
+            files_total: self.files_total.load(Relaxed),
+            bytes: self.bytes.load(Relaxed),
+            bytes_total: self.bytes_total.load(Relaxed),
+            origin_bytes: self.origin_bytes.load(Relaxed),
+            failed: failures.count,
+            errors: failures.listed.iter().take(1).map(|f| format!("{}: {}", f.path, f.error)).collect(),
+            all_found: self.complete.load(Relaxed),
+        }
     }
 
     /// Time since the start.

@@ -4,7 +4,10 @@
 //! Every call has one deadline for all its attempts. Commands that may have happened although no answer came are sent again: the
 //! masters are made for that (creating the same dataset twice is one creation, a second registration is a new life).
 
+mod telemetry;
 mod volumes;
+
+pub use telemetry::ORDER_POLL;
 
 use crate::channel::{endpoint, of_transport, to_master};
 use efc_common::hint::Hint;

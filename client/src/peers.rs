@@ -26,7 +26,7 @@ use efc_common::checksum::crc32c;
 use efc_common::error::Context as _;
 use efc_common::id::{ContentId, SourceId, WorkerId};
 use efc_common::metrics::counter;
-use efc_common::node::Entry;
+use efc_common::node::{Entry, Node};
 use efc_common::policy::CachePolicy;
 use efc_common::ring::RingKey;
 use efc_common::source::{SourceSpec, StaticKeys};
@@ -59,6 +59,12 @@ pub struct FileRef {
     pub version: Bytes,
     /// Its size, bytes.
     pub size: u64,
+}
+
+impl From<Node> for FileRef {
+    fn from(node: Node) -> FileRef {
+        FileRef { locator: node.locator, version: node.version, size: node.attr.size }
+    }
 }
 
 /// Timing and pool size.
@@ -131,6 +137,10 @@ pub struct Chunk {
     pub tier: Tier,
     /// The worker is on this host.
     pub local: bool,
+    /// How long the worker waited for the tier.
+    pub spent: Duration,
+    /// The worker had fetched these bytes before, and has not kept them.
+    pub refetched: bool,
 }
 
 /// A directory as a worker has it.
@@ -200,6 +210,13 @@ impl Peers {
     /// waiting but for the copy. Verified like all others.
     pub fn read_here(&self, content: ContentId, range: &Range<u64>) -> Option<Vec<Bytes>> {
         self.inner.places.read(content, range)
+    }
+
+    /// The worker that owns `key`, if it does not answer at the moment.
+    pub fn unreachable_owner(&self, key: RingKey) -> Option<WorkerId> {
+        let ring = self.inner.ring.current();
+        let owner = ring.owners(key, 1).pop()?;
+        self.inner.pool.remote(&ring, owner).closed_circuit().is_err().then(|| owner.id.clone())
     }
 
     /// Is there a worker in the ring at all?
@@ -285,9 +302,25 @@ impl Peers {
     /// # Errors
     /// [`Kind::Unavailable`] when a worker of the ring does not answer: then the answer would not be whole.
     pub async fn manage(&self, file: &FileRef, action: data::manage::Action) -> Result<data::Managed> {
+        let mut sum = data::Managed::default();
+        for (_, answer) in self.manage_each(file, action).await {
+            let answer = answer?;
+            sum.segments += answer.segments;
+            sum.bytes += answer.bytes;
+            sum.pinned_bytes += answer.pinned_bytes;
+        }
+        Ok(sum)
+    }
+
+    /// Like [`Peers::manage`], with the answer of each worker.
+    pub async fn manage_each(
+        &self,
+        file: &FileRef,
+        action: data::manage::Action,
+    ) -> Vec<(WorkerId, Result<data::Managed>)> {
         // An empty file has no segments.
         if file.size == 0 {
-            return Ok(data::Managed::default());
+            return Vec::new();
         }
         let message = data::Manage {
             action: action.into(),
@@ -296,18 +329,8 @@ impl Peers {
             version: file.version.clone(),
             size: file.size,
         };
-        let mut sum = data::Managed::default();
-        for (_, answer) in self.ask_all(&message.into()).await {
-            match answer? {
-                Message::Managed(m) => {
-                    sum.segments += m.segments;
-                    sum.bytes += m.bytes;
-                    sum.pinned_bytes += m.pinned_bytes;
-                }
-                m => return Err(unexpected(&Some(m))),
-            }
-        }
-        Ok(sum)
+        let managed = |m: Message| if let Message::Managed(m) = m { Ok(m) } else { Err(unexpected(&Some(m))) };
+        self.ask_all(&message.into()).await.into_iter().map(|(id, answer)| (id, answer.and_then(managed))).collect()
     }
 
     /// The counters of every worker.

@@ -86,7 +86,8 @@ pub fn ring_of(reply: &RingReply) -> Ring {
     Ring::new(RingEpoch(reply.epoch), live.map(member_of).collect())
 }
 
-fn member_of(w: &WorkerInfo) -> Member {
+/// The place of a worker in the ring.
+pub fn member_of(w: &WorkerInfo) -> Member {
     Member {
         id: WorkerId(w.id.clone()),
         addr: w.addr.clone(),

@@ -10,6 +10,7 @@ pub mod block;
 pub mod checksum;
 pub mod cli;
 pub mod error;
+pub mod events;
 pub mod hint;
 pub mod id;
 pub mod lease;
@@ -25,5 +26,6 @@ pub mod ring;
 pub mod source;
 pub mod task;
 pub mod units;
+pub mod usage;
 
 pub use error::{Error, Kind, Result, Retry};

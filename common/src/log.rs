@@ -2,6 +2,7 @@
 //! means that a person must look, WARN that something was mended or degraded.
 
 use crate::{Error, Kind, Result};
+use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::{Mutex, OnceLock};
 use tracing::field::{Field, Visit};
@@ -24,6 +25,33 @@ pub enum Format {
 
 /// Changes the filter of the installed logger.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
+
+/// The end of the log. A process may not be able to read its own stderr back.
+static TAIL: parking_lot::Mutex<VecDeque<u8>> = parking_lot::Mutex::new(VecDeque::new());
+const TAIL_BYTES: usize = 64 << 10;
+
+struct TailWriter;
+
+impl std::io::Write for TailWriter {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        let mut tail = TAIL.lock();
+        tail.extend(bytes);
+        while tail.len() > TAIL_BYTES {
+            let first_line = tail.iter().position(|b| *b == b'\n').map_or(tail.len(), |end| end + 1);
+            tail.drain(..first_line);
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The last 64 KiB that this process has logged.
+pub fn tail() -> String {
+    String::from_utf8_lossy(TAIL.lock().make_contiguous()).into_owned()
+}
 
 fn filter(level: &str) -> Result<Targets> {
     level.parse().map_err(|e: ParseError| {
@@ -84,8 +112,9 @@ pub fn install(level: &str, format: Format, file: Option<&Path>) -> Result<()> {
         Format::Text => lines.with_filter(Meant).boxed(),
         Format::Json => lines.json().with_filter(Meant).boxed(),
     };
+    let tail = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(|| TailWriter).with_filter(Meant);
     let twice = || Error::new(Kind::AlreadyExists, "a logger is installed already");
-    tracing_subscriber::registry().with(filter).with(lines).try_init().map_err(|e| twice().caused_by(e))?;
+    tracing_subscriber::registry().with(filter).with(lines).with(tail).try_init().map_err(|e| twice().caused_by(e))?;
     FILTER.set(handle).map_err(|_| twice())
 }
 

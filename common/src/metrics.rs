@@ -160,6 +160,51 @@ pub const TABLE: &[Metric] = &[
     m("efc_master_lease_grants_total", Series::Counter, "", "leases granted (also again)"),
     m("efc_master_lease_recalls_total", Series::Counter, "", "recalls of leases sent (also again)"),
     m("efc_master_fences_total", Series::Counter, "", "sessions ended because they were silent or answered no recall"),
+    m(
+        "efc_workload_bytes_total",
+        Series::Counter,
+        "dataset,node,mountpoint,namespace,pod,pv,tier",
+        "bytes read by tier, on the leader: page_cache (estimated), client, local_worker, remote_worker, origin",
+    ),
+    m(
+        "efc_workload_requests_total",
+        Series::Counter,
+        "dataset,node,mountpoint,namespace,pod,pv,tier",
+        "requests answered by tier, on the leader",
+    ),
+    m(
+        "efc_workload_wait_seconds_total",
+        Series::Counter,
+        "dataset,node,mountpoint,namespace,pod,pv,tier",
+        "time that application threads waited for reads, on the leader",
+    ),
+    m(
+        "efc_workload_errors_total",
+        Series::Counter,
+        "dataset,node,mountpoint,namespace,pod,pv",
+        "operations that failed through no fault of the application, on the leader",
+    ),
+    m(
+        "efc_workload_failovers_total",
+        Series::Counter,
+        "dataset,node,mountpoint,namespace,pod,pv",
+        "mount processes that were replaced, on the leader",
+    ),
+    m(
+        "efc_workload_stall_seconds_max",
+        Series::Gauge,
+        "dataset,node,mountpoint,namespace,pod,pv",
+        "the longest wait within the last minute, on the leader",
+    ),
+    m(
+        "efc_preloaded_bytes_total",
+        Series::Counter,
+        "",
+        "bytes that workers fetched before anybody read them, on the leader",
+    ),
+    m("efc_preloaded_requests_total", Series::Counter, "", "origin requests for those bytes, on the leader"),
+    m("efc_master_alerts", Series::Gauge, "cause", "alerts that the dashboard shows, on the leader"),
+    m("efc_master_history_bytes", Series::Gauge, "", "size of the history that this master keeps"),
 ];
 
 /// Installs the Prometheus recorder of this process; its handle renders the exposition text.
@@ -181,6 +226,15 @@ pub fn install() -> Result<PrometheusHandle> {
             Series::Histogram => metrics::describe_histogram!(x.name, x.help),
         }
     }
+    // The recorder keeps every sample of a histogram until somebody folds it into the buckets.
+    // Without this, a process that nobody scrapes would grow with each request.
+    let upkeep = handle.clone();
+    std::thread::Builder::new().name("efc-metrics".into()).spawn(move || {
+        loop {
+            std::thread::sleep(std::time::Duration::from_secs(5));
+            upkeep.run_upkeep();
+        }
+    })?;
     Ok(handle)
 }
 

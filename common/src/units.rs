@@ -51,6 +51,25 @@ pub fn show_bytes(bytes: u64) -> String {
     if value.fract() < 0.05 { format!("{value:.0} {unit}") } else { format!("{value:.1} {unit}") }
 }
 
+/// Writes a time span of `us` microseconds in one unit: `4.2 ms`, `17 min`.
+pub fn show_micros(us: u64) -> String {
+    let (scale, unit) = match us {
+        0..1_000 => return format!("{us} µs"),
+        1_000..1_000_000 => (1e3, "ms"),
+        1_000_000..120_000_000 => (1e6, "s"),
+        120_000_000..7_200_000_000 => (60e6, "min"),
+        7_200_000_000..172_800_000_000 => (3600e6, "h"),
+        _ => (86_400e6, "d"),
+    };
+    let value = us as f64 / scale;
+    format!("{value:.*} {unit}", usize::from(value < 9.95))
+}
+
+/// The current Unix time in microseconds.
+pub fn now_us() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_micros() as u64)
+}
+
 /// Parses a duration: a number with an optional unit `ms s m h d` (seconds when there is none).
 ///
 /// # Errors

@@ -19,11 +19,18 @@ impl Cgroup {
     /// When the system refuses.
     #[expect(clippy::new_without_default, reason = "it makes something")]
     pub fn new() -> Cgroup {
+        Cgroup::named(&format!("efc-test-{}", std::process::id()))
+    }
+
+    /// A new one with this name.
+    ///
+    /// # Panics
+    /// When the system refuses.
+    pub fn named(name: &str) -> Cgroup {
         let top = Path::new("/sys/fs/cgroup");
         let hierarchies = ["", "memory", "devices", "freezer", "pids", "systemd"].map(|name| top.join(name));
         let roots = hierarchies.iter().filter(|d| d.join("cgroup.procs").exists());
-        let name = format!("efc-test-{}", std::process::id());
-        let dirs: Vec<PathBuf> = roots.map(|root| root.join(&name)).collect();
+        let dirs: Vec<PathBuf> = roots.map(|root| root.join(name)).collect();
         dirs.iter().for_each(|d| fs::create_dir(d).expect("cgroup"));
         Cgroup(dirs)
     }

@@ -136,11 +136,14 @@ fn the_secret_of_a_key_is_seen_nowhere() -> Result<()> {
     let refused = Mount::start("s3://b", &[&options], &env(WRONG)).err().context("a wrong key is taken")?;
     said.push(("an error", format!("{refused:#}")));
     said.push(("statistics", mount.stats()?.to_string()));
-    for args in [&["status"][..], &["sessions"], &["workers"], &["cache", "stat"]] {
+    for args in [&["status"][..], &["sessions"], &["workers"], &["cache", "stat"], &["top"], &["why", "s3://b/file"]] {
         said.push(("a command", cluster.efc(args)?.to_string()));
     }
-    let history = Command::new(program("efc")?).arg("history").arg(&mount.path).output()?;
-    said.push(("the history", String::from_utf8_lossy(&history.stdout).into_owned()));
+    for command in ["history", "logs", "bundle"] {
+        let out = Command::new(program("efc")?).arg(command).arg(&mount.path).output()?;
+        ensure!(out.status.success(), "efc {command} failed");
+        said.push((command, String::from_utf8_lossy(&out.stdout).into_owned()));
+    }
     let metrics = efc_testkit::http::request("GET", &format!("http://{}/metrics", cluster.workers[0].http), b"")?;
     said.push(("metrics", metrics.ok()?.text()));
     let children = [&cluster.masters[0].child, &cluster.workers[0].child];

@@ -29,7 +29,7 @@ const SESSION_PAUSE: Duration = Duration::from_secs(2);
 
 /// The cluster of a mount.
 pub struct Cluster {
-    masters: Vec<String>,
+    pub(crate) masters: Vec<String>,
     /// What it is shown, and whom this mount believes.
     pub trust: Trust,
     embedded: Option<Embedded>,
@@ -86,7 +86,7 @@ pub struct ClusterLink {
 }
 
 /// Where users see what is mounted at `mountpoint`, or below it.
-fn seen_at(mountpoint: &Path, options: &MountOptions) -> PathBuf {
+pub(crate) fn seen_at(mountpoint: &Path, options: &MountOptions) -> PathBuf {
     let kept = mountpoint.ancestors().find(|dir| Place::at(dir).is_some());
     match kept.and_then(|kept| mountpoint.strip_prefix(kept).ok()).zip(options.known_as.as_ref()) {
         Some((below, top)) => top.components().chain(below.components()).collect(),

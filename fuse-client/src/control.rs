@@ -36,6 +36,15 @@ pub enum Request {
     Status,
     /// Counters.
     Stats,
+    /// The end of the log.
+    Logs,
+    /// Everything that a bug report needs.
+    Bundle,
+    /// Why reads of a path are slow.
+    Why {
+        /// The path, relative to the mount's root.
+        path: String,
+    },
     /// Prometheus text.
     Metrics,
     /// Forget what is remembered of a path (relative to the mount's root) and below.
@@ -80,6 +89,7 @@ impl Request {
         let join = |path: &String| format!("{}/{path}", root.trim_matches('/')).trim_matches('/').to_string();
         match self.clone() {
             Request::Refresh { path } => Request::Refresh { path: join(&path) },
+            Request::Why { path } => Request::Why { path: join(&path) },
             Request::Dirty { discard } => Request::Dirty { discard: discard.as_ref().map(join) },
             Request::Warm { paths } => Request::Warm { paths: paths.iter().map(join).collect() },
             other => other,
@@ -276,6 +286,17 @@ pub async fn ask(mountpoint: &Path, request: &Request, each: impl FnMut(serde_js
         }
         Error::new(Kind::NotFound, format!("no EFC process serves {}", mountpoint.display())).caused_by(e)
     })
+}
+
+/// Like [`ask`], for a request that has a single answer.
+///
+/// # Errors
+/// Those of [`ask`], and [`Kind::Corrupt`] for an answer of another shape.
+pub async fn ask_for<T: serde::de::DeserializeOwned>(mountpoint: &Path, request: &Request) -> Result<T> {
+    let mut answer = serde_json::Value::Null;
+    ask(mountpoint, request, |value| answer = value).await?;
+    serde_json::from_value(answer)
+        .map_err(|e| Error::new(Kind::Corrupt, "the mount process is of another version").caused_by(e))
 }
 
 /// As [`ask`], of who listens at `socket`.

@@ -7,6 +7,7 @@
 //! among the options, and leaves `path` out where it is `/NAME`.
 
 use crate::resolve::{Mounted, Place};
+use efc_client::warm::part_of;
 use efc_common::policy::CachePolicy;
 use efc_common::source::{self, Secret, SecretRef, SourceKind, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
@@ -208,20 +209,6 @@ or of `fuse` in the ThinRuntime"
         format!("option `{name}` is unknown; there are access-key, secret-key, session-token, {}", all.join(", "))
     };
     Error::new(Kind::Invalid, text)
-}
-
-/// What `path` means for a source at `at` (`/a/b`, empty for the root): a path in it begins with
-/// `/`, and an empty one is all of it. `None`: the source has nothing to do with it.
-pub(crate) fn part_of(at: &str, path: &str) -> Option<String> {
-    let path = match path.trim_matches('/') {
-        "" => String::new(),
-        path => format!("/{path}"),
-    };
-    let rest = |path: &str, above: &str| {
-        let rest = path.strip_prefix(above)?;
-        (rest.is_empty() || rest.starts_with('/')).then(|| rest.to_string())
-    };
-    rest(&path, at).or_else(|| rest(at, &path).map(|_| String::new()))
 }
 
 /// A name of an option without what differs between the tools that users come from:

@@ -5,7 +5,7 @@
 //! makes one mount of several sources, and [`process`] runs it. [`resolve`] finds out what a SOURCE names, [`cluster`] links a
 //! source to masters and workers, [`embedded`] starts a cluster of one for a mount without masters, and [`supervisor`] replaces
 //! a mount process that dies. [`control`] and [`tell`] answer questions, `live` takes options over, [`volumes`] keeps to the
-//! limits of directories, and [`cli`] is the command line.
+//! limits of directories, [`telemetry`] feeds the dashboard, and [`cli`] is the command line.
 
 pub mod cli;
 pub mod cluster;
@@ -29,10 +29,10 @@ pub mod shared;
 mod source;
 pub mod stats;
 pub mod supervisor;
+pub mod telemetry;
 pub mod tell;
 pub mod upgrade;
 pub mod volumes;
-pub mod warm;
 pub mod write;
 
 #[global_allocator]

@@ -2,6 +2,7 @@
 
 use crate::fs::attr::Ownership;
 use crate::kernel::is_efc;
+use crate::telemetry::pods::PodLabels;
 use efc_common::error::Context as _;
 use efc_common::policy::Consistency;
 use efc_common::source::{self, SecretRef, StaticKeys};
@@ -84,6 +85,7 @@ after SECONDS (60). ttl (default with ro, 60): any change is seen after that tim
     ),
     o("sidecar", "SOCKET", "let `efc sidecar` serve the mount from inside a pod; it is told so at this socket"),
     o("known_as", "PATH", "path that `efc sessions` shows, for a mount that its users see elsewhere"),
+    o("label", "NAME=VALUE", "pod, namespace or pv under which the dashboard shows this mount; may be repeated"),
     o("no_failover", "", "no supervisor: the mount dies with its process"),
     o("fsname", "TEXT", "source that `mount` and `df` show (default: SOURCE)"),
     o("subtype", "NAME", "type that `mount` shows, fuse.NAME; NAME contains `efc` (default efc)"),
@@ -187,6 +189,8 @@ pub struct MountOptions {
     pub subtype: String,
     /// Where its users see the mount, if it is not at its mountpoint.
     pub(crate) known_as: Option<PathBuf>,
+    /// Under which the dashboard shows it.
+    pub(crate) labels: PodLabels,
     /// Files are committed behind their close.
     pub writeback: bool,
     /// Staging directory.
@@ -281,7 +285,8 @@ pub fn replace(all: &mut Vec<String>, new: &[String]) {
     const CREDENTIALS: [&str; 2] = ["secret", "passwd_file"];
     for (name, value) in split(new) {
         let replaced = if CREDENTIALS.contains(&name.as_str()) { &CREDENTIALS[..] } else { &[name.as_str()] };
-        replaced.iter().for_each(|name| *all = all_but(all, name));
+        // Each label is an option of its own, and the last value of one wins.
+        replaced.iter().filter(|name| **name != "label").for_each(|name| *all = all_but(all, name));
         all.push(text(name, value));
     }
 }
@@ -332,6 +337,7 @@ impl MountOptions {
             fsname: None,
             subtype: "efc".into(),
             known_as: None,
+            labels: PodLabels::of_environment(),
             writeback: false,
             source: BTreeMap::new(),
         };
@@ -408,6 +414,7 @@ impl MountOptions {
             "pki" => self.trust = TrustArgs { pki: Some(v.into()), insecure: false },
             "subpath" => self.subpath = Some(v.into()),
             "sidecar" => self.sidecar = Some(v.into()),
+            "label" => self.labels.set(v)?,
             "known_as" => self.known_as = Some(v.into()),
             "fsname" if v.is_empty() => return Err(Error::new(Kind::Invalid, "must not be empty")),
             "fsname" => self.fsname = Some(v.into()),

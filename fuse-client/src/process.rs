@@ -14,6 +14,7 @@ use crate::several::{self, Several};
 use crate::source::{Opened, Setting, Source};
 use crate::supervisor::line::Item;
 use crate::supervisor::{Held, Wish};
+use crate::telemetry::Telemetry;
 use crate::tell::Teller;
 use crate::upgrade::{Agreed, Preflight};
 use efc_client::master::MasterClient;
@@ -286,6 +287,8 @@ impl Process {
             started: Instant::now(),
             exposition,
             sources: sources.clone(),
+            masters: cluster.masters.clone(),
+            telemetry: Telemetry::new(args, &options, mount.device(), held.as_ref().and_then(|h| h.takeovers().1)),
             held: held.clone(),
             agreed: Agreed::new(options.read_write, consistency.is_strict()),
             ended: watch::Sender::default(),
@@ -303,6 +306,10 @@ impl Process {
             following,
         };
         process.check(args).await?;
+        if is_there {
+            let master = MasterClient::new(process.cluster.masters.clone(), &process.cluster.trust)?;
+            process.teller.start_reporting(master, &process.tasks);
+        }
         Ok(process)
     }
 
@@ -395,6 +402,7 @@ impl Process {
         let drained = tokio::task::spawn_blocking(move || session.drain(DRAIN_PATIENCE)).await;
         let kept = join_all(sources.iter().map(|source| source.end())).await.into_iter().collect::<Result<()>>();
         info!(?drained, took_ms = begun.elapsed().as_millis() as u64, "everything that was written is at the source");
+        self.teller.telemetry.flush(true).await;
         kept.context("not everything that was written is at the source")?;
         self.leave_to_another().await
     }
@@ -430,7 +438,7 @@ impl Process {
         self.teller.ended.send_replace(Some(kept.as_ref().map(|_| ()).map_err(ToString::to_string)));
         // Who asked for that has it.
         let _ = tokio::time::timeout(TELL_PATIENCE, self.teller.ended.closed()).await;
-        join_all(sources.iter().map(|source| source.stop())).await;
+        tokio::join!(join_all(sources.iter().map(|source| source.stop())), self.teller.telemetry.flush(true));
         self.tasks.shutdown(STOP_PATIENCE).await;
         drop((self.control, self.session));
         self.cluster.stop().await;

@@ -158,7 +158,7 @@ impl Source {
             }
             tasks.spawn_graceful(volumes.clone().tend(tasks.clone()));
         }
-        let data = Arc::new(DataSource::new(backend, Some(cluster.peers.clone()), options.workers_only));
+        let data = Arc::new(DataSource::new(backend, cluster.peers.clone(), options.workers_only));
 
         let mut namespace = match &inherited {
             Some(state) => Namespace::restore(state, nodes)?,

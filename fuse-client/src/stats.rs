@@ -148,7 +148,8 @@ impl Stats {
             ));
         }
         line(format!("{:<16}{:>12}{:>14}{:>8}", "tier", "reads", "bytes", "share"));
-        let total: u64 = self.tiers.values().map(|t| t.bytes).sum();
+        // What was read ahead is also counted in the tier that it came from.
+        let total: u64 = self.tiers.iter().filter(|(tier, _)| *tier != "client").map(|(_, t)| t.bytes).sum();
         for tier in ["client", "local_worker", "remote_worker", "origin"] {
             let s = self.tiers.get(tier).cloned().unwrap_or_default();
             let share = if total == 0 { 0.0 } else { 100.0 * s.bytes as f64 / total as f64 };
@@ -203,6 +204,7 @@ mod tests {
     fn counters_come_from_the_exposition() {
         let text = "# HELP x y\nefc_fuse_requests_total{op=\"read\"} 4\nefc_fuse_request_seconds_sum{op=\"read\"} 0.002\n\
                     efc_read_bytes_total{tier=\"origin\"} 300\nefc_read_bytes_total{tier=\"client\"} 100\nbroken line\n\
+                    efc_read_bytes_total{tier=\"local_worker\"} 100\n\
                     efc_ring_epoch 7\nefc_origin_requests_total{kind=\"list\"} 2\n";
         let mut s = Stats::default();
         s.absorb(text);

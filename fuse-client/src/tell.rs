@@ -1,7 +1,6 @@
 //! What a mount process answers about itself: control requests, Prometheus text, statistics.
 
 use crate::control::{Handler, Request};
-use crate::fluid::part_of;
 use crate::fs::refresh::Dirty;
 use crate::process::Sources;
 use crate::program;
@@ -9,10 +8,11 @@ use crate::source::Source;
 use crate::stats::{Stats, WorkerStats};
 use crate::supervisor::Held;
 use crate::supervisor::line::Upgrade;
+use crate::telemetry::Telemetry;
 use crate::upgrade::{self, Agreed};
-use crate::warm::{self, Tree};
 use axum::Router;
 use axum::routing::get;
+use efc_client::warm::{Tree, Walk, part_of};
 use efc_common::error::Context as _;
 use efc_common::metrics::{PrometheusHandle, counter, gauge};
 use efc_common::node::Node;
@@ -42,6 +42,9 @@ pub struct Teller {
     pub exposition: PrometheusHandle,
     /// What is mounted.
     pub(crate) sources: Arc<Sources>,
+    /// The addresses of its masters.
+    pub(crate) masters: Vec<String>,
+    pub(crate) telemetry: Telemetry,
     /// Who replaces this process.
     pub held: Option<Arc<Held>>,
     /// What a program has to agree with that is to replace it.
@@ -65,7 +68,7 @@ impl Teller {
     }
 
     /// Leases that are held, and operations that wait for one, on mounts that have leases.
-    fn leases(&self) -> Option<(u64, u64)> {
+    pub(crate) fn leases(&self) -> Option<(u64, u64)> {
         let counts = self.sources.all().into_iter().filter_map(|(_, source)| source.fs.leases());
         counts.map(|c| (c.leases as u64, c.waiting as u64)).reduce(|a, b| (a.0 + b.0, a.1 + b.1))
     }
@@ -130,12 +133,13 @@ impl Teller {
         if let Some(e) = refused.filter(|_| !taken) {
             return Err(e);
         }
+        self.telemetry.set_options(&texts);
         info!(options = texts.join(","), "options are taken over");
         self.held.as_ref().map_or(Ok(()), |held| held.set_options(texts))
     }
 
     /// The source that a path is in, or those below it, each with its own path and the rest of this one there.
-    fn at(&self, path: &str) -> Vec<(String, Arc<Source>, String)> {
+    pub(crate) fn at(&self, path: &str) -> Vec<(String, Arc<Source>, String)> {
         let named = self.sources.all().into_iter().filter_map(|(at, source)| Some((at?, source)));
         let found = named.filter_map(|(at, source)| {
             let part = part_of(&at, path)?;
@@ -144,8 +148,30 @@ impl Teller {
         found.collect()
     }
 
+    /// The trees at and below a path of the mount.
+    pub(crate) fn trees_at(&self, path: &str) -> Vec<Tree> {
+        let trees = self.at(path).into_iter().map(|(at, source, path)| {
+            let now = source.namespace.root().now();
+            let root = Node { locator: now.locator.clone(), version: now.version.clone(), attr: now.attr.clone() };
+            Tree { names: source.data.clone(), peers: source.cluster.peers.clone(), root, at, path }
+        });
+        trees.collect()
+    }
+
+    /// Warms paths up, sends the progress to `out`, and returns the last line.
+    async fn warm(&self, paths: &[String], out: &mpsc::Sender<Value>) -> Value {
+        let (walk, trees) = (Walk::default(), Vec::from_iter(paths.iter().flat_map(|path| self.trees_at(path))));
+        tokio::select! {
+            () = walk.run_showing(&trees, |progress| drop(out.try_send(json!(progress)))) => {}
+            () = out.closed() => {}
+        }
+        let mut last = json!(walk.progress());
+        last["done"] = json!(true);
+        last
+    }
+
     /// Forgets what is remembered of a path and below. The number of nodes that were.
-    async fn refresh(&self, path: &str) -> Result<usize> {
+    pub(crate) async fn refresh(&self, path: &str) -> Result<usize> {
         let mut forgotten = 0;
         for (_, source, path) in self.at(path) {
             forgotten += source.fs.forget_below(path.as_bytes()).await?;
@@ -188,6 +214,7 @@ impl Teller {
         }
         let program = program.map_or_else(program::path, Ok)?;
         upgrade::preflight(&program, &options, &self.agreed).await?;
+        self.telemetry.flush(false).await;
         let program = program.display().to_string();
         held.upgrade(Upgrade { id, program, options })
     }
@@ -208,7 +235,7 @@ impl Teller {
             .route("/stats", get(move || async move { axum::Json(b.stats().await) }));
         let group = tasks.clone();
         tasks.spawn(async move {
-            if let Err(e) = efc_trust::http::serve(app, listener, &trust, &[], &group).await {
+            if let Err(e) = efc_trust::http::serve(app, listener, &trust, Vec::new(), &group).await {
                 warn!(error = %e, "metrics server ended");
             }
         });
@@ -236,15 +263,10 @@ impl Handler for Teller {
     fn handle(&self, request: Request, out: mpsc::Sender<Value>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let answer = match request {
-                Request::Warm { paths } => {
-                    let what = paths.iter().flat_map(|path| self.at(path)).map(|(at, source, path)| {
-                        let now = source.namespace.root().now();
-                        let node =
-                            Node { locator: now.locator.clone(), version: now.version.clone(), attr: now.attr.clone() };
-                        Tree { source: source.data.clone(), root: node, at, path }
-                    });
-                    return warm::warm(what.collect(), out).await;
-                }
+                Request::Warm { paths } => self.warm(&paths, &out).await,
+                Request::Logs => json!(efc_common::log::tail()),
+                Request::Bundle => json!(format!("{:#}", self.bundle().await)),
+                Request::Why { path } => json!(self.explain(&path).await),
                 Request::Refresh { path } => match self.refresh(&path).await {
                     Ok(n) => json!({ "forgotten": n }),
                     Err(e) => json!({ "error": e.to_string() }),
@@ -257,6 +279,7 @@ impl Handler for Teller {
                     "pid": std::process::id(),
                     "source": self.source,
                     "mountpoint": self.mountpoint,
+                    "masters": self.masters,
                     "uptime_s": self.started.elapsed().as_secs(),
                     "version": env!("CARGO_PKG_VERSION"),
                 }),

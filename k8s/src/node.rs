@@ -9,6 +9,7 @@ use efc_fuse::cli::mount::{mount, shared_place};
 use efc_fuse::kernel::{Mount, detach_all, usage};
 use efc_fuse::options;
 use efc_fuse::supervisor::sidecar::VOLUME;
+use efc_fuse::telemetry::pods::{PodLabels, PodNote};
 use efc_proto::csi::node_server::Node;
 use efc_proto::csi::node_service_capability::{Rpc, Type, rpc};
 use efc_proto::csi::volume_capability::access_mode::Mode;
@@ -112,6 +113,12 @@ fn publish(args: &MountArgs, mode: Mode, read_only: bool) -> Result<()> {
     })
 }
 
+/// Tells the shared mount behind a volume which pod uses it.
+fn note_pod(args: MountArgs, uid: String, labels: PodLabels) -> Result<()> {
+    let target = args.mountpoint.clone();
+    Ok(PodNote { uid, mountpoint: shared_place(args)?.mountpoint(), labels }.write(&target)?)
+}
+
 /// The directory of a volume in kubelet's directory of a pod, which is called as the PersistentVolume:
 /// `pods/UID/volumes/kubernetes.io~csi/NAME/mount`.
 fn volume_of(target: &Path) -> Option<&OsStr> {
@@ -148,6 +155,7 @@ fn make_read_only(target: &Path) -> Result<()> {
 
 /// Takes a volume from a pod. Kubelet must find neither mount nor directory there afterwards, or the pod never ends.
 fn withdraw(target: &Path) -> Result<()> {
+    PodNote::remove(target);
     match detach_all(target) {
         Err(e) if e.is(Kind::NotFound) => return Ok(()),
         other => other?,
@@ -229,16 +237,28 @@ impl Node for Driver {
                     volume.options.insert(0, format!("pki={}", certificate::directory().display()));
                 }
             }
+            let of_pod = |name| {
+                request.volume_context.get(&format!("csi.storage.k8s.io/pod.{name}")).cloned().unwrap_or_default()
+            };
+            let pv = volume_of(target).unwrap_or_default().to_string_lossy().into();
+            let labels = PodLabels { namespace: of_pod("namespace"), pod: of_pod("name"), pv };
             if volume.by_sidecar {
+                volume.options.extend(labels.options());
                 volume.options.push(format!("sidecar={}", options::escaped(&sidecar_socket(target)?)));
             }
-            publish(&mount_args(&args, &volume, target), mode, request.readonly).map_err(|e| match key {
+            let args = mount_args(&args, &volume, target);
+            publish(&args, mode, request.readonly).map_err(|e| match key {
                 None if e.to_string().contains("no credentials from") => {
                     let text = "the volume has no access key: name a Secret that has one in its nodePublishSecretRef";
                     Error::new(e.kind(), text).caused_by(e)
                 }
                 _ => e,
             })?;
+            if !volume.by_sidecar
+                && let Err(e) = note_pod(args, of_pod("uid"), labels)
+            {
+                warn!(target = %target.display(), error = %e, "the dashboard will not know the pod of this volume");
+            }
             info!(volume = id, source = volume.source, target = %target.display(), "published");
             Ok(())
         })

@@ -1,6 +1,7 @@
 //! `efc master`: parses the arguments, starts [`Master`], says when it is ready, and stops it on a
 //! signal.
 
+use crate::dashboard::Prices;
 use crate::{Config, Master};
 use clap::Args;
 use efc_common::cli::{LogArgs, ServiceArgs, raise_descriptor_limit, set_process_name};
@@ -49,7 +50,7 @@ pub struct MasterArgs {
     /// Directory of this master's state; needs little space but honest fsync
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Where HTTP listens: /metrics, /healthz, /status; port 0 takes a free one
+    /// Where HTTP listens: the dashboard, /metrics, /healthz, /status; port 0 takes a free one
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0")]
     http: String,
     /// Take notes of changes from OSS, S3, SNS or EventBridge at POST /events from senders that
@@ -81,6 +82,8 @@ pub struct MasterArgs {
     /// Log entries between two snapshots (the log before a snapshot is dropped)
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     snapshot_logs: u64,
+    #[command(flatten)]
+    prices: Prices,
     #[command(flatten)]
     trust: TrustArgs,
     /// Directory of `efc pki init`, so that this master can make certificates (see `efc token`)
@@ -124,6 +127,7 @@ impl MasterArgs {
             events_token: self.events_token.clone(),
             data_dir: self.data_dir.clone(),
             peers,
+            prices: self.prices,
             join: self.join.clone(),
             heartbeat: Duration::from_millis(self.heartbeat_ms),
             election: Duration::from_millis(self.election_ms),

@@ -7,6 +7,8 @@
 use crate::lease::Desk;
 use crate::raft::Node;
 use crate::state::{Command, Outcome, State};
+use crate::telemetry::Telemetry;
+use efc_common::events::EventKind;
 use efc_common::id::{Incarnation, SessionId, WorkerId};
 use efc_common::metrics::gauge;
 use efc_common::{Error, Kind, Result};
@@ -128,7 +130,8 @@ fn overdue<K: Hash + Eq + Clone>(
 }
 
 /// Runs until Raft stops. The owner of all commands that nobody asked for.
-pub(crate) async fn run(node: Arc<Node>, heard: Arc<Heard>, desk: Arc<Desk>, grace: Grace) {
+pub(crate) async fn run(telemetry: Arc<Telemetry>, heard: Arc<Heard>, desk: Arc<Desk>, grace: Grace) {
+    let node = telemetry.node.clone();
     let mut ticks = tokio::time::interval(grace.tick());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut led: Option<u64> = None;
@@ -164,6 +167,7 @@ pub(crate) async fn run(node: Arc<Node>, heard: Arc<Heard>, desk: Arc<Desk>, gra
             heard.forget_all();
             last = Instant::now();
             tracing::info!(node = view.node, term = view.term, "leads the masters");
+            telemetry.event(EventKind::Failover, &format!("Master {} became the leader.", view.node), "/nodes");
             continue;
         }
         if gap > grace.worker.min(grace.session) / 2 {
@@ -175,7 +179,7 @@ pub(crate) async fn run(node: Arc<Node>, heard: Arc<Heard>, desk: Arc<Desk>, gra
         }
         let commands = node.read(|s| heard.silent(s, grace, now));
         for c in commands {
-            if !expire(&node, c).await {
+            if !expire(&telemetry, c).await {
                 break;
             }
         }
@@ -204,15 +208,18 @@ async fn take_office(node: &Node, desk: &Desk) -> Result<()> {
 }
 
 /// False if nothing can be agreed on now.
-async fn expire(node: &Node, command: Command) -> bool {
+async fn expire(telemetry: &Telemetry, command: Command) -> bool {
     let what = match &command {
         Command::ExpireWorker { id, .. } => format!("worker {id}"),
         Command::ExpireSession { session, .. } => format!("session {session}"),
         other => format!("{other:?}"),
     };
-    match node.propose(command).await {
+    match telemetry.propose(command, "").await {
         Ok(_) => {
-            tracing::warn!(epoch = node.read(|s| s.epoch().0), "{what} was silent for too long and is expired");
+            tracing::warn!(
+                epoch = telemetry.node.read(|s| s.epoch().0),
+                "{what} was silent for too long and is expired"
+            );
             true
         }
         // It left or began a new life meanwhile.

@@ -1,9 +1,9 @@
 //! What a person or a monitoring system reads: `/metrics` (Prometheus), `/healthz`, `/status` (JSON); and what stores tell: `/events`.
 
+use crate::dashboard::{Dashboard, web};
 use crate::events::{self, Told};
 use crate::raft::Node;
 use crate::service::status_reply;
-use axum::Router;
 use axum::body::Body;
 use axum::extract::{Query, State};
 use axum::http::{HeaderMap, StatusCode};
@@ -26,20 +26,20 @@ const EVENT_BYTES_MAX: usize = 2 << 20;
 /// The I/O error of the listener.
 pub(crate) async fn serve(
     listener: TcpListener,
-    node: Arc<Node>,
+    dashboard: Arc<Dashboard>,
     metrics: Arc<dyn Fn() -> String + Send + Sync>,
     events: Option<Events>,
     trust: Trust,
     tasks: TaskGroup,
 ) -> Result<(), Error> {
-    let (health, status) = (node.clone(), node);
-    let app = Router::new()
-        .route("/metrics", get(move || std::future::ready(metrics())))
+    let (health, status) = (dashboard.telemetry.node.clone(), dashboard.telemetry.node.clone());
+    let app = web::routes(dashboard.clone())
+        .route("/metrics", get(move || async move { dashboard.metrics(metrics()).await }))
         .route("/healthz", get(move || std::future::ready(healthz(&health))))
         .route("/status", get(move || std::future::ready(axum::Json(status_json(&status)))))
         .route("/events", post(take_events).with_state(events.map(Arc::new)));
-    // Senders of events show a word in place of a certificate.
-    efc_trust::http::serve(app, listener, &trust, &["/healthz", "/events"], &tasks).await
+    // Senders of events show a word in place of a certificate, and the dashboard has its login.
+    efc_trust::http::serve(app, listener, &trust, [&["/healthz", "/events"], &web::paths()[..]].concat(), &tasks).await
 }
 
 /// Who takes events, and passes them on to the leader.

@@ -1,11 +1,14 @@
 //! The master: a small Raft group that owns the datasets, the workers with their ring, and the client sessions.
 //!
-//! Rooms: `state` (commands, pure apply), `raft` (the only door to openraft and RocksDB), `coordinator` (who is silent), [`lease`] (who may
-//! believe and change what), `service` (gRPC), `formation` (how a node comes into a group), `http` (metrics). [`Master::start`] puts them
-//! together, and [`cli`] is the command `efc master`.
+//! Rooms: `state` (commands, pure apply), `raft` (the only door to openraft and RocksDB),
+//! `coordinator` (who is silent), [`lease`] (who may believe and change what), `service` (gRPC),
+//! `formation` (how a node comes into a group), `http` (metrics), [`telemetry`] (reports and their
+//! history), [`dashboard`] (the pages). [`Master::start`] puts them together, and [`cli`] is the
+//! command `efc master`.
 
 pub mod cli;
 mod coordinator;
+pub mod dashboard;
 mod events;
 mod formation;
 mod http;
@@ -16,8 +19,10 @@ mod roles;
 mod rooms;
 mod service;
 mod state;
+pub mod telemetry;
 
 use coordinator::{Grace, Heard};
+use dashboard::{Dashboard, Prices};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_trust::Trust;
@@ -33,6 +38,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use telemetry::Telemetry;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, mpsc};
 use tonic::transport::Server;
@@ -56,6 +62,8 @@ pub struct Config {
     pub http: String,
     /// What senders of events must know to be heard at `/events`. None: nobody is.
     pub events_token: Option<String>,
+    /// What the dashboard assumes that the origin charges.
+    pub prices: Prices,
     /// State of this node.
     pub data_dir: PathBuf,
     /// Static list of the group, id → address, this node included. Empty: no list.
@@ -159,10 +167,11 @@ impl Master {
         let (failed, failures) = mpsc::channel(4);
         let master = Master { node, tasks, failures: Mutex::new(failures), http: http_addr };
         let grace = Grace { worker: config.worker_expire, session: config.session_expire };
-        master.serve_grpc(grpc, grace, &config, failed.clone());
+        let dashboard = Dashboard::new(Telemetry::start(master.node.clone(), &master.tasks)?, http_addr, config.prices);
+        master.serve_grpc(grpc, &dashboard, grace, &config, failed.clone());
         let events = config.events_token.clone();
         let events = events.map(|token| http::Events::new(token, &grpc_addr.to_string(), trust)).transpose()?;
-        let served = http::serve(http, master.node.clone(), metrics, events, trust.clone(), master.tasks.clone());
+        let served = http::serve(http, dashboard, metrics, events, trust.clone(), master.tasks.clone());
         master.spawn_part("http", served, failed.clone());
         let node = master.node.clone();
         let formed = async move { formation::form(&node, &formation).await };
@@ -200,14 +209,21 @@ impl Master {
         self.tasks.token().cancelled_owned()
     }
 
-    fn serve_grpc(&self, listener: TcpListener, grace: Grace, config: &Config, failed: mpsc::Sender<Error>) {
+    fn serve_grpc(
+        &self,
+        listener: TcpListener,
+        dashboard: &Arc<Dashboard>,
+        grace: Grace,
+        config: &Config,
+        failed: mpsc::Sender<Error>,
+    ) {
         let heard = Arc::new(Heard::default());
         let desk = Arc::new(Desk::new(config.lease));
         let (node, tasks, trust) = (&self.node, &self.tasks, &config.trust);
         let leases = service::LeaseDoor::service(node.clone(), desk.clone(), heard.clone(), tasks.clone());
         let authority = config.authority.clone();
         let cluster =
-            service::Door::service(node.clone(), heard.clone(), desk.clone(), grace, authority, tasks.clone());
+            service::Door::service(dashboard.clone(), heard.clone(), desk.clone(), grace, authority, tasks.clone());
         let server = Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE))
             .max_concurrent_streams(Some(STREAMS_MAX))
@@ -226,8 +242,8 @@ impl Master {
         self.spawn_part("grpc", served, failed);
         self.tasks.spawn_graceful(lease::keep_time(desk.clone(), self.tasks.clone()));
         self.tasks.spawn(lease::prove(desk.clone(), self.node.clone()));
-        self.tasks.spawn(lease::fence(desk.clone(), self.node.clone()));
-        self.tasks.spawn(coordinator::run(self.node.clone(), heard, desk, grace));
+        self.tasks.spawn(lease::fence(desk.clone(), dashboard.telemetry.clone()));
+        self.tasks.spawn(coordinator::run(dashboard.telemetry.clone(), heard, desk, grace));
     }
 
     /// The advertised gRPC address, `host:port`.

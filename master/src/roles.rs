@@ -22,6 +22,8 @@ const LOOK: &[Role] = &[Admin, ReadOnly, Client];
 const MANAGE: &[Role] = &[Admin];
 /// Mounts. What a tenant may name in these calls is checked by each of them.
 const MOUNT: &[Role] = &[Client, Tenant];
+/// Those who report to the dashboard.
+const REPORT: &[Role] = &[Client, Tenant, Worker];
 
 /// Service and method, and the roles that may call it.
 #[rustfmt::skip]
@@ -60,6 +62,13 @@ pub const MAY_CALL: &[(&str, &[Role])] = &[
     ("Cluster/OpenSession",    MOUNT),
     ("Cluster/KeepSession",    MOUNT),
     ("Cluster/CloseSession",   MOUNT),
+    ("Cluster/Report",         REPORT),
+    ("Cluster/NextOrder",      REPORT),
+    ("Cluster/FinishOrder",    REPORT),
+    ("Cluster/UpdateJob",      &[Admin, Client, Worker]),
+    // A master passes the requests of its visitors on to the leader.
+    ("Cluster/Page",           &[Admin, ReadOnly, Master]),
+    ("Cluster/CopyHistory",    &[Master]),
     ("Leases/Talk",            &[Client]),
     ("Raft/Hello",             &[Master]),
     ("Raft/Append",            &[Master]),

@@ -295,7 +295,7 @@ mod tests {
             (any::<u32>(), any::<u64>(), proptest::collection::vec(any::<u32>(), 0..16), any::<bool>()).prop_map(
                 |(item, offset, sums, last)| {
                     let (places, placed) = (vec![data::Place { at: offset, seal: 3, len: 7, sums: sums.clone() }], 5);
-                    data::Data { item, offset, sums, last, tier: 1, filled: 0, places, placed }.into()
+                    data::Data { item, offset, sums, last, tier: 1, places, placed, ..Default::default() }.into()
                 }
             ),
             (any::<u64>(), any::<u64>(), any::<u32>()).prop_map(|(version, age_ms, bulk_sum)| data::Listing {

@@ -26,9 +26,16 @@ pub mod state {
     include!("generated/efc.state.rs");
 }
 
+#[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated code")]
+/// Generated reports and history of the dashboard (`efc/telemetry.proto`).
+pub mod telemetry {
+    include!("generated/efc.telemetry.rs");
+}
+
 pub mod convert;
 pub mod frame;
 pub mod lease;
 pub mod lock;
 pub mod shared;
 pub mod status;
+pub mod usage;

@@ -10,12 +10,14 @@
 //! an open file.
 
 use crate::role::{Peer, Standing};
+use efc_common::events::{self, EventKind};
 use efc_common::metrics::{counter, gauge};
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, version::TLS13};
 use std::collections::{HashMap, HashSet};
@@ -125,6 +127,9 @@ pub(crate) struct Configs {
     expires: u64,
     pub(crate) client: Arc<ClientConfig>,
     pub(crate) server: Arc<ServerConfig>,
+    /// Also accepts clients without a certificate, such as browsers.
+    pub(crate) open_server: Arc<ServerConfig>,
+    pub(crate) verifier: Arc<dyn ClientCertVerifier>,
 }
 
 /// Tells whether files have changed: inode, size and time of each.
@@ -284,6 +289,7 @@ impl Trust {
         if strangers.insert((ip, why.message().to_string())) {
             let from = ip.map_or_else(|| "this host".to_string(), |ip| ip.to_string());
             tracing::warn!(from, error = %why, "refused a connection or a call");
+            events::record(EventKind::Refusal, format!("Refused a caller from {from}: {}.", why.message()));
         }
     }
 
@@ -381,19 +387,23 @@ fn read(dir: &Path) -> Result<Configs> {
     client.resumption = rustls::client::Resumption::disabled();
     client.enable_secret_extraction = true;
 
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
-        .build()
-        .map_err(|e| bad(&authority_file, e.into()))?;
-    let mut server = ServerConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&TLS13])
-        .map_err(|e| bad(&certificate_file, e.into()))?
-        .with_client_cert_verifier(verifier)
-        .with_single_cert(chain, key)
-        .map_err(|e| bad(&key_file, e.into()))?;
-    server.session_storage = Arc::new(NoServerSessionStorage {});
-    server.send_tls13_tickets = 0;
-    server.enable_secret_extraction = true;
-    Ok(Configs { own: Arc::new(own), expires, client: Arc::new(client), server: Arc::new(server) })
+    let verifiers = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
+    let verifier = verifiers.clone().build().map_err(|e| bad(&authority_file, e.into()))?;
+    let lenient = verifiers.allow_unauthenticated().build().map_err(|e| bad(&authority_file, e.into()))?;
+    let server_with = |verifier| {
+        let mut server = ServerConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(&[&TLS13])
+            .map_err(|e| bad(&certificate_file, e.into()))?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(chain.clone(), key.clone_key())
+            .map_err(|e| bad(&key_file, e.into()))?;
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+        server.enable_secret_extraction = true;
+        Ok::<_, Error>(Arc::new(server))
+    };
+    let (server, open_server) = (server_with(verifier.clone())?, server_with(lenient)?);
+    Ok(Configs { own: Arc::new(own), expires, client: Arc::new(client), server, open_server, verifier })
 }
 
 /// The end of a certificate, Unix time in seconds. webpki has no call for it, but names it in the

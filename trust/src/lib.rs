@@ -5,6 +5,7 @@
 //! - [`files`]: the certificate of this process, which may be replaced while the process runs.
 //! - [`authority`]: makes certificates.
 //! - [`stream`]: TLS for gRPC and HTTP; [`http`]: the HTTP servers of all processes.
+//! - [`login`]: how a browser proves a role.
 //! - [`link`] and [`record`]: TLS for the data plane, where every copy counts.
 //! - [`at_rest`] and [`blocks`]: encryption of what lies on disks.
 //!
@@ -17,6 +18,7 @@ pub mod blocks;
 pub mod files;
 pub mod http;
 pub mod link;
+pub mod login;
 pub mod record;
 pub mod role;
 pub mod stream;

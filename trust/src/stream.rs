@@ -49,6 +49,11 @@ impl Stream {
     pub fn peer(&self) -> &Peer {
         &self.peer
     }
+
+    /// Whether it uses TLS.
+    pub fn is_encrypted(&self) -> bool {
+        matches!(self.io, Io::Tls(_))
+    }
 }
 
 impl Connected for Stream {
@@ -121,7 +126,7 @@ impl AsyncWrite for Stream {
 
 impl Trust {
     /// Accepts connections in a task of `tasks`, and gives those whose other side is known.
-    /// `strangers`: gives also those that come from other hosts in the clear.
+    /// `strangers`: gives also those that come from other hosts without a certificate.
     pub fn listen(&self, listener: TcpListener, strangers: bool, tasks: &TaskGroup) -> mpsc::Receiver<Stream> {
         // Each waits to be taken at once, so there is no need for a queue.
         let (known, accepted) = mpsc::channel(1);
@@ -158,18 +163,22 @@ impl Trust {
         // Best effort: without it small answers wait for an acknowledgement.
         let _ = socket.set_nodelay(true);
         let ip = socket.peer_addr().context("address of the other side")?.ip();
-        let Some(configs) = self.tls_wanted(&socket).await? else {
-            let peer = self.without_certificate(ip);
-            let is_stranger = peer.standing == Standing::Stranger;
-            if is_stranger && !strangers {
-                return Err(Error::new(Kind::PermissionDenied, "no certificate was shown"));
+        let (io, certified) = match self.tls_wanted(&socket).await? {
+            None => (Io::Clear(socket), None),
+            Some(configs) => {
+                let config = if strangers { configs.open_server } else { configs.server };
+                let tls = TlsAcceptor::from(config).accept(socket).await.map_err(of_handshake)?;
+                let shown = tls.get_ref().1.peer_certificates();
+                let certified = shown.is_some().then(|| Peer::of_certificates(Some(ip), shown)).transpose()?;
+                (Io::Tls(Box::new(tls.into())), certified)
             }
-            let stranger = is_stranger.then(|| (arrival, Box::pin(sleep(STRANGER_LIFE))));
-            return Ok(Stream { io: Io::Clear(socket), peer, stranger });
         };
-        let tls = TlsAcceptor::from(configs.server).accept(socket).await.map_err(of_handshake)?;
-        let peer = Peer::of_certificates(Some(ip), tls.get_ref().1.peer_certificates())?;
-        Ok(Stream { io: Io::Tls(Box::new(tls.into())), peer, stranger: None })
+        let peer = certified.unwrap_or_else(|| self.without_certificate(ip));
+        let is_stranger = peer.standing == Standing::Stranger;
+        if is_stranger && !strangers {
+            return Err(Error::new(Kind::PermissionDenied, "no certificate was shown"));
+        }
+        Ok(Stream { io, peer, stranger: is_stranger.then(|| (arrival, Box::pin(sleep(STRANGER_LIFE)))) })
     }
 
     /// A channel to a server that has to have `role`. Connects when first used.

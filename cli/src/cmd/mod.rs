@@ -2,6 +2,7 @@
 //! prints (a `Serialize` type, stable) and its table.
 
 mod cache;
+mod dashboard;
 mod dataset;
 mod masters;
 mod ring;
@@ -10,6 +11,7 @@ mod status;
 mod token;
 mod volume;
 mod warmup;
+mod why;
 mod workers;
 
 use crate::context::Context;
@@ -86,6 +88,27 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: cache::CacheCommand,
     },
+    /// Open the dashboard: hit rates, workloads, mounts, datasets and nodes
+    Dashboard {
+        #[command(flatten)]
+        context: Context,
+        #[command(flatten)]
+        args: dashboard::DashboardArgs,
+    },
+    /// Watch the hit rate, and the workloads that wait longest
+    Top {
+        #[command(flatten)]
+        context: Context,
+        #[command(flatten)]
+        args: dashboard::TopArgs,
+    },
+    /// Explain why reads of a path are slow or miss the cache
+    Why {
+        #[command(flatten)]
+        context: Context,
+        #[command(flatten)]
+        args: why::WhyArgs,
+    },
     /// Show which worker owns which part of the cache
     Ring {
         #[command(flatten)]
@@ -115,6 +138,9 @@ impl Command {
                 Command::Volume { context, command } => volume::run(&context, command).await,
                 Command::Warmup { context, args } => warmup::run(&context, args).await,
                 Command::Cache { context, command } => cache::run(&context, command).await,
+                Command::Dashboard { context, args } => dashboard::open(&context, args).await,
+                Command::Top { context, args } => dashboard::top(&context, args).await,
+                Command::Why { context, args } => why::run(&context, args).await,
                 Command::Ring { context, command } => ring::run(&context, command).await,
             }
         });

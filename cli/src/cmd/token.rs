@@ -31,7 +31,7 @@ their authority for this (`efc master --authority DIR`).";
 /// `efc token`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Make a token, with which others get a certificate
+    /// Make a token, with which others get a certificate or sign in to the dashboard
     #[command(after_help = CREATE_EXAMPLE)]
     Create {
         /// What they may do
@@ -39,6 +39,9 @@ pub(crate) enum TokenCommand {
         role: Role,
         #[command(flatten)]
         datasets: Datasets,
+        /// What the dashboard and its events call whoever signs in with the token
+        #[arg(long, default_value = "token")]
+        name: String,
         /// How long the token can be used
         #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = life)]
         life: Duration,
@@ -78,10 +81,10 @@ struct Token {
 
 pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<()> {
     match command {
-        TokenCommand::Create { role, datasets, life } => {
+        TokenCommand::Create { role, datasets, name, life } => {
             let key = NewKey::new()?;
             let made =
-                context.master()?.certify(Some((role, datasets.permissions())), "token", life, key.public()).await?;
+                context.master()?.certify(Some((role, datasets.permissions())), &name, life, key.public()).await?;
             let token = key.with(made.0, made.1).token();
             context.print(&Token { role: role.name(), token }, |t| t.token.clone())
         }

@@ -6,11 +6,14 @@ use crate::dataset::{DatasetPath, Found, each_file};
 use crate::mounts::{self, WarmLine};
 use crate::progress::{Failure, Progress};
 use clap::Args;
+use efc_client::warm::track;
 use efc_common::block::split_blocks;
 use efc_common::error::Context as _;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
+use efc_master::dashboard::ACTION_PATH;
 use efc_proto::data::manage::Action;
+use efc_proto::telemetry::Job;
 use futures::StreamExt;
 use futures::stream::{BoxStream, iter};
 use serde::Serialize;
@@ -30,7 +33,7 @@ const EXAMPLES: &str = "Examples:\n  efc warmup dataset://images/train\n  efc wa
 #[command(after_help = EXAMPLES)]
 pub(crate) struct WarmupArgs {
     /// Files or directories (with all below them): dataset://name/path, or a path inside an EFC mount.
-    #[arg(required_unless_present = "list_from")]
+    #[arg(required_unless_present_any = ["list_from", "cancel"])]
     paths: Vec<OsString>,
     /// Read more paths from a file, one a line (`-`: stdin); lines that begin with # are skipped.
     #[arg(long, value_name = "FILE")]
@@ -41,6 +44,9 @@ pub(crate) struct WarmupArgs {
     /// Only count files, bytes and the requests the origin would get.
     #[arg(long)]
     dry_run: bool,
+    /// Cancel a running warm-up. The dashboard shows its number.
+    #[arg(long, value_name = "JOB", conflicts_with_all = ["paths", "list_from", "dry_run"])]
+    cancel: Option<u64>,
 }
 
 /// JSON of `efc warmup`.
@@ -81,6 +87,11 @@ struct Targets {
 }
 
 pub(crate) async fn run(context: &Context, args: WarmupArgs) -> Result<()> {
+    if let Some(job) = args.cancel {
+        super::dashboard::request(&context.master()?, ACTION_PATH, &[("do", "cancel"), ("id", &job.to_string())])
+            .await?;
+        return context.print(&serde_json::json!({ "cancelled": job }), |_| format!("job {job} is cancelled"));
+    }
     let mut paths = args.paths;
     if let Some(file) = &args.list_from {
         paths.extend(read_list(file)?);
@@ -105,7 +116,13 @@ async fn warm(context: &Context, targets: &Targets, at_once: usize, dry_run: boo
             true => files.for_each(async |_| ()).await,
             false => fill(files, at_once, progress).await,
         };
-        each_file(&cluster, &targets.datasets, progress, work).await;
+        let walk = each_file(&cluster, &targets.datasets, progress, work);
+        if dry_run {
+            walk.await;
+        } else {
+            let tracked = track(&cluster.master, job_for(&targets.datasets), || progress.for_dashboard(), walk).await;
+            tracked.ok_or_else(|| Error::new(Kind::Cancelled, "an operator has cancelled the warm-up"))?;
+        }
     }
     for (mountpoint, paths) in &targets.mounts {
         if dry_run {
@@ -115,6 +132,12 @@ async fn warm(context: &Context, targets: &Targets, at_once: usize, dry_run: boo
         }
     }
     Ok(())
+}
+
+/// How the dashboard shows a warm-up of these paths. There is at least one.
+fn job_for(paths: &[DatasetPath]) -> Job {
+    let more = if paths.len() > 1 { format!(" and {} more", paths.len() - 1) } else { String::new() };
+    Job { dataset: paths[0].name.clone(), path: crate::dataset::show(&paths[0].parts) + &more, ..Job::default() }
 }
 
 /// A file whose blocks are being filled.

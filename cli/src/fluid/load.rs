@@ -7,6 +7,7 @@ use crate::mounts::WarmLine;
 use crate::progress::Progress;
 use bytes::Bytes;
 use efc_client::peers::{Peers, PeersOptions};
+use efc_client::warm::{Tree, Walk};
 use efc_common::node::{Attr, Node, Time};
 use efc_common::source::SourceKind;
 use efc_common::task::TaskGroup;
@@ -14,11 +15,9 @@ use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::fluid::{Config, Mount};
 use efc_fuse::read::source::DataSource;
-use efc_fuse::warm::{Tree, warm};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use tokio::sync::mpsc;
 
 /// What to load: paths in the dataset, with colons between them.
 const PATHS: &str = "FLUID_DATALOAD_DATA_PATH";
@@ -47,8 +46,8 @@ pub(super) async fn load(config: &Config) -> Result<()> {
                 SourceKind::Nfs | SourceKind::File => backend.root().await?,
             };
             let peers = Peers::new(ring.clone(), spec, keys, cluster.me.clone(), PeersOptions::default());
-            let source = Arc::new(DataSource::new(backend, Some(peers), true));
-            trees.push(Tree { source, root, at: mount.seen_at(), path: below });
+            let names = Arc::new(DataSource::new(backend, peers.clone(), true));
+            trees.push(Tree { names, peers, root, at: mount.seen_at(), path: below });
         }
         if trees.len() == before {
             let all: Vec<String> = config.sources().map(Mount::seen_at).collect();
@@ -58,19 +57,10 @@ pub(super) async fn load(config: &Config) -> Result<()> {
     }
     let progress = Progress::new();
     let work = async {
-        let (out, mut lines) = mpsc::channel(16);
-        let count = async {
-            let mut told = Told::new(Path::new("/"), &progress);
-            let mut is_done = false;
-            while let Some(line) = lines.recv().await {
-                let line = serde_json::from_value::<WarmLine>(line);
-                let line = line.map_err(|e| Error::new(Kind::Corrupt, "no progress").caused_by(e))?;
-                is_done |= line.done;
-                told.add(line);
-            }
-            if is_done { Ok(()) } else { Err(Error::new(Kind::Io, "the load was broken off")) }
-        };
-        tokio::join!(warm(trees, out), count).1
+        let (walk, mut told) = (Walk::default(), Told::new(Path::new("/"), &progress));
+        walk.run_showing(&trees, |so_far| told.add(so_far.into())).await;
+        told.add(WarmLine { done: true, ..walk.progress().into() });
+        Ok(())
     };
     let cancelled = progress.drive(work).await?;
     let (files, bytes) = (progress.files.load(Relaxed), progress.bytes.load(Relaxed));

@@ -5,6 +5,7 @@ use super::{
     Chunk, FileRef, Inner, ReadFlags, Tier, answer_bytes, count_error, next_owner_may_help, no_worker, wire_read,
 };
 use crate::wire::{Answers, Connection, unexpected};
+use bytes::Bytes;
 use efc_common::block::widen;
 use efc_common::checksum;
 use efc_common::{Error, Kind, Result};
@@ -13,6 +14,7 @@ use efc_proto::frame::{Frame, Message};
 use efc_proto::status::from_fail;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 use std::vec;
 use tokio::time::Instant;
 
@@ -31,6 +33,7 @@ pub struct ReadStream {
     owners: Option<vec::IntoIter<Arc<Remote>>>,
     current: Option<Current>,
     last_error: Option<Error>,
+    failed_at: Option<Instant>,
 }
 
 struct Current {
@@ -47,7 +50,7 @@ impl ReadStream {
     pub(super) fn new(peers: Arc<Inner>, file: FileRef, range: Range<u64>, flags: ReadFlags) -> Self {
         let deadline = Instant::now() + peers.options.deadline;
         let (evicted, owners, current, last_error) = (None, None, None, None);
-        ReadStream { peers, file, left: range, flags, evicted, deadline, owners, current, last_error }
+        ReadStream { peers, file, left: range, flags, evicted, deadline, owners, current, last_error, failed_at: None }
     }
 
     /// The next run of bytes; `None` after the last.
@@ -82,6 +85,11 @@ impl ReadStream {
             }
         }
         Ok(None)
+    }
+
+    /// When the latest attempt failed. The time before that went into retries.
+    pub fn failed_at(&self) -> Option<std::time::Instant> {
+        self.failed_at.map(Instant::into_std)
     }
 
     /// What of the range is still to come; after an error this is what the caller must get elsewhere.
@@ -143,6 +151,7 @@ impl ReadStream {
 
     fn note(&mut self, e: Error) -> Result<()> {
         count_error(&e);
+        self.failed_at = Some(Instant::now());
         if !next_owner_may_help(&e) {
             return Err(e);
         }
@@ -171,7 +180,7 @@ impl ReadStream {
         };
         self.peers.remember(&self.file, d.offset, &d.places, &at.conn);
         at.wide.start = end;
-        Ok(Some(Chunk { offset: d.offset, bytes, tier: tier(d), local: false }))
+        Ok(Some(chunk(d, bytes)))
     }
 
     /// Cuts a chunk to what is still wanted.
@@ -205,7 +214,7 @@ pub(super) fn verify(frame: Frame, wide: &mut Range<u64>) -> Result<Chunk> {
     check_run(&d, end, wide)?;
     checksum::verify(&frame.bulk, &d.sums).map_err(|e| e.with("offset", d.offset))?;
     wide.start = end;
-    Ok(Chunk { offset: d.offset, bytes: frame.bulk, tier: tier(&d), local: false })
+    Ok(chunk(&d, frame.bulk))
 }
 
 /// Is the run `d.offset..end` what must come next of `wide`?
@@ -217,6 +226,11 @@ fn check_run(d: &data::Data, end: u64, wide: &Range<u64>) -> Result<()> {
             .with("wanted", format!("{}..{}", wide.start, wide.end)));
     }
     Ok(())
+}
+
+fn chunk(d: &data::Data, bytes: Bytes) -> Chunk {
+    let spent = Duration::from_micros(d.spent_us.into());
+    Chunk { offset: d.offset, bytes, tier: tier(d), local: false, spent, refetched: d.refetched }
 }
 
 fn tier(d: &data::Data) -> Tier {

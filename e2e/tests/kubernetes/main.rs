@@ -272,3 +272,36 @@ async fn a_volume_that_cannot_be_mounted_is_explained_and_leaves_nothing() {
         .find(|e| e.file_name().to_string_lossy().starts_with("efc-found-"));
     assert_eq!(fs::read_to_string(kept.expect("kept").path().join("stray")).expect("read"), "written");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_dashboard_tells_the_pods_of_a_shared_mount_apart() -> anyhow::Result<()> {
+    let (cluster, data, kubelet, source) = rig().await;
+    let (mut volume, pods) = (Volume::new("v", &source), [("small", 10_000), ("large", 90_000)]);
+    pods.iter().try_for_each(|(pod, bytes)| fs::write(data.path().join(pod), vec![1; *bytes]))?;
+    kubelet.stage(&volume).await?;
+    let mut running = Vec::new();
+    for (pod, _) in pods {
+        let uid = format!("{}-{pod}", std::process::id());
+        let info = [("name", pod), ("namespace", "team"), ("uid", &uid)];
+        volume.attributes.extend(info.map(|(name, value)| (format!("csi.storage.k8s.io/pod.{name}"), value.into())));
+        let file = kubelet.publish(&volume, pod, false).await?.join(pod);
+        let group = Cgroup::named(&format!("kubepods-pod{}.slice", uid.replace('-', "_")));
+        // The first read of the file comes from the origin, and all later ones from the page cache.
+        let reader = "import sys, time\nwhile open(sys.argv[1]).read(): time.sleep(0.5)";
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", &format!("{} && exec python3 -c '{reader}' {}", group.enter(), file.display())]);
+        running.push((efc_testkit::process::Guarded::spawn(pod, command, cluster.dir())?, group));
+    }
+    for (pod, bytes) in pods {
+        efc_e2e::wait_for(&format!("the reads of {pod}"), PATIENCE, || {
+            let row = &cluster.efc(&["top", "--filter", &format!("team/{pod}")])?["workloads"]["rows"][0];
+            let (origin, kernel) = (&row["usage"]["origin"]["bytes"], row["usage"]["page_cache"]["bytes"].as_u64());
+            Ok(row["workload"]["pv"] == "v" && *origin == bytes && kernel >= Some(bytes as u64))
+        })?;
+    }
+    drop(running);
+    for (pod, _) in pods {
+        kubelet.unpublish(&volume, pod).await?;
+    }
+    kubelet.wait_unmounted()
+}

@@ -8,6 +8,7 @@ pub mod set;
 pub mod stats;
 pub mod upgrade;
 
+use crate::control::Request;
 use crate::options;
 use crate::supervisor::{node, sidecar};
 use clap::{Args, Subcommand};
@@ -53,6 +54,20 @@ efc upgrade /mnt --option threads=8           the same program with another opti
     /// Show crashes, hangs and upgrades of a mount, and how long each pause was
     #[command(after_help = "Examples:\n  efc history /mnt\n  efc history /mnt -o json")]
     History(HistoryArgs),
+    /// Print the end of the log of the process that serves a mount
+    #[command(after_help = "Example: efc logs /mnt")]
+    Logs {
+        /// Where it is mounted
+        mountpoint: PathBuf,
+    },
+    /// Print everything that a bug report needs, as JSON
+    #[command(
+        after_help = "The bundle has file names, but no keys and no file contents.\n\nExample: efc bundle /mnt > bundle.json"
+    )]
+    Bundle {
+        /// Where it is mounted
+        mountpoint: PathBuf,
+    },
     /// Keep the mounts of a node alive in one service, for `efc mount --supervisor`
     #[command(
         after_help = "Each mount has a supervisor: a small process that replaces the mount process when it dies or hangs. This service keeps what a supervisor \
@@ -87,6 +102,8 @@ impl Command {
             Command::Set(a) => set::set(&a),
             Command::Upgrade(a) => upgrade::upgrade(&a),
             Command::History(a) => upgrade::history(&a),
+            Command::Logs { mountpoint } => stats::print(&mountpoint, &Request::Logs),
+            Command::Bundle { mountpoint } => stats::print(&mountpoint, &Request::Bundle),
             Command::Supervisor(a) => {
                 a.log.install()?;
                 node::listen(&a.listen, a.host_dir.as_deref())

@@ -1,10 +1,11 @@
-//! `efc stats`.
+//! `efc stats`, `efc logs` and `efc bundle`.
 
 use super::StatsArgs;
 use crate::control::{self, Request};
 use crate::stats::Stats;
 use efc_common::cli::Output;
 use efc_common::{Error, Kind, Result};
+use std::io::{ErrorKind, Write};
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ pub fn stats(args: &StatsArgs) -> Result<()> {
     let mountpoint = super::mount::absolute(&args.mountpoint)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     loop {
-        let stats = runtime.block_on(fetch(&mountpoint))?;
+        let stats: Stats = runtime.block_on(control::ask_for(&mountpoint, &Request::Stats))?;
         let text = if args.output == Output::Json {
             serde_json::to_string_pretty(&stats).map_err(|e| Error::new(Kind::Io, "write json").caused_by(e))?
         } else {
@@ -33,8 +34,12 @@ pub fn stats(args: &StatsArgs) -> Result<()> {
     }
 }
 
-async fn fetch(mountpoint: &Path) -> Result<Stats> {
-    let mut found = None;
-    control::ask(mountpoint, &Request::Stats, |v| found = serde_json::from_value(v).ok()).await?;
-    found.ok_or_else(|| Error::new(Kind::Corrupt, "the mount process gave no statistics"))
+/// Prints the text that a mount answers to `request`.
+pub fn print(mountpoint: &Path, request: &Request) -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let text: String = runtime.block_on(control::ask_for(&super::mount::absolute(mountpoint)?, request))?;
+    match writeln!(std::io::stdout(), "{}", text.trim_end()) {
+        Err(e) if e.kind() != ErrorKind::BrokenPipe => Err(e.into()),
+        _ => Ok(()),
+    }
 }

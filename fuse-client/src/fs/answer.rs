@@ -20,7 +20,7 @@ impl EfcFs {
     {
         let _entered = self.shared.runtime.enter();
         let mut work = Box::pin(make(self.shared.clone()));
-        // Nobody is woken by this first look: the task looks again.
+        // Nobody is woken by this first look: the task looks again, and a NAS checks modes itself.
         if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
             self.shared.parts.tasks.spawn(work);
         }
@@ -63,7 +63,7 @@ impl EfcFs {
                     drop(permit);
                 }
                 Err(e) => {
-                    log(operation, &inode, &e);
+                    s.failed(operation, 0, &inode, &e);
                     if e.is(Kind::Stale) && s.parts.namespace.follows() {
                         s.forget_way_to(&inode);
                     }
@@ -124,6 +124,18 @@ impl EfcFs {
     }
 }
 
+impl Shared {
+    /// Logs the error that `thread` is about to get, and counts it for the dashboard.
+    pub(super) fn failed(&self, operation: &'static str, thread: u32, inode: &Inode, e: &Error) {
+        log(operation, inode, e);
+        // The kernel answers ESTALE by looking the name up again.
+        let is_ordinary = e.is(Kind::Stale) || (e.is(Kind::PermissionDenied) && operation != "read");
+        if !is_callers_fault(e.kind()) && !is_ordinary {
+            self.parts.source.activity.failed(thread);
+        }
+    }
+}
+
 pub(super) fn errno_of(e: &Error) -> Errno {
     Errno(errno::errno(e.kind()))
 }
@@ -132,21 +144,28 @@ pub(super) fn errno_of(e: &Error) -> Errno {
 pub(super) fn log(operation: &'static str, inode: &Inode, e: &Error) {
     match e.kind() {
         Kind::Stale => info!(operation, path = inode.path(), error = %e, "file changed at the origin"),
-        Kind::NotFound
-        | Kind::AlreadyExists
-        | Kind::NotADirectory
-        | Kind::IsADirectory
-        | Kind::NotEmpty
-        | Kind::NotPermitted
-        | Kind::Invalid
-        | Kind::Unsupported
-        | Kind::NoData
-        | Kind::NameTooLong
-        | Kind::OutOfRange
-        | Kind::CrossDevice
-        | Kind::Busy
-        | Kind::NoQuota
-        | Kind::Deadlock => debug!(operation, path = inode.path(), error = %e, "refused"),
+        kind if is_callers_fault(kind) => debug!(operation, path = inode.path(), error = %e, "refused"),
         _ => warn!(operation, path = inode.path(), error = %e, "operation failed"),
     }
+}
+
+fn is_callers_fault(kind: Kind) -> bool {
+    matches!(
+        kind,
+        Kind::NotFound
+            | Kind::AlreadyExists
+            | Kind::NotADirectory
+            | Kind::IsADirectory
+            | Kind::NotEmpty
+            | Kind::NotPermitted
+            | Kind::Invalid
+            | Kind::Unsupported
+            | Kind::NoData
+            | Kind::NameTooLong
+            | Kind::OutOfRange
+            | Kind::CrossDevice
+            | Kind::Busy
+            | Kind::NoQuota
+            | Kind::Deadlock
+    )
 }

@@ -10,6 +10,7 @@ use crate::kernel::{Errno, Notification, OpenOut, open_flags};
 use crate::namespace::change::Update;
 use crate::namespace::{Belief, Inode};
 use crate::read::stream::Plan;
+use crate::telemetry::activity::ReadCall;
 use crate::write::is_draft;
 use bytes::Bytes;
 use efc_backend::tree::{Allocate, DynTree, OpenFile};
@@ -235,6 +236,7 @@ impl Shared {
     /// READ of a following node: from its open file while it is being written, else through the caches, in the version it has now.
     pub(super) async fn read_following(
         &self,
+        call: ReadCall,
         inode: &Arc<Inode>,
         fh: u64,
         range: Range<u64>,
@@ -254,11 +256,18 @@ impl Shared {
         let permit = permit?;
         let direct = self.files.get(fh).is_ok_and(|h| h.opening.direct);
         let _whole = if direct { Some(used.content.read().await) } else { None };
-        let pieces = self.read_now(inode, fh, range, permit.belief).await?;
+        let pieces = self.read_now(call, inode, fh, range, permit.belief).await?;
         Ok((pieces, permit))
     }
 
-    async fn read_now(&self, inode: &Arc<Inode>, fh: u64, range: Range<u64>, belief: Belief) -> Result<Vec<Bytes>> {
+    async fn read_now(
+        &self,
+        call: ReadCall,
+        inode: &Arc<Inode>,
+        fh: u64,
+        range: Range<u64>,
+        belief: Belief,
+    ) -> Result<Vec<Bytes>> {
         if let Some(file) = self.uncached(inode) {
             return Ok(vec![file.read(range).await?]);
         }
@@ -271,10 +280,10 @@ impl Shared {
             if range.start >= end {
                 return Ok(Vec::new());
             }
-            let (ready, plan) = self.try_read(inode, range.start..end);
+            let (ready, plan) = self.try_read(call, inode, range.start..end);
             let outcome = match ready {
                 Some(pieces) => Ok(pieces),
-                None => self.parts.reader.read(inode, range.start..end, plan).await,
+                None => self.parts.reader.read(call, inode, range.start..end, plan).await,
             };
             match outcome {
                 Err(e) if e.is(Kind::Stale) => self.refresh(inode, belief).await?,
@@ -298,13 +307,13 @@ impl Shared {
     }
 
     /// [`crate::read::Reader::try_read`], as far ahead as the file's volume wants it.
-    pub(super) fn try_read(&self, inode: &Inode, range: Range<u64>) -> (Option<Vec<Bytes>>, Plan) {
+    pub(super) fn try_read(&self, call: ReadCall, inode: &Inode, range: Range<u64>) -> (Option<Vec<Bytes>>, Plan) {
         let readahead = self.paced(inode).and_then(|volume| volume.readahead());
-        self.parts.reader.try_read(inode, range, readahead)
+        self.parts.reader.try_read(call, inode, range, readahead)
     }
 
     /// Can the read be answered at once? Only from memory, and never while the node is being written.
-    pub(super) fn read_ready(&self, inode: &Inode, range: Range<u64>) -> Option<Vec<Bytes>> {
+    pub(super) fn read_ready(&self, call: ReadCall, inode: &Inode, range: Range<u64>) -> Option<Vec<Bytes>> {
         if self.uncached(inode).is_some() {
             return None;
         }
@@ -312,7 +321,7 @@ impl Shared {
         if range.start >= end {
             return None;
         }
-        match self.try_read(inode, range.start..end) {
+        match self.try_read(call, inode, range.start..end) {
             (Some(pieces), Plan::Random | Plan::Sequential { .. }) => Some(pieces),
             (None, _) => None,
         }

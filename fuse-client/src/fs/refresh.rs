@@ -28,6 +28,11 @@ impl EfcFs {
         self.shared.forget_below(path).await
     }
 
+    /// The number of dirty files.
+    pub fn dirty_count(&self) -> usize {
+        self.shared.tree().map_or(0, |tree| tree.pending().len())
+    }
+
     /// Files with changes that the origin has not, after the changes of `discard` were given up.
     ///
     /// # Errors

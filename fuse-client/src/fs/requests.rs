@@ -11,6 +11,7 @@ use crate::kernel::{
 };
 use crate::namespace::Inode;
 use crate::namespace::listing::Listing;
+use crate::telemetry::activity::ReadCall;
 use bytes::Bytes;
 use efc_backend::FsStats;
 use efc_backend::tree::{New, NewNode};
@@ -194,15 +195,16 @@ impl FileSystem for EfcFs {
         self.answer("open", node, reply, move |s, inode| async move { s.open(&inode, how).await });
     }
 
-    fn read(&self, _ctx: &Caller, node: u64, fh: u64, at: ReadAt, reply: ReadReply) {
+    fn read(&self, ctx: &Caller, node: u64, fh: u64, at: ReadAt, reply: ReadReply) {
+        let call = ReadCall { thread: ctx.pid, begun: std::time::Instant::now(), resent: ctx.resent };
         let inode = match self.inode(node).map_err(|e| errno_of(&e)).and_then(regular) {
             Ok(i) => i,
             Err(errno) => return reply.error(errno),
         };
-        let Some(volume) = self.shared.paced(&inode) else { return self.read_node(inode, fh, at, reply) };
+        let Some(volume) = self.shared.paced(&inode) else { return self.read_node(call, inode, fh, at, reply) };
         self.spawn(|shared| async move {
             volume.wait_turn(inode.size().saturating_sub(at.offset).min(at.size.into())).await;
-            EfcFs { shared }.read_node(inode, fh, at, reply);
+            EfcFs { shared }.read_node(call, inode, fh, at, reply);
         });
     }
 
@@ -410,19 +412,19 @@ impl FileSystem for EfcFs {
 }
 
 impl EfcFs {
-    fn read_node(&self, inode: Arc<Inode>, fh: u64, at: ReadAt, reply: ReadReply) {
+    fn read_node(&self, call: ReadCall, inode: Arc<Inode>, fh: u64, at: ReadAt, reply: ReadReply) {
         let range = at.offset..at.offset + at.size as u64;
         if !self.shared.parts.namespace.follows() {
-            return self.read_version(inode, range, reply);
+            return self.read_version(call, inode, range, reply);
         }
         if let Some(permit) = self.shared.quick_node(&inode)
-            && let Some(pieces) = self.shared.read_ready(&inode, range.clone())
+            && let Some(pieces) = self.shared.read_ready(call, &inode, range.clone())
         {
             reply.slices(&pieces);
             return drop(permit);
         }
         self.spawn(|s| async move {
-            match s.read_following(&inode, fh, range.clone(), at.for_cache).await {
+            match s.read_following(call, &inode, fh, range.clone(), at.for_cache).await {
                 Ok((pieces, permit)) => {
                     trace!(
                         path = inode.path(),
@@ -438,7 +440,7 @@ impl EfcFs {
                     }
                 }
                 Err(e) => {
-                    log("read", &inode, &e);
+                    s.failed("read", call.thread, &inode, &e);
                     reply.error(errno_of(&e));
                 }
             }
@@ -446,20 +448,20 @@ impl EfcFs {
     }
 
     /// READ of a node that names one version.
-    fn read_version(&self, inode: Arc<Inode>, range: Range<u64>, reply: ReadReply) {
+    fn read_version(&self, call: ReadCall, inode: Arc<Inode>, range: Range<u64>, reply: ReadReply) {
         let range = range.start..range.end.min(inode.size());
         if range.is_empty() {
             return reply.bytes(&[]);
         }
-        let (ready, plan) = self.shared.try_read(&inode, range.clone());
+        let (ready, plan) = self.shared.try_read(call, &inode, range.clone());
         if let Some(pieces) = ready {
             return reply.slices(&pieces);
         }
         self.spawn(|s| async move {
-            match s.parts.reader.read(&inode, range, plan).await {
+            match s.parts.reader.read(call, &inode, range, plan).await {
                 Ok(pieces) => reply.slices(&pieces),
                 Err(e) => {
-                    log("read", &inode, &e);
+                    s.failed("read", call.thread, &inode, &e);
                     if e.is(Kind::Stale) {
                         s.gone_stale(&inode);
                     }

@@ -4,17 +4,21 @@
 //! way, then reads wait and read-ahead stops. Nothing is copied: pieces are slices of the buffers the data plane received into, or read from a neighbour's memory into.
 
 mod capacity;
+mod fetch;
 pub mod parts;
 pub mod source;
 pub mod stream;
 
 use crate::namespace::Inode;
+use crate::telemetry::activity::{FetchTrace, Miss, ReadCall};
 use bytes::Bytes;
 use efc_common::block::split_blocks;
 use efc_common::limit::ByteBudget;
+use efc_common::ring::RingKey;
 use efc_common::task::TaskGroup;
+use efc_common::usage::ReadTier;
 use efc_common::{Error, Kind, Result};
-use futures::StreamExt;
+use fetch::Fetch;
 use parking_lot::Mutex;
 use parts::{PART_BYTES, Part, Parts};
 use source::{DataSource, File};
@@ -66,7 +70,13 @@ impl Reader {
     /// The bytes at `range` of a file if they were read ahead or lie in memory of this host, without waiting. Moves the stream on.
     /// (What lies there is copied for the length of one reply, outside of the budget: one request per kernel thread at a time.)
     /// The second value is the plan that [`Reader::read`] goes on with. `readahead`: bytes, instead of what is configured.
-    pub fn try_read(&self, inode: &Inode, range: Range<u64>, readahead: Option<u64>) -> (Option<Vec<Bytes>>, Plan) {
+    pub fn try_read(
+        &self,
+        call: ReadCall,
+        inode: &Inode,
+        range: Range<u64>,
+        readahead: Option<u64>,
+    ) -> (Option<Vec<Bytes>>, Plan) {
         let size = inode.size();
         let plan = {
             inode.note_read();
@@ -75,8 +85,16 @@ impl Reader {
             used.streams.lock().plan(range.clone(), size, readahead)
         };
         let file = self.source.file(inode);
+        let bytes = range.end - range.start;
+        let count = |tier| {
+            self.source.activity.delivered(call.thread, tier, bytes);
+            self.source.activity.answered(call, tier, bytes);
+        };
         if plan == Plan::Random {
-            return (self.source.read_here(&file, &range), plan);
+            return (
+                self.source.peers().read_here(file.content, &range).inspect(|_| count(ReadTier::LocalWorker)),
+                plan,
+            );
         }
         let mut pieces = Vec::new();
         let mut parts = Vec::new();
@@ -92,9 +110,9 @@ impl Reader {
         }
         parts.iter().for_each(|(p, _)| self.parts.settle(p));
         if let Plan::Sequential { ahead } = &plan {
-            self.load(&file, ahead.clone());
+            self.load(&file, ahead.clone(), call.thread);
         }
-        self.source.count_client_hit(&pieces);
+        count(ReadTier::Client);
         (Some(pieces), plan)
     }
 
@@ -103,12 +121,13 @@ impl Reader {
     /// # Errors
     /// [`Kind::Stale`] when the file is no longer this version, [`Kind::Timeout`] after the read deadline, else what workers and
     /// origin said.
-    pub async fn read(&self, inode: &Inode, range: Range<u64>, plan: Plan) -> Result<Vec<Bytes>> {
+    pub async fn read(&self, call: ReadCall, inode: &Inode, range: Range<u64>, plan: Plan) -> Result<Vec<Bytes>> {
         let file = self.source.file(inode);
+        let mut read = Gathered { thread: call.thread, pieces: Vec::with_capacity(1), slowest: None };
         let work = async {
             match plan {
-                Plan::Random => self.exact(&file, range).await,
-                Plan::Sequential { ahead } => self.streamed(&file, range, ahead).await,
+                Plan::Random => self.exact(&file, range.clone(), &mut read).await,
+                Plan::Sequential { ahead } => self.streamed(&file, range.clone(), ahead, &mut read).await,
             }
         };
         let used = inode.used();
@@ -122,59 +141,71 @@ impl Reader {
         if outcome.is_err() && !second {
             used.streams.lock().read_failed();
         }
-        outcome
-    }
-
-    async fn exact(&self, file: &File, range: Range<u64>) -> Result<Vec<Bytes>> {
-        let _hold = self.parts.hold(range.end - range.start).await;
-        let mut pieces = Vec::with_capacity(1);
-        for piece in split_blocks(range) {
-            let mut chunks = self.source.fetch(file, piece);
-            while let Some(chunk) = chunks.next().await {
-                pieces.push(chunk?);
-            }
+        if let Some(e) = outcome.as_ref().err().filter(|e| !e.is(Kind::Stale)) {
+            let mut trace = FetchTrace::new(RingKey::block(file.content, range.start));
+            (trace.tier, trace.miss, trace.latency) =
+                (ReadTier::Origin, Some(Miss::Failed(e.kind())), call.begun.elapsed());
+            trace.stages.retries_us = trace.latency.as_micros() as u64;
+            self.source.activity.fetched(read.slowest.insert(trace).clone());
         }
-        Ok(pieces)
+        self.source.activity.waited(call, inode, range, read.slowest);
+        outcome.map(|()| read.pieces)
     }
 
-    async fn streamed(&self, file: &File, range: Range<u64>, ahead: Range<u64>) -> Result<Vec<Bytes>> {
+    async fn exact(&self, file: &File, range: Range<u64>, read: &mut Gathered) -> Result<()> {
+        let _hold = self.parts.hold(range.end - range.start).await;
+        for piece in split_blocks(range) {
+            let mut fetch = Fetch::new(&self.source, file, piece, read.thread);
+            while let Some(chunk) = fetch.next().await? {
+                read.pieces.push(chunk);
+            }
+            read.waited_for(&fetch.trace);
+        }
+        Ok(())
+    }
+
+    async fn streamed(&self, file: &File, range: Range<u64>, ahead: Range<u64>, read: &mut Gathered) -> Result<()> {
         // The part that holds the end of the read is needed next, so the read's own parts are loaded whole.
-        self.load(file, range.start..range.end.max(ahead.end));
-        let mut pieces = Vec::new();
+        self.load(file, range.start..range.end.max(ahead.end), read.thread);
         for (index, inside) in split_parts(range) {
             match self.parts.get(&(file.content, index)) {
                 Some(part) => {
                     let bytes = part.read(inside).await;
                     self.parts.settle(&part);
-                    pieces.extend(bytes?);
+                    read.pieces.extend(bytes?);
+                    part.trace.get().inspect(|trace| read.waited_for(trace));
                 }
                 // No budget for a part, or it was used up by another reader: exactly these bytes.
                 None => {
                     let start = index as u64 * PART_BYTES;
-                    pieces.extend(self.exact(file, start + inside.start..start + inside.end).await?);
+                    self.exact(file, start + inside.start..start + inside.end, read).await?;
                 }
             }
         }
-        Ok(pieces)
+        Ok(())
     }
 
     /// Starts loading the parts of `range` that are not there, one request per run inside a block.
-    fn load(&self, file: &File, range: Range<u64>) {
+    fn load(&self, file: &File, range: Range<u64>, thread: u32) {
         let range = range.start..range.end.min(file.size);
+        // Rounded down, an empty range at the end of the file would load the last part again.
+        if range.is_empty() {
+            return;
+        }
         for block in split_blocks(range.start / PART_BYTES * PART_BYTES..range.end.next_multiple_of(PART_BYTES)) {
             let mut run: Vec<Arc<Part>> = Vec::new();
             for (index, _) in split_parts(block) {
                 let len = (file.size - (index as u64 * PART_BYTES).min(file.size)).min(PART_BYTES);
                 match (len > 0).then(|| self.parts.enter((file.content, index), len)).flatten() {
                     Some(part) => run.push(part),
-                    None => self.start(file, std::mem::take(&mut run)),
+                    None => self.start(file, std::mem::take(&mut run), thread),
                 }
             }
-            self.start(file, run);
+            self.start(file, run, thread);
         }
     }
 
-    fn start(&self, file: &File, run: Vec<Arc<Part>>) {
+    fn start(&self, file: &File, run: Vec<Arc<Part>>, thread: u32) {
         if run.is_empty() {
             return;
         }
@@ -182,7 +213,23 @@ impl Reader {
         let guard = LoadGuard { run, done: 0, parts };
         // Also called on the kernel's threads, which belong to no runtime.
         let _entered = self.runtime.enter();
-        self.tasks.spawn(load_run(source, file, guard));
+        self.tasks.spawn(load_run(source, file, guard, thread));
+    }
+}
+
+/// What one read has received so far.
+struct Gathered {
+    thread: u32,
+    pieces: Vec<Bytes>,
+    /// The fetch from the slowest tier that it waited for.
+    slowest: Option<FetchTrace>,
+}
+
+impl Gathered {
+    fn waited_for(&mut self, trace: &FetchTrace) {
+        if self.slowest.as_ref().is_none_or(|slowest| slowest.tier <= trace.tier) {
+            self.slowest = Some(trace.clone());
+        }
     }
 }
 
@@ -211,13 +258,13 @@ impl Drop for LoadGuard {
     }
 }
 
-async fn load_run(source: Arc<DataSource>, file: File, mut guard: LoadGuard) {
+async fn load_run(source: Arc<DataSource>, file: File, mut guard: LoadGuard, thread: u32) {
     let start = guard.run[0].key().1 as u64 * PART_BYTES;
     let len: u64 = guard.run.iter().map(|p| p.len()).sum();
-    let mut chunks = source.fetch(&file, start..start + len);
+    let mut fetch = Fetch::new(&source, &file, start..start + len, thread);
     let mut have: Vec<Bytes> = Vec::new();
     let mut have_len = 0u64;
-    while let Some(chunk) = chunks.next().await {
+    while let Some(chunk) = fetch.next().await.transpose() {
         let mut chunk = match chunk {
             Ok(c) => c,
             Err(e) => return guard.fail(&e),
@@ -228,6 +275,7 @@ async fn load_run(source: Arc<DataSource>, file: File, mut guard: LoadGuard) {
             have_len += take.len() as u64;
             have.push(take);
             if have_len == guard.run[guard.done].len() {
+                guard.run[guard.done].trace.get_or_init(|| fetch.trace.clone());
                 guard.run[guard.done].complete(std::mem::take(&mut have));
                 guard.parts.loaded();
                 guard.done += 1;

@@ -3,6 +3,7 @@
 //! A part holds its bytes from the process budget. When the last byte of a part was served it is dropped at once: the kernel has it in
 //! its page cache by then. Parts that nobody came for are dropped oldest first when the budget is needed.
 
+use crate::telemetry::activity::FetchTrace;
 use bytes::Bytes;
 use efc_common::id::ContentId;
 use efc_common::limit::{ByteBudget, Hold};
@@ -10,8 +11,8 @@ use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use tokio::sync::{Notify, watch};
 
 /// Bytes of a full part.
@@ -35,6 +36,8 @@ pub struct Part {
     len: u64,
     state: watch::Sender<State>,
     served: AtomicU64,
+    /// How its load went.
+    pub(super) trace: OnceLock<FetchTrace>,
     _hold: Hold,
 }
 
@@ -152,7 +155,7 @@ impl Parts {
             }
         };
         let state = watch::Sender::new(State::Loading);
-        let part = Arc::new(Part { key, len, state, served: AtomicU64::new(0), _hold: hold });
+        let part = Arc::new(Part { key, len, state, served: AtomicU64::new(0), trace: OnceLock::new(), _hold: hold });
         table.map.insert(key, part.clone());
         table.order.push_back(key);
         Some(part)

@@ -1,21 +1,17 @@
 //! Where metadata and bytes come from: the pool of workers first, the origin itself when no worker can answer.
-//!
-//! The ladder of a read: ring owner, second owner (both inside [`Peers`]), origin. An error ends it only when it is an answer about the
-//! content (the version is gone); everything else is a reason to take the next step.
 
 use super::capacity::Capacity;
 use crate::namespace::listing::Listing;
 use crate::namespace::{Belief, Inode, Seen};
+use crate::telemetry::activity::Activity;
 use bytes::Bytes;
 use efc_backend::{DynBackend, FsStats, ListPage};
-use efc_client::peers::{FileRef, Peers, ReadFlags, ReadStream, Tier};
+use efc_client::peers::{FileRef, Peers};
+use efc_client::warm::Names;
 use efc_common::id::{ContentId, SourceId};
-use efc_common::metrics::{Counter, counter};
+use efc_common::metrics::counter;
 use efc_common::node::{Entry, Node};
 use efc_common::{Error, Kind, Result};
-use futures::stream::{self, BoxStream, StreamExt};
-use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tracing::{info, warn};
@@ -36,59 +32,34 @@ pub struct File {
     pub size: u64,
 }
 
-/// The metrics of one tier.
-struct TierCounters {
-    hits: Counter,
-    bytes: Counter,
-}
-
-impl TierCounters {
-    fn new(tier: &'static str) -> Self {
-        TierCounters {
-            hits: counter!("efc_read_hits_total", "tier" => tier),
-            bytes: counter!("efc_read_bytes_total", "tier" => tier),
-        }
-    }
-
-    fn count(&self, bytes: usize) {
-        self.hits.increment(1);
-        self.bytes.increment(bytes as u64);
-    }
-}
-
 /// Names and bytes of one mounted source.
 pub struct DataSource {
-    backend: DynBackend,
-    peers: Option<Peers>,
+    pub(super) backend: DynBackend,
+    peers: Peers,
     workers_only: bool,
-    client: TierCounters,
-    local: TierCounters,
-    remote: TierCounters,
-    origin: TierCounters,
+    /// What its reads did lately.
+    pub activity: Activity,
     /// Reads go past the workers at the moment: said once, not once a read.
     degraded: AtomicBool,
     capacity: Capacity,
 }
 
 impl DataSource {
-    /// A source read through `peers` if there are any; with `workers_only` never past them.
-    pub fn new(backend: DynBackend, peers: Option<Peers>, workers_only: bool) -> Self {
+    /// A source read through `peers`; with `workers_only` never past them.
+    pub fn new(backend: DynBackend, peers: Peers, workers_only: bool) -> Self {
         DataSource {
             capacity: Capacity::of(backend.clone()),
             backend,
             peers,
             workers_only,
-            client: TierCounters::new("client"),
-            local: TierCounters::new("local_worker"),
-            remote: TierCounters::new("remote_worker"),
-            origin: TierCounters::new("origin"),
+            activity: Activity::default(),
             degraded: AtomicBool::new(false),
         }
     }
 
-    /// The workers, if the mount has any.
-    pub fn peers(&self) -> Option<&Peers> {
-        self.peers.as_ref()
+    /// The workers.
+    pub fn peers(&self) -> &Peers {
+        &self.peers
     }
 
     /// Do listings carry all attributes, so that workers share them?
@@ -112,29 +83,21 @@ impl DataSource {
         }
     }
 
-    /// Bytes that were read ahead were used.
-    pub fn count_client_hit(&self, pieces: &[Bytes]) {
-        self.client.count(pieces.iter().map(Bytes::len).sum());
+    /// Decides whether a read goes to the origin after the workers failed with `e`.
+    ///
+    /// # Errors
+    /// `e`, if the origin would say the same or must not be asked.
+    pub(super) fn bypass_workers(&self, e: Error) -> Result<()> {
+        if e.is(Kind::Stale) || self.workers_only {
+            return Err(e);
+        }
+        if !self.degraded.swap(true, Relaxed) {
+            warn!(error = %e, "reads go past the workers to the origin");
+        }
+        Ok(())
     }
 
-    /// The bytes of `range` if a worker on this host has them in its memory and they were read before, without waiting.
-    pub fn read_here(&self, file: &File, range: &Range<u64>) -> Option<Vec<Bytes>> {
-        let pieces = self.peers.as_ref()?.read_here(file.content, range)?;
-        self.local.count(pieces.iter().map(Bytes::len).sum());
-        Some(pieces)
-    }
-
-    /// The bytes of `range`, which lies within one block and inside the file, in order and exactly.
-    pub fn fetch(self: &Arc<Self>, file: &File, range: Range<u64>) -> BoxStream<'static, Result<Bytes>> {
-        let first = match &self.peers {
-            Some(peers) => Step::Workers(peers.clone()),
-            None => Step::Origin,
-        };
-        let fetch = Fetch { source: self.clone(), file: file.clone(), at: range.start, end: range.end, step: first };
-        stream::try_unfold(fetch, Fetch::next).boxed()
-    }
-
-    fn workers_answer(&self) {
+    pub(super) fn workers_answer(&self) {
         if self.degraded.load(Relaxed) && self.degraded.swap(false, Relaxed) {
             info!("workers answer again");
         }
@@ -162,8 +125,8 @@ impl DataSource {
         known: Option<&Listing>,
     ) -> Result<Listing> {
         let seen = belief.seen();
-        if let Some(peers) = self.peers.as_ref().filter(|_| self.shared_listing()) {
-            match peers.list(dir, max_age, known.map_or(0, |k| k.version)).await {
+        if self.shared_listing() {
+            match self.peers.list(dir, max_age, known.map_or(0, |k| k.version)).await {
                 Ok(answer) => {
                     // A listing that is older than `max_age` was begun after this request.
                     let asked = seen.asked.checked_sub(answer.age.min(max_age)).unwrap_or(seen.asked);
@@ -268,80 +231,18 @@ fn report_hidden(hidden: &[(Bytes, impl AsRef<str>)]) {
     }
 }
 
-/// Which step of the ladder a fetch is on.
-enum Step {
-    Workers(Peers),
-    WorkersStream(Box<ReadStream>),
-    Origin,
-    OriginStream(efc_backend::ByteStream),
-}
-
-struct Fetch {
-    source: Arc<DataSource>,
-    file: File,
-    at: u64,
-    end: u64,
-    step: Step,
-}
-
-impl Fetch {
-    /// The next piece, or `None` after the last.
-    async fn next(mut self) -> Result<Option<(Bytes, Fetch)>> {
-        while self.at < self.end {
-            match &mut self.step {
-                Step::Workers(peers) => {
-                    let chunks = peers.read(&self.file.reference, self.at..self.end, ReadFlags::default())?;
-                    self.step = Step::WorkersStream(Box::new(chunks));
-                }
-                Step::WorkersStream(chunks) => match chunks.next().await {
-                    Ok(Some(chunk)) => {
-                        let counters = match (chunk.tier, chunk.local) {
-                            (Tier::Origin, _) => &self.source.origin,
-                            (_, true) => &self.source.local,
-                            (_, false) => &self.source.remote,
-                        };
-                        counters.count(chunk.bytes.len());
-                        self.source.workers_answer();
-                        self.at += chunk.bytes.len() as u64;
-                        return Ok(Some((chunk.bytes, self)));
-                    }
-                    Err(e) => self.descend(e)?,
-                    Ok(None) => self.descend(Error::new(Kind::Unavailable, "workers ended early"))?,
-                },
-                Step::Origin => {
-                    let r = &self.file.reference;
-                    let bytes = self.source.backend.read(&r.locator, &r.version, self.at..self.end).await;
-                    self.step = Step::OriginStream(bytes.map_err(gone_is_stale)?);
-                }
-                Step::OriginStream(bytes) => match bytes.next().await {
-                    Some(piece) => {
-                        let piece = piece.map_err(gone_is_stale)?;
-                        self.source.origin.count(piece.len());
-                        self.at += piece.len() as u64;
-                        return Ok(Some((piece, self)));
-                    }
-                    None => return Err(Error::new(Kind::Io, "origin gave fewer bytes than asked for")),
-                },
-            }
-        }
-        Ok(None)
+/// A warm-up sees the current entries, because its files may just have been written.
+#[async_trait::async_trait]
+impl Names for DataSource {
+    async fn entries(&self, dir: &Bytes) -> Result<Vec<Entry>> {
+        Ok(self.list(dir, Belief::NONE, Duration::ZERO, None).await?.entries().collect())
     }
 
-    /// From the workers down to the origin, unless the workers' answer is about the content itself.
-    fn descend(&mut self, e: Error) -> Result<()> {
-        let e = gone_is_stale(e);
-        if e.is(Kind::Stale) || self.source.workers_only {
-            return Err(e);
+    async fn child(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
+        if !self.shared_listing() {
+            return self.lookup(dir, name).await;
         }
-        if !self.source.degraded.swap(true, Relaxed) {
-            warn!(error = %e, "reads go past the workers to the origin");
-        }
-        self.step = Step::Origin;
-        Ok(())
+        let found = self.list(dir, Belief::NONE, Duration::ZERO, None).await?.find(name);
+        found.map(|e| e.node).ok_or_else(|| Error::new(Kind::NotFound, "no such file or directory"))
     }
-}
-
-/// A version that was listed and is not there any more is a stale version.
-fn gone_is_stale(e: Error) -> Error {
-    if e.is(Kind::NotFound) { Error::new(Kind::Stale, "file is gone from the origin").caused_by(e) } else { e }
 }

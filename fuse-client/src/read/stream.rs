@@ -95,7 +95,8 @@ impl Streams {
     }
 
     fn start(&mut self, read: Range<u64>, file_bytes: u64, window_max_bytes: u64) -> Plan {
-        let eager = read.start == 0 && (read.end >= EAGER_BYTES || read.end >= file_bytes);
+        // A program that reads the header of a small file will read the rest, so one request gets it all.
+        let eager = read.start == 0 && (read.end >= EAGER_BYTES || file_bytes <= PART_BYTES);
         let window = if eager { WINDOW_MIN_BYTES.min(window_max_bytes) } else { 0 };
         if self.list.len() == STREAMS_MAX
             && let Some(oldest) = self.list.iter().enumerate().min_by_key(|(_, s)| s.used).map(|(i, _)| i)

@@ -10,6 +10,7 @@ use super::stream::{PUT_BYTES_MAX, Stream, parts};
 use super::{Core, absent_is_none, meta};
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata, Part};
+use efc_common::events::{self, EventKind};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -98,6 +99,10 @@ impl Open {
                 let text = format!(
                     "somebody else changed the file meanwhile: what was written here is in {}",
                     name.escape_ascii()
+                );
+                events::record(
+                    EventKind::Conflict,
+                    "Two writers changed the same file. Both versions were kept, and the log names them.",
                 );
                 tracing::warn!(key = %before.0.escape_ascii(), "{text}");
                 Error::new(Kind::Conflict, text).caused_by(e)

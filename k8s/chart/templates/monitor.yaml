@@ -17,6 +17,8 @@ spec:
     - port: http
       path: /metrics
       scheme: https
+      # The labels pod and namespace name the workload, and must not become those of the master.
+      honorLabels: true
       tlsConfig:
         serverName: {{ $role }}.efc.internal
         ca: {secret: {name: {{ $certificate }}, key: ca.crt}}

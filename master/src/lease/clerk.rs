@@ -4,6 +4,7 @@
 use super::desk::Desk;
 use crate::raft::Node;
 use crate::state::{Command, State};
+use crate::telemetry::Telemetry;
 use efc_common::Kind;
 use efc_common::metrics::counter;
 use efc_common::task::TaskGroup;
@@ -35,12 +36,12 @@ pub(crate) async fn prove(desk: Arc<Desk>, node: Arc<Node>) {
 }
 
 /// Has the ends of sessions agreed on. What fails is asked for again by the engine.
-pub(crate) async fn fence(desk: Arc<Desk>, node: Arc<Node>) {
+pub(crate) async fn fence(desk: Arc<Desk>, telemetry: Arc<Telemetry>) {
     loop {
         desk.fences.notified().await;
         let Some((office, sessions)) = desk.to_fence() else { continue };
         for (session, incarnation) in sessions {
-            match node.propose(Command::ExpireSession { session, incarnation, office }).await {
+            match telemetry.propose(Command::ExpireSession { session, incarnation, office }, "").await {
                 Ok(_) => {
                     counter!("efc_master_fences_total").increment(1);
                     tracing::warn!(%session, "was silent for too long or answered no recall, and is fenced");

@@ -15,7 +15,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-const FAMILIES: [&str; 3] = ["log", "meta", "snapshot"];
+/// Every database has this family, so versions that do not use it can still open ours.
+pub(super) const LOCAL_FAMILY: &str = "default";
+const FAMILIES: [&str; 4] = ["log", "meta", "snapshot", LOCAL_FAMILY];
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
 const WAL_BYTES_MAX: u64 = 32 << 20;
 const OPEN_FILES_MAX: i32 = 64;
@@ -35,7 +37,7 @@ pub(crate) struct Db {
     db: Arc<DB>,
 }
 
-fn failed(what: &str, e: rocksdb::Error) -> Error {
+pub(super) fn failed(what: &str, e: rocksdb::Error) -> Error {
     Error::new(Kind::Io, format!("{what} the master's database")).caused_by(e)
 }
 

@@ -11,7 +11,9 @@ mod log_store;
 mod machine;
 mod network;
 mod node;
+mod table;
 mod types;
 
 pub(crate) use door::RaftDoor;
 pub(crate) use node::{Node, Tuning};
+pub(crate) use table::LocalTable;

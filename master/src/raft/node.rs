@@ -4,6 +4,7 @@ use super::db::{Db, Identity};
 use super::log_store::LogStore;
 use super::machine::Machine;
 use super::network::Network;
+use super::table::LocalTable;
 use super::types::{Peer, Raft};
 use crate::state::{Command, Life, Outcome, State};
 use efc_common::{Error, Kind, Result};
@@ -47,6 +48,8 @@ pub(crate) struct View {
     pub(crate) term: u64,
     pub(crate) last_log: u64,
     pub(crate) applied: u64,
+    /// The last log index in its snapshot.
+    pub(crate) snapshot: u64,
     pub(crate) masters: Vec<MasterNode>,
     /// A change of the voters was begun and not ended.
     pub(crate) joint: bool,
@@ -59,6 +62,7 @@ pub(crate) struct Node {
     pub(super) raft: Raft,
     pub(super) network: Network,
     machine: Machine,
+    db: Db,
     /// A leader that no majority has confirmed for so long may have a successor.
     election: Duration,
     /// A leader was heard in this life of the process. The leader that the stored vote names may be long gone.
@@ -84,17 +88,22 @@ impl Node {
         let network = Network::new(tuning.heartbeat, trust);
         let config = raft_config(tuning)?;
         let election = tuning.election;
-        let raft = Raft::new(id, Arc::new(config), network.clone(), LogStore::new(db), machine.clone())
+        let raft = Raft::new(id, Arc::new(config), network.clone(), LogStore::new(db.clone()), machine.clone())
             .await
             .map_err(|e| Error::new(Kind::Io, "start Raft").caused_by(e))?;
         let changing = Semaphore::new(1);
         let (contact, _) = watch::channel(false);
-        Ok(Arc::new(Node { identity, advertise, raft, network, machine, election, contact, changing }))
+        Ok(Arc::new(Node { identity, advertise, raft, network, machine, db, election, contact, changing }))
     }
 
     /// What this node shows to others, and whom it believes.
     pub(crate) fn trust(&self) -> &Trust {
         self.network.trust()
+    }
+
+    /// The part of the database that Raft does not replicate.
+    pub(crate) fn local_table(&self) -> LocalTable {
+        LocalTable(self.db.clone())
     }
 
     /// Node id and store of this node.
@@ -187,6 +196,7 @@ impl Node {
             term: m.current_term,
             last_log: m.last_log_index.unwrap_or(0),
             applied: m.last_applied.map_or(0, |l| l.index),
+            snapshot: m.snapshot.map_or(0, |l| l.index),
             masters: masters.collect(),
             joint: configs.len() > 1,
         }

@@ -9,10 +9,12 @@ mod volumes;
 pub(crate) use leases::LeaseDoor;
 
 use crate::coordinator::{Grace, Heard, check_life};
+use crate::dashboard::Dashboard;
 use crate::lease::Desk;
 use crate::raft::Node;
 use crate::rooms::Rooms;
 use crate::state::{Command, Outcome, State};
+use crate::telemetry::Telemetry;
 use convert::{check_text, dataset, dataset_wire, registration, worker_id, worker_info};
 use efc_common::id::{Incarnation, SessionId, WorkerId};
 use efc_common::{Error, Kind, Result};
@@ -20,6 +22,10 @@ use efc_proto::control::cluster_server::{Cluster, ClusterServer};
 use efc_proto::control::*;
 use efc_proto::lease::hint_from_wire;
 use efc_proto::status::to_status;
+use efc_proto::telemetry::{
+    Ack, HistoryChanges, HistoryCursor, Job, Order, OrderResult, PageReply, PageRequest, ReportReply, ReportRequest,
+    Reporter,
+};
 use efc_trust::at_rest::Secret;
 use efc_trust::authority::{Authority, Subject};
 use efc_trust::role::{Permission, Standing};
@@ -27,7 +33,7 @@ use efc_trust::{Peer, Role};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tenants::caller;
+use tenants::{author, caller};
 use tonic::{Request, Response, Status};
 
 /// The longest a ring poll is kept open.
@@ -39,6 +45,8 @@ const LIFE_MAX: Duration = Duration::from_secs(365 * 86_400);
 /// Server side of the control plane.
 pub(crate) struct Door {
     node: Arc<Node>,
+    telemetry: Arc<Telemetry>,
+    dashboard: Arc<Dashboard>,
     heard: Arc<Heard>,
     desk: Arc<Desk>,
     rooms: Rooms,
@@ -79,6 +87,8 @@ pub(crate) fn status_reply(node: &Node) -> StatusReply {
         term: view.term,
         last_log: view.last_log,
         applied: view.applied,
+        snapshot: view.snapshot,
+        http: String::new(),
         masters: view.masters,
         ring_epoch: s.epoch().0,
         workers: s.workers().filter(|w| w.in_ring()).count() as u64,
@@ -91,14 +101,30 @@ pub(crate) fn status_reply(node: &Node) -> StatusReply {
 impl Door {
     /// The service, to mount on a gRPC server.
     pub(crate) fn service(
-        node: Arc<Node>,
+        dashboard: Arc<Dashboard>,
         heard: Arc<Heard>,
         desk: Arc<Desk>,
         grace: Grace,
         authority: Option<Arc<Authority>>,
         stop: efc_common::task::TaskGroup,
     ) -> ClusterServer<Self> {
-        ClusterServer::new(Door { node, heard, desk, rooms: Rooms::default(), grace, authority, stop })
+        let (node, telemetry) = (dashboard.telemetry.node.clone(), dashboard.telemetry.clone());
+        ClusterServer::new(Door {
+            node,
+            telemetry,
+            dashboard,
+            heard,
+            desk,
+            rooms: Rooms::default(),
+            grace,
+            authority,
+            stop,
+        })
+    }
+
+    fn group_changed(&self, author: &str, verb: &str, node: u64) -> StatusReply {
+        self.telemetry.change(author, &format!("{verb} master {node}."), "/nodes");
+        status_reply(&self.node)
     }
 
     fn ring(&self) -> RingReply {
@@ -139,18 +165,25 @@ impl Door {
         let subject = Subject { role, name: r.name, datasets };
         let (authority, certificate) = authority.certify(&subject, life, &r.public_key)?;
         tracing::info!(?subject, by = %peer, "made a certificate");
+        if own == Role::Admin {
+            self.telemetry.change(
+                &peer.to_string(),
+                &format!("Issued a certificate of the role {role} to {}.", subject.name),
+                "",
+            );
+        }
         Ok(CertifyReply { authority, certificate })
     }
 
-    async fn propose_worker(&self, command: Command) -> Result<Incarnation> {
-        match self.node.propose(command).await? {
+    async fn propose_worker(&self, author: &str, command: Command) -> Result<Incarnation> {
+        match self.telemetry.propose(command, author).await? {
             Outcome::Worker { incarnation, .. } => Ok(incarnation),
             _ => Err(unexpected()),
         }
     }
 
-    async fn propose_dataset(&self, command: Command) -> Result<Dataset> {
-        match self.node.propose(command).await? {
+    async fn propose_dataset(&self, author: &str, command: Command) -> Result<Dataset> {
+        match self.telemetry.propose(command, author).await? {
             Outcome::Dataset(d) => Ok(dataset_wire(&d)),
             _ => Err(unexpected()),
         }
@@ -165,7 +198,7 @@ impl Door {
         }
         let r = registration(info)?;
         let id = r.id.clone();
-        let incarnation = self.propose_worker(Command::RegisterWorker(r)).await?;
+        let incarnation = self.propose_worker("", Command::RegisterWorker(r)).await?;
         self.heard.worker(&id, incarnation, None);
         tracing::info!(worker = %id, %incarnation, "worker registered");
         Ok(RegisterWorkerReply {
@@ -187,9 +220,14 @@ impl Door {
         Ok(HeartbeatReply { epoch, state: state.into(), datasets })
     }
 
-    async fn change_worker(&self, r: WorkerRef, command: fn(WorkerId, Incarnation) -> Command) -> Result<RingReply> {
+    async fn change_worker(
+        &self,
+        author: &str,
+        r: WorkerRef,
+        command: fn(WorkerId, Incarnation) -> Command,
+    ) -> Result<RingReply> {
         self.node.lead()?;
-        self.propose_worker(command(worker_id(r.id)?, Incarnation(r.incarnation))).await?;
+        self.propose_worker(author, command(worker_id(r.id)?, Incarnation(r.incarnation))).await?;
         Ok(self.ring())
     }
 
@@ -283,7 +321,7 @@ impl Door {
             incarnation: Incarnation(r.incarnation),
             lease_ms: welcome.map_or(0, |w| w.lease.as_millis() as u64),
         };
-        let Outcome::Session { session, incarnation } = self.node.propose(command).await? else {
+        let Outcome::Session { session, incarnation } = self.telemetry.propose(command, "").await? else {
             return Err(unexpected());
         };
         self.heard.session(session, incarnation);
@@ -327,13 +365,13 @@ impl Door {
 }
 
 fn now_ms() -> u64 {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
+    efc_common::units::now_us() / 1000
 }
 
 #[tonic::async_trait]
 impl Cluster for Door {
     async fn status(&self, _: Request<StatusRequest>) -> Answer<StatusReply> {
-        answer(Ok(status_reply(&self.node)))
+        answer(Ok(StatusReply { http: self.dashboard.address.to_string(), ..status_reply(&self.node) }))
     }
 
     async fn register_worker(&self, r: Request<RegisterWorkerRequest>) -> Answer<RegisterWorkerReply> {
@@ -346,12 +384,12 @@ impl Cluster for Door {
 
     async fn drain_worker(&self, r: Request<WorkerRef>) -> Answer<RingReply> {
         let command = |id, incarnation| Command::DrainWorker { id, incarnation, draining: true };
-        answer(self.change_worker(r.into_inner(), command).await)
+        answer(self.change_worker(&author(&r), r.into_inner(), command).await)
     }
 
     async fn undrain_worker(&self, r: Request<WorkerRef>) -> Answer<RingReply> {
         let command = |id, incarnation| Command::DrainWorker { id, incarnation, draining: false };
-        answer(self.change_worker(r.into_inner(), command).await)
+        answer(self.change_worker(&author(&r), r.into_inner(), command).await)
     }
 
     async fn leave_worker(&self, r: Request<WorkerRef>) -> Answer<RingReply> {
@@ -359,7 +397,7 @@ impl Cluster for Door {
             Incarnation(0) => Command::ForgetWorker { id },
             _ => Command::LeaveWorker { id, incarnation },
         };
-        answer(self.change_worker(r.into_inner(), command).await)
+        answer(self.change_worker(&author(&r), r.into_inner(), command).await)
     }
 
     async fn list_workers(&self, _: Request<ListWorkersRequest>) -> Answer<ListWorkersReply> {
@@ -371,8 +409,9 @@ impl Cluster for Door {
     }
 
     async fn create_dataset(&self, r: Request<Dataset>) -> Answer<Dataset> {
+        let author = author(&r);
         answer(match self.node.lead().and_then(|()| dataset(r.into_inner(), now_ms())) {
-            Ok(d) => self.propose_dataset(Command::CreateDataset(d)).await,
+            Ok(d) => self.propose_dataset(&author, Command::CreateDataset(d)).await,
             Err(e) => Err(e),
         })
     }
@@ -394,17 +433,17 @@ impl Cluster for Door {
 
     async fn delete_dataset(&self, r: Request<DatasetRef>) -> Answer<Dataset> {
         answer(match self.node.lead() {
-            Ok(()) => self.propose_dataset(Command::DeleteDataset { name: r.into_inner().name }).await,
+            Ok(()) => self.propose_dataset(&author(&r), Command::DeleteDataset { name: r.into_inner().name }).await,
             Err(e) => Err(e),
         })
     }
 
     async fn create_volume(&self, r: Request<Volume>) -> Answer<Volume> {
-        answer(self.make_volume(r.into_inner()).await)
+        answer(self.make_volume(&author(&r), r.into_inner()).await)
     }
 
     async fn change_volume(&self, r: Request<ChangeVolumeRequest>) -> Answer<Volume> {
-        answer(self.alter_volume(r.into_inner()).await)
+        answer(self.alter_volume(&author(&r), r.into_inner()).await)
     }
 
     async fn get_volume(&self, r: Request<VolumeRef>) -> Answer<Volume> {
@@ -416,7 +455,7 @@ impl Cluster for Door {
     }
 
     async fn delete_volume(&self, r: Request<VolumeRef>) -> Answer<Volume> {
-        answer(self.forget_volume(r.into_inner().name).await)
+        answer(self.forget_volume(&author(&r), r.into_inner().name).await)
     }
 
     async fn use_volumes(&self, r: Request<UseVolumesRequest>) -> Answer<UseVolumesReply> {
@@ -445,7 +484,7 @@ impl Cluster for Door {
         let r = r.into_inner();
         let command = Command::CloseSession { session: SessionId(r.session), incarnation: Incarnation(r.incarnation) };
         answer(match self.node.lead() {
-            Ok(()) => self.node.propose(command).await.map(|_| {
+            Ok(()) => self.telemetry.propose(command, "").await.map(|_| {
                 // Its leases pass on at once.
                 self.desk.look();
                 CloseSessionReply {}
@@ -468,15 +507,48 @@ impl Cluster for Door {
         answer(caller.and_then(|caller| self.certify(&caller, r.into_inner())))
     }
 
+    async fn report(&self, r: Request<ReportRequest>) -> Answer<ReportReply> {
+        answer(self.node.lead().and(caller(&r)).and_then(|peer| self.telemetry.take_report(&peer, r.into_inner())))
+    }
+
+    async fn next_order(&self, r: Request<Reporter>) -> Answer<Order> {
+        let peer = caller(&r).map_err(|e| to_status(&e))?;
+        answer(tokio::select! {
+            order = self.telemetry.next_order(&peer, r.get_ref()) => order,
+            () = self.stop.stopped() => Err(Error::new(Kind::Unavailable, "this master is stopping")),
+        })
+    }
+
+    async fn finish_order(&self, r: Request<OrderResult>) -> Answer<Ack> {
+        self.telemetry.finish_order(r.into_inner());
+        answer(Ok(Ack {}))
+    }
+
+    async fn update_job(&self, r: Request<Job>) -> Answer<Job> {
+        answer(self.node.lead().and_then(|()| self.telemetry.update_job(Job { author: author(&r), ..r.into_inner() })))
+    }
+
+    async fn page(&self, r: Request<PageRequest>) -> Answer<PageReply> {
+        let peer = caller(&r).map_err(|e| to_status(&e))?;
+        answer(Ok(self.dashboard.answer_call(&peer, r.into_inner()).await))
+    }
+
+    async fn copy_history(&self, r: Request<HistoryCursor>) -> Answer<HistoryChanges> {
+        answer(tokio::task::block_in_place(|| self.telemetry.history.changes(r.into_inner())))
+    }
+
     async fn add_master(&self, r: Request<MasterNode>) -> Answer<StatusReply> {
-        let r = r.into_inner();
+        let (author, r) = (author(&r), r.into_inner());
         answer(match convert::check_addr("the master's address", &r.addr) {
-            Ok(()) => self.node.add_master(r.node, &r.addr).await.map(|()| status_reply(&self.node)),
+            Ok(()) => {
+                self.node.add_master(r.node, &r.addr).await.map(|()| self.group_changed(&author, "Added", r.node))
+            }
             Err(e) => Err(e),
         })
     }
 
     async fn remove_master(&self, r: Request<MasterNode>) -> Answer<StatusReply> {
-        answer(self.node.remove_master(r.into_inner().node).await.map(|()| status_reply(&self.node)))
+        let node = r.get_ref().node;
+        answer(self.node.remove_master(node).await.map(|()| self.group_changed(&author(&r), "Removed", node)))
     }
 }

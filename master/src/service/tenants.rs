@@ -17,6 +17,11 @@ pub(super) fn caller<T>(r: &Request<T>) -> Result<Peer> {
     found.ok_or_else(|| Error::new(Kind::PermissionDenied, "it is not known who calls"))
 }
 
+/// How events name the caller.
+pub(super) fn author<T>(r: &Request<T>) -> String {
+    r.extensions().get::<Peer>().map(ToString::to_string).unwrap_or_default()
+}
+
 impl Door {
     /// The sources of the caller's datasets; `None` for those who are not limited to some.
     pub(super) fn access<T>(&self, r: &Request<T>) -> Result<Option<Access>> {

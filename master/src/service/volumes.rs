@@ -40,32 +40,32 @@ fn may_use(v: &Volume, access: Option<&Access>, write: bool) -> bool {
 }
 
 impl Door {
-    async fn propose_volume(&self, command: Command) -> Result<control::Volume> {
-        match self.node.propose(command).await? {
+    async fn propose_volume(&self, command: Command, author: &str) -> Result<control::Volume> {
+        match self.telemetry.propose(command, author).await? {
             Outcome::Volume(v) => Ok(volume_wire(&v)),
             _ => Err(unexpected()),
         }
     }
 
-    pub(super) async fn make_volume(&self, v: control::Volume) -> Result<control::Volume> {
+    pub(super) async fn make_volume(&self, author: &str, v: control::Volume) -> Result<control::Volume> {
         self.node.lead()?;
         let amounts = (amount(v.limit), amount(v.used));
         let mut new = Volume::new(v.name, (v.source_json, v.path), v.on_delete, amounts, now_ms())?;
         new.pace = pace(v.pace);
-        self.propose_volume(Command::CreateVolume(new)).await
+        self.propose_volume(Command::CreateVolume(new), author).await
     }
 
-    pub(super) async fn alter_volume(&self, r: control::ChangeVolumeRequest) -> Result<control::Volume> {
+    pub(super) async fn alter_volume(&self, author: &str, r: control::ChangeVolumeRequest) -> Result<control::Volume> {
         self.node.lead()?;
         let limit = r.limit.map(|limit| amount(Some(limit)));
         limit.map_or(Ok(()), check_limit)?;
         let pace = r.pace.map(|new| pace(Some(new)));
-        self.propose_volume(Command::ChangeVolume { name: r.name, limit, pace }).await
+        self.propose_volume(Command::ChangeVolume { name: r.name, limit, pace }, author).await
     }
 
-    pub(super) async fn forget_volume(&self, name: String) -> Result<control::Volume> {
+    pub(super) async fn forget_volume(&self, author: &str, name: String) -> Result<control::Volume> {
         self.node.lead()?;
-        self.propose_volume(Command::DeleteVolume { name }).await
+        self.propose_volume(Command::DeleteVolume { name }, author).await
     }
 
     pub(super) async fn find_volume(&self, name: &str) -> Result<control::Volume> {

@@ -1,5 +1,5 @@
 /// The files from which code is generated, without their suffix.
-pub(crate) const FILES: [&str; 5] = ["control", "csi", "data", "kubelet", "state"];
+pub(crate) const FILES: [&str; 6] = ["control", "csi", "data", "kubelet", "state", "telemetry"];
 
 /// Tells one state of the .proto files from another (FNV-1a, 64 bits, <http://www.isthe.com/chongo/tech/comp/fnv/>).
 pub(crate) fn fingerprint(proto: &std::path::Path) -> std::io::Result<String> {

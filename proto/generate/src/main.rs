@@ -6,11 +6,19 @@ mod fingerprint;
 use fingerprint::{FILES, fingerprint};
 use std::path::Path;
 
+const PRINTED_AS_JSON: [&str; 8] =
+    ["Diagnosis", "Event", "Explanation", "JobProgress", "Opener", "Placement", "ReadSample", "Stages"];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let proto = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let parsed = protox::compile(FILES.map(|name| format!("efc/{name}.proto")), [&proto])?;
     let out = proto.join("src/generated");
-    tonic_prost_build::configure().bytes(".").out_dir(&out).compile_fds(parsed)?;
+    let mut config = tonic_prost_build::configure().bytes(".");
+    for message in PRINTED_AS_JSON {
+        let derive = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
+        config = config.message_attribute(format!(".efc.telemetry.{message}"), derive);
+    }
+    config.out_dir(&out).compile_fds(parsed)?;
     std::fs::write(out.join("fingerprint"), fingerprint(&proto)?)?;
     Ok(())
 }

@@ -352,6 +352,12 @@ pub struct StatusReply {
     /// of the software
     #[prost(string, tag = "14")]
     pub version: ::prost::alloc::string::String,
+    /// last log index in its snapshot
+    #[prost(uint64, tag = "15")]
+    pub snapshot: u64,
+    /// where it listens for HTTP; only in the answer to Status
+    #[prost(string, tag = "16")]
+    pub http: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MasterNode {
@@ -1672,6 +1678,151 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "Certify"));
             self.inner.unary(req, path, codec).await
         }
+        /// ---- the dashboard (leader) ----
+        pub async fn report(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::telemetry::ReportRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::ReportReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/Report",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "Report"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// A long poll. It answers an empty order if none arrives within 30 s.
+        pub async fn next_order(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::telemetry::Reporter>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::Order>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/NextOrder",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "NextOrder"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn finish_order(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::telemetry::OrderResult>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::Ack>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/FinishOrder",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "FinishOrder"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The answer tells the runner whether its job was cancelled.
+        pub async fn update_job(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::telemetry::Job>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::Job>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/UpdateJob",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "UpdateJob"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// ---- the dashboard (any node) ----
+        pub async fn page(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::telemetry::PageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::PageReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/efc.control.Cluster/Page");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("efc.control.Cluster", "Page"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn copy_history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::telemetry::HistoryCursor>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::HistoryChanges>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/CopyHistory",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "CopyHistory"));
+            self.inner.unary(req, path, codec).await
+        }
         /// ---- the master group itself (leader) ----
         /// Asks the node at `addr` who it is, then makes it a learner and, when it has caught up, a voter. A node that lost its data
         /// (same id, new store) is first removed. Done already: answers at once.
@@ -1884,6 +2035,52 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::CertifyRequest>,
         ) -> std::result::Result<tonic::Response<super::CertifyReply>, tonic::Status>;
+        /// ---- the dashboard (leader) ----
+        async fn report(
+            &self,
+            request: tonic::Request<super::super::telemetry::ReportRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::ReportReply>,
+            tonic::Status,
+        >;
+        /// A long poll. It answers an empty order if none arrives within 30 s.
+        async fn next_order(
+            &self,
+            request: tonic::Request<super::super::telemetry::Reporter>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::Order>,
+            tonic::Status,
+        >;
+        async fn finish_order(
+            &self,
+            request: tonic::Request<super::super::telemetry::OrderResult>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::Ack>,
+            tonic::Status,
+        >;
+        /// The answer tells the runner whether its job was cancelled.
+        async fn update_job(
+            &self,
+            request: tonic::Request<super::super::telemetry::Job>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::Job>,
+            tonic::Status,
+        >;
+        /// ---- the dashboard (any node) ----
+        async fn page(
+            &self,
+            request: tonic::Request<super::super::telemetry::PageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::PageReply>,
+            tonic::Status,
+        >;
+        async fn copy_history(
+            &self,
+            request: tonic::Request<super::super::telemetry::HistoryCursor>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::HistoryChanges>,
+            tonic::Status,
+        >;
         /// ---- the master group itself (leader) ----
         /// Asks the node at `addr` who it is, then makes it a learner and, when it has caught up, a voter. A node that lost its data
         /// (same id, new store) is first removed. Done already: answers at once.
@@ -3050,6 +3247,280 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CertifySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/Report" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::super::telemetry::ReportRequest>
+                    for ReportSvc<T> {
+                        type Response = super::super::telemetry::ReportReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                super::super::telemetry::ReportRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::report(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/NextOrder" => {
+                    #[allow(non_camel_case_types)]
+                    struct NextOrderSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::super::telemetry::Reporter>
+                    for NextOrderSvc<T> {
+                        type Response = super::super::telemetry::Order;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::telemetry::Reporter>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::next_order(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = NextOrderSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/FinishOrder" => {
+                    #[allow(non_camel_case_types)]
+                    struct FinishOrderSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::super::telemetry::OrderResult>
+                    for FinishOrderSvc<T> {
+                        type Response = super::super::telemetry::Ack;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::telemetry::OrderResult>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::finish_order(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FinishOrderSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/UpdateJob" => {
+                    #[allow(non_camel_case_types)]
+                    struct UpdateJobSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::super::telemetry::Job>
+                    for UpdateJobSvc<T> {
+                        type Response = super::super::telemetry::Job;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::telemetry::Job>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::update_job(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UpdateJobSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/Page" => {
+                    #[allow(non_camel_case_types)]
+                    struct PageSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::super::telemetry::PageRequest>
+                    for PageSvc<T> {
+                        type Response = super::super::telemetry::PageReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::telemetry::PageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::page(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PageSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/CopyHistory" => {
+                    #[allow(non_camel_case_types)]
+                    struct CopyHistorySvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::super::telemetry::HistoryCursor>
+                    for CopyHistorySvc<T> {
+                        type Response = super::super::telemetry::HistoryChanges;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                super::super::telemetry::HistoryCursor,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::copy_history(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CopyHistorySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -106,6 +106,12 @@ pub struct Data {
     /// bytes of the run
     #[prost(uint32, tag = "8")]
     pub placed: u32,
+    /// how long the worker waited for the tier
+    #[prost(uint32, tag = "9")]
+    pub spent_us: u32,
+    /// the worker had fetched these bytes before, and has not kept them
+    #[prost(bool, tag = "10")]
+    pub refetched: bool,
 }
 /// A whole segment in the worker's shared memory, believed as long as its slot's seal is this one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

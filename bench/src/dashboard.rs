@@ -1,0 +1,156 @@
+//! What the dashboard costs a master in a large cluster.
+//!
+//! It writes 30 days of history in which every mount reads every dataset all the time. Then it
+//! starts a real master on that, reports as all those mounts, and times each page over HTTP.
+
+use anyhow::{Context, Result};
+use efc_client::master::MasterClient;
+use efc_common::units::now_us;
+use efc_common::usage::{ReadTier, TierUsage, Usage, Workload};
+use efc_master::telemetry::{History, LEVELS};
+use efc_proto::telemetry::{MountStatus, ReportRequest, Reporter};
+use efc_proto::usage::UsageSums;
+use efc_testkit::port::Port;
+use efc_testkit::process::{Guarded, START_DEADLINE, program, scratch};
+use serde::Serialize;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+const ROUNDS: usize = 5;
+
+/// The result of a run.
+#[derive(Debug, Serialize)]
+pub struct DashboardCost {
+    /// The size of the history.
+    pub history_bytes: u64,
+    /// The master's peak resident memory, less that of an idle master without history.
+    pub extra_memory_bytes: u64,
+    /// Each page.
+    pub pages: Vec<PageCost>,
+}
+
+/// The cost of one page.
+#[derive(Debug, Serialize)]
+pub struct PageCost {
+    /// Its path and query.
+    pub path: String,
+    /// The time of each request, in ascending order.
+    pub ms: Vec<u128>,
+    /// The size of its body.
+    pub bytes: usize,
+}
+
+fn workloads(mount: usize, datasets: usize) -> Vec<Workload> {
+    let of = |dataset| Workload {
+        dataset: format!("dataset-{dataset}"),
+        node: format!("gpu-node-{mount}"),
+        mountpoint: "/mnt/datasets".into(),
+        namespace: format!("team-{}", mount % 10),
+        pod: format!("trainer-7d9f8b6c5-{mount}"),
+        pv: format!("pvc-0c9a5a1e-4f0b-4c53-9d0e-{dataset:012}"),
+    };
+    (0..datasets).map(of).collect()
+}
+
+/// Random counters for `span_us` in which each workload reads up to 20 MB/s from each tier.
+fn usage<'a>(workloads: impl Iterator<Item = &'a Workload>, span_us: u64) -> UsageSums {
+    let row = |workload: &'a Workload| {
+        let mut usage = Usage::default();
+        for tier in ReadTier::ALL {
+            let bytes = rand::random_range(0..20 * span_us);
+            usage[tier] = TierUsage { bytes, requests: bytes >> 17, wait_us: bytes >> 9 };
+        }
+        usage.stall_us = rand::random_range(0..1_000_000);
+        (workload.map(String::as_str), usage)
+    };
+    workloads.map(row).collect()
+}
+
+/// Writes every frame that has not expired, in the order in which a master would have.
+fn write_history(dir: &Path, mounts: &[Vec<Workload>]) -> Result<u64> {
+    let (history, tick) = (History::open(dir, 1)?, LEVELS[0]);
+    let ends = (tick.start_of(now_us()) - LEVELS[LEVELS.len() - 1].keep_us..).step_by(tick.span_us as usize);
+    for end in ends.take_while(|end| *end <= now_us()) {
+        for (number, level) in
+            LEVELS.iter().enumerate().filter(|(_, l)| l.start_of(end) == end && end + l.keep_us > now_us())
+        {
+            history.put_frame(number, end - level.span_us, usage(mounts.iter().flatten(), level.span_us))?;
+        }
+        history.trim(end)?;
+    }
+    Ok(history.bytes())
+}
+
+fn start_master(dir: &Path, grpc: &str, http: &str) -> Result<Guarded> {
+    let mut command = Command::new(program("efc")?);
+    command.args(["master", "--node-id", "1", "--listen", grpc, "--http", http, "--data-dir"]).arg(dir);
+    let mut master = Guarded::spawn("master", command, dir)?;
+    master.wait_until("a leader", START_DEADLINE, || get(http, "/healthz").is_ok())?;
+    Ok(master)
+}
+
+fn get(http: &str, path: &str) -> Result<usize> {
+    Ok(efc_testkit::http::request("GET", &format!("http://{http}{path}"), b"")?.ok()?.body.len())
+}
+
+fn peak_memory(master: &Guarded) -> Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", master.pid()))?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
+    Ok(kib.context("VmHWM")?.parse::<u64>()? << 10)
+}
+
+/// Reports and polls for orders over a connection of its own, as a mount does.
+async fn simulate_mount(grpc: String, workloads: Vec<Workload>) -> Result<()> {
+    let master = MasterClient::new(vec![grpc], &Default::default())?;
+    let Workload { node, mountpoint, .. } = workloads[0].clone();
+    let reporter = Reporter { node, mountpoint, ..Reporter::default() };
+    let status = MountStatus { datasets: workloads.iter().map(|w| w.dataset.clone()).collect(), ..Default::default() };
+    loop {
+        let usage = Some(usage(workloads.iter(), LEVELS[0].span_us).into_table());
+        let report = ReportRequest {
+            reporter: Some(reporter.clone()),
+            id: rand::random(),
+            usage,
+            mount: Some(status.clone()),
+            ..Default::default()
+        };
+        let pause = Duration::from_millis(master.report(&report).await?.next_ms);
+        let _ = tokio::time::timeout(pause, master.next_order(&reporter)).await;
+    }
+}
+
+fn paths() -> Vec<String> {
+    let by_period = ["/?", "/workloads?", "/workloads?q=team-3&"].into_iter();
+    let by_period = by_period
+        .flat_map(|page| ["5m", "1h", "6h", "24h", "7d", "30d"].map(|period| format!("{page}period={period}")));
+    by_period.chain(["/mounts", "/datasets", "/nodes", "/why", "/events", "/metrics"].map(String::from)).collect()
+}
+
+/// Measures a cluster of this size. Both numbers are at least 1.
+///
+/// # Errors
+/// If the master does not start, or a report or a page fails.
+pub fn run(mounts: usize, datasets: usize) -> Result<DashboardCost> {
+    let (empty, full, ports) = (scratch("idle-master")?, scratch("busy-master")?, Port::lease_many::<2>()?);
+    let [grpc, http] = ports.each_ref().map(|port| format!("127.0.0.1:{}", port.number()));
+    let idle_memory = peak_memory(&start_master(empty.path(), &grpc, &http)?)?;
+    let mounts: Vec<_> = (0..mounts).map(|mount| workloads(mount, datasets)).collect();
+    let history_bytes = write_history(full.path(), &mounts)?;
+
+    let master = start_master(full.path(), &grpc, &http)?;
+    let runtime = tokio::runtime::Runtime::new()?;
+    let reporting = Vec::from_iter(mounts.into_iter().map(|mount| runtime.spawn(simulate_mount(grpc.clone(), mount))));
+    let mut pages = Vec::from_iter(paths().into_iter().map(|path| PageCost { path, ms: Vec::new(), bytes: 0 }));
+    for _ in 0..ROUNDS {
+        std::thread::sleep(Duration::from_micros(LEVELS[0].span_us));
+        for page in &mut pages {
+            let begun = Instant::now();
+            page.bytes = get(&http, &page.path)?;
+            page.ms.push(begun.elapsed().as_millis());
+            page.ms.sort_unstable();
+        }
+    }
+    reporting.into_iter().filter(|mount| mount.is_finished()).try_for_each(|mount| runtime.block_on(mount)?)?;
+    Ok(DashboardCost { history_bytes, extra_memory_bytes: peak_memory(&master)?.saturating_sub(idle_memory), pages })
+}

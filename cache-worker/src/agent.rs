@@ -1,0 +1,92 @@
+//! What a worker does for the dashboard: it reports its tiers, and runs the warm-ups of datasets
+//! that nobody has mounted.
+
+use crate::server::Server;
+use crate::source::{Source, checked_spec};
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_client::agent::Subject;
+use efc_client::master::MasterClient;
+use efc_client::peers::{Peers, PeersOptions};
+use efc_client::ring::{RingWatch, ring_of};
+use efc_client::warm::{Names, Tree, part_of};
+use efc_client::wire::Identity;
+use efc_common::id::RingEpoch;
+use efc_common::node::{Entry, Node};
+use efc_common::task::TaskGroup;
+use efc_common::usage::{Usage, Workload};
+use efc_common::{Error, Kind, Result};
+use efc_proto::convert::cache_policy;
+use efc_proto::telemetry::order::Action;
+use efc_proto::telemetry::{Job, ReportRequest};
+use efc_proto::usage::UsageSums;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A walk holds one directory in memory, so it refuses larger ones.
+const ENTRIES_MAX: usize = 2_000_000;
+
+/// A worker as the dashboard sees it.
+pub(crate) struct WorkerSubject {
+    pub(crate) server: Arc<Server>,
+    pub(crate) master: MasterClient,
+}
+
+#[async_trait]
+impl Subject for WorkerSubject {
+    async fn report(&self) -> ReportRequest {
+        let service = self.server.service();
+        let worker = Some(service.cache_stats().await);
+        let preloaded = std::mem::take(&mut *service.preloaded.lock());
+        let row = (preloaded != Usage::default()).then_some((Workload::default(), preloaded));
+        ReportRequest { worker, usage: Some(UsageSums::from_iter(row).into_table()), ..ReportRequest::default() }
+    }
+
+    async fn obey(&self, _: Action, _: &str) -> Result<String> {
+        Err(Error::new(Kind::Unsupported, "a worker only runs jobs"))
+    }
+
+    async fn trees(&self, job: &Job, tasks: &TaskGroup) -> Result<Vec<Tree>> {
+        let dataset = self.master.get_dataset(&job.dataset).await?;
+        let first = self.master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
+        let ring = RingWatch::start(self.master.clone(), tasks, Some((ring_of(&first), first.cluster)));
+        let hello = self.server.hello();
+        let me = Identity {
+            cluster: hello.cluster,
+            peer: hello.peer,
+            epoch: hello.epoch,
+            trust: self.server.trust().clone(),
+        };
+        let mut trees = Vec::new();
+        for mount in &dataset.mounts {
+            let at = mount.path.trim_end_matches('/');
+            let Some(path) = part_of(at, &job.path) else { continue };
+            // The order came over the network, so the rules for remote clients apply.
+            let source = self.server.service().sources.attach(checked_spec(&mount.source_json)?, "", false).await?;
+            let options = PeersOptions { cache: cache_policy(&dataset), ..PeersOptions::default() };
+            let peers = Peers::new(ring.clone(), source.spec.clone(), None, me.clone(), options);
+            trees.push(Tree { root: source.backend.root().await?, names: source, peers, at: at.into(), path });
+        }
+        Ok(trees)
+    }
+}
+
+#[async_trait]
+impl Names for Source {
+    async fn entries(&self, dir: &Bytes) -> Result<Vec<Entry>> {
+        let mut page = self.backend.list(dir, None).await?;
+        let mut entries = page.entries;
+        while page.next.is_some() {
+            if entries.len() > ENTRIES_MAX {
+                return Err(Error::new(Kind::Exhausted, "the directory has too many entries").with("max", ENTRIES_MAX));
+            }
+            page = self.backend.list(dir, page.next).await?;
+            entries.extend(page.entries);
+        }
+        Ok(entries)
+    }
+
+    async fn child(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
+        self.backend.lookup(dir, name).await
+    }
+}

@@ -1,0 +1,205 @@
+//! `efc dashboard` and `efc top`: the masters' pages in a browser and in a terminal.
+
+use crate::context::Context;
+use crate::mounts;
+use crate::output::percent;
+use crate::table::{Table, show};
+use clap::Args;
+use efc_client::master::MasterClient;
+use efc_common::units::{show_bytes, show_micros};
+use efc_common::usage::ReadTier;
+use efc_common::{Error, Kind, Result};
+use efc_fuse::control::{self, Request};
+use efc_master::dashboard::{ACTION_PATH, Overview, STATUSES, WorkloadRow, Workloads};
+use efc_proto::telemetry::PageRequest;
+use efc_trust::authority::Certificate;
+use efc_trust::login::TICKET_LIFE;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::io::{IsTerminal, Write};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+const ALERTS_SHOWN: usize = 5;
+
+/// Arguments of `efc dashboard`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "With --pki, the link signs you in for 12 hours with the role of that certificate. Keep it to yourself.\n\n\
+Examples:\n  efc dashboard /mnt\n  efc dashboard --master m1:7480 --pki admin"
+)]
+pub(crate) struct DashboardArgs {
+    /// A mount whose cluster to show, in place of --master
+    mountpoint: Option<PathBuf>,
+    /// Where your browser reaches a master, for example through `kubectl port-forward`
+    #[arg(long, value_name = "URL")]
+    url: Option<String>,
+}
+
+/// Arguments of `efc top`.
+#[derive(Debug, Args)]
+#[command(after_help = "In a terminal it updates until you press Ctrl-C. Otherwise it prints once.\n\n\
+Examples:\n  efc top /mnt\n  efc top --master m1:7480 --period 1h --filter team-a")]
+pub(crate) struct TopArgs {
+    /// A mount whose cluster to show, in place of --master
+    mountpoint: Option<PathBuf>,
+    /// 5m, 1h, 6h, 24h, 7d or 30d
+    #[arg(long, default_value = "5m")]
+    period: String,
+    /// wait, hit_rate, page_cache, client, local_worker, remote_worker, origin, stall or errors
+    #[arg(long, value_name = "COLUMN", default_value = "wait")]
+    sort: String,
+    /// Only workloads whose pod, namespace, dataset, node or PV contains this
+    #[arg(long, value_name = "TEXT")]
+    filter: Option<String>,
+}
+
+/// JSON of `efc top`.
+#[derive(Serialize)]
+struct Top {
+    overview: Overview,
+    workloads: Workloads,
+}
+
+/// Has the leader answer a page or carry out an action, and returns the body.
+pub(super) async fn request(master: &MasterClient, path: &str, fields: &[(&str, &str)]) -> Result<String> {
+    let status = master.status().await?;
+    let answered = status.masters.into_iter().find(|m| m.node == status.node);
+    let answered = answered.ok_or_else(|| Error::new(Kind::Unavailable, "the masters have not formed a group yet"))?;
+    let fields = fields.iter().chain(&[("format", "json")]).map(|(name, value)| (name.to_string(), value.to_string()));
+    let page =
+        PageRequest { path: path.into(), fields: fields.collect(), post: path == ACTION_PATH, ..Default::default() };
+    let reply = master.page_at(&answered.addr, page).await?;
+    let kind = STATUSES.iter().find(|(_, status)| *status == reply.status).map_or(Kind::Unavailable, |(kind, _)| *kind);
+    if reply.status < 400 { Ok(reply.body) } else { Err(Error::new(kind, reply.body)) }
+}
+
+/// A page as JSON.
+pub(super) async fn page<T: DeserializeOwned>(master: &MasterClient, path: &str, fields: &[(&str, &str)]) -> Result<T> {
+    let body = request(master, path, fields).await?;
+    serde_json::from_str(&body)
+        .map_err(|e| Error::new(Kind::Corrupt, "the masters are of another version").caused_by(e))
+}
+
+/// The masters of a mount if one is given, and otherwise those of `--master`.
+async fn masters_of(context: &Context, mountpoint: Option<&PathBuf>) -> Result<MasterClient> {
+    #[derive(Deserialize)]
+    struct Status {
+        masters: Vec<String>,
+    }
+    let Some(path) = mountpoint else { return context.master() };
+    let status: Status = control::ask_for(&mounts::locate(path)?.mountpoint, &Request::Status).await?;
+    MasterClient::new(status.masters, &context.trust.load()?)
+}
+
+pub(crate) async fn open(context: &Context, args: DashboardArgs) -> Result<()> {
+    let master = masters_of(context, args.mountpoint.as_ref()).await?;
+    let pki = context.trust.pki.as_ref().filter(|_| master.trust().own().is_some());
+    let mut url = match args.url {
+        Some(url) => url.trim_end_matches('/').to_string(),
+        None => address(&master, pki.is_some()).await?,
+    };
+    if let Some(dir) = pki {
+        url = format!("{url}/login#{}", Certificate::read(dir)?.ticket(TICKET_LIFE)?);
+    } else if context.is_interactive()
+        && ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some())
+    {
+        // A link with a ticket is only printed, because other users can read a command line.
+        let _ = Command::new("xdg-open").arg(&url).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    }
+    context.print(&serde_json::json!({ "url": url }), |_| url.clone())
+}
+
+async fn address(master: &MasterClient, has_certificate: bool) -> Result<String> {
+    let status = master.status().await?;
+    let too_old = |_| Error::new(Kind::Unsupported, "the masters are too old to have a dashboard");
+    let http: SocketAddr = status.http.parse().map_err(too_old)?;
+    let own = status.masters.iter().find(|m| m.node == status.node).and_then(|m| m.addr.rsplit_once(':'));
+    let (host, port) = (own.map_or("localhost", |(host, _)| host), http.port());
+    if has_certificate && !http.ip().is_loopback() {
+        return Ok(if http.ip().is_unspecified() {
+            format!("https://{host}:{port}")
+        } else {
+            format!("https://{http}")
+        });
+    }
+    if std::io::stderr().is_terminal() {
+        let host = if host == "127.0.0.1" { efc_client::peers::host_name() } else { host.into() };
+        eprintln!("From another machine, first run: ssh -L {port}:localhost:{port} {host}");
+    }
+    Ok(format!("http://localhost:{port}"))
+}
+
+pub(crate) async fn top(context: &Context, args: TopArgs) -> Result<()> {
+    let master = masters_of(context, args.mountpoint.as_ref()).await?;
+    let fields = [("period", args.period.as_str()), ("sort", &args.sort), ("q", args.filter.as_deref().unwrap_or(""))];
+    let fetch = async || {
+        Ok::<_, Error>(Top {
+            overview: page(&master, "/", &fields).await?,
+            workloads: page(&master, "/workloads", &fields).await?,
+        })
+    };
+    let first = fetch().await?;
+    if !context.is_interactive() {
+        return context.print(&first, |top| screen(top, &args.period));
+    }
+    let mut text = screen(&first, &args.period);
+    loop {
+        let rows = rustix::termios::tcgetwinsize(std::io::stdout()).map_or(0, |size| size.ws_row);
+        let lines = Vec::from_iter(text.lines().take(usize::from(rows).checked_sub(1).unwrap_or(usize::MAX)));
+        // Clear the screen, and cut long lines off instead of wrapping them.
+        writeln!(std::io::stdout(), "\x1b[H\x1b[J\x1b[?7l{}\x1b[?7h", lines.join("\n"))?;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        text = fetch().await.map_or_else(|e| format!("Trying again: {e}"), |top| screen(&top, &args.period));
+    }
+}
+
+fn screen(Top { overview, workloads }: &Top, period: &str) -> String {
+    let (saved_bytes, saved_requests) = overview.usage.saved();
+    let [read, saved, used, capacity] =
+        [overview.usage.fetched_bytes(), saved_bytes, overview.used_bytes, overview.capacity_bytes].map(show_bytes);
+    let mut lines = vec![
+        show(&overview.health),
+        format!(
+            "Last {period}: read {read}, saved {saved} and {saved_requests} requests (about ${:.2})",
+            overview.saved_dollars
+        ),
+        format!("Cache: {used} of {capacity} used, workers: {}", overview.workers),
+    ];
+    let alerts = overview.alerts.iter().take(ALERTS_SHOWN);
+    lines.extend(alerts.map(|alert| show(&format!("{:?}: {} {}", alert.severity, alert.text, alert.subject))));
+    let mut table = Table::new(&[
+        "WORKLOAD",
+        "DATASET",
+        "WAITED",
+        "HIT RATE",
+        "PAGE CACHE",
+        "READ-AHEAD",
+        "LOCAL",
+        "REMOTE",
+        "ORIGIN",
+        "STALL",
+        "ERRORS",
+    ]);
+    for WorkloadRow { workload, usage } in &workloads.rows {
+        let [kernel, client, local, remote, origin] = ReadTier::ALL.map(|tier| show_bytes(usage[tier].bytes));
+        let (waited, stall) = (show_micros(usage.wait_us()), show_micros(usage.stall_us));
+        let (hit_rate, errors) = (percent(usage.cached_bytes(), usage.fetched_bytes()), usage.errors.to_string());
+        table.row([
+            workload.title(),
+            workload.dataset.clone(),
+            waited,
+            hit_rate,
+            kernel,
+            client,
+            local,
+            remote,
+            origin,
+            stall,
+            errors,
+        ]);
+    }
+    format!("{}\n\n{table}", lines.join("\n"))
+}

@@ -1,0 +1,91 @@
+//! `efc why`: the page "Why?" in a terminal. A local path needs only its mount, and no master.
+
+use super::dashboard::page;
+use crate::context::Context;
+use crate::mounts;
+use crate::table::{Table, show};
+use clap::Args;
+use efc_common::units::{show_bytes, show_micros};
+use efc_common::{Error, Kind, Result};
+use efc_fuse::control::{self, Request};
+use efc_proto::telemetry::{Explanation, ReadSample, Stages};
+use serde::Serialize;
+use std::path::Path;
+
+/// Arguments of `efc why`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  efc why /mnt\n  efc why /mnt/train/a.tar\n  efc why dataset://images/train --master m1:7480"
+)]
+pub(crate) struct WhyArgs {
+    /// A mountpoint, a path in a mount, or dataset://NAME/PATH to ask the mounts of a dataset
+    path: String,
+}
+
+/// JSON of `efc why`.
+#[derive(Serialize)]
+struct Explanations {
+    mounts: Vec<Explanation>,
+}
+
+pub(crate) async fn run(context: &Context, WhyArgs { path }: WhyArgs) -> Result<()> {
+    let mounts: Vec<Explanation> = if path.contains("://") {
+        page(&context.master()?, "/why", &[("path", &path)]).await?
+    } else {
+        let at = mounts::locate(Path::new(&path))?;
+        vec![control::ask_for(&at.mountpoint, &Request::Why { path: at.path }).await?]
+    };
+    if mounts.is_empty() {
+        return Err(Error::new(
+            Kind::NotFound,
+            format!("no mount has {path}; `efc cache stat` shows what is cached of it"),
+        ));
+    }
+    context.print(&Explanations { mounts }, |all| Vec::from_iter(all.mounts.iter().map(text)).join("\n"))
+}
+
+fn text(why: &Explanation) -> String {
+    let mut lines = vec![format!("{}:{}{}", why.node, why.mountpoint, why.path.trim_end_matches('/'))];
+    if !why.lookup_error.is_empty() {
+        lines.push(format!("The path could not be examined: {}", why.lookup_error));
+    } else if why.diagnoses.is_empty() {
+        lines.push("Nothing has slowed this mount's reads in the last 5 minutes.".into());
+    }
+    lines.extend(why.diagnoses.iter().flat_map(|d| [format!("{} ({})", d.text, d.dataset), format!("  {}", d.cure)]));
+    if why.size.is_some() && why.placements.is_empty() {
+        lines.push("No worker has this file.".into());
+    }
+    lines.extend(why.placements.iter().map(|p| match p.error.as_str() {
+        "" => format!("Worker {} has {} of {}.", p.worker, show_bytes(p.bytes), show_bytes(why.size())),
+        error => format!("Worker {}: {error}", p.worker),
+    }));
+    lines.extend(why.openers.iter().map(|o| {
+        let pod = if o.pod.is_empty() { String::new() } else { format!(" in pod {}", o.pod) };
+        format!("{} (process {}{pod}) has {} open.", o.program, o.pid, o.path)
+    }));
+    let summary: String = lines.iter().map(|line| show(line) + "\n").collect();
+    summary + &reads("SLOWEST READS", &why.slowest) + &reads("LATEST MISSES", &why.misses)
+}
+
+fn reads(title: &str, samples: &[ReadSample]) -> String {
+    let stages = Stages::TITLES.map(str::to_uppercase);
+    let mut table = Table::new(&[&[title, "TOTAL"], &stages.each_ref().map(String::as_str)[..], &["MISS"]].concat());
+    for read in samples {
+        let times = read.stages.unwrap_or_default().times();
+        let [kernel, client, ring, memory, disk, origin, retries] =
+            times.map(|us| if us == 0 { "-".into() } else { show_micros(us) });
+        table.row([
+            read.path.clone(),
+            show_micros(read.total_us),
+            kernel,
+            client,
+            ring,
+            memory,
+            disk,
+            origin,
+            retries,
+            read.miss.clone(),
+        ]);
+    }
+    if samples.is_empty() { String::new() } else { format!("\n{table}") }
+}

@@ -1,0 +1,159 @@
+"""Uses the dashboard as an operator would. browser.rs starts the cluster and describes it in argv[1]."""
+
+import json
+import re
+import shutil
+import sys
+from pathlib import Path
+
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import expect, sync_playwright
+
+SETTING = json.loads(sys.argv[1])
+TIERS = {"client": "Read-ahead", "local_worker": "Local worker", "remote_worker": "Remote worker", "origin": "Origin"}
+expect.set_options(timeout=30_000)
+
+
+def click(page, name, role="link"):
+    page.get_by_role(role, name=name, exact=True).first.click()
+    page.wait_for_load_state()
+
+
+def column(page, title):
+    """The exact numbers in a column of the workloads, by the name of each row."""
+    place = page.locator("#workloads thead th").all_inner_texts().index(title)
+    rows = page.locator("#workloads tbody tr").evaluate_all(
+        "(rows, i) => rows.map((row) => [row.cells[0].firstChild.textContent, row.cells[i].firstChild.value])", place
+    )
+    return {name: int(value) for name, value in rows}
+
+
+def first_page(page):
+    responses = []
+    page.on("response", lambda response: responses.append(response))
+    page.goto("/")
+    weight = sum(len(response.body()) for response in responses)
+    print(f"the first page weighs {weight} bytes")
+    assert 0 < weight <= 300_000
+    assert all(response.url.startswith(SETTING["url"]) for response in responses)
+    expect(page.locator(".health")).to_contain_text("The cache serves 33% of all bytes.")
+    expect(page.locator(".chart canvas")).to_have_count(3)
+    page.keyboard.press("Tab")
+    expect(page.get_by_text("Skip to the content")).to_be_focused()
+
+
+def workloads(page):
+    click(page, "Workloads")
+    for tier, title in TIERS.items():
+        counted = {pod: tiers[tier]["bytes"] for pod, tiers in SETTING["counters"].items()}
+        assert column(page, title) == {**counted, "Total": sum(counted.values())}, (title, counted, column(page, title))
+
+    def assert_sorted(title, direction):
+        expect(page.locator(f"[aria-sort={direction}]")).to_have_text(title)
+        values = list(column(page, title).values())[:-1]
+        assert len(set(values)) > 1 and values == sorted(values, reverse=direction == "descending"), values
+
+    assert_sorted("Waited", "descending")
+    for direction in ["descending", "ascending"]:
+        click(page, "Origin")
+        assert_sorted("Origin", direction)
+
+    names = page.locator("#workloads tbody th a")
+    page.get_by_role("searchbox").fill("resnet")
+    page.keyboard.press("Enter")
+    expect(names).to_have_text(["research/resnet-1", "research/resnet-0"])
+    click(page, "30d")
+    click(page, "research/resnet-0")
+    expect(names).to_have_text(["research/resnet-0"])
+    assert "period=30d" in page.url
+
+
+def warm_up(page):
+    click(page, "Datasets")
+    page.get_by_label("Name").fill("archive")
+    page.get_by_label("Source").fill("s3://archive")
+    page.get_by_label("Options").fill(f"endpoint={SETTING['endpoint']} request_rate=5")
+    page.get_by_label("Credentials").fill("anonymous")
+    # The page updates itself meanwhile, and must keep what was typed.
+    expect(page.locator("#datasets tr", has_text="speech")).to_contain_text("2,201")
+    expect(page.locator("form code")).to_contain_text("efc dataset create archive s3://archive --secret anonymous")
+    click(page, "Create", "button")
+    click(page, "archive")
+    click(page, "Warm up", "button")
+    job = page.locator("#jobs tbody tr")
+    progress = job.get_by_text(re.compile(r"^[1-9]\d* of 1,000 files$"))
+    expect(progress).not_to_have_text(progress.inner_text())
+    expect(job).to_contain_text(re.compile(r"running.*iB/s[\d.]+ (s|min)"))
+    page.screenshot(path=Path(SETTING["screenshots"], "warm-up.png"), full_page=True)
+    click(page, "Cancel", "button")
+    expect(job).to_contain_text("cancelled")
+    click(page, "archive")
+    click(page, "Delete", "button")
+    expect(page.locator("#datasets")).not_to_contain_text("archive")
+
+
+def mount_tools(page):
+    click(page, "Mounts")
+    click(page, "research/whisper-0")
+    click(page, "Live statistics")
+    expect(page.locator("pre")).to_contain_text("dataset://speech on")
+    click(page, "Log")
+    expect(page.locator("pre")).to_contain_text("mounted")
+    with page.expect_download() as download:
+        click(page, "Debug bundle")
+    assert json.loads(download.value.path().read_text())["stats"]["source"] == "dataset://speech"
+    page.get_by_label("Origin bytes/s").fill("1GiB")
+    click(page, "Set limits", "button")
+    expect(page.locator(".options")).to_contain_text("bandwidth=1GiB")
+    click(page, "Refresh", "button")
+    expect(page.locator(".banner")).to_contain_text("has forgotten")
+    click(page, "Upgrade to the installed program", "button")
+    expect(page.locator("tbody")).to_contain_text("1 in all")
+    return page.url
+
+
+def nodes_and_events(page):
+    click(page, "Nodes")
+    expect(page.locator("#masters .badge", has_text="follower")).to_have_count(2)
+    click(page, "Drain", "button")
+    expect(page.locator("#workers")).to_contain_text("drained")
+    click(page, "Undrain", "button")
+    click(page, "Events")
+    for change in ["Created dataset archive", "Started a warm-up", "Cancelled job", "Ordered an upgrade", "Drained"]:
+        expect(page.locator("tr", has_text=re.compile(change))).to_contain_text("a visitor on the loopback")
+
+
+def looks(page, mount_url):
+    """Checks each page in both themes and at three widths, and keeps the screenshots."""
+    pages = {name: f"/{name}" for name in ["workloads", "mounts", "datasets", "nodes", "events"]}
+    pages |= {"overview": "/?period=5m", "mount": mount_url, "why": "/why?path=dataset://images/big/1g.bin"}
+    for theme in ["light", "dark"]:
+        for name, url in pages.items():
+            page.goto(url)
+            red = int(re.findall(r"\d+", page.evaluate("getComputedStyle(document.body).backgroundColor"))[0])
+            assert (red > 128) == (theme == "light")
+            for width in [390, 820, 1440]:
+                page.set_viewport_size({"width": width, "height": 900})
+                page.screenshot(path=Path(SETTING["screenshots"], f"{name}-{theme}-{width}.png"), full_page=True)
+                assert page.evaluate("document.documentElement.scrollWidth") <= width, f"{name} overflows at {width}"
+            findings = Axe().run(page, options={"resultTypes": ["violations"], "preload": False})
+            assert not findings.response["violations"], f"{name} in {theme}: {findings.generate_report()}"
+        click(page, "Theme", "button")
+
+
+with sync_playwright() as playwright:
+    browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"])
+    page = browser.new_page(base_url=SETTING["url"], color_scheme="light")
+    errors = []
+    page.on("console", lambda message: message.type == "error" and errors.append(message.text))
+    page.on("pageerror", lambda error: errors.append(error))
+    page.on("dialog", lambda dialog: dialog.accept())
+    try:
+        first_page(page)
+        workloads(page)
+        warm_up(page)
+        mount_url = mount_tools(page)
+        nodes_and_events(page)
+        looks(page, mount_url)
+    finally:
+        assert not errors, errors

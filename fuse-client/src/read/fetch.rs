@@ -1,0 +1,138 @@
+//! One fetch of a range: from the ring's owners first, and from the origin if they cannot answer.
+//!
+//! An error ends a fetch only if it is about the content itself, such as a version that is gone.
+//! Each fetch is traced, so that `efc why` can say where its time went.
+
+use super::source::{DataSource, File};
+use crate::telemetry::activity::{FetchTrace, Miss};
+use bytes::Bytes;
+use efc_backend::ByteStream;
+use efc_client::peers::{Chunk, ReadFlags, ReadStream, Tier};
+use efc_common::ring::RingKey;
+use efc_common::usage::ReadTier;
+use efc_common::{Error, Kind, Result};
+use futures::StreamExt;
+use std::ops::Range;
+use std::time::Instant;
+
+/// Whom a fetch asks at the moment.
+enum Step {
+    Start,
+    Workers(Box<ReadStream>),
+    Origin(Option<ByteStream>),
+}
+
+/// The bytes of a range within one block, in order.
+pub(super) struct Fetch<'a> {
+    source: &'a DataSource,
+    file: &'a File,
+    left: Range<u64>,
+    thread: u32,
+    step: Step,
+    /// The time up to here is in a stage of `trace`.
+    traced_until: Instant,
+    pub(super) trace: FetchTrace,
+}
+
+impl<'a> Fetch<'a> {
+    /// A fetch that is counted for `thread`.
+    pub(super) fn new(source: &'a DataSource, file: &'a File, range: Range<u64>, thread: u32) -> Fetch<'a> {
+        let trace = FetchTrace::new(RingKey::block(file.content, range.start));
+        source.activity.fetch_begins(trace.begun);
+        Fetch { source, file, left: range, thread, step: Step::Start, traced_until: trace.begun, trace }
+    }
+
+    /// The next piece, or `None` after the last.
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>> {
+        let file = &self.file.reference;
+        while !self.left.is_empty() {
+            match &mut self.step {
+                Step::Start => {
+                    let chunks = self.source.peers().read(file, self.left.clone(), ReadFlags::default())?;
+                    self.step = Step::Workers(Box::new(chunks));
+                }
+                Step::Workers(chunks) => match (chunks.next().await, chunks.failed_at()) {
+                    (Ok(Some(chunk)), failed_at) => return Ok(Some(self.take_chunk(chunk, failed_at))),
+                    (Ok(None), _) => self.bypass(Error::new(Kind::Unavailable, "workers ended early"))?,
+                    (Err(e), _) => self.bypass(e)?,
+                },
+                Step::Origin(stream @ None) => {
+                    let bytes = self.source.backend.read(&file.locator, &file.version, self.left.clone()).await;
+                    *stream = Some(bytes.map_err(gone_is_stale)?);
+                }
+                Step::Origin(Some(bytes)) => {
+                    let short = || Error::new(Kind::Io, "origin gave fewer bytes than asked for");
+                    let piece = bytes.next().await.ok_or_else(short)?.map_err(gone_is_stale)?;
+                    self.trace.stages.origin_us += self.lap(Instant::now());
+                    return Ok(Some(self.deliver(ReadTier::Origin, piece)));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// The microseconds up to `until` that are in no stage yet.
+    fn lap(&mut self, until: Instant) -> u64 {
+        let lap = until.saturating_duration_since(self.traced_until);
+        self.traced_until += lap;
+        lap.as_micros() as u64
+    }
+
+    fn take_chunk(&mut self, chunk: Chunk, failed_at: Option<Instant>) -> Bytes {
+        self.source.workers_answer();
+        self.trace.stages.retries_us += failed_at.map_or(0, |at| self.lap(at));
+        let lap = self.lap(Instant::now());
+        let (stages, at_worker) = (&mut self.trace.stages, lap.min(chunk.spent.as_micros() as u64));
+        stages.ring_us += lap - at_worker;
+        match chunk.tier {
+            Tier::Memory => stages.memory_us += at_worker,
+            Tier::Disk => stages.disk_us += at_worker,
+            Tier::Origin => {
+                stages.origin_us += at_worker;
+                self.missed(if chunk.refetched { Miss::Evicted } else { Miss::First });
+                return self.deliver(ReadTier::Origin, chunk.bytes);
+            }
+        }
+        self.deliver(if chunk.local { ReadTier::LocalWorker } else { ReadTier::RemoteWorker }, chunk.bytes)
+    }
+
+    fn missed(&mut self, reason: Miss) {
+        self.trace.tier = ReadTier::Origin;
+        self.trace.miss.get_or_insert_with(|| match reason {
+            Miss::Evicted => reason,
+            _ => self.source.peers().unreachable_owner(self.trace.key).map_or(reason, Miss::OwnerDown),
+        });
+    }
+
+    fn deliver(&mut self, tier: ReadTier, bytes: Bytes) -> Bytes {
+        if self.trace.latency.is_zero() {
+            self.trace.latency = self.traced_until - self.trace.begun;
+        }
+        self.trace.tier = self.trace.tier.max(tier);
+        self.left.start += bytes.len() as u64;
+        self.source.activity.delivered(self.thread, tier, bytes.len() as u64);
+        if self.left.is_empty() {
+            self.source.activity.fetched(self.trace.clone());
+        }
+        bytes
+    }
+
+    fn bypass(&mut self, e: Error) -> Result<()> {
+        self.source.bypass_workers(gone_is_stale(e))?;
+        self.trace.stages.retries_us += self.lap(Instant::now());
+        self.missed(Miss::Bypassed);
+        self.step = Step::Origin(None);
+        Ok(())
+    }
+}
+
+impl Drop for Fetch<'_> {
+    fn drop(&mut self) {
+        self.source.activity.fetch_ends();
+    }
+}
+
+/// A version that was listed and is no longer there is stale.
+fn gone_is_stale(e: Error) -> Error {
+    if e.is(Kind::NotFound) { Error::new(Kind::Stale, "file is gone from the origin").caused_by(e) } else { e }
+}

@@ -1,0 +1,245 @@
+//! What the reads of one source did lately: counters by thread, the latest fetches, and the reads
+//! that were slowest or missed the cache.
+//!
+//! The read path writes here, so each call takes one short lock and all memory is bounded.
+
+use crate::namespace::Inode;
+use efc_common::Kind;
+use efc_common::id::WorkerId;
+use efc_common::metrics::{Counter, counter};
+use efc_common::ring::RingKey;
+use efc_common::units::now_us;
+use efc_common::usage::{ReadTier, Usage};
+use efc_proto::telemetry::{ReadSample, Stages};
+use foldhash::HashMap;
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+/// Fetches and slow reads older than this say nothing about the present.
+const RECENT: Duration = Duration::from_secs(300);
+const FETCHES_MAX: usize = 256;
+const SAMPLES_MAX: usize = 32;
+/// Further threads are counted as thread 0, which belongs to no pod.
+pub(super) const THREADS_MAX: usize = 4096;
+
+/// One READ request of the kernel.
+#[derive(Debug, Clone, Copy)]
+pub struct ReadCall {
+    /// The thread that reads, or 0 if it is in another pid namespace.
+    pub thread: u32,
+    /// When this process received the request.
+    pub begun: Instant,
+    /// The request waited in the kernel for a takeover.
+    pub resent: bool,
+}
+
+/// Why bytes came from the origin.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Miss {
+    /// The worker had never fetched them.
+    First,
+    /// The worker had fetched them before and has not kept them.
+    Evicted,
+    /// The worker that owns them does not answer, or has left the ring.
+    OwnerDown(WorkerId),
+    /// No worker could serve the read, so the mount asked the origin itself.
+    Bypassed,
+    /// The read failed.
+    Failed(Kind),
+}
+
+/// How one fetch went.
+#[derive(Debug, Clone)]
+pub struct FetchTrace {
+    /// When it began.
+    pub begun: Instant,
+    /// The block's position on the ring.
+    pub key: RingKey,
+    /// The slowest tier that delivered a part of it.
+    pub tier: ReadTier,
+    /// The time until its first bytes arrived.
+    pub latency: Duration,
+    /// Where its time went.
+    pub stages: Stages,
+    /// Why it missed the cache, if it did.
+    pub miss: Option<Miss>,
+}
+
+impl FetchTrace {
+    /// The trace of a fetch that begins now.
+    pub fn new(key: RingKey) -> FetchTrace {
+        let (tier, latency, stages, miss) = Default::default();
+        FetchTrace { begun: Instant::now(), key, tier, latency, stages, miss }
+    }
+}
+
+/// A read that is remembered.
+#[derive(Debug, Clone)]
+pub(super) struct RememberedRead {
+    pub(super) call: ReadCall,
+    pub(super) fetch: Option<FetchTrace>,
+    /// Its stages and its reason for a miss are filled in when somebody asks.
+    pub(super) sample: ReadSample,
+}
+
+/// What one thread did since the counters were last taken.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct ThreadUsage {
+    pub(super) usage: Usage,
+    /// Bytes that went to the kernel for it.
+    pub(super) served_bytes: u64,
+    /// The kernel sends several reads of a thread at once, and their common wait counts once.
+    waited_until: Option<Instant>,
+}
+
+#[derive(Default)]
+struct Recent {
+    threads: HashMap<u32, ThreadUsage>,
+    fetches: VecDeque<FetchTrace>,
+    /// Fetches under way.
+    running: usize,
+    /// When a fetch last ended, or when the first of the running ones began.
+    progress: Option<Instant>,
+    /// Slowest first.
+    slowest: Vec<RememberedRead>,
+    misses: VecDeque<RememberedRead>,
+}
+
+impl Recent {
+    fn thread(&mut self, thread: u32) -> &mut ThreadUsage {
+        let fits = self.threads.len() < THREADS_MAX || self.threads.contains_key(&thread);
+        self.threads.entry(if fits { thread } else { 0 }).or_default()
+    }
+}
+
+/// The recent reads of one source.
+pub struct Activity {
+    recent: Mutex<Recent>,
+    /// Requests and bytes of each tier, for the mount's own `/metrics` and for `efc stats`.
+    exported: [(Counter, Counter); ReadTier::ALL.len()],
+}
+
+impl Default for Activity {
+    fn default() -> Activity {
+        let export = |tier: ReadTier| match tier {
+            ReadTier::PageCache => (Counter::noop(), Counter::noop()),
+            _ => (
+                counter!("efc_read_hits_total", "tier" => tier.name()),
+                counter!("efc_read_bytes_total", "tier" => tier.name()),
+            ),
+        };
+        Activity { recent: Mutex::default(), exported: ReadTier::ALL.map(export) }
+    }
+}
+
+impl Activity {
+    /// Counts bytes that a tier delivered for a thread.
+    pub fn delivered(&self, thread: u32, tier: ReadTier, bytes: u64) {
+        let (requests, total) = &self.exported[tier as usize];
+        requests.increment(1);
+        total.increment(bytes);
+        let mut recent = self.recent.lock();
+        let counters = &mut recent.thread(thread).usage[tier];
+        counters.requests += 1;
+        counters.bytes += bytes;
+    }
+
+    /// Counts an operation that failed.
+    pub fn failed(&self, thread: u32) {
+        self.recent.lock().thread(thread).usage.errors += 1;
+    }
+
+    /// Notes that a fetch begins. [`Activity::fetch_ends`] must follow.
+    pub fn fetch_begins(&self, at: Instant) {
+        let mut recent = self.recent.lock();
+        recent.running += 1;
+        recent.progress.get_or_insert(at);
+    }
+
+    /// Notes that a fetch is over, whatever its outcome.
+    pub fn fetch_ends(&self) {
+        let mut recent = self.recent.lock();
+        recent.running -= 1;
+        recent.progress = (recent.running > 0).then(Instant::now);
+    }
+
+    /// For how long fetches have been running without any of them ending.
+    pub(super) fn stalled_for(&self) -> Duration {
+        self.recent.lock().progress.map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
+    /// Remembers a fetch that has ended.
+    pub fn fetched(&self, trace: FetchTrace) {
+        let fetches = &mut self.recent.lock().fetches;
+        fetches.truncate(FETCHES_MAX - 1);
+        fetches.push_front(trace);
+    }
+
+    /// Counts the time that a read waited for `tier`, and returns it in microseconds.
+    pub fn answered(&self, call: ReadCall, tier: ReadTier, bytes: u64) -> u64 {
+        let now = Instant::now();
+        let total_us = (now - call.begun).as_micros() as u64;
+        let mut recent = self.recent.lock();
+        let thread = recent.thread(call.thread);
+        let since = thread.waited_until.replace(now).map_or(call.begun, |until| until.max(call.begun));
+        thread.usage[tier].wait_us += (now - since).as_micros() as u64;
+        thread.usage.stall_us = thread.usage.stall_us.max(total_us);
+        thread.served_bytes += bytes;
+        total_us
+    }
+
+    /// Counts a read that waited for `fetch`, and remembers it if it was slow or a miss.
+    pub fn waited(&self, call: ReadCall, inode: &Inode, range: Range<u64>, fetch: Option<FetchTrace>) {
+        let bytes = range.end - range.start;
+        let total_us = self.answered(call, fetch.as_ref().map_or(ReadTier::Client, |f| f.tier), bytes);
+        let is_miss = fetch.as_ref().is_some_and(|f| f.miss.is_some());
+        let is_slow = self.recent.lock().slowest.get(SAMPLES_MAX - 1).is_none_or(|r| r.sample.total_us < total_us);
+        if !is_miss && !is_slow {
+            return;
+        }
+        let sample = ReadSample {
+            at_us: now_us(),
+            path: inode.path(),
+            offset: range.start,
+            bytes,
+            total_us,
+            ..Default::default()
+        };
+        let read = RememberedRead { call, fetch, sample };
+        let mut recent = self.recent.lock();
+        if is_slow {
+            let place = recent.slowest.partition_point(|r| r.sample.total_us >= total_us);
+            recent.slowest.insert(place, read.clone());
+            recent.slowest.truncate(SAMPLES_MAX);
+        }
+        if is_miss {
+            recent.misses.truncate(SAMPLES_MAX - 1);
+            recent.misses.push_front(read);
+        }
+    }
+
+    /// Takes the counters of all threads, and forgets what is no longer recent.
+    pub(super) fn take_threads(&self) -> Vec<(u32, ThreadUsage)> {
+        let mut recent = self.recent.lock();
+        recent.fetches.retain(|f| f.begun.elapsed() < RECENT);
+        recent.slowest.retain(|r| r.call.begun.elapsed() < RECENT);
+        recent.threads.retain(|_, t| t.usage != Usage::default());
+        let take = |t: &mut ThreadUsage| {
+            std::mem::replace(t, ThreadUsage { waited_until: t.waited_until, ..Default::default() })
+        };
+        recent.threads.iter_mut().map(|(id, thread)| (*id, take(thread))).collect()
+    }
+
+    /// The latest fetches, newest first.
+    pub(super) fn fetches(&self) -> Vec<FetchTrace> {
+        self.recent.lock().fetches.iter().cloned().collect()
+    }
+
+    /// The slowest reads and the latest misses.
+    pub(super) fn samples(&self) -> [Vec<RememberedRead>; 2] {
+        let recent = self.recent.lock();
+        [recent.slowest.clone(), recent.misses.iter().cloned().collect()]
+    }
+}

@@ -1,0 +1,217 @@
+//! Names the reason why a source is slow, from its latest fetches. It does no I/O.
+//!
+//! A slow origin, a small cache and a dead worker all look alike from outside: reads wait for the
+//! origin. They differ in why each fetch missed, so the rules count those reasons.
+
+use super::activity::{FetchTrace, Miss};
+use efc_client::ring::member_of;
+use efc_common::id::WorkerId;
+use efc_common::ring::Ring;
+use efc_common::units::show_micros;
+use efc_proto::control::WorkerInfo;
+use efc_proto::telemetry::{DepartedWorker, Diagnosis, Stages};
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+/// Fewer fetches than this prove nothing.
+const EVIDENCE_MIN: usize = 4;
+/// Object stores usually answer within 5 to 30 ms.
+const SLOW: Duration = Duration::from_millis(50);
+/// A silent worker is given up sooner than this, so only the origin can hold reads up so long.
+const STALLED: Duration = Duration::from_secs(10);
+
+/// The ring as it would be if no worker had left it lately.
+pub(super) struct FormerRing {
+    ring: Ring,
+    departed: Vec<(WorkerId, Option<Instant>)>,
+}
+
+impl FormerRing {
+    /// `departed` is what the masters said at `heard`.
+    pub(super) fn new(current: &Ring, departed: &[DepartedWorker], heard: Instant) -> FormerRing {
+        let is_back = |w: &DepartedWorker| current.members().iter().any(|m| m.id.0 == w.id);
+        let away = || departed.iter().filter(|w| !is_back(w));
+        let info = |w: &DepartedWorker| WorkerInfo {
+            id: w.id.clone(),
+            capacity_bytes: w.capacity_bytes,
+            ..Default::default()
+        };
+        let members = current.members().iter().cloned().chain(away().map(|w| member_of(&info(w))));
+        let departed = away().map(|w| (WorkerId(w.id.clone()), heard.checked_sub(Duration::from_millis(w.ago_ms))));
+        FormerRing { ring: Ring::new(current.epoch(), members.collect()), departed: departed.collect() }
+    }
+
+    /// Why a fetch missed. The heir of a departed worker takes its blocks for new ones.
+    pub(super) fn reason(&self, fetch: &FetchTrace) -> Option<Miss> {
+        let lost_with = || {
+            let owner = &self.ring.owners(fetch.key, 1).pop()?.id;
+            let had_left = self.departed.iter().any(|(id, at)| id == owner && *at <= Some(fetch.begun));
+            had_left.then(|| Miss::OwnerDown(owner.clone()))
+        };
+        match fetch.miss.clone()? {
+            miss @ (Miss::First | Miss::Bypassed) => lost_with().or(Some(miss)),
+            miss => Some(miss),
+        }
+    }
+}
+
+/// A reason for a miss, for people.
+pub(super) fn describe(miss: Miss) -> String {
+    match miss {
+        Miss::First => "first read".into(),
+        Miss::Evicted => "cached before, but not kept".into(),
+        Miss::OwnerDown(worker) => format!("worker {worker} is down"),
+        Miss::Failed(kind) => format!("failed ({})", kind.name()),
+        Miss::Bypassed => "no worker could serve it".into(),
+    }
+}
+
+/// The main reason why these fetches were slow, or `None` if they were not. The newest comes first.
+pub(super) fn diagnose(
+    dataset: &str,
+    fetches: &[FetchTrace],
+    stalled_for: Duration,
+    ring: &FormerRing,
+) -> Option<Diagnosis> {
+    let misses: Vec<(&FetchTrace, Miss)> = fetches.iter().filter_map(|f| Some((f, ring.reason(f)?))).collect();
+    let all_time: Duration = fetches.iter().map(|f| f.latency).sum();
+    let miss_time: Duration = misses.iter().map(|(f, _)| f.latency).sum();
+    let misses_matter =
+        (misses.len() >= EVIDENCE_MIN || miss_time > Duration::from_secs(1)) && miss_time * 4 >= all_time;
+    let (cause, text, cure) = match failing(fetches, stalled_for) {
+        Some(finding) => finding,
+        None if misses_matter => {
+            worker_down(&misses).or_else(|| cache_too_small(&misses)).unwrap_or_else(|| first_reads(&misses))
+        }
+        None => slow_hits(fetches)?,
+    };
+    Some(Diagnosis { dataset: dataset.into(), cause: cause.into(), text, cure: cure.into() })
+}
+
+/// A cause, the sentence that states it, and its cure.
+type Finding = (&'static str, String, &'static str);
+
+fn failing(fetches: &[FetchTrace], stalled_for: Duration) -> Option<Finding> {
+    let cure = "Read the log with `efc logs`, and check the origin with `efc doctor`.";
+    if stalled_for >= STALLED {
+        let time = show_micros(stalled_for.as_micros() as u64);
+        return Some(("stalled", format!("Reads hang: the origin has completed none for {time}."), cure));
+    }
+    fetches.iter().take(EVIDENCE_MIN).find_map(|fetch| match fetch.miss {
+        Some(Miss::Failed(kind)) => Some(("failing", format!("Reads fail with the error {}.", kind.name()), cure)),
+        _ => None,
+    })
+}
+
+/// A reader of new data also meets the blocks of a dead worker, but only at that worker's share of
+/// the ring. The worker is to blame if nearly all misses since its death are on its blocks.
+fn worker_down(misses: &[(&FetchTrace, Miss)]) -> Option<Finding> {
+    let is_down = |(_, miss): &(&FetchTrace, Miss)| matches!(miss, Miss::OwnerDown(_) | Miss::Bypassed);
+    let since = &misses[..=misses.iter().rposition(is_down)?];
+    let down = since.iter().filter(|miss| is_down(miss)).count();
+    if down < EVIDENCE_MIN.min(misses.len()) || down * 10 < since.len() * 9 {
+        return None;
+    }
+    let workers: BTreeSet<&str> = since
+        .iter()
+        .filter_map(|(_, miss)| if let Miss::OwnerDown(w) = miss { Some(w.0.as_str()) } else { None })
+        .collect();
+    let text = match Vec::from_iter(workers)[..] {
+        [] => "No worker can serve the reads, so they go to the origin.".into(),
+        [one] => format!("Worker {one} is down, so the data that it had cached comes from the origin."),
+        ref many => {
+            format!("Workers {} are down, so the data that they had cached comes from the origin.", many.join(", "))
+        }
+    };
+    Some((
+        "worker-down",
+        text,
+        "Check the workers with `efc workers`. Restart those that are gone, or warm the dataset up again.",
+    ))
+}
+
+fn cache_too_small(misses: &[(&FetchTrace, Miss)]) -> Option<Finding> {
+    let evicted = misses.iter().filter(|(_, miss)| *miss == Miss::Evicted).count();
+    let percent = 100 * evicted / misses.len();
+    let text = format!("The data does not fit in the cache: {percent}% of the latest misses had been fetched before.");
+    let cure = "Add workers, or give them more `--memory` or `--disk`. If they have room, check the dataset's `--ttl`.";
+    (evicted >= EVIDENCE_MIN && percent >= 20).then_some(("cache-too-small", text, cure))
+}
+
+fn first_reads(misses: &[(&FetchTrace, Miss)]) -> Finding {
+    let latency = median(misses.iter().map(|(f, _)| *f));
+    let shown = show_micros(latency.as_micros() as u64);
+    if latency >= SLOW {
+        let cure =
+            "Run `efc warmup` before the job starts. Check the origin with `efc doctor`, and the mount's rate limits.";
+        return ("slow-origin", format!("The origin is slow: it takes {shown} to answer a read."), cure);
+    }
+    let text = format!("The data is being read for the first time, and the origin answers in {shown}.");
+    ("cold", text, "The next pass will come from the cache. Run `efc warmup` to speed up the first one.")
+}
+
+fn slow_hits(fetches: &[FetchTrace]) -> Option<Finding> {
+    let latency = Some(median(fetches.iter())).filter(|l| *l >= 2 * SLOW && fetches.len() >= EVIDENCE_MIN)?;
+    let shown = show_micros(latency.as_micros() as u64);
+    let sum = |stage: fn(&Stages) -> u64| fetches.iter().map(|f| stage(&f.stages)).sum::<u64>();
+    Some(match sum(|s| s.disk_us) > sum(|s| s.ring_us) {
+        true => (
+            "slow-disk",
+            format!("The cache disks are slow: a hit takes {shown}."),
+            "Give the workers faster disks or more `--memory`.",
+        ),
+        false => (
+            "slow-ring",
+            format!("The way to the workers is slow: a hit takes {shown}."),
+            "Check the network, and the CPU limits of the mount and the workers.",
+        ),
+    })
+}
+
+fn median<'a>(fetches: impl Iterator<Item = &'a FetchTrace>) -> Duration {
+    let mut latencies: Vec<Duration> = fetches.map(|f| f.latency).collect();
+    latencies.sort_unstable();
+    latencies.get(latencies.len() / 2).copied().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use efc_common::id::RingEpoch;
+    use efc_common::ring::RingKey;
+
+    /// The cause for 100 fetches after w2 left w1 alone. `miss` learns whether w2 owned the block.
+    fn cause(miss_ms: u64, miss: impl Fn(bool) -> Option<Miss>) -> Option<String> {
+        let w1 = member_of(&WorkerInfo { id: "w1".into(), ..Default::default() });
+        let w2 = DepartedWorker { id: "w2".into(), ..Default::default() };
+        let former = FormerRing::new(&Ring::new(RingEpoch(1), vec![w1]), &[w2], Instant::now());
+        let fetch = |key: RingKey| {
+            let miss = miss(former.ring.owners(key, 1)[0].id.0 == "w2");
+            FetchTrace {
+                latency: Duration::from_millis(if miss.is_some() { miss_ms } else { 1 }),
+                miss,
+                ..FetchTrace::new(key)
+            }
+        };
+        diagnose("d", &(0..100).map(RingKey).map(fetch).collect::<Vec<_>>(), Duration::ZERO, &former).map(|d| d.cause)
+    }
+
+    #[test]
+    fn a_dead_worker_is_blamed_only_for_the_misses_that_it_caused() {
+        assert_eq!(cause(200, |lost| lost.then_some(Miss::First)).as_deref(), Some("worker-down"));
+        assert_eq!(cause(200, |_| Some(Miss::First)).as_deref(), Some("slow-origin"));
+        assert_eq!(cause(5, |_| Some(Miss::First)).as_deref(), Some("cold"));
+        assert_eq!(
+            cause(200, |lost| Some(if lost { Miss::First } else { Miss::Evicted })).as_deref(),
+            Some("cache-too-small")
+        );
+        assert_eq!(cause(200, |_| None), None);
+    }
+
+    #[test]
+    fn reads_that_fail_or_hang_are_not_called_healthy() {
+        assert_eq!(cause(1, |_| Some(Miss::Failed(efc_common::Kind::Timeout))).as_deref(), Some("failing"));
+        let ring = FormerRing::new(&Ring::default(), &[], Instant::now());
+        assert_eq!(diagnose("d", &[], STALLED, &ring).map(|d| d.cause).as_deref(), Some("stalled"));
+    }
+}

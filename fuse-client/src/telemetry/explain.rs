@@ -1,0 +1,132 @@
+//! Answers `efc why` and `efc bundle`. Both work without the masters.
+
+use super::activity::RememberedRead;
+use super::diagnose::{FormerRing, describe, diagnose};
+use super::threads::openers;
+use crate::source::Source;
+use crate::tell::Teller;
+use efc_client::peers::FileRef;
+use efc_client::warm::Tree;
+use efc_common::node::FileKind;
+use efc_common::{Error, Kind, Result, log};
+use efc_proto::data::manage::Action;
+use efc_proto::telemetry::{Diagnosis, Explanation, Placement, ReadSample, Stages};
+use serde_json::{Value, json};
+use std::cmp::Reverse;
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// People ask when something hangs, so no single step may hold up the answer.
+const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+const SAMPLES_SHOWN: usize = 10;
+
+impl Teller {
+    fn former_ring(&self, source: &Source) -> FormerRing {
+        let (departed, heard) = &*self.telemetry.departed.lock();
+        FormerRing::new(&source.cluster.ring.current(), departed, *heard)
+    }
+
+    pub(super) fn diagnosis(&self, source: &Source) -> Option<Diagnosis> {
+        let activity = &source.data.activity;
+        diagnose(&source.cluster.who.dataset, &activity.fetches(), activity.stalled_for(), &self.former_ring(source))
+    }
+
+    /// Explains the reads of a file or a directory. `path` is relative to the root of the mount.
+    pub(crate) async fn explain(&self, path: &str) -> Explanation {
+        // The answer to a report says which workers have left.
+        self.telemetry.flush(false).await;
+        let (reporter, path) = (self.telemetry.reporter.clone(), format!("/{}", path.trim_matches('/')));
+        let mut why = Explanation {
+            node: reporter.node,
+            mountpoint: reporter.mountpoint,
+            path: path.clone(),
+            ..Default::default()
+        };
+        let pause_us = self.held.as_ref().and_then(|held| held.takeovers().1).map_or(0, |e| e.pause_ms * 1000);
+        for (at, source, _) in self.at(&path) {
+            why.diagnoses.extend(self.diagnosis(&source));
+            let ring = self.former_ring(&source);
+            for (shown, reads) in [&mut why.slowest, &mut why.misses].into_iter().zip(source.data.activity.samples()) {
+                let samples = reads.into_iter().map(|read| sample(read, &at, &ring, pause_us));
+                shown.extend(samples.filter(|sample| Path::new(&sample.path).starts_with(&path)));
+            }
+        }
+        why.slowest.sort_by_key(|sample| Reverse(sample.total_us));
+        why.slowest.truncate(SAMPLES_SHOWN);
+        why.misses.sort_by_key(|sample| Reverse(sample.at_us));
+        why.misses.truncate(SAMPLES_SHOWN);
+        if let [tree] = &self.trees_at(&path)[..] {
+            let late = |_| Err(Error::new(Kind::Timeout, "the origin or a worker does not answer"));
+            if let Err(e) = timeout(STEP_TIMEOUT, locate(tree, &mut why)).await.unwrap_or_else(late) {
+                why.lookup_error = e.to_string();
+            }
+        }
+        let (mountpoint, device) = (self.mountpoint.clone(), self.telemetry.device);
+        let search = tokio::task::spawn_blocking(move || openers(&mountpoint, device, Path::new(&path)));
+        if let Ok(Ok(found)) = timeout(STEP_TIMEOUT, search).await {
+            why.openers = found;
+        }
+        why
+    }
+
+    /// Everything that a bug report needs. It has file names, and no keys or file contents.
+    pub(crate) async fn bundle(&self) -> Value {
+        let (stats, why) = tokio::join!(self.stats(), self.explain(""));
+        json!({
+            "version": env!("CARGO_PKG_VERSION"),
+            "kernel": rustix::system::uname().release().to_string_lossy(),
+            "options": self.telemetry.options(),
+            "stats": stats,
+            "why": why,
+            "history": self.held.as_ref().map(|held| held.events()),
+            "metrics": self.metrics().lines().filter(|line| line.starts_with("efc_")).collect::<Vec<_>>(),
+            "log": log::tail().lines().collect::<Vec<_>>(),
+        })
+    }
+}
+
+/// Asks each worker how much of a file it has.
+async fn locate(tree: &Tree, why: &mut Explanation) -> Result<()> {
+    let node = tree.resolve().await?;
+    if node.attr.kind != FileKind::File {
+        return Ok(());
+    }
+    why.size = Some(node.attr.size);
+    for (worker, answer) in tree.peers.manage_each(&FileRef::from(node), Action::Stat).await {
+        let error = answer.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        let has = answer.unwrap_or_default();
+        if has.bytes > 0 || !error.is_empty() {
+            why.placements.push(Placement {
+                worker: worker.0,
+                bytes: has.bytes,
+                pinned_bytes: has.pinned_bytes,
+                error,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Splits the time of a read into stages. A read-ahead begins before the read that waits for it,
+/// so its stages are scaled down to the wait. FUSE requests carry no time stamp, so the time in the
+/// kernel's queue is known only for those that waited for a takeover.
+fn sample(
+    RememberedRead { call, fetch, sample }: RememberedRead,
+    at: &str,
+    ring: &FormerRing,
+    pause_us: u64,
+) -> ReadSample {
+    let times = fetch.as_ref().map(|f| f.stages.times()).unwrap_or_default();
+    let scale = (sample.total_us as f64 / times.iter().sum::<u64>().max(1) as f64).min(1.0);
+    let times @ [_, _, ring_us, memory_us, disk_us, origin_us, retries_us] = times.map(|us| (us as f64 * scale) as u64);
+    let client_us = sample.total_us.saturating_sub(times.iter().sum());
+    let kernel_us = if call.resent { pause_us } else { 0 };
+    ReadSample {
+        path: format!("{at}{}", sample.path),
+        total_us: sample.total_us + kernel_us,
+        stages: Some(Stages { kernel_us, client_us, ring_us, memory_us, disk_us, origin_us, retries_us }),
+        miss: fetch.and_then(|f| ring.reason(&f)).map(describe).unwrap_or_default(),
+        ..sample
+    }
+}

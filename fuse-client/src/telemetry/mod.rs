@@ -1,0 +1,216 @@
+//! What a mount does for the dashboard (decision 0018).
+//!
+//! The read path records into [`activity`]. Once a second, `threads` attributes those counters to
+//! workloads with the help of [`pods`]. This module reports them and carries out orders. `diagnose`
+//! and `explain` say why reads are slow.
+
+pub mod activity;
+mod diagnose;
+mod explain;
+pub mod pods;
+mod threads;
+
+use crate::cli::MountArgs;
+use crate::cluster::seen_at;
+use crate::options::{self, MountOptions};
+use crate::supervisor::line::Event;
+use crate::tell::Teller;
+use async_trait::async_trait;
+use efc_client::agent::{Agent, Subject};
+use efc_client::master::MasterClient;
+use efc_client::peers::host_name;
+use efc_client::warm::Tree;
+use efc_common::events::{self, EventKind};
+use efc_common::source::RATES;
+use efc_common::task::TaskGroup;
+use efc_common::usage::Workload;
+use efc_common::{Error, Kind, Result, log};
+use efc_proto::telemetry::order::Action;
+use efc_proto::telemetry::{DepartedWorker, Job, MountStatus, ReportReply, ReportRequest, Reporter};
+use parking_lot::Mutex;
+use pods::PodLabels;
+use serde_json::json;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+use threads::Attribution;
+use tokio::task::spawn_blocking;
+
+/// A thread's pod can be found only while the thread lives, so this happens often.
+const ATTRIBUTE_EVERY: Duration = Duration::from_secs(1);
+/// An unmount or an upgrade waits this long for its last report.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
+/// The masters refuse a status of more than 32 KiB.
+const DIAGNOSES_MAX: usize = 32;
+
+/// The dashboard's state in a mount process.
+pub(crate) struct Telemetry {
+    reporter: Reporter,
+    device: (u32, u32),
+    options: Mutex<Vec<String>>,
+    attribution: Arc<Mutex<Attribution>>,
+    /// The workers that have left the ring lately, and when the masters said so.
+    departed: Mutex<(Vec<DepartedWorker>, Instant)>,
+    /// The latest takeover that this process or a predecessor has reported.
+    takeover: Mutex<Option<Event>>,
+    agent: OnceLock<Weak<Agent>>,
+}
+
+impl Telemetry {
+    /// The state for the mount of `device`. `takeover` is the latest one before this process.
+    pub(crate) fn new(
+        args: &MountArgs,
+        options: &MountOptions,
+        device: (u32, u32),
+        takeover: Option<Event>,
+    ) -> Telemetry {
+        let (node, mountpoint) = (host_name(), seen_at(&args.mountpoint, options).display().to_string());
+        let PodLabels { namespace, pod, pv } = options.labels.clone();
+        let workload =
+            Workload { dataset: String::new(), node: node.clone(), mountpoint: mountpoint.clone(), namespace, pod, pv };
+        let pod = if workload.pod.is_empty() { String::new() } else { workload.title() };
+        Telemetry {
+            reporter: Reporter { node, mountpoint, pod, ..Reporter::default() },
+            device,
+            options: Mutex::new(args.options.clone()),
+            attribution: Arc::new(Mutex::new(Attribution::new(workload, args.mountpoint.clone()))),
+            departed: Mutex::new((Vec::new(), Instant::now())),
+            takeover: Mutex::new(takeover),
+            agent: OnceLock::new(),
+        }
+    }
+
+    /// Notes options that the mount has taken over.
+    pub(crate) fn set_options(&self, texts: &[String]) {
+        options::replace(&mut self.options.lock(), texts);
+    }
+
+    /// The mount's options, without values that might hold a password.
+    fn options(&self) -> Vec<String> {
+        let shown = |(name, value): (String, Option<String>)| match value {
+            Some(value) if value.contains('@') || value.starts_with("process:") => format!("{name}=(hidden)"),
+            Some(value) => format!("{name}={value}"),
+            None => name,
+        };
+        options::split(&self.options.lock()).into_iter().map(shown).collect()
+    }
+
+    /// Reports at once if the masters answer quickly. `last` announces an unmount.
+    pub(crate) async fn flush(&self, last: bool) {
+        if let Some(agent) = self.agent.get().and_then(Weak::upgrade) {
+            // In a task of its own, so that the timeout cannot drop counters that were taken.
+            let _ = tokio::time::timeout(FLUSH_TIMEOUT, tokio::spawn(async move { agent.report(last).await })).await;
+        }
+    }
+}
+
+impl Teller {
+    /// Reports to the masters until `tasks` stop.
+    pub(crate) fn start_reporting(self: &Arc<Self>, master: MasterClient, tasks: &TaskGroup) {
+        let start = || Arc::downgrade(&Agent::start(master, self.telemetry.reporter.clone(), self.clone(), tasks));
+        self.telemetry.agent.get_or_init(start);
+        let teller = self.clone();
+        tasks.spawn(async move {
+            loop {
+                tokio::time::sleep(ATTRIBUTE_EVERY).await;
+                teller.attribute().await;
+            }
+        });
+    }
+
+    async fn attribute(&self) {
+        for (_, source) in self.sources.all() {
+            let mut threads = source.data.activity.take_threads();
+            threads.extend(self.new_takeover().map(|counted| (0, counted)));
+            if !threads.is_empty() {
+                let attribution = self.telemetry.attribution.clone();
+                // This fails only when the process ends.
+                let _ = spawn_blocking(move || attribution.lock().add(&source.cluster.who.dataset, threads)).await;
+            }
+        }
+    }
+
+    /// The takeover by which this process came, once its supervisor has told it.
+    fn new_takeover(&self) -> Option<activity::ThreadUsage> {
+        let last = self.held.as_ref()?.takeovers().1;
+        let last = last.filter(|last| self.telemetry.takeover.lock().replace(last.clone()).as_ref() != Some(last))?;
+        let text = format!("The mount process was replaced ({}) after a pause of {} ms.", last.what, last.pause_ms);
+        events::record(EventKind::Failover, text);
+        let mut counted = activity::ThreadUsage::default();
+        (counted.usage.failovers, counted.usage.stall_us) = (1, last.pause_ms * 1000);
+        Some(counted)
+    }
+
+    fn status(&self) -> MountStatus {
+        let sources = self.sources.all();
+        let (failovers, last) = self.held.as_ref().map(|held| held.takeovers()).unwrap_or_default();
+        let mut datasets: Vec<String> = sources.iter().map(|(_, source)| source.cluster.who.dataset.clone()).collect();
+        datasets.dedup();
+        MountStatus {
+            source: self.source.clone(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            options: self.telemetry.options(),
+            leases: self.leases().map_or(0, |(held, _)| held),
+            dirty_files: sources.iter().map(|(_, source)| source.fs.dirty_count() as u64).sum(),
+            failovers,
+            last_failover_us: last.as_ref().map_or(0, |e| e.at * 1_000_000),
+            last_pause_ms: last.map_or(0, |e| e.pause_ms),
+            datasets,
+            diagnoses: sources.iter().filter_map(|(_, source)| self.diagnosis(source)).take(DIAGNOSES_MAX).collect(),
+        }
+    }
+
+    /// Other live options can name programs and files, which the masters must not choose.
+    async fn limit(&self, rates: &str) -> Result<String> {
+        let texts: Vec<String> = rates.split(',').map(Into::into).collect();
+        if options::split(&texts).iter().any(|(name, _)| !RATES.contains(&name.as_str())) {
+            return Err(Error::new(
+                Kind::PermissionDenied,
+                format!("the dashboard may only set {}", RATES.join(" and ")),
+            ));
+        }
+        self.set(texts).await?;
+        self.telemetry.flush(false).await;
+        Ok(format!("The mount now has {rates}."))
+    }
+}
+
+#[async_trait]
+impl Subject for Teller {
+    async fn report(&self) -> ReportRequest {
+        self.attribute().await;
+        let attribution = self.telemetry.attribution.clone();
+        let usage = spawn_blocking(move || attribution.lock().take().into_table()).await.ok();
+        ReportRequest { usage, mount: Some(self.status()), ..ReportRequest::default() }
+    }
+
+    fn acknowledged(&self, reply: ReportReply) {
+        *self.telemetry.departed.lock() = (reply.departed, Instant::now());
+    }
+
+    async fn obey(&self, action: Action, argument: &str) -> Result<String> {
+        Ok(match action {
+            Action::Stats => self.stats().await.table(),
+            Action::Logs => log::tail(),
+            Action::Bundle => format!("{:#}", self.bundle().await),
+            Action::Explain => json!(self.explain(argument).await).to_string(),
+            Action::Refresh => format!("The mount forgot {} cached names.", self.refresh(argument).await?),
+            Action::Limit => self.limit(argument).await?,
+            Action::Upgrade => {
+                self.upgrade(rand::random::<u32>().into(), None, Vec::new()).await?;
+                "The installed program passed its checks and is taking over.".into()
+            }
+            Action::None | Action::RunJob => {
+                return Err(Error::new(Kind::Unsupported, "this mount is too old for that order"));
+            }
+        })
+    }
+
+    async fn trees(&self, job: &Job, _: &TaskGroup) -> Result<Vec<Tree>> {
+        if self.source.starts_with("dataset://") {
+            return Ok(self.trees_at(&job.path));
+        }
+        // The job names one source by its URL, and its path is relative to that source.
+        let source = self.at("").into_iter().find(|(_, source, _)| source.cluster.who.dataset == job.dataset);
+        Ok(source.map(|(at, ..)| self.trees_at(&format!("{at}{}", job.path))).unwrap_or_default())
+    }
+}

@@ -1,0 +1,114 @@
+//! Turns counters by thread into counters by workload, and estimates what the page cache served.
+//!
+//! Everything here reads `/proc`, which can block, so it never runs on the read path.
+
+use super::activity::{THREADS_MAX, ThreadUsage};
+use super::pods::{PodLabels, PodNote, pod_of};
+use crate::kernel::mounts_of;
+use efc_common::usage::{ReadTier, Usage, Workload};
+use efc_proto::telemetry::Opener;
+use efc_proto::usage::UsageSums;
+use std::cell::LazyCell;
+use std::collections::HashMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+const OPENERS_MAX: usize = 50;
+
+/// A thread that has read from the mount.
+struct KnownThread {
+    /// Its dataset is the one that it read last.
+    workload: Workload,
+    /// How many of the bytes that the thread has read are explained by now.
+    explained_bytes: u64,
+}
+
+/// The counters of a mount since its last report.
+pub(super) struct Attribution {
+    /// The labels of threads that belong to no known pod.
+    default: Workload,
+    mountpoint: PathBuf,
+    threads: HashMap<u32, KnownThread>,
+    sums: UsageSums,
+}
+
+/// The bytes that a thread has read from any file (proc_pid_io(5)). `None` once it has ended.
+fn bytes_read_by(thread: u32) -> Option<u64> {
+    let text = fs::read_to_string(format!("/proc/{thread}/task/{thread}/io")).ok()?;
+    text.lines().find_map(|line| line.strip_prefix("rchar: "))?.parse().ok()
+}
+
+impl Attribution {
+    pub(super) fn new(default: Workload, mountpoint: PathBuf) -> Attribution {
+        Attribution { default, mountpoint, threads: HashMap::new(), sums: UsageSums::default() }
+    }
+
+    /// Adds what threads did with a dataset.
+    pub(super) fn add(&mut self, dataset: &str, threads: Vec<(u32, ThreadUsage)>) {
+        let notes = LazyCell::new(|| PodNote::all_of(&self.mountpoint));
+        for (id, counted) in threads {
+            let known = self.threads.entry(id).and_modify(|known| known.explained_bytes += counted.served_bytes);
+            let known = known.or_insert_with(|| {
+                let workload = match pod_of(id, &notes).cloned() {
+                    Some(PodLabels { namespace, pod, pv }) => Workload { namespace, pod, pv, ..self.default.clone() },
+                    None => self.default.clone(),
+                };
+                KnownThread { workload, explained_bytes: bytes_read_by(id).unwrap_or(0).max(counted.served_bytes) }
+            });
+            dataset.clone_into(&mut known.workload.dataset);
+            self.sums.add(known.workload.map(String::as_str), counted.usage);
+            if self.threads.len() > THREADS_MAX {
+                self.threads.remove(&id);
+            }
+        }
+    }
+
+    /// Takes all counters. Whatever a known thread has read beyond what the mount served it counts
+    /// as a page cache hit. That includes its other files and pipes, and leaves out `mmap`.
+    pub(super) fn take(&mut self) -> UsageSums {
+        self.threads.retain(|id, known| {
+            let Some(read) = bytes_read_by(*id) else { return false };
+            if read > known.explained_bytes {
+                let mut usage = Usage::default();
+                usage[ReadTier::PageCache].bytes = read - std::mem::replace(&mut known.explained_bytes, read);
+                self.sums.add(known.workload.map(String::as_str), usage);
+            }
+            true
+        });
+        std::mem::take(&mut self.sums)
+    }
+}
+
+/// The processes that have `path` of a mount open, or anything below it.
+///
+/// A read-only mount is never told of an open, so this searches `/proc`. It only reads links and
+/// mount tables, and so touches no file system that might hang.
+pub(super) fn openers(mountpoint: &Path, device: (u32, u32), path: &Path) -> Vec<Opener> {
+    let notes = PodNote::all_of(mountpoint);
+    let (mut found, mut namespaces) = (Vec::new(), HashMap::new());
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    for pid in processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()) {
+        let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().peekable();
+        // A kernel thread has no files, and its empty mount table must not stand for the host's.
+        if descriptors.peek().is_none() {
+            continue;
+        }
+        // Processes with the same mount namespace and root see the same mounts.
+        let view = ["ns/mnt", "root"].map(|link| fs::read_link(format!("/proc/{pid}/{link}")).ok());
+        let binds: &Vec<_> = namespaces.entry(view).or_insert_with(|| {
+            mounts_of(&format!("/proc/{pid}")).into_iter().flatten().filter(|m| m.device == device).collect()
+        });
+        let in_mount =
+            |file: PathBuf| binds.iter().find_map(|m| Some(m.root.join(file.strip_prefix(&m.mountpoint).ok()?)));
+        let mut files = descriptors.filter_map(|fd| in_mount(fs::read_link(fd.path()).ok()?));
+        if !binds.is_empty()
+            && found.len() < OPENERS_MAX
+            && let Some(file) = files.find(|file| file.starts_with(path))
+        {
+            let program = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim().into();
+            let pod = pod_of(pid, &notes).map(|labels| labels.pod.clone()).unwrap_or_default();
+            found.push(Opener { pid, program, pod, path: file.display().to_string() });
+        }
+    }
+    found
+}

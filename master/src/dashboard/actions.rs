@@ -1,0 +1,117 @@
+//! Everything that an operator can change from a page. Each change becomes an event with its
+//! author.
+
+use super::Rendered;
+use super::pages::mounts;
+use super::query::{Visit, link};
+use crate::state::{self, Command, Dataset, Mount};
+use crate::telemetry::Telemetry;
+use efc_common::error::Context;
+use efc_common::id::{Incarnation, WorkerId};
+use efc_common::source::{RATES, SourceSpec};
+use efc_common::units::{now_us, parse_bytes};
+use efc_common::{Error, Kind, Result};
+use efc_proto::telemetry::Job;
+use efc_proto::telemetry::job::State;
+use efc_proto::telemetry::order::Action;
+
+/// What the page says after an action.
+pub(super) fn confirmation(action: &str) -> Option<&'static str> {
+    Some(match action {
+        "drain" => "The worker was drained.",
+        "undrain" => "The worker was undrained.",
+        "create" => "The dataset was created.",
+        "delete" => "The dataset was deleted. Its data at the origin is untouched.",
+        "warm" => "The warm-up was started.",
+        "measure" => "The measurement was started.",
+        "cancel" => "The job was cancelled. What it has fetched stays in the cache.",
+        "refresh" => "The mount has forgotten its cached names and attributes.",
+        "upgrade" => "The mount was told to upgrade. The page Events shows the outcome.",
+        "limit" => "The mount has the new limits.",
+        _ => return None,
+    })
+}
+
+/// Carries out the action of a form, and redirects to the page that shows its effect.
+pub(super) async fn run(telemetry: &Telemetry, visit: &Visit) -> Result<Rendered> {
+    visit.require_operator("change anything")?;
+    telemetry.node.lead()?;
+    let (action, id) = (visit.field("do"), visit.field("id"));
+    let propose = |command| telemetry.propose(command, &visit.visitor);
+    let (path, id) = match action {
+        "drain" | "undrain" => {
+            propose(Command::DrainWorker {
+                id: WorkerId(id.into()),
+                incarnation: Incarnation(0),
+                draining: action == "drain",
+            })
+            .await?;
+            ("/nodes", "")
+        }
+        "create" => propose(Command::CreateDataset(dataset(visit)?)).await.map(|_| ("/datasets", ""))?,
+        "delete" => propose(Command::DeleteDataset { name: id.into() }).await.map(|_| ("/datasets", ""))?,
+        "warm" | "measure" => start_job(telemetry, visit, action == "measure").await.map(|()| ("/datasets", id))?,
+        "cancel" => cancel_job(telemetry, visit).map(|()| ("/datasets", ""))?,
+        _ => order_mount(telemetry, visit).await.map(|()| ("/mounts", id))?,
+    };
+    Ok(Rendered::Redirect(link(path, [("id", id), ("done", action)])))
+}
+
+fn dataset(visit: &Visit) -> Result<Dataset> {
+    let option = |text: &str| {
+        let malformed = || Error::new(Kind::Invalid, format!("the option `{text}` is not NAME=VALUE"));
+        text.split_once('=').map(|(name, value)| (name.to_string(), value.to_string())).ok_or_else(malformed)
+    };
+    let options = visit.field("options").split_whitespace().map(option).collect::<Result<_>>()?;
+    let spec = SourceSpec::parse(visit.field("source"), options, visit.field("secret").parse()?)?;
+    let source_json =
+        serde_json::to_string(&spec).map_err(|e| Error::new(Kind::Invalid, "the source is malformed").caused_by(e))?;
+    let dataset = Dataset {
+        name: visit.field("name").into(),
+        id: 0,
+        mounts: vec![Mount { path: "/".into(), source_json, read_only: true }],
+        consistency: visit.field("consistency").into(),
+        cache_ttl_seconds: 0,
+        cache_pin: false,
+        created_ms: now_us() / 1000,
+    };
+    state::dataset::check(&dataset).map(|()| dataset)
+}
+
+async fn start_job(telemetry: &Telemetry, visit: &Visit, measure: bool) -> Result<()> {
+    let (dataset, path) = (visit.field("id"), format!("/{}", visit.field("path").trim_matches('/')));
+    telemetry
+        .start_job(Job { dataset: dataset.into(), path, measure, author: visit.visitor.clone(), ..Job::default() })
+        .await?;
+    let text = format!("Started a {} of {dataset}.", if measure { "measurement" } else { "warm-up" });
+    telemetry.change(&visit.visitor, &text, &link("/datasets", [("id", dataset)]));
+    Ok(())
+}
+
+fn cancel_job(telemetry: &Telemetry, visit: &Visit) -> Result<()> {
+    let id = visit.field("id").parse().ok().filter(|id| *id > 0);
+    let id = id.ok_or_else(|| Error::new(Kind::Invalid, "that is not the number of a job"))?;
+    let job = telemetry.update_job(Job { id, state: State::Cancelled.into(), ..Job::default() })?;
+    if job.state() != State::Cancelled {
+        return Err(Error::new(Kind::Busy, "the job has already ended"));
+    }
+    telemetry.change(&visit.visitor, &format!("Cancelled job {id} of {}.", job.dataset), "/datasets");
+    Ok(())
+}
+
+async fn order_mount(telemetry: &Telemetry, visit: &Visit) -> Result<()> {
+    let (action, argument, text) = match visit.field("do") {
+        "refresh" => (Action::Refresh, visit.field("path").into(), "a refresh".into()),
+        "upgrade" => (Action::Upgrade, String::new(), "an upgrade".into()),
+        "limit" => {
+            RATES.iter().try_for_each(|name| parse_bytes(visit.field(name)).context(*name).map(drop))?;
+            let rates = RATES.map(|name| format!("{name}={}", visit.field(name))).join(",");
+            (Action::Limit, rates.clone(), rates)
+        }
+        other => return Err(Error::new(Kind::Invalid, format!("there is no action `{other}`"))),
+    };
+    let mount = mounts::find(telemetry, visit.field("id"))?;
+    // This comes first, because a mount may carry out an order whose answer is lost.
+    telemetry.change(&visit.visitor, &format!("Ordered {text} for {}.", mount.title()), &mounts::link_to(&mount));
+    telemetry.order(&mount.id, action, &argument).await.map(drop)
+}

@@ -1,0 +1,166 @@
+//! The dashboard's pages (`docs/DASHBOARD.md`).
+//!
+//! `web` finds out who a visitor is. Only the leader hears from mounts, so other masters pass each
+//! request on to it, and render the page themselves if they cannot. `efc top` and `efc why` ask for
+//! the same pages as JSON. `actions` has everything that changes something.
+
+mod actions;
+mod pages;
+mod query;
+mod ui;
+pub(crate) mod web;
+
+pub use pages::overview::Overview;
+pub use pages::workloads::{WorkloadRow, Workloads};
+
+use crate::telemetry::Telemetry;
+use efc_common::{Error, Kind, Result};
+use efc_proto::telemetry::{PageReply, PageRequest};
+use efc_trust::{Peer, Role};
+use maud::{Markup, html};
+use query::Visit;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+/// The path and the title of each page, in the order of the menu.
+const PAGES: [(&str, &str); 7] = [
+    ("/", "Overview"),
+    ("/workloads", "Workloads"),
+    ("/mounts", "Mounts"),
+    ("/datasets", "Datasets"),
+    ("/nodes", "Nodes"),
+    ("/why", "Why?"),
+    ("/events", "Events"),
+];
+/// Where forms post their actions.
+pub const ACTION_PATH: &str = "/action";
+
+/// What the origin charges, in dollars.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub struct Prices {
+    /// What a GiB from the origin costs, for the dashboard's estimate of savings
+    #[arg(long, value_name = "DOLLARS", default_value_t = 0.02)]
+    pub price_per_gib: f64,
+    /// What a million requests to the origin cost, for the same estimate
+    #[arg(long, value_name = "DOLLARS", default_value_t = 0.4)]
+    pub price_per_million_requests: f64,
+}
+
+/// Renders the pages of one master.
+pub(crate) struct Dashboard {
+    pub(crate) telemetry: Arc<Telemetry>,
+    /// Where this master listens for HTTP.
+    pub(crate) address: SocketAddr,
+    prices: Prices,
+    /// Visitors take turns, so that they cannot take the cores and the memory that leases need.
+    turn: Semaphore,
+}
+
+/// What a page produces.
+enum Rendered {
+    /// The content of `<main>`.
+    Html(Markup),
+    Json(String),
+    Redirect(String),
+}
+
+impl Rendered {
+    fn json(value: &impl serde::Serialize) -> Result<Rendered> {
+        let failed = |e| Error::new(Kind::Io, "the page cannot be written as JSON").caused_by(e);
+        serde_json::to_string(value).map(Rendered::Json).map_err(failed)
+    }
+}
+
+impl Dashboard {
+    pub(crate) fn new(telemetry: Arc<Telemetry>, address: SocketAddr, prices: Prices) -> Arc<Dashboard> {
+        Arc::new(Dashboard { telemetry, address, prices, turn: Semaphore::new(1) })
+    }
+
+    /// Runs work that reads the history.
+    async fn blocking<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _turn = self.turn.acquire().await;
+        tokio::task::block_in_place(work)
+    }
+
+    /// Adds the dashboard's numbers to the Prometheus text of the process.
+    pub(crate) async fn metrics(&self, mut text: String) -> String {
+        if let Err(e) = self.blocking(|| self.telemetry.export(&mut text)).await {
+            tracing::warn!(error = %e, "the metrics lack the numbers of the dashboard");
+        }
+        text
+    }
+
+    /// Answers the RPC `Page`.
+    pub(crate) async fn answer_call(&self, peer: &Peer, mut request: PageRequest) -> PageReply {
+        if request.visitor.is_empty() || !peer.is_one_of(&[Role::Master]) {
+            (request.visitor, request.operator) = (peer.to_string(), peer.is_one_of(&[Role::Admin]));
+        }
+        let visit = Visit(request);
+        self.reply(&visit, self.render(&visit).await)
+    }
+
+    /// Answers a browser, through the leader if there is one.
+    async fn answer_browser(&self, visit: Visit) -> PageReply {
+        let view = self.telemetry.node.view();
+        if let Some(leader) = view.leader_addr.filter(|_| !view.leads) {
+            match self.telemetry.masters.page_at(&leader, visit.0.clone()).await {
+                Ok(reply) => return reply,
+                Err(e) if visit.post => return self.reply(&visit, Err(e)),
+                Err(_) => {}
+            }
+        }
+        self.reply(&visit, self.render(&visit).await)
+    }
+
+    async fn render(&self, visit: &Visit) -> Result<Rendered> {
+        match visit.path.as_str() {
+            "/" => self.blocking(|| pages::overview::page(self, visit)).await,
+            "/workloads" => self.blocking(|| pages::workloads::page(self, visit)).await,
+            "/mounts" => pages::mounts::page(self, visit).await,
+            "/datasets" => self.blocking(|| pages::datasets::page(self, visit)).await,
+            "/nodes" => Ok(pages::nodes::page(self, visit)),
+            "/why" => pages::why::page(self, visit).await,
+            "/events" => self.blocking(|| pages::events::page(self, visit)).await,
+            ACTION_PATH if visit.post => actions::run(&self.telemetry, visit).await,
+            path => Err(Error::new(Kind::NotFound, format!("there is no page {path}"))),
+        }
+    }
+
+    fn reply(&self, visit: &Visit, rendered: Result<Rendered>) -> PageReply {
+        let reply = |status, kind: &str, body| PageReply {
+            status,
+            content_type: format!("{kind}; charset=utf-8"),
+            body,
+            location: String::new(),
+        };
+        let page = |status, main| reply(status, "text/html", ui::layout(visit, &main).into_string());
+        match rendered {
+            Ok(Rendered::Html(main)) => page(200, main),
+            Ok(Rendered::Json(json)) => reply(200, "application/json", json),
+            Ok(Rendered::Redirect(location)) => PageReply { location, ..reply(303, "text/plain", String::new()) },
+            Err(e) if visit.wants_json() => reply(status_of(&e), "text/plain", e.to_string()),
+            Err(e) => page(
+                status_of(&e),
+                html! {
+                    h1 { "That did not work" }
+                    p.banner.critical role="alert" { (ui::sentence(&e.to_string())) }
+                    p { a href="/" data-back { "Go back" } }
+                },
+            ),
+        }
+    }
+}
+
+/// The HTTP status for each kind of error. All others get 503.
+pub const STATUSES: [(Kind, u32); 5] = [
+    (Kind::Invalid, 400),
+    (Kind::PermissionDenied, 403),
+    (Kind::NotFound, 404),
+    (Kind::Busy, 409),
+    (Kind::AlreadyExists, 409),
+];
+
+fn status_of(e: &Error) -> u32 {
+    STATUSES.iter().find(|(kind, _)| e.is(*kind)).map_or(503, |(_, status)| *status)
+}

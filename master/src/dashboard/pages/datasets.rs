@@ -1,0 +1,221 @@
+//! Datasets and mounted sources: their size, how much of them is cached, and their warm-ups.
+//!
+//! The masters know nothing about files, so size and cached share come from the latest measuring
+//! job. Opening the page starts one where the numbers are old.
+
+use super::workloads::hit_rate_cell;
+use crate::dashboard::query::{Visit, link};
+use crate::dashboard::ui::{self, action, cell, count, percent, quoted};
+use crate::dashboard::{Dashboard, Rendered};
+use crate::state::Dataset;
+use crate::telemetry::Telemetry;
+use crate::telemetry::frames::{HOUR_US, MINUTE_US};
+use crate::telemetry::history::Series;
+use efc_common::source::SourceSpec;
+use efc_common::units::{now_us, show_bytes, show_micros};
+use efc_common::usage::Usage;
+use efc_common::{Error, Kind, Result};
+use efc_proto::telemetry::Job;
+use efc_proto::telemetry::job::State;
+use maud::{Markup, html};
+use std::collections::BTreeMap;
+
+/// A measurement that nobody asked for stops here, so that it stays cheap for the origin.
+const AUTOMATIC_FILES_MAX: u64 = 100_000;
+const JOBS_SHOWN: usize = 20;
+
+/// A dataset, or a source that is mounted by its URL.
+#[derive(Default)]
+struct DatasetRow<'a> {
+    dataset: Option<Dataset>,
+    mounts: u64,
+    /// Where one of those mounts is.
+    mountpoint: String,
+    usage: Usage,
+    /// Newest first.
+    jobs: Vec<&'a Job>,
+}
+
+impl DatasetRow<'_> {
+    fn measurement(&self) -> Option<&Job> {
+        self.jobs.iter().copied().find(|job| job.measure && matches!(job.state(), State::Done | State::Failed))
+    }
+
+    fn needs_measuring(&self) -> bool {
+        let fresh_for = if self.usage[efc_common::usage::ReadTier::Origin].bytes > 0 { 5 * MINUTE_US } else { HOUR_US };
+        let is_large = self
+            .measurement()
+            .and_then(|job| job.progress.as_ref())
+            .is_some_and(|p| p.files_total >= AUTOMATIC_FILES_MAX);
+        let is_outdated =
+            |job: &&Job| job.state() != State::Running && (!job.measure || job.updated_us < now_us() - fresh_for);
+        !is_large && self.jobs.first().is_none_or(is_outdated)
+    }
+}
+
+fn rows<'a>(telemetry: &Telemetry, visit: &Visit, jobs: &'a [Job]) -> Result<Vec<(String, DatasetRow<'a>)>> {
+    let mut rows: BTreeMap<String, DatasetRow<'_>> = BTreeMap::new();
+    for (name, dataset) in telemetry.node.read(|s| s.datasets().clone()) {
+        rows.entry(name).or_default().dataset = Some(dataset);
+    }
+    for mount in telemetry.mounts() {
+        for name in &mount.status.datasets {
+            let row = rows.entry(name.clone()).or_default();
+            row.mounts += 1;
+            row.mountpoint.clone_from(&mount.reporter.mountpoint);
+        }
+    }
+    for (workload, usage) in telemetry.history.sums(Series::Datasets, &visit.period()?.times, &|_| true)?.0.rows() {
+        rows.entry(workload.dataset.into()).and_modify(|row| row.usage = usage);
+    }
+    for job in jobs {
+        // An older job belongs to a deleted dataset of the same name.
+        let row =
+            rows.get_mut(&job.dataset).filter(|row| row.dataset.as_ref().is_none_or(|d| d.created_ms <= job.id / 1000));
+        row.into_iter().for_each(|row| row.jobs.push(job));
+    }
+    Ok(rows.into_iter().filter(|(name, _)| ["", name].contains(&visit.field("id"))).collect())
+}
+
+pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result<Rendered> {
+    let (telemetry, id) = (&dashboard.telemetry, visit.field("id"));
+    let jobs = telemetry.jobs()?;
+    let all = rows(telemetry, visit, &jobs)?;
+    if all.is_empty() && !id.is_empty() {
+        return Err(Error::new(Kind::NotFound, format!("there is no dataset `{id}`")));
+    }
+    let shown = &all[visit.shown(all.len())];
+    let is_measuring = jobs.iter().any(|job| job.files_max > 0 && job.state() == State::Running);
+    let due = shown.iter().find(|(_, row)| !is_measuring && row.needs_measuring());
+    if let Some((name, _)) = due {
+        telemetry.start_job_later(Job {
+            dataset: name.clone(),
+            measure: true,
+            files_max: AUTOMATIC_FILES_MAX,
+            ..Job::default()
+        });
+    }
+    let mut listed = Vec::from_iter(jobs.iter().filter(|job| job.files_max == 0 && ["", &job.dataset].contains(&id)));
+    listed.sort_by_key(|job| job.state() != State::Running);
+    listed.truncate(JOBS_SHOWN);
+    let refresh = if due.is_some() || jobs.iter().any(|job| job.state() == State::Running) { 1 } else { 5 };
+    let hit_rate = format!("#Hit rate ({})", visit.period()?.name);
+    let columns = ["Dataset", "#Size", "#Files", "#Cached", "Measured", &hit_rate, "#Mounts", "Freshness"];
+    let rows = html! { @for (name, row) in shown { (dataset_row(visit, name, row)) } };
+    let jobs = html! { @for job in listed { (job_row(visit, job)) } };
+    Ok(Rendered::Html(html! {
+        (ui::heading(if id.is_empty() { "Datasets" } else { id }, refresh, html! {}))
+        section.card #datasets {
+            (ui::table("Datasets", &columns, rows, "There are no datasets yet.")) (ui::pager(visit, all.len()))
+        }
+        section.card #jobs {
+            h2 { "Warm-ups" }
+            (ui::table("Warm-ups", &["Job", "State", "Progress", "#Rate", "#Time left", "Started"], jobs,
+                "No warm-ups yet. Start one on the page of a dataset, or with `efc warmup`."))
+        }
+        @if id.is_empty() { (create_form(visit)) } @else { (actions(visit, id, &all[0].1)) }
+    }))
+}
+
+fn freshness(dataset: Option<&Dataset>) -> String {
+    match dataset.map(|d| d.consistency.as_str()) {
+        None => "set by each mount".into(),
+        Some("immutable") => "never revalidated".into(),
+        Some(other) => other.strip_prefix("ttl=").map_or("strict".into(), |ttl| format!("at most {ttl} s old")),
+    }
+}
+
+fn dataset_row(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Markup {
+    let mounts = row.dataset.iter().flat_map(|d| &d.mounts);
+    let sources = mounts.filter_map(|m| serde_json::from_str::<SourceSpec>(&m.source_json).ok());
+    html! {
+        tr {
+            th.name scope="row" {
+                a href=(link("/datasets", [("id", name)])) { (name) }
+                @for source in sources.take(3) { small { (source.url()) } }
+            }
+            @match row.measurement().map(|job| (job, job.progress.clone().unwrap_or_default())) {
+                Some((job, p)) if job.state() == State::Done || p.files > 0 => {
+                    @let bound = if p.all_found && p.failed == 0 { "" } else { "≥ " };
+                    td.number { (bound) (show_bytes(p.bytes_total)) }
+                    td.number { (bound) (count(p.files_total)) }
+                    td.number { span.gauge {
+                        (percent(Some(p.bytes as f64 / p.bytes_total as f64))) (ui::bar(&[("used", p.bytes)], p.bytes_total))
+                    } }
+                    td { (ui::time(job.updated_us)) }
+                }
+                Some((job, _)) => { td.name colspan="4" { "It could not be measured." (first_error(visit, job)) } }
+                None => { td.muted colspan="4" { "Not measured yet" } }
+            }
+            (hit_rate_cell(&row.usage)) (cell(row.mounts, count)) td { (freshness(row.dataset.as_ref())) }
+        }
+    }
+}
+
+/// Errors name files, so only operators see them.
+fn first_error(visit: &Visit, job: &Job) -> Markup {
+    html! { @if visit.operator { @for error in job.progress.iter().flat_map(|p| &p.errors) { small { (error) } } } }
+}
+
+fn job_row(visit: &Visit, job: &Job) -> Markup {
+    let (p, is_running) = (job.progress.clone().unwrap_or_default(), job.state() == State::Running);
+    let (done, whole) = if job.measure { (p.files, p.files_total) } else { (p.bytes, p.bytes_total) };
+    let per_us = done as f64 / job.updated_us.saturating_sub(job.id).max(1) as f64;
+    let left_us = if is_running && done > 0 { (whole.saturating_sub(done) as f64 / per_us) as u64 } else { 0 };
+    let (class, state) = match job.state() {
+        State::Running => ("notice", "running"),
+        State::Done => ("good", "done"),
+        State::Cancelled => ("", "cancelled"),
+        State::Failed => ("critical", "failed"),
+    };
+    html! {
+        tr id={ "job-" (job.id) } {
+            th.name scope="row" {
+                (if job.measure { "Measure " } else { "Warm up " }) (job.dataset)
+                @if visit.operator { (job.path.trim_end_matches('/')) }
+                (first_error(visit, job))
+                @if is_running {
+                    (action(visit, ("cancel", &job.id.to_string()), "Cancel", html! {}, &format!("efc warmup --cancel {}", job.id)))
+                }
+            }
+            td { span.badge.(class) { (state) } }
+            td {
+                (ui::gauge(p.bytes, p.bytes_total))
+                small {
+                    (count(p.files)) " of " (count(p.files_total)) " files" @if !p.all_found { " so far" }
+                    @if p.failed > 0 { ", " (count(p.failed)) " failed" }
+                }
+            }
+            (cell(if job.measure { 0 } else { (per_us * 1e6) as u64 }, |rate| format!("{}/s", show_bytes(rate))))
+            (cell(left_us, if p.all_found { show_micros } else { |us| format!("≥ {}", show_micros(us)) }))
+            td { (ui::time(job.id)) small { (job.author) } }
+        }
+    }
+}
+
+fn create_form(visit: &Visit) -> Markup {
+    let fields = html! {
+        label { "Name" input name="name" required placeholder="images"; }
+        label.wide { "Source" input name="source" required placeholder="s3://bucket/images"; }
+        label.wide { "Options, separated by spaces" input name="options" data-flag="-O" placeholder="endpoint=https://…"; }
+        label { "Credentials" input name="secret" required value="env"; }
+        label { "Consistency" input name="consistency" required value="ttl=60"; }
+    };
+    let command = "efc dataset create {name} {source} --secret {secret} --consistency {consistency} {options}";
+    html! { section.card.stack { h2 { "New dataset" } (action(visit, ("create", ""), "Create", fields, command)) } }
+}
+
+fn actions(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Markup {
+    let root = quoted(&row.dataset.as_ref().map_or(row.mountpoint.clone(), |_| format!("dataset://{name}")));
+    let path = html! { label { "Path" input name="path" placeholder="everything"; } };
+    html! {
+        section.card.stack {
+            h2 { "Actions" a href=(link("/workloads", [("dataset", name)])) { "Who reads it" } }
+            (action(visit, ("warm", name), "Warm up", path, &format!("efc warmup {root}/{{path}}")))
+            @if row.dataset.is_some() {
+                (action(visit, ("measure", name), "Measure all files", html! {}, &format!("efc cache stat {root}")))
+                (action(visit, ("delete", name), "Delete", html! {}, &format!("efc dataset delete {name}")))
+            }
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! The workers with their tiers, and the masters with their logs.
+
+use crate::dashboard::query::Visit;
+use crate::dashboard::ui::{self, action, cell, count, percent, quoted};
+use crate::dashboard::{Dashboard, Rendered};
+use crate::service::status_reply;
+use crate::state::Worker;
+use crate::telemetry::Telemetry;
+use efc_common::units::show_bytes;
+use efc_proto::data::CacheStats;
+use maud::{Markup, html};
+
+pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Rendered {
+    let telemetry = &dashboard.telemetry;
+    let mut workers = telemetry.node.read(|s| Vec::from_iter(s.workers().cloned()));
+    let ring_bytes: f64 = workers.iter().filter(|w| w.in_ring()).map(|w| w.capacity_bytes as f64).sum();
+    workers.retain(|w| [&w.id.0, &w.host, &w.zone].iter().any(|text| text.contains(visit.field("q"))));
+    workers.sort_by_key(Worker::in_ring);
+    let stats =
+        |w: &Worker| telemetry.latest.lock().workers.get(&w.id.0).filter(|_| !w.gone).cloned().unwrap_or_default();
+    let rows =
+        html! { @for w in &workers[visit.shown(workers.len())] { (worker_row(visit, w, &stats(w), ring_bytes)) } };
+    let columns = ["Worker", "State", "Zone", "#Ring share", "Tiers", "#Evictions", "Disks", "Action"];
+    Rendered::Html(html! {
+        (ui::heading("Nodes", 5, ui::search(visit, "Worker, host or zone")))
+        section.card #workers {
+            h2 { "Workers" }
+            (ui::table("Workers", &columns, rows, "No workers found. Start one with `efc worker --master HOST:PORT`."))
+            (ui::pager(visit, workers.len()))
+        }
+        section.card #masters { h2 { "Masters" } (master_table(telemetry)) }
+    })
+}
+
+fn worker_row(visit: &Visit, worker: &Worker, stats: &CacheStats, ring_bytes: f64) -> Markup {
+    let (verb, button) = if worker.draining { ("undrain", "Undrain") } else { ("drain", "Drain") };
+    let id = worker.id.0.as_str();
+    html! {
+        tr {
+            th scope="row" { (id) small { (worker.addr) } }
+            td {
+                @if worker.gone { span.badge.critical { "gone" } }
+                @else if worker.is_draining() { span.badge.warning { "drained" } }
+                @else { span.badge.good { "live" } }
+            }
+            td { @if worker.zone.is_empty() { span.muted { "–" } } @else { (worker.zone) } }
+            td.number { (percent(worker.in_ring().then(|| worker.capacity_bytes as f64 / ring_bytes))) }
+            td {
+                @for tier in &stats.tiers {
+                    div title=(tier.name) {
+                        (ui::gauge(tier.used, tier.capacity)) " "
+                        span.muted {
+                            (if tier.name == "memory" { "memory" } else { "disk" })
+                            @if tier.pinned > 0 { ", " (show_bytes(tier.pinned)) " pinned" }
+                        }
+                    }
+                }
+            }
+            (cell(stats.evictions, count))
+            td {
+                @if stats.tiers.iter().any(|tier| tier.ejected) { span.badge.critical { "failed" } }
+                @else if stats.corrupt > 0 { span.badge.warning { (count(stats.corrupt)) " checksum errors" } }
+                @else if stats.tiers.iter().any(|tier| tier.name != "memory") { span.badge.good { "healthy" } }
+                @else { span.muted { "–" } }
+            }
+            td { (action(visit, (verb, id), button, html! {}, &format!("efc workers {verb} {}", quoted(id)))) }
+        }
+    }
+}
+
+fn master_table(telemetry: &Telemetry) -> Markup {
+    let (own, mut all) = (status_reply(&telemetry.node), telemetry.other_masters.lock().clone());
+    all.insert(own.node, Some(own.clone()));
+    let rows = html! {
+        @for master in &own.masters {
+            @let status = all.remove(&master.node).flatten().unwrap_or_default();
+            tr {
+                th scope="row" { "Master " (master.node) small { (master.addr) } }
+                td {
+                    @if status.node == 0 { span.badge.critical { "no answer" } }
+                    @else if status.leader { span.badge.good { "leader" } }
+                    @else { span.badge { (if master.voter { "follower" } else { "learner" }) } }
+                }
+                td { (status.version) }
+                @for index in [status.term, status.last_log, status.applied, status.snapshot] { (cell(index, count)) }
+            }
+        }
+    };
+    let columns = ["Master", "Role", "Version", "#Term", "#Last log entry", "#Applied", "#Snapshot"];
+    ui::table("Masters", &columns, rows, "This master has not joined a group yet.")
+}

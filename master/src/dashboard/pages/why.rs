@@ -1,0 +1,147 @@
+//! Why a path or a mount is slow. The mounts work the answer out, and this page asks and shows.
+
+use super::mounts;
+use super::overview::finding;
+use crate::dashboard::query::Visit;
+use crate::dashboard::ui::{self, cell, quoted};
+use crate::dashboard::{Dashboard, Rendered};
+use crate::telemetry::reports::LiveMount;
+use crate::telemetry::{Severity, Telemetry};
+use efc_common::units::{show_bytes, show_micros};
+use efc_common::{Error, Kind, Result};
+use efc_proto::telemetry::order::Action;
+use efc_proto::telemetry::{Explanation, ReadSample, Stages};
+use futures::future::join_all;
+use maud::{Markup, html};
+
+/// A dataset may have thousands of mounts. Those with trouble are asked first.
+const MOUNTS_ASKED: usize = 8;
+
+/// The part of `path` that lies in a mount, if it starts with the mount's source or mountpoint.
+fn inside<'a>(mount: &LiveMount, path: &'a str) -> Option<&'a str> {
+    let below = |top: &String| {
+        path.strip_prefix(top.trim_end_matches('/')).filter(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
+    // A tenant chooses these names, and must not learn the paths that are asked of others.
+    let own = mount.status.datasets.first().filter(|_| mount.is_tenant).map(|name| format!("dataset://{name}"));
+    if mount.is_tenant {
+        below(&own?)
+    } else {
+        below(&mount.status.source).or_else(|| below(&mount.reporter.mountpoint))
+    }
+}
+
+async fn ask(telemetry: &Telemetry, visit: &Visit, mount: &LiveMount, path: &str) -> Explanation {
+    let parse = |text: String| {
+        serde_json::from_str(&text)
+            .map_err(|e| Error::new(Kind::Corrupt, "the mount's answer is malformed").caused_by(e))
+    };
+    let answer = telemetry.order(&mount.id, Action::Explain, path).await.and_then(parse);
+    let mut why = answer.unwrap_or_else(|e| Explanation {
+        lookup_error: e.to_string(),
+        diagnoses: mount.status.diagnoses.clone(),
+        ..Default::default()
+    });
+    (why.node, why.mountpoint) = (mount.reporter.node.clone(), mount.reporter.mountpoint.clone());
+    if mount.is_tenant {
+        // Operators run what a cure says, so a tenant may not write one.
+        why.diagnoses.iter_mut().for_each(|diagnosis| diagnosis.cure.clear());
+    }
+    if !visit.operator {
+        let paths = why.slowest.iter_mut().chain(&mut why.misses).map(|read| &mut read.path);
+        paths.chain(why.openers.iter_mut().map(|opener| &mut opener.path)).for_each(|path| *path = "(hidden)".into());
+    }
+    why
+}
+
+pub(in crate::dashboard) async fn page(dashboard: &Dashboard, visit: &Visit) -> Result<Rendered> {
+    let (telemetry, path) = (&dashboard.telemetry, visit.field("path"));
+    let all = mounts::matching(telemetry, visit);
+    let asked = match (visit.field("id"), path) {
+        ("", "") => Vec::new(),
+        ("", path) => all.iter().filter_map(|mount| Some((mount.clone(), inside(mount, path)?))).collect(),
+        (id, _) => vec![(mounts::find(telemetry, id)?, "")],
+    };
+    if asked.iter().any(|(_, path)| !path.trim_matches('/').is_empty()) {
+        visit.require_operator("ask about single files")?;
+    }
+    let answers =
+        join_all(asked.iter().take(MOUNTS_ASKED).map(|(mount, path)| ask(telemetry, visit, mount, path))).await;
+    if visit.wants_json() {
+        return Rendered::json(&answers);
+    }
+    let choices = html! {
+        @for mount in &all[visit.shown(all.len())] {
+            tr {
+                th.name scope="row" { a href={ "/why?id=" (mount.id) } { (mount.title()) } }
+                td.name { (mount.status.source) } td { (mounts::state(mount)) }
+            }
+        }
+    };
+    Ok(Rendered::Html(html! {
+        div.heading { h1 { "Why is it slow?" } }
+        form.card.fields action="/why" {
+            label.wide { "File or directory" input name="path" value=(path) required placeholder="dataset://images/train or /mnt/images/a.jpg"; }
+            button.primary { "Explain" }
+        }
+        @if asked.is_empty() {
+            @if !path.is_empty() { p.banner.warning { "No mount has " code { (path) } ", so nobody reads it." } }
+            section.card {
+                h2 { "Or choose a mount" }
+                (ui::table("Mounts", &["Mount", "Source", "State"], choices, "Nothing is mounted.")) (ui::pager(visit, all.len()))
+            }
+        }
+        @if asked.len() > answers.len() { p.note { "These are " (answers.len()) " of the " (asked.len()) " mounts that have this path." } }
+        @for ((mount, _), why) in asked.iter().zip(&answers) { (explanation(mount, why)) }
+    }))
+}
+
+fn explanation(mount: &LiveMount, why: &Explanation) -> Markup {
+    let placements = html! {
+        @for p in &why.placements {
+            tr {
+                th scope="row" { (p.worker) }
+                td { @if p.error.is_empty() { (ui::gauge(p.bytes, why.size())) } @else { (p.error) } }
+                (cell(p.pinned_bytes, show_bytes))
+            }
+        }
+    };
+    let openers = html! {
+        @for o in &why.openers { tr { th scope="row" { (o.program) } td { (o.pid) } td { (o.pod) } td.name { (o.path) } } }
+    };
+    let nowhere =
+        if why.size.is_some() { "No worker has this file." } else { "Ask about a file to see which workers have it." };
+    html! {
+        section.card.explanation {
+            h2 { (mount.title()) a href=(mounts::link_to(mount)) { "Show the mount" } }
+            @if !why.lookup_error.is_empty() { p.banner.warning { (ui::sentence(&why.lookup_error)) } }
+            @else if why.diagnoses.is_empty() { p.banner.good { "Nothing has slowed this mount's reads in the last 5 minutes." } }
+            ul.findings { @for d in &why.diagnoses { (finding(Severity::of(d), &d.text, &d.cure, html! { "(" (d.dataset) ")" })) } }
+            h3 { "Where it is cached" }
+            (ui::table("Where it is cached", &["Worker", "Cached", "#Pinned"], placements, nowhere))
+            h3 { "Who has it open" }
+            (ui::table("Who has it open", &["Program", "Process", "Pod", "Path"], openers, "No process that the mount can see."))
+            (reads("Slowest reads", &why.slowest))
+            (reads("Latest misses", &why.misses))
+            (ui::command(&format!("efc why {}", quoted(&format!("{}{}", why.mountpoint, why.path)))))
+        }
+    }
+}
+
+fn reads(title: &str, samples: &[ReadSample]) -> Markup {
+    let stages = Stages::TITLES.map(|stage| format!("#{stage}"));
+    let columns = [&["File", "Cache", "#Total"], &stages.each_ref().map(String::as_str)[..]].concat();
+    let rows = html! {
+        @for read in samples {
+            tr {
+                th.name scope="row" {
+                    (read.path) small { (show_bytes(read.bytes)) " at " (show_bytes(read.offset)) " · " (ui::time(read.at_us)) }
+                }
+                td { @if read.miss.is_empty() { "hit" } @else { "miss: " (read.miss) } }
+                (cell(read.total_us, show_micros))
+                @for us in read.stages.unwrap_or_default().times() { (cell(us, show_micros)) }
+            }
+        }
+    };
+    html! { h3 { (title) } (ui::table(title, &columns, rows, "None.")) }
+}

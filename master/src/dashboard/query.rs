@@ -1,0 +1,95 @@
+//! One request for a page: its fields, its period, and links to variations of it.
+
+use crate::telemetry::LEVELS;
+use crate::telemetry::frames::{DAY_US, HOUR_US, MINUTE_US, SECOND_US};
+use efc_common::units::now_us;
+use efc_common::{Error, Kind, Result};
+use efc_proto::telemetry::PageRequest;
+use std::collections::BTreeMap;
+use std::ops::{Deref, Range};
+
+/// The name of each period, its length, and the level of the history that its charts show.
+pub(super) const PERIODS: [(&str, u64, usize); 6] = [
+    ("5m", 5 * MINUTE_US, 0),
+    ("1h", HOUR_US, 0),
+    ("6h", 6 * HOUR_US, 1),
+    ("24h", DAY_US, 2),
+    ("7d", 7 * DAY_US, 3),
+    ("30d", 30 * DAY_US, 3),
+];
+/// Tables show this many rows at a time.
+pub(super) const ROWS_SHOWN: usize = 100;
+
+/// The time that a page is about.
+pub(super) struct Period {
+    pub(super) name: &'static str,
+    pub(super) times: Range<u64>,
+    pub(super) level: usize,
+    /// It ends now, and moves on with each update.
+    pub(super) is_current: bool,
+}
+
+pub(super) struct Visit(pub(super) PageRequest);
+
+impl Deref for Visit {
+    type Target = PageRequest;
+
+    fn deref(&self) -> &PageRequest {
+        &self.0
+    }
+}
+
+/// A link to a page. A later field replaces an earlier one, and empty fields are left out.
+pub(super) fn link<'a>(path: &str, fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+    let mut all = BTreeMap::new();
+    all.extend(fields);
+    all.retain(|_, value| !value.is_empty());
+    if all.is_empty() {
+        path.into()
+    } else {
+        format!("{path}?{}", serde_urlencoded::to_string(all).unwrap_or_default())
+    }
+}
+
+impl Visit {
+    /// A field of the query or the form. It is empty if it is missing.
+    pub(super) fn field(&self, name: &str) -> &str {
+        self.fields.get(name).map_or("", |value| value.trim())
+    }
+
+    pub(super) fn wants_json(&self) -> bool {
+        self.field("format") == "json"
+    }
+
+    /// A link to the first rows of this page, with some fields changed.
+    pub(super) fn with(&self, changes: &[(&str, &str)]) -> String {
+        let fields = self.fields.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        link(&self.path, fields.chain([("skip", ""), ("done", "")]).chain(changes.iter().copied()))
+    }
+
+    /// The rows of a long table that this page shows.
+    pub(super) fn shown(&self, rows: usize) -> Range<usize> {
+        let skip = self.field("skip").parse().unwrap_or(0).min(rows);
+        skip..rows.min(skip + ROWS_SHOWN)
+    }
+
+    pub(super) fn period(&self) -> Result<Period> {
+        let asked = Some(self.field("period")).filter(|name| !name.is_empty()).unwrap_or("1h");
+        let Some((name, length, level)) = PERIODS.into_iter().find(|(name, ..)| *name == asked) else {
+            let all = PERIODS.map(|(name, ..)| name).join(", ");
+            return Err(Error::new(Kind::Invalid, format!("`{asked}` is not a period; choose one of {all}")));
+        };
+        let now = LEVELS[0].start_of(now_us());
+        let end = self
+            .field("until")
+            .parse()
+            .map_or(now, |seconds: u64| seconds.saturating_mul(SECOND_US).min(now).max(length));
+        Ok(Period { name, times: end - length..end, level, is_current: end == now })
+    }
+
+    /// Refuses visitors without the role `admin`.
+    pub(super) fn require_operator(&self, what: &str) -> Result<()> {
+        let refused = || Error::new(Kind::PermissionDenied, format!("only the role `admin` may {what}"));
+        self.operator.then_some(()).ok_or_else(refused)
+    }
+}

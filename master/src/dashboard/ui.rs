@@ -1,0 +1,283 @@
+//! The parts that all pages share. maud escapes every value, and nothing here bypasses that.
+//!
+//! The content security policy forbids inline styles and scripts. So bars are SVG, and behaviour
+//! hangs on `data-` attributes that `assets/script.js` looks for.
+
+use super::query::{PERIODS, Period, ROWS_SHOWN, Visit};
+use super::web::{ASSETS, LOGIN_PATH};
+use super::{ACTION_PATH, PAGES, actions};
+use crate::telemetry::frames::{Point, SECOND_US};
+use crate::telemetry::{LEVELS, Severity};
+use efc_common::id::{ContentId, hex};
+use efc_common::units::{now_us, show_bytes, show_micros};
+use efc_common::usage::ReadTier;
+use maud::{DOCTYPE, Markup, html};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::LazyLock;
+
+/// Browsers cache the assets, so their addresses change with their content.
+static ASSET_VERSION: LazyLock<String> =
+    LazyLock::new(|| hex(&ContentId::of(&ASSETS.map(|(.., text)| text.as_bytes())).0[..4]));
+
+pub(super) fn layout(visit: &Visit, main: &Markup) -> Markup {
+    let title = PAGES.iter().find(|(path, _)| *path == visit.path).map(|(_, title)| title);
+    html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { @if let Some(title) = title { (title) " · " } "EFC" }
+                link rel="icon" href="/assets/icon.svg";
+                link rel="stylesheet" href={ "/assets/style.css?" (*ASSET_VERSION) };
+                script src={ "/assets/script.js?" (*ASSET_VERSION) } {}
+            }
+            body {
+                a.skip href="#main" { "Skip to the content" }
+                (header(visit))
+                main #main {
+                    @if let Some(text) = actions::confirmation(visit.field("done")) {
+                        p.banner.good role="status" { (text) }
+                    }
+                    (main)
+                }
+                footer {
+                    "EFC " (env!("CARGO_PKG_VERSION")) " · " a href="/assets/licenses.txt" { "Licences" }
+                    @if visit.signed_in { " · Signed in as " (visit.visitor) }
+                }
+            }
+        }
+    }
+}
+
+fn header(visit: &Visit) -> Markup {
+    html! {
+        header {
+            a.brand href="/" { img src="/assets/icon.svg" alt="" width="24" height="24"; "EFC" }
+            nav aria-label="Pages" {
+                @for (path, title) in PAGES {
+                    a href=(path) aria-current=[(path == visit.path).then_some("page")] { (title) }
+                }
+            }
+            div.tools {
+                span #offline.badge.critical role="status" {}
+                @if !visit.operator && !visit.visitor.is_empty() { span.badge { "Read-only" } }
+                button #pause type="button" aria-pressed="false" { "Pause" }
+                button #theme type="button" { "Theme" }
+                @if visit.signed_in {
+                    form method="post" action=(LOGIN_PATH) { button { "Sign out" } }
+                } @else if !visit.operator && !visit.visitor.is_empty() {
+                    a.button href=(LOGIN_PATH) { "Sign in" }
+                }
+            }
+        }
+    }
+}
+
+/// The title of a page that updates itself every `refresh` seconds, with `tools` beside it.
+pub(super) fn heading(title: &str, refresh: u32, tools: Markup) -> Markup {
+    html! { div.heading data-refresh=(refresh) { h1 { (title) } (tools) } }
+}
+
+/// Shows the parts of `text` between backticks as code.
+pub(super) fn prose(text: &str) -> Markup {
+    html! { @for (i, part) in text.split('`').enumerate() { @if i % 2 == 1 { code { (part) } } @else { (part) } } }
+}
+
+/// An error message as a sentence.
+pub(super) fn sentence(message: &str) -> Markup {
+    let (first, rest) = message.split_at(message.ceil_char_boundary(1));
+    prose(&format!("{}{}.", first.to_uppercase(), rest.trim_end_matches('.')))
+}
+
+/// Quotes a word for the shell. Names come from other hosts, and operators paste these commands.
+pub(super) fn quoted(word: &str) -> String {
+    if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "/:=._-".contains(c)) {
+        return word.into();
+    }
+    // A brace could start a placeholder of `action`.
+    format!("'{}'", word.replace(char::is_control, "?").replace('\'', r"'\''").replace('{', "{''"))
+}
+
+/// A command with a button that copies it.
+pub(super) fn command(text: &str) -> Markup {
+    html! { span.command { code data-command=(text) { (text) } button type="button" data-copy { "Copy" } } }
+}
+
+/// A form that posts an action, with the command that does the same. The browser replaces `{NAME}`
+/// in that command with the value of the field.
+pub(super) fn action(visit: &Visit, (name, id): (&str, &str), button: &str, fields: Markup, same_as: &str) -> Markup {
+    let is_drastic = matches!(name, "delete" | "drain" | "upgrade");
+    html! {
+        form.fields id={ (name) "-" (id) } method="post" action=(ACTION_PATH)
+            data-confirm=[is_drastic.then(|| format!("{button}? This is the same as:\n{same_as}"))] {
+            input type="hidden" name="do" value=(name);
+            input type="hidden" name="id" value=(id);
+            (fields)
+            button.primary[!is_drastic] disabled[!visit.operator] { (button) }
+            (command(same_as))
+        }
+    }
+}
+
+/// A table that scrolls sideways on a narrow screen. A column title that starts with `#` marks a
+/// column of numbers.
+pub(super) fn table(label: &str, columns: &[&str], rows: Markup, if_empty: &str) -> Markup {
+    let head =
+        html! { @for c in columns { th.number[c.starts_with('#')] scope="col" { (c.trim_start_matches('#')) } } };
+    table_with(label, head, rows, if_empty)
+}
+
+pub(super) fn table_with(label: &str, head: Markup, rows: Markup, if_empty: &str) -> Markup {
+    html! {
+        @if rows.0.is_empty() { p.empty { (prose(if_empty)) } } @else {
+            div.scroll role="group" aria-label=(label) tabindex="0" { table { thead { tr { (head) } } tbody { (rows) } } }
+        }
+    }
+}
+
+/// Links to the other rows of a long table.
+pub(super) fn pager(visit: &Visit, rows: usize) -> Markup {
+    let Range { start, end } = visit.shown(rows);
+    let from = |row: usize| visit.with(&[("skip", &row.to_string())]);
+    html! {
+        @if end - start < rows {
+            p.pager {
+                @if start > 0 { a.button href=(from(start.saturating_sub(ROWS_SHOWN))) { "Previous" } }
+                (count(start as u64 + 1)) " to " (count(end as u64)) " of " (count(rows as u64))
+                @if end < rows { a.button href=(from(end)) { "Next" } }
+            }
+        }
+    }
+}
+
+/// A search box that keeps the other fields of the page.
+pub(super) fn search(visit: &Visit, hint: &str) -> Markup {
+    html! {
+        form.search #search role="search" action=(visit.path) {
+            @for (name, value) in visit.fields.iter().filter(|(name, _)| !["q", "skip", "done"].contains(&name.as_str())) {
+                input type="hidden" name=(name) value=(value);
+            }
+            input type="search" name="q" value=(visit.field("q")) placeholder=(hint) aria-label=(hint);
+            button { "Filter" }
+        }
+    }
+}
+
+/// Links that set `field` to one of several values. Each choice is a value and its title.
+pub(super) fn choices(visit: &Visit, label: &str, field: &str, all: &[(&str, &str)]) -> Markup {
+    html! {
+        nav.choices aria-label=(label) {
+            @for (value, title) in all {
+                a href=(visit.with(&[(field, value)])) aria-current=[(visit.field(field) == *value).then_some("true")] { (title) }
+            }
+        }
+    }
+}
+
+pub(super) fn period_picker(visit: &Visit, period: &Period) -> Markup {
+    let Range { start, end } = period.times;
+    let until = |us: u64| visit.with(&[("until", &(us / SECOND_US).to_string())]);
+    html! {
+        nav.choices aria-label="Period" {
+            a href=(until(start)) aria-label="Earlier" { "‹" }
+            @for (name, ..) in PERIODS {
+                a href=(visit.with(&[("period", name)])) aria-current=[(name == period.name).then_some("true")] { (name) }
+            }
+            @if !period.is_current {
+                a href=(until(2 * end - start)) aria-label="Later" { "›" }
+                a href=(visit.with(&[("until", "")])) { "Now" }
+            }
+        }
+    }
+}
+
+/// A point in time. The browser shows it in the reader's time zone.
+pub(super) fn time(at_us: u64) -> Markup {
+    html! { span.time data-time=(at_us / 1000) { (show_micros(now_us().saturating_sub(at_us))) " ago" } }
+}
+
+/// A number with commas between its thousands.
+pub(super) fn count(n: u64) -> String {
+    if n < 1000 { n.to_string() } else { format!("{},{:03}", count(n / 1000), n % 1000) }
+}
+
+/// A share in percent. It is rounded down, so 100% means all.
+pub(super) fn percent(share: Option<f64>) -> String {
+    share.filter(|share| share.is_finite()).map_or("–".into(), |share| format!("{}%", (share * 100.0).floor()))
+}
+
+/// A table cell with a number. `data` keeps the exact value, and a zero is a dash.
+pub(super) fn cell(value: u64, show: fn(u64) -> String) -> Markup {
+    html! { td.number { data value=(value) { @if value == 0 { span.muted { "–" } } @else { (show(value)) } } } }
+}
+
+/// A bar of coloured parts. Each part is a CSS class and its size.
+pub(super) fn bar(parts: &[(&str, u64)], whole: u64) -> Markup {
+    let share = |size: u64| 100.0 * size as f64 / whole.max(1) as f64;
+    html! {
+        svg.bar viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true" {
+            @for (i, (class, size)) in parts.iter().enumerate().filter(|(_, part)| part.1 > 0) {
+                @let before: f64 = parts[..i].iter().map(|part| share(part.1)).sum();
+                rect class=(class) x=(format!("{before:.1}")) width=(format!("{:.1}", share(*size))) height="1" {}
+            }
+        }
+    }
+}
+
+/// How many bytes of a whole are used.
+pub(super) fn gauge(used: u64, whole: u64) -> Markup {
+    html! { span.gauge { (bar(&[("used", used)], whole)) (show_bytes(used)) " of " (show_bytes(whole)) } }
+}
+
+pub(super) fn tile(title: &str, value: &str, note: Markup) -> Markup {
+    html! { div.tile { dt { (title) } dd.value { (value) } dd.note { (note) } } }
+}
+
+pub(super) fn severity_class(severity: Severity) -> &'static str {
+    match severity {
+        Severity::Critical => "critical",
+        Severity::Warning => "warning",
+        Severity::Notice => "notice",
+    }
+}
+
+/// Throughput and waiting by tier at each step of a period. Steps without data are `null`.
+pub(super) fn chart_data(points: &BTreeMap<u64, Point>, period: &Period) -> Value {
+    let rates = |of: &dyn Fn(&Point) -> u64| Vec::from_iter(points.values().map(|p| of(p).checked_div(p.seconds)));
+    let tiers = ReadTier::FETCHED.map(|tier| {
+        let (bytes, wait) = (rates(&|p| p.usage[tier].bytes), rates(&|p| p.usage[tier].wait_us));
+        json!({ "name": tier.name(), "title": tier.title(), "bytes_per_s": bytes, "wait_us_per_s": wait })
+    });
+    let start = points.keys().next().map_or(0, |at| at / SECOND_US);
+    json!({ "start": start, "step": LEVELS[period.level].span_us / SECOND_US, "tiers": tiers })
+}
+
+pub(super) fn charts(data: &Value) -> Markup {
+    let all = [("share", "Hit rate by tier"), ("bytes", "Throughput"), ("wait", "Threads waiting for reads")];
+    html! {
+        div.charts #charts data-points=(data) {
+            @for (kind, title) in all {
+                section.card {
+                    h2 { (title) }
+                    div.chart id={ "chart-" (kind) } data-chart=(kind) role="img"
+                        aria-label={ (title) " over time. The tables on this page have the totals." } {}
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_shell_reads_a_quoted_word_back() {
+        for word in ["/mnt/a", "", "a b", "'; echo x #", "$(id)`id`", "{path}"] {
+            let script = format!("printf %s {}", super::quoted(word).replace("{path}", "'"));
+            let out = std::process::Command::new("sh").args(["-c", &script]).output().expect("sh");
+            assert_eq!(String::from_utf8_lossy(&out.stdout), word);
+        }
+    }
+}

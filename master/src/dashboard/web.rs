@@ -1,0 +1,211 @@
+//! The dashboard over HTTP: who a visitor is, the login, and the defences against other sites.
+//!
+//! A visitor has the role of a client certificate or of a ticket in a cookie. Without either, only
+//! the loopback is served. It is read-only there, unless the cluster has no roles at all.
+
+use super::query::Visit;
+use super::{ACTION_PATH, Dashboard, PAGES, Rendered, ui};
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{ConnectInfo, Path, State};
+use axum::http::header::{self, HeaderMap};
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::{get, post};
+use efc_common::{Error, Kind, Result};
+use efc_proto::telemetry::{PageReply, PageRequest};
+use efc_trust::authority::Certificate;
+use efc_trust::http::{HttpPeer, MAY_LOOK};
+use efc_trust::login::TICKET_LIFE;
+use efc_trust::role::Standing;
+use efc_trust::{Peer, Role, Trust};
+use maud::{Markup, html};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+pub(super) const LOGIN_PATH: &str = "/login";
+const COOKIE: &str = "efc_ticket=";
+const FORM_BYTES_MAX: usize = 16 << 10;
+const HEADERS: [(&str, &str); 4] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+         form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("referrer-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+/// The name, the type and the content of each file that the pages load.
+pub(super) const ASSETS: [(&str, &str, &str); 4] = [
+    ("style.css", "text/css", concat!(include_str!("assets/vendor/uPlot.min.css"), include_str!("assets/style.css"))),
+    (
+        "script.js",
+        "text/javascript",
+        concat!(
+            include_str!("assets/vendor/uPlot.iife.min.js"),
+            include_str!("assets/vendor/idiomorph.min.js"),
+            ";\n",
+            include_str!("assets/script.js")
+        ),
+    ),
+    ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
+    ("licenses.txt", "text/plain", include_str!("assets/vendor/LICENSES.txt")),
+];
+
+/// The paths whose visitors this module checks itself.
+pub(crate) fn paths() -> Vec<&'static str> {
+    PAGES.iter().map(|(path, _)| *path).chain([ACTION_PATH, LOGIN_PATH, "/assets/"]).collect()
+}
+
+pub(crate) fn routes(dashboard: Arc<Dashboard>) -> Router {
+    let pages = PAGES.iter().fold(Router::new(), |router, (path, _)| router.route(path, get(serve)));
+    let forms = pages.route(ACTION_PATH, post(serve)).route(LOGIN_PATH, get(serve).post(serve));
+    forms.route("/assets/{name}", get(asset)).with_state(dashboard)
+}
+
+async fn asset(Path(name): Path<String>) -> Response {
+    match ASSETS.iter().find(|(known, ..)| *known == name) {
+        Some((_, kind, content)) => {
+            ([("content-type", *kind), ("cache-control", "max-age=86400")], *content).into_response()
+        }
+        None => StatusCode::NOT_FOUND.into_response(),
+    }
+}
+
+async fn serve(
+    State(dashboard): State<Arc<Dashboard>>,
+    ConnectInfo(from): ConnectInfo<HttpPeer>,
+    head: Parts,
+    body: Body,
+) -> Response {
+    let response = respond(&dashboard, &from, &head, body).await;
+    (HEADERS, response.unwrap_or_else(|e| to_response(dashboard.reply(&Visit(PageRequest::default()), Err(e)))))
+        .into_response()
+}
+
+async fn respond(dashboard: &Dashboard, from: &HttpPeer, head: &Parts, body: Body) -> Result<Response> {
+    let (trust, headers) = (dashboard.telemetry.node.trust(), &head.headers);
+    let (has_roles, is_loopback) = (trust.own().is_some(), from.peer.ip.is_some_and(is_loopback));
+    if has_roles && !is_loopback && !from.encrypted {
+        let secure = format!("https://{}{}", text(headers, "host"), head.uri.path());
+        return Ok(Redirect::to(&secure).into_response());
+    }
+    let mut visit = read_request(head, body).await?;
+    if has_roles && visit.path == LOGIN_PATH {
+        return Ok(login(dashboard, from, &visit));
+    }
+    match identify(trust, from, headers) {
+        Some(peer) if !peer.is_one_of(MAY_LOOK) => return Err(trust.refused_role(&peer, "the dashboard")),
+        Some(peer) => {
+            (visit.0.visitor, visit.0.operator, visit.0.signed_in) =
+                (peer.to_string(), peer.is_one_of(&[Role::Admin]), true)
+        }
+        None if is_loopback && names_loopback(text(headers, "host")) => {
+            (visit.0.visitor, visit.0.operator) = ("a visitor on the loopback".into(), !has_roles);
+        }
+        None if has_roles => return Ok(Redirect::to(LOGIN_PATH).into_response()),
+        None => {
+            let text = "this cluster has no certificates, so its pages are served only as `localhost`; use `ssh -L` or `kubectl port-forward`";
+            return Err(Error::new(Kind::PermissionDenied, text));
+        }
+    }
+    Ok(to_response(dashboard.answer_browser(visit).await))
+}
+
+async fn read_request(head: &Parts, body: Body) -> Result<Visit> {
+    let post = head.method == Method::POST;
+    if post && !is_same_origin(&head.headers) {
+        return Err(Error::new(Kind::PermissionDenied, "the form was not sent from one of these pages"));
+    }
+    let malformed = || Error::new(Kind::Invalid, "the form is malformed or too long");
+    let body = axum::body::to_bytes(body, FORM_BYTES_MAX).await.map_err(|_| malformed())?;
+    let encoded = if post { &body[..] } else { head.uri.query().unwrap_or_default().as_bytes() };
+    let fields = serde_urlencoded::from_bytes(encoded).map_err(|_| malformed())?;
+    Ok(Visit(PageRequest { path: head.uri.path().into(), fields, post, ..PageRequest::default() }))
+}
+
+fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
+    headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
+
+fn is_loopback(ip: IpAddr) -> bool {
+    ip.to_canonical().is_loopback()
+}
+
+/// Another site can point its own name at 127.0.0.1 (DNS rebinding), and the Host header shows it.
+fn names_loopback(host: &str) -> bool {
+    let Ok(authority) = host.parse::<axum::http::uri::Authority>() else { return false };
+    authority.host() == "localhost" || authority.host().trim_matches(['[', ']']).parse().is_ok_and(is_loopback)
+}
+
+/// The defence against CSRF. Browsers set these headers themselves, and no page can change them
+/// (<https://www.w3.org/TR/fetch-metadata/>, and RFC 6454 for older browsers).
+fn is_same_origin(headers: &HeaderMap) -> bool {
+    match text(headers, "sec-fetch-site") {
+        "" => text(headers, "origin").split_once("://").is_some_and(|(_, host)| host == text(headers, "host")),
+        site => site == "same-origin",
+    }
+}
+
+fn identify(trust: &Trust, from: &HttpPeer, headers: &HeaderMap) -> Option<Peer> {
+    let ticket = text(headers, "cookie").split("; ").find_map(|cookie| cookie.strip_prefix(COOKIE));
+    let holder =
+        ticket.and_then(|ticket| trust.check_ticket(ticket).ok()).map(|peer| Peer { ip: from.peer.ip, ..peer });
+    holder.or_else(|| matches!(from.peer.standing, Standing::Certified(_)).then(|| from.peer.clone()))
+}
+
+/// Shows the form, or trades a token for a cookie. An empty token signs the visitor out.
+fn login(dashboard: &Dashboard, from: &HttpPeer, visit: &Visit) -> Response {
+    let form = |status, error| {
+        to_response(PageReply { status, ..dashboard.reply(visit, Ok(Rendered::Html(login_form(error)))) })
+    };
+    if !visit.post {
+        return form(200, None);
+    }
+    let trust = dashboard.telemetry.node.trust();
+    let (ticket, life) = match visit.field("token") {
+        "" => (String::new(), 0),
+        token => match ticket_for(trust, token) {
+            Ok(ticket) => (ticket, TICKET_LIFE.as_secs()),
+            Err(e) => {
+                trust.refused(from.peer.ip, &e);
+                return form(403, Some(e));
+            }
+        },
+    };
+    let secure = if from.encrypted { "; Secure" } else { "" };
+    let cookie = format!("{COOKIE}{ticket}; Max-Age={life}; Path=/; HttpOnly; SameSite=Strict{secure}");
+    ([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response()
+}
+
+/// `token` comes from `efc token create`, or is already a ticket from `efc dashboard`.
+fn ticket_for(trust: &Trust, token: &str) -> Result<String> {
+    let ticket = Certificate::of_token(token).map_or_else(|_| Ok(token.into()), |holder| holder.ticket(TICKET_LIFE))?;
+    let refused = || Error::new(Kind::PermissionDenied, "the dashboard needs the role `admin` or `read-only`");
+    trust.check_ticket(&ticket)?.is_one_of(MAY_LOOK).then_some(ticket).ok_or_else(refused)
+}
+
+fn login_form(error: Option<Error>) -> Markup {
+    html! {
+        section.card.narrow {
+            h1 { "Sign in" }
+            @if let Some(e) = error { p.banner.critical role="alert" { (ui::sentence(e.message())) } }
+            form.fields #login method="post" action=(LOGIN_PATH) {
+                label.wide { "Token" input type="password" name="token" required autocomplete="off"; }
+                button.primary { "Sign in" }
+            }
+            p { "If you have a certificate of the cluster, this prints a link that signs you in:" }
+            (ui::command("efc dashboard --master HOST:PORT --pki DIR"))
+            p { "Otherwise, ask an administrator for a token:" }
+            (ui::command("efc token create --role read-only --name YOU --for 12h"))
+        }
+    }
+}
+
+fn to_response(reply: PageReply) -> Response {
+    let status = StatusCode::from_u16(reply.status as u16).unwrap_or(StatusCode::BAD_GATEWAY);
+    let location = (!reply.location.is_empty()).then_some([(header::LOCATION, reply.location)]);
+    (status, [(header::CONTENT_TYPE, reply.content_type)], location, reply.body).into_response()
+}

@@ -1,0 +1,164 @@
+//! What is wrong with the cluster now, worst first. Mounts diagnose their own reads, and this adds
+//! what only the masters can see.
+
+use super::Telemetry;
+use super::frames::MINUTE_US;
+use super::history::Series;
+use super::reports::LiveMount;
+use efc_common::Result;
+use efc_common::units::now_us;
+use efc_proto::telemetry::Diagnosis;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// How urgent an alert is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// A part of the cluster has failed.
+    Critical,
+    /// Jobs lose time until somebody acts.
+    Warning,
+    /// It will pass by itself.
+    Notice,
+}
+
+impl Severity {
+    /// The severity of a mount's diagnosis.
+    pub(crate) fn of(diagnosis: &Diagnosis) -> Severity {
+        if diagnosis.cause == "cold" { Severity::Notice } else { Severity::Warning }
+    }
+}
+
+/// One thing that is wrong.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Alert {
+    /// How urgent it is.
+    pub severity: Severity,
+    /// A stable name for scripts.
+    pub cause: String,
+    /// The dataset and the mounts that suffer, if it concerns only some.
+    pub subject: String,
+    /// What is wrong.
+    pub text: String,
+    /// What to do about it.
+    pub cure: String,
+    /// The page that shows more.
+    pub link: String,
+}
+
+fn alert(severity: Severity, cause: &str, text: String, cure: &str, link: &str) -> Alert {
+    Alert { severity, cause: cause.into(), subject: String::new(), text, cure: cure.into(), link: link.into() }
+}
+
+fn and_others(first: &LiveMount, count: usize) -> String {
+    if count == 1 { first.title() } else { format!("{} and {} more", first.title(), count - 1) }
+}
+
+impl Telemetry {
+    /// All alerts, worst first. It blocks.
+    pub(crate) fn alerts(&self) -> Result<Vec<Alert>> {
+        let mut alerts = [self.master_alerts(), self.worker_alerts(), self.mount_alerts()].concat();
+        let now = now_us();
+        let errors = self.history.sums(Series::Datasets, &(now - 5 * MINUTE_US..now), &|_| true)?.0.total().errors;
+        if errors > 0 {
+            let text = format!("Applications got errors: {errors} in the last 5 minutes.");
+            alerts.push(alert(
+                Severity::Critical,
+                "errors",
+                text,
+                "Read the log of the mount.",
+                "/workloads?period=5m&sort=errors",
+            ));
+        }
+        alerts.sort_by_key(|alert| alert.severity);
+        Ok(alerts)
+    }
+
+    fn master_alerts(&self) -> Vec<Alert> {
+        let mut alerts = Vec::new();
+        if !self.node.view().leads {
+            let cure = "Start a majority of the masters. Until then, these pages show only the history.";
+            alerts.push(alert(
+                Severity::Critical,
+                "no-leader",
+                "This master cannot reach a leader.".into(),
+                cure,
+                "/nodes",
+            ));
+        }
+        for (node, _) in self.other_masters.lock().iter().filter(|(_, status)| status.is_none()) {
+            let cure = format!("Restart it, or run `efc masters remove {node}`.");
+            alerts.push(alert(
+                Severity::Critical,
+                "master-down",
+                format!("Master {node} does not answer."),
+                &cure,
+                "/nodes",
+            ));
+        }
+        alerts
+    }
+
+    fn worker_alerts(&self) -> Vec<Alert> {
+        let mut alerts = Vec::new();
+        let mut raise = |severity, cause, text, cure: &str| alerts.push(alert(severity, cause, text, cure, "/nodes"));
+        let workers = self.node.read(|s| Vec::from_iter(s.workers().cloned()));
+        if !workers.iter().any(|w| w.in_ring()) {
+            let text = "No worker is in the ring, so all reads go to the origin.".into();
+            raise(Severity::Critical, "no-workers", text, "Start one with `efc worker`, or undrain one.");
+        }
+        let latest = self.latest.lock();
+        for worker in &workers {
+            let id = &worker.id.0;
+            if worker.gone && !worker.is_draining() && latest.departed.contains_key(id) {
+                let cure = format!("Restart it. If it is gone for good, run `efc workers forget {id}`.");
+                raise(Severity::Critical, "worker-gone", format!("Worker {id} is down."), &cure);
+            }
+            let Some(stats) = latest.workers.get(id).filter(|_| !worker.gone) else { continue };
+            for tier in stats.tiers.iter().filter(|tier| tier.ejected) {
+                let text = format!("Worker {id} stopped using {} after I/O errors.", tier.name);
+                raise(Severity::Critical, "disk-failed", text, "Repair the disk and restart the worker.");
+            }
+            if stats.tiers.iter().any(|tier| tier.pinned > tier.capacity / 100 * 85) {
+                let cure = "Release some with `efc cache unpin`, or give the worker more room.";
+                raise(Severity::Warning, "pinned-full", format!("Worker {id} is full of pinned data."), cure);
+            }
+        }
+        alerts
+    }
+
+    fn mount_alerts(&self) -> Vec<Alert> {
+        let (silent, mounts): (Vec<_>, Vec<_>) = self.mounts().into_iter().partition(|mount| mount.is_silent());
+        let mut groups = BTreeMap::new();
+        for mount in &mounts {
+            for diagnosis in &mount.status.diagnoses {
+                groups.entry((&diagnosis.dataset, &diagnosis.cause)).or_insert((diagnosis, mount, 0)).2 += 1;
+            }
+        }
+        let diagnosed = groups.into_values().map(|(d, mount, count)| {
+            // A tenant must not write the headline, or the commands that an operator is told to run.
+            let [cause, text, cure] = match mount.is_tenant {
+                true => [
+                    "tenant-slow",
+                    "The mount of a tenant reports slow reads.",
+                    "Its page has the reason that it gives.",
+                ],
+                false => [&d.cause, &d.text, &d.cure].map(String::as_str),
+            };
+            let subject = format!("{} on {}", d.dataset, and_others(mount, count));
+            Alert { subject, ..alert(Severity::of(d), cause, text.into(), cure, &format!("/why?id={}", mount.id)) }
+        });
+        let silence = silent.first().map(|first| Alert {
+            subject: and_others(first, silent.len()),
+            ..alert(
+                Severity::Warning,
+                "mount-silent",
+                "A mount has stopped reporting.".into(),
+                "Check its node and its network.",
+                "/mounts",
+            )
+        });
+        diagnosed.chain(silence).collect()
+    }
+}

@@ -1,0 +1,62 @@
+//! Turns commands of the replicated state into events. The gRPC service, the dashboard and the
+//! coordinator all propose through here, so a change is recorded however it was made.
+
+use super::Telemetry;
+use crate::state::{Command, Outcome, State};
+use efc_common::Result;
+use efc_common::events::EventKind::{self, Change, Death, Join, Leave};
+use efc_common::id::{Incarnation, SessionId};
+
+/// Whether another process has a session for the same mount. A mount without leases opens a new
+/// session after a takeover and lets the old one expire, and that is neither a join nor a death.
+fn has_twin(state: &State, client: &str) -> bool {
+    // A client is `HOST:PID:MOUNTPOINT`.
+    let is_twin = |other: &str| other != client && other.splitn(3, ':').step_by(2).eq(client.splitn(3, ':').step_by(2));
+    state.sessions().values().any(|session| is_twin(&session.client))
+}
+
+/// The kind, the text and the link of the event for a command that is about to be applied.
+fn describe(command: &Command, state: &State) -> Option<(EventKind, String, &'static str)> {
+    let mount = |id| state.sessions().get(id).map(|s| format!("The mount of {} at {}", s.dataset, s.client));
+    Some(match command {
+        Command::RegisterWorker(w) => (Join, format!("Worker {} joined from {}.", w.id, w.addr), "/nodes"),
+        Command::LeaveWorker { id, .. } => (Leave, format!("Worker {id} left."), "/nodes"),
+        Command::ExpireWorker { id, .. } => {
+            (Death, format!("Worker {id} fell silent and was taken out of the ring."), "/nodes")
+        }
+        Command::ForgetWorker { id } => (Change, format!("Forgot worker {id}."), "/nodes"),
+        Command::DrainWorker { id, incarnation: Incarnation(0), draining } => {
+            (Change, format!("{} worker {id}.", if *draining { "Drained" } else { "Undrained" }), "/nodes")
+        }
+        Command::CreateDataset(d) => (Change, format!("Created dataset {}.", d.name), "/datasets"),
+        Command::DeleteDataset { name } => (Change, format!("Deleted dataset {name}."), "/datasets"),
+        Command::CreateVolume(v) => (Change, format!("Created volume {}.", v.name), ""),
+        Command::ChangeVolume { name, .. } => (Change, format!("Changed the limits of volume {name}."), ""),
+        Command::DeleteVolume { name } => (Change, format!("Deleted volume {name}."), ""),
+        Command::OpenSession { client, dataset, resume: SessionId(0), .. } if !has_twin(state, client) => {
+            (Join, format!("A mount of {dataset} joined from {client}."), "/mounts")
+        }
+        Command::CloseSession { session, .. } => (Leave, format!("{} left.", mount(session)?), "/mounts"),
+        Command::ExpireSession { session, .. } if !has_twin(state, &state.sessions().get(session)?.client) => {
+            (Death, format!("{} fell silent and lost its session.", mount(session)?), "/mounts")
+        }
+        _ => return None,
+    })
+}
+
+impl Telemetry {
+    /// Proposes a command, and records an event if it was applied. `author` is used for changes.
+    ///
+    /// # Errors
+    /// As [`crate::raft::Node::propose`].
+    pub(crate) async fn propose(&self, command: Command, author: &str) -> Result<Outcome> {
+        let event = self.node.read(|state| describe(&command, state));
+        let outcome = self.node.propose(command).await?;
+        match event {
+            Some((Change, text, link)) => self.change(author, &text, link),
+            Some((kind, text, link)) => self.event(kind, &text, link),
+            None => {}
+        }
+        Ok(outcome)
+    }
+}

@@ -1,0 +1,77 @@
+//! The dashboard's numbers as Prometheus text.
+//!
+//! The process-wide recorder never forgets a series, and pods come and go. So these series are
+//! written here, and a workload is dropped once it has been idle for an hour.
+
+use super::Telemetry;
+use super::frames::{HOUR_US, MINUTE_US};
+use super::history::Series;
+use efc_common::metrics::TABLE;
+use efc_common::usage::{LABELS, ReadTier, Usage, Workload};
+use efc_common::{Result, units};
+use efc_proto::usage::UsageSums;
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
+/// Appends one metric with its help text. Each sample is its labels and its value.
+fn write_metric(text: &mut String, name: &str, samples: impl IntoIterator<Item = (String, f64)>) {
+    // Writing to a String cannot fail.
+    for metric in TABLE.iter().filter(|m| m.name == name) {
+        let kind = format!("{:?}", metric.series).to_lowercase();
+        let _ = writeln!(text, "# HELP {name} {}\n# TYPE {name} {kind}", metric.help);
+    }
+    for (labels, value) in samples.into_iter().filter(|(_, value)| *value > 0.0) {
+        let _ = writeln!(text, "{name}{{{labels}}} {value}");
+    }
+}
+
+fn label(name: &str, value: &str) -> String {
+    format!("{name}=\"{}\"", value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n"))
+}
+
+fn labelled(sums: &UsageSums) -> Vec<(String, Usage)> {
+    let labels =
+        |w: Workload<&str>| Vec::from_iter(LABELS.iter().zip(w.labels()).map(|(name, value)| label(name, value)));
+    sums.rows().map(|(workload, usage)| (labels(workload).join(","), usage)).collect()
+}
+
+impl Telemetry {
+    /// Appends the series of the dashboard. Only the leader has those of workloads. It blocks.
+    pub(crate) fn export(&self, text: &mut String) -> Result<()> {
+        write_metric(text, "efc_master_history_bytes", [(String::new(), self.history.bytes() as f64)]);
+        if !self.node.view().leads {
+            return Ok(());
+        }
+        let (rows, now) = (labelled(&self.exported.lock()), units::now_us());
+        let by_tier = |value: fn(&Usage, ReadTier) -> f64| {
+            rows.iter().flat_map(move |(labels, usage)| {
+                ReadTier::ALL.map(|t| (format!("{labels},tier=\"{}\"", t.name()), value(usage, t)))
+            })
+        };
+        write_metric(text, "efc_workload_bytes_total", by_tier(|u, t| u[t].bytes as f64));
+        write_metric(text, "efc_workload_requests_total", by_tier(|u, t| u[t].requests as f64));
+        write_metric(text, "efc_workload_wait_seconds_total", by_tier(|u, t| u[t].wait_us as f64 / 1e6));
+        write_metric(text, "efc_workload_errors_total", rows.iter().map(|(l, u)| (l.clone(), u.errors as f64)));
+        write_metric(text, "efc_workload_failovers_total", rows.iter().map(|(l, u)| (l.clone(), u.failovers as f64)));
+        let lately = labelled(&self.history.sums(Series::Workloads, &(now - MINUTE_US..now), &|_| true)?.0);
+        write_metric(
+            text,
+            "efc_workload_stall_seconds_max",
+            lately.into_iter().map(|(l, u)| (l, u.stall_us as f64 / 1e6)),
+        );
+        let total = self.exported.lock().total();
+        write_metric(text, "efc_preloaded_bytes_total", [(String::new(), total.preloaded_bytes as f64)]);
+        write_metric(text, "efc_preloaded_requests_total", [(String::new(), total.preloaded_requests as f64)]);
+        let mut alerts = BTreeMap::new();
+        self.alerts()?.iter().for_each(|alert| *alerts.entry(label("cause", &alert.cause)).or_default() += 1.0);
+        write_metric(text, "efc_master_alerts", alerts);
+        Ok(())
+    }
+
+    pub(super) fn forget_idle_workloads(&self, now: u64) -> Result<()> {
+        let (active, _) = self.history.sums(Series::Workloads, &(now - HOUR_US..now), &|_| true)?;
+        let mut exported = self.exported.lock();
+        *exported = exported.rows().filter(|(workload, _)| active.contains(*workload)).collect();
+        Ok(())
+    }
+}

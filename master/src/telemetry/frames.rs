@@ -1,0 +1,221 @@
+//! Usage over time. A frame holds the counters of all workloads for one span of time.
+//!
+//! The leader writes a frame every ten seconds, and adds finished ones up into coarser levels. The
+//! weight of a frame is the number of ten-second frames in it. A query reads the few frames that
+//! cover its period, so 30 days cost about as much as one.
+
+use super::history::{History, Series};
+use efc_common::Result;
+use efc_common::usage::{Usage, Workload};
+use efc_proto::telemetry::UsageTable;
+use efc_proto::usage::UsageSums;
+use std::collections::{BTreeMap, HashSet};
+use std::ops::Range;
+
+pub(crate) const SECOND_US: u64 = 1_000_000;
+pub(crate) const MINUTE_US: u64 = 60 * SECOND_US;
+pub(crate) const HOUR_US: u64 = 60 * MINUTE_US;
+pub(crate) const DAY_US: u64 = 24 * HOUR_US;
+
+/// One resolution of the history.
+#[derive(Debug, Clone, Copy)]
+pub struct Level {
+    /// The time that one frame covers, in microseconds.
+    pub span_us: u64,
+    /// How long its frames are kept, in microseconds.
+    pub keep_us: u64,
+}
+
+impl Level {
+    /// The start of the frame that contains `time`.
+    pub fn start_of(&self, time: u64) -> u64 {
+        time - time % self.span_us
+    }
+}
+
+/// All resolutions, finest first.
+pub const LEVELS: [Level; 5] = [
+    Level { span_us: 10 * SECOND_US, keep_us: HOUR_US },
+    Level { span_us: MINUTE_US, keep_us: DAY_US },
+    Level { span_us: 10 * MINUTE_US, keep_us: 30 * DAY_US },
+    Level { span_us: HOUR_US, keep_us: 30 * DAY_US },
+    Level { span_us: DAY_US, keep_us: 30 * DAY_US },
+];
+
+/// [`Series::Workloads`] or [`Series::Datasets`].
+pub(crate) type Detail = fn(usize) -> Series;
+/// Chooses the rows of a query.
+pub(crate) type RowFilter<'a> = &'a dyn Fn(&Workload<&str>) -> bool;
+
+/// One step of a chart.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Point {
+    pub(crate) usage: Usage,
+    /// The time in which `usage` was counted. It is 0 where no master was leading.
+    pub(crate) seconds: u64,
+}
+
+impl History {
+    /// Stores the frame of a level that begins at `start` (Unix microseconds).
+    ///
+    /// # Errors
+    /// Those of the database.
+    pub fn put_frame(&self, level: usize, start: u64, sums: UsageSums) -> Result<()> {
+        let weight = LEVELS[level].span_us / LEVELS[0].span_us;
+        let by_dataset = sums.rows().map(|(w, usage)| (Workload { dataset: w.dataset, ..Workload::default() }, usage));
+        self.put(Series::Datasets(level), start, weight, &UsageSums::from_iter(by_dataset).into_table())?;
+        self.put(Series::Workloads(level), start, weight, &sums.into_table())
+    }
+
+    fn frame(&self, series: Series, start: u64) -> Result<UsageTable> {
+        UsageTable::parse(&self.record(series, start)?.unwrap_or_default().value)
+    }
+
+    /// Writes each coarse frame that has ended and weighs less than the finer frames within it.
+    pub(crate) fn roll_up(&self, now: u64) -> Result<()> {
+        for detail in [Series::Workloads as Detail, Series::Datasets] {
+            for (level, coarse) in LEVELS.iter().enumerate().skip(1) {
+                let finer = Vec::from_iter(self.weights(detail(level - 1), 0..coarse.start_of(now)));
+                let written = self.weights(detail(level), 0..now);
+                for parts in finer.chunk_by(|a, b| coarse.start_of(a.0) == coarse.start_of(b.0)) {
+                    let (start, weight) = (coarse.start_of(parts[0].0), parts.iter().map(|(_, weight)| weight).sum());
+                    // A frame before the oldest one was evicted, and must not come back.
+                    if written.get(&start) < Some(&weight) && written.keys().next() <= Some(&start) {
+                        let frames = parts.iter().map(|(at, _)| (detail(level - 1), *at));
+                        self.put(detail(level), start, weight, &self.add_up(frames, &|_| true)?.into_table())?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn add_up(&self, frames: impl Iterator<Item = (Series, u64)>, filter: RowFilter<'_>) -> Result<UsageSums> {
+        let mut sums = UsageSums::default();
+        for (series, start) in frames {
+            self.frame(series, start)?.rows().filter(|(w, _)| filter(w)).for_each(|(w, usage)| sums.add(w, usage));
+        }
+        Ok(sums)
+    }
+
+    /// The level, start and weight of frames that cover `period` without overlap. A frame that is
+    /// above `coarsest` or reaches beyond the period is chosen only where the finer ones are gone.
+    fn cover(&self, detail: Detail, period: &Range<u64>, coarsest: usize) -> Vec<(usize, u64, u64)> {
+        let all: Vec<_> = (0..LEVELS.len()).map(|level| self.weights(detail(level), 0..u64::MAX)).collect();
+        let (mut chosen, mut taken) = (Vec::new(), HashSet::new());
+        for (level, this) in LEVELS.iter().enumerate().rev() {
+            for (&start, &weight) in all[level].range(this.start_of(period.start)..period.end) {
+                let end = start + this.span_us;
+                let is_covered = (level + 1..LEVELS.len()).any(|l| taken.contains(&(l, LEVELS[l].start_of(start))));
+                let fits = level <= coarsest && period.start <= start && end <= period.end;
+                let has_finer = |finer: &BTreeMap<u64, u64>| {
+                    let reaches_back = start < period.start && finer.range(..=period.start).next().is_some();
+                    reaches_back || finer.range(start..end).map(|(_, weight)| weight).sum::<u64>() >= weight
+                };
+                if !is_covered && (fits || level == 0 || !has_finer(&all[level - 1])) {
+                    taken.insert((level, start));
+                    chosen.push((level, start, weight));
+                }
+            }
+        }
+        chosen
+    }
+
+    /// The sums over a period, and the period that they really cover. It is longer where only
+    /// coarse frames are left.
+    pub(crate) fn sums(
+        &self,
+        detail: Detail,
+        period: &Range<u64>,
+        filter: RowFilter<'_>,
+    ) -> Result<(UsageSums, Range<u64>)> {
+        let mut frames = self.cover(detail, period, LEVELS.len());
+        // If there are too many workloads to keep apart, the latest ones matter most.
+        frames.sort_unstable_by_key(|(_, start, _)| std::cmp::Reverse(*start));
+        let widen = |all: Range<u64>, &(level, start, _): &(usize, u64, u64)| {
+            all.start.min(start)..all.end.max(start + LEVELS[level].span_us)
+        };
+        let sums = self.add_up(frames.iter().map(|(level, start, _)| (detail(*level), *start)), filter)?;
+        Ok((sums, frames.iter().fold(period.clone(), widen)))
+    }
+
+    /// A point for each span of `level` within a period, by time.
+    pub(crate) fn timeline(
+        &self,
+        detail: Detail,
+        period: &Range<u64>,
+        level: usize,
+        filter: RowFilter<'_>,
+    ) -> Result<BTreeMap<u64, Point>> {
+        let step = LEVELS[level];
+        let times = (step.start_of(period.start)..period.end).step_by(step.span_us as usize);
+        let mut points: BTreeMap<u64, Point> = times.map(|at| (at, Point::default())).collect();
+        for (level, start, weight) in self.cover(detail, period, level) {
+            let mut total = Usage::default();
+            self.frame(detail(level), start)?.rows().filter(|(w, _)| filter(w)).for_each(|(_, usage)| total += usage);
+            // A coarse frame gives its average rate to each point within it.
+            for (_, point) in points.range_mut(step.start_of(start)..start + LEVELS[level].span_us) {
+                point.usage += total;
+                point.seconds += weight * LEVELS[0].span_us / SECOND_US;
+            }
+        }
+        Ok(points)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use efc_proto::telemetry::HistoryCursor;
+
+    const TICK: u64 = LEVELS[0].span_us;
+    /// Two hours around midnight, so that every level gets a frame.
+    const RUN: Range<u64> = 100 * DAY_US - HOUR_US - 7 * TICK..100 * DAY_US + HOUR_US + 17 * TICK;
+    const PODS: u64 = 20;
+
+    /// A history in which each pod had one error in each tick.
+    fn recorded(dir: &std::path::Path, budget: u64) -> Result<History> {
+        let (mut history, mut one) = (History::open(dir, 1)?, Usage::default());
+        (history.budget, one.errors) = (budget, 1);
+        let pods: Vec<String> = (0..PODS).map(|i| format!("pod-{i}")).collect();
+        for start in RUN.step_by(TICK as usize) {
+            let rows = pods.iter().map(|pod| (Workload { dataset: "d", pod, ..Workload::default() }, one));
+            history.put_frame(0, start, rows.collect())?;
+            history.roll_up(start + TICK)?;
+            history.trim(start + TICK)?;
+        }
+        Ok(history)
+    }
+
+    fn assert_exact(history: &History) -> Result<()> {
+        for minutes in [1, 5, 37, 60, 100, 2000] {
+            let period = RUN.end - minutes * MINUTE_US..RUN.end;
+            let (sums, covered) = history.sums(Series::Workloads, &period, &|w| w.pod == "pod-3")?;
+            assert_eq!(sums.total().errors, (RUN.end - covered.start.max(RUN.start)) / TICK, "{minutes} minutes");
+        }
+        let points = history.timeline(Series::Datasets, &(RUN.end - HOUR_US..RUN.end), 0, &|_| true)?;
+        assert_eq!(points.values().filter(|p| (p.usage.errors, p.seconds) == (PODS, 10)).count(), 360);
+        Ok(())
+    }
+
+    #[test]
+    fn a_full_history_gives_up_detail_and_loses_no_count() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let history = recorded(dir.path(), 100_000)?;
+        assert!(history.bytes() <= 100_000 && history.weights(Series::Workloads(0), RUN).len() < 100);
+        assert_exact(&history)
+    }
+
+    #[test]
+    fn a_restarted_master_and_an_empty_one_have_the_same_history() -> Result<()> {
+        let (dir, other) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        drop(recorded(dir.path(), u64::MAX)?);
+        let (history, copy) = (History::open(dir.path(), 1)?, History::open(other.path(), 2)?);
+        let changes = history.changes(HistoryCursor::default())?;
+        changes.records.iter().rev().try_for_each(|record| copy.merge(record))?;
+        assert_eq!(history.changes(changes.next.unwrap_or_default())?.records, []);
+        let hour = RUN.end - HOUR_US..RUN.end;
+        assert_eq!(copy.sums(Series::Workloads, &hour, &|_| true)?.1, hour);
+        assert_exact(&copy)
+    }
+}

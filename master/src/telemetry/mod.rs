@@ -1,0 +1,210 @@
+//! The numbers behind the dashboard (decision 0018).
+//!
+//! The leader takes `reports` in and gives `orders`. Every ten seconds it closes one of the
+//! `frames`, which go into the `history` together with events and jobs. All masters copy each
+//! other's history. Nothing here is on the path of a lease or a read, and no failure here stops a
+//! master.
+
+mod alerts;
+mod changes;
+mod export;
+pub(crate) mod frames;
+pub(crate) mod history;
+mod orders;
+pub(crate) mod reports;
+
+pub use alerts::{Alert, Severity};
+pub use frames::{LEVELS, Level};
+pub use history::History;
+
+use crate::raft::Node;
+use efc_client::master::MasterClient;
+use efc_common::Result;
+use efc_common::events::{self, EventKind};
+use efc_common::task::TaskGroup;
+use efc_common::units::now_us;
+use efc_proto::control::{MasterNode, StatusReply};
+use efc_proto::telemetry::{Event, HistoryCursor};
+use efc_proto::usage::UsageSums;
+use frames::SECOND_US;
+use futures::future::join_all;
+use history::Series;
+use orders::Orders;
+use parking_lot::Mutex;
+use reports::LatestReports;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::task::{block_in_place, spawn_blocking};
+use tokio::time::sleep;
+
+const COPY_EVERY: Duration = Duration::from_secs(1);
+const COPY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Events beyond this number within a second are dropped, unless they are changes.
+const EVENTS_QUEUED_MAX: usize = 256;
+const EVENT_BYTES_MAX: usize = 1024;
+
+/// The dashboard's state in one master.
+pub(crate) struct Telemetry {
+    pub(crate) node: Arc<Node>,
+    pub(crate) masters: MasterClient,
+    pub(crate) history: History,
+    pub(crate) latest: Mutex<LatestReports>,
+    /// What each of the other masters last said. It is `None` for one that did not answer.
+    pub(crate) other_masters: Mutex<BTreeMap<u64, Option<StatusReply>>>,
+    orders: Mutex<Orders>,
+    /// The sums for `/metrics`.
+    exported: Mutex<UsageSums>,
+    queued_events: Mutex<Vec<(Series, Event)>>,
+    last_time: Mutex<u64>,
+    updating_job: Mutex<()>,
+    tasks: TaskGroup,
+}
+
+impl Telemetry {
+    /// Loads the history, and starts the tasks that keep it.
+    pub(crate) fn start(node: Arc<Node>, tasks: &TaskGroup) -> Result<Arc<Telemetry>> {
+        let telemetry = Arc::new(Telemetry {
+            masters: MasterClient::new(vec![node.advertise().into()], node.trust())?,
+            history: History::load(node.local_table())?,
+            node,
+            latest: Mutex::default(),
+            other_masters: Mutex::default(),
+            orders: Mutex::default(),
+            exported: Mutex::default(),
+            queued_events: Mutex::default(),
+            last_time: Mutex::default(),
+            updating_job: Mutex::default(),
+            tasks: tasks.clone(),
+        });
+        tasks.spawn(telemetry.clone().keep_time());
+        tasks.spawn(telemetry.clone().copy_histories());
+        tasks.spawn(telemetry.clone().watch_ring());
+        Ok(telemetry)
+    }
+
+    /// The current time, but never the same one twice. Events and jobs use it as their key.
+    fn unique_time(&self) -> u64 {
+        let mut last = self.last_time.lock();
+        *last = now_us().max(*last + 1);
+        *last
+    }
+
+    fn queue(&self, kind: EventKind, author: &str, text: &str, link: &str) {
+        let (at_us, text) = (self.unique_time(), text[..text.floor_char_boundary(EVENT_BYTES_MAX)].into());
+        let event = Event { at_us, kind: kind.name().into(), text, author: author.into(), link: link.into() };
+        let mut queue = self.queued_events.lock();
+        if kind == EventKind::Change {
+            queue.push((Series::Changes, event));
+        } else if queue.len() < EVENTS_QUEUED_MAX {
+            queue.push((Series::Events, event));
+        }
+    }
+
+    /// Records an event. `link` is the page that shows more.
+    pub(crate) fn event(&self, kind: EventKind, text: &str, link: &str) {
+        self.queue(kind, "", text, link);
+    }
+
+    /// Records what `author` has changed.
+    pub(crate) fn change(&self, author: &str, text: &str, link: &str) {
+        self.queue(EventKind::Change, author, text, link);
+    }
+
+    /// Writes the queued events to the history. It blocks.
+    pub(crate) fn store_events(&self) -> Result<()> {
+        events::take().into_iter().for_each(|(kind, text)| self.event(kind, &text, "/nodes"));
+        let queued = std::mem::take(&mut *self.queued_events.lock());
+        queued.iter().try_for_each(|(series, event)| self.history.put(*series, event.at_us, 0, event))
+    }
+
+    async fn keep_time(self: Arc<Self>) {
+        let (mut open_since, mut failing) = (LEVELS[0].start_of(now_us()), false);
+        loop {
+            sleep(Duration::from_micros(SECOND_US - now_us() % SECOND_US)).await;
+            let (this, tick) = (self.clone(), LEVELS[0].start_of(now_us()));
+            let has_ended = std::mem::replace(&mut open_since, tick) != tick;
+            let work =
+                move || this.store_events().and_then(|()| if has_ended { this.close_frame(tick) } else { Ok(()) });
+            match spawn_blocking(work).await {
+                Ok(Err(e)) if !std::mem::replace(&mut failing, true) => {
+                    tracing::warn!(error = %e, "the dashboard's history cannot be written")
+                }
+                Ok(Ok(())) if has_ended => failing = false,
+                _ => {}
+            }
+        }
+    }
+
+    fn close_frame(&self, now: u64) -> Result<()> {
+        let (start, leads) = (now - LEVELS[0].span_us, self.node.view().leads);
+        // A leader whose clock was ahead may have written this frame. Then ours stays open.
+        if self.history.weights(Series::Datasets(0), start..now).is_empty() {
+            let frame = std::mem::take(&mut self.latest.lock().open_frame);
+            frame.rows().for_each(|(workload, usage)| self.exported.lock().add(workload, usage));
+            if leads || !frame.is_empty() {
+                self.history.put_frame(0, start, frame)?;
+            }
+        }
+        self.latest.lock().forget_old();
+        self.orders.lock().forget_closed();
+        self.history.roll_up(now)?;
+        self.history.trim(now)?;
+        if now == LEVELS[2].start_of(now) { self.forget_idle_workloads(now) } else { Ok(()) }
+    }
+
+    async fn copy_histories(self: Arc<Self>) {
+        let mut cursors: BTreeMap<u64, HistoryCursor> = BTreeMap::new();
+        loop {
+            let view = self.node.view();
+            let others = view.masters.iter().filter(|master| master.node != view.node);
+            let copied =
+                join_all(others.map(|m| self.copy_from(m, cursors.get(&m.node).copied().unwrap_or_default()))).await;
+            cursors = copied.iter().map(|(node, cursor, _)| (*node, *cursor)).collect();
+            *self.other_masters.lock() = copied.into_iter().map(|(node, _, status)| (node, status)).collect();
+            sleep(COPY_EVERY).await;
+        }
+    }
+
+    /// Copies what is new at another master. Returns its number, the next cursor and its status.
+    async fn copy_from(
+        &self,
+        master: &MasterNode,
+        mut cursor: HistoryCursor,
+    ) -> (u64, HistoryCursor, Option<StatusReply>) {
+        let client = self.masters.with_deadline(COPY_TIMEOUT);
+        let status = client.status_of(&master.addr).await.ok().filter(|status| status.node == master.node);
+        if status.is_none() {
+            client.disconnect(&master.addr);
+        }
+        while status.is_some()
+            && let Ok(changes) = client.history_at(&master.addr, cursor).await
+            && !changes.records.is_empty()
+            && block_in_place(|| changes.records.iter().all(|record| self.history.merge(record).is_ok()))
+        {
+            cursor = changes.next.unwrap_or_default();
+        }
+        (master.node, cursor, status)
+    }
+
+    /// Notes when workers leave the ring. Every master does, so that a new leader knows it too.
+    async fn watch_ring(self: Arc<Self>) {
+        // The log that is replayed at the start is no news.
+        let _ = self.node.wait(|view| view.leader.is_some() && view.applied >= view.last_log).await;
+        let (mut epochs, mut before) = (self.node.epochs(), BTreeMap::new());
+        loop {
+            let ring: BTreeMap<String, u64> = self
+                .node
+                .read(|s| s.workers().filter(|w| w.in_ring()).map(|w| (w.id.0.clone(), w.capacity_bytes)).collect());
+            {
+                let departed = &mut self.latest.lock().departed;
+                departed.extend(before.into_iter().map(|(id, capacity)| (id, (capacity, Instant::now()))));
+                departed.retain(|id, _| !ring.contains_key(id));
+            }
+            before = ring;
+            if epochs.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}

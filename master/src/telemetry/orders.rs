@@ -1,0 +1,158 @@
+//! Orders from the dashboard to mounts and workers, and the jobs that some of them start.
+//!
+//! Mounts listen on no port, so each one keeps a poll open at the leader. An order is never queued:
+//! it goes into an open poll or fails, so it cannot be carried out long after it was given.
+
+use super::Telemetry;
+use super::frames::SECOND_US;
+use super::history::Series;
+use super::reports::{address, worker_address};
+use efc_client::master::ORDER_POLL;
+use efc_common::units::now_us;
+use efc_common::{Error, Kind, Result};
+use efc_proto::telemetry::job::State;
+use efc_proto::telemetry::order::Action;
+use efc_proto::telemetry::{Job, Order, OrderResult, Reporter};
+use efc_trust::Peer;
+use prost::Message;
+use rand::seq::IteratorRandom;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::task::block_in_place;
+use tokio::time::{sleep, timeout};
+
+/// A connection without a certificate is cut after ten seconds, and the page has to be out by then.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(7);
+/// A job whose runner has been silent for this long is shown as failed.
+const JOB_SILENCE_US: u64 = 30 * SECOND_US;
+const JOB_BYTES_MAX: usize = 16 << 10;
+
+#[derive(Default)]
+pub(super) struct Orders {
+    polls: HashMap<String, oneshot::Sender<Order>>,
+    results: HashMap<u64, oneshot::Sender<OrderResult>>,
+}
+
+impl Orders {
+    pub(super) fn forget_closed(&mut self) {
+        self.polls.retain(|_, poll| !poll.is_closed());
+        self.results.retain(|_, result| !result.is_closed());
+    }
+}
+
+impl Telemetry {
+    /// Waits for the next order for a reporter. Returns an empty one if none comes.
+    pub(crate) async fn next_order(&self, peer: &Peer, reporter: &Reporter) -> Result<Order> {
+        let (poll, order) = oneshot::channel();
+        self.orders.lock().polls.insert(address(peer, reporter)?, poll);
+        // Thousands of polls are open, and a watch would wake them all for each log entry.
+        let deposed = async {
+            while self.node.view().leads {
+                sleep(Duration::from_secs(2)).await;
+            }
+        };
+        tokio::select! {
+            Ok(order) = order => Ok(order),
+            () = sleep(ORDER_POLL) => Ok(Order::default()),
+            () = deposed => Err(self.node.not_leader()),
+        }
+    }
+
+    /// Hands the result of an order to the page that waits for it.
+    pub(crate) fn finish_order(&self, result: OrderResult) {
+        if let Some(page) = self.orders.lock().results.remove(&result.id) {
+            // The visitor may have left.
+            let _ = page.send(result);
+        }
+    }
+
+    /// Has the mount with this id carry out an order, and returns its answer.
+    pub(crate) async fn order(&self, mount: &str, action: Action, argument: &str) -> Result<String> {
+        self.send(mount, Order { action: action.into(), argument: argument.into(), ..Order::default() }).await
+    }
+
+    async fn send(&self, to: &str, mut order: Order) -> Result<String> {
+        // The id is random, so only the receiver can answer.
+        order.id = rand::random_range(1..=u64::MAX);
+        let (page, result) = oneshot::channel();
+        self.orders.lock().results.insert(order.id, page);
+        let deliver = || self.orders.lock().polls.remove(to).is_some_and(|poll| poll.send(order.clone()).is_ok());
+        let answered = async {
+            while !deliver() {
+                sleep(Duration::from_millis(20)).await;
+            }
+            result.await
+        };
+        match timeout(ORDER_TIMEOUT, answered).await {
+            Ok(Ok(result)) if result.failed => Err(Error::new(Kind::Invalid, result.text)),
+            Ok(Ok(result)) => Ok(result.text),
+            _ => Err(Error::new(Kind::Timeout, "the process did not answer in time; run the command on its node")),
+        }
+    }
+
+    /// Starts a job. A mount of the dataset is sure to have its credentials, so workers come second.
+    pub(crate) async fn start_job(&self, job: Job) -> Result<()> {
+        self.node.lead()?;
+        let mounts = self.mounts().into_iter().filter(|m| !m.is_tenant && m.has_all_of(&job.dataset));
+        let workers =
+            self.node.read(|s| Vec::from_iter(s.workers().filter(|w| w.in_ring()).map(|w| worker_address(&w.id.0))));
+        let is_polling = |address: &String| self.orders.lock().polls.get(address).is_some_and(|poll| !poll.is_closed());
+        let mount = mounts.filter(|m| !m.is_silent()).map(|m| m.id.clone()).max_by_key(is_polling);
+        let runner = mount.or_else(|| workers.into_iter().choose(&mut rand::rng()));
+        let runner = runner
+            .ok_or_else(|| Error::new(Kind::Unavailable, "the cluster has no worker; start one with `efc worker`"))?;
+        let mut job = self.update_job(job)?;
+        if let Err(e) = self
+            .send(&runner, Order { action: Action::RunJob.into(), job: Some(job.clone()), ..Order::default() })
+            .await
+        {
+            job.set_state(State::Failed);
+            job.progress.get_or_insert_default().errors.push(e.to_string());
+            return self.update_job(job).and(Err(e));
+        }
+        Ok(())
+    }
+
+    /// Starts a job that no visitor waits for. A failure shows in the job itself.
+    pub(crate) fn start_job_later(self: &Arc<Self>, job: Job) {
+        let telemetry = self.clone();
+        self.tasks.spawn(async move { drop(telemetry.start_job(job).await) });
+    }
+
+    /// Creates a job if its id is 0, and otherwise stores its state and progress. A job that has
+    /// ended stays as it is. Returns the stored job.
+    pub(crate) fn update_job(&self, mut update: Job) -> Result<Job> {
+        update.progress.iter_mut().for_each(|progress| progress.errors.truncate(1));
+        if update.encoded_len() > JOB_BYTES_MAX {
+            return Err(Error::new(Kind::Invalid, "the description of the job is too long"));
+        }
+        block_in_place(|| {
+            let series = if update.files_max > 0 { Series::Surveys } else { Series::Jobs };
+            let _alone = self.updating_job.lock();
+            let missing = || Error::new(Kind::NotFound, format!("there is no job {}", update.id));
+            let mut job = match update.id {
+                0 => Job { id: self.unique_time(), state: State::Running.into(), ..update.clone() },
+                id => self.history.get(series, id)?.ok_or_else(missing)?,
+            };
+            if job.state() == State::Running {
+                let updated_us = now_us().max(job.updated_us.saturating_add(1));
+                job = Job { state: update.state, progress: update.progress.or(job.progress), updated_us, ..job };
+                self.history.put(series, job.id, job.updated_us, &job)?;
+            }
+            Ok(job)
+        })
+    }
+
+    /// All jobs, newest first. It blocks.
+    pub(crate) fn jobs(&self) -> Result<Vec<Job>> {
+        let mut jobs: Vec<Job> = self.history.newest_first([Series::Jobs, Series::Surveys])?;
+        for job in jobs.iter_mut().filter(|j| j.state() == State::Running && j.updated_us < now_us() - JOB_SILENCE_US) {
+            job.set_state(State::Failed);
+            job.progress.get_or_insert_default().errors =
+                vec!["Its process has stopped reporting. Start it again.".into()];
+        }
+        Ok(jobs)
+    }
+}

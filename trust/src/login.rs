@@ -1,0 +1,90 @@
+//! Logins to the dashboard. A browser has no certificate of the cluster, so it shows a ticket.
+//!
+//! A ticket is a certificate and an expiry time, signed with the certificate's key. Every master
+//! can check it without shared state. It does not contain the key, so a stolen ticket opens the
+//! pages until it expires and nothing else.
+
+use crate::authority::Certificate;
+use crate::files::Trust;
+use crate::role::Peer;
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use efc_common::{Error, Kind, Result};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use std::time::Duration;
+
+/// How long a login lasts, unless its certificate expires earlier.
+pub const TICKET_LIFE: Duration = Duration::from_secs(12 * 3600);
+/// Every ticket starts with this. No message of a TLS handshake does, so signatures cannot be
+/// carried from one use to the other.
+const PREFIX: &str = "efclogin1";
+
+impl Certificate {
+    /// Signs a ticket that is valid for `life`.
+    ///
+    /// # Errors
+    /// [`Kind::Invalid`] if the certificate or its key is damaged.
+    pub fn ticket(&self, life: Duration) -> Result<String> {
+        let sign = || {
+            let provider = crate::ring_provider();
+            let certificate = CertificateDer::from_pem_slice(self.certificate.as_bytes()).ok()?;
+            let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes()).ok()?;
+            let schemes = provider.signature_verification_algorithms.supported_schemes();
+            let signer = provider.key_provider.load_private_key(key).ok()?.choose_scheme(&schemes)?;
+            let expires = UnixTime::now().as_secs() + life.as_secs();
+            let claim = format!("{PREFIX}.{expires}.{}", BASE64.encode(certificate));
+            Some(format!("{claim}.{}", BASE64.encode(signer.sign(claim.as_bytes()).ok()?)))
+        };
+        sign().ok_or_else(|| Error::new(Kind::Invalid, "the certificate or its key is damaged"))
+    }
+}
+
+impl Trust {
+    /// The holder of a ticket.
+    ///
+    /// # Errors
+    /// [`Kind::PermissionDenied`] if the ticket is malformed, forged, expired or of another
+    /// authority.
+    pub fn check_ticket(&self, ticket: &str) -> Result<Peer> {
+        let verify = || {
+            let (claim, signature) = ticket.rsplit_once('.')?;
+            let [PREFIX, expires, certificate] = claim.split('.').collect::<Vec<_>>()[..] else { return None };
+            let (certificate, now) = (CertificateDer::from(BASE64.decode(certificate).ok()?), UnixTime::now());
+            self.configs()?.verifier.verify_client_cert(&certificate, &[], now).ok()?;
+            let (holder, signature) =
+                (webpki::EndEntityCert::try_from(&certificate).ok()?, BASE64.decode(signature).ok()?);
+            let algorithms = crate::ring_provider().signature_verification_algorithms.all;
+            let is_signed =
+                algorithms.iter().any(|a| holder.verify_signature(*a, claim.as_bytes(), &signature).is_ok());
+            (is_signed && now.as_secs() < expires.parse().ok()?).then_some(certificate)
+        };
+        let refused = || Error::new(Kind::PermissionDenied, "the token has expired, or is not one of this cluster");
+        Peer::of_certificates(None, Some(&[verify().ok_or_else(refused)?]))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Role;
+    use crate::authority::{Authority, Subject};
+
+    #[test]
+    fn only_a_fresh_ticket_of_the_key_holder_is_accepted() -> Result<()> {
+        let (ours, other, dir) = (Authority::new()?, Authority::new()?, tempfile::tempdir()?);
+        ours.issue(&Subject::new(Role::Master, "m"), TICKET_LIFE)?.write(dir.path())?;
+        let trust = Trust::load(dir.path())?;
+        let subject = Subject::new(Role::Admin, "ada");
+        let (ada, stranger) = (ours.issue(&subject, TICKET_LIFE)?, other.issue(&subject, TICKET_LIFE)?);
+        assert_eq!(trust.check_ticket(&ada.ticket(TICKET_LIFE)?)?.to_string(), "admin ada");
+
+        let expired = ada.ticket(Duration::ZERO)?;
+        let extended = expired.replacen('.', ".9", 1);
+        let forged = Certificate { key: stranger.key.clone(), ..ada }.ticket(TICKET_LIFE)?;
+        for bad in [expired, extended, forged, stranger.ticket(TICKET_LIFE)?, String::new()] {
+            assert!(trust.check_ticket(&bad).is_err_and(|e| e.is(Kind::PermissionDenied)), "{bad}");
+        }
+        Ok(())
+    }
+}
