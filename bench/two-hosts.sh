@@ -8,10 +8,10 @@
 #
 # With `replaced` in place of `tls`, the authority and all certificates are replaced again and again.
 # The cluster is in a network namespace, joined to this one by a pair of virtual interfaces.
-# EFC: the program (default: efc beside efc-bench).
+# EFC names the program. efc-bench sets it.
 set -euo pipefail
 mode=$1 data=$2 mountpoint=$3 dir=$4
-efc=${EFC:-$(dirname "$(readlink -f /proc/$PPID/exe)")/efc}
+efc=${EFC:-efc}
 name=efcb$$
 
 cleanup() {

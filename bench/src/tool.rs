@@ -156,7 +156,7 @@ fn command(tool: &Tool, place: &Place, mountpoint: &Path) -> Result<Command> {
                 text = text.replace(name, &value);
             }
             let mut c = Command::new("sh");
-            c.arg("-c").arg(text);
+            c.arg("-c").arg(text).env("EFC", program("efc")?);
             c
         }
     };

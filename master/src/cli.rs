@@ -184,6 +184,7 @@ async fn serve(args: MasterArgs) -> Result<()> {
 /// [`Kind::Invalid`] for arguments that do not fit together, else what keeps the master from
 /// serving.
 pub fn run(mut args: MasterArgs) -> Result<()> {
+    efc_common::alloc::tune(Some(4 << 20), 8 << 20);
     // openraft logs many lines about what we log in one; it speaks only if the filter names it.
     if !args.log.log_level.contains("openraft") {
         args.log.log_level.push_str(",openraft=off");

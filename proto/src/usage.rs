@@ -10,6 +10,20 @@ use prost::Message;
 
 const ROW_WIDTH: usize = LABELS.len() + Usage::WIDTH;
 
+/// Chooses rows by their labels.
+#[derive(Debug, Clone, Copy)]
+pub struct RowFilter<'a> {
+    /// The value that each of [`LABELS`] must have. An empty one matches all.
+    pub exact: [&'a str; LABELS.len()],
+    /// Some label must contain this, or `NAMESPACE/POD` must begin with it.
+    pub text: &'a str,
+}
+
+impl RowFilter<'_> {
+    /// Matches every row.
+    pub const ALL: Self = RowFilter { exact: [""; LABELS.len()], text: "" };
+}
+
 impl UsageTable {
     /// Decodes a table.
     ///
@@ -21,18 +35,28 @@ impl UsageTable {
 
     /// Its rows. Malformed ones are skipped.
     pub fn rows(&self) -> impl Iterator<Item = (Workload<&str>, Usage)> {
-        self.cells.chunks_exact((self.width as usize).max(LABELS.len())).filter_map(|row| self.row(row))
+        self.matching(RowFilter::ALL)
     }
 
-    fn row(&self, cells: &[u64]) -> Option<(Workload<&str>, Usage)> {
-        let (mut labels, mut usage) = ([""; LABELS.len()], Usage::default());
-        for (label, index) in labels.iter_mut().zip(cells) {
-            *label = self.strings.get(usize::try_from(*index).ok()?)?;
-        }
-        for (counter, value) in usage.counters().into_iter().zip(&cells[LABELS.len()..]) {
-            *counter = *value;
-        }
-        Some((Workload::from_labels(labels), usage))
+    /// The rows that match a filter.
+    pub fn matching(&self, filter: RowFilter<'_>) -> impl Iterator<Item = (Workload<&str>, Usage)> {
+        // There are far fewer strings than labels, so each string is searched only once.
+        let has_text: Vec<bool> = self.strings.iter().map(|string| string.contains(filter.text)).collect();
+        let pod = filter.text.split_once('/');
+        self.cells.chunks_exact((self.width as usize).max(LABELS.len())).filter_map(move |row| {
+            let (indexes, values) = row.split_at(LABELS.len());
+            let mut labels = [""; LABELS.len()];
+            for ((label, index), wanted) in labels.iter_mut().zip(indexes).zip(filter.exact) {
+                *label =
+                    self.strings.get(usize::try_from(*index).ok()?).filter(|s| wanted.is_empty() || *s == wanted)?;
+            }
+            let w = Workload::from_labels(labels);
+            let is_match = indexes.iter().any(|index| has_text[*index as usize])
+                || pod.is_some_and(|(namespace, pod)| w.namespace == namespace && w.pod.starts_with(pod));
+            let mut usage = is_match.then(Usage::default)?;
+            usage.counters().into_iter().zip(values).for_each(|(counter, value)| *counter = *value);
+            Some((w, usage))
+        })
     }
 }
 
@@ -148,6 +172,16 @@ mod tests {
         }
         assert_eq!(sums.total().errors, 20_000);
         assert_eq!(sums.rows().count(), UsageSums::ROWS_MAX + UsageSums::DATASETS_MAX + 1);
+    }
+
+    #[test]
+    fn a_filter_matches_text_pods_and_whole_labels() {
+        let row = |(namespace, pod)| (Workload { namespace, pod, ..Workload::default() }, Usage::default());
+        let table = UsageSums::from_iter([("a", "job-1"), ("a", "job-12"), ("b", "job-2")].map(row)).into_table();
+        let count = |text| table.matching(RowFilter { text, ..RowFilter::ALL }).count();
+        assert_eq!(["", "2", "b/job", "b/job-1"].map(count), [3, 2, 1, 0]);
+        let exact = LABELS.map(|name| if name == "pod" { "job-1" } else { "" });
+        assert_eq!(table.matching(RowFilter { exact, text: "job" }).count(), 1);
     }
 
     proptest! {

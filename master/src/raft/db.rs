@@ -6,7 +6,8 @@
 use crate::state::{decode, encode};
 use efc_common::{Error, Kind, Result};
 use rocksdb::{
-    ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, LogLevel, Options, WriteBatch, WriteOptions,
+    BlockBasedOptions, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, LogLevel, Options, WriteBatch,
+    WriteOptions,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -65,6 +66,12 @@ impl Db {
             let mut o = Options::default();
             o.set_write_buffer_size(WRITE_BUFFER_BYTES);
             o.set_compression_type(DBCompressionType::None);
+            if *name == LOCAL_FAMILY {
+                // A block cache would hold 32 MiB of history that the page cache has anyway.
+                let mut table = BlockBasedOptions::default();
+                table.disable_cache();
+                o.set_block_based_table_factory(&table);
+            }
             ColumnFamilyDescriptor::new(*name, o)
         };
         let db = DB::open_cf_descriptors(&options, path, FAMILIES.iter().map(family)).map_err(|e| {

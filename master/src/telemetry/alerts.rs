@@ -8,6 +8,7 @@ use super::reports::LiveMount;
 use efc_common::Result;
 use efc_common::units::now_us;
 use efc_proto::telemetry::Diagnosis;
+use efc_proto::usage::RowFilter;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -60,7 +61,7 @@ impl Telemetry {
     pub(crate) fn alerts(&self) -> Result<Vec<Alert>> {
         let mut alerts = [self.master_alerts(), self.worker_alerts(), self.mount_alerts()].concat();
         let now = now_us();
-        let errors = self.history.sums(Series::Datasets, &(now - 5 * MINUTE_US..now), &|_| true)?.0.total().errors;
+        let errors = self.history.sums(Series::Datasets, &(now - 5 * MINUTE_US..now), RowFilter::ALL)?.0.total().errors;
         if errors > 0 {
             let text = format!("Applications got errors: {errors} in the last 5 minutes.");
             alerts.push(alert(

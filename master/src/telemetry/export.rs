@@ -9,7 +9,7 @@ use super::history::Series;
 use efc_common::metrics::TABLE;
 use efc_common::usage::{LABELS, ReadTier, Usage, Workload};
 use efc_common::{Result, units};
-use efc_proto::usage::UsageSums;
+use efc_proto::usage::{RowFilter, UsageSums};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
@@ -53,7 +53,7 @@ impl Telemetry {
         write_metric(text, "efc_workload_wait_seconds_total", by_tier(|u, t| u[t].wait_us as f64 / 1e6));
         write_metric(text, "efc_workload_errors_total", rows.iter().map(|(l, u)| (l.clone(), u.errors as f64)));
         write_metric(text, "efc_workload_failovers_total", rows.iter().map(|(l, u)| (l.clone(), u.failovers as f64)));
-        let lately = labelled(&self.history.sums(Series::Workloads, &(now - MINUTE_US..now), &|_| true)?.0);
+        let lately = labelled(&self.history.sums(Series::Workloads, &(now - MINUTE_US..now), RowFilter::ALL)?.0);
         write_metric(
             text,
             "efc_workload_stall_seconds_max",
@@ -69,7 +69,7 @@ impl Telemetry {
     }
 
     pub(super) fn forget_idle_workloads(&self, now: u64) -> Result<()> {
-        let (active, _) = self.history.sums(Series::Workloads, &(now - HOUR_US..now), &|_| true)?;
+        let (active, _) = self.history.sums(Series::Workloads, &(now - HOUR_US..now), RowFilter::ALL)?;
         let mut exported = self.exported.lock();
         *exported = exported.rows().filter(|(workload, _)| active.contains(*workload)).collect();
         Ok(())

@@ -8,7 +8,7 @@ use super::history::{History, Series};
 use efc_common::Result;
 use efc_common::usage::{Usage, Workload};
 use efc_proto::telemetry::UsageTable;
-use efc_proto::usage::UsageSums;
+use efc_proto::usage::{RowFilter, UsageSums};
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 
@@ -44,8 +44,6 @@ pub const LEVELS: [Level; 5] = [
 
 /// [`Series::Workloads`] or [`Series::Datasets`].
 pub(crate) type Detail = fn(usize) -> Series;
-/// Chooses the rows of a query.
-pub(crate) type RowFilter<'a> = &'a dyn Fn(&Workload<&str>) -> bool;
 
 /// One step of a chart.
 #[derive(Debug, Clone, Copy, Default)]
@@ -82,7 +80,7 @@ impl History {
                     // A frame before the oldest one was evicted, and must not come back.
                     if written.get(&start) < Some(&weight) && written.keys().next() <= Some(&start) {
                         let frames = parts.iter().map(|(at, _)| (detail(level - 1), *at));
-                        self.put(detail(level), start, weight, &self.add_up(frames, &|_| true)?.into_table())?;
+                        self.put(detail(level), start, weight, &self.add_up(frames, RowFilter::ALL)?.into_table())?;
                     }
                 }
             }
@@ -93,7 +91,7 @@ impl History {
     fn add_up(&self, frames: impl Iterator<Item = (Series, u64)>, filter: RowFilter<'_>) -> Result<UsageSums> {
         let mut sums = UsageSums::default();
         for (series, start) in frames {
-            self.frame(series, start)?.rows().filter(|(w, _)| filter(w)).for_each(|(w, usage)| sums.add(w, usage));
+            self.frame(series, start)?.matching(filter).for_each(|(w, usage)| sums.add(w, usage));
         }
         Ok(sums)
     }
@@ -152,7 +150,7 @@ impl History {
         let mut points: BTreeMap<u64, Point> = times.map(|at| (at, Point::default())).collect();
         for (level, start, weight) in self.cover(detail, period, level) {
             let mut total = Usage::default();
-            self.frame(detail(level), start)?.rows().filter(|(w, _)| filter(w)).for_each(|(_, usage)| total += usage);
+            self.frame(detail(level), start)?.matching(filter).for_each(|(_, usage)| total += usage);
             // A coarse frame gives its average rate to each point within it.
             for (_, point) in points.range_mut(step.start_of(start)..start + LEVELS[level].span_us) {
                 point.usage += total;
@@ -190,10 +188,17 @@ mod tests {
     fn assert_exact(history: &History) -> Result<()> {
         for minutes in [1, 5, 37, 60, 100, 2000] {
             let period = RUN.end - minutes * MINUTE_US..RUN.end;
-            let (sums, covered) = history.sums(Series::Workloads, &period, &|w| w.pod == "pod-3")?;
+            let (sums, covered) = history.sums(
+                Series::Workloads,
+                &period,
+                RowFilter {
+                    exact: Workload { pod: "pod-3", ..Workload::default() }.labels().map(|label| *label),
+                    text: "",
+                },
+            )?;
             assert_eq!(sums.total().errors, (RUN.end - covered.start.max(RUN.start)) / TICK, "{minutes} minutes");
         }
-        let points = history.timeline(Series::Datasets, &(RUN.end - HOUR_US..RUN.end), 0, &|_| true)?;
+        let points = history.timeline(Series::Datasets, &(RUN.end - HOUR_US..RUN.end), 0, RowFilter::ALL)?;
         assert_eq!(points.values().filter(|p| (p.usage.errors, p.seconds) == (PODS, 10)).count(), 360);
         Ok(())
     }
@@ -215,7 +220,7 @@ mod tests {
         changes.records.iter().rev().try_for_each(|record| copy.merge(record))?;
         assert_eq!(history.changes(changes.next.unwrap_or_default())?.records, []);
         let hour = RUN.end - HOUR_US..RUN.end;
-        assert_eq!(copy.sums(Series::Workloads, &hour, &|_| true)?.1, hour);
+        assert_eq!(copy.sums(Series::Workloads, &hour, RowFilter::ALL)?.1, hour);
         assert_exact(&copy)
     }
 }

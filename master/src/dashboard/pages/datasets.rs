@@ -17,6 +17,7 @@ use efc_common::usage::Usage;
 use efc_common::{Error, Kind, Result};
 use efc_proto::telemetry::Job;
 use efc_proto::telemetry::job::State;
+use efc_proto::usage::RowFilter;
 use maud::{Markup, html};
 use std::collections::BTreeMap;
 
@@ -65,7 +66,8 @@ fn rows<'a>(telemetry: &Telemetry, visit: &Visit, jobs: &'a [Job]) -> Result<Vec
             row.mountpoint.clone_from(&mount.reporter.mountpoint);
         }
     }
-    for (workload, usage) in telemetry.history.sums(Series::Datasets, &visit.period()?.times, &|_| true)?.0.rows() {
+    for (workload, usage) in telemetry.history.sums(Series::Datasets, &visit.period()?.times, RowFilter::ALL)?.0.rows()
+    {
         rows.entry(workload.dataset.into()).and_modify(|row| row.usage = usage);
     }
     for job in jobs {

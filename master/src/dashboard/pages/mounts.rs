@@ -7,9 +7,9 @@ use crate::telemetry::history::Series;
 use crate::telemetry::reports::LiveMount;
 use crate::telemetry::{Severity, Telemetry};
 use efc_common::units::show_micros;
-use efc_common::usage::Workload;
 use efc_common::{Error, Kind, Result};
 use efc_proto::telemetry::order::Action;
+use efc_proto::usage::RowFilter;
 use maud::{Markup, html};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -99,8 +99,7 @@ fn table(telemetry: &Telemetry, visit: &Visit, mounts: &[Arc<LiveMount>]) -> Res
     let period = visit.period()?;
     let mut stalls: HashMap<(&str, &str), u64> =
         mounts.iter().map(|m| ((&*m.reporter.node, &*m.reporter.mountpoint), 0)).collect();
-    let is_shown = |w: &Workload<&str>| stalls.contains_key(&(w.node, w.mountpoint));
-    let (sums, _) = telemetry.history.sums(Series::Workloads, &period.times, &is_shown)?;
+    let (sums, _) = telemetry.history.sums(Series::Workloads, &period.times, RowFilter::ALL)?;
     for (w, usage) in sums.rows() {
         stalls.entry((w.node, w.mountpoint)).and_modify(|stall| *stall = usage.stall_us.max(*stall));
     }

@@ -9,6 +9,7 @@ use crate::telemetry::{Alert, Severity, Telemetry};
 use efc_common::Result;
 use efc_common::units::{show_bytes, show_micros};
 use efc_common::usage::{ReadTier, Usage};
+use efc_proto::usage::RowFilter;
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
@@ -57,8 +58,8 @@ fn capacities(telemetry: &Telemetry) -> Vec<(u64, u64)> {
 
 pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result<Rendered> {
     let (telemetry, prices, period) = (&dashboard.telemetry, dashboard.prices, visit.period()?);
-    let usage = telemetry.history.sums(Series::Datasets, &period.times, &|_| true)?.0.total();
-    let points = telemetry.history.timeline(Series::Datasets, &period.times, period.level, &|_| true)?;
+    let usage = telemetry.history.sums(Series::Datasets, &period.times, RowFilter::ALL)?.0.total();
+    let points = telemetry.history.timeline(Series::Datasets, &period.times, period.level, RowFilter::ALL)?;
     let (alerts, workers, (bytes, requests)) = (telemetry.alerts()?, capacities(telemetry), usage.saved());
     let overview = Overview {
         health: health(&usage, &alerts),

@@ -9,6 +9,7 @@ use crate::telemetry::history::Series;
 use efc_common::units::{show_bytes, show_micros};
 use efc_common::usage::{LABELS, ReadTier, Usage, Workload};
 use efc_common::{Error, Kind, Result};
+use efc_proto::usage::RowFilter;
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -49,16 +50,8 @@ pub struct WorkloadRow {
     pub usage: Usage,
 }
 
-/// Each label that the query names must be equal, and some label must contain the field `q`.
-fn filter(visit: &Visit) -> impl Fn(&Workload<&str>) -> bool {
-    let (exact, text) = (LABELS.map(|name| visit.field(name)), visit.field("q"));
-    let pod = text.split_once('/');
-    move |w| {
-        let has_text = text.is_empty()
-            || w.labels().iter().any(|label| label.contains(text))
-            || pod.is_some_and(|(namespace, pod)| w.namespace == namespace && w.pod.starts_with(pod));
-        has_text && exact.iter().zip(w.labels()).all(|(wanted, label)| wanted.is_empty() || wanted == label)
-    }
+fn filter(visit: &Visit) -> RowFilter<'_> {
+    RowFilter { exact: LABELS.map(|name| visit.field(name)), text: visit.field("q") }
 }
 
 /// The column to sort by, and whether the smallest value comes first.
@@ -75,7 +68,7 @@ fn order(visit: &Visit) -> Result<(Column, bool)> {
 
 pub(super) fn select(telemetry: &Telemetry, visit: &Visit, period: &Period) -> Result<Workloads> {
     let ((_, _, key), ascending) = order(visit)?;
-    let (sums, covered_us) = telemetry.history.sums(Series::Workloads, &period.times, &filter(visit))?;
+    let (sums, covered_us) = telemetry.history.sums(Series::Workloads, &period.times, filter(visit))?;
     // What workers preload belongs to no workload.
     let mut rows = Vec::from_iter(sums.rows().filter(|(w, usage)| !w.dataset.is_empty() || usage.fetched_bytes() > 0));
     rows.sort_by_cached_key(|(workload, usage)| (if ascending { key(usage) } else { !key(usage) }, *workload));
@@ -91,7 +84,7 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
     }
     let chosen = Vec::from_iter(LABELS.into_iter().chain(["q"]).filter(|name| !visit.field(name).is_empty()));
     let detail = if chosen.iter().all(|name| *name == "dataset") { Series::Datasets } else { Series::Workloads };
-    let points = telemetry.history.timeline(detail, &period.times, period.level, &filter(visit))?;
+    let points = telemetry.history.timeline(detail, &period.times, period.level, filter(visit))?;
     let ((sort, ..), ascending) = order(visit)?;
     Ok(Rendered::Html(html! {
         (ui::heading("Workloads", 5, ui::period_picker(visit, &period)))
