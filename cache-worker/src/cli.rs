@@ -80,7 +80,7 @@ pub struct WorkerArgs {
     #[arg(long, default_value = "")]
     zone: String,
     /// Range requests to origins at once
-    #[arg(long, default_value_t = 64)]
+    #[arg(long, default_value_t = 128)]
     fetch_concurrency: usize,
     /// Memory for bytes on their way from origins and disks to clients
     #[arg(long, value_name = "SIZE", default_value = "256MiB")]

@@ -7,8 +7,9 @@
 //! - Whoever sends what is not a frame, or a frame that is not a request, is cut off and counted. Nothing is allocated on its word.
 //! - The end of a connection ends its requests, never the fetches they began.
 
+use crate::flight::FileVersion;
 use crate::server::Server;
-use crate::service::Wanted;
+use crate::service::{Wanted, file_version};
 use crate::socket::{Outgoing, Part, WriteHalf};
 use crate::source::{Source, checked_spec};
 use crate::store::InsertOptions;
@@ -322,6 +323,7 @@ impl Conn {
                 to.message(data::Attached { source_id }).await
             }
             Message::Read(read) => service.fill(to, self.wanted(&read, 0)?).await,
+            Message::ReadMany(m) if !m.prefetch.is_empty() => self.prefetch(to, m.prefetch).await,
             Message::ReadMany(m) => self.answer_many(to, m.items, deadline).await,
             Message::List(l) => service.list(to, self.slot(l.slot, &l.dir)?.0, l).await,
             Message::Manage(m) => {
@@ -372,6 +374,19 @@ impl Conn {
             })
             .await;
         Ok(())
+    }
+
+    async fn prefetch(&self, to: &Replier, files: Vec<data::Read>) -> Result<()> {
+        if files.len() > ITEMS_MAX {
+            return Err(Error::new(Kind::Invalid, "a batch has 1 to 128 files").with("files", files.len()));
+        }
+        let fetches = files.into_iter().map(|read| async move {
+            let (source, keep) = self.slot(read.slot, &read.locator)?;
+            let file = FileVersion { keep, ..file_version(source, &read.locator, &read.version, read.size)? };
+            self.server.service().prefetch(file).await
+        });
+        futures::future::join_all(fetches).await.into_iter().collect::<Result<()>>()?;
+        to.message(data::Data { last: true, ..Default::default() }).await
     }
 
     fn wanted(&self, read: &data::Read, item: u32) -> Result<Wanted> {

@@ -14,6 +14,7 @@ mod flight;
 mod http;
 mod listing;
 mod membership;
+mod prefetch;
 mod server;
 mod service;
 mod socket;
@@ -39,6 +40,7 @@ use efc_trust::Trust;
 use fetch::Fetcher;
 use listing::Listings;
 use membership::Membership;
+use prefetch::Prefetches;
 use server::{Server, UnixDoor, bind_tcp, bind_unix};
 use service::Service;
 use source::Sources;
@@ -102,7 +104,7 @@ impl WorkerConfig {
             http: None,
             zone: String::new(),
             store,
-            fetch_concurrency: 64,
+            fetch_concurrency: 128,
             inflight_bytes: 256 << 20,
             listing_bytes: 128 << 20,
             fetch_deadline: Duration::from_secs(90),
@@ -174,7 +176,8 @@ impl Worker {
         let fetcher = Fetcher::new(store.clone(), budget.clone(), config.fetch_concurrency, deadline, tasks.clone());
         let listings = Listings::new(config.listing_bytes, deadline, tasks.clone());
         let sources = Sources::new(connect, config.allow_local_sources);
-        let service = Service::new(store.clone(), fetcher, sources, listings, budget);
+        let service =
+            Service::new(store.clone(), fetcher, sources, listings, budget, Prefetches::new(config.fetch_concurrency));
         let masters = config.masters.clone();
         let master = (!masters.is_empty()).then(|| MasterClient::new(masters, &config.trust)).transpose()?;
         let (id, limits, datasets) = (config.id.clone(), config.limits.clone(), Datasets::new(master.clone()));
@@ -330,6 +333,7 @@ async fn refresh_gauges(server: Arc<Server>) {
         counter!("efc_budget_waits_total", "budget" => "inflight").absolute(service.budget.waits());
         gauge!("efc_budget_used_bytes", "budget" => "listings").set(service.listings.bytes() as f64);
         gauge!("efc_budget_total_bytes", "budget" => "listings").set(service.listings.budget_bytes() as f64);
+        service.prefetches.expire();
         // Sets the tiers' gauges.
         service.cache_stats().await;
         tokio::time::sleep(GAUGES_EVERY).await;

@@ -8,6 +8,7 @@ use crate::conn::Replier;
 use crate::fetch::Fetcher;
 use crate::flight::{FileVersion, Filled, Piece};
 use crate::listing::Listings;
+use crate::prefetch::Prefetches;
 use crate::socket::Part;
 use crate::source::{Source, Sources};
 use crate::store::{InsertOptions, Segment, Store, Tier};
@@ -79,6 +80,7 @@ pub(crate) struct Service {
     pub(crate) listings: Arc<Listings>,
     pub(crate) budget: ByteBudget,
     pub(crate) served: Served,
+    pub(crate) prefetches: Prefetches,
     /// What was fetched ahead of any read since the last report.
     pub(crate) preloaded: Mutex<Usage>,
     tier_reads: Arc<Semaphore>,
@@ -159,6 +161,7 @@ impl Service {
         sources: Sources,
         listings: Arc<Listings>,
         budget: ByteBudget,
+        prefetches: Prefetches,
     ) -> Self {
         let tier_reads = Arc::new(Semaphore::new(TIER_READS_MAX));
         Service {
@@ -168,6 +171,7 @@ impl Service {
             listings,
             budget,
             served: Served::new(),
+            prefetches,
             preloaded: Mutex::default(),
             tier_reads,
         }
@@ -220,6 +224,8 @@ impl Service {
         if w.pieces.iter().any(Option::is_none) {
             return Err(Error::new(Kind::NotFound, "not in the cache"));
         }
+        let is_kept = !matches!(w.pieces[0], Some(Piece::Flying { started: true, .. }));
+        let is_first_use = self.prefetches.take(&w.file, is_kept);
         let mut at = w.first;
         while at < w.end() {
             let offset = segment_range(w.file.size, at).start + w.part_of(at).start as u64;
@@ -232,10 +238,23 @@ impl Service {
             let last = at == w.end();
             let (sums, places) = (std::mem::take(&mut run.sums), std::mem::take(&mut run.places));
             let (placed, bulk) = if places.is_empty() { (0, run.bytes) } else { (run.bytes as u32, 0) };
+            // A prefetch hides the wait, but it does not spare the origin these bytes.
+            let prefetched = is_first_use && std::mem::replace(&mut run.tier, data::Tier::Origin) != data::Tier::Origin;
             let tier = run.tier.into();
             let spent_us = u32::try_from(begun.elapsed().as_micros()).unwrap_or(u32::MAX);
-            let head =
-                data::Data { item: w.item, offset, sums, last, tier, filled: 0, places, placed, spent_us, refetched };
+            let head = data::Data {
+                item: w.item,
+                offset,
+                sums,
+                last,
+                tier,
+                filled: 0,
+                places,
+                placed,
+                spent_us,
+                refetched,
+                prefetched,
+            };
             self.served.add(run.tier, run.bytes);
             to.send(&head.into(), run.parts, bulk, run.holds).await?;
         }
@@ -358,6 +377,8 @@ impl Service {
     /// Brings a range into the cache; only its counts go back.
     pub(crate) async fn fill(&self, to: &Replier, mut w: Wanted) -> Result<()> {
         self.start(&mut w);
+        // After a warm-up, the first read is a hit like any other.
+        self.prefetches.take(&w.file, true);
         let (mut filled, mut tier) = (0u64, data::Tier::Memory);
         let mut before: Option<Arc<crate::flight::Flight>> = None;
         for piece in w.pieces.iter().flatten() {
@@ -512,7 +533,7 @@ fn wire_tier(tier: Tier) -> data::Tier {
     }
 }
 
-fn file_version(source: Arc<Source>, locator: &Bytes, version: &Bytes, size: u64) -> Result<FileVersion> {
+pub(crate) fn file_version(source: Arc<Source>, locator: &Bytes, version: &Bytes, size: u64) -> Result<FileVersion> {
     if locator.is_empty() || locator.len() > LOCATOR_BYTES_MAX || version.len() > VERSION_BYTES_MAX {
         return Err(Error::new(Kind::Invalid, "locator or version of an impossible length")
             .with("locator", locator.len())

@@ -13,6 +13,7 @@
 mod many;
 mod places;
 mod pool;
+mod prefetch;
 mod read;
 
 pub use many::{ManyStream, ReadItem};
@@ -141,6 +142,8 @@ pub struct Chunk {
     pub spent: Duration,
     /// The worker had fetched these bytes before, and has not kept them.
     pub refetched: bool,
+    /// They came from the origin, but before this read asked for them.
+    pub prefetched: bool,
 }
 
 /// A directory as a worker has it.

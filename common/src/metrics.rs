@@ -109,6 +109,12 @@ pub const TABLE: &[Metric] = &[
     ),
     m("efc_cache_corrupt_total", Series::Counter, "tier", "segments whose checksum did not match; dropped"),
     m("efc_cache_bypass_total", Series::Counter, "reason", "fetched segments that were served but not stored"),
+    m(
+        "efc_prefetch_bytes_total",
+        Series::Counter,
+        "outcome",
+        "bytes of small files that a worker prefetched: fetched, used, wasted (failed, evicted unread, or unread for 30 to 60 minutes)",
+    ),
     m("efc_flight_waiters_total", Series::Counter, "", "reads that joined a fetch already under way"),
     m(
         "efc_origin_requests_total",

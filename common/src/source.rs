@@ -244,6 +244,11 @@ pub const OPTIONS: &[SourceOption] = &[
         kinds: REMOTE,
         help: "connections to one server: NFS default 4, HTTP idle pool default 64",
     },
+    SourceOption {
+        name: "prefetch",
+        kinds: ANY,
+        help: "fetch the next small files of a directory ahead of its readers: auto (default), off, or at most SIZE ahead",
+    },
     SourceOption { name: "request_rate", kinds: ANY, help: "requests a second at most, per process (0 = no limit)" },
     SourceOption {
         name: "bandwidth",
@@ -370,6 +375,23 @@ impl SourceSpec {
     /// The value of an option.
     pub fn option(&self, name: &str) -> Option<&str> {
         self.options.get(name).map(String::as_str)
+    }
+
+    /// The unread bytes of a directory that may be prefetched.
+    ///
+    /// # Errors
+    /// [`Kind::Invalid`] for a malformed option `prefetch`.
+    pub fn prefetch_bytes(&self) -> Result<u64> {
+        match self.option("prefetch").unwrap_or("auto") {
+            "auto" => Ok(u64::MAX),
+            "off" => Ok(0),
+            size => crate::units::parse_bytes(size).map_err(|_| {
+                Error::new(
+                    Kind::Invalid,
+                    format!("option `prefetch`: `{size}` is not auto, off or a size such as 256MiB"),
+                )
+            }),
+        }
     }
 
     /// Takes the [`RATES`] over that `options` name.

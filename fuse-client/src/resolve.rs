@@ -46,7 +46,8 @@ pub fn parse_source(text: &str, options: &MountOptions) -> Result<SourceArg> {
     if name.is_empty() {
         return Err(Error::new(Kind::Invalid, format!("source `{text}` has no dataset; write dataset://name")));
     }
-    if let Some(option) = options.source.keys().find(|name| !source::RATES.contains(&name.as_str())) {
+    let is_up_to_the_mount = |name: &str| name == "prefetch" || source::RATES.contains(&name);
+    if let Some(option) = options.source.keys().find(|name| !is_up_to_the_mount(name)) {
         let text = format!("option `{option}` is the dataset's here: leave it out (efc dataset show {name})");
         return Err(Error::new(Kind::Invalid, text));
     }
@@ -218,7 +219,7 @@ fn of_dataset(dataset: Dataset, path: &str, options: &MountOptions) -> Result<Tr
         let mut spec: SourceSpec = serde_json::from_str(&mount.source_json).map_err(|e| {
             Error::new(Kind::Corrupt, format!("dataset `{name}` has a source that is not understood")).caused_by(e)
         })?;
-        spec.take_rates(&options.source);
+        spec.options.extend(options.source.clone());
         let mounted = Mounted { spec, keys: options.keys.clone(), cache, session: name.clone() };
         places.push(Place { path: mount.path, read_only: false, mounted });
     }

@@ -13,6 +13,7 @@ use crate::live::{Live, Reach, Shares};
 use crate::lock::LocksLeft;
 use crate::namespace::{Namespace, Nodes};
 use crate::options::MountOptions;
+use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
 use crate::read::{ReadConfig, Reader};
 use crate::resolve::Mounted;
@@ -208,6 +209,7 @@ impl Source {
                 source: data.clone(),
                 directories: Directories::new(data.clone(), tree.clone(), shares.listings, ttl),
                 reader: Reader::new(data.clone(), budget.clone(), tasks.clone(), read),
+                prefetcher: Prefetcher::start(cluster.peers.clone(), mounted.spec.prefetch_bytes()?, &tasks),
                 volumes,
                 tree,
                 ownership: options.ownership.clone(),

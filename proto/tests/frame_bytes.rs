@@ -18,7 +18,11 @@ fn frames() -> impl Strategy<Value = Vec<u8>> {
             let message: Message = match n % 3 {
                 0 => data::Data { offset: n, sums, last: true, ..Default::default() }.into(),
                 1 => data::Read { locator: bulk.clone().into(), size: n, ..Default::default() }.into(),
-                _ => data::ReadMany { items: vec![data::Read { offset: n, ..Default::default() }; 3] }.into(),
+                _ => data::ReadMany {
+                    prefetch: Vec::new(),
+                    items: vec![data::Read { offset: n, ..Default::default() }; 3],
+                }
+                .into(),
             };
             out.extend_from_slice(&encode_head(n, 7, &message, bulk.len()).expect("encode"));
             out.extend_from_slice(&bulk);

@@ -351,6 +351,13 @@ impl Store {
         }
     }
 
+    /// Whether the last tier of `key` could take `bytes` more and still have an eighth free. That
+    /// margin is for real reads, and for what memory has yet to copy to a disk.
+    pub fn has_room(&self, key: &SegmentKey, bytes: u64) -> bool {
+        let last = self.tiers.home(key).or(self.tiers.memory.as_ref());
+        last.map(|tier| tier.occupancy()).is_some_and(|(held, limit)| held + bytes <= limit - limit / 8)
+    }
+
     /// Is the key in some tier? Not counted as a request.
     pub fn contains(&self, key: &SegmentKey) -> bool {
         self.tiers.all().any(|s| s.peek(key).is_some())

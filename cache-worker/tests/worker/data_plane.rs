@@ -190,7 +190,11 @@ async fn a_batch_of_128_small_files_is_one_request_and_bad_items_fail_alone() {
     items.push(ask(&changed, 0..changed.size));
     for pass in 0..2 {
         let mut answers = c
-            .ask(data::ReadMany { items: items.clone() }.into(), Duration::from_secs(10), 64 << 20)
+            .ask(
+                data::ReadMany { prefetch: Vec::new(), items: items.clone() }.into(),
+                Duration::from_secs(10),
+                64 << 20,
+            )
             .await
             .expect("ask");
         let mut got = vec![Vec::new(); 126];

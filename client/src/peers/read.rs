@@ -230,7 +230,15 @@ fn check_run(d: &data::Data, end: u64, wide: &Range<u64>) -> Result<()> {
 
 fn chunk(d: &data::Data, bytes: Bytes) -> Chunk {
     let spent = Duration::from_micros(d.spent_us.into());
-    Chunk { offset: d.offset, bytes, tier: tier(d), local: false, spent, refetched: d.refetched }
+    Chunk {
+        offset: d.offset,
+        bytes,
+        tier: tier(d),
+        local: false,
+        spent,
+        refetched: d.refetched,
+        prefetched: d.prefetched,
+    }
 }
 
 fn tier(d: &data::Data) -> Tier {

@@ -107,6 +107,11 @@ impl Directories {
         believed.then_some(listing)
     }
 
+    /// The latest listing of a directory, however old it is.
+    pub fn latest(&self, dir: &Inode) -> Option<Arc<Listing>> {
+        self.cache.read().get(&dir.id).map(|(_, listing)| listing)
+    }
+
     /// Is the name one of EFC's own, which are not shown?
     fn is_own(&self, dir: &Inode, name: &[u8]) -> bool {
         dir.id == ROOT_ID && name.starts_with(OWN_PREFIX) && self.source.shared_listing()

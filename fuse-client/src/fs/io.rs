@@ -10,7 +10,7 @@ use crate::kernel::{Errno, Notification, OpenOut, open_flags};
 use crate::namespace::change::Update;
 use crate::namespace::{Belief, Inode};
 use crate::read::stream::Plan;
-use crate::telemetry::activity::ReadCall;
+use crate::telemetry::activity::{FetchTrace, ReadCall};
 use crate::write::is_draft;
 use bytes::Bytes;
 use efc_backend::tree::{Allocate, DynTree, OpenFile};
@@ -283,7 +283,7 @@ impl Shared {
             let (ready, plan) = self.try_read(call, inode, range.start..end);
             let outcome = match ready {
                 Some(pieces) => Ok(pieces),
-                None => self.parts.reader.read(call, inode, range.start..end, plan).await,
+                None => self.fetch(call, inode, range.start..end, plan).await,
             };
             match outcome {
                 Err(e) if e.is(Kind::Stale) => self.refresh(inode, belief).await?,
@@ -310,6 +310,23 @@ impl Shared {
     pub(super) fn try_read(&self, call: ReadCall, inode: &Inode, range: Range<u64>) -> (Option<Vec<Bytes>>, Plan) {
         let readahead = self.paced(inode).and_then(|volume| volume.readahead());
         self.parts.reader.try_read(call, inode, range, readahead)
+    }
+
+    /// [`crate::read::Reader::read`], which tells the prefetcher of each file that was not cached.
+    pub(super) async fn fetch(
+        &self,
+        call: ReadCall,
+        inode: &Inode,
+        range: Range<u64>,
+        plan: Plan,
+    ) -> Result<Vec<Bytes>> {
+        let is_start = range.start == 0;
+        let on_miss = |fetch: &FetchTrace| {
+            if is_start {
+                self.parts.prefetcher.missed(inode, fetch, |dir| self.parts.directories.latest(dir));
+            }
+        };
+        self.parts.reader.read(call, inode, range, plan, on_miss).await
     }
 
     /// Can the read be answered at once? Only from memory, and never while the node is being written.

@@ -33,6 +33,7 @@ use crate::lock::LocksLeft;
 use crate::namespace::listing::Listing;
 use crate::namespace::{Inode, Namespace, ROOT_ID, Seen};
 use crate::read::Reader;
+use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
 use crate::volumes::Volumes;
 use answer::{errno_of, log};
@@ -87,6 +88,8 @@ pub struct Parts {
     pub directories: Directories,
     /// Reads.
     pub reader: Reader,
+    /// Fetches small files before they are read.
+    pub prefetcher: Prefetcher,
     /// Directories with limits; `None`: the cluster is the mount's own, which has none.
     pub volumes: Option<Arc<Volumes>>,
     /// What changes names and files; `None`: a read-only mount.

@@ -458,7 +458,7 @@ impl EfcFs {
             return reply.slices(&pieces);
         }
         self.spawn(|s| async move {
-            match s.parts.reader.read(call, &inode, range, plan).await {
+            match s.fetch(call, &inode, range, plan).await {
                 Ok(pieces) => reply.slices(&pieces),
                 Err(e) => {
                     s.failed("read", call.thread, &inode, &e);

@@ -79,10 +79,20 @@ impl Listing {
 
     /// The entry of a name.
     pub fn find(&self, wanted: &[u8]) -> Option<Entry> {
+        self.place_of(wanted).map(|place| self.get(place))
+    }
+
+    /// The number of entries.
+    pub fn count(&self) -> usize {
+        self.entries.starts.len()
+    }
+
+    /// The place of a name in the order of names.
+    pub fn place_of(&self, wanted: &[u8]) -> Option<usize> {
         let Entries { head, tail, starts, .. } = &*self.entries;
         let wanted = wanted.strip_prefix(&head[..])?.strip_suffix(&tail[..])?;
         let order = |start: &u32| self.entries.rest(*start).0.iter().chain(tail).cmp(wanted.iter().chain(tail));
-        starts.binary_search_by(order).ok().map(|i| self.entries.get(i))
+        starts.binary_search_by(order).ok()
     }
 
     /// All names, in order.

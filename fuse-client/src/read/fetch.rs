@@ -89,7 +89,11 @@ impl<'a> Fetch<'a> {
             Tier::Disk => stages.disk_us += at_worker,
             Tier::Origin => {
                 stages.origin_us += at_worker;
-                self.missed(if chunk.refetched { Miss::Evicted } else { Miss::First });
+                self.missed(match chunk {
+                    Chunk { prefetched: true, .. } => Miss::Prefetched,
+                    Chunk { refetched: true, .. } => Miss::Evicted,
+                    _ => Miss::First,
+                });
                 return self.deliver(ReadTier::Origin, chunk.bytes);
             }
         }
@@ -99,7 +103,7 @@ impl<'a> Fetch<'a> {
     fn missed(&mut self, reason: Miss) {
         self.trace.tier = ReadTier::Origin;
         self.trace.miss.get_or_insert_with(|| match reason {
-            Miss::Evicted => reason,
+            Miss::Evicted | Miss::Prefetched => reason,
             _ => self.source.peers().unreachable_owner(self.trace.key).map_or(reason, Miss::OwnerDown),
         });
     }

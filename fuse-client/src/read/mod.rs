@@ -6,6 +6,7 @@
 mod capacity;
 mod fetch;
 pub mod parts;
+pub mod prefetch;
 pub mod source;
 pub mod stream;
 
@@ -116,12 +117,19 @@ impl Reader {
         (Some(pieces), plan)
     }
 
-    /// The bytes at `range` (inside the file).
+    /// The bytes at `range` (inside the file). It calls `on_miss` if they came from the origin.
     ///
     /// # Errors
     /// [`Kind::Stale`] when the file is no longer this version, [`Kind::Timeout`] after the read deadline, else what workers and
     /// origin said.
-    pub async fn read(&self, call: ReadCall, inode: &Inode, range: Range<u64>, plan: Plan) -> Result<Vec<Bytes>> {
+    pub async fn read(
+        &self,
+        call: ReadCall,
+        inode: &Inode,
+        range: Range<u64>,
+        plan: Plan,
+        on_miss: impl FnOnce(&FetchTrace),
+    ) -> Result<Vec<Bytes>> {
         let file = self.source.file(inode);
         let mut read = Gathered { thread: call.thread, pieces: Vec::with_capacity(1), slowest: None };
         let work = async {
@@ -147,6 +155,9 @@ impl Reader {
                 (ReadTier::Origin, Some(Miss::Failed(e.kind())), call.begun.elapsed());
             trace.stages.retries_us = trace.latency.as_micros() as u64;
             self.source.activity.fetched(read.slowest.insert(trace).clone());
+        }
+        if let Some(fetch) = read.slowest.as_ref().filter(|fetch| outcome.is_ok() && fetch.miss.is_some()) {
+            on_miss(fetch);
         }
         self.source.activity.waited(call, inode, range, read.slowest);
         outcome.map(|()| read.pieces)

@@ -40,6 +40,8 @@ pub struct ReadCall {
 pub enum Miss {
     /// The worker had never fetched them.
     First,
+    /// A prefetch had brought them in time, so the read did not wait for the origin.
+    Prefetched,
     /// The worker had fetched them before and has not kept them.
     Evicted,
     /// The worker that owns them does not answer, or has left the ring.

@@ -59,6 +59,7 @@ impl FormerRing {
 pub(super) fn describe(miss: Miss) -> String {
     match miss {
         Miss::First => "first read".into(),
+        Miss::Prefetched => "first read, prefetched".into(),
         Miss::Evicted => "cached before, but not kept".into(),
         Miss::OwnerDown(worker) => format!("worker {worker} is down"),
         Miss::Failed(kind) => format!("failed ({})", kind.name()),
@@ -73,7 +74,8 @@ pub(super) fn diagnose(
     stalled_for: Duration,
     ring: &FormerRing,
 ) -> Option<Diagnosis> {
-    let misses: Vec<(&FetchTrace, Miss)> = fetches.iter().filter_map(|f| Some((f, ring.reason(f)?))).collect();
+    let misses: Vec<(&FetchTrace, Miss)> =
+        fetches.iter().filter_map(|f| Some((f, ring.reason(f).filter(|miss| *miss != Miss::Prefetched)?))).collect();
     let all_time: Duration = fetches.iter().map(|f| f.latency).sum();
     let miss_time: Duration = misses.iter().map(|(f, _)| f.latency).sum();
     let misses_matter =

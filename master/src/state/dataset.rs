@@ -90,6 +90,7 @@ fn check_source(json: &str) -> Result<()> {
                 .into(),
         ));
     }
+    spec.prefetch_bytes()?;
     // The parts must be what parsing the URL would give: one spelling of one source.
     let again = SourceSpec::parse(&spec.url(), spec.options.clone(), spec.secret.clone())?;
     match again == spec {

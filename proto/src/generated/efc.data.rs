@@ -80,6 +80,9 @@ pub struct Read {
 pub struct ReadMany {
     #[prost(message, repeated, tag = "1")]
     pub items: ::prost::alloc::vec::Vec<Read>,
+    /// In place of items: whole small files that will probably be read soon. One empty Data frame answers when all are cached.
+    #[prost(message, repeated, tag = "2")]
+    pub prefetch: ::prost::alloc::vec::Vec<Read>,
 }
 /// One run of bytes. The frame's bulk holds them, or (by_place) they are where `places` say.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -112,6 +115,9 @@ pub struct Data {
     /// the worker had fetched these bytes before, and has not kept them
     #[prost(bool, tag = "10")]
     pub refetched: bool,
+    /// they came from the origin, but before this read asked for them
+    #[prost(bool, tag = "11")]
+    pub prefetched: bool,
 }
 /// A whole segment in the worker's shared memory, believed as long as its slot's seal is this one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -15,6 +15,12 @@ impl Slab {
         s.limit.saturating_sub(self.reserve + self.slot_bytes(s.free.charged(None) + INDEX_SLACK_SLOTS))
     }
 
+    /// The bytes that it holds, and the most that it can hold without evicting.
+    pub(in super::super) fn occupancy(&self) -> (u64, u64) {
+        let s = self.state.lock();
+        (s.resident, self.resident_limit(&s))
+    }
+
     /// Gives the tier another quota, in bytes. What is too much goes at once, but for what is pinned, or guarded and too much for limbo; that goes when it can.
     pub(in super::super) fn resize(&self, quota: u64) {
         let mut out = Vec::new();

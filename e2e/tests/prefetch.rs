@@ -1,0 +1,93 @@
+//! Prefetch across small files: it fetches each file once, and never at the cost of others.
+
+use anyhow::{Result, ensure};
+use efc_e2e::{Cluster, Mount, WorkerSpec, within};
+use efc_testkit::data::make_flat;
+use efc_testkit::{S3Ro, scratch};
+use std::time::Duration;
+use tempfile::TempDir;
+
+const FILES: u64 = 600;
+const BYTES: u64 = 20_000;
+
+struct FarStore {
+    cluster: Cluster,
+    s3: S3Ro,
+    dir: TempDir,
+}
+
+impl FarStore {
+    /// A bucket that takes 10 ms to answer, behind two workers of `memory` each.
+    fn start(memory: &str) -> Result<FarStore> {
+        let dir = scratch("prefetch")?;
+        make_flat(&dir.path().join("data"), FILES, BYTES)?;
+        let worker = WorkerSpec { memory: memory.into(), ..WorkerSpec::default() };
+        let s3 = S3Ro::start(dir.path(), Duration::from_millis(10))?;
+        Ok(FarStore { cluster: Cluster::start(1, &[worker.clone(), worker])?, s3, dir })
+    }
+
+    /// Reads and checks the files in this order through a new mount. Returns its origin bytes.
+    fn read(&self, source: &str, option: &str, order: impl Iterator<Item = u64>) -> Result<u64> {
+        let endpoint = format!("endpoint={}", self.s3.endpoint());
+        let options: [&str; 3] =
+            [&self.cluster.option(), if source.starts_with("s3") { &endpoint } else { "ro" }, option];
+        let mount = Mount::start(source, &options, &self.s3.target().env())?;
+        let (ours, theirs) = (mount.path.clone(), self.dir.path().join("data"));
+        let names = Vec::from_iter(order.map(|i| format!("{i:05}.dat")));
+        within(Duration::from_secs(120), move || {
+            names.iter().try_for_each(|name| efc_e2e::tree::same_bytes(&theirs.join(name), &ours.join(name)))
+        })?;
+        let bytes = mount.stats()?["tiers"]["origin"]["bytes"].as_u64().unwrap_or(0);
+        mount.finish(&[]).map(|()| bytes)
+    }
+
+    fn files(&self, outcome: &str) -> Result<u64> {
+        Ok(self.cluster.metric("efc_prefetch_bytes_total", outcome)? as u64 / BYTES)
+    }
+}
+
+fn shuffled() -> impl Iterator<Item = u64> {
+    (0..FILES).map(|i| i * 371 % FILES)
+}
+
+#[test]
+fn an_epoch_is_prefetched_with_one_request_for_each_file() -> Result<()> {
+    for (option, order) in
+        [("ro", Vec::from_iter(0..FILES)), ("ro", shuffled().collect()), ("consistency=strict", shuffled().collect())]
+    {
+        let store = FarStore::start("64MiB")?;
+        let from_origin = store.read("s3://data", option, order.into_iter())?;
+        assert_eq!(from_origin, FILES * BYTES, "a prefetched file is not a cache hit");
+        assert_eq!(store.s3.stats().bytes, FILES * BYTES);
+        assert_eq!(store.cluster.metric("efc_origin_requests_total", "get")? as u64, FILES);
+        let fetched = store.files("fetched")?;
+        ensure!(fetched > FILES / 2 && store.files("used")? == fetched, "{option}: {fetched} files were prefetched");
+        store.cluster.check_logs(&[])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_sample_a_rate_limit_and_the_option_prevent_it() -> Result<()> {
+    let store = FarStore::start("64MiB")?;
+    let endpoint = format!("endpoint={}", store.s3.endpoint());
+    store.cluster.efc(&["dataset", "create", "d", "s3://data", "-O", &endpoint, "-O", "prefetch=off"])?;
+    store.read("s3://data", "ro", shuffled().take(FILES as usize / 100))?;
+    store.read("s3://data", "prefetch=off", 0..40)?;
+    store.read("s3://data", "request_rate=1000", 100..140)?;
+    store.read("dataset://d", "ro", 200..240)?;
+    assert_eq!(store.files("fetched")?, 0);
+    store.read("dataset://d", "prefetch=100KB", 300..340)?;
+    let (fetched, used) = (store.files("fetched")?, store.files("used")?);
+    ensure!(used > 0 && fetched <= used + 5, "{fetched} files were prefetched and {used} read");
+    Ok(())
+}
+
+#[test]
+fn it_evicts_nothing() -> Result<()> {
+    let store = FarStore::start("4MiB")?;
+    store.read("s3://data", "ro", shuffled().take(40))?;
+    ensure!(store.files("fetched")? > 40);
+    assert_eq!(store.cluster.metric("efc_cache_evictions_total", "")?, 0.0);
+    Ok(())
+}
