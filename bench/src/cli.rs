@@ -3,6 +3,7 @@
 use crate::data::{Data, Plan};
 use crate::run::{Measured, Settings, Test, load, place, run};
 use crate::tool::{Kind, Tool, clean_up};
+use crate::training::{Samples, Shape, checkpoint};
 use crate::{dashboard, juicefs, names, proc, report, tmpfs, writes};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, Subcommand};
@@ -37,6 +38,47 @@ enum Mode {
     Names(Names),
     /// Time of each page of the dashboard and memory of its master, with 30 days of history.
     Dashboard(Dashboard),
+    /// MLPerf-shaped workloads: how busy a mount keeps emulated accelerators.
+    Training(Training),
+}
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Model {
+    /// 5,000 files of 323 KB, in batches of 24 that take 47.6 ms; 8 readers.
+    Retinanet,
+    /// 56 files of 147 ± 68 MB, in batches of 7 that take 323 ms; 4 readers.
+    Unet3d,
+    /// 8 shards of 128 MiB are written, synced and read back.
+    Checkpoint,
+}
+
+#[derive(Debug, clap::Args, serde::Serialize)]
+struct Training {
+    /// What is read or written.
+    shape: Model,
+    /// Another number of files.
+    #[arg(long)]
+    files: Option<usize>,
+    /// The numbers of accelerators to try. They share the readers.
+    #[arg(long, value_delimiter = ',', default_value = "1,2,4")]
+    accelerators: Vec<usize>,
+    /// Directory of data, caches and mountpoints, on tmpfs.
+    #[arg(long, default_value = "/dev/shm/efc-bench")]
+    dir: PathBuf,
+    /// Milliseconds that the S3 server waits before each answer.
+    #[arg(long, default_value_t = 20)]
+    latency_ms: u64,
+    /// Compare with s3fs, 'name=mount command' or 'name=-o EFC_OPTIONS'. May be repeated.
+    #[arg(long = "peer", value_name = "PEER")]
+    peers: Vec<String>,
+    /// Mount option for EFC; may be repeated.
+    #[arg(long = "efc-option", value_name = "NAME=VALUE")]
+    efc_options: Vec<String>,
+    /// Write the result as JSON to this file.
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip)]
+    json: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -125,7 +167,8 @@ struct Common {
 struct Compare {
     #[command(flatten)]
     common: Common,
-    /// Compare with: s3fs, juicefs, or 'name=mount command' with {endpoint} {bucket} {mountpoint} {cachedir} {datadir}. May be repeated.
+    /// Compare with s3fs, juicefs, 'name=-o EFC_OPTIONS', or 'name=mount command' with {endpoint}
+    /// {bucket} {mountpoint} {cachedir} {datadir}. May be repeated.
     #[arg(long = "peer", value_name = "PEER")]
     peers: Vec<String>,
     /// A tenth of the data, random phases of 3 s.
@@ -171,6 +214,7 @@ pub fn main() -> ExitCode {
         Some(Mode::Writes(args)) => measure_writes(args),
         Some(Mode::Names(args)) => measure_names(args),
         Some(Mode::Dashboard(args)) => measure_dashboard(args),
+        Some(Mode::Training(args)) => measure_training(args),
         None => on_data(&cli.compare.common, if cli.compare.quick { 0.1 } else { 1.0 }, |b| compare(&cli.compare, b)),
     };
     match done {
@@ -199,10 +243,7 @@ impl Bench {
 /// Makes the data, does `work`, and removes what was made.
 fn on_data(common: &Common, factor: f64, work: impl FnOnce(&Bench) -> Result<()>) -> Result<()> {
     ensure!(common.scale > 0.0 && common.scale <= 100.0, "scale must be above 0 and at most 100");
-    ensure!(nix::unistd::geteuid().is_root(), "mounting and dropping the kernel's caches need root");
-    let dir = Removed(Owned::new(&common.dir, common.keep)?);
-    end_well_on_signals(&dir)?;
-    proc::become_subreaper()?;
+    let dir = prepare(&common.dir, common.keep)?;
     let plan = Plan::scaled(common.scale * factor);
     eprintln!(
         "data: {} MiB, {} small files, a tree of {} files in {}",
@@ -214,6 +255,15 @@ fn on_data(common: &Common, factor: f64, work: impl FnOnce(&Bench) -> Result<()>
     let data = Arc::new(Data::make(&dir.path.join("origin"), plan)?);
     let efc = Tool { name: "efc".into(), kind: Kind::Efc(common.efc_options.clone()) };
     work(&Bench { dir: dir.path.clone(), data, efc, latency: Duration::try_from_secs_f64(common.latency_ms / 1000.0)? })
+}
+
+/// Claims the working directory, and arranges that no mount or process outlives the run.
+fn prepare(dir: &Path, keep: bool) -> Result<Removed> {
+    ensure!(nix::unistd::geteuid().is_root(), "mounting and dropping the kernel's caches need root");
+    let dir = Removed(Owned::new(dir, keep)?);
+    end_well_on_signals(&dir)?;
+    proc::become_subreaper()?;
+    Ok(dir)
 }
 
 /// The working directory; removed on drop unless it is to be kept.
@@ -371,11 +421,8 @@ fn warm_vs_tmpfs(args: &WarmVsTmpfs, bench: &Bench) -> Result<()> {
 }
 
 fn measure_writes(args: &Writes) -> Result<()> {
-    ensure!(nix::unistd::geteuid().is_root(), "mounting needs root");
     ensure!(args.creates > 0 && args.files > 0 && args.peer_files > 0 && args.long_mib > 0, "nothing to write");
-    let dir = Removed(Owned::new(&args.dir, false)?);
-    end_well_on_signals(&dir)?;
-    proc::become_subreaper()?;
+    let dir = prepare(&args.dir, false)?;
     let start_load = load();
     let plan = writes::Plan {
         dir: dir.path.clone(),
@@ -417,11 +464,8 @@ fn measure_writes(args: &Writes) -> Result<()> {
 }
 
 fn measure_names(args: &Names) -> Result<()> {
-    ensure!(nix::unistd::geteuid().is_root(), "mounting needs root");
     ensure!(args.files > 0, "no files");
-    let dir = Removed(Owned::new(&args.dir, false)?);
-    end_well_on_signals(&dir)?;
-    proc::become_subreaper()?;
+    let dir = prepare(&args.dir, false)?;
     let start_load = load();
     let n = names::run(&dir.path, args.files, &args.efc_options)?;
     println!("find over {} files: {:.1} s, {:.0} files/s", n.files, n.find_s, n.files as f64 / n.find_s);
@@ -448,6 +492,60 @@ fn measure_dashboard(args: &Dashboard) -> Result<()> {
         &args.json,
         &json!({ "machine": machine(start_load), "mounts": args.mounts, "datasets": args.datasets, "dashboard": cost }),
     )
+}
+
+fn measure_training(args: &Training) -> Result<()> {
+    ensure!(args.files != Some(0) && !args.accelerators.contains(&0), "files and accelerators must be at least 1");
+    let efc = Tool { name: "efc".into(), kind: Kind::Efc(args.efc_options.clone()) };
+    let tools: Vec<Tool> =
+        [Ok(efc)].into_iter().chain(args.peers.iter().map(|p| Tool::peer(p))).collect::<Result<_>>()?;
+    ensure!(
+        tools.iter().all(|tool| tool.kind != Kind::Juicefs),
+        "JuiceFS cannot read this bucket; choose another peer"
+    );
+    let (dir, start_load) = (prepare(&args.dir, false)?, load());
+    let save_and_load = |tool: &Tool| {
+        let (shards, shard_mib) = (args.files.unwrap_or(8), 128);
+        let seconds = checkpoint(&dir.path, tool, Duration::from_millis(args.latency_ms), shards, shard_mib << 20)?;
+        let [write, read] = seconds.map(|seconds| (shards * shard_mib) as f64 / seconds);
+        println!("{:<12}write {write:>6.0} MiB/s, read {read:>6.0} MiB/s", tool.name);
+        Ok(json!({ "tool": tool.name, "write_mib_per_s": write, "read_mib_per_s": read }))
+    };
+    let runs = match args.shape {
+        Model::Retinanet => train(args, Shape::RETINANET, &tools, &dir.path),
+        Model::Unet3d => train(args, Shape::UNET3D, &tools, &dir.path),
+        Model::Checkpoint => tools.iter().map(save_and_load).collect(),
+    }?;
+    save(&args.json, &json!({ "machine": machine(start_load), "settings": args, "runs": runs }))
+}
+
+fn train(args: &Training, shape: Shape, tools: &[Tool], dir: &Path) -> Result<Vec<Value>> {
+    let samples = Samples::make(dir, Shape { files: args.files.unwrap_or(shape.files), ..shape })?;
+    let server = S3Ro::start(&dir.join("origin"), Duration::from_millis(args.latency_ms))?;
+    let (cores, mut runs) = (std::thread::available_parallelism()?.get() as f64, Vec::new());
+    println!("tool        accelerators  epoch  utilisation  files/s  GET/file  CPU s");
+    for tool in tools {
+        let (name, mut fed) = (&tool.name, [0.0_f64; 2]);
+        for &accelerators in &args.accelerators {
+            let epochs = samples.train(dir, tool, &server, accelerators)?;
+            for (index, e) in epochs.iter().enumerate() {
+                println!(
+                    "{name:<12}{accelerators:>12}{:>7}{:>12.1}%{:>9.1}{:>10.2}{:>7.1}",
+                    index + 1,
+                    e.utilisation * 100.0,
+                    e.files_per_s,
+                    e.gets_per_file,
+                    e.daemon_cpu_s
+                );
+                if e.utilisation >= 0.85 {
+                    fed[index] = fed[index].max(accelerators as f64 / cores);
+                }
+            }
+            runs.push(json!({ "tool": name, "accelerators": accelerators, "epochs": epochs }));
+        }
+        println!("{name}: accelerators fed per core at 85% or more, by epoch: {fed:.2?}");
+    }
+    Ok(runs)
 }
 
 fn save(file: &Option<PathBuf>, result: &Value) -> Result<()> {

@@ -16,5 +16,6 @@ pub mod report;
 pub mod run;
 pub mod tmpfs;
 pub mod tool;
+pub mod training;
 pub mod work;
 pub mod writes;

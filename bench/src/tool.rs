@@ -44,7 +44,7 @@ pub struct Tool {
 }
 
 impl Tool {
-    /// Reads `--peer`: `s3fs`, `juicefs` or `name=mount command`.
+    /// Reads `--peer`: `s3fs`, `juicefs`, `name=mount command`, or `name=-o OPTIONS` for EFC.
     ///
     /// # Errors
     /// When it is none of them.
@@ -52,10 +52,13 @@ impl Tool {
         let (name, kind) = match text.split_once('=') {
             None if text == "s3fs" => (text, Kind::S3fs),
             None if text == "juicefs" => (text, Kind::Juicefs),
+            Some((name, options)) if !name.is_empty() && options.starts_with("-o ") => {
+                (name, Kind::Efc(vec![options["-o ".len()..].into()]))
+            }
             Some((name, command)) if !name.is_empty() && !command.trim().is_empty() => {
                 (name, Kind::Command(command.into()))
             }
-            _ => bail!("peer `{text}` is unknown; use s3fs, juicefs or 'name=mount command'"),
+            _ => bail!("peer `{text}` is unknown; use s3fs, juicefs, 'name=mount command' or 'name=-o EFC_OPTIONS'"),
         };
         Ok(Tool { name: name.into(), kind })
     }
@@ -308,8 +311,9 @@ impl Drop for Mounted {
 
 /// Aborts and detaches every live mount and ends all our descendants: for a signal handler's thread.
 pub fn clean_up() {
-    let mounts = MOUNTS.lock().unwrap_or_else(|e| e.into_inner()).clone();
-    for guard in mounts {
+    // The lock is never released, so the main thread cannot go on to mount the next tool.
+    let mounts = std::mem::ManuallyDrop::new(MOUNTS.lock().unwrap_or_else(|e| e.into_inner()));
+    for guard in mounts.iter() {
         // Whatever fails here is tried no further: the process ends now.
         let _ = guard.abort();
         let _ = umount2(guard.path(), MntFlags::MNT_DETACH);
@@ -326,6 +330,7 @@ mod tests {
         assert_eq!(Tool::peer("s3fs").unwrap().kind, Kind::S3fs);
         let own = Tool::peer("x=mnt {bucket} -o a=b").unwrap();
         assert_eq!((own.name.as_str(), own.kind), ("x", Kind::Command("mnt {bucket} -o a=b".into())));
+        assert_eq!(Tool::peer("x=-o a=b").unwrap().kind, Kind::Efc(vec!["a=b".into()]));
         for bad in ["goofys", "=mount", "x=", ""] {
             assert!(Tool::peer(bad).unwrap_err().to_string().contains("juicefs"), "{bad}");
         }

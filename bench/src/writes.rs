@@ -95,7 +95,7 @@ pub struct Writes {
     pub long_ratio: f64,
 }
 
-fn server(latency: Duration) -> Result<OssServer> {
+pub(crate) fn server(latency: Duration) -> Result<OssServer> {
     let server = OssServer::start_with(OssOptions::s3())?;
     server.create_bucket(BUCKET);
     if !latency.is_zero() {
