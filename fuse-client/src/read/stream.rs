@@ -107,10 +107,12 @@ impl Streams {
         if window == 0 || read.end >= file_bytes { Plan::Random } else { Plan::Sequential { ahead: 0..0 } }
     }
 
-    /// Fetches ahead again when half of the window is used up, so that requests are large; the window doubles each time.
+    /// The window doubles each time half of it is used up. At its full size it is refilled block by
+    /// block, so that a distant origin always has requests to work on.
     fn extend(s: &mut Stream, window_max_bytes: u64) -> Plan {
         let left = s.ahead.saturating_sub(s.next);
-        if s.window == 0 || left > s.window / 2 {
+        let step = if s.window < window_max_bytes { s.window / 2 } else { (s.window / 2).min(BLOCK_BYTES as u64) };
+        if s.window == 0 || left + step > s.window {
             return Plan::Sequential { ahead: 0..0 };
         }
         s.window = (s.window * 2).min(window_max_bytes);
@@ -144,7 +146,7 @@ mod tests {
                         ahead_end = ahead.end;
                     }
                     assert!(ahead_end <= at + step + 20 * MIB, "never a block beyond the window");
-                    assert!(i < 200 || ahead_end >= at + step + 8 * MIB, "at least half of the window is ahead");
+                    assert!(i < 200 || ahead_end >= at + step + 12 * MIB, "at most one block of the window is empty");
                 }
                 Plan::Random => panic!("read {i} of a sequential reader taken as random"),
             }
