@@ -47,7 +47,8 @@ impl Sources {
             let malformed = |_| Error::new(Kind::Invalid, "attach: malformed keys");
             Some(serde_json::from_str(keys_json).map_err(malformed)?)
         };
-        let ours = spec.kind == SourceKind::File || matches!(spec.secret, SecretRef::Process(_));
+        let reads_key_files = keys.is_none() && matches!(spec.secret, SecretRef::Files(_));
+        let ours = spec.kind == SourceKind::File || reads_key_files || matches!(spec.secret, SecretRef::Process(_));
         if ours && !own_user && !self.trust_network {
             return Err(Error::new(
                 Kind::PermissionDenied,

@@ -479,6 +479,9 @@ impl MasterClient {
     fn gave_up(&self, last: Error) -> Error {
         let text = match self.shared.trust.is_insecure() {
             true => "no leading master answered in time; are the masters running, and --insecure like this process?",
+            false if self.shared.trust.own().is_some() => {
+                "no leading master answered in time; are the masters running, and do they accept this certificate?"
+            }
             false => "no leading master answered in time; are the masters running?",
         };
         Error::new(Kind::Unavailable, text).with("masters", self.addrs().join(",")).caused_by(last)

@@ -377,6 +377,22 @@ impl SourceSpec {
         self.options.get(name).map(String::as_str)
     }
 
+    /// Decodes the source of a dataset or a volume. Other hosts act on it as root, so it must not
+    /// make them run a program, or send a file of its choice to a store as a key.
+    ///
+    /// # Errors
+    /// [`Kind::Invalid`] if it is malformed, or names such credentials or literal keys.
+    pub fn from_record(json: &str) -> Result<SourceSpec> {
+        let malformed = |e| Error::new(Kind::Invalid, "the source is malformed, or from a newer version").caused_by(e);
+        let spec: SourceSpec = serde_json::from_str(json).map_err(malformed)?;
+        if matches!(spec.secret, SecretRef::Keys | SecretRef::Files(_) | SecretRef::Process(_)) {
+            let text = "a dataset or a volume cannot hold literal keys, files: or process:; use env, dir:/path, role \
+                        or oidc, or give each mount its own -o secret=";
+            return Err(Error::new(Kind::Invalid, text));
+        }
+        Ok(spec)
+    }
+
     /// The unread bytes of a directory that may be prefetched.
     ///
     /// # Errors

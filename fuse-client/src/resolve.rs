@@ -216,9 +216,10 @@ fn of_dataset(dataset: Dataset, path: &str, options: &MountOptions) -> Result<Tr
     let Dataset { name, mounts, .. } = dataset;
     let mut places = Vec::new();
     for mount in mounts {
-        let mut spec: SourceSpec = serde_json::from_str(&mount.source_json).map_err(|e| {
-            Error::new(Kind::Corrupt, format!("dataset `{name}` has a source that is not understood")).caused_by(e)
-        })?;
+        let mut spec = SourceSpec::from_record(&mount.source_json).context(format!("dataset `{name}`"))?;
+        if matches!(options.secret, source::SecretRef::Files(_) | source::SecretRef::Process(_)) {
+            spec.secret = options.secret.clone();
+        }
         spec.options.extend(options.source.clone());
         let mounted = Mounted { spec, keys: options.keys.clone(), cache, session: name.clone() };
         places.push(Place { path: mount.path, read_only: false, mounted });

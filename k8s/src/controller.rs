@@ -207,8 +207,7 @@ async fn delete(master: &MasterClient, name: &str, key: Option<String>) -> Resul
         other => other?,
     };
     if record.on_delete != "keep" {
-        let spec: SourceSpec = serde_json::from_str(&record.source_json)
-            .map_err(|e| Error::new(Kind::Corrupt, format!("the source of volume {name}")).caused_by(e))?;
+        let spec = SourceSpec::from_record(&record.source_json).map_err(|e| e.with("volume", &record.name))?;
         let (spec, keys) = with_key(spec, key.as_deref());
         let origin = Origin::connect(&spec, keys.as_ref()).await?;
         match record.on_delete.as_str() {

@@ -250,7 +250,8 @@ impl Trust {
         if left < EXPIRES_SOON && loaded.warned.is_none_or(|at| at.elapsed().as_secs() > DAY_SECS) {
             loaded.warned = Some(Instant::now());
             let days = left.as_secs() / DAY_SECS;
-            tracing::warn!(dir = %dir.display(), days, "the certificate expires soon: renew it, see docs/SECURITY.md");
+            let state = if left.is_zero() { "has expired" } else { "expires soon" };
+            tracing::warn!(dir = %dir.display(), days, "the certificate {state}: renew it, see docs/SECURITY.md");
         }
         Some(loaded.configs.clone())
     }

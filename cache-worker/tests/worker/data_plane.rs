@@ -541,6 +541,11 @@ async fn versions_and_clusters_must_match_and_sources_of_the_host_need_trust() {
         .await
         .expect_err("file:// from the network");
     assert!(e.is(Kind::PermissionDenied) && e.to_string().contains("--allow-local-sources"), "{e}");
+    for secret in ["process:/bin/true", "files:/etc/hostname:/etc/hostname"] {
+        let spec = efc_common::source::SourceSpec::parse("s3://b", Default::default(), secret.parse().expect(secret));
+        let attached = c.attach(1, &spec.expect(secret), None, CachePolicy::default(), Duration::from_secs(5)).await;
+        assert!(attached.is_err_and(|e| e.to_string().contains("--allow-local-sources")), "{secret}");
+    }
     let peers = peers(&[&worker]);
     let file = origin.put("f", "1", pattern(13, 10));
     assert!(read(&peers, &file, 0..10).await.is_err_and(|e| e.is(Kind::Unavailable)));

@@ -12,6 +12,7 @@ use efc_common::{Error, Kind, Result};
 use efc_fuse::control::{self, Request};
 use efc_master::dashboard::{ACTION_PATH, Overview, STATUSES, WorkloadRow, Workloads};
 use efc_proto::telemetry::PageRequest;
+use efc_trust::Role;
 use efc_trust::authority::Certificate;
 use efc_trust::login::TICKET_LIFE;
 use serde::de::DeserializeOwned;
@@ -89,9 +90,14 @@ async fn masters_of(context: &Context, mountpoint: Option<&PathBuf>) -> Result<M
     struct Status {
         masters: Vec<String>,
     }
+    let trust = context.trust.load()?;
+    if let Some(own) = trust.own().filter(|own| !own.is_one_of(&[Role::Admin, Role::ReadOnly, Role::Master])) {
+        let text = format!("the dashboard needs --pki with the role admin or read-only, and this is {own}");
+        return Err(Error::new(Kind::PermissionDenied, text));
+    }
     let Some(path) = mountpoint else { return context.master() };
     let status: Status = control::ask_for(&mounts::locate(path)?.mountpoint, &Request::Status).await?;
-    MasterClient::new(status.masters, &context.trust.load()?)
+    MasterClient::new(status.masters, &trust)
 }
 
 pub(crate) async fn open(context: &Context, args: DashboardArgs) -> Result<()> {

@@ -53,7 +53,7 @@ pub(crate) struct CreateArgs {
     /// Option of the source (`efc mount --help` lists them); may be repeated.
     #[arg(short = 'O', value_name = "KEY=VALUE", value_parser = key_value, conflicts_with = "from_file")]
     options: Vec<(String, String)>,
-    /// Where the credentials are: env, dir:/path, process:/command, role[:NAME], oidc or anonymous.
+    /// Where the credentials are: env, dir:/path, role[:NAME], oidc or anonymous.
     #[arg(long, value_name = "REF", default_value = "env", conflicts_with = "from_file")]
     secret: String,
     /// How long names and attributes may be believed: ttl=SECONDS or immutable.

@@ -99,7 +99,7 @@ struct Settings {
 
 #[derive(Debug, Args)]
 pub(crate) struct SecretArgs {
-    /// Where the credentials are: env, dir:/path, process:/command, role[:NAME], oidc or anonymous
+    /// Where the credentials are: env, dir:/path, role[:NAME], oidc or anonymous
     #[arg(long, value_name = "REF", default_value = "env")]
     secret: String,
 }
@@ -149,8 +149,7 @@ struct Listing {
 }
 
 fn spec_of(wire: &Wire) -> Result<SourceSpec> {
-    serde_json::from_str(&wire.source_json)
-        .map_err(|e| Error::new(Kind::Corrupt, format!("the source of volume {}", wire.name)).caused_by(e))
+    SourceSpec::from_record(&wire.source_json).map_err(|e| e.with("volume", &wire.name))
 }
 
 impl Volume {

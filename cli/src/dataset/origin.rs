@@ -49,15 +49,9 @@ pub(crate) async fn get(master: &MasterClient, name: &str) -> Result<Dataset> {
 /// The source of a dataset's mount.
 ///
 /// # Errors
-/// [`Kind::Corrupt`] when the master's description cannot be read.
+/// As [`SourceSpec::from_record`].
 pub(crate) fn source_of(dataset: &str, mount: &Mount) -> Result<SourceSpec> {
-    serde_json::from_str(&mount.source_json).map_err(|e| {
-        let what = format!(
-            "the source of dataset `{dataset}` at {} cannot be read; is `efc` older than the master?",
-            mount.path
-        );
-        Error::new(Kind::Corrupt, what).caused_by(e)
-    })
+    SourceSpec::from_record(&mount.source_json).map_err(|e| e.with("dataset", dataset).with("mount", &mount.path))
 }
 
 /// Connects to a source, and to the workers as its cache.

@@ -95,7 +95,7 @@ impl Streams {
     }
 
     fn start(&mut self, read: Range<u64>, file_bytes: u64, window_max_bytes: u64) -> Plan {
-        // A program that reads the header of a small file will read the rest, so one request gets it all.
+        // Whoever reads the header of a small file will read the rest, so fetch it all at once.
         let eager = read.start == 0 && (read.end >= EAGER_BYTES || file_bytes <= PART_BYTES);
         let window = if eager { WINDOW_MIN_BYTES.min(window_max_bytes) } else { 0 };
         if self.list.len() == STREAMS_MAX

@@ -128,7 +128,8 @@ fn worker_down(misses: &[(&FetchTrace, Miss)]) -> Option<Finding> {
     Some((
         "worker-down",
         text,
-        "Check the workers with `efc workers`. Restart those that are gone, or warm the dataset up again.",
+        "Check the workers with `efc workers`. Restart those that are gone, or warm the dataset up again. \
+         If they are live, this mount cannot reach them or they refuse it, and `efc logs` says why.",
     ))
 }
 

@@ -164,6 +164,8 @@ impl Door {
         };
         let subject = Subject { role, name: r.name, datasets };
         let (authority, certificate) = authority.certify(&subject, life, &r.public_key)?;
+        let text = format!("Issued a certificate for {role} {} at the request of {peer}.", subject.name);
+        self.telemetry.event(efc_common::events::EventKind::Join, &text, "");
         tracing::info!(?subject, by = %peer, "made a certificate");
         if own == Role::Admin {
             self.telemetry.change(

@@ -2,7 +2,7 @@
 
 use super::Dataset;
 use efc_common::policy::Consistency;
-use efc_common::source::{SecretRef, SourceSpec};
+use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use std::collections::BTreeSet;
 
@@ -82,14 +82,7 @@ fn check_source(json: &str) -> Result<()> {
     if json.len() > SOURCE_BYTES_MAX {
         return Err(invalid(format!("a source of {} bytes; at most {SOURCE_BYTES_MAX}", json.len())));
     }
-    let spec: SourceSpec = serde_json::from_str(json)
-        .map_err(|e| invalid("source_json is not a source description in JSON".into()).caused_by(e))?;
-    if spec.secret == SecretRef::Keys {
-        return Err(invalid(
-            "a dataset cannot hold literal keys; name where they are: env, dir:/path, process:/command, role or oidc"
-                .into(),
-        ));
-    }
+    let spec = SourceSpec::from_record(json)?;
     spec.prefetch_bytes()?;
     // The parts must be what parsing the URL would give: one spelling of one source.
     let again = SourceSpec::parse(&spec.url(), spec.options.clone(), spec.secret.clone())?;
@@ -106,6 +99,7 @@ fn check_source(json: &str) -> Result<()> {
 mod tests {
     use super::*;
     use crate::state::Mount;
+    use efc_common::source::SecretRef;
     use std::collections::BTreeMap;
 
     fn source(url: &str, secret: SecretRef) -> String {
@@ -162,8 +156,10 @@ mod tests {
         assert!(
             check(&dataset("a", "immutable", &[("/", s()), ("/", s())])).is_err_and(|e| e.message().contains("two"))
         );
-        let keys = source("s3://b", SecretRef::Keys);
-        assert!(check(&dataset("a", "immutable", &[("/", keys)])).is_err_and(|e| e.message().contains("literal keys")));
+        for secret in [SecretRef::Keys, SecretRef::Process("/bin/sh".into()), "files:/a:/b".parse().expect("files")] {
+            let local = dataset("a", "immutable", &[("/", source("s3://b", secret))]);
+            assert!(check(&local).is_err_and(|e| e.message().contains("cannot hold")));
+        }
         assert!(check(&dataset("a", "immutable", &[("/", "{}".into())])).is_err());
         let odd = s().replace("\"b\"", "\"b/c\"");
         assert!(check(&dataset("a", "immutable", &[("/", odd)])).is_err());

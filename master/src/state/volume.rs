@@ -7,7 +7,7 @@ use super::command::Why;
 use super::{Outcome, State};
 use efc_common::amount::{Amount, Pace};
 use efc_common::id::SourceId;
-use efc_common::source::{SecretRef, SourceSpec};
+use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -63,11 +63,7 @@ impl Volume {
         if source_json.len() > SOURCE_BYTES_MAX {
             return Err(invalid(format!("a source of {} bytes; at most {SOURCE_BYTES_MAX}", source_json.len())));
         }
-        let spec: SourceSpec = serde_json::from_str(&source_json)
-            .map_err(|e| invalid("source_json is not a source description in JSON".into()).caused_by(e))?;
-        if spec.secret == SecretRef::Keys {
-            return Err(invalid("a volume cannot hold literal keys".into()));
-        }
+        SourceSpec::from_record(&source_json)?;
         let is_plain = |name: &str| !matches!(name, "" | "." | "..");
         if !(path.is_empty() || path.split('/').all(is_plain)) || path.len() > PATH_BYTES_MAX {
             return Err(invalid(format!("path `{path}` must be names with one / between them, without . and ..")));

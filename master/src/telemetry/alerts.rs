@@ -138,7 +138,7 @@ impl Telemetry {
             }
         }
         let diagnosed = groups.into_values().map(|(d, mount, count)| {
-            // A tenant must not write the headline, or the commands that an operator is told to run.
+            // A tenant must not write the headline, or the commands that an operator runs.
             let [cause, text, cure] = match mount.is_tenant {
                 true => [
                     "tenant-slow",

@@ -92,7 +92,7 @@ impl Telemetry {
         }
     }
 
-    /// Starts a job. A mount of the dataset is sure to have its credentials, so workers come second.
+    /// Starts a job. A mount of the dataset surely has its credentials, so workers come second.
     pub(crate) async fn start_job(&self, job: Job) -> Result<()> {
         self.node.lead()?;
         let mounts = self.mounts().into_iter().filter(|m| !m.is_tenant && m.has_all_of(&job.dataset));

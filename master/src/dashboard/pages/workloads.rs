@@ -85,6 +85,7 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
     let chosen = Vec::from_iter(LABELS.into_iter().chain(["q"]).filter(|name| !visit.field(name).is_empty()));
     let detail = if chosen.iter().all(|name| *name == "dataset") { Series::Datasets } else { Series::Workloads };
     let points = telemetry.history.timeline(detail, &period.times, period.level, filter(visit))?;
+    let narrowed = chosen.last().map(|name| format!(" --filter {}", ui::quoted(visit.field(name)))).unwrap_or_default();
     let ((sort, ..), ascending) = order(visit)?;
     Ok(Rendered::Html(html! {
         (ui::heading("Workloads", 5, ui::period_picker(visit, &period)))
@@ -106,7 +107,7 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
             section.card #tiers { h2 { "Tiers" } (overview::tier_table(&workloads.total)) }
             @if !chosen.is_empty() { section.card { h2 { "Mounts" } (mounts_behind(telemetry, &workloads.rows)) } }
         }
-        (ui::command(&format!("efc top --period {} --sort {sort}", period.name)))
+        (ui::command(&format!("efc top --period {} --sort {sort}{narrowed}", period.name)))
     }))
 }
 
