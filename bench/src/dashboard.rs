@@ -3,7 +3,7 @@
 //! It writes 30 days of history in which every mount reads every dataset all the time. Then it
 //! starts a real master on that, reports as all those mounts, and times each page over HTTP.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use efc_client::master::MasterClient;
 use efc_common::units::now_us;
 use efc_common::usage::{ReadTier, TierUsage, Usage, Workload};
@@ -151,6 +151,9 @@ pub fn run(mounts: usize, datasets: usize) -> Result<DashboardCost> {
             page.ms.sort_unstable();
         }
     }
+    let oldest = format!("http://{http}/workloads?period=1h&until={}", now_us() / 1_000_000 - 29 * 86_400);
+    let page = efc_testkit::http::request("GET", &oldest, b"")?.ok()?.body;
+    ensure!(String::from_utf8_lossy(&page).contains("trainer-"), "the history has lost its oldest workloads");
     reporting.into_iter().filter(|mount| mount.is_finished()).try_for_each(|mount| runtime.block_on(mount)?)?;
     Ok(DashboardCost { history_bytes, extra_memory_bytes: peak_memory(&master)?.saturating_sub(idle_memory), pages })
 }

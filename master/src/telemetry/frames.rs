@@ -212,6 +212,22 @@ mod tests {
     }
 
     #[test]
+    fn hours_are_evicted_before_days() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let mut history = History::open(dir.path(), 1)?;
+        let pods: Vec<String> = (0..PODS).map(|i| format!("pod-{i}")).collect();
+        for (day, level) in (70..100).flat_map(|day| [(day, 3), (day, 4)]) {
+            let rows = pods.iter().map(|pod| (Workload { pod: pod.as_str(), ..Workload::default() }, Usage::default()));
+            history.put_frame(level, day * DAY_US, rows.collect())?;
+        }
+        history.budget = history.bytes() * 3 / 4;
+        history.trim(100 * DAY_US)?;
+        assert!(history.bytes() <= history.budget);
+        assert_eq!(history.weights(Series::Workloads(4), 0..u64::MAX).len(), 30);
+        Ok(())
+    }
+
+    #[test]
     fn a_restarted_master_and_an_empty_one_have_the_same_history() -> Result<()> {
         let (dir, other) = (tempfile::tempdir()?, tempfile::tempdir()?);
         drop(recorded(dir.path(), u64::MAX)?);

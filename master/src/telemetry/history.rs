@@ -125,7 +125,9 @@ impl HistoryIndex {
             Series::all().find(|s| starts_before(s, s.limits(now).0) || of(s).records.len() > s.limits(now).1);
         let evictable = Series::all()
             .filter(|s| self.bytes() > budget && of(s).bytes > budget / 16 && starts_before(s, s.needed_from(now)));
-        expired.or_else(|| evictable.max_by_key(|s| of(s).bytes))
+        // The daily frames are the last copy of a workload's counts, so they get a larger share.
+        let is_detail = |s: &Series| matches!(s, Series::Workloads(level) if level + 1 < LEVELS.len());
+        expired.or_else(|| evictable.max_by_key(|s| of(s).bytes * if is_detail(s) { 4 } else { 1 }))
     }
 }
 
