@@ -47,7 +47,8 @@ impl Sources {
             let malformed = |_| Error::new(Kind::Invalid, "attach: malformed keys");
             Some(serde_json::from_str(keys_json).map_err(malformed)?)
         };
-        let reads_key_files = keys.is_none() && matches!(spec.secret, SecretRef::Files(_));
+        let reads_key_files =
+            keys.is_none() && matches!(spec.secret, SecretRef::Files(ref files) if !are_from_fluid(files));
         let ours = spec.kind == SourceKind::File || reads_key_files || matches!(spec.secret, SecretRef::Process(_));
         if ours && !own_user && !self.trust_network {
             return Err(Error::new(
@@ -79,6 +80,11 @@ impl Sources {
         known.insert(name, source.clone());
         Ok(source)
     }
+}
+
+/// A DataLoad has no keys of its own, so it names the files that Fluid has given to the workers.
+fn are_from_fluid(files: &[String]) -> bool {
+    files.iter().all(|file| file.is_empty() || file.starts_with("/etc/fluid/secrets/") && !file.contains("/.."))
 }
 
 fn canonical(spec: &SourceSpec) -> Result<String> {

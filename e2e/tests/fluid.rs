@@ -100,7 +100,7 @@ impl Runtime {
     }
 
     fn bucket(&self) -> Value {
-        let key = |name| self.dir.path().join(name);
+        let key = |name| format!("/etc/fluid/secrets/s/{name}");
         json!({
             "mountPoint": "s3://b", "name": "bucket", "path": "/bucket",
             "options": { "endpoint": format!("http://{}:{}", self.lan.host(), self.store.addr().port()), "region": "us-east-1" },
@@ -160,6 +160,9 @@ impl Runtime {
         fs::create_dir_all(home.join("run")).expect("mkdir");
         fs::create_dir_all(self.target()).expect("mkdir");
         let script = "mount -t tmpfs -o size=64M none /var/lib && mkdir -p /var/lib/efc && mount --bind \"$1\" \"$1\" && \
+                      mkdir -p /var/lib/u/fluid/secrets/s /var/lib/w && cp /etc/hosts /var/lib/u && \
+                      cp \"$1\"/../[as]k /var/lib/u/fluid/secrets/s && \
+                      mount -t overlay -o lowerdir=/etc,upperdir=/var/lib/u,workdir=/var/lib/w none /etc && \
                       mount -t tmpfs -o size=96M none /mnt && exec \"$0\" fluid run";
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.lan.nodes[node].name, "sh", "-c", script]);

@@ -541,7 +541,9 @@ async fn versions_and_clusters_must_match_and_sources_of_the_host_need_trust() {
         .await
         .expect_err("file:// from the network");
     assert!(e.is(Kind::PermissionDenied) && e.to_string().contains("--allow-local-sources"), "{e}");
-    for secret in ["process:/bin/true", "files:/etc/hostname:/etc/hostname"] {
+    for secret in
+        ["process:/bin/true", "files:/etc/hostname:/etc/hostname", "files:/etc/fluid/secrets/../a:/etc/fluid/secrets/b"]
+    {
         let spec = efc_common::source::SourceSpec::parse("s3://b", Default::default(), secret.parse().expect(secret));
         let attached = c.attach(1, &spec.expect(secret), None, CachePolicy::default(), Duration::from_secs(5)).await;
         assert!(attached.is_err_and(|e| e.to_string().contains("--allow-local-sources")), "{secret}");
