@@ -1,21 +1,21 @@
 #!/bin/bash
-# A mount whose master and worker are on another host, as far as the network knows: a peer for
-# `efc-bench`, to see what encryption costs.
+# Runs a mount whose master and worker appear to be on another host. Use it as a peer in `efc-bench`
+# to measure the cost of encryption:
 #
 #   efc-bench --tests seq,small --rounds 5 --no-second \
 #     --peer 'clear=bench/two-hosts.sh clear {datadir} {mountpoint} {cachedir}' \
 #     --peer 'tls=bench/two-hosts.sh tls {datadir} {mountpoint} {cachedir}'
 #
-# With `replaced` in place of `tls`, the authority and all certificates are replaced again and again.
-# The cluster is in a network namespace, joined to this one by a pair of virtual interfaces.
-# EFC names the program. efc-bench sets it.
+# The mode `replaced` is like `tls`, but continuously rotates the authority and all certificates.
+# The cluster runs in its own network namespace, connected by a veth pair. efc-bench passes the path
+# of the program in the variable EFC.
 set -euo pipefail
 mode=$1 data=$2 mountpoint=$3 dir=$4
 efc=${EFC:-efc}
 name=efcb$$
 
 cleanup() {
-  # A worker that is asked to end waits for its clients first.
+  # Use SIGKILL, because after SIGTERM a worker would wait for its clients.
   kill -KILL $(jobs -p) 2>/dev/null || true
   wait
   ip link del "$name" 2>/dev/null || true
@@ -30,7 +30,7 @@ issue() {
   done
 }
 
-# As docs/SECURITY.md says.
+# Rotates the authority in a loop, following the procedure in docs/SECURITY.md.
 replace() {
   cd "$dir"
   while sleep 1; do

@@ -1,12 +1,12 @@
-//! Links the unwinder statically: the program then needs nothing but the C library.
+//! Links the unwinder statically, so that the program depends only on the C library.
 
 use std::path::PathBuf;
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     let directory = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets it"));
-    // The standard library asks the linker for `gcc_s`. This script, which is found first, names
-    // the static libraries instead.
+    // The standard library links against `gcc_s`. The linker finds this linker script first, which
+    // redirects it to the static libraries.
     std::fs::write(directory.join("libgcc_s.so"), "GROUP(-lgcc_eh -lgcc)\n").expect("OUT_DIR can be written");
     println!("cargo:rustc-link-search=native={}", directory.display());
 }

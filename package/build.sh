@@ -1,10 +1,10 @@
 #!/bin/bash
-# `./run package`: fills dist/. With --try it also mounts a directory with the packaged program in a minimal Debian, and
-# with --image it adds a container image.
+# Implements `./run package`, which builds the release files in dist/. --try also tests the packaged
+# program on a minimal Debian system. --image also builds a container image.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-# The oldest C library that the program runs on: RHEL 9, Ubuntu 22.04.
+# The newest glibc version that the program may require, so that it runs on RHEL 9 and Ubuntu 22.04.
 GLIBC_MAX=2.34
 SIZE_MAX_MB=45
 
@@ -16,17 +16,17 @@ for option; do
   case $option in
     --try) try=1 ;;
     --image) image=1 ;;
-    *) die "takes --try and --image, not \`$option\`" ;;
+    *) die "unknown option \`$option\`; use --try or --image" ;;
   esac
 done
 
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 name=efc-$version-linux-x86_64
-# Two packages of one commit are the same, byte for byte.
+# Use the commit's timestamp, so that two builds of one commit are identical.
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct 2>/dev/null || date +%s)
 export SOURCE_DATE_EPOCH
 
-say "build for release"
+say "building the release"
 cargo build --locked --release -p efc -q
 rm -rf dist
 mkdir -p dist "dist/$name/bin"
@@ -35,16 +35,16 @@ objcopy --only-keep-debug --compress-debug-sections "$CARGO_TARGET_DIR/release/e
 objcopy --strip-all "$CARGO_TARGET_DIR/release/efc" "$program"
 (cd dist && objcopy --add-gnu-debuglink="$name.debug" "$name/bin/efc")
 
-say "check that it runs everywhere"
+say "checking portability and size"
 others=$(ldd "$program" | grep -vE 'linux-vdso|lib(c|m|dl|rt|pthread)\.so|ld-linux' || true)
-[ -z "$others" ] || die "the program needs more than glibc: $others"
+[ -z "$others" ] || die "the program needs libraries other than glibc: $others"
 newest=$(objdump -T "$program" | grep -oE 'GLIBC_[0-9.]+' | sort -uV | tail -n 1)
 [ "$(printf '%s\n' "GLIBC_$GLIBC_MAX" "$newest" | sort -V | tail -n 1)" = "GLIBC_$GLIBC_MAX" ] ||
   die "the program needs $newest: $(objdump -T "$program" | grep "$newest" | awk '{print $NF}' | tr '\n' ' ')"
 size=$(($(stat -c %s "$program") / 1000000))
-[ $size -le $SIZE_MAX_MB ] || die "the program has $size MB, more than $SIZE_MAX_MB"
+[ $size -le $SIZE_MAX_MB ] || die "the program is $size MB, but the limit is $SIZE_MAX_MB MB"
 
-say "manual pages, completions, units"
+say "adding manual pages, shell completions and systemd units"
 share=dist/$name/share
 mkdir -p "$share/man/man1" "$share/bash-completion/completions" "$share/zsh/site-functions" "$share/fish/vendor_completions.d"
 "$program" man "$share/man/man1"
@@ -55,11 +55,11 @@ mkdir "dist/$name/systemd"
 cp package/*.service package/*.default "dist/$name/systemd/"
 cp package/install.sh README.md "dist/$name/"
 
-say "tarball"
+say "building the tarball"
 find "dist/$name" -exec touch -h -d "@$SOURCE_DATE_EPOCH" {} +
 tar -C dist --sort=name --owner=0 --group=0 --numeric-owner -c "$name" | gzip -9n >"dist/$name.tar.gz"
 
-say "Debian package"
+say "building the Debian package"
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
 mkdir -p "$root"/{DEBIAN,usr/bin,usr/sbin,lib/systemd/system,etc/default,usr/share/doc/efc}
@@ -95,16 +95,16 @@ chmod 755 "$root/DEBIAN/postinst"
 find "$root" -exec touch -h -d "@$SOURCE_DATE_EPOCH" {} +
 dpkg-deb --root-owner-group -Zxz --build "$root" "dist/efc_${version}_amd64.deb" >/dev/null
 
-say "bill of materials, checksums"
+say "writing the bill of materials and checksums"
 cargo metadata --locked --format-version 1 --filter-platform x86_64-unknown-linux-gnu |
   python3 package/sbom.py "$version" >"dist/$name.cdx.json"
 if [ "$image" ]; then
-  say "container image"
+  say "building the container image"
   python3 k8s/image/build.py "$program" "$version" "dist/efc-$version-image.tar" "dist/$name.cdx.json"
 fi
 rm -rf "dist/$name"
 (cd dist && sha256sum -- * >SHA256SUMS)
 
 if [ "$try" ]; then package/try.sh "dist/$name.tar.gz"; fi
-say "dist/ has a program of $size MB that needs $newest"
+say "dist/ is ready. The program is $size MB and needs $newest"
 ls -l dist

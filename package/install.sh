@@ -1,5 +1,6 @@
 #!/bin/sh
-# Installs EFC from this directory: the program, its links, manual pages, shell completions and systemd units.
+# Installs EFC from this directory: the program, its symlinks, manual pages, shell completions and
+# systemd units.
 set -eu
 
 prefix=/usr/local
@@ -7,11 +8,11 @@ usage() {
   cat <<HELP
 usage: ./install.sh [--prefix DIR] [--uninstall]
 
-  --prefix DIR   where the program goes (default $prefix): DIR/bin, DIR/share
-  --uninstall    removes what was installed there
+  --prefix DIR   installs into DIR/bin and DIR/share (default $prefix)
+  --uninstall    removes the installed files
 
-As root it also installs /usr/sbin/mount.efc, so that mount(8) and /etc/fstab know the type \`efc\`, and the systemd units
-efc-master and efc-worker, which it does not start.
+When run as root, this script also installs /usr/sbin/mount.efc, so that mount(8) and /etc/fstab
+accept the type \`efc\`. It adds the systemd units efc-master and efc-worker without starting them.
 HELP
 }
 
@@ -21,7 +22,7 @@ while [ $# -gt 0 ]; do
     --prefix) prefix=${2:?--prefix needs a directory}; shift 2 ;;
     --uninstall) remove=1; shift ;;
     -h | --help) usage; exit 0 ;;
-    *) echo "install.sh: \`$1\` is unknown" >&2; usage >&2; exit 2 ;;
+    *) echo "install.sh: unknown option \`$1\`" >&2; usage >&2; exit 2 ;;
   esac
 done
 
@@ -36,12 +37,12 @@ if [ "$remove" ]; then
   rm -f "$prefix/share/bash-completion/completions/efc" "$prefix/share/zsh/site-functions/_efc" \
     "$prefix/share/fish/vendor_completions.d/efc.fish"
   [ "$is_root" ] && rm -f /usr/sbin/mount.efc $units/efc-master.service $units/efc-worker.service
-  echo "EFC is removed; settings in /etc/default and state in /var/lib/efc stay"
+  echo "EFC was removed. Its settings in /etc/default and its state in /var/lib/efc were kept."
   exit 0
 fi
 
 mkdir -p "$prefix/bin" "$prefix/share"
-# Another file in the place of the old one: mounts that run go on with the old one until `efc upgrade`.
+# Replace the binary with a rename. Running mounts keep using the old one until `efc upgrade`.
 cp "$here/bin/efc" "$prefix/bin/.efc.new"
 chmod 755 "$prefix/bin/.efc.new"
 mv -f "$prefix/bin/.efc.new" "$prefix/bin/efc"

@@ -1,6 +1,8 @@
-"""Prints the bill of materials of the `efc` program as CycloneDX 1.5 JSON: its crates, and the C libraries linked into it.
+"""Prints the crates and libraries in the `efc` program as a CycloneDX 1.5 bill of materials (JSON).
 
-usage: sbom.py VERSION < METADATA    (METADATA: `cargo metadata --format-version 1 --filter-platform TARGET`)
+usage: sbom.py VERSION < METADATA
+
+METADATA is the output of `cargo metadata --format-version 1 --filter-platform TARGET`.
 """
 
 import json
@@ -12,7 +14,7 @@ LINKED = ["librocksdb-dev", "libsnappy-dev", "liblz4-dev", "libzstd-dev", "libbz
 
 
 def crates(metadata):
-    """All packages that `efc` needs at run time, by the dependency graph without build and test dependencies."""
+    """Returns all packages that `efc` depends on, excluding build and test dependencies."""
     packages = {p["id"]: p for p in metadata["packages"]}
     nodes = {n["id"]: n for n in metadata["resolve"]["nodes"]}
     todo = [i for i, p in packages.items() if p["name"] == "efc"]

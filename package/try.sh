@@ -1,5 +1,5 @@
 #!/bin/bash
-# Mounts, reads and unmounts a directory with a packaged EFC in a minimal Debian 12 that has nothing else installed.
+# Tests a packaged EFC on a minimal Debian 12 by mounting, reading and unmounting a directory.
 # usage: package/try.sh TARBALL    (as root; `./run package --try` calls it)
 set -euo pipefail
 tarball=$(realpath "$1")
@@ -13,13 +13,13 @@ clean_up() {
   rm -rf --one-file-system "$root"
 }
 trap clean_up EXIT
-echo "== a minimal Debian"
+echo "== creating a minimal Debian system"
 debootstrap --variant=minbase bookworm "$root" >"$root.log" || { tail "$root.log" >&2; exit 1; }
 rm -f "$root.log"
 mount --bind /dev "$root/dev"
 mount -t proc proc "$root/proc"
 tar -C "$root/opt" -xzf "$tarball"
-echo "== install, mount, read, unmount in it"
+echo "== installing EFC, then mounting, reading and unmounting"
 timeout 120 chroot "$root" /bin/sh -eu <<'INSIDE'
 /opt/efc-*/install.sh --prefix /usr
 mkdir /source
@@ -30,4 +30,4 @@ efc stats /mnt | head -n 3
 efc-fuse umount /mnt
 test -z "$(ls /mnt)"
 INSIDE
-echo "== it works there"
+echo "== the package works on a minimal Debian system"

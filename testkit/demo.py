@@ -1,6 +1,6 @@
-"""The demo: a real S3 server, 1,000 files, and one EFC mount that reads them three times.
+"""Starts a real S3 server, writes 1,000 files, and reads them three times through an EFC mount.
 
-`./run demo` builds what it needs and starts it. Arguments: the programs `efc` and `weed` (SeaweedFS).
+`./run demo` runs this script. The arguments are the paths of `efc` and `weed` (SeaweedFS).
 """
 
 import concurrent.futures
@@ -18,8 +18,8 @@ FILES = 1000
 FILE_BYTES = 100_000
 READERS = 4
 KEYS = {"AWS_ACCESS_KEY_ID": "demo", "AWS_SECRET_ACCESS_KEY": "demo-secret", "AWS_REGION": "us-east-1"}
-# No step takes longer; a hung mount must not hang the demo.
-PATIENCE_S = 60
+# The timeout for each step, so that a hung mount cannot hang the demo.
+TIMEOUT_S = 60
 
 
 def say(text):
@@ -27,7 +27,7 @@ def say(text):
 
 
 def free_ports(count):
-    """Ports of loopback that are free now."""
+    """Returns `count` loopback ports that are currently free."""
     held = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     ports = [s.getsockname()[1] for s in held]
     for s in held:
@@ -36,7 +36,7 @@ def free_ports(count):
 
 
 class Store:
-    """SeaweedFS: one process that serves S3."""
+    """A SeaweedFS process that serves the S3 API."""
 
     def __init__(self, weed, directory):
         self.weed = weed
@@ -59,10 +59,10 @@ class Store:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
 
     def create_bucket(self, name):
-        """Makes a bucket as soon as the server and everything behind it answer."""
-        deadline = time.monotonic() + PATIENCE_S
+        """Creates a bucket, retrying until all parts of the server are ready."""
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
-            ask = {"input": f"s3.bucket.create -name {name}\n", "capture_output": True, "text": True, "timeout": PATIENCE_S}
+            ask = {"input": f"s3.bucket.create -name {name}\n", "capture_output": True, "text": True, "timeout": TIMEOUT_S}
             said = subprocess.run([self.weed, "shell", f"-master={self.master}"], **ask)
             if "created bucket" in said.stdout + said.stderr:
                 return
@@ -72,7 +72,7 @@ class Store:
             time.sleep(0.2)
 
     def stop(self):
-        # In order it would take ten seconds, for data that nobody needs any more.
+        # A graceful shutdown would take ten seconds, and the data is no longer needed.
         self.process.kill()
         self.process.wait()
 
@@ -85,13 +85,13 @@ class Efc:
         self.mounted = []
 
     def run(self, *args):
-        done = subprocess.run([self.program, *args], env={**os.environ, **KEYS}, capture_output=True, text=True, timeout=PATIENCE_S)
+        done = subprocess.run([self.program, *args], env={**os.environ, **KEYS}, capture_output=True, text=True, timeout=TIMEOUT_S)
         if done.returncode:
             sys.exit(f"efc {' '.join(args)}: {done.stderr or done.stdout}")
         return done.stdout
 
     def mount(self, name, *options):
-        """Mounts the bucket in a directory of that name."""
+        """Mounts the bucket on a new directory called `name`, and returns its path."""
         at = os.path.join(self.directory, name)
         os.mkdir(at)
         self.mounted.append(at)
@@ -105,16 +105,16 @@ class Efc:
 
     def stop(self):
         for at in self.mounted:
-            subprocess.run([self.program, "umount", "--force", at], capture_output=True, timeout=PATIENCE_S)
+            subprocess.run([self.program, "umount", "--force", at], capture_output=True, timeout=TIMEOUT_S)
 
     def counters(self, at):
-        """Bytes that the kernel asked the mount for, and bytes that came from the bucket."""
+        """Returns how many bytes the kernel requested, and how many came from the bucket."""
         stats = json.loads(self.run("stats", at, "-o", "json"))
         return stats["fuse_read_bytes"], sum(w["origin_bytes"] for w in stats["workers"])
 
 
 def read_all(efc, at, digests, title):
-    """Reads and compares all files, and prints how fast they came, and from where."""
+    """Reads and verifies all files, then prints the speed and where the data came from."""
 
     def read(name):
         with open(os.path.join(at, name), "rb") as file:
@@ -127,7 +127,7 @@ def read_all(efc, at, digests, title):
         files = list(readers.map(read, os.listdir(at)))
     seconds = time.monotonic() - begun
     if {name: hashlib.sha256(data).digest() for name, data in files} != digests:
-        sys.exit("what was read is not what was written")
+        sys.exit("the data read back differs from the data written")
     total = sum(len(data) for _, data in files)
     asked, fetched = (now - then for now, then in zip(efc.counters(at), (asked, fetched)))
     share = lambda part: f"{100 * max(part, 0) / total:7.0f} %"
@@ -142,7 +142,7 @@ def drop_page_cache():
 
 
 def demo(efc, store):
-    say(f"write {FILES:,} files of {FILE_BYTES // 1000} KB to s3://demo, through a mount: efc mount s3://demo DIR -o rw,writeback")
+    say(f"writing {FILES:,} files of {FILE_BYTES // 1000} KB to s3://demo through a mount: efc mount s3://demo DIR -o rw,writeback")
     at = efc.mount("write", "rw", "writeback")
     digests = {}
     begun = time.monotonic()
@@ -152,9 +152,9 @@ def demo(efc, store):
         with open(os.path.join(at, f"{i:04}.bin"), "wb") as file:
             file.write(data)
     efc.umount(at)
-    print(f"   {time.monotonic() - begun:.1f} s until all files were in the bucket")
+    print(f"   all files were in the bucket after {time.monotonic() - begun:.1f} s")
 
-    say("read them through another mount, which starts a cache of its own: efc mount s3://demo DIR")
+    say("reading them through another mount, which starts its own cache: efc mount s3://demo DIR")
     at = efc.mount("read")
     print(f"   {'':<22} {'':45} {'bucket':>9} {'EFC cache':>9} {'page cache':>10}")
     read_all(efc, at, digests, "first time")
@@ -170,10 +170,10 @@ def demo(efc, store):
 
 def main():
     program, weed = sys.argv[1:]
-    # SIGTERM ends the demo as Ctrl-C does: what was started is stopped.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended by SIGTERM"))
+    # Handle SIGTERM like Ctrl-C, so that the mounts and the server are cleaned up.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped by SIGTERM"))
     with tempfile.TemporaryDirectory(prefix="efc-demo-") as directory:
-        say("start a real S3 server (SeaweedFS)")
+        say("starting a real S3 server (SeaweedFS)")
         store = Store(weed, directory)
         efc = Efc(program, store, directory)
         try:

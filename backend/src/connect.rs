@@ -1,22 +1,26 @@
-//! Builds the backend of a source and stacks its decorators: the one place that says who wraps whom.
+//! Builds the backend for a source and wraps it in decorators.
+//!
+//! This is the only module that decides the order of the layers. From outermost to innermost:
 //!
 //! ```text
-//! Retry    again after passing faults, resumes broken streams      outermost: everything below may fail and be asked again
-//! Limit    requests and bytes a second, patience                   each attempt pays; its waits are not the origin's latency
-//! Count    requests, errors, latency, bytes                        sees each attempt, and injected faults like real ones
-//! Fault    only with the option `fault`
-//! File | Nfs | object store                                        plain protocol clients that never retry
+//! Retry     retries transient errors from all lower layers and resumes broken streams
+//! Limit     applies rate limits and a timeout to each attempt
+//! Count     records the requests, errors, latency and bytes of each attempt
+//! Fault     injects faults, if the `fault` option is set
+//! (client)  talks to the directory, NFS server or object store, and never retries
 //! ```
 //!
-//! The tree of an origin that has one is under the same policies (the same counters, limits and faults, not others alike), with `Settled`
-//! for `Retry`: it retries too, and makes sure that what must not happen twice does not.
+//! With this order, throttling does not count as origin latency, and injected faults are counted
+//! like real ones.
 //!
-//! What changes an object store ([`Objects`](crate::objects::Objects)) goes through decorators of the same names, which share limits, counters and
-//! faults with those above; its `Retry` also finds out whether a change whose answer was lost has happened.
+//! The write interfaces, [`Tree`](crate::tree::Tree) and [`Objects`](crate::objects::Objects), get
+//! the same layers and share the same counters, limits and faults. Their retry layers (`RetryTree`
+//! and `objects::retry::Retry`) also check whether a change took effect when its reply was lost, so
+//! that it is not applied twice.
 
 use crate::DynBackend;
 use crate::count::{Count, Counters};
-use crate::fault::{Fault, Knobs};
+use crate::fault::{Fault, FaultOptions};
 use crate::file::File;
 use crate::limit::{Limit, Limits, Rates};
 use crate::nfs::Nfs;
@@ -25,7 +29,7 @@ use crate::objects::{self, DynObjects};
 use crate::retry::{Policy, Retry};
 use crate::tree::DynTree;
 use crate::tree::around::Decorated;
-use crate::tree::settle::Settled;
+use crate::tree::retry::RetryTree;
 use efc_common::error::Context;
 use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
 use efc_common::units::parse_duration;
@@ -33,77 +37,80 @@ use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A backend with the counters of its origin.
+/// The read and write interfaces of an origin, with the limits and counters that they share.
 #[derive(Clone)]
 pub struct Connected {
-    /// The stack.
+    /// The read interface, wrapped in all decorators.
     pub backend: DynBackend,
-    /// The same origin for changes, if it is a tree (`file` and `nfs`).
+    /// The write interface of a `file` or `nfs` origin.
     pub tree: Option<DynTree>,
-    /// The same origin for changes, if it is an object store.
+    /// The write interface of an object store.
     pub objects: Option<DynObjects>,
-    /// What its requests are signed with, if it is an object store.
+    /// The handle to an object store's signing credentials.
     pub signer: Option<object::Signer>,
-    /// How much of it may be asked.
+    /// The rate limits for requests to the origin.
     pub limits: Arc<Limits>,
-    /// What it has asked of the origin.
+    /// The counters for requests to the origin.
     pub counters: Arc<Counters>,
 }
 
-/// Makes the backend of `spec`. Touches no network beyond what credentials need: an origin that is down is seen by the first call
-/// ([`Backend::root`] is the mount's check), and one that comes back needs no new backend.
+/// Creates the backend for `spec`.
+///
+/// This uses the network only if the credentials require it. An unreachable origin therefore shows
+/// up on the first call, which for a mount is [`Backend::root`](crate::Backend::root). The same
+/// backend keeps working after the origin recovers.
 ///
 /// # Errors
-/// [`Kind::Invalid`] naming the option or credential that makes no sense.
+/// Returns [`Kind::Invalid`] if an option or credential is invalid. The message names it.
 pub async fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<DynBackend> {
     Ok(connect_counted(spec, keys).await?.backend)
 }
 
-/// As [`connect`], with the counters of the origin.
+/// Like [`connect`], but also returns the origin's write interfaces, limits and counters.
 ///
 /// # Errors
-/// As [`connect`].
+/// Fails in the same cases as [`connect`].
 pub async fn connect_counted(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Connected> {
-    let settings = Settings {
+    let settings = DecoratorSettings {
         timeout: duration(spec, "timeout", Duration::from_secs(15))?,
         deadline: duration(spec, "deadline", Duration::from_secs(60))?,
         rates: Rates::of(spec)?,
     };
-    let raw = plain(spec, keys, settings.timeout)?;
+    let raw = protocol_client(spec, keys, settings.timeout)?;
     let raw = match spec.option("fault") {
-        Some(text) => raw.under(|backend| Ok(Fault::new(backend, Knobs::parse(text)?)))?,
+        Some(text) => raw.with_faults(|backend| Ok(Fault::new(backend, FaultOptions::parse(text)?)))?,
         None => raw,
     };
     Ok(stack(raw, spec.url(), &settings))
 }
 
-/// What the decorators take from the source's options.
-pub(crate) struct Settings {
+/// The source options that configure the decorators.
+pub(crate) struct DecoratorSettings {
     pub(crate) timeout: Duration,
     pub(crate) deadline: Duration,
     pub(crate) rates: Rates,
 }
 
-/// A protocol client, bare or under faults.
-pub(crate) struct Raw {
+/// The interfaces of a protocol client before counters, limits and retries are added.
+pub(crate) struct RawOrigin {
     pub(crate) backend: DynBackend,
     pub(crate) tree: Option<DynTree>,
     pub(crate) objects: Option<DynObjects>,
     pub(crate) signer: Option<object::Signer>,
 }
 
-impl Raw {
-    /// Puts the faults that `make` gives around all of them.
-    fn under(self, make: impl FnOnce(DynBackend) -> Result<Fault>) -> Result<Raw> {
+impl RawOrigin {
+    /// Wraps every interface in the fault injector that `make` returns.
+    fn with_faults(self, make: impl FnOnce(DynBackend) -> Result<Fault>) -> Result<RawOrigin> {
         let fault = make(self.backend)?;
         let tree = self.tree.map(|tree| fault.tree(tree));
         let objects = self.objects.map(|objects| fault.objects(objects));
-        Ok(Raw { backend: Arc::new(fault), tree, objects, signer: self.signer })
+        Ok(RawOrigin { backend: Arc::new(fault), tree, objects, signer: self.signer })
     }
 }
 
-/// Puts the decorators on; see the module.
-pub(crate) fn stack(raw: Raw, source: String, s: &Settings) -> Connected {
+/// Adds counters, limits and retries in the order that the module documentation describes.
+pub(crate) fn stack(raw: RawOrigin, source: String, s: &DecoratorSettings) -> Connected {
     let counters = Arc::new(Counters::new(raw.backend.capabilities()));
     let limits = Arc::new(Limits::new(s.rates, s.timeout));
     let policy = Arc::new(Policy::new(source, s.deadline, counters.clone()));
@@ -113,7 +120,7 @@ pub(crate) fn stack(raw: Raw, source: String, s: &Settings) -> Connected {
     let tree = raw.tree.map(|tree| -> DynTree {
         let counted = Arc::new(Decorated::new(tree, counters.clone()));
         let limited = Arc::new(Decorated::new(counted, limits.clone()));
-        Arc::new(Settled::new(limited, backend.clone(), policy.clone()))
+        Arc::new(RetryTree::new(limited, backend.clone(), policy.clone()))
     });
     let objects = raw.objects.map(|objects| -> DynObjects {
         let counted = Arc::new(objects::count::Count::new(objects, counters.clone()));
@@ -123,21 +130,21 @@ pub(crate) fn stack(raw: Raw, source: String, s: &Settings) -> Connected {
     Connected { backend, tree, objects, signer: raw.signer, limits, counters }
 }
 
-/// The plain protocol client.
-fn plain(spec: &SourceSpec, keys: Option<&StaticKeys>, timeout: Duration) -> Result<Raw> {
+/// Creates the protocol client for `spec`, without decorators.
+fn protocol_client(spec: &SourceSpec, keys: Option<&StaticKeys>, timeout: Duration) -> Result<RawOrigin> {
     Ok(match spec.kind {
         SourceKind::File => {
             let file = Arc::new(File::new(spec));
-            Raw { backend: file.clone(), tree: Some(file), objects: None, signer: None }
+            RawOrigin { backend: file.clone(), tree: Some(file), objects: None, signer: None }
         }
         SourceKind::Nfs => {
             let nfs = Arc::new(Nfs::new(spec, timeout)?);
-            Raw { backend: nfs.clone(), tree: Some(nfs), objects: None, signer: None }
+            RawOrigin { backend: nfs.clone(), tree: Some(nfs), objects: None, signer: None }
         }
         SourceKind::Oss | SourceKind::S3 => {
             let store = Arc::new(object::connect(spec, keys)?);
             let signer = Some(store.signer());
-            Raw { backend: store.clone(), tree: None, objects: Some(store), signer }
+            RawOrigin { backend: store.clone(), tree: None, objects: Some(store), signer }
         }
     })
 }
@@ -145,7 +152,7 @@ fn plain(spec: &SourceSpec, keys: Option<&StaticKeys>, timeout: Duration) -> Res
 fn duration(spec: &SourceSpec, name: &str, default: Duration) -> Result<Duration> {
     let Some(text) = spec.option(name) else { return Ok(default) };
     match parse_duration(text).context(format!("option {name}"))? {
-        Duration::ZERO => Err(Error::new(Kind::Invalid, format!("option {name}={text} must be longer than nothing"))),
+        Duration::ZERO => Err(Error::new(Kind::Invalid, format!("option {name}={text} must be greater than zero"))),
         d => Ok(d),
     }
 }
@@ -153,8 +160,8 @@ fn duration(spec: &SourceSpec, name: &str, default: Duration) -> Result<Duration
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fault::{Cut, Script};
-    use crate::tree::{New, NewNode, RenameMode};
+    use crate::fault::{Script, StreamFault};
+    use crate::tree::{NewKind, NewNode, RenameMode};
     use efc_common::Retry as Verdict;
     use efc_common::node::Node;
     use efc_common::source::SecretRef;
@@ -164,15 +171,16 @@ mod tests {
 
     const LEN: usize = 5 << 20;
 
-    /// A local directory with one file of [`LEN`] bytes, under the whole stack with faults to order.
-    struct Rig {
+    /// A local directory with one file of [`LEN`] bytes, accessed through all decorators with
+    /// scripted faults.
+    struct DecoratorFixture {
         _dir: TempDir,
         script: Script,
         origin: Connected,
         data: Vec<u8>,
     }
 
-    fn rig_with(settings: Settings) -> Rig {
+    fn rig_with(settings: DecoratorSettings) -> DecoratorFixture {
         let dir = tempfile::tempdir().expect("a directory");
         let data: Vec<u8> = (0..LEN).map(|i| (i / 7 + i / 4099) as u8).collect();
         std::fs::write(dir.path().join("f"), &data).expect("a file");
@@ -184,16 +192,16 @@ mod tests {
             script = ordered;
             Ok(fault)
         };
-        let raw = plain(&spec, None, settings.timeout).expect("plain").under(scripted).expect("faults");
-        Rig { _dir: dir, script, origin: stack(raw, spec.url(), &settings), data }
+        let raw = protocol_client(&spec, None, settings.timeout).expect("plain").with_faults(scripted).expect("faults");
+        DecoratorFixture { _dir: dir, script, origin: stack(raw, spec.url(), &settings), data }
     }
 
-    fn seconds(timeout: u64, deadline: u64) -> Settings {
+    fn seconds(timeout: u64, deadline: u64) -> DecoratorSettings {
         let s = Duration::from_secs;
-        Settings { timeout: s(timeout), deadline: s(deadline), rates: Rates::default() }
+        DecoratorSettings { timeout: s(timeout), deadline: s(deadline), rates: Rates::default() }
     }
 
-    impl Rig {
+    impl DecoratorFixture {
         async fn file(&self) -> Node {
             let root = self.origin.backend.root().await.expect("root");
             self.origin.backend.lookup(&root.locator, b"f").await.expect("lookup")
@@ -206,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn passing_faults_are_asked_again_and_others_are_not() {
+    async fn only_transient_errors_are_retried() {
         let rig = rig_with(seconds(15, 60));
         let node = rig.file().await;
         rig.script.fail_next(3, Kind::Unavailable);
@@ -223,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_deadline_ends_it_and_the_error_tells_the_story() {
+    async fn retries_stop_at_the_deadline_and_the_error_names_the_cause() {
         let rig = rig_with(seconds(15, 60));
         let node = rig.file().await;
         rig.script.fail_next(10_000, Kind::Unavailable);
@@ -244,7 +252,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_that_hangs_is_given_up_and_asked_again() {
+    async fn a_hung_call_times_out_and_is_retried() {
         let rig = rig_with(seconds(4, 60));
         let node = rig.file().await;
         rig.script.stall_next();
@@ -254,8 +262,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_broken_stream_goes_on_where_it_stopped() {
-        for how in [Cut::Break, Cut::End, Cut::Stall] {
+    async fn a_broken_stream_resumes_where_it_stopped() {
+        for how in [StreamFault::Break, StreamFault::End, StreamFault::Stall] {
             let rig = rig_with(seconds(15, 60));
             let node = rig.file().await;
             rig.script.cut_read(3_000_001, how);
@@ -268,17 +276,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stream_gets_the_deadline_anew_after_each_byte_and_ends_when_none_comes() {
+    async fn a_stream_times_out_only_without_progress() {
         let rig = rig_with(seconds(15, 20));
         let node = rig.file().await;
         for _ in 0..5 {
-            rig.script.cut_read(100_000, Cut::Stall);
+            rig.script.cut_read(100_000, StreamFault::Stall);
         }
         let began = Instant::now();
         assert!(rig.read(&node).await.expect("read") == rig.data);
         assert!(began.elapsed() > Duration::from_secs(90), "longer than the deadline, because it got on");
         for _ in 0..5 {
-            rig.script.cut_read(0, Cut::Stall);
+            rig.script.cut_read(0, StreamFault::Stall);
         }
         let began = Instant::now();
         let e = rig.read(&node).await.expect_err("no byte at all");
@@ -287,23 +295,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_changed_file_is_never_asked_again() {
+    async fn reading_a_changed_file_is_not_retried() {
         let rig = rig_with(seconds(15, 60));
         let node = rig.file().await;
-        rig.script.cut_read(1_000_000, Cut::Stale);
+        rig.script.cut_read(1_000_000, StreamFault::Stale);
         assert!(rig.read(&node).await.is_err_and(|e| e.is(Kind::Stale)));
         assert_eq!(rig.script.ranges().len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn bandwidth_and_request_rate_hold() {
-        let rig = rig_with(Settings { rates: Rates { bytes: 1 << 20, requests: 0 }, ..seconds(15, 60) });
+    async fn bandwidth_and_request_rate_are_enforced() {
+        let rig = rig_with(DecoratorSettings { rates: Rates { bytes: 1 << 20, requests: 0 }, ..seconds(15, 60) });
         let node = rig.file().await;
         let began = Instant::now();
         assert!(rig.read(&node).await.expect("read") == rig.data);
-        // 5 MiB at 1 MiB/s, of which one second's worth comes at once.
+        // This reads 5 MiB at 1 MiB/s, and the initial burst covers one second of it.
         assert!((3.9..4.5).contains(&began.elapsed().as_secs_f64()), "{:?}", began.elapsed());
-        let rig = rig_with(Settings { rates: Rates { requests: 10, bytes: 0 }, ..seconds(15, 60) });
+        let rig = rig_with(DecoratorSettings { rates: Rates { requests: 10, bytes: 0 }, ..seconds(15, 60) });
         let node = rig.file().await;
         let began = Instant::now();
         for _ in 0..38 {
@@ -312,22 +320,24 @@ mod tests {
         assert!((2.9..3.5).contains(&began.elapsed().as_secs_f64()), "{:?}", began.elapsed());
     }
 
-    fn new(what: New) -> NewNode {
-        NewNode { what, mode: 0o700, uid: 0, gid: 0 }
+    fn new(what: NewKind) -> NewNode {
+        NewNode { kind: what, mode: 0o700, uid: 0, gid: 0 }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_change_whose_answer_was_lost_is_done_once() {
+    async fn a_change_with_a_lost_reply_is_applied_once() {
         let rig = rig_with(seconds(15, 60));
         let (tree, root) = (rig.origin.tree.clone().expect("a tree"), rig.origin.backend.root().await.expect("root"));
         let dir = &root.locator;
-        for (i, what) in [New::File, New::Directory, New::Symlink("x".into()), New::Fifo].into_iter().enumerate() {
+        for (i, what) in
+            [NewKind::File, NewKind::Directory, NewKind::Symlink("x".into()), NewKind::Fifo].into_iter().enumerate()
+        {
             let (name, to) = (format!("new-{i}").into_bytes(), format!("moved-{i}").into_bytes());
             rig.script.lose_next(2);
             let made = tree.create(dir, &name, &new(what.clone())).await.expect("create");
             let refused = tree.create(dir, &name, &new(what.clone())).await.expect_err("it is there");
             assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
-            if what != New::Directory {
+            if what != NewKind::Directory {
                 rig.script.lose_next(1);
                 assert_eq!(tree.link(&made.locator, dir, &to).await.expect("link").attr.nlink, 2);
                 tree.remove(dir, &to, false).await.expect("remove");
@@ -335,7 +345,7 @@ mod tests {
             for mode in [RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange] {
                 let (from, to) = ((dir, &name[..]), (dir, &to[..]));
                 if mode == RenameMode::Exchange {
-                    tree.create(dir, to.1, &new(New::File)).await.expect("create");
+                    tree.create(dir, to.1, &new(NewKind::File)).await.expect("create");
                 }
                 rig.script.lose_next(1);
                 assert_eq!(tree.rename(from, to, mode).await.expect("rename").attr.fileid, made.attr.fileid);
@@ -345,27 +355,28 @@ mod tests {
                 tree.rename(to, from, RenameMode::NoReplace).await.expect("back");
             }
             rig.script.lose_next(1);
-            tree.remove(dir, &name, what == New::Directory).await.expect("remove");
-            let gone = tree.remove(dir, &name, what == New::Directory).await.expect_err("it is gone");
+            tree.remove(dir, &name, what == NewKind::Directory).await.expect("remove");
+            let gone = tree.remove(dir, &name, what == NewKind::Directory).await.expect_err("it is gone");
             assert!(gone.is(Kind::NotFound), "{gone:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_was_there_before_is_not_taken_for_ours() {
+    async fn a_retry_does_not_mistake_an_existing_file_for_its_own() {
         let rig = rig_with(seconds(4, 60));
         let (tree, root) = (rig.origin.tree.clone().expect("a tree"), rig.origin.backend.root().await.expect("root"));
         let dir = &root.locator;
         let file = rig.file().await;
-        tree.create(dir, b"mine", &new(New::File)).await.expect("create");
-        // Certainly not executed: the refusal is believed although the file looks right.
+        tree.create(dir, b"mine", &new(NewKind::File)).await.expect("create");
+        // The failed attempts were never sent, so the error stands even though the existing file
+        // matches the request.
         rig.script.fail_next(2, Kind::Unavailable);
-        let refused = tree.create(dir, b"mine", &new(New::File)).await.expect_err("it is there");
+        let refused = tree.create(dir, b"mine", &new(NewKind::File)).await.expect_err("it is there");
         assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
         rig.script.fail_next(2, Kind::Unavailable);
         assert!(tree.remove(dir, b"absent", false).await.is_err_and(|e| e.is(Kind::NotFound)));
-        // Perhaps executed: but what is there is not what was wanted.
-        for what in [New::File, New::Directory, New::Symlink("x".into()), New::CharDevice(1)] {
+        // The stalled attempt may have run, but the existing file does not match the request.
+        for what in [NewKind::File, NewKind::Directory, NewKind::Symlink("x".into()), NewKind::CharDevice(1)] {
             rig.script.stall_next();
             let refused = tree.create(dir, b"f", &new(what)).await.expect_err("it is there");
             assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
@@ -380,12 +391,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_another_process_may_have_done_is_found_in_doubt() {
+    async fn in_doubt_calls_recognize_changes_of_a_previous_process() {
         let rig = rig_with(seconds(15, 60));
         let (tree, root) = (rig.origin.tree.clone().expect("a tree"), rig.origin.backend.root().await.expect("root"));
         let (doubt, dir) = (tree.in_doubt().expect("a tree in doubt"), &root.locator);
         let file = rig.file().await;
-        for (i, what) in [New::File, New::Directory, New::Symlink("x".into()), New::Fifo].into_iter().enumerate() {
+        for (i, what) in
+            [NewKind::File, NewKind::Directory, NewKind::Symlink("x".into()), NewKind::Fifo].into_iter().enumerate()
+        {
             let (name, to) = (format!("new-{i}").into_bytes(), format!("moved-{i}").into_bytes());
             let wanted = new(what.clone());
             let made = tree.create(dir, &name, &wanted).await.expect("create");
@@ -401,17 +414,17 @@ mod tests {
                 assert!(tree.rename(from, onto, mode).await.is_err_and(|e| e.is(Kind::NotFound)));
                 tree.rename(onto, from, mode).await.expect("back");
             }
-            let directory = what == New::Directory;
+            let directory = what == NewKind::Directory;
             tree.remove(dir, &name, directory).await.expect("remove");
             doubt.remove(dir, &name, directory).await.expect("removed already");
             assert!(tree.remove(dir, &name, directory).await.is_err_and(|e| e.is(Kind::NotFound)));
         }
         tree.link(&file.locator, dir, b"twin").await.expect("link");
         assert_eq!(doubt.link(&file.locator, dir, b"twin").await.expect("linked already").attr.nlink, 2);
-        let refused = doubt.create(dir, b"twin", &new(New::File)).await.expect_err("it has content");
+        let refused = doubt.create(dir, b"twin", &new(NewKind::File)).await.expect_err("it has content");
         assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
-        // What was not done yet is done.
-        let made = doubt.create(dir, b"first", &new(New::File)).await.expect("create");
+        // Changes that have not happened yet are applied normally.
+        let made = doubt.create(dir, b"first", &new(NewKind::File)).await.expect("create");
         let refused = doubt.link(&file.locator, dir, b"first").await.expect_err("another file");
         assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
         let refused = doubt.rename((dir, b"first"), (dir, b"f"), RenameMode::NoReplace).await.expect_err("it is there");
@@ -422,31 +435,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_another_process_left_unfinished_is_finished_in_doubt() {
+    async fn an_in_doubt_create_sets_the_missing_owner_and_mode() {
         let rig = rig_with(seconds(15, 60));
         let (tree, root) = (rig.origin.tree.clone().expect("a tree"), rig.origin.backend.root().await.expect("root"));
         let doubt = tree.in_doubt().expect("a tree in doubt");
-        let shared = NewNode { what: New::Directory, mode: 0o2775, uid: 0, gid: 777 };
+        let shared = NewNode { kind: NewKind::Directory, mode: 0o2775, uid: 0, gid: 777 };
         let shared = tree.create(&root.locator, b"shared", &shared).await.expect("create");
-        let link = New::Symlink("x".into());
-        for (i, what) in [New::File, New::Directory, link, New::Fifo, New::CharDevice(0x103)].into_iter().enumerate() {
+        let link = NewKind::Symlink("x".into());
+        for (i, what) in
+            [NewKind::File, NewKind::Directory, link, NewKind::Fifo, NewKind::CharDevice(0x103)].into_iter().enumerate()
+        {
             for (dir, group, bit) in [(&root.locator, 6, 0), (&shared.locator, 777, 0o2000)] {
-                let wanted = NewNode { what: what.clone(), mode: 0o4751, uid: 5, gid: 6 };
-                // As made, and given away without the whole mode.
+                let wanted = NewNode { kind: what.clone(), mode: 0o4751, uid: 5, gid: 6 };
+                // The previous process stopped either before it set the owner or before it set the
+                // full mode.
                 for (j, (uid, gid, mode)) in [(0, 0, 0o751), (0, 0, 0o600), (5, 6, 0o711)].into_iter().enumerate() {
                     let name = format!("new-{i}-{j}").into_bytes();
                     let left = NewNode { mode, uid, gid, ..wanted.clone() };
                     let left = tree.create(dir, &name, &left).await.expect("create");
                     let made = doubt.create(dir, &name, &wanted).await.expect("finished").attr;
                     assert_eq!((made.fileid, made.uid, made.gid), (left.attr.fileid, Some(5), Some(group)), "{what:?}");
-                    let inherited = if what == New::Directory { bit } else { 0 };
-                    if !matches!(what, New::Symlink(_)) {
+                    let inherited = if what == NewKind::Directory { bit } else { 0 };
+                    if !matches!(what, NewKind::Symlink(_)) {
                         assert_eq!(made.mode, Some(0o4751 | inherited), "{what:?}");
                     }
                 }
-                // Of somebody else, and with rights that were not asked for.
+                // These nodes have a different owner or group, or permissions that were not
+                // requested.
                 for (j, (uid, gid, mode)) in [(7, 6, 0o751), (5, 7, 0o751), (0, 0, 0o755)].into_iter().enumerate() {
-                    if (gid == 7 && bit != 0) || (mode == 0o755 && matches!(what, New::Symlink(_))) {
+                    if (gid == 7 && bit != 0) || (mode == 0o755 && matches!(what, NewKind::Symlink(_))) {
                         continue;
                     }
                     let name = format!("other-{i}-{j}").into_bytes();
@@ -461,7 +478,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_open_file_without_a_name_goes_on_in_another_process() {
+    async fn an_unlinked_file_can_be_reopened_from_its_descriptor() {
         let rig = rig_with(seconds(15, 60));
         let tree = rig.origin.tree.clone().expect("a tree");
         let (root, file) = (rig.origin.backend.root().await.expect("root"), rig.file().await);
@@ -476,7 +493,7 @@ mod tests {
         assert!(open.read(0..LEN as u64).await.expect("read") == rig.data);
         open.sync(false).await.expect("sync");
         assert_eq!(rig.origin.counters.stats().requests["write"], 1, "under the same policies");
-        let other = tree.create(&root.locator, b"copy", &new(New::File)).await.expect("create");
+        let other = tree.create(&root.locator, b"copy", &new(NewKind::File)).await.expect("create");
         let other = tree.open(&other.locator, true).await.expect("open");
         match other.copy(&*open, 0..10, 0).await {
             Ok((n, _)) => assert_eq!(n, 10),
@@ -485,8 +502,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_open_file_is_under_the_same_policies() {
-        let rig = rig_with(Settings { rates: Rates { bytes: 1 << 20, requests: 0 }, ..seconds(15, 60) });
+    async fn open_files_share_limits_counters_and_retries() {
+        let rig = rig_with(DecoratorSettings { rates: Rates { bytes: 1 << 20, requests: 0 }, ..seconds(15, 60) });
         let tree = rig.origin.tree.clone().expect("a tree");
         let open = tree.open(&rig.file().await.locator, true).await.expect("open");
         let began = Instant::now();
@@ -502,7 +519,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn options_that_make_no_sense_are_refused_by_name() {
+    async fn errors_name_the_invalid_option() {
         for (name, value) in [
             ("timeout", "0"),
             ("deadline", "soon"),

@@ -1,7 +1,15 @@
-//! Counts what we ask of an origin: metrics `efc_origin_*`, and the same numbers without Prometheus ([`OriginStats`]).
+//! Counts the requests sent to an origin.
 //!
-//! A request is one call of the trait, named in the origin's words: an object store gets `get`, `head`, `list`, a NAS gets `read`,
-//! `lookup`, `getattr`, `readdir`, `write` and so on; changes of objects are `put`, `part`, `complete`, `append`, `copy`, `delete`; the rest is `other`. A streamed NAS read is one request, however many READ calls it is cut into.
+//! The counts are exported as the `efc_origin_*` metrics, and are available without Prometheus as
+//! [`OriginStats`]. One trait call counts as one request, even if a streamed NAS read needs many
+//! READ calls.
+//!
+//! Requests are labelled in the origin's own terms:
+//!
+//! - Object stores use `get`, `head` and `list` for reads, and `put`, `part`, `complete`, `append`,
+//!   `copy` and `delete` for changes.
+//! - A NAS uses `read`, `lookup`, `getattr`, `readdir`, `write` and so on.
+//! - All remaining requests are labelled `other`.
 
 use crate::tree::around::Around;
 use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage};
@@ -43,7 +51,7 @@ pub(crate) enum Request {
     Other,
 }
 
-/// In the order of [`Request`].
+/// All variants of [`Request`] in declaration order, because they index `Counters::series`.
 const REQUESTS: [Request; 18] = [
     Request::Lookup,
     Request::Getattr,
@@ -72,7 +80,7 @@ impl Request {
             (Request::Getattr, false) => "getattr",
             (Request::Getattr, true) => "head",
             (Request::List, false) => "readdir",
-            // Object stores find a name by a list of a few keys.
+            // A lookup in an object store lists a few keys.
             (Request::Lookup | Request::List, true) => "list",
             (Request::Read, false) => "read",
             (Request::Read, true) => "get",
@@ -93,20 +101,20 @@ impl Request {
         }
     }
 
-    /// Does it change the origin?
+    /// Returns whether the request changes the origin.
     pub(crate) fn changes(self) -> bool {
         !matches!(self, Request::Lookup | Request::Getattr | Request::List | Request::Read | Request::Other)
     }
 }
 
-/// What was asked of an origin since its backend was made.
+/// Totals for the requests sent to an origin since its backend was created.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OriginStats {
-    /// Requests sent, by kind; kinds never sent are absent.
+    /// The number of requests of each kind. Kinds with no requests are omitted.
     pub requests: BTreeMap<&'static str, u64>,
     /// Requests that failed.
     pub errors: u64,
-    /// Requests sent again after a passing fault.
+    /// Requests that were retried after a transient error.
     pub retries: u64,
     /// Content bytes received.
     pub bytes: u64,
@@ -123,7 +131,7 @@ struct Series {
     seconds: Histogram,
 }
 
-/// The counters of one origin; shared by the decorators that count.
+/// The counters of one origin, shared by all its decorators.
 pub struct Counters {
     series: [Series; REQUESTS.len()],
     errors: AtomicU64,
@@ -135,7 +143,7 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Counters for an origin of these capabilities, which decide how its requests are called.
+    /// Creates counters. `capabilities` selects between object store labels and NAS labels.
     pub(crate) fn new(capabilities: Capabilities) -> Counters {
         let series = REQUESTS.map(|request| {
             let label = request.label(capabilities.shared_listing);
@@ -159,7 +167,7 @@ impl Counters {
         }
     }
 
-    /// The numbers now.
+    /// Returns a snapshot of the counters.
     pub fn stats(&self) -> OriginStats {
         let mut requests = BTreeMap::new();
         for s in &self.series {
@@ -177,7 +185,7 @@ impl Counters {
         }
     }
 
-    /// A request is sent again.
+    /// Records a retry.
     pub(crate) fn retried(&self, request: Request) {
         self.retries.fetch_add(1, Relaxed);
         self.series[request as usize].retries.increment(1);
@@ -189,7 +197,7 @@ impl Counters {
         s.requests.increment(1);
     }
 
-    fn answered(&self, request: Request, began: Instant) {
+    fn record_latency(&self, request: Request, began: Instant) {
         self.series[request as usize].seconds.record(began.elapsed().as_secs_f64());
     }
 
@@ -210,18 +218,18 @@ impl Counters {
         self.bytes.increment(bytes);
     }
 
-    /// Content was taken by the origin.
+    /// Records content bytes that the origin accepted.
     pub(crate) fn wrote(&self, bytes: u64) {
         self.written.fetch_add(bytes, Relaxed);
         self.sent_bytes.increment(bytes);
     }
 
-    /// Counts one request.
+    /// Runs `call` and records the request, its latency and any error.
     pub(crate) async fn count<T>(&self, request: Request, call: impl Future<Output = Result<T>>) -> Result<T> {
         let began = Instant::now();
         self.sent(request);
         let answer = call.await;
-        self.answered(request, began);
+        self.record_latency(request, began);
         answer.inspect_err(|e| self.failed(request, e))
     }
 }
@@ -236,7 +244,7 @@ impl Around for Counters {
         self.count(request, call()).await
     }
 
-    async fn moved(&self, request: Request, bytes: u64) {
+    async fn transferred(&self, request: Request, bytes: u64) {
         if request == Request::Read {
             self.received(bytes);
         } else {
@@ -245,7 +253,7 @@ impl Around for Counters {
     }
 }
 
-/// The decorator.
+/// A [`Backend`] decorator that records every call in [`Counters`].
 pub(crate) struct Count {
     inner: DynBackend,
     counters: Arc<Counters>,
@@ -290,7 +298,7 @@ impl Backend for Count {
         let stream = match self.inner.read(locator, version, range).await {
             Ok(stream) => stream,
             Err(e) => {
-                counters.answered(Request::Read, began);
+                counters.record_latency(Request::Read, began);
                 counters.failed(Request::Read, &e);
                 return Err(e);
             }
@@ -298,7 +306,7 @@ impl Backend for Count {
         let mut first = true;
         let counted = stream.inspect(move |piece| {
             if std::mem::take(&mut first) {
-                counters.answered(Request::Read, began);
+                counters.record_latency(Request::Read, began);
             }
             match piece {
                 Ok(bytes) => counters.received(bytes.len() as u64),

@@ -1,10 +1,13 @@
-//! Injected faults, to see that the rooms above survive them: by chance (the source option `fault`), or to order (a [`Script`], in tests).
+//! Fault injection, for testing how the rest of EFC copes with an unreliable origin.
+//!
+//! Faults are either random or scripted. The source option `fault` configures random faults
+//! ([`FaultOptions`]). Tests use a [`Script`] to make specific calls fail.
 
 use crate::count::Request;
 use crate::objects::{self, DynObjects};
 use crate::tree::DynTree;
 use crate::tree::around::{Around, Decorated};
-use crate::tree::settle::unsent;
+use crate::tree::retry::unsent;
 use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -22,34 +25,35 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Faults by chance. Probabilities are between 0 and 1.
+/// The settings for random faults. Probabilities are between 0 and 1.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Knobs {
-    /// Every call takes this much longer.
+pub struct FaultOptions {
+    /// A fixed delay added to every call.
     pub latency: Duration,
-    /// And up to this much more.
+    /// The maximum random delay added on top of `latency`.
     pub jitter: Duration,
-    /// A call fails before it reaches the origin.
+    /// The probability that a call fails before it reaches the origin.
     pub error: f64,
-    /// A stream ends too early, without an error.
+    /// The probability that a stream ends early without an error.
     pub short: f64,
-    /// A stream breaks in the middle, or the answer of a call is lost.
+    /// The probability that a stream breaks midway or that a call's reply is lost.
     pub reset: f64,
-    /// A call that changes something is executed and its answer is lost.
+    /// The probability that a change is applied but its reply is lost.
     pub lost: f64,
-    /// The first stream finds, half-way, that the file has changed.
+    /// Whether the first stream reports a changed file halfway through.
     pub stale_once: bool,
-    /// Makes the run repeatable.
+    /// The random seed, for repeatable runs.
     pub seed: Option<u64>,
 }
 
-impl Knobs {
-    /// Parses `latency=5ms,jitter=2ms,error=0.01,short=0.01,reset=0.01,lost=0.01,stale_once,seed=7`; `;` separates as well as `,`.
+impl FaultOptions {
+    /// Parses a list of settings separated by `,` or `;`, such as
+    /// `latency=5ms,jitter=2ms,error=0.01,short=0.01,reset=0.01,lost=0.01,stale_once,seed=7`.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] naming the part.
-    pub fn parse(text: &str) -> Result<Knobs> {
-        let mut knobs = Knobs::default();
+    /// Returns [`Kind::Invalid`] if a setting is unknown or malformed. The message names it.
+    pub fn parse(text: &str) -> Result<FaultOptions> {
+        let mut knobs = FaultOptions::default();
         for part in text.split([',', ';']).map(str::trim).filter(|p| !p.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             let chance = || match value.parse::<f64>() {
@@ -66,14 +70,14 @@ impl Knobs {
                 "stale_once" if value.is_empty() => knobs.stale_once = true,
                 "seed" => {
                     let seed =
-                        value.parse().map_err(|_| Error::new(Kind::Invalid, "option fault: seed is a number"))?;
+                        value.parse().map_err(|_| Error::new(Kind::Invalid, "option fault: seed must be a number"))?;
                     knobs.seed = Some(seed);
                 }
                 _ => {
                     let known = "latency, jitter, error, short, reset, lost, stale_once, seed";
                     return Err(Error::new(
                         Kind::Invalid,
-                        format!("option fault: `{part}` is unknown; there are {known}"),
+                        format!("option fault: `{part}` is unknown; valid settings are {known}"),
                     ));
                 }
             }
@@ -82,121 +86,122 @@ impl Knobs {
     }
 }
 
-/// How a stream goes wrong.
+/// The way in which a stream fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cut {
-    /// The connection breaks: an error that may be retried.
+pub enum StreamFault {
+    /// The connection breaks with a retryable error.
     Break,
-    /// It ends without an error, too early.
+    /// The stream ends early without an error.
     End,
-    /// Nothing more comes, for ever.
+    /// The stream hangs forever.
     Stall,
-    /// The file turns out to have changed.
+    /// The stream reports that the file has changed.
     Stale,
 }
 
-/// Faults to order: each is used up by one call, in the order given. Clones are the same script.
+/// A queue of scripted faults. Each fault affects one call, in the order in which the faults were
+/// added. Clones share the queue.
 #[derive(Debug, Clone, Default)]
-pub struct Script(Arc<Mutex<Plan>>);
+pub struct Script(Arc<Mutex<ScriptState>>);
 
-/// What becomes of a call.
+/// The way in which a call fails.
 #[derive(Debug, Clone, Copy)]
-enum Order {
-    /// It fails before it reaches the origin.
+enum CallFault {
+    /// The call fails before it reaches the origin.
     Fail(Kind),
-    /// It never answers.
+    /// The call hangs forever.
     Stall,
-    /// It is executed, and its answer is lost.
+    /// The call runs, but its reply is lost.
     Lose,
 }
 
 #[derive(Debug, Default)]
-struct Plan {
-    calls: VecDeque<Option<Order>>,
-    reads: VecDeque<(u64, Cut)>,
+struct ScriptState {
+    calls: VecDeque<Option<CallFault>>,
+    reads: VecDeque<(u64, StreamFault)>,
     lost: usize,
     seen: u64,
     ranges: Vec<Range<u64>>,
 }
 
 impl Script {
-    /// The next `n` calls, of whatever sort, fail with `kind`.
+    /// Makes the next `n` calls of any type fail with `kind`.
     pub fn fail_next(&self, n: usize, kind: Kind) {
-        self.0.lock().calls.extend(std::iter::repeat_n(Some(Order::Fail(kind)), n));
+        self.0.lock().calls.extend(std::iter::repeat_n(Some(CallFault::Fail(kind)), n));
     }
 
-    /// The next call never answers.
+    /// Makes the next call hang forever.
     pub fn stall_next(&self) {
-        self.0.lock().calls.push_back(Some(Order::Stall));
+        self.0.lock().calls.push_back(Some(CallFault::Stall));
     }
 
-    /// The next `n` calls, of whatever sort, are executed and their answers lost.
+    /// Lets the next `n` calls of any type run, but loses their replies.
     pub fn lose_call_next(&self, n: usize) {
-        self.0.lock().calls.extend(std::iter::repeat_n(Some(Order::Lose), n));
+        self.0.lock().calls.extend(std::iter::repeat_n(Some(CallFault::Lose), n));
     }
 
-    /// The next `n` calls come to no harm.
+    /// Lets the next `n` calls run normally.
     pub fn pass_next(&self, n: usize) {
         self.0.lock().calls.extend(std::iter::repeat_n(None, n));
     }
 
-    /// The next `n` calls that change something and succeed are told as failed.
+    /// Loses the replies to the next `n` successful changes, so that they appear to fail.
     pub fn lose_next(&self, n: usize) {
         self.0.lock().lost += n;
     }
 
-    /// A stream that was opened goes wrong after `bytes`.
-    pub fn cut_read(&self, bytes: u64, how: Cut) {
+    /// Makes the next stream fail after `bytes` bytes.
+    pub fn cut_read(&self, bytes: u64, how: StreamFault) {
         self.0.lock().reads.push_back((bytes, how));
     }
 
-    /// Calls seen so far, the failed ones included.
+    /// Returns the number of calls so far, including failed calls.
     pub fn calls(&self) -> u64 {
         self.0.lock().seen
     }
 
-    /// The ranges of all reads that were let through.
+    /// Returns the ranges of all reads that reached the origin.
     pub fn ranges(&self) -> Vec<Range<u64>> {
         self.0.lock().ranges.clone()
     }
 }
 
-/// The decorator.
+/// A [`Backend`] decorator that injects faults.
 pub struct Fault {
     inner: DynBackend,
     faults: Arc<Faults>,
 }
 
 impl Fault {
-    /// Faults by chance.
-    pub fn new(inner: DynBackend, knobs: Knobs) -> Fault {
+    /// Wraps `inner` with random faults.
+    pub fn new(inner: DynBackend, knobs: FaultOptions) -> Fault {
         let chance = knobs.seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64);
         let stale = Mutex::new(knobs.stale_once);
         let faults = Faults { knobs, script: Script::default(), chance: Mutex::new(chance), stale };
         Fault { inner, faults: Arc::new(faults) }
     }
 
-    /// Faults to order.
+    /// Wraps `inner` with faults that the returned script controls.
     pub fn scripted(inner: DynBackend) -> (Fault, Script) {
-        let fault = Fault::new(inner, Knobs::default());
+        let fault = Fault::new(inner, FaultOptions::default());
         let script = fault.faults.script.clone();
         (fault, script)
     }
 
-    /// The tree of the same origin, under the same faults.
+    /// Wraps the origin's `Tree` interface so that it shares these faults.
     pub fn tree(&self, inner: DynTree) -> DynTree {
         Arc::new(Decorated::new(inner, self.faults.clone()))
     }
 
-    /// The objects of the same origin, under the same faults.
+    /// Wraps the origin's `Objects` interface so that it shares these faults.
     pub fn objects(&self, inner: DynObjects) -> DynObjects {
         Arc::new(objects::fault::Fault::new(inner, self.faults.clone()))
     }
 }
 
-/// The faults of one origin, whichever of its traits is called.
+/// The fault state that all interfaces of one origin share.
 pub(crate) struct Faults {
-    knobs: Knobs,
+    knobs: FaultOptions,
     script: Script,
     chance: Mutex<StdRng>,
     stale: Mutex<bool>,
@@ -207,7 +212,8 @@ impl Faults {
         probability > 0.0 && self.chance.lock().random_bool(probability)
     }
 
-    /// What happens before the origin is asked. True if the answer is to be lost.
+    /// Injects delays and failures before a call reaches the origin. Returns `true` if the call's
+    /// reply should be lost.
     async fn before(&self) -> Result<bool> {
         let ordered = {
             let mut plan = self.script.0.lock();
@@ -216,9 +222,9 @@ impl Faults {
         };
         match ordered {
             None => {}
-            Some(Order::Lose) => return Ok(true),
-            Some(Order::Stall) => std::future::pending().await,
-            Some(Order::Fail(kind)) => return Err(unsent(Error::new(kind, "injected failure"))),
+            Some(CallFault::Lose) => return Ok(true),
+            Some(CallFault::Stall) => std::future::pending().await,
+            Some(CallFault::Fail(kind)) => return Err(unsent(Error::new(kind, "injected failure"))),
         }
         let wait = self.knobs.latency + self.knobs.jitter.mul_f64(self.chance.lock().random());
         if !wait.is_zero() {
@@ -230,17 +236,18 @@ impl Faults {
         Ok(false)
     }
 
-    /// Runs a call that may fail before it is made, or succeed without anybody hearing of it.
-    pub(crate) async fn disturb<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
+    /// Runs `call` with injected faults. It may fail before it is sent, or succeed and lose its
+    /// reply.
+    pub(crate) async fn inject<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
         let lose = self.before().await?;
         let answer = call.await?;
         if lose || self.happens(self.knobs.reset) {
-            return Err(Error::new(Kind::Unavailable, "injected loss of an answer"));
+            return Err(Error::new(Kind::Unavailable, "injected loss of a reply"));
         }
         Ok(answer)
     }
 
-    /// Is the good answer of this change to be lost?
+    /// Decides whether to lose the reply to a successful change.
     fn loses_change(&self) -> bool {
         {
             let mut plan = self.script.0.lock();
@@ -252,18 +259,19 @@ impl Faults {
         self.happens(self.knobs.lost)
     }
 
-    /// Where and how the next stream goes wrong, if it does.
-    fn cut(&self, len: u64) -> Option<(u64, Cut)> {
+    /// Decides whether the next stream fails. Returns the number of bytes to deliver first and the
+    /// fault.
+    fn cut(&self, len: u64) -> Option<(u64, StreamFault)> {
         if let Some(ordered) = self.script.0.lock().reads.pop_front() {
             return Some(ordered);
         }
         if std::mem::take(&mut *self.stale.lock()) {
-            return Some((len / 2, Cut::Stale));
+            return Some((len / 2, StreamFault::Stale));
         }
         let how = if self.happens(self.knobs.reset) {
-            Cut::Break
+            StreamFault::Break
         } else if self.happens(self.knobs.short) {
-            Cut::End
+            StreamFault::End
         } else {
             return None;
         };
@@ -272,11 +280,11 @@ impl Faults {
 }
 
 impl Faults {
-    /// As [`Faults::disturb`], for a call that changes the origin.
-    pub(crate) async fn disturb_change<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
-        let answer = self.disturb(call).await?;
+    /// Like [`Faults::inject`], but for a call that changes the origin.
+    pub(crate) async fn inject_into_change<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
+        let answer = self.inject(call).await?;
         if self.loses_change() {
-            return Err(Error::new(Kind::Unavailable, "injected loss of an answer"));
+            return Err(Error::new(Kind::Unavailable, "injected loss of a reply"));
         }
         Ok(answer)
     }
@@ -289,20 +297,21 @@ impl Around for Faults {
         F: FnMut() -> C + Send,
         C: Future<Output = Result<T>> + Send,
     {
-        if request.changes() { self.disturb_change(call()).await } else { self.disturb(call()).await }
+        if request.changes() { self.inject_into_change(call()).await } else { self.inject(call()).await }
     }
 }
 
-/// `pieces` up to `left` bytes, and then what `how` says. A stream that is complete before stays as it is.
-fn cut_stream(pieces: ByteStream, left: u64, how: Cut) -> ByteStream {
+/// Forwards the first `left` bytes of `pieces` and then injects `how`. A shorter stream is
+/// unaffected.
+fn cut_stream(pieces: ByteStream, left: u64, how: StreamFault) -> ByteStream {
     let cut = stream::unfold(Some((pieces, left)), move |state| async move {
         let (mut pieces, left) = state?;
         if left == 0 {
             return match how {
-                Cut::End => None,
-                Cut::Stall => std::future::pending().await,
-                Cut::Break => Some((Err(Error::new(Kind::Unavailable, "injected break of the stream")), None)),
-                Cut::Stale => Some((Err(Error::new(Kind::Stale, "injected change of the file")), None)),
+                StreamFault::End => None,
+                StreamFault::Stall => std::future::pending().await,
+                StreamFault::Break => Some((Err(Error::new(Kind::Unavailable, "injected break of the stream")), None)),
+                StreamFault::Stale => Some((Err(Error::new(Kind::Stale, "injected change of the file")), None)),
             };
         }
         match pieces.next().await? {
@@ -328,24 +337,24 @@ impl Backend for Fault {
     }
 
     async fn root(&self) -> Result<Node> {
-        self.faults.disturb(self.inner.root()).await
+        self.faults.inject(self.inner.root()).await
     }
 
     async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
-        self.faults.disturb(self.inner.lookup(dir, name)).await
+        self.faults.inject(self.inner.lookup(dir, name)).await
     }
 
     async fn getattr(&self, locator: &Bytes) -> Result<Node> {
-        self.faults.disturb(self.inner.getattr(locator)).await
+        self.faults.inject(self.inner.getattr(locator)).await
     }
 
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
-        self.faults.disturb(self.inner.list(dir, from)).await
+        self.faults.inject(self.inner.list(dir, from)).await
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
         if self.faults.before().await? {
-            return Err(Error::new(Kind::Unavailable, "injected loss of an answer"));
+            return Err(Error::new(Kind::Unavailable, "injected loss of a reply"));
         }
         self.faults.script.0.lock().ranges.push(range.clone());
         let pieces = self.inner.read(locator, version, range.clone()).await?;
@@ -356,14 +365,14 @@ impl Backend for Fault {
     }
 
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
-        self.faults.disturb(self.inner.readlink(locator)).await
+        self.faults.inject(self.inner.readlink(locator)).await
     }
 
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
-        self.faults.disturb(self.inner.xattrs(locator)).await
+        self.faults.inject(self.inner.xattrs(locator)).await
     }
 
     async fn statfs(&self) -> Result<FsStats> {
-        self.faults.disturb(self.inner.statfs()).await
+        self.faults.inject(self.inner.statfs()).await
     }
 }

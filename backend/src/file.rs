@@ -1,10 +1,18 @@
-//! `file:///dir`: a local directory that is the same on every node (a shared mount of the host, or a single machine).
+//! The backend for `file:///dir` sources.
 //!
-//! Locators are absolute paths and come from peers, so every one is opened with openat2(2) below the source's directory: it may not
-//! leave it through `..`, a symbolic link or a magic link, whatever happens to the tree meanwhile. A version is inode, ctime, mtime and
-//! size; the device number is left out, because nodes that mount the same share number it differently. A read keeps one file open and
-//! compares its attributes before the first byte and after every chunk. All I/O runs on tokio's blocking threads, a bounded number at once.
-//! What changes the tree is in `change`, open files are in `open`.
+//! The directory must have the same content on every host, so it is either a shared mount or part
+//! of a single-machine setup. This module implements reads. `change` implements namespace and
+//! attribute changes, and `open` implements open files.
+//!
+//! Locators are absolute paths. They come from peers, so they are opened with openat2(2) beneath
+//! the source's directory. A path cannot escape through `..`, a symbolic link or a magic link, even
+//! if the tree changes concurrently.
+//!
+//! A version consists of the file id, ctime, mtime and size. It omits the device number, which
+//! differs between hosts that mount the same share. A read keeps the file open and checks its
+//! version before the first byte and after every chunk.
+//!
+//! All I/O runs on tokio's blocking threads, with bounded concurrency.
 
 mod change;
 mod open;
@@ -26,35 +34,35 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// Blocking calls at once.
+/// The maximum number of concurrent blocking calls.
 const CALLS_MAX: usize = 32;
 /// Bytes read at a time.
 const CHUNK_BYTES: u64 = 1024 * 1024;
-/// Chunks being read ahead for one stream.
+/// The number of chunks that one stream reads concurrently.
 const READ_AHEAD: usize = 2;
-/// Directory entries in one page: one buffer of getdents64(2).
+/// The size of the getdents64(2) buffer. Each listing page holds one buffer of entries.
 const PAGE_BYTES: usize = 64 * 1024;
-/// Bytes of a version token.
+/// The length of an encoded version.
 const VERSION_BYTES: usize = 40;
-/// What is asked of each object.
+/// The fields requested from statx(2).
 const STAT: StatxFlags = StatxFlags::BASIC_STATS.union(StatxFlags::BTIME);
-/// An odd number with its bits spread: what it multiplies differs in the high bits too.
+/// An odd hash multiplier that spreads small differences into the high bits.
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// A local directory.
+/// The backend for a local directory.
 pub(crate) struct File {
     id: SourceId,
     root: Arc<Root>,
     permits: Arc<Semaphore>,
 }
 
-/// The directory that no locator may leave.
+/// The source's directory, which no locator may escape.
 struct Root {
     path: Vec<u8>,
 }
 
 impl File {
-    /// The directory `spec.path`; whether it is there is seen by [`Backend::root`].
+    /// Creates a backend for `spec.path`. [`Backend::root`] checks later that the directory exists.
     pub(crate) fn new(spec: &SourceSpec) -> File {
         File {
             id: spec.id(),
@@ -77,18 +85,18 @@ async fn blocking<T: Send + 'static>(
     let stopping = |_| Error::new(Kind::Cancelled, "the file backend is stopping");
     let permit = permits.clone().acquire_owned().await.map_err(stopping)?;
     let job = move || {
-        // Kept until the call is over, also when nobody waits for it any more.
+        // Hold the permit until the work finishes, even if the caller is cancelled.
         let _permit = permit;
         work()
     };
     tokio::task::spawn_blocking(job)
         .await
-        .map_err(|e| Error::new(Kind::Cancelled, "a file operation was cut off").caused_by(e))?
+        .map_err(|e| Error::new(Kind::Cancelled, "a file operation was cancelled").caused_by(e))?
 }
 
 impl Root {
-    /// The path of `locator` below the root, `.` for the root itself.
-    fn below<'a>(&self, locator: &'a [u8]) -> Result<&'a [u8]> {
+    /// Validates `locator` and returns its path relative to the root, or `.` for the root itself.
+    fn relative_path<'a>(&self, locator: &'a [u8]) -> Result<&'a [u8]> {
         let outside = || Error::new(Kind::Invalid, format!("`{}` is not below {}", show(locator), show(&self.path)));
         let rest = locator.strip_prefix(&self.path[..]).ok_or_else(outside)?;
         let rest = match (rest, &self.path[..]) {
@@ -103,9 +111,9 @@ impl Root {
         Ok(rest)
     }
 
-    /// Opens the object at `locator`.
+    /// Opens `locator` without following symbolic links.
     fn open(&self, locator: &[u8], flags: OFlags) -> Result<OwnedFd> {
-        let below = self.below(locator)?;
+        let below = self.relative_path(locator)?;
         let root = rustix::fs::open(
             OsStr::from_bytes(&self.path),
             OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
@@ -116,11 +124,11 @@ impl Root {
         let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         loop {
             match rustix::fs::openat2(&root, OsStr::from_bytes(below), flags, Mode::empty(), resolve) {
-                // A rename raced with the resolution: the kernel asks to try again.
+                // EAGAIN means that a rename raced with path resolution, so retry.
                 Err(Errno::AGAIN | Errno::INTR) => {}
-                // A component of the path is now a symbolic link, so what the locator named is gone.
+                // A path component has become a symbolic link, so the original file is gone.
                 Err(Errno::LOOP | Errno::XDEV) => {
-                    return Err(Error::new(Kind::Stale, "the path leads through a symbolic link now")
+                    return Err(Error::new(Kind::Stale, "the path now passes through a symbolic link")
                         .with("path", show(locator)));
                 }
                 other => return other.map_err(|e| error(e, locator)),
@@ -134,7 +142,6 @@ impl Root {
         Ok(node(Bytes::copy_from_slice(locator), &stat))
     }
 
-    /// `dir` + `name`.
     fn join(&self, dir: &[u8], name: &[u8]) -> Bytes {
         let mut path = BytesMut::with_capacity(dir.len() + 1 + name.len());
         path.put_slice(dir);
@@ -145,10 +152,10 @@ impl Root {
         path.freeze()
     }
 
-    /// The locator of `name` in `dir`, if it can be one.
+    /// Validates `name` and returns its locator in `dir`.
     fn child(&self, dir: &[u8], name: &[u8]) -> Result<Bytes> {
         if name.is_empty() || matches!(name, b"." | b"..") || name.contains(&b'/') || name.contains(&0) {
-            return Err(Error::new(Kind::Invalid, format!("`{}` is no file name", show(name))));
+            return Err(Error::new(Kind::Invalid, format!("`{}` is not a valid file name", show(name))));
         }
         let path = self.join(dir, name);
         if path.len() > LOCATOR_BYTES_MAX {
@@ -191,22 +198,22 @@ impl Root {
         }
         match rustix::fs::statx(fd, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT, STAT) {
             Ok(stat) => page.entries.push(Entry { name: name_bytes, node: node(locator, &stat) }),
-            // Removed since the directory was read.
+            // The entry was removed after the directory was read.
             Err(Errno::NOENT) => {}
             Err(e) => return Err(error(e, &locator)),
         }
         Ok(())
     }
 
-    /// Opens a regular file at `version`.
+    /// Opens a regular file and checks that it still has `version`.
     fn open_version(&self, locator: &[u8], version: &[u8]) -> Result<OwnedFd> {
         // Without NONBLOCK a FIFO would wait for a writer.
         let fd = self.open(locator, OFlags::RDONLY | OFlags::NONBLOCK).map_err(|e| match e.kind() {
-            // The version was of a file that is no longer there.
+            // The caller has a version, so the file existed and has since been removed.
             Kind::NotFound | Kind::NotADirectory => Error::new(Kind::Stale, "the file is gone").caused_by(e),
             _ => e,
         })?;
-        same(&fd, version, locator)?;
+        check_version(&fd, version, locator)?;
         Ok(fd)
     }
 
@@ -214,9 +221,9 @@ impl Root {
         let fd = self.open(locator, OFlags::PATH)?;
         match rustix::fs::readlinkat(&fd, c"", Vec::new()) {
             Ok(target) => Ok(Bytes::from(target.into_bytes())),
-            // What readlinkat(2) answers for an open file that is no symbolic link.
+            // readlinkat(2) returns these errors if the descriptor is not a symbolic link.
             Err(Errno::NOENT | Errno::INVAL) => {
-                Err(Error::new(Kind::Invalid, format!("`{}` is no symbolic link", show(locator))))
+                Err(Error::new(Kind::Invalid, format!("`{}` is not a symbolic link", show(locator))))
             }
             Err(e) => Err(error(e, locator)),
         }
@@ -224,7 +231,8 @@ impl Root {
 
     fn xattrs(&self, locator: &[u8]) -> Result<Vec<(Bytes, Bytes)>> {
         let fd = self.open(locator, OFlags::PATH)?;
-        // The f*xattr calls refuse O_PATH descriptors, and another kind would open devices and FIFOs; the magic link leads to the object.
+        // The f*xattr calls reject O_PATH descriptors, and a normal open has side effects on
+        // devices and FIFOs. Use the descriptor's magic link instead.
         let path = format!("/proc/self/fd/{}", fd.as_raw_fd());
         let mut buffer = vec![0u8; 64 * 1024];
         let names = match rustix::fs::listxattr(&path, &mut buffer[..]) {
@@ -236,7 +244,7 @@ impl Root {
         for name in names.split(|b| *b == 0).filter(|n| !n.is_empty()) {
             match rustix::fs::getxattr(&path, OsStr::from_bytes(name), &mut buffer[..]) {
                 Ok(n) => found.push((Bytes::copy_from_slice(name), Bytes::copy_from_slice(&buffer[..n]))),
-                // Removed since it was listed, or not for us.
+                // Skip attributes that were just removed or that we may not read.
                 Err(Errno::NODATA | Errno::PERM | Errno::ACCESS) => {}
                 Err(e) => return Err(error(e, locator)),
             }
@@ -282,7 +290,7 @@ impl Backend for File {
         let from = match from.as_deref().map(<[u8; 8]>::try_from) {
             None => 0,
             Some(Ok(cookie)) => u64::from_be_bytes(cookie),
-            Some(Err(_)) => return Err(Error::new(Kind::Invalid, "that is no place in a directory")),
+            Some(Err(_)) => return Err(Error::new(Kind::Invalid, "invalid directory cursor")),
         };
         self.run(move |root| root.list(&dir, from)).await
     }
@@ -329,7 +337,7 @@ impl Backend for File {
     }
 }
 
-/// The bytes `range` of the open file, fewer if it ends before.
+/// Reads `range`, stopping early only at the end of the file.
 fn read_full(fd: &OwnedFd, locator: &[u8], range: Range<u64>) -> Result<Vec<u8>> {
     let len = (range.end - range.start) as usize;
     let mut data = Vec::with_capacity(len);
@@ -341,31 +349,31 @@ fn read_full(fd: &OwnedFd, locator: &[u8], range: Range<u64>) -> Result<Vec<u8>>
             Err(e) => return Err(error(e, locator)),
         }
     }
-    // The allocator may give more than was asked for, and then more may have been read.
+    // The buffer's capacity may exceed `len`, in which case we may have read too much.
     data.truncate(len);
     Ok(data)
 }
 
-/// The bytes `range` of the open file, which must still be `version` afterwards.
+/// Reads `range` and then checks that the file still has `version`.
 fn read_chunk(fd: &OwnedFd, locator: &[u8], version: &[u8], range: Range<u64>) -> Result<Bytes> {
     let len = (range.end - range.start) as usize;
     let data = read_full(fd, locator, range)?;
-    same(fd, version, locator)?;
+    check_version(fd, version, locator)?;
     if data.len() < len {
-        return Err(Error::new(Kind::Io, "the file ends before its size").with("path", show(locator)));
+        return Err(Error::new(Kind::Io, "the file is shorter than its reported size").with("path", show(locator)));
     }
     Ok(Bytes::from(data))
 }
 
-/// Fails unless the open file is `version`.
-fn same(fd: &OwnedFd, version: &[u8], locator: &[u8]) -> Result<()> {
+/// Fails unless `fd` is a regular file that has `version`.
+fn check_version(fd: &OwnedFd, version: &[u8], locator: &[u8]) -> Result<()> {
     let stat = stat(fd).map_err(|e| error(e, locator))?;
     match FileType::from_raw_mode(stat.stx_mode.into()) {
         FileType::RegularFile => {}
         FileType::Directory => {
             return Err(Error::new(Kind::IsADirectory, format!("`{}` is a directory", show(locator))));
         }
-        _ => return Err(Error::new(Kind::Invalid, format!("`{}` is no regular file", show(locator)))),
+        _ => return Err(Error::new(Kind::Invalid, format!("`{}` is not a regular file", show(locator)))),
     }
     if version_of(&stat) != version {
         return Err(Error::new(Kind::Stale, "the file changed").with("path", show(locator)));
@@ -373,7 +381,7 @@ fn same(fd: &OwnedFd, version: &[u8], locator: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// The attributes of an open object, also of one opened with `O_PATH`.
+/// Returns the attributes of `fd`, which may be an `O_PATH` descriptor.
 fn stat(fd: impl AsFd) -> rustix::io::Result<Statx> {
     rustix::fs::statx(fd, c"", AtFlags::EMPTY_PATH, STAT)
 }
@@ -398,7 +406,7 @@ fn node(locator: Bytes, s: &Statx) -> Node {
         uid: Some(s.stx_uid),
         gid: Some(s.stx_gid),
         nlink: s.stx_nlink,
-        fileid: number_of(s),
+        fileid: file_id_of(s),
         used: Some(s.stx_blocks * 512),
         atime: Some(time(&s.stx_atime)),
         rdev: rustix::fs::makedev(s.stx_rdev_major, s.stx_rdev_minor) as u32,
@@ -411,19 +419,21 @@ fn time(t: &StatxTimestamp) -> Time {
     Time { secs: t.tv_sec, nanos: t.tv_nsec }
 }
 
-/// A number that no other file gets. File systems give the inode number of a removed file to the next
-/// one, which a mount would take for the same file; the time of birth tells them apart.
-fn number_of(s: &Statx) -> u64 {
+/// Returns a unique file id.
+///
+/// File systems reuse inode numbers, so a mount could mistake a new file for a removed one. Mixing
+/// in the birth time distinguishes them.
+fn file_id_of(s: &Statx) -> u64 {
     let born = (s.stx_btime.tv_sec as u64).wrapping_mul(1_000_000_000).wrapping_add(s.stx_btime.tv_nsec.into());
-    // Zero would say that the origin has no number.
+    // Zero is reserved for origins that have no file ids.
     (s.stx_ino ^ born.wrapping_mul(SPREAD)).max(1)
 }
 
-/// Number, ctime, mtime, size, big endian.
+/// Encodes the file id, ctime, mtime and size in big-endian order.
 fn version_of(s: &Statx) -> [u8; VERSION_BYTES] {
     let mut token = [0; VERSION_BYTES];
     let mut out = &mut token[..];
-    out.put_u64(number_of(s));
+    out.put_u64(file_id_of(s));
     for time in [&s.stx_ctime, &s.stx_mtime] {
         out.put_i64(time.tv_sec);
         out.put_u32(time.tv_nsec);
@@ -432,11 +442,11 @@ fn version_of(s: &Statx) -> [u8; VERSION_BYTES] {
     token
 }
 
-/// The size that a version had.
+/// Extracts the file size from a version.
 fn size_of(version: &[u8]) -> Result<u64> {
     match version.last_chunk::<8>() {
         Some(size) if version.len() == VERSION_BYTES => Ok(u64::from_be_bytes(*size)),
-        _ => Err(Error::new(Kind::Invalid, format!("{} bytes are no version of a local file", version.len()))),
+        _ => Err(Error::new(Kind::Invalid, format!("invalid version for a local file ({} bytes)", version.len()))),
     }
 }
 
@@ -444,7 +454,7 @@ fn show(path: &[u8]) -> String {
     String::from_utf8_lossy(path).into_owned()
 }
 
-/// What an errno means in our terms: the only table of it for this origin.
+/// Maps an errno to an error kind. This is the only such table in the file backend.
 fn kind_of(e: Errno) -> Kind {
     match e {
         Errno::NOENT => Kind::NotFound,
@@ -486,8 +496,8 @@ mod tests {
     #[test]
     fn locators_stay_below_the_root() {
         let root = Root { path: b"/data/x".to_vec() };
-        assert_eq!(root.below(b"/data/x").expect("root"), b".");
-        assert_eq!(root.below(b"/data/x/a/..b").expect("below"), b"a/..b");
+        assert_eq!(root.relative_path(b"/data/x").expect("root"), b".");
+        assert_eq!(root.relative_path(b"/data/x/a/..b").expect("below"), b"a/..b");
         for bad in [
             &b"/data"[..],
             b"/data/xy",
@@ -499,9 +509,9 @@ mod tests {
             b"etc",
             b"",
         ] {
-            assert!(root.below(bad).is_err_and(|e| e.is(Kind::Invalid)), "{}", show(bad));
+            assert!(root.relative_path(bad).is_err_and(|e| e.is(Kind::Invalid)), "{}", show(bad));
         }
-        assert_eq!(Root { path: b"/".to_vec() }.below(b"/etc/x").expect("below /"), b"etc/x");
+        assert_eq!(Root { path: b"/".to_vec() }.relative_path(b"/etc/x").expect("below /"), b"etc/x");
     }
 
     fn backend(dir: &std::path::Path) -> File {
@@ -533,7 +543,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn special_files_are_listed_and_never_waited_for() {
+    async fn special_files_are_listed_and_never_block() {
         let dir = tempfile::tempdir().expect("dir");
         let fifo = dir.path().join("fifo");
         rustix::fs::mknodat(rustix::fs::CWD, &fifo, FileType::Fifo, Mode::RUSR, 0).expect("fifo");
@@ -550,7 +560,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_missing_root_is_named() {
+    async fn the_error_names_a_missing_root() {
         let dir = tempfile::tempdir().expect("dir");
         let e = backend(&dir.path().join("absent")).root().await.expect_err("absent");
         assert!(e.is(Kind::NotFound) && e.message().contains("absent"), "{e}");

@@ -1,9 +1,15 @@
-//! Origins: NAS and object stores behind one trait.
+//! Access to origins: NFS exports, object stores and local directories.
 //!
-//! [`Backend`] is what a worker (on a miss) and a FUSE client (metadata of NAS, and everything while no worker answers) call.
-//! Implementations are plain protocol clients; retries, limits, counters and injected faults are decorators of the same
-//! trait ([`connect`] stacks them, visibly, in one place). What changes an origin has traits of its own: [`tree`] and [`objects`]. One suite (`tests/origins/suite.rs`) is run over
-//! every implementation against a real server, its tests chosen by the declared [`Capabilities`].
+//! An origin is the storage that holds the authoritative data, and [`Backend`] is the trait for
+//! reading from it. Workers call it on a cache miss. Mount processes call it for NAS metadata, and
+//! for all reads while no worker is reachable. The traits for changing an origin are in [`tree`]
+//! and [`objects`].
+//!
+//! The implementations are plain protocol clients. Retries, limits, counters and fault injection
+//! are decorators that implement the same trait, and [`connect()`] stacks them.
+//!
+//! One test suite (`tests/origins/suite.rs`) runs every implementation against a real server. It
+//! selects tests by the declared [`Capabilities`].
 
 pub mod connect;
 pub mod count;
@@ -28,91 +34,109 @@ use futures::stream::BoxStream;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// What an origin can do; callers and the suite branch on it, never on the kind of source.
+/// The features that an origin supports. Callers and tests branch on these flags, never on the kind
+/// of source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Capabilities {
-    /// A listing carries sizes, times and versions of its entries at no extra request, so workers cache it for the whole cluster
-    /// (object stores). NAS directories are cheap to ask and are listed by each client itself.
+    /// Workers cache listings for the whole cluster. This is set for object stores, whose listings
+    /// include sizes, times and versions without extra requests. NAS directories are cheap to list,
+    /// so each client lists them itself.
     pub shared_listing: bool,
-    /// Locators are paths: that of what lies in a directory begins with the directory's. Else they stay with what they name wherever it moves (NFS).
+    /// Locators are paths, so an entry's locator starts with its directory's locator. Otherwise a
+    /// file keeps its locator when it is moved (NFS).
     pub path_locators: bool,
-    /// `read` itself refuses a changed version (If-Match, or attributes in the READ reply).
+    /// `read` detects a changed version, using If-Match or the attributes in the READ reply.
     pub conditional_read: bool,
-    /// Has symbolic links.
+    /// The origin supports symbolic links.
     pub symlinks: bool,
-    /// Has extended attributes.
+    /// The origin supports extended attributes.
     pub xattr: bool,
-    /// Has owners and modes of its own.
+    /// The origin stores owners and modes natively.
     pub posix_attr: bool,
-    /// `statfs` gives real numbers.
+    /// `statfs` returns real numbers.
     pub statfs: bool,
 }
 
-/// One page of a directory.
+/// One page of a directory listing.
 #[derive(Debug, Clone, Default)]
 pub struct ListPage {
     /// Entries in the origin's order. Names are unique within a directory over all pages.
     pub entries: Vec<Entry>,
     /// Where the next page starts; `None` after the last. Opaque to the caller.
     pub next: Option<Bytes>,
-    /// Names that exist at the origin but cannot be shown, with the reason: the caller counts and logs them.
+    /// Names that exist at the origin but cannot be shown, each with the reason. The caller counts
+    /// and logs them.
     pub hidden: Vec<(Bytes, &'static str)>,
 }
 
-/// Space and inode numbers of an origin.
+/// The space and inode usage of an origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct FsStats {
-    /// Capacity, bytes.
+    /// The capacity in bytes.
     pub total_bytes: u64,
-    /// Free, bytes.
+    /// The free space in bytes.
     pub free_bytes: u64,
-    /// Free to unprivileged users, bytes.
+    /// The space available to unprivileged users, in bytes.
     pub available_bytes: u64,
-    /// Inodes in all; 0 if unknown.
+    /// The total number of inodes, or 0 if unknown.
     pub total_files: u64,
-    /// Inodes free; 0 if unknown.
+    /// The number of free inodes, or 0 if unknown.
     pub free_files: u64,
 }
 
-/// A stream of content in file order. Pieces have any size; their sum is exactly the range asked for (cut at the end of the
-/// file), else the stream ends with an error.
+/// A stream of file content, in file order and in chunks of any size.
+///
+/// The stream either yields exactly the requested range, truncated at the end of the file, or ends
+/// with an error.
 pub type ByteStream = BoxStream<'static, Result<Bytes>>;
 
-/// An origin. All calls may run at once; each ends within the source's `deadline` option. Locators and versions are opaque
-/// to callers. Errors carry a retry verdict, and decorators in [`connect`] have used it up already.
+/// Read access to an origin.
+///
+/// A locator identifies a file, and a version identifies its content. Both are opaque to callers.
+///
+/// Calls may run concurrently, and each finishes within the source's `deadline` option. A backend
+/// from [`connect()`] has already retried any transient error before it returns.
 #[async_trait]
 pub trait Backend: Send + Sync + 'static {
-    /// The store's identity, see [`efc_common::source::SourceSpec::id`].
+    /// Returns the origin's identity. See [`efc_common::source::SourceSpec::id`].
     fn source_id(&self) -> SourceId;
 
-    /// What it can do.
+    /// Returns the features that the origin supports.
     fn capabilities(&self) -> Capabilities;
 
-    /// The directory the source's path names. Fails when it is not there or access is refused: this is the mount's check, so
-    /// its errors name the bucket, host or path and the cure.
+    /// Returns the directory at the source's path.
+    ///
+    /// Fails if the directory is missing or access is denied. A mount calls this to check its
+    /// source, so errors name the bucket, host or path and suggest a fix.
     async fn root(&self) -> Result<Node>;
 
-    /// The entry `name` of directory `dir`. [`efc_common::Kind::NotFound`] when there is none.
+    /// Looks up `name` in the directory `dir`. Fails with [`efc_common::Kind::NotFound`] if there
+    /// is no such entry.
     async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node>;
 
-    /// Fresh attributes of `locator`.
+    /// Fetches the current attributes of the node at `locator`.
     async fn getattr(&self, locator: &Bytes) -> Result<Node>;
 
-    /// One page of directory `dir`, from the start or from a page's `next`.
+    /// Returns one page of the directory `dir`. Pass `None` as `from` for the first page, and the
+    /// previous page's `next` after that.
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage>;
 
-    /// The bytes `range` of `version` of the file at `locator`; `range.end` is at most the size that `version` had.
-    /// [`efc_common::Kind::Stale`] when the file is no longer (or, while streaming, ceases to be) that version: bytes of two
-    /// versions are never mixed.
+    /// Streams `range` from one version of a file. `range.end` must not exceed the size of that
+    /// version.
+    ///
+    /// Fails with [`efc_common::Kind::Stale`] if the file has changed or changes during the read,
+    /// so bytes of two versions are never mixed.
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream>;
 
-    /// The target of a symbolic link.
+    /// Returns the target of a symbolic link.
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes>;
 
-    /// All extended attributes; empty where there are none.
+    /// Returns all extended attributes as name-value pairs. The list is empty if the origin does
+    /// not support them.
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>>;
 
-    /// Space of the origin; [`efc_common::Kind::Unsupported`] where it has no notion of it.
+    /// Returns the origin's space usage, or [`efc_common::Kind::Unsupported`] if it has no such
+    /// concept.
     async fn statfs(&self) -> Result<FsStats>;
 }
 

@@ -1,8 +1,11 @@
-//! Limits on what one backend may ask of its origin: requests a second, bytes a second, and how long one answer may take.
+//! Rate limits and a fallback timeout for requests to an origin.
 //!
-//! The first two are the source's options `request_rate` and `bandwidth`: who is over them waits. The third is a safety net for every
-//! kind of origin: a call, or the next piece of a stream, that does not come within a little more than the source's `timeout` has
-//! failed. Protocol clients watch `timeout` themselves and say more; the net catches what they miss (a hung file system, a stalled proxy).
+//! The source options `request_rate` and `bandwidth` limit requests and bytes per second. Callers
+//! that exceed a limit wait.
+//!
+//! A call, or the next chunk of a stream, fails if it takes 25% longer than the source's `timeout`.
+//! Protocol clients enforce `timeout` themselves and report better errors. The fallback catches the
+//! cases that they miss, such as a hung file system or a stalled proxy.
 
 use crate::count::Request;
 use crate::tree::around::Around;
@@ -21,7 +24,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The decorator.
+/// A [`Backend`] decorator that applies [`Limits`] to every call.
 pub(crate) struct Limit {
     inner: DynBackend,
     limits: Arc<Limits>,
@@ -33,41 +36,41 @@ impl Limit {
     }
 }
 
-/// What may be asked in a second, at most. 0 is no limit.
+/// The maximum rates for an origin. Zero means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rates {
-    /// Requests.
+    /// Requests per second.
     pub requests: u64,
-    /// Bytes, both ways together.
+    /// Bytes per second, sent and received combined.
     pub bytes: u64,
 }
 
 impl Rates {
-    /// Those that the options of `spec` give.
+    /// Reads the rates from the options of `spec`.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] naming the option that is no number.
+    /// Returns [`Kind::Invalid`] if an option is not a number. The message names the option.
     pub fn of(spec: &SourceSpec) -> Result<Rates> {
         let number = |name| spec.option(name).map_or(Ok(0), |text| parse_bytes(text).context(format!("option {name}")));
         Ok(Rates { requests: number("request_rate")?, bytes: number("bandwidth")? })
     }
 }
 
-/// The limits of one origin, whichever of its traits is called.
+/// The limits that all interfaces of one origin share.
 pub struct Limits {
     pub(crate) requests: RateLimit,
     pub(crate) bytes: RateLimit,
-    pub(crate) patience: Duration,
+    pub(crate) timeout: Duration,
 }
 
 impl Limits {
-    /// `timeout` is the source's option.
+    /// Creates limits from `rates` and the source's `timeout` option.
     pub(crate) fn new(rates: Rates, timeout: Duration) -> Limits {
         let (requests, bytes) = (RateLimit::new(rates.requests), RateLimit::new(rates.bytes));
-        Limits { requests, bytes, patience: timeout + timeout / 4 }
+        Limits { requests, bytes, timeout: timeout + timeout / 4 }
     }
 
-    /// From now on these, also for those who wait at this moment.
+    /// Changes the rates. This also affects callers that are already waiting.
     pub fn set(&self, rates: Rates) {
         self.requests.set(rates.requests);
         self.bytes.set(rates.bytes);
@@ -75,7 +78,7 @@ impl Limits {
 
     async fn limit<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
         self.requests.take(1).await;
-        within(self.patience, call).await
+        within(self.timeout, call).await
     }
 }
 
@@ -87,23 +90,24 @@ impl Around for Limits {
         C: Future<Output = Result<T>> + Send,
     {
         if request == Request::Sync {
-            // It ends when the origin's disks have taken what was written: only the caller's deadline bounds it.
+            // A sync waits for the origin's disks and can be slow, so only the caller's deadline
+            // bounds it.
             self.requests.take(1).await;
             return call().await;
         }
         self.limit(call()).await
     }
 
-    async fn moved(&self, _request: Request, bytes: u64) {
+    async fn transferred(&self, _request: Request, bytes: u64) {
         self.bytes.take(bytes).await;
     }
 }
 
-/// A call that is given up after `patience`.
-pub(crate) async fn within<T>(patience: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
-    match tokio::time::timeout(patience, call).await {
+/// Runs `call` with a timeout.
+pub(crate) async fn within<T>(timeout: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
+    match tokio::time::timeout(timeout, call).await {
         Ok(answer) => answer,
-        Err(_) => Err(Error::new(Kind::Timeout, format!("the origin sent nothing for {patience:?}"))),
+        Err(_) => Err(Error::new(Kind::Timeout, format!("the origin sent nothing for {timeout:?}"))),
     }
 }
 
@@ -140,7 +144,7 @@ impl Backend for Limit {
             let limits = limits.clone();
             async move {
                 let mut pieces = pieces?;
-                let next = within(limits.patience, async { pieces.next().await.transpose() }).await;
+                let next = within(limits.timeout, async { pieces.next().await.transpose() }).await;
                 match next.transpose()? {
                     Ok(piece) => {
                         limits.bytes.take(piece.len() as u64).await;

@@ -1,8 +1,10 @@
-//! How the last part of an object key is shown as a POSIX name, and back. Pure; called by `object/` only.
+//! Maps object key segments to POSIX file names and back. The `object` module is the only caller,
+//! and this module does no I/O.
 //!
-//! The listing of a directory (prefix `d/`, delimiter `/`) gives *segments*: the bytes of a key after the prefix, up to the next
-//! `/`. A segment that is a possible POSIX name is shown unchanged, whatever its bytes: newline, invalid UTF-8, anything. The
-//! others are spelt with an escape word that starts with `%efc-`:
+//! Listing a directory (prefix `d/`, delimiter `/`) yields *segments*. Here, a segment is the part
+//! of a key between the prefix and the next `/`. A segment that is a valid POSIX name is shown
+//! unchanged, even if it contains newlines or invalid UTF-8. The exceptions use escape sequences
+//! that start with `%efc-`:
 //!
 //! | segment | shown as |
 //! |---|---|
@@ -13,15 +15,18 @@
 //! | a literal `%efc-` in it | `%efc-lit-` in its place |
 //! | object `a` beside prefix `a/` | the directory is `a`, the object `a%efc-file` |
 //!
-//! What must stay true: [`decode`] undoes [`encode`]; two different (segment, beside a directory) pairs never share a name; a name
-//! that [`encode`] does not produce decodes to nothing, so that no object has two names.
+//! The mapping has three invariants:
 //!
-//! It works because the one escape word that can appear through a segment's own bytes, `%efc-`, is always followed by `lit-` then,
-//! and because `%efc-` cannot overlap itself (`%` occurs only at its start).
+//! - [`decode`] reverses [`encode`].
+//! - Different inputs to [`encode`] never produce the same name.
+//! - [`decode`] rejects names that [`encode`] cannot produce, so no object has two names.
+//!
+//! These hold because a literal `%efc-` in a segment is always escaped with `lit-`, and because two
+//! occurrences of `%efc-` cannot overlap (`%` appears only at the start).
 
 use std::borrow::Cow;
 
-/// Longest name that is shown, bytes: what the kernel's FUSE accepts (`FUSE_NAME_MAX`).
+/// The maximum length of a name in bytes. This is the kernel's `FUSE_NAME_MAX`.
 pub const NAME_BYTES_MAX: usize = 1024;
 
 const ESCAPE: &[u8] = b"%efc-";
@@ -37,13 +42,14 @@ const FILE: &[u8] = b"%efc-file";
 pub struct Segment {
     /// The bytes of the key segment.
     pub bytes: Vec<u8>,
-    /// The name is that of an object which stands beside a directory of the same segment.
+    /// Whether the name refers to an object that has the same segment as a sibling directory.
     pub beside_directory: bool,
 }
 
-/// The POSIX name of `segment`, which holds no `/`. `beside_directory`: it is an object's, and the directory has a prefix of the
-/// same segment too.
-/// Borrowed when it is the segment itself.
+/// Returns the POSIX name for `segment`, which must not contain `/`.
+///
+/// Set `beside_directory` for an object that has the same segment as a sibling directory. Ordinary
+/// names are returned without allocating.
 pub fn encode(segment: &[u8], beside_directory: bool) -> Cow<'_, [u8]> {
     let mut name = match segment {
         b"" => Cow::Borrowed(EMPTY),
@@ -82,7 +88,7 @@ fn escape(segment: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The segment that is shown as `name`; `None` when no segment is.
+/// Returns the segment that encodes to `name`, or `None` if there is none.
 pub fn decode(name: &[u8]) -> Option<Segment> {
     let (base, beside_directory) = match name.strip_suffix(FILE) {
         Some(base) => (base, true),
@@ -94,7 +100,7 @@ pub fn decode(name: &[u8]) -> Option<Segment> {
         DOTDOT => b"..".to_vec(),
         _ => unescape(base)?,
     };
-    // Only canonical names count: `.`, an empty base, a `/` ... are refused here.
+    // Accept canonical names only. This rejects `.`, an empty base, names with a `/` and so on.
     let canonical = !bytes.contains(&b'/') && encode(&bytes, beside_directory) == name;
     canonical.then_some(Segment { bytes, beside_directory })
 }
@@ -125,7 +131,7 @@ mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
 
-    /// Segments made of the pieces that the mapping treats specially, and of plain bytes.
+    /// Generates segments that mix plain bytes with sequences that the mapping treats specially.
     fn segment() -> impl Strategy<Value = Vec<u8>> {
         let piece = prop_oneof![
             Just(b"%efc-".to_vec()),
@@ -153,7 +159,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4000))]
 
         #[test]
-        fn round_trip(bytes in segment(), beside_directory: bool) {
+        fn decode_reverses_encode(bytes in segment(), beside_directory: bool) {
             let name = encode(&bytes, beside_directory);
             prop_assert!(is_posix(&name));
             prop_assert_eq!(decode(&name), Some(Segment { bytes, beside_directory }));
@@ -180,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table() {
+    fn names_match_the_documented_table() {
         for (segment, beside, name) in [
             (&b""[..], false, &b"%efc-empty"[..]),
             (b".", false, b"%efc-dot"),

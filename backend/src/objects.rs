@@ -1,10 +1,16 @@
-//! Changing an object store: whole objects, multipart uploads, copies inside the store, metadata. What a POSIX write becomes of these is
-//! decided in the FUSE client (`fuse-client/src/write/`); here each call is one request (or one page of a batch).
+//! The write interface of object stores: whole objects, multipart uploads, server-side copies and
+//! metadata.
 //!
-//! Nodes that a change returns are those that a later listing shows: same locator, same version. Their time of modification is the store's where it
-//! tells one, else that of its answer, which may be a second off (no version holds it; see `object/version.rs`).
+//! The FUSE client (`fuse-client/src/write/`) translates POSIX writes into these calls. Each call
+//! corresponds to one request, or to one page of a batch. The submodules are decorators that add
+//! counters, faults, limits and retries.
 //!
-//! Errors are final unless their verdict says [`efc_common::Retry::Later`]. [`efc_common::Kind::Conflict`]: a condition did not hold, nothing was changed.
+//! A node returned by a change has the same locator and version as in a later listing. If the store
+//! reports no modification time, the node uses the time of the response, which may be off by a
+//! second. This does not affect the version (see `object/version.rs`).
+//!
+//! Errors are final unless they are marked [`efc_common::Retry::Later`].
+//! [`efc_common::Kind::Conflict`] means that a condition failed and nothing was changed.
 
 pub(crate) mod count;
 pub(crate) mod fault;
@@ -21,97 +27,118 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The metadata name under which [`crate::connect`]'s stack marks changes whose outcome may have to be told apart later; never shown in [`Metadata`]. Who has to tell them apart
-/// even after the death of its process gives a mark of its own under this name ([`new_mark`]), and asks by [`Objects::made_by`].
+/// The metadata key for a write mark, a random id that identifies the change that created an
+/// object.
+///
+/// The retry layer adds a mark so that it can recognize its own change after a lost reply. It
+/// strips the mark from the [`Metadata`] that it returns. A caller that must recognize a change
+/// even after a crash supplies its own mark ([`new_mark`]) and checks it with [`Objects::made_by`].
 pub const MARK: &str = "efc-write";
 
-/// The name in [`Metadata::headers`] under which a copy by parts says whose tags the new object
-/// gets: a percent-encoded key. Without it, the new object gets the tags of the one it replaces.
+/// A pseudo-header in [`Metadata::headers`] for multipart copies. Its value is the percent-encoded
+/// key of the object whose tags the copy inherits. Without it, the new object inherits the tags of
+/// the object that it replaces.
 pub(crate) const TAGS_OF: &str = "tags-of";
 
-/// A mark that no other change has.
+/// Returns a new, unique write mark. See [`MARK`].
 pub fn new_mark() -> String {
     format!("{:016x}", rand::random::<u64>())
 }
 
-/// The metadata name that marks a directory whose objects have attributes ([`Metadata::keeps`]).
-pub const KEEPS: &str = "efc-attributes";
+/// The metadata key that flags a directory whose objects have POSIX attributes. See
+/// [`Metadata::signals_attributes`].
+pub const ATTRIBUTES_FLAG: &str = "efc-attributes";
 
-/// The locator of a directory's marker. The root of a bucket has no key, so the marker of the
-/// directory for EFC's own objects stands in for it.
+/// Returns the locator of a directory's marker, the empty object that represents the directory. The
+/// root of a bucket has no key, so it uses the marker of EFC's internal `.efc/` directory.
 pub fn marker_of(dir: &Bytes) -> Bytes {
     if dir.is_empty() { Bytes::from_static(b".efc/") } else { dir.clone() }
 }
 
-/// What a store can do and how large things may be.
+/// The features and size limits of an object store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ObjectLimits {
-    /// Smallest part of a multipart upload but the last, bytes.
+    /// The minimum size in bytes of every part of a multipart upload except the last.
     pub part_bytes_min: u64,
-    /// Largest part, and largest object of a single PUT, bytes.
+    /// The maximum size in bytes of a part or of a single PUT.
     pub part_bytes_max: u64,
-    /// Most parts of an upload.
+    /// The maximum number of parts in an upload.
     pub parts_max: u32,
-    /// AppendObject (OSS).
+    /// Whether the store supports AppendObject (OSS).
     pub append: bool,
-    /// A part may be a range of another object (UploadPartCopy), and the store makes sure that this is the version meant. Where it does not, copies are
-    /// checked by a HEAD right before, which is too little for putting pieces of changing files together.
+    /// Whether the store can copy a range of another object into a part (UploadPartCopy) and
+    /// verifies the source version while doing so.
+    ///
+    /// Otherwise, a HEAD checks the version just before the copy. That is too weak for assembling
+    /// an object from files that may be changing.
     pub compose: bool,
-    /// [`Condition::Absent`] is decided by the store itself, in PUT and in the completion of an upload (`If-None-Match: *`; OSS: forbid-overwrite,
-    /// which buckets with versioning ignore). S3-compatible servers differ, so it is probed once. Where it is false, and for [`Objects::copy`] everywhere,
-    /// the condition is looked at right before the change (one HEAD more): that stops who is late, not who comes in the same instant.
+    /// Whether the store enforces [`Condition::Absent`] on PUT and on completing an upload.
+    ///
+    /// S3 uses `If-None-Match: *`. OSS uses forbid-overwrite, which versioned buckets ignore.
+    /// S3-compatible servers vary, so support is probed once.
+    ///
+    /// If this is false, and always for [`Objects::copy`], an extra HEAD checks the condition just
+    /// before the change. That detects earlier writers but not concurrent ones.
     pub conditional: bool,
-    /// The same for [`Condition::Version`] (`If-Match`). OSS never has it.
+    /// Like `conditional`, but for [`Condition::Version`] (`If-Match`). Always false for OSS.
     pub conditional_version: bool,
 }
 
-/// What is kept beside the bytes of an object, in the layout of s3fs and ossfs (`mode`, `uid`, `gid` and times as user metadata, decimal) which rclone reads as well.
+/// The metadata stored with an object.
+///
+/// The mode, owner and times are stored as decimal user metadata. This is the layout of s3fs and
+/// ossfs, which rclone also reads.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Metadata {
-    /// `st_mode` with the type bits, so that a symbolic link (its target is the content) and a directory marker are known as such.
+    /// `st_mode`, including the type bits that identify symbolic links and directory markers. A
+    /// link's target is stored as the object's content.
     pub mode: Option<u32>,
-    /// Owner.
+    /// The owner's user id.
     pub uid: Option<u32>,
-    /// Group.
+    /// The group id.
     pub gid: Option<u32>,
-    /// Modification time; where there is none the store's own.
+    /// The modification time. If absent, the store's own timestamp applies.
     pub mtime: Option<Time>,
-    /// Access time, as somebody has set it; reading does not change it.
+    /// The explicitly set access time. Reads do not update it.
     pub atime: Option<Time>,
-    /// Time of the last change of what stands here, if that was after the last change of the content.
+    /// The time of the last metadata change, if it was after the last content change.
     pub ctime: Option<Time>,
     /// `Content-Type`.
     pub content_type: Option<String>,
-    /// All other user metadata, kept as it was found (names in lower case, without the `x-amz-meta-` prefix).
+    /// All other user metadata, preserved unchanged. Keys are in lower case and have no
+    /// `x-amz-meta-` prefix.
     pub other: BTreeMap<String, String>,
-    /// The other headers that objects keep and a copy with new metadata would lose, by lower-case
-    /// name: `cache-control`, `content-disposition`, `content-encoding`, `content-language`,
-    /// `expires`; storage class and encryption; and the number of tags, if there are any, by which
-    /// a store client knows that it has to ask for them.
+    /// Other stored headers that a copy with new metadata would lose, keyed by lower-case name.
+    ///
+    /// These are `cache-control`, `content-disposition`, `content-encoding`, `content-language`,
+    /// `expires`, the storage class and the encryption settings. A nonzero tag count is included
+    /// too, so that the client knows to fetch the tags.
     pub headers: BTreeMap<String, String>,
 }
 
 impl Metadata {
-    /// Does this metadata of a directory's marker say that objects in the directory have
-    /// attributes?
+    /// Returns whether this directory marker signals that the directory's objects have POSIX
+    /// attributes.
     ///
-    /// Listings do not contain attributes, and one HEAD for each object is expensive. So readers
-    /// send them only where this is true, and writers make it true before they store attributes
-    /// that differ from what a reader assumes. Other programs that store attributes give them to
-    /// markers too, so any attribute of the marker counts.
-    pub fn keeps(&self) -> bool {
+    /// Listings do not include attributes, and one HEAD per object is expensive, so readers fetch
+    /// attributes only if this is true. Writers flag the marker before they store non-default
+    /// attributes. Other programs that store attributes also set them on markers, so any attribute
+    /// on the marker counts as a flag.
+    pub fn signals_attributes(&self) -> bool {
         let times = [self.mtime, self.atime, self.ctime].iter().any(Option::is_some);
-        times || self.mode.or(self.uid).or(self.gid).is_some() || self.other.contains_key(KEEPS)
+        times || self.mode.or(self.uid).or(self.gid).is_some() || self.other.contains_key(ATTRIBUTES_FLAG)
     }
 
-    /// Only the parts that [`Metadata::apply`] and [`Metadata::keeps`] need.
+    /// Returns a copy with only the fields that [`Metadata::apply`] and
+    /// [`Metadata::signals_attributes`] need.
     pub fn attributes(&self) -> Metadata {
-        let other = self.other.get_key_value(KEEPS).map(|(k, v)| (k.clone(), v.clone())).into_iter().collect();
+        let other =
+            self.other.get_key_value(ATTRIBUTES_FLAG).map(|(k, v)| (k.clone(), v.clone())).into_iter().collect();
         let Metadata { mode, uid, gid, mtime, atime, ctime, .. } = *self;
         Metadata { mode, uid, gid, mtime, atime, ctime, other, ..Metadata::default() }
     }
 
-    /// `node` with these attributes.
+    /// Returns `node` with these attributes applied.
     pub fn apply(&self, mut node: Node) -> Node {
         let attr = &mut node.attr;
         if let Some(mode) = self.mode {
@@ -129,11 +156,13 @@ impl Metadata {
         node
     }
 
-    /// Drops what describes the former content: checksums and, if `is_new`, also its encoding and
-    /// the keys it was encrypted with. `is_new` means that nothing of the former content is left.
+    /// Removes metadata that describes the previous content.
+    ///
+    /// Checksums are always removed. `is_new` means that the content was replaced entirely, in
+    /// which case the content encoding and the encryption keys are removed too.
     pub fn forget_content(&mut self, is_new: bool) {
         const SUMS: [&str; 8] = ["md5", "sha1", "sha256", "sha512", "crc32", "crc64", "chksum", "checksum"];
-        // What the encryption clients of S3 and OSS write.
+        // The key prefixes used by S3 and OSS client-side encryption.
         const ENVELOPES: [&str; 2] = ["x-amz-", "client-side-encryption-"];
         self.other.retain(|name, _| {
             let letters: String = name.chars().filter(char::is_ascii_alphanumeric).collect();
@@ -148,10 +177,10 @@ impl Metadata {
     }
 }
 
-/// Condition of a change.
+/// The precondition for a change.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Condition {
-    /// None.
+    /// The change is unconditional.
     #[default]
     Any,
     /// The key must not exist.
@@ -160,54 +189,60 @@ pub enum Condition {
     Version(Bytes),
 }
 
-/// A multipart upload that was begun.
+/// The id of a multipart upload.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct UploadId(pub String);
 
-/// What the store answered for a part: needed to complete.
+/// The store's receipt for an uploaded part, which is needed to complete the upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
-    /// 1 to [`ObjectLimits::parts_max`].
+pub struct UploadedPart {
+    /// The part number, from 1 to [`ObjectLimits::parts_max`].
     pub number: u32,
     /// The part's ETag.
     pub etag: Vec<u8>,
 }
 
-/// An upload nobody has completed yet.
+/// A multipart upload that has been neither completed nor aborted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenUpload {
-    /// Locator of its object.
+    /// The locator of the object being uploaded.
     pub locator: Bytes,
-    /// Its id.
+    /// The upload's id.
     pub id: UploadId,
-    /// When it was begun.
+    /// The time at which the upload started.
     pub begun: Time,
 }
 
-/// A body in pieces, sent in order without joining them.
+/// A request body as a list of chunks, which are sent in order without being concatenated.
 pub type Body = Vec<Bytes>;
 
-/// An object store that can be changed. Locators are those of [`crate::Backend`].
+/// Write access to an object store. It uses the same locators as [`crate::Backend`].
 #[async_trait]
 pub trait Objects: Send + Sync + 'static {
-    /// What the store can do. Probes `conditional` at the first call where it is not known from the kind of store.
+    /// Returns the store's features and limits. The first call probes for conditional writes,
+    /// unless the kind of store already determines the result.
     async fn limits(&self) -> Result<ObjectLimits>;
 
-    /// The locator of `name` in `dir`: of an object, or with `directory` of a prefix. [`efc_common::Kind::Invalid`] for a name that [`crate::names`] cannot
-    /// lead back to a key, [`efc_common::Kind::NameTooLong`] for a key over 1,024 bytes. `a%efc-file` leads to object `a`: it keeps that name only as long as a
-    /// prefix `a/` exists, so whoever makes something new under such a name looks first.
+    /// Returns the locator of the object `name` in `dir`, or of the prefix if `directory` is set.
+    ///
+    /// Fails with [`efc_common::Kind::Invalid`] if [`crate::names`] cannot decode the name, and
+    /// with [`efc_common::Kind::NameTooLong`] if the key exceeds 1,024 bytes.
+    ///
+    /// The name `a%efc-file` maps to the object `a`, but the object has that name only while the
+    /// prefix `a/` exists. Callers must check this before they create a file with such a name.
     fn child(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<Bytes>;
 
-    /// Writes a whole object (for the locator of a directory: its marker). The new node.
+    /// Writes a whole object and returns its node. For a directory's locator, this writes the
+    /// directory marker.
     async fn put(&self, locator: &Bytes, body: Body, metadata: &Metadata, condition: &Condition) -> Result<Node>;
 
     /// Begins a multipart upload.
     async fn begin(&self, locator: &Bytes, metadata: &Metadata) -> Result<UploadId>;
 
-    /// Sends a part. The same number sent again replaces it.
-    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<Part>;
+    /// Uploads a part, replacing any earlier part with the same number.
+    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<UploadedPart>;
 
-    /// Makes a part of the bytes `range` of `version` of the object at `source`.
+    /// Creates a part by copying `range` from `source`, which is a locator and a version.
     async fn part_copy(
         &self,
         locator: &Bytes,
@@ -215,24 +250,36 @@ pub trait Objects: Send + Sync + 'static {
         number: u32,
         source: (&Bytes, &Bytes),
         range: Range<u64>,
-    ) -> Result<Part>;
+    ) -> Result<UploadedPart>;
 
-    /// Makes the object of its parts. The new node.
-    async fn complete(&self, locator: &Bytes, upload: &UploadId, parts: &[Part], condition: &Condition)
-    -> Result<Node>;
+    /// Assembles the object from its parts and returns its node.
+    async fn complete(
+        &self,
+        locator: &Bytes,
+        upload: &UploadId,
+        parts: &[UploadedPart],
+        condition: &Condition,
+    ) -> Result<Node>;
 
-    /// Throws an upload away; one that is gone already is no error.
+    /// Aborts an upload. Succeeds if the upload no longer exists.
     async fn abort(&self, locator: &Bytes, upload: &UploadId) -> Result<()>;
 
-    /// Uploads begun below the mounted prefix and never ended, for the sweep.
+    /// Lists unfinished uploads under the mounted prefix, so that abandoned ones can be aborted.
     async fn open_uploads(&self) -> Result<Vec<OpenUpload>>;
 
-    /// Appends at `position`, which must be the object's size ([`efc_common::Kind::Conflict`] else); 0 makes an appendable object and gives it `metadata`, which
-    /// is not looked at later. [`efc_common::Kind::Unsupported`] for an object that was made in another way, and where `limits` says so.
+    /// Appends `body` at `position`. Position 0 creates an appendable object with `metadata`, which
+    /// later appends ignore.
+    ///
+    /// Fails with [`efc_common::Kind::Conflict`] if `position` is not the object's size. Fails with
+    /// [`efc_common::Kind::Unsupported`] if the store cannot append or the object was not created
+    /// by appending.
     async fn append(&self, locator: &Bytes, position: u64, body: Body, metadata: &Metadata) -> Result<Node>;
 
-    /// Copies an object inside the store, by parts where it is too large for one request; metadata is kept unless given. [`efc_common::Kind::Stale`] when the
-    /// source is another version. The ACL becomes what the store gives to a new object.
+    /// Copies an object within the store, in parts if it is too large for one request.
+    ///
+    /// The copy keeps the source's metadata unless `metadata` is given, and gets the store's
+    /// default ACL. `source` is a locator and a version. Fails with [`efc_common::Kind::Stale`] if
+    /// that version has been replaced.
     async fn copy(
         &self,
         source: (&Bytes, &Bytes),
@@ -241,13 +288,15 @@ pub trait Objects: Send + Sync + 'static {
         condition: &Condition,
     ) -> Result<Node>;
 
-    /// Deletes objects, a thousand at a request; missing ones are no error. The failures by index.
+    /// Deletes objects in batches of 1,000, ignoring missing ones. Returns each failure with its
+    /// index in `locators`.
     async fn delete(&self, locators: &[Bytes]) -> Result<Vec<(usize, efc_common::Error)>>;
 
-    /// An object's node and metadata (HEAD); of a directory its marker's.
+    /// Fetches the node and metadata of an object, or of a directory's marker, with HEAD.
     async fn head(&self, locator: &Bytes) -> Result<(Node, Metadata)>;
 
-    /// The object, if it was made by the change that had one of these marks.
+    /// Returns the object if it was created by a change with one of these write marks. See
+    /// [`MARK`].
     async fn made_by(&self, locator: &Bytes, marks: &[String]) -> Result<Option<(Node, Metadata)>> {
         match self.head(locator).await {
             Ok((node, mut metadata)) => {
@@ -259,21 +308,25 @@ pub trait Objects: Send + Sync + 'static {
         }
     }
 
-    /// One page of all keys below a directory, at any depth, in the store's order: for directory rename and removal. Every key comes as an object, the
-    /// markers of the directory and of those below it too; names are those of last segments, so only locators are unique.
+    /// Returns one page of a recursive listing in the store's order, for renaming or removing a
+    /// directory.
+    ///
+    /// Every key is returned as an object, including the markers of `dir` and its subdirectories.
+    /// An entry's name is only the last segment of its key, so locators are unique but names are
+    /// not.
     async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<crate::ListPage>;
 }
 
 /// An object store shared by many callers.
 pub type DynObjects = Arc<dyn Objects>;
 
-/// How much longer than a request without a body one with so many bytes may take in all: a line that carries less than 1 MiB a second is given up, after
-/// the protocol client has seen it get on all the time.
-pub(crate) fn allowance(bytes: u64) -> Duration {
+/// Returns the extra time allowed for a request with a body of `bytes` bytes. A transfer slower
+/// than 1 MiB/s times out even if it is making progress.
+pub(crate) fn transfer_time(bytes: u64) -> Duration {
     Duration::from_secs(bytes >> 20)
 }
 
-/// Bytes of a body.
+/// Returns the total length of `body`.
 pub(crate) fn body_bytes(body: &Body) -> u64 {
     body.iter().map(|piece| piece.len() as u64).sum()
 }
@@ -283,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_describes_the_content_goes_with_it() {
+    fn forget_content_removes_metadata_about_the_old_content() {
         let names = |m: &Metadata| m.other.keys().chain(m.headers.keys()).cloned().collect::<Vec<_>>().join(" ");
         let all = "author git-branch md5chksum s3cmd-attrs sha-256 x-amz-iv x-amz-unencrypted-content-md5";
         let mut m = Metadata {

@@ -1,10 +1,15 @@
-//! Asks again after passing faults, and resumes streams that broke.
+//! Retries transient origin errors and resumes broken streams.
 //!
-//! Only errors whose verdict is [`Retry::Later`](Verdict::Later) are retried, with exponential backoff and full jitter (as described in
-//! the AWS Architecture Blog, "Exponential Backoff And Jitter", 2015), until the source's `deadline` has passed. A stream continues at the
-//! byte it reached, in the same version, so a broken connection costs nothing already received; its deadline counts from the last
-//! byte that came, not from its beginning. What leaves here has been retried: its verdict is never `Later`.
-//! The mount's check ([`Backend::root`]) gets one `timeout` instead of the deadline, because a person waits for its message.
+//! Only errors marked [`Retry::Later`](Verdict::Later) are retried, until the source's `deadline`
+//! has passed. Errors returned from this layer are therefore never marked `Later`. Retries use
+//! exponential backoff with full jitter (AWS Architecture Blog, "Exponential Backoff And Jitter",
+//! 2015).
+//!
+//! A broken stream resumes at the same offset and version, so no bytes are fetched twice. Its
+//! deadline is reset whenever data arrives.
+//!
+//! [`Backend::root`] is retried for only one `timeout`, because a mount calls it at startup while a
+//! user waits for the result.
 
 use crate::count::{Counters, Request};
 use crate::tree::around::Around;
@@ -21,21 +26,21 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Longest pause before the first retry; doubles from there.
+/// The maximum delay before the first retry. It doubles with each attempt.
 const PAUSE_START: Duration = Duration::from_millis(50);
-/// Longest pause of all.
+/// The maximum delay before any retry.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// At most one warning per source in this time.
+/// The minimum interval between warnings about one source.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
-/// The decorator.
+/// A [`Backend`] decorator that retries transient errors.
 pub(crate) struct Retry {
     inner: DynBackend,
     policy: Arc<Policy>,
-    check: Duration,
+    root_timeout: Duration,
 }
 
-/// How one source is retried; its traits and their streams share it.
+/// The retry policy that all interfaces and streams of one source share.
 pub(crate) struct Policy {
     source: String,
     deadline: Duration,
@@ -43,7 +48,7 @@ pub(crate) struct Policy {
     warned: Mutex<Option<Instant>>,
 }
 
-/// A run of failures without success in between.
+/// The retry state for a series of consecutive failures.
 pub(crate) struct Outage {
     began: Instant,
     end: Instant,
@@ -52,35 +57,36 @@ pub(crate) struct Outage {
 }
 
 impl Outage {
-    /// One that begins now and is over after `deadline`.
+    /// Starts a series of attempts that may last up to `deadline` from now.
     pub(crate) fn new(deadline: Duration) -> Outage {
         let now = Instant::now();
         Outage { began: now, end: now + deadline, attempts: 0, last: None }
     }
 
-    /// Runs one attempt, cut off when the outage has lasted too long.
+    /// Runs one attempt and cancels it if the deadline passes.
     pub(crate) async fn attempt<T>(&mut self, call: impl Future<Output = Result<T>>) -> Result<T> {
         self.attempts += 1;
         match timeout_at(self.end, call).await {
             Ok(answer) => answer,
-            Err(_) => Err(Error::new(Kind::Timeout, "no answer before the deadline")),
+            Err(_) => Err(Error::new(Kind::Timeout, "no reply before the deadline")),
         }
     }
 
-    /// Takes a failure: waits until it is time for the next attempt, or says that there is none.
+    /// Handles a failed attempt. Sleeps until the next attempt is due, or returns an error if the
+    /// failure is final or the deadline has passed.
     pub(crate) async fn failed(&mut self, policy: &Policy, request: Request, e: Error) -> Result<()> {
         if e.retry() == Verdict::Never {
-            return Err(if self.attempts > 1 { self.name(e) } else { e });
+            return Err(if self.attempts > 1 { self.annotate(e) } else { e });
         }
         let now = Instant::now();
         if now >= self.end {
             let cause = match self.last.take() {
-                // The deadline cut an attempt off: what made us retry says more.
+                // The deadline cancelled this attempt, so the previous error is more informative.
                 Some(last) if e.is(Kind::Timeout) => last,
                 _ => e,
             };
-            let text = format!("{} gave no answer within the deadline", policy.source);
-            return Err(self.name(Error::new(Kind::Timeout, text)).caused_by(cause).with_retry(Verdict::Never));
+            let text = format!("{} did not respond within the deadline", policy.source);
+            return Err(self.annotate(Error::new(Kind::Timeout, text)).caused_by(cause).with_retry(Verdict::Never));
         }
         policy.warn(&e);
         policy.counters.retried(request);
@@ -91,23 +97,23 @@ impl Outage {
         Ok(())
     }
 
-    fn name(&self, e: Error) -> Error {
+    fn annotate(&self, e: Error) -> Error {
         e.with("attempts", self.attempts).with("elapsed", format!("{:.1?}", self.began.elapsed()))
     }
 }
 
 impl Policy {
-    /// Retries for up to `deadline`; `source` names the origin in messages.
+    /// Creates a policy that retries for up to `deadline`. `source` names the origin in messages.
     pub(crate) fn new(source: String, deadline: Duration, counters: Arc<Counters>) -> Policy {
         Policy { source, deadline, counters, warned: Mutex::new(None) }
     }
 
-    /// How long a call may take in all.
+    /// Returns the total time allowed for a call, including retries.
     pub(crate) fn deadline(&self) -> Duration {
         self.deadline
     }
 
-    async fn again<T, C>(&self, request: Request, mut call: impl FnMut() -> C) -> Result<T>
+    async fn retry<T, C>(&self, request: Request, mut call: impl FnMut() -> C) -> Result<T>
     where
         C: Future<Output = Result<T>>,
     {
@@ -129,7 +135,7 @@ impl Policy {
             }
             *warned = Some(now);
         }
-        tracing::warn!(source = %self.source, error = %e, deadline = ?self.deadline, "origin in trouble, asking again");
+        tracing::warn!(source = %self.source, error = %e, deadline = ?self.deadline, "origin request failed, retrying");
     }
 }
 
@@ -140,18 +146,18 @@ impl Around for Policy {
         F: FnMut() -> C + Send,
         C: Future<Output = Result<T>> + Send,
     {
-        self.again(request, call).await
+        self.retry(request, call).await
     }
 }
 
 impl Retry {
-    /// Retries calls of `inner`; `check` bounds [`Backend::root`].
-    pub(crate) fn new(inner: DynBackend, policy: Arc<Policy>, check: Duration) -> Retry {
-        Retry { inner, policy, check }
+    /// Wraps `inner`. `root_timeout` limits how long [`Backend::root`] is retried.
+    pub(crate) fn new(inner: DynBackend, policy: Arc<Policy>, root_timeout: Duration) -> Retry {
+        Retry { inner, policy, root_timeout }
     }
 }
 
-/// A stream that can be opened again where it broke.
+/// A stream that reopens itself at the current offset after a failure.
 struct Resumable {
     inner: DynBackend,
     policy: Arc<Policy>,
@@ -163,7 +169,7 @@ struct Resumable {
 }
 
 impl Resumable {
-    /// The next piece; `None` when the range is complete.
+    /// Returns the next chunk, or `None` when the range is complete.
     async fn next(&mut self) -> Result<Option<Bytes>> {
         while !self.rest.is_empty() {
             let e = match self.pull().await {
@@ -176,7 +182,7 @@ impl Resumable {
             };
             self.pieces = None;
             let outage = self.outage.get_or_insert_with(|| {
-                // The failed piece was the first attempt of this outage.
+                // The failed read counts as the first attempt of this outage.
                 let mut outage = Outage::new(self.policy.deadline);
                 outage.attempts = 1;
                 outage
@@ -186,7 +192,7 @@ impl Resumable {
         Ok(None)
     }
 
-    /// One piece, from the open stream or from a new one.
+    /// Makes one attempt to read a chunk, reopening the stream if necessary.
     async fn pull(&mut self) -> Result<Bytes> {
         match &mut self.outage {
             None => piece(&self.inner, &mut self.pieces, &self.locator, &self.version, &self.rest).await,
@@ -211,7 +217,7 @@ async fn piece(
     };
     match open.next().await {
         Some(Ok(piece)) if piece.len() as u64 > rest.end - rest.start => {
-            Err(Error::new(Kind::Corrupt, "the origin sent more than was asked for"))
+            Err(Error::new(Kind::Corrupt, "the origin sent more than the requested range"))
         }
         Some(piece) => piece,
         None => Err(Error::new(Kind::Unavailable, format!("the stream ended {} bytes early", rest.end - rest.start))),
@@ -229,7 +235,7 @@ impl Backend for Retry {
     }
 
     async fn root(&self) -> Result<Node> {
-        let mut outage = Outage::new(self.check);
+        let mut outage = Outage::new(self.root_timeout);
         loop {
             match outage.attempt(self.inner.root()).await {
                 Ok(node) => return Ok(node),
@@ -239,19 +245,19 @@ impl Backend for Retry {
     }
 
     async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
-        self.policy.again(Request::Lookup, || self.inner.lookup(dir, name)).await
+        self.policy.retry(Request::Lookup, || self.inner.lookup(dir, name)).await
     }
 
     async fn getattr(&self, locator: &Bytes) -> Result<Node> {
-        self.policy.again(Request::Getattr, || self.inner.getattr(locator)).await
+        self.policy.retry(Request::Getattr, || self.inner.getattr(locator)).await
     }
 
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
-        self.policy.again(Request::List, || self.inner.list(dir, from.clone())).await
+        self.policy.retry(Request::List, || self.inner.list(dir, from.clone())).await
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
-        let pieces = self.policy.again(Request::Read, || self.inner.read(locator, version, range.clone())).await?;
+        let pieces = self.policy.retry(Request::Read, || self.inner.read(locator, version, range.clone())).await?;
         let stream = Resumable {
             inner: self.inner.clone(),
             policy: self.policy.clone(),
@@ -272,14 +278,14 @@ impl Backend for Retry {
     }
 
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
-        self.policy.again(Request::Other, || self.inner.readlink(locator)).await
+        self.policy.retry(Request::Other, || self.inner.readlink(locator)).await
     }
 
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
-        self.policy.again(Request::Other, || self.inner.xattrs(locator)).await
+        self.policy.retry(Request::Other, || self.inner.xattrs(locator)).await
     }
 
     async fn statfs(&self) -> Result<FsStats> {
-        self.policy.again(Request::Other, || self.inner.statfs()).await
+        self.policy.retry(Request::Other, || self.inner.statfs()).await
     }
 }

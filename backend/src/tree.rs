@@ -1,11 +1,19 @@
-//! Changing a NAS tree: what `nfs` and `file` sources can do beyond reading. Object stores have no tree; see [`crate::objects`].
+//! The write interface of origins that behave like a POSIX directory tree.
 //!
-//! Callers hold a lease on what they change (decision 0007), so a directory changes under nobody's feet but that of writers outside EFC.
-//! Every call ends within the source's `deadline` option. Errors are final unless their verdict says [`efc_common::Retry::Later`].
-//! `around` puts the policies of [`crate::connect`] around a tree, `settle` retries what must not happen twice.
+//! The `nfs` and `file` backends implement [`Tree`] by writing through to the origin. Object store
+//! backends offer [`crate::objects`] instead, and the FUSE client builds a [`Tree`] on top of that.
+//! That tree stages changes: it holds them locally until they are flushed to the origin. The trait
+//! methods that deal with staging do nothing by default.
+//!
+//! Callers hold a lease on whatever they change (docs/design/leases.md), so only writers outside
+//! EFC can change a directory concurrently. Every call finishes within the source's `deadline`
+//! option. Errors are final unless they are marked [`efc_common::Retry::Later`].
+//!
+//! `around` applies counters, limits and faults to a tree. `retry` retries changes without applying
+//! them twice.
 
 pub(crate) mod around;
-pub(crate) mod settle;
+pub(crate) mod retry;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -16,57 +24,59 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Something to be made.
+/// A description of a node to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewNode {
-    /// Type, with what the type needs.
-    pub what: New,
-    /// Permission and set-id bits (0o7777), the umask already applied. Not used for symbolic links.
+    /// The node's type and its type-specific data.
+    pub kind: NewKind,
+    /// The permission and set-id bits (0o7777), with the umask already applied. Ignored for
+    /// symbolic links.
     pub mode: u32,
-    /// Owner.
+    /// The owner's user id.
     pub uid: u32,
-    /// Group; a directory with the set-group-id bit gives its own instead, and the bit to directories made in it.
+    /// The group id. If the parent directory has the set-group-id bit, the node inherits the
+    /// parent's group instead, and a new directory also inherits the bit.
     pub gid: u32,
 }
 
-/// Type of something to be made.
+/// The type of a node to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum New {
+pub enum NewKind {
     /// An empty regular file.
     File,
     /// A directory.
     Directory,
-    /// A symbolic link to these bytes.
+    /// A symbolic link with this target.
     Symlink(Bytes),
     /// A FIFO.
     Fifo,
-    /// A socket's name.
+    /// A Unix domain socket.
     Socket,
-    /// A character device of this number (Linux `dev_t` encoding).
+    /// A character device with this device number (Linux `dev_t` encoding).
     CharDevice(u32),
-    /// A block device of this number.
+    /// A block device with this device number.
     BlockDevice(u32),
 }
 
 /// A time to set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetTime {
-    /// This time.
+    /// A specific time.
     At(Time),
-    /// The origin's "now".
+    /// The current time on the origin's clock.
     Now,
 }
 
-/// Attributes to change; `None` leaves one alone.
+/// The attributes to change. Fields that are `None` stay unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Change {
     /// Permission and set-id bits (0o7777).
     pub mode: Option<u32>,
-    /// Owner.
+    /// The owner's user id.
     pub uid: Option<u32>,
-    /// Group.
+    /// The group id.
     pub gid: Option<u32>,
-    /// New length, bytes: cut, or extended by a hole.
+    /// The new size in bytes. The file is truncated, or extended with a hole.
     pub size: Option<u64>,
     /// Access time.
     pub atime: Option<SetTime>,
@@ -77,156 +87,182 @@ pub struct Change {
 /// How `rename` treats an existing target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum RenameMode {
-    /// Replaces it atomically, as POSIX says.
+    /// Replaces the target atomically, as POSIX requires.
     #[default]
     Replace,
-    /// Fails with [`efc_common::Kind::AlreadyExists`]. Where the origin cannot do it atomically (NFSv3), the caller's lease makes it so among EFC clients.
+    /// Fails with [`efc_common::Kind::AlreadyExists`]. NFSv3 cannot check this atomically, but the
+    /// caller's lease makes it atomic among EFC clients.
     NoReplace,
-    /// Swaps the two; [`efc_common::Kind::Unsupported`] where the origin cannot.
+    /// Swaps the source and the target. Fails with [`efc_common::Kind::Unsupported`] if the origin
+    /// cannot do so.
     Exchange,
 }
 
 /// How `fallocate` changes a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Allocate {
-    /// Reserves space; the size grows to the end of the range unless `keep_size`.
+    /// Reserves space for the range.
     Reserve {
-        /// Leaves the size alone.
+        /// Keeps the file's size instead of growing it to the end of the range.
         keep_size: bool,
     },
-    /// Frees the range, which then reads as zeros. The size stays.
+    /// Frees the range, which then reads as zeros. The size does not change.
     PunchHole,
-    /// The range reads as zeros; the size grows to its end unless `keep_size`.
+    /// Fills the range with zeros.
     Zero {
-        /// Leaves the size alone.
+        /// Keeps the file's size instead of growing it to the end of the range.
         keep_size: bool,
     },
 }
 
-/// A file with changes that the origin has not.
+/// A dirty file, which has changes that have not reached the origin yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pending {
-    /// Path below the mounted directory.
+    /// The path relative to the mounted directory.
     pub path: Bytes,
-    /// Length, bytes.
+    /// The file's size in bytes.
     pub bytes: u64,
-    /// Why the last attempt to bring it to the origin failed.
+    /// The error from the last failed flush.
     pub error: Option<String>,
 }
 
-/// An origin that is a POSIX tree. Locators are those of [`crate::Backend`].
+/// POSIX-style write access to an origin. It uses the same locators as [`crate::Backend`].
 #[async_trait]
 pub trait Tree: Send + Sync + 'static {
-    /// Does an [`OpenFile`] go on working when the last name of its file is removed? If not, the caller renames a file that is open instead of removing it.
+    /// Returns whether an [`OpenFile`] keeps working after its last name is removed. If not, the
+    /// caller must silly-rename an open file (move it to a hidden name) instead of removing it.
     fn keeps_removed(&self) -> bool {
         false
     }
 
-    /// The locator of `name` in `dir` where locators are paths, `None` where they are not: a file with several names is then still found when the one it was found by is removed.
+    /// Returns the locator of `name` in `dir`, or `None` if locators are not paths. This lets the
+    /// caller reach a hard-linked file through another name after one name is removed.
     fn child(&self, dir: &Bytes, name: &[u8]) -> Option<Bytes> {
         let _ = (dir, name);
         None
     }
 
-    /// Does it keep changes in this process before the origin has them (object stores)? Then listings are corrected by [`Tree::overlay`], and files have to be
-    /// committed by [`OpenFile::close`] or [`OpenFile::sync`].
-    fn drafts(&self) -> bool {
+    /// Returns whether the tree stages changes in this process before they reach the origin (object
+    /// stores).
+    ///
+    /// If so, callers must correct listings with [`Tree::overlay`] and flush files with
+    /// [`OpenFile::close`] or [`OpenFile::sync`].
+    fn stages_changes(&self) -> bool {
         false
     }
 
-    /// Makes the mounted directory be there by itself. An object store has a directory only as long
-    /// as there is something in it; elsewhere this does nothing.
+    /// Ensures that the mounted directory exists even when it is empty. This matters only for
+    /// object stores, where a directory otherwise vanishes with its last object.
     ///
     /// # Errors
-    /// What the origin says. It is no error if the directory is there already, or if the access
-    /// key may not make it.
+    /// Returns the origin's error. It is not an error if the directory already exists or the access
+    /// key may not create it.
     async fn keep_root(&self) -> Result<()> {
         Ok(())
     }
 
-    /// What an origin that was asked at `asked` does not tell of the names in `dir`: nodes that it may not show yet, and `None` for names it may show although
-    /// they are removed.
-    fn overlay(&self, dir: &Bytes, asked: Instant) -> Vec<(Bytes, Option<Node>)> {
-        let _ = (dir, asked);
+    /// Returns the local changes that may be missing from a listing of `dir` requested at the given
+    /// time. Each name maps to its current node, or to `None` if it has been removed.
+    fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)> {
+        let _ = (dir, requested_at);
         Vec::new()
     }
 
-    /// The same of one name; `None`: the origin's word holds.
-    fn find_overlay(&self, dir: &Bytes, name: &[u8], asked: Instant) -> Option<Option<Node>> {
-        let _ = (dir, name, asked);
+    /// Like [`Tree::overlay`], but for one name. The outer `None` means that the origin's reply
+    /// needs no correction.
+    fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
+        let _ = (dir, name, requested_at);
         None
     }
 
-    /// Listings of `dir` made before this are wrong as a whole.
+    /// Returns the time at which `dir` was replaced, if any. Older listings of it are entirely
+    /// invalid.
     fn replaced(&self, dir: &Bytes) -> Option<Instant> {
         let _ = dir;
         None
     }
 
-    /// `node` with what a listing does not tell (mode, owner, times, being a symbolic link), if that is known without asking.
+    /// Returns `node` with the attributes that listings omit: mode, owner, times and whether it is
+    /// a symbolic link. Returns `None` if this would need a request to the origin.
     fn complete_now(&self, node: &Node) -> Option<Node> {
         Some(node.clone())
     }
 
-    /// The same, asking the origin if need be. [`efc_common::Kind::NotFound`] when the node is gone.
+    /// Like [`Tree::complete_now`], but queries the origin if necessary. Fails with
+    /// [`efc_common::Kind::NotFound`] if the node no longer exists.
     async fn complete(&self, node: Node) -> Result<Node> {
         Ok(node)
     }
 
-    /// Others are going to look: what is kept in this process of the files in `dir` (of the one called `name`) is brought to the origin.
-    async fn settle(&self, dir: &Bytes, name: Option<&[u8]>) -> Result<()> {
+    /// Flushes the dirty files in `dir`, or only the file `name`, so that other mounts can see the
+    /// changes.
+    async fn flush(&self, dir: &Bytes, name: Option<&[u8]>) -> Result<()> {
         let _ = (dir, name);
         Ok(())
     }
 
-    /// Files with changes that the origin has not.
+    /// Returns all dirty files.
     fn pending(&self) -> Vec<Pending> {
         Vec::new()
     }
 
-    /// Gives the changes of one of them up: it is again what the origin has, or nothing. [`efc_common::Kind::NotFound`]: there are none.
+    /// Discards a dirty file's changes. The file reverts to the origin's version, or disappears if
+    /// the origin has none. Fails with [`efc_common::Kind::NotFound`] if the file is not dirty.
     async fn discard(&self, path: &[u8]) -> Result<()> {
         let _ = path;
-        Err(efc_common::Error::new(efc_common::Kind::NotFound, "this source is written through: nothing is kept here"))
+        Err(efc_common::Error::new(
+            efc_common::Kind::NotFound,
+            "this source is written through, so there are no local changes to discard",
+        ))
     }
 
-    /// The end comes: everything that is kept in this process is brought to the origin.
-    async fn settle_all(&self) -> Result<()> {
+    /// Flushes all dirty files, for example before shutdown.
+    async fn flush_all(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Others may change what is in `dir` (the file called `name`) from now on: what is remembered of it is not used any more.
+    /// Invalidates cached state for the files in `dir`, or only for the file `name`, because other
+    /// mounts may now change them.
     async fn forget(&self, dir: &Bytes, name: Option<&[u8]>) {
         let _ = (dir, name);
     }
 
-    /// Another mount is about to remove or replace the file `name` in `dir`. Who has it open here goes on
-    /// with the bytes that it has, and with no name. Only for trees that keep changes in this process.
-    async fn let_go(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
+    /// Detaches the file `name` from `dir` because another mount is about to remove or replace it.
+    /// Local open handles keep its content, as for an unlinked file. This applies only to trees
+    /// that stage changes.
+    async fn detach_file(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
         let _ = (dir, name);
         Ok(())
     }
 
-    /// The same tree for calls that another process, which died, may have made already: a final refusal that this explains (the name is there already, or gone) is
-    /// looked into from the first attempt, as after a lost answer, and what was made without its owner and mode gets them. Not for [`RenameMode::Exchange`], which is
-    /// done again. `None` where nothing is looked into.
+    /// Returns a view of this tree for repeating calls that a crashed process may already have
+    /// made, or `None` if the tree has no such view.
+    ///
+    /// The view treats even the first attempt like a retry after a lost reply. If a name already
+    /// exists or is already gone, the view checks whether the earlier call explains that. It also
+    /// sets the owner and mode of a partly created node. A [`RenameMode::Exchange`] cannot be
+    /// detected and runs again.
     fn in_doubt(&self) -> Option<DynTree> {
         None
     }
 
-    /// Makes `name` in `dir`; [`efc_common::Kind::AlreadyExists`] if it is there.
+    /// Creates `name` in `dir`. Fails with [`efc_common::Kind::AlreadyExists`] if the name exists.
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node>;
 
-    /// Makes `name` in `dir` another name of `file`, whose fresh attributes are returned (the locator is that of the new name).
+    /// Creates a hard link to `file` as `name` in `dir`. Returns the updated node, with the locator
+    /// of the new name.
     async fn link(&self, file: &Bytes, dir: &Bytes, name: &[u8]) -> Result<Node>;
 
-    /// Removes a name; `directory` says which kind it must be (else `IsADirectory` / `NotADirectory`).
+    /// Removes `name` from `dir`. Fails with `IsADirectory` or `NotADirectory` if the entry's type
+    /// does not match `directory`.
     async fn remove(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<()>;
 
-    /// Renames. The moved object's fresh node, with its locator under the new name.
+    /// Renames an entry. `from` and `to` are each a directory and a name. Returns the updated node,
+    /// with the locator of the new name.
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node>;
 
-    /// The same. `then` is called when it is done, before others who use what was renamed go on.
+    /// Like [`Tree::rename`], but calls `then` on success, before other operations on the renamed
+    /// node resume.
     async fn rename_then(
         &self,
         from: (&Bytes, &[u8]),
@@ -239,24 +275,28 @@ pub trait Tree: Send + Sync + 'static {
         Ok(node)
     }
 
-    /// Another mount has renamed the directory at `from`: what is open below it goes on at `to`.
+    /// Redirects open files under the directory `from` to `to`, after another mount has renamed it.
     fn renamed_elsewhere(&self, from: &Bytes, to: &Bytes) {
         let _ = (from, to);
     }
 
-    /// Changes attributes and returns the fresh ones. All or, where the origin needs several steps, in the order size, owner, mode, times.
+    /// Changes attributes and returns the updated node. If the origin needs several steps, they run
+    /// in the order size, owner, mode, times.
     async fn set_attr(&self, locator: &Bytes, change: &Change) -> Result<Node>;
 
-    /// Sets an extended attribute; `flags` are those of `setxattr(2)`. [`efc_common::Kind::Unsupported`] where there are none.
+    /// Sets an extended attribute, with `flags` as in `setxattr(2)`. Fails with
+    /// [`efc_common::Kind::Unsupported`] if the origin has no extended attributes.
     async fn set_xattr(&self, locator: &Bytes, name: &[u8], value: &[u8], flags: i32) -> Result<()>;
 
     /// Removes an extended attribute.
     async fn remove_xattr(&self, locator: &Bytes, name: &[u8]) -> Result<()>;
 
-    /// Opens a regular file for reading and, if `write`, for writing. It stays usable when its name is removed or renamed.
+    /// Opens a regular file for reading, and also for writing if `write` is set. The file stays
+    /// usable after a rename. For removal, see [`Tree::keeps_removed`].
     async fn open(&self, locator: &Bytes, write: bool) -> Result<Arc<dyn OpenFile>>;
 
-    /// The open file of a descriptor that another process had from [`OpenFile::descriptor`], opened by `locator` there. `None` where files have none.
+    /// Rebuilds an open file from the [`OpenFile::descriptor`] of a previous process, which opened
+    /// it as `locator`. Returns `None` if this tree does not use descriptors.
     fn reopen(&self, fd: OwnedFd, locator: &Bytes) -> Option<Arc<dyn OpenFile>> {
         let _ = (fd, locator);
         None
@@ -266,58 +306,75 @@ pub trait Tree: Send + Sync + 'static {
 /// A tree shared by many callers.
 pub type DynTree = Arc<dyn Tree>;
 
-/// An open file of a [`Tree`]. Calls may run at once. Nodes returned carry the locator it was opened by.
+/// An open file in a [`Tree`]. Calls may run concurrently. Returned nodes carry the locator with
+/// which the file was opened.
 #[async_trait]
 pub trait OpenFile: Send + Sync + 'static {
-    /// The bytes `range` as they are now, cut at the end of the file.
+    /// Reads the current content of `range`, stopping at the end of the file.
     async fn read(&self, range: Range<u64>) -> Result<Bytes>;
 
-    /// Writes all of `data` at `offset`; others see it when this returns, a crash of the origin may lose it until [`OpenFile::sync`]. Fresh attributes.
+    /// Writes all of `data` at `offset` and returns the updated node. Other readers see the data
+    /// once this returns, but a crash of the origin can lose it before the next [`OpenFile::sync`].
     async fn write(&self, offset: u64, data: Bytes) -> Result<Node>;
 
-    /// Makes everything written durable; an error of any earlier write that the origin lost is told here. Fresh attributes.
+    /// Makes all writes durable and returns the updated node. Fails if the origin has lost an
+    /// earlier write.
     async fn sync(&self, data_only: bool) -> Result<Node>;
 
-    /// A descriptor of the file is being closed: makes durable what the origin would else forget when it restarts (close-to-open, as kernel clients of NFS do), and tells what
-    /// was lost. Fresh attributes if anything was done.
+    /// Handles the close of one descriptor, with the close-to-open behaviour of kernel NFS clients.
+    ///
+    /// This flushes any writes that the origin would lose in a restart, and reports lost writes as
+    /// an error. Returns the updated node if anything was flushed.
     async fn close(&self) -> Result<Option<Node>> {
         Ok(None)
     }
 
-    /// Is the version that its node names all there is of it, so that its bytes may as well come from a cache?
+    /// Returns whether the file's content matches the version in its node, so that reads may use
+    /// the cache.
     fn is_clean(&self) -> bool {
         false
     }
 
-    /// A descriptor by which another process can go on with the file after its last name is gone ([`Tree::reopen`]), where the origin knows no other way.
+    /// Returns a descriptor for a successor process to pass to [`Tree::reopen`], if that is the
+    /// only way to reach the file once it is unlinked.
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         None
     }
 
-    /// Number by which the tree knows it in other processes of the same mount; 0: by nothing but its locator.
+    /// Returns an id that identifies the file across the processes of one mount, or 0 if only its
+    /// locator identifies it.
     fn number(&self) -> u64 {
         0
     }
 
-    /// Another process wrote to the file before: what the origin took and has not made durable is made so by the next [`OpenFile::sync`] or [`OpenFile::close`].
+    /// Records that a previous process wrote to the file, so that the next [`OpenFile::sync`] or
+    /// [`OpenFile::close`] makes those writes durable too.
     fn resumed(&self) {}
 
-    /// Fresh attributes, also of a file without a name (then `nlink` is 0).
+    /// Returns the current attributes. For an unlinked file, `nlink` is 0.
     async fn attr(&self) -> Result<Node>;
 
-    /// As [`Tree::set_attr`], on the open file.
+    /// Like [`Tree::set_attr`], but for the open file.
     async fn set_attr(&self, change: &Change) -> Result<Node>;
 
-    /// `fallocate(2)`; [`efc_common::Kind::Unsupported`] where the origin cannot.
+    /// Performs `fallocate(2)`, or fails with [`efc_common::Kind::Unsupported`] if the origin
+    /// cannot.
     async fn allocate(&self, range: Range<u64>, how: Allocate) -> Result<Node>;
 
-    /// Copies `from` (bytes of `source`, which must be of the same tree) to `offset` inside the origin. Bytes copied and fresh attributes;
-    /// [`efc_common::Kind::Unsupported`] where the origin cannot: the caller then reads and writes.
+    /// Copies the range `from` of `source` to `offset` in this file, within the origin. Both files
+    /// must belong to the same tree. Returns the number of bytes copied and the updated node.
+    ///
+    /// Fails with [`efc_common::Kind::Unsupported`] if the origin cannot copy. The caller then
+    /// falls back to reading and writing.
     async fn copy(&self, source: &dyn OpenFile, from: Range<u64>, offset: u64) -> Result<(u64, Node)>;
 
-    /// The next data (`hole` false) or hole at or after `offset`; [`efc_common::Kind::Unsupported`] where the origin does not tell, [`efc_common::Kind::NotFound`] beyond the last.
+    /// Returns the position of the next hole (if `hole` is set) or the next data, at or after
+    /// `offset`.
+    ///
+    /// Fails with [`efc_common::Kind::NotFound`] if there is none, and with
+    /// [`efc_common::Kind::Unsupported`] if the origin does not report holes.
     async fn seek(&self, offset: u64, hole: bool) -> Result<u64>;
 
-    /// For [`OpenFile::copy`]: lets an implementation know its own.
+    /// Returns `self` as `Any`, so that [`OpenFile::copy`] can downcast its source.
     fn as_any(&self) -> &dyn std::any::Any;
 }

@@ -1,8 +1,13 @@
-//! Memory that the host has backed already, handed out as a phase needs it.
+//! Keeps page faults on a virtual machine's host out of the measurements.
 //!
-//! A virtual machine with free page reporting gives its free pages back to the host within seconds, and each first touch of such a page costs a fault of the host: two seconds of CPU for the memory
-//! that one cold gigabyte takes, paid by whichever tool comes first. Memory that is touched and freed *before* a phase has been given back in the middle of it. The ballast is therefore held, and let go a chunk
-//! at a time while the phase runs, as fast as the machine's free memory shrinks: the kernel takes pages that were freed last first.
+//! A virtual machine with free page reporting returns its free pages to the host within seconds.
+//! The next access to such a page faults on the host. These faults cost about two seconds of CPU
+//! per gigabyte of cold reads, and whichever tool runs first pays for them.
+//!
+//! Touching and freeing memory *before* a benchmark phase does not help, because the host reclaims
+//! it during the phase. A [`Ballast`] therefore keeps the touched memory and frees it chunk by
+//! chunk, as fast as the phase consumes memory. The kernel reuses the most recently freed pages
+//! first, so the phase gets pages that the host still backs.
 
 use std::fs;
 use std::sync::Arc;
@@ -12,34 +17,36 @@ use std::time::Duration;
 
 const CHUNK_BYTES: usize = 64 << 20;
 const PAGE_BYTES: usize = 4096;
-/// How often the machine's free memory is looked at.
-const LOOK: Duration = Duration::from_millis(2);
-/// Chunks that are free ahead of what the phase has taken.
-const AHEAD: usize = 6;
+/// How often to check the machine's free memory.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The number of chunks to free in addition to the memory that the phase has consumed.
+const HEADROOM_CHUNKS: usize = 6;
 
-/// Held memory; what is left goes when it is dropped.
+/// Pre-faulted memory that is freed gradually. Dropping it frees the remainder.
 pub struct Ballast {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Ballast {
-    /// Takes and touches `bytes`, at most half of what is available, then lets it go chunk by chunk as memory is taken by others.
+    /// Allocates and touches `bytes`, capped at half of the available memory. A background thread
+    /// then frees chunks as the rest of the system allocates memory.
     pub fn new(bytes: u64) -> Ballast {
         let bytes = bytes.min(meminfo("MemAvailable:") / 2) as usize;
-        let mut held: Vec<Vec<u8>> = (0..bytes / CHUNK_BYTES).map(|_| touched()).collect();
+        let mut held: Vec<Vec<u8>> = (0..bytes / CHUNK_BYTES).map(|_| prefaulted_chunk()).collect();
         let stop = Arc::new(AtomicBool::new(false));
         let ended = stop.clone();
         let floor = meminfo("MemFree:");
         let run = move || {
             let mut released = 0;
             while !ended.load(Relaxed) && !held.is_empty() {
-                // What others took since: the free memory went down by that, and up by what was let go.
+                // Work out how much the rest of the system has allocated. Free memory has fallen by
+                // that amount, and risen by the chunks released so far.
                 let taken = (floor + (released * CHUNK_BYTES) as u64).saturating_sub(meminfo("MemFree:"));
-                while released * CHUNK_BYTES < taken as usize + AHEAD * CHUNK_BYTES && held.pop().is_some() {
+                while released * CHUNK_BYTES < taken as usize + HEADROOM_CHUNKS * CHUNK_BYTES && held.pop().is_some() {
                     released += 1;
                 }
-                std::thread::sleep(LOOK);
+                std::thread::sleep(POLL_INTERVAL);
             }
         };
         let thread = std::thread::Builder::new().name("ballast".into()).spawn(run).ok();
@@ -51,14 +58,15 @@ impl Drop for Ballast {
     fn drop(&mut self) {
         self.stop.store(true, Relaxed);
         if let Some(thread) = self.thread.take() {
-            // It ends within one look.
+            // The thread exits within one poll interval.
             let _ = thread.join();
         }
     }
 }
 
-/// One chunk, every page of it written. Large enough for the allocator to map it by itself, so that it is really let go.
-fn touched() -> Vec<u8> {
+/// Allocates a chunk and writes to each of its pages. A chunk is large enough to get its own
+/// mapping from the allocator, so freeing it returns the memory to the kernel.
+fn prefaulted_chunk() -> Vec<u8> {
     let mut chunk: Vec<u8> = Vec::with_capacity(CHUNK_BYTES);
     for page in chunk.spare_capacity_mut().chunks_mut(PAGE_BYTES) {
         page[0].write(1);
@@ -67,7 +75,7 @@ fn touched() -> Vec<u8> {
     chunk
 }
 
-/// A line of /proc/meminfo, bytes; 0 if there is none.
+/// Returns a value from `/proc/meminfo` in bytes, or 0 if it is missing.
 fn meminfo(name: &str) -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let kib = text.lines().find_map(|l| l.strip_prefix(name)?.split_whitespace().next()?.parse::<u64>().ok());
@@ -78,7 +86,7 @@ fn meminfo(name: &str) -> u64 {
 mod tests {
     use super::*;
 
-    /// Resident memory of this process, bytes.
+    /// Returns the resident memory of this process in bytes.
     fn resident() -> u64 {
         let text = fs::read_to_string("/proc/self/status").expect("status");
         let line = text.lines().find_map(|l| l.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse::<u64>().ok());
@@ -86,9 +94,9 @@ mod tests {
     }
 
     #[test]
-    fn it_is_really_taken_and_really_let_go() {
+    fn memory_is_resident_until_it_is_dropped() {
         let before = resident();
-        let chunk = touched();
+        let chunk = prefaulted_chunk();
         assert!(resident() >= before + CHUNK_BYTES as u64 / 2, "the pages are there");
         drop(chunk);
         drop(Ballast::new(512 << 20));

@@ -1,7 +1,13 @@
-//! The `efc-bench` command line: makes the data, starts the server, runs, prints, and cleans up however it ends.
+//! The `efc-bench` command line.
+//!
+//! It generates the data, starts the S3 server, runs the chosen benchmark and prints the results.
+//! It also cleans up after success, failure or a signal.
+//!
+//! A *peer* is a file system that EFC is compared with. A *floor* is a performance target that EFC
+//! must reach.
 
-use crate::data::{Data, Plan};
-use crate::run::{Measured, Settings, Test, load, place, run};
+use crate::data::{BenchData, DataPlan};
+use crate::run::{Measurement, RunSettings, Test, load, mount_env, run};
 use crate::tool::{Kind, Tool, clean_up};
 use crate::training::{Samples, Shape, checkpoint};
 use crate::{dashboard, juicefs, names, proc, report, tmpfs, writes};
@@ -16,30 +22,33 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Measures EFC, and other file systems beside it, over the same data and S3 server in one run.
+/// Benchmark EFC against other file systems, using the same data and S3 server.
 ///
-/// Every byte read is checked. bench/README.md explains each number.
+/// Every byte read is verified. bench/README.md explains each number.
 #[derive(Debug, Parser)]
 #[command(name = "efc-bench", version, max_term_width = 110, args_conflicts_with_subcommands = true)]
 struct Cli {
     #[command(subcommand)]
     command: Option<Mode>,
     #[command(flatten)]
-    compare: Compare,
+    compare: CompareArgs,
 }
 
 #[derive(Debug, Subcommand)]
 enum Mode {
-    /// Warm open+read+close of the small files on a mount beside the same files in tmpfs.
-    WarmVsTmpfs(WarmVsTmpfs),
-    /// Writing to a bucket: small files with and without write-back, an archive unpacked, one long file beside the store's own client.
-    Writes(Writes),
-    /// Memory of a mount process for each name that the kernel knows.
-    Names(Names),
-    /// Time of each page of the dashboard and memory of its master, with 30 days of history.
-    Dashboard(Dashboard),
-    /// MLPerf-shaped workloads: how busy a mount keeps emulated accelerators.
-    Training(Training),
+    /// Compare open+read+close of cached small files on a mount with the same files on tmpfs.
+    WarmVsTmpfs(WarmVsTmpfsArgs),
+    /// Measure writes to a bucket.
+    ///
+    /// Creates small files with and without write-back, unpacks an archive, and compares writing a
+    /// large file with uploading it through boto3.
+    Writes(WritesArgs),
+    /// Measure the memory that a mount process uses for each file known to the kernel.
+    Names(NamesArgs),
+    /// Measure dashboard response times and master memory with 30 days of history.
+    Dashboard(DashboardArgs),
+    /// Measure the utilisation of emulated accelerators under MLPerf-style workloads.
+    Training(TrainingArgs),
 }
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum, serde::Serialize)]
@@ -49,24 +58,24 @@ enum Model {
     Retinanet,
     /// 56 files of 147 ± 68 MB, in batches of 7 that take 323 ms; 4 readers.
     Unet3d,
-    /// 8 shards of 128 MiB are written, synced and read back.
+    /// Write, sync and read back 8 shards of 128 MiB.
     Checkpoint,
 }
 
 #[derive(Debug, clap::Args, serde::Serialize)]
-struct Training {
-    /// What is read or written.
+struct TrainingArgs {
+    /// The workload to run.
     shape: Model,
-    /// Another number of files.
+    /// Override the workload's number of files.
     #[arg(long)]
     files: Option<usize>,
-    /// The numbers of accelerators to try. They share the readers.
+    /// Accelerator counts to try. The accelerators share the readers.
     #[arg(long, value_delimiter = ',', default_value = "1,2,4")]
     accelerators: Vec<usize>,
-    /// Directory of data, caches and mountpoints, on tmpfs.
+    /// Directory for data, caches and mountpoints. Must be on tmpfs.
     #[arg(long, default_value = "/dev/shm/efc-bench")]
     dir: PathBuf,
-    /// Milliseconds that the S3 server waits before each answer.
+    /// Delay before each response of the S3 server, in milliseconds.
     #[arg(long, default_value_t = 20)]
     latency_ms: u64,
     /// Compare with s3fs, 'name=mount command' or 'name=-o EFC_OPTIONS'. May be repeated.
@@ -82,11 +91,11 @@ struct Training {
 }
 
 #[derive(Debug, clap::Args)]
-struct Dashboard {
-    /// Simulated mounts.
+struct DashboardArgs {
+    /// Number of simulated mounts.
     #[arg(long, default_value_t = 200)]
     mounts: usize,
-    /// Datasets that each of them reads all the time.
+    /// Number of datasets that each mount reads continuously.
     #[arg(long, default_value_t = 20)]
     datasets: usize,
     /// Write the result as JSON to this file.
@@ -95,11 +104,11 @@ struct Dashboard {
 }
 
 #[derive(Debug, clap::Args)]
-struct Names {
-    /// Directory of files and mountpoint; on tmpfs, which needs about 1 KiB for each file.
+struct NamesArgs {
+    /// Directory for the files and the mountpoint. Must be on tmpfs, with about 1 KiB per file.
     #[arg(long, default_value = "/dev/shm/efc-bench")]
     dir: PathBuf,
-    /// How many files there are.
+    /// Number of files.
     #[arg(long, default_value_t = 1_000_000)]
     files: u64,
     /// Mount option for EFC; may be repeated.
@@ -111,28 +120,28 @@ struct Names {
 }
 
 #[derive(Debug, clap::Args)]
-struct Writes {
-    /// Directory of data, caches and mountpoints; on tmpfs, so that no disk is measured. Needs about 5 GiB.
+struct WritesArgs {
+    /// Directory for data, caches and mountpoints. Must be on tmpfs, with about 5 GiB free.
     #[arg(long, default_value = "/dev/shm/efc-bench")]
     dir: PathBuf,
-    /// Milliseconds that the S3 server waits before each answer, for small files and archives.
+    /// Delay before each S3 response in the small file and archive tests, in milliseconds.
     #[arg(long, default_value_t = 20)]
     latency_ms: u64,
-    /// Who unpacks the archive too: s3fs, or 'name=mount command'. May be repeated.
+    /// Also unpack the archive with s3fs or 'name=mount command'. May be repeated.
     #[arg(long = "peer", value_name = "PEER")]
     peers: Vec<String>,
-    /// Small files that are created.
+    /// Number of small files to create.
     #[arg(long, default_value_t = 20_000)]
     creates: usize,
-    /// Files in the archive.
+    /// Number of files in the archive.
     #[arg(long, default_value_t = 20_000)]
     files: usize,
-    /// Files in the archive that peers unpack (their rate does not depend on it).
+    /// Number of files in the archive that peers unpack. Does not affect their rate.
     #[arg(long, default_value_t = 500)]
     peer_files: usize,
-    /// Length of the long file, MiB.
+    /// Size of the large file in MiB.
     #[arg(long, default_value_t = 1024)]
-    long_mib: usize,
+    large_mib: usize,
     /// Mount option for EFC; may be repeated.
     #[arg(long = "efc-option", value_name = "NAME=VALUE")]
     efc_options: Vec<String>,
@@ -142,17 +151,22 @@ struct Writes {
 }
 
 #[derive(Debug, clap::Args)]
-struct Common {
-    /// Share of the data: 1 is a file of 1 GiB, 10,000 files of about 112 KiB, a tree of 100,000 files.
+struct CommonArgs {
+    /// Scale factor for the data.
+    ///
+    /// Scale 1 is one 1 GiB file, 10,000 files of about 112 KiB, and a tree of 100,000 files.
     #[arg(long, default_value_t = 1.0)]
     scale: f64,
-    /// Directory of data, caches and mountpoints; on tmpfs, so that no disk is measured. Needs about 6 GiB at scale 1 with JuiceFS.
+    /// Directory for data, caches and mountpoints.
+    ///
+    /// Must be on tmpfs, so that disk speed does not affect the results. Needs about 6 GiB at scale
+    /// 1 with JuiceFS.
     #[arg(long, default_value = "/dev/shm/efc-bench")]
     dir: PathBuf,
     /// Leave the data in DIR for the next run.
     #[arg(long)]
     keep: bool,
-    /// Milliseconds that the S3 server waits before each answer.
+    /// Delay before each response of the S3 server, in milliseconds.
     #[arg(long, default_value_t = 0.0)]
     latency_ms: f64,
     /// Mount option for EFC; may be repeated.
@@ -164,40 +178,40 @@ struct Common {
 }
 
 #[derive(Debug, clap::Args)]
-struct Compare {
+struct CompareArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
     /// Compare with s3fs, juicefs, 'name=-o EFC_OPTIONS', or 'name=mount command' with {endpoint}
     /// {bucket} {mountpoint} {cachedir} {datadir}. May be repeated.
     #[arg(long = "peer", value_name = "PEER")]
     peers: Vec<String>,
-    /// A tenth of the data, random phases of 3 s.
+    /// Use a tenth of the data, and run random read phases for 3 s.
     #[arg(long)]
     quick: bool,
     /// Tests to run (default: all).
     #[arg(long, value_enum, value_delimiter = ',')]
     tests: Vec<Test>,
-    /// How often everything runs; the median counts.
+    /// Number of times to run each test. The median is reported.
     #[arg(long, default_value_t = 1)]
     rounds: usize,
-    /// Seconds of a random phase (default 10).
+    /// Duration of each random read phase in seconds (default 10).
     #[arg(long)]
     seconds: Option<f64>,
-    /// Readers of small files.
+    /// Number of threads that read the small files.
     #[arg(long, default_value_t = 4)]
     readers: usize,
     /// Read the small files in a shuffled order instead of by name.
     #[arg(long)]
     shuffled: bool,
-    /// Leave out the second node.
+    /// Skip the phase that reads through a second EFC node.
     #[arg(long)]
     no_second: bool,
 }
 
 #[derive(Debug, clap::Args)]
-struct WarmVsTmpfs {
+struct WarmVsTmpfsArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
     /// Passes over the files on each side.
     #[arg(long, default_value_t = 9)]
     passes: usize,
@@ -210,12 +224,12 @@ pub fn main() -> ExitCode {
         Err(e) => e.exit(),
     };
     let done = match &cli.command {
-        Some(Mode::WarmVsTmpfs(args)) => on_data(&args.common, 1.0, |bench| warm_vs_tmpfs(args, bench)),
+        Some(Mode::WarmVsTmpfs(args)) => with_data(&args.common, 1.0, |bench| warm_vs_tmpfs(args, bench)),
         Some(Mode::Writes(args)) => measure_writes(args),
         Some(Mode::Names(args)) => measure_names(args),
         Some(Mode::Dashboard(args)) => measure_dashboard(args),
         Some(Mode::Training(args)) => measure_training(args),
-        None => on_data(&cli.compare.common, if cli.compare.quick { 0.1 } else { 1.0 }, |b| compare(&cli.compare, b)),
+        None => with_data(&cli.compare.common, if cli.compare.quick { 0.1 } else { 1.0 }, |b| compare(&cli.compare, b)),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -226,10 +240,10 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// The data, not yet served.
+/// The generated data and the settings that the read benchmarks share.
 struct Bench {
     dir: PathBuf,
-    data: Arc<Data>,
+    data: Arc<BenchData>,
     efc: Tool,
     latency: Duration,
 }
@@ -240,11 +254,11 @@ impl Bench {
     }
 }
 
-/// Makes the data, does `work`, and removes what was made.
-fn on_data(common: &Common, factor: f64, work: impl FnOnce(&Bench) -> Result<()>) -> Result<()> {
+/// Generates the data, runs `work`, and cleans up. `factor` multiplies the requested scale.
+fn with_data(common: &CommonArgs, factor: f64, work: impl FnOnce(&Bench) -> Result<()>) -> Result<()> {
     ensure!(common.scale > 0.0 && common.scale <= 100.0, "scale must be above 0 and at most 100");
     let dir = prepare(&common.dir, common.keep)?;
-    let plan = Plan::scaled(common.scale * factor);
+    let plan = DataPlan::scaled(common.scale * factor);
     eprintln!(
         "data: {} MiB, {} small files, a tree of {} files in {}",
         plan.big_bytes >> 20,
@@ -252,78 +266,85 @@ fn on_data(common: &Common, factor: f64, work: impl FnOnce(&Bench) -> Result<()>
         plan.tree_files,
         dir.path.display()
     );
-    let data = Arc::new(Data::make(&dir.path.join("origin"), plan)?);
+    let data = Arc::new(BenchData::generate(&dir.path.join("origin"), plan)?);
     let efc = Tool { name: "efc".into(), kind: Kind::Efc(common.efc_options.clone()) };
     work(&Bench { dir: dir.path.clone(), data, efc, latency: Duration::try_from_secs_f64(common.latency_ms / 1000.0)? })
 }
 
-/// Claims the working directory, and arranges that no mount or process outlives the run.
-fn prepare(dir: &Path, keep: bool) -> Result<Removed> {
+/// Claims the working directory and ensures that no mount or process outlives the run.
+fn prepare(dir: &Path, keep: bool) -> Result<WorkDirGuard> {
     ensure!(nix::unistd::geteuid().is_root(), "mounting and dropping the kernel's caches need root");
-    let dir = Removed(Owned::new(dir, keep)?);
-    end_well_on_signals(&dir)?;
+    let dir = WorkDirGuard(WorkDir::new(dir, keep)?);
+    clean_up_on_signals(&dir)?;
     proc::become_subreaper()?;
     Ok(dir)
 }
 
-/// The working directory; removed on drop unless it is to be kept.
+/// The working directory. If `keep` is set, cleanup leaves the generated data in it.
 #[derive(Clone)]
-struct Owned {
+struct WorkDir {
     path: PathBuf,
     keep: bool,
 }
 
-impl Owned {
-    fn new(path: &Path, keep: bool) -> Result<Owned> {
-        fs::create_dir_all(path).with_context(|| format!("make {}", path.display()))?;
+impl WorkDir {
+    fn new(path: &Path, keep: bool) -> Result<WorkDir> {
+        fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
         let path = path.canonicalize()?;
-        // Only what this program made is ever removed.
+        // The directory is deleted later, so reject it if it contains anyone else's files.
         let known = ["origin", "origin.plan.json", "juicefs.db", "juicefs.plan.json", "node", "node2", "import"];
         for entry in fs::read_dir(&path)? {
             let name = entry?.file_name();
             let name = name.to_string_lossy();
             ensure!(
                 known.iter().any(|k| name == *k || name.starts_with("juicefs.db")),
-                "{} holds `{name}`, which is not of this program; give an empty --dir",
+                "{} contains `{name}`, which efc-bench did not create; pass an empty directory as --dir",
                 path.display()
             );
         }
-        ensure!(tmpfs::is_tmpfs(&path)?, "{} is not on tmpfs, so disks would be measured; give --dir", path.display());
-        Ok(Owned { path, keep })
+        ensure!(
+            tmpfs::is_tmpfs(&path)?,
+            "{} is not on tmpfs, so disk speed would affect the results; choose another --dir",
+            path.display()
+        );
+        Ok(WorkDir { path, keep })
     }
 
     fn remove(&self) {
-        // Never into something that is still mounted.
+        // Never delete recursively through a live mount.
         let mounted = ["node", "node2", "import"].iter().any(|n| proc::is_mounted(&self.path.join(n).join("mnt")));
         if mounted {
             return;
         }
-        let left = |name: &str| drop(fs::remove_dir_all(self.path.join(name)));
-        ["node", "node2", "import"].into_iter().for_each(left);
+        let remove_subdir = |name: &str| drop(fs::remove_dir_all(self.path.join(name)));
+        ["node", "node2", "import"].into_iter().for_each(remove_subdir);
         if !self.keep {
             let _ = fs::remove_dir_all(&self.path);
         }
     }
 }
 
-/// Drops a directory when the work on it ended, well or not.
-struct Removed(Owned);
+/// Cleans up the working directory on drop, whether or not the run succeeded.
+struct WorkDirGuard(WorkDir);
 
-impl Drop for Removed {
+impl Drop for WorkDirGuard {
     fn drop(&mut self) {
         self.0.remove();
     }
 }
 
-impl std::ops::Deref for Removed {
-    type Target = Owned;
-    fn deref(&self) -> &Owned {
+impl std::ops::Deref for WorkDirGuard {
+    type Target = WorkDir;
+    fn deref(&self) -> &WorkDir {
         &self.0
     }
 }
 
-/// SIGINT and SIGTERM end mounts and processes and remove the files before we exit. Called before any thread starts.
-fn end_well_on_signals(dir: &Owned) -> Result<()> {
+/// Starts a thread that handles SIGINT, SIGTERM and SIGHUP. It unmounts, stops the child processes,
+/// removes the files and exits.
+///
+/// Call this before starting any other thread, so that all threads inherit the signal mask.
+fn clean_up_on_signals(dir: &WorkDir) -> Result<()> {
     let mut signals = SigSet::empty();
     [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().for_each(|s| signals.add(s));
     signals.thread_block()?;
@@ -339,7 +360,7 @@ fn end_well_on_signals(dir: &Owned) -> Result<()> {
     Ok(())
 }
 
-fn compare(args: &Compare, bench: &Bench) -> Result<()> {
+fn compare(args: &CompareArgs, bench: &Bench) -> Result<()> {
     ensure!(args.rounds > 0 && args.readers > 0, "rounds and readers must be at least 1");
     let mut tools = vec![bench.efc.clone()];
     for peer in &args.peers {
@@ -350,7 +371,7 @@ fn compare(args: &Compare, bench: &Bench) -> Result<()> {
         tools.push(tool);
     }
     let seconds = args.seconds.unwrap_or(if args.quick { 3.0 } else { 10.0 });
-    let settings = Settings {
+    let settings = RunSettings {
         dir: bench.dir.clone(),
         tools,
         tests: if args.tests.is_empty() { Test::ALL.to_vec() } else { args.tests.clone() },
@@ -365,9 +386,9 @@ fn compare(args: &Compare, bench: &Bench) -> Result<()> {
         let server = bench.serve()?;
         let dir = settings.dir.join("import");
         fs::create_dir_all(&dir)?;
-        juicefs::import(&place(&settings, &server, dir), &bench.data)?;
+        juicefs::import(&mount_env(&settings, &server, dir), &bench.data)?;
     }
-    // The server lists what is there when it starts.
+    // The server indexes its files at startup, so it must start after the import.
     let server = bench.serve()?;
     let start_load = load();
     let all = run(&settings, &server, &bench.data, |m| {
@@ -391,14 +412,14 @@ fn compare(args: &Compare, bench: &Bench) -> Result<()> {
         "rows": rows,
         "ratios": ratios,
         "floors": floors,
-        "measured": all.iter().collect::<Vec<&Measured>>(),
+        "measured": all.iter().collect::<Vec<&Measurement>>(),
     });
     save(&args.common.json, &result)
 }
 
-fn warm_vs_tmpfs(args: &WarmVsTmpfs, bench: &Bench) -> Result<()> {
+fn warm_vs_tmpfs(args: &WarmVsTmpfsArgs, bench: &Bench) -> Result<()> {
     ensure!(args.passes > 0, "passes must be at least 1");
-    let settings = Settings {
+    let settings = RunSettings {
         dir: bench.dir.clone(),
         tools: Vec::new(),
         tests: Vec::new(),
@@ -420,11 +441,11 @@ fn warm_vs_tmpfs(args: &WarmVsTmpfs, bench: &Bench) -> Result<()> {
     save(&args.common.json, &result)
 }
 
-fn measure_writes(args: &Writes) -> Result<()> {
-    ensure!(args.creates > 0 && args.files > 0 && args.peer_files > 0 && args.long_mib > 0, "nothing to write");
+fn measure_writes(args: &WritesArgs) -> Result<()> {
+    ensure!(args.creates > 0 && args.files > 0 && args.peer_files > 0 && args.large_mib > 0, "nothing to write");
     let dir = prepare(&args.dir, false)?;
     let start_load = load();
-    let plan = writes::Plan {
+    let plan = writes::WritePlan {
         dir: dir.path.clone(),
         efc: Tool { name: "efc".into(), kind: Kind::Efc(args.efc_options.clone()) },
         peers: args.peers.iter().map(|p| Tool::peer(p)).collect::<Result<_>>()?,
@@ -432,45 +453,45 @@ fn measure_writes(args: &Writes) -> Result<()> {
         creates: args.creates,
         tar_files: args.files,
         peer_files: args.peer_files,
-        long_bytes: args.long_mib << 20,
+        large_bytes: args.large_mib << 20,
     };
     let w = writes::run(&plan)?;
-    let line = |name: &str, rounds: &[writes::Create]| {
-        let (c, all) = (writes::middle(rounds), rounds.iter().map(|c| c.median_us).collect::<Vec<_>>());
+    let line = |name: &str, rounds: &[writes::CreateStats]| {
+        let (c, all) = (writes::median_round(rounds), rounds.iter().map(|c| c.median_us).collect::<Vec<_>>());
         println!(
             "  {name:<12} median {:>8.0} us (rounds: {all:.0?}), p99 {:>8.0} us, {:>7.0} files/s",
             c.median_us, c.p99_us, c.files_per_s
         );
     };
-    println!("create + write 4 KiB + close, store {} ms away", args.latency_ms);
+    println!("create + write 4 KiB + close, store latency {} ms", args.latency_ms);
     line("close waits", &w.create_sync);
     line("writeback", &w.create_writeback);
     println!("  {:.1} times the rate (floor 10, median at most 200 us)", w.create_ratio);
     println!("tar x");
     for u in &w.unpack {
         println!(
-            "  {:<12} {:>6} files, tar {:>7.2} s, all at the store {:>7.2} s, {:>6.0} files/s, {:.2} requests per file",
+            "  {:<12} {:>6} files, tar {:>7.2} s, all uploaded {:>7.2} s, {:>6.0} files/s, {:.2} requests per file",
             u.tool, u.files, u.tar_s, u.all_s, u.files_per_s, u.requests_per_file
         );
     }
     for (peer, ratio) in &w.unpack_ratio {
-        println!("  {ratio:.1} times the rate of {peer} (floor 20 beside s3fs)");
+        println!("  {ratio:.1} times the rate of {peer} (floor 20 against s3fs)");
     }
-    println!("{} MiB written in order and synced", args.long_mib);
-    println!("  efc   {:>6.2?} s", w.long_efc_s);
-    println!("  boto3 {:>6.2?} s; its best over ours {:.2} (floor 0.8)", w.long_client_s, w.long_ratio);
+    println!("{} MiB written sequentially and synced", args.large_mib);
+    println!("  efc   {:>6.2?} s", w.large_efc_s);
+    println!("  boto3 {:>6.2?} s; ratio of its best time to EFC's {:.2} (floor 0.8)", w.large_client_s, w.large_ratio);
     let settings = json!({ "latency_ms": args.latency_ms, "efc_options": args.efc_options });
     save(&args.json, &json!({ "machine": machine(start_load), "settings": settings, "writes": w }))
 }
 
-fn measure_names(args: &Names) -> Result<()> {
-    ensure!(args.files > 0, "no files");
+fn measure_names(args: &NamesArgs) -> Result<()> {
+    ensure!(args.files > 0, "files must be at least 1");
     let dir = prepare(&args.dir, false)?;
     let start_load = load();
     let n = names::run(&dir.path, args.files, &args.efc_options)?;
     println!("find over {} files: {:.1} s, {:.0} files/s", n.files, n.find_s, n.files as f64 / n.find_s);
     println!(
-        "  {} names are known, for which the mount process has grown by {} MiB: {:.0} bytes for each (at most 300)",
+        "  {} names are known; the mount process grew by {} MiB, or {:.0} bytes per name (limit 300)",
         n.known,
         n.grown_bytes >> 20,
         n.bytes_per_name
@@ -478,7 +499,7 @@ fn measure_names(args: &Names) -> Result<()> {
     save(&args.json, &json!({ "machine": machine(start_load), "efc_options": args.efc_options, "names": n }))
 }
 
-fn measure_dashboard(args: &Dashboard) -> Result<()> {
+fn measure_dashboard(args: &DashboardArgs) -> Result<()> {
     ensure!(args.mounts > 0 && args.datasets > 0, "mounts and datasets must be at least 1");
     let start_load = load();
     eprintln!("writing 30 days of history, then reporting for a minute");
@@ -494,7 +515,7 @@ fn measure_dashboard(args: &Dashboard) -> Result<()> {
     )
 }
 
-fn measure_training(args: &Training) -> Result<()> {
+fn measure_training(args: &TrainingArgs) -> Result<()> {
     ensure!(args.files != Some(0) && !args.accelerators.contains(&0), "files and accelerators must be at least 1");
     let efc = Tool { name: "efc".into(), kind: Kind::Efc(args.efc_options.clone()) };
     let tools: Vec<Tool> =
@@ -519,8 +540,8 @@ fn measure_training(args: &Training) -> Result<()> {
     save(&args.json, &json!({ "machine": machine(start_load), "settings": args, "runs": runs }))
 }
 
-fn train(args: &Training, shape: Shape, tools: &[Tool], dir: &Path) -> Result<Vec<Value>> {
-    let samples = Samples::make(dir, Shape { files: args.files.unwrap_or(shape.files), ..shape })?;
+fn train(args: &TrainingArgs, shape: Shape, tools: &[Tool], dir: &Path) -> Result<Vec<Value>> {
+    let samples = Samples::generate(dir, Shape { files: args.files.unwrap_or(shape.files), ..shape })?;
     let server = S3Ro::start(&dir.join("origin"), Duration::from_millis(args.latency_ms))?;
     let (cores, mut runs) = (std::thread::available_parallelism()?.get() as f64, Vec::new());
     println!("tool        accelerators  epoch  utilisation  files/s  GET/file  CPU s");
@@ -543,7 +564,7 @@ fn train(args: &Training, shape: Shape, tools: &[Tool], dir: &Path) -> Result<Ve
             }
             runs.push(json!({ "tool": name, "accelerators": accelerators, "epochs": epochs }));
         }
-        println!("{name}: accelerators fed per core at 85% or more, by epoch: {fed:.2?}");
+        println!("{name}: accelerators per core with at least 85% utilisation, by epoch: {fed:.2?}");
     }
     Ok(runs)
 }
@@ -553,6 +574,7 @@ fn save(file: &Option<PathBuf>, result: &Value) -> Result<()> {
     fs::write(path, serde_json::to_string_pretty(result)? + "\n").with_context(|| format!("write {}", path.display()))
 }
 
+/// Describes the machine and its load for the JSON result.
 fn machine(start_load: f64) -> Value {
     let read = |p: &str| fs::read_to_string(p).unwrap_or_default();
     let field = |text: &str, name: &str| {

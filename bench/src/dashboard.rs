@@ -1,7 +1,8 @@
-//! What the dashboard costs a master in a large cluster.
+//! Measures the time and memory that a master spends on the dashboard in a large cluster.
 //!
-//! It writes 30 days of history in which every mount reads every dataset all the time. Then it
-//! starts a real master on that, reports as all those mounts, and times each page over HTTP.
+//! The benchmark writes 30 days of history in which every mount reads every dataset continuously.
+//! It then starts a real master on that history, sends reports on behalf of all the mounts, and
+//! times each page over HTTP.
 
 use anyhow::{Context, Result, ensure};
 use efc_client::master::MasterClient;
@@ -11,7 +12,7 @@ use efc_master::telemetry::{History, LEVELS};
 use efc_proto::telemetry::{MountStatus, ReportRequest, Reporter};
 use efc_proto::usage::UsageSums;
 use efc_testkit::port::Port;
-use efc_testkit::process::{Guarded, START_DEADLINE, program, scratch};
+use efc_testkit::process::{Guarded, START_TIMEOUT, program, scratch};
 use serde::Serialize;
 use std::path::Path;
 use std::process::Command;
@@ -24,20 +25,20 @@ const ROUNDS: usize = 5;
 pub struct DashboardCost {
     /// The size of the history.
     pub history_bytes: u64,
-    /// The master's peak resident memory, less that of an idle master without history.
+    /// The master's peak resident memory, minus that of an idle master without history.
     pub extra_memory_bytes: u64,
-    /// Each page.
+    /// The measurements for each page.
     pub pages: Vec<PageCost>,
 }
 
 /// The cost of one page.
 #[derive(Debug, Serialize)]
 pub struct PageCost {
-    /// Its path and query.
+    /// The path and query string.
     pub path: String,
-    /// The time of each request, in ascending order.
+    /// The duration of each request in milliseconds, in ascending order.
     pub ms: Vec<u128>,
-    /// The size of its body.
+    /// The size of the response body.
     pub bytes: usize,
 }
 
@@ -53,7 +54,8 @@ fn workloads(mount: usize, datasets: usize) -> Vec<Workload> {
     (0..datasets).map(of).collect()
 }
 
-/// Random counters for `span_us` in which each workload reads up to 20 MB/s from each tier.
+/// Returns random counters for a period of `span_us`, in which each workload reads up to 20 MB/s
+/// from each tier.
 fn usage<'a>(workloads: impl Iterator<Item = &'a Workload>, span_us: u64) -> UsageSums {
     let row = |workload: &'a Workload| {
         let mut usage = Usage::default();
@@ -67,7 +69,8 @@ fn usage<'a>(workloads: impl Iterator<Item = &'a Workload>, span_us: u64) -> Usa
     workloads.map(row).collect()
 }
 
-/// Writes every frame that has not expired, in the order in which a master would have.
+/// Writes every unexpired frame in the same order as a master would. Returns the size of the
+/// history in bytes.
 fn write_history(dir: &Path, mounts: &[Vec<Workload>]) -> Result<u64> {
     let (history, tick) = (History::open(dir, 1)?, LEVELS[0]);
     let ends = (tick.start_of(now_us()) - LEVELS[LEVELS.len() - 1].keep_us..).step_by(tick.span_us as usize);
@@ -86,7 +89,7 @@ fn start_master(dir: &Path, grpc: &str, http: &str) -> Result<Guarded> {
     let mut command = Command::new(program("efc")?);
     command.args(["master", "--node-id", "1", "--listen", grpc, "--http", http, "--data-dir"]).arg(dir);
     let mut master = Guarded::spawn("master", command, dir)?;
-    master.wait_until("a leader", START_DEADLINE, || get(http, "/healthz").is_ok())?;
+    master.wait_until("a leader", START_TIMEOUT, || get(http, "/healthz").is_ok())?;
     Ok(master)
 }
 
@@ -100,7 +103,7 @@ fn peak_memory(master: &Guarded) -> Result<u64> {
     Ok(kib.context("VmHWM")?.parse::<u64>()? << 10)
 }
 
-/// Reports and polls for orders over a connection of its own, as a mount does.
+/// Sends reports and polls for orders over a dedicated connection, as a real mount does.
 async fn simulate_mount(grpc: String, workloads: Vec<Workload>) -> Result<()> {
     let master = MasterClient::new(vec![grpc], &Default::default())?;
     let Workload { node, mountpoint, .. } = workloads[0].clone();
@@ -127,10 +130,10 @@ fn paths() -> Vec<String> {
     by_period.chain(["/mounts", "/datasets", "/nodes", "/why", "/events", "/metrics"].map(String::from)).collect()
 }
 
-/// Measures a cluster of this size. Both numbers are at least 1.
+/// Measures a simulated cluster of the given size. Both counts must be at least 1.
 ///
 /// # Errors
-/// If the master does not start, or a report or a page fails.
+/// Fails if the master does not start, or if a report or page request fails.
 pub fn run(mounts: usize, datasets: usize) -> Result<DashboardCost> {
     let (empty, full, ports) = (scratch("idle-master")?, scratch("busy-master")?, Port::lease_many::<2>()?);
     let [grpc, http] = ports.each_ref().map(|port| format!("127.0.0.1:{}", port.number()));

@@ -1,10 +1,13 @@
-//! JuiceFS as a peer. It keeps files in chunks of its own with names in a database (SQLite here), so it cannot read the bucket of
-//! the others: the same files are imported before, with a directory as its object store, and that directory is then served as a bucket by the
-//! same read-only S3 server.
+//! Sets up JuiceFS for comparison with EFC.
+//!
+//! JuiceFS stores files in its own chunk format and keeps their names in a database (SQLite here),
+//! so it cannot read the bucket that the other tools use. The benchmark first imports the same
+//! files into a JuiceFS volume that uses a local directory as its object store. The read-only S3
+//! server then serves that directory as a second bucket.
 
-use crate::data::{Data, SMALL, tree_file};
+use crate::data::{BenchData, SMALL, tree_file};
 use crate::proc::descendants;
-use crate::tool::{Mounted, Place, start};
+use crate::tool::{MountEnv, ToolMount, start};
 use anyhow::{Context, Result};
 use efc_testkit::FuseGuard;
 use efc_testkit::process::run_to_end;
@@ -16,29 +19,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Bucket of its chunks.
+/// The bucket that holds the JuiceFS chunks.
 const BUCKET: &str = "juicefs";
-/// Threads that copy files in.
+/// The number of threads that import files.
 const IMPORTERS: usize = 4;
-/// The whole import ends after this.
-const IMPORT_DEADLINE: Duration = Duration::from_secs(1200);
+/// The time limit for the whole import.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(1200);
 
-/// Its program.
+/// Returns the path of the `juicefs` executable.
 ///
 /// # Errors
-/// When it is not installed: `./run setup --bench`.
+/// Fails if JuiceFS is not installed. `./run setup --bench` installs it.
 pub fn program() -> Result<PathBuf> {
-    venv::program("juicefs").context("JuiceFS comes with `./run setup --bench`")
+    venv::program("juicefs").context("install JuiceFS with `./run setup --bench`")
 }
 
 fn url(meta: &Path) -> String {
     format!("sqlite3://{}", meta.display())
 }
 
-/// Its read-only mount over the S3 server.
+/// Builds the command that mounts the volume read-only through the S3 server.
 ///
 /// # Errors
-/// When it is not installed.
+/// Fails if JuiceFS is not installed.
 pub fn mount(meta: &Path, endpoint: &str, cache: &Path, mountpoint: &Path) -> Result<Command> {
     let mut c = Command::new(program()?);
     c.args(["mount", "--read-only", "--no-bgjob", "--no-usage-report", "--storage", "s3", "--bucket"]);
@@ -46,18 +49,19 @@ pub fn mount(meta: &Path, endpoint: &str, cache: &Path, mountpoint: &Path) -> Re
     Ok(c)
 }
 
-/// Makes the volume and copies all files into it, unless an earlier run with the same plan did.
+/// Creates the volume and copies all files into it. Does nothing if an earlier run has imported the
+/// same data.
 ///
 /// # Errors
-/// When JuiceFS fails.
-pub fn import(place: &Place, data: &Arc<Data>) -> Result<()> {
-    let stamp = place.juicefs_meta.with_extension("plan.json");
+/// Fails if the volume cannot be formatted, mounted or written.
+pub fn import(env: &MountEnv, data: &Arc<BenchData>) -> Result<()> {
+    let stamp = env.juicefs_meta.with_extension("plan.json");
     let plan = serde_json::to_vec(&data.plan)?;
     if fs::read(&stamp).is_ok_and(|have| have == plan) {
         return Ok(());
     }
-    let bucket = place.origin.join(BUCKET);
-    for (path, is_dir) in [(&bucket, true), (&place.juicefs_meta, false)] {
+    let bucket = env.origin.join(BUCKET);
+    for (path, is_dir) in [(&bucket, true), (&env.juicefs_meta, false)] {
         if path.exists() {
             if is_dir { fs::remove_dir_all(path)? } else { fs::remove_file(path)? }
         }
@@ -65,27 +69,27 @@ pub fn import(place: &Place, data: &Arc<Data>) -> Result<()> {
     fs::create_dir_all(&bucket)?;
     let mut format = Command::new(program()?);
     format.args(["format", "--storage", "file", "--no-update", "--trash-days", "0", "--bucket"]);
-    // It takes the path as a prefix of names: the slash makes it a directory.
-    format.arg(format!("{}/", bucket.display())).arg(url(&place.juicefs_meta)).arg("bench");
+    // JuiceFS treats the path as a name prefix, so a directory needs the trailing slash.
+    format.arg(format!("{}/", bucket.display())).arg(url(&env.juicefs_meta)).arg("bench");
     run_to_end("juicefs-format", format, Duration::from_secs(60))?;
-    let mounted = mount_for_import(place)?;
+    let mounted = mount_for_import(env)?;
     let (target, source) = (mounted.path().to_path_buf(), data.clone());
-    mounted.on_it(IMPORT_DEADLINE, move || copy(&source, &target))?;
+    mounted.with_timeout(IMPORT_TIMEOUT, move || copy(&source, &target))?;
     mounted.unmount()?;
     fs::write(&stamp, plan)?;
     Ok(())
 }
 
-fn mount_for_import(place: &Place) -> Result<Mounted> {
-    let mountpoint = place.dir.join("mnt");
+fn mount_for_import(env: &MountEnv) -> Result<ToolMount> {
+    let mountpoint = env.dir.join("mnt");
     let guard = Arc::new(FuseGuard::new(&mountpoint)?);
     let mut c = Command::new(program()?);
     c.args(["mount", "--no-usage-report", "--backup-meta", "0", "--cache-size", "0", "--cache-dir"]);
-    c.arg(place.dir.join("cache")).arg(url(&place.juicefs_meta)).arg(guard.path());
-    start("juicefs-import", c, guard, place, descendants())
+    c.arg(env.dir.join("cache")).arg(url(&env.juicefs_meta)).arg(guard.path());
+    start("juicefs-import", c, guard, env, descendants())
 }
 
-fn copy(data: &Data, target: &Path) -> Result<()> {
+fn copy(data: &BenchData, target: &Path) -> Result<()> {
     fs::create_dir_all(target.join(SMALL))?;
     let big = Path::new(crate::data::BIG);
     fs::create_dir_all(target.join(big).parent().context("parent")?)?;
@@ -106,7 +110,7 @@ fn copy(data: &Data, target: &Path) -> Result<()> {
             return Ok(());
         }
         let (path, size) = tree_file((i - data.small.len()) as u64);
-        let file = File::create(target.join(&path)).with_context(|| format!("make {}", path.display()))?;
+        let file = File::create(target.join(&path)).with_context(|| format!("create {}", path.display()))?;
         if size > 0 {
             file.set_len(size)?;
         }

@@ -1,9 +1,16 @@
-//! The benchmark: EFC beside other file systems over the same data and server, in one run.
+//! Benchmarks EFC against other file systems in a single run, using the same data and server.
 //!
-//! [`data`] makes the files, [`run`] takes each tool through each test (a fresh mount and an empty cache every time), [`work`] reads and
-//! verifies, [`proc`] counts what the daemons cost, [`report`] turns measurements into tables, ratios and JSON. `README.md` explains every
-//! number. What must stay true: all tools do the same work in the same run, every byte read is checked, whatever touches a
-//! mount has a deadline, and nothing is left behind, whichever way the run ends.
+//! A *tool* is a file system under test, and a *peer* is any tool that EFC is compared with.
+//! `README.md` explains every reported number.
+//!
+//! - [`data`] generates the files.
+//! - [`run`] runs each test on each tool, always with a fresh mount and an empty cache.
+//! - [`work`] reads the files and verifies their content.
+//! - [`proc`] measures the CPU time of the tools' daemons.
+//! - [`report`] turns the measurements into tables, ratios and JSON.
+//!
+//! All tools must do the same work in the same run, and every byte read must be verified. Every
+//! access to a mount has a timeout. A run leaves nothing behind, even if it fails.
 
 pub mod ballast;
 pub mod cli;

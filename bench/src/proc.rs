@@ -1,7 +1,8 @@
-//! The processes behind a mount: what they cost, and their end.
+//! Finds the processes that serve a mount, measures their CPU time, and stops them.
 //!
-//! The benchmark is a child subreaper (`PR_SET_CHILD_SUBREAPER`), so a daemon that detaches itself stays our descendant. At any time
-//! one tool is mounted (EFC's second node apart), so the descendants are that tool's processes, however it starts them.
+//! The benchmark is a child subreaper (`PR_SET_CHILD_SUBREAPER`), so a daemon remains its
+//! descendant after detaching. Only one file system is mounted at a time, except for EFC's second
+//! node. All descendants therefore belong to that file system, however it started them.
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};
@@ -12,18 +13,18 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// How often the end of processes is looked for.
+/// How often to check whether processes have exited.
 const POLL: Duration = Duration::from_millis(20);
 
-/// Becomes the parent of every orphan among our descendants.
+/// Makes this process adopt its orphaned descendants.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Fails if the kernel rejects the `prctl` call.
 pub fn become_subreaper() -> Result<()> {
     nix::sys::prctl::set_child_subreaper(true).context("become a child subreaper")
 }
 
-/// pid -> (parent, state, CPU ticks used by it).
+/// Maps each process id to its parent, its state and the CPU ticks that it has used.
 fn table() -> BTreeMap<i32, (i32, char, u64)> {
     let pids = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = pids.filter_map(|e| e.file_name().to_str()?.parse::<i32>().ok());
@@ -32,14 +33,14 @@ fn table() -> BTreeMap<i32, (i32, char, u64)> {
 
 fn stat(pid: i32) -> Option<(i32, char, u64)> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name may hold blanks and parentheses; the fields after it do not.
+    // The process name may contain spaces and parentheses, but the later fields cannot.
     let (_, rest) = text.rsplit_once(") ")?;
     let fields: Vec<&str> = rest.split(' ').collect();
     let ticks = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
     Some((fields.get(1)?.parse().ok()?, fields.first()?.chars().next()?, ticks))
 }
 
-/// Our descendants that live (no zombies).
+/// Returns the descendants of this process, excluding zombies.
 pub fn descendants() -> BTreeSet<i32> {
     let table = table();
     let mut found = BTreeSet::new();
@@ -52,28 +53,29 @@ pub fn descendants() -> BTreeSet<i32> {
     found
 }
 
-/// CPU seconds, user and system, that these processes have used so far. One that is gone counts as nothing.
+/// Returns the total user and system CPU time of `pids` in seconds. Processes that no longer exist
+/// count as zero.
 pub fn cpu_seconds(pids: &BTreeSet<i32>) -> f64 {
     // SAFETY: sysconf only reads a constant of the system.
     let per_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) }.max(1) as f64;
     pids.iter().filter_map(|p| stat(*p)).map(|(_, _, ticks)| ticks as f64 / per_second).sum()
 }
 
-/// Waits until none of `pids` lives; kills what is left after `patience`.
+/// Waits for all `pids` to exit. After `timeout`, the remaining ones get SIGTERM and then SIGKILL.
 ///
 /// # Errors
-/// When even SIGKILL does not end one: it hangs in the kernel.
-pub fn wait_gone(pids: &BTreeSet<i32>, patience: Duration) -> Result<()> {
-    for (signal, patience) in [
-        (None, patience),
+/// Fails if a process survives SIGKILL, which means that it is stuck in the kernel.
+pub fn wait_for_exit(pids: &BTreeSet<i32>, timeout: Duration) -> Result<()> {
+    for (signal, timeout) in [
+        (None, timeout),
         (Some(Signal::SIGTERM), Duration::from_secs(3)),
         (Some(Signal::SIGKILL), Duration::from_secs(5)),
     ] {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let mut left = living(pids);
         if let Some(signal) = signal {
             for pid in &left {
-                // It may have ended by itself just now.
+                // The process may have just exited.
                 let _ = kill(Pid::from_raw(*pid), signal);
             }
         }
@@ -86,17 +88,17 @@ pub fn wait_gone(pids: &BTreeSet<i32>, patience: Duration) -> Result<()> {
             return Ok(());
         }
     }
-    bail!("processes {:?} do not end", living(pids))
+    bail!("processes {:?} did not exit", living(pids))
 }
 
 fn living(pids: &BTreeSet<i32>) -> BTreeSet<i32> {
     pids.iter().copied().filter(|p| stat(*p).is_some_and(|(_, state, _)| state != 'Z')).collect()
 }
 
-/// Takes the exit status of those that ended: orphans that came to us have no other parent.
+/// Reaps the processes that have exited. Nobody else waits for the orphans that we adopted.
 fn reap(pids: &BTreeSet<i32>) {
     for pid in pids {
-        // Not our child, or taken already: nothing to do.
+        // An error means that the process is not our child or was already reaped.
         let _: nix::Result<WaitStatus> = waitpid(Pid::from_raw(*pid), Some(WaitPidFlag::WNOHANG));
     }
 }
@@ -104,14 +106,14 @@ fn reap(pids: &BTreeSet<i32>) {
 /// Empties the kernel's page, dentry and inode caches.
 ///
 /// # Errors
-/// When we are not root.
+/// Fails unless the caller is root.
 pub fn drop_caches() -> Result<()> {
-    // Dirty pages are not dropped.
+    // Sync first, because the kernel cannot drop dirty pages.
     nix::unistd::sync();
     fs::write("/proc/sys/vm/drop_caches", "3").context("drop the kernel's caches (needs root)")
 }
 
-/// Is anything mounted at exactly this path? Reads mountinfo only.
+/// Returns whether `path` is a mountpoint. Reads only mountinfo, and never touches the mount.
 pub fn is_mounted(path: &Path) -> bool {
     let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let path = path.to_string_lossy();

@@ -1,28 +1,31 @@
-//! From measurements to what people read: a table per test, EFC's ratio to each peer, and the floors EFC has to reach.
+//! Turns measurements into a report.
 //!
-//! Several rounds are summed up by the median of each number. A ratio above 1 always means that EFC is better.
+//! The report has a table for each test and EFC's ratio to each *peer* (another file system). It
+//! also lists the *floors*, which are the performance targets that EFC must reach.
+//!
+//! Each number is the median over all rounds. A ratio above 1 always means that EFC is better.
 
-use crate::run::{Measured, Phase, Test};
+use crate::run::{Measurement, Phase, Test};
 use efc_testkit::S3RoStats;
 use serde::Serialize;
 use std::fmt::Write as _;
 
-/// One tool in one phase of one test, over all rounds.
+/// The medians for one file system in one phase of a test.
 #[derive(Debug, Clone, Serialize)]
 pub struct Row {
-    /// Tool.
+    /// The name of the file system.
     pub tool: String,
-    /// Test.
+    /// The test that ran.
     pub test: Test,
-    /// Phase.
+    /// The phase of the test.
     pub phase: Phase,
-    /// Rounds.
+    /// The number of rounds measured.
     pub rounds: usize,
-    /// The test's own figure: MiB/s (seq), files/s (small, find), reads/s (random).
+    /// The test's main result: MiB/s (seq), files/s (small, find) or reads/s (random).
     pub rate: f64,
     /// MiB read per second.
     pub mib_per_s: f64,
-    /// 99th percentile of an operation, microseconds.
+    /// The 99th percentile latency of an operation in microseconds.
     pub p99_us: f64,
     /// Daemon CPU seconds per GiB read; for `find`, per 10,000 files.
     pub cpu_s: f64,
@@ -30,39 +33,40 @@ pub struct Row {
     pub get_per_file: f64,
     /// HEADs per file.
     pub head_per_file: f64,
-    /// LISTs in all.
+    /// The total number of LISTs.
     pub lists: f64,
     /// Bytes fetched from the origin per byte read.
     pub fetched_per_byte: f64,
-    /// FUSE requests per file; only EFC tells.
+    /// FUSE requests per file. Only EFC reports them.
     pub fuse_per_file: Option<f64>,
 }
 
-/// EFC against one peer.
+/// A comparison of EFC with one peer.
 #[derive(Debug, Clone, Serialize)]
 pub struct Ratio {
-    /// Peer.
+    /// The name of the peer.
     pub peer: String,
-    /// Test.
+    /// The test that ran.
     pub test: Test,
-    /// Phase.
+    /// The phase of the test.
     pub phase: Phase,
-    /// EFC's rate over the peer's: above 1 EFC is faster.
+    /// EFC's rate divided by the peer's. Above 1, EFC is faster.
     pub rate: f64,
-    /// The peer's CPU seconds over EFC's: above 1 EFC costs less. None when EFC's are fewer than the clock's ticks show.
+    /// The peer's CPU time divided by EFC's. Above 1, EFC uses less. `None` if EFC used less than
+    /// one clock tick.
     pub cpu: Option<f64>,
 }
 
-/// A floor of the acceptance list.
+/// A performance target from the acceptance criteria, with the measured result.
 #[derive(Debug, Clone, Serialize)]
 pub struct Floor {
-    /// What is asked.
+    /// A description of the target.
     pub what: String,
-    /// What was measured.
+    /// The measured value.
     pub measured: f64,
-    /// The bound.
+    /// The required value.
     pub bound: f64,
-    /// Reached?
+    /// Whether EFC met the target.
     pub reached: bool,
 }
 
@@ -75,20 +79,20 @@ fn median(mut values: Vec<f64>) -> f64 {
     }
 }
 
-/// The rows, in order of test, phase and first appearance of the tool.
-pub fn rows(all: &[Measured]) -> Vec<Row> {
+/// Summarises the measurements in rows, sorted by test, phase and first appearance of the tool.
+pub fn rows(all: &[Measurement]) -> Vec<Row> {
     let mut keys: Vec<(Test, Phase, &str)> = Vec::new();
     for m in all.iter().filter(|m| m.round == 0) {
         keys.push((m.test, m.phase, &m.tool));
     }
     keys.sort_by_key(|(test, phase, _)| (*test, *phase));
     let row = |(test, phase, tool): (Test, Phase, &str)| {
-        let of: Vec<&Measured> =
+        let of: Vec<&Measurement> =
             all.iter().filter(|m| (m.test, m.phase, m.tool.as_str()) == (test, phase, tool)).collect();
-        let mid = |f: &dyn Fn(&Measured) -> f64| median(of.iter().map(|m| f(m)).collect());
-        let files = |m: &Measured| if test.is_random() { 1.0 } else { m.ops.max(1) as f64 };
+        let mid = |f: &dyn Fn(&Measurement) -> f64| median(of.iter().map(|m| f(m)).collect());
+        let files = |m: &Measurement| if test.is_random() { 1.0 } else { m.ops.max(1) as f64 };
         let served = |f: fn(&S3RoStats) -> u64| mid(&|m| f(&m.origin) as f64 / files(m));
-        let mib = |m: &Measured| m.bytes as f64 / (1 << 20) as f64;
+        let mib = |m: &Measurement| m.bytes as f64 / (1 << 20) as f64;
         Row {
             tool: tool.into(),
             test,
@@ -113,7 +117,7 @@ pub fn rows(all: &[Measured]) -> Vec<Row> {
     keys.into_iter().map(row).collect()
 }
 
-/// EFC (the first tool of each phase named `efc`) against every other tool.
+/// Compares the tool named `efc` with every other tool in each phase.
 pub fn ratios(rows: &[Row]) -> Vec<Ratio> {
     let mut out = Vec::new();
     for efc in rows.iter().filter(|r| r.tool == "efc") {
@@ -130,7 +134,8 @@ pub fn ratios(rows: &[Row]) -> Vec<Ratio> {
     out
 }
 
-/// The floors of acceptance 11 that this run can tell about: those against JuiceFS, and the read amplification.
+/// Evaluates the floors of acceptance criterion 11 that this run has data for: the ratios to
+/// JuiceFS, and the read amplification.
 pub fn floors(rows: &[Row], ratios: &[Ratio]) -> Vec<Floor> {
     let against = |test, phase, what: &str, bound: f64| {
         let found = ratios.iter().find(|r| r.peer == "juicefs" && (r.test, r.phase) == (test, phase))?;
@@ -162,6 +167,7 @@ pub fn floors(rows: &[Row], ratios: &[Ratio]) -> Vec<Floor> {
     .collect()
 }
 
+/// Returns a test's title, the unit of its rate, and the unit of its CPU cost.
 fn title(test: Test) -> (&'static str, &'static str, &'static str) {
     match test {
         Test::Seq => ("sequential read of the large file", "MiB/s", "CPU s/GiB"),
@@ -182,7 +188,7 @@ fn number(n: f64) -> String {
     }
 }
 
-/// The tables for people.
+/// Formats the results as human-readable tables.
 pub fn table(rows: &[Row], ratios: &[Ratio], floors: &[Floor]) -> String {
     let mut t = String::new();
     // Writing to a String cannot fail.
@@ -205,7 +211,7 @@ pub fn table(rows: &[Row], ratios: &[Ratio], floors: &[Floor]) -> String {
         let ratio = ratio.map_or(String::new(), |x| {
             format!("{}x, {}", number(x.rate), x.cpu.map_or("-".into(), |c| number(c) + "x"))
         });
-        // A random test has no files: its requests are shown per read.
+        // Per-file request counts mean nothing in a random read test, so show them as 0.
         let per = |n: f64| number(if r.test.is_random() { 0.0 } else { n });
         line(format!(
             "  {phase:<8}{:<25}{:>10}{:>9}{:>11}{:>10}{:>10}{:>7}{:>10}{:>10}  {ratio}",
@@ -234,8 +240,8 @@ pub fn table(rows: &[Row], ratios: &[Ratio], floors: &[Floor]) -> String {
 mod tests {
     use super::*;
 
-    fn measured(tool: &str, round: usize, seconds: f64, cpu: f64) -> Measured {
-        Measured {
+    fn measured(tool: &str, round: usize, seconds: f64, cpu: f64) -> Measurement {
+        Measurement {
             tool: tool.into(),
             test: Test::Small,
             phase: Phase::Cold,
@@ -252,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn medians_ratios_and_floors() {
+    fn report_computes_medians_ratios_and_floors() {
         let all = [
             measured("efc", 0, 1.0, 0.5),
             measured("juicefs", 0, 3.0, 2.0),
@@ -276,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missed_floor_is_told() {
+    fn a_missed_floor_is_reported() {
         let rows = rows(&[measured("efc", 0, 2.0, 0.0), measured("juicefs", 0, 3.0, 2.0)]);
         let ratios = ratios(&rows);
         let floors = floors(&rows, &ratios);

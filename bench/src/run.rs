@@ -1,11 +1,15 @@
-//! Takes each tool through each test: a fresh mount with an empty cache, then the phases, with counters read before and after.
+//! Runs each read test on each tool (a file system under test).
 //!
-//! Tools take turns within a test, and their order rotates from round to round, so that a machine that gets slower or busier hits all alike.
+//! Every test starts on a fresh mount with an empty cache, and repeats its workload in several
+//! phases as the caches warm up. Counters are sampled before and after each [`Phase`].
+//!
+//! The tools take turns within a test, and their order rotates each round. If the machine becomes
+//! slower or busier, all tools are affected equally.
 
 use crate::ballast::Ballast;
-use crate::data::Data;
+use crate::data::BenchData;
 use crate::proc::{cpu_seconds, descendants, drop_caches};
-use crate::tool::{Kind, Mounted, Place, Tool, mount, start};
+use crate::tool::{Kind, MountEnv, Tool, ToolMount, mount, start};
 use crate::work::{self, Tally};
 use anyhow::{Context, Result};
 use efc_testkit::process::program;
@@ -18,18 +22,18 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Size of the random reads, bytes, and their jobs.
+/// The number of threads in the random read tests.
 const RANDOM_JOBS: usize = 4;
-/// One phase may take this long.
-const PHASE_DEADLINE: Duration = Duration::from_secs(900);
+/// The time limit for one phase.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// A test.
+/// A read workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Test {
-    /// The large file from start to end by one reader.
+    /// Read the large file sequentially with one reader.
     Seq,
-    /// All small files by several readers.
+    /// Read all small files with several readers.
     Small,
     /// Random 4 KiB reads by 4 jobs.
     Rand4k,
@@ -42,105 +46,106 @@ pub enum Test {
 }
 
 impl Test {
-    /// All, in the order they run.
+    /// All tests, in the order in which they run.
     pub const ALL: [Test; 6] = [Test::Seq, Test::Small, Test::Rand4k, Test::Rand256k, Test::Find, Test::Findtree];
 
-    /// Reads at random offsets?
+    /// Returns whether the test reads at random offsets.
     pub fn is_random(self) -> bool {
         matches!(self, Test::Rand4k | Test::Rand256k)
     }
 }
 
-/// What a cache knows when a phase starts.
+/// A pass over a test's workload, named after the state of the caches when it starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// Nothing.
+    /// All caches are empty.
     Cold,
-    /// A second mount of the same cluster; the first has read everything.
+    /// A second mount joins the cluster after the first mount has read everything.
     Second,
-    /// The tool's own cache knows it, the kernel's was dropped.
+    /// The data is in the tool's own cache, but not in the kernel's.
     Warm,
-    /// The kernel's caches know it too.
+    /// The data is also in the kernel's caches.
     Hot,
 }
 
-/// One measured phase.
+/// The result of one phase.
 #[derive(Debug, Clone, Serialize)]
-pub struct Measured {
-    /// Tool.
+pub struct Measurement {
+    /// The name of the tool.
     pub tool: String,
-    /// Test.
+    /// The test that ran.
     pub test: Test,
-    /// Phase.
+    /// The phase of the test.
     pub phase: Phase,
-    /// Round, from 0.
+    /// The round, counted from 0.
     pub round: usize,
-    /// Files (small, find) or reads (random).
+    /// The number of files (small, find) or reads (random).
     pub ops: u64,
     /// Bytes read.
     pub bytes: u64,
     /// Wall-clock seconds.
     pub seconds: f64,
-    /// 99th percentile of an operation, microseconds.
+    /// The 99th percentile latency of an operation in microseconds.
     pub p99_us: u64,
-    /// CPU seconds of all the tool's processes, user and system.
+    /// User and system CPU seconds of all the tool's processes.
     pub daemon_cpu_s: f64,
-    /// What the S3 server served meanwhile.
+    /// The requests that the S3 server handled during the phase.
     pub origin: S3RoStats,
-    /// FUSE requests by operation; only EFC tells.
+    /// FUSE requests by operation. Only EFC reports them.
     pub fuse_requests: Option<BTreeMap<String, u64>>,
-    /// Load average over a minute when the phase began: the noise.
+    /// The one-minute load average at the start of the phase, as an indication of noise.
     pub load: f64,
 }
 
-/// How to run.
+/// The settings of a benchmark run.
 #[derive(Debug, Clone)]
-pub struct Settings {
-    /// Directory of everything.
+pub struct RunSettings {
+    /// The working directory for data, caches and mountpoints.
     pub dir: PathBuf,
-    /// Tools, EFC first.
+    /// The tools to compare, with EFC first.
     pub tools: Vec<Tool>,
-    /// Tests.
+    /// The tests to run.
     pub tests: Vec<Test>,
-    /// How often.
+    /// The number of times to run each test.
     pub rounds: usize,
-    /// Length of a random phase.
+    /// The duration of a random read phase.
     pub random: Duration,
-    /// Readers of small files.
+    /// The number of threads that read the small files.
     pub readers: usize,
-    /// Read small files in a shuffled order?
+    /// Whether to read the small files in shuffled order.
     pub shuffled: bool,
-    /// Measure the second node too?
+    /// Whether to measure [`Phase::Second`].
     pub second: bool,
 }
 
-/// Ballast of a phase, in sizes of the large file: caches of two tiers, page cache and buffers.
+/// The size of a phase's [`Ballast`], as a multiple of the large file. It covers two cache tiers,
+/// the page cache and buffers.
 const BALLAST: u64 = 6;
 
-/// The machine's load average over the last minute.
+/// Returns the machine's one-minute load average.
 pub fn load() -> f64 {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ').next().and_then(|l| l.parse().ok()).unwrap_or(0.0)
 }
 
-/// Runs everything; `done` gets each result as it comes.
+/// Runs all tests, and passes each result to `done` as soon as its test has finished.
 ///
 /// # Errors
-/// On the first failure of any tool, a wrong byte above all.
+/// Stops at the first failure of any tool, including a read that returns wrong data.
 pub fn run(
-    settings: &Settings,
+    settings: &RunSettings,
     server: &S3Ro,
-    data: &Arc<Data>,
-    mut done: impl FnMut(&Measured),
-) -> Result<Vec<Measured>> {
+    data: &Arc<BenchData>,
+    mut done: impl FnMut(&Measurement),
+) -> Result<Vec<Measurement>> {
     let mut all = Vec::new();
     for round in 0..settings.rounds {
         for test in &settings.tests {
             for i in 0..settings.tools.len() {
                 let tool = &settings.tools[(i + round) % settings.tools.len()];
-                let mut session = Session { settings, server, data, tool, test: *test, round };
-                let measured = session.run().with_context(|| format!("{} in test {test:?}", tool.name))?;
+                let mut test_run = TestRun { settings, server, data, tool, test: *test, round };
+                let measured = test_run.run().with_context(|| format!("{} in test {test:?}", tool.name))?;
                 measured.iter().for_each(&mut done);
                 all.extend(measured);
             }
@@ -149,29 +154,30 @@ pub fn run(
     Ok(all)
 }
 
-struct Session<'a> {
-    settings: &'a Settings,
+/// One test on one tool in one round.
+struct TestRun<'a> {
+    settings: &'a RunSettings,
     server: &'a S3Ro,
-    data: &'a Arc<Data>,
+    data: &'a Arc<BenchData>,
     tool: &'a Tool,
     test: Test,
     round: usize,
 }
 
-impl Session<'_> {
-    fn place(&self, name: &str) -> Result<Place> {
+impl TestRun<'_> {
+    fn fresh_env(&self, name: &str) -> Result<MountEnv> {
         let dir = self.settings.dir.join(name);
         if dir.exists() {
             fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;
         }
         fs::create_dir_all(&dir)?;
-        Ok(place(self.settings, self.server, dir))
+        Ok(mount_env(self.settings, self.server, dir))
     }
 
-    fn run(&mut self) -> Result<Vec<Measured>> {
-        let place = self.place("node")?;
+    fn run(&mut self) -> Result<Vec<Measurement>> {
+        let env = self.fresh_env("node")?;
         drop_caches()?;
-        let mounted = mount(self.tool, &place)?;
+        let mounted = mount(self.tool, &env)?;
         let mut all = vec![self.measure(&mounted, Phase::Cold)?];
         if self.test.is_random() {
             self.fill(&mounted)?;
@@ -185,52 +191,52 @@ impl Session<'_> {
         }
         all.push(self.measure(&mounted, Phase::Hot)?);
         mounted.unmount()?;
-        fs::remove_dir_all(&place.dir).with_context(|| format!("remove {}", place.dir.display()))?;
+        fs::remove_dir_all(&env.dir).with_context(|| format!("remove {}", env.dir.display()))?;
         Ok(all)
     }
 
-    /// Reads the whole large file, unmeasured, so that the caches know it.
-    fn fill(&self, mounted: &Mounted) -> Result<()> {
+    /// Loads the large file into the caches by reading it. The read is not measured.
+    fn fill(&self, mounted: &ToolMount) -> Result<()> {
         let (path, data) = (mounted.path().to_path_buf(), self.data.clone());
-        mounted.on_it(PHASE_DEADLINE, move || work::sequential(&path, &data)).map(drop)
+        mounted.with_timeout(PHASE_TIMEOUT, move || work::sequential(&path, &data)).map(drop)
     }
 
-    /// Another mount that joins the first one's cluster.
-    fn second(&self, first: &Mounted) -> Result<Measured> {
-        let place = self.place("node2")?;
+    /// Measures a second mount that joins the cluster of `first`.
+    fn second(&self, first: &ToolMount) -> Result<Measurement> {
+        let env = self.fresh_env("node2")?;
         let mut options = match &self.tool.kind {
             Kind::Efc(options) => options.clone(),
             _ => Vec::new(),
         };
         options.retain(|o| !o.starts_with("cache_") && !o.starts_with("data_dir"));
-        options.push(format!("endpoint={},master={}", place.endpoint, first.efc_master()?));
-        let guard = Arc::new(FuseGuard::new(&place.dir.join("mnt"))?);
+        options.push(format!("endpoint={},master={}", env.endpoint, first.efc_master()?));
+        let guard = Arc::new(FuseGuard::new(&env.dir.join("mnt"))?);
         let mut command = Command::new(program("efc")?);
         command.arg("mount").arg("s3://data").arg(guard.path()).arg("-f");
-        command.arg("--log-file").arg(place.dir.join("efc.log"));
+        command.arg("--log-file").arg(env.dir.join("efc.log"));
         for option in &options {
             command.arg("-o").arg(option);
         }
         command.envs(S3Target::default().env());
-        let mut second = start("efc-second", command, guard, &place, descendants())?;
-        // The worker that serves the second node is the first one's: its cost belongs to the answer.
+        let mut second = start("efc-second", command, guard, &env, descendants())?;
+        // The first mount's worker serves these reads, so its CPU time counts too.
         second.pids.extend(&first.pids);
         let measured = self.measure(&second, Phase::Second);
         second.pids = second.pids.difference(&first.pids).copied().collect();
         second.unmount()?;
-        fs::remove_dir_all(&place.dir).with_context(|| format!("remove {}", place.dir.display()))?;
+        fs::remove_dir_all(&env.dir).with_context(|| format!("remove {}", env.dir.display()))?;
         measured
     }
 
-    fn work(&self, mounted: &Mounted, phase: Phase) -> Result<Tally> {
+    fn work(&self, mounted: &ToolMount, phase: Phase) -> Result<Tally> {
         let (test, settings, data) = (self.test, self.settings.clone(), self.data.clone());
         let path = mounted.path().to_path_buf();
-        // Phases draw other offsets, rounds and tools the same.
+        // The offsets differ between phases, but are the same for all rounds and tools.
         let seed = 0x6566_6300 + phase as u64;
         let random = move |size| work::random(&path, &data, size, RANDOM_JOBS, settings.random, seed);
         let (path, data) = (mounted.path().to_path_buf(), self.data.clone());
         let (readers, shuffled) = (self.settings.readers, self.settings.shuffled);
-        mounted.on_it(PHASE_DEADLINE, move || match test {
+        mounted.with_timeout(PHASE_TIMEOUT, move || match test {
             Test::Seq => work::sequential(&path, &data),
             Test::Small => work::small(&path, &data, readers, shuffled),
             Test::Rand4k => random(4 << 10),
@@ -240,7 +246,7 @@ impl Session<'_> {
         })
     }
 
-    fn measure(&self, mounted: &Mounted, phase: Phase) -> Result<Measured> {
+    fn measure(&self, mounted: &ToolMount, phase: Phase) -> Result<Measurement> {
         let fuse = || if self.tool.is_efc() { mounted.fuse_requests().map(Some) } else { Ok(None) };
         let ballast = (phase != Phase::Hot).then(|| Ballast::new(BALLAST * self.data.plan.big_bytes));
         let before = fuse()?;
@@ -258,7 +264,7 @@ impl Session<'_> {
             };
             after.into_iter().filter_map(since).collect()
         });
-        Ok(Measured {
+        Ok(Measurement {
             tool: self.tool.name.clone(),
             test: self.test,
             phase,
@@ -275,9 +281,9 @@ impl Session<'_> {
     }
 }
 
-/// The place of a mount in `dir`.
-pub fn place(settings: &Settings, server: &S3Ro, dir: PathBuf) -> Place {
-    Place {
+/// Returns the environment for a mount that keeps its files in `dir`.
+pub fn mount_env(settings: &RunSettings, server: &S3Ro, dir: PathBuf) -> MountEnv {
+    MountEnv {
         dir,
         endpoint: server.endpoint(),
         origin: settings.dir.join("origin"),

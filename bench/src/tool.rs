@@ -1,8 +1,9 @@
-//! The tools that are compared: how each is mounted and unmounted.
+//! Mounts and unmounts the *tools*, the file systems that the benchmark compares.
 //!
-//! Every mount is registered while it lives, so that Ctrl-C ([`clean_up`]) finds it. A mount that hangs is aborted, never waited for.
+//! Every live mount is in a global registry, so that [`clean_up`] can find it after Ctrl-C. A mount
+//! that hangs is aborted, so it never blocks the benchmark.
 
-use crate::proc::{descendants, is_mounted, wait_gone};
+use crate::proc::{descendants, is_mounted, wait_for_exit};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use efc_testkit::process::{program, run_to_end};
 use efc_testkit::{FuseGuard, Guarded, S3Target};
@@ -15,39 +16,41 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// How long a mount may take to appear, and an unmount with the end of its processes.
-const MOUNT_DEADLINE: Duration = Duration::from_secs(60);
+/// The time limit for a mount to appear, and then again for it to respond.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(10);
 
 static MOUNTS: Mutex<Vec<Arc<FuseGuard>>> = Mutex::new(Vec::new());
 
-/// What is mounted how.
+/// The file system that a tool mounts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Kind {
-    /// EFC with an embedded cluster; more mount options.
+    /// EFC with an embedded cluster and these additional mount options.
     Efc(Vec<String>),
     /// Debian's s3fs with a local cache.
     S3fs,
-    /// JuiceFS with SQLite metadata, its data imported before.
+    /// JuiceFS with SQLite metadata. Its data must be imported first.
     Juicefs,
-    /// A command of the user with `{endpoint} {bucket} {mountpoint} {cachedir} {datadir}`.
+    /// A user-supplied command, which may contain the placeholders `{endpoint}`, `{bucket}`,
+    /// `{mountpoint}`, `{cachedir}` and `{datadir}`.
     Command(String),
 }
 
-/// One competitor.
+/// A file system under test.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tool {
-    /// Its name in tables.
+    /// The name shown in the report.
     pub name: String,
-    /// How it is mounted.
+    /// The file system to mount.
     pub kind: Kind,
 }
 
 impl Tool {
-    /// Reads `--peer`: `s3fs`, `juicefs`, `name=mount command`, or `name=-o OPTIONS` for EFC.
+    /// Parses a `--peer` value: `s3fs`, `juicefs`, `name=mount command`, or `name=-o OPTIONS` for
+    /// EFC.
     ///
     /// # Errors
-    /// When it is none of them.
+    /// Fails if `text` has none of these forms.
     pub fn peer(text: &str) -> Result<Tool> {
         let (name, kind) = match text.split_once('=') {
             None if text == "s3fs" => (text, Kind::S3fs),
@@ -63,7 +66,7 @@ impl Tool {
         Ok(Tool { name: name.into(), kind })
     }
 
-    /// The same with more mount options, where those are EFC's.
+    /// Returns a copy with additional mount options. Tools other than EFC ignore them.
     pub fn with(&self, options: &[&str]) -> Tool {
         let mut tool = self.clone();
         if let Kind::Efc(all) = &mut tool.kind {
@@ -72,12 +75,12 @@ impl Tool {
         tool
     }
 
-    /// Does it run a cluster that a second mount can join?
+    /// Returns whether this tool is EFC, and so runs a cluster that a second mount can join.
     pub fn is_efc(&self) -> bool {
         matches!(self.kind, Kind::Efc(_))
     }
 
-    /// What its program says about its version.
+    /// Returns the first line of the tool's `--version` output, or an empty string.
     pub fn version(&self) -> String {
         let program = match &self.kind {
             Kind::Efc(_) => program("efc"),
@@ -91,39 +94,39 @@ impl Tool {
     }
 }
 
-/// Where a mount finds and puts things.
+/// The directories and the server that a mount uses.
 #[derive(Debug, Clone)]
-pub struct Place {
-    /// Directory of this mount's mountpoint, cache, state and logs; empty at first.
+pub struct MountEnv {
+    /// An initially empty directory for the mountpoint, cache, state and logs.
     pub dir: PathBuf,
     /// `http://host:port` of the S3 server.
     pub endpoint: String,
-    /// Where the buckets lie.
+    /// The directory that contains the buckets.
     pub origin: PathBuf,
-    /// SQLite file of JuiceFS.
+    /// The SQLite database of JuiceFS.
     pub juicefs_meta: PathBuf,
 }
 
-impl Place {
-    fn sub(&self, name: &str) -> Result<PathBuf> {
+impl MountEnv {
+    fn create_subdir(&self, name: &str) -> Result<PathBuf> {
         let dir = self.dir.join(name);
-        fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
+        fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         Ok(dir)
     }
 }
 
-/// The mount command of a tool.
+/// Builds the mount command for `tool`.
 ///
 /// # Errors
-/// When its program is missing or its files cannot be written.
-fn command(tool: &Tool, place: &Place, mountpoint: &Path) -> Result<Command> {
-    let keys = S3Target { endpoint: place.endpoint.clone(), ..S3Target::default() };
-    let cache = place.sub("cache")?;
+/// Fails if the tool is not installed or its files cannot be written.
+fn command(tool: &Tool, env: &MountEnv, mountpoint: &Path) -> Result<Command> {
+    let keys = S3Target { endpoint: env.endpoint.clone(), ..S3Target::default() };
+    let cache = env.create_subdir("cache")?;
     let mut command = match &tool.kind {
         Kind::Efc(options) => {
             let mut c = Command::new(program("efc")?);
-            c.arg("mount").arg("s3://data").arg(mountpoint).arg("-f").arg("--log-file").arg(place.dir.join("efc.log"));
-            c.arg("-o").arg(format!("endpoint={},data_dir={}", place.endpoint, place.sub("state")?.display()));
+            c.arg("mount").arg("s3://data").arg(mountpoint).arg("-f").arg("--log-file").arg(env.dir.join("efc.log"));
+            c.arg("-o").arg(format!("endpoint={},data_dir={}", env.endpoint, env.create_subdir("state")?.display()));
             if !options.iter().any(|o| o.contains("cache_dir=") || o.contains("master=")) {
                 c.arg("-o").arg(format!("cache_dir={}", cache.display()));
             }
@@ -133,28 +136,28 @@ fn command(tool: &Tool, place: &Place, mountpoint: &Path) -> Result<Command> {
             c
         }
         Kind::S3fs => {
-            let secret = place.dir.join("passwd");
+            let secret = env.dir.join("passwd");
             fs::write(&secret, format!("{}:{}", keys.key_id, keys.secret))?;
             fs::set_permissions(&secret, std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
             let mut c = Command::new("s3fs");
             c.arg("data").arg(mountpoint).arg("-f").arg("-o");
             c.arg(format!(
                 "url={},use_path_request_style,passwd_file={},use_cache={}",
-                place.endpoint,
+                env.endpoint,
                 secret.display(),
                 cache.display()
             ));
             c
         }
-        Kind::Juicefs => crate::juicefs::mount(&place.juicefs_meta, &place.endpoint, &cache, mountpoint)?,
+        Kind::Juicefs => crate::juicefs::mount(&env.juicefs_meta, &env.endpoint, &cache, mountpoint)?,
         Kind::Command(text) => {
             let mut text = text.clone();
             for (name, value) in [
-                ("{endpoint}", place.endpoint.clone()),
+                ("{endpoint}", env.endpoint.clone()),
                 ("{bucket}", crate::data::BUCKET.into()),
                 ("{mountpoint}", mountpoint.display().to_string()),
                 ("{cachedir}", cache.display().to_string()),
-                ("{datadir}", place.origin.join(crate::data::BUCKET).display().to_string()),
+                ("{datadir}", env.origin.join(crate::data::BUCKET).display().to_string()),
             ] {
                 text = text.replace(name, &value);
             }
@@ -167,71 +170,72 @@ fn command(tool: &Tool, place: &Place, mountpoint: &Path) -> Result<Command> {
     Ok(command)
 }
 
-/// A live mount; unmounted on drop.
+/// A live mount that is unmounted on drop.
 #[derive(Debug)]
-pub struct Mounted {
+pub struct ToolMount {
     guard: Arc<FuseGuard>,
     child: Guarded,
-    /// The processes behind it.
+    /// The processes that serve the mount.
     pub pids: BTreeSet<i32>,
-    place: Place,
+    env: MountEnv,
 }
 
-/// Mounts a tool in an empty place and waits until the mount answers.
+/// Mounts `tool` and waits until the mount responds. `env.dir` must be empty.
 ///
 /// # Errors
-/// When it does not come up; the message carries the log.
-pub fn mount(tool: &Tool, place: &Place) -> Result<Mounted> {
+/// Fails if the mount does not come up. The message includes the end of the log.
+pub fn mount(tool: &Tool, env: &MountEnv) -> Result<ToolMount> {
     let before = descendants();
-    let guard = Arc::new(FuseGuard::new(&place.sub("mnt")?)?);
-    start(&tool.name, command(tool, place, guard.path())?, guard, place, before)
+    let guard = Arc::new(FuseGuard::new(&env.create_subdir("mnt")?)?);
+    start(&tool.name, command(tool, env, guard.path())?, guard, env, before)
 }
 
-/// Starts a mount command, whichever way it was made.
+/// Runs any mount command and waits until the mount responds. `before` lists the descendant
+/// processes that already existed and do not belong to this mount.
 ///
 /// # Errors
-/// As [`mount`].
+/// See [`mount`].
 pub fn start(
     name: &str,
     command: Command,
     guard: Arc<FuseGuard>,
-    place: &Place,
+    env: &MountEnv,
     before: BTreeSet<i32>,
-) -> Result<Mounted> {
+) -> Result<ToolMount> {
     MOUNTS.lock().unwrap_or_else(|e| e.into_inner()).push(guard.clone());
-    let child = Guarded::spawn(name, command, &place.dir).with_context(|| format!("start the mount of {name}"))?;
-    let mut mounted = Mounted { guard, child, pids: BTreeSet::new(), place: place.clone() };
-    let deadline = Instant::now() + MOUNT_DEADLINE;
+    let child = Guarded::spawn(name, command, &env.dir).with_context(|| format!("start the mount of {name}"))?;
+    let mut mounted = ToolMount { guard, child, pids: BTreeSet::new(), env: env.clone() };
+    let deadline = Instant::now() + MOUNT_TIMEOUT;
     while !is_mounted(mounted.guard.path()) {
-        // A command that puts itself into the background ends well.
+        // A successful exit is fine, because the command may have daemonised.
         if let Some(status) = mounted.child.wait_exit(Duration::ZERO).filter(|s| !s.success()) {
             bail!("the mount of {name} failed ({status}):\n{}", mounted.child.log_tail());
         }
         ensure!(
             Instant::now() < deadline,
-            "{name} did not mount within {MOUNT_DEADLINE:?}:\n{}",
+            "{name} did not mount within {MOUNT_TIMEOUT:?}:\n{}",
             mounted.child.log_tail()
         );
         std::thread::sleep(POLL);
     }
     let path = mounted.path().to_path_buf();
-    let answered = mounted.on_it(MOUNT_DEADLINE, move || Ok(fs::metadata(path)?.is_dir()))?;
-    ensure!(answered, "the root of {name} is no directory");
+    let answered = mounted.with_timeout(MOUNT_TIMEOUT, move || Ok(fs::metadata(path)?.is_dir()))?;
+    ensure!(answered, "the root of {name} is not a directory");
     mounted.pids = descendants().difference(&before).copied().collect();
     Ok(mounted)
 }
 
-impl Mounted {
-    /// The mountpoint.
+impl ToolMount {
+    /// Returns the mountpoint.
     pub fn path(&self) -> &Path {
         self.guard.path()
     }
 
-    /// Runs what touches the mount, with a deadline.
+    /// Runs `f`, which accesses the mount, with a time limit.
     ///
     /// # Errors
-    /// That of `f`, or that time ran out (the mount is aborted then).
-    pub fn on_it<T: Send + 'static>(
+    /// Fails if `f` fails or times out. A timeout also aborts the mount.
+    pub fn with_timeout<T: Send + 'static>(
         &self,
         limit: Duration,
         f: impl FnOnce() -> Result<T> + Send + 'static,
@@ -239,10 +243,10 @@ impl Mounted {
         self.guard.with_timeout(limit, f)?
     }
 
-    /// Statistics of an EFC mount.
+    /// Returns the statistics of an EFC mount.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// Fails if the mount does not respond.
     pub fn efc_stats(&self) -> Result<Value> {
         let mut command = Command::new(program("efc")?);
         command.arg("stats").arg(self.path()).args(["-o", "json"]);
@@ -250,37 +254,37 @@ impl Mounted {
         serde_json::from_str(&text).with_context(|| format!("read the statistics `{text}`"))
     }
 
-    /// FUSE requests of an EFC mount so far, by operation.
+    /// Returns the number of FUSE requests that an EFC mount has received, by operation.
     ///
     /// # Errors
-    /// As [`Mounted::efc_stats`].
+    /// See [`Self::efc_stats`].
     pub fn fuse_requests(&self) -> Result<BTreeMap<String, u64>> {
         let stats = self.efc_stats()?;
-        let ops = stats.get("ops").and_then(Value::as_object).context("statistics without `ops`")?;
+        let ops = stats.get("ops").and_then(Value::as_object).context("the statistics have no `ops` field")?;
         Ok(ops.iter().filter_map(|(op, s)| Some((op.clone(), s.get("requests")?.as_u64()?))).collect())
     }
 
-    /// Address of the embedded master, as the mount's log tells it.
+    /// Reads the address of the embedded master from the mount's log.
     ///
     /// # Errors
-    /// When the log does not.
+    /// Fails if the log does not contain the address.
     pub fn efc_master(&self) -> Result<String> {
-        let log = fs::read_to_string(self.place.dir.join("efc.log"))?;
+        let log = fs::read_to_string(self.env.dir.join("efc.log"))?;
         let line =
             log.lines().find(|l| l.contains("embedded cluster is up")).context("no embedded cluster in the log")?;
         let address = line.split("master=").nth(1).and_then(|r| r.split_whitespace().next());
         Ok(address.context("no master address in the log")?.trim_matches('"').to_string())
     }
 
-    /// Unmounts and waits for the end of the processes.
+    /// Unmounts and waits for the mount's processes to exit.
     ///
     /// # Errors
-    /// When that fails; everything is gone nevertheless.
+    /// Fails if either step fails. The mount is then detached and its processes are killed anyway.
     pub fn unmount(mut self) -> Result<()> {
-        self.end()
+        self.shut_down()
     }
 
-    fn end(&mut self) -> Result<()> {
+    fn shut_down(&mut self) -> Result<()> {
         let path = self.path().to_path_buf();
         let mut done = Ok(());
         if is_mounted(&path) {
@@ -292,33 +296,34 @@ impl Mounted {
             let _ = self.guard.abort();
             let _ = umount2(&path, MntFlags::MNT_DETACH);
         }
-        let gone = wait_gone(&self.pids, Duration::from_secs(15));
+        let gone = wait_for_exit(&self.pids, Duration::from_secs(15));
         self.child.stop();
         MOUNTS.lock().unwrap_or_else(|e| e.into_inner()).retain(|g| !Arc::ptr_eq(g, &self.guard));
         done.and(gone).map_err(|e| anyhow!("unmount {}: {e:#}", path.display()))
     }
 }
 
-impl Drop for Mounted {
+impl Drop for ToolMount {
     fn drop(&mut self) {
         if is_mounted(self.path()) || self.child.is_running() {
-            // The cause is on its way up already, or it is a mount command that failed half-way.
-            let _ = self.end();
+            // The mount command or the benchmark has already failed, so ignore further errors.
+            let _ = self.shut_down();
         }
         MOUNTS.lock().unwrap_or_else(|e| e.into_inner()).retain(|g| !Arc::ptr_eq(g, &self.guard));
     }
 }
 
-/// Aborts and detaches every live mount and ends all our descendants: for a signal handler's thread.
+/// Aborts and detaches every live mount, and stops all descendant processes. The signal handling
+/// thread calls this just before it exits the process.
 pub fn clean_up() {
-    // The lock is never released, so the main thread cannot go on to mount the next tool.
+    // Never release the lock, so that the main thread cannot mount the next tool.
     let mounts = std::mem::ManuallyDrop::new(MOUNTS.lock().unwrap_or_else(|e| e.into_inner()));
     for guard in mounts.iter() {
-        // Whatever fails here is tried no further: the process ends now.
+        // Ignore errors, because the process is about to exit.
         let _ = guard.abort();
         let _ = umount2(guard.path(), MntFlags::MNT_DETACH);
     }
-    let _ = wait_gone(&descendants(), Duration::from_secs(2));
+    let _ = wait_for_exit(&descendants(), Duration::from_secs(2));
 }
 
 #[cfg(test)]
@@ -337,16 +342,16 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_command_that_fails_is_reported_with_its_words() {
+    fn a_failed_mount_command_is_reported_with_its_output() {
         let dir = efc_testkit::scratch("bench-tool").unwrap();
-        let place = Place {
+        let env = MountEnv {
             dir: dir.path().into(),
             endpoint: "http://127.0.0.1:1".into(),
             origin: dir.path().into(),
             juicefs_meta: dir.path().join("x.db"),
         };
         let tool = Tool::peer("bad=echo no such {bucket} >&2; exit 3").unwrap();
-        let e = mount(&tool, &place).unwrap_err().to_string();
+        let e = mount(&tool, &env).unwrap_err().to_string();
         assert!(e.contains("no such data") && e.contains('3'), "{e}");
     }
 }

@@ -1,11 +1,11 @@
-//! MLPerf-shaped workloads: how busy does a mount keep the accelerators of a training job?
+//! Measures how busy a mount keeps the accelerators of an MLPerf-style training job.
 //!
 //! The file sizes, batch sizes and compute times are those of MLPerf Storage. Accelerators are
 //! emulated by sleeping and the datasets are far smaller, so these are not MLPerf results.
 
 use crate::data::BUCKET;
 use crate::proc::{cpu_seconds, drop_caches};
-use crate::tool::{Mounted, Place, Tool, mount};
+use crate::tool::{MountEnv, Tool, ToolMount, mount};
 use anyhow::{Context, Result, ensure};
 use efc_testkit::S3Ro;
 use efc_testkit::data::fill;
@@ -21,22 +21,22 @@ use std::time::{Duration, Instant};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 const TIMEOUT: Duration = Duration::from_secs(1800);
-/// The readers stay this many steps ahead of the accelerators at most, as in PyTorch.
+/// The maximum number of steps by which the readers run ahead of the accelerators, as in PyTorch.
 const STEPS_AHEAD: usize = 2;
 
-/// What a model reads, and how fast one accelerator consumes it.
+/// A model's input files and the speed at which one accelerator consumes them.
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
-    /// The sizes of the files, in turn. All further files are hard links to these, so a large
-    /// dataset takes little memory at the origin.
+    /// The sizes of the first files. All further files are hard links to these in rotation, so a
+    /// large dataset uses little memory at the origin.
     pub file_bytes: &'static [usize],
-    /// The files of one epoch.
+    /// The number of files in an epoch.
     pub files: usize,
-    /// The files in one batch of one accelerator.
+    /// The number of files in one accelerator's batch.
     pub batch: usize,
     /// The time that an accelerator needs for a batch.
     pub compute: Duration,
-    /// The threads that read for all accelerators together.
+    /// The number of reader threads, which all accelerators share.
     pub readers: usize,
 }
 
@@ -59,7 +59,7 @@ impl Shape {
     };
 }
 
-/// The files of a shape at the origin.
+/// The sample files generated at the origin for a [`Shape`].
 #[derive(Debug, Clone)]
 pub struct Samples {
     shape: Shape,
@@ -69,13 +69,13 @@ pub struct Samples {
 /// One measured pass over all samples.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Epoch {
-    /// The share of the whole time in which the accelerators computed, from 0 to 1.
+    /// The fraction of the epoch that the accelerators spent computing, from 0 to 1.
     pub utilisation: f64,
-    /// The files read in a second.
+    /// Files read per second.
     pub files_per_s: f64,
-    /// The processor time of all processes behind the mount.
+    /// CPU seconds used by all processes that serve the mount.
     pub daemon_cpu_s: f64,
-    /// The GET requests that the origin saw, for each file.
+    /// GET requests to the origin per file.
     pub gets_per_file: f64,
 }
 
@@ -101,22 +101,27 @@ fn verify(path: &Path, digest: u64) -> Result<()> {
 }
 
 /// Runs `work` on a new mount with an empty cache below `dir`.
-fn on_fresh_mount<T>(dir: &Path, tool: &Tool, endpoint: String, work: impl FnOnce(&Mounted) -> Result<T>) -> Result<T> {
-    let place =
-        Place { dir: dir.join("node"), endpoint, origin: dir.join("origin"), juicefs_meta: dir.join("juicefs.db") };
-    let mounted = mount(tool, &place)?;
+fn on_fresh_mount<T>(
+    dir: &Path,
+    tool: &Tool,
+    endpoint: String,
+    work: impl FnOnce(&ToolMount) -> Result<T>,
+) -> Result<T> {
+    let env =
+        MountEnv { dir: dir.join("node"), endpoint, origin: dir.join("origin"), juicefs_meta: dir.join("juicefs.db") };
+    let mounted = mount(tool, &env)?;
     let result = work(&mounted).with_context(|| tool.name.clone())?;
     mounted.unmount()?;
-    fs::remove_dir_all(place.dir)?;
+    fs::remove_dir_all(env.dir)?;
     Ok(result)
 }
 
 impl Samples {
-    /// Writes them to the bucket below `dir`, in place of what it holds.
+    /// Writes the samples to the bucket under `dir`, replacing its content.
     ///
     /// # Errors
-    /// If a file cannot be written.
-    pub fn make(dir: &Path, shape: Shape) -> Result<Samples> {
+    /// Fails if a file cannot be written.
+    pub fn generate(dir: &Path, shape: Shape) -> Result<Samples> {
         let (bucket, mut digests) = (dir.join("origin").join(BUCKET), Vec::new());
         if bucket.exists() {
             fs::remove_dir_all(&bucket)?;
@@ -137,20 +142,21 @@ impl Samples {
     /// Trains for two epochs on a fresh mount. The kernel's caches are dropped before each.
     ///
     /// # Errors
-    /// If the mount fails or returns a wrong byte.
+    /// Fails if the mount fails or returns wrong data.
     pub fn train(&self, dir: &Path, tool: &Tool, server: &S3Ro, accelerators: usize) -> Result<[Epoch; 2]> {
-        let measure = |mounted: &Mounted| -> Result<Epoch> {
+        let measure = |mounted: &ToolMount| -> Result<Epoch> {
             drop_caches()?;
             server.reset_stats();
             let (samples, path, cpu) = (self.clone(), mounted.path().to_path_buf(), cpu_seconds(&mounted.pids));
-            let epoch = mounted.on_it(TIMEOUT, move || samples.epoch(&path, accelerators))?;
+            let epoch = mounted.with_timeout(TIMEOUT, move || samples.epoch(&path, accelerators))?;
             let gets_per_file = server.stats().get as f64 / self.shape.files as f64;
             Ok(Epoch { daemon_cpu_s: cpu_seconds(&mounted.pids) - cpu, gets_per_file, ..epoch })
         };
         on_fresh_mount(dir, tool, server.endpoint(), |mounted| Ok([measure(mounted)?, measure(mounted)?]))
     }
 
-    /// The accelerators are data-parallel, so a step begins when each of them has its batch.
+    /// Runs one epoch. The accelerators are data-parallel, so a step starts only when each of them
+    /// has its batch.
     fn epoch(&self, root: &Path, accelerators: usize) -> Result<Epoch> {
         let Shape { files, batch, compute, readers, .. } = self.shape;
         let (step_files, next, mut order) = (batch * accelerators, AtomicUsize::new(0), Vec::from_iter(0..files));
@@ -182,18 +188,18 @@ impl Samples {
     }
 }
 
-/// Writes and syncs all shards at once, drops the kernel's caches, and reads them all at once.
-/// Returns the seconds of the writing and of the reading.
+/// Writes and syncs all shards concurrently, drops the kernel's caches, and reads the shards back
+/// concurrently. Returns the write time and the read time in seconds.
 ///
 /// # Errors
-/// If the mount fails or returns a wrong byte.
+/// Fails if the mount fails or returns wrong data.
 pub fn checkpoint(dir: &Path, tool: &Tool, latency: Duration, shards: usize, shard_bytes: usize) -> Result<[f64; 2]> {
     let server = crate::writes::server(latency)?;
     let contents = Vec::from_iter((0..shards).map(|index| content(index, shard_bytes)));
     let digests = Vec::from_iter(contents.iter().map(|bytes| xxh3_64(bytes)));
     on_fresh_mount(dir, &tool.with(&["rw"]), server.endpoint(), |mounted| {
         let root = mounted.path().to_path_buf();
-        mounted.on_it(TIMEOUT, move || {
+        mounted.with_timeout(TIMEOUT, move || {
             let write_s = time_in_parallel(shards, &|index| {
                 let mut file = File::create(root.join(name(index)))?;
                 file.write_all(&contents[index])?;
@@ -222,11 +228,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_epoch_checks_every_file_and_counts_the_compute_of_each() -> Result<()> {
+    fn an_epoch_verifies_every_file_and_counts_its_compute_time() -> Result<()> {
         let dir = efc_testkit::scratch("training")?;
         let shape =
             Shape { file_bytes: &[10, 20], files: 101, batch: 5, compute: Duration::from_millis(1), readers: 3 };
-        let (samples, root) = (Samples::make(dir.path(), shape)?, dir.path().join("origin").join(BUCKET));
+        let (samples, root) = (Samples::generate(dir.path(), shape)?, dir.path().join("origin").join(BUCKET));
         let epoch = samples.epoch(&root, 2)?;
         // Two accelerators that never wait consume 10,000 files a second.
         assert!(epoch.utilisation <= 1.0 && (epoch.files_per_s / epoch.utilisation - 10_000.0).abs() < 1.0);

@@ -1,9 +1,12 @@
-//! What is done on a mount: the four workloads. Each times itself, checks every byte or size it gets, and fails on the first wrong one.
+//! The four read workloads that run on a mount.
 //!
-//! The checking (XXH3, some 0.1 s per GiB) is inside the measured time, the same for every tool. Nothing here has a deadline of its own:
-//! callers run it under [`efc_testkit::FuseGuard::with_timeout`].
+//! Each workload times itself, verifies every byte or size that it reads, and fails on the first
+//! mismatch. The measured time of a read includes verification (XXH3, about 0.1 s per GiB), which
+//! costs the same on every file system.
+//!
+//! The workloads have no timeouts. Callers run them under [`efc_testkit::FuseGuard::with_timeout`].
 
-use crate::data::{BIG, Data, SMALL, TREE, tree_file};
+use crate::data::{BIG, BenchData, SMALL, TREE, tree_file};
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,29 +19,30 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Size of one read of the sequential test, bytes.
+/// The size of each read in the sequential test.
 const SEQUENTIAL_BYTES: usize = 1 << 20;
-/// Buffer of the small-file readers, bytes: no small file is larger.
+/// The buffer size for reading small files. Every small file fits in it.
 const SMALL_BUFFER_BYTES: usize = 128 << 10;
 
-/// What a workload did.
+/// The totals of one workload run.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Tally {
-    /// Files read or listed, or reads of a random test.
+    /// The number of files read or listed, or the number of random reads.
     pub ops: u64,
     /// Bytes read.
     pub bytes: u64,
     /// Wall-clock seconds.
     pub seconds: f64,
-    /// 99th percentile of one operation (random: one read; small: open to close), microseconds; 0 where it has no meaning.
+    /// The 99th percentile latency in microseconds of a random read, or of a small file from open
+    /// to close. It is 0 for the other workloads.
     pub p99_us: u64,
 }
 
 /// Reads the large file from start to end.
 ///
 /// # Errors
-/// When a read fails or gives a wrong byte.
-pub fn sequential(mount: &Path, data: &Data) -> Result<Tally> {
+/// Fails if a read fails or returns wrong data.
+pub fn sequential(mount: &Path, data: &BenchData) -> Result<Tally> {
     let path = mount.join(BIG);
     let mut buffer = vec![0; SEQUENTIAL_BYTES];
     let start = Instant::now();
@@ -49,7 +53,11 @@ pub fn sequential(mount: &Path, data: &Data) -> Result<Tally> {
         if size == 0 {
             break;
         }
-        ensure!(data.is_right(at, &buffer[..size]), "wrong bytes in {BIG} between {at} and {}", at + size as u64);
+        ensure!(
+            data.matches_large_file(at, &buffer[..size]),
+            "wrong bytes in {BIG} between {at} and {}",
+            at + size as u64
+        );
         at += size as u64;
     }
     ensure!(at == data.plan.big_bytes, "{BIG} has {at} bytes instead of {}", data.plan.big_bytes);
@@ -67,7 +75,8 @@ fn read_full(file: &mut File, buffer: &mut [u8]) -> std::io::Result<usize> {
     Ok(size)
 }
 
-/// Runs `job(number, latencies)` on `jobs` threads; the first error stops all by `failed`.
+/// Runs `job(index, latencies)` on `jobs` threads. Each job returns the number of bytes it read. An
+/// error sets `failed`, which the other jobs must poll in order to stop.
 fn threads(
     jobs: usize,
     failed: &AtomicBool,
@@ -101,9 +110,9 @@ fn threads(
     Ok(Tally { ops: latencies.len() as u64, bytes, seconds, p99_us: p99_us.into() })
 }
 
-/// In which order small files are read: `i` of `count`.
+/// Returns the index of the `i`th file to read, out of `count`.
 fn order(i: usize, count: usize, shuffled: bool) -> usize {
-    // A step without a common divisor visits every file once.
+    // A step that is coprime to `count` visits every file exactly once.
     let step = (count * 618 / 1000..).find(|s| *s > 0 && gcd(*s, count) == 1).unwrap_or(1);
     if shuffled { i * step % count } else { i }
 }
@@ -112,11 +121,12 @@ fn gcd(a: usize, b: usize) -> usize {
     if b == 0 { a } else { gcd(b, a % b) }
 }
 
-/// Opens, reads and closes every small file, by `readers` threads that take the next name each.
+/// Opens, reads and closes every small file. Each of `readers` threads repeatedly takes the next
+/// unread file.
 ///
 /// # Errors
-/// When a read fails or gives a wrong byte.
-pub fn small(mount: &Path, data: &Data, readers: usize, shuffled: bool) -> Result<Tally> {
+/// Fails if a read fails or returns wrong data.
+pub fn small(mount: &Path, data: &BenchData, readers: usize, shuffled: bool) -> Result<Tally> {
     let (next, failed) = (AtomicUsize::new(0), AtomicBool::new(false));
     threads(readers, &failed, |_, latencies| {
         let mut buffer = vec![0; SMALL_BUFFER_BYTES];
@@ -141,11 +151,12 @@ pub fn small(mount: &Path, data: &Data, readers: usize, shuffled: bool) -> Resul
     })
 }
 
-/// Reads `size` bytes at random aligned offsets of the large file for `time`, by `jobs` threads. `seed` decides the offsets.
+/// Issues reads of `size` bytes at random aligned offsets in the large file. Runs on `jobs` threads
+/// until `time` has passed. `seed` determines the offsets.
 ///
 /// # Errors
-/// When a read fails or gives a wrong byte.
-pub fn random(mount: &Path, data: &Data, size: usize, jobs: usize, time: Duration, seed: u64) -> Result<Tally> {
+/// Fails if a read fails or returns wrong data.
+pub fn random(mount: &Path, data: &BenchData, size: usize, jobs: usize, time: Duration, seed: u64) -> Result<Tally> {
     let failed = AtomicBool::new(false);
     let path = mount.join(BIG);
     let slots = (data.plan.big_bytes / size as u64).max(1);
@@ -155,7 +166,7 @@ pub fn random(mount: &Path, data: &Data, size: usize, jobs: usize, time: Duratio
         let mut buffer = vec![0; size];
         let mut state = seed ^ (job as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut bytes = 0;
-        // Once at least, however late the thread began.
+        // Read at least once, even if the thread started after the deadline.
         while (latencies.is_empty() || Instant::now() < deadline) && !failed.load(Relaxed) {
             // Xorshift64* (Vigna 2016).
             state ^= state >> 12;
@@ -165,7 +176,7 @@ pub fn random(mount: &Path, data: &Data, size: usize, jobs: usize, time: Duratio
             let start = Instant::now();
             file.read_exact_at(&mut buffer, at).with_context(|| format!("read {size} bytes of {BIG} at {at}"))?;
             latencies.push(start.elapsed().as_micros() as u32);
-            ensure!(data.is_right(at, &buffer), "wrong bytes in {BIG} at {at}");
+            ensure!(data.matches_large_file(at, &buffer), "wrong bytes in {BIG} at {at}");
             bytes += size as u64;
         }
         Ok(bytes)
@@ -175,8 +186,8 @@ pub fn random(mount: &Path, data: &Data, size: usize, jobs: usize, time: Duratio
 /// Runs `find -type f -printf '%s %f\n'` over the small files or the tree and checks every size.
 ///
 /// # Errors
-/// When `find` fails, or a file is missing, foreign or of a wrong size.
-pub fn find(mount: &Path, data: &Data, tree: bool) -> Result<Tally> {
+/// Fails if `find` fails, or if a file is missing, unexpected or has the wrong size.
+pub fn find(mount: &Path, data: &BenchData, tree: bool) -> Result<Tally> {
     let root = mount.join(if tree { TREE } else { SMALL });
     let start = Instant::now();
     let mut command = Command::new("find");
@@ -196,7 +207,7 @@ pub fn find(mount: &Path, data: &Data, tree: bool) -> Result<Tally> {
     ensure!(found.len() == want.len(), "find saw {} files instead of {}", found.len(), want.len());
     for (name, size) in &want {
         let seen = found.get(name.as_str()).with_context(|| format!("find did not see {name}"))?;
-        ensure!(**seen == size.to_string(), "find gave {seen} as the size of {name} instead of {size}");
+        ensure!(**seen == size.to_string(), "find reported {seen} as the size of {name} instead of {size}");
     }
     Ok(Tally { ops: want.len() as u64, bytes: 0, seconds, p99_us: 0 })
 }
@@ -204,13 +215,13 @@ pub fn find(mount: &Path, data: &Data, tree: bool) -> Result<Tally> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data::Plan;
+    use crate::data::DataPlan;
 
     #[test]
     fn every_workload_accepts_the_data_and_refuses_a_wrong_byte() {
         let dir = efc_testkit::scratch("bench-work").unwrap();
-        let plan = Plan { big_bytes: 2 << 20, small_files: 9, tree_files: 11 };
-        let data = Data::make(&dir.path().join("origin"), plan).unwrap();
+        let plan = DataPlan { big_bytes: 2 << 20, small_files: 9, tree_files: 11 };
+        let data = BenchData::generate(&dir.path().join("origin"), plan).unwrap();
         let at = data.dir.clone();
         let time = Duration::from_millis(30);
         assert_eq!(sequential(&at, &data).unwrap().bytes, 2 << 20);

@@ -1,14 +1,13 @@
-//! Counts all descendants of the test process, so it has a process of its own.
+//! This test counts all descendants of its process, so it needs its own test binary.
 #![allow(clippy::unwrap_used)]
 
-use efc_bench::proc::{become_subreaper, cpu_seconds, descendants, wait_gone};
+use efc_bench::proc::{become_subreaper, cpu_seconds, descendants, wait_for_exit};
 use std::time::{Duration, Instant};
 
-/// How often is looked.
 const POLL: Duration = Duration::from_millis(20);
 
 #[test]
-fn a_daemon_that_detaches_is_counted_and_ended() {
+fn a_detached_daemon_is_counted_and_stopped() {
     become_subreaper().unwrap();
     // The grandchild outlives its parent, as a daemon does.
     let script = "setsid sh -c 'i=0; while [ $i -lt 300000 ]; do i=$((i+1)); done; exec sleep 1000' & exit 0";
@@ -21,6 +20,6 @@ fn a_daemon_that_detaches_is_counted_and_ended() {
     }
     assert_eq!(mine.len(), 1);
     assert!(cpu_seconds(&mine) > 0.0);
-    wait_gone(&mine, Duration::ZERO).unwrap();
+    wait_for_exit(&mine, Duration::ZERO).unwrap();
     assert!(descendants().is_disjoint(&mine));
 }

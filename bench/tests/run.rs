@@ -1,16 +1,17 @@
-//! A whole run with a peer that needs no FUSE: the data itself, bound to the mountpoint.
+//! Tests a complete benchmark run. The file system under test is a bind mount of the data
+//! directory, so FUSE is not needed.
 #![allow(clippy::unwrap_used)]
 
-use efc_bench::data::{Data, Plan};
-use efc_bench::run::{Phase, Settings, Test, run};
+use efc_bench::data::{BenchData, DataPlan};
+use efc_bench::run::{Phase, RunSettings, Test, run};
 use efc_bench::tool::Tool;
 use efc_bench::{proc, report};
 use efc_testkit::S3Ro;
 use std::sync::Arc;
 use std::time::Duration;
 
-fn settings(dir: &std::path::Path, peer: &str) -> Settings {
-    Settings {
+fn settings(dir: &std::path::Path, peer: &str) -> RunSettings {
+    RunSettings {
         dir: dir.into(),
         tools: vec![Tool::peer(peer).unwrap()],
         tests: Test::ALL.to_vec(),
@@ -23,10 +24,10 @@ fn settings(dir: &std::path::Path, peer: &str) -> Settings {
 }
 
 #[test]
-fn a_peer_goes_through_every_test_and_leaves_nothing() {
+fn a_peer_runs_every_test_and_leaves_nothing_behind() {
     let dir = efc_testkit::scratch("bench-run").unwrap();
-    let plan = Plan { big_bytes: 4 << 20, small_files: 20, tree_files: 30 };
-    let data = Arc::new(Data::make(&dir.path().join("origin"), plan).unwrap());
+    let plan = DataPlan { big_bytes: 4 << 20, small_files: 20, tree_files: 30 };
+    let data = Arc::new(BenchData::generate(&dir.path().join("origin"), plan).unwrap());
     let server = S3Ro::start(&dir.path().join("origin"), Duration::ZERO).unwrap();
     let settings = settings(dir.path(), "bound=mount --bind {datadir} {mountpoint}");
     let all = run(&settings, &server, &data, |_| {}).unwrap();
@@ -43,8 +44,8 @@ fn a_peer_goes_through_every_test_and_leaves_nothing() {
 #[test]
 fn a_wrong_byte_fails_the_run_and_leaves_no_mount() {
     let dir = efc_testkit::scratch("bench-wrong").unwrap();
-    let plan = Plan { big_bytes: 1 << 20, small_files: 3, tree_files: 3 };
-    let data = Arc::new(Data::make(&dir.path().join("origin"), plan).unwrap());
+    let plan = DataPlan { big_bytes: 1 << 20, small_files: 3, tree_files: 3 };
+    let data = Arc::new(BenchData::generate(&dir.path().join("origin"), plan).unwrap());
     let server = S3Ro::start(&dir.path().join("origin"), Duration::ZERO).unwrap();
     std::fs::write(data.dir.join(&data.small[1].path), vec![0; data.small[1].size as usize]).unwrap();
     let settings = settings(dir.path(), "bound=mount --bind {datadir} {mountpoint}");

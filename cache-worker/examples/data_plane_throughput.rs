@@ -1,10 +1,15 @@
-//! Warm sequential throughput between a client and a running efc-worker, with the CPU time of both sides:
+//! Measures sequential read throughput from a running worker with a warm cache, and reports the CPU
+//! time of the client and the worker.
 //!
 //! ```text
-//! efc-worker --memory 1536MiB --unix /tmp/w.sock --ready-fd 1 &
-//! cargo run --release -p efc-worker --example data_plane_throughput -- /tmp/w.sock PID DIR FILE [DEPTH]
+//! efc worker --memory 1536MiB --unix /tmp/w.sock --ready-fd 1 &
+//! cargo run --release -p efc-worker --example data_plane_throughput -- \
+//!     /tmp/w.sock PID DIR FILE [DEPTH]
 //! ```
-//! `FILE` in `DIR` is read once to warm the cache, then once measured, `DEPTH` blocks ahead (default 4).
+//!
+//! The example reads `FILE` in `DIR` twice. The first pass warms the cache and the second is
+//! measured. `DEPTH` is the number of blocks in flight (default 4), and `PID` is the worker's
+//! process id.
 
 use anyhow::{Context, Result, ensure};
 use efc_client::peers::{FileRef, Peers, PeersOptions, ReadFlags, Tier, host_name};
@@ -55,7 +60,8 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-/// Reads the file in order, `depth` blocks at once; bytes that came from the worker's memory.
+/// Reads the file in order with `depth` blocks in flight. Returns the number of bytes that came
+/// from the worker's memory tier.
 async fn read(peers: &Peers, file: &FileRef, depth: usize) -> Result<u64> {
     let blocks = split_blocks(0..file.size).map(async |range| {
         let mut stream = peers.read(file, range, ReadFlags::default())?;
@@ -73,10 +79,10 @@ async fn read(peers: &Peers, file: &FileRef, depth: usize) -> Result<u64> {
     Ok(memory)
 }
 
-/// User and system time of a process.
+/// Returns the sum of a process's user and system CPU time, in seconds.
 fn cpu_secs(pid: &str) -> Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // Fields 14 and 15, counted behind the name, which may hold spaces.
+    // The times are fields 14 and 15. Skip the process name first, because it may contain spaces.
     let fields: Vec<&str> = stat.rsplit_once(')').context("stat")?.1.split_whitespace().collect();
     let ticks = fields[11].parse::<f64>()? + fields[12].parse::<f64>()?;
     Ok(ticks / 100.0)

@@ -1,5 +1,8 @@
-//! Speed of the cache store alone: `cargo run --release -p efc-worker --example store_bench [DISK_DIR]`.
-//! Prints inserts, look-ups and verified reads per second for a memory tier and, with a directory, for a disk tier in it.
+//! Benchmarks the cache store without a network or an origin.
+//!
+//! Run it with `cargo run --release -p efc-worker --example store_bench [DISK_DIR]`. It prints the
+//! inserts, lookups and verified reads per second of a memory tier. Given a directory, it also
+//! measures a disk tier there.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,7 +21,7 @@ fn key(n: u64) -> SegmentKey {
     SegmentKey { content: ContentId::of(&[&n.to_le_bytes()]), index: 0 }
 }
 
-/// Runs `work` on `threads` threads with `count` numbers each, prints the rate.
+/// Calls `work` `count` times on each of `threads` threads and prints the rate.
 fn rate(name: &str, threads: u64, count: u64, bytes: usize, work: impl Fn(u64) + Sync) {
     let start = Instant::now();
     std::thread::scope(|s| {
@@ -41,7 +44,7 @@ fn measure(name: &str, store: &Arc<Store>, len: usize, count: u64, turnover: u64
         store.insert(keys[n as usize], std::slice::from_ref(&bytes), &sums, InsertOptions::default());
     };
     let label = |what: &str| format!("{name} {} KiB: {what}", len >> 10);
-    rate(&label("insert into free room"), 1, count, len, insert);
+    rate(&label("insert into free space"), 1, count, len, insert);
     for threads in [1, 2] {
         rate(&label(&format!("get, {threads} thread(s)")), threads, 2_000_000 / threads, 0, |n| {
             std::hint::black_box(store.get(&keys[(n * 7919 % count) as usize]));
@@ -69,7 +72,8 @@ fn main() {
     }
     if let Some(dir) = std::env::args().nth(1) {
         let path = PathBuf::from(dir).join("store-bench");
-        // LRU, because the default does not write to a full disk what nobody has asked for twice.
+        // Use LRU, because the default policy only writes a segment to a full disk once it has been
+        // requested twice.
         for (name, encrypt) in [("disk Lru", false), ("encrypted disk Lru", true)] {
             let store = || open(1024 * MIB, Some(path.clone()), Policy::Lru, encrypt);
             measure(name, &store(), SEGMENT_BYTES as usize, 4000, 4000);

@@ -1,15 +1,15 @@
-//! What a worker does for the dashboard: it reports its tiers, and runs the warm-ups of datasets
-//! that nobody has mounted.
+//! Connects a worker to the dashboard. The worker reports its tier statistics, and runs warm-up
+//! jobs for datasets that are not mounted anywhere.
 
 use crate::server::Server;
-use crate::source::{Source, checked_spec};
+use crate::source::{AttachedSource, checked_spec};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_client::agent::Subject;
 use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_client::ring::{RingWatch, ring_of};
-use efc_client::warm::{Names, Tree, part_of};
+use efc_client::warm::{DirReader, WarmTarget, part_of};
 use efc_client::wire::Identity;
 use efc_common::id::RingEpoch;
 use efc_common::node::{Entry, Node};
@@ -23,10 +23,10 @@ use efc_proto::usage::UsageSums;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A walk holds one directory in memory, so it refuses larger ones.
+/// The maximum number of entries per directory. A warm-up holds a whole listing in memory.
 const ENTRIES_MAX: usize = 2_000_000;
 
-/// A worker as the dashboard sees it.
+/// The worker's side of the dashboard agent.
 pub(crate) struct WorkerSubject {
     pub(crate) server: Arc<Server>,
     pub(crate) master: MasterClient,
@@ -42,11 +42,11 @@ impl Subject for WorkerSubject {
         ReportRequest { worker, usage: Some(UsageSums::from_iter(row).into_table()), ..ReportRequest::default() }
     }
 
-    async fn obey(&self, _: Action, _: &str) -> Result<String> {
+    async fn execute(&self, _: Action, _: &str) -> Result<String> {
         Err(Error::new(Kind::Unsupported, "a worker only runs jobs"))
     }
 
-    async fn trees(&self, job: &Job, tasks: &TaskGroup) -> Result<Vec<Tree>> {
+    async fn trees(&self, job: &Job, tasks: &TaskGroup) -> Result<Vec<WarmTarget>> {
         let dataset = self.master.get_dataset(&job.dataset).await?;
         let first = self.master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
         let ring = RingWatch::start(self.master.clone(), tasks, Some((ring_of(&first), first.cluster)));
@@ -65,14 +65,14 @@ impl Subject for WorkerSubject {
             let source = self.server.service().sources.attach(checked_spec(&mount.source_json)?, "", false).await?;
             let options = PeersOptions { cache: cache_policy(&dataset), ..PeersOptions::default() };
             let peers = Peers::new(ring.clone(), source.spec.clone(), None, me.clone(), options);
-            trees.push(Tree { root: source.backend.root().await?, names: source, peers, at: at.into(), path });
+            trees.push(WarmTarget { root: source.backend.root().await?, names: source, peers, at: at.into(), path });
         }
         Ok(trees)
     }
 }
 
 #[async_trait]
-impl Names for Source {
+impl DirReader for AttachedSource {
     async fn entries(&self, dir: &Bytes) -> Result<Vec<Entry>> {
         let mut page = self.backend.list(dir, None).await?;
         let mut entries = page.entries;

@@ -1,5 +1,5 @@
-//! `efc worker`: parses the arguments, starts [`Worker`], says when it is ready, and stops it on a
-//! signal.
+//! The `efc worker` command. It parses the arguments, starts a [`Worker`], reports readiness, and
+//! stops the worker on a signal.
 
 use crate::store::{DiskTier, MemoryTier, Policy, StoreConfig};
 use crate::{Connector, Worker, WorkerConfig};
@@ -16,89 +16,91 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// What the process needs beside its budgets: code, stacks, connections, tables.
+/// The memory that the process needs outside its budgets, for code, stacks, connections and tables.
 const BASE_BYTES: u64 = 32 << 20;
-/// How long requests under way may take to finish when another process replaces this one.
-const WAY_PATIENCE: Duration = Duration::from_secs(1);
-/// Threads for blocking work: tier reads and writes.
+/// How long requests in flight may take to finish when another process replaces this one.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of threads for blocking work, such as tier reads and writes.
 const BLOCKING_THREADS: usize = 64;
 
 const EXAMPLES: &str = "\
 Examples:
-  A worker for the mounts of one machine:
+  Run a worker for the mounts on one machine:
     efc worker --memory 4GiB --unix /run/efc/worker.sock
 
-  A worker of a cluster:
+  Run a worker in a cluster:
     efc worker --master m1:7480,m2:7480,m3:7480 --listen 0.0.0.0:7100 --advertise $HOSTNAME \\
                --memory 16GiB --disk /ssd/efc:500GiB --http 0.0.0.0:7101 --pki /etc/efc/pki
 
-SIGTERM makes the worker leave the cluster: others take over its share and fill it from the origin. SIGUSR2 ends it at once but
-keeps its place, for a new version that is started with the same --id. The new process finds what was cached on disk, and in
-memory if --memory names a directory.";
+On SIGTERM, the worker leaves the cluster. Other workers take over its share of the cache and
+refill it from the origin.
+
+On SIGUSR2, the worker exits immediately but stays in the cluster, so that you can start a new
+version with the same --id. The new process reuses the disk cache. It also reuses the memory cache
+if --memory names a directory.";
 
 /// Arguments of `efc worker`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct WorkerArgs {
-    /// Stable name of this worker in the cluster; its share of the cache follows the name [default:
-    /// host name]
+    /// Stable name of this worker, which determines its share of the cache [default: host name]
     #[arg(long)]
     id: Option<String>,
-    /// Masters to register with, any of them; without it the worker stands alone
+    /// Addresses of one or more masters; omit to run standalone
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', env = "EFC_MASTER")]
     master: Vec<String>,
-    /// Address of the data plane; port 0 takes a free one
+    /// Address of the data plane; port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7100")]
     listen: String,
-    /// Address that clients are told, if not the one listened on
+    /// Address to advertise to clients, if different from --listen
     #[arg(long, value_name = "HOST[:PORT]")]
     advertise: Option<String>,
-    /// Unix socket for mounts of the same user on this host: faster, and trusted with sources of
-    /// the host itself
+    /// Unix socket for this user's mounts on this host; it is faster than TCP and allows local
+    /// sources
     #[arg(long, value_name = "PATH")]
     unix: Option<PathBuf>,
     /// Address of /metrics (Prometheus), /healthz and /stats (JSON)
     #[arg(long, value_name = "HOST:PORT")]
     http: Option<String>,
-    /// Memory tier: its size, and a directory on tmpfs if it shall survive a restart of the worker;
-    /// 0 for none
+    /// Size of the memory tier (0 disables it); add a tmpfs directory to keep its data across
+    /// restarts
     #[arg(long, value_name = "SIZE[:DIR]", default_value = "1GiB")]
     memory: String,
-    /// Disk tier: a directory of its own and the bytes it may take; may be given several times
+    /// Dedicated directory and size limit of a disk tier; may be repeated
     #[arg(long, value_name = "PATH:SIZE")]
     disk: Vec<String>,
-    /// Encrypt what is cached on disks, with secrets that the masters keep
+    /// Encrypt the disk tiers with secrets stored by the masters
     #[arg(long, requires = "master")]
     encrypt: bool,
     /// Eviction policy: scan (resists scans), arc or lru
     #[arg(long, default_value = "scan")]
     policy: String,
-    /// Forget what was cached longer ago than this (for example 12h); 0 for never
+    /// Evict data this long after it was cached (for example 12h); 0 means never
     #[arg(long, default_value = "0")]
     ttl: String,
     /// Failure zone
     #[arg(long, default_value = "")]
     zone: String,
-    /// Range requests to origins at once
+    /// Maximum number of concurrent range requests to origins
     #[arg(long, default_value_t = 128)]
     fetch_concurrency: usize,
-    /// Memory for bytes on their way from origins and disks to clients
+    /// Memory for data in flight from origins and disks to clients
     #[arg(long, value_name = "SIZE", default_value = "256MiB")]
     inflight: String,
     /// Memory for directory listings
     #[arg(long, value_name = "SIZE", default_value = "128MiB")]
     listings: String,
-    /// Limit of the whole process, memory tier included: the other budgets are cut to fit
+    /// Memory limit of the whole process; the memory tier and other budgets shrink to fit
     #[arg(long, value_name = "SIZE")]
     memory_limit: Option<String>,
-    /// One request to an origin, its retries included, is given up after this
+    /// Timeout for one request to an origin, including its retries
     #[arg(long, default_value = "90s")]
-    fetch_deadline: String,
+    fetch_timeout: String,
     /// Let TCP clients attach sources that read this host's files (file://) or run its programs
     /// (secret process:)
     #[arg(long)]
     allow_local_sources: bool,
-    /// On SIGTERM: serve on for at most this long while clients go to other workers
+    /// How long to keep serving after SIGTERM while clients move to other workers
     #[arg(long, default_value = "30s")]
     drain_timeout: String,
     #[command(flatten)]
@@ -109,11 +111,11 @@ pub struct WorkerArgs {
     log: LogArgs,
 }
 
-/// Runs a worker until a signal, or the end of its parent, stops it.
+/// Runs a worker until it receives a stop signal or its parent process exits.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for arguments that do not fit together, else what keeps the worker from
-/// serving.
+/// Returns [`Kind::Invalid`] for invalid or conflicting arguments, or the error that prevented the
+/// worker from starting.
 pub fn run(args: WorkerArgs) -> Result<()> {
     efc_common::alloc::tune(Some(4 << 20), 16 << 20);
     set_process_name(c"efc-worker");
@@ -152,10 +154,10 @@ async fn serve(
         w = starting => w?,
         _ = term.recv() => return Ok(()),
         _ = int.recv() => return Ok(()),
-        () = parent.ended() => return Ok(()),
+        () = parent.exited() => return Ok(()),
     };
     tracing::info!(id, addr = worker.addr(), "serving");
-    ready.say(&serde_json::json!({
+    ready.send(&serde_json::json!({
         "data": worker.addr(),
         "unix": worker.unix().map(|p| p.display().to_string()).unwrap_or_default(),
         "http": worker.http().map(|a| a.to_string()).unwrap_or_default(),
@@ -164,24 +166,24 @@ async fn serve(
     let why = tokio::select! {
         _ = term.recv() => "SIGTERM",
         _ = int.recv() => "SIGINT",
-        () = parent.ended() => "the process that started it has ended",
+        () = parent.exited() => "the parent process exited",
         _ = usr2.recv() => {
-            tracing::info!("ending at once, to be replaced by another process of this name");
-            worker.make_way(WAY_PATIENCE).await;
+            tracing::info!("exiting immediately so that another process with this id can take over");
+            worker.stop_for_replacement(REPLACEMENT_TIMEOUT).await;
             return Ok(());
         }
     };
     tracing::info!(why, "stopping");
     tokio::select! {
         () = worker.stop(drain) => {}
-        // A second signal: now.
+        // A second signal skips the graceful shutdown.
         _ = term.recv() => {}
         _ = int.recv() => {}
     }
     Ok(())
 }
 
-/// An error about one argument, with what to write instead.
+/// Returns an error for an invalid argument. `text` should explain how to fix it.
 fn invalid(text: String) -> Error {
     Error::new(Kind::Invalid, text)
 }
@@ -193,7 +195,8 @@ fn config(args: &WorkerArgs) -> Result<WorkerConfig> {
     };
     let mut disks = Vec::new();
     for text in &args.disk {
-        let (path, size) = text.rsplit_once(':').ok_or_else(|| invalid(format!("--disk {text}: write PATH:SIZE")))?;
+        let (path, size) =
+            text.rsplit_once(':').ok_or_else(|| invalid(format!("--disk {text}: expected PATH:SIZE")))?;
         disks.push(DiskTier { path: path.into(), quota_bytes: parse_bytes(size).context("--disk")? });
     }
     let mut inflight = parse_bytes(&args.inflight).context("--inflight")?;
@@ -202,14 +205,14 @@ fn config(args: &WorkerArgs) -> Result<WorkerConfig> {
         let limit = parse_bytes(limit).context("--memory-limit")?;
         let smallest = BASE_BYTES + (32 << 20);
         if limit < smallest {
-            return Err(invalid(format!("--memory-limit is too small; give it at least {}", show_bytes(smallest))));
+            return Err(invalid(format!("--memory-limit is too small; set it to at least {}", show_bytes(smallest))));
         }
-        let room = limit - BASE_BYTES;
-        inflight = inflight.min(room / 8);
-        listings = listings.min(room / 8);
-        let rest = room - inflight - listings;
+        let available = limit - BASE_BYTES;
+        inflight = inflight.min(available / 8);
+        listings = listings.min(available / 8);
+        let rest = available - inflight - listings;
         if memory.0 == 0 && disks.is_empty() {
-            return Err(invalid("no tier; give --memory or --disk".into()));
+            return Err(invalid("no tier is configured; set --memory or --disk".into()));
         }
         memory.0 = memory.0.min(rest);
     }
@@ -225,20 +228,20 @@ fn config(args: &WorkerArgs) -> Result<WorkerConfig> {
     let store = StoreConfig { memory, disks, policy, encrypt, ttl: (!ttl.is_zero()).then_some(ttl) };
     let id = args.id.clone().unwrap_or_else(host_name);
     if id.is_empty() {
-        return Err(invalid("the host has no name; give --id".into()));
+        return Err(invalid("the host has no name; set --id".into()));
     }
     let mut c = WorkerConfig::new(id, store);
     c.masters = args.master.iter().filter(|m| !m.is_empty()).cloned().collect();
     c.listen.clone_from(&args.listen);
     c.advertise.clone_from(&args.advertise);
-    // Clients open it by this name, wherever they run.
+    // Clients have their own working directories, so the path must be absolute.
     c.unix = args.unix.as_ref().map(std::path::absolute).transpose().context("--unix")?;
     c.http.clone_from(&args.http);
     c.zone.clone_from(&args.zone);
     c.fetch_concurrency = args.fetch_concurrency;
     c.inflight_bytes = inflight;
     c.listing_bytes = listings;
-    c.fetch_deadline = parse_duration(&args.fetch_deadline).context("--fetch-deadline")?;
+    c.fetch_timeout = parse_duration(&args.fetch_timeout).context("--fetch-timeout")?;
     c.allow_local_sources = args.allow_local_sources;
     c.trust = args.trust.load()?;
     Ok(c)

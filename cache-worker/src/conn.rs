@@ -1,20 +1,25 @@
-//! One data-plane connection: handshake, the reader that takes requests as far as there is room for them, and the writer that
-//! sends answers in the order they come.
+//! Serves one data-plane connection, over which a client reads file data and listings.
 //!
-//! What must stay true:
-//! - Back-pressure instead of growth: a connection has [`REQUESTS_MAX`] requests at most, then its socket is not read; its answers
-//!   wait in a queue of [`ANSWERS_MAX`] frames, and those made of our memory hold it from the connection's window.
-//! - Whoever sends what is not a frame, or a frame that is not a request, is cut off and counted. Nothing is allocated on its word.
-//! - The end of a connection ends its requests, never the fetches they began.
+//! After the handshake, a read loop dispatches requests and a write loop sends replies as they
+//! become ready. The client first attaches each source under a number, called a slot, and uses that
+//! number in later requests.
+//!
+//! Invariants:
+//! - Memory use is bounded by backpressure. The socket is not read while [`REQUESTS_MAX`] requests
+//!   are in flight, and at most [`REPLIES_MAX`] frames wait to be sent. Buffered reply data is
+//!   reserved from a per-connection budget, the window.
+//! - A peer that sends anything but a valid request is disconnected and counted in the metrics.
+//!   Lengths from the peer are checked before anything is allocated.
+//! - Closing a connection cancels its requests, but not the origin fetches that they started.
 
 use crate::flight::FileVersion;
 use crate::server::Server;
-use crate::service::{Wanted, file_version};
-use crate::socket::{Outgoing, Part, WriteHalf};
-use crate::source::{Source, checked_spec};
+use crate::service::{ReadPlan, file_version};
+use crate::socket::{Outgoing, PayloadPart, WriteHalf};
+use crate::source::{AttachedSource, checked_spec};
 use crate::store::InsertOptions;
 use bytes::Bytes;
-use efc_common::limit::{ByteBudget, Hold};
+use efc_common::limit::{ByteBudget, Reservation};
 use efc_common::metrics::counter;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
@@ -31,24 +36,24 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Requests of one connection at once.
+/// The maximum number of concurrent requests per connection.
 pub(crate) const REQUESTS_MAX: usize = 64;
-/// Frames that wait for the socket.
-const ANSWERS_MAX: usize = 16;
-/// Our memory in answers of one connection, bytes.
+/// The maximum number of reply frames queued for the socket.
+const REPLIES_MAX: usize = 16;
+/// The maximum amount of buffered reply data per connection.
 const WINDOW_BYTES: u64 = 8 << 20;
-/// Sources one connection may name.
+/// The maximum number of sources attached per connection.
 const SLOTS_MAX: usize = 64;
-/// A frame that has begun arrives within this.
-const FRAME_DEADLINE: Duration = Duration::from_secs(30);
-/// Items of one batch that are answered at once.
-const ITEMS_AT_ONCE: usize = 16;
-pub(crate) const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
-/// Deadline of a request that names none, and the longest one.
-const DEADLINE_DEFAULT: Duration = Duration::from_secs(60);
-const DEADLINE_MAX: Duration = Duration::from_secs(600);
+/// How long a frame may take to arrive after its first byte.
+const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of reads in a batch that are served concurrently.
+const BATCH_CONCURRENCY: usize = 16;
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for requests that do not specify one.
+const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
-/// Where the answers of one request go.
+/// Sends the replies to one request.
 #[derive(Clone)]
 pub(crate) struct Replier {
     out: mpsc::Sender<Outgoing>,
@@ -57,16 +62,17 @@ pub(crate) struct Replier {
 }
 
 impl Replier {
-    /// Queues an answer; waits while the queue is full.
+    /// Queues a reply frame, waiting while the queue is full. `bulk` is the total length of
+    /// `parts`.
     pub(crate) async fn send(
         &self,
         message: &Message,
-        parts: Vec<Part>,
+        parts: Vec<PayloadPart>,
         bulk: usize,
-        holds: Vec<Arc<Hold>>,
+        holds: Vec<Arc<Reservation>>,
     ) -> Result<()> {
         let head = frame::encode_head(self.request, 0, message, bulk)?;
-        let gone = |_| Error::new(Kind::Cancelled, "the asker has gone");
+        let gone = |_| Error::new(Kind::Cancelled, "the client has disconnected");
         self.out.send(Outgoing { head, parts, _holds: holds }).await.map_err(gone)
     }
 
@@ -76,15 +82,15 @@ impl Replier {
 
     pub(crate) async fn bulk(&self, message: impl Into<Message>, bulk: Bytes) -> Result<()> {
         let len = bulk.len();
-        self.send(&message.into(), vec![Part::Bytes(bulk)], len, Vec::new()).await
+        self.send(&message.into(), vec![PayloadPart::Bytes(bulk)], len, Vec::new()).await
     }
 
-    /// Tells the asker of a failure; an asker that has gone does not mind.
+    /// Sends an error reply. Does nothing if the client has disconnected.
     pub(crate) async fn fail(&self, e: &Error, item: u32) {
         let _ = self.message(to_fail(e, item)).await;
     }
 
-    /// What answers made of our memory hold while they wait for the socket.
+    /// Returns the connection's budget for reply data that is buffered until it can be sent.
     pub(crate) fn window(&self) -> &ByteBudget {
         &self.window
     }
@@ -94,52 +100,52 @@ impl Replier {
 pub(crate) struct Conn {
     server: Arc<Server>,
     peer: Peer,
-    /// It was given our memory tier to read by itself.
-    shares: bool,
-    /// Sources, and how what is read of them is kept.
-    slots: Mutex<HashMap<u32, (Arc<Source>, InsertOptions)>>,
-    room: Arc<Semaphore>,
+    /// Whether the peer received the memory tier's descriptors and can read the tier directly.
+    shares_memory: bool,
+    /// The attached sources by slot, each with the options for caching its data.
+    slots: Mutex<HashMap<u32, (Arc<AttachedSource>, InsertOptions)>>,
+    request_permits: Arc<Semaphore>,
     out: mpsc::Sender<Outgoing>,
     window: ByteBudget,
     tasks: TaskGroup,
 }
 
-/// Serves a connection to its end.
+/// Serves a connection until it closes.
 pub(crate) async fn serve<R>(server: Arc<Server>, reader: R, mut writer: WriteHalf, peer: Peer)
 where
     R: AsyncRead + Unpin + Send + 'static,
 {
     let mut reader = BufReader::with_capacity(4096, reader);
-    let greeting = timeout(HANDSHAKE_DEADLINE, greet(&server, &mut reader, &mut writer, is_own_user(&peer))).await;
+    let greeting = timeout(HANDSHAKE_TIMEOUT, handshake(&server, &mut reader, &mut writer, is_own_user(&peer))).await;
     let shares = match greeting {
         Ok(Ok(Some(shares))) => shares,
         Ok(Ok(None)) => return,
-        Ok(Err(e)) => return refused("handshake", &e),
-        Err(_) => return refused("handshake", &Error::new(Kind::Timeout, "no greeting came")),
+        Ok(Err(e)) => return record_refusal("handshake", &e),
+        Err(_) => return record_refusal("handshake", &Error::new(Kind::Timeout, "the handshake timed out")),
     };
-    let (out, answers) = mpsc::channel(ANSWERS_MAX);
+    let (out, replies) = mpsc::channel(REPLIES_MAX);
     let tasks = TaskGroup::new();
     let stop = tasks.token().drop_guard();
     let conn = Arc::new(Conn {
         server,
         peer,
-        shares,
+        shares_memory: shares,
         slots: Mutex::default(),
-        room: Arc::new(Semaphore::new(REQUESTS_MAX)),
+        request_permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
         out,
         window: ByteBudget::new(WINDOW_BYTES),
         tasks: tasks.clone(),
     });
     let stall = conn.server.limits().stall;
-    let writing = write_answers(writer, answers, stall);
+    let writing = write_replies(writer, replies, stall);
     let reading = conn.read_requests(&mut reader);
     tokio::select! {
         end = reading => if let Err(e) = end {
-            refused(reason(&e), &e);
+            record_refusal(reason(&e), &e);
         },
         end = writing => if let Err(e) = end {
             counter!("efc_data_refused_total", "reason" => "stalled").increment(1);
-            tracing::debug!(error = %e, "data-plane connection ended while answering");
+            tracing::debug!(error = %e, "data-plane connection failed while sending a reply");
         },
     }
     drop(stop);
@@ -154,26 +160,29 @@ fn reason(e: &Error) -> &'static str {
     }
 }
 
-/// Tells somebody who may do nothing here why not.
-pub(crate) async fn turn_away(mut writer: WriteHalf, e: &Error) {
+/// Sends an unauthorized peer the reason why its connection is rejected.
+pub(crate) async fn reject(mut writer: WriteHalf, e: &Error) {
     if let Ok(head) = frame::encode_head(0, 0, &to_fail(e, 0).into(), 0) {
-        // He may have gone.
-        let _ = writer.send(&[Outgoing { head, parts: Vec::new(), _holds: Vec::new() }], HANDSHAKE_DEADLINE).await;
+        // The peer may have disconnected already.
+        let _ = writer.send(&[Outgoing { head, parts: Vec::new(), _holds: Vec::new() }], HANDSHAKE_TIMEOUT).await;
     }
 }
 
-/// Is it of our own user? Then it came through the unix socket.
+/// Returns whether the peer connected through the Unix socket, which only the worker's own user can
+/// open.
 fn is_own_user(peer: &Peer) -> bool {
     peer.ip.is_none()
 }
 
-pub(crate) fn refused(why: &'static str, e: &Error) {
+/// Counts and logs a connection that was closed because of an error.
+pub(crate) fn record_refusal(why: &'static str, e: &Error) {
     counter!("efc_data_refused_total", "reason" => why).increment(1);
     tracing::debug!(reason = why, error = %e, "data-plane connection refused");
 }
 
-/// The handshake: was our memory shared? `None` if the peer closed the connection before it said anything.
-async fn greet<R: AsyncRead + Unpin>(
+/// Performs the handshake and returns whether the memory tier was shared with the peer. Returns
+/// `None` if the peer disconnected without sending anything.
+async fn handshake<R: AsyncRead + Unpin>(
     server: &Server,
     reader: &mut R,
     writer: &mut WriteHalf,
@@ -182,12 +191,12 @@ async fn greet<R: AsyncRead + Unpin>(
     let Some(head) = frame::read_head(reader, 0).await? else { return Ok(None) };
     let theirs = match head.message {
         Message::Hello(h) => h,
-        m => return Err(Error::new(Kind::Corrupt, "peer did not greet").with("message", m.name())),
+        m => return Err(Error::new(Kind::Corrupt, "peer did not start with a Hello message").with("message", m.name())),
     };
     let ours = server.cluster();
     let error = if theirs.protocol != PROTOCOL_VERSION {
         Some(
-            Error::new(Kind::Unsupported, "worker speaks another protocol version; upgrade the older side")
+            Error::new(Kind::Unsupported, "worker uses a different protocol version; upgrade the older side")
                 .with("ours", PROTOCOL_VERSION)
                 .with("theirs", theirs.protocol),
         )
@@ -200,30 +209,30 @@ async fn greet<R: AsyncRead + Unpin>(
     } else {
         None
     };
-    // What our own user may read here it could ask us for.
+    // Sharing exposes nothing new, because the worker's own user could request the same data.
     let files = server.service().store.shared_files().filter(|_| theirs.share && own_user && error.is_none());
-    let answer: Message = match &error {
+    let reply: Message = match &error {
         Some(e) => to_fail(e, 0).into(),
         None => data::Hello { share: files.is_some(), ..server.hello() }.into(),
     };
-    let head = frame::encode_head(head.request, 0, &answer, 0)?;
+    let head = frame::encode_head(head.request, 0, &reply, 0)?;
     match &files {
-        Some(files) => writer.send_files(&head, files, HANDSHAKE_DEADLINE).await?,
+        Some(files) => writer.send_files(&head, files, HANDSHAKE_TIMEOUT).await?,
         None => {
             let frames = [Outgoing { head, parts: Vec::new(), _holds: Vec::new() }];
-            writer.send(&frames, HANDSHAKE_DEADLINE).await?;
+            writer.send(&frames, HANDSHAKE_TIMEOUT).await?;
         }
     }
     error.map_or(Ok(Some(files.is_some())), Err)
 }
 
-/// Sends answers until all askers are gone.
-async fn write_answers(mut writer: WriteHalf, mut answers: mpsc::Receiver<Outgoing>, stall: Duration) -> Result<()> {
-    let mut batch = Vec::with_capacity(ANSWERS_MAX);
+/// Writes queued replies until all senders are dropped.
+async fn write_replies(mut writer: WriteHalf, mut replies: mpsc::Receiver<Outgoing>, stall: Duration) -> Result<()> {
+    let mut batch = Vec::with_capacity(REPLIES_MAX);
     loop {
         tokio::select! {
             biased;
-            count = answers.recv_many(&mut batch, ANSWERS_MAX) => {
+            count = replies.recv_many(&mut batch, REPLIES_MAX) => {
                 if count == 0 {
                     return Ok(());
                 }
@@ -242,27 +251,28 @@ impl Conn {
             match timeout(idle, reader.fill_buf()).await {
                 Ok(Ok([])) => return Ok(()),
                 Ok(Ok(_)) => {}
-                // A peer that vanishes is no news.
+                // Peers often disconnect abruptly, so this is not worth reporting.
                 Ok(Err(_)) => return Ok(()),
-                Err(_) if self.room.available_permits() < REQUESTS_MAX => continue,
+                Err(_) if self.request_permits.available_permits() < REQUESTS_MAX => continue,
                 Err(_) => return Ok(()),
             }
-            let head = match timeout(FRAME_DEADLINE, frame::read_head(reader, 0)).await {
+            let head = match timeout(FRAME_TIMEOUT, frame::read_head(reader, 0)).await {
                 Ok(Ok(Some(head))) => head,
                 Ok(Ok(None)) => return Ok(()),
                 Ok(Err(e)) => return Err(e),
-                Err(_) => return Err(Error::new(Kind::Timeout, "a frame did not arrive whole")),
+                Err(_) => return Err(Error::new(Kind::Timeout, "timed out in the middle of a frame")),
             };
-            self.take(head).await?;
+            self.dispatch(head).await?;
         }
     }
 
-    /// Answers a request, or starts a task that does. An error cuts the connection off.
-    async fn take(self: &Arc<Self>, head: Head) -> Result<()> {
+    /// Handles a request inline or spawns a task for it. An error closes the connection.
+    async fn dispatch(self: &Arc<Self>, head: Head) -> Result<()> {
         let to = Replier { out: self.out.clone(), request: head.request, window: self.window.clone() };
-        let asked = Duration::from_millis(head.deadline_ms as u64);
-        let patience = if asked.is_zero() { DEADLINE_DEFAULT } else { asked.min(DEADLINE_MAX) };
-        let deadline = Instant::now() + patience;
+        let requested = Duration::from_millis(head.deadline_ms as u64);
+        let request_timeout =
+            if requested.is_zero() { REQUEST_TIMEOUT_DEFAULT } else { requested.min(REQUEST_TIMEOUT_MAX) };
+        let deadline = Instant::now() + request_timeout;
         let mut looked_up = None;
         let allowed = roles(&head.message);
         if !self.peer.is_one_of(allowed) {
@@ -270,12 +280,12 @@ impl Conn {
             return Ok(());
         }
         match &head.message {
-            // Answered even when there is no room: this is how the peer knows that we live.
+            // The peer uses this as a liveness probe, so it does not need a request permit.
             Message::Hello(_) => return to.message(self.server.hello()).await,
-            Message::Read(read) if !read.fill_only => match self.wanted(read, 0) {
-                // All in memory: no task, no waiting but for the socket.
-                Ok(w) if w.at_hand() => {
-                    if let Err(e) = self.server.service().answer(&to, w).await {
+            Message::Read(read) if !read.fill_only => match self.plan_read(read, 0) {
+                // All data is in memory and only the socket can block, so no task is needed.
+                Ok(w) if w.is_sendable() => {
+                    if let Err(e) = self.server.service().serve_read(&to, w).await {
                         to.fail(&e, 0).await;
                     }
                     return Ok(());
@@ -288,43 +298,47 @@ impl Conn {
                 self.server.service().touched(&t.touches);
                 return Ok(());
             }
-            m => return Err(Error::new(Kind::Invalid, "peer sent an answer as a request").with("message", m.name())),
+            m => {
+                return Err(
+                    Error::new(Kind::Invalid, "peer sent a reply instead of a request").with("message", m.name())
+                );
+            }
         }
-        let Ok(turn) = self.room.clone().acquire_owned().await else { return Ok(()) };
-        let busy = self.server.busy();
+        let Ok(turn) = self.request_permits.clone().acquire_owned().await else { return Ok(()) };
+        let busy = self.server.begin_request();
         let me = self.clone();
         self.tasks.spawn(async move {
             let _held = (turn, busy);
             let request = async {
                 match (looked_up, head.message) {
-                    (Some(w), _) => me.server.service().answer(&to, w?).await,
-                    (None, message) => me.answer(&to, message, deadline).await,
+                    (Some(w), _) => me.server.service().serve_read(&to, w?).await,
+                    (None, message) => me.handle(&to, message, deadline).await,
                 }
             };
             let outcome = timeout_at(deadline, request).await;
-            if let Err(e) = outcome.unwrap_or_else(|_| Err(too_late())) {
+            if let Err(e) = outcome.unwrap_or_else(|_| Err(timeout_error())) {
                 to.fail(&e, 0).await;
             }
         });
         Ok(())
     }
 
-    async fn answer(self: &Arc<Self>, to: &Replier, message: Message, deadline: Instant) -> Result<()> {
+    async fn handle(self: &Arc<Self>, to: &Replier, message: Message, deadline: Instant) -> Result<()> {
         let service = self.server.service();
         match message {
             Message::Attach(a) => {
-                let asked = checked_spec(&a.spec_json)?;
-                let (spec, dataset) = self.server.datasets().source_for(&self.peer, asked, a.dataset).await?;
+                let requested = checked_spec(&a.spec_json)?;
+                let (spec, dataset) = self.server.datasets().source_for(&self.peer, requested, a.dataset).await?;
                 let source = service.sources.attach(spec, &a.keys_json, is_own_user(&self.peer)).await?;
                 let source_id = Bytes::copy_from_slice(&source.id.0);
                 let ttl = (a.ttl_ms > 0).then(|| Duration::from_millis(a.ttl_ms));
-                self.server.datasets().learn_secret(dataset, &service.store).await;
-                self.name(a.slot, source, InsertOptions { ttl, pinned: a.pin, dataset })?;
+                self.server.datasets().ensure_secret(dataset, &service.store).await;
+                self.assign_slot(a.slot, source, InsertOptions { ttl, pinned: a.pin, dataset })?;
                 to.message(data::Attached { source_id }).await
             }
-            Message::Read(read) => service.fill(to, self.wanted(&read, 0)?).await,
+            Message::Read(read) => service.fill(to, self.plan_read(&read, 0)?).await,
             Message::ReadMany(m) if !m.prefetch.is_empty() => self.prefetch(to, m.prefetch).await,
-            Message::ReadMany(m) => self.answer_many(to, m.items, deadline).await,
+            Message::ReadMany(m) => self.serve_batch(to, m.items, deadline).await,
             Message::List(l) => service.list(to, self.slot(l.slot, &l.dir)?.0, l).await,
             Message::Manage(m) => {
                 let (source, _) = self.slot(m.slot, &m.locator)?;
@@ -337,7 +351,7 @@ impl Conn {
             }
             Message::Resize(r) => {
                 if !is_own_user(&self.peer) {
-                    let text = "the sizes of a worker's tiers are changed through its unix socket only";
+                    let text = "a worker's tiers can only be resized through its unix socket";
                     return Err(Error::new(Kind::PermissionDenied, text));
                 }
                 service.resize(r).await?;
@@ -347,28 +361,29 @@ impl Conn {
         }
     }
 
-    /// Many small reads: all are looked up first, so that their fetches run at once, then answered as they get ready.
-    async fn answer_many(self: &Arc<Self>, to: &Replier, items: Vec<data::Read>, deadline: Instant) -> Result<()> {
+    /// Serves a batch of small reads. All fetches start first, so that they run concurrently. Each
+    /// reply is sent as soon as it is ready.
+    async fn serve_batch(self: &Arc<Self>, to: &Replier, items: Vec<data::Read>, deadline: Instant) -> Result<()> {
         if items.len() > ITEMS_MAX || items.is_empty() {
-            return Err(Error::new(Kind::Invalid, "a batch has 1 to 128 reads").with("items", items.len()));
+            return Err(Error::new(Kind::Invalid, "a batch must contain 1 to 128 reads").with("items", items.len()));
         }
         let service = self.server.service();
-        let mut all: Vec<(u32, Result<Wanted>)> = Vec::with_capacity(items.len());
+        let mut all: Vec<(u32, Result<ReadPlan>)> = Vec::with_capacity(items.len());
         for (item, read) in (0u32..).zip(&items) {
-            all.push((item, self.wanted(read, item)));
+            all.push((item, self.plan_read(read, item)));
         }
         for (_, wanted) in &mut all {
             if let Ok(w) = wanted {
                 service.start(w);
             }
         }
-        // What is at hand goes first, in one pass and without a task per item.
-        all.sort_by_key(|(_, w)| !w.as_ref().is_ok_and(Wanted::at_hand));
+        // Serve memory hits first, in one pass and without a task per item.
+        all.sort_by_key(|(_, w)| !w.as_ref().is_ok_and(ReadPlan::is_sendable));
         futures::stream::iter(all)
-            .for_each_concurrent(ITEMS_AT_ONCE, |(item, wanted)| async move {
-                let answered = async { service.answer(to, wanted?).await };
+            .for_each_concurrent(BATCH_CONCURRENCY, |(item, wanted)| async move {
+                let answered = async { service.serve_read(to, wanted?).await };
                 let outcome = timeout_at(deadline, answered).await;
-                if let Err(e) = outcome.unwrap_or_else(|_| Err(too_late())) {
+                if let Err(e) = outcome.unwrap_or_else(|_| Err(timeout_error())) {
                     to.fail(&e, item).await;
                 }
             })
@@ -378,7 +393,7 @@ impl Conn {
 
     async fn prefetch(&self, to: &Replier, files: Vec<data::Read>) -> Result<()> {
         if files.len() > ITEMS_MAX {
-            return Err(Error::new(Kind::Invalid, "a batch has 1 to 128 files").with("files", files.len()));
+            return Err(Error::new(Kind::Invalid, "a batch must contain 1 to 128 files").with("files", files.len()));
         }
         let fetches = files.into_iter().map(|read| async move {
             let (source, keep) = self.slot(read.slot, &read.locator)?;
@@ -389,19 +404,19 @@ impl Conn {
         to.message(data::Data { last: true, ..Default::default() }).await
     }
 
-    fn wanted(&self, read: &data::Read, item: u32) -> Result<Wanted> {
+    fn plan_read(&self, read: &data::Read, item: u32) -> Result<ReadPlan> {
         let (source, keep) = self.slot(read.slot, &read.locator)?;
-        let wanted = self.server.service().wanted(source, keep, read, item)?;
-        Ok(wanted.by_place(read.by_place && self.shares))
+        let wanted = self.server.service().plan_read(source, keep, read, item)?;
+        Ok(wanted.with_locations(read.by_location && self.shares_memory))
     }
 
-    /// The source attached under `slot`, for somebody who asks for what `locator` finds there.
-    fn slot(&self, slot: u32, locator: &[u8]) -> Result<(Arc<Source>, InsertOptions)> {
+    /// Returns the source attached under `slot`, after checking that the peer may access `locator`.
+    fn slot(&self, slot: u32, locator: &[u8]) -> Result<(Arc<AttachedSource>, InsertOptions)> {
         let slots = self.slots.lock();
         let Some((source, keep)) = slots.get(&slot) else {
             return Err(Error::new(Kind::Invalid, "no source is attached under this slot").with("slot", slot));
         };
-        // The whole store has one cache, and only a part of it is open to a tenant.
+        // The cache is shared by the whole origin, but a tenant may only read its own subtree.
         if self.peer.is_tenant() && !source.spec.has_locator(locator) {
             let text = format!("`{}` is not below {}", locator.escape_ascii(), source.spec.url());
             return Err(Error::new(Kind::PermissionDenied, text));
@@ -409,18 +424,20 @@ impl Conn {
         Ok((source.clone(), *keep))
     }
 
-    fn name(&self, slot: u32, source: Arc<Source>, keep: InsertOptions) -> Result<()> {
+    fn assign_slot(&self, slot: u32, source: Arc<AttachedSource>, keep: InsertOptions) -> Result<()> {
         let mut slots = self.slots.lock();
         if slots.len() >= SLOTS_MAX && !slots.contains_key(&slot) {
-            return Err(Error::new(Kind::Exhausted, "one connection names too many sources").with("most", SLOTS_MAX));
+            return Err(
+                Error::new(Kind::Exhausted, "too many sources are attached to this connection").with("most", SLOTS_MAX)
+            );
         }
         slots.insert(slot, (source, keep));
         Ok(())
     }
 }
 
-/// Which roles may send a request. Mounts and the commands of administrators read through workers,
-/// and a worker will ask another one for what it lacks.
+/// Returns the roles that may send `request`. Mounts and admin commands read through workers, and
+/// workers may also send requests to each other.
 fn roles(request: &Message) -> &'static [Role] {
     match request {
         Message::Hello(_) | Message::CacheStat(_) => {
@@ -431,6 +448,6 @@ fn roles(request: &Message) -> &'static [Role] {
     }
 }
 
-fn too_late() -> Error {
-    Error::new(Kind::Timeout, "the worker could not answer in time")
+fn timeout_error() -> Error {
+    Error::new(Kind::Timeout, "the request timed out on the worker")
 }

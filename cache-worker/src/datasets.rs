@@ -1,5 +1,8 @@
-//! What a worker learns of datasets from the masters: the sources that tenants may read, and the
-//! secrets that encrypt cached data on disks.
+//! Fetches dataset information from the masters.
+//!
+//! A worker needs each dataset's sources to authorize tenants, which are clients whose certificate
+//! only gives access to named datasets. It needs each dataset's secret to encrypt cached data on
+//! disk.
 
 use crate::store::Store;
 use efc_client::master::MasterClient;
@@ -15,27 +18,28 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// The masters are asked again after this.
+/// How long a dataset is cached before it is fetched again.
 const AGE_MAX: Duration = Duration::from_secs(10);
-/// A client waits for a second until its source is attached.
-const DEADLINE: Duration = Duration::from_millis(700);
-/// Datasets that are remembered.
+/// The timeout for requests to the masters. It must be shorter than the one second that a client
+/// waits for an attach.
+const MASTER_TIMEOUT: Duration = Duration::from_millis(700);
+/// The maximum number of cached datasets.
 const DATASETS_MAX: usize = 10_000;
 
 /// The id and the sources of one dataset.
 #[derive(Default)]
-struct Content {
+struct DatasetSources {
     id: u64,
     sources: Access,
 }
 
-/// See the module.
+/// A worker's cache of dataset information.
 pub(crate) struct Datasets {
     master: Option<MasterClient>,
-    /// What each had last, and when that was.
-    known: Mutex<HashMap<String, (Instant, Arc<Content>)>>,
-    /// Masters count the datasets that are made and deleted. This was the count when the secrets
-    /// were learnt; `None`: they never were.
+    /// The last known sources of each dataset, and when they were fetched.
+    known: Mutex<HashMap<String, (Instant, Arc<DatasetSources>)>>,
+    /// The masters' count of dataset creations and deletions when the secrets were last fetched. It
+    /// is `None` before the first fetch.
     seen: tokio::sync::Mutex<Option<u64>>,
 }
 
@@ -44,13 +48,15 @@ impl Datasets {
         Datasets { master, known: Mutex::default(), seen: tokio::sync::Mutex::default() }
     }
 
-    /// The source and the dataset id to attach for a peer that asks for these. A tenant chooses
-    /// neither options nor credentials, and only among the ids of its datasets with that source.
-    /// Otherwise it could cache data under a secret that outlives the dataset.
+    /// Returns the source and dataset id to attach when `peer` requests `source` and `dataset`.
+    ///
+    /// A tenant always gets the options and credentials registered with its dataset. It can only
+    /// choose among its own datasets that contain the source. Otherwise it could cache data under a
+    /// secret that outlives the dataset.
     ///
     /// # Errors
-    /// [`Kind::PermissionDenied`] if none of the tenant's datasets has the source, and the errors
-    /// of asking the masters.
+    /// Returns [`Kind::PermissionDenied`] if none of the tenant's datasets contains the source, or
+    /// the error of the request to the masters.
     pub(crate) async fn source_for(&self, peer: &Peer, source: SourceSpec, dataset: u64) -> Result<(SourceSpec, u64)> {
         if !peer.is_tenant() {
             return Ok((source, dataset));
@@ -58,23 +64,26 @@ impl Datasets {
         let owned = try_join_all(peer.datasets.iter().map(|p| self.content(&p.dataset))).await?;
         let matching = owned.iter().filter_map(|d| Some((d.sources.find(&source)?.clone(), d.id)));
         matching.max_by_key(|(_, id)| *id == dataset).ok_or_else(|| {
-            let text = format!("{} is in none of the datasets that this certificate opens", source.url());
+            let text = format!("{} is in none of the datasets that this certificate gives access to", source.url());
             Error::new(Kind::PermissionDenied, text).with("peer", peer)
         })
     }
 
-    /// Gives the store the secrets of all datasets. What was cached of deleted datasets is removed
-    /// later. `is_due` decides whether the masters have to be asked. It gets [`Datasets::seen`].
+    /// Fetches the secrets of all datasets and passes them to the store. Cached data of deleted
+    /// datasets is then removed in the background.
+    ///
+    /// `is_due` receives [`Datasets::seen`] and decides whether a fetch is needed.
     ///
     /// # Errors
-    /// Those of asking the masters. The store goes on with the secrets that it has.
-    pub(crate) async fn learn_secrets(
+    /// Fails if the request to the masters fails. The store then keeps its current secrets.
+    pub(crate) async fn refresh_secrets(
         &self,
         store: &Arc<Store>,
         is_due: impl FnOnce(Option<u64>) -> bool + Send,
     ) -> Result<()> {
         let Some(master) = self.master.as_ref().filter(|_| store.encrypts()) else { return Ok(()) };
-        // Only one asks at a time, so no older answer comes last. Whoever waited may find it done.
+        // Serialize refreshes, so that an old reply cannot overwrite a newer one. A caller that
+        // waited for the lock may find that the work is already done.
         let mut seen = self.seen.lock().await;
         if !is_due(*seen) {
             return Ok(());
@@ -83,27 +92,28 @@ impl Datasets {
         let secrets = reply.secrets.iter().map(|s| Ok((s.dataset, Secret::from_bytes(&s.secret)?)));
         if store.set_secrets(secrets.collect::<Result<Vec<_>>>()?) {
             let store = store.clone();
-            // Nothing of it is found any more, so nobody waits for this.
+            // Lookups already miss this data, so there is no need to wait for its removal.
             tokio::task::spawn_blocking(move || store.remove_deleted());
         }
         *seen = Some(reply.datasets);
         Ok(())
     }
 
-    /// Asks for the secret of a dataset that may have been made a moment ago. Without the secret,
-    /// what is read is cached in memory only.
-    pub(crate) async fn learn_secret(&self, dataset: u64, store: &Arc<Store>) {
+    /// Fetches the secret of `dataset` if the store lacks it, which happens for new datasets.
+    /// Without the secret, the dataset is only cached in memory.
+    pub(crate) async fn ensure_secret(&self, dataset: u64, store: &Arc<Store>) {
         if store.has_secret(dataset) {
             return;
         }
-        let learnt = timeout(DEADLINE, self.learn_secrets(store, |_| !store.has_secret(dataset))).await;
+        let learnt = timeout(MASTER_TIMEOUT, self.refresh_secrets(store, |_| !store.has_secret(dataset))).await;
         if !store.has_secret(dataset) {
-            tracing::warn!(dataset, ?learnt, "its secret is not known, so nothing of it is cached on disks");
+            tracing::warn!(dataset, ?learnt, "the dataset's secret is unknown, so its data is not cached on disk");
         }
     }
 
-    /// What is in a dataset. While the masters do not answer, what was in it last.
-    async fn content(&self, dataset: &str) -> Result<Arc<Content>> {
+    /// Returns a dataset's id and sources. Falls back to the last known value while the masters are
+    /// unreachable.
+    async fn content(&self, dataset: &str) -> Result<Arc<DatasetSources>> {
         let last = self.known.lock().get(dataset).cloned();
         if let Some((at, content)) = &last
             && at.elapsed() < AGE_MAX
@@ -111,15 +121,18 @@ impl Datasets {
             return Ok(content.clone());
         }
         let Some(master) = &self.master else {
-            return Err(Error::new(Kind::PermissionDenied, "this worker has no masters, which know the datasets"));
+            return Err(Error::new(
+                Kind::PermissionDenied,
+                "this worker has no masters, so it cannot look up datasets",
+            ));
         };
-        let content = match master.with_deadline(DEADLINE).get_dataset(dataset).await {
+        let content = match master.with_deadline(MASTER_TIMEOUT).get_dataset(dataset).await {
             Ok(dataset) => {
                 let mut sources = Access::default();
                 dataset.mounts.iter().try_for_each(|m| sources.add(&m.source_json, false))?;
-                Arc::new(Content { id: dataset.id, sources })
+                Arc::new(DatasetSources { id: dataset.id, sources })
             }
-            // It opens nothing.
+            // A dataset that does not exist gives access to nothing.
             Err(e) if e.is(Kind::NotFound) => Arc::default(),
             Err(e) => return last.map(|(_, content)| content).ok_or(e),
         };

@@ -1,15 +1,19 @@
-//! From the origin into segments: one range request per flight, cut, summed and stored as it streams.
+//! Fetches missing segments from the origin.
 //!
-//! The bytes are kept as the backend's own buffers: waiters are served from them, the store gathers them with one vectored write,
-//! and no copy is made in between. A fetch holds its bytes from the process's budget before it asks the origin, so memory is bounded
-//! however many clients miss at once.
+//! Each [`Flight`] is one range request that all readers of its segments share. The response is
+//! split into segments, checksummed and stored as it streams in.
+//!
+//! The data stays in the backend's buffers. Waiting readers are served from them and the store
+//! writes them with one vectored write, so there is no intermediate copy. A fetch reserves its size
+//! from the process's memory budget before it starts, which bounds memory use regardless of the
+//! number of concurrent misses.
 
-use crate::flight::{FileVersion, Filled, Flight, Flights, Landing, Piece};
+use crate::flight::{FetchedSegment, FileVersion, Flight, FlightGuard, Flights, SegmentSource};
 use crate::store::{Inserted, Store};
 use bytes::Bytes;
 use efc_common::block::segment_len;
-use efc_common::checksum::Summer;
-use efc_common::limit::{ByteBudget, Hold};
+use efc_common::checksum::GranuleHasher;
+use efc_common::limit::{ByteBudget, Reservation};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use futures::StreamExt;
@@ -20,34 +24,37 @@ use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
-/// Segments of one fetch that are being stored while the next ones stream in.
+/// The maximum number of pending disk writes per fetch.
 const INSERTS_MAX: usize = 4;
-/// Segments being written to disk by fetches, because memory did not take them.
+/// The maximum number of concurrent disk writes, across all fetches, for segments that the memory
+/// tier did not accept.
 const DISK_WRITES_MAX: usize = 16;
-/// A fetch waits so long for its turn at the disks. Then they hang: its segment is not cached, and nobody waits again until a write to
-/// them has ended.
-const DISK_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a fetch waits for a disk write permit. After that, the disks are considered hung and
+/// the segment is not cached. Later fetches do not wait at all until a disk write completes.
+const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Fetches segments.
+/// Runs a worker's fetches within its concurrency and memory limits.
 pub(crate) struct Fetcher {
     flights: Arc<Flights>,
     store: Arc<Store>,
     budget: ByteBudget,
-    gate: Semaphore,
-    /// One write to memory at a time: the file system lets no second one in, and whoever waits here leaves its thread to others.
+    fetch_permits: Semaphore,
+    /// Serializes writes to the memory tier. The file system would serialize them anyway, but
+    /// waiting here does not block a thread.
     memory_write: Semaphore,
     disk_writes: Arc<Semaphore>,
     disks_hang: Arc<AtomicBool>,
     deadline: Duration,
     tasks: TaskGroup,
-    /// Range requests made.
+    /// The number of range requests sent.
     pub(crate) requests: AtomicU64,
-    /// Bytes received.
+    /// The number of bytes received from origins.
     pub(crate) bytes: AtomicU64,
 }
 
 impl Fetcher {
-    /// At most `concurrency` range requests at once; each ends within `deadline` of its start.
+    /// Creates a fetcher that runs up to `concurrency` range requests concurrently. Each request
+    /// times out after `deadline`.
     pub(crate) fn new(
         store: Arc<Store>,
         budget: ByteBudget,
@@ -59,7 +66,7 @@ impl Fetcher {
             flights: Arc::new(Flights::new(store.clone())),
             store,
             budget,
-            gate: Semaphore::new(concurrency.max(1)),
+            fetch_permits: Semaphore::new(concurrency.max(1)),
             memory_write: Semaphore::new(1),
             disk_writes: Arc::new(Semaphore::new(DISK_WRITES_MAX)),
             disks_hang: Arc::default(),
@@ -74,33 +81,39 @@ impl Fetcher {
         &self.flights
     }
 
-    /// Completes `pieces`, the segments of `file` from `first` on: each is then stored or flying.
-    pub(crate) fn complete(self: &Arc<Self>, file: &Arc<FileVersion>, first: u32, pieces: &mut [Option<Piece>]) {
-        for (flight, landing) in self.flights.join(file, first, pieces) {
+    /// Fills every `None` in `pieces` with a stored segment or a flight, starting new flights as
+    /// needed. `pieces` covers consecutive segments of `file`, starting at index `first`.
+    pub(crate) fn fetch_missing(
+        self: &Arc<Self>,
+        file: &Arc<FileVersion>,
+        first: u32,
+        pieces: &mut [Option<SegmentSource>],
+    ) {
+        for (flight, guard) in self.flights.join(file, first, pieces) {
             let me = self.clone();
-            self.tasks.spawn(async move { me.run(flight, landing).await });
+            self.tasks.spawn(async move { me.run(flight, guard).await });
         }
     }
 
-    async fn run(&self, flight: Arc<Flight>, landing: Landing) {
+    async fn run(&self, flight: Arc<Flight>, guard: FlightGuard) {
         let range = flight.range();
-        let Ok(_turn) = self.gate.acquire().await else { return };
-        let hold = Arc::new(self.budget.hold(range.end - range.start).await);
+        let Ok(_turn) = self.fetch_permits.acquire().await else { return };
+        let hold = Arc::new(self.budget.reserve(range.end - range.start).await);
         let outcome = match timeout(self.deadline, self.stream(&flight, hold)).await {
             Ok(r) => r,
-            Err(_) => Err(Error::new(Kind::Timeout, "the origin did not deliver in time")),
+            Err(_) => Err(Error::new(Kind::Timeout, "the read from the origin timed out")),
         };
         if let Err(e) = &outcome {
             tracing::debug!(error = %e, source = %flight.file.source.id, "fetch failed");
         }
-        landing.end(outcome.err());
+        guard.end(outcome.err());
     }
 
-    async fn stream(&self, flight: &Arc<Flight>, hold: Arc<Hold>) -> Result<()> {
+    async fn stream(&self, flight: &Arc<Flight>, hold: Arc<Reservation>) -> Result<()> {
         let file = &flight.file;
         self.requests.fetch_add(1, Relaxed);
         let mut bytes = file.source.backend.read(&file.locator, &file.version, flight.range()).await?;
-        let mut cutter = Cutter::default();
+        let mut cutter = SegmentSplitter::default();
         let mut index = flight.segments.start;
         let mut inserts = JoinSet::new();
         while let Some(piece) = bytes.next().await {
@@ -108,7 +121,7 @@ impl Fetcher {
             self.bytes.fetch_add(piece.len() as u64, Relaxed);
             while !piece.is_empty() {
                 if index == flight.segments.end {
-                    return Err(Error::new(Kind::Io, "the origin sent more than it was asked for"));
+                    return Err(Error::new(Kind::Io, "the origin sent more data than requested"));
                 }
                 let Some((pieces, sums)) = cutter.take(&mut piece, segment_len(file.size, index) as usize) else {
                     break;
@@ -119,13 +132,14 @@ impl Fetcher {
                     self.store.insert_memory(key, &pieces, &sums, file.keep)
                 };
                 match inserted {
-                    Some(Inserted::Stored(segment)) => flight.put(index, Filled::Stored(segment)),
-                    // Counted by the store; the waiters have the bytes.
+                    Some(Inserted::Stored(segment)) => flight.put(index, FetchedSegment::Stored(segment)),
+                    // The store has counted the bypass. Serve the waiters from the buffers.
                     Some(Inserted::Bypassed(_)) => {
-                        flight.put(index, Filled::Fresh { pieces, sums, hold: hold.clone() })
+                        flight.put(index, FetchedSegment::Buffered { pieces, sums, hold: hold.clone() })
                     }
                     None => {
-                        let fresh = Filled::Fresh { pieces: pieces.clone(), sums: sums.clone(), hold: hold.clone() };
+                        let fresh =
+                            FetchedSegment::Buffered { pieces: pieces.clone(), sums: sums.clone(), hold: hold.clone() };
                         flight.put(index, fresh);
                         if inserts.len() >= INSERTS_MAX {
                             inserts.join_next().await;
@@ -138,12 +152,14 @@ impl Fetcher {
         }
         while inserts.join_next().await.is_some() {}
         if index < flight.segments.end {
-            return Err(Error::new(Kind::Unavailable, "the origin ended the file early").with("segment", index));
+            return Err(
+                Error::new(Kind::Unavailable, "the origin sent less data than requested").with("segment", index)
+            );
         }
         Ok(())
     }
 
-    /// Writes a segment to disk, once it is its turn.
+    /// Waits for a disk write permit and writes a segment to disk.
     fn insert_disk(
         &self,
         flight: Arc<Flight>,
@@ -153,18 +169,18 @@ impl Fetcher {
     ) -> impl Future<Output = ()> + Send + use<> {
         let (store, turns, hang) = (self.store.clone(), self.disk_writes.clone(), self.disks_hang.clone());
         async move {
-            let patience = if hang.load(Relaxed) { Duration::ZERO } else { DISK_PATIENCE };
-            let Ok(Ok(turn)) = timeout(patience, turns.acquire_owned()).await else {
+            let max_wait = if hang.load(Relaxed) { Duration::ZERO } else { DISK_TIMEOUT };
+            let Ok(Ok(turn)) = timeout(max_wait, turns.acquire_owned()).await else {
                 if !hang.swap(true, Relaxed) {
-                    tracing::warn!("cache disks hang; what is fetched is not cached until they write again");
+                    tracing::warn!("cache disks are not responding; fetched data is not cached until they recover");
                 }
-                return store.disk_is_behind();
+                return store.count_disk_backlog();
             };
             let write = spawn_blocking(move || {
                 let _turn = turn;
                 match store.insert_disk(flight.file.key(index), &pieces, &sums, flight.file.keep) {
-                    Inserted::Stored(segment) => flight.replace(index, Filled::Stored(segment)),
-                    // Counted by the store; the waiters have the bytes.
+                    Inserted::Stored(segment) => flight.replace(index, FetchedSegment::Stored(segment)),
+                    // The store has counted the bypass, and the flight keeps the buffers.
                     Inserted::Bypassed(_) => {}
                 }
                 hang.store(false, Relaxed);
@@ -176,20 +192,21 @@ impl Fetcher {
     }
 }
 
-/// A segment as it came: its pieces and its granules' checksums.
-type Whole = (Arc<[Bytes]>, Arc<[u32]>);
+/// The buffers of a complete segment and the checksums of its granules.
+type SegmentBuffers = (Arc<[Bytes]>, Arc<[u32]>);
 
-/// Cuts a stream of pieces into segments and sums their granules.
+/// Splits a stream of buffers into segments and checksums their granules.
 #[derive(Default)]
-struct Cutter {
+struct SegmentSplitter {
     pieces: Vec<Bytes>,
     have: usize,
-    sums: Summer,
+    sums: GranuleHasher,
 }
 
-impl Cutter {
-    /// Takes from `piece` what the segment of `len` bytes still needs; the segment when it is whole.
-    fn take(&mut self, piece: &mut Bytes, len: usize) -> Option<Whole> {
+impl SegmentSplitter {
+    /// Moves bytes from `piece` into the current segment, and returns the segment once it has `len`
+    /// bytes.
+    fn take(&mut self, piece: &mut Bytes, len: usize) -> Option<SegmentBuffers> {
         let part = piece.split_to(piece.len().min(len - self.have));
         self.sums.update(&part);
         self.have += part.len();
@@ -210,11 +227,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn segments_come_out_whole_whatever_the_pieces(cuts in proptest::collection::vec(1usize..90_000, 1..40)) {
+        fn splitter_yields_complete_segments_for_any_buffer_sizes(cuts in proptest::collection::vec(1usize..90_000, 1..40)) {
             let total: usize = cuts.iter().sum();
             let data = Bytes::from((0..total).map(|i| ((i * 31) >> 3) as u8).collect::<Vec<_>>());
             let size = total as u64;
-            let mut cutter = Cutter::default();
+            let mut cutter = SegmentSplitter::default();
             let (mut at, mut index, mut got) = (0, 0, Vec::new());
             for n in cuts {
                 let mut piece = data.slice(at..at + n);

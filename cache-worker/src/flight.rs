@@ -1,19 +1,22 @@
-//! One fetch per segment at a time, with any number of waiters.
+//! Ensures that concurrent readers of a missing segment share one fetch.
 //!
-//! A [`Flight`] is one range request at the origin for a run of neighbouring segments of one content. The service joins it; the
-//! fetcher ([`crate::fetch`]) moves it on. What must stay true:
-//! - Whoever misses a segment finds the flight that brings it, or finds it stored, or starts the flight: the three are decided under
-//!   one lock, and a flight leaves the table only after its segments were offered to the store.
-//! - A waiter that goes away does not end the flight. A flight that fails gives all its waiters the error, and the next ask
-//!   starts anew.
+//! A [`Flight`] is one range request to the origin for consecutive segments of one file version.
+//! Readers wait on it while [`crate::fetch`] fills it.
+//!
+//! Invariants:
+//! - After a miss, a reader joins an existing flight, finds the segment in the store, or starts a
+//!   new flight. One lock covers this decision, and a flight stays in the table until its segments
+//!   have been offered to the store.
+//! - Cancelling a reader does not cancel the flight.
+//! - A failed flight returns its error to all waiters. The next request starts a new flight.
 
-use crate::fetched::Fetched;
-use crate::source::Source;
+use crate::fetched::FetchHistory;
+use crate::source::AttachedSource;
 use crate::store::{InsertOptions, Segment, Store};
 use bytes::Bytes;
 use efc_common::block::{segment_len, segment_range};
 use efc_common::id::{ContentId, SegmentKey};
-use efc_common::limit::Hold;
+use efc_common::limit::Reservation;
 use efc_common::metrics::{Counter, counter};
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
@@ -24,18 +27,19 @@ use tokio::sync::watch;
 
 /// One version of one file at its source.
 pub(crate) struct FileVersion {
-    pub(crate) source: Arc<Source>,
+    pub(crate) source: Arc<AttachedSource>,
     pub(crate) locator: Bytes,
     pub(crate) version: Bytes,
     pub(crate) size: u64,
-    /// Under which it is cached. The size is part of it: a client that lies about the size finds and fills only its own lie.
+    /// The cache key. It includes the size, so a client that sends a wrong size cannot affect the
+    /// entries that other clients read.
     pub(crate) content: ContentId,
-    /// How it is stored.
+    /// The options for caching the file's segments.
     pub(crate) keep: InsertOptions,
 }
 
 impl FileVersion {
-    pub(crate) fn new(source: Arc<Source>, locator: Bytes, version: Bytes, size: u64) -> Self {
+    pub(crate) fn new(source: Arc<AttachedSource>, locator: Bytes, version: Bytes, size: u64) -> Self {
         let content = ContentId::of(&[&source.id.0, &locator, &version, &size.to_le_bytes()]);
         FileVersion { source, locator, version, size, content, keep: InsertOptions::default() }
     }
@@ -45,16 +49,17 @@ impl FileVersion {
     }
 }
 
-/// A segment that a flight brought.
+/// A segment that a flight has received.
 #[derive(Clone)]
-pub(crate) enum Filled {
-    /// As it came from the origin; counted in the process's budget as long as somebody has it.
-    Fresh { pieces: Arc<[Bytes]>, sums: Arc<[u32]>, hold: Arc<Hold> },
-    /// Stored meanwhile.
+pub(crate) enum FetchedSegment {
+    /// The buffers received from the origin. They count against the process's memory budget until
+    /// the last reference is dropped.
+    Buffered { pieces: Arc<[Bytes]>, sums: Arc<[u32]>, hold: Arc<Reservation> },
+    /// The segment is already in the store.
     Stored(Segment),
 }
 
-/// How far a flight is.
+/// How many of a flight's segments are ready, and whether the flight has ended.
 #[derive(Debug, Clone, Copy, Default)]
 struct Progress {
     ready: u32,
@@ -62,30 +67,30 @@ struct Progress {
 }
 
 #[derive(Default)]
-struct State {
-    filled: Vec<Option<Filled>>,
+struct FlightState {
+    filled: Vec<Option<FetchedSegment>>,
     error: Option<Error>,
 }
 
-/// One fetch under way.
+/// A range request to the origin that all readers of its segments share.
 pub(crate) struct Flight {
     pub(crate) file: Arc<FileVersion>,
-    /// Indexes of its segments.
+    /// The indexes of the segments being fetched.
     pub(crate) segments: Range<u32>,
-    /// This worker has fetched one of them before.
+    /// Whether this worker has fetched any of these segments before.
     pub(crate) refetched: bool,
-    state: Mutex<State>,
+    state: Mutex<FlightState>,
     progress: watch::Sender<Progress>,
 }
 
 impl Flight {
-    fn new(file: Arc<FileVersion>, segments: Range<u32>, fetched: &Fetched) -> Arc<Self> {
+    fn new(file: Arc<FileVersion>, segments: Range<u32>, fetched: &FetchHistory) -> Arc<Self> {
         let refetched = segments.clone().any(|index| fetched.contains(&file.key(index)));
-        let state = State { filled: vec![None; segments.len()], error: None };
+        let state = FlightState { filled: vec![None; segments.len()], error: None };
         Arc::new(Flight { file, segments, refetched, state: Mutex::new(state), progress: watch::Sender::default() })
     }
 
-    /// The bytes of the file it fetches.
+    /// Returns the byte range of the file that this flight fetches.
     pub(crate) fn range(&self) -> Range<u64> {
         let first = segment_range(self.file.size, self.segments.start);
         first.start..segment_range(self.file.size, self.segments.end - 1).end
@@ -99,7 +104,7 @@ impl Flight {
         self.get(index).map(|_| ())
     }
 
-    /// Waits until all is stored that can be.
+    /// Waits until the fetch has ended and its segments have been offered to the store.
     pub(crate) async fn ended(&self) -> Result<()> {
         let _ = self.progress.subscribe().wait_for(|p| p.ended).await;
         self.state.lock().error.as_ref().map_or(Ok(()), |e| Err(e.share()))
@@ -109,77 +114,80 @@ impl Flight {
         self.progress.borrow().ready > index - self.segments.start
     }
 
-    /// A segment that is ready.
-    pub(crate) fn get(&self, index: u32) -> Result<Filled> {
+    /// Returns segment `index`. Call this only once the segment is ready or the flight has ended.
+    pub(crate) fn get(&self, index: u32) -> Result<FetchedSegment> {
         let s = self.state.lock();
         match (&s.filled[(index - self.segments.start) as usize], &s.error) {
             (Some(f), _) => Ok(f.clone()),
             (None, Some(e)) => Err(e.share()),
-            (None, None) => Err(Error::new(Kind::Cancelled, "fetch was given up")),
+            (None, None) => Err(Error::new(Kind::Cancelled, "the fetch was cancelled")),
         }
     }
 
-    /// The next segment is there. In order.
-    pub(crate) fn put(&self, index: u32, filled: Filled) {
+    /// Publishes a segment and wakes its waiters. Segments must be published in order.
+    pub(crate) fn put(&self, index: u32, filled: FetchedSegment) {
         self.replace(index, filled);
         self.progress.send_modify(|p| p.ready = index - self.segments.start + 1);
     }
 
-    /// The segment is stored: its bytes need not stay here.
-    pub(crate) fn replace(&self, index: u32, filled: Filled) {
+    /// Replaces a segment's data. This releases the buffers once the segment has been stored.
+    pub(crate) fn replace(&self, index: u32, filled: FetchedSegment) {
         self.state.lock().filled[(index - self.segments.start) as usize] = Some(filled);
     }
 }
 
-/// A segment that a request needs.
+/// Where a request gets one of its segments from.
 #[derive(Clone)]
-pub(crate) enum Piece {
-    /// In a tier.
+pub(crate) enum SegmentSource {
+    /// The segment is in a cache tier.
     Stored(Segment),
-    /// On its way. `started`: by this request.
-    Flying { flight: Arc<Flight>, started: bool },
+    /// The segment is being fetched. `started` is true if this request started the flight.
+    InFlight { flight: Arc<Flight>, started: bool },
 }
 
-/// All flights of the process.
+/// The worker's active flights, indexed by segment.
 pub(crate) struct Flights {
     store: Arc<Store>,
-    flying: Mutex<HashMap<SegmentKey, Arc<Flight>>>,
-    fetched: Fetched,
+    active: Mutex<HashMap<SegmentKey, Arc<Flight>>>,
+    fetched: FetchHistory,
     joined: Counter,
 }
 
 impl Flights {
     pub(crate) fn new(store: Arc<Store>) -> Self {
-        let fetched = Fetched::new(store.stats().tiers.iter().map(|tier| tier.capacity_bytes).sum());
-        Flights { store, fetched, flying: Mutex::default(), joined: counter!("efc_flight_waiters_total") }
+        let fetched = FetchHistory::new(store.stats().tiers.iter().map(|tier| tier.capacity_bytes).sum());
+        Flights { store, fetched, active: Mutex::default(), joined: counter!("efc_flight_waiters_total") }
     }
 
-    /// Finds `index` of the file in the store. An entry whose length does not fit is not believed.
+    /// Looks up segment `index` of `file` in the store. An entry of the wrong length counts as a
+    /// miss.
     pub(crate) fn stored(&self, file: &FileVersion, index: u32) -> Option<Segment> {
         let found = self.store.get(&file.key(index))?;
         (found.len() == segment_len(file.size, index)).then_some(found)
     }
 
-    /// Completes `pieces`, the segments from `first` on: what is missing is joined or started. Returns the flights that the caller
-    /// must set off, each with its [`Landing`].
+    /// Fills every `None` in `pieces` with a stored segment, an existing flight or a new flight.
+    /// `pieces` covers consecutive segments, starting at index `first`.
+    ///
+    /// Returns the new flights, each with its [`FlightGuard`]. The caller must run them.
     pub(crate) fn join(
         self: &Arc<Self>,
         file: &Arc<FileVersion>,
         first: u32,
-        pieces: &mut [Option<Piece>],
-    ) -> Vec<(Arc<Flight>, Landing)> {
+        pieces: &mut [Option<SegmentSource>],
+    ) -> Vec<(Arc<Flight>, FlightGuard)> {
         let mut new = Vec::new();
-        let mut flying = self.flying.lock();
+        let mut active = self.active.lock();
         let mut run: Option<Range<u32>> = None;
         for (index, piece) in (first..).zip(pieces.iter_mut()) {
             if piece.is_none() {
                 let key = file.key(index);
-                if let Some(flight) = flying.get(&key) {
+                if let Some(flight) = active.get(&key) {
                     self.joined.increment(1);
-                    *piece = Some(Piece::Flying { flight: flight.clone(), started: false });
+                    *piece = Some(SegmentSource::InFlight { flight: flight.clone(), started: false });
                 } else if self.store.contains(&key) {
-                    // Stored between the caller's look and ours.
-                    *piece = self.stored(file, index).map(Piece::Stored);
+                    // The segment was stored after the caller's lookup.
+                    *piece = self.stored(file, index).map(SegmentSource::Stored);
                 }
             }
             match (&mut run, piece.is_none()) {
@@ -192,23 +200,25 @@ impl Flights {
         new.extend(run.map(|r| Flight::new(file.clone(), r, &self.fetched)));
         for flight in &new {
             for index in flight.segments.clone() {
-                flying.insert(file.key(index), flight.clone());
-                pieces[(index - first) as usize] = Some(Piece::Flying { flight: flight.clone(), started: true });
+                active.insert(file.key(index), flight.clone());
+                pieces[(index - first) as usize] =
+                    Some(SegmentSource::InFlight { flight: flight.clone(), started: true });
             }
         }
-        drop(flying);
-        new.into_iter().map(|f| (f.clone(), Landing { flights: self.clone(), flight: f })).collect()
+        drop(active);
+        new.into_iter().map(|f| (f.clone(), FlightGuard { flights: self.clone(), flight: f })).collect()
     }
 }
 
-/// The duty to end a flight: whatever becomes of the fetch, its waiters hear of it and the next ask can start anew.
-pub(crate) struct Landing {
+/// Ends a flight when dropped. Even if the fetch is cancelled or panics, its waiters wake up and
+/// the next request can start a new flight.
+pub(crate) struct FlightGuard {
     flights: Arc<Flights>,
     flight: Arc<Flight>,
 }
 
-impl Landing {
-    /// Ends it, with the error if it failed.
+impl FlightGuard {
+    /// Ends the flight, passing `error` to its waiters if the fetch failed.
     pub(crate) fn end(self, error: Option<Error>) {
         if error.is_none() {
             self.flight.segments.clone().for_each(|index| self.flights.fetched.insert(&self.flight.file.key(index)));
@@ -217,13 +227,13 @@ impl Landing {
     }
 }
 
-impl Drop for Landing {
+impl Drop for FlightGuard {
     fn drop(&mut self) {
-        let mut flying = self.flights.flying.lock();
+        let mut active = self.flights.active.lock();
         for index in self.flight.segments.clone() {
-            flying.remove(&self.flight.file.key(index));
+            active.remove(&self.flight.file.key(index));
         }
-        drop(flying);
+        drop(active);
         self.flight.progress.send_modify(|p| p.ended = true);
     }
 }

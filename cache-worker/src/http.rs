@@ -1,4 +1,5 @@
-//! `/metrics` (Prometheus text), `/healthz` and `/stats` (JSON) of a worker: read-only, for machines and for `curl`.
+//! The worker's read-only HTTP endpoints: `/metrics` (Prometheus text), `/healthz` and `/stats`
+//! (JSON).
 
 use crate::server::Server;
 use axum::Router;
@@ -15,28 +16,28 @@ use tokio::net::TcpListener;
 type Render = Arc<dyn Fn() -> String + Send + Sync>;
 
 #[derive(Clone)]
-struct Shared {
+struct HttpState {
     server: Arc<Server>,
     metrics: Option<Render>,
 }
 
-/// Serves until the group stops.
+/// Spawns the HTTP server, which runs until `tasks` is cancelled.
 pub(crate) fn serve(server: Arc<Server>, listener: TcpListener, metrics: Option<Render>, tasks: &TaskGroup) {
     let app = Router::new()
         .route("/metrics", get(exposition))
         .route("/healthz", get(async || "ok\n"))
         .route("/stats", get(stats))
-        .with_state(Shared { server: server.clone(), metrics });
+        .with_state(HttpState { server: server.clone(), metrics });
     let (trust, group) = (server.trust().clone(), tasks.clone());
     tasks.spawn(async move {
         if let Err(e) = efc_trust::http::serve(app, listener, &trust, vec!["/healthz"], &group).await {
-            tracing::error!(error = %e, "http server ended");
+            tracing::error!(error = %e, "the HTTP server failed");
         }
     });
 }
 
-async fn exposition(State(s): State<Shared>) -> impl IntoResponse {
-    // Refreshes the tiers' gauges.
+async fn exposition(State(s): State<HttpState>) -> impl IntoResponse {
+    // This updates the tier gauges as a side effect.
     s.server.service().cache_stats().await;
     match &s.metrics {
         Some(render) => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], render()).into_response(),
@@ -44,7 +45,7 @@ async fn exposition(State(s): State<Shared>) -> impl IntoResponse {
     }
 }
 
-async fn stats(State(s): State<Shared>) -> Json<Value> {
+async fn stats(State(s): State<HttpState>) -> Json<Value> {
     let service = s.server.service();
     let c = service.cache_stats().await;
     let tiers: Vec<Value> = c

@@ -1,8 +1,12 @@
-//! The cache worker: holds immutable segments of origin content and serves them to clients.
+//! The cache worker, which stores immutable segments of origin files and serves them to clients.
 //!
-//! `server` accepts, `conn` reads frames and writes answers, `service` decides between tier and origin, `flight` and `fetch` bring
-//! what is missing, `listing` keeps shared directories, `store` keeps the bytes, `membership` the place in the ring. [`Worker`] puts
-//! them together here, and [`cli`] is the command `efc worker`.
+//! - `server` accepts connections, and `conn` reads their requests and writes the replies.
+//! - `service` serves each request from the cache or from the origin.
+//! - `flight` and `fetch` fetch missing segments, and `store` caches them in memory and on disk.
+//! - `listing` caches directory listings for all clients.
+//! - `membership` keeps the worker in the ring, which assigns blocks of files to workers.
+//!
+//! [`Worker`] wires these modules together, and [`cli`] implements the `efc worker` command.
 
 mod agent;
 pub mod cli;
@@ -41,7 +45,7 @@ use fetch::Fetcher;
 use listing::Listings;
 use membership::Membership;
 use prefetch::Prefetches;
-use server::{Server, UnixDoor, bind_tcp, bind_unix};
+use server::{Server, UnixSocketFile, bind_tcp, bind_unix};
 use service::Service;
 use source::Sources;
 use std::net::SocketAddr;
@@ -52,48 +56,49 @@ use store::{Store, StoreConfig};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-/// How often gauges that nobody sets by himself are refreshed.
+/// The interval at which sampled gauges are refreshed.
 const GAUGES_EVERY: Duration = Duration::from_secs(5);
-/// How long tasks may take to end at a planned stop.
-const STOP_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a graceful shutdown waits for tasks to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a worker is to be.
+/// The configuration of a [`Worker`].
 #[derive(Debug, Clone)]
 pub struct WorkerConfig {
-    /// Stable name in the cluster.
+    /// The worker's stable name in the cluster.
     pub id: String,
-    /// Masters to register with; empty: the worker stands alone.
+    /// The masters to register with. If empty, the worker runs standalone.
     pub masters: Vec<String>,
-    /// Data plane `host:port`; port 0 for any.
+    /// The `host:port` of the data plane. Port 0 picks a free port.
     pub listen: String,
-    /// Data-plane address told to clients; the listening one if `None`.
+    /// The data-plane address advertised to clients. Defaults to the listen address.
     pub advertise: Option<String>,
-    /// Unix socket of the data plane.
+    /// The path of the data plane's Unix socket.
     pub unix: Option<PathBuf>,
-    /// `host:port` of metrics and health.
+    /// The `host:port` of the metrics and health endpoints.
     pub http: Option<String>,
-    /// Failure zone.
+    /// The worker's failure zone.
     pub zone: String,
-    /// Tiers.
+    /// The configuration of the cache tiers.
     pub store: StoreConfig,
-    /// Range requests to origins at once.
+    /// The maximum number of concurrent range requests to origins.
     pub fetch_concurrency: usize,
-    /// Memory of bytes that fly from origins and disks to clients.
+    /// The memory budget for data in flight from origins and disks to clients.
     pub inflight_bytes: u64,
-    /// Memory of directory listings.
+    /// The memory budget for directory listings.
     pub listing_bytes: u64,
-    /// One range request, or one walk over a directory, ends after this.
-    pub fetch_deadline: Duration,
-    /// Take sources that read this host's files or run its programs from TCP clients too.
+    /// The timeout for one range request, or for listing one whole directory.
+    pub fetch_timeout: Duration,
+    /// Whether TCP clients may attach sources that read files or run programs on this host.
     pub allow_local_sources: bool,
-    /// Of the data plane.
+    /// The connection limits of the data plane.
     pub limits: Limits,
-    /// What it shows to others, and whom it believes.
+    /// The worker's certificate and the authority that it trusts.
     pub trust: Trust,
 }
 
 impl WorkerConfig {
-    /// A worker called `id` with these tiers and nothing else out of the ordinary, on a free port of the loopback.
+    /// Returns the default configuration for a worker with the given id and tiers. The worker
+    /// listens on a free loopback port.
     pub fn new(id: impl Into<String>, store: StoreConfig) -> Self {
         WorkerConfig {
             id: id.into(),
@@ -107,7 +112,7 @@ impl WorkerConfig {
             fetch_concurrency: 128,
             inflight_bytes: 256 << 20,
             listing_bytes: 128 << 20,
-            fetch_deadline: Duration::from_secs(90),
+            fetch_timeout: Duration::from_secs(90),
             allow_local_sources: false,
             limits: Limits::default(),
             trust: Trust::default(),
@@ -116,40 +121,41 @@ impl WorkerConfig {
 
     fn capacity(&self) -> u64 {
         let memory = self.store.memory.as_ref().map_or(0, |m| m.quota_bytes);
-        // A memory tier above disks holds copies of what they hold.
+        // With disks, the memory tier only holds copies and adds no capacity.
         if self.store.disks.is_empty() { memory } else { self.store.disks.iter().map(|d| d.quota_bytes).sum() }
     }
 }
 
-/// A running worker. Dropping it stops it without a goodbye.
+/// A running worker. Dropping it stops the worker without notifying the masters.
 pub struct Worker {
     server: Arc<Server>,
     store: Arc<Store>,
     membership: Option<Arc<Membership>>,
     data: SocketAddr,
     advertise: String,
-    unix: Option<UnixDoor>,
+    unix: Option<UnixSocketFile>,
     http: Option<SocketAddr>,
-    doors: TaskGroup,
-    /// Heartbeats: end before the goodbye, or they would register the worker again.
-    beats: TaskGroup,
+    listeners: TaskGroup,
+    /// These tasks must stop before the worker leaves the cluster, or they would register it again.
+    heartbeats: TaskGroup,
     tasks: TaskGroup,
 }
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        self.doors.cancel();
-        self.beats.cancel();
+        self.listeners.cancel();
+        self.heartbeats.cancel();
         self.tasks.cancel();
     }
 }
 
 impl Worker {
-    /// Opens the tiers, starts to serve and, with masters, enters the ring. `metrics` renders the text of `/metrics`.
+    /// Opens the tiers and starts serving. If masters are configured, waits until they respond and
+    /// joins the ring. `metrics` renders the body of `/metrics`.
     ///
     /// # Errors
-    /// Why a tier cannot be opened, an address not be listened on, or the masters refuse the worker. Masters that do not answer
-    /// are waited for.
+    /// Fails if a tier cannot be opened, an address cannot be bound, or the masters reject the
+    /// worker.
     pub async fn start(
         config: WorkerConfig,
         connect: Connector,
@@ -170,9 +176,9 @@ impl Worker {
         http_addr.map_or(Ok(()), |addr| config.trust.check_listener(addr)).context("--http")?;
         let tiers = config.store.clone();
         let store = service::blocking(move || Store::open(tiers)).await??;
-        let (doors, tasks) = (TaskGroup::new(), TaskGroup::new());
+        let (listeners, tasks) = (TaskGroup::new(), TaskGroup::new());
         let budget = ByteBudget::new(config.inflight_bytes);
-        let deadline = config.fetch_deadline;
+        let deadline = config.fetch_timeout;
         let fetcher = Fetcher::new(store.clone(), budget.clone(), config.fetch_concurrency, deadline, tasks.clone());
         let listings = Listings::new(config.listing_bytes, deadline, tasks.clone());
         let sources = Sources::new(connect, config.allow_local_sources);
@@ -183,10 +189,10 @@ impl Worker {
         let (id, limits, datasets) = (config.id.clone(), config.limits.clone(), Datasets::new(master.clone()));
         let server = Server::new(id, limits, service, config.trust.clone(), datasets);
         let advertise = advertised(&config, data)?;
-        server.listen_tcp(listener, &doors);
-        let unix = unix.map(|(listener, door)| {
-            server.listen_unix(listener, &doors);
-            door
+        server.listen_tcp(listener, &listeners);
+        let unix = unix.map(|(listener, socket_file)| {
+            server.listen_unix(listener, &listeners);
+            socket_file
         });
         if let Some(listener) = http {
             http::serve(server.clone(), listener, metrics, &tasks);
@@ -200,8 +206,8 @@ impl Worker {
             advertise,
             unix,
             http: http_addr,
-            doors,
-            beats: TaskGroup::new(),
+            listeners,
+            heartbeats: TaskGroup::new(),
             tasks,
         };
         if let Some(master) = master {
@@ -222,82 +228,86 @@ impl Worker {
             ..Default::default()
         };
         let membership = Membership::new(master.clone(), self.server.clone(), info);
-        // Without masters we wait, but serve: clients that know the ring from before come already.
+        // The worker already serves requests while it waits for the masters, because clients may
+        // still have it in their copy of the ring.
         membership.register_until_done().await?;
-        membership.keep(&self.beats);
+        membership.spawn_heartbeats(&self.heartbeats);
         let reporter = Reporter { node: host_name(), worker: config.id.clone(), ..Reporter::default() };
         let subject = Arc::new(WorkerSubject { server: self.server.clone(), master: master.clone() });
-        Agent::start(master, reporter, subject, &self.beats);
+        Agent::start(master, reporter, subject, &self.heartbeats);
         self.membership = Some(membership);
         Ok(())
     }
 
-    /// The address told to clients.
+    /// Returns the data-plane address advertised to clients.
     pub fn addr(&self) -> &str {
         &self.advertise
     }
 
-    /// The address it listens on.
+    /// Returns the address that the data plane listens on.
     pub fn listens_on(&self) -> SocketAddr {
         self.data
     }
 
-    /// Its unix socket.
+    /// Returns the path of the data plane's Unix socket.
     pub fn unix(&self) -> Option<&std::path::Path> {
         self.unix.as_ref().map(|d| d.path.as_path())
     }
 
-    /// Its http address.
+    /// Returns the address of the HTTP server.
     pub fn http(&self) -> Option<SocketAddr> {
         self.http
     }
 
-    /// Ends in good order: out of the ring, then serving on until no request is under way or `patience` is over, then gone. What
-    /// waits for a disk is written.
-    pub async fn stop(self, patience: Duration) {
+    /// Shuts down gracefully. The worker leaves the ring and keeps serving until it is idle or
+    /// `drain_timeout` elapses. It then deregisters and completes its pending disk writes.
+    pub async fn stop(self, drain_timeout: Duration) {
         if let Some(m) = &self.membership {
             match m.drain().await {
-                // Clients learn of the new ring within moments; what they have asked meanwhile is served.
+                // Keep serving during the short time that clients need to see the new ring.
                 Ok(()) => {
-                    let _ = timeout(patience, self.drained()).await;
+                    let _ = timeout(drain_timeout, self.drained()).await;
                 }
-                Err(e) => tracing::warn!(error = %e, "the masters do not hear that we leave; leaving anyway"),
+                Err(e) => tracing::warn!(error = %e, "cannot notify the masters of the shutdown; stopping anyway"),
             }
         } else {
-            let _ = timeout(patience, self.server.quiet()).await;
+            let _ = timeout(drain_timeout, self.server.wait_until_idle()).await;
         }
-        self.beats.shutdown(STOP_PATIENCE).await;
+        self.heartbeats.shutdown(STOP_TIMEOUT).await;
         if let Some(m) = &self.membership
             && let Err(e) = m.leave().await
         {
-            tracing::warn!(error = %e, "goodbye to the masters failed; they will notice the silence");
+            tracing::warn!(error = %e, "cannot deregister from the masters; they will notice the missing heartbeats");
         }
         self.close().await;
     }
 
-    /// Ends in moments, and stays in the ring: another process of the same name takes its place before the masters miss it. What is asked for is answered, for at most
-    /// `patience`; until the other serves, clients go to the origin.
-    pub async fn make_way(self, patience: Duration) {
-        self.beats.shutdown(STOP_PATIENCE).await;
-        let _ = timeout(patience, self.server.quiet()).await;
+    /// Stops quickly but stays in the ring, so that a new process with the same id can replace this
+    /// one before the masters notice.
+    ///
+    /// Requests in flight get `drain_timeout` to finish. Clients fall back to the origin until the
+    /// new process is ready.
+    pub async fn stop_for_replacement(self, drain_timeout: Duration) {
+        self.heartbeats.shutdown(STOP_TIMEOUT).await;
+        let _ = timeout(drain_timeout, self.server.wait_until_idle()).await;
         self.close().await;
     }
 
     async fn close(self) {
-        self.doors.cancel();
+        self.listeners.cancel();
         let store = self.store.clone();
         if let Err(e) = service::blocking(move || store.flush()).await {
             tracing::warn!(error = %e, "flushing the disk tiers failed");
         }
-        if !self.tasks.shutdown(STOP_PATIENCE).await {
-            tracing::warn!("some tasks did not end in time");
+        if !self.tasks.shutdown(STOP_TIMEOUT).await {
+            tracing::warn!("some tasks did not stop in time");
         }
     }
 
-    /// Quiet for a whole ring-propagation time: clients have gone to the other owners.
+    /// Waits until the worker has been idle for [`DRAIN_QUIET`].
     async fn drained(&self) {
         loop {
-            self.server.quiet().await;
+            self.server.wait_until_idle().await;
             let before = self.server.service().served.frames();
             tokio::time::sleep(DRAIN_QUIET).await;
             if self.server.service().served.frames() == before && !self.server.is_busy() {
@@ -307,19 +317,19 @@ impl Worker {
     }
 }
 
-/// No request for so long means that the clients have the new ring.
+/// After this much idle time, a draining worker assumes that all clients have the new ring.
 const DRAIN_QUIET: Duration = Duration::from_millis(500);
 
 fn advertised(config: &WorkerConfig, data: SocketAddr) -> Result<String> {
     match &config.advertise {
-        // `host` alone: our port.
+        // The value has no port, so use the listener's.
         Some(a) if a.rsplit_once(':').is_none_or(|(_, p)| p.parse::<u16>().is_err()) => {
             Ok(format!("{a}:{}", data.port()))
         }
         Some(a) => Ok(a.clone()),
         None if data.ip().is_unspecified() && !config.masters.is_empty() => Err(Error::new(
             Kind::Invalid,
-            format!("listening on {data}, clients need an address to come to; add --advertise HOST[:PORT]"),
+            format!("listening on {data}, which clients cannot connect to; add --advertise HOST[:PORT]"),
         )),
         None => Ok(data.to_string()),
     }
@@ -334,7 +344,7 @@ async fn refresh_gauges(server: Arc<Server>) {
         gauge!("efc_budget_used_bytes", "budget" => "listings").set(service.listings.bytes() as f64);
         gauge!("efc_budget_total_bytes", "budget" => "listings").set(service.listings.budget_bytes() as f64);
         service.prefetches.expire();
-        // Sets the tiers' gauges.
+        // This updates the tier gauges as a side effect.
         service.cache_stats().await;
         tokio::time::sleep(GAUGES_EVERY).await;
     }

@@ -1,14 +1,19 @@
-//! Directory listings of sources that share them (object stores): asked of the origin once per directory and freshness window,
-//! whoever asks, and kept as the frames they are answered with.
+//! Caches the directory listings of object stores, so that all clients share one listing from the
+//! origin for as long as it is fresh.
 //!
-//! What must stay true:
-//! - One walk over a directory's pages at a time. Who finds one under way takes its result only if it is fresh enough for them.
-//! - After a client has reported a change of a directory, nobody gets an older listing of it.
-//! - A listing's version is a hash of its entries, so it changes when an entry does and stays over a fetch that found the same;
-//!   the client's `known` then costs one small frame.
-//! - The budget is hard: old listings go first, and a directory that would not fit alone is refused, its clients list it themselves.
+//! A walk fetches all pages of one directory. Its result is stored as encoded frame payloads, ready
+//! to send.
+//!
+//! Invariants:
+//! - A directory has at most one walk in flight. Other requests wait for that walk, and use its
+//!   result only if it is fresh enough for them.
+//! - Once a client reports a change to a directory, older listings of it are never served.
+//! - A listing's version is a hash of its entries, so it only changes when an entry does. A client
+//!   that already has the current version gets a single small frame.
+//! - The memory budget is a hard limit. The least recently used listings are evicted first. A
+//!   directory that does not fit at all is refused, and clients then list it themselves.
 
-use crate::source::Source;
+use crate::source::AttachedSource;
 use bytes::{Bytes, BytesMut};
 use efc_backend::ListPage;
 use efc_common::checksum::crc32c;
@@ -30,26 +35,27 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Bytes of one frame's entries, at most one entry more.
+/// The target payload size of a frame. A payload exceeds it by at most one entry.
 const BULK_BYTES: usize = 1 << 20;
 
-/// A whole directory, ready to be sent.
-pub(crate) struct Listing {
+/// The listing of a whole directory, encoded and ready to send.
+pub(crate) struct EncodedListing {
     pub(crate) version: u64,
-    asked: Instant,
-    /// The origin was asked for the attributes that it does not list, or has none.
+    requested_at: Instant,
+    /// Whether the listing can serve requests for attributes. This is true if the walk requested
+    /// the attributes that the origin's listing omits, or if none were omitted.
     complete: bool,
-    /// Entries messages with their checksums; at least one.
+    /// The encoded `Entries` messages and their checksums. There is always at least one.
     pub(crate) bulks: Vec<(Bytes, u32)>,
     bytes: usize,
 }
 
-impl Listing {
-    /// The frame head without what depends on the frame.
+impl EncodedListing {
+    /// Returns the header fields that all frames of this listing have in common.
     pub(crate) fn head(&self) -> data::Listing {
         data::Listing {
             version: self.version,
-            age_ms: self.asked.elapsed().as_millis() as u64,
+            age_ms: self.requested_at.elapsed().as_millis() as u64,
             unchanged: false,
             last: false,
             origin: false,
@@ -58,85 +64,93 @@ impl Listing {
     }
 }
 
-type Outcome = Option<std::result::Result<Arc<Listing>, Arc<Error>>>;
+/// The result of a walk, or `None` while it is still running.
+type WalkResult = Option<std::result::Result<Arc<EncodedListing>, Arc<Error>>>;
 
 /// A directory of a source.
 type Key = (SourceId, Bytes);
 
 #[derive(Default)]
-struct Slot {
-    listing: Option<Arc<Listing>>,
-    walk: Option<watch::Receiver<Outcome>>,
-    /// When a client last reported a change of the directory.
+struct CachedDir {
+    listing: Option<Arc<EncodedListing>>,
+    walk: Option<watch::Receiver<WalkResult>>,
+    /// When a client last reported a change to the directory.
     changed: Option<Instant>,
-    /// For eviction: the last use.
+    /// The table's use counter at the last access, for LRU eviction.
     used: u64,
 }
 
 #[derive(Default)]
-struct Table {
-    slots: HashMap<Key, Slot>,
+struct ListingTable {
+    slots: HashMap<Key, CachedDir>,
     bytes: usize,
     uses: u64,
 }
 
-/// The listings of one worker.
+/// A worker's cache of directory listings.
 pub(crate) struct Listings {
-    table: Mutex<Table>,
+    table: Mutex<ListingTable>,
     budget: usize,
     deadline: Duration,
     tasks: TaskGroup,
-    /// Bytes of walks under way; these may be as many again as `budget`.
+    /// The bytes held by running walks. They may use another `budget` bytes on top of the cached
+    /// listings.
     walking: AtomicU64,
-    /// Pages asked of origins.
+    /// The number of pages requested from origins.
     pub(crate) requests: AtomicU64,
 }
 
-enum Step {
-    Fresh(Arc<Listing>),
-    Wait(watch::Receiver<Outcome>),
-    Walk(watch::Sender<Outcome>, watch::Receiver<Outcome>),
+/// Whether a request can use a cached listing, must wait for a walk, or must start one.
+enum ListingLookup {
+    Fresh(Arc<EncodedListing>),
+    Wait(watch::Receiver<WalkResult>),
+    Walk(watch::Sender<WalkResult>, watch::Receiver<WalkResult>),
 }
 
 impl Listings {
-    /// Takes at most `budget` bytes, half of them to keep and half for walks; a walk ends within `deadline`.
+    /// Creates a cache that uses at most `budget` bytes, half for cached listings and half for
+    /// running walks. A walk times out after `deadline`.
     pub(crate) fn new(budget: u64, deadline: Duration, tasks: TaskGroup) -> Arc<Self> {
         let (table, walking, requests) = Default::default();
         Arc::new(Listings { table, budget: budget as usize / 2, deadline, tasks, walking, requests })
     }
 
-    /// The listing of `dir`, asked of the origin no longer than `max_age` ago or after this call; and whether it was for it.
-    /// `attributes` asks for those that the origin does not list, as far as it tells them in time.
+    /// Returns a listing of `dir` that was requested from the origin at most `max_age` before this
+    /// call, and whether this call started a walk.
+    ///
+    /// If `attributes` is set, the walk also fetches the attributes that the origin's listing
+    /// omits, within a time limit.
     pub(crate) async fn get(
         self: &Arc<Self>,
-        source: Arc<Source>,
+        source: Arc<AttachedSource>,
         dir: Bytes,
         max_age: Duration,
         attributes: bool,
-    ) -> Result<(Arc<Listing>, bool)> {
+    ) -> Result<(Arc<EncodedListing>, bool)> {
         if !source.backend.capabilities().shared_listing {
-            return Err(Error::new(Kind::Unsupported, "listings of this source are not shared; ask the origin"));
+            return Err(Error::new(Kind::Unsupported, "listings of this source are not shared; list it at the origin"));
         }
         let key = (source.id, dir.clone());
         let called = Instant::now();
         let changed = self.table.lock().slots.get(&key).and_then(|s| s.changed);
-        let fresh = |l: &Listing| {
-            // The age counts from the call on, because who waits for a walk must not begin another one.
-            let is_young = called.saturating_duration_since(l.asked) <= max_age;
-            let is_new = l.asked >= called || is_young && changed.is_none_or(|at| l.asked > at);
+        let fresh = |l: &EncodedListing| {
+            // Measure the age at the time of the call. Otherwise, waiting for a slow walk would
+            // make its result stale and trigger another walk.
+            let is_young = called.saturating_duration_since(l.requested_at) <= max_age;
+            let is_new = l.requested_at >= called || is_young && changed.is_none_or(|at| l.requested_at > at);
             is_new && (l.complete || !attributes)
         };
         let mut walked = false;
         loop {
-            let mut outcome = match self.step(&key, fresh) {
-                Step::Fresh(l) => {
+            let mut outcome = match self.lookup(&key, fresh) {
+                ListingLookup::Fresh(l) => {
                     if !walked {
                         counter!("efc_listing_requests_total", "outcome" => "hit").increment(1);
                     }
                     return Ok((l, walked));
                 }
-                Step::Wait(rx) => rx,
-                Step::Walk(tx, rx) => {
+                ListingLookup::Wait(rx) => rx,
+                ListingLookup::Walk(tx, rx) => {
                     counter!("efc_listing_requests_total", "outcome" => "miss").increment(1);
                     walked = true;
                     let (me, source, dir) = (self.clone(), source.clone(), dir.clone());
@@ -148,7 +162,7 @@ impl Listings {
             let done = outcome.wait_for(Option::is_some).await.map(|o| o.clone());
             match done {
                 Ok(Some(Ok(listing))) if fresh(&listing) => return Ok((listing, walked)),
-                // It began before we asked and that is too old for us: again.
+                // The walk started before this call and does not satisfy it, so try again.
                 Ok(Some(Ok(_))) => {}
                 Ok(Some(Err(e))) => return Err(e.share()),
                 _ => return Err(Error::new(Kind::Cancelled, "the worker is stopping")),
@@ -156,9 +170,9 @@ impl Listings {
         }
     }
 
-    /// A client has changed `dir`, and with `below` everything in it. Older listings are not used
-    /// any more.
-    pub(crate) fn changed(&self, source: &Source, dir: &Bytes, below: bool) {
+    /// Invalidates the listing of `dir` after a client has changed it. If `below` is set, this also
+    /// covers all its subdirectories.
+    pub(crate) fn invalidate(&self, source: &AttachedSource, dir: &Bytes, below: bool) {
         let mut t = self.table.lock();
         let now = Some(Instant::now());
         if below {
@@ -169,57 +183,54 @@ impl Listings {
         }
     }
 
-    fn step(&self, key: &Key, fresh: impl Fn(&Listing) -> bool) -> Step {
+    fn lookup(&self, key: &Key, fresh: impl Fn(&EncodedListing) -> bool) -> ListingLookup {
         let mut t = self.table.lock();
         t.uses += 1;
         let now = t.uses;
         let slot = t.slots.entry(key.clone()).or_default();
         slot.used = now;
         if let Some(l) = slot.listing.as_ref().filter(|l| fresh(l)) {
-            return Step::Fresh(l.clone());
+            return ListingLookup::Fresh(l.clone());
         }
         if let Some(rx) = slot.walk.as_ref().filter(|rx| rx.has_changed().is_ok()) {
-            return Step::Wait(rx.clone());
+            return ListingLookup::Wait(rx.clone());
         }
         let (tx, rx) = watch::channel(None);
         slot.walk = Some(rx.clone());
-        Step::Walk(tx, rx)
+        ListingLookup::Walk(tx, rx)
     }
 
-    async fn walk(&self, source: Arc<Source>, dir: Bytes, attributes: bool, tx: watch::Sender<Outcome>) {
-        let asked = Instant::now();
+    async fn walk(&self, source: Arc<AttachedSource>, dir: Bytes, attributes: bool, tx: watch::Sender<WalkResult>) {
+        let requested_at = Instant::now();
         let outcome = match timeout(self.deadline, self.pages(&source, &dir, attributes)).await {
-            Ok(r) => r.map(|pages| Arc::new(Listing { asked, ..pages })).map_err(Arc::new),
+            Ok(r) => r.map(|pages| Arc::new(EncodedListing { requested_at, ..pages })).map_err(Arc::new),
             Err(_) => Err(Arc::new(Error::new(Kind::Timeout, "the origin did not list the directory in time"))),
         };
-        self.keep(&(source.id, dir), outcome.as_ref().ok());
+        self.finish_walk(&(source.id, dir), outcome.as_ref().ok());
         tx.send_replace(Some(outcome));
     }
 
-    /// All pages of a directory, encoded.
-    async fn pages(&self, source: &Source, dir: &Bytes, attributes: bool) -> Result<Listing> {
+    /// Fetches and encodes all pages of a directory.
+    async fn pages(&self, source: &AttachedSource, dir: &Bytes, attributes: bool) -> Result<EncodedListing> {
         let mut encoder = Encoder { complete: true, ..Encoder::default() };
-        let mut patience = ATTRIBUTES_PATIENCE;
+        let mut time_left = ATTRIBUTES_TIMEOUT;
         let mut from = None;
-        let mut counted = Walking { total: &self.walking, bytes: 0 };
+        let mut counted = WalkMemory { total: &self.walking, bytes: 0 };
         loop {
             self.requests.fetch_add(1, Relaxed);
             let mut page = source.backend.list(dir, from.take()).await?;
             if !attributes {
                 encoder.complete &= page.entries.iter().all(|e| !e.node.attr.partial);
-            } else if !patience.is_zero() {
+            } else if !time_left.is_zero() {
                 let begun = Instant::now();
-                complete(source, &mut page, begun + patience).await;
-                patience = patience.saturating_sub(begun.elapsed());
+                fetch_attributes(source, &mut page, begun + time_left).await;
+                time_left = time_left.saturating_sub(begun.elapsed());
             }
             let next = page.next.clone();
             encoder.add(page)?;
             if counted.grow_to(encoder.bytes as u64) > self.budget as u64 {
-                return Err(Error::new(
-                    Kind::Exhausted,
-                    "the worker has no room for the listing of so large a directory",
-                )
-                .with("room", show_bytes(self.budget as u64)));
+                return Err(Error::new(Kind::Exhausted, "the directory is too large for the worker's listing cache")
+                    .with("budget", show_bytes(self.budget as u64)));
             }
             match next {
                 None => return Ok(encoder.finish()),
@@ -228,8 +239,9 @@ impl Listings {
         }
     }
 
-    /// Puts a finished walk in place, and drops the listings that were not used for longest.
-    fn keep(&self, key: &Key, listing: Option<&Arc<Listing>>) {
+    /// Stores the result of a walk, and evicts the least recently used listings if the cache is
+    /// full.
+    fn finish_walk(&self, key: &Key, listing: Option<&Arc<EncodedListing>>) {
         let mut guard = self.table.lock();
         let t = &mut *guard;
         let Some(slot) = t.slots.get_mut(key) else { return };
@@ -243,7 +255,7 @@ impl Listings {
                 t.slots.iter().filter(|(_, s)| s.walk.is_none()).map(|(k, s)| (s.used, k.clone())).collect();
             by_age.sort_unstable_by_key(|(used, _)| *used);
             for (_, old) in by_age {
-                // To nine tenths, so that the next one does not sort again.
+                // Evict down to 90%, so that the next insert does not have to sort again.
                 if t.bytes <= self.budget / 10 * 9 && t.slots.len() <= SLOTS_MAX / 10 * 9 {
                     break;
                 }
@@ -252,7 +264,7 @@ impl Listings {
         }
     }
 
-    /// Forgets every listing that is not being walked.
+    /// Discards all cached listings. Running walks continue.
     pub(crate) fn clear(&self) {
         let mut t = self.table.lock();
         for s in t.slots.values_mut() {
@@ -262,38 +274,38 @@ impl Listings {
         t.bytes = 0;
     }
 
-    /// Bytes that may be kept.
+    /// Returns the memory budget for cached listings.
     pub(crate) fn budget_bytes(&self) -> u64 {
         self.budget as u64
     }
 
-    /// Bytes kept.
+    /// Returns the total size of the cached listings.
     pub(crate) fn bytes(&self) -> u64 {
         self.table.lock().bytes as u64
     }
 }
 
-/// Asks the origin for attributes that it does not list, until `end`. Clients ask for the
-/// remaining ones when they need them.
-async fn complete(source: &Source, page: &mut ListPage, end: Instant) {
+/// Fetches the attributes that are missing from `page`, stopping at `end`. Clients fetch any
+/// remaining attributes on demand.
+async fn fetch_attributes(source: &AttachedSource, page: &mut ListPage, end: Instant) {
     let partial: Vec<&mut Entry> = page.entries.iter_mut().filter(|e| e.node.attr.partial).collect();
-    let asked = stream::iter(partial).for_each_concurrent(ATTRIBUTES_AT_ONCE, |entry| async move {
-        // A failure is reported to the client that looks the name up.
+    let requests = stream::iter(partial).for_each_concurrent(ATTRIBUTES_CONCURRENCY, |entry| async move {
+        // Ignore errors here. A client will see the error when it looks up the name.
         if let Ok(node) = source.backend.getattr(&entry.node.locator).await {
             entry.node = entry.node.clone().with_attributes(node);
         }
     });
-    let _ = timeout_at(end, asked).await;
+    let _ = timeout_at(end, requests).await;
 }
 
-/// The bytes of one walk, counted as long as it lasts.
-struct Walking<'a> {
+/// Counts one walk's memory towards the total until it is dropped.
+struct WalkMemory<'a> {
     total: &'a AtomicU64,
     bytes: u64,
 }
 
-impl Walking<'_> {
-    /// The bytes of all walks after this one has grown.
+impl WalkMemory<'_> {
+    /// Updates this walk's size and returns the total size of all walks.
     fn grow_to(&mut self, bytes: u64) -> u64 {
         let more = bytes - self.bytes;
         self.bytes = bytes;
@@ -301,21 +313,21 @@ impl Walking<'_> {
     }
 }
 
-impl Drop for Walking<'_> {
+impl Drop for WalkMemory<'_> {
     fn drop(&mut self) {
         self.total.fetch_sub(self.bytes, Relaxed);
     }
 }
 
-/// How much longer a listing may take because of attributes.
-const ATTRIBUTES_PATIENCE: Duration = Duration::from_secs(5);
-/// How many entries' attributes are requested at the same time.
-const ATTRIBUTES_AT_ONCE: usize = 64;
+/// The total time that a walk may spend fetching attributes.
+const ATTRIBUTES_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of concurrent attribute requests per walk.
+const ATTRIBUTES_CONCURRENCY: usize = 64;
 
-/// Directories remembered, whatever their size.
+/// The maximum number of cached directories, regardless of their size.
 const SLOTS_MAX: usize = 100_000;
 
-/// Turns pages into frames' bulks.
+/// Encodes listing pages into frame payloads.
 #[derive(Default)]
 struct Encoder {
     bulks: Vec<(Bytes, u32)>,
@@ -353,7 +365,7 @@ impl Encoder {
         }
         let part = std::mem::take(&mut self.part);
         let mut bulk = BytesMut::with_capacity(part.encoded_len());
-        // A BytesMut grows: this cannot fail.
+        // Encoding cannot fail, because a `BytesMut` grows as needed.
         let _ = part.encode(&mut bulk);
         let bulk = bulk.freeze();
         self.hash.update(&bulk);
@@ -362,13 +374,13 @@ impl Encoder {
         self.bulks.push((bulk.clone(), crc32c(&bulk)));
     }
 
-    fn finish(mut self) -> Listing {
+    fn finish(mut self) -> EncodedListing {
         if self.bulks.is_empty() || self.part_bytes > 0 {
             self.end_part_if(0);
         }
-        // 0 means "none known" on the wire.
+        // On the wire, version 0 means that the client has no listing.
         let version = self.hash.digest().max(1);
         let Encoder { bulks, bytes, complete, .. } = self;
-        Listing { version, asked: Instant::now(), complete, bulks, bytes: bytes + 256 }
+        EncodedListing { version, requested_at: Instant::now(), complete, bulks, bytes: bytes + 256 }
     }
 }

@@ -1,5 +1,11 @@
-//! The worker's place in the cluster: registers with the masters, sends heartbeats with its load, registers again when told that its
-//! life is over, and takes its leave. Without masters the worker serves on: only the ring forgets it until they are back.
+//! Manages the worker's registration with the masters.
+//!
+//! The worker registers at startup, reports its load in heartbeats, and deregisters at shutdown.
+//! Each registration starts a new incarnation, and the worker registers again if the masters report
+//! that the current one has expired.
+//!
+//! A worker that cannot reach the masters keeps serving, although it may drop out of the ring until
+//! contact is restored.
 
 use crate::server::Server;
 use efc_client::master::MasterClient;
@@ -12,69 +18,70 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// Pause between attempts to register.
+/// The delay between registration attempts.
 const REGISTER_PAUSE: Duration = Duration::from_secs(1);
-/// A goodbye that does not arrive is replaced by silence.
-const LEAVE_DEADLINE: Duration = Duration::from_secs(3);
-/// Shortest heartbeat interval we let a master ask of us.
+/// The timeout for drain and leave requests. It can be short, because the masters also notice when
+/// heartbeats stop.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The lower bound on the heartbeat interval that a master can request.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
 
-/// Our standing with the masters.
+/// The worker's registration with the masters.
 pub(crate) struct Membership {
     master: MasterClient,
     server: Arc<Server>,
     info: WorkerInfo,
-    /// Of the current life; 0 before the first.
-    life: Mutex<(Incarnation, Duration)>,
+    /// The current incarnation and heartbeat interval. Both are zero before the first registration.
+    registration: Mutex<(Incarnation, Duration)>,
 }
 
 impl Membership {
     pub(crate) fn new(master: MasterClient, server: Arc<Server>, info: WorkerInfo) -> Arc<Self> {
-        Arc::new(Membership { master, server, info, life: Mutex::default() })
+        Arc::new(Membership { master, server, info, registration: Mutex::default() })
     }
 
-    /// Enters the ring.
+    /// Makes one attempt to register and join the ring.
     pub(crate) async fn register(&self) -> Result<()> {
-        // First, so that what is on disks can be read when clients come.
-        self.learn_secrets(|_| true).await?;
+        // Fetch the secrets first, so that encrypted disks are readable when clients arrive.
+        self.refresh_secrets(|_| true).await?;
         let reply = self.master.register_worker(RegisterWorkerRequest { worker: Some(self.info.clone()) }).await?;
         let was = self.server.cluster();
         if !was.is_empty() && was != reply.cluster {
-            // They have lost their state, or their addresses lead to others. The cache stays valid,
-            // because its keys do not depend on the cluster.
+            // The masters have lost their state, or their addresses now point to different masters.
+            // The cache stays valid, because its keys do not depend on the cluster.
             tracing::warn!(%was, now = %reply.cluster, "the masters belong to another cluster now");
         }
         let every = Duration::from_millis(reply.heartbeat_ms).max(HEARTBEAT_MIN);
-        *self.life.lock() = (Incarnation(reply.incarnation), every);
+        *self.registration.lock() = (Incarnation(reply.incarnation), every);
         let ring = reply.ring.unwrap_or_default();
         self.server.set_cluster(&reply.cluster, ring.epoch);
         let (worker, incarnation) = (&self.info.id, reply.incarnation);
         tracing::info!(worker, incarnation, cluster = reply.cluster, "registered");
         if !ring.members.iter().any(|w| w.id == *worker) {
             tracing::warn!(
-                "an administrator keeps this worker out of the ring: `efc workers undrain {worker}` ends that"
+                "an administrator has drained this worker; run `efc workers undrain {worker}` to return it to the ring"
             );
         }
         Ok(())
     }
 
-    /// Keeps the membership alive in a task of `tasks`.
-    pub(crate) fn keep(self: &Arc<Self>, tasks: &TaskGroup) {
+    /// Spawns the heartbeat loop in `tasks`.
+    pub(crate) fn spawn_heartbeats(self: &Arc<Self>, tasks: &TaskGroup) {
         let me = self.clone();
         tasks.spawn(async move {
-            let mut out = false;
+            let mut failing = false;
             loop {
-                let (life, every) = me.life();
+                let (incarnation, every) = me.registration();
                 tokio::time::sleep(every).await;
-                match me.beat(life).await {
+                match me.heartbeat(incarnation).await {
                     Ok(()) => {
-                        if std::mem::take(&mut out) {
-                            tracing::info!("the masters answer again");
+                        if std::mem::take(&mut failing) {
+                            tracing::info!("the masters are reachable again");
                         }
                     }
                     Err(e) => {
-                        if !std::mem::replace(&mut out, true) {
-                            tracing::warn!(error = %e, "heartbeat failed; serving on");
+                        if !std::mem::replace(&mut failing, true) {
+                            tracing::warn!(error = %e, "heartbeat failed; continuing to serve");
                         }
                     }
                 }
@@ -82,35 +89,35 @@ impl Membership {
         });
     }
 
-    async fn beat(&self, life: Incarnation) -> Result<()> {
+    async fn heartbeat(&self, incarnation: Incarnation) -> Result<()> {
         let stats = self.load().await;
-        match self.master.heartbeat(&self.info.id, life, stats).await {
+        match self.master.heartbeat(&self.info.id, incarnation, stats).await {
             Ok(reply) => {
                 self.server.set_epoch(reply.epoch);
                 if reply.state() == WorkerState::WorkerGone {
                     return self.register_until_done().await;
                 }
-                self.learn_secrets(|seen| seen != Some(reply.datasets)).await
+                self.refresh_secrets(|seen| seen != Some(reply.datasets)).await
             }
             Err(e) if e.is(Kind::Stale) || e.is(Kind::NotFound) => {
-                self.give_way().await?;
-                tracing::warn!(error = %e, "the masters took this worker out; registering again");
+                self.check_id_conflict().await?;
+                tracing::warn!(error = %e, "the masters removed this worker; registering again");
                 self.register_until_done().await
             }
             Err(e) => Err(e),
         }
     }
 
-    async fn learn_secrets(&self, is_due: impl FnOnce(Option<u64>) -> bool + Send) -> Result<()> {
-        self.server.datasets().learn_secrets(&self.server.service().store, is_due).await
+    async fn refresh_secrets(&self, is_due: impl FnOnce(Option<u64>) -> bool + Send) -> Result<()> {
+        self.server.datasets().refresh_secrets(&self.server.service().store, is_due).await
     }
 
-    /// Makes sure that no other worker uses our id. Two that do would push each other out of the ring
-    /// again and again, so the one that registered last keeps its place.
+    /// Checks that no other worker uses this worker's id. Two such workers would keep pushing each
+    /// other out of the ring, so the one that registered last wins.
     ///
     /// # Errors
-    /// [`Kind::AlreadyExists`] when there is another.
-    async fn give_way(&self) -> Result<()> {
+    /// Returns [`Kind::AlreadyExists`] if another worker uses the id.
+    async fn check_id_conflict(&self) -> Result<()> {
         let ours = &self.info;
         let is_other = |w: &WorkerInfo| w.id == ours.id && w.addr != ours.addr && w.state() != WorkerState::WorkerGone;
         match self.master.list_workers().await?.workers.into_iter().find(is_other) {
@@ -123,18 +130,18 @@ impl Membership {
         }
     }
 
-    /// Registers, however long the masters take to answer.
+    /// Registers, retrying until the masters respond.
     ///
     /// # Errors
-    /// Why they refuse us: another try would be refused, too.
+    /// Fails if the masters reject the worker for a reason that a retry cannot fix.
     pub(crate) async fn register_until_done(&self) -> Result<()> {
-        let mut told = false;
+        let mut warned = false;
         while let Err(e) = self.register().await {
             if e.retry() == Retry::Never {
                 return Err(e);
             }
-            if !std::mem::replace(&mut told, true) {
-                tracing::warn!(error = %e, "cannot register with the masters; serving, and trying on");
+            if !std::mem::replace(&mut warned, true) {
+                tracing::warn!(error = %e, "cannot register with the masters; serving requests while retrying");
             }
             tokio::time::sleep(REGISTER_PAUSE).await;
         }
@@ -155,21 +162,21 @@ impl Membership {
         }
     }
 
-    fn life(&self) -> (Incarnation, Duration) {
-        *self.life.lock()
+    fn registration(&self) -> (Incarnation, Duration) {
+        *self.registration.lock()
     }
 
-    /// Leaves the ring but goes on serving.
+    /// Leaves the ring. The worker stays registered and keeps serving.
     pub(crate) async fn drain(&self) -> Result<()> {
-        let life = self.life().0;
-        let reply = self.master.with_deadline(LEAVE_DEADLINE).drain_worker(&self.info.id, life).await?;
+        let incarnation = self.registration().0;
+        let reply = self.master.with_deadline(LEAVE_TIMEOUT).drain_worker(&self.info.id, incarnation).await?;
         self.server.set_epoch(reply.epoch);
         Ok(())
     }
 
-    /// Says goodbye.
+    /// Deregisters the worker.
     pub(crate) async fn leave(&self) -> Result<()> {
-        let life = self.life().0;
-        self.master.with_deadline(LEAVE_DEADLINE).leave_worker(&self.info.id, life).await.map(|_| ())
+        let incarnation = self.registration().0;
+        self.master.with_deadline(LEAVE_TIMEOUT).leave_worker(&self.info.id, incarnation).await.map(|_| ())
     }
 }

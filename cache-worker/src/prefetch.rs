@@ -1,9 +1,10 @@
-//! Fetches the files that mounts expect to read soon, as long as that harms nobody (decision 0019).
+//! Prefetches small files that mounts expect to read soon (decision 0019).
 //!
-//! A prefetch uses only free cache space and half of the fetch slots. A source with a rate limit
-//! gets none, because it would take that rate from real reads.
+//! Prefetching must not slow down real reads, so it only uses free cache space and half of the
+//! fetch slots. It is disabled for rate-limited sources, where it would compete with real reads for
+//! the limit.
 
-use crate::flight::{FileVersion, Piece};
+use crate::flight::{FileVersion, SegmentSource};
 use crate::service::Service;
 use efc_backend::limit::Rates;
 use efc_common::block::segments;
@@ -18,19 +19,19 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// A file that nobody has read after one to two of these periods counts as wasted.
+/// A prefetched file that is still unread after one to two of these periods counts as wasted.
 const GENERATION: Duration = Duration::from_secs(1800);
-/// The files of one generation take about 50 MiB at most.
+/// The maximum number of files tracked per generation. Tracking this many takes about 50 MiB.
 const UNREAD_MAX: usize = 1 << 20;
 
-/// The prefetched files that nobody has read yet, with their sizes.
+/// The sizes of the prefetched files that have not been read yet, in two generations.
 struct Unread {
     young: HashMap<ContentId, u64>,
     old: HashMap<ContentId, u64>,
     since: Instant,
 }
 
-/// The limits and the accounts of all prefetches of a worker.
+/// The limits and statistics of a worker's prefetches.
 pub(crate) struct Prefetches {
     slots: Semaphore,
     running_bytes: AtomicU64,
@@ -40,7 +41,7 @@ pub(crate) struct Prefetches {
     wasted: Counter,
 }
 
-/// Bytes that are on their way into the cache.
+/// Subtracts a file's size from `running_bytes` when its prefetch ends.
 struct RunningPrefetch<'a>(&'a AtomicU64, u64);
 
 impl Drop for RunningPrefetch<'_> {
@@ -50,7 +51,8 @@ impl Drop for RunningPrefetch<'_> {
 }
 
 impl Prefetches {
-    /// For a worker that sends up to `concurrency` requests to origins at once.
+    /// Creates the state for a worker that sends up to `concurrency` concurrent requests to
+    /// origins.
     pub(crate) fn new(concurrency: usize) -> Prefetches {
         let [fetched, used, wasted] =
             ["fetched", "used", "wasted"].map(|outcome| counter!("efc_prefetch_bytes_total", "outcome" => outcome));
@@ -65,15 +67,15 @@ impl Prefetches {
         }
     }
 
-    /// Notes a read, and returns whether it is the first one of a prefetched file. `is_kept` says
-    /// that the read did not have to start a fetch of its own.
-    pub(crate) fn take(&self, file: &FileVersion, is_kept: bool) -> bool {
+    /// Records a read and returns whether it is the first read of a prefetched file. `still_cached`
+    /// means that the read did not have to start its own fetch.
+    pub(crate) fn record_read(&self, file: &FileVersion, still_cached: bool) -> bool {
         let mut unread = self.unread.lock();
         let size = unread.young.remove(&file.content).or_else(|| unread.old.remove(&file.content));
-        size.inspect(|size| if is_kept { &self.used } else { &self.wasted }.increment(*size)).is_some()
+        size.inspect(|size| if still_cached { &self.used } else { &self.wasted }.increment(*size)).is_some()
     }
 
-    /// Gives up on the files that have been unread for long.
+    /// Starts a new generation when one is due, and counts the files of the oldest one as wasted.
     pub(crate) fn expire(&self) {
         let mut unread = self.unread.lock();
         if unread.since.elapsed() >= GENERATION {
@@ -86,17 +88,19 @@ impl Prefetches {
 }
 
 impl Service {
-    /// Fetches a whole small file unless it is cached. The eviction policy sees no hit.
+    /// Fetches a whole small file unless it is cached. This does not count as a hit for the
+    /// eviction policy.
     ///
     /// # Errors
-    /// [`Kind::Busy`] if it would take room or rate from others, and the errors of the origin.
+    /// Returns [`Kind::Busy`] if the cache lacks free space or the source is rate-limited. Errors
+    /// from the origin are passed on.
     pub(crate) async fn prefetch(&self, file: FileVersion) -> Result<()> {
         let (all, file) = (&self.prefetches, Arc::new(file));
         if !(1..=FILE_BYTES_MAX).contains(&file.size) {
             return Err(Error::new(Kind::Invalid, "only files of up to 1 MiB are prefetched"));
         }
         if Rates::of(&file.source.spec)? != Rates::default() {
-            return Err(Error::new(Kind::Busy, "a source with a rate limit gets no prefetch"));
+            return Err(Error::new(Kind::Busy, "prefetch is disabled for a source with a rate limit"));
         }
         let _slot = all.slots.acquire().await;
         if self.store.contains(&file.key(0)) {
@@ -105,22 +109,23 @@ impl Service {
         let running = all.running_bytes.fetch_add(file.size, Relaxed) + file.size;
         let _running = RunningPrefetch(&all.running_bytes, file.size);
         let mut pieces = vec![None; segments(0..file.size).len()];
-        let has_room = self.store.has_room(&file.key(0), running);
+        let has_space = self.store.has_space(&file.key(0), running);
         {
-            // Under this lock, so that a reader who joins the fetch also finds the file here.
+            // Start the fetch under this lock, so that a reader that joins it also finds the file
+            // in `unread`.
             let mut unread = all.unread.lock();
-            if !has_room || unread.young.len() >= UNREAD_MAX {
-                return Err(Error::new(Kind::Busy, "the cache has no free room for a prefetch"));
+            if !has_space || unread.young.len() >= UNREAD_MAX {
+                return Err(Error::new(Kind::Busy, "the cache has no free space for a prefetch"));
             }
-            self.fetcher.complete(&file, 0, &mut pieces);
-            if matches!(pieces[0], Some(Piece::Flying { started: true, .. })) {
+            self.fetcher.fetch_missing(&file, 0, &mut pieces);
+            if matches!(pieces[0], Some(SegmentSource::InFlight { started: true, .. })) {
                 all.fetched.increment(file.size);
                 all.wasted.increment(unread.young.insert(file.content, file.size).unwrap_or(0));
             }
         }
         for piece in pieces {
-            if let Some(Piece::Flying { flight, started: true }) = piece {
-                flight.ended().await.inspect_err(|_| _ = all.take(&file, false))?;
+            if let Some(SegmentSource::InFlight { flight, started: true }) = piece {
+                flight.ended().await.inspect_err(|_| _ = all.record_read(&file, false))?;
             }
         }
         Ok(())

@@ -1,6 +1,8 @@
-//! The data plane's door: listens on TCP and on a unix socket, bounds the connections, and knows how busy the worker is.
+//! The data-plane listener. It accepts and authenticates TCP and Unix socket connections, limits
+//! their number, and passes them to [`crate::conn`]. It also counts the requests in flight, so that
+//! a shutdown can wait for them.
 
-use crate::conn::{self, HANDSHAKE_DEADLINE, REQUESTS_MAX};
+use crate::conn::{self, HANDSHAKE_TIMEOUT, REQUESTS_MAX};
 use crate::datasets::Datasets;
 use crate::service::Service;
 use crate::socket::WriteHalf;
@@ -23,19 +25,19 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Send buffer of unix sockets, which do not tune themselves.
+/// The send buffer size for Unix sockets, which the kernel does not tune automatically.
 const UNIX_BUFFER_BYTES: usize = 2 << 20;
-/// Pause after `accept` failed for want of file descriptors or memory.
+/// The delay after `accept` fails, typically because descriptors or memory ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What one connection may do, and how many there may be.
+/// Limits on data-plane connections.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Connections at once; more are closed at the door.
+    /// The maximum number of open connections. Further ones are closed immediately.
     pub connections: usize,
-    /// A connection without a request for so long is closed.
+    /// How long a connection may stay open without a request.
     pub idle: Duration,
-    /// A peer that reads nothing of its answers for so long is cut off.
+    /// How long a peer may stop reading its replies before it is disconnected.
     pub stall: Duration,
 }
 
@@ -45,7 +47,7 @@ impl Default for Limits {
     }
 }
 
-/// The serving side of a worker.
+/// The data-plane server, shared by all connections of a worker.
 pub(crate) struct Server {
     id: String,
     cluster: RwLock<String>,
@@ -79,12 +81,10 @@ impl Server {
         &self.service
     }
 
-    /// Whom this worker believes.
     pub(crate) fn trust(&self) -> &Trust {
         &self.trust
     }
 
-    /// What tenants may read.
     pub(crate) fn datasets(&self) -> &Datasets {
         &self.datasets
     }
@@ -97,7 +97,7 @@ impl Server {
         self.cluster.read().clone()
     }
 
-    /// What the masters said of cluster and ring.
+    /// Records the cluster id and ring epoch received from the masters.
     pub(crate) fn set_cluster(&self, cluster: &str, epoch: u64) {
         *self.cluster.write() = cluster.into();
         self.set_epoch(epoch);
@@ -121,19 +121,19 @@ impl Server {
         self.connections.load(Relaxed)
     }
 
-    /// One more request under way, until the guard is dropped.
-    pub(crate) fn busy(self: &Arc<Self>) -> Busy {
+    /// Counts a request as in flight until the returned guard is dropped.
+    pub(crate) fn begin_request(self: &Arc<Self>) -> RequestGuard {
         self.busy.fetch_add(1, Relaxed);
-        Busy { server: self.clone() }
+        RequestGuard { server: self.clone() }
     }
 
-    /// Is a request under way?
+    /// Returns whether any request is in flight.
     pub(crate) fn is_busy(&self) -> bool {
         self.busy.load(Relaxed) > 0
     }
 
-    /// Waits until no request is under way.
-    pub(crate) async fn quiet(&self) {
+    /// Waits until no request is in flight.
+    pub(crate) async fn wait_until_idle(&self) {
         loop {
             let notified = self.quiet.notified();
             if !self.is_busy() {
@@ -143,7 +143,7 @@ impl Server {
         }
     }
 
-    /// Accepts TCP connections until the group stops.
+    /// Spawns a task that accepts TCP connections until `tasks` is cancelled.
     pub(crate) fn listen_tcp(self: &Arc<Self>, listener: TcpListener, tasks: &TaskGroup) {
         let (me, group) = (self.clone(), tasks.clone());
         tasks.spawn(async move {
@@ -156,7 +156,7 @@ impl Server {
         });
     }
 
-    /// Accepts unix connections until the group stops.
+    /// Spawns a task that accepts Unix socket connections until `tasks` is cancelled.
     pub(crate) fn listen_unix(self: &Arc<Self>, listener: UnixListener, tasks: &TaskGroup) {
         let (me, group) = (self.clone(), tasks.clone());
         tasks.spawn(async move {
@@ -173,10 +173,10 @@ impl Server {
         if self.connections.fetch_add(1, Relaxed) >= self.limits.connections {
             self.connections.fetch_sub(1, Relaxed);
             counter!("efc_data_refused_total", "reason" => "connections").increment(1);
-            tracing::debug!(most = self.limits.connections, "data-plane connection refused: too many");
+            tracing::debug!(most = self.limits.connections, "data-plane connection refused: too many connections");
             return;
         }
-        let open = Open(self.clone());
+        let open = ConnectionGuard(self.clone());
         gauge!("efc_data_connections").increment(1.0);
         let me = self.clone();
         tasks.spawn(async move {
@@ -185,7 +185,7 @@ impl Server {
                 Socket::Tcp(s) => me.serve_tcp(s).await,
                 Socket::Unix(s) => {
                     let socket = socket2::SockRef::from(&s);
-                    // Best effort: a smaller buffer costs wake-ups only.
+                    // Ignore errors, because a smaller buffer only causes extra wake-ups.
                     let _ = socket.set_send_buffer_size(UNIX_BUFFER_BYTES);
                     let (r, w) = s.into_split();
                     conn::serve(me, r, WriteHalf::Unix(w), Peer::LOCAL).await;
@@ -194,34 +194,38 @@ impl Server {
         });
     }
 
-    /// Finds out who is there, and serves him.
+    /// Authenticates a TCP peer and serves its connection.
     async fn serve_tcp(self: Arc<Self>, mut s: TcpStream) {
-        // Best effort: without it small answers wait for an acknowledgement.
+        // Without this option, small replies wait for an acknowledgement. A failure is not fatal.
         let _ = s.set_nodelay(true);
-        // He may have gone already, or too many have come with him.
+        // Give up if the peer has disconnected or too many handshakes are in progress.
         let Ok(ip) = s.peer_addr().map(|a| a.ip()) else { return };
-        let Some(arrival) = self.trust.arrival(ip) else { return };
-        let accepted = timeout(HANDSHAKE_DEADLINE, self.trust.accept(&mut s)).await;
+        let Some(arrival) = self.trust.admit(ip) else { return };
+        let accepted = timeout(HANDSHAKE_TIMEOUT, self.trust.accept(&mut s)).await;
         drop(arrival);
-        let (peer, keys) = match accepted.unwrap_or_else(|_| Err(Error::new(Kind::Timeout, "no greeting came"))) {
+        let (peer, keys) = match accepted.unwrap_or_else(|_| Err(Error::new(Kind::Timeout, "the handshake timed out")))
+        {
             Ok(known) => known,
             Err(e) => {
                 if e.is(Kind::PermissionDenied) {
                     self.trust.refused(Some(ip), &e);
                 }
-                return conn::refused("handshake", &e);
+                return conn::record_refusal("handshake", &e);
             }
         };
         let (r, w) = s.into_split();
-        if peer.standing == Standing::Stranger {
-            let e = Error::new(Kind::PermissionDenied, "this worker wants a certificate of its cluster: --pki DIR");
+        if peer.standing == Standing::Unauthenticated {
+            let e = Error::new(
+                Kind::PermissionDenied,
+                "this worker requires a certificate from its cluster; pass --pki DIR",
+            );
             self.trust.refused(Some(ip), &e);
-            return conn::turn_away(WriteHalf::Tcp(w), &e).await;
+            return conn::reject(WriteHalf::Tcp(w), &e).await;
         }
         let Some(keys) = keys else { return conn::serve(self, r, WriteHalf::Tcp(w), peer).await };
         match keys.split(r, 0) {
             Ok((r, sealer)) => conn::serve(self, r, WriteHalf::Sealed(w, Box::new(sealer)), peer).await,
-            Err(e) => conn::refused("handshake", &e),
+            Err(e) => conn::record_refusal("handshake", &e),
         }
     }
 }
@@ -231,12 +235,12 @@ enum Socket {
     Unix(UnixStream),
 }
 
-/// A request under way.
-pub(crate) struct Busy {
+/// Counts a request as in flight until it is dropped.
+pub(crate) struct RequestGuard {
     server: Arc<Server>,
 }
 
-impl Drop for Busy {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         if self.server.busy.fetch_sub(1, Relaxed) == 1 {
             self.server.quiet.notify_waiters();
@@ -244,9 +248,10 @@ impl Drop for Busy {
     }
 }
 
-struct Open(Arc<Server>);
+/// Counts a connection as open until it is dropped.
+struct ConnectionGuard(Arc<Server>);
 
-impl Drop for Open {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.connections.fetch_sub(1, Relaxed);
         gauge!("efc_data_connections").decrement(1.0);
@@ -254,29 +259,30 @@ impl Drop for Open {
 }
 
 async fn pause(e: &io::Error) {
-    tracing::warn!(error = %e, "cannot accept a data-plane connection; are file descriptors exhausted? (ulimit -n)");
+    tracing::warn!(error = %e, "cannot accept a data-plane connection; check the file descriptor limit (ulimit -n)");
     tokio::time::sleep(ACCEPT_PAUSE).await;
 }
 
-/// Listens on `addr` (`host:port`, port 0 for any).
+/// Listens on `addr`, given as `host:port`. Port 0 picks a free port.
 pub(crate) async fn bind_tcp(addr: &str) -> Result<TcpListener> {
     TcpListener::bind(addr).await.context(format!("cannot listen on {addr}; choose another --listen address"))
 }
 
-/// A unix socket that only our own user may open; removed when dropped.
-pub(crate) struct UnixDoor {
+/// The file of a Unix socket that only the worker's own user can open. The file is removed on drop.
+pub(crate) struct UnixSocketFile {
     pub(crate) path: PathBuf,
 }
 
-impl Drop for UnixDoor {
+impl Drop for UnixSocketFile {
     fn drop(&mut self) {
-        // Gone already is as good.
+        // The file may already be gone.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-/// Listens on a unix socket. A socket left by a dead worker is replaced; one that somebody serves is not.
-pub(crate) async fn bind_unix(path: &Path) -> Result<(UnixListener, UnixDoor)> {
+/// Listens on a Unix socket. Replaces a socket left behind by a dead worker, but fails if the
+/// socket is still in use.
+pub(crate) async fn bind_unix(path: &Path) -> Result<(UnixListener, UnixSocketFile)> {
     let named = |e: Error| e.with("unix", path.display());
     if std::fs::symlink_metadata(path).is_ok() {
         if UnixStream::connect(path).await.is_ok() {
@@ -287,12 +293,13 @@ pub(crate) async fn bind_unix(path: &Path) -> Result<(UnixListener, UnixDoor)> {
         }
         std::fs::remove_file(path).context("replace the old socket").map_err(named)?;
     }
-    // Bound under a private name first: between bind and chmod nobody can find it.
+    // Bind under a temporary name, so that clients cannot find the socket before its permissions
+    // are set.
     let hidden = path.with_extension(format!("new-{}", std::process::id()));
     let listener = UnixListener::bind(&hidden).context("cannot listen on the unix socket").map_err(named)?;
-    let door = UnixDoor { path: hidden.clone() };
+    let temp_file = UnixSocketFile { path: hidden.clone() };
     std::fs::set_permissions(&hidden, std::fs::Permissions::from_mode(0o600)).context("chmod socket").map_err(named)?;
-    std::fs::rename(&hidden, path).context("name socket").map_err(named)?;
-    drop(door);
-    Ok((listener, UnixDoor { path: path.into() }))
+    std::fs::rename(&hidden, path).context("rename socket").map_err(named)?;
+    drop(temp_file);
+    Ok((listener, UnixSocketFile { path: path.into() }))
 }

@@ -1,20 +1,25 @@
-//! What a worker does for a request: reads, directories and cache administration. Called by [`crate::conn`] with a checked frame;
-//! decides between tier and origin, and makes the answer's frames.
+//! Handles data-plane requests for file data, directory listings and cache administration.
 //!
-//! Copies of a byte on its way through: memory hit none in user space (`sendfile`), and not even that for a client on this host
-//! that shares our memory: it is told the place; disk hit one, to verify it; miss none but the backend's own and the store's write.
+//! [`crate::conn`] calls this module with decoded requests. For a read, it takes each segment from
+//! a cache tier or from a fetch, and groups the segments into reply frames.
+//!
+//! Data is copied as little as possible:
+//! - A memory hit is sent with `sendfile`, without a copy in user space. A local client that shares
+//!   the memory tier only receives the segment's location and reads the data itself.
+//! - A disk hit is copied once, to verify its checksums.
+//! - A miss is only copied inside the backend and by the write to the store.
 
 use crate::conn::Replier;
 use crate::fetch::Fetcher;
-use crate::flight::{FileVersion, Filled, Piece};
+use crate::flight::{FetchedSegment, FileVersion, SegmentSource};
 use crate::listing::Listings;
 use crate::prefetch::Prefetches;
-use crate::socket::Part;
-use crate::source::{Source, Sources};
+use crate::socket::PayloadPart;
+use crate::source::{AttachedSource, Sources};
 use crate::store::{InsertOptions, Segment, Store, Tier};
 use bytes::Bytes;
 use efc_common::block::{FILE_BYTES_MAX, GRANULE_BYTES, SEGMENT_BYTES, block_of, segment_range, segments, widen};
-use efc_common::limit::{ByteBudget, Hold};
+use efc_common::limit::{ByteBudget, Reservation};
 use efc_common::metrics::{Counter, counter};
 use efc_common::node::{LOCATOR_BYTES_MAX, VERSION_BYTES_MAX};
 use efc_common::usage::Usage;
@@ -28,22 +33,23 @@ use std::time::Instant;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-/// Bytes of one answer frame: a reader gets the first megabyte of a block before the last one is there.
+/// The maximum payload of a reply frame. It is smaller than a block, so that a reader gets the
+/// start of a block while the rest is being fetched.
 const FRAME_BYTES: usize = 1 << 20;
-/// Blocking reads of tiers at once.
+/// The maximum number of concurrent blocking reads from the tiers.
 const TIER_READS_MAX: usize = 32;
 
-/// Bytes sent, by where they came from.
-pub(crate) struct Served {
+/// Counts the bytes served from each tier.
+pub(crate) struct ServedCounters {
     exported: [Counter; 3],
     bytes: [AtomicU64; 3],
     frames: AtomicU64,
 }
 
-impl Served {
+impl ServedCounters {
     fn new() -> Self {
         let of = |tier: &'static str| counter!("efc_cache_served_bytes_total", "tier" => tier);
-        Served {
+        ServedCounters {
             exported: [of("memory"), of("disk"), of("origin")],
             bytes: Default::default(),
             frames: AtomicU64::new(0),
@@ -61,55 +67,57 @@ impl Served {
         self.frames.fetch_add(1, Relaxed);
     }
 
-    /// Frames sent.
+    /// Returns the number of frames sent.
     pub(crate) fn frames(&self) -> u64 {
         self.frames.load(Relaxed)
     }
 
-    /// Memory, disk, origin.
+    /// Returns the bytes served from memory, disk and the origin, in that order.
     pub(crate) fn bytes(&self) -> [u64; 3] {
         [0, 1, 2].map(|i| self.bytes[i].load(Relaxed))
     }
 }
 
-/// What all connections share.
+/// The request handlers and the state that all connections share.
 pub(crate) struct Service {
     pub(crate) store: Arc<Store>,
     pub(crate) fetcher: Arc<Fetcher>,
     pub(crate) sources: Sources,
     pub(crate) listings: Arc<Listings>,
     pub(crate) budget: ByteBudget,
-    pub(crate) served: Served,
+    pub(crate) served: ServedCounters,
     pub(crate) prefetches: Prefetches,
-    /// What was fetched ahead of any read since the last report.
+    /// The bytes and requests that were preloaded into the cache since the last dashboard report.
     pub(crate) preloaded: Mutex<Usage>,
     tier_reads: Arc<Semaphore>,
 }
 
-/// A read that was checked and looked up.
-pub(crate) struct Wanted {
+/// A validated read request, with the lookup result for each of its segments.
+pub(crate) struct ReadPlan {
     file: Arc<FileVersion>,
     item: u32,
-    /// Asked for, widened to granules.
+    /// The requested range, widened to granule boundaries.
     wide: Range<u64>,
+    /// The index of the first segment in `pieces`.
     first: u32,
-    pieces: Vec<Option<Piece>>,
+    pieces: Vec<Option<SegmentSource>>,
     cached_only: bool,
-    by_place: bool,
+    by_location: bool,
 }
 
-impl Wanted {
-    /// Can it be answered at once, without a disk, the origin or memory of ours?
-    pub(crate) fn at_hand(&self) -> bool {
-        self.pieces.iter().all(|p| matches!(p, Some(Piece::Stored(s)) if s.sendable()))
+impl ReadPlan {
+    /// Returns whether all segments can be sent immediately, without a disk read, a fetch or a
+    /// buffer.
+    pub(crate) fn is_sendable(&self) -> bool {
+        self.pieces.iter().all(|p| matches!(p, Some(SegmentSource::Stored(s)) if s.sendable()))
     }
 
-    /// Answer with places where there are any?
-    pub(crate) fn by_place(self, by_place: bool) -> Self {
-        Wanted { by_place, ..self }
+    /// Sets whether the reply may contain shared-memory locations instead of data.
+    pub(crate) fn with_locations(self, by_place: bool) -> Self {
+        ReadPlan { by_location: by_place, ..self }
     }
 
-    /// What of segment `index` is wanted, relative to it.
+    /// Returns the requested range within segment `index`, relative to the start of the segment.
     fn part_of(&self, index: u32) -> Range<u32> {
         let all = segment_range(self.file.size, index);
         let from = self.wide.start.max(all.start) - all.start;
@@ -122,28 +130,29 @@ impl Wanted {
     }
 }
 
-/// An answer frame in the making: neighbouring parts of one tier, all of them sent or all told by place.
+/// A reply frame under construction. It covers consecutive segments from one tier, and contains
+/// either data or shared-memory locations, never both.
 #[derive(Default)]
-struct Run {
-    parts: Vec<Part>,
-    places: Vec<data::Place>,
+struct FrameBuilder {
+    parts: Vec<PayloadPart>,
+    locations: Vec<data::Location>,
     sums: Vec<u32>,
-    holds: Vec<Arc<Hold>>,
+    holds: Vec<Arc<Reservation>>,
     bytes: usize,
     tier: data::Tier,
 }
 
-impl Run {
-    /// May a part of `tier` be added?
-    fn takes(&self, tier: data::Tier, bytes: usize, placed: bool) -> bool {
-        let like = self.tier == tier && placed != self.places.is_empty();
+impl FrameBuilder {
+    /// Returns whether `bytes` more bytes from `tier` can be added to this frame.
+    fn accepts(&self, tier: data::Tier, bytes: usize, by_location: bool) -> bool {
+        let like = self.tier == tier && by_location != self.locations.is_empty();
         self.bytes == 0 || (like && self.bytes + bytes <= FRAME_BYTES)
     }
 
-    fn add_place(&mut self, tier: data::Tier, part: &Range<u32>, place: data::Place) {
+    fn add_location(&mut self, tier: data::Tier, part: &Range<u32>, location: data::Location) {
         self.tier = tier;
         self.bytes += part.len();
-        self.places.push(place);
+        self.locations.push(location);
     }
 
     fn add(&mut self, tier: data::Tier, part: &Range<u32>, sums: &[u32]) {
@@ -170,27 +179,27 @@ impl Service {
             sources,
             listings,
             budget,
-            served: Served::new(),
+            served: ServedCounters::new(),
             prefetches,
             preloaded: Mutex::default(),
             tier_reads,
         }
     }
 
-    /// Checks a read and looks its segments up.
-    pub(crate) fn wanted(
+    /// Validates a read request and looks up its segments in the store.
+    pub(crate) fn plan_read(
         &self,
-        source: Arc<Source>,
+        source: Arc<AttachedSource>,
         keep: InsertOptions,
         read: &data::Read,
         item: u32,
-    ) -> Result<Wanted> {
+    ) -> Result<ReadPlan> {
         let file = FileVersion { keep, ..file_version(source, &read.locator, &read.version, read.size)? };
         let end = read.offset.checked_add(read.length as u64).filter(|e| *e <= read.size && *e > read.offset);
         let range = match end {
             Some(end) if block_of(read.offset) == block_of(end - 1) => read.offset..end,
             _ => {
-                return Err(Error::new(Kind::Invalid, "a read lies within one 4 MiB block and within the file")
+                return Err(Error::new(Kind::Invalid, "a read must be within one 4 MiB block and within the file")
                     .with("offset", read.offset)
                     .with("length", read.length)
                     .with("size", read.size));
@@ -199,46 +208,48 @@ impl Service {
         let wide = widen(range, read.size);
         let indexes = segments(wide.clone());
         let flights = self.fetcher.flights();
-        let pieces = indexes.clone().map(|i| flights.stored(&file, i).map(Piece::Stored)).collect();
-        Ok(Wanted {
+        let pieces = indexes.clone().map(|i| flights.stored(&file, i).map(SegmentSource::Stored)).collect();
+        Ok(ReadPlan {
             file: Arc::new(file),
             item,
             wide,
             first: indexes.start,
             pieces,
             cached_only: read.cached_only,
-            by_place: false,
+            by_location: false,
         })
     }
 
-    /// Sets the fetches of a read off, without waiting for them.
-    pub(crate) fn start(&self, w: &mut Wanted) {
+    /// Starts fetching the missing segments of a read, without waiting for them.
+    pub(crate) fn start(&self, w: &mut ReadPlan) {
         if !w.cached_only {
-            self.fetcher.complete(&w.file, w.first, &mut w.pieces);
+            self.fetcher.fetch_missing(&w.file, w.first, &mut w.pieces);
         }
     }
 
-    /// Sends the bytes of a read, in order, in frames of up to 1 MiB, each as soon as its first segment is there.
-    pub(crate) async fn answer(&self, to: &Replier, mut w: Wanted) -> Result<()> {
+    /// Sends the data of a read in order, in frames of up to 1 MiB. Each frame is sent as soon as
+    /// its first segment is available.
+    pub(crate) async fn serve_read(&self, to: &Replier, mut w: ReadPlan) -> Result<()> {
         self.start(&mut w);
         if w.pieces.iter().any(Option::is_none) {
             return Err(Error::new(Kind::NotFound, "not in the cache"));
         }
-        let is_kept = !matches!(w.pieces[0], Some(Piece::Flying { started: true, .. }));
-        let is_first_use = self.prefetches.take(&w.file, is_kept);
+        let still_cached = !matches!(w.pieces[0], Some(SegmentSource::InFlight { started: true, .. }));
+        let is_first_use = self.prefetches.record_read(&w.file, still_cached);
         let mut at = w.first;
         while at < w.end() {
             let offset = segment_range(w.file.size, at).start + w.part_of(at).start as u64;
-            let (mut run, begun) = (Run::default(), Instant::now());
+            let (mut run, begun) = (FrameBuilder::default(), Instant::now());
             let first = &w.pieces[(at - w.first) as usize];
-            let refetched = matches!(first, Some(Piece::Flying { flight, .. }) if flight.refetched);
+            let refetched = matches!(first, Some(SegmentSource::InFlight { flight, .. }) if flight.refetched);
             while at < w.end() && self.extend(&mut run, &mut w, at, to).await? {
                 at += 1;
             }
             let last = at == w.end();
-            let (sums, places) = (std::mem::take(&mut run.sums), std::mem::take(&mut run.places));
+            let (sums, places) = (std::mem::take(&mut run.sums), std::mem::take(&mut run.locations));
             let (placed, bulk) = if places.is_empty() { (0, run.bytes) } else { (run.bytes as u32, 0) };
-            // A prefetch hides the wait, but it does not spare the origin these bytes.
+            // A prefetch hides the latency, but the origin still had to send the data. So the first
+            // read counts as served from the origin.
             let prefetched = is_first_use && std::mem::replace(&mut run.tier, data::Tier::Origin) != data::Tier::Origin;
             let tier = run.tier.into();
             let spent_us = u32::try_from(begun.elapsed().as_micros()).unwrap_or(u32::MAX);
@@ -249,8 +260,8 @@ impl Service {
                 last,
                 tier,
                 filled: 0,
-                places,
-                placed,
+                locations: places,
+                shared_len: placed,
                 spent_us,
                 refetched,
                 prefetched,
@@ -261,52 +272,53 @@ impl Service {
         Ok(())
     }
 
-    /// Adds segment `index` to the frame; false if it belongs into the next one. Waits only for the first segment of a frame.
-    async fn extend(&self, run: &mut Run, w: &mut Wanted, index: u32, to: &Replier) -> Result<bool> {
+    /// Adds segment `index` to the frame, or returns `false` if it must go in the next frame. Waits
+    /// for a fetch only while the frame is empty.
+    async fn extend(&self, run: &mut FrameBuilder, w: &mut ReadPlan, index: u32, to: &Replier) -> Result<bool> {
         let part = w.part_of(index);
         let empty = run.bytes == 0;
-        let mut again = 0;
+        let mut retries = 0;
         loop {
             match w.pieces[(index - w.first) as usize].clone() {
-                Some(Piece::Stored(segment)) => {
+                Some(SegmentSource::Stored(segment)) => {
                     let tier = wire_tier(segment.tier());
                     match self.add_stored(run, w, segment, tier, &part, to).await {
                         Ok(added) => return Ok(added),
-                        // The store has dropped and counted it: a miss like any other.
-                        Err(e) if e.is(Kind::Corrupt) || e.is(Kind::Io) => again += 1,
+                        // The store has removed and counted the bad segment, so treat it as a miss.
+                        Err(e) if e.is(Kind::Corrupt) || e.is(Kind::Io) => retries += 1,
                         Err(e) => return Err(e),
                     }
                 }
-                Some(Piece::Flying { flight, started }) => {
+                Some(SegmentSource::InFlight { flight, started }) => {
                     if !empty && !flight.is_ready(index) {
                         return Ok(false);
                     }
                     match flight.ready(index).await {
                         Ok(()) => {}
-                        // Somebody else's credentials were refused: ours may be better.
-                        Err(e) if e.is(Kind::PermissionDenied) && !started && again == 0 => {
-                            again += 1;
-                            self.again(w, index);
+                        // The flight used another client's credentials. Retry with this client's.
+                        Err(e) if e.is(Kind::PermissionDenied) && !started && retries == 0 => {
+                            retries += 1;
+                            self.retry_segment(w, index);
                             continue;
                         }
                         Err(e) => return Err(e),
                     }
                     match flight.get(index)? {
-                        Filled::Stored(segment) => {
+                        FetchedSegment::Stored(segment) => {
                             match self.add_stored(run, w, segment, data::Tier::Origin, &part, to).await {
                                 Ok(added) => return Ok(added),
-                                Err(e) if e.is(Kind::Corrupt) || e.is(Kind::Io) => again += 1,
+                                Err(e) if e.is(Kind::Corrupt) || e.is(Kind::Io) => retries += 1,
                                 Err(e) => return Err(e),
                             }
                         }
-                        Filled::Fresh { pieces, sums, hold } => {
-                            if !run.takes(data::Tier::Origin, part.len(), false) {
+                        FetchedSegment::Buffered { pieces, sums, hold } => {
+                            if !run.accepts(data::Tier::Origin, part.len(), false) {
                                 return Ok(false);
                             }
-                            let Some(window) = hold_for_frame(to.window(), part.len(), empty).await else {
+                            let Some(window) = reserve_for_frame(to.window(), part.len(), empty).await else {
                                 return Ok(false);
                             };
-                            cut(&pieces, &part, &mut run.parts);
+                            push_range(&pieces, &part, &mut run.parts);
                             run.holds.extend([window, hold]);
                             run.add(data::Tier::Origin, &part, &sums);
                             return Ok(true);
@@ -315,51 +327,53 @@ impl Service {
                 }
                 None => return Err(Error::new(Kind::NotFound, "not in the cache")),
             }
-            if again > 2 {
-                return Err(Error::new(Kind::Unavailable, "the cache cannot keep this segment readable"));
+            if retries > 2 {
+                return Err(Error::new(Kind::Unavailable, "reading this segment from the cache failed repeatedly"));
             }
-            self.again(w, index);
+            self.retry_segment(w, index);
         }
     }
 
-    /// Looks segment `index` up anew, and fetches it if it is gone.
-    fn again(&self, w: &mut Wanted, index: u32) {
+    /// Looks up segment `index` again, and fetches it if it is missing.
+    fn retry_segment(&self, w: &mut ReadPlan, index: u32) {
         let piece = &mut w.pieces[(index - w.first) as usize];
         *piece = None;
         if !w.cached_only {
-            self.fetcher.complete(&w.file, index, std::slice::from_mut(piece));
+            self.fetcher.fetch_missing(&w.file, index, std::slice::from_mut(piece));
         }
     }
 
-    /// Adds a stored segment: by its place, from its file as it is, or read and verified. False if it belongs into the next frame.
+    /// Adds a stored segment to the frame, or returns `false` if it must go in the next frame. In
+    /// order of preference, the frame gets a shared-memory location, a range for `sendfile`, or a
+    /// verified copy.
     async fn add_stored(
         &self,
-        run: &mut Run,
-        w: &Wanted,
+        run: &mut FrameBuilder,
+        w: &ReadPlan,
         segment: Segment,
         tier: data::Tier,
         part: &Range<u32>,
         to: &Replier,
     ) -> Result<bool> {
-        let place = if w.by_place { segment.place() } else { None };
-        if !run.takes(tier, part.len(), place.is_some()) {
+        let location = if w.by_location { segment.location() } else { None };
+        if !run.accepts(tier, part.len(), location.is_some()) {
             return Ok(false);
         }
-        if let Some(place) = place {
-            run.add_place(tier, part, place);
+        if let Some(location) = location {
+            run.add_location(tier, part, location);
             return Ok(true);
         }
         if segment.sendable() {
             run.add(tier, part, segment.sums());
-            run.parts.push(Part::Stored { segment, from: part.start, len: part.len() as u32 });
+            run.parts.push(PayloadPart::Stored { segment, from: part.start, len: part.len() as u32 });
             return Ok(true);
         }
         let first = run.bytes == 0;
-        let Some(window) = hold_for_frame(to.window(), part.len(), first).await else { return Ok(false) };
-        let Some(hold) = hold_for_frame(&self.budget, part.len(), first).await else { return Ok(false) };
+        let Some(window) = reserve_for_frame(to.window(), part.len(), first).await else { return Ok(false) };
+        let Some(hold) = reserve_for_frame(&self.budget, part.len(), first).await else { return Ok(false) };
         let bytes = self.read_tier(segment.clone(), part.clone()).await?;
         run.add(tier, part, segment.sums());
-        run.parts.push(Part::Bytes(bytes));
+        run.parts.push(PayloadPart::Bytes(bytes));
         run.holds.extend([window, hold]);
         Ok(true)
     }
@@ -374,15 +388,15 @@ impl Service {
         read.await.map_err(|e| Error::new(Kind::Io, "cache read task failed").caused_by(e))?
     }
 
-    /// Brings a range into the cache; only its counts go back.
-    pub(crate) async fn fill(&self, to: &Replier, mut w: Wanted) -> Result<()> {
+    /// Loads a range into the cache. The reply contains a byte count but no data.
+    pub(crate) async fn fill(&self, to: &Replier, mut w: ReadPlan) -> Result<()> {
         self.start(&mut w);
         // After a warm-up, the first read is a hit like any other.
-        self.prefetches.take(&w.file, true);
+        self.prefetches.record_read(&w.file, true);
         let (mut filled, mut tier) = (0u64, data::Tier::Memory);
         let mut before: Option<Arc<crate::flight::Flight>> = None;
         for piece in w.pieces.iter().flatten() {
-            let Piece::Flying { flight, started } = piece else { continue };
+            let SegmentSource::InFlight { flight, started } = piece else { continue };
             if before.as_ref().is_some_and(|b| Arc::ptr_eq(b, flight)) {
                 continue;
             }
@@ -403,7 +417,7 @@ impl Service {
         to.message(data::Data { item, offset, last: true, tier, filled, ..Default::default() }).await
     }
 
-    /// Counts what a client read in shared memory by itself.
+    /// Records the reads that a client made directly from shared memory.
     pub(crate) fn touched(&self, touches: &[data::Touch]) {
         for t in touches {
             self.store.touch(t.at, t.seal);
@@ -411,19 +425,19 @@ impl Service {
         }
     }
 
-    pub(crate) async fn list(&self, to: &Replier, source: Arc<Source>, ask: data::List) -> Result<()> {
-        if ask.dir.len() > LOCATOR_BYTES_MAX {
-            return Err(Error::new(Kind::Invalid, "directory locator is too long").with("bytes", ask.dir.len()));
+    pub(crate) async fn list(&self, to: &Replier, source: Arc<AttachedSource>, request: data::List) -> Result<()> {
+        if request.dir.len() > LOCATOR_BYTES_MAX {
+            return Err(Error::new(Kind::Invalid, "directory locator is too long").with("bytes", request.dir.len()));
         }
-        if ask.changed {
-            self.listings.changed(&source, &ask.dir, ask.below);
+        if request.changed {
+            self.listings.invalidate(&source, &request.dir, request.below);
             return to.message(data::Listing { last: true, ..Default::default() }).await;
         }
-        let max_age = std::time::Duration::from_millis(ask.max_age_ms);
-        let (listing, origin) = self.listings.get(source, ask.dir, max_age, ask.attributes).await?;
+        let max_age = std::time::Duration::from_millis(request.max_age_ms);
+        let (listing, origin) = self.listings.get(source, request.dir, max_age, request.attributes).await?;
         let mut head = listing.head();
         head.origin = origin;
-        if ask.known == listing.version && ask.known != 0 {
+        if request.known == listing.version && request.known != 0 {
             head.unchanged = true;
             head.last = true;
             return to.message(head).await;
@@ -435,7 +449,7 @@ impl Service {
         Ok(())
     }
 
-    pub(crate) async fn manage(&self, source: Arc<Source>, m: data::Manage) -> Result<data::Managed> {
+    pub(crate) async fn manage(&self, source: Arc<AttachedSource>, m: data::Manage) -> Result<data::Managed> {
         let file = file_version(source, &m.locator, &m.version, m.size)?;
         let store = self.store.clone();
         blocking(move || {
@@ -502,25 +516,26 @@ impl Service {
     }
 }
 
-/// Runs table work that may touch files off the reactor.
+/// Runs store work that may block on file I/O on a blocking thread.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     spawn_blocking(work).await.map_err(|e| Error::new(Kind::Io, "cache task failed").caused_by(e))
 }
 
-/// Holds memory for a part of a frame: the first part of a frame waits for it, a further one goes into the next frame instead.
-async fn hold_for_frame(budget: &ByteBudget, bytes: usize, first: bool) -> Option<Arc<Hold>> {
-    let hold = if first { Some(budget.hold(bytes as u64).await) } else { budget.try_hold(bytes as u64) };
+/// Reserves memory for one part of a frame. The first part waits for memory. For later parts, this
+/// returns `None` instead of waiting, and the part goes in the next frame.
+async fn reserve_for_frame(budget: &ByteBudget, bytes: usize, first: bool) -> Option<Arc<Reservation>> {
+    let hold = if first { Some(budget.reserve(bytes as u64).await) } else { budget.try_reserve(bytes as u64) };
     hold.map(Arc::new)
 }
 
-/// The part of a segment that is `pieces`, without copying.
-fn cut(pieces: &[Bytes], part: &Range<u32>, out: &mut Vec<Part>) {
+/// Appends the byte range `part` of the concatenated `pieces` to `out`, without copying.
+fn push_range(pieces: &[Bytes], part: &Range<u32>, out: &mut Vec<PayloadPart>) {
     let (from, to) = (part.start as usize, part.end as usize);
     let mut at = 0;
     for p in pieces {
         let (start, end) = (from.max(at), to.min(at + p.len()));
         if start < end {
-            out.push(Part::Bytes(p.slice(start - at..end - at)));
+            out.push(PayloadPart::Bytes(p.slice(start - at..end - at)));
         }
         at += p.len();
     }
@@ -533,16 +548,21 @@ fn wire_tier(tier: Tier) -> data::Tier {
     }
 }
 
-pub(crate) fn file_version(source: Arc<Source>, locator: &Bytes, version: &Bytes, size: u64) -> Result<FileVersion> {
+pub(crate) fn file_version(
+    source: Arc<AttachedSource>,
+    locator: &Bytes,
+    version: &Bytes,
+    size: u64,
+) -> Result<FileVersion> {
     if locator.is_empty() || locator.len() > LOCATOR_BYTES_MAX || version.len() > VERSION_BYTES_MAX {
-        return Err(Error::new(Kind::Invalid, "locator or version of an impossible length")
+        return Err(Error::new(Kind::Invalid, "the locator or version has an invalid length")
             .with("locator", locator.len())
             .with("version", version.len()));
     }
     if size > FILE_BYTES_MAX {
         return Err(Error::new(Kind::Invalid, "file is too large").with("size", size));
     }
-    // Fetched bytes are stored by reference to the caller's frame for as long as they fly: their own memory.
+    // Copy the locator and version, so that a fetch does not keep the whole request frame alive.
     Ok(FileVersion::new(source, Bytes::copy_from_slice(locator), Bytes::copy_from_slice(version), size))
 }
 

@@ -1,10 +1,14 @@
-//! The sending half of a data-plane socket, TCP or unix: vectored writes, and `sendfile` from a tier's file, so that a hit in memory
-//! never passes through user space. On a link that has to be encrypted it is copied once, into the
-//! record that is then sealed in place. Every write must make progress within a limit, or the
-//! connection ends: a reader that stops reading may not hold our memory.
+//! The write half of a data-plane socket, over TCP or a Unix socket.
+//!
+//! Buffers are sent with vectored writes. Memory hits are sent from the tier's file with
+//! `sendfile`, so they never pass through user space. On an encrypted connection, the data is
+//! copied once into a TLS record, which is then encrypted ("sealed") in place.
+//!
+//! Every write must make progress within the `stall` timeout, or the connection fails. This
+//! prevents a peer that stops reading from tying up the worker's memory.
 
 use bytes::{Bytes, BytesMut};
-use efc_common::limit::Hold;
+use efc_common::limit::Reservation;
 use efc_trust::record::Sealer;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use std::io::{self, IoSlice, IoSliceMut};
@@ -18,29 +22,30 @@ use tokio::time::timeout;
 
 use crate::store::Segment;
 
-/// Encrypted bytes that are sent at once.
+/// The amount of encrypted data to accumulate before writing it.
 const SEALED_BYTES: usize = 256 << 10;
-/// A link that has sent nothing for this long is idle.
+/// A connection is idle once it has sent nothing for this long.
 const IDLE_AFTER: Duration = Duration::from_millis(200);
-/// Slices of one system call (`UIO_MAXIOV`).
+/// The maximum number of slices per system call (`UIO_MAXIOV`).
 const SLICES_MAX: usize = 1024;
 
-/// A run of bytes to send.
-pub(crate) enum Part {
-    /// From memory of this process.
+/// A contiguous part of a frame's payload.
+pub(crate) enum PayloadPart {
+    /// Data in a buffer.
     Bytes(Bytes),
-    /// From the file of a tier: `len` bytes from byte `from` of the segment. The guard keeps them in place.
+    /// `len` bytes at offset `from` of a segment in a tier's file. Holding `segment` prevents its
+    /// slot from being reused.
     Stored { segment: Segment, from: u32, len: u32 },
 }
 
-/// A frame on its way out, and the budgets its bytes are held from.
+/// A frame waiting to be sent, with the memory reservations for its payload.
 pub(crate) struct Outgoing {
     pub(crate) head: BytesMut,
-    pub(crate) parts: Vec<Part>,
-    pub(crate) _holds: Vec<Arc<Hold>>,
+    pub(crate) parts: Vec<PayloadPart>,
+    pub(crate) _holds: Vec<Arc<Reservation>>,
 }
 
-/// The sending half.
+/// The write half of a plain TCP, encrypted TCP or Unix connection.
 pub(crate) enum WriteHalf {
     Tcp(tcp::OwnedWriteHalf),
     Sealed(tcp::OwnedWriteHalf, Box<Sealer>),
@@ -58,8 +63,8 @@ impl WriteHalf {
             slices.push(IoSlice::new(&frame.head));
             for part in &frame.parts {
                 match part {
-                    Part::Bytes(b) => slices.push(IoSlice::new(b)),
-                    Part::Stored { segment, from, len } => {
+                    PayloadPart::Bytes(b) => slices.push(IoSlice::new(b)),
+                    PayloadPart::Stored { segment, from, len } => {
                         self.write_all(&mut slices, true, stall).await?;
                         let (fd, start) = segment.file();
                         self.send_file(fd, start + *from as u64, *len as usize, stall).await?;
@@ -70,17 +75,19 @@ impl WriteHalf {
         self.write_all(&mut slices, false, stall).await
     }
 
-    /// Frees the buffer of an encrypted link once it has been idle for a moment. Never returns. A
-    /// busy link keeps its buffer, because a new one would have to be zeroed for each answer.
+    /// Frees the buffer of an encrypted connection after [`IDLE_AFTER`]. This future never
+    /// completes. A busy connection keeps its buffer, because a new one would have to be zeroed for
+    /// each reply.
     pub(crate) async fn free_buffer_when_idle(&mut self) {
         if let WriteHalf::Sealed(_, sealer) = self {
             tokio::time::sleep(IDLE_AFTER).await;
-            sealer.rest();
+            sealer.release_buffer();
         }
         std::future::pending().await
     }
 
-    /// Sends a small frame whose first byte carries `files` (`SCM_RIGHTS`); only a unix socket can.
+    /// Sends a small frame with `files` attached to its first byte (`SCM_RIGHTS`). This requires a
+    /// Unix socket.
     pub(crate) async fn send_files(&self, head: &[u8], files: &[BorrowedFd<'_>], stall: Duration) -> io::Result<()> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
         let send = |fd: BorrowedFd<'_>| {
@@ -93,7 +100,8 @@ impl WriteHalf {
         self.write_all(&mut vec![IoSlice::new(&head[n..])], false, stall).await
     }
 
-    /// Writes `slices` and empties the list. `more`: something follows at once, so a packet need not leave half full.
+    /// Writes and clears `slices`. Set `more` if further data follows immediately, so that the
+    /// kernel does not send a partial packet.
     async fn write_all(&self, slices: &mut Vec<IoSlice<'_>>, more: bool, stall: Duration) -> io::Result<()> {
         let flags = if more { SendFlags::NOSIGNAL | SendFlags::MORE } else { SendFlags::NOSIGNAL };
         let mut rest = &mut slices[..];
@@ -150,14 +158,14 @@ async fn send_sealed(
         sealer.push(&frame.head)?;
         for part in &frame.parts {
             let len = match part {
-                Part::Bytes(bytes) => bytes.len(),
-                Part::Stored { len, .. } => *len as usize,
+                PayloadPart::Bytes(bytes) => bytes.len(),
+                PayloadPart::Stored { len, .. } => *len as usize,
             };
             for from in (0..len).step_by(SEALED_BYTES) {
                 let to = len.min(from + SEALED_BYTES);
                 match part {
-                    Part::Bytes(bytes) => sealer.push(&bytes[from..to])?,
-                    Part::Stored { segment, from: first, .. } => {
+                    PayloadPart::Bytes(bytes) => sealer.push(&bytes[from..to])?,
+                    PayloadPart::Stored { segment, from: first, .. } => {
                         let (fd, start) = segment.file();
                         let at = start + *first as u64 + from as u64;
                         sealer.push_from(to - from, |done, into| read_exact(fd, at + done as u64, into))?;
@@ -201,6 +209,6 @@ fn read_exact(file: BorrowedFd<'_>, mut at: u64, mut into: &mut [IoSliceMut<'_>]
 async fn within(stall: Duration, write: impl Future<Output = io::Result<usize>>) -> io::Result<usize> {
     match timeout(stall, write).await {
         Ok(n) => n,
-        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "peer does not read what it asked for")),
+        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "peer stopped reading its replies")),
     }
 }

@@ -1,7 +1,8 @@
-//! Sources that clients attached: one backend per (source, credentials, options) in the process, whoever asks.
+//! The sources that clients have attached. A source identifies a directory tree at an origin. All
+//! clients that use the same source, credentials and options share one backend.
 //!
-//! A source that reads files of this host or starts programs on it is taken from the unix socket only (which belongs to our own
-//! user), unless the worker was told to trust the network.
+//! Some sources read files or run programs on this host. Unless `--allow-local-sources` is set,
+//! they are only accepted through the Unix socket, which is restricted to the worker's own user.
 
 use efc_backend::DynBackend;
 use efc_common::id::{ContentId, SourceId};
@@ -12,15 +13,15 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Backends of one process.
+/// The maximum number of backends per worker.
 const SOURCES_MAX: usize = 256;
 
-/// Makes a backend of a source: [`efc_backend::connect`], or a test's own.
+/// Creates the backend for a source. This is [`efc_backend::connect`], except in tests.
 pub type Connector =
     Arc<dyn Fn(SourceSpec, Option<StaticKeys>) -> BoxFuture<'static, Result<DynBackend>> + Send + Sync>;
 
-/// An attached source.
-pub(crate) struct Source {
+/// A source and the backend that is connected to it.
+pub(crate) struct AttachedSource {
     pub(crate) id: SourceId,
     pub(crate) spec: SourceSpec,
     pub(crate) backend: DynBackend,
@@ -30,7 +31,7 @@ pub(crate) struct Source {
 pub(crate) struct Sources {
     connect: Connector,
     trust_network: bool,
-    known: Mutex<HashMap<ContentId, Arc<Source>>>,
+    known: Mutex<HashMap<ContentId, Arc<AttachedSource>>>,
 }
 
 impl Sources {
@@ -38,23 +39,29 @@ impl Sources {
         Sources { connect, trust_network, known: Mutex::default() }
     }
 
-    /// The source of an `Attach`. `own_user`: it came through the unix socket.
-    pub(crate) async fn attach(&self, spec: SourceSpec, keys_json: &str, own_user: bool) -> Result<Arc<Source>> {
+    /// Returns the source for an `Attach` request, connecting its backend on first use. `own_user`
+    /// is true if the request came through the Unix socket.
+    pub(crate) async fn attach(
+        &self,
+        spec: SourceSpec,
+        keys_json: &str,
+        own_user: bool,
+    ) -> Result<Arc<AttachedSource>> {
         let keys: Option<StaticKeys> = if keys_json.is_empty() {
             None
         } else {
-            // The parser's own message could quote the text, and with it a secret.
+            // Discard the parser's message, because it could quote a secret.
             let malformed = |_| Error::new(Kind::Invalid, "attach: malformed keys");
             Some(serde_json::from_str(keys_json).map_err(malformed)?)
         };
         let reads_key_files =
             keys.is_none() && matches!(spec.secret, SecretRef::Files(ref files) if !are_from_fluid(files));
-        let ours = spec.kind == SourceKind::File || reads_key_files || matches!(spec.secret, SecretRef::Process(_));
-        if ours && !own_user && !self.trust_network {
+        let is_local = spec.kind == SourceKind::File || reads_key_files || matches!(spec.secret, SecretRef::Process(_));
+        if is_local && !own_user && !self.trust_network {
             return Err(Error::new(
                 Kind::PermissionDenied,
-                "the worker takes sources that read its host's files or run its programs from its unix socket only; \
-                 start `efc worker` with --allow-local-sources to take them from the network",
+                "sources that read files or run programs on the worker's host must use its unix socket; \
+                 start `efc worker` with --allow-local-sources to accept them from the network",
             ));
         }
         let name = ContentId::of(&[b"attach", canonical(&spec)?.as_bytes(), keys_json.as_bytes()]);
@@ -76,28 +83,32 @@ impl Sources {
         if known.len() >= SOURCES_MAX {
             return Err(Error::new(Kind::Exhausted, "the worker serves too many sources").with("most", SOURCES_MAX));
         }
-        let source = Arc::new(Source { id, spec, backend });
+        let source = Arc::new(AttachedSource { id, spec, backend });
         known.insert(name, source.clone());
         Ok(source)
     }
 }
 
-/// A DataLoad has no keys of its own, so it names the files that Fluid has given to the workers.
+/// Returns whether all key files are secrets that Fluid mounted into the worker. Remote clients may
+/// name these files, because a Fluid `DataLoad` job has no keys of its own.
 fn are_from_fluid(files: &[String]) -> bool {
     files.iter().all(|file| file.is_empty() || file.starts_with("/etc/fluid/secrets/") && !file.contains("/.."))
 }
 
 fn canonical(spec: &SourceSpec) -> Result<String> {
-    serde_json::to_string(spec).map_err(|e| Error::new(Kind::Invalid, "attach: source cannot be written").caused_by(e))
+    serde_json::to_string(spec)
+        .map_err(|e| Error::new(Kind::Invalid, "attach: cannot serialize the source").caused_by(e))
 }
 
-/// Parses a source and checks that it is one our own parser makes.
+/// Deserializes a source and checks that parsing its URL and options yields the same value.
 pub(crate) fn checked_spec(json: &str) -> Result<SourceSpec> {
     let spec: SourceSpec =
         serde_json::from_str(json).map_err(|e| Error::new(Kind::Invalid, "attach: malformed source").caused_by(e))?;
     let again = SourceSpec::parse(&spec.url(), spec.options.clone(), spec.secret.clone())?;
     if again != spec {
-        return Err(Error::new(Kind::Invalid, "attach: source contradicts itself").with("source", spec.url()));
+        return Err(
+            Error::new(Kind::Invalid, "attach: the source's fields are inconsistent").with("source", spec.url())
+        );
     }
     Ok(spec)
 }

@@ -1,4 +1,4 @@
-//! What every command of one run shares: the masters, the way to print, and who we are to workers.
+//! The options and connections shared by all commands that talk to a cluster.
 
 use crate::output;
 use efc_client::master::MasterClient;
@@ -15,81 +15,83 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What every command that asks a cluster takes.
+/// The options shared by all commands that talk to a cluster.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Context {
-    /// Masters of the cluster; any of them will do
+    /// Addresses of the cluster's masters; one is enough
     #[arg(long = "master", env = "EFC_MASTER", value_name = "HOST:PORT,...", global = true)]
     masters: Vec<String>,
     #[command(flatten)]
     pub(crate) trust: TrustArgs,
-    /// Format of the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value = "table", global = true)]
     output: Output,
 }
 
-/// The cluster behind the masters.
+/// Everything that a command needs to talk to both masters and workers.
 pub(crate) struct Cluster {
-    /// Its masters.
+    /// The client for the masters.
     pub(crate) master: MasterClient,
-    /// The worker ring when it was asked.
+    /// A snapshot of the ring, which assigns blocks to workers.
     pub(crate) ring: Ring,
-    /// Who we are to its workers.
+    /// The identity that this process presents to workers.
     pub(crate) me: Identity,
 }
 
 impl Context {
-    /// Of a cluster whose masters are known.
-    pub(crate) fn of(masters: Vec<String>) -> Context {
-        Context { masters, trust: TrustArgs::of_environment(), output: Output::Json }
+    /// Creates a context for `masters`, with JSON output and TLS settings from the environment.
+    pub(crate) fn for_masters(masters: Vec<String>) -> Context {
+        Context { masters, trust: TrustArgs::from_env(), output: Output::Json }
     }
 
-    /// Mount options separate the masters with `;`, because a comma ends an option there.
+    /// Returns the individual master addresses. Also splits at `;`, which mount options use because
+    /// a comma would end the option.
     fn addresses(&self) -> Vec<String> {
         let all = self.masters.iter().flat_map(|masters| masters.split([',', ';', ' ']));
         all.filter(|master| !master.is_empty()).map(Into::into).collect()
     }
 
-    /// The masters' client.
+    /// Returns a client for the masters.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] when none were given or an address is wrong.
+    /// Returns [`Kind::Invalid`] if no master was given or an address is malformed.
     pub(crate) fn master(&self) -> Result<MasterClient> {
         let masters = self.addresses();
         if masters.is_empty() {
             return Err(Error::new(
                 Kind::Invalid,
-                "no master is given; write `--master host:port[,host:port]` or set EFC_MASTER",
+                "no master was specified; pass `--master host:port[,host:port]` or set EFC_MASTER",
             ));
         }
         MasterClient::new(masters, &self.trust.load()?)
     }
 
-    /// The masters' client, with the certificate in `pki` in place of the usual one.
+    /// Returns a client for the masters that uses the certificate in `pki` instead of the
+    /// configured one.
     ///
     /// # Errors
-    /// As [`Context::master`], and when the certificate is of no use.
+    /// Fails like [`Context::master`], or if the certificate cannot be loaded.
     pub(crate) fn master_with(&self, pki: &Path) -> Result<MasterClient> {
         MasterClient::new(self.addresses(), &Trust::load(pki)?)
     }
 
-    /// Whether a person watches the output.
+    /// Returns whether human-readable output is going to a terminal.
     pub(crate) fn is_interactive(&self) -> bool {
         self.output == Output::Table && std::io::IsTerminal::is_terminal(&std::io::stdout())
     }
 
-    /// Prints `value` as JSON, or the text that `people` makes of it.
+    /// Prints `value` in the chosen format: as JSON, or as the text that `to_text` returns.
     ///
     /// # Errors
-    /// When stdout cannot be written.
-    pub(crate) fn print<T: Serialize>(&self, value: &T, people: impl FnOnce(&T) -> String) -> Result<()> {
-        output::print(self.output, value, people)
+    /// Fails if stdout cannot be written.
+    pub(crate) fn print<T: Serialize>(&self, value: &T, to_text: impl FnOnce(&T) -> String) -> Result<()> {
+        output::print(self.output, value, to_text)
     }
 
-    /// The cluster with its ring.
+    /// Connects to the masters and fetches the current ring.
     ///
     /// # Errors
-    /// When no master answers.
+    /// Fails if no master responds.
     pub(crate) async fn cluster(&self) -> Result<Cluster> {
         let master = self.master()?;
         let reply = master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
@@ -102,7 +104,7 @@ impl Context {
 }
 
 impl Cluster {
-    /// Follows the ring as long as `tasks` lives.
+    /// Watches the ring for changes until `tasks` is dropped.
     pub(crate) fn watch(&self, tasks: &TaskGroup) -> Arc<RingWatch> {
         RingWatch::start(self.master.clone(), tasks, Some((self.ring.clone(), self.me.cluster.clone())))
     }
@@ -113,10 +115,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn masters_are_separated_as_on_a_command_line_or_in_a_mount_option() {
+    fn masters_are_split_at_commas_semicolons_and_spaces() {
         let addresses = |masters: &[&str]| {
             let masters = masters.iter().map(ToString::to_string).collect();
-            Context::of(masters).addresses()
+            Context::for_masters(masters).addresses()
         };
         assert_eq!(addresses(&["a:1,b:2", "c:3"]), ["a:1", "b:2", "c:3"]);
         assert_eq!(addresses(&["a:1;b:2 c:3;"]), ["a:1", "b:2", "c:3"]);

@@ -1,59 +1,67 @@
-//! Paths in a dataset: what `dataset://name/path` names, and the walk over all files below it.
+//! Parses `dataset://name/path` arguments and walks the files under such a path.
 //!
-//! Directories of object stores are listed through the workers (one LIST for the whole cluster), NAS directories at the origin. What
-//! must stay true: a walk holds at most [`LISTINGS`] listings and the queue it feeds; a path that fails is reported and the rest goes
-//! on; symbolic links are not followed, so a walk ends; a mount hides what another source has at its path.
+//! A dataset consists of *mounts*, each of which attaches a source at a path. Directories of object
+//! stores are listed through the workers, so the whole cluster shares one LIST. NAS directories are
+//! listed directly at the origin.
+//!
+//! A walk guarantees the following:
+//!
+//! - It holds at most [`CONCURRENT_LISTINGS`] listings in memory, plus its output queue.
+//! - It reports a path that fails and continues with the rest.
+//! - It does not follow symbolic links, so it always terminates.
+//! - A mount hides anything that another source has at the same path.
 
 mod origin;
 mod walk;
 
-pub(crate) use origin::{Origin, connect, get, source_of};
-pub(crate) use walk::{Found, Tree, each_file};
+pub(crate) use origin::{ConnectedSource, connect, get, source_of};
+pub(crate) use walk::{DatasetFile, DatasetTree, each_file};
 
 use efc_common::{Error, Kind, Result};
 use std::ffi::OsStr;
 use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 
-/// Directories listed at once.
-const LISTINGS: usize = 8;
+/// The maximum number of directories that a walk lists concurrently.
+const CONCURRENT_LISTINGS: usize = 8;
 
-/// What `dataset://name/path` names. Bytes, because names at an origin need not be UTF-8.
+/// A parsed `dataset://name/path`. The path is kept as bytes, because names at an origin need not
+/// be UTF-8.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DatasetPath {
-    /// The dataset.
+    /// The name of the dataset.
     pub(crate) name: String,
-    /// Components of the path in it; none for its root.
+    /// The components of the path. Empty for the root of the dataset.
     pub(crate) parts: Vec<Vec<u8>>,
 }
 
 impl DatasetPath {
-    /// Parses `dataset://name[/path]`; `None` for anything that is no dataset path.
+    /// Parses `dataset://name[/path]`. Returns `None` if `text` lacks the `dataset://` prefix.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for a missing name and for `.` or `..` in the path.
+    /// Returns [`Kind::Invalid`] if the name is missing or the path contains `.` or `..`.
     pub(crate) fn parse(text: &OsStr) -> Result<Option<DatasetPath>> {
         let Some(rest) = text.as_bytes().strip_prefix(b"dataset://") else { return Ok(None) };
         let mut parts = rest.split(|b| *b == b'/').map(<[u8]>::to_vec);
         let invalid = |what: &str| Err(Error::new(Kind::Invalid, format!("`{}` {what}", text.to_string_lossy())));
         let name = String::from_utf8(parts.next().unwrap_or_default()).unwrap_or_default();
         if name.is_empty() {
-            return invalid("names no dataset; write dataset://name/path");
+            return invalid("has no dataset name; use dataset://name/path");
         }
         let parts: Vec<Vec<u8>> = parts.filter(|p| !p.is_empty()).collect();
         if parts.iter().any(|p| p.as_slice() == b"." || p.as_slice() == b"..") {
-            return invalid("has `.` or `..` in its path; write the plain path");
+            return invalid("has `.` or `..` in its path; use a path without them");
         }
         Ok(Some(DatasetPath { name, parts }))
     }
 
-    /// As [`DatasetPath::parse`], for commands that take nothing else.
+    /// Like [`DatasetPath::parse`], for commands that accept only dataset paths.
     ///
     /// # Errors
-    /// [`Kind::Invalid`].
+    /// Returns [`Kind::Invalid`] if `text` is not a valid dataset path.
     pub(crate) fn required(text: &OsStr) -> Result<DatasetPath> {
         DatasetPath::parse(text)?.ok_or_else(|| {
-            let what = format!("`{}` is not a dataset path; write dataset://name/path", text.to_string_lossy());
+            let what = format!("`{}` is not a dataset path; use dataset://name/path", text.to_string_lossy());
             Error::new(Kind::Invalid, what)
         })
     }
@@ -65,7 +73,7 @@ impl fmt::Display for DatasetPath {
     }
 }
 
-/// `/a/b`, `/` for no parts.
+/// Formats path components as `/a/b`, or as `/` if there are none.
 pub(crate) fn show(parts: &[Vec<u8>]) -> String {
     if parts.is_empty() {
         return "/".into();

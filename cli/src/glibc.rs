@@ -1,22 +1,23 @@
-//! Functions of newer C libraries that the compiler's own static libraries use. They are defined
-//! here, so that the program runs with glibc 2.34 (RHEL 9, Ubuntu 22.04), wherever it was built.
-//! `package/build.sh` refuses a program that needs a newer one.
+//! Replacements for newer glibc functions that the compiler's static libraries call.
+//!
+//! Defining them here lets the program run on glibc 2.34 (RHEL 9, Ubuntu 22.04) even if it was
+//! built on a newer system. `package/build.sh` rejects a binary that needs a newer glibc.
 
 use std::ffi::{c_int, c_void};
 
-/// `arc4random(3)` of glibc 2.36, which libstdc++ uses for `std::random_device`.
+/// Replaces `arc4random(3)` from glibc 2.36, which libstdc++ uses for `std::random_device`.
 #[unsafe(no_mangle)]
 extern "C" fn arc4random() -> u32 {
     let mut bytes = [0; 4];
-    // SAFETY: writes four bytes to a buffer of four. It cannot fail for so few once the system has
-    // started.
+    // SAFETY: the call writes four bytes to a four-byte buffer. Such a small request cannot fail
+    // once the system has booted.
     unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) };
     u32::from_ne_bytes(bytes)
 }
 
 /// `struct dl_find_object` of glibc 2.35 (dlfcn.h) on x86-64.
 #[repr(C)]
-struct Object {
+struct DlFindObject {
     flags: u64,
     start: *mut c_void,
     end: *mut c_void,
@@ -25,24 +26,25 @@ struct Object {
     reserved: [u64; 7],
 }
 
-/// `_dl_find_object(3)` of glibc 2.35, by which libgcc finds the unwind table of the code at `pc`.
-/// Gives 0, or -1 if nothing is loaded there.
+/// Replaces `_dl_find_object(3)` from glibc 2.35, which libgcc uses to find the unwind table for
+/// the code at `pc`. Returns 0, or -1 if no object is loaded at that address.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn _dl_find_object(pc: *mut c_void, result: *mut Object) -> c_int {
+unsafe extern "C" fn _dl_find_object(pc: *mut c_void, result: *mut DlFindObject) -> c_int {
     let mut search = (pc.addr(), None);
-    // SAFETY: the callback gets this pointer back, and nobody else uses `search` meanwhile.
-    unsafe { libc::dl_iterate_phdr(Some(look), (&raw mut search).cast()) };
+    // SAFETY: only the callback accesses `search` during the call, through this pointer.
+    unsafe { libc::dl_iterate_phdr(Some(check_object), (&raw mut search).cast()) };
     let Some(object) = search.1 else { return -1 };
-    // SAFETY: by the caller's contract it points to such a structure.
+    // SAFETY: the caller guarantees that `result` is valid for writing this structure.
     unsafe { result.write(object) };
     0
 }
 
-/// Looks whether one loaded object has the address; anything but 0 ends the search.
-unsafe extern "C" fn look(info: *mut libc::dl_phdr_info, _size: usize, search: *mut c_void) -> c_int {
-    // SAFETY: the C library passes a valid description and the pointer from above.
-    let (info, search) = unsafe { (&*info, &mut *search.cast::<(usize, Option<Object>)>()) };
-    // SAFETY: that many headers lie there for as long as the object is loaded.
+/// The `dl_iterate_phdr` callback. If this object contains the address, records the object and
+/// returns nonzero to stop the search.
+unsafe extern "C" fn check_object(info: *mut libc::dl_phdr_info, _size: usize, search: *mut c_void) -> c_int {
+    // SAFETY: the C library passes a valid `info` and the pointer from `_dl_find_object`.
+    let (info, search) = unsafe { (&*info, &mut *search.cast::<(usize, Option<DlFindObject>)>()) };
+    // SAFETY: `dlpi_phdr` points to `dlpi_phnum` headers for as long as the object is loaded.
     let headers = unsafe { std::slice::from_raw_parts(info.dlpi_phdr, info.dlpi_phnum.into()) };
     let start = |h: &libc::Elf64_Phdr| (info.dlpi_addr + h.p_vaddr) as usize;
     let has_pc = |h: &&libc::Elf64_Phdr| {
@@ -51,7 +53,7 @@ unsafe extern "C" fn look(info: *mut libc::dl_phdr_info, _size: usize, search: *
     let Some(code) = headers.iter().find(has_pc) else { return 0 };
     let at = std::ptr::with_exposed_provenance_mut;
     let table = headers.iter().find(|h| h.p_type == libc::PT_GNU_EH_FRAME);
-    search.1 = Some(Object {
+    search.1 = Some(DlFindObject {
         flags: 0,
         start: at(start(code)),
         end: at(start(code) + code.p_memsz as usize),
@@ -67,18 +69,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn panics_unwind_by_what_is_found_here() {
+    fn panics_unwind_with_the_replacement_dl_find_object() {
         let caught = std::panic::catch_unwind(|| {
             let _dropped_on_the_way = String::from("freed");
             panic!("on purpose");
         });
         assert!(caught.is_err());
-        let mut object = std::mem::MaybeUninit::<Object>::uninit();
-        // SAFETY: the result has room for an object.
+        let mut object = std::mem::MaybeUninit::<DlFindObject>::uninit();
+        // SAFETY: `object` is valid for writing the result.
         let mut find = |pc| unsafe { _dl_find_object(pc, object.as_mut_ptr()) };
         assert_eq!(find(std::ptr::null_mut()), -1);
         assert_eq!(find((arc4random as extern "C" fn() -> u32) as *mut c_void), 0);
-        // SAFETY: it was written.
+        // SAFETY: the successful call above initialised `object`.
         assert!(!unsafe { object.assume_init() }.eh_frame.is_null());
     }
 

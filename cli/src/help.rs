@@ -1,13 +1,15 @@
-//! `efc --help`: the commands by task. The descriptions are those of the commands themselves; only
-//! tasks and examples are written here.
+//! Builds the output of `efc --help`, which groups the commands by task.
+//!
+//! This file defines only the groups and examples. Each description comes from the command's own
+//! doc comment.
 
 use clap::Command;
 use std::fmt::Write as _;
 
-/// Tasks, their commands, and an example of each command.
+/// Each task's heading, followed by its commands with an example of each.
 const TASKS: &[(&str, &[(&str, &str)])] = &[
     (
-        "Mount and look",
+        "Mount and inspect",
         &[
             ("mount", "efc mount s3://bucket/prefix /mnt -o endpoint=http://10.0.0.5:9000"),
             ("umount", "efc umount /mnt"),
@@ -66,13 +68,13 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
     ),
 ];
 
-const END: &str = "\
-`efc COMMAND --help` explains a command. Commands that ask a cluster take --master or the variable EFC_MASTER.
+const FOOTER: &str = "\
+`efc COMMAND --help` explains a command. Commands that talk to a cluster need --master or EFC_MASTER.
 
-Exit codes: 0 done, 1 failure, 2 wrong option or argument, 3 source, path or name not found, 4 access refused,
-5 unreachable or too slow, 6 busy or already there, 7 not supported here.";
+Exit codes: 0 success, 1 failure, 2 invalid option or argument, 3 source, path or name not found, 4 access denied,
+5 unreachable or timed out, 6 busy or already exists, 7 not supported.";
 
-/// Gives `efc` its help: `-h` lists the commands, `--help` adds the examples.
+/// Installs the grouped help on `efc`. `-h` lists the commands, and `--help` adds the examples.
 pub(crate) fn by_task(efc: Command) -> Command {
     let list = |examples: bool| {
         let mut text = String::new();
@@ -88,7 +90,7 @@ pub(crate) fn by_task(efc: Command) -> Command {
             }
             text.push('\n');
         }
-        text + END
+        text + FOOTER
     };
     let (short, long) = (list(false), list(true));
     efc.help_template("{about}\n\n{usage-heading} {usage}{after-help}").after_help(short).after_long_help(long)
@@ -101,7 +103,7 @@ mod tests {
     use clap::{CommandFactory, Parser};
 
     #[test]
-    fn every_command_has_its_task() {
+    fn every_command_is_listed_under_a_task() {
         let mut listed: Vec<&str> = TASKS.iter().flat_map(|(_, all)| all.iter().map(|(name, _)| *name)).collect();
         let all = Cli::command();
         let mut there: Vec<&str> = all.get_subcommands().filter(|c| !c.is_hide_set()).map(Command::get_name).collect();
@@ -111,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn examples_are_commands() {
+    fn every_example_parses() {
         for (name, example) in TASKS.iter().flat_map(|(_, all)| *all) {
             let words = example.split(" > ").next().expect("a command").split(' ');
             assert_eq!(words.clone().nth(1), Some(*name));

@@ -1,21 +1,24 @@
-//! `efc`: one program that mounts, runs workers and masters, and administers a cluster.
+//! `efc`, the single program that mounts file systems, runs workers and masters, and administers a
+//! cluster.
 //!
 //! ```text
-//! cmd/       the commands that ask a cluster, one file each
-//! context    masters and output format of such a command
-//! dataset    a dataset:// path, the mounts of a dataset, and the walk over the files below a path
-//! fluid/     the runtimes of Fluid
-//! glibc      what newer C libraries have and ours may lack
-//! help       `efc --help`: the commands by task, with examples
-//! pki        certificates
-//! mounts     which EFC mount serves a local path
-//! progress   counters of a long run and how they are shown
-//! output     table or JSON on stdout;  table  aligned columns
+//! cmd/       commands that talk to a cluster
+//! context    options and connections shared by those commands
+//! dataset    parses dataset:// paths and walks the files under them
+//! fluid/     runtimes for Fluid, a dataset orchestrator for Kubernetes
+//! glibc      functions that older C libraries lack
+//! help       builds `efc --help`
+//! pki        creates certificates
+//! mounts     finds the EFC mount that serves a local path
+//! progress   tracks and displays the progress of long commands
+//! output     prints results as text or JSON
+//! table      aligns text in columns
 //! ```
 //!
 //! The other commands are in the crates `efc-fuse`, `efc-worker`, `efc-master` and `efc-k8s`.
-//! What must stay true: stdout carries the answer only (one JSON document with `-o json`),
-//! everything else goes to stderr.
+//!
+//! A command writes only its result to stdout, as a single JSON document with `-o json`. Everything
+//! else goes to stderr.
 
 mod cmd;
 mod context;
@@ -41,73 +44,75 @@ use std::process::ExitCode;
 #[command(name = "efc", version, max_term_width = 110)]
 struct Cli {
     #[command(subcommand)]
-    command: Command,
+    command: TopLevelCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum TopLevelCommand {
     #[command(flatten)]
-    Mount(efc_fuse::cli::Command),
+    Mount(efc_fuse::cli::MountCommand),
     /// Run a master
     Master(Box<efc_master::cli::MasterArgs>),
     /// Run a cache worker
     Worker(Box<efc_worker::cli::WorkerArgs>),
-    /// Run the driver for Kubernetes volumes
+    /// Run the CSI driver for Kubernetes volumes
     #[command(subcommand)]
-    Csi(efc_k8s::Command),
+    Csi(efc_k8s::CsiCommand),
     /// Run the webhook that adds sidecars to pods
     Inject(efc_k8s::InjectArgs),
-    /// Run and serve the runtimes of Fluid
+    /// Run EFC as a Fluid runtime
     #[command(subcommand)]
-    Fluid(fluid::Command),
-    /// Make the certificates of a cluster
+    Fluid(fluid::FluidCommand),
+    /// Create certificates for a cluster
     #[command(subcommand)]
-    Pki(pki::Command),
+    Pki(pki::PkiCommand),
     #[command(flatten)]
-    Admin(cmd::Command),
+    Admin(cmd::AdminCommand),
     /// Print a completion script for a shell
     #[command(after_help = "Example: efc completion bash > /etc/bash_completion.d/efc")]
     Completion {
-        /// The shell
+        /// The shell to generate the script for
         #[arg(value_enum)]
         shell: clap_complete::Shell,
     },
     /// Write the manual pages
     #[command(hide = true)]
     Man {
-        /// An existing directory
+        /// An existing directory to write them to
         directory: PathBuf,
     },
 }
 
-impl Command {
+impl TopLevelCommand {
     fn run(self) -> Result<()> {
         match self {
-            Command::Mount(command) => command.run(),
-            Command::Master(args) => efc_master::cli::run(*args),
-            Command::Worker(args) => efc_worker::cli::run(*args),
-            Command::Csi(command) => command.run(),
-            Command::Inject(args) => args.run(),
-            Command::Fluid(command) => command.run(),
-            Command::Pki(command) => command.run(),
-            Command::Admin(command) => command.run(),
-            Command::Completion { shell } => {
+            TopLevelCommand::Mount(command) => command.run(),
+            TopLevelCommand::Master(args) => efc_master::cli::run(*args),
+            TopLevelCommand::Worker(args) => efc_worker::cli::run(*args),
+            TopLevelCommand::Csi(command) => command.run(),
+            TopLevelCommand::Inject(args) => args.run(),
+            TopLevelCommand::Fluid(command) => command.run(),
+            TopLevelCommand::Pki(command) => command.run(),
+            TopLevelCommand::Admin(command) => command.run(),
+            TopLevelCommand::Completion { shell } => {
                 clap_complete::generate(shell, &mut command(), "efc", &mut std::io::stdout());
                 Ok(())
             }
-            Command::Man { directory } => Ok(clap_mangen::generate_to(command(), directory)?),
+            TopLevelCommand::Man { directory } => Ok(clap_mangen::generate_to(command(), directory)?),
         }
     }
 }
 
-/// The definition of all commands, from which parser, help, manual pages and completions are made.
+/// Returns the definition of all commands. The parser, help, manual pages and completions are
+/// generated from it.
 fn command() -> clap::Command {
     help::by_task(Cli::command())
 }
 
-/// The links that an installation creates beside `efc`, and the command each stands for. `efc-fuse`
-/// takes the same arguments as `efc`.
-fn by_name(mut args: Vec<OsString>) -> Vec<OsString> {
+/// Inserts the implied command if the program was started through one of its installed links. For
+/// example, `efc-worker ARGS` becomes `efc worker ARGS`. `efc-fuse` takes the same arguments as
+/// `efc`.
+fn expand_link_name(mut args: Vec<OsString>) -> Vec<OsString> {
     let name = args.first().and_then(|a| Path::new(a).file_name()).and_then(|n| n.to_str());
     let command: &[&str] = match name {
         Some("mount.efc") => &["mount"],
@@ -116,21 +121,22 @@ fn by_name(mut args: Vec<OsString>) -> Vec<OsString> {
         Some("entrypoint.sh") => &["fluid", "entrypoint"],
         _ => return args,
     };
-    // All of them are one program with one version. Its help shows the command as it can be typed.
+    // Use the name `efc`, so that the help shows a command line that users can type. Only the
+    // top-level command has `--version`.
     args[0] = "efc".into();
     if args.get(1).is_some_and(|a| a == "--version" || a == "-V") {
         return args;
     }
     args.splice(1..1, command.iter().map(Into::into));
     if command == ["mount"] {
-        without_rw(&mut args);
+        remove_rw(&mut args);
     }
     args
 }
 
-/// Removes the `rw` that mount(8) adds wherever the user did not write `ro`. Who wants a read-write
-/// mount there writes `writable`.
-fn without_rw(args: &mut [OsString]) {
+/// Removes the `rw` option, which mount(8) adds whenever the user did not specify `ro`. To get a
+/// read-write mount through mount(8), users specify `writable`.
+fn remove_rw(args: &mut [OsString]) {
     for i in 1..args.len() {
         if args[i - 1] == "-o"
             && let Some(text) = args[i].to_str()
@@ -142,13 +148,13 @@ fn without_rw(args: &mut [OsString]) {
 
 fn main() -> ExitCode {
     keep_memory_out_of_core_dumps();
-    let args = by_name(std::env::args_os().collect());
+    let args = expand_link_name(std::env::args_os().collect());
     let cli = match command().try_get_matches_from(args).and_then(|m| Cli::from_arg_matches(&m)) {
         Ok(cli) => cli,
         Err(e) => {
             // Help and version are not failures.
             let code = if e.use_stderr() { 2 } else { 0 };
-            // A reader that went away wants no more.
+            // Ignore write errors such as a closed pipe.
             let _ = e.print();
             return ExitCode::from(code);
         }
@@ -192,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_understood() {
+    fn valid_arguments_parse_and_invalid_ones_exit_with_2() {
         for good in [
             &["status"][..],
             &["masters"],
@@ -243,13 +249,13 @@ mod tests {
     }
 
     #[test]
-    fn links_stand_for_commands() {
-        let called = |args: &[&str]| by_name(args.iter().map(Into::into).collect());
+    fn link_names_expand_to_commands() {
+        let called = |args: &[&str]| expand_link_name(args.iter().map(Into::into).collect());
         assert_eq!(called(&["/usr/bin/efc-worker", "--memory", "1GiB"])[1..], ["worker", "--memory", "1GiB"]);
         assert_eq!(called(&["efc-master", "--help"]), ["efc", "master", "--help"]);
         assert_eq!(called(&["efc-master", "--version"]), ["efc", "--version"]);
         assert_eq!(called(&["efc-fuse", "mount", "a", "b"])[1..], ["mount", "a", "b"]);
-        // mount(8) says `rw` on its own account.
+        // mount(8) adds `rw` even if the user did not.
         let mounted = called(&["mount.efc", "src", "/mnt", "-o", "rw,uid=3,rw"]);
         assert_eq!(mounted[1..], ["mount", "src", "/mnt", "-o", "uid=3"]);
     }

@@ -1,7 +1,7 @@
-//! Local paths inside an EFC mount: which mount they are in, and warm-ups by the process that
-//! serves it.
+//! Finds the EFC mount that contains a local path, and requests warm-ups from its mount process.
 //!
-//! A path is looked up as text first, so that a mount that hangs is not touched.
+//! A path is first matched as text against the mount table. This avoids accessing a mount that may
+//! be hung.
 
 use efc_common::error::Context as _;
 use efc_common::{Error, Kind, Result};
@@ -15,70 +15,71 @@ use std::path::{Path, PathBuf};
 
 /// A path inside an EFC mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Located {
-    /// Where the file system as a whole is mounted.
+pub(crate) struct PathInMount {
+    /// The mountpoint of the whole file system, even if the path was in a bind mount.
     pub(crate) mountpoint: PathBuf,
-    /// The path in it, relative to its root; empty for the root.
+    /// The path relative to the root of the file system. Empty for the root itself.
     pub(crate) path: String,
 }
 
 /// A line of `/proc/self/mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Mount {
+struct MountinfoEntry {
     device: Vec<u8>,
     root: PathBuf,
     point: PathBuf,
     ours: bool,
 }
 
-/// The EFC mount that `path` is in.
+/// Returns the EFC mount that contains `path`.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for a path that is in none, or whose name is not UTF-8.
-pub(crate) fn locate(path: &Path) -> Result<Located> {
+/// Returns [`Kind::Invalid`] if the path is not in an EFC mount or is not UTF-8.
+pub(crate) fn locate(path: &Path) -> Result<PathInMount> {
     let table = std::fs::read("/proc/self/mountinfo").map_err(Error::from).context("/proc/self/mountinfo")?;
     let mounts = parse_mountinfo(&table);
     let plain = std::path::absolute(path)?;
     if let Some(found) = find(&mounts, &plain) {
         return found;
     }
-    // It may lead into a mount by a symbolic link.
+    // A symbolic link in the path may lead into a mount.
     let real = plain.canonicalize().map_err(Error::from).context(format!("{} cannot be found", path.display()))?;
     find(&mounts, &real).unwrap_or_else(|| {
-        let what = format!("{} is not inside an EFC mount; give a path in one, or dataset://name/path", path.display());
+        let what =
+            format!("{} is not inside an EFC mount; specify a path in a mount or dataset://name/path", path.display());
         Err(Error::new(Kind::Invalid, what))
     })
 }
 
-/// The mount on top at `path`, if it is ours; bind mounts are followed to the mount they show a
-/// part of.
-fn find(mounts: &[Mount], path: &Path) -> Option<Result<Located>> {
-    // A later line of the same depth lies on top.
+/// Matches `path` against the mount table, and resolves a bind mount to the original mount. Returns
+/// `None` if the topmost mount is not an EFC mount, or if the path contains `..`.
+fn find(mounts: &[MountinfoEntry], path: &Path) -> Option<Result<PathInMount>> {
+    // The deepest mountpoint wins. Among equals, the last entry hides the earlier ones.
     let top = mounts.iter().filter(|m| path.starts_with(&m.point)).max_by_key(|m| m.point.components().count())?;
     if !top.ours || path.components().any(|c| c == std::path::Component::ParentDir) {
         return None;
     }
-    let whole = |m: &&Mount| m.ours && m.device == top.device && m.root == Path::new("/");
+    let whole = |m: &&MountinfoEntry| m.ours && m.device == top.device && m.root == Path::new("/");
     let mountpoint = mounts.iter().rev().find(whole).map_or_else(|| top.point.clone(), |m| m.point.clone());
     let below = path.strip_prefix(&top.point).unwrap_or(Path::new(""));
     let inside = top.root.strip_prefix("/").unwrap_or(&top.root).join(below);
     let inside = inside.as_os_str().as_bytes();
     let inside = inside.strip_suffix(b"/").unwrap_or(inside);
     Some(match std::str::from_utf8(inside) {
-        Ok(p) => Ok(Located { mountpoint, path: p.into() }),
+        Ok(p) => Ok(PathInMount { mountpoint, path: p.into() }),
         Err(_) => {
-            let what = format!("{} is not UTF-8; warm up the directory it is in", path.display());
+            let what = format!("{} is not UTF-8; warm up its parent directory instead", path.display());
             Err(Error::new(Kind::Invalid, what))
         }
     })
 }
 
-fn parse_mountinfo(table: &[u8]) -> Vec<Mount> {
+fn parse_mountinfo(table: &[u8]) -> Vec<MountinfoEntry> {
     let mount = |line: &[u8]| {
         let fields: Vec<&[u8]> = line.split(|b| *b == b' ').collect();
         let dash = fields.iter().position(|f| *f == b"-")?;
         let path = |i: usize| fields.get(i).map(|f| PathBuf::from(unescape(f)));
-        Some(Mount {
+        Some(MountinfoEntry {
             device: fields.get(2)?.to_vec(),
             root: path(3)?,
             point: path(4)?,
@@ -88,7 +89,7 @@ fn parse_mountinfo(table: &[u8]) -> Vec<Mount> {
     table.split(|b| *b == b'\n').filter_map(mount).collect()
 }
 
-/// Undoes the kernel's `\ooo` for space, tab, newline and backslash.
+/// Decodes the kernel's `\ooo` escapes for space, tab, newline and backslash.
 fn unescape(field: &[u8]) -> OsString {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;
@@ -108,55 +109,58 @@ fn unescape(field: &[u8]) -> OsString {
     OsString::from_vec(out)
 }
 
-/// A progress line of a warm-up by a mount process: totals so far.
+/// A progress update from a mount process during a warm-up. All counts are cumulative.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub(crate) struct WarmLine {
-    /// Files done.
+pub(crate) struct WarmupUpdate {
+    /// Files loaded into the cache.
     pub(crate) files: u64,
     /// Files found.
     pub(crate) files_total: u64,
-    /// Bytes done.
+    /// Bytes loaded into the cache.
     pub(crate) bytes: u64,
     /// Bytes found.
     pub(crate) bytes_total: u64,
     /// Bytes that came from the origin.
     pub(crate) origin_bytes: u64,
-    /// Paths that failed so far.
+    /// The number of paths that failed.
     pub(crate) failed: u64,
-    /// Some of them: texts, or objects with `path` and `error`.
+    /// A sample of the failures. Each is a string, or an object with `path` and `error`.
     pub(crate) errors: Vec<serde_json::Value>,
-    /// The last line.
+    /// Whether this is the final update.
     pub(crate) done: bool,
 }
 
-impl From<JobProgress> for WarmLine {
+impl From<JobProgress> for WarmupUpdate {
     fn from(
         JobProgress { files, files_total, bytes, bytes_total, origin_bytes, failed, errors, .. }: JobProgress,
-    ) -> WarmLine {
+    ) -> WarmupUpdate {
         let errors = errors.into_iter().map(Into::into).collect();
-        WarmLine { files, files_total, bytes, bytes_total, origin_bytes, failed, errors, done: false }
+        WarmupUpdate { files, files_total, bytes, bytes_total, origin_bytes, failed, errors, done: false }
     }
 }
 
-/// Has the process behind `mountpoint` warm `paths`, and hands each progress line to `each`.
-/// Dropping the future ends the work there.
+/// Requests a warm-up of `paths` from the process that serves `mountpoint`, and passes each
+/// progress update to `each`. Dropping the future cancels the warm-up.
 ///
 /// # Errors
-/// Those of [`control::ask`]; [`Kind::Io`] when the process ended before it was done.
-pub(crate) async fn warm(mountpoint: &Path, paths: &[String], mut each: impl FnMut(WarmLine)) -> Result<()> {
-    let mut outcome = Err(Error::new(Kind::Io, "the mount process ended before the warm-up was done"));
+/// Returns the errors of [`control::ask`], or [`Kind::Io`] if the process exits early.
+pub(crate) async fn warm(mountpoint: &Path, paths: &[String], mut each: impl FnMut(WarmupUpdate)) -> Result<()> {
+    let mut outcome = Err(Error::new(Kind::Io, "the mount process exited before the warm-up finished"));
     let request = Request::Warm { paths: paths.to_vec() };
-    let asked = control::ask(mountpoint, &request, |value| match serde_json::from_value::<WarmLine>(value) {
-        Ok(line) => {
-            if line.done {
-                outcome = Ok(());
+    let sent =
+        control::send_request(mountpoint, &request, |value| match serde_json::from_value::<WarmupUpdate>(value) {
+            Ok(line) => {
+                if line.done {
+                    outcome = Ok(());
+                }
+                each(line);
             }
-            each(line);
-        }
-        Err(e) => outcome = Err(Error::new(Kind::Corrupt, "the mount process is of another version").caused_by(e)),
-    });
-    asked.await.context(mountpoint.display().to_string())?;
+            Err(e) => {
+                outcome = Err(Error::new(Kind::Corrupt, "the mount process runs an incompatible version").caused_by(e))
+            }
+        });
+    sent.await.context(mountpoint.display().to_string())?;
     outcome
 }
 
@@ -171,7 +175,7 @@ mod tests {
         garbage\n";
 
     #[test]
-    fn paths_find_their_mount() {
+    fn paths_resolve_to_their_mount() {
         let mounts = parse_mountinfo(TABLE);
         assert_eq!(mounts.len(), 4);
         let at = |p: &str| find(&mounts, Path::new(p)).map(|l| l.map(|l| (l.mountpoint, l.path)).expect("UTF-8"));

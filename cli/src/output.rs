@@ -1,20 +1,20 @@
-//! What goes to stdout: one table for people or one JSON document for programs.
+//! Writes a command's result to stdout, either as human-readable text or as one JSON document.
 
-use crate::table::Table;
+use crate::table::TextTable;
 use efc_common::cli::Output;
 use efc_common::{Error, Kind, Result};
 use serde::Serialize;
 use std::io::Write;
 
-/// Prints `value` as JSON, or the text that `people` makes of it.
+/// Prints `value` as JSON, or as the text that `to_text` returns.
 ///
 /// # Errors
-/// When stdout cannot be written (a reader that went away is no error).
-pub(crate) fn print<T: Serialize>(output: Output, value: &T, people: impl FnOnce(&T) -> String) -> Result<()> {
+/// Fails if stdout cannot be written. A closed pipe is not an error.
+pub(crate) fn print<T: Serialize>(output: Output, value: &T, to_text: impl FnOnce(&T) -> String) -> Result<()> {
     let mut text = match output {
-        Output::Table => people(value),
+        Output::Table => to_text(value),
         Output::Json => serde_json::to_string_pretty(value)
-            .map_err(|e| Error::new(Kind::Io, "the answer cannot be written as JSON").caused_by(e))?,
+            .map_err(|e| Error::new(Kind::Io, "the result cannot be encoded as JSON").caused_by(e))?,
     };
     if !text.is_empty() && !text.ends_with('\n') {
         text.push('\n');
@@ -26,26 +26,26 @@ pub(crate) fn print<T: Serialize>(output: Output, value: &T, people: impl FnOnce
     }
 }
 
-/// Says something beside the answer.
+/// Prints a warning to stderr.
 pub(crate) fn warn(text: &str) {
     eprintln!("efc: warning: {text}");
 }
 
-/// Lines of `name value`, the values aligned.
+/// Formats `name value` lines with the values aligned.
 pub(crate) fn fields(rows: &[(&str, String)]) -> String {
-    let mut t = Table::new(&[]);
+    let mut t = TextTable::new(&[]);
     rows.iter().for_each(|(k, v)| t.row([(*k).to_string(), v.clone()]));
     t.to_string()
 }
 
-/// How long ago a Unix time was, in one unit.
+/// Formats the age of a Unix timestamp, for example `5 min ago`.
 pub(crate) fn ago(then_ms: u64) -> String {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
     format!("{} ago", span(now_ms.saturating_sub(then_ms)))
 }
 
-/// A span of time in one unit.
+/// Formats a duration in a single unit, for example `90 s` or `2 h`.
 pub(crate) fn span(ms: u64) -> String {
     match ms / 1000 {
         0 => format!("{ms} ms"),
@@ -56,7 +56,7 @@ pub(crate) fn span(ms: u64) -> String {
     }
 }
 
-/// `part` of `whole` in percent.
+/// Formats `part` as a percentage of `whole`, or as `-` if `whole` is zero.
 pub(crate) fn percent(part: u64, whole: u64) -> String {
     if whole == 0 {
         return "-".into();
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_and_shares_are_short() {
+    fn durations_percentages_and_fields_are_formatted() {
         assert_eq!([12, 90_000, 300_000, 7_200_000, 864_000_000].map(span), ["12 ms", "90 s", "5 min", "2 h", "10 d"]);
         assert_eq!([percent(1, 8), percent(0, 0)], ["12.5%", "-"]);
         assert_eq!(fields(&[("a", "1".into()), ("long", "2".into())]), "a     1\nlong  2\n");

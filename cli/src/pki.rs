@@ -1,4 +1,4 @@
-//! `efc pki`: an authority for a cluster, and certificates from it.
+//! `efc pki`: creates a certificate authority for a cluster and issues certificates from it.
 
 use clap::Subcommand;
 use efc_common::units::parse_duration;
@@ -12,8 +12,8 @@ use std::time::Duration;
 const INIT_EXAMPLE: &str = "\
 Example: efc pki init /etc/efc/authority
 
-Who can read ca.key in there can become anybody in the cluster, so keep the directory on one safe machine. `efc pki issue` needs
-it; masters, workers and mounts do not.";
+Anyone who can read ca.key in this directory can impersonate any member of the cluster, so keep it
+on one secure machine. `efc pki issue` needs the directory; masters, workers and mounts do not.";
 
 const ISSUE_EXAMPLE: &str = "\
 Examples:
@@ -21,49 +21,50 @@ Examples:
   efc pki issue client laptop --authority /etc/efc/authority --to laptop --for 30d
   efc pki issue tenant team-a --read imagenet --write models --authority /etc/efc/authority --to team-a
 
-Copy the directory to the machine of the process, and name it there with --pki DIR or EFC_PKI=DIR, or with `-o pki=DIR` for a
-mount. Issue a certificate once more before it expires: processes notice that the files have changed.
+Copy the directory to the machine that runs the process. Pass it with --pki DIR or EFC_PKI=DIR, or
+with `-o pki=DIR` for a mount. Reissue the certificate before it expires. Running processes reload
+the files when they change.
 
-Any tool that makes certificates will do as well: the DNS name ROLE.efc.internal gives a certificate its role.";
+You can also use any other certificate tool. The DNS name ROLE.efc.internal sets the role.";
 
-/// `efc pki`.
+/// The subcommands of `efc pki`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
-    /// Make an authority, which makes certificates
+pub(crate) enum PkiCommand {
+    /// Create a certificate authority
     #[command(after_help = INIT_EXAMPLE)]
     Init {
-        /// A new directory
+        /// A new directory for the authority's files
         directory: PathBuf,
     },
-    /// Make a certificate for a process or a person
+    /// Issue a certificate for a process or a person
     #[command(after_help = ISSUE_EXAMPLE)]
     Issue {
-        /// What the holder may do
+        /// The role, which decides what the holder may do
         #[arg(value_enum)]
         role: Role,
-        /// What logs call the holder, such as the name of its host
+        /// The holder's name in logs, such as its host name
         name: String,
         #[command(flatten)]
         datasets: Datasets,
-        /// The directory of `efc pki init`
+        /// The directory created by `efc pki init`
         #[arg(long, value_name = "DIR")]
         authority: PathBuf,
-        /// Where ca.crt, tls.crt and tls.key are written; those that are there are replaced
+        /// The directory for ca.crt, tls.crt and tls.key; existing files are replaced
         #[arg(long, value_name = "DIR")]
         to: PathBuf,
-        /// How long it is valid
-        #[arg(long = "for", value_name = "TIME", default_value = "365d", value_parser = life)]
+        /// How long the certificate is valid
+        #[arg(long = "for", value_name = "TIME", default_value = "365d", value_parser = parse_validity)]
         life: Duration,
     },
 }
 
-/// What a tenant may mount.
+/// The datasets that a tenant may mount.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Datasets {
     /// A dataset that a tenant may read; may be repeated
     #[arg(long, value_name = "DATASET")]
     read: Vec<String>,
-    /// A dataset that a tenant may read and change; may be repeated
+    /// A dataset that a tenant may read and write; may be repeated
     #[arg(long, value_name = "DATASET")]
     write: Vec<String>,
 }
@@ -76,40 +77,45 @@ impl Datasets {
     }
 }
 
-/// Reads how long a certificate lives.
-pub(crate) fn life(text: &str) -> std::result::Result<Duration, String> {
+/// Parses the validity period of a certificate.
+pub(crate) fn parse_validity(text: &str) -> std::result::Result<Duration, String> {
     match parse_duration(text) {
-        Ok(life) if !life.is_zero() => Ok(life),
-        Ok(_) => Err("must be more than nothing".into()),
+        Ok(validity) if !validity.is_zero() => Ok(validity),
+        Ok(_) => Err("must be greater than zero".into()),
         Err(e) => Err(e.to_string()),
     }
 }
 
-impl Command {
+impl PkiCommand {
     /// Runs the command.
     ///
     /// # Errors
-    /// [`Kind::AlreadyExists`] for an authority that is there, [`Kind::Invalid`] for one that is
-    /// not, and those of writing.
+    /// Returns [`Kind::AlreadyExists`] if `init` finds an existing authority, and [`Kind::Invalid`]
+    /// if `issue` finds none. Also fails if a file cannot be written.
     pub(crate) fn run(self) -> Result<()> {
         match self {
-            Command::Init { directory } => {
+            PkiCommand::Init { directory } => {
                 Authority::new()?.save(&directory).map_err(|e| match e.kind() {
                     Kind::AlreadyExists => {
-                        let text = "there is an authority already; a new one would lock out all who have certificates \
-                                    of the old one: choose another directory";
+                        let text = "an authority already exists; replacing it would lock out everyone who has one of its certificates, so choose another directory";
                         Error::new(e.kind(), text).caused_by(e)
                     }
                     _ => e,
                 })?;
-                println!("{} has an authority for ten years. Now make certificates:", directory.display());
+                println!(
+                    "Created an authority in {}, valid for ten years. Next, issue certificates:",
+                    directory.display()
+                );
                 println!("  efc pki issue master m1 --authority {0} --to m1", directory.display());
             }
-            Command::Issue { role, name, datasets, authority, to, life } => {
+            PkiCommand::Issue { role, name, datasets, authority, to, life } => {
                 let subject = Subject { role, name, datasets: datasets.permissions() };
                 Authority::load(&authority)?.issue(&subject, life)?.write(&to)?;
                 let name = subject.name;
-                println!("{} has a certificate of the role {role} for {name}. Give it with --pki.", to.display());
+                println!(
+                    "{} now contains a certificate for {name} with the role {role}. Pass it with --pki.",
+                    to.display()
+                );
             }
         }
         Ok(())

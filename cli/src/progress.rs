@@ -1,4 +1,6 @@
-//! Counters of a long run, and how they are shown while it lasts: a bar on a terminal, else a line now and then. All on stderr.
+//! Tracks and displays the progress of commands that process many files, such as `efc warmup`.
+//!
+//! Progress goes to stderr: as a bar on a terminal, and otherwise as a periodic line of text.
 
 use efc_common::block::BLOCK_BYTES;
 use efc_common::units::show_bytes;
@@ -12,11 +14,11 @@ use std::io::IsTerminal;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// How often a bar is drawn.
-const DRAW: Duration = Duration::from_millis(200);
-/// How often a line is written where there is no terminal.
-const LINE: Duration = Duration::from_secs(5);
-/// Failures that are listed; more are only counted.
+/// How often the progress bar is redrawn.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a progress line is printed if stderr is not a terminal.
+const PRINT_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum number of failures to list. Further failures are only counted.
 const FAILURES_LISTED: usize = 10_000;
 
 /// One path that failed.
@@ -24,7 +26,7 @@ const FAILURES_LISTED: usize = 10_000;
 pub(crate) struct Failure {
     /// The path.
     pub(crate) path: String,
-    /// Why.
+    /// The error message.
     pub(crate) error: String,
 }
 
@@ -32,23 +34,23 @@ pub(crate) struct Failure {
 struct Failures {
     count: u64,
     listed: Vec<Failure>,
-    /// Kind of the last one.
+    /// The kind of the last error passed to [`Progress::fail`].
     kind: Option<Kind>,
 }
 
-/// See the module.
+/// The counters and failures of one command, shared by all its tasks.
 pub(crate) struct Progress {
-    /// Of it done.
+    /// Files completed.
     pub(crate) files: AtomicU64,
-    /// Found so far.
+    /// Files found so far.
     pub(crate) files_total: AtomicU64,
-    /// Of it done.
+    /// Bytes completed.
     pub(crate) bytes: AtomicU64,
-    /// Found so far.
+    /// Bytes found so far.
     pub(crate) bytes_total: AtomicU64,
-    /// Blocks found so far: range requests that a cold origin is asked at most.
+    /// Blocks found so far. Filling an empty cache takes at most one range request per block.
     pub(crate) blocks_total: AtomicU64,
-    /// Bytes that the origin was asked for.
+    /// Bytes fetched from the origin.
     pub(crate) origin_bytes: AtomicU64,
     complete: AtomicBool,
     failures: Mutex<Failures>,
@@ -70,25 +72,26 @@ impl Progress {
         }
     }
 
-    /// Counts a file to be done.
+    /// Adds a newly found file to the totals.
     pub(crate) fn found(&self, size: u64) {
         self.files_total.fetch_add(1, Relaxed);
         self.bytes_total.fetch_add(size, Relaxed);
         self.blocks_total.fetch_add(size.div_ceil(BLOCK_BYTES as u64), Relaxed);
     }
 
-    /// No more files will be found, so the totals are final.
+    /// Marks the totals as final, because no more files will be found.
     pub(crate) fn all_found(&self) {
         self.complete.store(true, Relaxed);
     }
 
-    /// Counts a failure.
+    /// Records a failure.
     pub(crate) fn fail(&self, path: &str, error: &Error) {
         self.failures.lock().kind = Some(error.kind());
         self.fail_text(Failure { path: path.into(), error: error.to_string() });
     }
 
-    /// Counts a failure that another process told of. Told again, it is not counted again.
+    /// Records a failure that is only available as text, such as one from another process. Ignores
+    /// an immediate repeat of the last failure, unless the list is full.
     pub(crate) fn fail_text(&self, failure: Failure) {
         let mut f = self.failures.lock();
         if f.listed.len() < FAILURES_LISTED {
@@ -100,18 +103,18 @@ impl Progress {
         f.count += 1;
     }
 
-    /// Counts failures that nobody described.
-    pub(crate) fn fail_untold(&self, more: u64) {
+    /// Counts failures for which no details are available.
+    pub(crate) fn count_unlisted_failures(&self, more: u64) {
         self.failures.lock().count += more;
     }
 
-    /// How many paths failed, and the first of them.
+    /// Returns the number of failures, and the first [`FAILURES_LISTED`] of them.
     pub(crate) fn failures(&self) -> (u64, Vec<Failure>) {
         let f = self.failures.lock();
         (f.count, f.listed.clone())
     }
 
-    /// The counters as the masters want them.
+    /// Returns the counters in the form that the masters show on the dashboard.
     pub(crate) fn for_dashboard(&self) -> JobProgress {
         let failures = self.failures.lock();
         JobProgress {
@@ -126,21 +129,23 @@ impl Progress {
         }
     }
 
-    /// Time since the start.
+    /// Returns the time since the command started.
     pub(crate) fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// The error of a run that left failures, or was cancelled. `work` is what was to be done to the files: "warmed".
+    /// Returns the overall result of the command, and prints the failures to stderr. `work` is the
+    /// past participle for the error message, such as "warmed".
     ///
     /// # Errors
-    /// That one. When nothing but one path failed, its own kind is kept, and with it the exit code.
+    /// Fails if the command was cancelled or any path failed. If a single path failed and no files
+    /// were found, the error keeps that failure's kind, and so its exit code.
     pub(crate) fn verdict(&self, cancelled: bool, work: &str) -> Result<()> {
         let f = self.failures.lock();
         let total = self.files_total.load(Relaxed);
         if cancelled {
             let done = self.files.load(Relaxed);
-            let what = format!("cancelled after {done} of {total} files; the same command goes on where it stopped");
+            let what = format!("cancelled after {done} of {total} files; run the command again to resume");
             return Err(Error::new(Kind::Cancelled, what));
         }
         match (f.count, f.listed.first(), f.kind) {
@@ -148,23 +153,23 @@ impl Progress {
             (1, Some(one), Some(kind)) if total == 0 => Err(Error::new(kind, format!("{}: {}", one.path, one.error))),
             (n, ..) => {
                 for one in &f.listed {
-                    eprintln!("efc: failed: {}: {}", crate::table::show(&one.path), one.error);
+                    eprintln!("efc: failed: {}: {}", crate::table::printable(&one.path), one.error);
                 }
-                Err(Error::new(Kind::Io, format!("{n} paths could not be {work}; the same command tries them again")))
+                Err(Error::new(Kind::Io, format!("{n} paths could not be {work}; run the command again to retry them")))
             }
         }
     }
 
-    /// Runs `work` while the progress is shown; true if Ctrl-C ended it before its time.
+    /// Runs `work` while displaying the progress. Returns `true` if Ctrl-C interrupted it.
     ///
     /// # Errors
-    /// Those of `work`.
+    /// Returns the error from `work`.
     pub(crate) async fn drive(&self, work: impl Future<Output = Result<()>>) -> Result<bool> {
         let view = View::new();
         let done = tokio::select! {
             r = work => r.map(|()| false),
             r = tokio::signal::ctrl_c() => r.map(|()| true).map_err(Error::from),
-            () = view.keep(self) => Ok(false),
+            () = view.refresh_forever(self) => Ok(false),
         };
         view.clear();
         done
@@ -203,25 +208,25 @@ impl View {
             return View::Lines;
         }
         let bar = ProgressBar::new(0);
-        // The template is a constant: a mistake in it falls back to the plain style.
+        // The template is a constant. If it is invalid, fall back to the default style.
         let style = ProgressStyle::with_template("{bar:30} {percent:>3}% {msg}");
         bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
         View::Bar(bar)
     }
 
-    /// Shows until it is dropped.
-    async fn keep(&self, p: &Progress) {
+    /// Updates the display until the future is dropped.
+    async fn refresh_forever(&self, p: &Progress) {
         loop {
             match self {
                 View::Bar(bar) => {
-                    // Empty files count as a byte, so that the bar moves for them too.
+                    // Count an extra byte per file, so that empty files also move the bar.
                     bar.set_length(p.bytes_total.load(Relaxed) + p.files_total.load(Relaxed));
                     bar.set_position(p.bytes.load(Relaxed) + p.files.load(Relaxed));
                     bar.set_message(p.line());
-                    tokio::time::sleep(DRAW).await;
+                    tokio::time::sleep(REDRAW_INTERVAL).await;
                 }
                 View::Lines => {
-                    tokio::time::sleep(LINE).await;
+                    tokio::time::sleep(PRINT_INTERVAL).await;
                     eprintln!("efc: {}", p.line());
                 }
             }
@@ -252,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_told_once_the_totals_are_final() {
+    fn the_remaining_time_is_shown_once_the_totals_are_final() {
         let p = Progress::new();
         p.found(BLOCK_BYTES as u64 + 1);
         p.bytes.store(1 << 20, Relaxed);
@@ -263,7 +268,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_is_driven_to_its_end() {
+    async fn drive_returns_the_result_of_the_work() {
         let p = Progress::new();
         assert!(!p.drive(async { Ok(()) }).await.expect("done"));
         assert!(p.drive(async { Err(Error::new(Kind::Io, "x")) }).await.is_err());

@@ -1,22 +1,22 @@
-//! Aligned columns for a terminal. A column of numbers is aligned to the right.
+//! Formats text in aligned columns for a terminal. Numeric columns are right-aligned.
 
 use std::fmt;
 
-/// Rows under a head line; no line for an empty head.
-pub(crate) struct Table {
+/// A table of text. The header line is omitted if there are no column names.
+pub(crate) struct TextTable {
     head: Vec<String>,
     rows: Vec<Vec<String>>,
 }
 
-impl Table {
-    /// A table with these column names.
+impl TextTable {
+    /// Creates a table with these column names.
     pub(crate) fn new(head: &[&str]) -> Self {
-        Table { head: head.iter().map(|h| (*h).to_string()).collect(), rows: Vec::new() }
+        TextTable { head: head.iter().map(|h| (*h).to_string()).collect(), rows: Vec::new() }
     }
 
     /// Adds a row.
     pub(crate) fn row<const N: usize>(&mut self, cells: [String; N]) {
-        self.rows.push(cells.map(|c| show(&c)).to_vec());
+        self.rows.push(cells.map(|c| printable(&c)).to_vec());
     }
 
     fn lines(&self) -> impl Iterator<Item = &Vec<String>> {
@@ -24,8 +24,8 @@ impl Table {
     }
 }
 
-/// Control characters of odd names must not move the cursor.
-pub(crate) fn show(text: &str) -> String {
+/// Replaces control characters, so that an unusual name cannot move the terminal's cursor.
+pub(crate) fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c }).collect()
 }
 
@@ -33,7 +33,7 @@ fn width(cell: &str) -> usize {
     cell.chars().count()
 }
 
-impl fmt::Display for Table {
+impl fmt::Display for TextTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let columns = self.lines().map(Vec::len).max().unwrap_or(0);
         let cells = |c: usize| self.rows.iter().filter_map(move |r| r.get(c));
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn columns_line_up() {
-        let mut t = Table::new(&["ID", "USED", "NAME"]);
+        let mut t = TextTable::new(&["ID", "USED", "NAME"]);
         t.row(["w1".into(), "5 MiB".into(), "ä".into()]);
         t.row(["worker-2".into(), "512 MiB".into(), "b\x1b[2Jc".into()]);
         let text = t.to_string();
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn a_table_may_be_empty() {
-        assert_eq!(Table::new(&["A", "B"]).to_string(), "A  B\n");
-        assert_eq!(Table::new(&[]).to_string(), "");
+        assert_eq!(TextTable::new(&["A", "B"]).to_string(), "A  B\n");
+        assert_eq!(TextTable::new(&[]).to_string(), "");
     }
 }

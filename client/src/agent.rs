@@ -1,11 +1,11 @@
-//! The part of a mount or a worker that talks to the dashboard. It sends a report every ten
-//! seconds, and carries out the orders that it polls for.
+//! The dashboard agent that runs in every mount and worker. It sends the masters a report every ten
+//! seconds, and polls them for orders, which are actions that a user requested in the dashboard.
 //!
-//! Nothing that serves files waits for it. While the masters are away, the counters add up in the
-//! process and arrive later.
+//! File operations never wait for the agent. While the masters are unreachable, counters accumulate
+//! in the process and are reported later.
 
 use crate::master::MasterClient;
-use crate::warm::{self, Tree};
+use crate::warm::{self, WarmTarget};
 use async_trait::async_trait;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result, Retry, events};
@@ -16,57 +16,60 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::sleep;
 
-/// The pause after a call that failed.
+/// The delay before retrying a failed call.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// Orders that run at the same time. A job counts only until it has started.
+/// The maximum number of concurrent orders. An order that starts a job counts only until the job
+/// has started.
 const ORDERS_MAX: usize = 4;
 
-/// The process that an [`Agent`] speaks for.
+/// The mount or worker that an [`Agent`] represents.
 #[async_trait]
 pub trait Subject: Send + Sync + 'static {
-    /// Its status, and its counters since the last call.
+    /// Returns the current status, and the counters accumulated since the last call.
     async fn report(&self) -> ReportRequest;
 
-    /// Receives the leader's answer to a report.
+    /// Handles the leader's reply to a report.
     fn acknowledged(&self, _reply: ReportReply) {}
 
-    /// Carries out an order, and returns the text for the page.
-    async fn obey(&self, action: Action, argument: &str) -> Result<String>;
+    /// Executes an order and returns the text to show in the dashboard.
+    async fn execute(&self, action: Action, argument: &str) -> Result<String>;
 
-    /// The trees that a job has to walk.
-    async fn trees(&self, job: &Job, tasks: &TaskGroup) -> Result<Vec<Tree>>;
+    /// Returns the directory trees that `job` must walk.
+    async fn trees(&self, job: &Job, tasks: &TaskGroup) -> Result<Vec<WarmTarget>>;
 }
 
-/// Reports for a [`Subject`] and takes its orders.
+/// Sends reports and executes orders on behalf of a [`Subject`].
 pub struct Agent {
     master: MasterClient,
     reporter: Reporter,
     subject: Arc<dyn Subject>,
-    /// A report that may not have arrived. It is sent again unchanged, so that it counts once.
+    /// A report that may not have arrived. It is resent unchanged, so that the leader can detect a
+    /// duplicate.
     unacknowledged: Mutex<Option<ReportRequest>>,
 }
 
 impl Agent {
-    /// Starts an agent that runs until `tasks` stop.
+    /// Starts an agent that runs until `tasks` is cancelled.
     pub fn start(master: MasterClient, reporter: Reporter, subject: Arc<dyn Subject>, tasks: &TaskGroup) -> Arc<Agent> {
         let agent = Arc::new(Agent { master, reporter, subject, unacknowledged: Mutex::default() });
         let reporting = agent.clone();
         tasks.spawn(async move {
             loop {
-                // Sessions and heartbeats already warn when the masters are away.
+                // Log quietly, because sessions and heartbeats already warn about unreachable
+                // masters.
                 let sent =
                     reporting.report(false).await.inspect_err(|e| tracing::debug!(error = %e, "a report failed"));
                 sleep(sent.unwrap_or(RETRY_PAUSE)).await;
             }
         });
-        tasks.spawn(agent.clone().take_orders(tasks.clone()));
+        tasks.spawn(agent.clone().poll_orders(tasks.clone()));
         agent
     }
 
-    /// Sends a report now, and returns when the next one is due. `last` announces an unmount.
+    /// Sends a report and returns the delay until the next one. Set `last` to announce an unmount.
     ///
     /// # Errors
-    /// The error of the masters.
+    /// Fails if the masters are unreachable or reject the report.
     pub async fn report(&self, last: bool) -> Result<Duration> {
         let mut slot = self.unacknowledged.lock().await;
         if let Some(earlier) = &*slot
@@ -89,7 +92,7 @@ impl Agent {
         Ok(next)
     }
 
-    async fn take_orders(self: Arc<Self>, tasks: TaskGroup) {
+    async fn poll_orders(self: Arc<Self>, tasks: TaskGroup) {
         let turns = Arc::new(Semaphore::new(ORDERS_MAX));
         while let Ok(turn) = turns.clone().acquire_owned().await {
             match self.master.next_order(&self.reporter).await {
@@ -97,7 +100,7 @@ impl Agent {
                 Ok(order) => {
                     let (agent, group) = (self.clone(), tasks.clone());
                     tasks.spawn(async move {
-                        agent.obey(order, &group).await;
+                        agent.execute(order, &group).await;
                         drop(turn);
                     });
                 }
@@ -106,13 +109,13 @@ impl Agent {
         }
     }
 
-    async fn obey(self: Arc<Self>, mut order: Order, tasks: &TaskGroup) {
+    async fn execute(self: Arc<Self>, mut order: Order, tasks: &TaskGroup) {
         let outcome = match order.job.take() {
             Some(job) => {
                 tasks.spawn(self.clone().run(job));
                 Ok(String::new())
             }
-            None => self.subject.obey(order.action(), &order.argument).await,
+            None => self.subject.execute(order.action(), &order.argument).await,
         };
         let result =
             OrderResult { id: order.id, failed: outcome.is_err(), text: outcome.unwrap_or_else(|e| e.to_string()) };

@@ -1,219 +1,252 @@
-//! The link on which one session speaks of leases with whoever leads the masters. It opens the session when its owner wants one, finds the
-//! leader, keeps one stream to it, renews, and goes to the next leader when this one falls silent. No policy: what is held, asked and given
-//! back is its owner's business, and so is when a life of the session is over.
+//! Carries a mount's lease and lock messages to and from the leading master
+//! (`docs/design/leases.md`).
 //!
-//! Nothing is kept for a leader that cannot be reached: words that cannot be sent now are lost. Both engines say again what matters.
+//! A lease is a right to cache or change part of the file system. Leases belong to a session, which
+//! is the mount's registration with the masters. Each lifetime of a session is an incarnation.
 //!
-//! A life is opened only when the owner asks for it, because only the owner knows that nothing of the old life is under way to the origin. It is
-//! a compare-and-set on the last life, which can be that of a process that died: when that turns out to be over or unknown, a new session is opened.
+//! The mount holds a [`LeaseLink`], which controls a background task. The task opens the session,
+//! keeps one stream to the leader, renews the session, and looks for a new leader when replies
+//! stop. It contains no lease policy. The mount decides which leases to request or release, and
+//! when an incarnation is over.
+//!
+//! Delivery is best effort, so messages may be lost while the leader is unreachable. The mount's
+//! lease table and the lease server both resend important messages.
+//!
+//! The task starts a new incarnation only on request, because only the mount knows when the old one
+//! has no origin operations in flight. Opening is a compare-and-set on the previous incarnation,
+//! which may come from a crashed predecessor process. If that session has ended or is unknown, the
+//! task opens a new session.
 
-use crate::channel::of_transport;
+use crate::channel::error_from_status;
 use crate::master::MasterClient;
 use efc_common::hint::Hint;
 use efc_common::id::{Incarnation, SessionId};
-use efc_common::lease::{Ask, Tell};
-use efc_common::lock::{LockState, LockTell};
+use efc_common::lease::{LeaseNotice, LeaseRequest};
+use efc_common::lock::{LockNotice, LockState};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
-use efc_proto::control::{LeaseAsk, LeaseTell};
-use efc_proto::lease::{Down, LIST_MAX, Up, Welcome, down_from_wire, up_to_wire};
+use efc_proto::control::{LeaseClientMessage, LeaseServerMessage};
+use efc_proto::lease::{ClientMessage, LIST_MAX, ServerMessage, Welcome, down_from_wire, up_to_wire};
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Streaming;
 
-/// Words that wait to be sent; more are lost.
+/// The maximum number of queued outgoing messages. Further messages are discarded.
 const UP_QUEUE: usize = 8192;
-/// Words that wait for the owner.
+/// The maximum number of events queued for the mount.
 const DOWN_QUEUE: usize = 1024;
-/// Between the link and the stream itself.
+/// The capacity of the queue that feeds the gRPC stream.
 const STREAM_QUEUE: usize = 64;
-/// Renewals whose answers are still waited for; older ones are forgotten.
+/// The maximum number of unacknowledged renewals to track. Older ones are forgotten.
 const RENEWALS_MAX: usize = 16;
-/// For a leader to let a stream in.
-const WELCOME_DEADLINE: Duration = Duration::from_secs(2);
-/// Pause after a failure; doubles up to the maximum, with jitter.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Lives in a row that predecessors may have opened and not kept the number of.
-const UNHEARD_MAX: u32 = 3;
-const GOODBYE: Duration = Duration::from_secs(2);
+/// How long the leader may take to accept a stream.
+const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
+/// The initial retry delay. It doubles up to [`BACKOFF_MAX`], with jitter.
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// The number of consecutive incarnations that predecessors may have opened but not recorded before
+/// they crashed.
+const UNRECORDED_MAX: u32 = 3;
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the link tells its owner, in order.
+/// An event from the lease task. The mount receives events in order.
 #[derive(Debug, Clone)]
-pub enum News {
-    /// A life of the session was opened, as asked for by [`LeaseLink::open`].
+pub enum LinkEvent {
+    /// A new incarnation was opened in response to [`LeaseLink::open`].
     Opened {
-        /// The session.
+        /// The id of the session.
         session: SessionId,
-        /// Its new life.
+        /// The new incarnation.
         incarnation: Incarnation,
-        /// It follows on the last one of the same session, whose advisory locks wait to be claimed in it; the leader wants to hear of them once more by
-        /// [`Ask::Reclaim`].
+        /// Whether this incarnation continues the previous session. If so, the leader expects the
+        /// mount to reclaim that session's advisory locks with [`LeaseRequest::Reclaim`].
         resumed: bool,
-        /// The leader's office and times.
+        /// The leader's Raft term and lease timings.
         welcome: Welcome,
-        /// When the question was sent.
+        /// When the open request was sent.
         sent: Instant,
     },
-    /// A renewal was answered.
+    /// The leader acknowledged a renewal.
     Renewed {
-        /// Of this life.
+        /// The incarnation that was renewed.
         incarnation: Incarnation,
-        /// The office of the leader that answered.
+        /// The leader's Raft term.
         term: u64,
-        /// When it was sent.
+        /// When the renewal was sent.
         sent: Instant,
     },
-    /// The masters say that this life is over.
+    /// The masters rejected an incarnation because it has ended.
     Refused {
-        /// Which.
+        /// The rejected incarnation.
         incarnation: Incarnation,
     },
-    /// A master speaks of advisory locks.
+    /// The leader sent a notice about advisory locks.
     Lock {
-        /// To this life.
+        /// The incarnation that the notice is addressed to.
         incarnation: Incarnation,
-        /// What.
-        tell: LockTell,
+        /// The leader's notice.
+        notice: LockNotice,
     },
-    /// Others changed something, says the store.
+    /// Something changed at the origin.
     Hint(Hint),
-    /// A master speaks of leases.
-    Told {
-        /// To this life.
+    /// The leader granted, recalled or refused a lease.
+    Lease {
+        /// The incarnation that the notice is addressed to.
         incarnation: Incarnation,
-        /// What.
-        tell: Tell,
+        /// The leader's notice.
+        notice: LeaseNotice,
     },
 }
 
-/// Who opens sessions.
+/// Identifies the mount that opens a session.
 #[derive(Debug, Clone)]
-pub struct Who {
-    /// What the masters list it as: `host:pid:mountpoint`.
+pub struct SessionIdentity {
+    /// The name under which the masters list the session, as `host:pid:mountpoint`.
     pub client: String,
-    /// What is mounted.
+    /// The mounted dataset.
     pub dataset: String,
 }
 
-/// Handle of the link; the link itself is a task.
+/// A mount's handle to its lease task.
 #[derive(Debug)]
 pub struct LeaseLink {
-    asks: mpsc::Sender<(Incarnation, Up)>,
-    wish: watch::Sender<Wish>,
+    outgoing: mpsc::Sender<(Incarnation, ClientMessage)>,
+    control: watch::Sender<LinkControl>,
 }
 
-/// What the owner wants.
+/// The mount's instructions to the lease task.
 #[derive(Debug, Default)]
-struct Wish {
-    /// How many lives were asked for.
-    lives: u64,
-    /// The session is to end.
+struct LinkControl {
+    /// The number of incarnations requested so far.
+    open_requests: u64,
+    /// Whether to close the session.
     close: bool,
 }
 
 impl LeaseLink {
-    /// Begins a link as a task of `tasks`. Nothing is opened before [`LeaseLink::open`], whose first life follows on `last`, if a predecessor has left
-    /// one. If the group stops or the handle is dropped, it falls silent without a goodbye: somebody may still believe something.
+    /// Spawns the lease task in `tasks`, and returns its handle and its events.
+    ///
+    /// No session is opened until [`LeaseLink::open`] is called. If a predecessor process left a
+    /// session behind, pass it as `last` to resume it.
+    ///
+    /// If `tasks` is cancelled or the handle is dropped, the task stops without closing the
+    /// session, because the mount may still rely on its leases.
     pub fn start(
         master: MasterClient,
-        who: Who,
+        identity: SessionIdentity,
         last: Option<(SessionId, Incarnation)>,
         tasks: &TaskGroup,
-    ) -> (LeaseLink, mpsc::Receiver<News>) {
-        let (asks, asked) = mpsc::channel(UP_QUEUE);
-        let (news, heard) = mpsc::channel(DOWN_QUEUE);
-        let (wish, wanted) = watch::channel(Wish::default());
-        let worker = Worker { master, who, asked, wanted, news, last, unheard: last.map_or(0, |_| UNHEARD_MAX) };
-        tasks.spawn(worker.run());
-        (LeaseLink { asks, wish }, heard)
+    ) -> (LeaseLink, mpsc::Receiver<LinkEvent>) {
+        let (outgoing, outgoing_rx) = mpsc::channel(UP_QUEUE);
+        let (events, events_rx) = mpsc::channel(DOWN_QUEUE);
+        let (control, control_rx) = watch::channel(LinkControl::default());
+        let task = LeaseTask {
+            master,
+            identity,
+            outgoing_rx,
+            control_rx,
+            events,
+            last,
+            unrecorded: last.map_or(0, |_| UNRECORDED_MAX),
+        };
+        tasks.spawn(task.run());
+        (LeaseLink { outgoing, control }, events_rx)
     }
 
-    /// Wants a (new) life of the session. What was believed in the last one has been dropped, and nothing of it is under way.
+    /// Requests a new incarnation. The caller must already have invalidated everything cached under
+    /// the previous one, and must have none of its operations in flight.
     pub fn open(&self) {
-        self.wish.send_modify(|w| w.lives += 1);
+        self.control.send_modify(|w| w.open_requests += 1);
     }
 
-    /// Ends the session, so that its leases pass on at once, and the link. Only when nothing is believed any more. A goodbye that nobody hears
-    /// only costs others the lease time.
+    /// Closes the session, which releases its leases immediately, and stops the task. Call this
+    /// only when the mount no longer relies on any lease.
+    ///
+    /// If the close request is lost, other mounts just wait until the leases expire.
     pub async fn close(&self) {
-        self.wish.send_modify(|w| w.close = true);
-        let _ = timeout(GOODBYE, self.wish.closed()).await;
+        self.control.send_modify(|w| w.close = true);
+        let _ = timeout(CLOSE_TIMEOUT, self.control.closed()).await;
     }
 
-    /// Says something in a life; false if it is lost at once.
-    pub fn say(&self, incarnation: Incarnation, ask: Ask) -> bool {
-        in_messages(ask).into_iter().all(|ask| self.asks.try_send((incarnation, Up::Ask(ask))).is_ok())
+    /// Queues a lease request for `incarnation`. Returns `false` if it could not be queued.
+    pub fn send(&self, incarnation: Incarnation, request: LeaseRequest) -> bool {
+        split_request(request)
+            .into_iter()
+            .all(|request| self.outgoing.try_send((incarnation, ClientMessage::Lease(request))).is_ok())
     }
 
-    /// Says in a life what an owner of advisory locks has and wants; false if it is lost at once.
-    pub fn say_locks(&self, incarnation: Incarnation, state: LockState) -> bool {
-        self.asks.try_send((incarnation, Up::Locks(state))).is_ok()
+    /// Queues a report of the advisory locks that one lock owner holds and requests. Returns
+    /// `false` if it could not be queued.
+    pub fn send_locks(&self, incarnation: Incarnation, state: LockState) -> bool {
+        self.outgoing.try_send((incarnation, ClientMessage::Locks(state))).is_ok()
     }
 }
 
-/// Lists that are too long for one message, in several.
-fn in_messages(ask: Ask) -> Vec<Ask> {
+/// Splits a request whose list is too long for one message.
+fn split_request(ask: LeaseRequest) -> Vec<LeaseRequest> {
     match ask {
-        Ask::Acquire { request, wants } if wants.len() > LIST_MAX => {
-            wants.chunks(LIST_MAX).map(|w| Ask::Acquire { request, wants: w.to_vec() }).collect()
+        LeaseRequest::Acquire { request, wants } if wants.len() > LIST_MAX => {
+            wants.chunks(LIST_MAX).map(|w| LeaseRequest::Acquire { request, wants: w.to_vec() }).collect()
         }
-        Ask::Cancel { wants } if wants.len() > LIST_MAX => {
-            wants.chunks(LIST_MAX).map(|w| Ask::Cancel { wants: w.to_vec() }).collect()
+        LeaseRequest::Cancel { wants } if wants.len() > LIST_MAX => {
+            wants.chunks(LIST_MAX).map(|w| LeaseRequest::Cancel { wants: w.to_vec() }).collect()
         }
         ask => vec![ask],
     }
 }
 
-/// Why a stream or a life ended.
-enum End {
-    /// The owner wants another life, or the link stops.
-    Wanted,
-    /// The masters refuse this life.
+/// The reason why a lease stream ended.
+enum StreamEnd {
+    /// The mount requested a new incarnation, or closed or dropped the link.
+    Interrupted,
+    /// The masters rejected this incarnation.
     Refused,
-    /// Try the next leader.
+    /// The stream failed, and the task should look for the leader again.
     Failed(Error),
 }
 
-impl From<Error> for End {
-    fn from(e: Error) -> End {
+impl From<Error> for StreamEnd {
+    fn from(e: Error) -> StreamEnd {
         match e.kind() {
-            Kind::NotFound | Kind::Stale => End::Refused,
-            _ => End::Failed(e),
+            Kind::NotFound | Kind::Stale => StreamEnd::Refused,
+            _ => StreamEnd::Failed(e),
         }
     }
 }
 
-/// The session as it was opened.
+/// One incarnation of a session, with its lease duration.
 #[derive(Clone, Copy)]
-struct Life {
+struct SessionIncarnation {
     session: SessionId,
     incarnation: Incarnation,
     lease: Duration,
 }
 
-struct Worker {
+/// The background task behind a [`LeaseLink`].
+struct LeaseTask {
     master: MasterClient,
-    who: Who,
-    asked: mpsc::Receiver<(Incarnation, Up)>,
-    wanted: watch::Receiver<Wish>,
-    news: mpsc::Sender<News>,
+    identity: SessionIdentity,
+    outgoing_rx: mpsc::Receiver<(Incarnation, ClientMessage)>,
+    control_rx: watch::Receiver<LinkControl>,
+    events: mpsc::Sender<LinkEvent>,
     last: Option<(SessionId, Incarnation)>,
-    /// So many lives of `last` may have been opened after it.
-    unheard: u32,
+    /// How many more incarnation numbers after `last` to try, in case a predecessor opened them
+    /// without recording them.
+    unrecorded: u32,
 }
 
-/// Grows with each failure, up to a bound: a fraction of the lease time once that is known, since a new leader waits no longer than that.
-struct Pause {
+/// Exponential backoff with jitter. Once the lease duration is known, the delay is capped at a
+/// fraction of it, because a new leader only waits that long for sessions to reconnect.
+struct Backoff {
     next: Duration,
     max: Duration,
 }
 
-impl Pause {
-    fn new(max: Duration) -> Pause {
-        Pause { next: PAUSE_MIN, max: max.clamp(PAUSE_MIN, PAUSE_MAX) }
+impl Backoff {
+    fn new(max: Duration) -> Backoff {
+        Backoff { next: BACKOFF_MIN, max: max.clamp(BACKOFF_MIN, BACKOFF_MAX) }
     }
 
     async fn wait(&mut self) {
@@ -222,150 +255,157 @@ impl Pause {
     }
 }
 
-/// One stream to one leader.
-struct Stream {
-    up: mpsc::Sender<LeaseAsk>,
-    down: Streaming<LeaseTell>,
+/// An open lease stream to the leader.
+struct LeaderStream {
+    up: mpsc::Sender<LeaseClientMessage>,
+    down: Streaming<LeaseServerMessage>,
     welcome: Welcome,
-    /// Renewals that are not answered, oldest first.
+    /// The number and send time of each unacknowledged renewal, oldest first.
     renewals: VecDeque<(u64, Instant)>,
-    /// When the last answer to a renewal came, or the stream began.
-    answered: Instant,
+    /// When a renewal was last acknowledged, or else when the stream started.
+    last_ack: Instant,
 }
 
-impl Worker {
-    /// One life after the other; ends when the owner has gone or closes the link.
+impl LeaseTask {
+    /// Runs one incarnation per open request, until the mount closes or drops the link.
     async fn run(mut self) {
-        while self.wanted.changed().await.is_ok() && !self.news.is_closed() {
-            if self.wanted.borrow_and_update().close {
-                return self.goodbye().await;
+        while self.control_rx.changed().await.is_ok() && !self.events.is_closed() {
+            if self.control_rx.borrow_and_update().close {
+                return self.close_session().await;
             }
-            let mut pause = Pause::new(PAUSE_MAX);
-            let mut told = false;
-            let life = loop {
+            let mut pause = Backoff::new(BACKOFF_MAX);
+            let mut warned = false;
+            let current = loop {
                 match self.open().await {
-                    Ok(life) => break Some(life),
+                    Ok(current) => break Some(current),
                     Err(e) if e.is(Kind::Stale) && self.last.is_some() => {
-                        tracing::info!(error = %e, "the predecessor had opened a life that it did not hear of");
+                        tracing::info!(error = %e, "the predecessor opened an incarnation that it did not record; trying the next one");
                     }
                     Err(e) => {
-                        if !std::mem::replace(&mut told, true) {
-                            tracing::warn!(error = %e, "no session with the masters; tries again");
+                        if !std::mem::replace(&mut warned, true) {
+                            tracing::warn!(error = %e, "cannot open a session with the masters; retrying");
                         }
                         tokio::select! {
                             () = pause.wait() => {}
-                            () = another(&self.wanted) => break None,
+                            () = interrupted(&self.control_rx) => break None,
                         }
                     }
                 }
             };
-            let Some(life) = life else { continue };
-            self.last = Some((life.session, life.incarnation));
-            self.talk(life).await;
+            let Some(current) = current else { continue };
+            self.last = Some((current.session, current.incarnation));
+            self.stay_connected(current).await;
         }
     }
 
-    async fn goodbye(&self) {
+    async fn close_session(&self) {
         if let Some((session, incarnation)) = self.last {
-            let _ = timeout(GOODBYE, self.master.close_session(session, incarnation)).await;
+            let _ = timeout(CLOSE_TIMEOUT, self.master.close_session(session, incarnation)).await;
         }
     }
 
-    async fn open(&mut self) -> Result<Life> {
+    async fn open(&mut self) -> Result<SessionIncarnation> {
         let sent = Instant::now();
-        let reply = match self.master.open_session(&self.who.client, &self.who.dataset, self.last, true).await {
+        let reply = match self.master.open_session(&self.identity.client, &self.identity.dataset, self.last, true).await
+        {
             Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => {
-                // A predecessor may have died before it kept the number of a life that it had opened.
-                let unheard = e.is(Kind::Stale) && self.unheard > 0;
-                self.unheard = self.unheard.saturating_sub(1);
-                self.last = self.last.filter(|_| unheard).map(|(session, life)| (session, Incarnation(life.0 + 1)));
+                // A predecessor may have crashed between opening an incarnation and recording its
+                // number.
+                let try_next = e.is(Kind::Stale) && self.unrecorded > 0;
+                self.unrecorded = self.unrecorded.saturating_sub(1);
+                self.last =
+                    self.last.filter(|_| try_next).map(|(session, current)| (session, Incarnation(current.0 + 1)));
                 return Err(e);
             }
             reply => reply?,
         };
-        self.unheard = 0;
+        self.unrecorded = 0;
         let welcome = Welcome::new(reply.term, reply.expire_ms, reply.margin_ms)?;
-        let life = Life {
+        let current = SessionIncarnation {
             session: SessionId(reply.session),
             incarnation: Incarnation(reply.incarnation),
             lease: welcome.lease,
         };
-        let Life { session, incarnation, .. } = life;
+        let SessionIncarnation { session, incarnation, .. } = current;
         let resumed = self.last.is_some_and(|(last, _)| last == session);
-        self.tell(News::Opened { session, incarnation, resumed, welcome, sent }).await?;
-        Ok(life)
+        self.emit(LinkEvent::Opened { session, incarnation, resumed, welcome, sent }).await?;
+        Ok(current)
     }
 
-    async fn tell(&self, news: News) -> Result<()> {
-        self.news.send(news).await.map_err(|_| Error::new(Kind::Cancelled, "nobody listens to the link"))
+    async fn emit(&self, event: LinkEvent) -> Result<()> {
+        self.events
+            .send(event)
+            .await
+            .map_err(|_| Error::new(Kind::Cancelled, "the receiver of lease events was dropped"))
     }
 
-    /// Goes from leader to leader until the life is over.
-    async fn talk(&mut self, life: Life) {
-        let mut pause = Pause::new(life.lease / 20);
+    /// Keeps a stream open to the current leader until the incarnation ends.
+    async fn stay_connected(&mut self, current: SessionIncarnation) {
+        let mut pause = Backoff::new(current.lease / 20);
         loop {
-            let ended = match self.connect(life).await {
+            let ended = match self.connect(current).await {
                 Ok(stream) => {
-                    pause = Pause::new(life.lease / 20);
-                    self.exchange(life, stream).await
+                    pause = Backoff::new(current.lease / 20);
+                    self.exchange(current, stream).await
                 }
                 Err(end) => end,
             };
             match ended {
-                End::Wanted => return,
-                End::Refused => {
-                    let _ = self.tell(News::Refused { incarnation: life.incarnation }).await;
+                StreamEnd::Interrupted => return,
+                StreamEnd::Refused => {
+                    let _ = self.emit(LinkEvent::Refused { incarnation: current.incarnation }).await;
                     return;
                 }
-                End::Failed(e) => tracing::debug!(error = %e, "the link of leases goes to another master"),
+                StreamEnd::Failed(e) => tracing::debug!(error = %e, "the lease stream failed; reconnecting"),
             }
             tokio::select! {
                 () = pause.wait() => {}
-                _ = another(&self.wanted) => return,
+                _ = interrupted(&self.control_rx) => return,
             }
         }
     }
 
-    async fn connect(&mut self, life: Life) -> std::result::Result<Stream, End> {
+    async fn connect(&mut self, current: SessionIncarnation) -> std::result::Result<LeaderStream, StreamEnd> {
         let (up, queue) = mpsc::channel(STREAM_QUEUE);
-        let hello = Up::Hello { session: life.session, incarnation: life.incarnation };
+        let hello = ClientMessage::Hello { session: current.session, incarnation: current.incarnation };
         let _ = up.try_send(up_to_wire(&hello));
         let began = Instant::now();
         let entering = async {
-            let mut down = self.master.talk(queue).await?;
-            let first = down.message().await.map_err(|s| of_transport(&s))?;
+            let mut down = self.master.open_lease_stream(queue).await?;
+            let first = down.message().await.map_err(|s| error_from_status(&s))?;
             match first.map(down_from_wire).transpose()? {
-                Some(Down::Welcome(w)) => Ok((down, w)),
-                _ => Err(Error::new(Kind::Corrupt, "a leader's first word was no welcome")),
+                Some(ServerMessage::Welcome(w)) => Ok((down, w)),
+                _ => Err(Error::new(Kind::Corrupt, "the leader's first message was not a welcome")),
             }
         };
         let entered = tokio::select! {
-            e = timeout(WELCOME_DEADLINE.min(life.lease / 4), entering) => e,
-            () = another(&self.wanted) => return Err(End::Wanted),
+            e = timeout(WELCOME_TIMEOUT.min(current.lease / 4), entering) => e,
+            () = interrupted(&self.control_rx) => return Err(StreamEnd::Interrupted),
         };
         let late = |_| {
-            self.master.no_leader();
-            Error::new(Kind::Timeout, "no leader let the stream in")
+            self.master.forget_leader();
+            Error::new(Kind::Timeout, "no leader accepted the lease stream in time")
         };
         let (down, welcome) = entered.map_err(late)??;
-        Ok(Stream { up, down, welcome, renewals: VecDeque::new(), answered: began })
+        Ok(LeaderStream { up, down, welcome, renewals: VecDeque::new(), last_ack: began })
     }
 
-    async fn exchange(&mut self, life: Life, mut s: Stream) -> End {
-        let every = life.lease / 3;
+    /// Forwards messages in both directions and sends renewals until the stream ends.
+    async fn exchange(&mut self, current: SessionIncarnation, mut s: LeaderStream) -> StreamEnd {
+        let every = current.lease / 3;
         let (mut number, mut next) = (0, Instant::now());
         loop {
-            // Two renewals that get no answer: another may lead.
-            let silent = s.answered + 2 * every;
+            // After two unacknowledged renewals, assume that the leader has changed.
+            let silent = s.last_ack + 2 * every;
             let step = tokio::select! {
-                () = another(&self.wanted) => return End::Wanted,
+                () = interrupted(&self.control_rx) => return StreamEnd::Interrupted,
                 word = s.down.message() => match word {
-                    Ok(Some(word)) => self.hear(life, &mut s, word).await,
-                    Ok(None) => Err(Error::new(Kind::Unavailable, "the leader ended the stream").into()),
+                    Ok(Some(word)) => self.receive(current, &mut s, word).await,
+                    Ok(None) => Err(Error::new(Kind::Unavailable, "the leader closed the stream").into()),
                     Err(status) => {
-                        let e = of_transport(&status);
-                        self.master.note(&e);
-                        Err(End::from(e))
+                        let e = error_from_status(&status);
+                        self.master.record_stream_error(&e);
+                        Err(StreamEnd::from(e))
                     }
                 },
                 () = sleep_until(next) => {
@@ -375,15 +415,15 @@ impl Worker {
                     if s.renewals.len() > RENEWALS_MAX {
                         s.renewals.pop_front();
                     }
-                    send(&s.up, &Up::Renew { renewal: number }, silent).await
+                    send(&s.up, &ClientMessage::Renew { renewal: number }, silent).await
                 }
                 () = sleep_until(silent) => {
-                    self.master.no_leader();
-                    Err(Error::new(Kind::Timeout, "the leader does not answer renewals").into())
+                    self.master.forget_leader();
+                    Err(Error::new(Kind::Timeout, "the leader is not acknowledging renewals").into())
                 }
-                Some((incarnation, up)) = self.asked.recv() => match incarnation == life.incarnation {
+                Some((incarnation, up)) = self.outgoing_rx.recv() => match incarnation == current.incarnation {
                     true => {
-                        tracing::trace!(word = ?up, "says");
+                        tracing::trace!(word = ?up, "sending");
                         send(&s.up, &up, silent).await
                     }
                     false => Ok(()),
@@ -395,22 +435,29 @@ impl Worker {
         }
     }
 
-    async fn hear(&mut self, life: Life, s: &mut Stream, word: LeaseTell) -> std::result::Result<(), End> {
-        let incarnation = life.incarnation;
+    async fn receive(
+        &mut self,
+        current: SessionIncarnation,
+        s: &mut LeaderStream,
+        word: LeaseServerMessage,
+    ) -> std::result::Result<(), StreamEnd> {
+        let incarnation = current.incarnation;
         let word = down_from_wire(word)?;
-        tracing::trace!(?word, "heard");
+        tracing::trace!(?word, "received");
         match word {
-            Down::Welcome(_) => return Err(Error::new(Kind::Corrupt, "a second welcome").into()),
-            Down::Tell(tell) => self.tell(News::Told { incarnation, tell }).await?,
-            Down::Lock(tell) => self.tell(News::Lock { incarnation, tell }).await?,
-            Down::Hint(hint) => self.tell(News::Hint(hint)).await?,
-            Down::NotRenewed { .. } => return Err(End::Refused),
-            Down::Renewed { renewal } => {
-                s.answered = Instant::now();
+            ServerMessage::Welcome(_) => {
+                return Err(Error::new(Kind::Corrupt, "the leader sent a second welcome").into());
+            }
+            ServerMessage::Lease(notice) => self.emit(LinkEvent::Lease { incarnation, notice }).await?,
+            ServerMessage::Lock(notice) => self.emit(LinkEvent::Lock { incarnation, notice }).await?,
+            ServerMessage::Hint(hint) => self.emit(LinkEvent::Hint(hint)).await?,
+            ServerMessage::NotRenewed { .. } => return Err(StreamEnd::Refused),
+            ServerMessage::Renewed { renewal } => {
+                s.last_ack = Instant::now();
                 while let Some((number, sent)) = s.renewals.front().copied().filter(|(n, _)| *n <= renewal) {
                     s.renewals.pop_front();
                     if number == renewal {
-                        self.tell(News::Renewed { incarnation, term: s.welcome.term, sent }).await?;
+                        self.emit(LinkEvent::Renewed { incarnation, term: s.welcome.term, sent }).await?;
                     }
                 }
             }
@@ -419,17 +466,23 @@ impl Worker {
     }
 }
 
-/// Resolves when another life is wanted, without taking note of it.
-async fn another(wanted: &watch::Receiver<Wish>) {
-    // A clone has seen what its original has seen. An error: the owner has gone.
-    let _ = wanted.clone().changed().await;
+/// Completes when the mount sends a new instruction or drops the link. The instruction is not
+/// marked as seen.
+async fn interrupted(control: &watch::Receiver<LinkControl>) {
+    // The clone starts at the original's version, and waiting on it leaves the original unchanged.
+    // An error means that the link was dropped.
+    let _ = control.clone().changed().await;
 }
 
-/// Onto the stream. A leader that does not read for so long is none.
-async fn send(up: &mpsc::Sender<LeaseAsk>, word: &Up, until: Instant) -> std::result::Result<(), End> {
-    match tokio::time::timeout_at(until, up.send(up_to_wire(word))).await {
+/// Sends a message on the stream. Fails if the leader has not accepted it by `until`.
+async fn send(
+    up: &mpsc::Sender<LeaseClientMessage>,
+    message: &ClientMessage,
+    until: Instant,
+) -> std::result::Result<(), StreamEnd> {
+    match tokio::time::timeout_at(until, up.send(up_to_wire(message))).await {
         Ok(Ok(())) => Ok(()),
-        _ => Err(Error::new(Kind::Unavailable, "the leader does not read").into()),
+        _ => Err(Error::new(Kind::Unavailable, "the leader is not reading the lease stream").into()),
     }
 }
 
@@ -437,25 +490,28 @@ async fn send(up: &mpsc::Sender<LeaseAsk>, word: &Up, until: Instant) -> std::re
 mod tests {
     use super::*;
     use efc_common::id::SourceId;
-    use efc_common::lease::{DirKey, RequestId, Want};
+    use efc_common::lease::{DirKey, LeaseSpec, RequestId};
 
     #[test]
-    fn long_lists_go_in_several_messages() {
-        let want = Want::read(DirKey::new(SourceId([0; 16]), b"a/").expect("short"));
+    fn long_lists_are_split_into_several_messages() {
+        let want = LeaseSpec::read(DirKey::new(SourceId([0; 16]), b"a/").expect("short"));
         for (n, messages) in [(0, 1), (LIST_MAX, 1), (LIST_MAX + 1, 2), (2 * LIST_MAX, 2)] {
             let wants = vec![want.clone(); n];
-            let acquire = in_messages(Ask::Acquire { request: RequestId(1), wants: wants.clone() });
+            let acquire = split_request(LeaseRequest::Acquire { request: RequestId(1), wants: wants.clone() });
             let sum: usize =
-                acquire.iter().map(|a| if let Ask::Acquire { wants, .. } = a { wants.len() } else { 0 }).sum();
-            assert_eq!((acquire.len(), sum, in_messages(Ask::Cancel { wants }).len()), (messages, n, messages));
+                acquire.iter().map(|a| if let LeaseRequest::Acquire { wants, .. } = a { wants.len() } else { 0 }).sum();
+            assert_eq!(
+                (acquire.len(), sum, split_request(LeaseRequest::Cancel { wants }).len()),
+                (messages, n, messages)
+            );
         }
     }
 
     #[tokio::test]
-    async fn without_masters_it_tries_on_and_ends_with_its_owner() {
+    async fn link_retries_without_masters_and_stops_when_closed() {
         let tasks = TaskGroup::new();
         let master = MasterClient::new(vec!["127.0.0.1:1".into()], &efc_trust::Trust::default()).expect("client");
-        let who = Who { client: "c".into(), dataset: "d".into() };
+        let who = SessionIdentity { client: "c".into(), dataset: "d".into() };
         let (link, mut news) = LeaseLink::start(master.with_deadline(Duration::from_millis(50)), who, None, &tasks);
         link.open();
         assert!(timeout(Duration::from_millis(200), news.recv()).await.is_err());

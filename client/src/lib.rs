@@ -1,4 +1,8 @@
-//! What every process needs of a cluster: the masters, the ring they publish, and the workers behind it.
+//! The client library for an EFC cluster, used by mounts, workers and the command line.
+//!
+//! [`master`] calls the masters, and [`ring`] tracks their assignment of file blocks to cache
+//! workers. [`peers`] reads data from those workers, and [`lease`] maintains a mount's lease
+//! stream.
 
 pub mod agent;
 pub mod channel;

@@ -1,15 +1,19 @@
-//! Talking to the master group. Given any subset of its addresses, [`MasterClient`] finds the leader, follows redirects, asks
-//! again when a master is away or an election runs, and remembers every master it hears of.
+//! The gRPC client for the masters, the Raft group that coordinates the cluster.
 //!
-//! Every call has one deadline for all its attempts. Commands that may have happened although no answer came are sent again: the
-//! masters are made for that (creating the same dataset twice is one creation, a second registration is a new life).
+//! Given the address of any master, [`MasterClient`] discovers the others, finds the leader and
+//! follows redirects. It retries while a master is down or an election is in progress. One timeout
+//! covers all attempts of a call, after which the call fails with [`Kind::Unavailable`].
+//!
+//! A command is retried even if it may already have been applied, and the masters are designed for
+//! that. For example, creating the same dataset twice creates it once. Registering a worker twice
+//! just starts a new incarnation (lifetime) of it.
 
 mod telemetry;
 mod volumes;
 
 pub use telemetry::ORDER_POLL;
 
-use crate::channel::{endpoint, of_transport, to_master};
+use crate::channel::{endpoint, error_from_status, to_master};
 use efc_common::hint::Hint;
 use efc_common::id::{Incarnation, RingEpoch, SessionId};
 use efc_common::{Error, Kind, Result, Retry};
@@ -17,10 +21,10 @@ use efc_proto::control::cluster_client::ClusterClient;
 use efc_proto::control::leases_client::LeasesClient;
 use efc_proto::control::{
     CertifyRequest, Dataset, DatasetPermission, DatasetRef, GetRingRequest, GetSecretsReply, GetSecretsRequest,
-    HeartbeatReply, HeartbeatRequest, HintRequest, KeepSessionReply, LeaseAsk, LeaseTell, ListDatasetsRequest,
-    ListSessionsRequest, ListWorkersReply, ListWorkersRequest, MasterNode, OpenSessionReply, OpenSessionRequest,
-    RegisterWorkerReply, RegisterWorkerRequest, RingReply, Session, SessionRef, StatusReply, StatusRequest, WorkerLoad,
-    WorkerRef,
+    HeartbeatReply, HeartbeatRequest, HintRequest, KeepSessionReply, LeaseClientMessage, LeaseServerMessage,
+    ListDatasetsRequest, ListSessionsRequest, ListWorkersReply, ListWorkersRequest, MasterNode, OpenSessionReply,
+    OpenSessionRequest, RegisterWorkerReply, RegisterWorkerRequest, RingReply, Session, SessionRef, StatusReply,
+    StatusRequest, WorkerLoad, WorkerRef,
 };
 use efc_proto::lease::{MESSAGE_BYTES_MAX, hint_to_wire};
 use efc_proto::status::from_status;
@@ -36,42 +40,44 @@ use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Of one call with all its attempts.
-const CALL_DEADLINE: Duration = Duration::from_secs(10);
-/// Of one attempt: above the time a leader gives a proposal, so that its own verdict arrives.
-const ATTEMPT_DEADLINE: Duration = Duration::from_secs(6);
-/// Pause after all known masters were asked in vain; doubles up to the maximum, with jitter.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// How often the list of masters is refreshed, beside the calls.
-const LEARN_EVERY: Duration = Duration::from_secs(60);
-const LEARN_DEADLINE: Duration = Duration::from_secs(1);
-/// A change of the masters waits for a node to catch up.
-const GROUP_DEADLINE: Duration = Duration::from_secs(40);
-/// Listings can be long.
+/// The default timeout for a call, including all retries.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for one attempt. It exceeds the leader's timeout for a Raft proposal, so that the
+/// leader's own error arrives first.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(6);
+/// The initial delay after all known masters have failed. It doubles up to [`BACKOFF_MAX`], with
+/// jitter.
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// How often a successful call also refreshes the list of masters.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for adding or removing a master, which may have to wait for a node to catch up.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(40);
+/// The maximum size of a reply. Replies to list calls can be large.
 const REPLY_BYTES_MAX: usize = 64 << 20;
 
-/// Client of the master group; clones share what it knows.
+/// A client for the master group. Clones share their connections and the known leader.
 #[derive(Clone)]
 pub struct MasterClient {
-    shared: Arc<Shared>,
+    shared: Arc<MasterClientState>,
     deadline: Duration,
 }
 
-struct Shared {
-    /// As configured: never forgotten.
+struct MasterClientState {
+    /// The configured addresses, which are always kept.
     seeds: Vec<String>,
     trust: Trust,
-    known: Mutex<Known>,
+    known: Mutex<KnownMasters>,
 }
 
 #[derive(Default)]
-struct Known {
-    /// Masters the group told of.
-    learnt: Vec<String>,
-    learnt_at: Option<Instant>,
+struct KnownMasters {
+    /// The addresses reported by the masters themselves.
+    discovered: Vec<String>,
+    discovered_at: Option<Instant>,
     leader: Option<String>,
-    /// Where to go on when no leader is known.
+    /// The round-robin position, used while the leader is unknown.
     next: usize,
     channels: HashMap<String, Channel>,
 }
@@ -82,63 +88,62 @@ impl std::fmt::Debug for MasterClient {
     }
 }
 
-/// Who may answer a call.
+/// Which masters can serve a call.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Who {
-    /// The leader only.
+enum Route {
     Leader,
-    /// Any master.
     Any,
 }
 
 impl MasterClient {
-    /// A client of the masters at `addrs` (`host:port`, any of them; more are learnt). Connects
-    /// when first used, and shows them the certificate of `trust`.
+    /// Creates a client from the `host:port` addresses of one or more masters. It discovers the
+    /// other masters, connects on first use, and authenticates with the certificate in `trust`.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for an empty list or an address that is not `host:port`.
+    /// Returns [`Kind::Invalid`] if the list is empty or an address is not `host:port`.
     pub fn new(addrs: Vec<String>, trust: &Trust) -> Result<Self> {
         let seeds: Vec<String> = addrs.iter().map(|a| a.trim().trim_start_matches("http://").to_string()).collect();
         if seeds.is_empty() {
-            return Err(Error::new(Kind::Invalid, "no master address given; write --master host:port[,host:port]"));
+            return Err(Error::new(Kind::Invalid, "no master address given; pass --master host:port[,host:port]"));
         }
         for a in &seeds {
             endpoint(a)?;
         }
-        let shared = Shared { seeds, trust: trust.clone(), known: Mutex::default() };
-        Ok(MasterClient { shared: Arc::new(shared), deadline: CALL_DEADLINE })
+        let shared = MasterClientState { seeds, trust: trust.clone(), known: Mutex::default() };
+        Ok(MasterClient { shared: Arc::new(shared), deadline: CALL_TIMEOUT })
     }
 
-    /// What it shows to the masters, and whom it believes.
+    /// Returns this client's certificate and trusted authority.
     pub fn trust(&self) -> &Trust {
         &self.shared.trust
     }
 
-    /// The same client with another deadline for each call, all attempts together (default 10 s).
+    /// Returns a clone with a different timeout per call, including retries. The default is 10 s.
     pub fn with_deadline(&self, deadline: Duration) -> Self {
         MasterClient { shared: self.shared.clone(), deadline }
     }
 
-    /// All masters known: those given, then those learnt.
+    /// Returns the addresses of all known masters, starting with the configured ones.
     pub fn addrs(&self) -> Vec<String> {
         let known = self.shared.known.lock();
         let mut all = self.shared.seeds.clone();
-        all.extend(known.learnt.iter().filter(|a| !self.shared.seeds.contains(a)).cloned());
+        all.extend(known.discovered.iter().filter(|a| !self.shared.seeds.contains(a)).cloned());
         all
     }
 
-    /// The leader, if the last call found one.
+    /// Returns the address of the last known leader.
     pub fn leader(&self) -> Option<String> {
         self.shared.known.lock().leader.clone()
     }
 
-    /// The group, as its leader sees it (any master, if none leads).
+    /// Returns the status of the group from the leader, or from any master if no leader is
+    /// reachable.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] when no master answers in time.
+    /// Returns [`Kind::Unavailable`] if no master replies in time.
     pub async fn status(&self) -> Result<StatusReply> {
-        let first = self.call(Who::Any, &StatusRequest {}, |mut c, r| async move { c.status(r).await }).await?;
-        self.learn(&first);
+        let first = self.call(Route::Any, &StatusRequest {}, |mut c, r| async move { c.status(r).await }).await?;
+        self.update_masters(&first);
         if first.leader || first.leader_addr.is_empty() {
             return Ok(first);
         }
@@ -146,131 +151,137 @@ impl MasterClient {
         Ok(at_leader.unwrap_or(first))
     }
 
-    /// What the master at `addr` says of itself and the group. One attempt.
+    /// Returns the status reported by the master at `addr`, without retrying.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] or [`Kind::Timeout`] when it does not answer.
+    /// Returns [`Kind::Unavailable`] or [`Kind::Timeout`] if that master does not reply.
     pub async fn status_of(&self, addr: &str) -> Result<StatusReply> {
         let mut client = self.client(addr)?;
         let mut request = Request::new(StatusRequest {});
-        request.set_timeout(self.deadline.min(ATTEMPT_DEADLINE));
+        request.set_timeout(self.deadline.min(ATTEMPT_TIMEOUT));
         let reply = client.status(request).await.map_err(|s| from_status(&s).with("master", addr))?.into_inner();
-        self.learn(&reply);
+        self.update_masters(&reply);
         Ok(reply)
     }
 
-    /// Enters a worker under a new incarnation.
+    /// Registers a worker, starting a new incarnation.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for impossible fields. [`Kind::Unavailable`] when no leader answers in time,
-    /// as for all calls below.
+    /// Returns [`Kind::Invalid`] for invalid fields, or [`Kind::Unavailable`] if no leader replies
+    /// in time.
     pub async fn register_worker(&self, request: RegisterWorkerRequest) -> Result<RegisterWorkerReply> {
-        self.call(Who::Leader, &request, |mut c, r| async move { c.register_worker(r).await }).await
+        self.call(Route::Leader, &request, |mut c, r| async move { c.register_worker(r).await }).await
     }
 
-    /// Says that the worker lives.
+    /// Reports that a worker is alive, along with its load.
     ///
     /// # Errors
-    /// [`Kind::Stale`] or [`Kind::NotFound`]: register again.
+    /// Returns [`Kind::Stale`] or [`Kind::NotFound`] if the worker must register again.
     pub async fn heartbeat(&self, id: &str, incarnation: Incarnation, load: WorkerLoad) -> Result<HeartbeatReply> {
         let request = HeartbeatRequest { id: id.into(), incarnation: incarnation.0, load: Some(load) };
-        self.call(Who::Leader, &request, |mut c, r| async move { c.heartbeat(r).await }).await
+        self.call(Route::Leader, &request, |mut c, r| async move { c.heartbeat(r).await }).await
     }
 
-    /// Takes a worker out of the ring. Incarnation 0: whichever life it is in.
+    /// Removes a worker from the ring. Incarnation 0 matches any incarnation.
     ///
     /// # Errors
-    /// [`Kind::NotFound`]; [`Kind::Stale`] for an older life.
+    /// Returns [`Kind::NotFound`] for an unknown worker, or [`Kind::Stale`] for an old incarnation.
     pub async fn drain_worker(&self, id: &str, incarnation: Incarnation) -> Result<RingReply> {
         let request = WorkerRef { id: id.into(), incarnation: incarnation.0 };
-        self.call(Who::Leader, &request, |mut c, r| async move { c.drain_worker(r).await }).await
+        self.call(Route::Leader, &request, |mut c, r| async move { c.drain_worker(r).await }).await
     }
 
     /// Puts a drained worker back into the ring.
     ///
     /// # Errors
-    /// As [`MasterClient::drain_worker`].
+    /// See [`MasterClient::drain_worker`].
     pub async fn undrain_worker(&self, id: &str, incarnation: Incarnation) -> Result<RingReply> {
         let request = WorkerRef { id: id.into(), incarnation: incarnation.0 };
-        self.call(Who::Leader, &request, |mut c, r| async move { c.undrain_worker(r).await }).await
+        self.call(Route::Leader, &request, |mut c, r| async move { c.undrain_worker(r).await }).await
     }
 
-    /// A worker's goodbye; with incarnation 0: forgets a worker that is gone.
+    /// Deregisters a worker that is shutting down. With incarnation 0, deletes the record of a
+    /// worker that is already gone.
     ///
     /// # Errors
-    /// As [`MasterClient::drain_worker`]; [`Kind::Busy`] when asked to forget one that lives.
+    /// Fails like [`MasterClient::drain_worker`], or with [`Kind::Busy`] if the worker to delete is
+    /// still alive.
     pub async fn leave_worker(&self, id: &str, incarnation: Incarnation) -> Result<RingReply> {
         let request = WorkerRef { id: id.into(), incarnation: incarnation.0 };
-        self.call(Who::Leader, &request, |mut c, r| async move { c.leave_worker(r).await }).await
+        self.call(Route::Leader, &request, |mut c, r| async move { c.leave_worker(r).await }).await
     }
 
-    /// All workers known, with load and silence as the leader sees them.
+    /// Returns all known workers, with their load and the time since their last heartbeat.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`].
+    /// Returns [`Kind::Unavailable`] if no leader replies in time.
     pub async fn list_workers(&self) -> Result<ListWorkersReply> {
-        self.call(Who::Leader, &ListWorkersRequest {}, |mut c, r| async move { c.list_workers(r).await }).await
+        self.call(Route::Leader, &ListWorkersRequest {}, |mut c, r| async move { c.list_workers(r).await }).await
     }
 
-    /// The ring, at once if it is newer than `known` of `cluster` or that is another cluster's, else after a change or `wait`.
+    /// Long-polls for the ring. Returns immediately if the ring is newer than `known` or the
+    /// masters belong to a different `cluster`. Otherwise waits up to `wait` for a change.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`].
+    /// Returns [`Kind::Unavailable`] if no master replies in time.
     pub async fn get_ring(&self, known: RingEpoch, cluster: &str, wait: Duration) -> Result<RingReply> {
         let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
         let request = GetRingRequest { known_epoch: known.0, wait_ms, cluster: cluster.into() };
-        self.call_within(Who::Any, wait, &request, |mut c, r| async move { c.get_ring(r).await }).await
+        self.call_within(Route::Any, wait, &request, |mut c, r| async move { c.get_ring(r).await }).await
     }
 
-    /// Makes a dataset; the same one again answers the existing one.
+    /// Creates a dataset, or returns the existing one if it is identical.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] naming the field; [`Kind::AlreadyExists`] if one of that name says something else.
+    /// Returns [`Kind::Invalid`] for an invalid field, or [`Kind::AlreadyExists`] if a different
+    /// dataset has the same name.
     pub async fn create_dataset(&self, dataset: Dataset) -> Result<Dataset> {
-        self.call(Who::Leader, &dataset, |mut c, r| async move { c.create_dataset(r).await }).await
+        self.call(Route::Leader, &dataset, |mut c, r| async move { c.create_dataset(r).await }).await
     }
 
-    /// What workers encrypt their disks with.
+    /// Returns the dataset secrets with which workers encrypt their disks.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`].
+    /// Returns [`Kind::Unavailable`] if no leader replies in time.
     pub async fn get_secrets(&self) -> Result<GetSecretsReply> {
-        self.call(Who::Leader, &GetSecretsRequest {}, |mut c, r| async move { c.get_secrets(r).await }).await
+        self.call(Route::Leader, &GetSecretsRequest {}, |mut c, r| async move { c.get_secrets(r).await }).await
     }
 
-    /// A dataset by name.
+    /// Returns the dataset called `name`.
     ///
     /// # Errors
-    /// [`Kind::NotFound`].
+    /// Returns [`Kind::NotFound`] if it does not exist.
     pub async fn get_dataset(&self, name: &str) -> Result<Dataset> {
         let request = DatasetRef { name: name.into() };
-        self.call(Who::Any, &request, |mut c, r| async move { c.get_dataset(r).await }).await
+        self.call(Route::Any, &request, |mut c, r| async move { c.get_dataset(r).await }).await
     }
 
-    /// All datasets, by name.
+    /// Returns all datasets, sorted by name.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`].
+    /// Returns [`Kind::Unavailable`] if no master replies in time.
     pub async fn list_datasets(&self) -> Result<Vec<Dataset>> {
         let all =
-            self.call(Who::Any, &ListDatasetsRequest {}, |mut c, r| async move { c.list_datasets(r).await }).await?;
+            self.call(Route::Any, &ListDatasetsRequest {}, |mut c, r| async move { c.list_datasets(r).await }).await?;
         Ok(all.datasets)
     }
 
-    /// Removes a dataset and answers what it was.
+    /// Deletes a dataset and returns its definition.
     ///
     /// # Errors
-    /// [`Kind::NotFound`]; [`Kind::Busy`] while clients have it mounted.
+    /// Returns [`Kind::NotFound`] if it does not exist, or [`Kind::Busy`] while it is mounted.
     pub async fn delete_dataset(&self, name: &str) -> Result<Dataset> {
         let request = DatasetRef { name: name.into() };
-        self.call(Who::Leader, &request, |mut c, r| async move { c.delete_dataset(r).await }).await
+        self.call(Route::Leader, &request, |mut c, r| async move { c.delete_dataset(r).await }).await
     }
 
-    /// Opens a client session, or begins a new life of one, if it is in the life that is known.
+    /// Opens a session. If `resume` gives a session and its current incarnation, starts the next
+    /// incarnation of that session instead.
     ///
     /// # Errors
-    /// [`Kind::Exhausted`] when the cluster has too many; [`Kind::NotFound`] or [`Kind::Stale`] if what is resumed has ended or is in another
-    /// life (also by this very call, when an answer got lost).
+    /// - [`Kind::Exhausted`] if the cluster has too many sessions.
+    /// - [`Kind::NotFound`] or [`Kind::Stale`] if the session to resume has ended or has a
+    ///   different incarnation. This also happens when a reply is lost and the call is retried.
     pub async fn open_session(
         &self,
         client: &str,
@@ -281,50 +292,55 @@ impl MasterClient {
         let (resume, incarnation) = resume.map_or((0, 0), |(s, i)| (s.0, i.0));
         let request =
             OpenSessionRequest { client: client.into(), dataset: dataset.into(), resume, incarnation, leases };
-        self.call(Who::Leader, &request, |mut c, r| async move { c.open_session(r).await }).await
+        self.call(Route::Leader, &request, |mut c, r| async move { c.open_session(r).await }).await
     }
 
-    /// Says that the client lives.
+    /// Renews a session.
     ///
     /// # Errors
-    /// [`Kind::Stale`] or [`Kind::NotFound`]: open a session again.
+    /// Returns [`Kind::Stale`] or [`Kind::NotFound`] if the client must open a new session.
     pub async fn keep_session(&self, session: SessionId, incarnation: Incarnation) -> Result<KeepSessionReply> {
         let request = SessionRef { session: session.0, incarnation: incarnation.0 };
-        self.call(Who::Leader, &request, |mut c, r| async move { c.keep_session(r).await }).await
+        self.call(Route::Leader, &request, |mut c, r| async move { c.keep_session(r).await }).await
     }
 
     /// Ends a session.
     ///
     /// # Errors
-    /// [`Kind::NotFound`]; [`Kind::Stale`] when it was taken over.
+    /// Returns [`Kind::NotFound`] for an unknown session, or [`Kind::Stale`] if a newer incarnation
+    /// has taken it over.
     pub async fn close_session(&self, session: SessionId, incarnation: Incarnation) -> Result<()> {
         let request = SessionRef { session: session.0, incarnation: incarnation.0 };
-        self.call(Who::Leader, &request, |mut c, r| async move { c.close_session(r).await }).await?;
+        self.call(Route::Leader, &request, |mut c, r| async move { c.close_session(r).await }).await?;
         Ok(())
     }
 
-    /// All client sessions.
+    /// Returns all client sessions.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`].
+    /// Returns [`Kind::Unavailable`] if no leader replies in time.
     pub async fn list_sessions(&self) -> Result<Vec<Session>> {
-        let all =
-            self.call(Who::Leader, &ListSessionsRequest {}, |mut c, r| async move { c.list_sessions(r).await }).await?;
+        let all = self
+            .call(Route::Leader, &ListSessionsRequest {}, |mut c, r| async move { c.list_sessions(r).await })
+            .await?;
         Ok(all.sessions)
     }
 
-    /// Has a key certified ([`efc_trust::authority::NewKey::public`]) for somebody called `name`.
-    /// `as_role`: for administrators only, with the datasets of a tenant. Others get a certificate
-    /// like their own. Answers the authority and the certificate.
+    /// Requests a certificate for `name` and `public_key`
+    /// ([`efc_trust::authority::NewKey::public`]). Returns the authority's certificate and the new
+    /// one.
+    ///
+    /// Administrators can use `as_role` to choose the role and, for a tenant, its datasets. Other
+    /// callers get the same permissions as in their own certificate.
     ///
     /// # Errors
-    /// [`Kind::PermissionDenied`] for the role of another; [`Kind::Unavailable`] when no master has
-    /// the authority.
+    /// Returns [`Kind::PermissionDenied`] if the caller may not request that role, or
+    /// [`Kind::Unavailable`] if no master has the authority's key.
     pub async fn certify(
         &self,
         as_role: Option<(Role, Vec<Permission>)>,
         name: &str,
-        life: Duration,
+        lifetime: Duration,
         public_key: &[u8],
     ) -> Result<(String, String)> {
         let (role, datasets) = as_role.map_or_else(Default::default, |(role, datasets)| (role.name(), datasets));
@@ -332,131 +348,140 @@ impl MasterClient {
         let request = CertifyRequest {
             role: role.into(),
             name: name.into(),
-            life_ms: u64::try_from(life.as_millis()).unwrap_or(u64::MAX),
+            validity_ms: u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX),
             public_key: public_key.to_vec().into(),
             datasets: datasets.into_iter().map(permission).collect(),
         };
-        let reply = self.call(Who::Any, &request, |mut c, r| async move { c.certify(r).await }).await?;
+        let reply = self.call(Route::Any, &request, |mut c, r| async move { c.certify(r).await }).await?;
         Ok((reply.authority, reply.certificate))
     }
 
-    /// Makes the node that listens at `addr` a voter. Waits until it has caught up, 40 s at most whatever the client's deadline.
+    /// Adds the node at `addr` to the group as a voter. Allows 40 s for the node to catch up, even
+    /// if the client's timeout is shorter.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] when another node or a member of another cluster answers there.
+    /// Returns [`Kind::Invalid`] if the process at `addr` has a different node id or belongs to
+    /// another cluster.
     pub async fn add_master(&self, node: u64, addr: &str) -> Result<StatusReply> {
         let request = MasterNode { node, addr: addr.into(), voter: true, matched: 0 };
-        let patient = self.with_deadline(self.deadline.max(GROUP_DEADLINE));
+        let client = self.with_deadline(self.deadline.max(MEMBERSHIP_TIMEOUT));
         let call = |mut c: ClusterClient<Channel>, r| async move { c.add_master(r).await };
-        patient.call_within(Who::Leader, GROUP_DEADLINE - ATTEMPT_DEADLINE, &request, call).await
+        client.call_within(Route::Leader, MEMBERSHIP_TIMEOUT - ATTEMPT_TIMEOUT, &request, call).await
     }
 
-    /// Takes a master out of the group.
+    /// Removes a master from the group.
     ///
     /// # Errors
-    /// [`Kind::NotFound`]; [`Kind::Invalid`] for the last one; [`Kind::Busy`] when the others could not go on without it.
+    /// Returns [`Kind::NotFound`] for an unknown node, [`Kind::Invalid`] for the last master, or
+    /// [`Kind::Busy`] if the remaining masters would have no quorum.
     pub async fn remove_master(&self, node: u64) -> Result<StatusReply> {
         let request = MasterNode { node, addr: String::new(), voter: true, matched: 0 };
-        let patient = self.with_deadline(self.deadline.max(GROUP_DEADLINE));
+        let client = self.with_deadline(self.deadline.max(MEMBERSHIP_TIMEOUT));
         let call = |mut c: ClusterClient<Channel>, r| async move { c.remove_master(r).await };
-        patient.call_within(Who::Leader, GROUP_DEADLINE - ATTEMPT_DEADLINE, &request, call).await
+        client.call_within(Route::Leader, MEMBERSHIP_TIMEOUT - ATTEMPT_TIMEOUT, &request, call).await
     }
 
-    /// Has the leader pass on to all sessions what was changed in buckets. How many sessions were told.
+    /// Asks the leader to notify all sessions of changes in buckets. Returns the number of sessions
+    /// notified.
     ///
     /// # Errors
-    /// What the masters said, or why none answered.
+    /// Fails if the leader is unreachable or rejects the hints.
     pub async fn hint(&self, hints: &[Hint]) -> Result<u64> {
         let request = HintRequest { hints: hints.iter().map(hint_to_wire).collect() };
         let call = |mut c: ClusterClient<Channel>, r| async move { c.hint(r).await };
-        Ok(self.call(Who::Leader, &request, call).await?.sessions)
+        Ok(self.call(Route::Leader, &request, call).await?.sessions)
     }
 
-    /// Lets a session's words about leases flow to the leader, or to whom may be it; one attempt.
+    /// Makes one attempt to open a lease stream to the presumed leader.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`] and all that a call may fail with; the next attempt goes where the answer pointed, or to the next master.
-    pub(crate) async fn talk(&self, mut asks: mpsc::Receiver<LeaseAsk>) -> Result<Streaming<LeaseTell>> {
+    /// Returns [`Kind::NotLeader`] or any other call error. The next attempt then follows the
+    /// redirect or tries the next master.
+    pub(crate) async fn open_lease_stream(
+        &self,
+        mut outgoing: mpsc::Receiver<LeaseClientMessage>,
+    ) -> Result<Streaming<LeaseServerMessage>> {
         let addr = self.target();
-        let stream = futures::stream::poll_fn(move |cx| asks.poll_recv(cx));
+        let stream = futures::stream::poll_fn(move |cx| outgoing.poll_recv(cx));
         let mut client = LeasesClient::new(self.channel(&addr)?).max_decoding_message_size(MESSAGE_BYTES_MAX);
         match client.talk(stream).await {
-            Ok(answer) => {
+            Ok(reply) => {
                 self.shared.known.lock().leader = Some(addr);
-                Ok(answer.into_inner())
+                Ok(reply.into_inner())
             }
             Err(status) => {
-                let e = of_transport(&status);
-                self.failed(&addr, &e);
+                let e = error_from_status(&status);
+                self.record_failure(&addr, &e);
                 Err(e)
             }
         }
     }
 
-    /// What a stream to the leader ended with may say who leads now.
-    pub(crate) fn note(&self, e: &Error) {
+    /// Updates the known leader after a stream failed. The error may contain a redirect.
+    pub(crate) fn record_stream_error(&self, e: &Error) {
         if let Some(addr) = self.leader() {
-            self.failed(&addr, e);
+            self.record_failure(&addr, e);
         }
     }
 
-    /// The leader that is known does not do its work: look for another.
-    pub(crate) fn no_leader(&self) {
+    /// Forgets an unresponsive leader, so that the next call searches for a new one.
+    pub(crate) fn forget_leader(&self) {
         self.shared.known.lock().leader = None;
     }
 
-    async fn call<Q, A, F, Fu>(&self, who: Who, request: &Q, rpc: F) -> Result<A>
+    async fn call<Q, A, F, Fu>(&self, route: Route, request: &Q, rpc: F) -> Result<A>
     where
         Q: Clone,
         F: Fn(ClusterClient<Channel>, Request<Q>) -> Fu,
         Fu: Future<Output = std::result::Result<Response<A>, Status>>,
     {
-        self.call_within(who, Duration::ZERO, request, rpc).await
+        self.call_within(route, Duration::ZERO, request, rpc).await
     }
 
-    /// Asks until somebody answers for good or the deadline is over. `wait`: how much longer than usual a master may take to
-    /// answer, because it was asked to.
-    async fn call_within<Q, A, F, Fu>(&self, who: Who, wait: Duration, request: &Q, rpc: F) -> Result<A>
+    /// Retries a call until it succeeds, fails permanently or times out. `wait` extends each
+    /// attempt's timeout for calls that block on the master, such as long polls.
+    async fn call_within<Q, A, F, Fu>(&self, route: Route, wait: Duration, request: &Q, rpc: F) -> Result<A>
     where
         Q: Clone,
         F: Fn(ClusterClient<Channel>, Request<Q>) -> Fu,
         Fu: Future<Output = std::result::Result<Response<A>, Status>>,
     {
         let end = Instant::now() + self.deadline;
-        let mut pause = PAUSE_MIN;
-        let mut asked_in_vain = 0;
+        let mut pause = BACKOFF_MIN;
+        let mut failures = 0;
         loop {
             let addr = self.target();
-            let patience = ATTEMPT_DEADLINE.min(end - Instant::now()) + wait;
-            let error = match self.attempt(&addr, patience, request, &rpc).await {
-                Ok(answer) => {
-                    self.answered(&addr, who).await;
-                    return Ok(answer);
+            let attempt_timeout = ATTEMPT_TIMEOUT.min(end - Instant::now()) + wait;
+            let error = match self.attempt(&addr, attempt_timeout, request, &rpc).await {
+                Ok(reply) => {
+                    self.record_success(&addr, route).await;
+                    return Ok(reply);
                 }
                 Err(e) => e,
             };
             if error.retry() == Retry::Never || error.is(Kind::Exhausted) {
                 return Err(error);
             }
-            let redirected = self.failed(&addr, &error);
-            asked_in_vain += 1;
-            // A redirect is followed at once, but two masters that name each other must not be asked in a tight loop.
-            if redirected && asked_in_vain <= 2 {
+            let redirected = self.record_failure(&addr, &error);
+            failures += 1;
+            // Follow the first redirects immediately, but do not spin if two masters point at each
+            // other.
+            if redirected && failures <= 2 {
                 continue;
             }
-            if asked_in_vain >= self.addrs().len() {
-                // Certificates do not become better by waiting.
+            if failures >= self.addrs().len() {
+                // Retrying will not fix a rejected certificate.
                 if error.is(Kind::PermissionDenied) {
                     return Err(error.with("masters", self.addrs().join(",")));
                 }
                 let jitter = pause.mul_f64(rand::random_range(0.5..1.0));
                 if Instant::now() + jitter >= end {
-                    return Err(self.gave_up(error));
+                    return Err(self.unavailable_error(error));
                 }
                 tokio::time::sleep(jitter).await;
-                pause = (pause * 2).min(PAUSE_MAX);
+                pause = (pause * 2).min(BACKOFF_MAX);
             } else if Instant::now() >= end {
-                return Err(self.gave_up(error));
+                return Err(self.unavailable_error(error));
             }
         }
     }
@@ -470,15 +495,17 @@ impl MasterClient {
         let mut r = Request::new(request.clone());
         r.set_timeout(deadline);
         match timeout(deadline, rpc(self.client(addr)?, r)).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
-            Ok(Err(status)) => Err(of_transport(&status)),
+            Ok(Ok(reply)) => Ok(reply.into_inner()),
+            Ok(Err(status)) => Err(error_from_status(&status)),
             Err(_) => Err(Error::new(Kind::Timeout, "the master did not answer in time")),
         }
     }
 
-    fn gave_up(&self, last: Error) -> Error {
+    fn unavailable_error(&self, last: Error) -> Error {
         let text = match self.shared.trust.is_insecure() {
-            true => "no leading master answered in time; are the masters running, and --insecure like this process?",
+            true => {
+                "no leading master answered in time; are the masters running, and do they use --insecure like this process?"
+            }
             false if self.shared.trust.own().is_some() => {
                 "no leading master answered in time; are the masters running, and do they accept this certificate?"
             }
@@ -487,7 +514,8 @@ impl MasterClient {
         Error::new(Kind::Unavailable, text).with("masters", self.addrs().join(",")).caused_by(last)
     }
 
-    /// The leader if known, else each master in turn.
+    /// Returns the master to try next, which is the leader if known and otherwise each master in
+    /// turn.
     fn target(&self) -> String {
         let all = self.addrs();
         let mut known = self.shared.known.lock();
@@ -499,16 +527,16 @@ impl MasterClient {
         all[i].clone()
     }
 
-    /// Takes note of a failure; true if it named another leader to go to.
-    fn failed(&self, addr: &str, e: &Error) -> bool {
+    /// Records a failed attempt. Returns `true` if the error redirected to a different leader.
+    fn record_failure(&self, addr: &str, e: &Error) -> bool {
         let mut known = self.shared.known.lock();
         match e.context("leader").filter(|l| e.is(Kind::NotLeader) && !l.is_empty()) {
             Some(l) if l != addr => {
                 known.leader = Some(l.to_string());
                 return true;
             }
-            // Another master has answered: the name may have led to an old address when this
-            // connection began.
+            // A redirect to the same address means that a different master replied. The host name
+            // may have resolved to an old IP address, so reconnect.
             Some(_) => drop(known.channels.remove(addr)),
             None => {}
         }
@@ -518,35 +546,36 @@ impl MasterClient {
         false
     }
 
-    async fn answered(&self, addr: &str, who: Who) {
+    /// Records a successful attempt, and refreshes the list of masters if that is due.
+    async fn record_success(&self, addr: &str, route: Route) {
         let learn = {
             let mut known = self.shared.known.lock();
-            if who == Who::Leader {
+            if route == Route::Leader {
                 known.leader = Some(addr.to_string());
             }
-            let due = known.learnt_at.is_none_or(|t| t.elapsed() >= LEARN_EVERY);
+            let due = known.discovered_at.is_none_or(|t| t.elapsed() >= DISCOVERY_INTERVAL);
             if due {
-                // Also if it fails: it is not worth asking again with every call.
-                known.learnt_at = Some(Instant::now());
+                // Set this even if the refresh fails, so that it is not retried on every call.
+                known.discovered_at = Some(Instant::now());
             }
             due
         };
         if learn {
-            let brief = self.with_deadline(LEARN_DEADLINE);
+            let brief = self.with_deadline(DISCOVERY_TIMEOUT);
             if let Err(e) = brief.status_of(addr).await {
                 tracing::debug!(master = addr, error = %e, "the list of masters was not refreshed");
             }
         }
     }
 
-    fn learn(&self, status: &StatusReply) {
+    fn update_masters(&self, status: &StatusReply) {
         if status.masters.is_empty() {
             return;
         }
         let mut known = self.shared.known.lock();
-        known.learnt_at = Some(Instant::now());
-        known.learnt = status.masters.iter().map(|m| m.addr.clone()).filter(|a| endpoint(a).is_ok()).collect();
-        let keep: Vec<String> = known.learnt.iter().chain(&self.shared.seeds).cloned().collect();
+        known.discovered_at = Some(Instant::now());
+        known.discovered = status.masters.iter().map(|m| m.addr.clone()).filter(|a| endpoint(a).is_ok()).collect();
+        let keep: Vec<String> = known.discovered.iter().chain(&self.shared.seeds).cloned().collect();
         known.channels.retain(|a, _| keep.contains(a));
         if status.leader && !status.leader_addr.is_empty() {
             known.leader = Some(status.leader_addr.clone());
@@ -589,7 +618,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_there_is_unavailable_within_the_deadline() {
+    async fn call_to_unreachable_masters_fails_within_the_timeout() {
         let gone = std::net::TcpListener::bind("127.0.0.1:0").expect("bind").local_addr().expect("addr");
         let c = MasterClient::new(vec![gone.to_string()], &Trust::default())
             .expect("new")

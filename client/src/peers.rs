@@ -1,17 +1,22 @@
-//! The workers of a cluster as one cache: who owns what, failover between owners, and the proof that bytes are the origin's.
+//! Presents the workers of a cluster as one cache.
 //!
-//! One [`Peers`] serves one source. The mount process and the admin command call it; below it are [`crate::wire`] connections,
-//! pooled per worker. What must stay true:
-//! - Bytes handed out were verified against the checksums made when they left the origin. A mismatch is counted and the next owner
-//!   asked.
-//! - A dead worker costs one timeout, not one per read: its circuit opens, a background probe closes it again.
-//! - A slow origin is not a dead worker: silence is answered by a probe on the same connection, and only a worker that does not
-//!   answer that is left. So one slow fetch is never made twice.
-//! - When no worker can answer, the error is [`Kind::Unavailable`] and the caller asks the origin itself. What the origin said
-//!   (stale, not found, no permission ...) passes through as it is.
+//! The ring assigns each 4 MiB block and each directory listing to an ordered list of workers, its
+//! owners. [`Peers`] sends a request to the first owner and fails over to the second. Mounts and
+//! admin commands create one `Peers` per source, and it pools [`crate::wire`] connections to each
+//! worker.
+//!
+//! Invariants:
+//! - All returned data is verified against the checksums computed when it was fetched from the
+//!   origin. A mismatch is counted and causes a failover.
+//! - A dead worker costs one timeout in total, not one per read. Its circuit breaker opens and
+//!   stays open until a background probe succeeds.
+//! - A slow origin does not cause a failover, which would fetch the data twice. A silent worker is
+//!   pinged on the same connection, and is abandoned only if the ping also fails.
+//! - If no worker is available, the error is [`Kind::Unavailable`] and the caller reads from the
+//!   origin itself. Origin errors, such as a stale or missing file, are returned unchanged.
 
+mod locations;
 mod many;
-mod places;
 mod pool;
 mod prefetch;
 mod read;
@@ -20,7 +25,7 @@ pub use many::{ManyStream, ReadItem};
 pub use read::ReadStream;
 
 use crate::ring::RingWatch;
-use crate::wire::{Answers, Connection, Identity, unexpected};
+use crate::wire::{Connection, Identity, Replies, unexpected};
 use bytes::{Bytes, BytesMut};
 use efc_common::block::block_of;
 use efc_common::checksum::crc32c;
@@ -38,7 +43,7 @@ use efc_proto::data;
 use efc_proto::frame::{Frame, Message};
 use efc_proto::status::from_fail;
 use futures::future::join_all;
-use places::Places;
+use locations::LocationCache;
 use pool::{Pool, Remote};
 use prost::Message as _;
 use std::ops::Range;
@@ -46,19 +51,19 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// Owners of one key that are asked before the origin is.
+/// The number of owners to try before giving up on the cache.
 const OWNERS: usize = 2;
-/// Bytes of a directory listing a worker may send.
+/// The maximum size of a directory listing from a worker.
 const LISTING_BYTES_MAX: usize = 1 << 30;
 
-/// One version of one file: enough to ask a worker or the origin for its bytes.
+/// Identifies one version of a file for reads from a worker or the origin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileRef {
-    /// How the backend finds it.
+    /// The opaque bytes with which the backend finds the file.
     pub locator: Bytes,
-    /// Which content.
+    /// The opaque bytes that identify the file's content.
     pub version: Bytes,
-    /// Its size, bytes.
+    /// The file size in bytes.
     pub size: u64,
 }
 
@@ -68,24 +73,26 @@ impl From<Node> for FileRef {
     }
 }
 
-/// Timing and pool size.
+/// The settings of a [`Peers`] client.
 #[derive(Debug, Clone)]
 pub struct PeersOptions {
-    /// A call with all its failovers ends after this.
+    /// The timeout for a call. For a read, it includes all failovers.
     pub deadline: Duration,
-    /// A worker silent for so long is asked whether it is alive, and given as long again before the next owner is asked.
+    /// How long a worker may be silent before it is pinged. If the ping takes this long too, the
+    /// request fails over to the next owner.
     pub hedge_after: Duration,
-    /// Connecting and greeting takes at most this.
+    /// The timeout for connecting, including the handshake.
     pub connect: Duration,
-    /// Connections kept to one worker.
+    /// The number of pooled connections per worker.
     pub connections_per_worker: usize,
-    /// Name of this host: workers on it are reached by their unix socket.
+    /// The name of this host. Workers on the same host are reached through their Unix socket.
     pub host: String,
-    /// Segments in the memory of workers on this host whose place is remembered; about 350 bytes each.
-    pub places: u64,
-    /// How workers shall keep what is read through here.
+    /// The maximum number of cached segment locations in local workers' memory. Each takes about
+    /// 350 bytes.
+    pub locations: u64,
+    /// How workers should cache the data that this client reads.
     pub cache: CachePolicy,
-    /// Workers shall complete listings with attributes that the origin does not list.
+    /// Whether workers should fetch the attributes that the origin's listings omit.
     pub attributes: bool,
 }
 
@@ -97,98 +104,100 @@ impl Default for PeersOptions {
             connect: Duration::from_secs(1),
             connections_per_worker: 2,
             host: host_name(),
-            places: 16_384,
+            locations: 16_384,
             cache: CachePolicy::default(),
             attributes: false,
         }
     }
 }
 
-/// Name of this host, as workers and clients compare it to find that they are neighbours. Empty if the system does not say.
+/// Returns the host name, or an empty string if it is unavailable. Clients compare host names to
+/// detect local workers.
 pub fn host_name() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").map(|s| s.trim().to_string()).unwrap_or_default()
 }
 
-/// How to read.
+/// Options for a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReadFlags {
-    /// [`Kind::NotFound`] rather than a fetch from the origin.
+    /// Whether a cache miss fails with [`Kind::NotFound`] instead of fetching from the origin.
     pub cached_only: bool,
 }
 
-/// Which tier of the worker answered.
+/// Where a worker found the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Tier {
-    /// Its memory.
+    /// The worker's memory tier.
     Memory,
-    /// Its disk.
+    /// One of the worker's disk tiers.
     Disk,
-    /// The origin, asked by the worker.
+    /// The origin, from which the worker had to fetch the data.
     Origin,
 }
 
-/// A run of verified bytes.
+/// A contiguous range of verified file data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chunk {
-    /// File offset of the first byte.
+    /// The file offset of the first byte.
     pub offset: u64,
-    /// The bytes.
+    /// The file data.
     pub bytes: Bytes,
-    /// Where they came from.
+    /// Where the worker found the data.
     pub tier: Tier,
-    /// The worker is on this host.
+    /// Whether the worker is on this host.
     pub local: bool,
     /// How long the worker waited for the tier.
     pub spent: Duration,
-    /// The worker had fetched these bytes before, and has not kept them.
+    /// Whether the worker had fetched this data before but no longer had it cached.
     pub refetched: bool,
-    /// They came from the origin, but before this read asked for them.
+    /// Whether the data was prefetched from the origin before this read requested it.
     pub prefetched: bool,
 }
 
-/// A directory as a worker has it.
+/// A directory listing served by a worker.
 #[derive(Debug, Clone, Default)]
 pub struct SharedListing {
-    /// Changes when an entry changes.
+    /// A value that changes whenever an entry changes.
     pub version: u64,
-    /// Since the origin was asked.
+    /// The time since the listing was requested from the origin.
     pub age: Duration,
-    /// It is the version the caller has already; no entries are sent.
+    /// Whether the caller already has this version. If so, `entries` is empty.
     pub unchanged: bool,
-    /// The origin was asked for this answer.
+    /// Whether this request caused the worker to list the origin.
     pub from_origin: bool,
     /// All entries, in the origin's order.
     pub entries: Vec<Entry>,
-    /// Names at the origin that cannot be shown, with the reason.
+    /// Names at the origin that cannot be shown as files, each with the reason.
     pub hidden: Vec<(Bytes, String)>,
 }
 
-/// The workers, as a cache of one source.
+/// A client that reads one source through the cluster's cache workers.
 #[derive(Clone)]
 pub struct Peers {
-    inner: Arc<Inner>,
+    inner: Arc<PeersState>,
 }
 
-struct Inner {
+struct PeersState {
     ring: Arc<RingWatch>,
     source: SourceId,
     options: PeersOptions,
     pool: Pool,
-    places: Arc<Places>,
-    /// Starts the task that tells workers what was read in their memory.
-    tell: Once,
+    locations: Arc<LocationCache>,
+    /// Starts the task that reports shared-memory reads to the workers.
+    start_reporter: Once,
     tasks: TaskGroup,
 }
 
-impl Drop for Inner {
+impl Drop for PeersState {
     fn drop(&mut self) {
         self.tasks.cancel();
     }
 }
 
 impl Peers {
-    /// The cache of `source`, over the workers of `ring`. `keys` are sent to workers with secrets `keys` and `env`. Connects when
-    /// it is first used.
+    /// Creates a client that reads `source` through the workers in `ring`, connecting on first use.
+    /// For sources whose secret is `keys` or `env`, the workers receive `keys` as their
+    /// credentials.
     pub fn new(
         ring: Arc<RingWatch>,
         source: SourceSpec,
@@ -199,75 +208,91 @@ impl Peers {
         let tasks = TaskGroup::new();
         let id = source.id();
         let pool = Pool::new(ring.clone(), source, keys, me, options.clone(), tasks.clone());
-        let places = Arc::new(Places::new(options.places));
-        Peers { inner: Arc::new(Inner { ring, source: id, options, pool, places, tell: Once::new(), tasks }) }
+        let locations = Arc::new(LocationCache::new(options.locations));
+        Peers {
+            inner: Arc::new(PeersState {
+                ring,
+                source: id,
+                options,
+                pool,
+                locations,
+                start_reporter: Once::new(),
+                tasks,
+            }),
+        }
     }
 
-    /// From now on the workers ask the origin with these credentials and at these rates: `source` is the same but for its secret and
-    /// [`efc_common::source::RATES`]. Requests under way end with those of before.
+    /// Changes the credentials and rate limits that workers use for the origin. `source` may only
+    /// differ in its secret and its [`efc_common::source::RATES`] options. Requests in flight
+    /// finish with the old values.
     pub fn replace_source(&self, source: SourceSpec, keys: Option<StaticKeys>) {
         self.inner.pool.replace_source(source, keys);
     }
 
-    /// The bytes of `range` of `content` if they are in the memory of a worker on this host and were read before: no message, no
-    /// waiting but for the copy. Verified like all others.
-    pub fn read_here(&self, content: ContentId, range: &Range<u64>) -> Option<Vec<Bytes>> {
-        self.inner.places.read(content, range)
+    /// Reads and verifies `range` directly from a local worker's shared memory, without sending a
+    /// request. Returns `None` unless this client has read the segments before and they are still
+    /// in memory.
+    pub fn read_shared(&self, content: ContentId, range: &Range<u64>) -> Option<Vec<Bytes>> {
+        self.inner.locations.read(content, range)
     }
 
-    /// The worker that owns `key`, if it does not answer at the moment.
+    /// Returns the first owner of `key` if that worker is currently unreachable.
     pub fn unreachable_owner(&self, key: RingKey) -> Option<WorkerId> {
         let ring = self.inner.ring.current();
         let owner = ring.owners(key, 1).pop()?;
-        self.inner.pool.remote(&ring, owner).closed_circuit().is_err().then(|| owner.id.clone())
+        self.inner.pool.remote(&ring, owner).check_circuit().is_err().then(|| owner.id.clone())
     }
 
-    /// Is there a worker in the ring at all?
-    pub fn any(&self) -> bool {
+    /// Returns whether the ring has any workers.
+    pub fn has_workers(&self) -> bool {
         !self.inner.ring.current().is_empty()
     }
 
-    /// Reads `range`, which lies within one 4 MiB block and within the file. The stream gives bytes as they arrive, in order;
-    /// nothing is asked before it is polled.
+    /// Returns a stream that yields the data of `range` in order, as it arrives. No request is sent
+    /// until the stream is polled.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for a range over a block boundary or the end of the file.
+    /// Returns [`Kind::Invalid`] if the range is empty, or crosses a 4 MiB block boundary or the
+    /// end of the file.
     pub fn read(&self, file: &FileRef, range: Range<u64>, flags: ReadFlags) -> Result<ReadStream> {
         check_range(file, &range)?;
         Ok(ReadStream::new(self.inner.clone(), file.clone(), range, flags))
     }
 
-    /// Reads many small ranges, each within one block, in one round trip per owner. Results come in any order.
+    /// Reads many small ranges with one round trip per owner. Each range must be within one block.
+    /// Results arrive in any order.
     pub fn read_many(&self, items: Vec<ReadItem>, flags: ReadFlags) -> ManyStream {
         ManyStream::new(self.inner.clone(), items, flags)
     }
 
-    /// Fills the cache with `range`, which lies within one block; no bytes come here. Returns how many came from the origin.
+    /// Loads `range` into the cache without transferring it to this client. The range must be
+    /// within one block. Returns the number of bytes fetched from the origin.
     ///
     /// # Errors
-    /// As a read.
+    /// See [`Peers::read`] and [`ReadStream::next`].
     pub async fn fill(&self, file: &FileRef, range: Range<u64>) -> Result<u64> {
         check_range(file, &range)?;
         let message = data::Read { fill_only: true, ..wire_read(file, &range, ReadFlags::default()) };
         let key = self.inner.block_key(file, range.start);
-        let frames = self.inner.ask_owners(key, &message.into(), 0).await?;
+        let frames = self.inner.request_owners(key, &message.into(), 0).await?;
         match frames.into_iter().next().map(|f| f.message) {
             Some(Message::Data(d)) => Ok(d.filled as u64),
             m => Err(unexpected(&m)),
         }
     }
 
-    /// The listing of directory `dir`, no older than `max_age`. `known`: version the caller has (0: none).
+    /// Returns a listing of `dir` that is at most `max_age` old. `known` is the version that the
+    /// caller already has, or 0 for none.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] when no worker can answer; else what the origin says.
+    /// Returns [`Kind::Unavailable`] if no worker is available, or the origin's error.
     pub async fn list(&self, dir: &Bytes, max_age: Duration, known: u64) -> Result<SharedListing> {
         let key = RingKey::directory(self.inner.source, dir);
         let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
         let attributes = self.inner.options.attributes;
         let message =
             data::List { slot: pool::SLOT, dir: dir.clone(), max_age_ms, known, attributes, ..Default::default() };
-        let frames = self.inner.ask_owners(key, &message.into(), LISTING_BYTES_MAX).await?;
+        let frames = self.inner.request_owners(key, &message.into(), LISTING_BYTES_MAX).await?;
         let mut listing = SharedListing::default();
         for frame in frames {
             add_listing(&mut listing, frame).map_err(|e| no_worker(Some(e)))?;
@@ -275,9 +300,9 @@ impl Peers {
         Ok(listing)
     }
 
-    /// Tells the workers that directory `dir` was changed, and with `below` everything in it, so
-    /// that nobody gets an older listing. A worker that cannot be reached keeps its listing until
-    /// that is too old for the clients that ask.
+    /// Invalidates the workers' listings of `dir` after a change. If `below` is set, this also
+    /// covers all its subdirectories. An unreachable worker keeps serving its old listing until
+    /// that exceeds the clients' maximum age.
     pub async fn changed(&self, dir: &Bytes, below: bool) {
         let ring = self.inner.ring.current();
         let members = match below {
@@ -286,24 +311,26 @@ impl Peers {
         };
         let message = data::List { slot: pool::SLOT, dir: dir.clone(), changed: true, below, ..Default::default() };
         let message = Message::from(message);
-        let told = members.into_iter().map(|member| {
+        let requests = members.into_iter().map(|member| {
             let remote = self.inner.pool.remote(&ring, member);
             let message = &message;
             async move {
-                remote.closed_circuit()?;
-                // Workers of older versions answer with the listing.
-                self.inner.ask_one(&remote, message, LISTING_BYTES_MAX).await
+                remote.check_circuit()?;
+                // Older workers reply with the whole listing.
+                self.inner.request_one(&remote, message, LISTING_BYTES_MAX).await
             }
         });
-        for failed in join_all(told).await.into_iter().filter_map(Result::err) {
-            tracing::debug!(error = %failed, "a worker was not told that a directory changed");
+        for failed in join_all(requests).await.into_iter().filter_map(Result::err) {
+            tracing::debug!(error = %failed, "cannot notify a worker that a directory changed");
         }
     }
 
-    /// Looks at, evicts, pins or unpins the cached segments of one file version, at every worker.
+    /// Counts, evicts, pins or unpins the cached segments of one file version on every worker, and
+    /// returns the totals.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] when a worker of the ring does not answer: then the answer would not be whole.
+    /// Returns [`Kind::Unavailable`] if any worker is unreachable, because the totals would be
+    /// incomplete.
     pub async fn manage(&self, file: &FileRef, action: data::manage::Action) -> Result<data::Managed> {
         let mut sum = data::Managed::default();
         for (_, answer) in self.manage_each(file, action).await {
@@ -315,7 +342,7 @@ impl Peers {
         Ok(sum)
     }
 
-    /// Like [`Peers::manage`], with the answer of each worker.
+    /// Like [`Peers::manage`], but returns each worker's result separately.
     pub async fn manage_each(
         &self,
         file: &FileRef,
@@ -333,76 +360,79 @@ impl Peers {
             size: file.size,
         };
         let managed = |m: Message| if let Message::Managed(m) = m { Ok(m) } else { Err(unexpected(&Some(m))) };
-        self.ask_all(&message.into()).await.into_iter().map(|(id, answer)| (id, answer.and_then(managed))).collect()
+        self.request_all(&message.into()).await.into_iter().map(|(id, answer)| (id, answer.and_then(managed))).collect()
     }
 
-    /// The counters of every worker.
+    /// Returns the cache statistics of every worker.
     pub async fn cache_stat(&self) -> Vec<(WorkerId, Result<data::CacheStats>)> {
         self.stats_of(data::CacheStat {}.into()).await
     }
 
-    /// Drops at every worker all that is not pinned, and returns the counters after it.
+    /// Evicts all unpinned data on every worker and returns the resulting statistics.
     pub async fn evict_all(&self) -> Vec<(WorkerId, Result<data::CacheStats>)> {
         self.stats_of(data::EvictAll {}.into()).await
     }
 
-    /// Gives the tiers of all workers other sizes, bytes (0: as they are). Taken by workers of this host and user only.
+    /// Sets the tier sizes of all workers, in bytes. A size of 0 leaves that tier unchanged.
+    /// Workers only accept this from their own user on the same host.
     ///
     /// # Errors
-    /// What a worker said against it, or that it does not answer.
+    /// Fails if any worker is unreachable or rejects the sizes.
     pub async fn resize(&self, memory_bytes: u64, disk_bytes: u64) -> Result<()> {
         let answers = self.stats_of(data::Resize { memory_bytes, disk_bytes }.into()).await;
-        answers.into_iter().try_for_each(|(id, said)| said.map(|_| ()).context(format!("worker {}", id.0)))
+        answers.into_iter().try_for_each(|(id, result)| result.map(|_| ()).context(format!("worker {}", id.0)))
     }
 
     async fn stats_of(&self, message: Message) -> Vec<(WorkerId, Result<data::CacheStats>)> {
-        let answers = self.ask_all(&message).await;
+        let answers = self.request_all(&message).await;
         let stats = |m: Message| if let Message::CacheStats(s) = m { Ok(s) } else { Err(unexpected(&Some(m))) };
         answers.into_iter().map(|(id, r)| (id, r.and_then(stats))).collect()
     }
 
-    async fn ask_all(&self, message: &Message) -> Vec<(WorkerId, Result<Message>)> {
+    async fn request_all(&self, message: &Message) -> Vec<(WorkerId, Result<Message>)> {
         let ring = self.inner.ring.current();
-        let asks = ring.members().iter().map(|member| {
+        let requests = ring.members().iter().map(|member| {
             let (inner, id) = (self.inner.clone(), member.id.clone());
             let (remote, message) = (inner.pool.remote(&ring, member), message.clone());
             async move {
-                let answer = match remote.closed_circuit() {
+                let answer = match remote.check_circuit() {
                     Err(e) => Err(e),
-                    Ok(()) => inner.ask_one(&remote, &message, 0).await,
+                    Ok(()) => inner.request_one(&remote, &message, 0).await,
                 };
                 let first = answer.map(|frames| frames.into_iter().next().map(|f| f.message));
                 (id, first.and_then(|m| m.ok_or_else(|| unexpected(&None))))
             }
         });
-        join_all(asks).await
+        join_all(requests).await
     }
 }
 
-impl Inner {
-    /// Remembers where a worker on this host has segments of a file.
-    fn remember(&self, file: &FileRef, offset: u64, places: &[data::Place], conn: &Arc<Connection>) {
-        self.tell.call_once(|| self.tasks.spawn(self.places.clone().tell()));
+impl PeersState {
+    /// Caches the locations of a file's segments in a local worker's memory.
+    fn remember(&self, file: &FileRef, offset: u64, locations: &[data::Location], conn: &Arc<Connection>) {
+        self.start_reporter.call_once(|| self.tasks.spawn(self.locations.clone().report_reads()));
         let content = ContentId::new(self.source, &file.locator, &file.version);
-        self.places.remember(content, offset, places, conn);
+        self.locations.remember(content, offset, locations, conn);
     }
 
     fn block_key(&self, file: &FileRef, offset: u64) -> RingKey {
         RingKey::block(ContentId::new(self.source, &file.locator, &file.version), offset)
     }
 
-    /// The owners of `key` whose circuit is closed, best first.
+    /// Returns the owners of `key` in order of preference, skipping any whose circuit breaker is
+    /// open.
     fn owners(&self, key: RingKey) -> Vec<Arc<Remote>> {
         let ring = self.ring.current();
         let owners = ring.owners(key, OWNERS).into_iter();
-        owners.map(|m| self.pool.remote(&ring, m)).filter(|r| r.closed_circuit().is_ok()).collect()
+        owners.map(|m| self.pool.remote(&ring, m)).filter(|r| r.check_circuit().is_ok()).collect()
     }
 
-    /// Asks the owners of `key` in turn until one answers; all frames of the answer.
-    async fn ask_owners(&self, key: RingKey, message: &Message, bulk_max: usize) -> Result<Vec<Frame>> {
+    /// Sends a request to each owner of `key` in turn until one serves it. Returns all frames of
+    /// the reply.
+    async fn request_owners(&self, key: RingKey, message: &Message, bulk_max: usize) -> Result<Vec<Frame>> {
         let mut last = None;
         for remote in self.owners(key) {
-            match self.ask_one(&remote, message, bulk_max).await {
+            match self.request_one(&remote, message, bulk_max).await {
                 Err(e) if next_owner_may_help(&e) => {
                     count_error(&e);
                     last = Some(e);
@@ -413,15 +443,16 @@ impl Inner {
         Err(no_worker(last))
     }
 
-    /// Asks one worker, once more on a new connection if the pooled one was stale; all frames of the answer.
-    async fn ask_one(&self, remote: &Arc<Remote>, message: &Message, bulk_max: usize) -> Result<Vec<Frame>> {
+    /// Sends a request to one worker and returns all frames of the reply. Retries once on a new
+    /// connection if the pooled one was broken.
+    async fn request_one(&self, remote: &Arc<Remote>, message: &Message, bulk_max: usize) -> Result<Vec<Frame>> {
         let deadline = Instant::now() + self.options.deadline;
         let mut fresh = false;
         loop {
-            let (conn, mut answers) = self.send(remote, message, deadline, bulk_max, &mut fresh).await?;
-            match self.all_frames(&conn, &mut answers).await {
+            let (conn, mut replies) = self.send(remote, message, deadline, bulk_max, &mut fresh).await?;
+            match self.all_frames(&conn, &mut replies).await {
                 Err(e) if conn.broken().is_some() && !fresh => {
-                    tracing::debug!(error = %e, "pooled connection was stale; asking again on a new one");
+                    tracing::debug!(error = %e, "pooled connection was stale; retrying on a new one");
                     fresh = true;
                 }
                 Err(e) if conn.broken().is_some() => {
@@ -433,10 +464,10 @@ impl Inner {
         }
     }
 
-    async fn all_frames(&self, conn: &Arc<Connection>, answers: &mut Answers) -> Result<Vec<Frame>> {
+    async fn all_frames(&self, conn: &Arc<Connection>, replies: &mut Replies) -> Result<Vec<Frame>> {
         let mut frames = Vec::new();
         loop {
-            let frame = self.next_frame(conn, answers).await?;
+            let frame = self.next_frame(conn, replies).await?;
             let last = match &frame.message {
                 Message::Fail(f) => return Err(from_fail(f)),
                 Message::Listing(l) => l.last,
@@ -450,8 +481,9 @@ impl Inner {
         }
     }
 
-    /// Sends on a pooled connection, or with `fresh` on a new one. `fresh` tells afterwards which it was. A worker that cannot be
-    /// reached trips its circuit.
+    /// Sends a request on a pooled connection, or on a new one if `fresh` is set. On return,
+    /// `fresh` indicates whether the connection is new. Opens the circuit breaker if the worker is
+    /// unreachable.
     async fn send(
         &self,
         remote: &Arc<Remote>,
@@ -459,14 +491,14 @@ impl Inner {
         deadline: Instant,
         bulk_max: usize,
         fresh: &mut bool,
-    ) -> Result<(Arc<Connection>, Answers)> {
+    ) -> Result<(Arc<Connection>, Replies)> {
         loop {
             let (conn, new) = remote.connection(*fresh).await?;
             let left = deadline.saturating_duration_since(Instant::now());
             let was_fresh = std::mem::replace(fresh, new);
-            match conn.ask(message.clone(), left, bulk_max).await {
-                Ok(answers) => return Ok((conn, answers)),
-                // Found broken before anything was sent: a new one, once.
+            match conn.request(message.clone(), left, bulk_max).await {
+                Ok(replies) => return Ok((conn, replies)),
+                // The pooled connection was already broken, so retry once on a new one.
                 Err(_) if conn.broken().is_some() && !was_fresh && !new => *fresh = true,
                 Err(e) => {
                     if conn.broken().is_some() {
@@ -478,17 +510,17 @@ impl Inner {
         }
     }
 
-    /// The next answer. Silence beyond `hedge_after` is answered by a probe; a worker that does not answer that either loses the
-    /// connection, and with it the request.
-    async fn next_frame(&self, conn: &Arc<Connection>, answers: &mut Answers) -> Result<Frame> {
-        let patience = self.options.hedge_after;
+    /// Waits for the next reply frame. Pings the worker once it has been silent for `hedge_after`.
+    /// If the ping fails too, closes the connection and fails the request.
+    async fn next_frame(&self, conn: &Arc<Connection>, replies: &mut Replies) -> Result<Frame> {
+        let max_silence = self.options.hedge_after;
         loop {
-            match timeout(patience, answers.next()).await {
+            match timeout(max_silence, replies.next()).await {
                 Ok(frame) => return frame,
-                Err(_) if conn.silent_for() < patience => {}
+                Err(_) if conn.silent_for() < max_silence => {}
                 Err(_) => {
-                    if let Err(e) = conn.ping(&self.pool.identity(), patience).await {
-                        let e = Error::new(Kind::Unavailable, "worker is silent")
+                    if let Err(e) = conn.ping(&self.pool.identity(), max_silence).await {
+                        let e = Error::new(Kind::Unavailable, "worker is not responding")
                             .with("worker", conn.worker())
                             .caused_by(e);
                         conn.close(e.share());
@@ -500,13 +532,14 @@ impl Inner {
     }
 }
 
-/// Is the failure the worker's, so that another one may do better? What the origin says would be the same there.
+/// Returns whether the worker caused the error, so that a failover could succeed. An origin error
+/// would be the same on every worker.
 fn next_owner_may_help(e: &Error) -> bool {
     matches!(e.kind(), Kind::Unavailable | Kind::Exhausted | Kind::Cancelled | Kind::Corrupt | Kind::Unsupported)
 }
 
 fn no_worker(last: Option<Error>) -> Error {
-    let e = Error::new(Kind::Unavailable, "no cache worker can answer");
+    let e = Error::new(Kind::Unavailable, "no cache worker is available");
     match last {
         Some(below) => e.caused_by(below),
         None => e,
@@ -522,7 +555,7 @@ fn check_range(file: &FileRef, range: &Range<u64>) -> Result<()> {
     if inside {
         return Ok(());
     }
-    Err(Error::new(Kind::Invalid, "a read lies within one 4 MiB block and within the file")
+    Err(Error::new(Kind::Invalid, "a read must be within one 4 MiB block and within the file")
         .with("range", format!("{}..{}", range.start, range.end))
         .with("size", file.size))
 }
@@ -537,17 +570,18 @@ fn wire_read(file: &FileRef, range: &Range<u64>, flags: ReadFlags) -> data::Read
         length: (range.end - range.start) as u32,
         fill_only: false,
         cached_only: flags.cached_only,
-        by_place: false,
+        by_location: false,
     }
 }
 
-/// Bytes that the answers to a read of `range` may carry.
-fn answer_bytes(file: &FileRef, range: &Range<u64>) -> usize {
+/// Returns the maximum payload of the replies to a read of `range`, which workers widen to whole
+/// granules.
+fn reply_bytes(file: &FileRef, range: &Range<u64>) -> usize {
     let wide = efc_common::block::widen(range.clone(), file.size);
     (wide.end - wide.start) as usize
 }
 
-/// Adds a frame to a listing.
+/// Verifies a frame and appends its entries to `listing`.
 fn add_listing(listing: &mut SharedListing, frame: Frame) -> Result<()> {
     let head = match frame.message {
         Message::Listing(l) => l,
@@ -570,7 +604,7 @@ fn add_listing(listing: &mut SharedListing, frame: Frame) -> Result<()> {
     Ok(())
 }
 
-/// Joins chunks that follow each other; one chunk is not copied.
+/// Concatenates consecutive chunks. A single chunk is returned without copying.
 pub fn concat(chunks: &[Chunk]) -> Bytes {
     if let [one] = chunks {
         return one.bytes.clone();

@@ -1,5 +1,8 @@
-//! The worker ring as this process knows it, kept fresh by long polls. The ring is an immutable snapshot swapped whole; readers
-//! never wait. When no master answers, the last ring stays in use: reads go on.
+//! Keeps this process's copy of the ring up to date by long-polling the masters.
+//!
+//! The ring assigns blocks of files to cache workers, and its epoch increases with every change.
+//! Each version is an immutable snapshot that is swapped in atomically, so readers never block.
+//! While the masters are unreachable, reads continue with the last known ring.
 
 use crate::master::MasterClient;
 use arc_swap::ArcSwap;
@@ -14,49 +17,49 @@ use tokio::sync::watch;
 
 /// How long a master keeps a poll open.
 const POLL: Duration = Duration::from_secs(20);
-/// Of finding a master that answers, before the outage is logged.
-const OUTAGE_DEADLINE: Duration = Duration::from_secs(3);
-/// Pause after a failed poll.
+/// How long to look for a reachable master before logging an outage.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay after a failed poll.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The current ring and its changes.
+/// Holds the current ring and notifies waiters when it changes.
 #[derive(Debug)]
 pub struct RingWatch {
     ring: ArcSwap<Ring>,
-    /// Whose it is; empty until a master has said so.
+    /// The id of the ring's cluster. It is empty until a master has reported it.
     cluster: ArcSwap<String>,
     epoch: watch::Sender<RingEpoch>,
 }
 
 impl RingWatch {
-    /// Follows the ring of `master`'s cluster in a task of `tasks`. `initial` is a ring that a master
-    /// gave, with its cluster. Without it, the first one is an empty ring of epoch 0.
+    /// Spawns a task in `tasks` that polls `master` for ring changes. `initial` is a ring and
+    /// cluster id received earlier. Without it, the watch starts with an empty ring at epoch 0.
     pub fn start(master: MasterClient, tasks: &TaskGroup, initial: Option<(Ring, String)>) -> Arc<RingWatch> {
         let (ring, cluster) = initial.unwrap_or_default();
         let watch = Self::fixed(ring);
         watch.cluster.store(Arc::new(cluster));
-        tasks.spawn(follow(watch.clone(), master.with_deadline(OUTAGE_DEADLINE)));
+        tasks.spawn(follow(watch.clone(), master.with_deadline(OUTAGE_TIMEOUT)));
         watch
     }
 
-    /// A ring that nobody changes: for tests, and for a process without a master.
+    /// Creates a watch whose ring never changes, for tests and for processes without a master.
     pub fn fixed(ring: Ring) -> Arc<RingWatch> {
         let (epoch, _) = watch::channel(ring.epoch());
         Arc::new(RingWatch { ring: ArcSwap::from_pointee(ring), cluster: ArcSwap::default(), epoch })
     }
 
-    /// The ring in use now.
+    /// Returns the current ring.
     pub fn current(&self) -> Arc<Ring> {
         self.ring.load_full()
     }
 
-    /// The cluster whose ring it is, if a master has said so. It changes when the masters have lost
+    /// Returns the cluster id, once a master has reported it. The id changes if the masters lose
     /// their state.
     pub fn cluster(&self) -> Option<Arc<String>> {
         Some(self.cluster.load_full()).filter(|cluster| !cluster.is_empty())
     }
 
-    /// Waits for the next change after this call and answers the new ring.
+    /// Waits for the next change and returns the new ring.
     pub async fn changed(&self) -> Arc<Ring> {
         let mut epochs = self.epoch.subscribe();
         // The sender lives as long as `self`.
@@ -64,7 +67,7 @@ impl RingWatch {
         self.current()
     }
 
-    /// Waits until the ring has another epoch than `known`, which may be the case already, and answers it.
+    /// Returns the ring as soon as its epoch differs from `known`, which may be immediately.
     pub async fn changed_since(&self, known: RingEpoch) -> Arc<Ring> {
         let mut epochs = self.epoch.subscribe();
         // The sender lives as long as `self`.
@@ -80,13 +83,13 @@ impl RingWatch {
     }
 }
 
-/// The ring a master described: workers in state live, weighted by their capacity in MiB.
+/// Builds a ring from the live workers in a master's reply, weighted by their capacity in MiB.
 pub fn ring_of(reply: &RingReply) -> Ring {
     let live = reply.members.iter().filter(|w| w.state() == WorkerState::WorkerLive);
     Ring::new(RingEpoch(reply.epoch), live.map(member_of).collect())
 }
 
-/// The place of a worker in the ring.
+/// Converts a worker's registration to a ring member.
 pub fn member_of(w: &WorkerInfo) -> Member {
     Member {
         id: WorkerId(w.id.clone()),
@@ -99,17 +102,17 @@ pub fn member_of(w: &WorkerInfo) -> Member {
 }
 
 async fn follow(watch: Arc<RingWatch>, master: MasterClient) {
-    let mut out = false;
+    let mut in_outage = false;
     loop {
         let (known, cluster) = (watch.current().epoch(), watch.cluster.load_full());
         match master.get_ring(known, &cluster, POLL).await {
             Ok(reply) => {
-                if out {
-                    tracing::info!(epoch = reply.epoch, "the masters answer again");
-                    out = false;
+                if in_outage {
+                    tracing::info!(epoch = reply.epoch, "the masters are reachable again");
+                    in_outage = false;
                 }
                 if reply.cluster.is_empty() {
-                    // These masters have not found each other yet.
+                    // The masters have not formed a cluster yet.
                     continue;
                 }
                 let is_other = !cluster.is_empty() && *cluster != reply.cluster;
@@ -117,16 +120,16 @@ async fn follow(watch: Arc<RingWatch>, master: MasterClient) {
                     tracing::warn!(was = %cluster, now = %reply.cluster, "the masters belong to another cluster now");
                 }
                 watch.cluster.store(Arc::new(reply.cluster.clone()));
-                // Epochs of another cluster mean something else, also when they are equal.
+                // Epochs of different clusters are not comparable, even if they are equal.
                 if is_other || RingEpoch(reply.epoch) > known {
                     tracing::info!(epoch = reply.epoch, members = reply.members.len(), "new ring");
                     watch.swap(ring_of(&reply));
                 }
             }
             Err(e) => {
-                if !out {
-                    tracing::warn!(epoch = %known, error = %e, "no master answers; the last ring stays in use");
-                    out = true;
+                if !in_outage {
+                    tracing::warn!(epoch = %known, error = %e, "no master is reachable; using the last known ring");
+                    in_outage = true;
                 }
                 tokio::time::sleep(PAUSE).await;
             }
@@ -160,7 +163,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn changes_are_seen_and_not_missed() {
+    async fn waiters_see_every_ring_change() {
         let w = RingWatch::fixed(Ring::default());
         let before = w.current().epoch();
         w.swap(Ring::new(RingEpoch(3), vec![]));

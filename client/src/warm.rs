@@ -1,7 +1,9 @@
-//! Warm-ups: a walk over a tree that has the workers fetch each file, or only asks them how much
-//! of it they have. No file bytes pass through the process that walks.
+//! Warms the cache by walking a directory tree and having the workers fetch every file. A walk can
+//! also just measure how much of the tree is cached. No file data passes through the walking
+//! process.
 //!
-//! Mounts, workers and Fluid's DataLoad all use this walk. [`track`] shows one on the dashboard.
+//! Mounts, workers and Fluid `DataLoad` jobs all use this module. [`track`] reports a walk's
+//! progress to the dashboard.
 
 use crate::master::MasterClient;
 use crate::peers::{FileRef, Peers};
@@ -20,44 +22,45 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Files that are filled at the same time, and blocks of each of them.
+/// The number of files loaded concurrently, and the number of concurrent blocks per file.
 const FILLS: usize = 16;
-/// The listing runs this many files ahead of the filling, so that the totals are known early.
+/// Listing may run this many files ahead of loading, so that the totals are known early.
 const QUEUE_FILES: usize = 1 << 15;
 /// Failures beyond this number are only counted.
 const ERRORS_LISTED: usize = 20;
-/// How often the masters hear of a job's progress.
+/// How often a job's progress is sent to the masters.
 const UPDATE_EVERY: Duration = Duration::from_secs(1);
 
-/// The directories of a source.
+/// Reads the directories of a source for a walk.
 #[async_trait]
-pub trait Names: Send + Sync {
-    /// The current entries of the directory with this locator.
+pub trait DirReader: Send + Sync {
+    /// Returns the current entries of the directory with locator `dir`.
     async fn entries(&self, dir: &Bytes) -> Result<Vec<Entry>>;
 
-    /// One entry of that directory.
+    /// Looks up `name` in the directory with locator `dir`.
     async fn child(&self, dir: &Bytes, name: &[u8]) -> Result<Node>;
 }
 
-/// A file or a directory of one source.
-pub struct Tree {
-    /// The directories of the source.
-    pub names: Arc<dyn Names>,
+/// A file or directory tree to walk, within one source.
+pub struct WarmTarget {
+    /// Reads the source's directories.
+    pub names: Arc<dyn DirReader>,
     /// The workers that cache the source.
     pub peers: Peers,
     /// The root of the source.
     pub root: Node,
     /// Where the source appears in its mount or dataset, for messages.
     pub at: String,
-    /// The path below `root`.
+    /// The path to walk, relative to `root`.
     pub path: String,
 }
 
-impl Tree {
-    /// Looks its path up.
+impl WarmTarget {
+    /// Resolves `path` to a node.
     ///
     /// # Errors
-    /// [`Kind::NotFound`], [`Kind::Invalid`] for `..`, or the error of the origin.
+    /// Returns [`Kind::NotFound`] if the path does not exist, [`Kind::Invalid`] if it contains
+    /// `..`, or the origin's error.
     pub async fn resolve(&self) -> Result<Node> {
         let mut node = self.root.clone();
         for name in self.path.split('/').filter(|name| !matches!(*name, "" | ".")) {
@@ -70,8 +73,8 @@ impl Tree {
     }
 }
 
-/// The part of `path` that lies in a source that appears at `at`, which has no trailing slash. It
-/// is empty if the whole source lies below `path`, and `None` if the two do not overlap.
+/// Returns `path` relative to a source that is mounted at `at`, which must have no trailing slash.
+/// Returns an empty string if `path` covers the whole source, and `None` if the two do not overlap.
 pub fn part_of(at: &str, path: &str) -> Option<String> {
     let path = match path.trim_matches('/') {
         "" => String::new(),
@@ -84,14 +87,14 @@ pub fn part_of(at: &str, path: &str) -> Option<String> {
     rest(&path, at).or_else(|| rest(at, &path).map(|_| String::new()))
 }
 
-/// A file that waits to be filled.
+/// A file that has been found but not yet loaded.
 struct Queued {
     path: String,
     peers: Peers,
     file: FileRef,
 }
 
-/// One walk. The default one warms everything that it finds.
+/// The settings and progress of one walk. By default, a walk warms every file that it finds.
 #[derive(Default)]
 pub struct Walk {
     measure: bool,
@@ -100,17 +103,17 @@ pub struct Walk {
 }
 
 impl Walk {
-    /// The walk that a job asks for.
+    /// Creates a walk with the settings of `job`.
     pub fn for_job(job: &Job) -> Walk {
         Walk { measure: job.measure, files_max: Some(job.files_max).filter(|n| *n > 0), ..Walk::default() }
     }
 
-    /// How far it has come.
+    /// Returns a snapshot of the progress.
     pub fn progress(&self) -> JobProgress {
         self.progress.lock().clone()
     }
 
-    /// Counts a path that failed.
+    /// Records a failure for `path`.
     pub fn fail(&self, path: &str, e: &Error) {
         let mut progress = self.progress.lock();
         progress.failed += 1;
@@ -119,8 +122,8 @@ impl Walk {
         }
     }
 
-    /// Walks the trees. A path that fails is counted, and the walk goes on.
-    pub fn run<'a>(&'a self, trees: &'a [Tree]) -> BoxFuture<'a, ()> {
+    /// Walks the trees. A failed path is recorded and does not stop the walk.
+    pub fn run<'a>(&'a self, trees: &'a [WarmTarget]) -> BoxFuture<'a, ()> {
         let (queue, mut queued) = mpsc::channel(QUEUE_FILES);
         let list = async move {
             for tree in trees {
@@ -139,8 +142,8 @@ impl Walk {
         join(list, fill).map(drop).boxed()
     }
 
-    /// Like [`Walk::run`], and calls `show` with the progress five times a second.
-    pub async fn run_showing(&self, trees: &[Tree], mut show: impl FnMut(JobProgress)) {
+    /// Like [`Walk::run`], but also calls `show` with the progress five times per second.
+    pub async fn run_showing(&self, trees: &[WarmTarget], mut show: impl FnMut(JobProgress)) {
         let mut work = self.run(trees);
         while tokio::time::timeout(Duration::from_millis(200), &mut work).await.is_err() {
             show(self.progress());
@@ -151,7 +154,7 @@ impl Walk {
         self.files_max.is_some_and(|max| self.progress.lock().files_total >= max)
     }
 
-    async fn list(&self, tree: &Tree, queue: &mpsc::Sender<Queued>) {
+    async fn list(&self, tree: &WarmTarget, queue: &mpsc::Sender<Queued>) {
         let top = format!("{}{}", tree.at, tree.path.trim_end_matches('/'));
         let mut todo = match tree.resolve().await {
             Ok(node) => vec![(top, node)],
@@ -201,8 +204,8 @@ impl Walk {
     }
 }
 
-/// Runs `work` and tells the masters its `progress`. Returns `None` if an operator cancelled the
-/// job. The work goes on while the masters are away.
+/// Runs `work` while reporting its `progress` to the masters. Returns `None` if an operator cancels
+/// the job. The work continues while the masters are unreachable.
 pub async fn track<T>(
     master: &MasterClient,
     mut job: Job,
@@ -232,7 +235,7 @@ pub async fn track<T>(
     let failed = job.progress.insert(progress()).failed > 0;
     job.set_state(if failed { State::Failed } else { State::Done });
     if let Err(e) = master.update_job(&job).await {
-        tracing::debug!(error = %e, "the masters did not hear that a job has ended");
+        tracing::debug!(error = %e, "cannot report the end of a job to the masters");
     }
     Some(outcome)
 }

@@ -1,13 +1,18 @@
-//! One data-plane connection of a client to a worker: handshake, sources attached to slots, many requests in flight.
+//! The client side of one data-plane connection to a worker.
 //!
-//! Called by [`crate::peers`]; whoever wants a single worker (an admin command) may use it directly. What must stay true:
-//! - A request is written at once from the caller's task when the socket takes it; only what the socket refuses waits for the
-//!   flusher. One read costs one system call out, and the reply wakes its asker directly from the reader task.
-//! - A bulk is read from the socket into the buffer its user gets: no copy in between.
-//! - The peer may send a request no more bytes and frames than it was asked for; then, and on any broken frame, the connection is
-//!   closed and every waiter gets the reason.
-//! - A worker on this host shares its memory tier with its greeting; then its answers may name places in it instead of carrying bytes.
-//! - Dropping [`Answers`] cancels: what still arrives for it is read and thrown away.
+//! After the handshake, the client attaches each source under a number, called a slot, and can then
+//! have many requests in flight. [`crate::peers`] pools these connections. Admin commands that
+//! target a single worker may use one directly.
+//!
+//! - The caller's task writes its request directly to the socket, normally in one system call. A
+//!   background task flushes any bytes that the socket does not accept.
+//! - A reader task delivers replies directly to the waiting callers. It reads each payload ("bulk")
+//!   into the buffer that the caller receives, without another copy.
+//! - Each request limits the bytes and frames of its replies. If the worker exceeds a limit or
+//!   sends a malformed frame, the connection closes and all pending requests get the error.
+//! - A local worker shares its memory tier during the handshake. Its replies may then contain
+//!   memory locations instead of data.
+//! - Dropping [`Replies`] cancels a request. Later replies to it are read and discarded.
 
 use crate::shared::SharedMemory;
 use arc_swap::ArcSwapOption;
@@ -40,24 +45,23 @@ use tokio::net::{TcpStream, UnixStream, tcp, unix};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Bytes of requests that may wait for the socket.
+/// The maximum amount of request data queued for the socket.
 const OUT_BYTES_MAX: usize = 4 << 20;
-/// What the reader takes from the socket at once when it does not know a length yet: headers and metas of small frames. A
-/// bulk is read past it.
+/// The size of the read buffer for headers and small messages. Large payloads bypass it.
 const STAGE_BYTES: usize = 4096;
-/// Requests at once on a connection whose worker does not say.
+/// The limit on concurrent requests if the worker does not announce one.
 const REQUESTS_DEFAULT: u32 = 16;
-/// What is taken at once from a socket whose bytes are encrypted: several records.
+/// The read size on an encrypted connection, which is enough for several TLS records.
 const SEALED_BYTES: usize = 128 << 10;
-/// Send buffer asked for on unix sockets, which do not tune themselves.
+/// The receive buffer size for Unix sockets, which the kernel does not tune automatically.
 const UNIX_BUFFER_BYTES: usize = 2 << 20;
 
 /// Where a worker listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Endpoint {
-    /// `host:port`.
+    /// A TCP address, given as `host:port`.
     Tcp(String),
-    /// A socket in the file system of this host.
+    /// The path of a Unix socket on this host.
     Unix(PathBuf),
 }
 
@@ -70,16 +74,16 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Who we are in the handshake.
+/// The identity that a client presents in the handshake.
 #[derive(Debug, Clone, Default)]
 pub struct Identity {
-    /// Cluster id; empty if not known yet.
+    /// The cluster id, or an empty string if it is not known yet.
     pub cluster: String,
-    /// `host:pid`.
+    /// The client's name, as `host:pid`.
     pub peer: String,
-    /// Ring epoch we have.
+    /// The epoch of the client's ring.
     pub epoch: u64,
-    /// What we show to workers on other hosts, and whom we believe.
+    /// The certificate and trusted authority for TCP connections.
     pub trust: Trust,
 }
 
@@ -104,15 +108,15 @@ impl WriteHalf {
     }
 }
 
-/// What waits for the socket.
-struct Out {
+/// Outgoing bytes that the socket has not accepted yet.
+struct SendBuffer {
     bytes: BytesMut,
-    /// Encrypts it, if the link has to be.
+    /// Set if the connection is encrypted.
     sealer: Option<Sealer>,
 }
 
-impl Out {
-    /// The bytes that go to the socket for `head`.
+impl SendBuffer {
+    /// Returns `head`, encrypted if the connection requires it.
     fn sealed(&mut self, head: BytesMut) -> io::Result<BytesMut> {
         let Some(sealer) = &mut self.sealer else { return Ok(head) };
         sealer.push(&head)?;
@@ -123,33 +127,35 @@ impl Out {
     }
 }
 
-/// A request whose answers are awaited.
+/// A pending request, with the number of payload bytes and frames that it may still receive.
 struct Waiter {
-    answers: mpsc::UnboundedSender<Result<Frame>>,
+    replies: mpsc::UnboundedSender<Result<Frame>>,
     bulk_left: usize,
     frames_left: usize,
 }
 
-struct Inner {
+/// The state shared by a [`Connection`], its background tasks and its pending requests.
+struct ConnectionState {
     endpoint: Endpoint,
-    out: Mutex<Out>,
+    out: Mutex<SendBuffer>,
     flush: Notify,
     half: WriteHalf,
     waiters: Mutex<HashMap<u64, Waiter>>,
     broken: OnceLock<Error>,
-    /// The worker's memory tier, if it is on this host and shares it, until the connection breaks: who holds it keeps a dead worker's
-    /// memory alive.
+    /// The memory tier that a local worker has shared. It is cleared when the connection breaks,
+    /// because it would otherwise keep a dead worker's memory allocated.
     shared: ArcSwapOption<SharedMemory>,
     next: AtomicU64,
     started: Instant,
-    heard_ms: AtomicU64,
+    last_received_ms: AtomicU64,
 }
 
-/// An open connection. Dropping it closes it; requests under way fail.
+/// An open connection to a worker. Dropping it closes the connection and fails the requests in
+/// flight.
 pub struct Connection {
-    inner: Arc<Inner>,
+    inner: Arc<ConnectionState>,
     hello: data::Hello,
-    room: Arc<Semaphore>,
+    request_permits: Arc<Semaphore>,
     tasks: TaskGroup,
 }
 
@@ -166,11 +172,13 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    /// Connects and shakes hands, within `limit`.
+    /// Connects and completes the handshake within `limit`.
     ///
     /// # Errors
-    /// [`Kind::Timeout`] or [`Kind::Unavailable`] when nobody answers, [`Kind::Unsupported`] for another protocol version, and what
-    /// the worker says when it refuses us (another cluster: [`Kind::PermissionDenied`]).
+    /// - [`Kind::Timeout`] or [`Kind::Unavailable`] if the worker is unreachable.
+    /// - [`Kind::Unsupported`] if the protocol versions differ.
+    /// - The worker's error if it rejects the client, such as [`Kind::PermissionDenied`] for a
+    ///   client of another cluster.
     pub async fn open(endpoint: &Endpoint, me: &Identity, limit: Duration) -> Result<Arc<Connection>> {
         let opened = timeout(limit, Self::open_unbounded(endpoint, me)).await;
         opened
@@ -187,29 +195,30 @@ impl Connection {
                 let (r, mut w) = s.into_split();
                 let greeting = greeting(me, false)?;
                 let Some(keys) = keys else {
-                    w.write_all(&greeting).await.context("greet worker")?;
+                    w.write_all(&greeting).await.context("send handshake to worker")?;
                     return Self::start(endpoint, r, WriteHalf::Tcp(w), None, None).await;
                 };
                 let (r, sealer) = keys.split(r, SEALED_BYTES)?;
-                let mut out = Out { bytes: BytesMut::new(), sealer: Some(sealer) };
-                w.write_all(&out.sealed(greeting)?).await.context("greet worker")?;
+                let mut out = SendBuffer { bytes: BytesMut::new(), sealer: Some(sealer) };
+                w.write_all(&out.sealed(greeting)?).await.context("send handshake to worker")?;
                 Self::start(endpoint, r, WriteHalf::Tcp(w), out.sealer, None).await
             }
             Endpoint::Unix(path) => {
                 let mut s = UnixStream::connect(path).await.context("connect to worker")?;
-                // Best effort: a smaller buffer only costs wake-ups.
+                // Ignore errors, because a smaller buffer only causes extra wake-ups.
                 let _ = socket2::SockRef::from(&s).set_recv_buffer_size(UNIX_BUFFER_BYTES);
-                s.write_all(&greeting(me, true)?).await.context("greet worker")?;
+                s.write_all(&greeting(me, true)?).await.context("send handshake to worker")?;
                 let (first, shared) = first_bytes(&s).await?;
                 let (r, w) = s.into_split();
-                // What was read for the descriptors' sake comes first.
+                // Prepend the bytes that were consumed along with the descriptors.
                 let reader = AsyncReadExt::chain(io::Cursor::new(first), r);
                 Self::start(endpoint, reader, WriteHalf::Unix(w), None, shared).await
             }
         }
     }
 
-    /// Takes over a socket on which our greeting was sent.
+    /// Completes the handshake after the client's `Hello` was sent, and starts the background
+    /// tasks.
     async fn start<R>(
         endpoint: &Endpoint,
         reader: R,
@@ -220,9 +229,9 @@ impl Connection {
     where
         R: AsyncRead + Unpin + Send + 'static,
     {
-        let inner = Arc::new(Inner {
+        let inner = Arc::new(ConnectionState {
             endpoint: endpoint.clone(),
-            out: Mutex::new(Out { bytes: BytesMut::new(), sealer }),
+            out: Mutex::new(SendBuffer { bytes: BytesMut::new(), sealer }),
             flush: Notify::new(),
             half,
             waiters: Mutex::default(),
@@ -230,31 +239,35 @@ impl Connection {
             shared: ArcSwapOption::empty(),
             next: AtomicU64::new(1),
             started: Instant::now(),
-            heard_ms: AtomicU64::new(0),
+            last_received_ms: AtomicU64::new(0),
         });
         let mut reader = BufReader::with_capacity(STAGE_BYTES, reader);
         let tasks = TaskGroup::new();
         let flusher = inner.clone();
         tasks.spawn(async move { flusher.flush_loop().await });
-        // If the handshake fails the group's tasks end with `inner`, which they then hold alone.
+        // If the handshake fails, this guard cancels the flush task, which releases `inner`.
         let stop = tasks.token().drop_guard();
-        let answer = frame::read_frame(&mut reader).await?;
-        let hello = match answer.map(|f| f.message) {
+        let reply = frame::read_frame(&mut reader).await?;
+        let hello = match reply.map(|f| f.message) {
             Some(Message::Hello(h)) if h.protocol == PROTOCOL_VERSION => h,
             Some(Message::Hello(h)) => {
                 return Err(Error::new(
                     Kind::Unsupported,
-                    "worker speaks another protocol version; upgrade the older side",
+                    "worker uses a different protocol version; upgrade the older side",
                 )
                 .with("ours", PROTOCOL_VERSION)
                 .with("theirs", h.protocol));
             }
             Some(Message::Fail(f)) => return Err(from_fail(&f)),
-            Some(m) => return Err(Error::new(Kind::Corrupt, "worker did not greet").with("message", m.name())),
-            None => return Err(Error::new(Kind::Unavailable, "worker closed the connection in the handshake")),
+            Some(m) => {
+                return Err(
+                    Error::new(Kind::Corrupt, "worker did not reply with a Hello message").with("message", m.name())
+                );
+            }
+            None => return Err(Error::new(Kind::Unavailable, "worker closed the connection during the handshake")),
         };
         let requests = if hello.requests == 0 { REQUESTS_DEFAULT } else { hello.requests };
-        let room = Arc::new(Semaphore::new(requests as usize));
+        let request_permits = Arc::new(Semaphore::new(requests as usize));
         let read_side = inner.clone();
         tasks.spawn(async move {
             let why = match read_side.read_loop(&mut reader).await {
@@ -265,73 +278,77 @@ impl Connection {
         });
         stop.disarm();
         inner.share(shared.filter(|_| hello.share));
-        Ok(Arc::new(Connection { inner, hello, room, tasks }))
+        Ok(Arc::new(Connection { inner, hello, request_permits, tasks }))
     }
 
-    /// Id of the worker, as it says itself.
+    /// Returns the id that the worker reported in the handshake.
     pub fn worker(&self) -> &str {
         &self.hello.peer
     }
 
-    /// The cluster the worker belongs to; empty if to none.
+    /// Returns the worker's cluster id, which is empty for a standalone worker.
     pub fn cluster(&self) -> &str {
         &self.hello.cluster
     }
 
-    /// Where it leads.
+    /// Returns the worker's address.
     pub fn endpoint(&self) -> &Endpoint {
         &self.inner.endpoint
     }
 
-    /// The worker's memory tier, if it shares it, while the connection works. For one read, not for keeping.
+    /// Returns the worker's memory tier if it is shared and the connection is healthy. Hold the
+    /// result for one read only.
     pub fn shared(&self) -> Option<Arc<SharedMemory>> {
         self.inner.shared.load_full()
     }
 
-    /// Sends a message that is not answered.
+    /// Sends a message that has no reply.
     ///
     /// # Errors
-    /// Why the connection is broken, or that too much waits for it.
-    pub fn tell(&self, message: impl Into<Message>) -> Result<()> {
+    /// Fails if the connection is broken or its send buffer is full.
+    pub fn notify(&self, message: impl Into<Message>) -> Result<()> {
         self.inner.write(frame::encode_head(0, 0, &message.into(), 0)?)
     }
 
-    /// Why it is of no more use; `None` while it works.
+    /// Returns the error that broke the connection, or `None` if it is healthy.
     pub fn broken(&self) -> Option<Error> {
         self.inner.broken.get().map(Error::share)
     }
 
-    /// Closes it with a reason; every waiter gets it.
+    /// Closes the connection and fails all pending requests with `why`.
     pub fn close(&self, why: Error) {
         self.inner.fail(why);
         self.tasks.cancel();
     }
 
-    /// How long the worker has been silent on this connection.
+    /// Returns the time since data last arrived on this connection.
     pub fn silent_for(&self) -> Duration {
-        let heard = Duration::from_millis(self.inner.heard_ms.load(Relaxed));
-        self.inner.started.elapsed().saturating_sub(heard)
+        let last_received = Duration::from_millis(self.inner.last_received_ms.load(Relaxed));
+        self.inner.started.elapsed().saturating_sub(last_received)
     }
 
-    /// Sends a request and returns its answers to come. Waits while the worker has as many requests of this connection as it
-    /// takes. `bulk_max`: bytes the answers may carry in all.
+    /// Sends a request and returns the stream of its replies. Waits while the connection is at the
+    /// worker's limit of concurrent requests. `bulk_max` limits the total payload of the replies.
     ///
     /// # Errors
-    /// [`Kind::Timeout`] when there is no room within `limit`, else why the connection is broken.
-    pub async fn ask(&self, message: Message, limit: Duration, bulk_max: usize) -> Result<Answers> {
+    /// Returns [`Kind::Timeout`] if the request cannot be sent within `limit`, or the error that
+    /// broke the connection.
+    pub async fn request(&self, message: Message, limit: Duration, bulk_max: usize) -> Result<Replies> {
         let deadline = Instant::now() + limit;
-        let room = match self.room.clone().try_acquire_owned() {
+        let permit = match self.request_permits.clone().try_acquire_owned() {
             Ok(p) => p,
-            Err(_) => match timeout_at(deadline, self.room.clone().acquire_owned()).await {
+            Err(_) => match timeout_at(deadline, self.request_permits.clone().acquire_owned()).await {
                 Ok(Ok(p)) => p,
                 _ => {
-                    return Err(
-                        Error::new(Kind::Timeout, "worker takes no more requests").with("worker", self.worker())
-                    );
+                    return Err(Error::new(
+                        Kind::Timeout,
+                        "timed out waiting for the worker to accept another request",
+                    )
+                    .with("worker", self.worker()));
                 }
             },
         };
-        self.start_request(&message, deadline, bulk_max, Some(room))
+        self.start_request(&message, deadline, bulk_max, Some(permit))
     }
 
     fn start_request(
@@ -339,28 +356,31 @@ impl Connection {
         message: &Message,
         deadline: Instant,
         bulk_max: usize,
-        room: Option<OwnedSemaphorePermit>,
-    ) -> Result<Answers> {
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<Replies> {
         let request = self.inner.next.fetch_add(1, Relaxed);
         let left_ms = deadline.saturating_duration_since(Instant::now()).as_millis().clamp(1, u32::MAX as u128);
         let head = frame::encode_head(request, left_ms as u32, message, 0)?;
         let items = if let Message::ReadMany(m) = message { m.items.len() } else { 1 };
         let (tx, rx) = mpsc::unbounded_channel();
-        // The channel is bounded by these two numbers, so the reader task never waits for one slow asker.
+        // The byte and frame limits bound this channel, so the reader task never has to wait for a
+        // slow caller.
         let frames_left = 2 * items + bulk_max / GRANULE_BYTES as usize + 2;
-        self.inner.waiters.lock().insert(request, Waiter { answers: tx, bulk_left: bulk_max, frames_left });
-        let answers = Answers { inner: self.inner.clone(), request, answers: rx, deadline, _room: room };
-        // Checked after the waiter is entered: either `fail` sees the waiter or we see that it was called.
+        self.inner.waiters.lock().insert(request, Waiter { replies: tx, bulk_left: bulk_max, frames_left });
+        let replies = Replies { inner: self.inner.clone(), request, replies: rx, deadline, _permit: permit };
+        // Check after registering the waiter, so that either a concurrent `fail` sees the waiter or
+        // this check sees the error.
         match self.inner.broken.get() {
             Some(e) => Err(e.share()),
-            None => self.inner.write(head).map(|()| answers),
+            None => self.inner.write(head).map(|()| replies),
         }
     }
 
-    /// Names a source for the rest of the connection under `slot`; what is read of it is kept as `cache` says.
+    /// Attaches a source under `slot` for the lifetime of the connection. The worker caches the
+    /// source's data according to `cache`.
     ///
     /// # Errors
-    /// What the worker has against the source, or why the connection is broken.
+    /// Fails if the worker rejects the source or the connection is broken.
     pub async fn attach(
         &self,
         slot: u32,
@@ -376,8 +396,8 @@ impl Connection {
         let ttl_ms = cache.ttl.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX).max(1));
         let (pin, dataset) = (cache.pin, cache.dataset);
         let attach = data::Attach { slot, spec_json, keys_json, ttl_ms, pin, dataset };
-        let mut answers = self.ask(attach.into(), limit, 0).await?;
-        match answers.next().await?.message {
+        let mut replies = self.request(attach.into(), limit, 0).await?;
+        match replies.next().await?.message {
             Message::Attached(a) => match <[u8; 16]>::try_from(a.source_id.as_ref()) {
                 Ok(id) => Ok(SourceId(id)),
                 Err(_) => Err(Error::new(Kind::Corrupt, "worker sent a source id of the wrong length")),
@@ -387,13 +407,13 @@ impl Connection {
         }
     }
 
-    /// Is the worker alive? It answers even while it waits for an origin.
+    /// Checks that the worker is alive. A worker replies to this even while it waits for an origin.
     ///
     /// # Errors
-    /// [`Kind::Timeout`] after `limit`, else why the connection is broken.
+    /// Returns [`Kind::Timeout`] after `limit`, or the error that broke the connection.
     pub async fn ping(&self, me: &Identity, limit: Duration) -> Result<()> {
-        let mut answers = self.start_request(&hello(me, false).into(), Instant::now() + limit, 0, None)?;
-        match answers.next().await?.message {
+        let mut replies = self.start_request(&hello(me, false).into(), Instant::now() + limit, 0, None)?;
+        match replies.next().await?.message {
             Message::Hello(_) => Ok(()),
             Message::Fail(f) => Err(from_fail(&f)),
             m => Err(unexpected(&Some(m))),
@@ -410,7 +430,8 @@ fn greeting(me: &Identity, share: bool) -> Result<BytesMut> {
     frame::encode_head(0, 0, &hello(me, share).into(), 0)
 }
 
-/// The first bytes a worker sends on a unix socket, and its memory tier if the descriptors of one came with them.
+/// Receives the first bytes from a Unix socket, along with the worker's memory tier if its
+/// descriptors are attached.
 async fn first_bytes(s: &UnixStream) -> Result<(Vec<u8>, Option<SharedMemory>)> {
     let mut bytes = vec![0; STAGE_BYTES];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
@@ -426,39 +447,41 @@ async fn first_bytes(s: &UnixStream) -> Result<(Vec<u8>, Option<SharedMemory>)> 
         }
         Ok((got.bytes, files))
     };
-    let (n, files) = s.async_io(Interest::READABLE, receive).await.context("read the worker's greeting")?;
+    let (n, files) = s.async_io(Interest::READABLE, receive).await.context("read the worker's handshake")?;
     bytes.truncate(n);
     let mut files = files.into_iter();
     let shared = files.next().zip(files.next()).and_then(|(data, seals)| {
         SharedMemory::new(data, &seals, files.next())
-            .inspect_err(|e| tracing::warn!(error = %e, "memory of the worker on this host cannot be read directly"))
+            .inspect_err(|e| tracing::warn!(error = %e, "cannot read the local worker's memory directly"))
             .ok()
     });
     Ok((bytes, shared))
 }
 
-/// The error of an answer that does not fit its question, or of none.
+/// Returns the error for a reply that is missing or has the wrong type.
 pub(crate) fn unexpected(m: &Option<Message>) -> Error {
     let name = m.as_ref().map_or("none", Message::name);
-    Error::new(Kind::Corrupt, "worker sent an answer that does not fit").with("message", name)
+    Error::new(Kind::Corrupt, "worker sent an unexpected reply").with("message", name)
 }
 
-/// The answers of one request, in the order the worker sent them. Dropping it cancels the request on this side.
-pub struct Answers {
-    inner: Arc<Inner>,
+/// The replies to one request, in the order that the worker sent them. Dropping this cancels the
+/// request locally, without notifying the worker.
+pub struct Replies {
+    inner: Arc<ConnectionState>,
     request: u64,
-    answers: mpsc::UnboundedReceiver<Result<Frame>>,
+    replies: mpsc::UnboundedReceiver<Result<Frame>>,
     deadline: Instant,
-    _room: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Answers {
-    /// The next frame; a `Fail` of the worker is a frame like any other. The caller knows which one is the last.
+impl Replies {
+    /// Waits for the next frame. A `Fail` message is returned like any other frame. The caller must
+    /// recognize the last frame itself.
     ///
     /// # Errors
-    /// [`Kind::Timeout`] at the request's deadline, else why the connection broke.
+    /// Returns [`Kind::Timeout`] at the request's deadline, or the error that broke the connection.
     pub async fn next(&mut self) -> Result<Frame> {
-        match timeout_at(self.deadline, self.answers.recv()).await {
+        match timeout_at(self.deadline, self.replies.recv()).await {
             Ok(Some(frame)) => frame,
             Ok(None) => Err(Error::new(Kind::Unavailable, "connection to the worker is closed")),
             Err(_) => {
@@ -468,22 +491,21 @@ impl Answers {
     }
 }
 
-impl Drop for Answers {
+impl Drop for Replies {
     fn drop(&mut self) {
         self.inner.waiters.lock().remove(&self.request);
     }
 }
 
-impl Inner {
-    /// Hands `head` to the socket, or queues what it does not take.
+impl ConnectionState {
+    /// Writes `head` to the socket, queueing any bytes that the socket does not accept immediately.
     fn write(&self, head: BytesMut) -> Result<()> {
         let mut out = self.out.lock();
-        // Looked at first: what is encrypted has to be sent, or the worker understands nothing
-        // after it.
+        // Check the limit before encrypting. An encrypted record must be sent, or the worker cannot
+        // decrypt the records after it.
         if out.bytes.len() + head.len() > OUT_BYTES_MAX {
-            return Err(
-                Error::new(Kind::Exhausted, "too many requests wait for the worker").with("worker", &self.endpoint)
-            );
+            return Err(Error::new(Kind::Exhausted, "too many requests are queued for the worker")
+                .with("worker", &self.endpoint));
         }
         match self.write_or_queue(&mut out, head) {
             Ok(true) => Ok(()),
@@ -501,8 +523,8 @@ impl Inner {
         }
     }
 
-    /// Did the socket take all of it?
-    fn write_or_queue(&self, out: &mut Out, head: BytesMut) -> io::Result<bool> {
+    /// Returns `true` if the socket accepted all of `head`, and `false` if some of it was queued.
+    fn write_or_queue(&self, out: &mut SendBuffer, head: BytesMut) -> io::Result<bool> {
         let mut head = out.sealed(head)?;
         if out.bytes.is_empty() {
             match self.half.try_write(&head) {
@@ -541,41 +563,41 @@ impl Inner {
 
     async fn read_loop<R: AsyncRead + Unpin>(&self, from: &mut R) -> Result<()> {
         while let Some(head) = frame::read_head(from, BULK_BYTES_MAX).await? {
-            self.heard();
+            self.mark_received();
             let wanted = {
                 let mut waiters = self.waiters.lock();
                 match waiters.get_mut(&head.request) {
                     None => None,
                     Some(w) if w.bulk_left < head.bulk_len || w.frames_left == 0 => {
-                        return Err(Error::new(Kind::Corrupt, "worker sends more than it was asked for"));
+                        return Err(Error::new(Kind::Corrupt, "worker sent more data than requested"));
                     }
                     Some(w) => {
                         w.bulk_left -= head.bulk_len;
                         w.frames_left -= 1;
-                        Some(w.answers.clone())
+                        Some(w.replies.clone())
                     }
                 }
             };
-            let Some(answers) = wanted else {
+            let Some(replies) = wanted else {
                 frame::skip_bulk(from, head.bulk_len).await?;
                 continue;
             };
             let bulk = if head.bulk_len == 0 { Bytes::new() } else { frame::read_bulk(from, head.bulk_len).await? };
-            self.heard();
+            self.mark_received();
             let frame = Frame { request: head.request, deadline_ms: 0, message: head.message, bulk };
-            // The asker may have gone meanwhile: that is how it cancels.
-            let _ = answers.send(Ok(frame));
+            // The caller may have cancelled the request in the meantime.
+            let _ = replies.send(Ok(frame));
         }
         Ok(())
     }
 
-    fn heard(&self) {
-        self.heard_ms.store(self.started.elapsed().as_millis() as u64, Relaxed);
+    fn mark_received(&self) {
+        self.last_received_ms.store(self.started.elapsed().as_millis() as u64, Relaxed);
     }
 
     fn share(&self, shared: Option<SharedMemory>) {
         self.shared.store(shared.map(Arc::new));
-        // Checked after it is entered: either `fail` sees it or we see that it was called.
+        // Check after storing, so that either a concurrent `fail` or this check clears the value.
         if self.broken.get().is_some() {
             self.shared.store(None);
         }
@@ -586,7 +608,7 @@ impl Inner {
         self.shared.store(None);
         let waiters = std::mem::take(&mut *self.waiters.lock());
         for w in waiters.into_values() {
-            let _ = w.answers.send(Err(why.share()));
+            let _ = w.replies.send(Err(why.share()));
         }
     }
 }

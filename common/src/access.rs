@@ -1,45 +1,51 @@
-//! Which sources a tenant may use: those of its datasets.
+//! Access control for tenants.
+//!
+//! A tenant is a client whose certificate names the datasets that it may use. It may only access
+//! the sources (directory trees in the backing storage) of those datasets.
 
 use crate::id::SourceId;
 use crate::source::SourceSpec;
 use crate::{Error, Kind, Result};
 
-/// What a tenant may use. Nothing at first.
+/// The sources that a tenant may use. The default value allows nothing.
 #[derive(Debug, Clone, Default)]
 pub struct Access {
-    sources: Vec<Part>,
+    sources: Vec<AllowedSource>,
 }
 
 #[derive(Debug, Clone)]
-struct Part {
+struct AllowedSource {
     id: SourceId,
     spec: SourceSpec,
     write: bool,
 }
 
 impl Access {
-    /// Adds a source of a dataset.
+    /// Allows access to one source of a dataset. `write` also allows changes.
     ///
     /// # Errors
     /// [`Kind::Corrupt`] if `source_json` is not a [`SourceSpec`].
     pub fn add(&mut self, source_json: &str, write: bool) -> Result<()> {
-        let malformed = |e| Error::new(Kind::Corrupt, "the source of a dataset is not understood").caused_by(e);
+        let malformed = |e| Error::new(Kind::Corrupt, "cannot parse the source of a dataset").caused_by(e);
         let spec: SourceSpec = serde_json::from_str(source_json).map_err(malformed)?;
-        self.sources.push(Part { id: spec.id(), spec, write });
+        self.sources.push(AllowedSource { id: spec.id(), spec, write });
         Ok(())
     }
 
-    /// The one that is at the place of `source`, with the options of its dataset. What is below it
-    /// does not count, because a link could lead out of it.
+    /// Returns the allowed source with the same store and path as `source`. The result carries the
+    /// options of its dataset.
+    ///
+    /// A subdirectory of an allowed source does not match, because it could be a link that points
+    /// outside the source.
     pub fn find(&self, source: &SourceSpec) -> Option<&SourceSpec> {
         let id = source.id();
         self.sources.iter().find(|s| s.id == id && s.spec.path == source.path).map(|s| &s.spec)
     }
 
-    /// Does one of them lie in this directory of a store, or contain it? `write`: one that may be
-    /// changed.
+    /// Returns whether an allowed source contains, or is inside, the directory of `store` whose
+    /// path components are `names`. If `write` is set, only writable sources count.
     pub fn overlaps(&self, store: SourceId, names: &[String], write: bool) -> bool {
-        let is_one_in_other = |s: &Part| s.spec.names().zip(names).all(|(ours, theirs)| ours == theirs);
+        let is_one_in_other = |s: &AllowedSource| s.spec.names().zip(names).all(|(ours, theirs)| ours == theirs);
         self.sources.iter().any(|s| s.id == store && (s.write || !write) && is_one_in_other(s))
     }
 }
@@ -60,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_opens_itself_only() {
+    fn only_the_exact_source_is_allowed() {
         for (own, others) in [
             ("s3://b/team/a", &["s3://b/team/a/x", "s3://b", "s3://b/team/ab", "s3://c/team/a"][..]),
             ("nfs://n/e/a", &["nfs://n/e/a/../b", "nfs://n/e/ab", "nfs://m/e/a"]),
@@ -73,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_above_and_below_concern_it() {
+    fn a_source_overlaps_its_ancestors_and_descendants() {
         let store = source("s3://b").id();
         let (reads, writes) = (access("s3://b/team/a", false), access("s3://b/team/a", true));
         for (path, concerned) in [("", true), ("team", true), ("team/a/v", true), ("team/ab", false), ("x", false)] {

@@ -1,4 +1,5 @@
-//! How much is in a volume or may be, and how fast mounts may use it.
+//! Usage, quotas and I/O limits of volumes. A volume is a directory with limits that all mounts
+//! enforce together.
 
 use crate::error::Context;
 use crate::units::parse_bytes;
@@ -6,17 +7,18 @@ use crate::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 
-/// The lengths of files together, and the number of files and directories. Differences may be negative.
+/// A number of bytes and files, such as a quota or a usage. Either number may be negative if the
+/// value is a difference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Amount {
-    /// Lengths of files, bytes.
+    /// The total size of the files.
     pub bytes: i64,
-    /// Files and directories.
+    /// The number of files and directories.
     pub files: i64,
 }
 
 impl Amount {
-    /// Nothing.
+    /// No bytes and no files.
     pub const ZERO: Amount = Amount { bytes: 0, files: 0 };
 
     /// Applies `f` to the bytes and to the files of two amounts.
@@ -24,7 +26,8 @@ impl Amount {
         Amount { bytes: f(self.bytes, other.bytes), files: f(self.files, other.files) }
     }
 
-    /// Is there room for `other` in this? What is not needed need not be there.
+    /// Returns whether `other` fits within this amount. A zero or negative field of `other` always
+    /// fits.
     pub fn holds(self, other: Amount) -> bool {
         (other.bytes <= 0 || other.bytes <= self.bytes) && (other.files <= 0 || other.files <= self.files)
     }
@@ -56,46 +59,48 @@ impl SubAssign for Amount {
     }
 }
 
-/// With less, in bytes a second, a single write would hold a program up for longer than anybody wants.
+/// The lowest bandwidth limit, in bytes per second. Below it, a single write would block an
+/// application for too long.
 const BANDWIDTH_MIN: u64 = 64 << 10;
 
-/// How each mount may use a volume.
+/// The I/O limits of a volume. They apply to each mount separately.
 ///
-/// The fields have the names of the mount options that do the same for a source.
+/// The fields are named after the mount options that set the same limits for a whole source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Pace {
-    /// Bytes a second, read and written together; 0: no limit.
+pub struct IoLimits {
+    /// Bytes per second, for reads and writes combined. 0 means unlimited.
     pub bandwidth: u64,
-    /// Reads and writes a second; 0: no limit.
+    /// Reads and writes per second. 0 means unlimited.
     pub request_rate: u64,
-    /// How far ahead a file is read, bytes; 0: as far as the mount does elsewhere.
+    /// The read-ahead distance in bytes. 0 selects the mount's own setting.
     pub readahead: u64,
 }
 
-impl Pace {
-    /// Changes the field `name`.
+impl IoLimits {
+    /// Parses `value` and stores it in the field called `name`.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] when there is no such field, or the value is no number.
+    /// [`Kind::Invalid`] if there is no such field, the value is not a number, or the bandwidth is
+    /// too low.
     pub fn set(&mut self, name: &str, value: &str) -> Result<()> {
         let field = match name {
             "bandwidth" => &mut self.bandwidth,
             "request_rate" => &mut self.request_rate,
             "readahead" => &mut self.readahead,
             _ => {
-                let text = format!("`{name}` is unknown; there are bandwidth, request_rate and readahead");
+                let text = format!("`{name}` is unknown; use one of bandwidth, request_rate and readahead");
                 return Err(Error::new(Kind::Invalid, text));
             }
         };
         let number = match name {
             "request_rate" => {
-                value.parse().map_err(|e| Error::new(Kind::Invalid, "write a number, like 1000").caused_by(e))
+                value.parse().map_err(|e| Error::new(Kind::Invalid, "expected a number, such as 1000").caused_by(e))
             }
             _ => parse_bytes(value),
         };
         let number = number.context(format!("{name} `{value}`"))?;
         if name == "bandwidth" && (1..BANDWIDTH_MIN).contains(&number) {
-            let text = format!("bandwidth `{value}` is less than 64KiB a second: did you mean {value}MiB?");
+            let text = format!("bandwidth `{value}` is less than 64KiB per second: did you mean {value}MiB?");
             return Err(Error::new(Kind::Invalid, text));
         }
         *field = number;
@@ -108,13 +113,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pace_is_set_by_name() {
-        let mut pace = Pace { readahead: 7, ..Pace::default() };
-        pace.set("bandwidth", "2MiB").expect("known");
-        pace.set("request_rate", "100").expect("known");
-        assert_eq!(pace, Pace { bandwidth: 2 << 20, request_rate: 100, readahead: 7 });
+    fn io_limits_are_set_by_name() {
+        let mut limits = IoLimits { readahead: 7, ..IoLimits::default() };
+        limits.set("bandwidth", "2MiB").expect("known");
+        limits.set("request_rate", "100").expect("known");
+        assert_eq!(limits, IoLimits { bandwidth: 2 << 20, request_rate: 100, readahead: 7 });
         for (name, value) in [("iops", "1"), ("readahead", "far"), ("bandwidth", "5"), ("request_rate", "1k")] {
-            let e = pace.set(name, value).expect_err("refused");
+            let e = limits.set(name, value).expect_err("refused");
             assert!(e.is(Kind::Invalid) && e.to_string().contains(name), "{e}");
         }
     }

@@ -1,48 +1,54 @@
-//! Byte arithmetic of the cache. A file is cut into *blocks* (4 MiB: the unit of placement on the ring), a block into
-//! *segments* (256 KiB: the unit of filling, storing and evicting), a segment into *granules* (16 KiB: the unit of
-//! checksums and of the smallest transfer). So a random 4 KiB miss costs one 256 KiB range request at the origin, and a
-//! random 4 KiB hit moves 16 KiB that the reader can verify with a checksum made when the bytes left the origin.
+//! The units into which the cache divides a file, and arithmetic on them.
+//!
+//! - A *block* (4 MiB) is the unit that the hash ring assigns to a worker.
+//! - A *segment* (256 KiB) is the unit that workers fetch, store and evict.
+//! - A *granule* (16 KiB) has its own checksum and is the smallest unit of transfer.
+//!
+//! A random 4 KiB read therefore costs one 256 KiB range request to the origin (the backing
+//! storage) on a miss. On a hit it transfers 16 KiB, which the reader verifies against a checksum
+//! computed when the data was fetched.
 
 use std::ops::Range;
 
-/// Unit of checksum and of transfer, bytes.
+/// The size of a granule, the unit of checksums and transfers.
 pub const GRANULE_BYTES: u32 = 16 * 1024;
-/// Unit of fill, storage and eviction, bytes.
+/// The size of a segment, the unit of fetching, storage and eviction.
 pub const SEGMENT_BYTES: u32 = 256 * 1024;
-/// Unit of placement on the ring, bytes.
+/// The size of a block, the unit of placement on the ring.
 pub const BLOCK_BYTES: u32 = 4 * 1024 * 1024;
 /// Granules in a full segment.
 pub const GRANULES_PER_SEGMENT: usize = (SEGMENT_BYTES / GRANULE_BYTES) as usize;
 /// Segments in a full block.
 pub const SEGMENTS_PER_BLOCK: u32 = BLOCK_BYTES / SEGMENT_BYTES;
-/// Largest file, bytes: segment indexes are 32 bits (1 PiB).
+/// The maximum file size, about 1 PiB. It follows from 32-bit segment indexes.
 pub const FILE_BYTES_MAX: u64 = SEGMENT_BYTES as u64 * u32::MAX as u64;
 
 const _: () = assert!(SEGMENT_BYTES.is_multiple_of(GRANULE_BYTES) && BLOCK_BYTES.is_multiple_of(SEGMENT_BYTES));
 
-/// The block that holds byte `offset`.
+/// Returns the index of the block that contains byte `offset`.
 pub fn block_of(offset: u64) -> u32 {
     (offset / BLOCK_BYTES as u64) as u32
 }
 
-/// The segment that holds byte `offset`.
+/// Returns the index of the segment that contains byte `offset`.
 pub fn segment_of(offset: u64) -> u32 {
     (offset / SEGMENT_BYTES as u64) as u32
 }
 
-/// Bytes of segment `index` in a file of `size` bytes; 0 past the end.
+/// Returns the length of segment `index` in a file of `size` bytes, or 0 if the segment is past the
+/// end.
 pub fn segment_len(size: u64, index: u32) -> u32 {
     let start = index as u64 * SEGMENT_BYTES as u64;
     size.saturating_sub(start).min(SEGMENT_BYTES as u64) as u32
 }
 
-/// The file range of segment `index`, cut at `size`.
+/// Returns the byte range of segment `index` in a file of `size` bytes.
 pub fn segment_range(size: u64, index: u32) -> Range<u64> {
     let start = (index as u64 * SEGMENT_BYTES as u64).min(size);
     start..start + segment_len(size, index) as u64
 }
 
-/// The segments that cover `range` of a file.
+/// Returns the indexes of the segments that cover the byte range `range`.
 pub fn segments(range: Range<u64>) -> Range<u32> {
     if range.is_empty() {
         return 0..0;
@@ -50,7 +56,7 @@ pub fn segments(range: Range<u64>) -> Range<u32> {
     segment_of(range.start)..segment_of(range.end - 1) + 1
 }
 
-/// `range` widened to granule boundaries, cut at `size`.
+/// Extends `range` to granule boundaries, but not past the file size `size`.
 pub fn widen(range: Range<u64>, size: u64) -> Range<u64> {
     let g = GRANULE_BYTES as u64;
     let start = range.start / g * g;
@@ -58,7 +64,7 @@ pub fn widen(range: Range<u64>, size: u64) -> Range<u64> {
     start..end.max(start)
 }
 
-/// Cuts `range` at block boundaries, in order.
+/// Splits `range` at block boundaries and yields the pieces in order.
 pub fn split_blocks(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let b = BLOCK_BYTES as u64;
     let mut at = range.start;

@@ -1,35 +1,42 @@
-//! The end-to-end checksum: CRC-32C (Castagnoli) of each granule, computed once when the bytes leave the origin, stored
-//! beside them in a tier, sent with them on the wire, verified by the reader.
+//! End-to-end checksums of file data.
+//!
+//! Each granule (16 KiB of a file) has a CRC-32C (Castagnoli), computed once when the data is
+//! fetched from the origin. The checksum is cached and sent along with the data, and the reader
+//! verifies it.
 
 use crate::block::GRANULE_BYTES;
 use crate::{Error, Kind, Result};
 
-/// CRC-32C of `bytes`.
+/// Returns the CRC-32C of `bytes`.
 pub fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, bytes) as u32
 }
 
-/// One CRC-32C per granule of `bytes`; the last granule may be short.
+/// Returns one CRC-32C per granule of `bytes`. The last granule may be short.
 pub fn granule_sums(bytes: &[u8]) -> Vec<u32> {
     bytes.chunks(GRANULE_BYTES as usize).map(crc32c).collect()
 }
 
-/// Makes granule checksums of bytes that arrive in pieces.
+/// Computes granule checksums incrementally, for data that arrives in pieces.
 #[derive(Debug)]
-pub struct Summer {
+pub struct GranuleHasher {
     digest: crc_fast::Digest,
     in_granule: usize,
     sums: Vec<u32>,
 }
 
-impl Default for Summer {
+impl Default for GranuleHasher {
     fn default() -> Self {
-        Summer { digest: crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi), in_granule: 0, sums: Vec::new() }
+        GranuleHasher {
+            digest: crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi),
+            in_granule: 0,
+            sums: Vec::new(),
+        }
     }
 }
 
-impl Summer {
-    /// Takes the next piece.
+impl GranuleHasher {
+    /// Adds the next piece of data.
     pub fn update(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let n = bytes.len().min(GRANULE_BYTES as usize - self.in_granule);
@@ -47,7 +54,7 @@ impl Summer {
         self.in_granule = 0;
     }
 
-    /// The checksums of all that was taken, one per granule, the last of which may be short. Starts anew.
+    /// Returns one checksum per granule and resets the hasher. The last granule may be short.
     pub fn finish(&mut self) -> Vec<u32> {
         if self.in_granule > 0 {
             self.end_granule();
@@ -59,10 +66,11 @@ impl Summer {
 /// Verifies `bytes` against one checksum per granule.
 ///
 /// # Errors
-/// [`Kind::Corrupt`] when a granule differs or the count of checksums does not fit the length.
+/// [`Kind::Corrupt`] if a checksum is wrong, or if the number of checksums differs from the number
+/// of granules.
 pub fn verify(bytes: &[u8], sums: &[u32]) -> Result<()> {
     if bytes.len().div_ceil(GRANULE_BYTES as usize) != sums.len() {
-        return Err(Error::new(Kind::Corrupt, "checksum count does not fit the data length")
+        return Err(Error::new(Kind::Corrupt, "checksum count does not match the data length")
             .with("bytes", bytes.len())
             .with("sums", sums.len()));
     }
@@ -79,15 +87,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_value() {
+    fn crc32c_matches_the_rfc_test_vector() {
         // RFC 3720, B.4: 32 bytes of zeroes.
         assert_eq!(crc32c(&[0u8; 32]), 0x8a91_36aa);
     }
 
     #[test]
-    fn pieces_sum_like_the_whole() {
+    fn incremental_checksums_equal_one_shot_checksums() {
         let data: Vec<u8> = (0..70_001u32).map(|i| (i * 7) as u8).collect();
-        let mut s = Summer::default();
+        let mut s = GranuleHasher::default();
         for piece in [1usize, 16_383, 16_384, 9_999].iter().cycle().scan(0, |at, n| {
             let from = *at;
             *at = (from + n).min(data.len());

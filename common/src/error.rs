@@ -1,57 +1,59 @@
-//! The one error type of the house: what went wrong ([`Kind`]), whether asking again may help ([`Retry`]),
-//! where (context pairs) and why (source).
+//! The error type used throughout EFC.
 //!
-//! Errno and wire codes are derived from [`Kind`] in exactly one table each (`fuse-client/src/fs/errno.rs`,
-//! `proto/src/status.rs`). An error is logged where it is *handled*, never where it passes by.
+//! An [`Error`] has a [`Kind`], a [`Retry`] verdict, a message, key-value context and an optional
+//! cause.
+//!
+//! Only `fuse-client/src/fs/errno.rs` maps a [`Kind`] to an errno, and only `proto/src/status.rs`
+//! maps it to a wire code. Log an error where it is *handled*, not where it is propagated.
 
 use std::fmt;
 
-/// Result with the house's [`Error`].
+/// A result whose error type is [`Error`].
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// What went wrong, in terms a caller can branch on.
+/// The category of an error, for callers to branch on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Kind {
-    /// The named object, file, dataset, worker ... does not exist.
+    /// The object, file, dataset, worker or other resource does not exist.
     NotFound,
-    /// It exists already, or is in use.
+    /// The resource already exists or is in use.
     AlreadyExists,
     /// A directory was needed and something else was found.
     NotADirectory,
     /// A directory was found where it is not allowed.
     IsADirectory,
-    /// The origin or a peer refused our identity or rights.
+    /// The origin or a peer rejected our credentials or denied access.
     PermissionDenied,
-    /// The content changed under the version that was asked for.
+    /// The content has changed and no longer matches the requested version.
     Stale,
-    /// The caller's arguments or configuration are wrong; the message says how to mend them.
+    /// The arguments or the configuration are wrong. The message explains how to fix them.
     Invalid,
-    /// The operation is not offered by this origin, mount or peer.
+    /// This origin, mount or peer does not support the operation.
     Unsupported,
     /// A deadline passed.
     Timeout,
     /// The peer or origin cannot be reached, or is overloaded.
     Unavailable,
-    /// A budget or queue bound was hit.
+    /// A budget is used up or a queue is full.
     Exhausted,
     /// Bytes failed a checksum or a format check.
     Corrupt,
-    /// This node is not the leader (master only); the context may name who is.
+    /// This master is not the leader. The context may name the leader.
     NotLeader,
     /// The caller was cancelled or the process is stopping.
     Cancelled,
-    /// The origin has no room (ENOSPC).
+    /// The origin is out of space (ENOSPC).
     NoSpace,
-    /// The attribute asked for does not exist (ENODATA).
+    /// The requested attribute does not exist (ENODATA).
     NoData,
     /// A name is longer than the system or the origin permits.
     NameTooLong,
-    /// The resource is busy (mountpoint in use, dataset mounted ...).
+    /// The resource is busy. For example, a mount point is in use or a dataset is mounted.
     Busy,
     /// The directory is not empty (ENOTEMPTY).
     NotEmpty,
-    /// The operation itself is refused, whoever asks (EPERM).
+    /// The operation is not permitted for any caller (EPERM).
     NotPermitted,
     /// The file would become larger than the origin permits (EFBIG).
     TooLarge,
@@ -61,11 +63,11 @@ pub enum Kind {
     CrossDevice,
     /// The quota at the origin is used up (EDQUOT).
     NoQuota,
-    /// Somebody else changed it meanwhile: a conditional write was refused, nothing was overwritten.
+    /// A conditional write was rejected because of a concurrent change. Nothing was overwritten.
     Conflict,
-    /// Waiting for this lock would never end (EDEADLK).
+    /// Waiting for this lock would cause a deadlock (EDEADLK).
     Deadlock,
-    /// The session that asks was given up: its leases have passed on.
+    /// The masters have ended the caller's session, and other sessions may now hold its leases.
     Fenced,
     /// A value is larger than the buffer or the origin permits (ERANGE, E2BIG).
     OutOfRange,
@@ -74,7 +76,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Short lower-case name: used in logs, metrics labels and JSON.
+    /// Returns the lower-case name used in logs, metric labels and JSON.
     pub fn name(self) -> &'static str {
         match self {
             Kind::NotFound => "not_found",
@@ -111,7 +113,8 @@ impl Kind {
 }
 
 impl Kind {
-    /// The exit code of a command that fails with this kind of error, as `efc --help` lists them.
+    /// Returns the exit code of a command that fails with this kind of error. `efc --help` lists
+    /// the codes.
     pub fn exit_code(self) -> u8 {
         match self {
             Kind::Invalid => 2,
@@ -125,21 +128,21 @@ impl Kind {
     }
 }
 
-/// May the same request be sent again?
+/// Whether a failed request is worth retrying.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Retry {
-    /// Asking again gives the same answer.
+    /// A retry would fail in the same way.
     Never,
-    /// A passing fault: ask again after a pause.
+    /// The failure is transient, so retry after a delay.
     Later,
 }
 
-/// An error: kind, retry verdict, message, context pairs and the error below it.
+/// An error with a kind, a retry verdict, a message, key-value context and an optional cause.
 pub struct Error {
-    inner: Box<Inner>,
+    inner: Box<ErrorDetails>,
 }
 
-struct Inner {
+struct ErrorDetails {
     kind: Kind,
     retry: Retry,
     message: String,
@@ -148,61 +151,65 @@ struct Inner {
 }
 
 impl Error {
-    /// An error of `kind` whose retry verdict is the kind's usual one: [`Retry::Later`] for timeouts,
-    /// unreachable or overloaded peers, exhausted budgets and a changed leader; else [`Retry::Never`].
+    /// Creates an error with the default retry verdict for `kind`.
+    ///
+    /// The default is [`Retry::Later`] for timeouts, unavailable peers, exhausted budgets and
+    /// leader changes. Otherwise it is [`Retry::Never`].
     pub fn new(kind: Kind, message: impl Into<String>) -> Self {
         let retry = match kind {
             Kind::Timeout | Kind::Unavailable | Kind::Exhausted | Kind::NotLeader => Retry::Later,
             _ => Retry::Never,
         };
-        Error { inner: Box::new(Inner { kind, retry, message: message.into(), context: Vec::new(), source: None }) }
+        Error {
+            inner: Box::new(ErrorDetails { kind, retry, message: message.into(), context: Vec::new(), source: None }),
+        }
     }
 
-    /// The same error with another retry verdict.
+    /// Overrides the retry verdict.
     pub fn with_retry(mut self, retry: Retry) -> Self {
         self.inner.retry = retry;
         self
     }
 
-    /// Adds a `key=value` pair that helps the reader of the log line (path, endpoint, attempt ...).
+    /// Adds a `key=value` pair of context, such as a path, an endpoint or an attempt number.
     pub fn with(mut self, key: &'static str, value: impl fmt::Display) -> Self {
         self.inner.context.push((key, value.to_string()));
         self
     }
 
-    /// Keeps the error below this one as its cause.
+    /// Sets the underlying cause.
     pub fn caused_by(mut self, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         self.inner.source = Some(source.into());
         self
     }
 
-    /// The same error for one more waiter: kind and verdict of the original, its context and causes folded into the
-    /// message.
+    /// Returns a copy for another task that waits for the same result. The copy keeps the kind and
+    /// the retry verdict. The context and the causes become part of its message.
     pub fn share(&self) -> Self {
         Error::new(self.kind(), self.to_string()).with_retry(self.retry())
     }
 
-    /// What went wrong.
+    /// Returns the category of the error.
     pub fn kind(&self) -> Kind {
         self.inner.kind
     }
 
-    /// Whether the same request may be sent again.
+    /// Returns whether the request is worth retrying.
     pub fn retry(&self) -> Retry {
         self.inner.retry
     }
 
-    /// The message without context and cause.
+    /// Returns the message without its context and cause.
     pub fn message(&self) -> &str {
         &self.inner.message
     }
 
-    /// The value of a context key, if it was given.
+    /// Returns the context value for `key`, if there is one.
     pub fn context(&self, key: &str) -> Option<&str> {
         self.inner.context.iter().find(|(k, _)| *k == key).map(|(_, v)| v.as_str())
     }
 
-    /// Is this an error of `kind`?
+    /// Returns whether the error is of the given kind.
     pub fn is(&self, kind: Kind) -> bool {
         self.inner.kind == kind
     }
@@ -276,9 +283,9 @@ impl From<std::io::Error> for Error {
     }
 }
 
-/// Adds a message above a lower error while keeping its kind and retry verdict.
+/// Adds a message to an error while keeping its kind and retry verdict.
 pub trait Context<T> {
-    /// Wraps the error: `message` first, the old error as its cause.
+    /// Returns a new error with `message`, whose cause is the original error.
     fn context(self, message: impl Into<String>) -> Result<T>;
 }
 

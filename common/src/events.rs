@@ -1,31 +1,33 @@
-//! Events for the dashboard. Any code may record one, as it would write a log line. A mount or a
-//! worker sends its events with its next report, and a master stores its own.
+//! A process-wide queue of events for the dashboard.
+//!
+//! Any code may record an event, much like a log line. Mounts and workers send their events to the
+//! masters with their next telemetry report. A master stores its own events directly.
 
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
-/// More events than this are dropped until the queue has been taken.
+/// The capacity of the queue. Further events are dropped until [`take`] is called.
 pub const QUEUE_MAX: usize = 64;
-/// An event that equals the previous one is dropped within this time.
+/// An event is dropped if it repeats the previous event within this time.
 const REPEAT_PAUSE: Duration = Duration::from_secs(60);
 
 static QUEUE: Mutex<Vec<(EventKind, String)>> = Mutex::new(Vec::new());
 static PREVIOUS: Mutex<Option<(Instant, String)>> = Mutex::new(None);
 
-/// What happened.
+/// The category of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventKind {
     /// A worker or a mount joined the cluster.
     Join,
-    /// A worker or a mount left in good order.
+    /// A worker or a mount shut down cleanly.
     Leave,
-    /// A worker or a mount fell silent.
+    /// A worker or a mount stopped responding.
     Death,
     /// A mount process or the leader was replaced.
     Failover,
     /// Two writers changed the same file.
     Conflict,
-    /// A certificate, a login or the key of a store was refused.
+    /// A certificate, a login or a storage credential was rejected.
     Refusal,
     /// An operator changed something.
     Change,
@@ -36,16 +38,18 @@ impl EventKind {
     pub const ALL: [EventKind; 7] =
         [Self::Join, Self::Leave, Self::Death, Self::Failover, Self::Conflict, Self::Refusal, Self::Change];
 
-    /// Its name on the wire and on the page.
+    /// Returns the name used on the wire and in the dashboard.
     pub fn name(self) -> &'static str {
         ["join", "leave", "death", "failover", "conflict", "refusal", "change"][self as usize]
     }
 }
 
-/// Records an event. The read-only role sees `text`, so it must not name files.
+/// Records an event. `text` must not contain file names, because read-only dashboard users can see
+/// it.
 pub fn record(kind: EventKind, text: impl Into<String>) {
     let (text, mut previous, mut queue) = (text.into(), PREVIOUS.lock(), QUEUE.lock());
-    let repeats = previous.as_ref().is_some_and(|(at, said)| *said == text && at.elapsed() < REPEAT_PAUSE);
+    let repeats =
+        previous.as_ref().is_some_and(|(at, previous_text)| *previous_text == text && at.elapsed() < REPEAT_PAUSE);
     if !repeats && queue.len() < QUEUE_MAX {
         *previous = Some((Instant::now(), text.clone()));
         queue.push((kind, text));

@@ -1,35 +1,37 @@
-//! Hints about changes that others have made. Stores and other mounts send them. A hint only makes
-//! a mount look again earlier, so a wrong or lost one costs nothing but time.
+//! Hints, which notify a mount that another client has changed something at the origin.
+//!
+//! Object stores and other mounts send hints. A hint only makes a mount revalidate its cache
+//! sooner, so a wrong or lost hint costs time but never correctness.
 
 use crate::id::SourceId;
 use bytes::Bytes;
 
-/// Keys of one hint.
+/// The maximum number of keys in one hint.
 pub const HINT_KEYS_MAX: usize = 1000;
 
 /// A directory that a mount has renamed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Renamed {
-    /// The source that it belongs to.
+    /// The source that contains the directory.
     pub source: SourceId,
-    /// A random number that the mount has chosen for itself.
+    /// The random id of the mount that renamed the directory.
     pub by: u64,
-    /// Its locator before.
+    /// The directory's old locator (its key, file handle or path at the origin).
     pub from: Bytes,
-    /// Its locator now.
+    /// The directory's new locator.
     pub to: Bytes,
-    /// Locator of its parent directory now.
+    /// The locator of the new parent directory.
     pub dir: Bytes,
-    /// Its name in that directory.
+    /// The directory's name in its new parent.
     pub name: Bytes,
 }
 
-/// Keys of one bucket that were changed, or a directory that was renamed.
+/// A notice that objects in a bucket have changed, or that a directory was renamed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Hint {
-    /// The bucket.
+    /// The bucket that contains the changed objects.
     pub bucket: String,
-    /// The keys, at most [`HINT_KEYS_MAX`].
+    /// The keys of the changed objects, at most [`HINT_KEYS_MAX`].
     pub keys: Vec<Bytes>,
     /// The renamed directory.
     pub renamed: Option<Renamed>,

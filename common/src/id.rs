@@ -1,4 +1,4 @@
-//! Identities. Each is a newtype, so that a ring epoch cannot be passed where an incarnation is meant.
+//! Identifiers. Each is a newtype, so that the compiler catches mix-ups between them.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -16,15 +16,18 @@ macro_rules! number_id {
 }
 
 number_id!(
-    /// Counts changes of the worker ring; only the master group hands out new ones. 0 means "no ring seen yet".
+    /// The version of the workers' hash ring. The masters increase it with every change. 0 means
+    /// that no ring has been received yet.
     RingEpoch
 );
 number_id!(
-    /// Counts the lives of one worker or client session; the master refuses messages of an older life.
+    /// Identifies one lifetime of a worker or a client session. It increases after a restart or an
+    /// expiry, and the masters reject messages from older incarnations.
     Incarnation
 );
 number_id!(
-    /// A client session (one mount), numbered by the master.
+    /// Identifies a session, which is one mount's registration with the masters. The masters assign
+    /// it.
     SessionId
 );
 
@@ -39,7 +42,7 @@ impl fmt::Display for WorkerId {
     }
 }
 
-/// Writes lower-case hexadecimal.
+/// Encodes `bytes` as lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     use fmt::Write;
     bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut s, b| {
@@ -49,7 +52,8 @@ pub fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// Reads hexadecimal of either case; `None` if the text is not pairs of hex digits.
+/// Decodes hexadecimal in either case. Returns `None` unless `text` consists of pairs of hex
+/// digits.
 pub fn unhex(text: &str) -> Option<Vec<u8>> {
     let t = text.as_bytes();
     if !t.len().is_multiple_of(2) {
@@ -70,8 +74,8 @@ macro_rules! hash_id {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result { write!(f, "{}({self})", stringify!($name)) }
         }
         impl $name {
-            /// Hashes length-prefixed parts with SHA-256 and keeps the first 16 bytes. A cryptographic hash,
-            /// because whoever may name objects must not be able to make two names collide.
+            /// Hashes the length-prefixed parts with SHA-256 and keeps the first 16 bytes. The hash
+            /// is cryptographic so that a user who chooses object names cannot cause a collision.
             pub fn of(parts: &[&[u8]]) -> Self {
                 let mut ctx = ring::digest::Context::new(&ring::digest::SHA256);
                 ctx.update(stringify!($name).as_bytes());
@@ -88,26 +92,31 @@ macro_rules! hash_id {
 }
 
 hash_id!(
-    /// Which origin: hash of what makes two sources the same store (kind, endpoint, bucket ...), never of secrets
-    /// or of the path below it, so that an object mounted under several prefixes is cached once.
+    /// Identifies an origin by a hash of properties such as its kind, endpoint and bucket.
+    ///
+    /// Credentials and the path are excluded, so an object that is mounted under several prefixes
+    /// is cached only once.
     SourceId
 );
 hash_id!(
-    /// Which bytes: hash of source, locator and version. A changed file has a new version, hence a new id.
+    /// Identifies one version of a file by a hash of its source, locator and version. A file gets a
+    /// new id whenever it changes.
     ContentId
 );
 
 impl ContentId {
-    /// The identity of version `version` of the object at `locator` in `source`.
+    /// Returns the id of `version` of the file that `locator` (a key, file handle or path) refers
+    /// to in `source`.
     pub fn new(source: SourceId, locator: &[u8], version: &[u8]) -> Self {
         ContentId::of(&[&source.0, locator, version])
     }
 }
 
-/// Names one cached segment: 256 KiB (the last one of a file may be shorter) of one content.
+/// The cache key of a segment, which is 256 KiB of one version of a file. The last segment of a
+/// file may be shorter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentKey {
-    /// The content it belongs to.
+    /// The file version that the segment belongs to.
     pub content: ContentId,
     /// File offset divided by [`crate::block::SEGMENT_BYTES`].
     pub index: u32,

@@ -1,7 +1,15 @@
-//! The words in which masters and clients speak of leases: what can be leased, in which mode, and the messages of both sides.
-//! The engines (`master/src/lease`, `fuse-client/src/lease`) decide by them; decision 0007 says why they are cut this way.
+//! The types and messages of the lease protocol.
 //!
-//! All times are a [`Moment`] of one process' own monotonic clock and never cross the wire.
+//! A lease gives a session (one mount's registration with the masters) the right to cache or change
+//! a [`Scope`]. The leader *grants* leases and *recalls* them when another session needs a
+//! conflicting one. After a leader change, sessions *reclaim* the leases that they hold. An
+//! unresponsive session is *fenced*, which means that it loses all its leases.
+//!
+//! A directory lease also covers the files in the directory. The leader can *split off* a contended
+//! file, which then has leases of its own and is an *exception* to the directory lease.
+//!
+//! `master/src/lease` and `fuse-client/src/lease` implement the two sides, and
+//! docs/design/leases.md explains the design.
 
 use crate::id::SourceId;
 use crate::lock::LockState;
@@ -10,57 +18,63 @@ use bytes::Bytes;
 use std::fmt;
 use std::time::Duration;
 
-/// A reading of a monotonic clock: time since a start that only its process knows.
+/// A reading of the local monotonic clock, as the time since an arbitrary start. It is meaningless
+/// to other processes and is never sent over the wire.
 pub type Moment = Duration;
 
-/// Longest key of a directory or file at its origin, without the source id.
+/// The maximum length of a directory key or file key, excluding the source id.
 pub const KEY_BYTES_MAX: usize = 4096;
-/// Bits of a [`GrantNumber`] below the term: at 100,000 grants a second one term has enough for four months.
+/// The number of low bits of a [`GrantNumber`] that hold the counter. At 100,000 grants per second,
+/// they last for four months in one term.
 const COUNTER_BITS: u32 = 40;
 const SOURCE_BYTES: usize = 16;
 
-/// What a lease permits.
+/// The kind of access that a lease permits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mode {
-    /// To believe what was read.
+    /// The holder may cache the scope.
     Shared,
-    /// To believe it and to change it.
+    /// The holder may cache and change the scope.
     Exclusive,
 }
 
 impl Mode {
-    /// May two sessions hold these modes of one thing at once? Only shared goes with shared.
+    /// Returns whether two sessions may hold these modes on one scope at the same time.
     pub fn compatible(self, other: Mode) -> bool {
         self == Mode::Shared && other == Mode::Shared
     }
 
-    /// Does holding `self` serve who needs `need`?
+    /// Returns whether this mode is at least as strong as `need`.
     pub fn covers(self, need: Mode) -> bool {
         self >= need
     }
 }
 
-/// A directory anywhere: its source, then the bytes that find it there. Keys of one subtree are neighbours in their order, if the origin's keys are
-/// paths (which then end in `/`, so that `a/` does not cover `ab/`).
+/// Identifies a directory across the cluster. It consists of the source id followed by the
+/// directory's key at the origin.
+///
+/// If the origin's keys are paths, the keys of a subtree form a contiguous range in sort order.
+/// Such paths end in `/`, so that `a/` is not a prefix of `ab/`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DirKey(Bytes);
 
 impl DirKey {
-    /// The directory found by `key` in `source`.
+    /// Creates the key for the directory that `key` identifies in `source`.
     ///
     /// # Errors
-    /// [`Kind::NameTooLong`] over [`KEY_BYTES_MAX`].
+    /// [`Kind::NameTooLong`] if `key` is longer than [`KEY_BYTES_MAX`].
     pub fn new(source: SourceId, key: &[u8]) -> Result<Self> {
         DirKey::from_bytes([&source.0[..], key].concat().into())
     }
 
-    /// Reads what [`DirKey::as_bytes`] gave.
+    /// Parses the output of [`DirKey::as_bytes`].
     ///
     /// # Errors
-    /// [`Kind::Invalid`] if there is no source id, [`Kind::NameTooLong`] over the longest key.
+    /// [`Kind::Invalid`] if the source id is missing, or [`Kind::NameTooLong`] if the key is too
+    /// long.
     pub fn from_bytes(bytes: Bytes) -> Result<Self> {
         match bytes.len() {
-            0..SOURCE_BYTES => Err(Error::new(Kind::Invalid, "a directory's key begins with its source")),
+            0..SOURCE_BYTES => Err(Error::new(Kind::Invalid, "a directory key must begin with a source id")),
             n if n > SOURCE_BYTES + KEY_BYTES_MAX => {
                 Err(Error::new(Kind::NameTooLong, "a directory's key is too long"))
             }
@@ -68,24 +82,24 @@ impl DirKey {
         }
     }
 
-    /// Source id and key in one, for the wire.
+    /// Returns the wire format, which is the source id followed by the key.
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// The source that it belongs to.
+    /// Returns the id of the source that contains the directory.
     pub fn source(&self) -> SourceId {
         let mut id = [0; SOURCE_BYTES];
         id.copy_from_slice(&self.0[..SOURCE_BYTES]);
         SourceId(id)
     }
 
-    /// The same key in another source.
+    /// Returns a copy with the source id replaced by `source`.
     pub fn in_source(&self, source: SourceId) -> DirKey {
         DirKey([&source.0, &self.0[SOURCE_BYTES..]].concat().into())
     }
 
-    /// Is this directory in the subtree that begins with `prefix`?
+    /// Returns whether this directory is in the subtree rooted at `prefix`.
     pub fn is_in(&self, prefix: &DirKey) -> bool {
         self.0.starts_with(&prefix.0)
     }
@@ -97,15 +111,16 @@ impl fmt::Debug for DirKey {
     }
 }
 
-/// A file in its directory: bytes that stay the same as long as it is this file there.
+/// Identifies a file within its directory. The key is stable as long as the file stays in that
+/// directory.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileKey(Bytes);
 
 impl FileKey {
-    /// The file found by these bytes.
+    /// Creates a key from raw bytes.
     ///
     /// # Errors
-    /// [`Kind::NameTooLong`] over [`KEY_BYTES_MAX`].
+    /// [`Kind::NameTooLong`] if `bytes` is longer than [`KEY_BYTES_MAX`].
     pub fn new(bytes: Bytes) -> Result<Self> {
         if bytes.len() > KEY_BYTES_MAX {
             return Err(Error::new(Kind::NameTooLong, "a file's key is too long"));
@@ -113,7 +128,7 @@ impl FileKey {
         Ok(FileKey(bytes))
     }
 
-    /// The bytes, for the wire.
+    /// Returns the wire format.
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
@@ -125,19 +140,24 @@ impl fmt::Debug for FileKey {
     }
 }
 
-/// What one lease covers.
+/// The part of a file system that one lease covers.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scope {
-    /// A directory's names, and attributes and content of its direct children but for the grant's exceptions.
+    /// The entries of a directory, and the attributes and content of its direct children. The grant
+    /// may list files as exceptions.
     Dir(DirKey),
-    /// Attributes and content of one file. Wanted: of this file, however it is covered. Held: the file was split off its directory.
+    /// The attributes and content of one file.
+    ///
+    /// A request for this scope may be satisfied by a lease on the directory. A session only holds
+    /// this scope if the file was split off.
     File(DirKey, FileKey),
-    /// Everything whose key begins so, against all other sessions; always exclusive.
+    /// Everything whose key starts with this prefix. A subtree lease is always exclusive and locks
+    /// out all other sessions.
     Subtree(DirKey),
 }
 
 impl Scope {
-    /// The directory (or prefix) it belongs to.
+    /// Returns the directory itself, the file's parent, or the root of the subtree.
     pub fn dir(&self) -> &DirKey {
         match self {
             Scope::Dir(d) | Scope::File(d, _) | Scope::Subtree(d) => d,
@@ -145,61 +165,63 @@ impl Scope {
     }
 }
 
-/// A scope in a mode: what an operation needs and what a session asks for.
+/// Describes a lease that an operation needs or that a session requests.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Want {
-    /// What.
+pub struct LeaseSpec {
+    /// The scope to be covered.
     pub scope: Scope,
-    /// How. A subtree is always wanted exclusively.
+    /// The required mode. It is always exclusive for a subtree.
     pub mode: Mode,
 }
 
-impl Want {
-    /// To read the names of a directory and what is in it.
-    pub fn read(dir: DirKey) -> Want {
-        Want { scope: Scope::Dir(dir), mode: Mode::Shared }
+impl LeaseSpec {
+    /// Returns the lease needed to list a directory and read its files.
+    pub fn read(dir: DirKey) -> LeaseSpec {
+        LeaseSpec { scope: Scope::Dir(dir), mode: Mode::Shared }
     }
 
-    /// To change names in a directory.
-    pub fn change(dir: DirKey) -> Want {
-        Want { scope: Scope::Dir(dir), mode: Mode::Exclusive }
+    /// Returns the lease needed to change the entries of a directory.
+    pub fn change(dir: DirKey) -> LeaseSpec {
+        LeaseSpec { scope: Scope::Dir(dir), mode: Mode::Exclusive }
     }
 
-    /// To read one file.
-    pub fn read_file(dir: DirKey, file: FileKey) -> Want {
-        Want { scope: Scope::File(dir, file), mode: Mode::Shared }
+    /// Returns the lease needed to read one file.
+    pub fn read_file(dir: DirKey, file: FileKey) -> LeaseSpec {
+        LeaseSpec { scope: Scope::File(dir, file), mode: Mode::Shared }
     }
 
-    /// To change one file.
-    pub fn change_file(dir: DirKey, file: FileKey) -> Want {
-        Want { scope: Scope::File(dir, file), mode: Mode::Exclusive }
+    /// Returns the lease needed to change one file.
+    pub fn change_file(dir: DirKey, file: FileKey) -> LeaseSpec {
+        LeaseSpec { scope: Scope::File(dir, file), mode: Mode::Exclusive }
     }
 
-    /// To move everything below a prefix.
-    pub fn subtree(prefix: DirKey) -> Want {
-        Want { scope: Scope::Subtree(prefix), mode: Mode::Exclusive }
+    /// Returns the lease needed to move everything under a prefix.
+    pub fn subtree(prefix: DirKey) -> LeaseSpec {
+        LeaseSpec { scope: Scope::Subtree(prefix), mode: Mode::Exclusive }
     }
 }
 
-/// Numbers grants in the order in which they were given, over all leaders: the leader's term, then a counter.
+/// The sequence number of a grant. The high bits hold the leader's term (its leader epoch number)
+/// and the low bits hold a counter, so numbers keep increasing across leader changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct GrantNumber(pub u64);
 
 impl GrantNumber {
-    /// Below all numbers of a term.
+    /// Returns a number lower than that of any grant in `term`.
     pub fn before(term: u64) -> GrantNumber {
         GrantNumber(term << COUNTER_BITS)
     }
 
-    /// The term of the leader that gave it.
+    /// Returns the term of the leader that issued the grant.
     pub fn term(self) -> u64 {
         self.0 >> COUNTER_BITS
     }
 
-    /// The one after it, of the same term.
+    /// Returns the next number in the same term.
     ///
     /// # Panics
-    /// When a term has no number left: the process ends, and the next leader has a new term.
+    /// Panics if the term has run out of numbers. The process then exits, and the next leader
+    /// starts a new term.
     pub fn next(self) -> GrantNumber {
         let next = GrantNumber(self.0 + 1);
         assert!(next.term() == self.term(), "a term has run out of grant numbers");
@@ -207,151 +229,159 @@ impl GrantNumber {
     }
 }
 
-/// Names a session's request, so that its answers find it. The session numbers them.
+/// Matches replies to a request. Each session numbers its own requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct RequestId(pub u64);
 
-/// What a session believes to hold, told to a new leader.
+/// A lease that a session holds and reports to a new leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
-    /// What.
+    /// The scope of the lease.
     pub scope: Scope,
-    /// How.
+    /// The mode in which the session holds the lease.
     pub mode: Mode,
-    /// By which grant.
+    /// The number of the grant that gave the session the lease.
     pub number: GrantNumber,
-    /// Of a directory: the files it does not believe.
+    /// For a directory lease, the files that it does not cover.
     pub exceptions: Vec<FileKey>,
 }
 
-/// What a session says about leases. Each may be said again, arrive twice, late, or in another order.
+/// A message from a session to the leader. Messages may be resent, duplicated, delayed or
+/// reordered.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ask {
-    /// Leases, please; each want is answered by itself.
+pub enum LeaseRequest {
+    /// Requests leases. Each lease gets its own reply.
     Acquire {
-        /// For the answers.
+        /// The id that the replies will carry.
         request: RequestId,
-        /// What.
-        wants: Vec<Want>,
+        /// The requested leases.
+        wants: Vec<LeaseSpec>,
     },
-    /// Wants that are no longer waited for. A grant that was under way is to be released.
+    /// Withdraws earlier requests. If a grant is already in flight, the session must release it.
     Cancel {
-        /// Which.
-        wants: Vec<Want>,
+        /// The leases that the session no longer waits for.
+        wants: Vec<LeaseSpec>,
     },
-    /// "I believe nothing of this scope by any grant up to this number", or no more than shared.
+    /// Releases or downgrades all grants for a scope up to and including `number`.
     Release {
-        /// What.
+        /// The scope to release.
         scope: Scope,
-        /// The highest number the session has seen for it.
+        /// The highest grant number that the session has seen for the scope.
         number: GrantNumber,
-        /// It goes on believing.
+        /// Whether the session keeps a shared lease.
         keep_shared: bool,
     },
-    /// What the session believes, for the leader of `term`. Accepted claims are answered by grants.
+    /// Reports the session's leases to a new leader. The leader confirms each accepted claim with a
+    /// grant.
     Reclaim {
-        /// For the answers.
+        /// The id that the replies will carry.
         request: RequestId,
-        /// The leader that is meant; others do not listen.
+        /// The term of the intended leader. Other leaders ignore the message.
         term: u64,
-        /// A part of what is believed and not confirmed.
+        /// This part's share of the leases that the leader has not confirmed yet.
         claims: Vec<Claim>,
-        /// Which part, from 0.
+        /// The zero-based index of this part.
         part: usize,
-        /// How many parts this request has. Only all of them are all that is believed.
+        /// The total number of parts. The reclaim is only complete when all of them have arrived.
         parts: usize,
-        /// With part 0: all advisory locks of the session.
+        /// All advisory locks of the session. Only part 0 carries them.
         locks: Vec<LockState>,
     },
 }
 
-/// Why a want was refused.
+/// The reason why a lease request or a claim was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Reason {
-    /// This life of the session is over.
+pub enum RefusalReason {
+    /// This incarnation of the session has ended.
     Fenced,
-    /// The session is not known (here, yet).
+    /// This master does not know the session, at least not yet.
     Unknown,
-    /// Too many wait for it; ask later.
+    /// Too many requests are waiting for the scope. The session should retry later.
     QueueFull,
-    /// The session or the cluster holds or waits for too much; give something back first.
+    /// The session or the cluster has too many held or requested leases. The session should release
+    /// some first.
     TooMany,
-    /// A claim that another session's contradicts, or that came too late.
+    /// The claim conflicts with another session's claim, or it arrived too late.
     Conflict,
 }
 
-/// What a master says to a session about leases.
+/// A message from the leader to a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Tell {
-    /// A lease, as long as the session lives and until it is recalled.
+pub enum LeaseNotice {
+    /// Grants a lease, which lasts until it is recalled or the session ends.
     Grant {
-        /// Whose answer it is.
+        /// The request that this message replies to.
         request: RequestId,
-        /// The scope that was asked for.
-        asked: Scope,
-        /// The scope that is granted: it may be the directory of the file that was asked for.
+        /// The requested scope.
+        requested: Scope,
+        /// The granted scope. If a file was requested, this may be its directory.
         scope: Scope,
-        /// How.
+        /// The granted mode.
         mode: Mode,
-        /// Replaces lower numbers of the same scope.
+        /// The number of this grant. It supersedes lower-numbered grants for the same scope.
         number: GrantNumber,
-        /// Of a directory: the split files, which it does not cover.
+        /// For a directory lease, the split-off files that it does not cover.
         exceptions: Vec<FileKey>,
     },
-    /// Give it back: release all grants of this scope up to this number. A file may be recalled out of its directory's lease.
+    /// Asks the session to release all grants for a scope up to and including `number`. A single
+    /// file may be recalled from a directory lease.
     Recall {
-        /// What.
+        /// The scope to release.
         scope: Scope,
-        /// By which grant.
+        /// The highest grant number to release.
         number: GrantNumber,
-        /// Shared may be kept.
+        /// Whether the session may keep a shared lease.
         keep_shared: bool,
     },
-    /// A want or claim that is not granted and does not wait.
+    /// Refuses a request or a claim. The leader has not queued it.
     Refuse {
-        /// Whose answer it is.
+        /// The request that this message replies to.
         request: RequestId,
-        /// The scope that was asked for.
-        asked: Scope,
-        /// Why.
-        reason: Reason,
+        /// The requested scope.
+        requested: Scope,
+        /// The reason for the refusal.
+        reason: RefusalReason,
     },
 }
 
-/// The times that both sides must agree on.
+/// The timing parameters on which masters and clients must agree.
 #[derive(Debug, Clone, Copy)]
-pub struct Times {
-    /// Silence after which a session is fenced, and what a new leader waits for claims.
+pub struct LeaseTimings {
+    /// A session is fenced if it is not renewed for this long. This is also how long a new leader
+    /// waits for claims.
     pub lease: Duration,
-    /// How much earlier than that a client stops believing. Covers drift of clocks, and changes under way to the origin.
+    /// A client stops using its leases this long before they expire. The margin covers clock drift
+    /// and changes in flight to the origin.
     pub margin: Duration,
-    /// An exclusive lease is not recalled earlier.
+    /// The minimum time for which an exclusive lease is held before it is recalled.
     pub min_hold: Duration,
-    /// After which an unanswered request or recall is said again.
-    pub again: Duration,
-    /// A session that does not answer a recall for so long is no longer renewed, however alive it is.
-    pub patience: Duration,
+    /// How long to wait for a reply before resending a request or a recall.
+    pub resend_interval: Duration,
+    /// If a session ignores a recall for this long, the leader stops renewing it, even if it is
+    /// otherwise responsive.
+    pub recall_timeout: Duration,
 }
 
-impl Default for Times {
+impl Default for LeaseTimings {
     fn default() -> Self {
-        Times {
+        LeaseTimings {
             lease: Duration::from_secs(10),
             margin: Duration::from_secs(2),
             min_hold: Duration::from_millis(5),
-            again: Duration::from_secs(1),
-            patience: Duration::from_secs(30),
+            resend_interval: Duration::from_secs(1),
+            recall_timeout: Duration::from_secs(30),
         }
     }
 }
 
-impl Times {
-    /// How long a client believes, from when it sent a renewal that was answered.
-    pub fn believe(&self) -> Duration {
+impl LeaseTimings {
+    /// Returns how long a client may use its leases, measured from when it sent its last
+    /// acknowledged renewal.
+    pub fn validity(&self) -> Duration {
         self.lease.saturating_sub(self.margin)
     }
 
-    /// How often a session is renewed.
+    /// Returns the interval between session renewals.
     pub fn renew(&self) -> Duration {
         self.lease / 3
     }
@@ -366,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn only_shared_goes_with_shared() {
+    fn only_shared_modes_are_compatible() {
         use Mode::{Exclusive, Shared};
         let table = [(Shared, Shared, true), (Shared, Exclusive, false), (Exclusive, Exclusive, false)];
         for (a, b, together) in table {
@@ -385,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_bounds() {
+    fn key_lengths_are_validated() {
         let source = SourceId([0; 16]);
         assert!(DirKey::new(source, &[0; KEY_BYTES_MAX]).is_ok());
         assert!(DirKey::new(source, &[0; KEY_BYTES_MAX + 1]).is_err_and(|e| e.is(Kind::NameTooLong)));

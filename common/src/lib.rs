@@ -1,7 +1,8 @@
-//! The vocabulary every process shares: identities, byte arithmetic, the consistent-hash ring, errors with a
-//! retry verdict, budgets, configuration, logging, metrics and owned tasks.
+//! Types and utilities that all EFC processes share: identifiers, block arithmetic, the
+//! consistent-hash ring, errors, budgets, configuration, logging, metrics and task ownership.
 //!
-//! Nothing in here opens a socket or knows a storage protocol; the only spawns are in [`task`].
+//! This crate opens no sockets and knows no storage protocol. Use [`task`] to spawn background
+//! tasks.
 
 pub mod access;
 pub mod alloc;

@@ -1,4 +1,4 @@
-//! Budgets: bytes that may be held at once, and rates. Over budget a caller waits; nothing aborts.
+//! Memory budgets and rate limits. A caller that exceeds a limit waits instead of failing.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -7,10 +7,11 @@ use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// Unit of accounting, bytes: a [`ByteBudget`] rounds every hold up to it.
+/// A [`ByteBudget`] rounds every reservation up to a multiple of this many bytes.
 const UNIT: u64 = 4096;
 
-/// A hard budget of bytes. Holds are RAII; who finds it spent waits in line (first come, first served).
+/// A hard limit on the number of bytes in use. When the budget is exhausted, callers wait in FIFO
+/// order.
 #[derive(Debug, Clone)]
 pub struct ByteBudget {
     slots: Arc<Semaphore>,
@@ -18,30 +19,32 @@ pub struct ByteBudget {
     waits: Arc<AtomicU64>,
 }
 
-/// Bytes held from a [`ByteBudget`]; given back on drop.
+/// Bytes reserved from a [`ByteBudget`]. Dropping the reservation releases them.
 #[derive(Debug)]
-pub struct Hold {
+pub struct Reservation {
     _permit: OwnedSemaphorePermit,
     bytes: u64,
 }
 
-impl Hold {
-    /// How many bytes are held.
+impl Reservation {
+    /// Returns the number of reserved bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 }
 
 impl ByteBudget {
-    /// A budget of `total` bytes (at least one unit of 4 KiB).
+    /// Creates a budget of `total` bytes. The minimum is 4 KiB.
     pub fn new(total: u64) -> Self {
         let units = units_of(total);
         let total = Arc::new(AtomicU64::new(units * UNIT));
         ByteBudget { slots: Arc::new(Semaphore::new(units as usize)), total, waits: Arc::default() }
     }
 
-    /// Makes it a budget of `total` bytes. What is held beyond that is given back as its holders come to it; until then nobody gets more. Whoever waits in line at this moment must
-    /// want no more than the new total. Runs inside a tokio runtime.
+    /// Changes the budget to `total` bytes. Requires a tokio runtime.
+    ///
+    /// If more than `total` bytes are reserved, new reservations wait until the excess has been
+    /// released. No caller that is already waiting may need more than the new total.
     pub fn resize(&self, total: u64) {
         let units = units_of(total);
         let before = self.total.swap(units * UNIT, Relaxed) / UNIT;
@@ -58,39 +61,40 @@ impl ByteBudget {
     }
 
     fn units(&self, bytes: u64) -> u32 {
-        // A single request larger than the whole budget may run alone rather than wait for ever.
+        // A request larger than the whole budget runs alone, because it would otherwise wait
+        // forever.
         bytes.div_ceil(UNIT).clamp(1, self.total() / UNIT) as u32
     }
 
-    /// Waits until `bytes` are free and holds them.
-    pub async fn hold(&self, bytes: u64) -> Hold {
-        if let Some(h) = self.try_hold(bytes) {
+    /// Waits until `bytes` are available and reserves them.
+    pub async fn reserve(&self, bytes: u64) -> Reservation {
+        if let Some(h) = self.try_reserve(bytes) {
             return h;
         }
         self.waits.fetch_add(1, Relaxed);
         match self.slots.clone().acquire_many_owned(self.units(bytes)).await {
-            Ok(permit) => Hold { _permit: permit, bytes },
+            Ok(permit) => Reservation { _permit: permit, bytes },
             Err(_) => unreachable!("a ByteBudget's semaphore is never closed"),
         }
     }
 
-    /// Holds `bytes` if they are free now.
-    pub fn try_hold(&self, bytes: u64) -> Option<Hold> {
+    /// Reserves `bytes` if they are available without waiting.
+    pub fn try_reserve(&self, bytes: u64) -> Option<Reservation> {
         let permit = self.slots.clone().try_acquire_many_owned(self.units(bytes)).ok()?;
-        Some(Hold { _permit: permit, bytes })
+        Some(Reservation { _permit: permit, bytes })
     }
 
-    /// The whole budget, bytes.
+    /// Returns the size of the budget in bytes.
     pub fn total(&self) -> u64 {
         self.total.load(Relaxed)
     }
 
-    /// Bytes held now.
+    /// Returns the number of bytes currently reserved.
     pub fn used(&self) -> u64 {
         self.total().saturating_sub(self.slots.available_permits() as u64 * UNIT)
     }
 
-    /// How often a caller had to wait.
+    /// Returns how many reservations have had to wait.
     pub fn waits(&self) -> u64 {
         self.waits.load(Relaxed)
     }
@@ -100,23 +104,25 @@ fn units_of(total: u64) -> u64 {
     (total / UNIT).clamp(1, u32::MAX as u64)
 }
 
-/// A token bucket: `rate` units a second with a burst of one second's worth. A rate of 0 means no limit. The rate can change at any time.
+/// A token bucket that allows `rate` units per second, with a burst of one second's worth. A rate
+/// of 0 means unlimited. The rate can change at any time.
 #[derive(Debug)]
 pub struct RateLimit {
-    /// Changed with `state` locked.
+    /// Only modified while `state` is locked.
     rate: AtomicU64,
     state: Mutex<Bucket>,
     changed: Notify,
 }
 
-/// Who has taken his units waits until as many were allowed as had been taken by then.
+/// The running totals of a [`RateLimit`]. A caller adds its units to `taken`, then waits until
+/// `allowed` reaches that sum.
 #[derive(Debug)]
 struct Bucket {
-    /// Units ever taken.
+    /// The total number of units requested so far.
     taken: f64,
-    /// Units ever allowed; at most one second's worth more than were taken.
+    /// The total number of units allowed so far. It exceeds `taken` by at most one second's worth.
     allowed: f64,
-    /// Allowed up to this time.
+    /// The time of the last refill.
     at: Instant,
 }
 
@@ -129,31 +135,33 @@ impl Bucket {
 }
 
 impl RateLimit {
-    /// A limit of `rate` units (bytes, requests) a second; 0 = unlimited.
+    /// Creates a limit of `rate` units (bytes or requests) per second. 0 means unlimited.
     pub fn new(rate: u64) -> Self {
         let bucket = Bucket { taken: 0.0, allowed: rate as f64, at: Instant::now() };
         RateLimit { rate: AtomicU64::new(rate), state: Mutex::new(bucket), changed: Notify::new() }
     }
 
-    /// From now on it is `rate` units a second, also for those who wait at this moment.
+    /// Changes the rate. The new rate also applies to callers that are already waiting.
     pub fn set(&self, rate: u64) {
         let mut bucket = self.state.lock();
         let before = self.rate.swap(rate, Relaxed);
         bucket.refill(before as f64);
-        // What was taken without a limit is nobody's debt.
+        // If there was no limit before, start with a full bucket.
         let credit = if before == 0 { rate as f64 } else { bucket.allowed - bucket.taken };
         bucket.allowed = bucket.taken + credit.min(rate as f64);
         drop(bucket);
         self.changed.notify_waiters();
     }
 
-    /// Units a second; 0 = unlimited.
+    /// Returns the rate in units per second. 0 means unlimited.
     pub fn rate(&self) -> u64 {
         self.rate.load(Relaxed)
     }
 
-    /// Takes `units`, waiting until the bucket allows them. A call larger than the burst runs into debt and the next
-    /// callers wait it out, so the long-run rate holds for any size of call.
+    /// Takes `units`, waiting until the bucket allows them.
+    ///
+    /// A request larger than the burst leaves a deficit that also delays later callers. The average
+    /// rate therefore holds for requests of any size.
     pub async fn take(&self, units: u64) {
         if self.rate() == 0 {
             return;
@@ -190,12 +198,12 @@ mod tests {
     #[tokio::test]
     async fn over_budget_waits_until_bytes_return() {
         let b = ByteBudget::new(1 << 20);
-        let first = b.hold(1 << 20).await;
+        let first = b.reserve(1 << 20).await;
         assert_eq!(b.used(), 1 << 20);
-        assert!(b.try_hold(1).is_none());
+        assert!(b.try_reserve(1).is_none());
         let waiter = tokio::spawn({
             let b = b.clone();
-            async move { b.hold(4096).await.bytes() }
+            async move { b.reserve(4096).await.bytes() }
         });
         tokio::task::yield_now().await;
         assert!(!waiter.is_finished());
@@ -207,28 +215,28 @@ mod tests {
     #[tokio::test]
     async fn a_request_larger_than_the_budget_runs_alone() {
         let b = ByteBudget::new(8192);
-        let h = b.hold(1 << 30).await;
+        let h = b.reserve(1 << 30).await;
         assert_eq!((h.bytes(), b.used()), (1 << 30, 8192));
     }
 
     #[tokio::test]
-    async fn a_budget_grows_at_once_and_shrinks_as_bytes_return() {
+    async fn a_budget_grows_immediately_and_shrinks_as_bytes_are_released() {
         let b = ByteBudget::new(1 << 20);
-        let (first, second) = (b.hold(512 << 10).await, b.hold(512 << 10).await);
+        let (first, second) = (b.reserve(512 << 10).await, b.reserve(512 << 10).await);
         b.resize(256 << 10);
         tokio::task::yield_now().await;
         assert_eq!((b.total(), b.used()), (256 << 10, 256 << 10));
         drop(first);
         tokio::task::yield_now().await;
-        assert!(b.try_hold(4096).is_none(), "256 KiB are owed still");
+        assert!(b.try_reserve(4096).is_none(), "256 KiB are owed still");
         drop(second);
         tokio::task::yield_now().await;
         assert_eq!(b.used(), 0);
-        let whole = b.hold(1 << 20).await;
+        let whole = b.reserve(1 << 20).await;
         assert_eq!(b.used(), 256 << 10);
         b.resize(1 << 20);
         assert_eq!((b.total(), b.used()), (1 << 20, 256 << 10));
-        let rest = b.try_hold(768 << 10).expect("the rest is free");
+        let rest = b.try_reserve(768 << 10).expect("the rest is free");
         drop((whole, rest));
         assert_eq!(b.used(), 0);
     }
@@ -246,7 +254,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn another_rate_counts_at_once_for_those_who_wait_too() {
+    async fn a_new_rate_applies_immediately_to_waiting_callers() {
         let l = Arc::new(RateLimit::new(10));
         let t = Instant::now();
         let seconds = || t.elapsed().as_secs_f64();
@@ -259,7 +267,7 @@ mod tests {
                 })
             })
             .into();
-        // 10 units of the 1,000 by now; what remains comes at 100 a second.
+        // After one second, 10 of the 1,000 units are allowed. The rest follow at 100 per second.
         tokio::time::sleep(Duration::from_secs(1)).await;
         l.set(100);
         assert_eq!(l.rate(), 100);
@@ -268,7 +276,7 @@ mod tests {
         assert!((6.8..7.1).contains(&seconds()), "{}", seconds());
         waiters.next().expect("second").await.expect("second");
         assert!((10.8..11.1).contains(&seconds()), "{}", seconds());
-        // Without a limit nobody waits, nor owes anything when there is one again.
+        // Removing the limit wakes all waiters and leaves no deficit for the next limit.
         let waiter = tokio::spawn({
             let l = l.clone();
             async move { l.take(1_000_000).await }

@@ -1,38 +1,42 @@
-//! Advisory locks: ranges of a file that an owner has locked, and the words in which sessions and masters speak of them.
+//! Advisory byte-range locks, and the messages that sessions (mounts) and the leading master
+//! exchange about them.
 //!
-//! A session does not say what it does but what it *has*: a [`LockState`] of one owner and file replaces the one before it. So each may be
-//! said again or be lost, and what a session gives up needs no word of its own. `master/src/lock` decides, `fuse-client/src/lock` asks.
+//! The protocol sends states instead of operations. Each [`LockState`] replaces the previous one
+//! for the same owner and file. Messages can therefore be lost or repeated safely, and unlocking
+//! needs no message of its own. `fuse-client/src/lock` requests locks, and `master/src/lock.rs`
+//! grants them.
 //!
-//! Semantics: POSIX record locks (IEEE Std 1003.1, `fcntl`), for all kinds: a new lock takes the place of what the same owner had there, and
-//! `flock` is a lock on the whole file, as over NFS.
+//! All locks behave like POSIX record locks (IEEE Std 1003.1, `fcntl`), so a new lock replaces the
+//! same owner's locks in its range. As on NFS, `flock` is a lock on the whole file.
 
 use crate::id::SourceId;
 use crate::{Error, Kind, Result};
 use bytes::Bytes;
 use std::fmt;
 
-/// Longest name of a file, source included.
+/// The maximum length of a [`LockFile`], including the source id.
 pub const LOCK_FILE_BYTES_MAX: usize = 4096 + 16;
-/// Ranges and wants that one owner may have of one file.
+/// The maximum number of locked ranges and requests per owner and file.
 pub const LOCKS_MAX: usize = 4096;
 
-/// A file that can be locked: its source, then what stays the same as long as it is this file.
+/// Identifies a lockable file. It consists of the source id followed by a stable identity of the
+/// file.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LockFile(Bytes);
 
 impl LockFile {
-    /// The file that `identity` names in `source`.
+    /// Creates the key for the file that has `identity` in `source`.
     ///
     /// # Errors
-    /// [`Kind::NameTooLong`] over [`LOCK_FILE_BYTES_MAX`].
+    /// [`Kind::NameTooLong`] if the key is longer than [`LOCK_FILE_BYTES_MAX`].
     pub fn new(source: SourceId, identity: &[u8]) -> Result<LockFile> {
         LockFile::from_bytes([&source.0[..], identity].concat().into())
     }
 
-    /// Reads what [`LockFile::as_bytes`] gave.
+    /// Parses the output of [`LockFile::as_bytes`].
     ///
     /// # Errors
-    /// [`Kind::NameTooLong`] over [`LOCK_FILE_BYTES_MAX`].
+    /// [`Kind::NameTooLong`] if the key is longer than [`LOCK_FILE_BYTES_MAX`].
     pub fn from_bytes(bytes: Bytes) -> Result<LockFile> {
         if bytes.len() > LOCK_FILE_BYTES_MAX {
             return Err(Error::new(Kind::NameTooLong, "the name of a locked file is too long"));
@@ -40,7 +44,7 @@ impl LockFile {
         Ok(LockFile(bytes))
     }
 
-    /// For the wire.
+    /// Returns the wire format.
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
@@ -52,44 +56,45 @@ impl fmt::Debug for LockFile {
     }
 }
 
-/// Who locks, within its session: a process, or an open file.
+/// The process or open file that owns a lock. It is only unique within a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LockOwner(pub u64);
 
-/// One lock.
+/// A lock on a range of bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lock {
-    /// First byte.
+    /// The offset of the first locked byte.
     pub start: u64,
-    /// Last byte, not before the first.
+    /// The offset of the last locked byte. It is at least `start`.
     pub end: u64,
-    /// Against all others, not only against exclusive ones.
+    /// Whether this is an exclusive (write) lock rather than a shared (read) lock.
     pub exclusive: bool,
 }
 
 impl Lock {
-    /// May two owners have these at once?
+    /// Returns whether the two locks would conflict if they had different owners.
     pub fn conflicts(&self, other: &Lock) -> bool {
         (self.exclusive || other.exclusive) && self.start <= other.end && other.start <= self.end
     }
 }
 
-/// The locks of one owner on one file: in order, none overlaps another, and neighbours that are alike are one.
+/// The locks of one owner on one file. They are sorted and never overlap. Adjacent locks of the
+/// same mode are merged.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LockSet(Vec<Lock>);
 
 impl LockSet {
-    /// All of them.
+    /// Returns the locks in order of their offsets.
     pub fn locks(&self) -> &[Lock] {
         &self.0
     }
 
-    /// None?
+    /// Returns whether the set contains no locks.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Locks a range, in place of what was locked there.
+    /// Adds `lock`, replacing any existing locks within its range.
     pub fn set(&mut self, lock: Lock) {
         self.clear(lock.start, lock.end);
         let at = self.0.partition_point(|l| l.end < lock.start);
@@ -100,7 +105,7 @@ impl LockSet {
         }
     }
 
-    /// Makes one of two neighbours that are alike.
+    /// Merges the lock at index `at` with the next one if they are adjacent and have the same mode.
     fn join(&mut self, at: usize) {
         if let Some((a, b)) = self.0.get(at).zip(self.0.get(at + 1))
             && a.exclusive == b.exclusive
@@ -111,7 +116,7 @@ impl LockSet {
         }
     }
 
-    /// Unlocks the bytes from `start` to `end`.
+    /// Unlocks the range `start..=end`.
     pub fn clear(&mut self, start: u64, end: u64) {
         let mut kept = Vec::with_capacity(self.0.len() + 1);
         for l in &self.0 {
@@ -129,12 +134,13 @@ impl LockSet {
         self.0 = kept;
     }
 
-    /// The first lock that stands against `lock` of another owner.
-    pub fn against(&self, lock: &Lock) -> Option<Lock> {
+    /// Returns the first lock that conflicts with `lock`, which belongs to another owner.
+    pub fn first_conflict(&self, lock: &Lock) -> Option<Lock> {
         self.0.iter().find(|l| l.conflicts(lock)).copied()
     }
 
-    /// What of `lock` is locked, and no more strictly than it says.
+    /// Returns the parts of `lock` that this set covers. A part is exclusive only if it is
+    /// exclusive in both.
     pub fn parts_of(&self, lock: Lock) -> impl Iterator<Item = Lock> {
         self.0.iter().filter(move |l| l.start <= lock.end && lock.start <= l.end).map(move |l| Lock {
             start: l.start.max(lock.start),
@@ -144,85 +150,87 @@ impl LockSet {
     }
 }
 
-/// What becomes of a want that cannot be met at once.
+/// How to handle a lock request that conflicts with another lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Patience {
-    /// It was only a question, also if it can be met.
+pub enum WaitMode {
+    /// Only report whether there is a conflict, and never take the lock (`F_GETLK`).
     Test,
-    /// It is denied.
+    /// Deny the request (`F_SETLK`).
     Try,
-    /// It waits.
+    /// Wait until the lock is available (`F_SETLKW`).
     Wait,
 }
 
-/// A lock that is wanted.
+/// A request for a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LockWant {
-    /// The session's own number for it, used once.
+pub struct LockRequest {
+    /// The id of the request. The session chooses it and never reuses it.
     pub id: u64,
-    /// What.
+    /// The requested lock.
     pub lock: Lock,
-    /// For how long.
-    pub patience: Patience,
+    /// How to handle a conflict.
+    pub wait_mode: WaitMode,
 }
 
-/// All that an owner has and wants of a file. What it had or wanted before and is not named is given up. A want that has been
-/// granted stays named until the session has heard of it.
+/// All locks that one owner holds or requests on one file.
+///
+/// A lock or request that is no longer listed is released or cancelled. A granted request stays
+/// listed until the session has received the grant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockState {
-    /// Which file.
+    /// The locked file.
     pub file: LockFile,
-    /// Whose.
+    /// The owner of the locks.
     pub owner: LockOwner,
-    /// The owner's process, for those who ask who stands against them; 0 if unknown.
+    /// The owner's process id, which is reported on a conflict. 0 if unknown.
     pub pid: u32,
-    /// Counts the states of this owner and file.
+    /// Increases with each new state for this owner and file.
     pub version: u64,
-    /// What it has, as far as the session has heard.
+    /// The locks that the session knows the owner to hold.
     pub held: Vec<Lock>,
-    /// What it wants.
-    pub wants: Vec<LockWant>,
+    /// The owner's pending requests.
+    pub wants: Vec<LockRequest>,
 }
 
-/// What became of a want.
+/// The result of a lock request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// It is held now; a test: nothing stands against it.
+    /// The lock was granted. For a test, there is no conflict.
     Granted,
-    /// Another owner's lock stands against it.
+    /// The request conflicts with another owner's lock.
     Denied {
-        /// Which.
+        /// The conflicting lock.
         by: Lock,
-        /// Of this process, if it is one of the same session; else 0.
+        /// The id of the process that holds the lock, or 0 if it is in another session.
         pid: u32,
     },
-    /// To wait for it would be to wait for oneself.
+    /// Waiting for the lock would cause a deadlock.
     Deadlock,
-    /// Too much is held or waited for.
+    /// There are too many locks or waiting requests.
     TooMany,
 }
 
-/// What a master says about locks.
+/// A message about locks from the leader to a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LockTell {
-    /// A state was taken up.
-    Heard {
-        /// Which file.
+pub enum LockNotice {
+    /// The leader has received a [`LockState`].
+    Acknowledged {
+        /// The file of the state.
         file: LockFile,
-        /// Whose.
+        /// The owner of the state.
         owner: LockOwner,
-        /// Which state.
+        /// The version of the state.
         version: u64,
     },
-    /// A want is settled.
-    Settled {
-        /// Of which file.
+    /// The leader has decided a lock request.
+    Resolved {
+        /// The file on which the lock was requested.
         file: LockFile,
-        /// Whose.
+        /// The owner that requested the lock.
         owner: LockOwner,
-        /// Which.
+        /// The id of the request.
         id: u64,
-        /// How.
+        /// The decision.
         verdict: Verdict,
     },
 }
@@ -243,7 +251,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_set_is_what_each_byte_says(steps in vec((lock(), any::<bool>()), 0..30), probe in lock()) {
+        fn a_lock_set_matches_a_per_byte_model(steps in vec((lock(), any::<bool>()), 0..30), probe in lock()) {
             let (mut set, mut bytes) = (LockSet::default(), [None; 20]);
             for (lock, clear) in steps {
                 let range = lock.start as usize..=lock.end as usize;
@@ -264,7 +272,7 @@ mod tests {
             prop_assert!(set.locks().windows(2).all(|w| w[0].end + 1 < w[1].start || w[0].exclusive != w[1].exclusive));
             let under = &bytes[probe.start as usize..=probe.end as usize];
             let against = under.iter().flatten().any(|x| *x || probe.exclusive);
-            prop_assert_eq!(set.against(&probe).is_some(), against);
+            prop_assert_eq!(set.first_conflict(&probe).is_some(), against);
             let mut parts = [None; 20];
             for l in set.parts_of(probe) {
                 parts[l.start as usize..=l.end as usize].fill(Some(l.exclusive));
@@ -277,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_the_file_is_the_last_byte_there_can_be() {
+    fn locks_can_extend_to_the_largest_offset() {
         let mut set = LockSet::default();
         set.set(Lock { start: 0, end: u64::MAX, exclusive: true });
         set.clear(10, 19);

@@ -1,5 +1,7 @@
-//! Logging: `tracing` to stderr or a file, as text or JSON lines. One line per handled error; ERROR
-//! means that a person must look, WARN that something was mended or degraded.
+//! Sets up `tracing` to log text or JSON lines to stderr or a file.
+//!
+//! Each error is logged once, where it is handled. ERROR means that an operator needs to act. WARN
+//! means that the process recovered from a problem or is running degraded.
 
 use crate::{Error, Kind, Result};
 use std::collections::VecDeque;
@@ -13,20 +15,20 @@ use tracing_subscriber::layer::{Context, Filter, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer as _, Registry, reload};
 
-/// Shape of a log line.
+/// The format of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Format {
     /// Human readable.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Changes the filter of the installed logger.
+/// The handle for changing the filter of the installed logger.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
-/// The end of the log. A process may not be able to read its own stderr back.
+/// A copy of the most recent log lines, because a process usually cannot read back its own stderr.
 static TAIL: parking_lot::Mutex<VecDeque<u8>> = parking_lot::Mutex::new(VecDeque::new());
 const TAIL_BYTES: usize = 64 << 10;
 
@@ -48,31 +50,32 @@ impl std::io::Write for TailWriter {
     }
 }
 
-/// The last 64 KiB that this process has logged.
+/// Returns the last 64 KiB of this process's log.
 pub fn tail() -> String {
     String::from_utf8_lossy(TAIL.lock().make_contiguous()).into_owned()
 }
 
 fn filter(level: &str) -> Result<Targets> {
     level.parse().map_err(|e: ParseError| {
-        let text = format!("log level `{level}` is not a filter; write for example info or info,efc_fuse=debug");
+        let text = format!("log level `{level}` is not a filter; use a value such as info or info,efc_fuse=debug");
         Error::new(Kind::Invalid, text).caused_by(e)
     })
 }
 
-/// Drops a line that the library fuser logs as an error. A program may be killed while it waits for
-/// an answer of a mount, for example by Ctrl-C. The kernel then forgets the request, and refuses
-/// the answer with ENOENT.
-struct Meant;
+/// Suppresses a harmless error that the `fuser` crate logs.
+///
+/// If a program is killed (by Ctrl-C, for example) while it waits for a FUSE reply, the kernel
+/// discards the request and rejects our reply with ENOENT.
+struct AbortedReplyFilter;
 
-impl<S> Filter<S> for Meant {
+impl<S> Filter<S> for AbortedReplyFilter {
     fn enabled(&self, _: &Metadata<'_>, _: &Context<'_, S>) -> bool {
         true
     }
 
     fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
-        let mut found = Forgotten(false);
-        // Libraries that log by the crate `log` have this target here.
+        let mut found = AbortedReplyVisitor(false);
+        // Events forwarded from the `log` crate have this target.
         if event.metadata().target() == "log" {
             event.record(&mut found);
         }
@@ -80,9 +83,10 @@ impl<S> Filter<S> for Meant {
     }
 }
 
-struct Forgotten(bool);
+/// Records whether an event is the error that [`AbortedReplyFilter`] suppresses.
+struct AbortedReplyVisitor(bool);
 
-impl Visit for Forgotten {
+impl Visit for AbortedReplyVisitor {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         if field.name() == "message" {
             let text = format!("{value:?}");
@@ -91,12 +95,12 @@ impl Visit for Forgotten {
     }
 }
 
-/// Installs the process's logger. `level` is a list of levels such as `info` or
-/// `info,efc_worker=debug`; `file` is appended to, stderr is used when it is `None`.
+/// Installs the process's logger. `level` is a filter such as `info` or `info,efc_worker=debug`.
+/// Lines are appended to `file`, or written to stderr if it is `None`.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for a bad filter, the I/O error of a log file that cannot be opened,
-/// [`Kind::AlreadyExists`] when a logger is installed already.
+/// [`Kind::Invalid`] for a malformed filter, [`Kind::AlreadyExists`] if a logger is already
+/// installed, or the I/O error from opening the file.
 pub fn install(level: &str, format: Format, file: Option<&Path>) -> Result<()> {
     let out = match file {
         Some(path) => {
@@ -109,30 +113,31 @@ pub fn install(level: &str, format: Format, file: Option<&Path>) -> Result<()> {
     let (filter, handle) = reload::Layer::new(filter(level)?);
     let lines = tracing_subscriber::fmt::layer().with_ansi(ansi).with_writer(out);
     let lines = match format {
-        Format::Text => lines.with_filter(Meant).boxed(),
-        Format::Json => lines.json().with_filter(Meant).boxed(),
+        Format::Text => lines.with_filter(AbortedReplyFilter).boxed(),
+        Format::Json => lines.json().with_filter(AbortedReplyFilter).boxed(),
     };
-    let tail = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(|| TailWriter).with_filter(Meant);
-    let twice = || Error::new(Kind::AlreadyExists, "a logger is installed already");
+    let tail =
+        tracing_subscriber::fmt::layer().with_ansi(false).with_writer(|| TailWriter).with_filter(AbortedReplyFilter);
+    let twice = || Error::new(Kind::AlreadyExists, "a logger is already installed");
     tracing_subscriber::registry().with(filter).with(lines).with(tail).try_init().map_err(|e| twice().caused_by(e))?;
     FILTER.set(handle).map_err(|_| twice())
 }
 
-/// Checks that `level` is a filter.
+/// Checks that `level` is a valid filter.
 ///
 /// # Errors
-/// [`Kind::Invalid`] that says what is wrong with it.
+/// [`Kind::Invalid`] if the filter is malformed.
 pub fn check_level(level: &str) -> Result<()> {
     filter(level).map(|_| ())
 }
 
-/// Logs by another filter from now on.
+/// Replaces the filter of the installed logger.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for a bad one, [`Kind::NotFound`] without a logger.
+/// [`Kind::Invalid`] for a malformed filter, or [`Kind::NotFound`] if no logger is installed.
 pub fn set_level(level: &str) -> Result<()> {
     let handle = FILTER.get().ok_or_else(|| Error::new(Kind::NotFound, "this process does not log"))?;
-    handle.reload(filter(level)?).map_err(|e| Error::new(Kind::Io, "the log filter stays").caused_by(e))
+    handle.reload(filter(level)?).map_err(|e| Error::new(Kind::Io, "cannot change the log filter").caused_by(e))
 }
 
 #[cfg(test)]
@@ -155,10 +160,10 @@ mod tests {
     }
 
     #[test]
-    fn answers_to_killed_programs_are_no_errors() {
+    fn failed_replies_to_killed_programs_are_not_logged() {
         let lines = Lines::default();
         let out = lines.clone();
-        let layer = tracing_subscriber::fmt::layer().with_writer(move || out.clone()).with_filter(Meant);
+        let layer = tracing_subscriber::fmt::layer().with_writer(move || out.clone()).with_filter(AbortedReplyFilter);
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
             for errno in [2, 22] {
                 tracing::error!(target: "log", "Failed to send FUSE reply: {}", IoError::from_raw_os_error(errno));

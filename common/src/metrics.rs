@@ -1,7 +1,7 @@
-//! The table of metric names, and the one place that installs a Prometheus recorder.
+//! Defines all metrics and installs the Prometheus recorder.
 //!
-//! Every name the processes export stands here with its unit, labels and meaning; `docs/OPERATIONS.md` prints the same table and
-//! a test compares the two.
+//! [`TABLE`] lists every metric that any EFC process exports. `docs/OPERATIONS.md` contains the
+//! same table, and a test checks that the two match.
 
 pub use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 pub use metrics_exporter_prometheus::PrometheusHandle;
@@ -9,27 +9,27 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
 
 use crate::{Error, Kind, Result};
 
-/// Kind of a series.
+/// The Prometheus type of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Series {
-    /// Only grows.
+    /// A value that only increases.
     Counter,
-    /// Goes up and down.
+    /// A value that can increase and decrease.
     Gauge,
-    /// Distribution, in seconds.
+    /// A distribution of durations in seconds.
     Histogram,
 }
 
 /// One exported metric.
 #[derive(Debug, Clone, Copy)]
 pub struct Metric {
-    /// Name as exported.
+    /// The exported name.
     pub name: &'static str,
-    /// Kind of series.
+    /// The type of the metric.
     pub series: Series,
-    /// Labels, comma separated.
+    /// The label names, separated by commas.
     pub labels: &'static str,
-    /// What it counts, with its unit.
+    /// A description of the metric, including its unit.
     pub help: &'static str,
 }
 
@@ -44,29 +44,29 @@ pub const TABLE: &[Metric] = &[
         "efc_failover_total",
         Series::Counter,
         "reason",
-        "mount processes that were replaced: crash, hang, failed (could not take over), upgrade, upgrade_failed; counted by their supervisor",
+        "mount processes that the supervisor replaced, by reason: crash, hang, failed (could not take over), upgrade, upgrade_failed",
     ),
     m(
         "efc_failover_seconds",
         Series::Histogram,
         "",
-        "how long nobody served the mount, each time that its process was replaced, seconds",
+        "seconds for which the mount was unavailable during each takeover",
     ),
     m(
         "efc_failover_resent_total",
         Series::Counter,
         "how",
-        "requests that the kernel sent again when this process took over: taken (all), answered (as the former one would have), in_doubt (begun by it, done again with a look at the origin)",
+        "requests that the kernel resent after a takeover: taken (all), answered (with the previous process's result), in_doubt (started by the previous process, repeated after checking the origin)",
     ),
     m(
         "efc_fuse_errors_total",
         Series::Counter,
         "op,errno",
-        "FUSE requests answered with an error (ENOENT of a lookup not counted)",
+        "FUSE requests that failed, except lookups that returned ENOENT",
     ),
-    m("efc_fuse_request_seconds", Series::Histogram, "op", "time from decode to reply, seconds"),
+    m("efc_fuse_request_seconds", Series::Histogram, "op", "seconds from decoding a request to sending its reply"),
     m("efc_fuse_read_bytes_total", Series::Counter, "", "bytes handed to the kernel by READ"),
-    m("efc_fuse_inodes", Series::Gauge, "", "inodes the kernel may know"),
+    m("efc_fuse_inodes", Series::Gauge, "", "inodes that the kernel may still reference"),
     m("efc_fuse_hidden_names_total", Series::Counter, "reason", "origin names that cannot be shown, with the reason"),
     m(
         "efc_read_hits_total",
@@ -81,8 +81,8 @@ pub const TABLE: &[Metric] = &[
         "bytes read by the client, by tier: client, local_worker, remote_worker, origin",
     ),
     m("efc_peer_errors_total", Series::Counter, "kind", "data-plane calls that failed, by error kind"),
-    m("efc_budget_used_bytes", Series::Gauge, "budget", "bytes held now, by budget"),
-    m("efc_budget_total_bytes", Series::Gauge, "budget", "budget size, bytes"),
+    m("efc_budget_used_bytes", Series::Gauge, "budget", "bytes currently reserved, by budget"),
+    m("efc_budget_total_bytes", Series::Gauge, "budget", "size of each budget in bytes"),
     m("efc_budget_waits_total", Series::Counter, "budget", "callers that had to wait for a budget"),
     m("efc_leases", Series::Gauge, "", "leases that the mount holds (consistency=strict)"),
     m("efc_leases_waiting", Series::Gauge, "", "operations of the mount that wait for a lease"),
@@ -91,7 +91,7 @@ pub const TABLE: &[Metric] = &[
         "efc_cache_requests_total",
         Series::Counter,
         "tier,outcome",
-        "worker segment look-ups, tier memory or disk, outcome hit or miss",
+        "segment lookups in a worker, by tier (memory or disk) and outcome (hit or miss)",
     ),
     m(
         "efc_cache_served_bytes_total",
@@ -100,14 +100,14 @@ pub const TABLE: &[Metric] = &[
         "bytes a worker sent, by where they came from: memory, disk, origin",
     ),
     m("efc_cache_used_bytes", Series::Gauge, "tier", "bytes stored in a tier"),
-    m("efc_cache_capacity_bytes", Series::Gauge, "tier", "quota of a tier, bytes"),
+    m("efc_cache_capacity_bytes", Series::Gauge, "tier", "capacity of each tier in bytes"),
     m(
         "efc_cache_evictions_total",
         Series::Counter,
         "tier,reason",
         "segments removed: capacity, ttl, corrupt, asked, io_error",
     ),
-    m("efc_cache_corrupt_total", Series::Counter, "tier", "segments whose checksum did not match; dropped"),
+    m("efc_cache_corrupt_total", Series::Counter, "tier", "segments discarded because of a checksum mismatch"),
     m("efc_cache_bypass_total", Series::Counter, "reason", "fetched segments that were served but not stored"),
     m(
         "efc_prefetch_bytes_total",
@@ -115,7 +115,7 @@ pub const TABLE: &[Metric] = &[
         "outcome",
         "bytes of small files that a worker prefetched: fetched, used, wasted (failed, evicted unread, or unread for 30 to 60 minutes)",
     ),
-    m("efc_flight_waiters_total", Series::Counter, "", "reads that joined a fetch already under way"),
+    m("efc_flight_waiters_total", Series::Counter, "", "reads that joined a fetch already in flight"),
     m(
         "efc_origin_requests_total",
         Series::Counter,
@@ -123,7 +123,7 @@ pub const TABLE: &[Metric] = &[
         "requests sent to an origin: get, head, list, lookup, getattr, readdir, read, create, link, remove, rename, setattr, write, sync, put, part, complete, append, copy, delete, other",
     ),
     m("efc_origin_errors_total", Series::Counter, "kind,error", "origin requests that failed, by error kind"),
-    m("efc_origin_retries_total", Series::Counter, "kind", "origin requests sent again"),
+    m("efc_origin_retries_total", Series::Counter, "kind", "origin requests that were retried"),
     m("efc_origin_bytes_total", Series::Counter, "", "content bytes received from an origin"),
     m(
         "efc_origin_sent_bytes_total",
@@ -137,35 +137,40 @@ pub const TABLE: &[Metric] = &[
         "",
         "pieces of uncommitted data sent again after an NFS server restarted",
     ),
-    m(
-        "efc_origin_request_seconds",
-        Series::Histogram,
-        "kind",
-        "time of an origin request up to its first byte, seconds",
-    ),
+    m("efc_origin_request_seconds", Series::Histogram, "kind", "seconds until the first byte of the origin's response"),
     m(
         "efc_listing_requests_total",
         Series::Counter,
         "outcome",
-        "directory listings asked of a worker, outcome hit or miss",
+        "directory listings requested from a worker, by outcome (hit or miss)",
     ),
     m("efc_data_connections", Series::Gauge, "", "open data-plane connections of a worker"),
-    m("efc_strangers_total", Series::Counter, "", "connections and calls refused for want of a certificate or role"),
-    m("efc_certificate_expires", Series::Gauge, "", "end of this process's certificate, Unix time in seconds"),
+    m(
+        "efc_auth_refusals_total",
+        Series::Counter,
+        "",
+        "connections and calls rejected because of a missing certificate or role",
+    ),
+    m("efc_certificate_expires", Series::Gauge, "", "expiry of this process's certificate, as Unix time in seconds"),
     m("efc_data_refused_total", Series::Counter, "reason", "data-plane frames or handshakes refused"),
     m("efc_master_is_leader", Series::Gauge, "", "1 on the leader"),
     m("efc_master_term", Series::Gauge, "", "Raft term"),
     m("efc_master_applied_index", Series::Gauge, "", "last applied Raft log index"),
     m("efc_master_workers", Series::Gauge, "state", "workers by state: live, draining, gone"),
-    m("efc_master_sessions", Series::Gauge, "", "client sessions alive"),
+    m("efc_master_sessions", Series::Gauge, "", "open client sessions"),
     m("efc_master_leases", Series::Gauge, "", "leases held, on the leader"),
-    m("efc_master_event_keys_total", Series::Counter, "", "keys that stores said were changed, at /events"),
-    m("efc_master_lease_waits", Series::Gauge, "", "wants that wait for a lease, on the leader"),
-    m("efc_master_lock_waits", Series::Gauge, "", "advisory locks that are waited for, on the leader"),
+    m("efc_master_event_keys_total", Series::Counter, "", "changed keys that object stores reported to /events"),
+    m("efc_master_lease_waits", Series::Gauge, "", "lease requests that are waiting, on the leader"),
+    m("efc_master_lock_waits", Series::Gauge, "", "advisory lock requests that are waiting, on the leader"),
     m("efc_master_locks", Series::Gauge, "", "advisory locks that are held, on the leader"),
-    m("efc_master_lease_grants_total", Series::Counter, "", "leases granted (also again)"),
-    m("efc_master_lease_recalls_total", Series::Counter, "", "recalls of leases sent (also again)"),
-    m("efc_master_fences_total", Series::Counter, "", "sessions ended because they were silent or answered no recall"),
+    m("efc_master_lease_grants_total", Series::Counter, "", "lease grants sent, including resends"),
+    m("efc_master_lease_recalls_total", Series::Counter, "", "lease recalls sent, including resends"),
+    m(
+        "efc_master_fences_total",
+        Series::Counter,
+        "",
+        "sessions ended because they stopped responding or ignored a recall",
+    ),
     m(
         "efc_workload_bytes_total",
         Series::Counter,
@@ -213,18 +218,19 @@ pub const TABLE: &[Metric] = &[
     m("efc_master_history_bytes", Series::Gauge, "", "size of the history that this master keeps"),
 ];
 
-/// Installs the Prometheus recorder of this process; its handle renders the exposition text.
+/// Installs the Prometheus recorder of this process. The returned handle renders the metrics as
+/// text.
 ///
 /// # Errors
-/// [`Kind::AlreadyExists`] when one is installed already.
+/// [`Kind::AlreadyExists`] if a recorder is already installed.
 pub fn install() -> Result<PrometheusHandle> {
     const BUCKETS: [f64; 12] = [1e-5, 5e-5, 1e-4, 5e-4, 1e-3, 5e-3, 2e-2, 0.1, 0.5, 2.0, 10.0, 60.0];
     let builder = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &BUCKETS)
-        .map_err(|e| Error::new(Kind::Invalid, "histogram buckets").caused_by(e))?;
+        .map_err(|e| Error::new(Kind::Invalid, "invalid histogram buckets").caused_by(e))?;
     let handle = builder
         .install_recorder()
-        .map_err(|e| Error::new(Kind::AlreadyExists, "a metrics recorder is installed already").caused_by(e))?;
+        .map_err(|e| Error::new(Kind::AlreadyExists, "a metrics recorder is already installed").caused_by(e))?;
     for x in TABLE {
         match x.series {
             Series::Counter => metrics::describe_counter!(x.name, x.help),
@@ -232,8 +238,8 @@ pub fn install() -> Result<PrometheusHandle> {
             Series::Histogram => metrics::describe_histogram!(x.name, x.help),
         }
     }
-    // The recorder keeps every sample of a histogram until somebody folds it into the buckets.
-    // Without this, a process that nobody scrapes would grow with each request.
+    // The recorder keeps every histogram sample until a scrape or an upkeep folds it into the
+    // buckets. Without this thread, a process that is never scraped would grow with each request.
     let upkeep = handle.clone();
     std::thread::Builder::new().name("efc-metrics".into()).spawn(move || {
         loop {
@@ -249,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_documented_table_is_this_table() {
+    fn the_metrics_table_matches_the_documentation() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/OPERATIONS.md");
         let text = std::fs::read_to_string(path).expect("docs/OPERATIONS.md");
         let documented: Vec<&str> = text.lines().filter(|l| l.starts_with("| `efc_")).collect();

@@ -1,5 +1,7 @@
-//! What an origin says of one name: kind, attributes, locator and version. These travel from `backend/` through workers
-//! and the wire to the FUSE client unchanged.
+//! The metadata of files and directories, as reported by an origin (the backing NFS export, bucket
+//! or directory).
+//!
+//! Backends produce these types, and workers pass them on to the FUSE client unchanged.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -15,7 +17,8 @@ pub enum FileKind {
     Directory,
     /// A symbolic link.
     Symlink,
-    /// A FIFO (this and the following in NAS and `file` sources only; the kernel opens them without us).
+    /// A FIFO. This and the following kinds only exist in NFS and `file` sources. The kernel opens
+    /// them without involving EFC.
     Fifo,
     /// A socket.
     Socket,
@@ -25,36 +28,39 @@ pub enum FileKind {
     BlockDevice,
 }
 
-/// Seconds and nanoseconds since the Unix epoch; negative before it.
+/// A timestamp relative to the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Time {
-    /// Whole seconds.
+    /// Whole seconds, negative before the epoch.
     pub secs: i64,
-    /// Nanoseconds, 0..1e9, always forward in time.
+    /// Nanoseconds to add to `secs`, less than one billion.
     pub nanos: u32,
 }
 
 impl Time {
-    /// The current time.
+    /// Returns the current time.
     pub fn now() -> Time {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Time { secs: i64::try_from(since.as_secs()).unwrap_or(i64::MAX), nanos: since.subsec_nanos() }
     }
 }
 
-/// POSIX attributes as the origin has them. Object stores have no owner or mode: those are `None`, and the mount fills them
+/// POSIX attributes as stored at the origin.
+///
+/// Plain objects have no owner or mode. Those fields are then `None`, and the mount fills them in
 /// from its options.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attr {
-    /// Type.
+    /// The file type.
     pub kind: FileKind,
-    /// Length in bytes (files), length of the target (symbolic links), 0 or the origin's value (directories).
+    /// The size in bytes. For a symbolic link, this is the length of the target. For a directory,
+    /// it is the origin's value or 0.
     pub size: u64,
     /// Last access, if the origin keeps it.
     pub atime: Option<Time>,
     /// Last modification of the content.
     pub mtime: Time,
-    /// Last change of the attributes; the origin's mtime where it has no ctime.
+    /// Last change of the attributes. Equals `mtime` if the origin has no ctime.
     pub ctime: Time,
     /// Permission bits and set-id bits (0o7777), if the origin has them.
     pub mode: Option<u32>,
@@ -62,21 +68,21 @@ pub struct Attr {
     pub uid: Option<u32>,
     /// Group, if the origin has one.
     pub gid: Option<u32>,
-    /// Number of hard links, 1 where the origin does not say.
+    /// Number of hard links, or 1 if the origin does not report it.
     pub nlink: u32,
-    /// The origin's own number for it (NFS fileid), 0 where it has none.
+    /// The origin's inode number (the NFS fileid), or 0 if there is none.
     pub fileid: u64,
-    /// Bytes of storage used, if the origin says so; else `size` is shown.
+    /// Bytes of storage used. If the origin does not report this, `size` is shown instead.
     pub used: Option<u64>,
-    /// Number of a device (Linux `dev_t` encoding), 0 of everything else.
+    /// The device number as a Linux `dev_t`, or 0 if this is not a device.
     pub rdev: u32,
-    /// These attributes come from a listing, and the origin may have others: owner, mode, times,
-    /// and the type of symbolic links.
+    /// Whether these attributes come from a listing and may be incomplete. The origin may store a
+    /// different owner, mode or times, and the file may really be a symbolic link.
     pub partial: bool,
 }
 
 impl Attr {
-    /// Attributes of an object-store file.
+    /// Returns the attributes of a file in an object store.
     pub fn object(size: u64, mtime: Time) -> Self {
         Attr {
             kind: FileKind::File,
@@ -95,43 +101,48 @@ impl Attr {
         }
     }
 
-    /// Attributes of an object-store directory (a key prefix).
+    /// Returns the attributes of a directory (a key prefix) in an object store.
     pub fn prefix(mtime: Time) -> Self {
         Attr { kind: FileKind::Directory, nlink: 2, ..Attr::object(0, mtime) }
     }
 }
 
-/// One object of an origin.
+/// A file, directory or link as the origin describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// How the backend finds it again: full key (object stores), file handle (NFS), absolute path (`file`). At most
-    /// [`LOCATOR_BYTES_MAX`] bytes; opaque to everybody but the backend.
+    /// The bytes with which the backend finds the node: an object key, an NFS file handle or an
+    /// absolute path. They are opaque outside the backend, and at most [`LOCATOR_BYTES_MAX`] long.
     pub locator: Bytes,
-    /// Names the content: ETag + size + mtime (object stores), fileid + ctime + mtime + size (NAS, `file`). Empty for
-    /// directories. At most [`VERSION_BYTES_MAX`] bytes; opaque to everybody but the backend.
+    /// Bytes that change whenever the content changes. They are opaque outside the backend, at most
+    /// [`VERSION_BYTES_MAX`] long, and empty for directories.
+    ///
+    /// Object stores derive them from the ETag, size and mtime. NFS and `file` sources use the
+    /// fileid, ctime, mtime and size.
     pub version: Bytes,
-    /// Attributes at the time of the answer.
+    /// The attributes at the time of the origin's reply.
     pub attr: Attr,
 }
 
 impl Node {
-    /// A listed node with the attributes that the origin returned for it later. Version and length
-    /// stay as they were listed, because they belong together.
-    pub fn with_attributes(self, told: Node) -> Node {
-        Node { attr: Attr { size: self.attr.size, ..told.attr }, ..self }
+    /// Updates a node from a listing with attributes that were fetched later. The listed version
+    /// and size are kept, because they must describe the same content.
+    pub fn with_attributes(self, fetched: Node) -> Node {
+        Node { attr: Attr { size: self.attr.size, ..fetched.attr }, ..self }
     }
 }
 
-/// Longest locator, bytes: an S3 key (1,024), or the longest path of Linux (4,096) below a source's directory whose path may be as long.
+/// The maximum length of a locator. It allows a Linux path (4,096 bytes) below a source directory
+/// whose own path is just as long. S3 keys are shorter (1,024 bytes).
 pub const LOCATOR_BYTES_MAX: usize = 8192;
-/// Longest version token, bytes.
+/// The maximum length of a version.
 pub const VERSION_BYTES_MAX: usize = 256;
 
-/// One name in a directory.
+/// A directory entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// The last component as it is shown to applications: never empty, no `/` or NUL, neither `.` nor `..`.
+    /// The name that applications see. It is never empty, `.` or `..`, and contains no `/` or NUL.
     pub name: Bytes,
-    /// What it names. A backend that lists names only (no readdirplus) resolves them before it answers.
+    /// The node that the name refers to. If the origin lists names only (no READDIRPLUS), the
+    /// backend looks each one up.
     pub node: Node,
 }

@@ -1,22 +1,26 @@
-//! Nodes in few bytes: a process remembers millions of them, and most are never looked at again.
+//! A compact in-memory encoding of [`Node`], the metadata of a file. A process caches millions of
+//! nodes and rarely uses most of them again.
 //!
-//! A locator that is a path is not written where the directory's path and the name say it. Versions repeat attributes, each origin in its
-//! own way: what stands in them is written as a reference. Nothing of this leaves the process, so the layout may change at any time.
+//! The locator is omitted if it is just the directory's path followed by the name. A version
+//! usually embeds attributes such as the size and mtime, so those parts are stored as references to
+//! the attributes. Packed nodes never leave the process, so the layout may change at any time.
 //!
 //! ```text
 //! head u16, size, mtime, [ctime], [atime], nlink, [mode], [uid], [gid], fileid, [used], [rdev],
-//! [locator length, locator], version length, pieces
-//!
-//! piece    0..64     so many bytes and one follow
-//!          64..128   (piece - 64) bytes and one follow, which stand for two lower-case hexadecimal digits each
-//!          128..     the attribute of this number, as [`repeated`] lists them
+//! [locator length, locator], version length, version pieces
 //! ```
-//! Numbers are variable-length (LEB128), seconds in zigzag.
+//!
+//! `head` holds the file kind and flags for the optional fields. Numbers use LEB128, and seconds
+//! are zigzag-encoded first. Each piece of the version starts with a tag byte:
+//!
+//! - `0..64`: `tag + 1` literal bytes follow.
+//! - `64..128`: `tag - 63` bytes follow, each of which expands to two lower-case hex digits.
+//! - `128..`: the piece is entry `tag - 128` of `version_fields`.
 
 use crate::node::{Attr, Entry, FileKind, Node, Time};
 use bytes::{Buf, Bytes};
 
-/// Kinds by their number in the head.
+/// The file kinds, indexed by the `KIND` bits of the head.
 const KINDS: [FileKind; 7] = [
     FileKind::File,
     FileKind::Directory,
@@ -27,13 +31,13 @@ const KINDS: [FileKind; 7] = [
     FileKind::BlockDevice,
 ];
 const KIND: u16 = 7;
-/// The locator is that of the directory and the name, ...
+/// The locator is the directory's path followed by the name.
 const PATH: u16 = 1 << 3;
-/// ... and a `/`.
+/// Like `PATH`, with a trailing `/`.
 const PATH_OF_DIRECTORY: u16 = 1 << 4;
 const CTIME: u16 = 1 << 5;
 const ATIME: u16 = 1 << 6;
-/// It is the time of modification.
+/// The atime equals the mtime and is not stored.
 const ATIME_IS_MTIME: u16 = 1 << 7;
 const MODE: u16 = 1 << 8;
 const UID: u16 = 1 << 9;
@@ -42,16 +46,19 @@ const USED: u16 = 1 << 11;
 const RDEV: u16 = 1 << 12;
 const PARTIAL: u16 = 1 << 13;
 
+/// The first tag for pieces of hex digits.
 const HEX: u8 = 64;
+/// The first tag for pieces that repeat an attribute.
 const REPEATED: u8 = 128;
-/// Bytes that one piece can bring.
+/// The maximum number of bytes after one tag.
 const PIECE_MAX: usize = 64;
-/// Room for the name, the locator and the version of most entries, bytes.
+/// The initial buffer size for unpacking. It fits the name, locator and version of most entries.
 const ENTRY_BYTES: usize = 256;
-/// Fewer digits are as short as they are.
+/// Shorter runs of hex digits are stored literally.
 const HEX_MIN: usize = 8;
 
-/// What comes before the name in a locator that is a path: the same for all of a directory. Empty for others.
+/// Returns the part of `locator` before `name`, which all entries of a directory share. The result
+/// is empty if the locator is not a path.
 pub fn base_of<'a>(locator: &'a [u8], name: &[u8]) -> &'a [u8] {
     if name.is_empty() {
         return &[];
@@ -60,7 +67,8 @@ pub fn base_of<'a>(locator: &'a [u8], name: &[u8]) -> &'a [u8] {
     path.strip_suffix(name).unwrap_or_default()
 }
 
-/// Appends the node of a name. `base`: what [`base_of`] says of others in the directory.
+/// Appends the encoding of `node` to `out`. `base` is the directory's locator prefix from
+/// [`base_of`]. Neither `base` nor `name` is stored.
 pub fn pack(out: &mut Vec<u8>, base: &[u8], name: &[u8], node: &Node) {
     let Attr { kind, size, atime, mtime, ctime, mode, uid, gid, nlink, fileid, used, rdev, partial } = &node.attr;
     let path = node.locator.strip_prefix(base).and_then(|rest| rest.strip_prefix(name));
@@ -101,8 +109,11 @@ pub fn pack(out: &mut Vec<u8>, base: &[u8], name: &[u8], node: &Node) {
     put_version(out, &node.version, &node.attr);
 }
 
-/// Reads what [`pack`] has written with the same `base` and name, whose parts are given. All bytes of
-/// the entry share one piece of memory, because most entries are looked at once and dropped.
+/// Decodes a node that [`pack`] wrote with the same `base` and name. The name is passed as parts to
+/// concatenate.
+///
+/// The name, locator and version share one allocation, because most entries are used once and then
+/// dropped.
 pub fn unpack(from: &mut &[u8], base: &[u8], name: &[&[u8]]) -> Entry {
     let head = u16::from_le_bytes([take_byte(from), take_byte(from)]);
     let size = take(from);
@@ -142,7 +153,7 @@ pub fn unpack(from: &mut &[u8], base: &[u8], name: &[&[u8]]) -> Entry {
     Entry { name: bytes.slice(begin..end), node: Node { locator: bytes.slice(locator), version, attr } }
 }
 
-/// Kind, length and [`Attr::partial`] of what [`pack`] has written.
+/// Returns the kind, size and [`Attr::partial`] flag of a packed node without decoding the rest.
 pub fn peek(mut from: &[u8]) -> (FileKind, u64, bool) {
     let head = u16::from_le_bytes([take_byte(&mut from), take_byte(&mut from)]);
     (kind_of(head), take(&mut from), head & PARTIAL != 0)
@@ -152,8 +163,9 @@ fn kind_of(head: u16) -> FileKind {
     KINDS[usize::from(head & KIND).min(KINDS.len() - 1)]
 }
 
-/// What versions repeat: big-endian numbers of NAS and `file` sources, little-endian ones of buckets, and zeros.
-fn repeated(attr: &Attr) -> [([u8; 8], usize); 10] {
+/// Returns the byte patterns that versions commonly embed, each with its length. NFS and `file`
+/// sources use big-endian attributes. Object stores use a little-endian size and zeros.
+fn version_fields(attr: &Attr) -> [([u8; 8], usize); 10] {
     let long = |n: u64| (n.to_be_bytes(), 8);
     let short = |n: u32| ((u64::from(n) << 32).to_be_bytes(), 4);
     let secs = |t: &Time| t.secs.cast_unsigned();
@@ -172,7 +184,7 @@ fn repeated(attr: &Attr) -> [([u8; 8], usize); 10] {
 }
 
 fn put_version(out: &mut Vec<u8>, version: &[u8], attr: &Attr) {
-    let repeated = repeated(attr);
+    let repeated = version_fields(attr);
     let known = |rest: &[u8]| repeated.iter().position(|(bytes, length)| rest.starts_with(&bytes[..*length]));
     put(out, version.len() as u64);
     let (mut rest, mut plain) = (version, 0);
@@ -220,7 +232,7 @@ fn take_version(from: &mut &[u8], attr: &Attr, version: &mut Vec<u8>) {
                     .extend(pairs.iter().flat_map(|b| [b >> 4, b & 15]).map(|d| b"0123456789abcdef"[usize::from(d)]));
             }
             field => {
-                let known = repeated(attr);
+                let known = version_fields(attr);
                 let (bytes, length) = known[usize::from(field - REPEATED).min(known.len() - 1)];
                 version.extend(&bytes[..length]);
             }
@@ -232,7 +244,7 @@ fn digit(hex: u8) -> u8 {
     if hex.is_ascii_digit() { hex - b'0' } else { hex - b'a' + 10 }
 }
 
-/// Appends a number.
+/// Appends `n` in LEB128 encoding.
 pub fn put(out: &mut Vec<u8>, mut n: u64) {
     while n >= 128 {
         out.push(n as u8 | 128);
@@ -241,7 +253,7 @@ pub fn put(out: &mut Vec<u8>, mut n: u64) {
     out.push(n as u8);
 }
 
-/// Appends a length and so many bytes.
+/// Appends `bytes` with a length prefix.
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put(out, bytes.len() as u64);
     out.extend(bytes);
@@ -262,7 +274,7 @@ fn take_byte(from: &mut &[u8]) -> u8 {
     from.try_get_u8().unwrap_or_default()
 }
 
-/// Reads what [`put`] has written.
+/// Reads a number written by [`put`].
 pub fn take(from: &mut &[u8]) -> u64 {
     let mut n = 0;
     for shift in (0..64).step_by(7) {
@@ -275,7 +287,7 @@ pub fn take(from: &mut &[u8]) -> u64 {
     n
 }
 
-/// Reads what [`put_bytes`] has written.
+/// Reads a byte string written by [`put_bytes`].
 pub fn take_bytes<'a>(from: &mut &'a [u8]) -> &'a [u8] {
     let length = take(from) as usize;
     take_slice(from, length)
@@ -313,7 +325,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_packed_comes_back(
+        fn pack_and_unpack_round_trip(
             attr in attr(),
             name in vec(prop_oneof![Just(b'/'), any::<u8>()], 0..30),
             base in vec(prop_oneof![Just(b'/'), any::<u8>()], 0..30),
@@ -322,7 +334,7 @@ mod tests {
         ) {
             let tail: &[u8] = if slash { b"/" } else { b"" };
             let locator = if path { [&base, &name, tail].concat() } else { literal };
-            let fields = repeated(&attr);
+            let fields = version_fields(&attr);
             let version: Vec<u8> = pieces.into_iter().flat_map(|(what, bytes)| match fields.get(what) {
                 Some((field, length)) => field[..*length].to_vec(),
                 None if what % 2 == 0 => bytes,
@@ -345,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_takes_few_bytes() {
+    fn a_typical_node_packs_into_55_bytes() {
         let (mtime, fileid, size) = (Time { secs: 1_765_000_000, nanos: 123_456_789 }, 12_345_678, 112_000);
         let name = b"sample-00012345-with-a-name-of-usual-length.jpg";
         let attr = Attr {

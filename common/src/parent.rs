@@ -1,4 +1,4 @@
-//! When a process is to end because whoever started it has ended.
+//! Detects when the process that started this one has exited, so that a service can stop with it.
 
 use crate::{Error, Kind, Result};
 use std::os::fd::{AsFd, OwnedFd};
@@ -6,20 +6,22 @@ use tokio::io::AsyncReadExt;
 use tokio::io::unix::AsyncFd;
 use tokio::net::unix::pipe::Receiver;
 
-/// Whose end is waited for.
+/// Watches the parent process, a lifeline pipe, both or neither.
 #[derive(Debug, Default)]
 pub struct Parent {
-    /// The process that started this one (not only the thread): readable when it has ended.
+    /// A pidfd that becomes readable when the whole parent process exits, not just the thread that
+    /// spawned this one.
     process: Option<AsyncFd<OwnedFd>>,
-    /// Standard input: a pipe whose other end several processes may hold.
+    /// A pipe on stdin. It reaches EOF once every process that holds the write end has closed it.
     lifeline: Option<Receiver>,
 }
 
 impl Parent {
-    /// Begins to watch what is asked for.
+    /// Starts watching the parent if `process` is set, and the pipe on stdin if `lifeline` is set.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for a standard input that is no pipe; [`Kind::NotFound`] when the parent has ended already.
+    /// [`Kind::Invalid`] if stdin is not a pipe, or [`Kind::NotFound`] if the parent has already
+    /// exited.
     pub fn watch(process: bool, lifeline: bool) -> Result<Parent> {
         Ok(Parent {
             process: if process { Some(parent_process()?) } else { None },
@@ -27,8 +29,8 @@ impl Parent {
         })
     }
 
-    /// Waits for the end of one of them; for ever if none is watched.
-    pub async fn ended(&mut self) {
+    /// Waits until the parent exits or the lifeline closes. Never returns if neither is watched.
+    pub async fn exited(&mut self) {
         let (process, lifeline) = (&self.process, &mut self.lifeline);
         let process = async {
             match process {
@@ -37,9 +39,9 @@ impl Parent {
             }
         };
         let lifeline = async {
-            let Some(line) = lifeline else { return std::future::pending().await };
-            // Nothing is said there; what is all the same means nothing.
-            while line.read(&mut [0; 64]).await.is_ok_and(|n| n > 0) {}
+            let Some(pipe) = lifeline else { return std::future::pending().await };
+            // Only EOF matters, so discard any data.
+            while pipe.read(&mut [0; 64]).await.is_ok_and(|n| n > 0) {}
         };
         tokio::select! {
             () = process => {}
@@ -49,14 +51,15 @@ impl Parent {
 }
 
 fn parent_process() -> Result<AsyncFd<OwnedFd>> {
-    let gone = || Error::new(Kind::NotFound, "--parent-death: the process that started this one is not to be seen");
+    let gone = || Error::new(Kind::NotFound, "--parent-death: cannot find the parent process");
     let parent = rustix::process::getppid().ok_or_else(gone)?;
     let fd = rustix::process::pidfd_open(parent, rustix::process::PidfdFlags::empty());
     let fd = fd.map_err(|e| gone().caused_by(e))?;
     if rustix::process::getppid() != Some(parent) {
         return Err(gone());
     }
-    // SAFETY: the OwnedFd is the one descriptor, stays the same and open for as long as the AsyncFd holds it.
+    // SAFETY: the `AsyncFd` owns the `OwnedFd`, so the descriptor stays open and unchanged while it
+    // is registered.
     unsafe { AsyncFd::register(fd) }.map_err(|e| Error::new(Kind::Io, "--parent-death").caused_by(e))
 }
 

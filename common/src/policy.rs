@@ -1,22 +1,24 @@
-//! What a dataset or a mount says about freshness and about keeping its data cached.
+//! The consistency and cache retention policies of datasets and mounts.
 
 use crate::units::parse_duration;
 use crate::{Error, Kind, Result};
 use std::str::FromStr;
 use std::time::Duration;
 
-/// How long names and attributes may be believed. Text form: `strict`, `strict=DURATION`, `ttl=DURATION` or `immutable`.
+/// Determines how long cached names and attributes stay valid. The text form is `strict`,
+/// `strict=DURATION`, `ttl=DURATION` or `immutable`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
-    /// Until somebody in the cluster changes them: leases see to that. Changes made past EFC are seen after this long.
+    /// Leases invalidate cached metadata as soon as another mount in the cluster changes it.
+    /// Changes that bypass EFC become visible after the given time.
     Strict(Duration),
-    /// Names and attributes are believed for this long.
+    /// Cached metadata is valid for the given time.
     Ttl(Duration),
-    /// Nothing ever changes.
+    /// The data is assumed never to change.
     Immutable,
 }
 
-/// How long is believed what nobody says how long to believe.
+/// The default time to live of cached metadata.
 const TTL: Duration = Duration::from_secs(60);
 
 impl Default for Consistency {
@@ -43,17 +45,17 @@ impl FromStr for Consistency {
 }
 
 impl Consistency {
-    /// Strict, with the usual time for changes made past EFC.
+    /// Returns strict consistency with the default time to live for changes that bypass EFC.
     pub fn strict() -> Consistency {
         Consistency::Strict(TTL)
     }
 
-    /// Do leases decide what may be believed?
+    /// Returns whether leases govern cached metadata.
     pub fn is_strict(self) -> bool {
         matches!(self, Consistency::Strict(_))
     }
 
-    /// How long an answer may be believed.
+    /// Returns the maximum time for which cached metadata is valid.
     pub fn ttl(self) -> Duration {
         match self {
             Consistency::Strict(t) | Consistency::Ttl(t) => t,
@@ -62,14 +64,17 @@ impl Consistency {
     }
 }
 
-/// How workers keep what a dataset brings into the cache. A segment is kept as its first reader's dataset says.
+/// Determines how workers retain a dataset's cached data. If datasets overlap, a segment gets the
+/// policy of the dataset that read it first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CachePolicy {
-    /// It vanishes this long after it was stored; `None`: as long as there is room.
+    /// A segment expires this long after it was stored. With `None`, it stays until its space is
+    /// needed.
     pub ttl: Option<Duration>,
-    /// It is exempt from eviction and from `ttl`.
+    /// Exempts segments from eviction and from `ttl`.
     pub pin: bool,
-    /// Id of the dataset, whose secret encrypts what comes to lie on disks. 0: there is none.
+    /// The id of the dataset whose secret encrypts the segments on disk, or 0 if there is no
+    /// dataset.
     pub dataset: u64,
 }
 
@@ -78,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts() {
+    fn consistency_is_parsed_from_text() {
         let good = [
             ("immutable", Consistency::Immutable),
             ("ttl=0", Consistency::Ttl(Duration::ZERO)),

@@ -1,10 +1,15 @@
-//! The consistent-hash ring: which workers own a block. Pure and immutable; a new membership is a new [`Ring`] with a higher
-//! epoch, swapped in whole.
+//! The consistent-hash ring, which assigns file blocks and directory listings to cache workers.
 //!
-//! Weighted rendezvous hashing (Thaler & Ravishankar 1998; weights after Schindelhauer & Schomaker 2005): every member
-//! scores `-weight / ln(h)` with `h` a hash of (key, member) in (0,1), the highest scores own the key. It moves the
-//! minimum: when a member joins, only keys it now wins move, a share of weight/total; when it leaves, exactly those go back. It is
-//! O(members) per look-up (about 5 ns each), which a few hundred workers afford; no virtual nodes to tune.
+//! A [`Ring`] is immutable. When the membership changes, it is replaced by a new one with a higher
+//! epoch.
+//!
+//! The algorithm is weighted rendezvous hashing (Thaler & Ravishankar 1998, with weights as in
+//! Schindelhauer & Schomaker 2005). Each member scores `-weight / ln(h)`, where `h` in (0, 1) is a
+//! hash of the key and the member. The members with the highest scores own the key.
+//!
+//! This moves as few keys as possible. A new member takes a share of `weight / total`, and exactly
+//! those keys move back when it leaves. There are no virtual nodes to tune. A lookup costs about 5
+//! ns per member, which is fine for a few hundred workers.
 
 use crate::block::block_of;
 use crate::id::{ContentId, RingEpoch, WorkerId};
@@ -14,17 +19,17 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 /// One worker in the ring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Stable name; placement depends on it and on `weight` only.
+    /// The worker's stable name. Placement depends only on this and on `weight`.
     pub id: WorkerId,
     /// Data-plane address `host:port`.
     pub addr: String,
-    /// Unix socket of the data plane for clients of the same host, empty if none.
+    /// The data-plane Unix socket for clients on the same host, or empty if there is none.
     pub unix: String,
     /// The host the worker runs on, to decide whether `unix` can be used.
     pub host: String,
     /// Failure zone, empty if unknown.
     pub zone: String,
-    /// Capacity in MiB, at least 1: the share of keys is proportional to it.
+    /// The capacity in MiB, at least 1. The worker's share of keys is proportional to it.
     pub weight: u64,
 }
 
@@ -37,7 +42,8 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// Builds the ring. The order of `members` does not matter; of two with one id the first is kept.
+    /// Builds a ring. The order of `members` does not affect placement. If an id occurs twice, the
+    /// first member is kept.
     pub fn new(epoch: RingEpoch, mut members: Vec<Member>) -> Self {
         members.sort_by(|a, b| a.id.cmp(&b.id));
         members.dedup_by(|b, a| a.id == b.id);
@@ -45,26 +51,27 @@ impl Ring {
         Ring { epoch, members, seeds }
     }
 
-    /// The epoch under which this ring may be believed.
+    /// Returns the epoch, which increases with every change to the ring.
     pub fn epoch(&self) -> RingEpoch {
         self.epoch
     }
 
-    /// All members, sorted by id.
+    /// Returns all members, sorted by id.
     pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    /// Has it no members?
+    /// Returns whether the ring has no members.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// The up to `n` members that own `key`, best first.
+    /// Returns up to `n` owners of `key`, in order of preference.
     pub fn owners(&self, key: RingKey, n: usize) -> Vec<&Member> {
         let mut best: Vec<(f64, usize)> = Vec::with_capacity(n + 1);
         for (i, (member, seed)) in self.members.iter().zip(&self.seeds).enumerate() {
-            // 53 bits, moved off 0 and 1 so that the logarithm is finite and negative.
+            // Map 53 bits of the hash into the open interval (0, 1), so that the logarithm is
+            // finite and negative.
             let h = xxh3_64_with_seed(&key.0.to_le_bytes(), *seed) >> 11;
             let unit = (h as f64 + 0.5) / (1u64 << 53) as f64;
             let score = -(member.weight.max(1) as f64) / unit.ln();
@@ -83,12 +90,12 @@ impl Ring {
 pub struct RingKey(pub u64);
 
 impl RingKey {
-    /// Where the 4 MiB block that holds byte `offset` of `content` lives.
+    /// Returns the key of the 4 MiB block that contains byte `offset` of `content`.
     pub fn block(content: ContentId, offset: u64) -> Self {
         RingKey(xxh3_64_with_seed(&content.0, block_of(offset) as u64))
     }
 
-    /// Where the listing of directory `locator` of a source lives.
+    /// Returns the key for the listing of the directory at `locator` in `source`.
     pub fn directory(source: crate::id::SourceId, locator: &[u8]) -> Self {
         RingKey(xxh3_64(&ContentId::of(&[b"dir", &source.0, locator]).0))
     }
@@ -121,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fourth_worker_moves_a_quarter_and_leaving_gives_exactly_those_back() {
+    fn a_fourth_worker_takes_a_quarter_of_the_keys_and_returns_them_on_leaving() {
         let three = place(&ring(&[100, 100, 100]), 40_000);
         let four = place(&ring(&[100, 100, 100, 100]), 40_000);
         let moved = three.iter().zip(&four).filter(|(a, b)| a != b).count();

@@ -1,6 +1,11 @@
-//! A *source*: which origin, which path below it, how to reach it, and where its credentials come from. It is what
-//! `efc mount SOURCE`, a dataset's mount and the data plane's ATTACH all carry. It never holds a secret itself: it holds a
-//! [`SecretRef`], and literal keys travel separately as [`StaticKeys`].
+//! Parses and describes sources.
+//!
+//! A *source* is a directory tree at an *origin*, which is the NFS export, bucket or local
+//! directory that holds the data. `efc mount SOURCE`, datasets and the ATTACH message from a mount
+//! to a worker all use a [`SourceSpec`].
+//!
+//! A source never contains a secret. Its [`SecretRef`] only says where to find the credentials.
+//! Literal keys are passed separately as [`StaticKeys`].
 
 use crate::id::SourceId;
 use crate::{Error, Kind, Result};
@@ -18,12 +23,12 @@ pub enum SourceKind {
     Nfs,
     /// Alibaba Cloud OSS, native API.
     Oss,
-    /// S3 and compatibles.
+    /// S3 and compatible stores.
     S3,
 }
 
 impl SourceKind {
-    /// URL scheme.
+    /// Returns the URL scheme.
     pub fn scheme(self) -> &'static str {
         match self {
             SourceKind::File => "file",
@@ -33,26 +38,31 @@ impl SourceKind {
         }
     }
 
-    /// Is it an object store (flat keys, no owner or mode)?
+    /// Returns whether this is an object store, which has flat keys and no owners or modes.
     pub fn is_object_store(self) -> bool {
         matches!(self, SourceKind::Oss | SourceKind::S3)
     }
 }
 
-/// Where the credentials of a source come from. Text form in parentheses.
+/// Specifies where the credentials of a source come from. Each variant shows its text form in
+/// parentheses.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub enum SecretRef {
-    /// Literal keys given beside the source (`keys`): mount options or a passwd file. They travel in ATTACH, are kept in memory only.
+    /// Literal keys from mount options or a passwd file (`keys`). They are sent to workers in
+    /// ATTACH and only kept in memory.
     Keys,
-    /// The usual environment variables of the store (`env`), read by the process that mounts and sent like `Keys`.
+    /// The store's standard environment variables (`env`). The mount process reads them and sends
+    /// them like `Keys`.
     #[default]
     Env,
-    /// A mounted secret directory (`dir:/path`): files `akId`/`akSecret`/`securityToken` or
-    /// `access-key-id`/`access-key-secret`/`session-token`; re-read on change. Each process reads its own copy.
+    /// A mounted secret directory (`dir:/path`) with the files `akId`/`akSecret`/`securityToken` or
+    /// `access-key-id`/`access-key-secret`/`session-token`. Each process reads its own copy and
+    /// reloads it when it changes.
     Dir(String),
-    /// Files with the access key id, its secret and perhaps a session token (`files:/id:/secret[:/token]`). The process
-    /// that mounts reads them again when they change, and sends the keys like `Keys`.
+    /// Files with the access key id, the secret and an optional session token
+    /// (`files:/id:/secret[:/token]`). The mount process reloads them when they change, and sends
+    /// the keys like `Keys`.
     Files([String; 3]),
     /// A program that prints credentials as JSON (`process:/path args`).
     Process(String),
@@ -60,7 +70,7 @@ pub enum SecretRef {
     Role(String),
     /// OIDC federation: RRSA on ACK, IRSA on EKS (`oidc`), from the usual environment variables.
     Oidc,
-    /// No signature (`anonymous`).
+    /// Requests are not signed (`anonymous`).
     Anonymous,
 }
 
@@ -120,7 +130,7 @@ impl std::str::FromStr for SecretRef {
     }
 }
 
-/// A secret text: never printed, not even by `Debug`.
+/// A secret string that is never printed, not even by `Debug`.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(String);
@@ -131,7 +141,7 @@ impl Secret {
         Secret(text.into())
     }
 
-    /// The text itself: for signing and for the ATTACH message only.
+    /// Returns the secret. Only use it to sign requests or to build an ATTACH message.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -156,7 +166,7 @@ pub struct StaticKeys {
 }
 
 impl StaticKeys {
-    /// Those of a line `KEY_ID:KEY_SECRET` or `KEY_ID:KEY_SECRET:TOKEN`, as a passwd file has it.
+    /// Parses a line of a passwd file, which is `KEY_ID:KEY_SECRET` or `KEY_ID:KEY_SECRET:TOKEN`.
     pub fn parse(line: &str) -> Option<StaticKeys> {
         let mut fields = line.trim().splitn(3, ':');
         let (id, secret) = (fields.next()?, fields.next()?);
@@ -165,16 +175,17 @@ impl StaticKeys {
     }
 }
 
-/// A source: see the module.
+/// The location, options and credential reference of a directory tree at an origin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceSpec {
-    /// Protocol.
+    /// The origin's protocol.
     pub kind: SourceKind,
-    /// `http[s]://host[:port]` (object stores), `host:port` (NFS), empty (`file`).
+    /// `http[s]://host[:port]` for object stores, `host:port` for NFS, and empty for `file`.
     pub endpoint: String,
-    /// Bucket (object stores), else empty.
+    /// The bucket of an object store. Empty for other kinds.
     pub bucket: String,
-    /// What is mounted below it: key prefix without leading slash and ending in `/` unless empty; export path; directory.
+    /// The root of the tree, as a key prefix, an export path or a directory. A key prefix has no
+    /// leading slash, and ends in `/` unless it is empty.
     pub path: String,
     /// Options by name, see [`OPTIONS`].
     #[serde(default)]
@@ -184,12 +195,12 @@ pub struct SourceSpec {
     pub secret: SecretRef,
 }
 
-/// A source option: name, which kinds take it, help.
+/// The definition of a source option.
 #[derive(Debug, Clone, Copy)]
 pub struct SourceOption {
     /// Name as written in `-o name=value`.
     pub name: &'static str,
-    /// Kinds that accept it.
+    /// The kinds of source that accept the option.
     pub kinds: &'static [SourceKind],
     /// One line for `--help`.
     pub help: &'static str,
@@ -199,7 +210,7 @@ const OBJECT: &[SourceKind] = &[SourceKind::Oss, SourceKind::S3];
 const REMOTE: &[SourceKind] = &[SourceKind::Oss, SourceKind::S3, SourceKind::Nfs];
 const ANY: &[SourceKind] = &[SourceKind::Oss, SourceKind::S3, SourceKind::Nfs, SourceKind::File];
 
-/// Every source option. Unknown ones are refused.
+/// All source options. Any other option is rejected.
 pub const OPTIONS: &[SourceOption] = &[
     SourceOption { name: "endpoint", kinds: OBJECT, help: "service address, http[s]://host[:port]" },
     SourceOption {
@@ -216,29 +227,25 @@ pub const OPTIONS: &[SourceOption] = &[
     SourceOption {
         name: "payload_hash",
         kinds: &[SourceKind::S3],
-        help: "true: sign the content of uploads too, at the cost of a SHA-256 (default: over http only)",
+        help: "true: also sign the content of uploads, which costs a SHA-256 pass (default: only over http)",
     },
     SourceOption {
         name: "storage_class",
         kinds: OBJECT,
-        help: "storage class of what is written, as the store calls it; objects of another class than the store's usual one keep theirs",
+        help: "storage class for written objects, as the store names it; an object with a non-default class keeps it",
     },
     SourceOption {
         name: "sse",
         kinds: OBJECT,
-        help: "server-side encryption of what is written, as the store calls it: AES256, aws:kms (OSS: KMS, SM4)",
+        help: "server-side encryption for written objects: AES256, aws:kms (OSS: KMS, SM4)",
     },
     SourceOption {
         name: "sse_kms_key",
         kinds: OBJECT,
-        help: "id of the KMS key for it; objects that have a key keep theirs",
+        help: "id of the KMS key for sse; an object that already has a key keeps it",
     },
-    SourceOption {
-        name: "requester_pays",
-        kinds: OBJECT,
-        help: "true: pay for requests to a bucket whose owner does not",
-    },
-    SourceOption { name: "ca_file", kinds: OBJECT, help: "PEM file of an own certificate authority" },
+    SourceOption { name: "requester_pays", kinds: OBJECT, help: "true: accept the charges of a Requester Pays bucket" },
+    SourceOption { name: "ca_file", kinds: OBJECT, help: "PEM file of a private certificate authority" },
     SourceOption {
         name: "connections",
         kinds: REMOTE,
@@ -249,27 +256,31 @@ pub const OPTIONS: &[SourceOption] = &[
         kinds: ANY,
         help: "fetch the next small files of a directory ahead of its readers: auto (default), off, or at most SIZE ahead",
     },
-    SourceOption { name: "request_rate", kinds: ANY, help: "requests a second at most, per process (0 = no limit)" },
+    SourceOption {
+        name: "request_rate",
+        kinds: ANY,
+        help: "maximum requests per second for each process (0 = no limit)",
+    },
     SourceOption {
         name: "bandwidth",
         kinds: ANY,
-        help: "bytes a second at most, per process, for example 1GiB (0 = no limit)",
+        help: "maximum bytes per second for each process, for example 1GiB (0 = no limit)",
     },
-    SourceOption { name: "timeout", kinds: REMOTE, help: "one request's deadline (default 15s)" },
+    SourceOption { name: "timeout", kinds: REMOTE, help: "timeout of a single request (default 15s)" },
     SourceOption {
         name: "deadline",
         kinds: REMOTE,
-        help: "a request with all its retries ends after this (default 60s)",
+        help: "timeout of a request including all its retries (default 60s)",
     },
     SourceOption {
         name: "nfs_port",
         kinds: &[SourceKind::Nfs],
-        help: "port of NFS, if not 2049 or asked of the portmapper",
+        help: "port of the NFS service (default: 2049, or from the portmapper)",
     },
     SourceOption {
         name: "mount_port",
         kinds: &[SourceKind::Nfs],
-        help: "port of the MOUNT service, if not asked of the portmapper",
+        help: "port of the MOUNT service (default: from the portmapper)",
     },
     SourceOption {
         name: "fault",
@@ -278,20 +289,21 @@ pub const OPTIONS: &[SourceOption] = &[
     },
 ];
 
-/// Options that say how much may be asked of a source, not what is there: each mount has its own.
+/// The rate limit options. They do not affect which data a source contains, so each mount may set
+/// its own.
 pub const RATES: [&str; 2] = ["request_rate", "bandwidth"];
 
 impl SourceSpec {
-    /// Parses `oss://bucket/prefix`, `s3://bucket/prefix`, `nfs://host[:port]/export/path` or `file:///dir`, with options.
+    /// Parses `oss://bucket/prefix`, `s3://bucket/prefix`, `nfs://host[:port]/export/path` or
+    /// `file:///dir`, and checks the option names.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] that names the part of the URL or the option and how to mend it.
+    /// [`Kind::Invalid`], with a message that names the bad URL part or option and explains the
+    /// fix.
     pub fn parse(url: &str, options: BTreeMap<String, String>, secret: SecretRef) -> Result<Self> {
         let invalid = |what: String| Err(Error::new(Kind::Invalid, what));
         let Some((scheme, rest)) = url.split_once("://") else {
-            return invalid(format!(
-                "source `{url}` has no scheme; write oss://, s3://, nfs://, file:// or dataset://"
-            ));
+            return invalid(format!("source `{url}` has no scheme; use oss://, s3://, nfs://, file:// or dataset://"));
         };
         let kind = match scheme {
             "file" => SourceKind::File,
@@ -317,15 +329,15 @@ impl SourceSpec {
         match kind {
             SourceKind::File => {
                 if !host.is_empty() {
-                    return invalid(format!("source `{url}` names a host; a local directory is written file:///dir"));
+                    return invalid(format!("source `{url}` names a host; use file:///dir for a local directory"));
                 }
                 spec.path = format!("/{}", path.trim_end_matches('/'));
             }
             SourceKind::Nfs => {
                 if host.is_empty() {
-                    return invalid(format!("source `{url}` has no host; write nfs://host[:port]/export"));
+                    return invalid(format!("source `{url}` has no host; use nfs://host[:port]/export"));
                 }
-                // As mount(8) writes it: `nfs://host:/export`.
+                // Also accept the mount(8) style, `nfs://host:/export`.
                 let host = host.strip_suffix(':').unwrap_or(host);
                 let port = spec.options.get("nfs_port").map_or("2049", String::as_str);
                 spec.endpoint = if has_port(host) { host.into() } else { format!("{host}:{port}") };
@@ -333,7 +345,7 @@ impl SourceSpec {
             }
             SourceKind::Oss | SourceKind::S3 => {
                 if host.is_empty() {
-                    return invalid(format!("source `{url}` has no bucket; write {scheme}://bucket/prefix"));
+                    return invalid(format!("source `{url}` has no bucket; use {scheme}://bucket/prefix"));
                 }
                 spec.bucket = host.into();
                 let prefix = path.trim_end_matches('/');
@@ -372,16 +384,19 @@ impl SourceSpec {
         }
     }
 
-    /// The value of an option.
+    /// Returns the value of an option, if it is set.
     pub fn option(&self, name: &str) -> Option<&str> {
         self.options.get(name).map(String::as_str)
     }
 
-    /// Decodes the source of a dataset or a volume. Other hosts act on it as root, so it must not
-    /// make them run a program, or send a file of its choice to a store as a key.
+    /// Decodes the JSON source of a dataset or a volume.
+    ///
+    /// Other hosts use this source as root. It must therefore not be able to make them run a
+    /// program, or send an arbitrary file to a store as a key.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] if it is malformed, or names such credentials or literal keys.
+    /// [`Kind::Invalid`] if the JSON is malformed, or if the credentials are `keys`, `files:` or
+    /// `process:`.
     pub fn from_record(json: &str) -> Result<SourceSpec> {
         let malformed = |e| Error::new(Kind::Invalid, "the source is malformed, or from a newer version").caused_by(e);
         let spec: SourceSpec = serde_json::from_str(json).map_err(malformed)?;
@@ -393,10 +408,10 @@ impl SourceSpec {
         Ok(spec)
     }
 
-    /// The unread bytes of a directory that may be prefetched.
+    /// Returns how many bytes of a directory's files may be prefetched ahead of their readers.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for a malformed option `prefetch`.
+    /// [`Kind::Invalid`] if the `prefetch` option is malformed.
     pub fn prefetch_bytes(&self) -> Result<u64> {
         match self.option("prefetch").unwrap_or("auto") {
             "auto" => Ok(u64::MAX),
@@ -410,34 +425,36 @@ impl SourceSpec {
         }
     }
 
-    /// Takes the [`RATES`] over that `options` name.
+    /// Copies the rate limit options ([`RATES`]) from `options` into this source.
     pub fn take_rates(&mut self, options: &BTreeMap<String, String>) {
         let rates = options.iter().filter(|(name, _)| RATES.contains(&name.as_str()));
         self.options.extend(rates.map(|(name, value)| (name.clone(), value.clone())));
     }
 
-    /// Identity of the origin: equal for every path of one store, whatever the options.
+    /// Returns the id of the origin. All sources in one store have the same id, regardless of their
+    /// paths and options.
     pub fn id(&self) -> SourceId {
         SourceId::of(&[self.kind.scheme().as_bytes(), self.endpoint.as_bytes(), self.bucket.as_bytes()])
     }
 
-    /// The names on the way to its path from the top of the store.
+    /// Returns the components of the path, starting at the root of the store.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.path.split('/').filter(|name| !name.is_empty())
     }
 
-    /// May `locator` belong to something below its path? The handles of an NFS server do not tell.
+    /// Returns whether `locator` (a key, path or file handle) may refer to something inside this
+    /// source. Always true for NFS, whose file handles reveal no path.
     pub fn has_locator(&self, locator: &[u8]) -> bool {
         match (self.kind, locator.strip_prefix(self.path.as_bytes())) {
             (SourceKind::Nfs, _) => true,
             (_, None) => false,
-            // The prefix of a bucket ends in a slash by itself.
+            // A key prefix already ends in a slash.
             (SourceKind::File, Some(rest)) => self.path == "/" || matches!(rest, [] | [b'/', ..]),
             (SourceKind::Oss | SourceKind::S3, Some(_)) => true,
         }
     }
 
-    /// The source as a URL, without options.
+    /// Returns the source as a URL, without options.
     pub fn url(&self) -> String {
         match self.kind {
             SourceKind::File => format!("file://{}", self.path),
@@ -467,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn urls() {
+    fn source_urls_are_parsed() {
         let s = parse("s3://b/a/b/", &[("endpoint", "http://127.0.0.1:9000/")]).expect("s3");
         assert_eq!((s.endpoint.as_str(), s.bucket.as_str(), s.path.as_str()), ("http://127.0.0.1:9000", "b", "a/b/"));
         let n = parse("nfs://nas/export/x/", &[]).expect("nfs");

@@ -1,5 +1,7 @@
-//! Owned tasks. Every spawn has an owner: a [`TaskGroup`] that can stop its tasks and wait for
-//! them, so that nothing outlives the thing it works for.
+//! Ownership of background tasks.
+//!
+//! Each task belongs to a [`TaskGroup`], which can stop it and wait for it. This keeps tasks from
+//! outliving the component that they serve.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -7,8 +9,8 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// A future without its type. The compiler generates tokio's task machinery again for each type
-/// of future that is spawned. That was an eighth of the FUSE client's code.
+/// A type-erased future. The compiler instantiates tokio's task machinery for each type of spawned
+/// future. Without boxing, that made up an eighth of the FUSE client's code.
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A set of tasks with one stop signal. Clones share the set.
@@ -19,12 +21,12 @@ pub struct TaskGroup {
 }
 
 impl TaskGroup {
-    /// A group with its own stop signal.
+    /// Creates an empty group with its own stop signal.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Runs `future` in the group; it is dropped at its next await once the group stops.
+    /// Spawns `future`. When the group stops, the future is dropped at its next await point.
     pub fn spawn<F>(&self, future: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -42,7 +44,8 @@ impl TaskGroup {
         });
     }
 
-    /// Runs `future` in the group to its end: it looks at [`TaskGroup::stopped`] itself and ends in good order.
+    /// Spawns `future` and lets it run to completion. The future must watch [`TaskGroup::stopped`]
+    /// and finish on its own.
     pub fn spawn_graceful<F>(&self, future: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -51,31 +54,31 @@ impl TaskGroup {
         self.tracker.spawn(task);
     }
 
-    /// Resolves when the group is told to stop.
+    /// Waits for the stop signal.
     pub async fn stopped(&self) {
         self.stop.cancelled().await;
     }
 
-    /// Has the group been told to stop?
+    /// Returns whether the stop signal has been sent.
     pub fn is_stopped(&self) -> bool {
         self.stop.is_cancelled()
     }
 
-    /// The stop signal itself, to hand to code that wants a token.
+    /// Returns the stop signal as a cancellation token.
     pub fn token(&self) -> CancellationToken {
         self.stop.clone()
     }
 
-    /// Tells every task to stop without waiting.
+    /// Signals all tasks to stop, without waiting for them.
     pub fn cancel(&self) {
         self.stop.cancel();
     }
 
-    /// Tells every task to stop and waits up to `patience` for them; true if all ended.
-    pub async fn shutdown(&self, patience: Duration) -> bool {
+    /// Signals all tasks to stop and waits up to `timeout`. Returns whether all of them finished.
+    pub async fn shutdown(&self, timeout: Duration) -> bool {
         self.stop.cancel();
         self.tracker.close();
-        tokio::time::timeout(patience, self.tracker.wait()).await.is_ok()
+        tokio::time::timeout(timeout, self.tracker.wait()).await.is_ok()
     }
 }
 

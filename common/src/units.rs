@@ -1,15 +1,17 @@
-//! Sizes and durations as people write them (`4GiB`, `250ms`), both directions.
+//! Parses and formats human-readable sizes and durations, such as `4GiB` and `250ms`.
 
 use crate::{Error, Kind, Result};
 use std::time::Duration;
 
-/// Parses a byte count: a number with an optional unit `B K KB KiB M MB MiB G GB GiB T TB TiB` (any case; `K`, `M`, `G`, `T`
-/// and the `iB` forms are powers of 1024, the `B` forms powers of 1000). Fractions are allowed: `1.5GiB`.
+/// Parses a size such as `4096` or `1.5GiB` into bytes.
+///
+/// The unit is optional and case-insensitive. `K`, `M`, `G`, `T`, `KiB`, `MiB`, `GiB` and `TiB` are
+/// powers of 1024. `KB`, `MB`, `GB` and `TB` are powers of 1000, and `B` means bytes.
 ///
 /// # Errors
-/// [`Kind::Invalid`] naming the text.
+/// [`Kind::Invalid`] if `text` is not a size.
 pub fn parse_bytes(text: &str) -> Result<u64> {
-    let bad = || Error::new(Kind::Invalid, format!("`{text}` is not a size; write for example 512MiB or 4GiB"));
+    let bad = || Error::new(Kind::Invalid, format!("`{text}` is not a size; use a value such as 512MiB or 4GiB"));
     let t = text.trim();
     let split = t.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(t.len());
     let (number, unit) = t.split_at(split);
@@ -33,7 +35,8 @@ pub fn parse_bytes(text: &str) -> Result<u64> {
     Ok(bytes as u64)
 }
 
-/// A byte count in the binary unit in which it is less than 1024, or in TiB.
+/// Converts `bytes` to the smallest binary unit, up to TiB, in which the value is below 1024.
+/// Returns the value and the unit.
 pub fn scaled(bytes: u64) -> (f64, &'static str) {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = bytes as f64;
@@ -45,13 +48,13 @@ pub fn scaled(bytes: u64) -> (f64, &'static str) {
     (value, UNITS[unit])
 }
 
-/// Writes a byte count with a binary unit and at most one decimal: `1.5 GiB`.
+/// Formats a size with a binary unit and at most one decimal place, such as `1.5 GiB`.
 pub fn show_bytes(bytes: u64) -> String {
     let (value, unit) = scaled(bytes);
     if value.fract() < 0.05 { format!("{value:.0} {unit}") } else { format!("{value:.1} {unit}") }
 }
 
-/// Writes a time span of `us` microseconds in one unit: `4.2 ms`, `17 min`.
+/// Formats a duration given in microseconds, such as `4.2 ms` or `17 min`.
 pub fn show_micros(us: u64) -> String {
     let (scale, unit) = match us {
         0..1_000 => return format!("{us} µs"),
@@ -65,17 +68,17 @@ pub fn show_micros(us: u64) -> String {
     format!("{value:.*} {unit}", usize::from(value < 9.95))
 }
 
-/// The current Unix time in microseconds.
+/// Returns the current Unix time in microseconds.
 pub fn now_us() -> u64 {
     std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_micros() as u64)
 }
 
-/// Parses a duration: a number with an optional unit `ms s m h d` (seconds when there is none).
+/// Parses a duration with an optional unit: `ms`, `s`, `m`, `h` or `d`. The default is seconds.
 ///
 /// # Errors
-/// [`Kind::Invalid`] naming the text.
+/// [`Kind::Invalid`] if `text` is not a duration.
 pub fn parse_duration(text: &str) -> Result<Duration> {
-    let bad = || Error::new(Kind::Invalid, format!("`{text}` is not a duration; write for example 500ms, 10s or 5m"));
+    let bad = || Error::new(Kind::Invalid, format!("`{text}` is not a duration; use a value such as 500ms, 10s or 5m"));
     let t = text.trim();
     let split = t.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(t.len());
     let (number, unit) = t.split_at(split);
@@ -100,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes() {
+    fn sizes_are_parsed_and_formatted() {
         for (text, want) in
             [("0", 0), ("4096", 4096), ("4k", 4096), ("1.5GiB", 3 << 29), ("2 MB", 2_000_000), ("16TiB", 16 << 40)]
         {
@@ -113,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn durations() {
+    fn durations_are_parsed() {
         for (text, ms) in [("250ms", 250), ("10", 10_000), ("10s", 10_000), ("1.5m", 90_000), ("1d", 86_400_000)] {
             assert_eq!(parse_duration(text).expect(text), Duration::from_millis(ms), "{text}");
         }

@@ -1,10 +1,12 @@
-//! The counters behind the dashboard: how much a workload read from each tier, and how long it
-//! waited. Mounts count them, and the masters add them up over time.
+//! The dashboard's usage counters, which record how much each workload read from each cache tier
+//! and how long it waited.
+//!
+//! Mounts maintain the counters, and the masters aggregate them over time.
 
 use serde::{Deserialize, Serialize};
 use std::ops::{AddAssign, Index, IndexMut};
 
-/// Where the bytes of a read came from, fastest first.
+/// The tier that served a read. The variants are ordered from fastest to slowest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum ReadTier {
     /// The kernel's page cache. A mount never sees these reads, so it estimates their bytes.
@@ -26,12 +28,12 @@ impl ReadTier {
     /// The tiers that a mount fetches from. Each fetched byte is in exactly one of them.
     pub const FETCHED: [ReadTier; 3] = [Self::LocalWorker, Self::RemoteWorker, Self::Origin];
 
-    /// Its name in metrics and JSON.
+    /// Returns the name used in metrics and JSON.
     pub fn name(self) -> &'static str {
         ["page_cache", "client", "local_worker", "remote_worker", "origin"][self as usize]
     }
 
-    /// Its name for people.
+    /// Returns the display name.
     pub fn title(self) -> &'static str {
         ["Page cache", "Read-ahead", "Local worker", "Remote worker", "Origin"][self as usize]
     }
@@ -40,15 +42,15 @@ impl ReadTier {
 /// The counters of one tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TierUsage {
-    /// Bytes that it delivered.
+    /// Bytes that the tier served.
     pub bytes: u64,
-    /// Requests that it answered.
+    /// Requests that the tier served.
     pub requests: u64,
-    /// Time that application threads waited for it, in microseconds.
+    /// Time that application threads waited for the tier, in microseconds.
     pub wait_us: u64,
 }
 
-/// The counters of one workload over some time. Index it with a [`ReadTier`].
+/// The counters of one workload over a period of time. Index it with a [`ReadTier`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Usage {
     page_cache: TierUsage,
@@ -60,7 +62,8 @@ pub struct Usage {
     pub errors: u64,
     /// How often the mount process was replaced.
     pub failovers: u64,
-    /// Bytes that workers fetched before anybody read them. The cache did not save these.
+    /// Bytes that workers fetched before they were first read. They still cost origin traffic, so
+    /// they do not count as savings.
     pub preloaded_bytes: u64,
     /// Requests that workers sent to the origin for those bytes.
     pub preloaded_requests: u64,
@@ -72,7 +75,7 @@ impl Usage {
     /// The number of counters.
     pub const WIDTH: usize = 20;
 
-    /// All counters, in the order in which they are stored and sent.
+    /// Returns all counters, in the order in which they are stored and sent.
     #[rustfmt::skip]
     pub fn counters(&mut self) -> [&mut u64; Self::WIDTH] {
         let Usage { page_cache: p, client: c, local_worker: l, remote_worker: r, origin: o, .. } = self;
@@ -87,34 +90,36 @@ impl Usage {
         ]
     }
 
-    /// Bytes that workers served from their cache.
+    /// Returns the bytes that workers served from their cache.
     pub fn cached_bytes(&self) -> u64 {
         self.local_worker.bytes.saturating_add(self.remote_worker.bytes)
     }
 
-    /// Bytes that came from workers and origin together.
+    /// Returns the total bytes fetched from workers and from the origin.
     pub fn fetched_bytes(&self) -> u64 {
         self.cached_bytes().saturating_add(self.origin.bytes)
     }
 
-    /// The share of fetched bytes that the cache served, from 0 to 1. `None` if there are none.
+    /// Returns the fraction of fetched bytes that the cache served, or `None` if nothing was
+    /// fetched.
     pub fn hit_rate(&self) -> Option<f64> {
         (self.fetched_bytes() > 0).then(|| self.cached_bytes() as f64 / self.fetched_bytes() as f64)
     }
 
-    /// Time that applications waited in all tiers, in microseconds.
+    /// Returns the total time that applications waited, in microseconds.
     pub fn wait_us(&self) -> u64 {
         ReadTier::ALL.iter().fold(0, |sum, tier| sum.saturating_add(self[*tier].wait_us))
     }
 
-    /// The bytes and the requests that the origin was spared.
+    /// Returns how many origin bytes and origin requests the cache avoided.
     pub fn saved(&self) -> (u64, u64) {
         let requests = self.local_worker.requests.saturating_add(self.remote_worker.requests);
         (self.cached_bytes().saturating_sub(self.preloaded_bytes), requests.saturating_sub(self.preloaded_requests))
     }
 }
 
-/// Sums saturate, because the numbers come from other processes.
+/// The sums saturate, because the numbers come from other processes. `stall_us` takes the maximum
+/// instead.
 impl AddAssign for Usage {
     fn add_assign(&mut self, mut other: Usage) {
         let stall_us = self.stall_us.max(other.stall_us);
@@ -145,14 +150,15 @@ impl IndexMut<ReadTier> for Usage {
     }
 }
 
-/// Who reads what. Labels that the mount does not know are empty.
+/// The labels that identify a reader and the data that it reads. Labels unknown to the mount are
+/// empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Workload<Text = String> {
     /// The name of a dataset, or the URL of a source.
     pub dataset: Text,
     /// The host of the mount.
     pub node: Text,
-    /// Where it is mounted on that host.
+    /// The mount point on that host.
     pub mountpoint: Text,
     /// The namespace of the pod.
     pub namespace: Text,
@@ -166,7 +172,7 @@ pub struct Workload<Text = String> {
 pub const LABELS: [&str; 6] = ["dataset", "node", "mountpoint", "namespace", "pod", "pv"];
 
 impl<Text> Workload<Text> {
-    /// Its labels, in the order of [`LABELS`].
+    /// Returns the label values in the order of [`LABELS`].
     pub fn labels(&self) -> [&Text; 6] {
         [&self.dataset, &self.node, &self.mountpoint, &self.namespace, &self.pod, &self.pv]
     }
@@ -183,7 +189,7 @@ impl<Text> Workload<Text> {
 }
 
 impl Workload {
-    /// A short name for people: the pod if it is known, otherwise the mount.
+    /// Returns a short display name, which is the pod if it is known and otherwise the mount.
     pub fn title(&self) -> String {
         match (self.namespace.as_str(), self.pod.as_str()) {
             (_, "") if self.node.is_empty() => "(others)".into(),

@@ -1,5 +1,5 @@
-//! The service account that a process finds in its Pod, and the certificate of the API server that
-//! it is for.
+//! Simulates the Kubernetes service account of a pod, and provides a matching certificate for a
+//! fake API server.
 
 use anyhow::Result;
 use efc_testkit::scratch;
@@ -8,22 +8,22 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Where kubelet puts it.
-const PLACE: &str = "/run/secrets/kubernetes.io/serviceaccount";
+/// The directory in which kubelet mounts the service account.
+const ACCOUNT_DIR: &str = "/run/secrets/kubernetes.io/serviceaccount";
 
-/// Files of a service account.
+/// The files of a service account, stored in a temporary directory.
 pub struct Account {
     dir: TempDir,
 }
 
 impl Account {
-    /// What a request to the API server has in its header `authorization`.
+    /// The `authorization` header that the pod's requests to the API server carry.
     pub const BEARER: &str = "Bearer of the pod";
 
-    /// Writes the files.
+    /// Creates the token and certificate files.
     ///
     /// # Errors
-    /// When one cannot be written.
+    /// Fails if a file cannot be written.
     pub fn new() -> Result<Account> {
         let dir = scratch("account")?;
         let at = |name: &str| dir.path().join(name);
@@ -40,19 +40,21 @@ impl Account {
         Ok(Account { dir })
     }
 
-    /// The directory with the certificate of the API server, `tls.crt` and `tls.key`.
+    /// Returns the directory that holds the API server's `tls.crt` and `tls.key`.
     pub fn certificate(&self) -> PathBuf {
         self.dir.path().join("api")
     }
 
-    /// A command that runs `script` in a shell with a file system as in a Pod. The API server is on
-    /// `port` of this machine.
+    /// Returns a command that runs the shell `script` with the service account mounted as in a pod.
+    /// Its environment points to an API server at `localhost:port`.
     pub fn pod(&self, port: u16, script: &str) -> Command {
         let account = self.dir.path().join("account");
-        let place =
-            format!("mount -t tmpfs none /run && mkdir -p {PLACE} && mount --bind {} {PLACE}", account.display());
+        let mount_account = format!(
+            "mount -t tmpfs none /run && mkdir -p {ACCOUNT_DIR} && mount --bind {} {ACCOUNT_DIR}",
+            account.display()
+        );
         let mut command = Command::new("unshare");
-        command.args(["--mount", "sh", "-c", &format!("{place} && {script}")]);
+        command.args(["--mount", "sh", "-c", &format!("{mount_account} && {script}")]);
         command.env("KUBERNETES_SERVICE_HOST", "localhost").env("KUBERNETES_SERVICE_PORT", port.to_string());
         command
     }

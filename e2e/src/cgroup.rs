@@ -1,4 +1,4 @@
-//! A cgroup in which a test runs what a container would run.
+//! Cgroups that let a test group and kill processes as a container runtime does.
 
 use crate::{kill, wait_for};
 use nix::sys::signal::Signal;
@@ -6,26 +6,26 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A cgroup as a container runtime makes it: one directory with cgroup v2, one in each hierarchy
-/// with v1.
+/// A container's cgroup. It is one directory with cgroup v2, and one directory per hierarchy with
+/// cgroup v1.
 pub struct Cgroup(Vec<PathBuf>);
 
 impl Cgroup {
-    /// A new one.
+    /// Creates a cgroup named after this process.
     ///
     /// # Panics
-    /// When the system refuses.
-    #[expect(clippy::new_without_default, reason = "it makes something")]
+    /// Panics if the cgroup cannot be created.
+    #[expect(clippy::new_without_default, reason = "creating a cgroup has side effects")]
     pub fn new() -> Cgroup {
         Cgroup::named(&format!("efc-test-{}", std::process::id()))
     }
 
-    /// A new one with this name.
+    /// Creates a cgroup with the given name.
     ///
     /// # Panics
-    /// When the system refuses.
+    /// Panics if the cgroup cannot be created.
     pub fn named(name: &str) -> Cgroup {
         let top = Path::new("/sys/fs/cgroup");
         let hierarchies = ["", "memory", "devices", "freezer", "pids", "systemd"].map(|name| top.join(name));
@@ -35,8 +35,8 @@ impl Cgroup {
         Cgroup(dirs)
     }
 
-    /// Shell commands by which a process enters it. While it is empty, others may have cleared it
-    /// away.
+    /// Returns shell commands that move the shell into this cgroup. They recreate the cgroup first,
+    /// because another process may have removed it while it was empty.
     pub fn enter(&self) -> String {
         let enter = |d: &PathBuf| format!("mkdir -p {0} && echo 0 > {0}/cgroup.procs", d.display());
         self.0.iter().map(enter).collect::<Vec<_>>().join(" && ")
@@ -48,24 +48,24 @@ impl Cgroup {
         texts.iter().flat_map(|t| t.lines()).filter_map(|p| p.parse().ok()).collect()
     }
 
-    /// Ends a container as its runtime does.
+    /// Kills every process in the cgroup, as a runtime does when it stops a container.
     ///
     /// # Panics
-    /// When somebody in it does not end.
+    /// Panics if a process does not exit in time.
     pub fn kill(&self) {
         let killed = || {
             let left = self.processes();
-            // One that has ended by now needs no signal.
+            // The process may have exited in the meantime.
             left.iter().for_each(|pid| drop(kill(*pid, Signal::SIGKILL)));
             Ok(left.is_empty())
         };
-        wait_for("an empty cgroup", PATIENCE, killed).expect("killed");
+        wait_for("an empty cgroup", TIMEOUT, killed).expect("killed");
     }
 }
 
 impl Drop for Cgroup {
     fn drop(&mut self) {
-        // Nobody is in it when all went well.
+        // This only fails if a failed test left processes in the cgroup.
         self.0.iter().for_each(|d| drop(fs::remove_dir(d)));
     }
 }

@@ -1,6 +1,6 @@
-//! A cluster of real processes: masters and workers that are started, killed, replaced and asked.
+//! Runs a cluster of real master and worker processes that tests can kill, restart and query.
 
-use super::{READY, logs, program, wait_for};
+use super::{READY_TIMEOUT, logs, program, wait_for};
 use anyhow::{Context, Result, bail, ensure};
 use efc_testkit::port::Port;
 use efc_testkit::process::{Guarded, scratch};
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 const LOOPBACK: &str = "127.0.0.1";
 
-/// The first JSON object line of a process's log that has `key`.
+/// Returns the last line of `log` that is a JSON object with the field `key`.
 fn ready_line(log: &Path, key: &str) -> Option<Value> {
     let text = std::fs::read_to_string(log).ok()?;
     text.lines().rev().filter_map(|l| serde_json::from_str::<Value>(l).ok()).find(|v| v.get(key).is_some())
@@ -21,13 +21,13 @@ fn ready_line(log: &Path, key: &str) -> Option<Value> {
 
 /// A master process.
 pub struct Master {
-    /// Node id.
+    /// The Raft node id.
     pub node: u64,
-    /// gRPC address.
+    /// The gRPC address.
     pub addr: String,
-    /// Metrics address.
+    /// The HTTP address, which serves metrics.
     pub http: String,
-    /// The process, `None` while it is killed.
+    /// The running process, or `None` after it was killed.
     pub child: Option<Guarded>,
     args: Vec<String>,
     dir: PathBuf,
@@ -41,138 +41,140 @@ impl Master {
         let mut child = Guarded::spawn(&format!("master{}", self.node), command, &self.dir)?;
         let log = child.log_path().to_path_buf();
         let before = std::fs::read_to_string(&log).unwrap_or_default().matches("\"grpc\"").count();
-        child.wait_until("ready", READY, || {
+        child.wait_until("ready", READY_TIMEOUT, || {
             std::fs::read_to_string(&log).unwrap_or_default().matches("\"grpc\"").count() > before
         })?;
         self.child = Some(child);
         Ok(())
     }
 
-    /// SIGKILL.
+    /// Kills the master with SIGKILL.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill_hard();
         }
     }
 
-    /// SIGKILL, and all that it knew is gone.
+    /// Kills the master and deletes its data directory.
     ///
     /// # Errors
-    /// When its data cannot be removed.
-    pub fn lose(&mut self) -> Result<()> {
+    /// Fails if the directory cannot be removed.
+    pub fn kill_and_wipe(&mut self) -> Result<()> {
         self.kill();
         Ok(std::fs::remove_dir_all(self.dir.join(format!("m{}", self.node)))?)
     }
 }
 
-/// How a worker is to be started.
+/// The configuration of a test worker.
 #[derive(Debug, Clone, Default)]
 pub struct WorkerSpec {
-    /// Memory tier, for example `256MiB`.
+    /// The size of the memory tier, for example `256MiB`.
     pub memory: String,
-    /// Quota of a disk tier, empty for none.
+    /// The size of the disk tier. An empty string means no disk tier.
     pub disk: String,
-    /// Reached over the network only, like one on another host.
+    /// Whether the worker is reachable over TCP only, as if it ran on another host.
     pub remote: bool,
-    /// More arguments.
+    /// Extra command-line arguments.
     pub args: Vec<String>,
 }
 
 /// A worker process.
 pub struct Worker {
-    /// Its id.
+    /// The worker id.
     pub id: String,
-    /// Data-plane address.
+    /// The data-plane address.
     pub addr: String,
-    /// Metrics address.
+    /// The HTTP address, which serves metrics.
     pub http: String,
-    /// The process, `None` while it is killed.
+    /// The running process, or `None` after it was stopped.
     pub child: Option<Guarded>,
     args: Vec<String>,
     dir: PathBuf,
 }
 
 impl Worker {
-    /// Starts it, again with the same state after a kill.
+    /// Starts the worker. A restarted worker keeps its id and its disk tier.
     ///
     /// # Errors
-    /// When it does not come up.
+    /// Fails if the worker does not become ready.
     pub fn start(&mut self) -> Result<()> {
         let mut command = Command::new(program("efc")?);
         command.arg("worker").args(&self.args);
-        // A log of its own for each life, so that the ready line is this life's.
-        let life = std::fs::read_dir(&self.dir)?.count();
-        let mut child = Guarded::spawn(&format!("{}-{life}", self.id), command, &self.dir)?;
+        // Each incarnation gets its own log, so that we never read an old ready line.
+        let incarnation = std::fs::read_dir(&self.dir)?.count();
+        let mut child = Guarded::spawn(&format!("{}-{incarnation}", self.id), command, &self.dir)?;
         let log = child.log_path().to_path_buf();
-        child.wait_until("ready", READY, || ready_line(&log, "data").is_some())?;
-        let said = ready_line(&log, "data").context("ready line")?;
-        let text = |k: &str| said.get(k).and_then(Value::as_str).unwrap_or_default().to_string();
+        child.wait_until("ready", READY_TIMEOUT, || ready_line(&log, "data").is_some())?;
+        let ready = ready_line(&log, "data").context("ready line")?;
+        let text = |k: &str| ready.get(k).and_then(Value::as_str).unwrap_or_default().to_string();
         (self.addr, self.http) = (text("data"), text("http"));
         self.child = Some(child);
         Ok(())
     }
 
-    /// SIGKILL.
+    /// Kills the worker with SIGKILL.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill_hard();
         }
     }
 
-    /// SIGTERM (drain, leave), and waits for the end.
+    /// Sends SIGTERM, which makes the worker drain and leave the ring, and waits for it to exit.
     ///
     /// # Errors
-    /// When it does not end.
+    /// Fails if the worker does not exit cleanly.
     pub fn drain(&mut self) -> Result<()> {
-        self.end(Signal::SIGTERM)
+        self.stop_with(Signal::SIGTERM)
     }
 
-    /// SIGUSR2 (end and keep its place), and starts another.
+    /// Sends SIGUSR2, which makes the worker exit but stay in the ring, and starts a new process.
     ///
     /// # Errors
-    /// When it does not end, or the other does not come up.
+    /// Fails if the old process does not exit cleanly or the new one does not become ready.
     pub fn replace(&mut self) -> Result<()> {
-        self.end(Signal::SIGUSR2)?;
+        self.stop_with(Signal::SIGUSR2)?;
         self.start()
     }
 
-    fn end(&mut self, signal: Signal) -> Result<()> {
-        let Some(mut child) = self.child.take() else { bail!("{} does not run", self.id) };
+    fn stop_with(&mut self, signal: Signal) -> Result<()> {
+        let Some(mut child) = self.child.take() else { bail!("{} is not running", self.id) };
         child.signal(signal)?;
         match child.wait_exit(Duration::from_secs(60)) {
             Some(s) if s.success() => Ok(()),
-            Some(s) => bail!("{} ended with {s}:\n{}", self.id, child.log_tail()),
-            None => bail!("{} did not end after {signal}:\n{}", self.id, child.log_tail()),
+            Some(s) => bail!("{} exited with {s}:\n{}", self.id, child.log_tail()),
+            None => bail!("{} did not exit after {signal}:\n{}", self.id, child.log_tail()),
         }
     }
 
-    /// A counter of its `/metrics`, summed over labels that contain `with`.
+    /// Returns the worker's metric `name`, summed over the series whose labels contain `with`.
     ///
     /// # Errors
-    /// When it cannot be asked.
+    /// Fails if the metrics cannot be fetched.
     pub fn metric(&self, name: &str, with: &str) -> Result<f64> {
         metric(&self.http, name, with)
     }
 }
 
-/// A metric of a process's `/metrics`, summed over the series whose labels contain `with`.
+/// Fetches the metric `name` from the address `http`, and sums the series whose labels contain
+/// `with`.
 ///
 /// # Errors
-/// When it cannot be asked.
+/// Fails if the metrics cannot be fetched.
 pub fn metric(http: &str, name: &str, with: &str) -> Result<f64> {
     let text = efc_testkit::http::request("GET", &format!("http://{http}/metrics"), b"")?.ok()?.text();
     let series = |l: &&str| l.strip_prefix(name).is_some_and(|r| r.starts_with(['{', ' '])) && l.contains(with);
     Ok(text.lines().filter(series).filter_map(|l| l.rsplit_once(' ')?.1.parse::<f64>().ok()).sum())
 }
 
-/// The certificates of a cluster, made with `efc pki`. Each is in a directory called like its role.
+/// The certificates of a cluster, created with `efc pki`. Each one is stored in a directory named
+/// after its role.
 pub struct Pki(PathBuf);
 
 impl Pki {
-    /// Makes an authority in `dir`, and a certificate of it for each role.
+    /// Creates a certificate authority in `dir` and issues a certificate for each role.
     ///
     /// # Errors
-    /// What `efc pki` says.
+    /// Fails if `efc pki` fails.
     pub fn new(dir: &Path) -> Result<Pki> {
         let pki = Pki(dir.join("pki"));
         pki.run(&["init", &pki.of("authority")])?;
@@ -184,11 +186,11 @@ impl Pki {
         ["admin", "master", "worker", "client", "read-only"].iter().try_for_each(|role| self.issue(role, role))
     }
 
-    /// Replaces the authority and all certificates, as docs/SECURITY.md says. `between` is called
-    /// after each of the three steps.
+    /// Replaces the authority and all certificates as described in docs/SECURITY.md. Calls
+    /// `between` after each of the three steps.
     ///
     /// # Errors
-    /// What `efc pki` and `between` say.
+    /// Fails if `efc pki` or `between` fails.
     pub fn replace_authority(&self, mut between: impl FnMut(&str) -> Result<()>) -> Result<()> {
         let next = Pki(self.0.join("next"));
         self.run(&["init", &next.of("authority")])?;
@@ -207,25 +209,25 @@ impl Pki {
         between("only")
     }
 
-    /// Makes a certificate for `role` in the directory `name`, and replaces the one that is there.
+    /// Issues a certificate for `role` into the directory `name`, replacing any existing one.
     ///
     /// # Errors
-    /// What `efc pki` says.
+    /// Fails if `efc pki` fails.
     pub fn issue(&self, role: &str, name: &str) -> Result<()> {
         self.run(&["issue", role, "test", "--authority", &self.of("authority"), "--to", &self.of(name)])
     }
 
-    /// Makes a certificate in the directory `name` for a tenant with these datasets, each with
-    /// `--read` or `--write` before it.
+    /// Issues a tenant certificate into the directory `name`. Each dataset in `datasets` must be
+    /// preceded by `--read` or `--write`.
     ///
     /// # Errors
-    /// What `efc pki` says.
+    /// Fails if `efc pki` fails.
     pub fn issue_tenant(&self, name: &str, datasets: &[&str]) -> Result<()> {
         let args = ["issue", "tenant", name, "--authority", &self.of("authority"), "--to", &self.of(name)];
         self.run(&[&args, datasets].concat())
     }
 
-    /// The directory of a certificate.
+    /// Returns the directory of the certificate `name`.
     pub fn of(&self, name: &str) -> String {
         self.0.join(name).display().to_string()
     }
@@ -237,7 +239,7 @@ impl Pki {
     }
 }
 
-/// Masters and workers.
+/// A running cluster of masters and workers.
 pub struct Cluster {
     /// The masters.
     pub masters: Vec<Master>,
@@ -245,7 +247,7 @@ pub struct Cluster {
     pub workers: Vec<Worker>,
     dir: TempDir,
     host: String,
-    /// Of one that other hosts reach.
+    /// The certificates. Only a cluster that listens on an address other than `127.0.0.1` has them.
     pub pki: Option<Pki>,
 }
 
@@ -253,16 +255,16 @@ impl Cluster {
     /// Starts `masters` masters and one worker for each spec.
     ///
     /// # Errors
-    /// When a process does not come up.
+    /// Fails if a process does not become ready.
     pub fn start(masters: usize, workers: &[WorkerSpec]) -> Result<Cluster> {
         Cluster::start_at(LOOPBACK, masters, workers)
     }
 
-    /// As [`Cluster::start`], on an address of this host. If others reach it, everybody has a
-    /// certificate.
+    /// Like [`Cluster::start`], but listens on the local address `host`. Unless that is
+    /// `127.0.0.1`, every process gets a certificate.
     ///
     /// # Errors
-    /// When a process does not come up.
+    /// Fails if a process does not become ready.
     pub fn start_at(host: &str, masters: usize, workers: &[WorkerSpec]) -> Result<Cluster> {
         let dir = scratch("cluster")?;
         let pki = if host == LOOPBACK { None } else { Some(Pki::new(dir.path())?) };
@@ -298,10 +300,11 @@ impl Cluster {
         Ok(c)
     }
 
-    /// Starts every master that does not run; together, because a majority must be there before one is ready.
+    /// Starts every master that is not running. They start concurrently, because none becomes ready
+    /// until a majority is up.
     ///
     /// # Errors
-    /// When one does not come up.
+    /// Fails if a master does not become ready.
     pub fn start_masters(&mut self) -> Result<()> {
         std::thread::scope(|s| {
             let down = self.masters.iter_mut().filter(|m| m.child.is_none());
@@ -310,10 +313,10 @@ impl Cluster {
         })
     }
 
-    /// Starts one more worker; gives its index.
+    /// Starts another worker and returns its index.
     ///
     /// # Errors
-    /// When it does not come up.
+    /// Fails if the worker does not become ready.
     pub fn add_worker(&mut self, spec: &WorkerSpec) -> Result<usize> {
         let id = format!("w{}", self.workers.len() + 1);
         let home = self.dir.path().join(&id);
@@ -338,18 +341,18 @@ impl Cluster {
         Ok(self.workers.len() - 1)
     }
 
-    /// Addresses of all masters, comma separated.
+    /// Returns the addresses of all masters, separated by commas.
     pub fn master_addrs(&self) -> String {
         self.masters.iter().map(|m| m.addr.clone()).collect::<Vec<_>>().join(",")
     }
 
-    /// The mount options that join this cluster.
+    /// Returns the mount options that connect a mount to this cluster.
     pub fn option(&self) -> String {
         let pki = self.pki.as_ref().map(|pki| format!(",pki={}", pki.of("client"))).unwrap_or_default();
         format!("master={}{pki}", self.master_addrs().replace(',', ";"))
     }
 
-    /// The arguments that show a certificate of this role, if this cluster has any.
+    /// Returns the `--pki` argument for `role`, or nothing if the cluster has no certificates.
     fn certificate(&self, role: &str) -> Vec<String> {
         self.pki.iter().map(|pki| format!("--pki={}", pki.of(role))).collect()
     }
@@ -357,7 +360,7 @@ impl Cluster {
     /// Runs `efc ARGS -o json` against this cluster.
     ///
     /// # Errors
-    /// When it fails; the message carries what it said.
+    /// Fails with the command's output if the command fails.
     pub fn efc(&self, args: &[&str]) -> Result<Value> {
         let mut command = Command::new(program("efc")?);
         command.args(args).args(["--master", &self.master_addrs(), "-o", "json"]).args(self.certificate("admin"));
@@ -368,20 +371,23 @@ impl Cluster {
         Ok(serde_json::from_slice(&out.stdout)?)
     }
 
-    /// Index of the leader among the masters.
+    /// Returns the index of the leader in `masters`.
     ///
     /// # Errors
-    /// When nobody leads.
+    /// Fails if there is no leader.
     pub fn leader(&self) -> Result<usize> {
         let status = self.efc(&["status"])?;
         let leader = status["leader"].as_u64().filter(|n| *n > 0).with_context(|| format!("no leader in {status}"))?;
-        self.masters.iter().position(|m| m.node == leader).with_context(|| format!("master {leader} is not ours"))
+        self.masters
+            .iter()
+            .position(|m| m.node == leader)
+            .with_context(|| format!("master {leader} is not part of this cluster"))
     }
 
-    /// Ids of the workers in the ring, as the masters see them.
+    /// Returns the ids of the workers in the ring, according to the masters.
     ///
     /// # Errors
-    /// When no master answers.
+    /// Fails if no master replies.
     pub fn ring_members(&self) -> Result<Vec<String>> {
         let ring = self.efc(&["ring", "show"])?;
         let members = ring["members"].as_array().with_context(|| format!("members in {ring}"))?;
@@ -391,17 +397,17 @@ impl Cluster {
     /// Waits until exactly these workers are in the ring.
     ///
     /// # Errors
-    /// When they are not within a minute.
+    /// Fails if that takes more than a minute.
     pub fn wait_ring(&self, ids: &[&str]) -> Result<()> {
         wait_for(&format!("a ring of {ids:?}"), Duration::from_secs(60), || {
             Ok(self.ring_members().is_ok_and(|m| m == ids))
         })
     }
 
-    /// A metric of all running workers, summed as [`Worker::metric`] does.
+    /// Returns the sum of [`Worker::metric`] over all running workers.
     ///
     /// # Errors
-    /// When one cannot be asked.
+    /// Fails if a worker's metrics cannot be fetched.
     pub fn metric(&self, name: &str, with: &str) -> Result<f64> {
         self.workers.iter().filter(|w| w.child.is_some()).map(|w| w.metric(name, with)).sum()
     }
@@ -409,16 +415,16 @@ impl Cluster {
     /// Fails if a master or worker logged a WARN or ERROR that contains none of `expected`.
     ///
     /// # Errors
-    /// The lines.
+    /// The error lists the unexpected lines.
     pub fn check_logs(&self, expected: &[&str]) -> Result<()> {
         logs::check(self.dir(), expected)
     }
 
-    /// A directory of this cluster's run, for what a test needs beside.
+    /// Returns the cluster's temporary directory. Tests may store their own files in it.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 }
 
-/// Who tells the masters of events must know it.
+/// The token that the test masters require from senders of bucket events.
 pub const EVENTS_TOKEN: &str = "word";

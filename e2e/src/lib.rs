@@ -1,7 +1,9 @@
-//! Real processes for end-to-end tests: masters, workers and mounts, started from the programs that the workspace built.
+//! The harness for end-to-end tests. It runs masters, workers and mounts as real processes, using
+//! the programs that the workspace built.
 //!
-//! Everything ends when its value is dropped, also after a panic; logs are printed then. All access to a mount from a test goes through
-//! a thread with a deadline ([`within`]), because a hung mount would hang the test for good.
+//! Dropping a handle stops its process. After a panic, it also prints the process's log. Tests
+//! access mounts from a separate thread with a timeout (see [`within`]), because a hung mount would
+//! otherwise block the test forever.
 
 pub mod account;
 pub mod cgroup;
@@ -26,13 +28,13 @@ use nix::unistd::Pid;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// How long a process may take to say that it serves.
-const READY: Duration = Duration::from_secs(40);
+/// How long a process may take to report that it is ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Peak of the resident set of a process as the kernel counted it, bytes.
+/// Returns the peak resident set size of a process, in bytes.
 ///
 /// # Errors
-/// When it is gone.
+/// Fails if the process has exited.
 pub fn peak_rss(pid: u32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|l| l.strip_prefix("VmHWM:")).context("VmHWM")?;
@@ -40,50 +42,55 @@ pub fn peak_rss(pid: u32) -> Result<u64> {
     Ok(kib << 10)
 }
 
-/// The process that serves a mount, by its supervisor. One that was killed may still be there, and
-/// that of an EFCRuntime has a child that follows the master.
+/// Returns the pid of the mount process that runs under `supervisor`.
+///
+/// Skips killed children that have not been reaped yet. Also skips the `efc-follow` child, which
+/// tracks the master of a Fluid EFCRuntime.
 pub fn server_of(supervisor: u32) -> Option<u32> {
     let children = std::fs::read_to_string(format!("/proc/{supervisor}/task/{supervisor}/children")).ok()?;
-    let lives = |pid: &u32| {
+    let is_mount_process = |pid: &u32| {
         std::fs::read_to_string(format!("/proc/{pid}/stat"))
             .is_ok_and(|s| ![") Z ", ") X ", "(efc-follow)"].iter().any(|other| s.contains(other)))
     };
-    children.split_whitespace().rev().filter_map(|pid| pid.parse().ok()).find(lives)
+    children.split_whitespace().rev().filter_map(|pid| pid.parse().ok()).find(is_mount_process)
 }
 
-/// Sends a signal. No program is started for that: a program that starts closes copies of the files
-/// that this process has open, and on a mount that nobody serves it would wait for ever.
+/// Sends a signal to a process.
+///
+/// This avoids spawning `kill(1)`. A new program closes its inherited copies of our open files, and
+/// closing a file blocks forever if no process is serving its mount.
 ///
 /// # Errors
-/// When there is no such process.
+/// Fails if there is no such process.
 pub fn kill(pid: u32, signal: Signal) -> Result<()> {
     nix::sys::signal::kill(Pid::from_raw(i32::try_from(pid)?), signal).with_context(|| format!("process {pid}"))
 }
 
-/// How much a test does: `full` with `EFC_E2E_LONG=1`, which is what the acceptance asks for, else `short`.
+/// Chooses the size of a test. Returns `full` if `EFC_E2E_LONG` is set, as it is for acceptance
+/// runs, and `short` otherwise.
 pub fn sized<T>(full: T, short: T) -> T {
     if std::env::var_os("EFC_E2E_LONG").is_some() { full } else { short }
 }
 
-/// Polls `done` until it holds.
+/// Polls `done` until it returns true. `what` names the awaited condition in the error message.
 ///
 /// # Errors
-/// When it does not within `patience`, or its own error.
-pub fn wait_for(what: &str, patience: Duration, mut done: impl FnMut() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + patience;
+/// Fails if `done` fails or `timeout` elapses.
+pub fn wait_for(what: &str, timeout: Duration, mut done: impl FnMut() -> Result<bool>) -> Result<()> {
+    let deadline = Instant::now() + timeout;
     while !done()? {
         if Instant::now() > deadline {
-            bail!("no {what} within {patience:?}");
+            bail!("timed out after {timeout:?} waiting for {what}");
         }
         std::thread::sleep(Duration::from_millis(50));
     }
     Ok(())
 }
 
-/// A program that `./run setup` has built for the tests.
+/// Returns the path of a test tool that `./run setup` has installed.
 ///
 /// # Panics
-/// Without it.
+/// Panics if the tool is missing.
 pub fn tool(name: &str) -> PathBuf {
     let cache = std::env::var_os("XDG_CACHE_HOME")
         .map(PathBuf::from)
@@ -93,16 +100,16 @@ pub fn tool(name: &str) -> PathBuf {
     path
 }
 
-/// Runs `work` in a thread and panics when it takes longer than `patience`.
-pub fn within<T: Send + 'static>(patience: Duration, work: impl FnOnce() -> T + Send + 'static) -> T {
+/// Runs `work` on a new thread and panics if it takes longer than `timeout`.
+pub fn within<T: Send + 'static>(timeout: Duration, work: impl FnOnce() -> T + Send + 'static) -> T {
     let (tx, rx) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        // A receiver that gave up has panicked already.
+        // The receiver is only gone if it timed out, and then it has already panicked.
         let _ = tx.send(work());
     });
-    match rx.recv_timeout(patience) {
+    match rx.recv_timeout(timeout) {
         Ok(v) => v,
-        Err(std::sync::mpsc::RecvTimeoutError::Timeout) => panic!("not done within {patience:?}"),
+        Err(std::sync::mpsc::RecvTimeoutError::Timeout) => panic!("not done within {timeout:?}"),
         Err(_) => panic!("the work panicked"),
     }
 }

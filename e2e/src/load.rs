@@ -1,4 +1,4 @@
-//! Programs that work on mounts while processes of ours die.
+//! Workloads that keep running on a mount while a test kills EFC processes.
 
 use crate::{Mount, tool, wait_for, within};
 use nix::sys::signal::{Signal, kill};
@@ -12,13 +12,13 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How long a step may be held up.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a step may stall before the test fails.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One step of a thread; any error is a panic.
-pub type Step = Box<dyn FnMut()>;
+/// One iteration of a workload. It panics on any error.
+pub type LoadStep = Box<dyn FnMut()>;
 
-/// Threads that work until they are told to stop.
+/// A set of threads that each repeat a step until they are stopped.
 pub struct Load {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
@@ -26,8 +26,9 @@ pub struct Load {
 }
 
 impl Load {
-    /// `make` gives each thread its steps.
-    pub fn start(threads: usize, make: impl Fn(usize) -> Step + Send + Sync + 'static) -> Load {
+    /// Starts `threads` threads. Each one calls `make` with its index to get the step that it
+    /// repeats.
+    pub fn start(threads: usize, make: impl Fn(usize) -> LoadStep + Send + Sync + 'static) -> Load {
         let (stop, done): (Arc<AtomicBool>, Arc<AtomicU64>) = Default::default();
         let make = Arc::new(make);
         let threads = (0..threads).map(|t| {
@@ -46,59 +47,62 @@ impl Load {
         Load { threads: threads.collect(), stop, done }
     }
 
-    /// Waits until so much more was done.
-    pub fn more(&self, steps: u64) {
+    /// Waits until the threads have completed `steps` more steps in total.
+    pub fn advance(&self, steps: u64) {
         let want = self.done.load(Relaxed) + steps;
-        let fell = || self.threads.iter().any(JoinHandle::is_finished);
-        wait_for("work to go on", PATIENCE, || Ok(fell() || self.done.load(Relaxed) >= want)).expect("work");
-        assert!(!fell(), "a thread saw an error");
+        let failed = || self.threads.iter().any(JoinHandle::is_finished);
+        wait_for("progress of the workload", TIMEOUT, || Ok(failed() || self.done.load(Relaxed) >= want))
+            .expect("work");
+        assert!(!failed(), "a thread saw an error");
     }
 
-    /// The longest step of all.
+    /// Stops the threads and returns the duration of the slowest step.
     pub fn finish(self) -> Duration {
-        self.finish_within(PATIENCE)
+        self.finish_within(TIMEOUT)
     }
 
-    /// The same of steps that may take so long.
-    pub fn finish_within(self, patience: Duration) -> Duration {
+    /// Like [`Load::finish`], but waits up to `timeout` for the last steps.
+    pub fn finish_within(self, timeout: Duration) -> Duration {
         self.stop.store(true, Relaxed);
         let threads = self.threads;
-        within(patience, move || threads.into_iter().map(|t| t.join().expect("a thread saw an error")).max())
+        within(timeout, move || threads.into_iter().map(|t| t.join().expect("a thread saw an error")).max())
             .unwrap_or_default()
     }
 
-    /// Stops the mount process, and waits until another serves, and `steps` more are done. Since when it was stopped.
+    /// Freezes the mount process with SIGSTOP, then waits for its replacement and for `steps` more
+    /// steps. Returns the time at which the process was frozen.
     pub fn hang(&self, mount: &Mount, steps: u64) -> Instant {
         let pid = mount.pid();
         kill(Pid::from_raw(pid as i32), Signal::SIGSTOP).expect("stop");
         let begun = Instant::now();
-        wait_for("another mount process", PATIENCE, || Ok(mount.pid() != pid)).expect("replaced");
-        self.more(steps);
+        wait_for("another mount process", TIMEOUT, || Ok(mount.pid() != pid)).expect("replaced");
+        self.advance(steps);
         begun
     }
 
-    /// Kills the mount process, and waits for another one and that it serves.
+    /// Kills the mount process and waits until its replacement serves requests.
     pub fn kill(&self, mount: &Mount) {
         let pid = mount.pid();
         mount.kill_server();
-        wait_for("another mount process", PATIENCE, || Ok(mount.pid() != pid)).expect("replaced");
-        // Some of the work goes through other mounts, and would go on without it.
+        wait_for("another mount process", TIMEOUT, || Ok(mount.pid() != pid)).expect("replaced");
+        // Progress alone proves nothing, because some threads use other mounts.
         let path = mount.path.clone();
-        within(PATIENCE, move || nix::sys::statvfs::statvfs(&path)).expect("an answer");
-        self.more(20);
+        within(TIMEOUT, move || nix::sys::statvfs::statvfs(&path)).expect("an answer");
+        self.advance(20);
     }
 }
 
 fn run(dir: &Path, program: &Path, args: &[&str]) {
     let out = Command::new(program).args(args).current_dir(dir).env("HOME", dir).output();
-    // A directory that is not found is said so here, too.
+    // A missing working directory also causes this error, so include it in the message.
     let out = out.unwrap_or_else(|e| panic!("{} {args:?} in {}: {e}", program.display(), dir.display()));
     let text = [out.stdout, out.stderr].concat();
     assert!(out.status.success(), "{} {args:?}: {}", program.display(), String::from_utf8_lossy(&text));
 }
 
-/// Random reads and writes, truncations and mappings of one file, compared with a copy.
-pub fn fsx(path: PathBuf, seed: u32) -> Step {
+/// Returns a step that runs `fsx`. It reads, writes, truncates and maps one file at random, and
+/// compares the file with a copy.
+pub fn fsx(path: PathBuf, seed: u32) -> LoadStep {
     let mut seed = seed;
     Box::new(move || {
         seed += 1;
@@ -106,16 +110,16 @@ pub fn fsx(path: PathBuf, seed: u32) -> Step {
     })
 }
 
-/// Writes blocks with checksums and verifies them.
-pub fn fio(path: PathBuf) -> Step {
+/// Returns a step that runs `fio` to write checksummed blocks and verify them.
+pub fn fio(path: PathBuf) -> LoadStep {
     Box::new(move || {
         let args = "--name=v --rw=randrw --bs=4k-64k --size=2m --numjobs=2 --verify=crc32c --verify_fatal=1 --end_fsync=1 --do_verify=1 --group_reporting";
         run(&path, Path::new("fio"), &args.split(' ').collect::<Vec<_>>());
     })
 }
 
-/// A repository that is made, changed, checked and removed.
-pub fn git(path: PathBuf) -> Step {
+/// Returns a step that creates, changes, verifies and removes a Git repository.
+pub fn git(path: PathBuf) -> LoadStep {
     let mut n = 0;
     Box::new(move || {
         n += 1;
@@ -140,32 +144,34 @@ pub fn git(path: PathBuf) -> Step {
     })
 }
 
-/// An archive that is unpacked, compared and removed.
-pub fn tar(path: PathBuf, beside: PathBuf) -> Step {
-    fs::create_dir(beside.join("t")).expect("mkdir");
+/// Returns a step that unpacks an archive into `path`, verifies the files and removes them. The
+/// archive and the original files are stored in `scratch_dir`.
+pub fn tar(path: PathBuf, scratch_dir: PathBuf) -> LoadStep {
+    fs::create_dir(scratch_dir.join("t")).expect("mkdir");
     for i in 0..150 {
-        fs::write(beside.join(format!("t/f{i}")), vec![i as u8; i * 40]).expect("write");
+        fs::write(scratch_dir.join(format!("t/f{i}")), vec![i as u8; i * 40]).expect("write");
     }
-    run(&beside, Path::new("tar"), &["cf", "t.tar", "t"]);
+    run(&scratch_dir, Path::new("tar"), &["cf", "t.tar", "t"]);
     Box::new(move || {
-        run(&path, Path::new("tar"), &["xf", beside.join("t.tar").to_str().expect("utf8")]);
-        run(&beside, Path::new("diff"), &["-r", "t", path.join("t").to_str().expect("utf8")]);
+        run(&path, Path::new("tar"), &["xf", scratch_dir.join("t.tar").to_str().expect("utf8")]);
+        run(&scratch_dir, Path::new("diff"), &["-r", "t", path.join("t").to_str().expect("utf8")]);
         fs::remove_dir_all(path.join("t")).expect("rm -r");
     })
 }
 
-/// A call of [`prober`] that took longer was held up.
-const HELD_UP: Duration = Duration::from_millis(3);
+/// [`prober`] counts a write as stalled if it takes longer than this.
+const STALL_THRESHOLD: Duration = Duration::from_millis(3);
 
-/// Writes to one file again and again, and says which calls were held up.
-pub fn prober(path: PathBuf, held_up: Arc<Mutex<Vec<(Instant, Duration)>>>) -> Step {
+/// Returns a step that writes to one file. It records the start time and duration of every stalled
+/// write in `stalls`.
+pub fn prober(path: PathBuf, stalls: Arc<Mutex<Vec<(Instant, Duration)>>>) -> LoadStep {
     let file = File::create(path.join("probe")).expect("create");
     Box::new(move || {
         let begun = Instant::now();
         file.write_all_at(b"alive", 0).expect("write");
         let took = begun.elapsed();
-        if took > HELD_UP {
-            held_up.lock().expect("lock").push((begun, took));
+        if took > STALL_THRESHOLD {
+            stalls.lock().expect("lock").push((begun, took));
         }
         std::thread::sleep(Duration::from_millis(1));
     })

@@ -1,15 +1,16 @@
-//! Logs of end-to-end runs are read: a WARN or ERROR that the test did not announce fails it.
+//! Checks the logs of an end-to-end test. Any WARN or ERROR line that the test does not expect
+//! fails the test.
 
 use anyhow::{Result, ensure};
 use std::path::Path;
 
-/// Lines that an error shows.
+/// The maximum number of log lines to include in an error.
 const SHOWN: usize = 10;
 
-/// Fails if [`unexpected`] finds any.
+/// Checks that [`unexpected`] finds no lines.
 ///
 /// # Errors
-/// The first of the lines, and how many there are.
+/// The error contains the number of unexpected lines and the first few of them.
 pub fn check(dir: &Path, expected: &[&str]) -> Result<()> {
     let found = unexpected(dir, expected);
     ensure!(
@@ -21,7 +22,8 @@ pub fn check(dir: &Path, expected: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Lines of level WARN or ERROR in the `.log` files under `dir` that contain none of `expected`.
+/// Returns the WARN and ERROR lines that contain none of `expected`, from all `.log` files under
+/// `dir`.
 pub fn unexpected(dir: &Path, expected: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
     let Ok(entries) = std::fs::read_dir(dir) else { return found };

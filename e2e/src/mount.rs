@@ -1,6 +1,9 @@
-//! A mount by `efc mount`, and its processes: the supervisor and the one that serves.
+//! Runs `efc mount` for a test and tracks its two processes.
+//!
+//! The mount process serves FUSE requests. The supervisor keeps the mount open and restarts the
+//! mount process when it dies. If the supervisor dies, the mount process starts a new one.
 
-use super::{READY, logs, net, program, wait_for};
+use super::{READY_TIMEOUT, logs, net, program, wait_for};
 use anyhow::{Context, Result, bail};
 use efc_testkit::process::{Guarded, scratch};
 use nix::sys::signal::{Signal, kill};
@@ -15,10 +18,10 @@ use tempfile::TempDir;
 
 /// A mount served by `efc mount --foreground`.
 pub struct Mount {
-    /// Where.
+    /// The mount point.
     pub path: PathBuf,
     child: Option<Guarded>,
-    /// The supervisor that took the place of the process that was started; 0: none.
+    /// The pid of the supervisor that replaced the original one, or 0 if there was no replacement.
     supervisor: AtomicU32,
     _dir: TempDir,
 }
@@ -27,16 +30,16 @@ impl Mount {
     /// Mounts `source`; `env` holds credentials.
     ///
     /// # Errors
-    /// When the mount does not come up; the message carries its log.
+    /// Fails if the mount does not become ready. The error includes the end of its log.
     pub fn start(source: &str, options: &[&str], env: &[(&str, &str)]) -> Result<Mount> {
         Mount::start_by(Command::new(program("efc")?), source, options, env)
     }
 
-    /// As [`Mount::start`], with the daemon in a network namespace.
+    /// Like [`Mount::start`], but runs the mount's processes in a network namespace.
     ///
     /// # Errors
-    /// As [`Mount::start`].
-    pub fn start_in(node: &net::Node, source: &str, options: &[&str], env: &[(&str, &str)]) -> Result<Mount> {
+    /// See [`Mount::start`].
+    pub fn start_in(node: &net::NetNamespace, source: &str, options: &[&str], env: &[(&str, &str)]) -> Result<Mount> {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", node.name)).arg(program("efc")?);
         Mount::start_by(command, source, options, env)
@@ -57,16 +60,16 @@ impl Mount {
         });
         let child = m.child.insert(Guarded::spawn("mount", command, m._dir.path())?);
         let log = child.log_path().to_path_buf();
-        child.wait_until("mounted", READY, || {
+        child.wait_until("mounted", READY_TIMEOUT, || {
             std::fs::read_to_string(&log).is_ok_and(|t| t.lines().any(|l| l == "mounted"))
         })?;
         Ok(m)
     }
 
-    /// SIGKILL to the mount process and its supervisor.
+    /// Kills both the mount process and its supervisor with SIGKILL.
     pub fn kill(&mut self) {
         let pid = self.pid();
-        // A running one would start another supervisor first.
+        // Freeze the mount process first, or it would start a new supervisor.
         signal(pid, Signal::SIGSTOP);
         if let Some(child) = &mut self.child {
             child.kill_hard();
@@ -74,20 +77,20 @@ impl Mount {
         signal(pid, Signal::SIGKILL);
     }
 
-    /// The process that was started.
+    /// Returns the pid of the process that the test spawned.
     pub fn started(&self) -> u32 {
         self.child.as_ref().map_or(0, Guarded::pid)
     }
 
-    /// Waits for the daemon's end by itself.
+    /// Waits for the mount to exit on its own.
     ///
     /// # Errors
-    /// When it does not end well.
-    pub fn ended(mut self) -> Result<()> {
-        self.wait_end()
+    /// Fails if it does not exit cleanly.
+    pub fn wait_for_exit(mut self) -> Result<()> {
+        self.reap()
     }
 
-    /// The process that holds the mount, or serves it where nobody holds it.
+    /// Returns the pid of the supervisor, or of the mount process if there is no supervisor.
     pub fn supervisor(&self) -> u32 {
         match self.supervisor.load(Relaxed) {
             0 => self.started(),
@@ -95,22 +98,24 @@ impl Mount {
         }
     }
 
-    /// The process that serves the mount. Waits for the next one if the last has just died.
+    /// Returns the pid of the mount process. If that process has just died, waits for its
+    /// successor.
     ///
     /// # Panics
-    /// When no process takes over.
+    /// Panics if no process takes over.
     pub fn pid(&self) -> u32 {
         let mut pid = None;
         let serves = || {
             pid = self.server();
             Ok(pid.is_some())
         };
-        wait_for("mount process", READY, serves).expect("somebody serves the mount");
+        wait_for("mount process", READY_TIMEOUT, serves).expect("a process should serve the mount");
         pid.unwrap_or_default()
     }
 
-    /// Finds the process that serves the mount. It is the child of the supervisor. A supervisor that
-    /// replaced another one is itself the child. Without a supervisor, it is the process we started.
+    /// Finds the mount process, which is normally the supervisor's child. If the mount process has
+    /// started a replacement supervisor, it is the parent instead. Without a supervisor, it is the
+    /// process that we spawned.
     fn server(&self) -> Option<u32> {
         let supervisor = self.supervisor();
         let parent = || parent_of(supervisor).filter(|p| supervisor != self.started() && is_mount(*p));
@@ -118,51 +123,50 @@ impl Mount {
         child_of(supervisor).or_else(parent).or_else(|| alone().then_some(supervisor))
     }
 
-    /// SIGKILL to what serves the mount; its supervisor, if there is one, starts another.
+    /// Kills the mount process with SIGKILL. The supervisor, if there is one, starts a successor.
     pub fn kill_server(&self) {
         signal(self.pid(), Signal::SIGKILL);
     }
 
-    /// SIGKILL to the supervisor, and waits until another one has everything that the mount process
-    /// has given it to keep. Before that the mount process may not die: both at once is the end of
-    /// the mount.
+    /// Kills the supervisor with SIGKILL, and waits until the mount process has handed all its
+    /// state to a new one. If the mount process died before that, the mount would be lost.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if no new supervisor takes over.
     pub fn kill_supervisor(&self) -> Result<()> {
-        let told = || Ok::<_, anyhow::Error>(self.log()?.matches("another holds it").count());
-        let (server, supervisor, before) = (self.pid(), self.supervisor(), told()?);
+        let handovers = || Ok::<_, anyhow::Error>(self.log()?.matches("started a new supervisor").count());
+        let (server, supervisor, before) = (self.pid(), self.supervisor(), handovers()?);
         signal(supervisor, Signal::SIGKILL);
-        wait_for("another supervisor", READY, || {
+        wait_for("another supervisor", READY_TIMEOUT, || {
             let next = child_of(server).filter(|pid| *pid != supervisor);
             self.supervisor.store(next.unwrap_or(supervisor), Relaxed);
-            Ok(next.is_some() && told()? > before)
+            Ok(next.is_some() && handovers()? > before)
         })
     }
 
-    /// Waits until the mount process has lived long enough for a test to kill it as often as it
-    /// likes: a supervisor gives the mount up after ten processes in a row that lived for less than
-    /// 2 s.
+    /// Waits until the mount process is more than 2 s old, so that killing it does not count as a
+    /// crash loop. A supervisor gives up after ten consecutive processes that each ran for less
+    /// than 2 s.
     ///
     /// # Errors
-    /// When it is gone.
-    pub fn let_live(&self) -> Result<()> {
+    /// Fails if the process has exited.
+    pub fn wait_until_stable(&self) -> Result<()> {
         let started = std::fs::metadata(format!("/proc/{}", self.pid()))?.modified()?;
-        wait_for("a mount process that has lived", READY, || Ok(started.elapsed()? > Duration::from_millis(2100)))
+        wait_for("a stable mount process", READY_TIMEOUT, || Ok(started.elapsed()? > Duration::from_millis(2100)))
     }
 
-    /// What the daemon logged.
+    /// Returns the mount's log.
     ///
     /// # Errors
-    /// When the log cannot be read.
+    /// Fails if the log cannot be read.
     pub fn log(&self) -> Result<String> {
         Ok(std::fs::read_to_string(self._dir.path().join("mount.log"))?)
     }
 
-    /// `efc stats -o json`.
+    /// Returns the output of `efc stats -o json`.
     ///
     /// # Errors
-    /// When the daemon does not answer.
+    /// Fails if the mount process does not reply.
     pub fn stats(&self) -> Result<Value> {
         let out = Command::new(program("efc")?).arg("stats").arg(&self.path).args(["-o", "json"]).output()?;
         if !out.status.success() {
@@ -171,12 +175,13 @@ impl Mount {
         Ok(serde_json::from_slice(&out.stdout)?)
     }
 
-    /// Requests by FUSE operation since the mount, and their sum. Without STATFS: no test asks for
-    /// it, but whoever looks at the disks of this machine meanwhile (`df`, a monitor) asks every
-    /// mount.
+    /// Returns the number of requests so far for each FUSE operation, and their sum.
+    ///
+    /// STATFS is left out, because unrelated programs such as `df` or a monitor send it to every
+    /// mount on the machine.
     ///
     /// # Errors
-    /// As [`Mount::stats`].
+    /// See [`Mount::stats`].
     pub fn fuse_requests(&self) -> Result<(BTreeMap<String, u64>, u64)> {
         let stats = self.stats()?;
         let ops = stats["ops"].as_object().context("ops")?.iter().filter(|(op, _)| *op != "statfs");
@@ -185,74 +190,73 @@ impl Mount {
         Ok((ops, sum))
     }
 
-    /// Unmounts, waits for the daemon's end, and fails if it (or its embedded cluster) logged a
-    /// WARN or ERROR that contains none of `expected`.
+    /// Unmounts, waits for the processes to exit and checks their logs.
     ///
     /// # Errors
-    /// When one of these fails.
+    /// Fails if the unmount fails, or if the mount or its embedded cluster logged a WARN or ERROR
+    /// line that contains none of `expected`.
     pub fn finish(mut self, expected: &[&str]) -> Result<()> {
-        self.end()?;
+        self.unmount_and_wait()?;
         logs::check(self._dir.path(), expected)
     }
 
-    /// Unmounts and waits for the daemon's end.
+    /// Unmounts and waits for the processes to exit.
     ///
     /// # Errors
-    /// When either fails.
+    /// Fails if the unmount fails or the processes do not exit cleanly.
     pub fn unmount(mut self) -> Result<()> {
-        self.end()
+        self.unmount_and_wait()
     }
 
-    fn end(&mut self) -> Result<()> {
+    fn unmount_and_wait(&mut self) -> Result<()> {
         let out = Command::new(program("efc")?).arg("umount").arg(&self.path).output()?;
         if !out.status.success() {
             bail!("efc umount: {}", String::from_utf8_lossy(&out.stderr));
         }
-        self.wait_end()
+        self.reap()
     }
 
-    fn wait_end(&mut self) -> Result<()> {
+    fn reap(&mut self) -> Result<()> {
         let supervisor = self.supervisor();
         let Some(mut child) = self.child.take() else { return Ok(()) };
         if supervisor != child.pid() {
-            return wait_for("end of the supervisor", READY, || Ok(!is_mount(supervisor)));
+            return wait_for("the supervisor to exit", READY_TIMEOUT, || Ok(!is_mount(supervisor)));
         }
         match child.wait_exit(Duration::from_secs(20)) {
             Some(s) if s.success() => Ok(()),
-            Some(s) => bail!("the mount ended with {s}:\n{}", child.log_tail()),
-            None => bail!("the mount did not end after its unmount:\n{}", child.log_tail()),
+            Some(s) => bail!("the mount exited with {s}:\n{}", child.log_tail()),
+            None => bail!("the mount did not exit after its unmount:\n{}", child.log_tail()),
         }
     }
 }
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        // The kernel lets go of the mount first, so that nothing can hang on it while the daemon
-        // ends.
+        // Detach the mount first, so that nothing can block on it while its processes exit.
         let _ = nix::mount::umount2(&self.path, nix::mount::MntFlags::MNT_DETACH);
         drop(self.child.take());
     }
 }
 
-/// What /proc/PID/stat says after the name: the state, the parent, and more.
+/// Returns the fields of `/proc/PID/stat` after the process name. The first two are the state and
+/// the parent's pid.
 fn stat(pid: u32) -> Option<Vec<String>> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     Some(text.rsplit_once(") ")?.1.split(' ').map(String::from).collect())
 }
 
-/// Does this process run `efc mount`? One that was killed is a zombie, perhaps for as long as one of its threads
-/// waits in the kernel for a successor.
+/// Returns whether `pid` is a live `efc mount` process. Zombies do not count. A killed process can
+/// remain one for as long as one of its threads waits in the kernel for a successor.
 fn is_mount(pid: u32) -> bool {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     line.split(|b| *b == 0).nth(1) == Some(b"mount") && stat(pid).is_some_and(|s| s[0] != "Z")
 }
 
-/// The parent of a process, if there is one.
 fn parent_of(pid: u32) -> Option<u32> {
     stat(pid)?.get(1)?.parse().ok()
 }
 
-/// The `efc mount` that a process, in any of its threads, has started.
+/// Returns a live `efc mount` child of any thread of `pid`.
 fn child_of(pid: u32) -> Option<u32> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let children = threads.filter_map(|t| std::fs::read_to_string(t.path().join("children")).ok());
@@ -262,6 +266,6 @@ fn child_of(pid: u32) -> Option<u32> {
 }
 
 fn signal(pid: u32, signal: Signal) {
-    // It may have ended by itself.
+    // The process may have exited already.
     let _ = kill(Pid::from_raw(pid as i32), signal);
 }

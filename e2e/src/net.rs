@@ -1,4 +1,5 @@
-//! Network namespaces joined to this host by one veth pair each, so that a test can put a mount on a node of its own and cut it off.
+//! Simulates separate hosts with network namespaces, so that a test can cut a mount off from the
+//! network. A veth pair connects each namespace to a bridge on this host.
 
 use anyhow::{Context, Result, ensure};
 use std::process::Command;
@@ -9,46 +10,47 @@ fn ip(args: &str) -> Result<()> {
     Ok(())
 }
 
-/// A namespace.
+/// A network namespace that acts as a separate host.
 #[derive(Debug)]
-pub struct Node {
-    /// Its name, for `nsenter --net=/run/netns/NAME`.
+pub struct NetNamespace {
+    /// The namespace's name, as used in `nsenter --net=/run/netns/NAME`.
     pub name: String,
+    /// The name of the host's end of the veth pair.
     outer: String,
 }
 
-impl Node {
-    /// Cuts it off, or joins it again.
+impl NetNamespace {
+    /// Disconnects the namespace if `off` is true, and reconnects it otherwise.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// Fails if `ip` fails.
     pub fn cut(&self, off: bool) -> Result<()> {
         ip(&format!("link set {} {}", self.outer, if off { "down" } else { "up" }))
     }
 }
 
-impl Drop for Node {
+impl Drop for NetNamespace {
     fn drop(&mut self) {
-        // The veth pair goes with the namespace's end of it; after a failure there is nobody to tell.
+        // Deleting one end removes the whole veth pair. `drop` cannot report errors.
         let _ = ip(&format!("link del {}", self.outer));
         let _ = ip(&format!("netns del {}", self.name));
     }
 }
 
-/// Namespaces that reach each other and this host.
+/// A network of namespaces that can reach each other and this host.
 #[derive(Debug)]
 pub struct Lan {
     /// The namespaces.
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<NetNamespace>,
     bridge: String,
     net: u32,
 }
 
 impl Lan {
-    /// Makes `n` namespaces.
+    /// Creates a network of `n` namespaces.
     ///
     /// # Errors
-    /// Without root or iproute2.
+    /// Fails without root privileges or iproute2.
     pub fn new(n: usize) -> Result<Lan> {
         let (id, net) = (std::process::id(), (std::process::id() % 200) + 20);
         let mut lan = Lan { nodes: Vec::new(), bridge: format!("efc{id}"), net };
@@ -60,7 +62,7 @@ impl Lan {
             let (name, outer) = (format!("efc-{id}-{i}"), format!("efc{id}v{i}"));
             let inner = format!("{outer}n");
             ip(&format!("netns add {name}"))?;
-            lan.nodes.push(Node { name: name.clone(), outer: outer.clone() });
+            lan.nodes.push(NetNamespace { name: name.clone(), outer: outer.clone() });
             ip(&format!("link add {outer} type veth peer name {inner} netns {name}"))?;
             ip(&format!("link set {outer} master {bridge} up"))?;
             ip(&format!("-n {name} addr add {}/24 dev {inner}", lan.address(i)))?;
@@ -70,12 +72,12 @@ impl Lan {
         Ok(lan)
     }
 
-    /// The address of this host.
+    /// Returns this host's address on the network.
     pub fn host(&self) -> String {
         format!("10.{}.0.1", self.net)
     }
 
-    /// The address of a namespace.
+    /// Returns the address of the namespace with the index `node`.
     pub fn address(&self, node: usize) -> String {
         format!("10.{}.0.{}", self.net, node + 2)
     }
@@ -84,7 +86,7 @@ impl Lan {
 impl Drop for Lan {
     fn drop(&mut self) {
         self.nodes.clear();
-        // After a failure there is nobody to tell.
+        // `drop` cannot report errors.
         let _ = ip(&format!("link del {}", self.bridge));
     }
 }

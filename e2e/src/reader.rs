@@ -1,6 +1,8 @@
-//! Readers of a mount that compare every byte: once over, or in a loop while a test breaks things.
+//! Reads files through a mount and verifies every byte, either once or in a loop while a test
+//! injects faults.
 //!
-//! Every read goes to the mount process: the kernel's pages of a file are dropped before it is read, else a loop would only read the page cache.
+//! Each file is evicted from the kernel's page cache before it is read, so that every read reaches
+//! the mount process.
 
 use anyhow::{Context, Result, bail, ensure};
 use efc_testkit::data::{difference, fill, seed_of};
@@ -12,10 +14,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-/// Reads one file whose bytes are those of `efc_testkit::data` for `relative`, and compares them.
+/// Reads a file and compares it with the content that `efc_testkit::data` generates for the path
+/// `relative`.
 ///
 /// # Errors
-/// What the mount answered, or where the bytes differ.
+/// Fails if the file cannot be read, or if its size or content is wrong.
 pub fn check_file(root: &Path, relative: &Path, size: u64) -> Result<()> {
     let at = root.join(relative);
     let mut file = File::open(&at).with_context(|| format!("open {}", at.display()))?;
@@ -31,7 +34,7 @@ pub fn check_file(root: &Path, relative: &Path, size: u64) -> Result<()> {
         }
         fill(seed, offset, &mut want[..n]);
         if let Some(i) = difference(&got[..n], &want[..n]) {
-            bail!("{}: another byte at {}", at.display(), offset + i as u64);
+            bail!("{}: wrong byte at offset {}", at.display(), offset + i as u64);
         }
         offset += n as u64;
     }
@@ -39,14 +42,14 @@ pub fn check_file(root: &Path, relative: &Path, size: u64) -> Result<()> {
     Ok(())
 }
 
-/// Files to read: path below the mount, size.
-pub type Files = Arc<Vec<(PathBuf, u64)>>;
+/// The files to read, as pairs of a path relative to the mount point and a size.
+pub type FileList = Arc<Vec<(PathBuf, u64)>>;
 
 /// Reads every file once with `readers` threads.
 ///
 /// # Errors
-/// The first.
-pub fn check_all(root: &Path, files: &Files, readers: usize) -> Result<()> {
+/// Returns the first error from [`check_file`].
+pub fn check_all(root: &Path, files: &FileList, readers: usize) -> Result<()> {
     let next = AtomicU64::new(0);
     let work = || -> Result<()> {
         while let Some((path, size)) = files.get(next.fetch_add(1, Relaxed) as usize) {
@@ -60,29 +63,35 @@ pub fn check_all(root: &Path, files: &Files, readers: usize) -> Result<()> {
     })
 }
 
-/// What a loop did.
+/// The statistics of a finished [`ReadLoop`].
 #[derive(Debug, Clone, Copy)]
-pub struct Looped {
-    /// Files read.
+pub struct ReadLoopStats {
+    /// The number of files that were read.
     pub files: u64,
-    /// The longest time one file took.
+    /// The longest time that reading one file took.
     pub slowest: Duration,
 }
 
-/// Readers that go round and round until they are stopped.
-pub struct Looping {
+/// A set of threads that read and verify files repeatedly until they are stopped.
+pub struct ReadLoop {
     stop: Arc<AtomicBool>,
     files: Arc<AtomicU64>,
     slowest_ms: Arc<AtomicU64>,
-    ends: mpsc::Receiver<Result<()>>,
+    results: mpsc::Receiver<Result<()>>,
     readers: usize,
 }
 
-impl Looping {
-    /// Starts `readers` threads over `files` below `root`.
-    pub fn start(root: &Path, files: &Files, readers: usize) -> Looping {
+impl ReadLoop {
+    /// Starts `readers` threads that cycle through `files` under `root`.
+    pub fn start(root: &Path, files: &FileList, readers: usize) -> ReadLoop {
         let (tx, ends) = mpsc::channel();
-        let l = Looping { stop: Arc::default(), files: Arc::default(), slowest_ms: Arc::default(), ends, readers };
+        let l = ReadLoop {
+            stop: Arc::default(),
+            files: Arc::default(),
+            slowest_ms: Arc::default(),
+            results: ends,
+            readers,
+        };
         for reader in 0..readers {
             let (root, list, tx) = (root.to_path_buf(), files.clone(), tx.clone());
             let (stop, count, slowest) = (l.stop.clone(), l.files.clone(), l.slowest_ms.clone());
@@ -98,19 +107,19 @@ impl Looping {
                         let took = begun.elapsed();
                         slowest.fetch_max(took.as_millis() as u64, Relaxed);
                         count.fetch_add(1, Relaxed);
-                        // What is tested needs the processor as well.
+                        // Leave some CPU time for the processes under test.
                         std::thread::sleep(took);
                     }
                     Ok(())
                 };
-                // The test may be gone after a failure of its own.
+                // The receiver is gone if the test has already failed.
                 let _ = tx.send(work());
             });
         }
         l
     }
 
-    /// Files read so far.
+    /// Returns the number of files read so far.
     pub fn files(&self) -> u64 {
         self.files.load(Relaxed)
     }
@@ -118,27 +127,27 @@ impl Looping {
     /// Waits until `more` more files have been read.
     ///
     /// # Errors
-    /// What a reader met, or that they stand still for `patience`.
-    pub fn advance(&self, more: u64, patience: Duration) -> Result<()> {
-        let (goal, deadline) = (self.files() + more, Instant::now() + patience);
+    /// Fails if a reader fails or `timeout` elapses.
+    pub fn advance(&self, more: u64, timeout: Duration) -> Result<()> {
+        let (goal, deadline) = (self.files() + more, Instant::now() + timeout);
         while self.files() < goal {
-            match self.ends.recv_timeout(Duration::from_millis(20)) {
+            match self.results.recv_timeout(Duration::from_millis(20)) {
                 Ok(ended) => return ended.and_then(|()| bail!("a reader ended early")),
-                Err(_) => ensure!(Instant::now() < deadline, "readers stand still at file {}", self.files()),
+                Err(_) => ensure!(Instant::now() < deadline, "the readers stalled after {} files", self.files()),
             }
         }
         Ok(())
     }
 
-    /// Ends the readers.
+    /// Stops the readers and returns their statistics.
     ///
     /// # Errors
-    /// What any of them met.
-    pub fn stop(self, patience: Duration) -> Result<Looped> {
+    /// Fails if a reader has failed or does not stop within `timeout`.
+    pub fn stop(self, timeout: Duration) -> Result<ReadLoopStats> {
         self.stop.store(true, Relaxed);
         for _ in 0..self.readers {
-            self.ends.recv_timeout(patience).context("a reader hangs")??;
+            self.results.recv_timeout(timeout).context("a reader hangs")??;
         }
-        Ok(Looped { files: self.files(), slowest: Duration::from_millis(self.slowest_ms.load(Relaxed)) })
+        Ok(ReadLoopStats { files: self.files(), slowest: Duration::from_millis(self.slowest_ms.load(Relaxed)) })
     }
 }

@@ -1,27 +1,27 @@
-//! A source of any kind with a cluster, for what several mounts of it agree on.
+//! A fixture for tests in which several mounts share one source.
 
 use crate::{Cluster, Mount, WorkerSpec};
 use efc_testkit::oss::{OssOptions, OssServer};
 use efc_testkit::{Ganesha, S3Target, scratch};
 use tempfile::TempDir;
 
-/// A source, and a cluster by which mounts of it agree.
+/// A directory, NFS export or bucket, together with the cluster that coordinates its mounts.
 pub struct Source {
-    /// One master and one worker.
+    /// A cluster of one master and one worker.
     pub cluster: Cluster,
-    /// The server of a source of the kind `nfs`.
+    /// The NFS server, if the kind is `nfs`.
     pub nfs: Option<Ganesha>,
-    /// The server of a source of the kind `s3`.
+    /// The object store, if the kind is `s3`.
     pub s3: Option<OssServer>,
-    /// What is exported, unless it is an object store.
+    /// The directory that holds the files, if the kind is `file` or `nfs`.
     pub dir: TempDir,
 }
 
 impl Source {
-    /// Of the kind `file`, `nfs` or `s3`.
+    /// Starts an empty source and its cluster. `kind` is `file`, `nfs` or `s3`.
     ///
     /// # Panics
-    /// When a server does not start.
+    /// Panics if a server does not start.
     pub fn new(kind: &str) -> Source {
         let dir = scratch("source").expect("scratch");
         let s3 = (kind == "s3").then(|| {
@@ -38,7 +38,7 @@ impl Source {
         }
     }
 
-    /// Its URL, and the options that it needs.
+    /// Returns the source's URL and the mount options that it requires.
     pub fn address(&self) -> (String, Vec<String>) {
         match (&self.nfs, &self.s3) {
             (Some(nfs), _) => (nfs.url(), vec![format!("mount_port={}", nfs.mount_port())]),
@@ -50,15 +50,15 @@ impl Source {
         }
     }
 
-    /// Its access key, if it is an object store.
+    /// Returns the endpoint and access key, if the source is an object store.
     pub fn target(&self) -> Option<S3Target> {
         self.s3.as_ref().map(OssServer::target)
     }
 
-    /// Mounts it in the cluster.
+    /// Mounts the source as a client of the cluster.
     ///
     /// # Panics
-    /// When the mount does not answer.
+    /// Panics if the mount does not become ready.
     pub fn mount(&self, options: &[&str]) -> Mount {
         let ((url, own), target) = (self.address(), self.target());
         let env = target.iter().flat_map(|t| t.env()).collect::<Vec<_>>();

@@ -1,4 +1,4 @@
-//! Comparing a mounted tree with what it was made from: names, types, sizes and every byte.
+//! Compares a mounted directory tree with its original by names, types, sizes and content.
 
 use anyhow::{Context, Result, ensure};
 use efc_testkit::data::difference;
@@ -7,21 +7,21 @@ use std::ffi::OsString;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-/// What two trees had in common.
+/// The totals of a successful comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Compared {
-    /// Regular files.
+    /// The number of regular files.
     pub files: u64,
-    /// Their bytes.
+    /// The total size of those files.
     pub bytes: u64,
-    /// Directories, without the roots.
+    /// The number of directories, not counting the root.
     pub dirs: u64,
 }
 
 /// Compares every name, type and byte of two trees with `readers` threads.
 ///
 /// # Errors
-/// At the first difference, naming the path.
+/// Fails at the first difference. The error names the path.
 pub fn compare(want: &Path, got: &Path, readers: usize) -> Result<Compared> {
     let mut sum = Compared::default();
     let mut files = Vec::new();
@@ -53,7 +53,7 @@ fn walk(want: &Path, got: &Path, sum: &mut Compared, files: &mut Vec<(PathBuf, P
     ensure!(missing.is_empty() && extra.is_empty(), "{}: missing {missing:?}, extra {extra:?}", got.display());
     for (name, meta) in &a {
         let (x, y) = (want.join(name), got.join(name));
-        ensure!(meta.is_dir() == b[name].is_dir(), "{}: another type", y.display());
+        ensure!(meta.is_dir() == b[name].is_dir(), "{}: wrong file type", y.display());
         if meta.is_dir() {
             sum.dirs += 1;
             walk(&x, &y, sum, files)?;
@@ -67,10 +67,10 @@ fn walk(want: &Path, got: &Path, sum: &mut Compared, files: &mut Vec<(PathBuf, P
     Ok(())
 }
 
-/// Names in a directory, sorted. What they stand for is not looked at.
+/// Returns the sorted names in a directory, without calling `stat` on them.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Fails if the directory cannot be read.
 pub fn listed(dir: &Path) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(dir).with_context(|| dir.display().to_string())? {
@@ -83,7 +83,7 @@ pub fn listed(dir: &Path) -> Result<Vec<String>> {
 /// Compares two files byte by byte.
 ///
 /// # Errors
-/// At the first difference, naming the file and the offset.
+/// Fails at the first difference. The error names the file and the offset.
 pub fn same_bytes(want: &Path, got: &Path) -> Result<()> {
     let mut a = std::fs::File::open(want).with_context(|| format!("open {}", want.display()))?;
     let mut b = std::fs::File::open(got).with_context(|| format!("open {}", got.display()))?;
@@ -93,7 +93,7 @@ pub fn same_bytes(want: &Path, got: &Path) -> Result<()> {
         let n = fill(&mut a, &mut x)?;
         let m = fill(&mut b, &mut y).with_context(|| format!("read {} at {at}", got.display()))?;
         if let Some(i) = difference(&x[..n], &y[..m]) {
-            anyhow::bail!("{}: another byte at {}", got.display(), at + i as u64);
+            anyhow::bail!("{}: wrong byte at offset {}", got.display(), at + i as u64);
         }
         ensure!(n == m, "{}: ends at {} instead of {}", got.display(), at + m as u64, at + n as u64);
         if n == 0 {

@@ -1,4 +1,4 @@
-//! `efc`, the admin command, against real masters and workers over a `file://` dataset.
+//! Tests the administrative commands of `efc` against real masters and workers.
 
 use anyhow::{Context, Result};
 use efc_e2e::{Cluster, Mount, WorkerSpec, program, within};
@@ -9,34 +9,34 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// What a run of `efc` gave.
-struct Ran {
+/// The exit code and output of one run of `efc`.
+struct CliOutput {
     code: i32,
     out: String,
     err: String,
 }
 
-/// Runs `efc ARGS` without a terminal; no master comes from the environment.
-fn efc(args: &[&str]) -> Result<Ran> {
+/// Runs `efc ARGS` without a terminal and without `EFC_MASTER`.
+fn efc(args: &[&str]) -> Result<CliOutput> {
     efc_with(args, &[])
 }
 
-fn efc_with(args: &[&str], env: &[(&str, &str)]) -> Result<Ran> {
+fn efc_with(args: &[&str], env: &[(&str, &str)]) -> Result<CliOutput> {
     let mut command = Command::new(program("efc")?);
     command.args(args).env_remove("EFC_MASTER").envs(env.iter().copied()).stdin(Stdio::null());
     let out = command.output()?;
     let text = |b: Vec<u8>| String::from_utf8_lossy(&b).into_owned();
-    Ok(Ran { code: out.status.code().unwrap_or(-1), out: text(out.stdout), err: text(out.stderr) })
+    Ok(CliOutput { code: out.status.code().unwrap_or(-1), out: text(out.stdout), err: text(out.stderr) })
 }
 
-/// Runs `efc ARGS --master ...` whatever comes of it.
-fn ask(c: &Cluster, args: &[&str]) -> Result<Ran> {
+/// Runs `efc ARGS` against the cluster. A non-zero exit code is not an error.
+fn efc_on(c: &Cluster, args: &[&str]) -> Result<CliOutput> {
     efc(&[args, &["--master", &c.master_addrs()]].concat())
 }
 
-/// Asserts that `efc ARGS` fails with `code` and one sentence that has `word`.
+/// Asserts that the command exited with `code` and that its error output contains `word`.
 #[track_caller]
-fn refused(ran: Result<Ran>, code: i32, word: &str) {
+fn refused(ran: Result<CliOutput>, code: i32, word: &str) {
     let ran = ran.expect("run efc");
     assert_eq!(ran.code, code, "{}{}", ran.out, ran.err);
     assert!(ran.err.contains(word), "{}", ran.err);
@@ -50,12 +50,13 @@ fn number(v: &Value, path: &str) -> u64 {
     v.pointer(path).and_then(Value::as_u64).unwrap_or_else(|| panic!("{path} in {v}"))
 }
 
-/// Sizes of the files of [`make_tree`]: a file of three blocks, small ones, an empty one.
+/// The size of the large file that [`make_tree`] creates. It spans three blocks.
 const BIG: u64 = 9 << 20;
 const SMALL: u64 = 1000;
 const SMALL_FILES: u64 = 20;
 
-/// Makes `big`, `empty` and `dir/sub/fN` below `at`; gives (files, bytes).
+/// Creates `big`, `empty` and `dir/sub/fN` under `at`. Returns the number of files and their total
+/// size.
 fn make_tree(at: &Path) -> Result<(u64, u64)> {
     let sub = at.join("dir/sub");
     std::fs::create_dir_all(&sub)?;
@@ -75,11 +76,11 @@ fn datasets_are_created_listed_shown_and_deleted() -> Result<()> {
         c.efc(&["dataset", "create", "one", "file:///data/x", "-O", "bandwidth=1GiB", "--consistency", "immutable"])?;
     assert_eq!(made["mounts"][0]["source"], "file:///data/x");
     assert_eq!(made["mounts"][0]["options"], json!({ "bandwidth": "1GiB" }));
-    // The same words again are the same dataset; other words are refused.
+    // Repeating the same definition succeeds, but a different one under the same name fails.
     let again =
         c.efc(&["dataset", "create", "one", "file:///data/x", "-O", "bandwidth=1GiB", "--consistency", "immutable"])?;
     assert_eq!(again, made);
-    refused(ask(&c, &["dataset", "create", "one", "file:///data/y"]), 6, "one");
+    refused(efc_on(&c, &["dataset", "create", "one", "file:///data/y"]), 6, "one");
 
     let file = c.dir().join("two.json");
     let two = json!({ "name": "two", "consistency": "ttl=5", "cache": { "ttl_seconds": 60, "pin": true }, "mounts": [
@@ -89,7 +90,7 @@ fn datasets_are_created_listed_shown_and_deleted() -> Result<()> {
     c.efc(&["dataset", "create", "--from-file", &file.display().to_string()])?;
     let shown = c.efc(&["dataset", "show", "two"])?;
     assert_eq!((&shown["mounts"][1]["path"], &shown["cache"]["pin"]), (&json!("/nas"), &json!(true)));
-    // What `show` prints makes the same dataset under another name.
+    // The output of `show` can be used to create a copy of the dataset.
     std::fs::write(&file, shown.to_string())?;
     let three = c.efc(&["dataset", "create", "three", "--from-file", &file.display().to_string()])?;
     assert_eq!(three["mounts"], shown["mounts"]);
@@ -98,21 +99,21 @@ fn datasets_are_created_listed_shown_and_deleted() -> Result<()> {
     let names: Vec<&str> =
         listed["datasets"].as_array().context("list")?.iter().filter_map(|d| d["name"].as_str()).collect();
     assert_eq!(names, ["one", "three", "two"]);
-    let table = ask(&c, &["dataset", "list"])?;
+    let table = efc_on(&c, &["dataset", "list"])?;
     assert!(table.out.starts_with("NAME") && table.out.contains("file:///data/x and 1 more"), "{}", table.out);
 
-    refused(ask(&c, &["dataset", "delete", "one"]), 2, "--yes");
+    refused(efc_on(&c, &["dataset", "delete", "one"]), 2, "--yes");
     assert_eq!(c.efc(&["dataset", "delete", "one", "--yes"])?["name"], "one");
-    refused(ask(&c, &["dataset", "delete", "one", "--yes"]), 3, "efc dataset list");
-    refused(ask(&c, &["dataset", "show", "one"]), 3, "one");
-    refused(ask(&c, &["dataset", "create", "Bad_Name", "file:///x"]), 2, "name");
-    refused(ask(&c, &["dataset", "create", "x", "file:///x", "-O", "no_such=1"]), 2, "no_such");
-    refused(ask(&c, &["dataset", "create", "x", "ftp://x"]), 2, "ftp");
+    refused(efc_on(&c, &["dataset", "delete", "one", "--yes"]), 3, "efc dataset list");
+    refused(efc_on(&c, &["dataset", "show", "one"]), 3, "one");
+    refused(efc_on(&c, &["dataset", "create", "Bad_Name", "file:///x"]), 2, "name");
+    refused(efc_on(&c, &["dataset", "create", "x", "file:///x", "-O", "no_such=1"]), 2, "no_such");
+    refused(efc_on(&c, &["dataset", "create", "x", "ftp://x"]), 2, "ftp");
     Ok(())
 }
 
 #[test]
-fn a_cluster_that_cannot_be_asked_is_named() -> Result<()> {
+fn errors_name_the_missing_master_or_worker() -> Result<()> {
     let gone = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
     refused(efc(&["status", "--master", &gone]), 5, &gone);
     refused(efc(&["status"]), 2, "EFC_MASTER");
@@ -121,11 +122,11 @@ fn a_cluster_that_cannot_be_asked_is_named() -> Result<()> {
     let dir = scratch("admin")?;
     let source = format!("file://{}", dir.path().display());
     c.efc(&["dataset", "create", "x", &source])?;
-    // Counting needs no worker, warming does.
+    // A dry run needs no worker, but a real warm-up does.
     assert_eq!(number(&c.efc(&["warmup", "dataset://x", "--dry-run"])?, "/files_total"), 0);
-    refused(ask(&c, &["warmup", "dataset://x"]), 5, "efc worker");
-    refused(ask(&c, &["cache", "stat", "dataset://x"]), 5, "worker");
-    refused(ask(&c, &["warmup", "/proc"]), 2, "EFC mount");
+    refused(efc_on(&c, &["warmup", "dataset://x"]), 5, "efc worker");
+    refused(efc_on(&c, &["cache", "stat", "dataset://x"]), 5, "worker");
+    refused(efc_on(&c, &["warmup", "/proc"]), 2, "EFC mount");
     assert_eq!(c.efc(&["ring", "show"])?["members"], json!([]));
     assert_eq!(c.efc(&["sessions"])?["sessions"], json!([]));
     Ok(())
@@ -143,13 +144,13 @@ fn masters_are_shown_removed_and_added() -> Result<()> {
 
     let left = c.efc(&["masters", "remove", &node])?;
     assert_eq!(left["masters"].as_array().map(Vec::len), Some(2), "{left}");
-    refused(ask(&c, &["masters", "remove", "9"]), 3, "efc masters");
+    refused(efc_on(&c, &["masters", "remove", "9"]), 3, "efc masters");
     let back = c.efc(&["masters", "add", &node, &addr])?;
     assert_eq!(back["masters"].as_array().map(Vec::len), Some(3), "{back}");
-    refused(ask(&c, &["masters", "add", "7", &addr]), 2, &addr);
+    refused(efc_on(&c, &["masters", "add", "7", &addr]), 2, &addr);
 
     c.masters[other].kill();
-    let hurt = ask(&c, &["status"])?;
+    let hurt = efc_on(&c, &["status"])?;
     assert_eq!(hurt.code, 0, "{}", hurt.err);
     assert!(hurt.err.contains(&format!("warning: master {node} at {addr} does not answer")), "{}", hurt.err);
     assert!(hurt.out.contains("leader"), "{}", hurt.out);
@@ -183,7 +184,7 @@ fn files_are_warmed_counted_pinned_and_evicted() -> Result<()> {
     assert_eq!(workers["workers"].as_array().map(Vec::len), Some(2));
     assert!(number(&workers, "/used_bytes") >= bytes, "{workers}");
 
-    // Pinned files outlive everything but their own eviction.
+    // Pinned files survive `evict --all`.
     let pinned = c.efc(&["cache", "pin", "dataset://data/dir"])?;
     assert_eq!(number(&pinned, "/pinned_bytes"), SMALL_FILES * SMALL);
     c.efc(&["cache", "evict", "--all"])?;
@@ -194,20 +195,20 @@ fn files_are_warmed_counted_pinned_and_evicted() -> Result<()> {
     c.efc(&["cache", "evict", "--all"])?;
     assert_eq!(number(&c.efc(&["cache", "stat", "dataset://data"])?, "/segments"), 0);
 
-    // A list of paths: what fails is told, the rest is done.
+    // With a list of paths, the command reports the failed paths and warms the rest.
     let list = c.dir().join("list");
     std::fs::write(&list, "# mine\ndataset://data/dir/sub/f1\ndataset://data/none\ndataset://other/x\n")?;
-    let ran = ask(&c, &["warmup", "--list-from", &list.display().to_string(), "-o", "json"])?;
+    let ran = efc_on(&c, &["warmup", "--list-from", &list.display().to_string(), "-o", "json"])?;
     let report: Value = serde_json::from_str(&ran.out)?;
     assert_eq!((ran.code, number(&report, "/files"), number(&report, "/failed")), (1, 1, 2), "{}", ran.err);
     assert_eq!(report["errors"][0]["path"], "dataset://data/none");
-    refused(ask(&c, &["warmup", "dataset://data/none"]), 3, "/none");
+    refused(efc_on(&c, &["warmup", "dataset://data/none"]), 3, "/none");
     assert_eq!(number(&c.efc(&["cache", "evict", "dataset://data/dir/sub/f1"])?, "/cached_bytes"), SMALL);
     Ok(())
 }
 
 #[test]
-fn the_ring_says_who_owns_what_and_workers_leave_and_return() -> Result<()> {
+fn ring_shows_block_owners_and_workers_can_leave_and_rejoin() -> Result<()> {
     let mut c = Cluster::start(1, &[worker("64MiB"), worker("128MiB")])?;
     let dir = scratch("admin")?;
     make_tree(dir.path())?;
@@ -222,7 +223,7 @@ fn the_ring_says_who_owns_what_and_workers_leave_and_return() -> Result<()> {
     assert!(blocks.iter().all(|b| b["owners"].as_array().is_some_and(|o| o.len() == 2)), "{key}");
     let one = c.efc(&["ring", "show", "dataset://data/big@5000000"])?;
     assert_eq!(one["blocks"], json!([blocks[1]]));
-    refused(ask(&c, &["ring", "show", "dataset://data/big@99999999"]), 2, "beyond");
+    refused(efc_on(&c, &["ring", "show", "dataset://data/big@99999999"]), 2, "beyond");
     assert_eq!(c.efc(&["ring", "show", "dataset://data/dir"])?["kind"], "directory");
 
     let nodes = c.efc(&["workers"])?;
@@ -230,9 +231,9 @@ fn the_ring_says_who_owns_what_and_workers_leave_and_return() -> Result<()> {
     assert_eq!(c.efc(&["workers", "drain", "w2"])?["members"], json!(["w1"]));
     assert_eq!(c.efc(&["workers"])?["workers"][1]["state"], "draining");
     assert_eq!(c.efc(&["workers", "undrain", "w2"])?["members"], json!(["w1", "w2"]));
-    refused(ask(&c, &["workers", "forget", "w2"]), 6, "w2");
-    refused(ask(&c, &["workers", "drain", "w9"]), 3, "efc workers");
-    // A worker that said goodbye is gone, and can be forgotten.
+    refused(efc_on(&c, &["workers", "forget", "w2"]), 6, "w2");
+    refused(efc_on(&c, &["workers", "drain", "w9"]), 3, "efc workers");
+    // A worker that has shut down cleanly is in the state `gone` and can be forgotten.
     c.workers[1].drain()?;
     assert_eq!(c.efc(&["workers"])?["workers"][1]["state"], "gone");
     c.efc(&["workers", "forget", "w2"])?;
@@ -241,7 +242,7 @@ fn the_ring_says_who_owns_what_and_workers_leave_and_return() -> Result<()> {
 }
 
 #[test]
-fn an_interrupted_warm_up_says_what_was_done() -> Result<()> {
+fn an_interrupted_warm_up_reports_its_progress() -> Result<()> {
     let c = Cluster::start(1, &[worker("64MiB")])?;
     let dir = scratch("admin")?;
     let files = 400;
@@ -264,7 +265,7 @@ fn an_interrupted_warm_up_says_what_was_done() -> Result<()> {
     assert_eq!((out.status.code(), &report["cancelled"]), (Some(1), &json!(true)), "{report}");
     assert!(number(&report, "/files") < files, "{report}");
     assert!(String::from_utf8_lossy(&out.stderr).contains("cancelled after"), "{:?}", out.stderr);
-    // It goes on where it stopped: what was done costs the origin nothing.
+    // A second run does not fetch the files that the first run has cached.
     let rest = c.efc(&["warmup", "dataset://slow", "--concurrency", "64"])?;
     assert_eq!((number(&rest, "/files"), number(&rest, "/bytes")), (files, files * 10), "{rest}");
     assert!(number(&rest, "/cached_bytes") > 0, "{rest}");
@@ -272,7 +273,7 @@ fn an_interrupted_warm_up_says_what_was_done() -> Result<()> {
 }
 
 #[test]
-fn warming_a_bucket_costs_one_list_a_directory_and_one_get_a_block() -> Result<()> {
+fn warming_a_bucket_costs_one_list_per_directory_and_one_get_per_block() -> Result<()> {
     let store = OssServer::start_with(OssOptions::s3())?;
     store.create_bucket("b");
     for i in 0..50 {
@@ -301,7 +302,7 @@ fn warming_a_bucket_costs_one_list_a_directory_and_one_get_a_block() -> Result<(
     assert_eq!((number(&first, "/files"), number(&first, "/origin_bytes")), (51, 5000 + (5 << 20)), "{first}");
     let cost = store.stats();
     assert_eq!((cost.of("head"), cost.of("get")), (0, 52), "{cost:?}");
-    // One for the check of the root, one for each of the two directories.
+    // One LIST checks the root, and each of the two directories needs another.
     assert!(cost.of("list") <= 3, "{cost:?}");
     let list = c.dir().join("list");
     std::fs::write(&list, (0..50).map(|i| format!("dataset://bucket/dir/f{i:02}\n")).collect::<String>())?;
@@ -322,11 +323,11 @@ fn a_mounted_path_is_warmed_by_its_mount() -> Result<()> {
     let (files, bytes) = make_tree(dir.path())?;
     c.efc(&["dataset", "create", "data", &format!("file://{}", dir.path().display())])?;
     let mount = Mount::start("dataset://data", &[&c.option()], &[])?;
-    let run = |path: &str, more: &[&str]| -> Result<Ran> {
+    let run = |path: &str, more: &[&str]| -> Result<CliOutput> {
         let args: Vec<String> = ["warmup", path, "-o", "json"].iter().chain(more).map(ToString::to_string).collect();
         within(Duration::from_secs(60), move || efc(&args.iter().map(String::as_str).collect::<Vec<_>>()))
     };
-    let report = |ran: Ran| serde_json::from_str::<Value>(&ran.out).with_context(|| ran.err);
+    let report = |ran: CliOutput| serde_json::from_str::<Value>(&ran.out).with_context(|| ran.err);
     let root = mount.path.display().to_string();
     let dry = report(run(&root, &["--dry-run"])?)?;
     assert_eq!((number(&dry, "/files_total"), number(&dry, "/bytes_total")), (files, bytes), "{dry}");
@@ -335,12 +336,12 @@ fn a_mounted_path_is_warmed_by_its_mount() -> Result<()> {
     let all = report(run(&root, &[])?)?;
     assert_eq!((number(&all, "/files"), number(&all, "/bytes")), (files, bytes), "{all}");
     assert_eq!(number(&all, "/cached_bytes"), SMALL_FILES * SMALL, "{all}");
-    // The mount opens its session beside its work.
+    // The mount opens its session in the background.
     let deadline = Instant::now() + Duration::from_secs(20);
     while c.efc(&["sessions"])?["sessions"].as_array().is_none_or(|s| s.iter().all(|s| s["dataset"] != "data")) {
         assert!(Instant::now() < deadline, "{}", c.efc(&["sessions"])?);
     }
-    refused(ask(&c, &["dataset", "delete", "data", "--yes"]), 6, "efc sessions");
+    refused(efc_on(&c, &["dataset", "delete", "data", "--yes"]), 6, "efc sessions");
     refused(run(&format!("{root}/none"), &[]), 1, "none");
     mount.unmount()
 }

@@ -1,6 +1,7 @@
-//! The whole system: three masters, three workers and two mounts, over S3 and over NFS. Mount A reads every byte right.
-//! Mount B reads them all again, and no origin sends a byte of content. `EFC_E2E_LONG=1`: more than 10,000 files up to
-//! 1 GiB.
+//! Tests the whole system with three masters, three workers and two mounts, over S3 and over NFS.
+//!
+//! The first mount reads and verifies every byte. The second mount must then read everything from
+//! the cache. With `EFC_E2E_LONG=1`, the data set has more than 10,000 files of up to 1 GiB.
 
 use anyhow::{Context, Result};
 use efc_e2e::{Cluster, Mount, WorkerSpec, sized, within};
@@ -9,24 +10,25 @@ use efc_testkit::{Ganesha, GaneshaOptions, Manifest, Profile, S3Ro, make_tree};
 use std::time::Duration;
 
 const READERS: usize = 4;
-const PATIENCE: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Reads the whole tree of a mount and compares names and bytes.
 fn read_all(m: &Mount, manifest: &Manifest) -> Result<()> {
     let (path, want) = (m.path.clone(), manifest.clone());
-    let done = within(PATIENCE, move || want.verify(&path, READERS))?;
+    let done = within(TIMEOUT, move || want.verify(&path, READERS))?;
     assert_eq!((done.files, done.bytes), (manifest.files.len(), manifest.bytes()));
     Ok(())
 }
 
-/// Bytes a process has read from files, by the kernel's count.
+/// Returns the number of bytes that a process has read, according to `/proc/PID/io`.
 fn bytes_read(pid: u32) -> Result<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
     let line = text.lines().find_map(|l| l.strip_prefix("rchar: ")).context("rchar")?;
     Ok(line.parse()?)
 }
 
-/// Content bytes that workers had from origins; the mount itself asked for none.
+/// Returns the number of bytes that the workers fetched from origins. Asserts that the mount
+/// fetched no content itself.
 fn origin_bytes(c: &Cluster, m: &Mount) -> Result<u64> {
     let stats = m.stats()?;
     for kind in ["get", "read"] {
@@ -35,18 +37,18 @@ fn origin_bytes(c: &Cluster, m: &Mount) -> Result<u64> {
     Ok(c.metric("efc_origin_bytes_total", "")? as u64)
 }
 
-/// Bytes of a mount that came from the origin at last, whoever asked for them.
+/// Returns the number of bytes that the mount served from the origin, directly or through a worker.
 fn from_origin(m: &Mount) -> Result<u64> {
     Ok(m.stats()?["tiers"]["origin"]["bytes"].as_u64().unwrap_or(0))
 }
 
 #[test]
-fn the_second_mount_costs_the_origin_nothing() -> Result<()> {
+fn a_second_mount_reads_everything_from_the_cache() -> Result<()> {
     let dir = scratch("cluster-data")?;
     let tree = dir.path().join("data");
     std::fs::create_dir(&tree)?;
     let manifest = make_tree(&tree, sized(Profile::E2e, Profile::Small))?;
-    // The memory has room for a part of both sources, and the disks for all.
+    // Both sources fit on the disks, but not in memory.
     let (memory, disk) = sized(("256MiB", "3GiB"), ("16MiB", "256MiB"));
     let spec = WorkerSpec { memory: memory.into(), disk: disk.into(), ..WorkerSpec::default() };
     let c = Cluster::start(3, &[spec.clone(), spec.clone(), spec])?;
@@ -57,7 +59,7 @@ fn the_second_mount_costs_the_origin_nothing() -> Result<()> {
     let options: Vec<&str> = options.iter().map(String::as_str).collect();
     let a = Mount::start("s3://data", &options, &keys.env())?;
     read_all(&a, &manifest)?;
-    // A byte is fetched once for all, and nothing twice.
+    // The cluster fetches every byte exactly once.
     assert_eq!((s3.stats().bytes, s3.stats().head), (manifest.bytes(), 0), "{:?}", s3.stats());
     let before = (s3.stats().get, origin_bytes(&c, &a)?);
     assert_eq!(before.1, manifest.bytes());
@@ -80,7 +82,7 @@ fn the_second_mount_costs_the_origin_nothing() -> Result<()> {
     let b = Mount::start(&nas.url(), &options, &[])?;
     read_all(&b, &manifest)?;
     assert_eq!((origin_bytes(&c, &b)?, from_origin(&b)?), (after_a.1, 0));
-    // Attributes are asked of the NAS, which reads some directories for that; content is not.
+    // The NFS server still reads some directories to serve attributes, but no file content.
     let read = bytes_read(nas.pid())? - after_a.0;
     assert!(read < manifest.bytes() / 100, "the NFS server read {read} bytes for the second mount");
     [a, b].into_iter().try_for_each(|m| m.finish(&[]))?;

@@ -1,5 +1,8 @@
-//! Conformance suites over real mounts: pjdfstest (the Rust port, every test of it) and fsx. What fails is held against the lists in `conformance/`, each with its reason; one
-//! that passes although it is listed fails the test as well, so that the lists stay true. The table in `docs/SEMANTICS.md` is held against the same.
+//! Runs two conformance suites on real mounts: fsx, and the complete Rust port of pjdfstest.
+//!
+//! The files in `conformance/` list the expected pjdfstest failures and their reasons. The actual
+//! failures must match exactly, so a listed test that passes is an error too. The table in
+//! `docs/SEMANTICS.md` is checked against the same results.
 
 use efc_e2e::{Mount, sized, tool, within};
 use efc_testkit::oss::{OssOptions, OssServer};
@@ -8,21 +11,21 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A read-write mount with what stands behind it.
-struct Rig {
+/// A read-write mount and its origin.
+struct ConformanceFixture {
     mount: Mount,
     _server: Box<dyn std::any::Any>,
     _dir: tempfile::TempDir,
 }
 
-fn rig(origin: &str) -> Rig {
+fn rig(origin: &str) -> ConformanceFixture {
     if origin == "s3" {
         return rig_s3();
     }
     let dir = scratch("conformance").expect("scratch");
-    // The suite plays other users: they must get there.
+    // pjdfstest switches to other users, who need access to the directory.
     std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("chmod");
     let server = (origin == "nfs").then(|| Ganesha::start(dir.path()).expect("ganesha"));
     let (url, port) = match &server {
@@ -30,19 +33,19 @@ fn rig(origin: &str) -> Rig {
         None => (format!("file://{}", dir.path().display()), "umask=000".into()),
     };
     let mount = Mount::start(&url, &["rw", "cache_memory=64MiB", &port], &[]).expect("mount");
-    Rig { mount, _server: Box::new(server), _dir: dir }
+    ConformanceFixture { mount, _server: Box::new(server), _dir: dir }
 }
 
-fn rig_s3() -> Rig {
+fn rig_s3() -> ConformanceFixture {
     let server = OssServer::start_with(OssOptions::s3()).expect("server");
     server.create_bucket("b");
     let endpoint = format!("endpoint={}", server.endpoint());
     let options = ["rw", "cache_memory=64MiB", "umask=000", &endpoint];
     let mount = Mount::start("s3://b/top", &options, &server.target().env()).expect("mount");
-    Rig { mount, _server: Box::new(server), _dir: scratch("conformance").expect("scratch") }
+    ConformanceFixture { mount, _server: Box::new(server), _dir: scratch("conformance").expect("scratch") }
 }
 
-/// Runs pjdfstest on `path`: the names of what failed, and how many passed.
+/// Runs pjdfstest on `path`. Returns the names of the failed tests and the number that passed.
 fn pjdfstest(path: &Path, config: &Path) -> (Vec<String>, usize) {
     let out = Command::new(tool("pjdfstest")).arg("-c").arg(config).arg("-p").arg(path).output().expect("pjdfstest");
     let text = String::from_utf8_lossy(&out.stdout);
@@ -58,8 +61,9 @@ fn pjdfstest(path: &Path, config: &Path) -> (Vec<String>, usize) {
     (failed, passed)
 }
 
-/// A list of what fails: lines of reasons, below each the names, indented.
-fn listed(text: &str) -> Vec<(&str, Vec<&str>)> {
+/// Parses a list of expected failures. Each unindented line is a reason, followed by the indented
+/// names of the tests that fail for that reason.
+fn parse_expected_failures(text: &str) -> Vec<(&str, Vec<&str>)> {
     let mut reasons: Vec<(&str, Vec<&str>)> = Vec::new();
     for line in text.lines().filter(|l| !l.starts_with('#')) {
         match (line.strip_prefix("  "), reasons.last_mut()) {
@@ -73,13 +77,14 @@ fn listed(text: &str) -> Vec<(&str, Vec<&str>)> {
 fn suite(origin: &str, list: &str) {
     let r = rig(origin);
     let config = r.mount.path.with_extension("pjdfstest.toml");
-    // POSIX leaves it to the implementation whether a rename changes the ctime of what is renamed: object stores do not keep one through it.
+    // POSIX does not require a rename to update the file's ctime, and object stores do not track it
+    // across a rename.
     let renames = if origin == "s3" { "" } else { "rename_ctime = {}\n" };
     std::fs::write(&config, format!("[features]\nposix_fallocate = {{}}\nutime_now = {{}}\nutimensat = {{}}\n{renames}[settings]\nnaptime = 0.01\nallow_remount = false\nexpected_failures = []\n[dummy_auth]\nentries = [[\"nobody\", \"nogroup\"], [\"tests\", \"tests\"]]\n")).expect("config");
     let path = r.mount.path.clone();
-    let (mut failed, passed) = within(PATIENCE, move || pjdfstest(&path, &config));
+    let (mut failed, passed) = within(TIMEOUT, move || pjdfstest(&path, &config));
     failed.sort();
-    let reasons = listed(list);
+    let reasons = parse_expected_failures(list);
     let mut expected: Vec<&str> = reasons.iter().flat_map(|(_, names)| names.iter().copied()).collect();
     expected.sort();
     println!("{origin}: {passed} passed, {} failed:\n{}", failed.len(), failed.join("\n"));
@@ -96,12 +101,12 @@ fn suite(origin: &str, list: &str) {
 fn fsx(origin: &str, seed: u32) {
     let r = rig(origin);
     let path = r.mount.path.join("fsx");
-    // A million operations at full length. Each run has ten thousand, because fsx does not unmap what it reads
-    // through a mapping.
+    // The long run does a million operations. They are split into runs of 10,000, because fsx leaks
+    // the mappings that it reads through.
     let runs = sized(100, 1);
     for seed in seed..seed + runs {
         let path = path.clone();
-        let out = within(PATIENCE, move || {
+        let out = within(TIMEOUT, move || {
             Command::new(tool("fsx")).args(["-N", "10000", "-S", &seed.to_string()]).arg(&path).output().expect("fsx")
         });
         let text = [out.stdout, out.stderr].concat();

@@ -1,4 +1,4 @@
-//! What SEMANTICS.md promises of freshness, over an object store that changes behind the mount's back.
+//! Tests the freshness guarantees of docs/SEMANTICS.md while another program changes the bucket.
 
 use efc_e2e::{Cluster, Mount, WorkerSpec, within};
 use efc_testkit::oss::{OssOptions, OssServer};
@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn server() -> OssServer {
     let s = OssServer::start_with(OssOptions::s3()).expect("server");
@@ -20,7 +20,7 @@ fn mount(s: &OssServer, consistency: &str) -> Mount {
     Mount::start("s3://b", &[&endpoint, &consistency, "cache_memory=64MiB"], &keys.env()).expect("mount")
 }
 
-/// Looks until `seen` holds, and gives how long that took.
+/// Polls until `seen` returns true, and returns the elapsed time.
 fn time_until(what: &str, limit: Duration, mut seen: impl FnMut() -> bool) -> Duration {
     let begun = Instant::now();
     while !seen() {
@@ -41,7 +41,7 @@ fn changes_are_seen_within_the_ttl() {
     s.put("b", "d/gone", "x");
     let m = mount(&s, "ttl=2");
     let path = m.path.clone();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let d = path.join("d");
         assert_eq!(read(&d.join("old")).as_deref(), Some(b"one".as_slice()));
         assert!(d.join("gone").exists() && !d.join("new").exists());
@@ -49,7 +49,7 @@ fn changes_are_seen_within_the_ttl() {
         s.put("b", "d/old", "second");
         s.put("b", "d/new", "n");
         assert!(s.remove("b", "d/gone"));
-        // The promise is 2 s; the rest is for a busy machine.
+        // The TTL is 2 s. The rest is slack for a busy machine.
         let limit = Duration::from_secs(4);
         time_until("changed content", limit, || read(&d.join("old")).as_deref() == Some(b"second"));
         time_until("new file", limit, || d.join("new").exists());
@@ -59,9 +59,9 @@ fn changes_are_seen_within_the_ttl() {
     m.unmount().expect("unmount");
 }
 
-/// Another mount of the cluster has listed the same directories a moment before.
+/// A new mount must not use a listing that the worker cached for another mount just before.
 #[test]
-fn a_new_mount_sees_what_was_there_when_it_began() {
+fn a_new_mount_sees_everything_that_existed_when_it_started() {
     let s = server();
     s.put("b", "d/old", "x");
     let cluster =
@@ -70,7 +70,7 @@ fn a_new_mount_sees_what_was_there_when_it_began() {
     let mount = |more| Mount::start("s3://b", &[&endpoint, &master, more], &keys.env()).expect("mount");
     let names = |m: &Mount, dir: &str| {
         let dir = m.path.join(dir);
-        within(PATIENCE, move || {
+        within(TIMEOUT, move || {
             let mut names: Vec<_> =
                 std::fs::read_dir(dir).expect("list").map(|e| e.expect("entry").file_name()).collect();
             names.sort();
@@ -84,11 +84,11 @@ fn a_new_mount_sees_what_was_there_when_it_began() {
     let second = mount("consistency=ttl=3600");
     assert_eq!(names(&second, ""), ["d", "next"]);
     assert_eq!((names(&second, "d"), names(&second, "next")), (vec!["new".into(), "old".into()], vec!["f".into()]));
-    // The listing that a writing mount has caused is not shown to others after its changes.
+    // Once a writer has changed a directory, other mounts must not get its earlier listing.
     let writer = mount("rw");
     assert_eq!(names(&writer, "d"), ["new", "old"]);
     let path = writer.path.clone();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         std::fs::write(path.join("d/written"), "x").expect("write");
         std::fs::remove_file(path.join("d/old")).expect("remove");
     });
@@ -112,13 +112,13 @@ fn a_read_only_mount_shows_the_attributes_that_others_store() {
     };
     let writer = start(&["rw", "uid=0", "gid=0"]);
     let w = writer.path.clone();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         std::fs::create_dir(w.join("blobs")).expect("mkdir");
         for (name, mode) in [("run", 0o755), ("blobs/key", 0o600), ("uploaded/new", 0o640)] {
             std::fs::write(w.join(name), "secret").expect("write");
             std::fs::set_permissions(w.join(name), std::fs::Permissions::from_mode(mode)).expect("chmod");
             let old = std::time::UNIX_EPOCH + Duration::from_millis(981_173_106_500);
-            // Times alone may follow a second later, unless somebody waits for them.
+            // A change of timestamps alone may be uploaded a second later unless it is synced.
             let file = std::fs::File::open(w.join(name)).expect("open");
             file.set_modified(old).and_then(|()| file.sync_all()).expect("touch");
         }
@@ -127,7 +127,7 @@ fn a_read_only_mount_shows_the_attributes_that_others_store() {
     });
     let reader = start(&["consistency=ttl=2"]);
     let (r, w) = (reader.path.clone(), writer.path.clone());
-    let s = within(PATIENCE, move || {
+    let s = within(TIMEOUT, move || {
         let shown = |at: &Path| {
             let m = std::fs::symlink_metadata(at).expect("stat");
             (m.mode(), m.uid(), m.gid(), m.len(), m.mtime(), m.mtime_nsec())
@@ -138,7 +138,7 @@ fn a_read_only_mount_shows_the_attributes_that_others_store() {
         assert_eq!(shown(&r.join("blobs")).0, 0o40_710);
         assert_eq!(std::fs::read_link(r.join("link")).expect("readlink"), Path::new("blobs/key"));
         assert_eq!(read(&r.join("link")).as_deref(), Some(&b"secret"[..]));
-        // The content, and so the version, stays the same.
+        // A chmod changes neither the content nor the version, but must still become visible.
         std::fs::set_permissions(w.join("run"), std::fs::Permissions::from_mode(0o700)).expect("chmod");
         time_until("another mode", Duration::from_secs(6), || shown(&r.join("run")).0 == 0o100_700);
         s
@@ -149,15 +149,15 @@ fn a_read_only_mount_shows_the_attributes_that_others_store() {
     drop(s);
 }
 
-/// With a ttl nobody would wait for, `efc refresh` shows what changed.
+/// `efc refresh` makes external changes visible long before the TTL expires.
 #[test]
-fn refresh_shows_what_others_changed() {
+fn refresh_shows_external_changes() {
     let s = server();
     s.put("b", "d/f", "one");
     s.put("b", "d/sub/g", "one");
     let m = mount(&s, "ttl=3600");
     let path = m.path.clone();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let (f, g) = (path.join("d/f"), path.join("d/sub/g"));
         assert_eq!((read(&f).as_deref(), read(&g).as_deref()), (Some(&b"one"[..]), Some(&b"one"[..])));
         s.put("b", "d/f", "second");
@@ -179,12 +179,12 @@ fn refresh_shows_what_others_changed() {
 }
 
 #[test]
-fn immutable_is_never_asked_again() {
+fn an_immutable_mount_never_revalidates() {
     let s = server();
     s.put("b", "f", "one");
     let m = mount(&s, "immutable");
     let path = m.path.join("f");
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         assert_eq!(read(&path).as_deref(), Some(b"one".as_slice()));
         s.put("b", "f", "changed");
         s.reset_stats();
@@ -201,8 +201,8 @@ fn version(n: u8) -> Vec<u8> {
     (0..BIG).map(|i| ((i >> 12) as u8).wrapping_mul(31).wrapping_add(n)).collect()
 }
 
-/// Reads a file piece by piece and changes it in the middle. Everything read from the open file must be of the first version, up to
-/// the end or to ESTALE.
+/// Reads a file in chunks and calls `change` partway through. Asserts that all data belongs to the
+/// first version. Returns true if a read failed with ESTALE before the end of the file.
 fn read_across_a_change(path: PathBuf, change: impl FnOnce()) -> bool {
     let (old, mut change) = (version(1), Some(change));
     let file = std::fs::File::open(&path).expect("open");
@@ -228,12 +228,12 @@ fn read_across_a_change(path: PathBuf, change: impl FnOnce()) -> bool {
 fn an_open_file_never_mixes_versions() {
     let s = server();
     s.put("b", "big", version(1));
-    // No read-ahead, so that most of the file is still to be fetched when it changes.
+    // Disable read-ahead, so that most of the file is still uncached when it changes.
     let (endpoint, keys) = (format!("endpoint={}", s.endpoint()), s.target());
     let options = [endpoint.as_str(), "consistency=ttl=2", "cache_memory=64MiB", "readahead=0"];
     let m = Mount::start("s3://b", &options, &keys.env()).expect("mount");
     let path = m.path.join("big");
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let stale = read_across_a_change(path.clone(), || s.put("b", "big", version(2)));
         assert!(stale, "the old version is gone from the origin and was not cached: ESTALE was due");
         let begun = Instant::now();
@@ -251,7 +251,7 @@ fn an_open_directory_keeps_its_snapshot() {
     }
     let m = mount(&s, "ttl=1");
     let path = m.path.join("d");
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let mut open = std::fs::read_dir(&path).expect("list");
         let first = open.next().expect("entry").expect("entry").file_name();
         for i in 0..3000 {

@@ -1,7 +1,14 @@
-//! Somebody is killed at every step of what a mount does to a bucket: before each request that it sends for a small file, a long one, an append and the rename of a directory.
+//! Kills a process at every step of a change to a bucket. A step is one request to the object
+//! store. The changes are writing a small file, writing a large file, appending, and renaming a
+//! directory.
 //!
-//! The mount process itself: what an application was told to be durable is there afterwards, the tree is the one before or the one after, and nothing temporary is left after the sweep.
-//! The store (the request not done, or done and its answer lost), a worker, the leading master, the mount process with a supervisor: the application is told of success, and the tree is the one after.
+//! If the whole mount is killed, the bucket must be in either the old or the new state. Any change
+//! that was reported as durable must be present, and the next mount must clean up all temporary
+//! objects.
+//!
+//! If only the object store, a worker, the leader or a supervised mount process is killed, the
+//! change must succeed. The store is killed both before it executes a request and before it
+//! replies.
 
 use efc_e2e::{Cluster, Mount, WorkerSpec, sized, wait_for, within};
 use efc_testkit::oss::{OssOptions, OssServer};
@@ -12,36 +19,37 @@ use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// A mount that was silent for so long is taken for dead (`fuse-client/src/write/rename.rs`).
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// A mount that is silent for this long is considered dead (see `fuse-client/src/write/rename.rs`).
 const DEAD_AFTER: Duration = Duration::from_secs(60);
-/// More steps than these no operation has.
+/// An upper bound on the number of steps in one change.
 const STEPS_MAX: u64 = 40;
 
+/// A change that the tests interrupt.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum What {
+enum BucketChange {
     Small,
-    Long,
+    Large,
     Append,
     Rename,
 }
 
-const ALL: [What; 4] = [What::Small, What::Long, What::Append, What::Rename];
+const ALL: [BucketChange; 4] = [BucketChange::Small, BucketChange::Large, BucketChange::Append, BucketChange::Rename];
 
-const LONG: usize = 40 << 20;
-const OLD: usize = 18 << 20;
+const LARGE_SIZE: usize = 40 << 20;
+const OLD_SIZE: usize = 18 << 20;
 
-impl What {
-    /// What is at the store before.
+impl BucketChange {
+    /// Creates the initial state directly in the object store.
     fn prepare(self, s: &OssServer, at: &str) {
         match self {
-            What::Small | What::Long => s.put("b", format!("{at}/f"), "old"),
-            What::Append => s.put("b", format!("{at}/f"), vec![1; OLD]),
-            What::Rename => (0..5).for_each(|i| s.put("b", format!("{at}/d/{i}"), format!("{i}"))),
+            BucketChange::Small | BucketChange::Large => s.put("b", format!("{at}/f"), "old"),
+            BucketChange::Append => s.put("b", format!("{at}/f"), vec![1; OLD_SIZE]),
+            BucketChange::Rename => (0..5).for_each(|i| s.put("b", format!("{at}/d/{i}"), format!("{i}"))),
         }
     }
 
-    /// The same, through a mount.
+    /// Creates the initial state through a mount.
     fn prepare_in(self, dir: &Path) -> std::io::Result<()> {
         let write = |name: &str, bytes: &[u8]| {
             let mut f = File::create(dir.join(name))?;
@@ -50,9 +58,9 @@ impl What {
         };
         fs::create_dir(dir)?;
         match self {
-            What::Small | What::Long => write("f", b"old"),
-            What::Append => write("f", &[1; OLD]),
-            What::Rename => {
+            BucketChange::Small | BucketChange::Large => write("f", b"old"),
+            BucketChange::Append => write("f", &[1; OLD_SIZE]),
+            BucketChange::Rename => {
                 fs::create_dir(dir.join("d"))?;
                 (0..5).try_for_each(|i| write(&format!("d/{i}"), i.to_string().as_bytes()))
             }
@@ -65,10 +73,12 @@ impl What {
             f.sync_all()
         };
         match self {
-            What::Small => write(OpenOptions::new().write(true).truncate(true).open(dir.join("f"))?, b"new"),
-            What::Long => write(OpenOptions::new().write(true).truncate(true).open(dir.join("f"))?, &vec![2; LONG]),
-            What::Append => write(OpenOptions::new().append(true).open(dir.join("f"))?, &vec![3; 3 << 20]),
-            What::Rename => {
+            BucketChange::Small => write(OpenOptions::new().write(true).truncate(true).open(dir.join("f"))?, b"new"),
+            BucketChange::Large => {
+                write(OpenOptions::new().write(true).truncate(true).open(dir.join("f"))?, &vec![2; LARGE_SIZE])
+            }
+            BucketChange::Append => write(OpenOptions::new().append(true).open(dir.join("f"))?, &vec![3; 3 << 20]),
+            BucketChange::Rename => {
                 let mut log = File::create(dir.join("d/log"))?;
                 log.write_all(b"before, ")?;
                 fs::rename(dir.join("d"), dir.join("e"))?;
@@ -78,7 +88,8 @@ impl What {
         }
     }
 
-    /// Is the store in the state before (false), or in the one after (true)?
+    /// Returns true if the bucket is in the new state, false if it is in the old one, and an error
+    /// otherwise.
     fn state(self, s: &OssServer, at: &str) -> Result<bool, String> {
         let file = || s.get("b", format!("{at}/f")).ok_or("the file is gone");
         let is = |new: bool, old: bool, len: usize| match (old, new) {
@@ -87,18 +98,20 @@ impl What {
             _ => Err(format!("neither the old bytes nor the new: {len}")),
         };
         match self {
-            What::Small => file().map_err(String::from).and_then(|f| is(f[..] == *b"new", f[..] == *b"old", f.len())),
-            What::Long => {
-                let f = file()?;
-                is(f[..] == vec![2; LONG], f[..] == *b"old", f.len())
+            BucketChange::Small => {
+                file().map_err(String::from).and_then(|f| is(f[..] == *b"new", f[..] == *b"old", f.len()))
             }
-            What::Append => {
+            BucketChange::Large => {
                 let f = file()?;
-                let (head, tail) = f.split_at(OLD.min(f.len()));
-                let whole = head == vec![1; OLD];
+                is(f[..] == vec![2; LARGE_SIZE], f[..] == *b"old", f.len())
+            }
+            BucketChange::Append => {
+                let f = file()?;
+                let (head, tail) = f.split_at(OLD_SIZE.min(f.len()));
+                let whole = head == vec![1; OLD_SIZE];
                 is(whole && tail == vec![3; 3 << 20], whole && tail.is_empty(), f.len())
             }
-            What::Rename => {
+            BucketChange::Rename => {
                 let below = |d: &str| (0..5).filter(|i| s.get("b", format!("{at}/{d}/{i}")).is_some()).count();
                 match (below("d"), below("e")) {
                     (5, 0) => Ok(false),
@@ -110,21 +123,22 @@ impl What {
     }
 }
 
-/// One operation whose mount was killed.
-struct Killed {
-    what: What,
+/// A change whose mount was killed.
+struct InterruptedChange {
+    what: BucketChange,
     at: String,
-    told: JoinHandle<bool>,
+    /// The thread that made the change. It returns whether the change was reported as durable.
+    outcome: JoinHandle<bool>,
 }
 
 #[test]
-fn a_mount_that_is_killed_at_any_step_leaves_the_old_or_the_new() {
+fn killing_a_mount_at_any_step_leaves_the_old_or_the_new_state() {
     let s = OssServer::start_with(OssOptions::s3()).expect("server");
     s.create_bucket("b");
     let worker = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
     let cluster = Cluster::start(1, &[worker]).expect("cluster");
     let (masters, endpoint) = (cluster.option(), format!("endpoint={}", s.endpoint()));
-    // Leases of the killed would only make each next mount wait for their end.
+    // Use a TTL. With leases, each mount would wait for its killed predecessor's leases to expire.
     let options = ["rw", "consistency=ttl=1", &masters, &endpoint, "region=us-east-1"];
     let mount = || Mount::start("s3://b", &options, &s.target().env()).expect("mount");
     let mut killed = Vec::new();
@@ -135,27 +149,30 @@ fn a_mount_that_is_killed_at_any_step_leaves_the_old_or_the_new() {
             what.prepare(&s, &at);
             let mut m = mount();
             let dir = m.path.join(&at);
-            // Looked at before, so that the steps are those of the change. Listings may be a second old.
+            // List the directory first, so that only the change's own requests count as steps.
+            // Retry, because listings may be a second old.
             let there = || {
                 let seen = dir.clone();
-                Ok(within(PATIENCE, move || fs::read_dir(seen).is_ok()))
+                Ok(within(TIMEOUT, move || fs::read_dir(seen).is_ok()))
             };
-            wait_for("the directory to be seen", PATIENCE, there).expect("seen");
-            if what != What::Small {
-                // What a mount finds out about its store is known from here on: it is not a step of each.
+            wait_for("the directory to be seen", TIMEOUT, there).expect("seen");
+            if what != BucketChange::Small {
+                // The first write probes the store's features. Keep those requests out of the
+                // steps.
                 let file = dir.join("warm");
-                within(PATIENCE, move || fs::write(file, "x").expect("write"));
+                within(TIMEOUT, move || fs::write(file, "x").expect("write"));
             }
             s.clear_faults();
             s.reset_stats();
             s.fault(Fault::on("*", Action::Latency { ms: 600_000 }).after(step));
-            let told = std::thread::spawn(move || what.run(&dir).is_ok());
-            wait_for("the step or the end", PATIENCE, || Ok(told.is_finished() || s.stats().faults > 0)).expect("step");
+            let outcome = std::thread::spawn(move || what.run(&dir).is_ok());
+            wait_for("the step or the end", TIMEOUT, || Ok(outcome.is_finished() || s.stats().faults > 0))
+                .expect("step");
             let done = s.stats().faults == 0;
             m.kill();
             s.clear_faults();
             drop(m);
-            killed.push(Killed { what, at, told });
+            killed.push(InterruptedChange { what, at, outcome });
             if done {
                 break;
             }
@@ -166,15 +183,15 @@ fn a_mount_that_is_killed_at_any_step_leaves_the_old_or_the_new() {
     std::thread::sleep((DEAD_AFTER + Duration::from_secs(2)).saturating_sub(last.elapsed()));
     let m = mount();
     let left = || s.keys("b").into_iter().filter(|k| k.starts_with(b".efc/")).count();
-    wait_for("journals, ledgers and probes to go", PATIENCE, || Ok(left() == 0)).unwrap_or_else(|e| {
+    wait_for("journals, ledgers and probes to go", TIMEOUT, || Ok(left() == 0)).unwrap_or_else(|e| {
         panic!("{e}: {:?}", s.keys("b").iter().filter(|k| k.starts_with(b".efc/")).collect::<Vec<_>>())
     });
     assert_eq!(s.open_uploads("b"), 0, "uploads are left");
     let mut after = 0;
     for k in killed {
         let state = k.what.state(&s, &k.at).unwrap_or_else(|e| panic!("{}: {e}", k.at));
-        let told = k.told.join().expect("thread");
-        assert!(state || !told, "{}: was told to be durable and is not there", k.at);
+        let outcome = k.outcome.join().expect("thread");
+        assert!(state || !outcome, "{}: was told to be durable and is not there", k.at);
         after += usize::from(state);
     }
     println!("{steps} kills, {after} left the new state");
@@ -182,23 +199,24 @@ fn a_mount_that_is_killed_at_any_step_leaves_the_old_or_the_new() {
     m.finish(&[]).expect("log");
 }
 
-/// Who dies while the mount lives, and how.
+/// The process that is killed while the mount stays up.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Victim {
-    /// The store, before it did what it was asked for.
+    /// The object store, before it executes a request.
     Store,
-    /// The store, when it had done it and not said so.
+    /// The object store, after it has executed a request but before it replies.
     StoreAfter,
     Worker,
     Leader,
-    /// The process of the mount, whose supervisor lives.
+    /// The mount process, but not its supervisor.
     Process,
 }
 
-/// Time for the kill while a request is held at the store, and for which the victim stays away at least.
-const HELD: Duration = Duration::from_millis(700);
+/// How long the store delays a request to leave time for the kill. It is also the minimum downtime
+/// of a victim that the test restarts.
+const KILL_WINDOW: Duration = Duration::from_millis(700);
 
-/// Kills `victim` at each `stride`-th step of everything.
+/// Kills `victim` at every `stride`-th step of each kind of change.
 fn kill_at_steps(victim: Victim, stride: u64, warnings: &[&str]) {
     let mut s = OssServer::start_with(OssOptions::s3()).expect("server");
     s.create_bucket("b");
@@ -214,16 +232,17 @@ fn kill_at_steps(victim: Victim, stride: u64, warnings: &[&str]) {
             let at = format!("{what:?}-{step}");
             let dir = m.path.join(&at);
             let prepared = dir.clone();
-            within(PATIENCE, move || what.prepare_in(&prepared)).unwrap_or_else(|e| panic!("{at}: {e}"));
+            within(TIMEOUT, move || what.prepare_in(&prepared)).unwrap_or_else(|e| panic!("{at}: {e}"));
             let leader = (victim == Victim::Leader).then(|| cluster.leader().expect("leader"));
             s.reset_stats();
             let action = match victim {
                 Victim::StoreAfter => Action::Drop,
-                _ => Action::Latency { ms: HELD.as_millis() as u64 },
+                _ => Action::Latency { ms: KILL_WINDOW.as_millis() as u64 },
             };
             s.fault(Fault::on("*", action).after(step).times(1));
-            let told = std::thread::spawn(move || what.run(&dir));
-            wait_for("the step or the end", PATIENCE, || Ok(told.is_finished() || s.stats().faults > 0)).expect("step");
+            let outcome = std::thread::spawn(move || what.run(&dir));
+            wait_for("the step or the end", TIMEOUT, || Ok(outcome.is_finished() || s.stats().faults > 0))
+                .expect("step");
             let done = s.stats().faults == 0;
             s.clear_faults();
             if !done {
@@ -234,21 +253,21 @@ fn kill_at_steps(victim: Victim, stride: u64, warnings: &[&str]) {
                     Victim::Leader => leader.into_iter().for_each(|l| cluster.masters[l].kill()),
                     Victim::Process => {
                         if kills % 4 == 3 {
-                            m.let_live().expect("alive");
+                            m.wait_until_stable().expect("alive");
                         }
                         m.kill_server();
                     }
                 }
-                std::thread::sleep(HELD);
+                std::thread::sleep(KILL_WINDOW);
                 if !s.is_up() {
                     s.start_again().expect("store");
                 }
             }
-            // A worker and a master stay away until the work is done.
-            wait_for("the end", PATIENCE, || Ok(told.is_finished())).unwrap_or_else(|e| panic!("{at}: {e}"));
-            told.join().expect("thread").unwrap_or_else(|e| panic!("{victim:?} killed at {at}: {e}"));
+            // A killed worker or master stays down until the change has finished.
+            wait_for("the end", TIMEOUT, || Ok(outcome.is_finished())).unwrap_or_else(|e| panic!("{at}: {e}"));
+            outcome.join().expect("thread").unwrap_or_else(|e| panic!("{victim:?} killed at {at}: {e}"));
             assert_eq!(what.state(&s, &at), Ok(true), "{victim:?} killed at {at}: not what the application was told");
-            if what == What::Rename {
+            if what == BucketChange::Rename {
                 let log = s.get("b", format!("{at}/e/log"));
                 assert!(log.as_ref().is_some_and(|l| l == "before, after"), "{victim:?} killed at {at}: {log:?}");
             }
@@ -266,7 +285,7 @@ fn kill_at_steps(victim: Victim, stride: u64, warnings: &[&str]) {
     assert!(kills >= 28 / stride, "{kills} kills only");
     m.finish(warnings).expect("log");
     if victim == Victim::Process {
-        // What the dead had open is thrown away by those who come later, as in the test above.
+        // Later mounts clean up the open uploads of killed processes. The test above covers that.
         return;
     }
     let left: Vec<_> = s.keys("b").into_iter().filter(|k| k.starts_with(b".efc/")).collect();
@@ -280,29 +299,33 @@ fn stride() -> u64 {
 }
 
 #[test]
-fn a_store_that_dies_before_a_request_costs_time_only() {
-    kill_at_steps(Victim::Store, stride(), &["origin in trouble"]);
+fn writes_survive_a_store_crash_before_any_request() {
+    kill_at_steps(Victim::Store, stride(), &["origin request failed"]);
 }
 
 #[test]
-fn a_store_that_dies_before_an_answer_costs_time_only() {
-    kill_at_steps(Victim::StoreAfter, stride(), &["origin in trouble"]);
+fn writes_survive_a_store_crash_before_any_reply() {
+    kill_at_steps(Victim::StoreAfter, stride(), &["origin request failed"]);
 }
 
 #[test]
-fn a_worker_that_dies_at_any_step_costs_time_only() {
-    // The mount tells workers which directories it has changed.
+fn writes_survive_a_worker_crash_at_any_step() {
+    // The mount notices the dead worker when it reports changed directories to it.
     kill_at_steps(Victim::Worker, stride(), &["cache worker does not answer"]);
 }
 
 #[test]
-fn a_mount_process_that_dies_at_any_step_costs_time_only() {
-    // A slow machine takes longer to bring the long file to the store than a successor waits for that.
-    kill_at_steps(Victim::Process, stride(), &["the mount process is gone", "that were being written are long"]);
+fn writes_survive_a_mount_process_crash_at_any_step() {
+    // On a slow machine, uploading the large file takes longer than a successor waits for it.
+    kill_at_steps(
+        Victim::Process,
+        stride(),
+        &["the mount process is gone", "that were being written are slow to upload"],
+    );
 }
 
 #[test]
-fn a_leader_that_dies_at_any_step_costs_time_only() {
+fn writes_survive_a_leader_crash_at_any_step() {
     // An election takes a moment, and longer on a busy machine.
-    kill_at_steps(Victim::Leader, stride(), &["no master answers"]);
+    kill_at_steps(Victim::Leader, stride(), &["no master is reachable"]);
 }

@@ -1,6 +1,7 @@
-//! An EFCRuntime as Fluid runs it: Pods that are called by `/entrypoint.sh VERB`, a file with the
-//! addresses of the workers, and the searches for its mount. What Fluid says is from its chart
-//! `efc` (v1.1.0-alpha).
+//! Simulates how Fluid runs an EFCRuntime. Fluid starts each pod with `/entrypoint.sh VERB`,
+//! publishes the workers' addresses in a file, and searches the mount table for the mount.
+//!
+//! The arguments and file contents are taken from Fluid's `efc` chart (v1.1.0-alpha).
 
 use efc_e2e::net::Lan;
 use efc_e2e::tree::listed;
@@ -20,12 +21,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Where Fluid replaces the Pod of a client, its mount is to be back so soon.
-const BACK: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// How quickly the mount must reappear after a client pod is replaced.
+const REMOUNT_LIMIT: Duration = Duration::from_secs(5);
 const NAMES: [&str; 4] = ["demo-master-0", "demo-worker-0", "demo-worker-1", "demo-fuse-x"];
 const WORKER_PORT: u16 = 14555;
 
+/// A simulated EFCRuntime over an NFS export, with one network namespace per pod.
 struct Runtime {
     lan: Lan,
     nas: Ganesha,
@@ -44,12 +46,12 @@ impl Runtime {
         fs::create_dir(dir.path().join("efc")).expect("mkdir");
         std::os::unix::fs::symlink(program("efc").expect("efc"), dir.path().join("entrypoint.sh")).expect("link");
         let runtime = Runtime { lan, nas: nas.expect("NFS"), export, dir };
-        runtime.say(&json!({}));
+        runtime.write_endpoints(&json!({}));
         runtime
     }
 
-    /// Writes the file of the workers, as the ConfigMap of the runtime has it.
-    fn say(&self, endpoints: &Value) {
+    /// Replaces the file of worker endpoints, which Fluid provides through a ConfigMap.
+    fn write_endpoints(&self, endpoints: &Value) {
         let (file, new) = (self.dir.path().join("efc/efc-worker-endpoints.json"), self.dir.path().join("efc/new"));
         fs::write(&new, endpoints.to_string()).expect("write");
         fs::rename(new, file).expect("rename");
@@ -59,7 +61,7 @@ impl Runtime {
         self.dir.path().join("efc-fuse")
     }
 
-    /// Starts a container of a Pod, with the files that Fluid mounts there.
+    /// Starts a pod's container with the files that Fluid mounts into it.
     fn start(&self, name: &str, args: &[&str]) -> Guarded {
         let node = NAMES.iter().position(|n| *n == name).expect("a Pod");
         let home = self.dir.path().join(name);
@@ -78,32 +80,33 @@ impl Runtime {
     fn start_worker(&self, name: &str) -> Guarded {
         // Both workers are on one host, and Fluid gives them the same directory there.
         let media = self.dir.path().join("shm/default/demo");
-        let said = format!("cache_media={},server_port={WORKER_PORT},cache_capacity_gb=1,tmpfs=true", media.display());
-        self.start(name, &["worker", &said])
+        let options =
+            format!("cache_media={},server_port={WORKER_PORT},cache_capacity_gb=1,tmpfs=true", media.display());
+        self.start(name, &["worker", &options])
     }
 
     /// Starts the client, and waits for its mount as Fluid does.
     fn start_client(&self) -> (Guarded, Duration) {
         let begun = Instant::now();
         let source = format!("{}:{}:{}/", self.lan.host(), self.nas.port(), self.nas.export().display());
-        let said = format!(
+        let options = format!(
             "g_tier_EnableClusterCache=true,g_tier_EnableClusterCachePrefetch=true,assign_uuid=default-demo-fuse,mount_port={},consistency=strict",
             self.nas.mount_port()
         );
         let mountpoint = self.mountpoint();
-        let mut client = self.start("demo-fuse-x", &["fuse", &source, &mountpoint.display().to_string(), &said]);
+        let mut client = self.start("demo-fuse-x", &["fuse", &source, &mountpoint.display().to_string(), &options]);
         let table = format!("/proc/{}/mountinfo", client.pid());
         let is_there = || {
             let text = fs::read_to_string(&table).unwrap_or_default();
             let has = |word| text.lines().any(|l| l.contains("/efc-fuse ") && l.contains(word));
             has("fuse.aliyun-alinas-efc") && has("alifuse.aliyun-alinas-efc")
         };
-        client.wait_until("the mount", PATIENCE, is_there).expect("mounted");
+        client.wait_until("the mount", TIMEOUT, is_there).expect("mounted");
         let took = begun.elapsed();
         let root = self.seen_by(&client);
-        wait_for("an answer", PATIENCE, || {
+        wait_for("an answer", TIMEOUT, || {
             let root = root.clone();
-            Ok(within(PATIENCE, move || listed(&root)).is_ok())
+            Ok(within(TIMEOUT, move || listed(&root)).is_ok())
         })
         .expect("served");
         (client, took)
@@ -113,7 +116,7 @@ impl Runtime {
         PathBuf::from(format!("/proc/{}/root{}", client.pid(), self.mountpoint().display()))
     }
 
-    /// As `kubectl exec`.
+    /// Runs a program in the pod, like `kubectl exec`.
     fn exec(&self, pod: &Guarded, program: &Path, args: &[&str]) -> std::process::Output {
         let mut command = Command::new("nsenter");
         command.args(["--target", &pod.pid().to_string(), "--mount", "--net"]).arg(program).args(args);
@@ -121,8 +124,8 @@ impl Runtime {
     }
 }
 
-/// Appends lines until told to stop, and gives their number.
-fn write_on(path: PathBuf, stop: &Arc<AtomicBool>) -> thread::JoinHandle<usize> {
+/// Spawns a thread that appends lines until `stop` is set and then returns their number.
+fn spawn_appender(path: PathBuf, stop: &Arc<AtomicBool>) -> thread::JoinHandle<usize> {
     let stop = stop.clone();
     thread::spawn(move || {
         let mut file = File::options().create(true).append(true).open(path).expect("open");
@@ -139,55 +142,55 @@ fn write_on(path: PathBuf, stop: &Arc<AtomicBool>) -> thread::JoinHandle<usize> 
 fn an_efc_runtime_serves_and_its_client_may_be_killed() {
     let r = Runtime::new();
     fs::write(r.export.path().join("there"), "content").expect("write");
-    // The first client does not wait until the master knows the workers.
+    // The first client must mount even though there is no master or worker yet.
     let (mut client, _) = r.start_client();
     let master = r.start("demo-master-0", &["master", "nas:/", "/efc/efc-master", "client_owner=default-demo-master"]);
     let line = || fs::read(format!("/proc/{}/cmdline", master.pid())).unwrap_or_default();
-    wait_for("a master that Fluid takes for alive", PATIENCE, || Ok(line().starts_with(b"master.py"))).expect("alive");
+    wait_for("a master that Fluid takes for alive", TIMEOUT, || Ok(line().starts_with(b"master.py"))).expect("alive");
     let workers = ["demo-worker-0", "demo-worker-1"].map(|name| r.start_worker(name));
-    // The first is of a Pod that is gone.
+    // The first endpoint belongs to a pod that no longer exists.
     let stale = format!("{}:{WORKER_PORT}", r.lan.address(200));
     let ready = [1, 2].map(|node| format!("{}:{WORKER_PORT}", r.lan.address(node)));
-    r.say(&json!({ "containerendpoints": [stale, ready[0], ready[1]] }));
+    r.write_endpoints(&json!({ "containerendpoints": [stale, ready[0], ready[1]] }));
     let (efc, mountpoint) = (program("efc").expect("efc"), r.mountpoint().display().to_string());
-    wait_for("a mount with two workers", PATIENCE, || {
-        let said = r.exec(&client, &efc, &["stats", &mountpoint, "-o", "json"]);
-        let said: Value = serde_json::from_slice(&said.stdout).unwrap_or_default();
-        let ids: Vec<_> = said["workers"].as_array().into_iter().flatten().map(|w| w["id"].clone()).collect();
+    wait_for("a mount with two workers", TIMEOUT, || {
+        let stats = r.exec(&client, &efc, &["stats", &mountpoint, "-o", "json"]);
+        let stats: Value = serde_json::from_slice(&stats.stdout).unwrap_or_default();
+        let ids: Vec<_> = stats["workers"].as_array().into_iter().flatten().map(|w| w["id"].clone()).collect();
         Ok(ids == ["demo-worker-0", "demo-worker-1"])
     })
     .unwrap_or_else(|e| panic!("{e}: {} {}", workers[1].log_tail(), client.log_tail()));
-    // The master and the worker that it had for itself are not needed any more.
-    wait_for("three processes", PATIENCE, || {
+    // The client no longer needs its embedded master and worker.
+    wait_for("three processes", TIMEOUT, || {
         let pids = Command::new("ip").args(["netns", "pids", &r.lan.nodes[3].name]).output()?;
         Ok(pids.stdout.iter().filter(|byte| **byte == b'\n').count() == 3)
     })
     .expect("supervisor, mount process, and who follows the master");
     let there = r.seen_by(&client).join("there");
-    assert_eq!(within(PATIENCE, move || fs::read_to_string(there)).expect("read"), "content");
+    assert_eq!(within(TIMEOUT, move || fs::read_to_string(there)).expect("read"), "content");
 
     let stop = Arc::new(AtomicBool::new(false));
-    let writer = write_on(r.seen_by(&client).join("log"), &stop);
+    let writer = spawn_appender(r.seen_by(&client).join("log"), &stop);
     for _ in 0..sized(50, 5) {
         kill(server_of(client.pid()).expect("a process"), Signal::SIGKILL).expect("killed");
-        // Ten in a row that live less than 2 s are the end of a mount.
+        // The supervisor gives up after ten consecutive processes that each ran for less than 2 s.
         thread::sleep(Duration::from_millis(sized(2500, 500)));
     }
     stop.store(true, Relaxed);
-    let lines = within(PATIENCE, move || writer.join().expect("no error"));
+    let lines = within(TIMEOUT, move || writer.join().expect("no error"));
     let expected: String = (0..lines).map(|n| format!("{n}\n")).collect();
-    wait_for("all lines", PATIENCE, || Ok(fs::read_to_string(r.export.path().join("log"))? == expected))
+    wait_for("all lines", TIMEOUT, || Ok(fs::read_to_string(r.export.path().join("log"))? == expected))
         .expect("written");
 
-    // The whole container goes, and Kubernetes starts it again.
+    // Kill the whole container and restart it, as Kubernetes would.
     let server = server_of(client.pid()).expect("a process");
     client.kill_hard();
-    // It may have seen that its supervisor is gone.
+    // The mount process may already have exited after losing its supervisor.
     let _ = kill(server, Signal::SIGKILL);
     let (mut client, took) = r.start_client();
-    assert!(took < BACK, "the mount was back after {took:?}");
+    assert!(took < REMOUNT_LIMIT, "the mount was back after {took:?}");
     let stopped =
         r.exec(&client, &r.dir.path().join("entrypoint.sh"), &["stop_fuse", &r.mountpoint().display().to_string()]);
     assert!(stopped.status.success(), "{}", String::from_utf8_lossy(&stopped.stderr));
-    assert!(client.wait_exit(PATIENCE).is_some_and(|s| s.success()), "{}", client.log_tail());
+    assert!(client.wait_exit(TIMEOUT).is_some_and(|s| s.success()), "{}", client.log_tail());
 }

@@ -1,4 +1,4 @@
-//! What a mount of a bucket takes from its environment, as other clients of the store do.
+//! Tests that a bucket mount reads the same environment variables and profiles as other S3 clients.
 
 use efc_e2e::{Mount, within};
 use efc_testkit::oss::{OssOptions, OssServer};

@@ -1,12 +1,14 @@
-//! What a reader notices when parts of the system die, leave, come back or misbehave: nothing but time. Every byte of every read
-//! is compared, and every read goes to the mount process ([`efc_e2e::reader`]).
+//! Tests that readers see only delays when workers, masters or the origin crash, leave, return or
+//! misbehave.
+//!
+//! The readers verify every byte and bypass the page cache (see [`efc_e2e::reader`]).
 
 use anyhow::{Context, Result, ensure};
 use efc_client::master::MasterClient;
 use efc_client::ring::ring_of;
 use efc_common::id::{ContentId, RingEpoch};
 use efc_common::ring::{Ring, RingKey};
-use efc_e2e::reader::{Files, Looping, check_all, check_file};
+use efc_e2e::reader::{FileList, ReadLoop, check_all, check_file};
 use efc_e2e::{Cluster, Mount, WorkerSpec, sized, wait_for, within};
 use efc_testkit::process::{Guarded, program, scratch};
 use efc_testkit::{Action, Fault, OssOptions, OssServer, Profile, S3Ro, data};
@@ -16,9 +18,10 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The longest anything here may take.
-const PATIENCE: Duration = Duration::from_secs(90);
-/// Memory smaller than the data, so that the disk tier is read all the time; a worker that stops does not wait long for its clients.
+/// The timeout for every step of these tests.
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// Returns the configuration of a worker with a short drain timeout. Its memory tier is smaller
+/// than the data, so reads keep hitting the disk tier.
 fn worker() -> WorkerSpec {
     WorkerSpec {
         memory: "16MiB".into(),
@@ -28,32 +31,33 @@ fn worker() -> WorkerSpec {
     }
 }
 
-/// What may be logged when workers and masters die: each says once what it lost.
-const DEATHS: &[&str] = &[
-    "heartbeat failed; serving on",
-    "the masters took this worker out; registering again",
-    "no master answers; the last ring stays in use",
-    "masters do not answer; reads go on",
-    "a master does not answer",
-    "was silent for too long and is expired",
+/// Warnings that are expected when workers and masters die.
+const CRASH_WARNINGS: &[&str] = &[
+    "heartbeat failed; continuing to serve",
+    "the masters removed this worker; registering again",
+    "no master is reachable; using the last known ring",
+    "masters do not answer; reads continue",
+    "a master is unreachable",
+    "expired because it stopped sending heartbeats",
     "no leader yet",
     "client::peers::pool: ",
 ];
-/// What may be logged besides when the masters lose their state.
+/// Additional warnings that are expected when the masters lose their state.
 const LOST_STATE: &[&str] = &[
     "the masters belong to another cluster now",
     "the session with the masters was lost",
-    "no session with the masters; tries again",
+    "cannot open a session with the masters; retrying",
     "the cluster has no worker: reads go to the origin until one registers",
 ];
-/// What may be logged when an origin fails: a worker's failure with it is followed by a try of the mount's own.
+/// Warnings that are expected when the origin fails. After a worker fails to read from the origin,
+/// the mount tries it directly.
 const ORIGIN_TROUBLE: &[&str] = &[
-    "origin in trouble, asking again",
-    "reads go past the workers to the origin error=s3://data/ gave no answer within the deadline",
+    "origin request failed, retrying",
+    "reads bypass the workers and go to the origin error=s3://data/ did not respond within the deadline",
     "operation failed",
 ];
 
-fn small_set(root: &Path) -> Result<Files> {
+fn small_set(root: &Path) -> Result<FileList> {
     data::make_tree(&root.join("data"), Profile::Small)?;
     Ok(Arc::new(data::plan(Profile::Small).into_iter().collect()))
 }
@@ -64,63 +68,63 @@ fn mount(c: &Cluster, server: &S3Ro) -> Result<Mount> {
 }
 
 #[test]
-fn a_reader_survives_every_death_and_change() -> Result<()> {
+fn reads_survive_crashes_and_membership_changes() -> Result<()> {
     let dir = scratch("faults")?;
     let files = small_set(dir.path())?;
     let round = files.len() as u64;
     let server = S3Ro::start(dir.path(), Duration::ZERO)?;
     let mut c = Cluster::start(3, &[worker(), worker(), worker()])?;
     let m = mount(&c, &server)?;
-    let reader = Looping::start(&m.path, &files, 2);
-    reader.advance(round, PATIENCE).context("first round")?;
+    let reader = ReadLoop::start(&m.path, &files, 2);
+    reader.advance(round, TIMEOUT).context("first round")?;
 
     c.workers[0].kill();
-    reader.advance(round, PATIENCE).context("a worker was killed")?;
+    reader.advance(round, TIMEOUT).context("a worker was killed")?;
     c.wait_ring(&["w2", "w3"])?;
-    reader.advance(round, PATIENCE).context("the ring has two workers")?;
+    reader.advance(round, TIMEOUT).context("the ring has two workers")?;
     c.workers[0].start()?;
     c.wait_ring(&["w1", "w2", "w3"])?;
-    reader.advance(round, PATIENCE).context("the worker is back")?;
+    reader.advance(round, TIMEOUT).context("the worker is back")?;
 
     let leader = c.leader()?;
     c.masters[leader].kill();
-    reader.advance(round, PATIENCE).context("the leader was killed")?;
-    wait_for("a new leader", PATIENCE, || Ok(c.leader().is_ok_and(|l| l != leader)))?;
+    reader.advance(round, TIMEOUT).context("the leader was killed")?;
+    wait_for("a new leader", TIMEOUT, || Ok(c.leader().is_ok_and(|l| l != leader)))?;
     c.start_masters()?;
 
-    // A minute in the long run; heartbeats are missed for longer than the masters wait either way.
+    // Even the short outage is longer than the masters' heartbeat timeout.
     let outage = Duration::from_secs(sized(60, 15));
     c.masters.iter_mut().for_each(|m| m.kill());
     let dead_since = Instant::now();
     while dead_since.elapsed() < outage {
-        reader.advance(1, PATIENCE).context("all masters are dead")?;
+        reader.advance(1, TIMEOUT).context("all masters are dead")?;
     }
     c.start_masters()?;
     c.wait_ring(&["w1", "w2", "w3"])?;
-    reader.advance(round, PATIENCE).context("the masters are back")?;
+    reader.advance(round, TIMEOUT).context("the masters are back")?;
 
     c.workers[1].drain()?;
     c.wait_ring(&["w1", "w3"])?;
-    reader.advance(round, PATIENCE).context("a worker was drained")?;
+    reader.advance(round, TIMEOUT).context("a worker was drained")?;
     c.workers[1].start()?;
     c.wait_ring(&["w1", "w2", "w3"])?;
     c.add_worker(&worker())?;
     c.wait_ring(&["w1", "w2", "w3", "w4"])?;
-    reader.advance(round, PATIENCE).context("a worker was added")?;
+    reader.advance(round, TIMEOUT).context("a worker was added")?;
 
-    let looped = reader.stop(PATIENCE)?;
+    let looped = reader.stop(TIMEOUT)?;
     println!("{} files read, the slowest in {:?}", looped.files, looped.slowest);
     let stats = m.stats()?;
     let errors: u64 = stats["ops"].as_object().context("ops")?.values().filter_map(|o| o["errors"].as_u64()).sum();
     assert_eq!(errors, 0, "{stats}");
-    m.finish(DEATHS)?;
-    c.check_logs(DEATHS)
+    m.finish(CRASH_WARNINGS)?;
+    c.check_logs(CRASH_WARNINGS)
 }
 
-/// Waits until the disk tiers have stored all they will: nothing was added for a second.
-fn settle(c: &Cluster) -> Result<()> {
+/// Waits until the size of the disk tiers has not changed for a second.
+fn wait_for_disk_writes(c: &Cluster) -> Result<()> {
     let mut last = (f64::NAN, Instant::now());
-    wait_for("an idle disk writer", PATIENCE, || {
+    wait_for("an idle disk writer", TIMEOUT, || {
         let used = c.metric("efc_cache_used_bytes", "tier=\"disk\"")?;
         if used != last.0 {
             last = (used, Instant::now());
@@ -138,17 +142,17 @@ fn a_killed_worker_comes_back_warm_from_its_disk() -> Result<()> {
     let m = mount(&c, &server)?;
     let read = |m: &Mount| {
         let (root, files) = (m.path.clone(), files.clone());
-        within(PATIENCE, move || check_all(&root, &files, 2))
+        within(TIMEOUT, move || check_all(&root, &files, 2))
     };
     read(&m)?;
-    settle(&c)?;
+    wait_for_disk_writes(&c)?;
     let stored = c.workers[0].metric("efc_cache_used_bytes", "tier=\"disk\"")?;
     c.workers[0].kill();
     c.wait_ring(&["w2", "w3"])?;
     c.workers[0].start()?;
     c.wait_ring(&["w1", "w2", "w3"])?;
-    m.finish(DEATHS)?;
-    // A fresh mount: it knows nothing of the death.
+    m.finish(CRASH_WARNINGS)?;
+    // Use a new mount, which has not marked the worker as dead.
     let m = mount(&c, &server)?;
     read(&m)?;
     let served = |tier: &str| c.workers[0].metric("efc_cache_served_bytes_total", &format!("tier=\"{tier}\""));
@@ -156,14 +160,14 @@ fn a_killed_worker_comes_back_warm_from_its_disk() -> Result<()> {
     println!(
         "the restarted worker had {stored} on its disk, served {memory} from memory, {disk} from disk, {origin} from the origin"
     );
-    // Everything it had is asked for once; what is stored is rounded up a little per file.
+    // Every stored byte is read once. The stored size is rounded up slightly for each file.
     assert!(memory + disk >= 0.99 * stored - 524_288.0, "{stored} bytes on its disk, {memory} and {disk} served");
     assert!(stored > 0.0 && origin <= 0.01 * (memory + disk + origin), "{memory} {disk} {origin}");
     m.finish(&[])?;
-    c.check_logs(DEATHS)
+    c.check_logs(CRASH_WARNINGS)
 }
 
-/// The ring that the masters hand out now.
+/// Fetches the current ring from the masters.
 fn ring(c: &Cluster) -> Result<Ring> {
     let master = MasterClient::new(c.masters.iter().map(|m| m.addr.clone()).collect(), &Trust::default())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -176,7 +180,7 @@ fn placement(ring: &Ring) -> Vec<String> {
 }
 
 #[test]
-fn a_fourth_worker_moves_few_keys_and_gives_them_back() -> Result<()> {
+fn adding_a_worker_moves_few_keys_and_removing_it_moves_them_back() -> Result<()> {
     let mut c = Cluster::start(1, &[worker(), worker(), worker()])?;
     c.wait_ring(&["w1", "w2", "w3"])?;
     let three = placement(&ring(&c)?);
@@ -193,29 +197,29 @@ fn a_fourth_worker_moves_few_keys_and_gives_them_back() -> Result<()> {
     c.check_logs(&[])
 }
 
-/// Two workers that were started with one id would push each other out of the ring for ever.
+/// Two workers with the same id must not keep pushing each other out of the ring.
 #[test]
-fn of_two_workers_with_one_id_the_later_keeps_the_place() -> Result<()> {
+fn the_newer_of_two_workers_with_the_same_id_stays_in_the_ring() -> Result<()> {
     let c = Cluster::start(1, &[worker()])?;
     let mut command = Command::new(program("efc")?);
     command.args(["worker", "--id", "w1", "--master", &c.master_addrs()]);
     command.args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--memory", "16MiB"]);
     let mut twin = Guarded::spawn("twin", command, c.dir())?;
     let first = c.workers[0].child.as_ref().context("w1 does not run")?.log_path().to_path_buf();
-    twin.wait_until("the first to give way", PATIENCE, || {
+    twin.wait_until("the first to give way", TIMEOUT, || {
         std::fs::read_to_string(&first).is_ok_and(|log| log.contains("give each one its own --id"))
     })?;
-    let place =
+    let registration =
         || c.efc(&["workers"]).map(|w| (w["workers"][0]["addr"].clone(), w["workers"][0]["incarnation"].clone()));
-    let taken = place()?;
+    let taken = registration()?;
     assert_ne!(taken.0, c.workers[0].addr.as_str());
     std::thread::sleep(Duration::from_secs(3));
-    assert_eq!(place()?, taken, "they take turns");
-    c.check_logs(&["heartbeat failed; serving on"])
+    assert_eq!(registration()?, taken, "they take turns");
+    c.check_logs(&["heartbeat failed; continuing to serve"])
 }
 
-/// Sixteen files of 1 MiB in an S3 server that can be told to fail.
-fn faulty_origin() -> Result<(OssServer, Files)> {
+/// Starts an S3 server with fault injection and stores sixteen 1 MiB files in it.
+fn faulty_origin() -> Result<(OssServer, FileList)> {
     let server = OssServer::start_with(OssOptions::s3())?;
     let files: Vec<(PathBuf, u64)> = (0..16).map(|i| (format!("f{i:02}").into(), 1 << 20)).collect();
     for (path, size) in &files {
@@ -233,9 +237,10 @@ fn faulty_mount(c: &Cluster, server: &OssServer, more: &[&str]) -> Result<Mount>
     Mount::start("s3://data", &options, &target.env())
 }
 
-/// 5xx for some seconds, stalled answers, stalled and broken bodies, refused connections: reads wait and succeed.
+/// Reads wait and then succeed despite several seconds of 503 errors, delayed replies, stalled or
+/// truncated bodies, and dropped connections.
 #[test]
-fn reads_outlast_an_origin_that_fails_for_a_while() -> Result<()> {
+fn reads_survive_temporary_origin_failures() -> Result<()> {
     let (server, files) = faulty_origin()?;
     let c = Cluster::start(1, &[worker(), worker()])?;
     let m = faulty_mount(&c, &server, &[])?;
@@ -251,7 +256,7 @@ fn reads_outlast_an_origin_that_fails_for_a_while() -> Result<()> {
     ];
     let begun = Instant::now();
     let (root, list) = (m.path.clone(), files.clone());
-    let first = within(PATIENCE, move || check_all(&root, &list, 1));
+    let first = within(TIMEOUT, move || check_all(&root, &list, 1));
     first.context("503 from all operations")?;
     assert!(begun.elapsed() >= while_, "read within {:?}, the origin refused for {while_:?}", begun.elapsed());
     for fault in faults {
@@ -260,7 +265,7 @@ fn reads_outlast_an_origin_that_fails_for_a_while() -> Result<()> {
         let struck = server.stats().faults;
         server.fault(fault);
         let (root, list) = (m.path.clone(), files.clone());
-        within(PATIENCE, move || check_all(&root, &list, 2)).context(what.clone())?;
+        within(TIMEOUT, move || check_all(&root, &list, 2)).context(what.clone())?;
         assert!(server.stats().faults > struck, "{what} was never met");
         server.clear_faults();
     }
@@ -268,18 +273,19 @@ fn reads_outlast_an_origin_that_fails_for_a_while() -> Result<()> {
     c.check_logs(ORIGIN_TROUBLE)
 }
 
-const READ_DEADLINE: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// With short deadlines reads end with EIO in time, and the same files are read well when the origin is well again.
+/// With short timeouts, reads fail promptly with EIO. The same files are readable again once the
+/// origin recovers.
 #[test]
-fn reads_fail_in_time_and_recover_by_themselves() -> Result<()> {
+fn reads_time_out_and_succeed_again_when_the_origin_recovers() -> Result<()> {
     let (server, files) = faulty_origin()?;
     let c = Cluster::start(1, &[worker(), worker()])?;
-    let m = faulty_mount(&c, &server, &["deadline=2s", &format!("read_deadline={}s", READ_DEADLINE.as_secs())])?;
+    let m = faulty_mount(&c, &server, &["deadline=2s", &format!("read_timeout={}s", READ_TIMEOUT.as_secs())])?;
     let (path, size) = files[0].clone();
     let root = m.path.clone();
-    // Names are known, so that only content fails.
-    within(PATIENCE, move || check_file(&root, &path, size))?;
+    // Cache the metadata first, so that only content requests fail.
+    within(TIMEOUT, move || check_file(&root, &path, size))?;
     for action in [
         Action::Status { status: 500, code: String::new() },
         Action::Latency { ms: 60_000 },
@@ -290,15 +296,16 @@ fn reads_fail_in_time_and_recover_by_themselves() -> Result<()> {
         server.fault(Fault::on("get", action.clone()));
         for (path, _) in &files[..1] {
             let (at, begun) = (m.path.join(path), Instant::now());
-            let failed = within(PATIENCE, move || read_uncached(&at)).expect_err("the origin is broken");
+            let failed = within(TIMEOUT, move || read_uncached(&at)).expect_err("the origin is broken");
             assert_eq!(failed.raw_os_error(), Some(nix::libc::EIO), "{action:?}: {failed}");
-            // One read of an application is up to two of the kernel: its read-ahead, and when that failed the page itself, at once.
-            let most = READ_DEADLINE + READ_DEADLINE / 10 + Duration::from_secs(1);
+            // One application read causes up to two kernel reads. If the read-ahead fails, the
+            // kernel immediately requests the page itself. Both must fit into one timeout.
+            let most = READ_TIMEOUT + READ_TIMEOUT / 10 + Duration::from_secs(1);
             assert!(begun.elapsed() < most, "{action:?}: EIO after {:?}", begun.elapsed());
         }
         server.clear_faults();
         let (root, list) = (m.path.clone(), files.clone());
-        within(PATIENCE, move || check_all(&root, &list, 2)).with_context(|| format!("after {action:?}"))?;
+        within(TIMEOUT, move || check_all(&root, &list, 2)).with_context(|| format!("after {action:?}"))?;
     }
     m.finish(ORIGIN_TROUBLE)?;
     c.check_logs(ORIGIN_TROUBLE)
@@ -312,10 +319,10 @@ fn read_uncached(at: &Path) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// All masters lose what they know, as when all their pods are deleted at once. Mounts, workers and
-/// the cache go on with the new cluster.
+/// All masters lose their state, as they do when all their pods are deleted together. Existing
+/// mounts and workers must continue with the new cluster.
 #[test]
-fn masters_that_lost_their_state_are_joined_again() -> Result<()> {
+fn mounts_and_workers_rejoin_masters_that_lost_their_state() -> Result<()> {
     let dir = scratch("faults")?;
     for n in 0..100 {
         std::fs::create_dir_all(dir.path().join("data"))?;
@@ -323,7 +330,7 @@ fn masters_that_lost_their_state_are_joined_again() -> Result<()> {
     }
     let server = S3Ro::start(dir.path(), Duration::ZERO)?;
     let mut c = Cluster::start(1, &[worker()])?;
-    // Leaders are numbered. The new cluster begins below the number that the mounts know.
+    // Raise the leader epoch, so that the new cluster starts below the epoch that the mounts know.
     for _ in 0..2 {
         c.masters[0].kill();
         c.start_masters()?;
@@ -333,15 +340,15 @@ fn masters_that_lost_their_state_are_joined_again() -> Result<()> {
     let options = ["rw", &c.option()];
     let (writes, reads) = (Mount::start(&source, &options, &[])?, mount(&c, &server)?);
     let path = writes.path.clone();
-    within(PATIENCE, move || std::fs::write(path.join("before"), b"before"))?;
+    within(TIMEOUT, move || std::fs::write(path.join("before"), b"before"))?;
 
-    c.masters[0].lose()?;
+    c.masters[0].kill_and_wipe()?;
     c.start_masters()?;
-    // Nobody has registered yet.
+    // No worker has registered yet.
     let another = Mount::start(&source, &options, &[])?;
     c.wait_ring(&["w1"])?;
     let (here, there) = (writes.path.clone(), another.path.clone());
-    within(PATIENCE, move || -> Result<()> {
+    within(TIMEOUT, move || -> Result<()> {
         for n in 0..5u8 {
             std::fs::write(here.join("shared"), [n])?;
             ensure!(std::fs::read(there.join("shared"))? == [n]);
@@ -350,11 +357,11 @@ fn masters_that_lost_their_state_are_joined_again() -> Result<()> {
         Ok(())
     })?;
     let (mut next, mut asked) = (0..100, None);
-    wait_for("a read through the worker", PATIENCE, || {
+    wait_for("a read through the worker", TIMEOUT, || {
         let path = reads.path.join(next.next().context("a file is left")?.to_string());
-        within(PATIENCE, move || std::fs::read(path))?;
+        within(TIMEOUT, move || std::fs::read(path))?;
         let before = asked.replace(reads.stats()?["origin_requests"]["get"].as_u64().unwrap_or(0));
         Ok(before == asked)
     })?;
-    [writes, another, reads].into_iter().try_for_each(|m| m.finish(&[DEATHS, LOST_STATE].concat()))
+    [writes, another, reads].into_iter().try_for_each(|m| m.finish(&[CRASH_WARNINGS, LOST_STATE].concat()))
 }

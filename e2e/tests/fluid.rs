@@ -1,6 +1,8 @@
-//! A CacheRuntime as Fluid runs it: Pods with Fluid's environment and files, each with an address
-//! of its own, and the calls that Fluid's controller makes in them. What Fluid writes is from its
-//! sources (v1.1.0-alpha).
+//! Simulates how Fluid runs a CacheRuntime or a ThinRuntime.
+//!
+//! Each pod is a process with Fluid's environment variables and files. The pods of a CacheRuntime
+//! also have their own addresses, and the test runs the commands of Fluid's controller in them. The
+//! configuration formats are taken from Fluid's source code (v1.1.0-alpha).
 
 use anyhow::{Context, Result, ensure};
 use axum::extract::{Path as At, State};
@@ -31,21 +33,22 @@ use std::thread;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-const PATIENCE: Duration = Duration::from_secs(90);
-/// Fluid calls a Pod again after 20 s.
-const NEWS: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a change may take to become visible. Fluid polls a pod every 20 s.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
 const FILE_BYTES: usize = 100 << 10;
 const FILES: usize = 60;
 
-/// A container of a Pod.
-struct Pod {
+/// A running pod with a single container.
+struct RuntimePod {
     name: String,
     node: usize,
     process: Guarded,
 }
 
+/// A simulated CacheRuntime with a bucket and an NFS export as its origins.
 struct Runtime {
-    pods: Vec<Pod>,
+    pods: Vec<RuntimePod>,
     lan: Lan,
     store: OssServer,
     nas: Ganesha,
@@ -58,13 +61,13 @@ impl Drop for Runtime {
     fn drop(&mut self) {
         self.pods.clear();
         for node in &self.lan.nodes {
-            // Left by a test that ended before it was made.
+            // The directory is missing if the test failed before creating it.
             let _ = fs::remove_dir_all(Path::new("/etc/netns").join(&node.name));
         }
     }
 }
 
-/// Names of the Pods that there can be, each with a namespace.
+/// The names of all possible pods. Each has its own network namespace.
 const NAMES: [&str; 8] =
     ["master-0", "master-1", "master-2", "worker-0", "worker-1", "worker-2", "worker-3", "client-x"];
 
@@ -82,7 +85,7 @@ impl Runtime {
             .expect("NFS");
         let pki = Pki::new(dir.path()).expect("certificates");
         let runtime = Runtime { pods: Vec::new(), lan, store, nas, export, dir, pki };
-        // As a headless Service has them.
+        // Provide the DNS names that a headless Service would.
         let names = NAMES.iter().enumerate().map(|(i, name)| {
             let (role, _) = name.split_once('-').expect("a role");
             format!("{} demo-{name} demo-{name}.svc-demo-{role}\n", runtime.lan.address(i))
@@ -117,8 +120,8 @@ impl Runtime {
         self.dir.path().join("cache-fuse")
     }
 
-    /// Writes the configuration as Fluid's controller does, in place of the one before.
-    fn say(&self, mounts: &[Value], workers: u32) {
+    /// Replaces the runtime's configuration file, as Fluid's controller does.
+    fn write_config(&self, mounts: &[Value], workers: u32) {
         let component = |name: &str, replicas: u32| json!({ "enabled": true, "name": format!("demo-{name}"), "replicas": replicas, "service": { "name": format!("svc-demo-{name}") } });
         let mut master = component("master", 3);
         master["options"] = json!({ "pki": self.pki.of("master") });
@@ -146,14 +149,14 @@ impl Runtime {
             ("FLUID_RUNTIME_MOUNT_PATH", self.target().display().to_string()),
             ("FLUID_RUNTIME_COMPONENT_TYPE", name.split_once('-').expect("a role").0.into()),
             ("EFC_RUN_DIR", run.display().to_string()),
-            // As the class has it.
+            // These match the settings of the CacheRuntimeClass.
             ("EFC_PKI", self.pki.of(role)),
             ("EFC_INSECURE", "true".into()),
         ]
     }
 
-    /// Starts a Pod. Its volumes are file systems in a mount namespace of its own; a client finds
-    /// its target mounted.
+    /// Starts a pod with its volumes in a private mount namespace. The client's target path is
+    /// already a mount point, as it is under Fluid.
     fn start(&mut self, name: &str) {
         let node = NAMES.iter().position(|n| *n == name).expect("a Pod");
         let home = self.dir.path().join(name);
@@ -168,10 +171,10 @@ impl Runtime {
         command.args(["netns", "exec", &self.lan.nodes[node].name, "sh", "-c", script]);
         command.arg(program("efc").expect("efc")).arg(self.target()).envs(self.environment(name));
         let process = Guarded::spawn(name, command, &home).expect("spawn");
-        self.pods.push(Pod { name: name.into(), node, process });
+        self.pods.push(RuntimePod { name: name.into(), node, process });
     }
 
-    fn pod(&self, name: &str) -> &Pod {
+    fn pod(&self, name: &str) -> &RuntimePod {
         self.pods.iter().find(|p| p.name == name).expect("a Pod that runs")
     }
 
@@ -179,7 +182,7 @@ impl Runtime {
         fs::read_to_string(self.pod(name).process.log_path()).unwrap_or_default()
     }
 
-    /// As `kubectl exec`.
+    /// Runs `efc` in a pod, like `kubectl exec`.
     fn exec(&self, name: &str, args: &[&str], env: &[(&str, &str)]) -> Output {
         let pid = self.pod(name).process.pid().to_string();
         let mut command = Command::new("nsenter");
@@ -187,13 +190,13 @@ impl Runtime {
         command.envs(self.environment(name)).envs(env.iter().copied()).output().expect("run")
     }
 
-    fn answer(&self, name: &str, args: &[&str]) -> Result<Value> {
+    fn exec_json(&self, name: &str, args: &[&str]) -> Result<Value> {
         let out = self.exec(name, args, &[]);
         ensure!(out.status.success(), "{args:?}: {}", String::from_utf8_lossy(&out.stderr));
         serde_json::from_slice(&out.stdout).context("one JSON object")
     }
 
-    /// The mount as the client's Pod sees it.
+    /// Returns a path to the mount inside the client pod.
     fn mounted(&self) -> PathBuf {
         let pid = self.pod("client-x").process.pid();
         PathBuf::from(format!("/proc/{pid}/root{}", self.target().display()))
@@ -201,23 +204,23 @@ impl Runtime {
 
     fn wait_names(&self, expected: &[&str]) {
         let dir = self.mounted();
-        wait_for(&format!("{expected:?}"), NEWS, || {
+        wait_for(&format!("{expected:?}"), UPDATE_TIMEOUT, || {
             let dir = dir.clone();
-            Ok(within(PATIENCE, move || listed(&dir)).is_ok_and(|names| names == expected))
+            Ok(within(TIMEOUT, move || listed(&dir)).is_ok_and(|names| names == expected))
         })
         .unwrap_or_else(|e| panic!("{e}: {}", self.log("client-x")));
     }
 
     fn workers(&self) -> usize {
         let stats =
-            self.answer("master-0", &["workers", "--master", "demo-master-0.svc-demo-master:7480", "-o", "json"]);
+            self.exec_json("master-0", &["workers", "--master", "demo-master-0.svc-demo-master:7480", "-o", "json"]);
         let live =
             |all: Value| all["workers"].as_array().map_or(0, |w| w.iter().filter(|w| w["state"] == "live").count());
         stats.map_or(0, live)
     }
 }
 
-/// Reads all files of both sources, and gives their bytes.
+/// Reads and verifies all files of both sources. Returns their total size.
 fn read_all(root: &Path) -> Result<usize> {
     let mut sum = 0;
     for i in 0..FILES {
@@ -230,8 +233,8 @@ fn read_all(root: &Path) -> Result<usize> {
     Ok(sum)
 }
 
-/// Reads again and again until told to stop.
-fn read_on(root: PathBuf, stop: &Arc<AtomicBool>) -> (thread::JoinHandle<()>, Arc<AtomicU64>) {
+/// Spawns a thread that reads all files until `stop` is set. Also returns its count of rounds.
+fn spawn_reader(root: PathBuf, stop: &Arc<AtomicBool>) -> (thread::JoinHandle<()>, Arc<AtomicU64>) {
     let (stop, rounds) = (stop.clone(), Arc::new(AtomicU64::new(0)));
     let count = rounds.clone();
     let reader = thread::spawn(move || {
@@ -246,21 +249,23 @@ fn read_on(root: PathBuf, stop: &Arc<AtomicBool>) -> (thread::JoinHandle<()>, Ar
 #[test]
 fn a_cache_runtime_serves_loads_scales_and_reports() {
     let mut r = Runtime::new();
-    // Fluid mounts a claim by itself.
+    // Fluid mounts `pvc://` sources itself.
     let claim = json!({ "mountPoint": "pvc://other", "name": "other", "path": "/other" });
-    r.say(&[r.bucket(), claim, r.nas()], 2);
+    r.write_config(&[r.bucket(), claim, r.nas()], 2);
     for name in ["master-0", "master-1", "master-2", "worker-0", "worker-1", "client-x"] {
         r.start(name);
     }
-    wait_for("two workers", PATIENCE, || Ok(r.workers() == 2)).unwrap_or_else(|e| panic!("{e}: {}", r.log("worker-0")));
-    let ask = ["workers", "--master", "demo-master-0.svc-demo-master:7480"];
+    wait_for("two workers", TIMEOUT, || Ok(r.workers() == 2)).unwrap_or_else(|e| panic!("{e}: {}", r.log("worker-0")));
+    let list_workers = ["workers", "--master", "demo-master-0.svc-demo-master:7480"];
     let nothing = scratch("no-certificate").expect("scratch");
-    let stranger = r.exec("master-0", &ask, &[("EFC_PKI", &nothing.path().display().to_string())]);
-    let said = String::from_utf8_lossy(&stranger.stderr);
-    assert!(!stranger.status.success() && said.contains("demo-master-0"), "who has no certificate is told {said}");
-    // The controller asks the first master, and binds the dataset when this is what the Dataset
-    // says.
-    let mounted = r.answer("master-0", &["fluid", "mount-ufs"]).expect("mount-ufs");
+    let unauthenticated = r.exec("master-0", &list_workers, &[("EFC_PKI", &nothing.path().display().to_string())]);
+    let message = String::from_utf8_lossy(&unauthenticated.stderr);
+    assert!(
+        !unauthenticated.status.success() && message.contains("demo-master-0"),
+        "who has no certificate is told {message}"
+    );
+    // The controller queries the first master, and binds the Dataset if the reply matches its spec.
+    let mounted = r.exec_json("master-0", &["fluid", "mount-ufs"]).expect("mount-ufs");
     assert_eq!(mounted, json!({ "mounted": ["/bucket", "/nas"] }));
     r.wait_names(&["bucket", "nas"]);
 
@@ -270,66 +275,71 @@ fn a_cache_runtime_serves_loads_scales_and_reports() {
     assert!(!missing.status.success());
     let before = r.store.stats().range_gets;
     let root = r.mounted();
-    let all = within(PATIENCE, move || read_all(&root)).expect("read");
+    let all = within(TIMEOUT, move || read_all(&root)).expect("read");
     assert_eq!(all, 2 * FILES * FILE_BYTES);
     assert_eq!(r.store.stats().range_gets, before, "bytes that were loaded are fetched again");
 
-    // Every master answers within a second, and as it is.
+    // Every master reports accurate numbers within a second.
     for name in ["master-0", "master-1", "master-2"] {
-        wait_for("a count", NEWS, || Ok(r.answer(name, &["fluid", "report-summary"])?.get("fileNum").is_some()))
-            .expect(name);
+        wait_for("a count", UPDATE_TIMEOUT, || {
+            Ok(r.exec_json(name, &["fluid", "report-summary"])?.get("fileNum").is_some())
+        })
+        .expect(name);
         let begun = Instant::now();
-        let said = r.answer(name, &["fluid", "report-summary"]).expect("summary");
+        let message = r.exec_json(name, &["fluid", "report-summary"]).expect("summary");
         assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
         let total = format!("{:.2}MiB", all as f64 / f64::from(1 << 20));
-        assert_eq!((&said["fileNum"], &said["ufsTotal"]), (&json!((2 * FILES).to_string()), &json!(total)), "{said}");
-        // Cached pieces have a head each.
-        let cached = said["cached"].as_str().and_then(|text| text.strip_suffix("MiB")?.parse::<f64>().ok());
+        assert_eq!(
+            (&message["fileNum"], &message["ufsTotal"]),
+            (&json!((2 * FILES).to_string()), &json!(total)),
+            "{message}"
+        );
+        // Allow for the header of each cached segment.
+        let cached = message["cached"].as_str().and_then(|text| text.strip_suffix("MiB")?.parse::<f64>().ok());
         let off = cached.expect("MiB") * f64::from(1 << 20) / all as f64 - 1.0;
-        assert!(off.abs() < 0.01 && said["cachedPercentage"] == "100.0%", "{said}");
+        assert!(off.abs() < 0.01 && message["cachedPercentage"] == "100.0%", "{message}");
     }
 
-    // Workers come and go, and so does a source, while others are read.
+    // Add and remove workers and a source while the other sources are being read.
     let stop = Arc::new(AtomicBool::new(false));
-    let (reader, rounds) = read_on(r.mounted(), &stop);
+    let (reader, rounds) = spawn_reader(r.mounted(), &stop);
     let extra =
         json!({ "mountPoint": format!("file://{}", r.export.path().display()), "name": "extra", "path": "/extra" });
-    r.say(&[r.bucket(), r.nas(), extra], 4);
+    r.write_config(&[r.bucket(), r.nas(), extra], 4);
     r.start("worker-2");
     r.start("worker-3");
-    wait_for("four workers", PATIENCE, || Ok(r.workers() == 4)).expect("scaled out");
+    wait_for("four workers", TIMEOUT, || Ok(r.workers() == 4)).expect("scaled out");
     r.wait_names(&["bucket", "extra", "nas"]);
-    r.say(&[r.bucket(), r.nas()], 2);
+    r.write_config(&[r.bucket(), r.nas()], 2);
     for name in ["worker-3", "worker-2"] {
         let at = r.pods.iter().position(|p| p.name == name).expect("runs");
         let mut pod = r.pods.remove(at);
         pod.process.signal(Signal::SIGTERM).expect("signal");
-        assert!(pod.process.wait_exit(PATIENCE).is_some_and(|s| s.success()), "{name} on node {}", pod.node);
+        assert!(pod.process.wait_exit(TIMEOUT).is_some_and(|s| s.success()), "{name} on node {}", pod.node);
     }
-    wait_for("two workers", PATIENCE, || Ok(r.workers() == 2)).expect("scaled in");
+    wait_for("two workers", TIMEOUT, || Ok(r.workers() == 2)).expect("scaled in");
     r.wait_names(&["bucket", "nas"]);
     kill_under_writers(r.pod("client-x").process.pid(), vec![r.mounted().join("bucket"), r.mounted().join("nas")]);
     let seen = rounds.load(Relaxed);
-    wait_for("more rounds", PATIENCE, || Ok(rounds.load(Relaxed) > seen + 1)).expect("reads go on");
+    wait_for("more rounds", TIMEOUT, || Ok(rounds.load(Relaxed) > seen + 1)).expect("reads go on");
     stop.store(true, Relaxed);
-    within(PATIENCE, move || reader.join().expect("no error"));
+    within(TIMEOUT, move || reader.join().expect("no error"));
 }
 
-/// Kills the process that serves a client again and again, while programs write to these
-/// directories.
+/// Repeatedly kills a client's mount process while fsx writes to each of `dirs`.
 fn kill_under_writers(client: u32, dirs: Vec<PathBuf>) {
     let load = Load::start(dirs.len(), move |i| fsx(dirs[i].clone(), 11));
     for _ in 0..sized(50, 3) {
         kill(server_of(client).expect("a process"), Signal::SIGKILL).expect("killed");
-        // Ten in a row that live less than 2 s are the end of a mount.
+        // The supervisor gives up after ten consecutive processes that each ran for less than 2 s.
         thread::sleep(Duration::from_millis(sized(2500, 500)));
-        load.more(1);
+        load.advance(1);
     }
-    load.finish_within(PATIENCE);
+    load.finish_within(TIMEOUT);
 }
 
 #[test]
-fn a_thin_runtime_mounts_what_its_configuration_says() {
+fn a_thin_runtime_mounts_the_configured_sources() {
     let dir = scratch("thin").expect("scratch");
     let store = OssServer::start_with(OssOptions::s3()).expect("S3");
     store.put("b", "f", "bucket");
@@ -349,13 +359,13 @@ fn a_thin_runtime_mounts_what_its_configuration_says() {
     });
     let local = |name: &str| json!({ "mountPoint": format!("file://{}", at(name).display()), "name": name });
     let target = at("thin-fuse");
-    let say = |mounts: &[Value]| {
+    let write_config = |mounts: &[Value]| {
         let config = json!({ "mounts": mounts, "targetPath": target, "accessModes": ["ReadWriteMany"] });
         fs::write(at("config/new"), config.to_string()).expect("write");
         fs::rename(at("config/new"), at("config/config.json")).expect("rename");
     };
-    say(&[bucket.clone(), local("one")]);
-    // The Pod has its files below /etc/fluid, and nobody has made its mountpoint.
+    write_config(&[bucket.clone(), local("one")]);
+    // The pod's files are under /etc/fluid, and its mount point does not exist yet.
     let script = "mount -t tmpfs none /mnt && mkdir /mnt/u /mnt/w && \
                   mount -t overlay -o lowerdir=/etc,upperdir=/mnt/u,workdir=/mnt/w none /etc && \
                   mkdir -p /etc/fluid/config /etc/fluid/secrets/s && mount --bind \"$1/config\" /etc/fluid/config && \
@@ -367,35 +377,35 @@ fn a_thin_runtime_mounts_what_its_configuration_says() {
     let mut pod = Guarded::spawn("thin", command, dir.path()).expect("spawn");
     let log = pod.log_path().to_path_buf();
     let is_up = || fs::read_to_string(&log).is_ok_and(|text| text.lines().any(|line| line == "mounted"));
-    pod.wait_until("mounted", PATIENCE, is_up).expect("mounted");
-    // Fluid looks for the type of the profile.
+    pod.wait_until("mounted", TIMEOUT, is_up).expect("mounted");
+    // Fluid searches the mount table for the file system type of the ThinRuntimeProfile.
     let table = fs::read_to_string(format!("/proc/{}/mountinfo", pod.pid())).expect("mountinfo");
     let line = table.lines().find(|line| line.contains("thin-fuse ")).expect("the mount");
     assert!(line.contains(" - fuse.efc-thin "), "{line}");
     let root = PathBuf::from(format!("/proc/{}/root{}", pod.pid(), target.display()));
     let read = |path: &str| {
         let path = root.join(path);
-        within(PATIENCE, move || fs::read_to_string(path))
+        within(TIMEOUT, move || fs::read_to_string(path))
     };
     assert_eq!((read("bucket/f").expect("bucket"), read("one/f").expect("one")), ("bucket".into(), "one".into()));
-    say(&[bucket, local("two")]);
-    wait_for("the new mount", NEWS, || Ok(read("two/f").is_ok_and(|text| text == "two"))).expect("followed");
-    wait_for("the end of the old one", NEWS, || Ok(read("one/f").is_err())).expect("followed");
+    write_config(&[bucket, local("two")]);
+    wait_for("the new mount", UPDATE_TIMEOUT, || Ok(read("two/f").is_ok_and(|text| text == "two"))).expect("followed");
+    wait_for("the end of the old one", UPDATE_TIMEOUT, || Ok(read("one/f").is_err())).expect("followed");
     kill_under_writers(pod.pid(), vec![root.join("bucket"), root.join("two")]);
     pod.signal(Signal::SIGTERM).expect("signal");
-    assert!(pod.wait_exit(PATIENCE).is_some_and(|status| status.success()), "{}", pod.log_tail());
+    assert!(pod.wait_exit(TIMEOUT).is_some_and(|status| status.success()), "{}", pod.log_tail());
 }
 
-/// Status of a Dataset and its ThinRuntime, by kind.
+/// The statuses of a Dataset and its ThinRuntime, keyed by resource kind.
 type Statuses = Arc<Mutex<BTreeMap<String, Value>>>;
 
-/// Kubernetes' API, where the status of `default/demo` can be changed.
+/// Returns a fake Kubernetes API that accepts status patches for `default/demo`.
 fn api(statuses: Statuses) -> Router {
     let merge = async |State(known): State<Statuses>, At(kind): At<String>, headers: HeaderMap, body: String| {
-        if headers.get("authorization").is_none_or(|said| said != Account::BEARER) {
+        if headers.get("authorization").is_none_or(|value| value != Account::BEARER) {
             return Err(StatusCode::UNAUTHORIZED);
         }
-        if headers.get("content-type").is_none_or(|said| said != "application/merge-patch+json") {
+        if headers.get("content-type").is_none_or(|value| value != "application/merge-patch+json") {
             return Err(StatusCode::UNSUPPORTED_MEDIA_TYPE);
         }
         let change: Value = serde_json::from_str(&body).map_err(|_| StatusCode::BAD_REQUEST)?;
@@ -409,7 +419,7 @@ fn api(statuses: Statuses) -> Router {
 }
 
 #[test]
-fn a_thin_runtime_tells_kubernetes_what_is_cached() {
+fn a_thin_runtime_reports_cache_statistics_to_kubernetes() {
     let worker = || WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
     let cluster = Cluster::start(1, &[worker(), worker()]).expect("cluster");
     let store = OssServer::start_with(OssOptions::s3()).expect("S3");
@@ -422,7 +432,7 @@ fn a_thin_runtime_tells_kubernetes_what_is_cached() {
     let other = Mount::start("s3://b", &["region=us-east-1", &endpoint, &cluster.option()], &keys).expect("mount");
     for name in ["a/f0", "b/f"] {
         let path = other.path.join(name);
-        assert_eq!(within(PATIENCE, move || fs::read(path)).expect("read").len(), FILE_BYTES);
+        assert_eq!(within(TIMEOUT, move || fs::read(path)).expect("read").len(), FILE_BYTES);
     }
 
     let dir = scratch("columns").expect("scratch");
@@ -453,8 +463,8 @@ fn a_thin_runtime_tells_kubernetes_what_is_cached() {
     command.env("MOUNT_OPTIONS", cluster.option()).env("FLUID_RUNTIME_CONFIG_PATH", at("config.json"));
     command.env("EFC_RUN_DIR", at("run"));
     let mut pod = Guarded::spawn("thin", command, dir.path()).expect("spawn");
-    let told = || Ok(statuses.lock().expect("lock").contains_key("datasets"));
-    wait_for("the columns", PATIENCE, told).unwrap_or_else(|e| panic!("{e}: {}", pod.log_tail()));
+    let reported = || Ok(statuses.lock().expect("lock").contains_key("datasets"));
+    wait_for("the columns", TIMEOUT, reported).unwrap_or_else(|e| panic!("{e}: {}", pod.log_tail()));
 
     let states = json!({
         "cached": "100.00KiB", "cachedPercentage": "25.0%", "cacheCapacity": "128.00MiB", "cacheHitRatio": "0.0%",
@@ -463,15 +473,15 @@ fn a_thin_runtime_tells_kubernetes_what_is_cached() {
     assert_eq!(statuses["datasets"], json!({ "fileNum": "4", "ufsTotal": "400.00KiB", "cacheStates": states }));
     assert_eq!(statuses["thinruntimes"], json!({ "cacheStates": states }));
     pod.signal(Signal::SIGTERM).expect("signal");
-    assert!(pod.wait_exit(PATIENCE).is_some_and(|status| status.success()), "{}", pod.log_tail());
+    assert!(pod.wait_exit(TIMEOUT).is_some_and(|status| status.success()), "{}", pod.log_tail());
 }
 
-/// A directory whose mounts a container and the node see alike.
-struct Node(TempDir);
+/// A host directory whose mounts propagate between the host and its containers.
+struct SharedHostDir(TempDir);
 
-impl Node {
-    fn new() -> Node {
-        let node = Node(scratch("node").expect("scratch"));
+impl SharedHostDir {
+    fn new() -> SharedHostDir {
+        let node = SharedHostDir(scratch("node").expect("scratch"));
         let at = node.0.path();
         for args in [&["--bind", "."][..], &["--make-shared"]] {
             let mut mount = Command::new("mount");
@@ -490,30 +500,30 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for SharedHostDir {
     fn drop(&mut self) {
-        // With all that is mounted in it.
+        // A lazy unmount also detaches all nested mounts.
         let _ = Command::new("umount").arg("--lazy").arg(self.0.path()).status();
     }
 }
 
-/// The container of a client is killed, for example for its memory, or replaced. The node's service
-/// keeps the mount meanwhile.
+/// The node supervisor keeps the mount alive while the client's container is replaced or killed,
+/// for example by the OOM killer.
 #[test]
-fn programs_do_not_notice_what_becomes_of_the_container_of_a_client() {
+fn applications_survive_restarts_of_the_client_container() {
     let args = vec!["--allow-local-sources".into()];
     let worker = WorkerSpec { memory: "64MiB".into(), args, ..WorkerSpec::default() };
     let lan = Lan::new(0).expect("a network");
     let cluster = Cluster::start_at(&lan.host(), 1, &[worker]).expect("cluster");
     let certificate = cluster.pki.as_ref().expect("certificates").of("client");
-    let node = Node::new();
+    let node = SharedHostDir::new();
     ["run", "data", "pod", "runtime-mnt"].iter().for_each(|name| fs::create_dir(node.at(name)).expect("mkdir"));
     let efc = program("efc").expect("efc");
     let socket = node.at("run/supervisor.sock");
     let mut service = Command::new(&efc);
     service.args(["supervisor", "--listen"]).arg(&socket).env("EFC_RUN_DIR", node.at("run"));
     let mut service = Guarded::spawn("supervisor", service, node.0.path()).expect("spawn");
-    service.wait_until("listening", PATIENCE, || UnixStream::connect(&socket).is_ok()).expect("listening");
+    service.wait_until("listening", TIMEOUT, || UnixStream::connect(&socket).is_ok()).expect("listening");
 
     let target = node.at("runtime-mnt/thin-fuse");
     let source = json!({ "mountPoint": format!("file://{}", node.at("data").display()), "name": "data" });
@@ -524,7 +534,7 @@ fn programs_do_not_notice_what_becomes_of_the_container_of_a_client() {
     let mut clear = Guarded::spawn("clear-mounts", clear, node.0.path()).expect("spawn");
     let container = Cgroup::new();
     let start = || {
-        // The certificate is in the container only.
+        // The path /srv/pki exists only inside the container.
         let inside = format!(
             "mount --make-private /proc && mount -t proc none /proc && mount -t tmpfs none /srv && \
              cp -r {certificate} /srv/pki && exec {} fluid run",
@@ -542,48 +552,49 @@ fn programs_do_not_notice_what_becomes_of_the_container_of_a_client() {
     let mut client = start();
     let is_there = || Ok(fs::read_to_string("/proc/self/mountinfo")?.contains("/thin-fuse "));
     let is_gone = || Ok(!is_there()?);
-    wait_for("the mount", PATIENCE, is_there).unwrap_or_else(|e| panic!("{e}: {}", client.log_tail()));
-    // By that path the clients of a runtime find each other, wherever the mount is kept.
+    wait_for("the mount", TIMEOUT, is_there).unwrap_or_else(|e| panic!("{e}: {}", client.log_tail()));
+    // The session must show the target path, because a runtime's clients find each other by it.
     let sessions = cluster.efc(&["sessions"]).expect("sessions").to_string();
     assert!(sessions.contains(&format!(":{}/data", target.display())), "{sessions}");
-    // As kubelet gives it to a pod.
+    // Bind the mount into a pod, as kubelet does.
     let pod = node.at("pod");
     assert!(Command::new("mount").arg("--bind").args([&target, &pod]).status().expect("mount").success());
 
     let dir = pod.join("data");
     let load = Load::start(1, move |_| fsx(dir.clone(), 31));
-    load.more(1);
+    load.advance(1);
     for _ in 0..sized(50, 3) {
         container.kill();
-        load.more(1);
+        load.advance(1);
     }
-    // Somebody unmounts it: it comes back.
+    // The client restores the mount if it is unmounted externally.
     assert!(Command::new("umount").arg(&target).status().expect("umount").success());
-    wait_for("the mount", PATIENCE, is_there).expect("mounted again");
-    // It is told to end, serves on, and is killed when its time is over.
+    wait_for("the mount", TIMEOUT, is_there).expect("mounted again");
+    // After SIGTERM, the pod's mount keeps working. SIGKILL follows when the grace period ends.
     let first = server_of(client.pid()).and_then(server_of).expect("the first process");
     kill(first, Signal::SIGTERM).expect("told to end");
-    wait_for("the end of the mount for others", PATIENCE, is_gone).expect("unmounted");
-    load.more(2);
+    wait_for("the end of the mount for others", TIMEOUT, is_gone).expect("unmounted");
+    load.advance(2);
     container.kill();
-    load.more(1);
-    load.finish_within(PATIENCE);
+    load.advance(1);
+    load.finish_within(TIMEOUT);
 
     assert!(Command::new("umount").arg(&pod).status().expect("umount").success());
     let first = server_of(client.pid()).and_then(server_of).expect("the first process");
     kill(first, Signal::SIGTERM).expect("told to end");
-    assert!(client.wait_exit(PATIENCE).is_some_and(|status| status.success()), "{}", client.log_tail());
+    assert!(client.wait_exit(TIMEOUT).is_some_and(|status| status.success()), "{}", client.log_tail());
     let shared = node.at("run/shared");
     let is_over = || Ok(node.mounts() == 0 && fs::read_dir(&shared)?.next().is_none());
-    wait_for("the end of the mount", PATIENCE, is_over).expect("nothing is left");
+    wait_for("the end of the mount", TIMEOUT, is_over).expect("nothing is left");
 
-    // Without a service the mount ends with the container. The next one must not find it.
+    // Without a node supervisor, the mount dies with the container. It must be removed, so that the
+    // next container does not find it.
     service.kill_hard();
     let mut client = start();
-    wait_for("the mount", PATIENCE, is_there).unwrap_or_else(|e| panic!("{e}: {}", client.log_tail()));
+    wait_for("the mount", TIMEOUT, is_there).unwrap_or_else(|e| panic!("{e}: {}", client.log_tail()));
     client.kill_hard();
     container.kill();
-    wait_for("the end of the mount", PATIENCE, is_gone).unwrap_or_else(|e| panic!("{e}: {}", clear.log_tail()));
+    wait_for("the end of the mount", TIMEOUT, is_gone).unwrap_or_else(|e| panic!("{e}: {}", clear.log_tail()));
     clear.signal(Signal::SIGTERM).expect("signal");
-    assert!(clear.wait_exit(PATIENCE).is_some_and(|status| status.success()), "{}", clear.log_tail());
+    assert!(clear.wait_exit(TIMEOUT).is_some_and(|status| status.success()), "{}", clear.log_tail());
 }

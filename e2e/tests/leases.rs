@@ -1,5 +1,7 @@
-//! Leases as users meet them: what they cost who only reads (nothing once it is warm, and the masters one word for each directory), what another mount sees, and
-//! what happens to a change whose lease ends.
+//! Tests leases from a user's point of view.
+//!
+//! A reader needs one grant per directory and sends no requests once its caches are warm. Changes
+//! by one mount are visible to the others. A change in flight is abandoned when its lease expires.
 
 use efc_e2e::{Cluster, EVENTS_TOKEN, Mount, WorkerSpec, metric, wait_for, within};
 use efc_testkit::oss::{OssOptions, OssServer};
@@ -10,7 +12,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const DIRS: usize = 10;
 const FILES: usize = 50;
 
@@ -27,14 +29,16 @@ fn content(d: usize, f: usize) -> Vec<u8> {
     vec![(d * FILES + f) as u8; 3000 + f]
 }
 
-/// Requests of a warm pass, by operation, but for those of pages that the machine took back meanwhile (a READ, and on a mount that may change it the access time):
-/// these may be a few.
+/// Reads all files twice and returns the FUSE requests of the second pass, by operation.
+///
+/// A few READ and GETATTR requests are ignored. The kernel may have evicted some pages, and on a
+/// writable mount it refreshes the access time after reading them again.
 fn warm(m: &Mount) -> BTreeMap<String, u64> {
     let path = m.path.clone();
-    within(PATIENCE, move || read_all(&path));
+    within(TIMEOUT, move || read_all(&path));
     let (before, _) = m.fuse_requests().expect("stats");
     let path = m.path.clone();
-    within(PATIENCE, move || read_all(&path));
+    within(TIMEOUT, move || read_all(&path));
     let (after, _) = m.fuse_requests().expect("stats");
     let more = |(op, n): (&String, &u64)| (op.clone(), n - before.get(op).copied().unwrap_or(0));
     let mut more: BTreeMap<String, u64> = after.iter().map(more).filter(|(_, n)| *n > 0).collect();
@@ -47,7 +51,7 @@ fn warm(m: &Mount) -> BTreeMap<String, u64> {
 }
 
 #[test]
-fn warm_readers_ask_nobody() {
+fn warm_reads_are_served_from_the_kernel_cache() {
     let s = OssServer::start_with(OssOptions::s3()).expect("server");
     s.create_bucket("b");
     for d in 0..DIRS {
@@ -66,15 +70,15 @@ fn warm_readers_ask_nobody() {
         assert_eq!(warm(m), BTreeMap::new(), "a warm pass on a read-only mount is the kernel's alone");
     }
     let files = (DIRS * FILES) as u64;
-    // After it has read from us the kernel asks for the access time, once, if the mount may change it.
+    // On a writable mount, the kernel refreshes the access time once after a READ.
     warm(&writer);
     let mut asked = warm(&writer);
-    // The kernel believes no name there: it asks for each directory and file on the way.
+    // The kernel does not cache names on that mount, so it looks up every path component.
     assert_eq!(asked.remove("lookup"), Some(2 * files));
     let opens = BTreeMap::from([("open".to_string(), files), ("release".to_string(), files)]);
     assert_eq!(asked, opens, "a read-write mount is told of names, opens and closes only");
-    // Root and directories, once for each mount, within one period of leases; and the open files of each
-    // directory on the mount that may write.
+    // Within one lease period, each mount needs a grant for the root and for each directory. The
+    // writer needs another one per directory for its open files.
     let grants = metric(&cluster.masters[0].http, "efc_master_lease_grants_total", "").expect("metric");
     assert!(grants <= (3 * (DIRS + 1) + DIRS) as f64, "{grants} grants");
     for m in readers.into_iter().chain([writer]) {
@@ -82,9 +86,10 @@ fn warm_readers_ask_nobody() {
     }
 }
 
-/// A bucket has a directory from its first file on. Who has looked above before sees it at once.
+/// A directory in a bucket starts to exist with its first file. A mount of the parent must see it
+/// immediately, even if it has already cached the parent's listing.
 #[test]
-fn a_directory_that_is_mounted_before_it_exists_is_seen_from_above() {
+fn a_directory_mounted_before_it_exists_appears_in_a_mount_of_its_parent() {
     let s = OssServer::start_with(OssOptions::s3()).expect("server");
     s.create_bucket("b");
     let cluster =
@@ -95,7 +100,7 @@ fn a_directory_that_is_mounted_before_it_exists_is_seen_from_above() {
     };
     let (whole, below) = (mount("s3://b"), mount("s3://b/new/deep"));
     let (w, b) = (whole.path.clone(), below.path.clone());
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let names = || fs::read_dir(&w).expect("list").map(|e| e.expect("entry").file_name()).collect::<Vec<_>>();
         assert!(names().is_empty() && !w.join("new").exists());
         fs::write(b.join("f"), "made").expect("write");
@@ -108,7 +113,8 @@ fn a_directory_that_is_mounted_before_it_exists_is_seen_from_above() {
     }
 }
 
-/// Another mount renames the working directory of a process, and the directory above it.
+/// Checks that a process keeps its working directory when another mount renames that directory or
+/// its parent.
 fn follow_a_renamed_directory(source: &str, options: &[&str], env: &[(&str, &str)]) {
     let cluster =
         Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }]).expect("cluster");
@@ -116,7 +122,7 @@ fn follow_a_renamed_directory(source: &str, options: &[&str], env: &[(&str, &str
     let options = [&["rw", masters.as_str()], options].concat();
     let [here, there] = [(); 2].map(|()| Mount::start(source, &options, env).expect("mount"));
     let (h, t) = (here.path.clone(), there.path.clone());
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         fs::create_dir_all(t.join("a/b")).expect("mkdir");
         fs::create_dir(t.join("c")).expect("mkdir");
         let mut worker = Command::new("sleep").arg("100").current_dir(h.join("a/b")).spawn().expect("sleep");
@@ -129,7 +135,7 @@ fn follow_a_renamed_directory(source: &str, options: &[&str], env: &[(&str, &str
             // This path leads to the working directory, whatever its name is.
             fs::write(format!("{cwd}/{n}"), "made").expect("a new file in a renamed directory");
             assert_eq!(fs::read(t.join(now).join(n.to_string())).expect("read"), b"made");
-            wait_for("the new name", PATIENCE, || Ok(fs::read_link(&cwd)? == h.join(now))).expect("getcwd follows");
+            wait_for("the new name", TIMEOUT, || Ok(fs::read_link(&cwd)? == h.join(now))).expect("getcwd follows");
         }
         worker.kill().and_then(|()| worker.wait()).expect("end");
     });
@@ -139,20 +145,20 @@ fn follow_a_renamed_directory(source: &str, options: &[&str], env: &[(&str, &str
 }
 
 #[test]
-fn who_works_in_a_directory_of_a_file_system_follows_it() {
+fn a_working_directory_follows_renames_over_file() {
     let dir = scratch("leases").expect("scratch");
     follow_a_renamed_directory(&format!("file://{}", dir.path().display()), &[], &[]);
 }
 
 #[test]
-fn who_works_in_a_directory_of_a_nas_follows_it() {
+fn a_working_directory_follows_renames_over_nfs() {
     let dir = scratch("leases").expect("scratch");
     let server = Ganesha::start(dir.path()).expect("ganesha");
     follow_a_renamed_directory(&server.url(), &[&format!("mount_port={}", server.mount_port())], &[]);
 }
 
 #[test]
-fn who_works_in_a_directory_of_a_bucket_follows_it() {
+fn a_working_directory_follows_renames_over_s3() {
     let s = OssServer::start_with(OssOptions::s3()).expect("server");
     s.create_bucket("b");
     follow_a_renamed_directory(
@@ -162,8 +168,8 @@ fn who_works_in_a_directory_of_a_bucket_follows_it() {
     );
 }
 
-/// What one mount changes the other sees at its next look, also through what the kernel had cached. On a
-/// read-only mount a file that stays open has the bytes that it was opened with, or none.
+/// A change by one mount is visible to the other's next access, even if the kernel had cached the
+/// old state. On a read-only mount, an open file returns either its original content or ESTALE.
 #[test]
 fn a_reader_sees_what_a_writer_changes() {
     let dir = scratch("leases").expect("scratch");
@@ -173,7 +179,7 @@ fn a_reader_sees_what_a_writer_changes() {
     let writer = Mount::start(&source, &["rw", &masters], &[]).expect("mount");
     let reader = Mount::start(&source, &["ro", "consistency=strict", &masters], &[]).expect("mount");
     let (w, r) = (writer.path.clone(), reader.path.clone());
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         use std::os::unix::fs::FileExt;
         fs::write(w.join("f"), b"0000").expect("write");
         let open = fs::File::open(r.join("f")).expect("open");
@@ -198,9 +204,9 @@ fn a_reader_sees_what_a_writer_changes() {
     writer.finish(&[]).expect("log");
 }
 
-/// What others change in a bucket is seen within a minute; where the store says so, at once.
+/// External changes to a bucket take up to a minute to appear, unless the store sends an event.
 #[test]
-fn events_of_the_store_shorten_the_wait() {
+fn bucket_events_make_external_changes_visible_immediately() {
     let s = OssServer::start_with(OssOptions::s3()).expect("server");
     s.create_bucket("b");
     s.put("b", "m/d/old", "one");
@@ -215,7 +221,7 @@ fn events_of_the_store_shorten_the_wait() {
     let paths: Vec<_> = mounts.iter().map(|m| m.path.join("d")).collect();
     let look = |path: &Path| {
         let path = path.to_path_buf();
-        within(PATIENCE, move || {
+        within(TIMEOUT, move || {
             let names = fs::read_dir(&path).expect("list").count();
             (names, fs::read_to_string(path.join("old")).expect("read"), path.join("new").exists())
         })
@@ -228,8 +234,8 @@ fn events_of_the_store_shorten_the_wait() {
     let post = |master: usize, token: &str, body: &str| {
         let url = format!("http://{}/events?token={token}", cluster.masters[master].http);
         let mut curl = Command::new("curl");
-        let answer = curl.args(["-sS", "-w", "%{http_code}", "-d", body, &url]).output().expect("curl");
-        let text = String::from_utf8(answer.stdout).expect("text");
+        let response = curl.args(["-sS", "-w", "%{http_code}", "-d", body, &url]).output().expect("curl");
+        let text = String::from_utf8(response.stdout).expect("text");
         let (text, status) = text.rsplit_once('\n').expect("a line and a status");
         (status.parse::<u16>().expect("status"), text.to_string())
     };
@@ -238,7 +244,7 @@ fn events_of_the_store_shorten_the_wait() {
     assert_eq!(post(0, "guess", &body).0, 403);
     assert_eq!(post(0, EVENTS_TOKEN, "nothing").0, 400);
     paths.iter().for_each(|p| assert_eq!(look(p), before));
-    // Any master takes it.
+    // A follower accepts events too.
     let follower = (cluster.leader().expect("leader") + 1) % 3;
     let (status, text) = post(follower, EVENTS_TOKEN, &body);
     assert_eq!((status, text.trim()), (200, "2 keys, 2 mounts"));
@@ -249,7 +255,8 @@ fn events_of_the_store_shorten_the_wait() {
     mounts.into_iter().for_each(|m| m.finish(&[]).expect("log"));
 }
 
-/// No origin can be told to refuse who has lost a lease. So a change that is still under way when the lease ends is given up in time, and the error says so.
+/// An origin cannot reject a mount that has lost its lease. The mount must therefore fail a change
+/// that is still in flight before the lease expires.
 #[test]
 fn a_change_does_not_outlive_its_lease() {
     let dir = scratch("leases").expect("scratch");
@@ -259,13 +266,13 @@ fn a_change_does_not_outlive_its_lease() {
     let (masters, port) = (cluster.option(), format!("mount_port={}", server.mount_port()));
     let m = Mount::start(&server.url(), &["rw", &masters, &port, "deadline=120s"], &[]).expect("mount");
     let path = m.path.join("f");
-    let file = within(PATIENCE, move || {
+    let file = within(TIMEOUT, move || {
         fs::write(&path, b"before").expect("write");
         fs::OpenOptions::new().write(true).open(&path).expect("open")
     });
     server.freeze().expect("freeze");
     cluster.masters[0].kill();
-    let (file, took) = within(PATIENCE, move || {
+    let (file, took) = within(TIMEOUT, move || {
         use std::os::unix::fs::FileExt;
         let begun = std::time::Instant::now();
         file.write_all_at(b"during", 0).expect_err("given up");
@@ -274,7 +281,7 @@ fn a_change_does_not_outlive_its_lease() {
     assert!(took < Duration::from_secs(10), "the lease lives 10 s, the change went on for {took:?}");
     server.thaw().expect("thaw");
     cluster.start_masters().expect("master");
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         use std::os::unix::fs::FileExt;
         file.write_all_at(b"after.", 0).expect("with a new lease");
     });

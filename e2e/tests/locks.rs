@@ -1,4 +1,4 @@
-//! Advisory locks between mounts: what one node has locked no other gets, whoever dies.
+//! Tests that advisory locks exclude other mounts, including when a mount or a master dies.
 
 use efc_e2e::{Cluster, Mount, WorkerSpec, metric, wait_for, within};
 use efc_testkit::{Ganesha, scratch, venv};
@@ -12,26 +12,26 @@ use std::process::Command;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-struct Rig {
+struct LockFixture {
     cluster: Cluster,
     mounts: Vec<Mount>,
     _dir: tempfile::TempDir,
 }
 
-/// Two mounts of one directory.
-fn rig(masters: usize) -> Rig {
+/// Starts a cluster and two mounts of the same directory.
+fn rig(masters: usize) -> LockFixture {
     let dir = scratch("locks").expect("scratch");
     let worker = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
     let cluster = Cluster::start(masters, &[worker]).expect("cluster");
     let source = format!("file://{}", dir.path().display());
     let mount = || Mount::start(&source, &["rw", &cluster.option()], &[]).expect("mount");
     let mounts = vec![mount(), mount()];
-    Rig { cluster, mounts, _dir: dir }
+    LockFixture { cluster, mounts, _dir: dir }
 }
 
-impl Rig {
+impl LockFixture {
     fn path(&self, mount: usize, name: &str) -> PathBuf {
         self.mounts[mount].path.join(name)
     }
@@ -58,7 +58,7 @@ fn wait(file: &File, kind: i32, start: i64, len: i64) -> Result<i32, Errno> {
     fcntl(file.as_fd(), FcntlArg::F_SETLKW(&range(kind, start, len)))
 }
 
-/// What stands against a lock: kind, first byte, length.
+/// Returns the type, start and length of a conflicting lock, using `F_GETLK`.
 fn test(file: &File, kind: i32, start: i64, len: i64) -> (i32, i64, i64) {
     let mut lock = range(kind, start, len);
     fcntl(file.as_fd(), FcntlArg::F_GETLK(&mut lock)).expect("F_GETLK");
@@ -66,11 +66,11 @@ fn test(file: &File, kind: i32, start: i64, len: i64) -> (i32, i64, i64) {
 }
 
 fn flock(file: &File, how: i32) -> io::Result<()> {
-    // SAFETY: a system call on a descriptor that is open.
+    // SAFETY: `file` keeps the descriptor open for the duration of the call.
     if unsafe { libc::flock(file.as_raw_fd(), how) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// `/metrics` of all masters, of which the leader knows who waits for a lock.
+/// The metrics addresses of all masters. Only the leader reports lock waiters.
 #[derive(Clone)]
 struct Masters(Vec<String>);
 
@@ -79,16 +79,16 @@ impl Masters {
         Masters(cluster.masters.iter().map(|m| m.http.clone()).collect())
     }
 
-    /// Waits until the leader knows of one that waits for a lock, or of none.
-    fn know_who_waits(&self, anybody: bool) {
-        // One that was killed does not answer.
+    /// Waits until the leader reports a lock waiter if `anybody` is true, or no waiters otherwise.
+    fn await_waiters(&self, anybody: bool) {
+        // Ignore errors, because a master may have been killed.
         let waits = |http: &String| metric(http, "efc_master_lock_waits", "").is_ok_and(|n| n >= 1.0);
-        wait_for("word of who waits", PATIENCE, || Ok(self.0.iter().any(waits) == anybody)).expect("known");
+        wait_for("word of who waits", TIMEOUT, || Ok(self.0.iter().any(waits) == anybody)).expect("known");
     }
 }
 
-/// Waits for a lock in a thread. Returns when the masters know of that.
-fn waiting(
+/// Spawns a thread that blocks on a lock. Returns once the leader has registered the waiter.
+fn spawn_waiter(
     path: PathBuf,
     (kind, start, len): (i32, i64, i64),
     masters: &Masters,
@@ -98,7 +98,7 @@ fn waiting(
         let outcome = wait(&file, kind, start, len);
         (file, outcome)
     });
-    masters.know_who_waits(true);
+    masters.await_waiters(true);
     assert!(!thread.is_finished(), "it waits");
     thread
 }
@@ -112,7 +112,7 @@ fn ranges_are_locked_for_all_mounts() {
     let r = rig(1);
     let masters = Masters::of(&r.cluster);
     let (a, b) = (r.path(0, "f"), r.path(1, "f"));
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let (a, other) = (open(&a), open(&b));
         set(&a, WRITE, 0, 10).expect("free");
         assert_eq!(set(&other, READ, 5, 1), Err(Errno::EAGAIN));
@@ -129,13 +129,13 @@ fn ranges_are_locked_for_all_mounts() {
             (READ, 0, 10),
             "a write lock was turned into a read lock, and is one piece"
         );
-        // Who waits is let in when the last byte is free.
-        let waits = waiting(b.clone(), (WRITE, 8, 2), &masters);
+        // A waiter gets the lock once its whole range is free.
+        let waits = spawn_waiter(b.clone(), (WRITE, 8, 2), &masters);
         set(&a, NONE, 0, 10).expect("unlock");
         let (file, outcome) = waits.join().expect("thread");
         outcome.expect("granted");
         assert_eq!(set(&a, READ, 9, 1), Err(Errno::EAGAIN));
-        // Any close of the file ends all POSIX locks of the process there.
+        // Closing any descriptor of a file releases all of the process's POSIX locks on it.
         drop(file);
         set(&a, WRITE, 0, 0).expect("all is free");
     });
@@ -146,7 +146,7 @@ fn ranges_are_locked_for_all_mounts() {
 fn flock_holds_until_the_last_close() {
     let r = rig(1);
     let (a, b) = (r.path(0, "f"), r.path(1, "f"));
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let (first, other) = (open(&a), open(&b));
         flock(&first, libc::LOCK_EX).expect("free");
         let copy = first.try_clone().expect("dup");
@@ -157,20 +157,20 @@ fn flock_holds_until_the_last_close() {
         flock(&other, libc::LOCK_SH | libc::LOCK_NB).expect("shared");
         flock(&other, libc::LOCK_UN).expect("unlock");
         drop(copy);
-        // The kernel does not wait for us when a file is closed.
+        // The kernel sends RELEASE asynchronously, so `close` returns before the lock is released.
         let free = || Ok(flock(&other, libc::LOCK_EX | libc::LOCK_NB).is_ok());
         wait_for("the lock of a closed file to go", Duration::from_secs(5), free).expect("free");
     });
     r.finish(&[]);
 }
 
-/// Programs that a process starts have copies of its open files. They are closed here before the process
-/// closes its own, which ends its POSIX locks; those of the open file stay with the copy.
+/// Closing a file releases the process's POSIX locks, even if a child has inherited the file. OFD
+/// and `flock` locks belong to the open file, so they last until the child closes it too.
 #[test]
-fn a_lock_of_a_process_ends_when_it_closes_the_file() {
+fn closing_an_inherited_file_releases_only_posix_locks() {
     let r = rig(1);
     let (a, b) = (r.path(0, ""), r.path(1, ""));
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         for name in ["posix", "ofd", "flock"] {
             fs::write(a.join(name), "x").expect("write");
         }
@@ -185,7 +185,8 @@ fn a_lock_of_a_process_ends_when_it_closes_the_file() {
             flock(&shared, libc::LOCK_SH).expect("free");
             let others = ["posix", "ofd", "flock"].map(|name| self::open(&b.join(name)));
             assert_eq!(set(&others[0], WRITE, 0, 0), Err(Errno::EAGAIN), "the process has it open");
-            // In this order: when the first lock has gone, the others would have too.
+            // Close `posix` last. Once its lock is released, the other closes have been handled
+            // too.
             drop((ofd, shared, posix));
             let free = || Ok(set(&others[0], WRITE, 0, 0).is_ok());
             wait_for("the lock of a process that closed the file to go", Duration::from_secs(5), free).expect("free");
@@ -204,30 +205,30 @@ fn a_lock_of_a_process_ends_when_it_closes_the_file() {
     r.finish(&[]);
 }
 
-/// `flock` gives the shared lock up before it waits for the exclusive one, so two who share it do not wait for each
-/// other. `fcntl` keeps it, so there they would.
+/// `flock` releases a shared lock before it waits for the exclusive one, so two holders can both
+/// upgrade. `fcntl` keeps the shared lock, so the same sequence is a deadlock.
 #[test]
-fn two_who_share_a_flock_get_it_alone_in_turn() {
+fn concurrent_upgrades_succeed_with_flock_and_deadlock_with_fcntl() {
     let r = rig(1);
     let masters = Masters::of(&r.cluster);
     let (a, b) = (r.path(0, "f"), r.path(1, "f"));
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let (first, second) = (open(&a), open(&b));
         flock(&first, libc::LOCK_SH).expect("free");
         flock(&second, libc::LOCK_SH).expect("shared");
         let waits = std::thread::spawn(move || flock(&first, libc::LOCK_EX).map(|()| first));
-        masters.know_who_waits(true);
+        masters.await_waiters(true);
         flock(&second, libc::LOCK_EX).expect("the other has given its lock up");
         assert!(!waits.is_finished(), "one at a time");
         flock(&second, libc::LOCK_UN).expect("unlock");
         let first = waits.join().expect("thread").expect("its turn");
         flock(&first, libc::LOCK_UN).expect("unlock");
 
-        masters.know_who_waits(false);
+        masters.await_waiters(false);
         set(&first, READ, 0, 0).expect("free");
         set(&second, READ, 0, 0).expect("shared");
         let waits = std::thread::spawn(move || wait(&first, WRITE, 0, 0));
-        masters.know_who_waits(true);
+        masters.await_waiters(true);
         assert_eq!(wait(&second, WRITE, 0, 0), Err(Errno::EDEADLK));
         drop(second);
         waits.join().expect("thread").expect("alone");
@@ -236,16 +237,16 @@ fn two_who_share_a_flock_get_it_alone_in_turn() {
 }
 
 #[test]
-fn a_deadlock_over_two_mounts_is_told() {
+fn a_deadlock_between_two_mounts_is_detected() {
     let r = rig(1);
     let masters = Masters::of(&r.cluster);
     let paths = [(0, "x"), (1, "y"), (0, "y"), (1, "x")].map(|(m, n)| r.path(m, n));
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let [ax, by, ay, bx] = paths;
         let (x, y) = (open(&ax), open(&by));
         set(&x, WRITE, 0, 1).expect("a has x");
         set(&y, WRITE, 0, 1).expect("b has y");
-        let waits = waiting(ay, (WRITE, 0, 1), &masters);
+        let waits = spawn_waiter(ay, (WRITE, 0, 1), &masters);
         let bx = open(&bx);
         assert_eq!(wait(&bx, WRITE, 0, 1), Err(Errno::EDEADLK));
         set(&y, NONE, 0, 1).expect("b lets go");
@@ -255,16 +256,16 @@ fn a_deadlock_over_two_mounts_is_told() {
 }
 
 #[test]
-fn a_signal_ends_waiting() {
+fn a_signal_interrupts_a_lock_wait() {
     let r = rig(1);
     let masters = Masters::of(&r.cluster);
     let (a, b) = (r.path(0, "f"), r.path(1, "f"));
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let held = open(&a);
         flock(&held, libc::LOCK_EX).expect("free");
         for signal in [nix::sys::signal::SIGTERM, nix::sys::signal::SIGKILL] {
             let mut child = Command::new("flock").arg(&b).arg("true").spawn().expect("flock(1)");
-            masters.know_who_waits(true);
+            masters.await_waiters(true);
             assert!(child.try_wait().expect("wait").is_none(), "it waits");
             nix::sys::signal::kill(nix::unistd::Pid::from_raw(child.id() as i32), signal).expect("kill");
             let end = Instant::now() + Duration::from_secs(5);
@@ -272,41 +273,42 @@ fn a_signal_ends_waiting() {
                 assert!(Instant::now() < end, "{signal} does not end it");
                 std::thread::sleep(Duration::from_millis(20));
             }
-            masters.know_who_waits(false);
+            masters.await_waiters(false);
         }
-        // What it wanted is not wanted any more.
+        // The interrupted requests must have been cancelled.
         flock(&held, libc::LOCK_UN).expect("unlock");
         flock(&open(&b), libc::LOCK_EX | libc::LOCK_NB).expect("nobody has it");
     });
     r.finish(&[]);
 }
 
-/// A mount that dies, and then the leader: locks of the dead pass on within the lease time, those of the living are kept.
+/// Locks survive a leader change. When a mount dies, its locks pass to the waiters within the lease
+/// time.
 #[test]
 fn locks_outlive_leaders_but_not_their_mounts() {
     let mut r = rig(3);
     let masters = Masters::of(&r.cluster);
     let (a, b) = (r.path(0, "f"), r.path(1, "f"));
-    let told = masters.clone();
-    let (_held, waits) = within(PATIENCE, move || {
+    let masters_copy = masters.clone();
+    let (_held, waits) = within(TIMEOUT, move || {
         let held = open(&a);
         set(&held, WRITE, 0, 0).expect("free");
-        (held, waiting(b, (WRITE, 0, 0), &told))
+        (held, spawn_waiter(b, (WRITE, 0, 0), &masters_copy))
     });
     let leader = r.cluster.leader().expect("leader");
     r.cluster.masters[leader].kill();
     let next = || Ok(r.cluster.leader().is_ok_and(|l| l != leader));
-    wait_for("another leader", PATIENCE, next).expect("elected");
-    masters.know_who_waits(true);
+    wait_for("another leader", TIMEOUT, next).expect("elected");
+    masters.await_waiters(true);
     assert!(!waits.is_finished(), "the next leader knows whose it is");
     r.mounts[0].kill();
-    let (b, outcome) = within(PATIENCE, move || waits.join().expect("thread"));
+    let (b, outcome) = within(TIMEOUT, move || waits.join().expect("thread"));
     outcome.expect("granted");
-    // The third mount is the first of a new life.
+    // This mount's session is the first to start under the new leader.
     let source = format!("file://{}", r._dir.path().display());
     let third = Mount::start(&source, &["rw", &r.cluster.option()], &[]).expect("mount");
     let c = third.path.join("f");
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let c = open(&c);
         assert_eq!(set(&c, READ, 0, 1), Err(Errno::EAGAIN));
         set(&b, NONE, 0, 0).expect("unlock");
@@ -317,9 +319,10 @@ fn locks_outlive_leaders_but_not_their_mounts() {
     r.finish(&[]);
 }
 
-/// SQLite locks ranges of one file, from two nodes, for each of its transactions.
+/// SQLite takes byte-range locks for every transaction. Two mounts update one database
+/// concurrently.
 #[test]
-fn sqlite_counts_right_from_two_nodes() {
+fn sqlite_transactions_from_two_mounts_are_serialized() {
     let dir = scratch("locks").expect("scratch");
     let server = Ganesha::start(dir.path()).expect("ganesha");
     let worker = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
@@ -352,14 +355,14 @@ for i in range(40):
         })
         .collect();
     let path = mounts[0].path.join("db");
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         for mut w in writers {
             assert!(w.wait().expect("wait").success());
         }
         assert!(fs::metadata(path).expect("db").len() > 0);
     });
     let path = mounts[1].path.join("db");
-    let counted = within(PATIENCE, move || {
+    let counted = within(TIMEOUT, move || {
         let python = venv::program("python").expect("python");
         let script = "import sqlite3,sys; db=sqlite3.connect(sys.argv[1]); print(db.execute('select count(*), max(n) from t').fetchone(), db.execute('pragma integrity_check').fetchone()[0])";
         Command::new(python).args(["-c", script]).arg(path).output().expect("python")

@@ -1,9 +1,11 @@
-//! Budgets hold: a worker limited to 256 MiB that serves 2 GiB, and a mount limited to 256 MiB that scans 100,000 files, stay within a
-//! tenth over it, counted by the kernel, and nothing fails. A name takes at most 300 bytes, and there are no more names than the budget
-//! has room for.
+//! Tests that processes stay within their memory budgets without failing any request.
+//!
+//! A worker serves 2 GiB and a mount scans 100,000 files, each with a limit of 256 MiB. Their peak
+//! usage, as measured by the kernel, may exceed the limit by 10%. A cached name may use about 300
+//! bytes, and a mount must evict names that do not fit into its budget.
 
 use anyhow::{Context, Result, ensure};
-use efc_e2e::reader::{Files, check_all};
+use efc_e2e::reader::{FileList, check_all};
 use efc_e2e::{Cluster, Mount, WorkerSpec, peak_rss, wait_for, within};
 use efc_testkit::process::scratch;
 use efc_testkit::{OssOptions, OssServer, S3Ro};
@@ -14,9 +16,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 const LIMIT: u64 = 256 << 20;
-const PATIENCE: Duration = Duration::from_secs(150);
+const TIMEOUT: Duration = Duration::from_secs(150);
 
-/// Peak memory of a worker: what is resident and the pages of its memory tier, a memfd that is never mapped.
+/// Returns the worker's peak resident memory plus the size of its memory tier. The tier is a memfd
+/// that is never mapped, so the resident set does not include it.
 fn worker_peak(c: &Cluster) -> Result<u64> {
     let pid = c.workers[0].child.as_ref().map_or(0, |p| p.pid());
     let tier = c.workers[0].metric("efc_cache_used_bytes", "tier=\"memory\"")? as u64;
@@ -60,9 +63,9 @@ fn a_worker_of_256_mib_serves_2_gib() -> Result<()> {
     let c = Cluster::start(1, &[spec])?;
     let (endpoint, target) = (format!("endpoint={}", server.endpoint()), server.target());
     let m = Mount::start("s3://data", &[&c.option(), &endpoint, "workers_only"], &target.env())?;
-    // Eight streams at once, each reading far ahead.
+    // Run eight concurrent streams, each with a large read-ahead.
     let root = m.path.clone();
-    within(PATIENCE, move || -> Result<()> {
+    within(TIMEOUT, move || -> Result<()> {
         let next = AtomicU64::new(0);
         let work = || -> Result<()> {
             loop {
@@ -98,14 +101,14 @@ fn a_mount_of_256_mib_scans_100_000_files() -> Result<()> {
         server.put("data", &path, bytes);
         files.push((path.into(), 16));
     }
-    // Every file is looked at; of each directory one file in ten is read.
-    let read: Files = std::sync::Arc::new(files.iter().step_by(10).cloned().collect());
+    // Stat every file, and read every tenth one.
+    let read: FileList = std::sync::Arc::new(files.iter().step_by(10).cloned().collect());
     let spec = WorkerSpec { memory: "256MiB".into(), ..WorkerSpec::default() };
     let c = Cluster::start(1, &[spec])?;
     let (endpoint, target) = (format!("endpoint={}", server.endpoint()), server.target());
     let m = Mount::start("s3://data", &[&c.option(), &endpoint, "memory=256MiB"], &target.env())?;
     let root = m.path.clone();
-    let seen = within(PATIENCE, move || -> Result<u64> {
+    let seen = within(TIMEOUT, move || -> Result<u64> {
         let mut seen = 0;
         for dir in std::fs::read_dir(&root)? {
             for file in std::fs::read_dir(dir?.path())? {
@@ -125,17 +128,17 @@ fn a_mount_of_256_mib_scans_100_000_files() -> Result<()> {
     c.check_logs(&[])
 }
 
-/// Private memory of a process, bytes.
+/// Returns the resident anonymous memory of a process, in bytes.
 fn anonymous(pid: u32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|l| l.strip_prefix("RssAnon:")).context("RssAnon")?;
     Ok(line.trim().trim_end_matches("kB").trim().parse::<u64>()? << 10)
 }
 
-/// Asks for the attributes of every file in these directories. How many there are.
-fn look_at(root: &Path, dirs: std::ops::Range<u64>) -> Result<u64> {
+/// Calls `stat` on every file in the given directories and returns the number of files.
+fn stat_all(root: &Path, dirs: std::ops::Range<u64>) -> Result<u64> {
     let root = root.to_path_buf();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let mut seen = 0;
         for dir in dirs {
             for file in std::fs::read_dir(root.join(format!("d{dir}")))? {
@@ -165,10 +168,10 @@ fn names_are_part_of_the_budget() -> Result<()> {
     let known = |m: &Mount| m.stats()?["inodes"].as_u64().context("inodes");
 
     let m = Mount::start(&source, &[&c.option(), "memory=1GiB"], &[])?;
-    // What the first look takes once is not the names'.
-    look_at(&m.path, 0..1)?;
+    // Keep the one-time allocations of the first access out of the measurement.
+    stat_all(&m.path, 0..1)?;
     let before = anonymous(m.pid())?;
-    assert_eq!(look_at(&m.path, 1..SOME)?, (SOME - 1) * PER_DIR);
+    assert_eq!(stat_all(&m.path, 1..SOME)?, (SOME - 1) * PER_DIR);
     let each = (anonymous(m.pid())? - before) / ((SOME - 1) * PER_DIR);
     println!("{each} bytes for each name");
     assert!(each <= NAME_BYTES + NAME_BYTES / 10, "{each} bytes for each name");
@@ -178,15 +181,15 @@ fn names_are_part_of_the_budget() -> Result<()> {
     let budget = 32 << 20;
     let m = Mount::start(&source, &[&c.option(), "memory=32MiB", "no_failover"], &[])?;
     let first = m.path.join("d0/sample-00000000-with-a-name-of-usual-length.jpg");
-    let open = within(PATIENCE, move || File::open(first))?;
-    assert_eq!(look_at(&m.path, 0..DIRS)?, DIRS * PER_DIR);
+    let open = within(TIMEOUT, move || File::open(first))?;
+    assert_eq!(stat_all(&m.path, 0..DIRS)?, DIRS * PER_DIR);
     if m.log()?.contains("this kernel has no PRUNE") {
         println!("this kernel cannot be asked to forget names");
         return m.finish(&[]);
     }
-    wait_for("names to be forgotten", PATIENCE, || Ok(known(&m)? * NAME_BYTES <= budget))?;
-    within(PATIENCE, move || open.metadata().map(|meta| meta.len()))?;
-    assert_eq!(look_at(&m.path, 0..DIRS)?, DIRS * PER_DIR, "what was forgotten is found again");
+    wait_for("names to be forgotten", TIMEOUT, || Ok(known(&m)? * NAME_BYTES <= budget))?;
+    within(TIMEOUT, move || open.metadata().map(|meta| meta.len()))?;
+    assert_eq!(stat_all(&m.path, 0..DIRS)?, DIRS * PER_DIR, "what was forgotten is found again");
     m.finish(&[])?;
     c.check_logs(&[])
 }

@@ -1,4 +1,5 @@
-//! A mount that cannot come up: exit code, one sentence that says what and how to mend it, nothing left mounted.
+//! Tests mounting and unmounting errors. A failed mount must exit with the right code, explain the
+//! cause and the fix in one sentence, and leave nothing mounted.
 
 use efc_e2e::program;
 use efc_testkit::oss::{OssOptions, OssServer};
@@ -7,18 +8,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use tempfile::TempDir;
 
-/// A mountpoint on which nothing stays, also after a panic.
-struct Left<'a>(&'a Path);
+/// Unmounts a mount point on drop, including after a panic.
+struct UnmountGuard<'a>(&'a Path);
 
-impl Drop for Left<'_> {
+impl Drop for UnmountGuard<'_> {
     fn drop(&mut self) {
-        // Nothing is mounted there any more if all went well.
+        // This fails harmlessly if the test has already unmounted.
         let _ = Command::new("timeout").args(["10", "umount", "-l"]).arg(self.0).output();
     }
 }
 
-/// A directory to be mounted, and where.
-fn places(name: &str) -> (TempDir, PathBuf, PathBuf) {
+/// Creates a temporary directory that contains a source directory and a mount point.
+fn source_and_mountpoint(name: &str) -> (TempDir, PathBuf, PathBuf) {
     let dir = scratch(name).expect("dir");
     let (src, mnt) = (dir.path().join("src"), dir.path().join("mnt"));
     std::fs::create_dir(&src).expect("src");
@@ -26,7 +27,7 @@ fn places(name: &str) -> (TempDir, PathBuf, PathBuf) {
     (dir, src, mnt)
 }
 
-/// Runs `efc mount` to its end under a deadline.
+/// Runs `efc mount` to completion, with a timeout.
 fn mount(source: &str, mountpoint: &Path, options: &str, keys: (&str, &str)) -> Output {
     let mut c = Command::new("timeout");
     c.arg("60").arg(program("efc").expect("built")).arg("mount").arg(source).arg(mountpoint);
@@ -45,19 +46,19 @@ fn umount(mountpoint: &Path) -> Output {
     c.arg("30").arg(program("efc").expect("built")).arg("umount").arg(mountpoint).output().expect("run efc")
 }
 
-fn refused(what: &str, out: &Output, code: i32, says: &[&str], mountpoint: &Path) {
-    let said = String::from_utf8_lossy(&out.stderr).into_owned();
-    assert_eq!(out.status.code(), Some(code), "{what}: {said}");
-    assert_eq!(said.trim().lines().count(), 1, "{what}: one sentence, not: {said}");
-    for word in says {
-        assert!(said.contains(word), "{what}: `{word}` is not in: {said}");
+fn refused(what: &str, out: &Output, code: i32, words: &[&str], mountpoint: &Path) {
+    let message = String::from_utf8_lossy(&out.stderr).into_owned();
+    assert_eq!(out.status.code(), Some(code), "{what}: {message}");
+    assert_eq!(message.trim().lines().count(), 1, "{what}: one sentence, not: {message}");
+    for word in words {
+        assert!(message.contains(word), "{what}: `{word}` is not in: {message}");
     }
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("mountinfo");
     assert!(!mounts.contains(&format!(" {} ", mountpoint.display())), "{what}: left mounted");
 }
 
 #[test]
-fn every_mistake_is_named_and_leaves_nothing_behind() {
+fn a_failed_mount_names_the_cause_and_leaves_nothing_mounted() {
     let server = OssServer::start_with(OssOptions::s3()).expect("server");
     server.create_bucket("there");
     let keys = server.target();
@@ -95,9 +96,9 @@ fn every_mistake_is_named_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn what_was_unmounted_can_be_mounted_again_at_once() {
-    let (_dir, src, mnt) = places("again");
-    let _left = Left(&mnt);
+fn a_mountpoint_can_be_reused_immediately_after_unmount() {
+    let (_dir, src, mnt) = source_and_mountpoint("again");
+    let _left = UnmountGuard(&mnt);
     for _ in 0..3 {
         for out in [mount(&format!("file://{}", src.display()), &mnt, "", ("", "")), umount(&mnt)] {
             assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
@@ -107,42 +108,43 @@ fn what_was_unmounted_can_be_mounted_again_at_once() {
 
 #[test]
 fn a_busy_mountpoint_is_refused_and_left_as_it_was() {
-    let (_dir, src, mnt) = places("busy");
-    let _left = Left(&mnt);
+    let (_dir, src, mnt) = source_and_mountpoint("busy");
+    let _left = UnmountGuard(&mnt);
     let source = format!("file://{}", src.display());
     let first = mount(&source, &mnt, "", ("", ""));
     assert!(first.status.success(), "{}", String::from_utf8_lossy(&first.stderr));
     let again = mount(&source, &mnt, "", ("", ""));
     let gone = umount(&mnt);
-    let said = String::from_utf8_lossy(&again.stderr);
-    assert_eq!(again.status.code(), Some(6), "{said}");
-    assert!(said.contains("already a mount point"), "{said}");
+    let message = String::from_utf8_lossy(&again.stderr);
+    assert_eq!(again.status.code(), Some(6), "{message}");
+    assert!(message.contains("already a mount point"), "{message}");
     assert!(gone.status.success(), "{}", String::from_utf8_lossy(&gone.stderr));
-    // A second unmount says so.
+    // A second unmount reports that nothing is mounted.
     assert_eq!(umount(&mnt).status.code(), Some(3));
 }
 
 #[test]
-fn what_is_in_use_for_a_moment_is_unmounted() {
-    let (_dir, src, mnt) = places("moment");
+fn umount_waits_for_a_briefly_busy_mount() {
+    let (_dir, src, mnt) = source_and_mountpoint("moment");
     std::fs::write(src.join("f"), "there").expect("file");
-    let _left = Left(&mnt);
+    let _left = UnmountGuard(&mnt);
     let done = mount(&format!("file://{}", src.display()), &mnt, "", ("", ""));
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     let file = std::fs::File::open(mnt.join("f")).expect("open");
     let refused = umount(&mnt);
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let message = String::from_utf8_lossy(&refused.stderr).into_owned();
     let closed = std::thread::spawn(move || {
         std::thread::sleep(std::time::Duration::from_millis(100));
         drop(file);
     });
     let gone = umount(&mnt);
     closed.join().expect("closed");
-    assert!(refused.status.code() == Some(6) && said.contains("in use"), "{said}");
+    assert!(refused.status.code() == Some(6) && message.contains("in use"), "{message}");
     assert!(gone.status.success(), "{}", String::from_utf8_lossy(&gone.stderr));
 }
 
-/// A link in /sbin, where mount(8) looks for helpers; removed on drop. A link that is there already is not ours.
+/// The symlink `/sbin/mount.efc`, through which mount(8) finds EFC. It is removed on drop if this
+/// test created it.
 struct Helper(bool);
 
 impl Helper {
@@ -160,9 +162,9 @@ impl Drop for Helper {
 }
 
 #[test]
-fn mount_8_mounts_and_umount_8_unmounts() {
+fn the_system_mount_and_umount_commands_work() {
     let _helper = Helper::install();
-    let (dir, src, mnt) = places("mount8");
+    let (dir, src, mnt) = source_and_mountpoint("mount8");
     std::fs::write(src.join("hello"), "there").expect("file");
     let options = format!("noatime,uid=5,data_dir={}", dir.path().join("data").display());
     let run = |program: &str, args: &[&str]| {
@@ -172,18 +174,18 @@ fn mount_8_mounts_and_umount_8_unmounts() {
     };
     let (source, at) = (format!("file://{}", src.display()), mnt.display().to_string());
     run("mount", &["-t", "efc", &source, &at, "-o", &options]);
-    let said = run("cat", &[&format!("{at}/hello")]);
+    let output = run("cat", &[&format!("{at}/hello")]);
     let owner = run("stat", &["-c", "%u", &format!("{at}/hello")]);
     run("umount", &[&at]);
-    assert_eq!((said.as_str(), owner.trim()), ("there", "5"));
+    assert_eq!((output.as_str(), owner.trim()), ("there", "5"));
 }
 
 #[test]
-fn without_dev_fuse_the_cure_is_named() {
+fn a_missing_dev_fuse_is_reported() {
     let dir = scratch("nofuse").expect("dir");
     let mnt = dir.path().join("mnt");
     std::fs::create_dir(&mnt).expect("mnt");
-    // A mount namespace of its own, where /dev holds nothing but null.
+    // Use a private mount namespace in which /dev contains only /dev/null.
     let script = "mount -t tmpfs none /dev && mknod /dev/null c 1 3 && exec \"$0\" \"$@\"";
     let out = Command::new("timeout")
         .args(["60", "unshare", "-m", "sh", "-c", script])

@@ -1,4 +1,8 @@
-//! Mounts below a service manager, `efc supervisor` or systemd: they survive the death of a supervisor together with its mount process; and that of `efc supervisor` itself.
+//! Tests mounts that run under a service manager, either systemd or the node supervisor
+//! (`efc supervisor`).
+//!
+//! Such a mount survives even if its own supervisor and its mount process die together. It also
+//! survives the death of the node supervisor.
 
 use efc_e2e::{Cluster, WorkerSpec, program, wait_for, within};
 use efc_testkit::process::Guarded;
@@ -14,23 +18,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A node with its service.
-struct Node {
+/// A host with a running node supervisor.
+struct SupervisedHost {
     run: tempfile::TempDir,
     service: Guarded,
     socket: PathBuf,
 }
 
-impl Drop for Node {
+impl Drop for SupervisedHost {
     fn drop(&mut self) {
-        // After a panic nothing may stay mounted, and nobody may wait for it.
+        // After a panic, detach all remaining mounts so that nothing blocks on them.
         let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        for place in
+        for mountpoint in
             text.lines().filter_map(|l| l.split(' ').nth(4)).filter(|p| Path::new(p).starts_with(self.run.path()))
         {
-            let _ = Command::new("timeout").args(["10", "umount", "-l", place]).output();
+            let _ = Command::new("timeout").args(["10", "umount", "-l", mountpoint]).output();
         }
         for pid in processes(self.run.path()) {
             let _ = Command::new("kill").args(["-9", &pid.to_string()]).output();
@@ -38,7 +42,7 @@ impl Drop for Node {
     }
 }
 
-/// Processes that hold or serve mounts of a node.
+/// Returns the pids of all supervisors and mount processes whose command line mentions `run`.
 fn processes(run: &Path) -> Vec<u32> {
     let all = fs::read_dir("/proc").expect("proc").filter_map(|e| e.ok()?.file_name().to_str()?.parse().ok());
     let below = run.display().to_string();
@@ -55,8 +59,8 @@ fn parent(pid: u32) -> u32 {
     stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(1)?.parse().ok()).expect("parent")
 }
 
-impl Node {
-    fn start() -> Node {
+impl SupervisedHost {
+    fn start() -> SupervisedHost {
         let run = scratch("node").expect("dir");
         let socket = run.path().join("supervisor.sock");
         let mut command = Command::new(program("efc").expect("program"));
@@ -64,8 +68,8 @@ impl Node {
         let mut service = Guarded::spawn("efc-supervisor", command, run.path()).expect("service");
         let log = service.log_path().to_path_buf();
         let listens = || fs::read_to_string(&log).is_ok_and(|t| t.lines().any(|l| l == "listening"));
-        service.wait_until("listening", PATIENCE, listens).expect("listening");
-        Node { run, service, socket }
+        service.wait_until("listening", TIMEOUT, listens).expect("listening");
+        SupervisedHost { run, service, socket }
     }
 
     fn efc_fuse(&self, args: &[&str]) -> Output {
@@ -91,17 +95,17 @@ impl Node {
         serde_json::from_slice(&out.stdout).expect("json")
     }
 
-    /// The process that serves, if one answers.
+    /// Returns the pid of the mount process, if it replies.
     fn server(&self, at: &Path) -> Option<u32> {
         let out = self.efc_fuse(&["stats", at.to_str().expect("utf8"), "-o", "json"]);
         let stats: Value = serde_json::from_slice(&out.stdout).ok()?;
         stats["pid"].as_u64().map(|p| p as u32)
     }
 
-    /// What happened to the mount's processes.
+    /// Returns the kinds of the events in `efc history`.
     fn events(&self, at: &Path) -> Vec<String> {
-        let said = self.json("history", at);
-        let events = said["events"].as_array().expect("events");
+        let output = self.json("history", at);
+        let events = output["events"].as_array().expect("events");
         events.iter().map(|e| e["what"].as_str().expect("what").to_string()).collect()
     }
 
@@ -112,18 +116,19 @@ impl Node {
 }
 
 fn refused(out: &Output, code: i32, why: &str) {
-    let said = String::from_utf8_lossy(&out.stderr);
-    assert!(out.status.code() == Some(code) && said.contains(why), "{code} {why}: {:?} {said}", out.status);
+    let message = String::from_utf8_lossy(&out.stderr);
+    assert!(out.status.code() == Some(code) && message.contains(why), "{code} {why}: {:?} {message}", out.status);
 }
 
-/// Kills processes at once: stopped first, none of them can do anything about the end of another.
+/// Kills the processes together. All are frozen first, so that none can react to another's death.
 fn kill_all(pids: &[u32]) {
     for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
         pids.iter().for_each(|pid| kill(Pid::from_raw(*pid as i32), signal).expect("kill"));
     }
 }
 
-/// Appends numbered records to a file that stays open, removes and makes others, and reads everything back at the end.
+/// A thread that appends numbered records to an open file while it creates and removes other files.
+/// It verifies the result when it is stopped.
 struct Writer {
     stop: Arc<AtomicBool>,
     count: Arc<AtomicU64>,
@@ -161,24 +166,24 @@ impl Writer {
         Writer { stop, count, thread: std::thread::spawn(work) }
     }
 
-    fn more(&self) {
+    fn advance(&self) {
         let from = self.count.load(Relaxed);
-        wait_for("the writer goes on", PATIENCE, || {
+        wait_for("the writer goes on", TIMEOUT, || {
             anyhow::ensure!(!self.thread.is_finished(), "the writer has ended");
             Ok(self.count.load(Relaxed) > from + 20)
         })
         .expect("goes on");
     }
 
-    fn end(self) {
+    fn finish(self) {
         self.stop.store(true, Relaxed);
         self.thread.join().expect("the writer");
     }
 }
 
-/// A mount of a directory, with a cluster beside it.
-fn rig() -> (Node, Cluster, tempfile::TempDir, PathBuf) {
-    let node = Node::start();
+/// Starts a node supervisor and a cluster, and mounts a local directory through them.
+fn rig() -> (SupervisedHost, Cluster, tempfile::TempDir, PathBuf) {
+    let node = SupervisedHost::start();
     let cluster =
         Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }]).expect("cluster");
     let origin = scratch("origin").expect("dir");
@@ -194,22 +199,22 @@ fn supervisor_and_mount_process_may_both_be_killed() {
     let writer = Writer::start(&at);
     let mut expected = Vec::new();
     for round in 0..6 {
-        writer.more();
+        writer.advance();
         let server = node.server(&at).expect("serves");
         let supervisor = parent(server);
         match round % 3 {
-            // Both at once; the supervisor alone; the mount process alone.
+            // Kill both processes, only the supervisor, or only the mount process.
             0 => kill_all(&[supervisor, server]),
             1 => kill_all(&[supervisor]),
             _ => kill_all(&[server]),
         }
         expected.push(if round % 3 == 2 { "crash" } else { "restart" });
-        wait_for("another process", PATIENCE, || Ok(node.server(&at).is_some_and(|p| p != server))).expect("served");
-        writer.more();
+        wait_for("another process", TIMEOUT, || Ok(node.server(&at).is_some_and(|p| p != server))).expect("served");
+        writer.advance();
         assert_eq!(node.events(&at), expected);
         assert_eq!(processes(node.run.path()).len(), 2, "one supervisor and one mount process");
     }
-    // What was set stays set, and another program the one that serves, whatever dies.
+    // Changed options and an upgraded binary must survive the death of both processes.
     let out = node.efc_fuse(&["set", at.to_str().expect("utf8"), "readahead=1MiB"]);
     assert!(out.status.success(), "{out:?}");
     let copy = node.run.path().join("efc-copy");
@@ -218,23 +223,24 @@ fn supervisor_and_mount_process_may_both_be_killed() {
     assert!(out.status.success(), "{out:?}");
     let server = node.server(&at).expect("serves");
     kill_all(&[parent(server), server]);
-    wait_for("another process", PATIENCE, || Ok(node.server(&at).is_some_and(|p| p != server))).expect("served");
+    wait_for("another process", TIMEOUT, || Ok(node.server(&at).is_some_and(|p| p != server))).expect("served");
     let server = node.server(&at).expect("serves");
     assert_eq!(fs::read_link(format!("/proc/{server}/exe")).expect("exe"), copy);
     let line = fs::read(format!("/proc/{server}/cmdline")).expect("cmdline");
     assert!(String::from_utf8_lossy(&line).contains("readahead=1MiB"));
-    writer.more();
-    writer.end();
+    writer.advance();
+    writer.finish();
     node.umount(&at);
-    wait_for("the end of its processes", PATIENCE, || Ok(processes(node.run.path()).is_empty())).expect("ended");
+    wait_for("the end of its processes", TIMEOUT, || Ok(processes(node.run.path()).is_empty())).expect("ended");
     let own_only = || {
         let left = fs::read_dir(node.run.path())?.filter_map(|e| e.ok()?.file_name().into_string().ok());
         Ok(left.filter(|n| n.ends_with(".sock")).eq(["supervisor.sock"]))
     };
-    wait_for("the end of all sockets but that of the service", PATIENCE, own_only).expect("removed");
+    wait_for("the end of all sockets but that of the service", TIMEOUT, own_only).expect("removed");
 }
 
-/// A real systemd, as the manager of a user, where it believes that it has booted the machine.
+/// A real `systemd --user`, in a mount namespace in which the machine appears to be booted by
+/// systemd.
 struct Systemd {
     process: Guarded,
     dir: tempfile::TempDir,
@@ -242,13 +248,14 @@ struct Systemd {
 
 impl Drop for Systemd {
     fn drop(&mut self) {
-        // Its mounts go with the last process of their name space.
+        // The mounts disappear with the last process in their namespace.
         kill_all(&processes(self.dir.path()));
     }
 }
 
 impl Systemd {
-    /// Starts it with one service, in which `@` is a directory of its own, with a `source` and a `mnt`.
+    /// Starts systemd with one service. Every `@` in `unit` is replaced by a temporary directory
+    /// that contains `source` and `mnt`.
     fn start(unit: &str) -> Systemd {
         let dir = scratch("systemd").expect("dir");
         let units = dir.path().join("systemd/user");
@@ -264,7 +271,7 @@ impl Systemd {
         Systemd { process, dir }
     }
 
-    /// Runs `efc` where its mounts are.
+    /// Runs `efc` in systemd's mount namespace.
     fn efc_fuse(&self, args: &[&str]) -> Output {
         let mut run = Command::new("timeout");
         run.args(["60", "nsenter", "--mount", "--target", &self.process.pid().to_string()]);
@@ -282,7 +289,7 @@ impl Systemd {
 fn systemd_keeps_a_mount_whose_processes_are_killed() {
     let cluster =
         Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }]).expect("cluster");
-    // As OPERATIONS.md has it.
+    // This is the unit from docs/OPERATIONS.md.
     let unit = format!(
         "[Service]\nType=notify\nRestart=on-failure\nKillMode=mixed\nFileDescriptorStoreMax=4096\nEnvironment=FDSTORE=4096\nEnvironment=EFC_RUN_DIR=%t\nExecStart={} mount --foreground file://@/source @/mnt -o rw,{} --log-file=@/log\n",
         program("efc").expect("program").display(),
@@ -292,11 +299,11 @@ fn systemd_keeps_a_mount_whose_processes_are_killed() {
     let at = systemd.dir.path().join("mnt");
     let mountpoint = at.to_str().expect("utf8");
     let serves = |other: u32| systemd.server(mountpoint).is_some_and(|p| p != other);
-    wait_for("the mount", PATIENCE, || Ok(serves(0))).expect("mounted");
+    wait_for("the mount", TIMEOUT, || Ok(serves(0))).expect("mounted");
     let seen = PathBuf::from(format!("/proc/{}/root{mountpoint}", systemd.process.pid()));
     let writer = Writer::start(&seen);
     for round in 0..4 {
-        writer.more();
+        writer.advance();
         let server = systemd.server(mountpoint).expect("serves");
         let supervisor = parent(server);
         if round % 2 == 0 {
@@ -304,53 +311,56 @@ fn systemd_keeps_a_mount_whose_processes_are_killed() {
         } else {
             kill_all(&[supervisor])
         }
-        wait_for("another process", PATIENCE, || Ok(serves(server))).expect("served");
-        writer.more();
-        let said = systemd.efc_fuse(&["history", mountpoint, "-o", "json"]);
-        let said: Value = serde_json::from_slice(&said.stdout).expect("json");
-        let restarts = said["events"].as_array().expect("events").iter().filter(|e| e["what"] == "restart").count();
-        assert_eq!(restarts, round + 1, "{said}");
+        wait_for("another process", TIMEOUT, || Ok(serves(server))).expect("served");
+        writer.advance();
+        let output = systemd.efc_fuse(&["history", mountpoint, "-o", "json"]);
+        let output: Value = serde_json::from_slice(&output.stdout).expect("json");
+        let restarts = output["events"].as_array().expect("events").iter().filter(|e| e["what"] == "restart").count();
+        assert_eq!(restarts, round + 1, "{output}");
     }
-    writer.end();
-    // It ends its services in order, and they unmount.
+    writer.finish();
+    // On SIGTERM, systemd stops the service gracefully, and the service unmounts.
     systemd.process.signal(Signal::SIGTERM).expect("signal");
-    assert!(systemd.process.wait_exit(PATIENCE).is_some());
+    assert!(systemd.process.wait_exit(TIMEOUT).is_some());
     assert!(processes(systemd.dir.path()).is_empty());
     let log = fs::read_to_string(systemd.dir.path().join("log")).expect("log");
     assert!(log.lines().last().is_some_and(|l| l.contains("unmounted")), "{log}");
 }
 
 #[test]
-fn mounts_outlive_their_service() {
+fn mounts_outlive_the_node_supervisor() {
     let (mut node, _cluster, _origin, at) = rig();
     let writer = Writer::start(&at);
-    writer.more();
+    writer.advance();
     node.service.kill_hard();
     for _ in 0..2 {
-        // Now each of the two starts the other.
+        // The supervisor and the mount process now restart each other.
         let server = node.server(&at).expect("serves");
         let before = processes(node.run.path());
         kill_all(&[parent(server)]);
-        writer.more();
-        wait_for("another supervisor", PATIENCE, || Ok(processes(node.run.path()).iter().any(|p| !before.contains(p))))
+        writer.advance();
+        wait_for("another supervisor", TIMEOUT, || Ok(processes(node.run.path()).iter().any(|p| !before.contains(p))))
             .expect("held");
         assert_eq!(node.server(&at), Some(server));
         kill_all(&[server]);
-        wait_for("another process", PATIENCE, || Ok(node.server(&at).is_some_and(|p| p != server))).expect("served");
-        writer.more();
+        wait_for("another process", TIMEOUT, || Ok(node.server(&at).is_some_and(|p| p != server))).expect("served");
+        writer.advance();
     }
-    writer.end();
+    writer.finish();
     node.umount(&at);
-    wait_for("nothing is left", PATIENCE, || Ok(processes(node.run.path()).is_empty())).expect("ended");
+    wait_for("nothing is left", TIMEOUT, || Ok(processes(node.run.path()).is_empty())).expect("ended");
 }
 
-/// Kills a mount's supervisor and mount process while the supervisor waits for an answer that the mount process owes. That is the first one after a takeover: it knows nothing of the origin's space
-/// yet, and the supervisor has asked meanwhile.
-fn kill_while_asked(node: &Node, at: &Path) -> u32 {
+/// Kills a supervisor and its mount process while the supervisor is blocked in `statfs` on the
+/// mount. Returns the pid of the mount process.
+///
+/// The first `statfs` after a takeover blocks, because the successor has to query the origin for
+/// its free space.
+fn kill_during_statfs(node: &SupervisedHost, at: &Path) -> u32 {
     for _ in 0..10 {
         let before = node.server(at).expect("serves");
         kill_all(&[before]);
-        wait_for("another process", PATIENCE, || Ok(node.server(at).is_some_and(|p| p != before))).expect("served");
+        wait_for("another process", TIMEOUT, || Ok(node.server(at).is_some_and(|p| p != before))).expect("served");
         let server = node.server(at).expect("serves");
         let supervisor = parent(server);
         let tasks = fs::read_dir(format!("/proc/{supervisor}/task")).expect("tasks").flatten();
@@ -364,42 +374,42 @@ fn kill_while_asked(node: &Node, at: &Path) -> u32 {
 }
 
 #[test]
-fn a_question_that_nobody_answers_is_no_hang() {
-    let node = Node::start();
+fn killing_both_processes_during_a_statfs_probe_does_not_hang_the_mount() {
+    let node = SupervisedHost::start();
     let cluster =
         Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }]).expect("cluster");
     let origin = scratch("origin").expect("dir");
     let source = format!("file://{}", origin.path().display());
-    // Answers of the origin take their time.
+    // Slow the origin down, so that `statfs` blocks for long enough.
     let options = format!("rw,{},fault=latency=900ms", cluster.option());
     let at = node.dir("held");
     let out = node.mount(&source, &at, &options);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     for _ in 0..2 {
-        let server = kill_while_asked(&node, &at);
-        wait_for("another process", PATIENCE, || Ok(node.server(&at).is_some_and(|p| p != server))).expect("served");
+        let server = kill_during_statfs(&node, &at);
+        wait_for("another process", TIMEOUT, || Ok(node.server(&at).is_some_and(|p| p != server))).expect("served");
         let file = at.join("f");
-        within(PATIENCE, move || fs::write(&file, "written").expect("serves"));
+        within(TIMEOUT, move || fs::write(&file, "written").expect("serves"));
     }
     node.umount(&at);
-    // Nobody is left to answer where no service holds the mount: whoever asks is told that at once.
+    // Without a node supervisor, nothing restarts the mount. Requests must fail immediately.
     let alone = node.dir("alone");
     let out = node.efc_fuse(&["mount", &source, alone.to_str().expect("utf8"), "-o", &options]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
-    kill_while_asked(&node, &alone);
+    kill_during_statfs(&node, &alone);
     let asked = alone.join("f");
     let ends = move || {
-        // A call that is under way when the connection ends is told that it was given up.
-        let said = fs::write(&asked, "lost").expect_err("nobody serves").raw_os_error();
-        assert!([Some(nix::libc::ENOTCONN), Some(nix::libc::ECONNABORTED)].contains(&said), "{said:?}");
-        Ok(said == Some(nix::libc::ENOTCONN))
+        // A request that is in flight when the connection closes fails with ECONNABORTED.
+        let errno = fs::write(&asked, "lost").expect_err("nobody serves").raw_os_error();
+        assert!([Some(nix::libc::ENOTCONN), Some(nix::libc::ECONNABORTED)].contains(&errno), "{errno:?}");
+        Ok(errno == Some(nix::libc::ENOTCONN))
     };
-    within(PATIENCE, move || wait_for("the end of the connection", PATIENCE, ends).expect("ended"));
+    within(TIMEOUT, move || wait_for("the end of the connection", TIMEOUT, ends).expect("ended"));
     node.umount(&alone);
 }
 
 #[test]
-fn what_cannot_be_held_is_refused() {
+fn the_node_supervisor_rejects_invalid_requests() {
     let (node, cluster, origin, at) = rig();
     let url = format!("file://{}", origin.path().display());
     let other = node.dir("other");
@@ -413,14 +423,14 @@ fn what_cannot_be_held_is_refused() {
     refused(&node.efc_fuse(&["mount", &url, there, "-o", &master, "--supervisor", nobody]), 5, "no `efc supervisor");
     let socket = node.socket.to_str().expect("utf8");
     refused(&node.efc_fuse(&["supervisor", "--listen", socket]), 6, "another service");
-    // Whatever else is said to it, it serves on.
+    // The node supervisor keeps running after malformed requests.
     for text in ["\n", "{\"args\":[\"stats\"],\"env\":[]}\n", "{\"args\":[\"mount\",\"a\\u0000b\"],\"env\":[]}\n"] {
         let mut stream = std::os::unix::net::UnixStream::connect(&node.socket).expect("connect");
         stream.write_all(text.as_bytes()).expect("write");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("answer");
-        assert!(answer.contains("failed"), "{text}: {answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("answer");
+        assert!(response.contains("failed"), "{text}: {response}");
     }
-    within(PATIENCE, move || fs::write(at.join("f"), "still").expect("serves"));
+    within(TIMEOUT, move || fs::write(at.join("f"), "still").expect("serves"));
     drop(node);
 }

@@ -1,5 +1,7 @@
-//! Every key an object store can hold, through a mount: shown under the name that `docs/names-part.md` gives and read byte by byte, over S3
-//! and over native OSS, with the same result whether the names were listed before or are looked up blindly.
+//! Tests object keys that are unusual or invalid as POSIX paths, over S3 and native OSS.
+//!
+//! Each object must be readable under the name that `efc_backend::names` maps its key to, whether
+//! or not its directory was listed first.
 
 use anyhow::{Context, Result, ensure};
 use efc_e2e::{Mount, within};
@@ -10,9 +12,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Keys and the paths they are shown as.
+/// Returns pairs of an object key and the path under which it appears.
 fn keys() -> Vec<(Vec<u8>, Vec<u8>)> {
     let same = |k: &[u8]| (k.to_vec(), k.to_vec());
     let long = [b"long/".to_vec(), vec![b'l'; 1024 - 5]].concat();
@@ -52,7 +54,8 @@ fn body(key: &[u8]) -> Vec<u8> {
     [b"the object of ".as_slice(), key].concat()
 }
 
-/// All regular files below `dir` with their bytes, and the number of directories.
+/// Collects all files under `dir/at` and their contents in `files`. Returns the number of
+/// directories.
 fn walk(dir: &Path, at: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) -> Result<usize> {
     let mut dirs = 0;
     for entry in std::fs::read_dir(dir.join(at)).with_context(|| format!("list {at:?}"))? {
@@ -74,16 +77,16 @@ fn check(mut mount: impl FnMut() -> Result<Mount>, server: &OssServer) -> Result
     for (key, _) in &keys {
         server.put("data", key, body(key));
     }
-    // Markers: one with content below it, one of a directory that has nothing else.
+    // Add markers for a non-empty directory and for an empty one.
     server.put("data", "a/", "");
     server.put("data", "marked/", "");
     let want: BTreeMap<PathBuf, Vec<u8>> =
         keys.iter().map(|(key, name)| (OsStr::from_bytes(name).into(), body(key))).collect();
 
-    // Listed first.
+    // Find the files by listing their directories.
     let m = mount()?;
     let root = m.path.clone();
-    let found = within(PATIENCE, move || -> Result<_> {
+    let found = within(TIMEOUT, move || -> Result<_> {
         let mut files = BTreeMap::new();
         walk(&root, Path::new(""), &mut files)?;
         ensure!(root.join("marked").is_dir() && std::fs::read_dir(root.join("marked"))?.next().is_none(), "marker");
@@ -95,10 +98,10 @@ fn check(mut mount: impl FnMut() -> Result<Mount>, server: &OssServer) -> Result
     assert!(found == want, "other bytes");
     m.finish(&[])?;
 
-    // Looked up blindly, in a mount that has listed nothing.
+    // Look the files up by name, in a new mount that has listed nothing.
     let m = mount()?;
     let root = m.path.clone();
-    within(PATIENCE, move || -> Result<()> {
+    within(TIMEOUT, move || -> Result<()> {
         for (path, bytes) in &want {
             ensure!(&open_below(&root, path)? == bytes, "{path:?}: other bytes");
         }
@@ -111,7 +114,7 @@ fn check(mut mount: impl FnMut() -> Result<Mount>, server: &OssServer) -> Result
     m.finish(&[])
 }
 
-/// Reads a file whose path may be longer than one system call takes, going down directory by directory.
+/// Reads a file by opening one component at a time, so that the path may exceed `PATH_MAX`.
 fn open_below(root: &Path, path: &Path) -> Result<Vec<u8>> {
     use std::io::Read;
     let mut at = std::fs::File::open(root)?;
@@ -126,14 +129,14 @@ fn open_below(root: &Path, path: &Path) -> Result<Vec<u8>> {
 }
 
 #[test]
-fn over_s3() -> Result<()> {
+fn unusual_keys_are_readable_over_s3() -> Result<()> {
     let server = OssServer::start_with(OssOptions::s3())?;
     let (endpoint, target) = (format!("endpoint={}", server.endpoint()), server.target());
     check(|| Mount::start("s3://data", &[&endpoint, "cache_memory=64MiB"], &target.env()), &server)
 }
 
 #[test]
-fn over_native_oss() -> Result<()> {
+fn unusual_keys_are_readable_over_native_oss() -> Result<()> {
     let server = OssServer::start()?;
     let endpoint = format!("endpoint={},path_style=true,region=cn-hangzhou,cache_memory=64MiB", server.endpoint());
     let keys = [("OSS_ACCESS_KEY_ID", "efckey"), ("OSS_ACCESS_KEY_SECRET", "efcsecret")];

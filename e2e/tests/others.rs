@@ -1,5 +1,7 @@
-//! What other mounts may do to a file or directory that is in use here: it stays what it was opened as,
-//! what is mounted inside stays mounted, and nobody gets in who is not let in.
+//! Tests files and directories that are in use on one mount while other clients change them.
+//!
+//! Open files must keep their content, nested mounts must stay mounted, and stale caches must not
+//! bypass permission checks.
 
 use efc_e2e::{Source, wait_for, within};
 use nix::sys::signal::{Signal, kill};
@@ -12,30 +14,30 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(120);
-const LONG: usize = 6 << 20;
+const TIMEOUT: Duration = Duration::from_secs(120);
+const FILE_SIZE: usize = 6 << 20;
 
-/// A file system that is mounted inside a mount. It is unmounted at the end, also after a panic.
-struct Inside(PathBuf);
+/// A file system mounted inside an EFC mount. It is unmounted on drop, including after a panic.
+struct NestedMount(PathBuf);
 
-impl Inside {
-    fn mount(at: PathBuf, args: &[&str]) -> Inside {
+impl NestedMount {
+    fn mount(at: PathBuf, args: &[&str]) -> NestedMount {
         let done = Command::new("mount").args(args).arg(&at).status().expect("mount");
         assert!(done.success(), "{args:?}");
-        Inside(at)
+        NestedMount(at)
     }
 
-    /// A tmpfs, and a bind mount and an overlay of directories in it.
-    fn all(dir: &Path) -> Vec<Inside> {
+    /// Mounts a tmpfs, and then a bind mount and an overlay that use directories in the tmpfs.
+    fn all(dir: &Path) -> Vec<NestedMount> {
         let scratch = dir.join("scratch");
-        let tmpfs = Inside::mount(scratch.clone(), &["-t", "tmpfs", "none"]);
+        let tmpfs = NestedMount::mount(scratch.clone(), &["-t", "tmpfs", "none"]);
         let [lower, upper, work] = ["lower", "upper", "work"].map(|name| {
             fs::create_dir(scratch.join(name)).expect("mkdir");
             scratch.join(name).display().to_string()
         });
-        let bound = Inside::mount(dir.join("bound"), &["--bind", &lower]);
+        let bound = NestedMount::mount(dir.join("bound"), &["--bind", &lower]);
         let layers = format!("lowerdir={lower},upperdir={upper},workdir={work}");
-        let layered = Inside::mount(dir.join("layered"), &["-t", "overlay", "none", "-o", &layers]);
+        let layered = NestedMount::mount(dir.join("layered"), &["-t", "overlay", "none", "-o", &layers]);
         vec![tmpfs, bound, layered]
     }
 
@@ -45,29 +47,29 @@ impl Inside {
     }
 }
 
-impl Drop for Inside {
+impl Drop for NestedMount {
     fn drop(&mut self) {
         let _ = Command::new("timeout").args(["10", "umount", "-l"]).arg(&self.0).output();
     }
 }
 
-/// Other nodes change and rename what is beside it, the mount is refreshed, its process dies.
-fn a_mount_inside_stays(options: &[&str]) {
+/// Checks that nested mounts survive nearby changes by another mount, a refresh and a takeover.
+fn check_nested_mounts_survive(options: &[&str]) {
     let source = Source::new("file");
     let (m, other) = (source.mount(options), source.mount(&["rw"]));
     let (here, there) = (m.path.clone(), other.path.clone());
-    let inside = within(PATIENCE, move || {
+    let inside = within(TIMEOUT, move || {
         for name in ["scratch", "bound", "layered"] {
             fs::create_dir_all(there.join("data").join(name)).expect("mkdir");
             let at = here.join("data").join(name);
-            wait_for("the directory", PATIENCE, || Ok(at.is_dir())).expect("seen");
+            wait_for("the directory", TIMEOUT, || Ok(at.is_dir())).expect("seen");
         }
-        Inside::all(&here.join("data"))
+        NestedMount::all(&here.join("data"))
     });
     let look = |when: &str| {
         for inside in &inside {
             let at = inside.0.clone();
-            within(PATIENCE, move || {
+            within(TIMEOUT, move || {
                 assert!(fs::read_dir(at.parent().expect("data")).expect("list").count() > 0);
                 fs::write(at.join("secret"), b"x").expect("write");
             });
@@ -80,7 +82,7 @@ fn a_mount_inside_stays(options: &[&str]) {
     let there = other.path.clone();
     for n in 0..5 {
         let there = there.clone();
-        within(PATIENCE, move || {
+        within(TIMEOUT, move || {
             fs::write(there.join(format!("data/f{n}")), b"x").expect("write");
             fs::write(there.join(format!("g{n}")), b"x").expect("write");
             fs::rename(there.join(format!("g{n}")), there.join(format!("h{n}"))).expect("rename");
@@ -93,7 +95,7 @@ fn a_mount_inside_stays(options: &[&str]) {
     look("after a refresh");
     let pid = m.pid();
     kill(Pid::from_raw(pid as i32), Signal::SIGKILL).expect("kill");
-    wait_for("another process", PATIENCE, || Ok(m.pid() != pid)).expect("takes over");
+    wait_for("another process", TIMEOUT, || Ok(m.pid() != pid)).expect("takes over");
     look("after the death of the mount's process");
     drop(inside);
     m.finish(&["took the mount", "killed", "died", "signal"]).expect("log");
@@ -101,33 +103,33 @@ fn a_mount_inside_stays(options: &[&str]) {
 }
 
 #[test]
-fn a_mount_inside_a_read_write_mount_stays() {
-    a_mount_inside_stays(&["rw"]);
+fn nested_mounts_survive_in_a_read_write_mount() {
+    check_nested_mounts_survive(&["rw"]);
 }
 
 #[test]
-fn a_mount_inside_a_strict_read_only_mount_stays() {
-    a_mount_inside_stays(&["ro", "consistency=strict"]);
+fn nested_mounts_survive_in_a_strict_read_only_mount() {
+    check_nested_mounts_survive(&["ro", "consistency=strict"]);
 }
 
 #[test]
-fn a_mount_inside_a_read_only_mount_stays() {
-    a_mount_inside_stays(&["ro", "consistency=ttl=2"]);
+fn nested_mounts_survive_in_a_read_only_mount() {
+    check_nested_mounts_survive(&["ro", "consistency=ttl=2"]);
 }
 
 fn read_rest(file: &File) -> Vec<u8> {
-    let mut rest = vec![0; LONG];
+    let mut rest = vec![0; FILE_SIZE];
     file.read_exact_at(&mut rest, 0).expect("read");
     rest
 }
 
-/// A node has files open that another one replaces and removes: it reads them to the end.
-fn what_is_open_stays(kind: &str) {
+/// Checks that open files stay readable after another mount replaces or removes them.
+fn check_open_files_survive(kind: &str) {
     let source = Source::new(kind);
     let (m, other) = (source.mount(&["rw"]), source.mount(&["rw"]));
     let (here, there) = (m.path.clone(), other.path.clone());
-    within(PATIENCE, move || {
-        let old = vec![b'o'; LONG];
+    within(TIMEOUT, move || {
+        let old = vec![b'o'; FILE_SIZE];
         fs::create_dir(there.join("d")).expect("mkdir");
         for name in ["replaced", "removed", "moved"] {
             fs::write(there.join("d").join(name), &old).expect("write");
@@ -139,14 +141,14 @@ fn what_is_open_stays(kind: &str) {
         let links = files[0].metadata().expect("stat").nlink();
         assert_eq!(links, 1);
 
-        fs::write(there.join("d/new"), vec![b'n'; LONG]).expect("write");
+        fs::write(there.join("d/new"), vec![b'n'; FILE_SIZE]).expect("write");
         fs::rename(there.join("d/new"), there.join("d/replaced")).expect("rename");
         fs::remove_file(there.join("d/removed")).expect("remove");
         files.iter().for_each(|f| assert!(read_rest(f) == old, "the bytes it was opened with"));
-        assert_eq!(fs::read(here.join("d/replaced")).expect("read"), vec![b'n'; LONG]);
+        assert_eq!(fs::read(here.join("d/replaced")).expect("read"), vec![b'n'; FILE_SIZE]);
         assert!(!here.join("d/removed").exists());
 
-        // The directory can go while files of it are open.
+        // The directory can be removed while its files are still open.
         fs::remove_dir_all(there.join("d")).expect("removed whole");
         assert!(!here.join("d").exists());
         files.iter().for_each(|f| assert!(read_rest(f) == old, "the same after that"));
@@ -162,40 +164,40 @@ fn what_is_open_stays(kind: &str) {
 }
 
 #[test]
-fn what_is_open_stays_over_nfs() {
-    what_is_open_stays("nfs");
+fn open_files_survive_removal_by_another_mount_over_nfs() {
+    check_open_files_survive("nfs");
 }
 
 #[test]
-fn what_is_open_stays_on_a_bucket() {
-    what_is_open_stays("s3");
+fn open_files_survive_removal_by_another_mount_over_s3() {
+    check_open_files_survive("s3");
 }
 
 #[test]
-fn what_is_open_stays_on_a_local_directory() {
-    what_is_open_stays("file");
+fn open_files_survive_removal_by_another_mount_over_file() {
+    check_open_files_survive("file");
 }
 
-/// Another mount fails to replace a file that is being written here: nothing of it is lost.
+/// A dirty file loses no data when another mount tries and fails to rename a file over it.
 #[test]
-fn what_is_written_stays_when_nobody_takes_its_name() {
+fn a_dirty_file_survives_a_failed_rename_over_it() {
     let source = Source::new("s3");
     let store = source.s3.as_ref().expect("store");
     let (m, other) = (source.mount(&["rw"]), source.mount(&["rw"]));
     let (here, there) = (m.path.join("log"), other.path.clone());
     fs::write(there.join("new"), b"x").expect("write");
-    let log = within(PATIENCE, move || {
+    let log = within(TIMEOUT, move || {
         let mut log = File::create(&here).expect("create");
         log.write_all(b"before, ").expect("write");
         log
     });
-    // The other mount does not know yet that this is gone.
+    // Remove the rename's source without the other mount noticing.
     assert!(store.remove("b", "new"));
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         fs::rename(there.join("new"), there.join("log")).expect_err("there is nothing to rename");
         assert_eq!(fs::read(there.join("log")).expect("read"), b"before, ");
     });
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let mut log = log;
         log.write_all(b"after").expect("write");
         log.sync_all().expect("sync");
@@ -206,9 +208,9 @@ fn what_is_written_stays_when_nobody_takes_its_name() {
     }
 }
 
-/// Files that a mount had open, and that were removed, go after its death.
+/// A new mount removes the silly-renamed files that a dead mount left behind.
 #[test]
-fn what_a_dead_mount_had_open_goes() {
+fn silly_renamed_files_of_a_dead_mount_are_removed() {
     let source = Source::new("nfs");
     let dead = source.dir.path().join(".efc-removed-open/0123456789abcdef");
     fs::create_dir_all(&dead).expect("mkdir");
@@ -216,16 +218,17 @@ fn what_a_dead_mount_had_open_goes() {
     let m = source.mount(&["rw"]);
     assert_eq!(fs::read_dir(&m.path).expect("list").count(), 0, "it is not shown");
     let root = source.dir.path().to_path_buf();
-    wait_for("the end of it", PATIENCE, || Ok(fs::read_dir(&root)?.count() == 0)).expect("removed");
+    wait_for("the end of it", TIMEOUT, || Ok(fs::read_dir(&root)?.count() == 0)).expect("removed");
     m.finish(&[]).expect("log");
 }
 
-/// Others replace and remove files past EFC. The next to write by name gets the file that is there.
-fn replaced_past_efc(kind: &str, options: &[&str]) {
+/// Replaces and removes files directly at the origin. Checks that the next write by path reaches
+/// the current file instead of the cached one.
+fn check_external_replacement(kind: &str, options: &[&str]) {
     let source = Source::new(kind);
     let m = source.mount(options);
     let (here, there) = (m.path.clone(), source.dir.path().to_path_buf());
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let append = |path: &Path| {
             let mut log = OpenOptions::new().append(true).create(true).open(path)?;
             log.write_all(b"mine")
@@ -266,53 +269,55 @@ fn replaced_past_efc(kind: &str, options: &[&str]) {
 }
 
 #[test]
-fn what_a_plain_client_replaces_over_nfs_is_looked_up_again() {
+fn externally_replaced_files_are_looked_up_again_over_nfs() {
     for options in [&["rw"][..], &["rw", "consistency=ttl=60"]] {
-        replaced_past_efc("nfs", options);
+        check_external_replacement("nfs", options);
     }
 }
 
 #[test]
-fn what_others_replace_in_a_local_directory_is_looked_up_again() {
+fn externally_replaced_files_are_looked_up_again_over_file() {
     for options in [&["rw"][..], &["rw", "consistency=ttl=60"]] {
-        replaced_past_efc("file", options);
+        check_external_replacement("file", options);
     }
 }
 
-/// Opens a file as `nobody` does, with O_CREAT; what the shell said.
+/// Opens a file with O_CREAT as the user `nobody`, using a shell redirection. Returns the shell's
+/// error output.
 fn as_nobody(path: &Path, redirection: &str) -> String {
     let mut sh = Command::new("timeout");
     sh.args(["60", "sh", "-c", &format!("exec 5{redirection}\"$0\"")]).arg(path).uid(65534).gid(65534);
     String::from_utf8_lossy(&sh.output().expect("sh").stderr).into_owned()
 }
 
-/// The user's mount believes that there is no such file; somebody else has made it, for himself.
-fn creating_opens_no_door(kind: &str, options: &[&str]) {
+/// Checks that O_CREAT does not bypass permissions. One mount has cached that a file does not exist
+/// when root creates it with mode 0600 through another mount.
+fn check_create_enforces_permissions(kind: &str, options: &[&str]) {
     let source = Source::new(kind);
     let (users, roots) = (source.mount(options), source.mount(&["rw"]));
     let (here, there) = (users.path.join("tmp"), roots.path.join("tmp"));
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         fs::create_dir(&there).expect("mkdir");
         fs::set_permissions(&there, PermissionsExt::from_mode(0o1777)).expect("chmod");
-        wait_for("the directory", PATIENCE, || Ok(here.is_dir())).expect("seen");
+        wait_for("the directory", TIMEOUT, || Ok(here.is_dir())).expect("seen");
         for (name, how) in [("key", "<>"), ("log", ">"), ("list", ">>")] {
             assert!(!here.join(name).exists());
             fs::write(there.join(name), b"of root").expect("write");
             fs::set_permissions(there.join(name), PermissionsExt::from_mode(0o600)).expect("chmod");
-            let said = as_nobody(&here.join(name), how);
-            assert!(said.contains("Permission denied"), "{how}: `{said}`");
+            let output = as_nobody(&here.join(name), how);
+            assert!(output.contains("Permission denied"), "{how}: `{output}`");
             assert_eq!(fs::read(there.join(name)).expect("read"), b"of root");
         }
-        // Rights that are taken away hold for the next writer.
+        // Revoked permissions apply to the next open for writing.
         let shared = there.join("shared");
         fs::write(&shared, b"x").expect("write");
         fs::set_permissions(&shared, PermissionsExt::from_mode(0o666)).expect("chmod");
-        wait_for("the file", PATIENCE, || Ok(here.join("shared").exists())).expect("seen");
+        wait_for("the file", TIMEOUT, || Ok(here.join("shared").exists())).expect("seen");
         assert_eq!(as_nobody(&here.join("shared"), ">>"), "");
         fs::set_permissions(&shared, PermissionsExt::from_mode(0o600)).expect("chmod");
-        let said = as_nobody(&here.join("shared"), ">>");
-        assert!(said.contains("Permission denied"), "`{said}`");
-        // Who makes a file may write to it, whatever its mode.
+        let output = as_nobody(&here.join("shared"), ">>");
+        assert!(output.contains("Permission denied"), "`{output}`");
+        // The creator of a file may write to it regardless of its mode.
         let mine = here.join("mine");
         let made = OpenOptions::new().write(true).create(true).truncate(true).open(&mine).expect("create");
         made.write_all_at(b"mine", 0).expect("write");
@@ -323,24 +328,25 @@ fn creating_opens_no_door(kind: &str, options: &[&str]) {
 }
 
 #[test]
-fn creating_opens_no_door_over_nfs() {
-    creating_opens_no_door("nfs", &["rw", "consistency=ttl=60"]);
+fn o_creat_enforces_permissions_over_nfs() {
+    check_create_enforces_permissions("nfs", &["rw", "consistency=ttl=60"]);
 }
 
 #[test]
-fn creating_opens_no_door_between_strict_mounts() {
-    creating_opens_no_door("nfs", &["rw"]);
+fn o_creat_enforces_permissions_between_strict_mounts() {
+    check_create_enforces_permissions("nfs", &["rw"]);
 }
 
 #[test]
-fn creating_opens_no_door_on_a_bucket() {
-    // A mount of a bucket remembers whole listings, and the test waits twice for a new one.
+fn o_creat_enforces_permissions_over_s3() {
+    // Use a short TTL. A bucket mount caches whole listings, and the test waits twice for one to
+    // expire.
     for options in [&["rw"][..], &["rw", "consistency=ttl=10"]] {
-        creating_opens_no_door("s3", options);
+        check_create_enforces_permissions("s3", options);
     }
 }
 
 #[test]
-fn creating_opens_no_door_on_a_local_directory() {
-    creating_opens_no_door("file", &["rw", "consistency=ttl=60"]);
+fn o_creat_enforces_permissions_over_file() {
+    check_create_enforces_permissions("file", &["rw", "consistency=ttl=60"]);
 }

@@ -1,4 +1,4 @@
-//! Prefetch across small files: it fetches each file once, and never at the cost of others.
+//! Tests prefetching of small files. It must fetch each file only once and never evict other data.
 
 use anyhow::{Result, ensure};
 use efc_e2e::{Cluster, Mount, WorkerSpec, within};
@@ -10,23 +10,24 @@ use tempfile::TempDir;
 const FILES: u64 = 600;
 const BYTES: u64 = 20_000;
 
-struct FarStore {
+struct SlowBucket {
     cluster: Cluster,
     s3: S3Ro,
     dir: TempDir,
 }
 
-impl FarStore {
-    /// A bucket that takes 10 ms to answer, behind two workers of `memory` each.
-    fn start(memory: &str) -> Result<FarStore> {
+impl SlowBucket {
+    /// Starts a bucket with 10 ms of latency, and two workers with a memory tier of `memory` each.
+    fn start(memory: &str) -> Result<SlowBucket> {
         let dir = scratch("prefetch")?;
         make_flat(&dir.path().join("data"), FILES, BYTES)?;
         let worker = WorkerSpec { memory: memory.into(), ..WorkerSpec::default() };
         let s3 = S3Ro::start(dir.path(), Duration::from_millis(10))?;
-        Ok(FarStore { cluster: Cluster::start(1, &[worker.clone(), worker])?, s3, dir })
+        Ok(SlowBucket { cluster: Cluster::start(1, &[worker.clone(), worker])?, s3, dir })
     }
 
-    /// Reads and checks the files in this order through a new mount. Returns its origin bytes.
+    /// Reads and verifies files in the given order through a new mount. Returns the number of bytes
+    /// that came from the origin.
     fn read(&self, source: &str, option: &str, order: impl Iterator<Item = u64>) -> Result<u64> {
         let endpoint = format!("endpoint={}", self.s3.endpoint());
         let options: [&str; 3] =
@@ -55,7 +56,7 @@ fn an_epoch_is_prefetched_with_one_request_for_each_file() -> Result<()> {
     for (option, order) in
         [("ro", Vec::from_iter(0..FILES)), ("ro", shuffled().collect()), ("consistency=strict", shuffled().collect())]
     {
-        let store = FarStore::start("64MiB")?;
+        let store = SlowBucket::start("64MiB")?;
         let from_origin = store.read("s3://data", option, order.into_iter())?;
         assert_eq!(from_origin, FILES * BYTES, "a prefetched file is not a cache hit");
         assert_eq!(store.s3.stats().bytes, FILES * BYTES);
@@ -68,8 +69,8 @@ fn an_epoch_is_prefetched_with_one_request_for_each_file() -> Result<()> {
 }
 
 #[test]
-fn a_sample_a_rate_limit_and_the_option_prevent_it() -> Result<()> {
-    let store = FarStore::start("64MiB")?;
+fn prefetch_respects_sparse_access_rate_limits_and_its_option() -> Result<()> {
+    let store = SlowBucket::start("64MiB")?;
     let endpoint = format!("endpoint={}", store.s3.endpoint());
     store.cluster.efc(&["dataset", "create", "d", "s3://data", "-O", &endpoint, "-O", "prefetch=off"])?;
     store.read("s3://data", "ro", shuffled().take(FILES as usize / 100))?;
@@ -84,8 +85,8 @@ fn a_sample_a_rate_limit_and_the_option_prevent_it() -> Result<()> {
 }
 
 #[test]
-fn it_evicts_nothing() -> Result<()> {
-    let store = FarStore::start("4MiB")?;
+fn prefetch_does_not_evict_cached_data() -> Result<()> {
+    let store = SlowBucket::start("4MiB")?;
     store.read("s3://data", "ro", shuffled().take(40))?;
     ensure!(store.files("fetched")? > 40);
     assert_eq!(store.cluster.metric("efc_cache_evictions_total", "")?, 0.0);

@@ -1,4 +1,5 @@
-//! Real programs on read-write mounts: what users run there must just work.
+//! Runs real programs such as Git, SQLite, tar and rsync on read-write mounts of each kind of
+//! origin.
 
 use efc_e2e::{Mount, sized, within};
 use efc_testkit::oss::{OssOptions, OssServer};
@@ -8,19 +9,20 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(900);
+const TIMEOUT: Duration = Duration::from_secs(900);
 
 fn size(full: usize) -> usize {
     sized(full, full / 10)
 }
 
-/// Runs `work` in the mount of a NAS-like origin; it gets the mount point and a directory beside.
+/// Mounts an origin of the given kind. Calls `work` with the mount point and a local scratch
+/// directory.
 fn over(origin: &str, work: fn(&Path, &Path)) {
     let dir = scratch("programs").expect("scratch");
-    let (behind, beside) = (dir.path().join("origin"), dir.path().join("beside"));
-    [&behind, &beside].into_iter().for_each(|d| fs::create_dir(d).expect("mkdir"));
+    let (behind, scratch_dir) = (dir.path().join("origin"), dir.path().join("beside"));
+    [&behind, &scratch_dir].into_iter().for_each(|d| fs::create_dir(d).expect("mkdir"));
     if origin == "s3" {
-        return over_bucket(&beside, work);
+        return over_bucket(&scratch_dir, work);
     }
     let server = (origin == "nfs").then(|| Ganesha::start(&behind).expect("ganesha"));
     let (url, port) = match &server {
@@ -29,17 +31,17 @@ fn over(origin: &str, work: fn(&Path, &Path)) {
     };
     let m = Mount::start(&url, &["rw", "cache_memory=64MiB", &port], &[]).expect("mount");
     let path = m.path.clone();
-    within(PATIENCE, move || work(&path, &beside));
+    within(TIMEOUT, move || work(&path, &scratch_dir));
     m.finish(&[]).expect("log");
 }
 
-fn over_bucket(beside: &Path, work: fn(&Path, &Path)) {
+fn over_bucket(scratch_dir: &Path, work: fn(&Path, &Path)) {
     let server = OssServer::start_with(OssOptions::s3()).expect("server");
     server.create_bucket("b");
     let (endpoint, keys) = (format!("endpoint={}", server.endpoint()), server.target());
     let m = Mount::start("s3://b", &["rw", "cache_memory=64MiB", &endpoint], &keys.env()).expect("mount");
-    let (path, beside) = (m.path.clone(), beside.to_path_buf());
-    within(PATIENCE, move || work(&path, &beside));
+    let (path, scratch_dir) = (m.path.clone(), scratch_dir.to_path_buf());
+    within(TIMEOUT, move || work(&path, &scratch_dir));
     println!("requests: {:?}", server.stats().requests);
     m.finish(&[]).expect("log");
 }
@@ -51,7 +53,7 @@ fn run(dir: &Path, program: &str, args: &[&str]) -> Output {
     out
 }
 
-/// A tree of `n` small files in directories of 100.
+/// Creates `n` small files, 100 per directory.
 fn tree(dir: &Path, n: usize) {
     for i in 0..n {
         let sub = dir.join(format!("d{:03}", i / 100));
@@ -62,8 +64,8 @@ fn tree(dir: &Path, n: usize) {
     }
 }
 
-fn git(m: &Path, beside: &Path) {
-    let repo = beside.join("repo");
+fn git(m: &Path, scratch_dir: &Path) {
+    let repo = scratch_dir.join("repo");
     tree(&repo, size(5000));
     let git = |dir: &Path, args: &[&str]| {
         let who = ["-c", "user.name=efc", "-c", "user.email=efc@localhost", "-c", "init.defaultBranch=main"];
@@ -98,8 +100,8 @@ for i in range(100):
     db.execute("commit")
 "#;
 
-fn sqlite(m: &Path, beside: &Path) {
-    let script = beside.join("w.py");
+fn sqlite(m: &Path, scratch_dir: &Path) {
+    let script = scratch_dir.join("w.py");
     fs::write(&script, SQLITE).expect("write");
     for mode in ["wal", "delete"] {
         let db = m.join(format!("{mode}.db"));
@@ -121,31 +123,31 @@ fn sqlite(m: &Path, beside: &Path) {
     }
 }
 
-fn tar(m: &Path, beside: &Path) {
+fn tar(m: &Path, scratch_dir: &Path) {
     let n = size(20_000);
-    tree(&beside.join("t"), n);
-    run(beside, "tar", &["cf", "t.tar", "t"]);
-    run(m, "tar", &["xf", beside.join("t.tar").to_str().expect("utf8")]);
-    run(beside, "diff", &["-r", "t", m.join("t").to_str().expect("utf8")]);
+    tree(&scratch_dir.join("t"), n);
+    run(scratch_dir, "tar", &["cf", "t.tar", "t"]);
+    run(m, "tar", &["xf", scratch_dir.join("t.tar").to_str().expect("utf8")]);
+    run(scratch_dir, "diff", &["-r", "t", m.join("t").to_str().expect("utf8")]);
     fs::remove_dir_all(m.join("t")).expect("rm -r");
     assert_eq!(fs::read_dir(m).expect("list").count(), 0);
 }
 
-fn rsync(m: &Path, beside: &Path) {
-    tree(&beside.join("t"), 1000);
-    let (from, to) = (format!("{}/", beside.join("t").display()), format!("{}/", m.display()));
+fn rsync(m: &Path, scratch_dir: &Path) {
+    tree(&scratch_dir.join("t"), 1000);
+    let (from, to) = (format!("{}/", scratch_dir.join("t").display()), format!("{}/", m.display()));
     let sent = |how: &[&str]| {
-        let sent = run(beside, "rsync", &[how, &["--itemize-changes", &from, &to]].concat()).stdout;
+        let sent = run(scratch_dir, "rsync", &[how, &["--itemize-changes", &from, &to]].concat()).stdout;
         String::from_utf8_lossy(&sent).into_owned()
     };
     assert_ne!(sent(&["-a"]), "");
     assert_eq!(sent(&["-a"]), "", "sent again");
-    fs::write(beside.join("t/d000/f7"), "changed").expect("write");
+    fs::write(scratch_dir.join("t/d000/f7"), "changed").expect("write");
     assert!(sent(&["-a", "--inplace"]).ends_with(" d000/f7\n"));
-    run(beside, "diff", &["-r", "t", m.to_str().expect("utf8")]);
+    run(scratch_dir, "diff", &["-r", "t", m.to_str().expect("utf8")]);
 }
 
-fn fio(m: &Path, beside: &Path) {
+fn fio(m: &Path, scratch_dir: &Path) {
     let dir = format!("--directory={}", m.display());
     let args = [
         "--name=verify",
@@ -160,17 +162,19 @@ fn fio(m: &Path, beside: &Path) {
         "--do_verify=1",
         "--group_reporting",
     ];
-    run(beside, "fio", &args);
+    run(scratch_dir, "fio", &args);
 }
 
-/// A checkpoint as trainers write it: beside, synced, renamed over the last one.
-fn checkpoint(m: &Path, beside: &Path) {
+/// Writes checkpoints as a training job does, by syncing a temporary file and renaming it over the
+/// previous checkpoint.
+fn checkpoint(m: &Path, scratch_dir: &Path) {
     let script = "import os,sys\nfor i in range(5):\n d=os.urandom(1<<20)*8\n t=sys.argv[1]+'.tmp'\n f=open(t,'wb'); f.write(d); f.flush(); os.fsync(f.fileno()); f.close()\n os.rename(t,sys.argv[1])\n assert open(sys.argv[1],'rb').read()==d\n";
-    run(beside, "python3", &["-c", script, m.join("model.pt").to_str().expect("utf8")]);
+    run(scratch_dir, "python3", &["-c", script, m.join("model.pt").to_str().expect("utf8")]);
     assert_eq!(fs::read_dir(m).expect("list").count(), 1);
 }
 
-/// Listing a directory while it is emptied, from the start again and again, as `rm -r` of some systems does.
+/// Empties a directory and lists it again after every removal, as some implementations of `rm -r`
+/// do.
 fn rewound(m: &Path, _beside: &Path) {
     tree(m, 100);
     let script = "import os,sys\nd=sys.argv[1]\nwhile True:\n n=os.listdir(d)\n if not n: break\n os.unlink(os.path.join(d,n[0]))\n";

@@ -1,5 +1,7 @@
-//! What reading costs: requests at the origin for the small files of one directory, cold, by one mount and by two at
-//! the same time; and FUSE requests for the same files when they are warm. `EFC_E2E_LONG=1`: 10,000 files.
+//! Counts the requests that reading a directory of small files causes.
+//!
+//! Cold reads are measured in origin requests, for one mount and for two concurrent mounts. Warm
+//! reads are measured in FUSE requests. With `EFC_E2E_LONG=1`, the directory has 10,000 files.
 
 use anyhow::{Result, ensure};
 use efc_e2e::{Cluster, Mount, WorkerSpec, sized, within};
@@ -14,7 +16,7 @@ use std::time::{Duration, Instant};
 const SIZE: u64 = 112 << 10;
 const READERS: usize = 4;
 const PASSES: u64 = 6;
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 fn files() -> u64 {
     sized(10_000, 2_000)
@@ -29,7 +31,7 @@ fn mount(c: &Cluster, server: &S3Ro) -> Result<Mount> {
     Mount::start("s3://data", &[&c.option(), &endpoint, "consistency=immutable"], &target.env())
 }
 
-/// Opens, reads and closes every file, as a training job does; gives the time.
+/// Opens, reads and closes every file, as a training job does. Returns the elapsed time.
 fn read_all(dir: &Path) -> Result<Duration> {
     let begun = Instant::now();
     let work = |reader: usize| -> Result<()> {
@@ -67,26 +69,25 @@ fn data() -> Result<(tempfile::TempDir, Manifest, S3Ro)> {
     Ok((dir, manifest, server))
 }
 
-/// One mount: the cost cold; warm it costs nothing at all, and every byte is right.
 #[test]
-fn one_mount_cold_then_warm() -> Result<()> {
+fn cold_reads_fetch_each_file_once_and_warm_reads_stay_in_the_kernel() -> Result<()> {
     let (dir, manifest, server) = data()?;
     let c = Cluster::start(1, &[worker(), worker(), worker()])?;
     let m = mount(&c, &server)?;
     let path = m.path.clone();
-    within(PATIENCE, move || manifest.verify(&path, READERS))?;
+    within(TIMEOUT, move || manifest.verify(&path, READERS))?;
     check_cost(&server);
 
-    // Every name was listed and every page read: the kernel needs nobody for another open, read and close. It may take pages back at any time, as a
-    // machine with little memory or a container's limit makes it; reading those again is a READ each and nothing else. So the best of some passes
-    // counts, and in all of them no operation but READ may appear.
+    // The kernel has now cached every name and page, so it can serve another pass on its own. Under
+    // memory pressure it may evict pages, which causes READ requests but nothing else. We therefore
+    // judge READ by the best of several passes, and other operations by all passes.
     let plain = dir.path().join("data");
     let (first, _) = m.fuse_requests()?;
     let (mut warm, mut local, mut fewest) = (Duration::MAX, Duration::MAX, u64::MAX);
     for _ in 0..PASSES {
         let (_, before) = m.fuse_requests()?;
         let path = m.path.clone();
-        warm = warm.min(within(PATIENCE, move || read_all(&path))?);
+        warm = warm.min(within(TIMEOUT, move || read_all(&path))?);
         let (_, after) = m.fuse_requests()?;
         fewest = fewest.min(after - before);
         local = local.min(read_all(&plain)?);
@@ -102,14 +103,13 @@ fn one_mount_cold_then_warm() -> Result<()> {
     c.check_logs(&[])
 }
 
-/// Two mounts from cold at the same time cost the origin what one costs.
 #[test]
-fn two_mounts_at_once_cost_one() -> Result<()> {
+fn two_concurrent_mounts_fetch_each_file_only_once() -> Result<()> {
     let (_dir, manifest, server) = data()?;
     let c = Cluster::start(1, &[worker(), worker(), worker()])?;
     let (a, b) = (mount(&c, &server)?, mount(&c, &server)?);
     let paths = [a.path.clone(), b.path.clone()];
-    within(PATIENCE, move || -> Result<()> {
+    within(TIMEOUT, move || -> Result<()> {
         std::thread::scope(|s| {
             let both: Vec<_> = paths.iter().map(|p| s.spawn(|| manifest.verify(p, READERS))).collect();
             both.into_iter().try_for_each(|t| t.join().expect("a reader panicked").map(|_| ()))

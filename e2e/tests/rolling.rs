@@ -1,7 +1,8 @@
-//! A new version of every worker and every master, one after the other, while mounts read and write: applications see no error, and what was cached is cached.
+//! Tests a rolling restart of all workers and masters while mounts read and write. Applications
+//! must see no errors, and cached data must stay cached.
 
 use anyhow::{Context, Result};
-use efc_e2e::reader::{Files, Looping, check_all};
+use efc_e2e::reader::{FileList, ReadLoop, check_all};
 use efc_e2e::{Cluster, Mount, WorkerSpec, wait_for, within};
 use efc_testkit::process::scratch;
 use efc_testkit::{Profile, S3Ro, data};
@@ -11,13 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(90);
-/// What may be logged: each says once that a peer was away for a moment.
-const AWAY: &[&str] = &[
-    "heartbeat failed; serving on",
-    "no master answers; the last ring stays in use",
-    "masters do not answer; reads go on",
-    "a master does not answer",
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// Warnings that are expected while a peer is briefly unavailable.
+const RESTART_WARNINGS: &[&str] = &[
+    "heartbeat failed; continuing to serve",
+    "no master is reachable; using the last known ring",
+    "masters do not answer; reads continue",
+    "a master is unreachable",
     "no leader yet",
     "client::peers::pool: ",
 ];
@@ -27,7 +28,8 @@ fn mount(c: &Cluster, server: &S3Ro) -> Result<Mount> {
     Mount::start("s3://data", &[&c.option(), &endpoint, "consistency=immutable"], &target.env())
 }
 
-/// Makes, renames, reads through the other mount and removes files, until told to stop. How many.
+/// Creates and renames files on one mount, then reads and removes them on the other. Runs until
+/// `stop` is set and counts the rounds in `done`.
 fn change(ours: &Path, others: &Path, stop: &AtomicBool, done: &AtomicU64) {
     let mut n = 0u64;
     while !stop.load(SeqCst) {
@@ -42,12 +44,12 @@ fn change(ours: &Path, others: &Path, stop: &AtomicBool, done: &AtomicU64) {
 }
 
 #[test]
-fn workers_and_masters_are_replaced_and_nobody_sees_it() -> Result<()> {
+fn a_rolling_restart_causes_no_errors_and_keeps_the_cache() -> Result<()> {
     let (dir, written) = (scratch("rolling")?, scratch("rolling")?);
-    // Of a directory, so that what is in memory is there for the next process.
+    // Back the memory tiers with files in tmpfs, so that they survive a restart.
     let memory = tempfile::tempdir_in("/dev/shm").context("tmpfs")?;
     data::make_tree(&dir.path().join("data"), Profile::Small)?;
-    let files: Files = Arc::new(data::plan(Profile::Small).into_iter().collect());
+    let files: FileList = Arc::new(data::plan(Profile::Small).into_iter().collect());
     let bytes: u64 = files.iter().map(|(_, size)| size).sum();
     let server = S3Ro::start(dir.path(), Duration::ZERO)?;
     let spec = |n: u32| WorkerSpec {
@@ -63,7 +65,7 @@ fn workers_and_masters_are_replaced_and_nobody_sees_it() -> Result<()> {
         let before = served(c)?;
         let m = mount(c, &server)?;
         let (root, all) = (m.path.clone(), files.clone());
-        within(PATIENCE, move || check_all(&root, &all, 2))?;
+        within(TIMEOUT, move || check_all(&root, &all, 2))?;
         let after = served(c)?;
         m.finish(&[])?;
         Ok([after[0] - before[0], after[1] - before[1]])
@@ -73,7 +75,7 @@ fn workers_and_masters_are_replaced_and_nobody_sees_it() -> Result<()> {
     assert!(warm[0] >= bytes as f64 && warm[1] == 0.0, "memory and origin: {warm:?} of {bytes}");
 
     let reads = mount(&c, &server)?;
-    let reader = Looping::start(&reads.path, &files, 2);
+    let reader = ReadLoop::start(&reads.path, &files, 2);
     let source = format!("file://{}", written.path().display());
     let writes = [(); 2].map(|()| Mount::start(&source, &["rw", &c.option()], &[]));
     let [ours, others] = writes;
@@ -83,29 +85,29 @@ fn workers_and_masters_are_replaced_and_nobody_sees_it() -> Result<()> {
         let (a, b, stop, done) = (ours.path.clone(), others.path.clone(), stop.clone(), done.clone());
         std::thread::spawn(move || change(&a, &b, &stop, &done))
     };
-    let goes_on = |what: &str| -> Result<()> {
+    let await_progress = |what: &str| -> Result<()> {
         let (changes, is_over) = (done.load(SeqCst) + 5, || changer.is_finished());
-        wait_for(&format!("changes after {what}"), PATIENCE, || Ok(done.load(SeqCst) >= changes || is_over()))?;
+        wait_for(&format!("changes after {what}"), TIMEOUT, || Ok(done.load(SeqCst) >= changes || is_over()))?;
         assert!(!changer.is_finished(), "the writer failed at {what}");
-        reader.advance(20, PATIENCE)
+        reader.advance(20, TIMEOUT)
     };
-    goes_on("the start")?;
+    await_progress("the start")?;
     let epoch = |c: &Cluster| -> Result<u64> { c.efc(&["ring", "show"])?["epoch"].as_u64().context("epoch") };
     let began = epoch(&c)?;
     for n in 0..3 {
         c.workers[n].replace()?;
         c.wait_ring(&["w1", "w2", "w3"])?;
-        goes_on(&format!("worker {n}"))?;
+        await_progress(&format!("worker {n}"))?;
     }
     for n in 0..3 {
         c.masters[n].kill();
         c.start_masters()?;
-        wait_for("a leader", PATIENCE, || Ok(c.leader().is_ok()))?;
-        goes_on(&format!("master {n}"))?;
+        wait_for("a leader", TIMEOUT, || Ok(c.leader().is_ok()))?;
+        await_progress(&format!("master {n}"))?;
     }
     stop.store(true, SeqCst);
     changer.join().expect("the writer saw an error");
-    let looped = reader.stop(PATIENCE)?;
+    let looped = reader.stop(TIMEOUT)?;
     let changes = done.load(SeqCst);
     println!(
         "{} files read, slowest {:?}; {changes} rounds of changes; ring epochs {}",
@@ -120,7 +122,7 @@ fn workers_and_masters_are_replaced_and_nobody_sees_it() -> Result<()> {
         let stats = m.stats()?;
         let errors = |op: &str| stats["ops"][op]["errors"].as_u64().unwrap_or(0);
         assert_eq!(["read", "write", "create", "rename", "unlink", "open"].map(errors), [0; 6], "{stats}");
-        m.finish(AWAY)?;
+        m.finish(RESTART_WARNINGS)?;
     }
-    c.check_logs(AWAY)
+    c.check_logs(RESTART_WARNINGS)
 }

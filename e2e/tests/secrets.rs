@@ -1,4 +1,5 @@
-//! The secret of a bucket's key is planted, used, and then looked for wherever it could have gone.
+//! Tests that secrets do not leak. It uses a recognizable secret key and then searches for it in
+//! network packets, files, command output and core dumps.
 
 use anyhow::{Context, Result, ensure};
 use efc_e2e::net::Lan;
@@ -18,18 +19,18 @@ use std::time::Duration;
 
 const ID: &str = "PlantedKeyId";
 const SECRET: &str = "PlantedSecret0ThatNobodyMaySee";
-/// Somebody mistypes it.
+/// A mistyped secret, which must not leak either.
 const WRONG: &str = "WrongSecret0ThatNobodyMaySeeEither";
 
-/// What packets on all interfaces of this host have shown.
+/// Whether the key id or a secret appeared in any packet on this host.
 #[derive(Default)]
 struct Seen {
     id: bool,
     secret: bool,
 }
 
-/// Reads all packets until `stop`.
-fn listen_in(stop: Arc<AtomicBool>) -> Result<JoinHandle<std::io::Result<Seen>>> {
+/// Spawns a thread that inspects the packets on all interfaces until `stop` is set.
+fn capture_packets(stop: Arc<AtomicBool>) -> Result<JoinHandle<std::io::Result<Seen>>> {
     let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::EthAll)?;
     setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::milliseconds(100))?;
     let mut packets = std::fs::File::from(socket);
@@ -50,27 +51,29 @@ fn listen_in(stop: Arc<AtomicBool>) -> Result<JoinHandle<std::io::Result<Seen>>>
     }))
 }
 
-fn shows(bytes: &[u8]) -> bool {
+fn contains_secret(bytes: &[u8]) -> bool {
     let text = String::from_utf8_lossy(bytes);
     text.contains(SECRET) || text.contains(WRONG)
 }
 
-/// The files below `dir` that have a secret. Mounts in there are left alone.
-fn files_that_show(dir: &Path, mounted: &Path, found: &mut Vec<PathBuf>) {
+/// Collects the files under `dir` that contain a secret. Skips the directory `mounted`.
+fn find_files_with_secret(dir: &Path, mounted: &Path, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let (path, kind) = (entry.path(), entry.file_type());
         if path == mounted {
             continue;
         }
         match kind {
-            Ok(kind) if kind.is_dir() => files_that_show(&path, mounted, found),
-            Ok(kind) if kind.is_file() && std::fs::read(&path).is_ok_and(|bytes| shows(&bytes)) => found.push(path),
+            Ok(kind) if kind.is_dir() => find_files_with_secret(&path, mounted, found),
+            Ok(kind) if kind.is_file() && std::fs::read(&path).is_ok_and(|bytes| contains_secret(&bytes)) => {
+                found.push(path)
+            }
             _ => {}
         }
     }
 }
 
-/// Ends a process with a core dump, which lies in `dir` afterwards.
+/// Checks that a process has disabled core dumps, then forces one and moves it to `dir`.
 fn dump_core(pid: u32, dir: &Path) -> Result<()> {
     let limits = std::fs::read_to_string(format!("/proc/{pid}/limits"))?;
     let limit = limits.lines().find_map(|l| l.strip_prefix("Max core file size")?.split_whitespace().next());
@@ -84,13 +87,13 @@ fn dump_core(pid: u32, dir: &Path) -> Result<()> {
     let cores = || {
         let files = std::fs::read_dir(&cwd).into_iter().flatten().flatten().map(|f| f.path());
         let is_core = |p: &PathBuf| p.file_name().is_some_and(|n| n.to_string_lossy().starts_with("core"));
-        // One may be left of another time, and is written anew.
+        // Include the modification time, because the new dump may overwrite an old one.
         let with_time = |p: PathBuf| Some((p.metadata().ok()?.modified().ok()?, p));
         files.filter(is_core).filter_map(with_time).collect::<HashSet<_>>()
     };
     let before = cores();
     let unlimited = nix::libc::rlimit { rlim_cur: nix::libc::RLIM_INFINITY, rlim_max: nix::libc::RLIM_INFINITY };
-    // SAFETY: the limit is read during the call, and no old one is asked for.
+    // SAFETY: `unlimited` outlives the call, and the pointer for the old limit may be null.
     let set =
         unsafe { nix::libc::prlimit(pid as i32, nix::libc::RLIMIT_CORE, &raw const unlimited, std::ptr::null_mut()) };
     ensure!(set == 0, "the limit of core dumps cannot be raised: {}", std::io::Error::last_os_error());
@@ -109,52 +112,52 @@ fn dump_core(pid: u32, dir: &Path) -> Result<()> {
 }
 
 #[test]
-fn the_secret_of_a_key_is_seen_nowhere() -> Result<()> {
+fn a_secret_key_does_not_leak() -> Result<()> {
     let identities = vec![Identity::new(ID, SECRET)];
     let server = OssServer::start_with(OssOptions { identities, ..OssOptions::s3() })?;
     server.create_bucket("b");
     let lan = Lan::new(0)?;
-    // On the network only, so that the mount has to send the key to the worker.
+    // Use a remote worker, so that the mount has to send the key over the network.
     let worker = WorkerSpec { memory: "64MiB".into(), disk: "64MiB".into(), remote: true, ..WorkerSpec::default() };
     let cluster = Cluster::start_at(&lan.host(), 1, &[worker])?;
     let stop = Arc::new(AtomicBool::new(false));
-    let packets = listen_in(stop.clone())?;
+    let packets = capture_packets(stop.clone())?;
 
     let options = format!("rw,log_level=debug,endpoint={},region=us-east-1,{}", server.endpoint(), cluster.option());
     let env = |secret| [("AWS_ACCESS_KEY_ID", ID), ("AWS_SECRET_ACCESS_KEY", secret)];
     let mount = Mount::start("s3://b", &[&options], &env(SECRET))?;
     let text = "x".repeat(1 << 20);
     std::fs::write(mount.path.join("file"), &text)?;
-    // Another process goes on with what the first one had.
+    // Force a takeover, which passes the key to a successor.
     mount.kill_server();
     std::fs::write(mount.path.join("other"), &text)?;
     let second = Mount::start("s3://b", &[&options], &env(SECRET))?;
     ensure!(std::fs::read_to_string(second.path.join("file"))? == text);
     ensure!(cluster.metric("efc_cache_served_bytes_total", "")? > 0.0, "the worker has not used the key");
 
-    let mut said = Vec::new();
+    let mut outputs = Vec::new();
     let refused = Mount::start("s3://b", &[&options], &env(WRONG)).err().context("a wrong key is taken")?;
-    said.push(("an error", format!("{refused:#}")));
-    said.push(("statistics", mount.stats()?.to_string()));
+    outputs.push(("an error", format!("{refused:#}")));
+    outputs.push(("statistics", mount.stats()?.to_string()));
     for args in [&["status"][..], &["sessions"], &["workers"], &["cache", "stat"], &["top"], &["why", "s3://b/file"]] {
-        said.push(("a command", cluster.efc(args)?.to_string()));
+        outputs.push(("a command", cluster.efc(args)?.to_string()));
     }
     for command in ["history", "logs", "bundle"] {
         let out = Command::new(program("efc")?).arg(command).arg(&mount.path).output()?;
         ensure!(out.status.success(), "efc {command} failed");
-        said.push((command, String::from_utf8_lossy(&out.stdout).into_owned()));
+        outputs.push((command, String::from_utf8_lossy(&out.stdout).into_owned()));
     }
     let metrics = efc_testkit::http::request("GET", &format!("http://{}/metrics", cluster.workers[0].http), b"")?;
-    said.push(("metrics", metrics.ok()?.text()));
+    outputs.push(("metrics", metrics.ok()?.text()));
     let children = [&cluster.masters[0].child, &cluster.workers[0].child];
     let pids = children.into_iter().flatten().map(|c| c.pid()).chain([mount.supervisor(), mount.pid()]);
     for pid in pids {
         let line = std::fs::read(format!("/proc/{pid}/cmdline"))?;
         ensure!(!line.is_empty(), "process {pid} has gone");
-        said.push(("a command line", String::from_utf8_lossy(&line).into_owned()));
+        outputs.push(("a command line", String::from_utf8_lossy(&line).into_owned()));
     }
-    for (what, text) in &said {
-        ensure!(!shows(text.as_bytes()), "{what} shows the secret: {text}");
+    for (what, text) in &outputs {
+        ensure!(!contains_secret(text.as_bytes()), "{what} shows the secret: {text}");
     }
 
     dump_core(mount.pid(), cluster.dir())?;
@@ -162,11 +165,11 @@ fn the_secret_of_a_key_is_seen_nowhere() -> Result<()> {
 
     let mut found = Vec::new();
     let own = mount.path.parent().context("directory")?;
-    files_that_show(cluster.dir(), &mount.path, &mut found);
-    files_that_show(own, &mount.path, &mut found);
+    find_files_with_secret(cluster.dir(), &mount.path, &mut found);
+    find_files_with_secret(own, &mount.path, &mut found);
     ["/run/efc", "/var/lib/efc", "/var/tmp/efc"]
         .iter()
-        .for_each(|dir| files_that_show(Path::new(dir), own, &mut found));
+        .for_each(|dir| find_files_with_secret(Path::new(dir), own, &mut found));
     ensure!(found.is_empty(), "files that show the secret: {found:?}");
 
     stop.store(true, Relaxed);
@@ -177,9 +180,9 @@ fn the_secret_of_a_key_is_seen_nowhere() -> Result<()> {
     mount.unmount()
 }
 
-/// What a worker has on its disk while `encrypt` says how.
+/// A worker's disk tier contains plaintext only if the worker runs without `--encrypt`.
 #[test]
-fn what_is_cached_on_disks_is_encrypted_and_goes_with_its_dataset() -> Result<()> {
+fn the_disk_cache_is_encrypted_and_deleted_with_its_dataset() -> Result<()> {
     for encrypt in [false, true] {
         let lan = Lan::new(0)?;
         let mut args = vec!["--allow-local-sources".to_string()];
@@ -195,10 +198,10 @@ fn what_is_cached_on_disks_is_encrypted_and_goes_with_its_dataset() -> Result<()
         let mount = Mount::start("dataset://d", &[&cluster.option()], &[])?;
         ensure!(std::fs::read_to_string(mount.path.join("f"))? == text);
         mount.unmount()?;
-        // What was in memory only is gone with the process.
+        // Restart the worker to clear its memory tier.
         cluster.workers[0].replace()?;
         let mut found = Vec::new();
-        files_that_show(&cluster.dir().join("w1/disk"), Path::new(""), &mut found);
+        find_files_with_secret(&cluster.dir().join("w1/disk"), Path::new(""), &mut found);
         ensure!(found.is_empty() == encrypt, "encrypted: {encrypt}, and these show what is cached: {found:?}");
 
         let mount = Mount::start("dataset://d", &[&cluster.option()], &[])?;

@@ -1,5 +1,5 @@
-//! One mount of several sources: each is a directory of it. They come and go while others are in
-//! use, and all of them outlive the mount process.
+//! Tests a mount that shows several sources, each as its own directory. Sources can be added and
+//! removed while others are in use, and all of them survive a takeover.
 
 use efc_e2e::{Cluster, Mount, WorkerSpec, tree, wait_for, within};
 use efc_testkit::oss::{OssOptions, OssServer};
@@ -15,11 +15,11 @@ use std::thread;
 use std::time::Duration;
 use tempfile::TempDir;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// A mount follows its configuration within this time.
-const NEWS: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a mount may take to apply a change to its configuration.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A bucket, directories, and the file in which Fluid would say what is mounted of them.
+/// A bucket, two local directories, and a Fluid configuration file that selects the ones to mount.
 struct Dataset {
     cluster: Cluster,
     store: OssServer,
@@ -42,7 +42,7 @@ impl Dataset {
         json!({ "mountPoint": format!("file://{}", self.dir.path().join(name).display()), "name": name, "path": path })
     }
 
-    /// The bucket, with its keys in files.
+    /// Writes the bucket's keys to files and returns its configuration entry.
     fn bucket(&self, path: &str) -> Value {
         let key = |name: &str, value: String| {
             let file = self.dir.path().join(name);
@@ -59,8 +59,8 @@ impl Dataset {
         })
     }
 
-    /// Replaces the configuration at once, as kubelet does.
-    fn say(&self, mounts: &[Value]) -> PathBuf {
+    /// Replaces the configuration file atomically, as kubelet does.
+    fn write_config(&self, mounts: &[Value]) -> PathBuf {
         let (file, new) = (self.dir.path().join("runtime.json"), self.dir.path().join("new.json"));
         fs::write(&new, json!({ "mounts": mounts }).to_string()).expect("write");
         fs::rename(new, &file).expect("rename");
@@ -68,7 +68,7 @@ impl Dataset {
     }
 
     fn mount(&self, mounts: &[Value], options: &[&str]) -> Mount {
-        let source = format!("fluid://{}", self.say(mounts).display());
+        let source = format!("fluid://{}", self.write_config(mounts).display());
         let cluster = self.cluster.option();
         Mount::start(&source, &[&[&*cluster], options].concat(), &[]).expect("mount")
     }
@@ -76,11 +76,12 @@ impl Dataset {
 
 fn names(dir: &Path) -> Vec<String> {
     let dir = dir.to_path_buf();
-    within(PATIENCE, move || tree::listed(&dir).expect("names"))
+    within(TIMEOUT, move || tree::listed(&dir).expect("names"))
 }
 
 fn wait_names(dir: &Path, expected: &[&str]) {
-    wait_for(&format!("{expected:?} in {}", dir.display()), NEWS, || Ok(names(dir) == expected)).expect("names");
+    wait_for(&format!("{expected:?} in {}", dir.display()), RELOAD_TIMEOUT, || Ok(names(dir) == expected))
+        .expect("names");
 }
 
 #[test]
@@ -96,7 +97,7 @@ fn each_source_is_a_directory() {
     assert_eq!(names(&m.path), ["deep", "one"]);
     assert_eq!(names(&m.path.join("deep")), ["bucket", "down"]);
     let root = m.path.clone();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let (one, bucket, two) = (root.join("one"), root.join("deep/bucket"), root.join("deep/down/two"));
         for dir in [&one, &bucket] {
             fs::write(dir.join("f"), "new").expect("write");
@@ -109,7 +110,7 @@ fn each_source_is_a_directory() {
         assert_eq!(refused(fs::create_dir(root.join("new"))), ErrorKind::ReadOnlyFilesystem);
         assert_eq!(refused(fs::rename(one.join("f"), bucket.join("g"))), ErrorKind::CrossesDevices);
         assert_eq!(refused(fs::hard_link(one.join("f"), bucket.join("g"))), ErrorKind::CrossesDevices);
-        // The kernel copies between them by itself.
+        // Across sources, the kernel falls back to copying the data itself.
         assert_eq!(fs::copy(one.join("f"), bucket.join("g")).expect("copy"), 3);
         fs::rename(bucket.join("g"), bucket.join("h")).expect("rename within a source");
         assert_eq!(fs::metadata(root.join("none")).expect_err("no such name").kind(), ErrorKind::NotFound);
@@ -136,7 +137,8 @@ fn a_dataset_shows_all_its_mounts() {
     only.finish(&[]).expect("end");
 }
 
-/// Writes and reads back in `dir` until told to stop. How often it did.
+/// Spawns a thread that writes and verifies files in `dir` until `stop` is set. Also returns its
+/// count of rounds.
 fn work(dir: PathBuf, stop: &Arc<AtomicBool>) -> (thread::JoinHandle<()>, Arc<AtomicU64>) {
     let (stop, done) = (stop.clone(), Arc::new(AtomicU64::new(0)));
     let count = done.clone();
@@ -154,7 +156,7 @@ fn work(dir: PathBuf, stop: &Arc<AtomicBool>) -> (thread::JoinHandle<()>, Arc<At
 }
 
 #[test]
-fn sources_come_and_go_while_others_are_used() {
+fn sources_can_be_added_and_removed_while_others_are_in_use() {
     let data = Dataset::new();
     fs::write(data.dir.path().join("two/open"), "still here").expect("write");
     let (one, two, bucket) = (data.local("one", ""), data.local("two", ""), data.bucket("/bucket"));
@@ -162,51 +164,51 @@ fn sources_come_and_go_while_others_are_used() {
     let stop = Arc::new(AtomicBool::new(false));
     let (worker, done) = work(m.path.join("one"), &stop);
     let path = m.path.join("two/open");
-    let mut open = within(PATIENCE, move || File::open(path).expect("open"));
+    let mut open = within(TIMEOUT, move || File::open(path).expect("open"));
     for _ in 0..3 {
-        data.say(&[one.clone(), bucket.clone()]);
+        data.write_config(&[one.clone(), bucket.clone()]);
         wait_names(&m.path, &["bucket", "one"]);
         let path = m.path.join("bucket/f");
-        within(PATIENCE, move || fs::write(path, "x").expect("write"));
-        data.say(&[one.clone(), two.clone()]);
+        within(TIMEOUT, move || fs::write(path, "x").expect("write"));
+        data.write_config(&[one.clone(), two.clone()]);
         wait_names(&m.path, &["one", "two"]);
     }
-    data.say(std::slice::from_ref(&one));
+    data.write_config(std::slice::from_ref(&one));
     wait_names(&m.path, &["one"]);
-    open = within(PATIENCE, move || {
+    open = within(TIMEOUT, move || {
         let mut text = String::new();
         open.read_to_string(&mut text).expect("read");
         assert_eq!(text, "still here");
         open
     });
-    // What cannot be understood changes nothing.
+    // An invalid configuration changes nothing.
     fs::write(data.dir.path().join("runtime.json"), "{").expect("write");
-    wait_for("the complaint", NEWS, || Ok(m.log()?.contains("cannot be followed"))).expect("log");
+    wait_for("the complaint", RELOAD_TIMEOUT, || Ok(m.log()?.contains("cannot be followed"))).expect("log");
     assert_eq!(names(&m.path), ["one"]);
-    let let_go = || Ok::<_, anyhow::Error>(m.log()?.matches("it is let go").count());
-    wait_for("the end of those that nobody uses", NEWS, || Ok(let_go()? >= 5)).expect("let go");
-    let before = let_go().expect("log");
-    within(PATIENCE, move || drop(open));
-    wait_for("the end of the last one", NEWS, || Ok(let_go()? > before)).expect("let go");
+    let released = || Ok::<_, anyhow::Error>(m.log()?.matches("it has been stopped").count());
+    wait_for("the end of those that nobody uses", RELOAD_TIMEOUT, || Ok(released()? >= 5)).expect("let go");
+    let before = released().expect("log");
+    within(TIMEOUT, move || drop(open));
+    wait_for("the end of the last one", RELOAD_TIMEOUT, || Ok(released()? > before)).expect("let go");
     stop.store(true, Relaxed);
-    within(PATIENCE, move || worker.join().expect("no error"));
+    within(TIMEOUT, move || worker.join().expect("no error"));
     assert!(done.load(Relaxed) > 0);
     m.finish(&["cannot be followed"]).expect("end");
 }
 
 #[test]
-fn a_source_that_cannot_be_reached_is_tried_again() {
+fn an_unreachable_source_is_retried() {
     let data = Dataset::new();
     let late = data.local("late", "");
     let m = data.mount(&[data.local("one", ""), late], &["rw"]);
     assert_eq!(names(&m.path), ["late", "one"]);
     let path = m.path.join("late");
-    assert!(within(PATIENCE, move || fs::read_dir(path)).is_err());
+    assert!(within(TIMEOUT, move || fs::read_dir(path)).is_err());
     fs::create_dir(data.dir.path().join("late")).expect("mkdir");
     let path = m.path.join("late");
-    wait_for("the late source", NEWS, || {
+    wait_for("the late source", RELOAD_TIMEOUT, || {
         let path = path.clone();
-        Ok(within(PATIENCE, move || fs::write(path.join("f"), "x")).is_ok())
+        Ok(within(TIMEOUT, move || fs::write(path.join("f"), "x")).is_ok())
     })
     .expect("there");
     m.finish(&["cannot be reached"]).expect("end");
@@ -220,26 +222,26 @@ fn all_sources_outlive_the_mount_process() {
     let stop = Arc::new(AtomicBool::new(false));
     let workers = ["a/one", "a/bucket"].map(|dir| work(m.path.join(dir), &stop));
     let (path, kept) = (m.path.join("a/bucket/unsynced"), m.path.join("two/removed"));
-    let (mut unsynced, removed) = within(PATIENCE, move || {
+    let (mut unsynced, removed) = within(TIMEOUT, move || {
         let mut unsynced = File::create(path).expect("create");
         unsynced.write_all(b"before ").expect("write");
         let removed = File::options().create_new(true).read(true).write(true).open(&kept).expect("create");
         fs::remove_file(kept).expect("remove");
         (unsynced, removed)
     });
-    // A source without a name is taken over as well.
-    data.say(&[one, bucket]);
+    // A source that was removed but still has open files must be taken over too.
+    data.write_config(&[one, bucket]);
     wait_names(&m.path, &["a"]);
     for _ in 0..5 {
-        m.let_live().expect("alive");
+        m.wait_until_stable().expect("alive");
         let before: Vec<u64> = workers.iter().map(|(_, done)| done.load(Relaxed)).collect();
         m.kill_server();
-        wait_for("work on both after the takeover", PATIENCE, || {
+        wait_for("work on both after the takeover", TIMEOUT, || {
             Ok(workers.iter().zip(&before).all(|((_, done), before)| done.load(Relaxed) > before + 1))
         })
         .expect("goes on");
     }
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         unsynced.write_all(b"and after").expect("write");
         removed.write_all_at(b"here", 0).expect("write");
         let mut text = [0; 4];
@@ -248,7 +250,7 @@ fn all_sources_outlive_the_mount_process() {
     });
     stop.store(true, Relaxed);
     for (worker, _) in workers {
-        within(PATIENCE, move || worker.join().expect("no error"));
+        within(TIMEOUT, move || worker.join().expect("no error"));
     }
     assert_eq!(m.stats().expect("stats")["takeovers"], 5);
     m.finish(&["the mount process is gone"]).expect("end");

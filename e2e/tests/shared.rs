@@ -1,4 +1,5 @@
-//! Many mounts of one source on a node by one process (`-o subpath=`).
+//! Tests shared mounts (`-o subpath=`). One mount process serves a source for the whole host, and
+//! each user gets a bind mount of a subdirectory.
 
 use efc_e2e::{Cluster, WorkerSpec, program, sized, wait_for, within};
 use efc_testkit::scratch;
@@ -7,25 +8,25 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A node: its own directory for what runs, and mountpoints.
-struct Node {
+/// A simulated host with its own run directory, which also holds the mount points.
+struct SharedMountHost {
     run: tempfile::TempDir,
     url: String,
     master: String,
 }
 
-impl Drop for Node {
+impl Drop for SharedMountHost {
     fn drop(&mut self) {
-        // After a panic nothing may stay mounted.
-        for place in mounted(self.run.path()) {
-            let _ = Command::new("timeout").args(["10", "umount", "-l"]).arg(place).output();
+        // Detach any mounts that a panic left behind.
+        for mountpoint in mounted(self.run.path()) {
+            let _ = Command::new("timeout").args(["10", "umount", "-l"]).arg(mountpoint).output();
         }
     }
 }
 
-impl Node {
+impl SharedMountHost {
     fn efc_fuse(&self, args: &[&str]) -> Output {
         let mut run = Command::new("timeout");
         run.arg("60").arg(program("efc").expect("program")).args(args).env("EFC_RUN_DIR", self.run.path());
@@ -39,7 +40,7 @@ impl Node {
         self.efc_fuse(&[&args[..], &[log.to_str().expect("utf8")]].concat())
     }
 
-    /// Processes that serve or hold mounts here.
+    /// Returns the pids of the supervisors and mount processes of the shared mounts.
     fn processes(&self) -> Vec<u32> {
         let all = fs::read_dir("/proc").expect("proc").filter_map(|e| e.ok()?.file_name().to_str()?.parse().ok());
         let run = self.run.path().to_str().expect("utf8").to_string();
@@ -51,24 +52,24 @@ impl Node {
     }
 }
 
-/// Mountpoints below a directory.
+/// Returns the mount points under a directory.
 fn mounted(dir: &Path) -> Vec<PathBuf> {
     let text = fs::read_to_string("/proc/self/mounts").expect("mounts");
-    let places = text.lines().filter_map(|l| l.split(' ').nth(1)).map(PathBuf::from);
-    places.filter(|p| p.starts_with(dir)).collect()
+    let mountpoints = text.lines().filter_map(|l| l.split(' ').nth(1)).map(PathBuf::from);
+    mountpoints.filter(|p| p.starts_with(dir)).collect()
 }
 
-fn done(out: &Output) {
+fn assert_success(out: &Output) {
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
 }
 
 fn refused(out: &Output, why: &str) {
-    let said = String::from_utf8_lossy(&out.stderr);
-    assert!(!out.status.success() && said.contains(why), "{said}");
+    let message = String::from_utf8_lossy(&out.stderr);
+    assert!(!out.status.success() && message.contains(why), "{message}");
 }
 
 #[test]
-fn many_mounts_of_a_source_have_one_process() {
+fn many_mounts_of_a_source_share_one_process() {
     let mounts = sized(500, 60);
     let data = scratch("shared").expect("scratch");
     for i in 0..mounts {
@@ -79,46 +80,46 @@ fn many_mounts_of_a_source_have_one_process() {
     let cluster =
         Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }]).expect("cluster");
     let run = tempfile::Builder::new().prefix("run").tempdir_in("/tmp").expect("dir");
-    let node = Node { run, url: format!("file://{}", data.path().display()), master: cluster.option() };
+    let node = SharedMountHost { run, url: format!("file://{}", data.path().display()), master: cluster.option() };
     let at = |i: usize| node.run.path().join(format!("m{i}"));
     let mut took = Vec::new();
     for i in 0..mounts {
         fs::create_dir(at(i)).expect("mkdir");
         let begun = Instant::now();
-        done(&node.mount(&format!("d/{i}"), &at(i), if i % 2 == 0 { "umask=022" } else { "umask=077" }));
+        assert_success(&node.mount(&format!("d/{i}"), &at(i), if i % 2 == 0 { "umask=022" } else { "umask=077" }));
         took.push(begun.elapsed());
     }
-    let places: Vec<PathBuf> = (0..mounts).map(at).collect();
-    let read = places.clone();
-    within(PATIENCE, move || {
-        for (i, place) in read.iter().enumerate() {
-            assert_eq!(fs::read_to_string(place.join("f")).expect("read"), i.to_string());
+    let mountpoints: Vec<PathBuf> = (0..mounts).map(at).collect();
+    let read = mountpoints.clone();
+    within(TIMEOUT, move || {
+        for (i, mountpoint) in read.iter().enumerate() {
+            assert_eq!(fs::read_to_string(mountpoint.join("f")).expect("read"), i.to_string());
         }
     });
-    // For each set of options a supervisor and the process that serves.
+    // Each of the two option sets has a supervisor and a mount process.
     assert_eq!(node.processes().len(), 4);
-    // The process behind is found from each of them, and paths are those below it.
+    // Commands find the shared process through any bind mount, and resolve paths under its subpath.
     let asked = node.efc_fuse(&["stats", at(0).to_str().expect("utf8"), "-o", "json"]);
-    done(&asked);
-    done(&node.efc_fuse(&["refresh", at(0).join("f").to_str().expect("utf8")]));
-    // The first of each set started it.
+    assert_success(&asked);
+    assert_success(&node.efc_fuse(&["refresh", at(0).join("f").to_str().expect("utf8")]));
+    // Ignore the first mount of each option set, which had to start the process.
     took.drain(..2);
     took.sort();
     let p99 = took[took.len() * 99 / 100];
     println!("{mounts} mounts: half within {:?}, 99 of 100 within {p99:?}", took[took.len() / 2]);
-    for (i, place) in places.iter().enumerate() {
-        // By either way.
+    for (i, mountpoint) in mountpoints.iter().enumerate() {
+        // Both ways of unmounting must work.
         match i % 3 {
-            0 => done(&node.efc_fuse(&["umount", place.to_str().expect("utf8")])),
-            _ => done(&Command::new("umount").arg(place).output().expect("umount")),
+            0 => assert_success(&node.efc_fuse(&["umount", mountpoint.to_str().expect("utf8")])),
+            _ => assert_success(&Command::new("umount").arg(mountpoint).output().expect("umount")),
         }
     }
-    wait_for("everything to end", PATIENCE, || Ok(node.processes().is_empty() && mounted(node.run.path()).is_empty()))
+    wait_for("everything to end", TIMEOUT, || Ok(node.processes().is_empty() && mounted(node.run.path()).is_empty()))
         .expect("ended");
 }
 
 #[test]
-fn a_shared_mount_is_of_its_source_only_and_comes_back() {
+fn a_shared_mount_rejects_bad_subpaths_and_restarts_on_demand() {
     let data = scratch("shared").expect("scratch");
     fs::create_dir(data.path().join("d")).expect("mkdir");
     fs::write(data.path().join("d/f"), "x").expect("write");
@@ -127,7 +128,7 @@ fn a_shared_mount_is_of_its_source_only_and_comes_back() {
     let cluster =
         Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }]).expect("cluster");
     let run = tempfile::Builder::new().prefix("run").tempdir_in("/tmp").expect("dir");
-    let node = Node { run, url: format!("file://{}", data.path().display()), master: cluster.option() };
+    let node = SharedMountHost { run, url: format!("file://{}", data.path().display()), master: cluster.option() };
     let at = node.run.path().join("m");
     fs::create_dir(&at).expect("mkdir");
     refused(&node.mount("nothing", &at, "ro"), "no such directory");
@@ -135,88 +136,89 @@ fn a_shared_mount_is_of_its_source_only_and_comes_back() {
     refused(&node.mount("out", &at, "ro"), "no such directory");
     refused(&node.mount("../..", &at, "ro"), "no such directory");
     assert_eq!(mounted(&at).len(), 0);
-    // The shared mount has just learnt that this directory does not exist.
+    // The shared mount has just cached that this directory does not exist.
     fs::create_dir(data.path().join("nothing")).expect("mkdir");
-    done(&node.mount("nothing", &at, "ro"));
-    done(&node.efc_fuse(&["umount", at.to_str().expect("utf8")]));
+    assert_success(&node.mount("nothing", &at, "ro"));
+    assert_success(&node.efc_fuse(&["umount", at.to_str().expect("utf8")]));
     for sub in ["d", "in", "/d/"] {
-        done(&node.mount(sub, &at, "ro"));
+        assert_success(&node.mount(sub, &at, "ro"));
         refused(&node.mount("d", &at, "ro"), "already a mount point");
         let f = at.join("f");
-        assert_eq!(within(PATIENCE, move || fs::read_to_string(f)).expect("read"), "x");
-        done(&node.efc_fuse(&["umount", at.to_str().expect("utf8")]));
-        // The next one comes before the mount behind has ended, or after.
+        assert_eq!(within(TIMEOUT, move || fs::read_to_string(f)).expect("read"), "x");
+        assert_success(&node.efc_fuse(&["umount", at.to_str().expect("utf8")]));
+        // Cover remounting both before and after the shared process exits.
         if sub == "in" {
-            wait_for("the end", PATIENCE, || Ok(node.processes().is_empty())).expect("ended");
+            wait_for("the end", TIMEOUT, || Ok(node.processes().is_empty())).expect("ended");
         }
     }
-    // All of it, and the process dies: as any mount's.
-    done(&node.mount("/", &at, "ro"));
-    let holds =
+    // Mount the whole source and kill the mount process. Failover works as for any other mount.
+    assert_success(&node.mount("/", &at, "ro"));
+    let is_supervisor =
         |pid: &u32| fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).is_ok_and(|c| !c.trim().is_empty());
-    let served: Vec<u32> = node.processes().into_iter().filter(|pid| !holds(pid)).collect();
+    let served: Vec<u32> = node.processes().into_iter().filter(|pid| !is_supervisor(pid)).collect();
     assert_eq!(served.len(), 1);
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(served[0] as i32), nix::sys::signal::Signal::SIGKILL)
         .expect("kill");
     let f = at.join("d/f");
-    assert_eq!(within(PATIENCE, move || fs::read_to_string(f)).expect("read"), "x");
-    done(&node.efc_fuse(&["umount", at.to_str().expect("utf8")]));
-    wait_for("the end", PATIENCE, || Ok(node.processes().is_empty() && mounted(node.run.path()).is_empty()))
+    assert_eq!(within(TIMEOUT, move || fs::read_to_string(f)).expect("read"), "x");
+    assert_success(&node.efc_fuse(&["umount", at.to_str().expect("utf8")]));
+    wait_for("the end", TIMEOUT, || Ok(node.processes().is_empty() && mounted(node.run.path()).is_empty()))
         .expect("ended");
 }
 
 #[test]
-fn a_shared_mount_is_neither_doubled_nor_waited_for() {
+fn a_shared_mount_is_not_duplicated_and_does_not_block_new_users() {
     let data = scratch("shared").expect("scratch");
     fs::write(data.path().join("f"), "x").expect("write");
     let cluster =
         Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }]).expect("cluster");
     let run = tempfile::Builder::new().prefix("run").tempdir_in("/tmp").expect("dir");
-    let node = Node { run, url: format!("file://{}", data.path().display()), master: cluster.option() };
+    let node = SharedMountHost { run, url: format!("file://{}", data.path().display()), master: cluster.option() };
     let (one, two) = (node.run.path().join("one"), node.run.path().join("two"));
     [&one, &two].into_iter().for_each(|d| fs::create_dir(d).expect("mkdir"));
-    done(&node.mount("/", &one, "ro"));
+    assert_success(&node.mount("/", &one, "ro"));
     let read = |at: &Path| {
         let f = at.join("f");
-        assert_eq!(within(PATIENCE, move || fs::read_to_string(f)).expect("read"), "x");
+        assert_eq!(within(TIMEOUT, move || fs::read_to_string(f)).expect("read"), "x");
     };
 
-    // Its process is replaced at this moment: the next user waits, and gets the same mount.
+    // A user that arrives during a takeover waits and then gets the same shared mount.
     let comm = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     let server = node.processes().into_iter().find(|pid| comm(pid) == "efc-mount\n").expect("serves");
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(server as i32), nix::sys::signal::Signal::SIGKILL).expect("kill");
-    done(&node.mount("/", &two, "ro"));
+    assert_success(&node.mount("/", &two, "ro"));
     [&one, &two].into_iter().for_each(|at| read(at));
     let shared = mounted(&node.run.path().join("shared"));
     assert_eq!((shared.len(), node.processes().len()), (1, 2), "{shared:?}");
 
-    // Somebody has a copy of all mounts, as a container that was started meanwhile. Others do not wait for him.
+    // A container that starts now keeps a private copy of all mounts. That must not delay new
+    // users.
     let mut copy = Command::new("unshare");
     copy.args(["--mount", "--propagation", "private", "sleep", "infinity"]);
     let copy = efc_testkit::process::Guarded::spawn("copy", copy, node.run.path()).expect("unshare");
     let copied = format!("/proc/{}/mountinfo", copy.pid());
     let has = || Ok(copy.pid() != 0 && fs::read_to_string(&copied)?.contains(" - fuse.efc "));
-    wait_for("the copy", PATIENCE, has).expect("copied");
-    [&one, &two].into_iter().for_each(|at| done(&Command::new("umount").arg(at).output().expect("umount")));
-    wait_for("the end", PATIENCE, || Ok(mounted(node.run.path()).is_empty())).expect("unmounted");
+    wait_for("the copy", TIMEOUT, has).expect("copied");
+    [&one, &two].into_iter().for_each(|at| assert_success(&Command::new("umount").arg(at).output().expect("umount")));
+    wait_for("the end", TIMEOUT, || Ok(mounted(node.run.path()).is_empty())).expect("unmounted");
     let begun = Instant::now();
-    done(&node.mount("/", &one, "ro"));
+    assert_success(&node.mount("/", &one, "ro"));
     assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
     read(&one);
     drop(copy);
 
-    // Somebody ends its connection. Its users have to mount again, and the next one gets a new
-    // mount, at whatever point the old process is.
+    // Abort the FUSE connection. Existing users have to mount again. The next user must get a new
+    // shared mount, however far the old process's shutdown has progressed.
     for (i, [dead, next]) in [[&one, &two], [&two, &one]].into_iter().cycle().take(20).enumerate() {
         let device = fs::read_to_string("/proc/self/mountinfo").expect("mounts");
         let device = device.lines().find(|l| l.contains(dead.to_str().expect("utf8"))).expect("mounted");
         let number = device.split([' ', ':']).nth(3).expect("minor number");
         fs::write(format!("/sys/fs/fuse/connections/{number}/abort"), "1").expect("abort");
         std::thread::sleep(Duration::from_millis(i as u64));
-        done(&node.mount("/", next, "ro"));
+        assert_success(&node.mount("/", next, "ro"));
         read(next);
     }
-    [&one, &two].into_iter().for_each(|at| done(&node.efc_fuse(&["umount", at.to_str().expect("utf8")])));
-    wait_for("the end", PATIENCE, || Ok(node.processes().is_empty() && mounted(node.run.path()).is_empty()))
+    [&one, &two].into_iter().for_each(|at| assert_success(&node.efc_fuse(&["umount", at.to_str().expect("utf8")])));
+    wait_for("the end", TIMEOUT, || Ok(node.processes().is_empty() && mounted(node.run.path()).is_empty()))
         .expect("ended");
 }

@@ -1,4 +1,5 @@
-//! A cluster that other hosts reach. Who has no certificate of it gets nothing.
+//! Tests authentication and authorization in a cluster that other hosts can reach. Every peer needs
+//! a certificate from the cluster's authority, and the certificate's role limits what it may do.
 
 use anyhow::{Context, Result, ensure};
 use efc_client::master::MasterClient;
@@ -29,7 +30,7 @@ use tonic_prost::ProstCodec;
 
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// A cluster on the address of a network that exists on this host only.
+/// Starts a cluster with certificates on a private network of this host.
 fn cluster() -> Result<(Lan, Cluster)> {
     let lan = Lan::new(0)?;
     let args = vec!["--allow-local-sources".to_string()];
@@ -43,7 +44,7 @@ fn trust(pki: &Pki, name: &str) -> Result<Trust> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_no_certificate_of_the_cluster_gets_nothing() -> Result<()> {
+async fn peers_without_a_valid_certificate_are_rejected() -> Result<()> {
     let (_lan, cluster) = cluster()?;
     let pki = cluster.pki.as_ref().context("certificates")?;
     let other = Pki::new(&cluster.dir().join("other"))?;
@@ -58,7 +59,7 @@ async fn who_has_no_certificate_of_the_cluster_gets_nothing() -> Result<()> {
     };
     let none = asked(&Trust::default()).await?;
     ensure!(none.0.is_err_and(|e| e.to_string().contains("--pki")), "a client without a certificate is not told so");
-    for (who, trust) in [("in the clear", Trust::insecure()), ("of another authority", trust(&other, "admin")?)] {
+    for (who, trust) in [("in the clear", Trust::insecure()), ("from another authority", trust(&other, "admin")?)] {
         let (status, ping) = asked(&trust).await?;
         ensure!(status.is_err(), "{who} was told the state of the cluster");
         ensure!(ping.is_err(), "{who} was let in by a worker");
@@ -66,7 +67,7 @@ async fn who_has_no_certificate_of_the_cluster_gets_nothing() -> Result<()> {
     let (status, ping) = asked(&trust(pki, "client")?).await?;
     status?;
     ping?;
-    // Each process names a stranger once, however often he tries.
+    // Each process logs an unauthenticated peer once, however often that peer retries.
     let logged = logs::unexpected(cluster.dir(), &[]);
     for process in ["/master1.log", "/w1-0.log"] {
         let named = logged.iter().filter(|l| l.contains(process) && l.contains("refused a connection")).count();
@@ -76,7 +77,7 @@ async fn who_has_no_certificate_of_the_cluster_gets_nothing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_allows_what_it_is_for() -> Result<()> {
+async fn each_role_has_only_its_own_permissions() -> Result<()> {
     let (_lan, cluster) = cluster()?;
     let pki = cluster.pki.as_ref().context("certificates")?;
     let masters: Vec<String> = cluster.masters.iter().map(|m| m.addr.clone()).collect();
@@ -86,7 +87,7 @@ async fn a_role_allows_what_it_is_for() -> Result<()> {
         master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
         ensure!(refused(master.delete_dataset("x").await.map(drop)) == (role != "admin"), "{role} deletes datasets");
         ensure!(refused(master.list_workers().await.map(drop)) == (role == "master"), "{role} looks at workers");
-        // What mounts tell of directories that they rename.
+        // Mounts send hints when they rename directories.
         let may_hint = ["admin", "master", "client"].contains(&role);
         ensure!(refused(master.hint(&[]).await.map(drop)) != may_hint, "{role} tells of changes");
         let opened = master.open_session("test", "x", None, false).await.map(drop);
@@ -95,26 +96,26 @@ async fn a_role_allows_what_it_is_for() -> Result<()> {
     Ok(())
 }
 
-/// Calls an RPC of a master with an empty message, and says whether the role of the caller is not
-/// enough.
+/// Calls a master RPC with an empty message. Returns whether the caller's role was rejected.
 async fn is_refused(channel: Channel, rpc: &str) -> Result<bool> {
     let mut grpc = Grpc::new(channel);
     grpc.ready().await?;
     let path = PathAndQuery::try_from(format!("/efc.control.{rpc}"))?;
     let called = grpc.unary(tonic::Request::new(()), path, ProstCodec::<(), ()>::default());
-    // A session's stream stays open and says nothing.
-    let Ok(answer) = tokio::time::timeout(Duration::from_secs(1), called).await else { return Ok(false) };
-    Ok(answer.is_err_and(|status| status.code() == Code::PermissionDenied && status.message().contains("the role of")))
+    // An accepted session stream stays open without sending anything.
+    let Ok(response) = tokio::time::timeout(Duration::from_secs(1), called).await else { return Ok(false) };
+    Ok(response
+        .is_err_and(|status| status.code() == Code::PermissionDenied && status.message().contains("the role of")))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_call_is_for_its_roles_only() -> Result<()> {
+async fn each_rpc_accepts_only_its_permitted_roles() -> Result<()> {
     let (_lan, cluster) = cluster()?;
     let pki = cluster.pki.as_ref().context("certificates")?;
     let master = tonic::transport::Endpoint::from_shared(format!("http://{}", cluster.masters[0].addr))?;
     let worker = Endpoint::Tcp(cluster.workers[0].addr.clone());
     pki.issue_tenant("tenant", &["--read", "x"])?;
-    // What the administrator's empty calls change does not matter any more.
+    // The admin goes last, because its calls may change the cluster's state.
     for role in [Role::ReadOnly, Role::Tenant, Role::Client, Role::Worker, Role::Master, Role::Admin] {
         let trust = trust(pki, role.name())?;
         let channel = trust.channel(&master, Role::Master);
@@ -125,20 +126,20 @@ async fn each_call_is_for_its_roles_only() -> Result<()> {
         let me = Identity { trust, ..Identity::default() };
         let conn = Connection::open(&worker, &me, LIMIT).await?;
         let reads = [Role::Admin, Role::Worker, Role::Client, Role::Tenant].contains(&role);
-        let asks: [(Message, bool); 6] = [
+        let requests: [(Message, bool); 6] = [
             (data::CacheStat {}.into(), role != Role::Master),
             (data::Read::default().into(), reads),
             (data::List::default().into(), reads),
             (data::Manage::default().into(), reads),
-            // Only through the worker's unix socket.
+            // Resize is only accepted on the worker's Unix socket.
             (data::Resize::default().into(), false),
             (data::EvictAll {}.into(), role == Role::Admin),
         ];
-        for (ask, may) in asks {
-            let name = ask.name();
-            let answer = conn.ask(ask, LIMIT, 0).await?.next().await?;
-            let refused = matches!(&answer.message, Message::Fail(f) if from_fail(f).is(Kind::PermissionDenied));
-            ensure!(refused != may, "{name} as {role}: {:?}", answer.message);
+        for (request, may) in requests {
+            let name = request.name();
+            let response = conn.request(request, LIMIT, 0).await?.next().await?;
+            let refused = matches!(&response.message, Message::Fail(f) if from_fail(f).is(Kind::PermissionDenied));
+            ensure!(refused != may, "{name} as {role}: {:?}", response.message);
         }
     }
     Ok(())
@@ -158,12 +159,12 @@ fn a_mount_reads_and_writes_through_a_cluster_with_certificates() -> Result<()> 
     let sessions = cluster.efc(&["sessions"])?;
     ensure!(sessions.to_string().contains("origin"), "{sessions}");
     ensure!(cluster.metric("efc_cache_served_bytes_total", "")? >= text.len() as f64, "the worker has served nothing");
-    // A connection that fails is a warning.
+    // Any failed connection would have logged a warning.
     mount.finish(&[])?;
     cluster.check_logs(&[])
 }
 
-/// Status and body of a page, as `curl` gets them.
+/// Fetches a page with `curl` and returns its status and body.
 fn page(addr: &str, path: &str, certificate: Option<&str>) -> Result<(String, String)> {
     let mut curl = Command::new("curl");
     curl.args(["--silent", "--max-time", "10", "--write-out", "%{http_code}"]);
@@ -184,7 +185,7 @@ fn page(addr: &str, path: &str, certificate: Option<&str>) -> Result<(String, St
 }
 
 #[test]
-fn metrics_are_for_those_who_may_look() -> Result<()> {
+fn metrics_require_the_read_only_or_admin_role() -> Result<()> {
     let (_lan, cluster) = cluster()?;
     let (pki, addr) = (cluster.pki.as_ref().context("certificates")?, &cluster.masters[0].http);
     ensure!(page(addr, "/healthz", None)?.0 == "200");
@@ -200,9 +201,9 @@ fn metrics_are_for_those_who_may_look() -> Result<()> {
 }
 
 #[test]
-fn masters_that_lost_their_state_are_joined_by_workers_with_certificates() -> Result<()> {
+fn workers_with_certificates_rejoin_masters_that_lost_their_state() -> Result<()> {
     let (_lan, mut cluster) = cluster()?;
-    cluster.masters[0].lose()?;
+    cluster.masters[0].kill_and_wipe()?;
     cluster.start_masters()?;
     cluster.wait_ring(&["w1"])
 }
@@ -236,7 +237,7 @@ async fn a_token_gets_a_certificate_of_its_role() -> Result<()> {
     let out = renew.args(["token", "renew", "--master", &cluster.master_addrs()]).arg(&to).output()?;
     ensure!(out.status.success() && String::from_utf8_lossy(&out.stdout).contains("for w2"), "{out:?}");
     ensure!(Certificate::read(&to)? != before && Trust::load(&to)?.own().is_some_and(|own| own.name == "w2"));
-    // That of a process says when it ends.
+    // Each process exports the expiry time of its certificate as a metric.
     let expires = cluster.workers[0].metric("efc_certificate_expires", "")?;
     let now = std::time::UNIX_EPOCH.elapsed()?.as_secs_f64();
     ensure!((364.0..=366.0).contains(&((expires - now) / 86_400.0)), "it expires at {expires}");
@@ -267,8 +268,8 @@ async fn a_tenant_gets_its_own_datasets_only() -> Result<()> {
     std::fs::write(writer.path.join("new"), "written")?;
     ensure!(std::fs::read_to_string(origin.join("a/new"))? == "written");
     for (source, more, why) in [
-        ("dataset://ab", "ro", "does not permit to read `ab`, only to read a"),
-        ("dataset://a", "rw", "does not permit to write `a`"),
+        ("dataset://ab", "ro", "does not permit its holder to read `ab`, only to read a"),
+        ("dataset://a", "rw", "does not permit its holder to write `a`"),
         (&source("a"), "ro", "only to read a"),
         ("dataset://a", "consistency=strict", "cannot be strict"),
     ] {
@@ -276,24 +277,24 @@ async fn a_tenant_gets_its_own_datasets_only() -> Result<()> {
         ensure!(format!("{refused:#}").contains(why), "{source} {more}: {refused:#}");
     }
 
-    // Somebody who does not keep to our mounts, and knows all names.
+    // Simulate an attacker who speaks the protocol directly and knows all file names.
     let trust = trust(pki, "reader")?;
     let me = Identity { trust: trust.clone(), ..Identity::default() };
     let worker = Connection::open(&Endpoint::Tcp(cluster.workers[0].addr.clone()), &me, LIMIT).await?;
-    let ask = async |message: Message| anyhow::Ok(worker.ask(message, LIMIT, 0).await?.next().await?.message);
+    let send = async |message: Message| anyhow::Ok(worker.request(message, LIMIT, 0).await?.next().await?.message);
     let is_refused = |m: &Message| matches!(m, Message::Fail(f) if from_fail(f).is(Kind::PermissionDenied));
     let spec = |url: &str| SourceSpec::parse(url, Default::default(), Default::default());
     for (slot, url, may) in [(0, source("a"), true), (1, source("ab"), false), (2, source(""), false)] {
         let spec_json = serde_json::to_string(&spec(&url)?)?;
-        let answer = ask(data::Attach { slot, spec_json, ..Default::default() }.into()).await?;
-        ensure!(is_refused(&answer) != may, "{url}: {answer:?}");
+        let response = send(data::Attach { slot, spec_json, ..Default::default() }.into()).await?;
+        ensure!(is_refused(&response) != may, "{url}: {response:?}");
     }
     for (team, may) in [("a", true), ("ab", false)] {
         let dir = origin.join(team).display().to_string();
-        let answer = ask(data::Manage { locator: format!("{dir}/f").into(), ..Default::default() }.into()).await?;
-        ensure!(is_refused(&answer) != may, "{dir}: {answer:?}");
-        let answer = ask(data::List { dir: dir.clone().into(), ..Default::default() }.into()).await?;
-        ensure!(is_refused(&answer) != may, "{dir}: {answer:?}");
+        let response = send(data::Manage { locator: format!("{dir}/f").into(), ..Default::default() }.into()).await?;
+        ensure!(is_refused(&response) != may, "{dir}: {response:?}");
+        let response = send(data::List { dir: dir.clone().into(), ..Default::default() }.into()).await?;
+        ensure!(is_refused(&response) != may, "{dir}: {response:?}");
     }
 
     let master = MasterClient::new(vec![cluster.masters[0].addr.clone()], &trust)?;
@@ -319,9 +320,9 @@ async fn a_tenant_gets_its_own_datasets_only() -> Result<()> {
     Ok(())
 }
 
-/// As docs/SECURITY.md says.
+/// Follows the procedure in docs/SECURITY.md.
 #[test]
-fn the_authority_is_replaced_while_all_runs() -> Result<()> {
+fn the_authority_can_be_replaced_without_downtime() -> Result<()> {
     let (_lan, mut cluster) = cluster()?;
     let dir = cluster.dir().join("origin");
     std::fs::create_dir(&dir)?;
@@ -336,7 +337,7 @@ fn the_authority_is_replaced_while_all_runs() -> Result<()> {
     let admin = [admin[0].as_str(), &admin[1]];
     pki.replace_authority(|step| {
         cluster.efc(&[&["status"][..], &admin].concat()).context(step.to_string())?;
-        // The mount has to connect again.
+        // Restart the worker to force the mount to reconnect.
         cluster.workers[0].kill();
         cluster.workers[0].start()?;
         let text = step.repeat(100_000);
@@ -356,7 +357,7 @@ fn the_authority_is_replaced_while_all_runs() -> Result<()> {
     mount.unmount()
 }
 
-/// What a fuzzer sends to a port whose other side it does not know.
+/// Returns fuzzer input, which is random bytes or a mutated HTTP, HTTP/2 or TLS greeting.
 fn noise(hello: &[u8], random: &mut StdRng) -> Vec<u8> {
     let garbage =
         |random: &mut StdRng| (0..random.random_range(1..20_000)).map(|_| random.random()).collect::<Vec<u8>>();
@@ -375,15 +376,15 @@ fn noise(hello: &[u8], random: &mut StdRng) -> Vec<u8> {
     bytes
 }
 
-/// Sends noise to `addr` until `end`. Returns how often.
+/// Sends noise to `addr` until `end`. Returns the number of connections.
 fn make_noise(addr: &str, hello: &[u8], seed: u64, end: Instant) -> u64 {
     let mut random = StdRng::seed_from_u64(seed);
     let mut sent = 0;
     while Instant::now() < end {
         let Ok(mut socket) = TcpStream::connect(addr) else { continue };
-        let patience = Duration::from_millis(random.random_range(1..50));
-        // The other side may close the connection at any moment: that is what it is for.
-        let _ = socket.set_read_timeout(Some(patience));
+        let timeout = Duration::from_millis(random.random_range(1..50));
+        // Ignore errors, because the server is expected to close the connection.
+        let _ = socket.set_read_timeout(Some(timeout));
         let _ = socket.write_all(&noise(hello, &mut random));
         let _ = socket.read(&mut [0; 4096]);
         sent += 1;
@@ -392,27 +393,27 @@ fn make_noise(addr: &str, hello: &[u8], seed: u64, end: Instant) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn noise_at_the_doors_harms_nobody() -> Result<()> {
+async fn fuzzing_the_listeners_causes_no_crash_or_leak() -> Result<()> {
     let (lan, cluster) = cluster()?;
     let pki = cluster.pki.as_ref().context("certificates")?;
     let client = trust(pki, "client")?;
-    // The first words of a real client.
+    // Capture the TLS ClientHello of a real client.
     let listener = tokio::net::TcpListener::bind((lan.host(), 0)).await?;
     let mut near = tokio::net::TcpStream::connect(listener.local_addr()?).await?;
     let (mut far, _) = listener.accept().await?;
-    let asking = tokio::spawn(async move { client.connect(&mut near, Role::Worker).await.map(drop) });
+    let handshake = tokio::spawn(async move { client.connect(&mut near, Role::Worker).await.map(drop) });
     let mut hello = vec![0; 4096];
     let n = far.read(&mut hello).await?;
     hello.truncate(n);
     drop(far);
-    ensure!(n > 100 && asking.await?.is_err(), "a hello of {n} bytes");
+    ensure!(n > 100 && handshake.await?.is_err(), "a hello of {n} bytes");
 
     let (master, worker) = (&cluster.masters[0], &cluster.workers[0]);
-    let doors = [&master.addr, &worker.addr, &master.http, &worker.http].map(String::clone);
+    let listeners = [&master.addr, &worker.addr, &master.http, &worker.http].map(String::clone);
     let pids = [&master.child, &worker.child].map(|c| c.as_ref().map_or(0, |c| c.pid()));
     let round = async |length: Duration| {
         let end = Instant::now() + length;
-        let senders = doors.iter().flat_map(|addr| (0..4).map(move |seed| (addr.clone(), seed)));
+        let senders = listeners.iter().flat_map(|addr| (0..4).map(move |seed| (addr.clone(), seed)));
         let running: Vec<_> = senders
             .map(|(addr, seed)| {
                 let hello = hello.clone();
@@ -439,7 +440,7 @@ async fn noise_at_the_doors_harms_nobody() -> Result<()> {
     Ok(Connection::open(&Endpoint::Tcp(worker.addr.clone()), &me, LIMIT).await?.ping(&me, LIMIT).await?)
 }
 
-/// Memory that a process has now, MiB; 0 if it is gone.
+/// Returns the resident memory of a process in MiB, or 0 if it has exited.
 fn rss(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:")).unwrap_or_default();

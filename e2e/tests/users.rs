@@ -1,5 +1,7 @@
-//! Pods with `hostUsers: false`: their root is an ordinary user of the node, and the runtime maps the owners of files for
-//! them with an idmapped mount of the volume.
+//! Tests pods that run in a user namespace (`hostUsers: false`).
+//!
+//! Root in such a pod is an ordinary user on the host. The container runtime translates file
+//! ownership with an idmapped mount of the volume.
 
 use efc_e2e::{Source, within};
 use efc_testkit::process::Guarded;
@@ -14,29 +16,29 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// The node's user that is root in the pod.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The host uid that maps to root in the pod.
 const ROOT_OF_POD: u32 = 100_000;
 
-struct Pod {
+struct UserNamespacePod {
     process: Guarded,
     volume: PathBuf,
     _dir: tempfile::TempDir,
 }
 
-impl Pod {
-    fn start(volume: &Path) -> Pod {
+impl UserNamespacePod {
+    fn start(volume: &Path) -> UserNamespacePod {
         let dir = scratch("pod").expect("scratch");
         let mut command = Command::new("unshare");
         command.args(["--user", "sleep", "infinity"]);
         let mut process = Guarded::spawn("pod", command, dir.path()).expect("pod");
         let proc = PathBuf::from(format!("/proc/{}", process.pid()));
         let is_apart = || fs::read_link(proc.join("ns/user")).ok() != fs::read_link("/proc/self/ns/user").ok();
-        process.wait_until("its users", PATIENCE, is_apart).expect("up");
+        process.wait_until("its users", TIMEOUT, is_apart).expect("up");
         for map in ["uid_map", "gid_map"] {
             fs::write(proc.join(map), format!("0 {ROOT_OF_POD} 65536\n")).expect("map");
         }
-        let pod = Pod { volume: dir.path().join("volume"), process, _dir: dir };
+        let pod = UserNamespacePod { volume: dir.path().join("volume"), process, _dir: dir };
         fs::create_dir(&pod.volume).expect("mkdir");
         let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
         let tree = open_tree(CWD, volume, flags).expect("open_tree");
@@ -47,17 +49,17 @@ impl Pod {
             propagation: 0,
             userns_fd: users.as_raw_fd() as u64,
         };
-        // SAFETY: the path is a C string, and the structure is as long as the call is told.
-        let answer = unsafe {
+        // SAFETY: `path` is a valid C string, and the size argument is the size of `wanted`.
+        let status = unsafe {
             let (path, flags) = (c"".as_ptr(), libc::AT_EMPTY_PATH);
             libc::syscall(libc::SYS_mount_setattr, tree.as_raw_fd(), path, flags, &wanted, size_of_val(&wanted))
         };
-        assert_eq!(answer, 0, "mount_setattr: {}", io::Error::last_os_error());
+        assert_eq!(status, 0, "mount_setattr: {}", io::Error::last_os_error());
         move_mount(&tree, "", CWD, &pod.volume, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).expect("move_mount");
         pod
     }
 
-    /// What a command prints that the pod's user `id` runs in the volume.
+    /// Runs a shell command in the volume as the pod's user `id`, and returns its output.
     fn run(&self, id: u32, command: &str) -> String {
         let mut enter = Command::new("timeout");
         enter.args(["60", "nsenter", "--user", "--target", &self.process.pid().to_string()]);
@@ -67,9 +69,9 @@ impl Pod {
     }
 }
 
-impl Drop for Pod {
+impl Drop for UserNamespacePod {
     fn drop(&mut self) {
-        // It is not there when the test has failed early.
+        // The volume is not mounted if the test failed early.
         let _ = unmount(&self.volume, UnmountFlags::DETACH);
     }
 }
@@ -79,13 +81,13 @@ fn owner(path: &Path) -> (u32, u32) {
     (meta.uid(), meta.gid())
 }
 
-/// Owners are kept as the pod sees them, whoever serves the mount.
-fn pods_with_their_own_users_own_what_they_make(kind: &str) {
+/// Checks that files are stored with the ids that the pod sees, before and after a takeover.
+fn check_idmapped_ownership(kind: &str) {
     let source = Source::new(kind);
     let mount = source.mount(&["rw"]);
     let at = mount.path.clone();
-    let pod = within(PATIENCE, move || {
-        let pod = Pod::start(&at);
+    let pod = within(TIMEOUT, move || {
+        let pod = UserNamespacePod::start(&at);
         let make = "umask 022; mkdir d; echo x >d/f; ln -s f d/l; chmod 1777 d; stat -c %u:%g d d/f d/l";
         assert_eq!(pod.run(0, make), "0:0\n".repeat(3));
         for name in ["d", "d/f", "d/l"] {
@@ -96,7 +98,7 @@ fn pods_with_their_own_users_own_what_they_make(kind: &str) {
         assert!(pod.run(7, "echo y >d/f").contains("Permission denied"));
         assert_eq!(pod.run(0, "chown 5:6 d/mine; stat -c %u:%g d/mine"), "5:6\n");
         assert_eq!(owner(&at.join("d/mine")), (5, 6));
-        // Root of the node may give a file to somebody whom the pod does not know.
+        // Root on the host can give a file to a uid that is not mapped in the pod.
         fs::write(at.join("d/foreign"), "z").expect("write");
         chown(at.join("d/foreign"), Some(200_000), None).expect("chown");
         assert!(pod.run(0, "stat -c %u d/foreign; echo >d/foreign").starts_with("65534\n"));
@@ -104,19 +106,19 @@ fn pods_with_their_own_users_own_what_they_make(kind: &str) {
     });
     mount.kill_server();
     let at = mount.path.clone();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         assert_eq!(pod.run(7, "echo z >d/later; stat -c %u:%g d/later"), "7:7\n");
         assert_eq!(owner(&at.join("d/later")), (7, 7));
     });
-    mount.finish(&["another takes over"]).expect("log");
+    mount.finish(&["starting a successor"]).expect("log");
 }
 
 #[test]
-fn pods_with_their_own_users_own_what_they_make_in_a_directory() {
-    pods_with_their_own_users_own_what_they_make("file");
+fn idmapped_pods_own_their_files_in_a_directory() {
+    check_idmapped_ownership("file");
 }
 
 #[test]
-fn pods_with_their_own_users_own_what_they_make_in_a_bucket() {
-    pods_with_their_own_users_own_what_they_make("s3");
+fn idmapped_pods_own_their_files_in_a_bucket() {
+    check_idmapped_ownership("s3");
 }

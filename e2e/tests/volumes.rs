@@ -1,4 +1,5 @@
-//! Volumes: directories with limits that all mounts of a cluster keep to together.
+//! Tests volumes, which are directories with a quota and rate limits that all mounts enforce
+//! together.
 
 use efc_e2e::{Mount, Source, wait_for, within};
 use nix::sys::statvfs::statvfs;
@@ -13,12 +14,12 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const MIB: u64 = 1 << 20;
-/// Mounts hear of limits that others set within this time.
-const NEWS: Duration = Duration::from_secs(10);
+/// How long a changed limit or usage count may take to propagate.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// `efc volume ...` for a source of `source`.
+/// Runs `efc volume ARGS` against the cluster of `source`.
 fn volume(source: &Source, args: &[&str]) -> Value {
     let (_, options) = source.address();
     let mut command = Command::new(efc_e2e::program("efc").expect("efc"));
@@ -32,15 +33,15 @@ fn volume(source: &Source, args: &[&str]) -> Value {
     serde_json::from_slice(&out.stdout).expect("JSON")
 }
 
-/// Makes the directory `team` through a mount, and gives it limits.
-fn limited(source: &Source, mount: &Mount, limits: &[&str]) -> PathBuf {
+/// Creates the directory `team` through a mount and turns it into a volume with the given limits.
+fn create_volume(source: &Source, mount: &Mount, limits: &[&str]) -> PathBuf {
     let dir = mount.path.join("team");
     let made = dir.clone();
-    within(PATIENCE, move || fs::create_dir(made).expect("mkdir"));
+    within(TIMEOUT, move || fs::create_dir(made).expect("mkdir"));
     let url = format!("{}/team", source.address().0);
     volume(source, &[&["create", "team", &url], limits].concat());
     let size = df(&mount.path).0;
-    wait_for("the limit", NEWS, || Ok(df(&dir).0 != size)).expect("known");
+    wait_for("the limit", UPDATE_TIMEOUT, || Ok(df(&dir).0 != size)).expect("known");
     dir
 }
 
@@ -48,7 +49,7 @@ fn is_full(e: &std::io::Error) -> bool {
     e.kind() == ErrorKind::QuotaExceeded
 }
 
-/// Writes until the volume is full. The bytes that were written.
+/// Writes until the volume is full. Returns the number of bytes written.
 fn fill(path: &Path, piece: usize) -> u64 {
     let mut file = OpenOptions::new().create(true).append(true).open(path).expect("open");
     let (piece, mut written) = (vec![7; piece], 0);
@@ -61,7 +62,7 @@ fn fill(path: &Path, piece: usize) -> u64 {
     }
 }
 
-/// Ten writers on three mounts.
+/// Fills the volume with ten writers spread over `mounts`. Returns the number of bytes written.
 fn fill_together(mounts: &[Mount], dir: &str) -> u64 {
     let writers: Vec<_> = (0..10)
         .map(|i| {
@@ -69,38 +70,40 @@ fn fill_together(mounts: &[Mount], dir: &str) -> u64 {
             thread::spawn(move || fill(&path, 128 << 10))
         })
         .collect();
-    within(PATIENCE, move || writers.into_iter().map(|w| w.join().expect("writer")).sum())
+    within(TIMEOUT, move || writers.into_iter().map(|w| w.join().expect("writer")).sum())
 }
 
-/// Size and free room of the file system, MiB, as `df` shows them.
+/// Returns the total and free space in MiB, as `df` shows them.
 fn df(path: &Path) -> (u64, u64) {
     let path = path.to_path_buf();
-    let said = within(PATIENCE, move || statvfs(&path).expect("statfs"));
-    let unit = said.fragment_size();
-    (said.blocks() * unit / MIB, said.blocks_free() * unit / MIB)
+    let stats = within(TIMEOUT, move || statvfs(&path).expect("statfs"));
+    let unit = stats.fragment_size();
+    (stats.blocks() * unit / MIB, stats.blocks_free() * unit / MIB)
 }
 
 fn writers_stop_at_the_limit(kind: &str) {
     let source = Source::new(kind);
     let mounts: Vec<Mount> = (0..3).map(|_| source.mount(&["rw"])).collect();
-    let dir = limited(&source, &mounts[0], &["--size", "100MiB"]);
-    // The others hear of it when they look next.
+    let dir = create_volume(&source, &mounts[0], &["--size", "100MiB"]);
+    // The other mounts learn about the volume at their next poll.
     for mount in &mounts {
         let team = mount.path.join("team");
-        wait_for("the limit", NEWS, || Ok(df(&team).0 == 100)).expect("known");
+        wait_for("the limit", UPDATE_TIMEOUT, || Ok(df(&team).0 == 100)).expect("known");
     }
     let written = fill_together(&mounts, "team");
     assert!((99 * MIB..=100 * MIB).contains(&written), "{written}");
-    wait_for("df", NEWS, || Ok(mounts.iter().all(|m| df(&m.path.join("team")) == (100, (100 * MIB - written) / MIB))))
-        .expect("the same everywhere");
+    wait_for("df", UPDATE_TIMEOUT, || {
+        Ok(mounts.iter().all(|m| df(&m.path.join("team")) == (100, (100 * MIB - written) / MIB)))
+    })
+    .expect("the same everywhere");
     assert_ne!(df(&mounts[0].path).0, 100, "the source itself has no limit");
 
     volume(&source, &["set", "team", "--size", "150MiB"]);
     let resized = Instant::now();
     let late = mounts[2].path.join("team/late");
-    wait_for("room", NEWS, || {
+    wait_for("room", UPDATE_TIMEOUT, || {
         let late = late.clone();
-        Ok(within(PATIENCE, move || fill(&late, 1 << 20)) > 0)
+        Ok(within(TIMEOUT, move || fill(&late, 1 << 20)) > 0)
     })
     .expect("the new limit holds");
     println!("{kind}: {written} bytes at the first limit; the new one held after {:?}", resized.elapsed());
@@ -109,9 +112,9 @@ fn writers_stop_at_the_limit(kind: &str) {
     let left = 150 * MIB - all;
     assert!(left < MIB, "{more} more, {left} left");
 
-    // What is removed can be used again.
+    // Removing a file frees its space.
     let first = dir.join("f0");
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let length = fs::metadata(&first).expect("stat").len();
         fs::remove_file(&first).expect("unlink");
         let again = fill(&first, 64 << 10);
@@ -137,22 +140,22 @@ fn s3_writers_on_three_mounts_stop_at_the_limit() {
     writers_stop_at_the_limit("s3");
 }
 
-/// Each way to add or remove something, and what it counts for.
-fn everything_counts(kind: &str) {
+/// Checks how each way of adding or removing data changes the volume's usage.
+fn check_usage_accounting(kind: &str) {
     let source = Source::new(kind);
     let m = source.mount(&["rw"]);
-    let dir = limited(&source, &m, &["--size", "10MiB", "--files", "20"]);
+    let dir = create_volume(&source, &m, &["--size", "10MiB", "--files", "20"]);
     let used = || {
         let used = &volume(&source, &["show", "team"])["used"];
         (used["bytes"].as_i64().expect("bytes"), used["files"].as_i64().expect("files"))
     };
     let counted = |what: &str, bytes: i64, files: i64| {
-        wait_for(what, NEWS, || Ok(used() == (bytes, files)))
+        wait_for(what, UPDATE_TIMEOUT, || Ok(used() == (bytes, files)))
             .unwrap_or_else(|e| panic!("{e}: {:?}, not {:?}", used(), (bytes, files)));
     };
     let work = |work: fn(PathBuf)| {
         let dir = dir.clone();
-        within(PATIENCE, move || work(dir));
+        within(TIMEOUT, move || work(dir));
     };
     work(|dir| {
         fs::create_dir(dir.join("d")).expect("mkdir");
@@ -206,21 +209,21 @@ fn everything_counts(kind: &str) {
 }
 
 #[test]
-fn everything_counts_in_a_directory() {
-    everything_counts("file");
+fn usage_tracks_every_change_in_a_directory() {
+    check_usage_accounting("file");
 }
 
 #[test]
-fn everything_counts_in_a_bucket() {
-    everything_counts("s3");
+fn usage_tracks_every_change_in_a_bucket() {
+    check_usage_accounting("s3");
 }
 
-/// What a mount had used is still known when its process is killed, and the masters are gone for a while.
+/// The usage count survives kills of the mount process and an outage of the masters.
 #[test]
 fn counts_survive_kills() {
     let mut source = Source::new("file");
     let m = source.mount(&["rw"]);
-    let dir = limited(&source, &m, &["--size", "1GiB"]);
+    let dir = create_volume(&source, &m, &["--size", "1GiB"]);
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..3)
         .map(|i| {
@@ -238,44 +241,45 @@ fn counts_survive_kills() {
         thread::sleep(Duration::from_millis(700));
         m.kill_server();
     }
-    // A mount process cannot begin without masters.
+    // Wait for the last successor first, because it cannot start without the masters.
     df(&dir);
     source.cluster.masters[0].kill();
     thread::sleep(Duration::from_secs(5));
     source.cluster.start_masters().expect("masters");
     thread::sleep(Duration::from_secs(1));
     stop.store(true, Relaxed);
-    within(PATIENCE, move || writers.into_iter().for_each(|w| w.join().expect("writer")));
+    within(TIMEOUT, move || writers.into_iter().for_each(|w| w.join().expect("writer")));
     let origin = source.dir.path().join("team");
     let there: u64 =
         fs::read_dir(&origin).expect("list").map(|e| e.expect("entry").metadata().expect("stat").len()).sum();
-    // A write that was under way when the process was killed may be counted twice, or not at all.
-    let doubt = 8 * 3 * 10_000;
+    // A write that was in flight during a kill may be counted twice or not at all.
+    let tolerance = 8 * 3 * 10_000;
     let used = || volume(&source, &["show", "team"])["used"]["bytes"].as_u64().expect("used");
-    wait_for("the count", NEWS, || Ok(used().abs_diff(there) <= doubt))
+    wait_for("the count", UPDATE_TIMEOUT, || Ok(used().abs_diff(there) <= tolerance))
         .unwrap_or_else(|e| panic!("{e}: {} counted, {there} there", used()));
     println!("{} counted, {there} there", used());
     let counted = volume(&source, &["count", "team"]);
     assert_eq!(counted["used"]["bytes"], there);
-    let killed_at_its_start = "was not told what is kept for it";
-    m.finish(&["another takes over", "masters do not answer", "no master answers", killed_at_its_start])
+    let killed_at_its_start = "did not receive the state kept for it";
+    m.finish(&["starting a successor", "masters do not answer", "no master is reachable", killed_at_its_start])
         .expect("clean end");
 }
 
-/// The least time in which `work` gets through 16 MiB at 4 MiB a second: the first second's worth comes at once.
-const AT_PACE: Duration = Duration::from_millis(2900);
+/// The minimum time for transferring 16 MiB at 4 MiB/s. The first second's worth is allowed as a
+/// burst.
+const THROTTLED_MIN: Duration = Duration::from_millis(2900);
 
 fn time_of(work: impl FnOnce() + Send + 'static) -> Duration {
     let begun = Instant::now();
-    within(PATIENCE, work);
+    within(TIMEOUT, work);
     begun.elapsed()
 }
 
 #[test]
-fn each_mount_keeps_to_the_pace_of_a_volume() {
+fn each_mount_enforces_the_rate_limit_of_a_volume() {
     let source = Source::new("file");
     let (writer, reader) = (source.mount(&["rw"]), source.mount(&["ro"]));
-    let dir = limited(&source, &writer, &["--size", "1GiB"]);
+    let dir = create_volume(&source, &writer, &["--size", "1GiB"]);
     let (content, there) = (vec![7; 16 * MIB as usize], reader.path.join("team"));
     let write = |name: &str| {
         let (path, content) = (dir.join(name), content.clone());
@@ -287,24 +291,27 @@ fn each_mount_keeps_to_the_pace_of_a_volume() {
     };
     write("first");
     write("second");
-    let pace = &volume(&source, &["set", "team", "--bandwidth", "4MiB", "--readahead", "1MiB"])["pace"];
-    assert_eq!(pace["bandwidth"], 4 * MIB);
-    wait_for("the pace", NEWS, || Ok(write("third") > AT_PACE)).expect("writers keep to it");
-    assert!(read("first") > AT_PACE, "so do readers");
+    let limits = &volume(&source, &["set", "team", "--bandwidth", "4MiB", "--readahead", "1MiB"])["pace"];
+    assert_eq!(limits["bandwidth"], 4 * MIB);
+    wait_for("the pace", UPDATE_TIMEOUT, || Ok(write("third") > THROTTLED_MIN)).expect("writers keep to it");
+    assert!(read("first") > THROTTLED_MIN, "so do readers");
     let other = writer.path.join("other");
-    assert!(time_of(move || fs::write(other, vec![7; 16 * MIB as usize]).expect("write")) < AT_PACE, "others need not");
+    assert!(
+        time_of(move || fs::write(other, vec![7; 16 * MIB as usize]).expect("write")) < THROTTLED_MIN,
+        "others need not"
+    );
     volume(&source, &["set", "team", "--bandwidth", "0"]);
-    wait_for("no pace", NEWS, || Ok(write("third") < AT_PACE)).expect("writers are free again");
+    wait_for("no pace", UPDATE_TIMEOUT, || Ok(write("third") < THROTTLED_MIN)).expect("writers are free again");
     for mount in [writer, reader] {
         mount.finish(&[]).expect("clean end");
     }
 }
 
 #[test]
-fn a_limit_holds_on_every_way_to_the_directory() {
+fn a_quota_applies_through_every_path_to_the_directory() {
     let source = Source::new("file");
     let m = source.mount(&["rw"]);
-    limited(&source, &m, &["--size", "10MiB"]);
+    create_volume(&source, &m, &["--size", "10MiB"]);
     std::os::unix::fs::symlink("team", source.dir.path().join("link")).expect("symlink");
     for way in ["link", "team/../link", "./team"] {
         let url = format!("{}/{way}", source.address().0);

@@ -1,4 +1,5 @@
-//! What applications do to a read-write mount, and what the origin has afterwards.
+//! Changes files through a read-write mount and checks the result at the origin. The `on!` table at
+//! the end runs each scenario on the origins that support it.
 
 use efc_e2e::{Mount, wait_for, within};
 use efc_testkit::oss::{OssOptions, OssServer};
@@ -12,41 +13,41 @@ use std::process::Command;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, UNIX_EPOCH};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What stands behind a mount: a directory, or a bucket.
-enum Behind {
+/// Direct access to the origin of a mount, which is a directory or a bucket.
+enum OriginView {
     Dir(PathBuf),
     Store(Box<OssServer>),
 }
 
-impl Behind {
+impl OriginView {
     fn get(&self, path: &str) -> Option<Vec<u8>> {
         match self {
-            Behind::Dir(dir) => fs::read(dir.join(path)).ok(),
-            Behind::Store(server) => server.get("b", path).map(|b| b.to_vec()),
+            OriginView::Dir(dir) => fs::read(dir.join(path)).ok(),
+            OriginView::Store(server) => server.get("b", path).map(|b| b.to_vec()),
         }
     }
 
     fn exists(&self, path: &str) -> bool {
         match self {
-            Behind::Dir(dir) => dir.join(path).exists(),
-            Behind::Store(server) => server.keys("b").iter().any(|k| k == path.as_bytes()),
+            OriginView::Dir(dir) => dir.join(path).exists(),
+            OriginView::Store(server) => server.keys("b").iter().any(|k| k == path.as_bytes()),
         }
     }
 
-    /// Names at the top.
+    /// Returns the number of top-level entries in the directory, or of user objects in the bucket.
     fn count(&self) -> usize {
         match self {
-            Behind::Dir(dir) => fs::read_dir(dir).expect("list").count(),
-            Behind::Store(server) => server.keys("b").iter().filter(|k| !k.starts_with(b".efc/")).count(),
+            OriginView::Dir(dir) => fs::read_dir(dir).expect("list").count(),
+            OriginView::Store(server) => server.keys("b").iter().filter(|k| !k.starts_with(b".efc/")).count(),
         }
     }
 
     fn store(&self) -> &OssServer {
         match self {
-            Behind::Store(server) => server,
-            Behind::Dir(_) => panic!("not a bucket"),
+            OriginView::Store(server) => server,
+            OriginView::Dir(_) => panic!("not a bucket"),
         }
     }
 }
@@ -73,14 +74,14 @@ fn mount_bucket(origin: &str, server: &OssServer, more: &[&str]) -> Mount {
     Mount::start(&format!("{origin}://b"), &options, &KEYS).expect("mount")
 }
 
-/// Runs `work` in the mount of an origin; it gets the mount point and what is behind.
-fn over(origin: &str, work: fn(&Path, &Behind)) {
+/// Mounts an origin of the given kind. Calls `work` with the mount point and a view of the origin.
+fn over(origin: &str, work: fn(&Path, &OriginView)) {
     if matches!(origin, "s3" | "oss") {
-        let behind = Behind::Store(Box::new(server(origin)));
+        let behind = OriginView::Store(Box::new(server(origin)));
         let m = mount_bucket(origin, behind.store(), &[]);
         let path = m.path.clone();
-        // The store outlives the mount.
-        let _behind = within(PATIENCE, move || {
+        // Keep the store running until the mount has exited.
+        let _behind = within(TIMEOUT, move || {
             work(&path, &behind);
             behind
         });
@@ -97,8 +98,8 @@ fn over(origin: &str, work: fn(&Path, &Behind)) {
         options.push(&port);
     }
     let m = Mount::start(&url, &options, &[]).expect("mount");
-    let (path, behind) = (m.path.clone(), Behind::Dir(dir.path().to_path_buf()));
-    within(PATIENCE, move || work(&path, &behind));
+    let (path, behind) = (m.path.clone(), OriginView::Dir(dir.path().to_path_buf()));
+    within(TIMEOUT, move || work(&path, &behind));
     m.finish(&[]).expect("log");
 }
 
@@ -106,7 +107,7 @@ fn bytes(n: usize, seed: u8) -> Vec<u8> {
     (0..n).map(|i| (i as u8).wrapping_mul(31).wrapping_add(seed)).collect()
 }
 
-fn names_and_attributes(m: &Path, behind: &Behind) {
+fn names_and_attributes(m: &Path, behind: &OriginView) {
     let d = m.join("d");
     fs::create_dir(&d).expect("mkdir");
     fs::write(d.join("a"), b"hello").expect("write");
@@ -124,12 +125,12 @@ fn names_and_attributes(m: &Path, behind: &Behind) {
     assert_eq!(fs::read(m.join("s")).expect("through the link"), b"hello");
     fs::set_permissions(d.join("c"), fs::Permissions::from_mode(0o640)).expect("chmod");
     std::os::unix::fs::chown(d.join("c"), Some(1234), Some(4321)).expect("chown");
-    let Behind::Dir(dir) = behind else { panic!("not a directory") };
+    let OriginView::Dir(dir) = behind else { panic!("not a directory") };
     let meta = fs::metadata(dir.join("d/c")).expect("behind");
     assert_eq!((meta.mode() & 0o7777, meta.uid(), meta.gid()), (0o640, 1234, 4321));
     assert_eq!(fs::metadata(d.join("c")).expect("c").mode() & 0o7777, 0o640);
     assert_eq!(fs::remove_dir(&d).expect_err("not empty").raw_os_error(), Some(39));
-    // A directory moves with everything the kernel knows below it.
+    // Renaming a directory also moves the cached entries under it.
     fs::create_dir(d.join("e")).expect("mkdir");
     fs::write(d.join("e/f"), b"deep").expect("write");
     fs::rename(&d, m.join("g")).expect("rename a directory");
@@ -143,7 +144,7 @@ fn names_and_attributes(m: &Path, behind: &Behind) {
     assert!(!behind.exists("g"));
 }
 
-fn times_before_1970(m: &Path, _: &Behind) {
+fn times_before_1970(m: &Path, _: &OriginView) {
     // 23:59:58.5 on the last day of 1969.
     let time = UNIX_EPOCH - Duration::from_millis(1500);
     let file = File::create(m.join("old")).expect("create");
@@ -152,7 +153,7 @@ fn times_before_1970(m: &Path, _: &Behind) {
     assert_eq!(fs::metadata(m.join("old")).expect("stat").modified().expect("time"), time);
 }
 
-fn content(m: &Path, behind: &Behind) {
+fn content(m: &Path, behind: &OriginView) {
     let path = m.join("f");
     let mut model = bytes(3 << 20, 1);
     fs::write(&path, &model).expect("write");
@@ -172,13 +173,13 @@ fn content(m: &Path, behind: &Behind) {
     drop(f);
     assert!(fs::read(&path).expect("read") == model, "after the last close");
     assert!(behind.get("f").expect("behind") == model, "at the origin");
-    // Truncating at open, and replacing by rename.
+    // Truncate on open, then replace by rename.
     fs::write(&path, b"short").expect("rewrite");
     assert_eq!(fs::read(&path).expect("read"), b"short");
     fs::write(m.join("new"), b"new content").expect("write");
     fs::rename(m.join("new"), &path).expect("replace");
     assert_eq!(fs::read(&path).expect("read"), b"new content");
-    // Appending goes to the end, wherever the file position is.
+    // An append writes at the end regardless of the file position.
     let mut log = OpenOptions::new().append(true).open(&path).expect("open");
     for i in 0..100 {
         log.seek(SeekFrom::Start(0)).expect("seek");
@@ -188,7 +189,7 @@ fn content(m: &Path, behind: &Behind) {
     assert!(text.starts_with("new content0\n1\n") && text.ends_with("99\n"), "{text}");
 }
 
-fn removed_while_open(m: &Path, behind: &Behind) {
+fn removed_while_open(m: &Path, behind: &OriginView) {
     for replace in [false, true] {
         let path = m.join("open");
         fs::write(&path, b"before").expect("write");
@@ -214,14 +215,15 @@ fn removed_while_open(m: &Path, behind: &Behind) {
             assert_eq!(fs::read(&path).expect("read"), b"other");
             fs::remove_file(&path).expect("unlink");
         }
-        // RELEASE comes after close(2) has returned, and the empty directory for removed files goes at
-        // the next beat.
-        wait_for("what was removed while open to go", PATIENCE, || Ok(behind.count() == 0)).expect("gone");
+        // RELEASE arrives after close(2) has returned. A periodic task then removes the empty
+        // silly-rename directory.
+        wait_for("what was removed while open to go", TIMEOUT, || Ok(behind.count() == 0)).expect("gone");
     }
 }
 
-/// One makes files and closes them, another removes them at that moment: what was made was removed once, and nobody was told otherwise.
-fn removed_while_closed(m: &Path, behind: &Behind) {
+/// Races unlink against create and close. Every created file must be removed by exactly one
+/// successful unlink.
+fn removed_while_closed(m: &Path, behind: &OriginView) {
     const FILES: usize = 1000;
     let path = m.join("closing");
     let made = std::sync::atomic::AtomicUsize::new(0);
@@ -246,11 +248,11 @@ fn removed_while_closed(m: &Path, behind: &Behind) {
         }
     });
     assert_eq!(removed, made.load(Relaxed));
-    wait_for("empty directory at the origin", PATIENCE, || Ok(behind.count() == 0)).expect("nothing is left");
+    wait_for("empty directory at the origin", TIMEOUT, || Ok(behind.count() == 0)).expect("nothing is left");
 }
 
-/// More directories than masters keep leases of subtrees, one after the other.
-fn directories_moved(m: &Path, behind: &Behind) {
+/// Renames more directories in sequence than the masters' limit on subtree leases.
+fn directories_moved(m: &Path, behind: &OriginView) {
     for i in 0..400 {
         let (from, to) = (m.join(format!("d{i}")), m.join(format!("e{i}")));
         fs::create_dir(&from).expect("mkdir");
@@ -260,9 +262,9 @@ fn directories_moved(m: &Path, behind: &Behind) {
     assert_eq!(behind.count(), 0);
 }
 
-/// Somebody else removes the directory that is being removed.
-fn removed_twice(m: &Path, behind: &Behind) {
-    let Behind::Dir(there) = behind else { panic!("not a directory") };
+/// Removes a directory that another program has already removed at the origin.
+fn removed_twice(m: &Path, behind: &OriginView) {
+    let OriginView::Dir(there) = behind else { panic!("not a directory") };
     let d = m.join("d");
     fs::create_dir_all(d.join("e")).expect("mkdir");
     fs::write(d.join("e/f"), "x").expect("write");
@@ -274,11 +276,11 @@ fn removed_twice(m: &Path, behind: &Behind) {
     assert!(rm.status.success() && rm.stderr.is_empty(), "{rm:?}");
 }
 
-fn mapped(m: &Path, behind: &Behind) {
+fn mapped(m: &Path, behind: &OriginView) {
     let path = m.join("map");
     fs::write(&path, bytes(100_000, 3)).expect("write");
     let f = OpenOptions::new().read(true).write(true).open(&path).expect("open");
-    // SAFETY: the mapping is of a file this process alone changes, and is unmapped below.
+    // SAFETY: only this process changes the file, and the mapping is removed below.
     let at = unsafe {
         libc::mmap(
             std::ptr::null_mut(),
@@ -290,7 +292,7 @@ fn mapped(m: &Path, behind: &Behind) {
         )
     };
     assert_ne!(at, libc::MAP_FAILED);
-    // SAFETY: inside the mapping.
+    // SAFETY: all three ranges are within the mapping.
     unsafe {
         std::ptr::write_bytes(at.cast::<u8>().add(5000), 0xee, 60_000);
         assert_eq!(libc::msync(at, 100_000, libc::MS_SYNC), 0);
@@ -302,21 +304,21 @@ fn mapped(m: &Path, behind: &Behind) {
     assert!(behind.get("map").expect("behind") == model);
 }
 
-fn odd_flags(m: &Path, behind: &Behind) {
+fn odd_flags(m: &Path, behind: &OriginView) {
     let path: PathBuf = m.join("x");
     let exclusive = || OpenOptions::new().write(true).create_new(true).mode(0o400).open(&path);
-    // A mode that forbids its own creator to write does not forbid it through this descriptor.
+    // The descriptor that creates a read-only file can still write to it.
     exclusive().expect("create").write_all(b"1").expect("write");
     assert_eq!(exclusive().expect_err("exists").raw_os_error(), Some(libc::EEXIST));
     let read_only = File::open(&path).expect("open");
     assert_eq!(read_only.write_at(b"2", 0).expect_err("read-only handle").raw_os_error(), Some(libc::EBADF));
-    let longest = if matches!(behind, Behind::Store(_)) { 1024 } else { 255 };
+    let longest = if matches!(behind, OriginView::Store(_)) { 1024 } else { 255 };
     let name = m.join("n".repeat(longest + 1));
     assert_eq!(File::create(name).expect_err("too long").raw_os_error(), Some(libc::ENAMETOOLONG));
 }
 
-/// The names and attributes that an object store can hold.
-fn object_names(m: &Path, behind: &Behind) {
+/// Tests the name operations and attributes that an object store supports.
+fn object_names(m: &Path, behind: &OriginView) {
     let d = m.join("d");
     fs::create_dir(&d).expect("mkdir");
     assert!(behind.exists("d/"));
@@ -349,7 +351,7 @@ fn object_names(m: &Path, behind: &Behind) {
     let mut names: Vec<_> = fs::read_dir(m).expect("list").map(|e| e.expect("entry").file_name()).collect();
     names.sort();
     assert_eq!(names, ["b", "d", "s"]);
-    // A directory moves with everything the kernel knows below it.
+    // Renaming a directory also moves the cached entries under it.
     fs::rename(&d, m.join("g")).expect("rename a directory");
     assert_eq!(fs::read(m.join("g/e/f")).expect("moved along"), b"deep");
     assert_eq!(fs::metadata(m.join("g")).expect("g").mode(), 0o40750);
@@ -376,12 +378,12 @@ fn object_names(m: &Path, behind: &Behind) {
     assert!(after.of("head") - before.of("head") < 5, "what was written here is known: {before:?} {after:?}");
 }
 
-/// What another mount wrote: its modes and links.
+/// Checks that a second mount sees the modes and symlinks that the first one wrote.
 fn seen_by_another(origin: &str) {
     let server = server(origin);
     let a = mount_bucket(origin, &server, &[]);
     let (path, endpoint) = (a.path.clone(), server.endpoint());
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         fs::create_dir(path.join("p")).expect("mkdir");
         fs::write(path.join("p/x"), b"by a").expect("write");
         fs::set_permissions(path.join("p/x"), fs::Permissions::from_mode(0o711)).expect("chmod");
@@ -390,7 +392,7 @@ fn seen_by_another(origin: &str) {
     assert_eq!(endpoint, server.endpoint());
     let b = mount_bucket(origin, &server, &["consistency=ttl=1"]);
     let path = b.path.clone();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         assert_eq!(fs::metadata(path.join("p/x")).expect("x").mode(), 0o100711);
         assert_eq!(fs::read_link(path.join("p/l")).expect("l"), Path::new("x"));
         let kinds: Vec<_> =
@@ -401,8 +403,9 @@ fn seen_by_another(origin: &str) {
     a.finish(&[]).expect("log");
 }
 
-/// A long file: parts behind the writer, then a change in its middle.
-fn long_file(m: &Path, behind: &Behind) {
+/// Writes a large file, whose parts must be uploaded while it is being written. A later change in
+/// the middle must upload only one part.
+fn large_file(m: &Path, behind: &OriginView) {
     const LEN: usize = 64 << 20;
     let mut model: Vec<u8> = (0..LEN).map(|i| (i / 4096 * 7 + i) as u8).collect();
     let path = m.join("long");
@@ -410,10 +413,10 @@ fn long_file(m: &Path, behind: &Behind) {
     for piece in model.chunks(1 << 20) {
         f.write_all(piece).expect("write");
     }
-    wait_for("parts that are sent behind the writer", PATIENCE, || Ok(behind.store().stats().of("part") >= 5))
+    wait_for("parts that are sent behind the writer", TIMEOUT, || Ok(behind.store().stats().of("part") >= 5))
         .expect("sent");
     assert!(!behind.exists("long"), "and nothing is seen before the close");
-    // As `cp -p` and tar do, when the upload has long begun.
+    // Set the times after the upload has started, as `cp -p` and tar do.
     let time = UNIX_EPOCH + Duration::from_secs(1_000_000_000);
     f.set_times(FileTimes::new().set_accessed(time).set_modified(time)).expect("times");
     drop(f);
@@ -437,12 +440,13 @@ fn long_file(m: &Path, behind: &Behind) {
     assert!(fs::read(&path).expect("read") == model);
 }
 
-/// Descriptors that children of the writer close do not end the writing; the last close of all does.
-fn closed_by_children(m: &Path, behind: &Behind) {
+/// A child that closes an inherited descriptor does not flush the file. Only the opener's close and
+/// the very last close do.
+fn closed_by_children(m: &Path, behind: &OriginView) {
     let path = m.join("parent");
     let mut f = File::create(&path).expect("create");
     f.write_all(b"half").expect("write");
-    // It closes its copy when it begins to run `true`, which has none.
+    // The child closes its copy of the descriptor when it execs `true`.
     assert!(Command::new("true").status().expect("true").success());
     assert!(!behind.exists("parent"), "nobody has closed the file");
     nix::fcntl::fcntl(&f, nix::fcntl::FcntlArg::F_SETFD(nix::fcntl::FdFlag::empty())).expect("inherited");
@@ -452,16 +456,17 @@ fn closed_by_children(m: &Path, behind: &Behind) {
     f.write_all(b" half").expect("write");
     drop(f);
     assert_eq!(behind.get("parent").as_deref(), Some(&b"half and half"[..]));
-    // A shell whose child goes on writing when the opener is gone.
+    // A background job keeps writing after the shell that opened the file has exited.
     let script = format!("exec >{}; (sleep 1; echo late) & echo early", m.join("orphan").display());
     assert!(Command::new("sh").args(["-c", &script]).status().expect("sh").success());
     assert_eq!(behind.get("orphan").as_deref(), Some(&b"early\n"[..]));
     let late = || Ok(behind.get("orphan").as_deref() == Some(&b"early\nlate\n"[..]));
-    wait_for("what was written last", PATIENCE, late).expect("late");
+    wait_for("what was written last", TIMEOUT, late).expect("late");
 }
 
-/// Two writers: who comes late finds what it wrote beside.
-fn two_writers(m: &Path, behind: &Behind) {
+/// A writer that loses a race against an external upload gets ESTALE. Its data is saved in a
+/// conflict file.
+fn two_writers(m: &Path, behind: &OriginView) {
     for len in [10usize, 20 << 20] {
         let path = m.join("raced");
         fs::write(&path, vec![1; len]).expect("write");
@@ -483,19 +488,19 @@ fn two_writers(m: &Path, behind: &Behind) {
 }
 
 fn lost_races(origin: &str) {
-    let behind = Behind::Store(Box::new(server(origin)));
+    let behind = OriginView::Store(Box::new(server(origin)));
     let m = mount_bucket(origin, behind.store(), &["consistency=ttl=1"]);
     let path = m.path.clone();
-    let _behind = within(PATIENCE, move || {
+    let _behind = within(TIMEOUT, move || {
         two_writers(&path, &behind);
         behind
     });
-    m.finish(&["somebody else changed the file meanwhile"]).expect("log");
+    m.finish(&["another writer changed the file"]).expect("log");
 }
 
-/// The disk for staging is shorter than a file, and then others fill it.
+/// The staging disk is first smaller than the file, and then filled up by another program.
 #[test]
-fn s3_full_staging_disk() {
+fn s3_writes_succeed_with_a_full_staging_disk() {
     let disk = scratch("full").expect("scratch");
     let (at, server) = (disk.path().to_path_buf(), server("s3"));
     let run = |program: &str, args: &[&str]| {
@@ -504,7 +509,7 @@ fn s3_full_staging_disk() {
     run("mount", &["-t", "tmpfs", "-o", "size=24m", "none"]);
     let m = mount_bucket("s3", &server, &[&format!("staging={}", at.display())]);
     let (path, others) = (m.path.clone(), at.join("others"));
-    let _server = within(PATIENCE, move || {
+    let _server = within(TIMEOUT, move || {
         let data: Vec<u8> = (0..60 << 20).map(|i: usize| (i / 4096 * 7 + i) as u8).collect();
         fs::write(path.join("long"), &data).expect("longer than the disk");
         let mut filled = File::create(&others).expect("create");
@@ -520,22 +525,22 @@ fn s3_full_staging_disk() {
 }
 
 #[test]
-fn s3_lost_races() {
+fn s3_conflicting_write_is_saved_in_a_conflict_file() {
     lost_races("s3");
 }
 
 #[test]
-fn oss_lost_races() {
+fn oss_conflicting_write_is_saved_in_a_conflict_file() {
     lost_races("oss");
 }
 
 #[test]
-fn s3_seen_by_another() {
+fn s3_modes_and_symlinks_are_visible_to_another_mount() {
     seen_by_another("s3");
 }
 
 #[test]
-fn oss_seen_by_another() {
+fn oss_modes_and_symlinks_are_visible_to_another_mount() {
     seen_by_another("oss");
 }
 
@@ -577,6 +582,6 @@ on! {
     s3_odd_flags, "s3", odd_flags;
     s3_closed_by_children, "s3", closed_by_children;
     oss_odd_flags, "oss", odd_flags;
-    s3_long_file, "s3", long_file;
-    oss_long_file, "oss", long_file;
+    s3_large_file, "s3", large_file;
+    oss_large_file, "oss", large_file;
 }

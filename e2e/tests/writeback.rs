@@ -1,4 +1,5 @@
-//! `-o writeback`: close does not wait for the store; fsync, other mounts and the end of the mount do.
+//! Tests `-o writeback`. With this option, `close` does not wait for the upload. An `fsync`, an
+//! unmount and an access by another mount still do.
 
 use efc_e2e::{Cluster, Mount, WorkerSpec, program, wait_for, within};
 use efc_testkit::oss::{Action, Fault, OssOptions, OssServer};
@@ -8,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 fn server() -> OssServer {
     let server = OssServer::start_with(OssOptions::s3()).expect("server");
@@ -27,12 +28,13 @@ fn put_fault(key_prefix: &str, action: Action) -> Fault {
     Fault { op: "put".into(), key_prefix: key_prefix.into(), skip: 0, count: None, for_ms: None, action }
 }
 
-/// At once: what the store answers later is tried for so long that a reader would wait.
+/// Returns a permanent error. A transient one would be retried for so long that readers would
+/// block.
 fn refused() -> Action {
     Action::Status { status: 403, code: "AccessDenied".into() }
 }
 
-/// A mount of a store that takes nothing any more.
+/// Mounts a store that then rejects all uploads.
 fn mount_refused(server: &OssServer) -> Mount {
     let m = mount(server, &[]);
     server.fault(put_fault("", refused()));
@@ -40,11 +42,11 @@ fn mount_refused(server: &OssServer) -> Mount {
 }
 
 #[test]
-fn a_closed_file_is_there_and_comes_to_the_store_by_itself() {
+fn a_closed_file_is_readable_and_is_uploaded_in_the_background() {
     let s = server();
     let m = mount_refused(&s);
     let path = m.path.clone();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         fs::write(path.join("f"), b"closed").expect("close does not wait");
         assert_eq!(fs::read(path.join("f")).expect("read"), b"closed");
         assert_eq!(fs::metadata(path.join("f")).expect("stat").len(), 6);
@@ -54,10 +56,10 @@ fn a_closed_file_is_there_and_comes_to_the_store_by_itself() {
         assert_eq!(names, ["f"]);
         assert!(s.get("b", "f").is_none());
         s.clear_faults();
-        wait_for("the object", PATIENCE, || Ok(s.get("b", "f").is_some())).expect("it comes by itself");
+        wait_for("the object", TIMEOUT, || Ok(s.get("b", "f").is_some())).expect("it comes by itself");
         assert_eq!(s.get("b", "f").expect("object"), &b"closed"[..]);
         fs::write(path.join("f"), b"again").expect("write again");
-        wait_for("the second version", PATIENCE, || Ok(s.get("b", "f").is_some_and(|b| b[..] == b"again"[..])))
+        wait_for("the second version", TIMEOUT, || Ok(s.get("b", "f").is_some_and(|b| b[..] == b"again"[..])))
             .expect("it comes too");
         fs::remove_file(path.join("f")).expect("unlink");
         assert!(s.get("b", "f").is_none() && !path.join("f").exists());
@@ -65,14 +67,14 @@ fn a_closed_file_is_there_and_comes_to_the_store_by_itself() {
     m.unmount().expect("unmount");
 }
 
-/// The error of a commit is told by fsync, and what was written stays.
+/// `fsync` reports a failed commit, and the dirty data is kept.
 #[test]
-fn fsync_waits_and_tells() {
+fn fsync_waits_for_the_upload_and_reports_errors() {
     let s = server();
     let m = mount(&s, &[]);
     s.fault(put_fault("bad", refused()));
     let path = m.path.clone();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let mut good = File::create(path.join("good")).expect("create");
         good.write_all(b"durable").expect("write");
         good.sync_all().expect("fsync");
@@ -82,7 +84,7 @@ fn fsync_waits_and_tells() {
         assert_eq!(bad.sync_all().expect_err("refused").raw_os_error(), Some(libc::EACCES));
         drop(bad);
         assert_eq!(fs::read(path.join("bad")).expect("kept"), b"kept");
-        // As sync(1) does it: what was written by other descriptors is brought to the store, too.
+        // `fsync` also flushes data written through other descriptors, which sync(1) relies on.
         let reader = File::open(path.join("bad")).expect("open");
         assert_eq!(reader.sync_all().expect_err("refused").raw_os_error(), Some(libc::EACCES));
         s.clear_faults();
@@ -92,9 +94,9 @@ fn fsync_waits_and_tells() {
     m.unmount().expect("unmount");
 }
 
-/// What the store refuses is shown with its reason, and can be given up.
+/// `efc dirty` lists rejected files with the reason and can discard them.
 #[test]
-fn what_is_refused_is_shown_and_can_be_discarded() {
+fn rejected_files_are_listed_and_can_be_discarded() {
     let s = server();
     s.put("b", "old", "as it was");
     let m = mount_refused(&s);
@@ -104,12 +106,12 @@ fn what_is_refused_is_shown_and_can_be_discarded() {
         (out.status.success(), String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned())
     };
     let path = m.path.clone();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         fs::write(path.join("new"), b"refused").expect("write");
         fs::write(path.join("old"), b"changed").expect("write");
     });
     let refused = || dirty(&[]).1.lines().filter(|l| l.contains("AccessDenied")).count();
-    wait_for("two refusals", PATIENCE, || Ok(refused() == 2)).expect("shown");
+    wait_for("two refusals", TIMEOUT, || Ok(refused() == 2)).expect("shown");
     let (ok, text) = dirty(&["--discard", "new"]);
     assert!(ok && text.contains("1 files") && text.contains("old"), "{text}");
     let (ok, text) = dirty(&["--discard", "old"]);
@@ -118,7 +120,7 @@ fn what_is_refused_is_shown_and_can_be_discarded() {
     assert!(!ok && text.contains("no file of this name"), "{text}");
     s.clear_faults();
     let path = m.path.clone();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         assert!(!path.join("new").exists());
         assert_eq!(fs::read(path.join("old")).expect("read"), b"as it was");
     });
@@ -126,27 +128,27 @@ fn what_is_refused_is_shown_and_can_be_discarded() {
     assert_eq!(s.keys("b"), [b"old".to_vec()]);
 }
 
-/// Two minutes are given to a store that refuses; who unmounts is told.
+/// The mount retries rejected uploads for two minutes, and then `efc umount` reports them.
 #[test]
-fn who_unmounts_is_told_what_the_store_refused() {
+fn umount_reports_rejected_uploads() {
     let s = server();
     let m = mount_refused(&s);
     let path = m.path.clone();
-    within(PATIENCE, move || fs::write(path.join("f"), b"refused").expect("close does not wait"));
+    within(TIMEOUT, move || fs::write(path.join("f"), b"refused").expect("close does not wait"));
     let out = Command::new(program("efc").expect("built")).arg("umount").arg(&m.path).output().expect("efc");
-    let said = String::from_utf8_lossy(&out.stderr);
-    assert!(out.status.code() == Some(1) && said.contains("waiting for its process"), "{out:?}");
-    assert!(said.contains("not all that was written is at the source") && said.contains("AccessDenied"), "{said}");
-    m.ended().expect_err("so does its own exit status");
+    let message = String::from_utf8_lossy(&out.stderr);
+    assert!(out.status.code() == Some(1) && message.contains("waiting for its process"), "{out:?}");
+    assert!(message.contains("some writes did not reach the source") && message.contains("AccessDenied"), "{message}");
+    m.wait_for_exit().expect_err("so does its own exit status");
 }
 
 #[test]
-fn the_end_of_a_mount_waits_for_the_store() {
+fn unmount_waits_for_pending_uploads() {
     let s = server();
     let m = mount(&s, &[]);
     s.fault(put_fault("", Action::Latency { ms: 200 }));
     let path = m.path.clone();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         (0..300).for_each(|i| fs::write(path.join(format!("f{i}")), format!("{i}")).expect("write"))
     });
     m.finish(&[]).expect("unmount, and nothing to warn of");
@@ -155,12 +157,12 @@ fn the_end_of_a_mount_waits_for_the_store() {
 }
 
 #[test]
-fn a_killed_mount_has_what_was_synced() {
+fn synced_files_survive_a_killed_mount() {
     let s = server();
     let mut m = mount(&s, &[]);
     s.fault(put_fault("late", Action::Latency { ms: 3_600_000 }));
     let path = m.path.clone();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         for i in 0..50 {
             let mut f = File::create(path.join(format!("f{i}"))).expect("create");
             f.write_all(&vec![i; 5000]).expect("write");
@@ -175,9 +177,9 @@ fn a_killed_mount_has_what_was_synced() {
     assert!(s.get("b", "late").is_none(), "closed, not synced: lost, as SEMANTICS says");
 }
 
-/// What is closed on one mount is what the other reads, although the store has nothing of it yet.
+/// A file that one mount has closed is readable on another, even if its upload is still pending.
 #[test]
-fn another_mount_waits_for_what_it_looks_at() {
+fn reads_on_another_mount_wait_for_pending_uploads() {
     let s = server();
     let cluster =
         Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }]).expect("cluster");
@@ -185,7 +187,7 @@ fn another_mount_waits_for_what_it_looks_at() {
     let (a, b) = (mount(&s, &[&masters]), mount(&s, &[&masters]));
     s.fault(put_fault("", Action::Latency { ms: 100 }));
     let (on_a, on_b) = (a.path.clone(), b.path.clone());
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let checkpoint = |root: &Path, n: u32| root.join(format!("checkpoint-{n}"));
         for n in 0..20 {
             let temporary = on_a.join("temporary");

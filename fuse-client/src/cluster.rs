@@ -1,11 +1,16 @@
-//! The mount's link to its cluster: masters, ring, workers, and the session that tells the masters that this mount lives.
+//! Connects a mount to its cluster.
+//!
+//! A mount process has one [`Cluster`]. This is either the cluster named by the `master` option or
+//! an embedded cluster, whose master and worker the mount starts itself. Each source of the mount
+//! has a [`ClusterLink`], which holds its connections and can keep its session with the masters
+//! alive.
 
-use crate::embedded::{Embedded, EmbeddedConfig, Orphaned, Sizes, default_data_dir};
+use crate::embedded::{Embedded, EmbeddedConfig, Orphaned, TierSizes, default_data_dir};
 use crate::options::MountOptions;
-use crate::resolve::Mounted;
-use crate::shared::Place;
-use crate::supervisor::Held;
-use efc_client::lease::Who;
+use crate::resolve::ResolvedSource;
+use crate::shared::SharedMountDir;
+use crate::supervisor::SupervisorLink;
+use efc_client::lease::SessionIdentity;
 use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions, host_name};
 use efc_client::ring::{RingWatch, ring_of};
@@ -20,31 +25,34 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::{info, warn};
 
-/// How long the masters may take to answer at mount.
-const CLUSTER_DEADLINE: Duration = Duration::from_secs(15);
-/// How long a takeover waits for the embedded worker to take other sizes.
-const FIT_PATIENCE: Duration = Duration::from_secs(1);
-/// Pause after a session call that failed.
+/// Timeout for calls to the masters while mounting.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a takeover waits for the embedded worker to resize its tiers.
+const RESIZE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay before a failed session call is retried.
 const SESSION_PAUSE: Duration = Duration::from_secs(2);
 
-/// The cluster of a mount.
+/// The external or embedded cluster that a mount uses.
 pub struct Cluster {
     pub(crate) masters: Vec<String>,
-    /// What it is shown, and whom this mount believes.
+    /// The certificate that this mount presents, and the authority that it trusts.
     pub trust: Trust,
     embedded: Option<Embedded>,
 }
 
 impl Cluster {
-    /// That of `options.masters`, or an embedded one, which `held` keeps; or the one that a predecessor has `left`.
+    /// Uses the cluster in `options.masters`, or starts an embedded cluster if that is empty.
+    ///
+    /// The processes of an embedded cluster are registered with `supervisor`. After a takeover,
+    /// `orphaned` holds the embedded processes of the previous mount process, which are reused.
     ///
     /// # Errors
-    /// What kept the embedded processes from starting.
+    /// Fails if the certificate cannot be loaded or the embedded processes do not start.
     pub async fn start(
         options: &MountOptions,
         mountpoint: &Path,
         log_level: &str,
-        (held, left): (Option<Arc<Held>>, Option<Orphaned>),
+        (supervisor, orphaned): (Option<Arc<SupervisorLink>>, Option<Orphaned>),
     ) -> Result<Cluster> {
         let trust = options.trust.load()?;
         if !options.masters.is_empty() {
@@ -56,16 +64,16 @@ impl Cluster {
             disk: options.cache_dir.clone().map(|d| (d, options.cache_size_bytes)),
             log_level: log_level.to_string(),
         };
-        let embedded = Embedded::start(&config, held, left).await?;
+        let embedded = Embedded::start(&config, supervisor, orphaned).await?;
         Ok(Cluster { masters: vec![embedded.master.clone()], trust, embedded: Some(embedded) })
     }
 
-    /// Sizes of the embedded worker, if there is one.
-    pub fn sizes(&self) -> Option<Arc<Sizes>> {
+    /// Returns the tier sizes of the embedded worker, if there is one.
+    pub fn sizes(&self) -> Option<Arc<TierSizes>> {
         self.embedded.as_ref().map(|e| e.sizes.clone())
     }
 
-    /// An embedded cluster is stopped in good order.
+    /// Shuts down the embedded cluster gracefully, if there is one.
     pub async fn stop(&self) {
         if let Some(embedded) = &self.embedded {
             embedded.stop().await;
@@ -73,21 +81,24 @@ impl Cluster {
     }
 }
 
-/// What one source of the mount has of the cluster.
+/// The connections from one source of a mount to the cluster.
 pub struct ClusterLink {
-    /// The ring as it changes.
+    /// Tracks the current assignment of blocks to workers.
     pub ring: Arc<RingWatch>,
-    /// The workers, as the cache of the mounted source.
+    /// The client for the workers that cache this source.
     pub peers: Peers,
-    /// The masters.
+    /// The client for the masters.
     pub master: MasterClient,
-    /// Whose session with the masters this mount has.
-    pub who: Who,
+    /// The identity under which this mount opens its session.
+    pub who: SessionIdentity,
 }
 
-/// Where users see what is mounted at `mountpoint`, or below it.
-pub(crate) fn seen_at(mountpoint: &Path, options: &MountOptions) -> PathBuf {
-    let kept = mountpoint.ancestors().find(|dir| Place::at(dir).is_some());
+/// Returns the path at which users see `mountpoint`.
+///
+/// A shared mount has an internal mountpoint. If the `known_as` option is set, it replaces that
+/// prefix of the path.
+pub(crate) fn visible_path(mountpoint: &Path, options: &MountOptions) -> PathBuf {
+    let kept = mountpoint.ancestors().find(|dir| SharedMountDir::from_mountpoint(dir).is_some());
     match kept.and_then(|kept| mountpoint.strip_prefix(kept).ok()).zip(options.known_as.as_ref()) {
         Some((below, top)) => top.components().chain(below.components()).collect(),
         None => mountpoint.into(),
@@ -95,19 +106,19 @@ pub(crate) fn seen_at(mountpoint: &Path, options: &MountOptions) -> PathBuf {
 }
 
 impl ClusterLink {
-    /// Reaches the cluster, for a source that is mounted at `mountpoint`.
+    /// Connects to the cluster on behalf of the source mounted at `mountpoint`.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] or [`Kind::Timeout`] naming the masters.
+    /// Returns [`Kind::Unavailable`] or [`Kind::Timeout`] if no master replies.
     pub async fn new(
         cluster: &Cluster,
         options: &MountOptions,
-        what: &Mounted,
+        source: &ResolvedSource,
         mountpoint: &Path,
         tasks: &TaskGroup,
     ) -> Result<ClusterLink> {
         let masters = &cluster.masters;
-        let master = MasterClient::new(masters.clone(), &cluster.trust)?.with_deadline(CLUSTER_DEADLINE);
+        let master = MasterClient::new(masters.clone(), &cluster.trust)?.with_deadline(CLUSTER_TIMEOUT);
         let status = master.status().await.context(format!("no master of {} answers", masters.join(", ")))?;
         let host = host_name();
         let me = Identity {
@@ -121,34 +132,46 @@ impl ClusterLink {
         if ring.current().is_empty() {
             warn!("the cluster has no worker: reads go to the origin until one registers");
         }
-        // About two percent of the budget.
+        // Spend about 2% of the memory budget on caching the locations of segments in a local
+        // worker's shared memory.
         let places = options.memory_bytes / 16_384;
         let peers = Peers::new(
             ring.clone(),
-            what.spec.clone(),
-            what.keys.clone(),
+            source.spec.clone(),
+            source.keys.clone(),
             me,
-            // A read-write mount knows its own changes better, so it asks for each name it needs.
-            PeersOptions { places, cache: what.cache, attributes: !options.read_write, ..Default::default() },
+            // A read-write mount may have newer attributes than a worker's listing, so it requests
+            // attributes for each file as needed.
+            PeersOptions {
+                locations: places,
+                cache: source.cache,
+                attributes: !options.read_write,
+                ..Default::default()
+            },
         );
         if let Some(embedded) = cluster.embedded.as_ref().filter(|e| e.found_worker)
-            && tokio::time::timeout(FIT_PATIENCE, fit(&peers, embedded.sizes.get())).await.is_err()
+            && tokio::time::timeout(RESIZE_TIMEOUT, resize_inherited_worker(&peers, embedded.sizes.get()))
+                .await
+                .is_err()
         {
-            warn!("the embedded worker does not say how large its tiers are; they stay as they are");
+            warn!("the embedded worker did not report its tier sizes; leaving them unchanged");
         }
-        let client = format!("{host}:{}:{}", std::process::id(), seen_at(mountpoint, options).display());
-        let who = Who { client, dataset: what.session.clone() };
+        let client = format!("{host}:{}:{}", std::process::id(), visible_path(mountpoint, options).display());
+        let who = SessionIdentity { client, dataset: source.session.clone() };
         Ok(ClusterLink { ring, peers, master, who })
     }
 
-    /// Tells the masters that this mount lives, where leases do not do that.
+    /// Spawns a task that keeps this mount's session alive. A mount that uses leases does not need
+    /// this, because its lease task renews the session.
     pub fn keep_session(&self, tasks: &TaskGroup) {
         tasks.spawn_graceful(keep_session(self.master.clone(), self.who.clone(), tasks.clone()));
     }
 }
 
-/// Has a worker of a predecessor take the sizes of its tiers that this mount has by now, bytes. A worker of another version is asked only if they differ.
-async fn fit(peers: &Peers, (memory, disk): (u64, u64)) {
+/// Resizes the tiers of an inherited embedded worker to the given sizes in bytes.
+///
+/// The worker may run a different EFC version, so the request is only sent if the sizes differ.
+async fn resize_inherited_worker(peers: &Peers, (memory, disk): (u64, u64)) {
     for (id, stats) in peers.cache_stat().await {
         let capacity = |is_memory: bool| {
             let all = stats.iter().flat_map(|s| &s.tiers).filter(|t| (t.name == "memory") == is_memory);
@@ -158,21 +181,23 @@ async fn fit(peers: &Peers, (memory, disk): (u64, u64)) {
             continue;
         }
         if let Err(e) = peers.resize(memory, disk).await {
-            warn!(worker = id.0, error = %e, "the embedded worker keeps its sizes");
+            warn!(worker = id.0, error = %e, "cannot resize the embedded worker");
         }
     }
 }
 
-/// Opens a session and keeps it until the mount ends. Without masters nothing depends on it, so failures are told once per outage.
-async fn keep_session(master: MasterClient, who: Who, tasks: TaskGroup) {
+/// Opens a session and renews it until the mount stops.
+///
+/// Reads do not depend on the session, so a failure is only logged, once per outage.
+async fn keep_session(master: MasterClient, who: SessionIdentity, tasks: TaskGroup) {
     let mut session: Option<(SessionId, Incarnation, Duration)> = None;
     let mut failing = false;
     loop {
         let outcome = match session {
             None => open(&master, &who).await.map(Some),
-            Some((id, life, every)) => match master.keep_session(id, life).await {
-                Ok(_) => Ok(Some((id, life, every))),
-                // Expired while nobody could be reached: open a new one.
+            Some((id, incarnation, every)) => match master.keep_session(id, incarnation).await {
+                Ok(_) => Ok(Some((id, incarnation, every))),
+                // The session expired while the masters were unreachable. Open a new one.
                 Err(e) if matches!(e.kind(), Kind::Stale | Kind::NotFound) => Ok(None),
                 Err(e) => Err(e),
             },
@@ -180,14 +205,14 @@ async fn keep_session(master: MasterClient, who: Who, tasks: TaskGroup) {
         let pause = match outcome {
             Ok(s) => {
                 if std::mem::take(&mut failing) {
-                    info!("masters answer again");
+                    info!("the masters are reachable again");
                 }
                 session = s;
                 session.map_or(Duration::ZERO, |(_, _, every)| every)
             }
             Err(e) => {
                 if !std::mem::replace(&mut failing, true) {
-                    warn!(error = %e, "masters do not answer; reads go on");
+                    warn!(error = %e, "masters do not answer; reads continue");
                 }
                 SESSION_PAUSE
             }
@@ -197,15 +222,16 @@ async fn keep_session(master: MasterClient, who: Who, tasks: TaskGroup) {
             _ = tokio::time::sleep(pause) => {}
         }
     }
-    if let Some((id, life, _)) = session {
-        // A goodbye that is not heard only costs the masters the wait for its expiry.
-        let _ = tokio::time::timeout(SESSION_PAUSE, master.close_session(id, life)).await;
+    if let Some((id, incarnation, _)) = session {
+        // If this call is lost, the session simply expires later.
+        let _ = tokio::time::timeout(SESSION_PAUSE, master.close_session(id, incarnation)).await;
     }
 }
 
-async fn open(master: &MasterClient, who: &Who) -> Result<(SessionId, Incarnation, Duration)> {
+/// Opens a session and returns its id, incarnation and renewal interval.
+async fn open(master: &MasterClient, who: &SessionIdentity) -> Result<(SessionId, Incarnation, Duration)> {
     let s = master.open_session(&who.client, &who.dataset, None, false).await?;
-    // Three tries before the masters give the session up.
+    // Allow three renewal attempts before the session expires.
     let every = Duration::from_millis(s.expire_ms.max(300)) / 3;
     Ok((SessionId(s.session), Incarnation(s.incarnation), every))
 }

@@ -1,11 +1,14 @@
-//! The local control socket of a mount: how `efc stats`, `umount`, `upgrade` and `efc warmup` find and talk to the process behind a
-//! mountpoint.
+//! The client and server sides of a mount's control socket.
 //!
-//! `/run/efc/HASH.sock` (mode 0600), HASH from the mountpoint's path. A request is one JSON line, the answer one JSON line, or several for
-//! a command that reports progress, the last one with `done` or `error`. Lines are bounded.
+//! Commands such as `efc stats`, `efc umount`, `efc upgrade` and `efc warmup` use this socket to
+//! reach the mount process. Its path is `/run/efc/HASH.sock` (mode 0600), where HASH is derived
+//! from the mountpoint.
+//!
+//! A request is one line of JSON with a bounded length, and the reply is usually one line too. A
+//! command that reports progress sends several lines, the last of which contains `done` or `error`.
 
 use crate::kernel::Mount;
-use crate::shared::Place;
+use crate::shared::SharedMountDir;
 use efc_common::id::{ContentId, hex};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
@@ -20,71 +23,76 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tracing::warn;
 
-/// Longest request or answer line, bytes.
+/// Maximum length of a request line, in bytes.
 const LINE_BYTES_MAX: u64 = 4 << 20;
-/// A process that is asked says something this often. The longest work without a word is the end of a mount whose store refuses what
-/// was written, 150 s.
-const SILENCE: Duration = Duration::from_secs(180);
-/// How long a client may take to say what it wants.
-const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
+/// How long a client waits for each reply line.
+///
+/// The longest legitimate silence is 150 s, during an unmount whose uploads the object store
+/// rejects.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long a client may take to send its request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What can be asked of a mount process.
+/// A request to a mount process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "cmd", rename_all = "snake_case")]
 pub enum Request {
-    /// Who serves this mount.
+    /// Identifies the process that serves this mount.
     Status,
-    /// Counters.
+    /// Returns the mount's counters.
     Stats,
-    /// The end of the log.
+    /// Returns the most recent log lines.
     Logs,
-    /// Everything that a bug report needs.
+    /// Collects the diagnostics for a bug report.
     Bundle,
-    /// Why reads of a path are slow.
+    /// Explains why reads of a path are slow.
     Why {
         /// The path, relative to the mount's root.
         path: String,
     },
-    /// Prometheus text.
+    /// Returns metrics in the Prometheus text format.
     Metrics,
-    /// Forget what is remembered of a path (relative to the mount's root) and below.
+    /// Invalidates the cached metadata of a path and everything below it.
     Refresh {
-        /// The path; empty: everything.
+        /// The path, relative to the mount's root. An empty path selects the whole mount.
         path: String,
     },
-    /// Files with changes that the origin has not.
+    /// Lists the files with changes that the origin does not have yet.
     Dirty {
-        /// Give the changes of this one up (path relative to the mount's root).
+        /// A file whose changes should be discarded, relative to the mount's root.
         discard: Option<String>,
     },
-    /// What happened to the processes of this mount.
+    /// Returns the history of this mount's processes, such as crashes and upgrades.
     History,
-    /// How it ends, which it is about to do: `missing` is null when all that was written is at the origin, else why it is not and will not be.
+    /// Waits for the result of an imminent unmount. In the reply, `missing` is null if all writes
+    /// reached the origin. Otherwise it explains why they were lost.
     End,
-    /// Take these options over while serving ([`crate::options::all_live`]), and have successors do so.
+    /// Applies live options ([`crate::options::all_live`]) to this process and its successors.
     Set {
-        /// `-o` texts, an option each.
+        /// The options in `-o` syntax, one per element.
         options: Vec<String>,
     },
-    /// Have another program serve the mount. Answered when it was tried; how it ended is in the history.
+    /// Hands the mount over to a new process. The reply is sent after the attempt, and the result
+    /// is recorded in the history.
     Upgrade {
-        /// Its number in the history, chosen by the asker.
+        /// The id of this upgrade in the history, chosen by the caller.
         id: u64,
-        /// Path of the program; none: that of the mount's own process.
+        /// The path of the new executable. Defaults to that of the current mount process.
         program: Option<PathBuf>,
-        /// Mount options (`name=value`) that come after those of the mount.
+        /// Mount options (`name=value`) to append to the current ones.
         options: Vec<String>,
     },
-    /// Fill the workers' cache with these paths (relative to the mount's root); progress lines come back, the last one has `done`.
+    /// Loads files into the workers' cache. The replies report progress, and the last one contains
+    /// `done`.
     Warm {
-        /// Files or directories (taken with all below them).
+        /// Files or directories, relative to the mount's root. Directories are loaded recursively.
         paths: Vec<String>,
     },
 }
 
 impl Request {
-    /// The same, of paths below `root`.
-    fn below(&self, root: &Path) -> Request {
+    /// Returns a copy of this request with `root` prepended to its paths.
+    fn prefixed_with(&self, root: &Path) -> Request {
         let root = root.to_string_lossy();
         let join = |path: &String| format!("{}/{path}", root.trim_matches('/')).trim_matches('/').to_string();
         match self.clone() {
@@ -97,36 +105,37 @@ impl Request {
     }
 }
 
-/// Answers a request: sends one or more JSON values.
+/// Handles control requests.
 pub trait Handler: Send + Sync + 'static {
-    /// Answers `request` through `out`; the connection closes when it returns or when the asker went away (`out` is closed).
+    /// Sends one or more replies to `out`.
+    ///
+    /// The connection closes when this returns. If the client disconnects first, `out` is closed.
     fn handle(&self, request: Request, out: mpsc::Sender<serde_json::Value>) -> futures::future::BoxFuture<'_, ()>;
 }
 
-/// Directory of control sockets; `EFC_RUN_DIR` moves it (tests).
+/// Returns the directory of the control sockets. Tests override it with `EFC_RUN_DIR`.
 pub fn run_dir() -> PathBuf {
     std::env::var_os("EFC_RUN_DIR").map_or_else(|| PathBuf::from("/run/efc"), PathBuf::from)
 }
 
-/// The control socket of a mountpoint (an absolute path without symbolic links).
+/// Returns the control socket of `mountpoint`, which must be absolute and free of symbolic links.
 pub fn socket_path(mountpoint: &Path) -> PathBuf {
     use std::os::unix::ffi::OsStrExt;
     let hash = ContentId::of(&[b"mountpoint", mountpoint.as_os_str().as_bytes()]);
     run_dir().join(format!("{}.sock", hex(&hash.0[..8])))
 }
 
-/// The file of a socket that somebody listens on. It is removed on drop, unless another socket has
-/// taken its place.
+/// Removes a listening socket's file on drop, unless another socket has replaced it.
 pub struct SocketFile {
     path: PathBuf,
     inode: u64,
 }
 
 impl SocketFile {
-    /// Takes care of the socket at `path`.
+    /// Takes ownership of the socket file at `path`.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the file does not exist.
     pub fn new(path: &Path) -> std::io::Result<SocketFile> {
         Ok(SocketFile { inode: std::fs::metadata(path)?.ino(), path: path.into() })
     }
@@ -135,22 +144,22 @@ impl SocketFile {
 impl Drop for SocketFile {
     fn drop(&mut self) {
         if std::fs::metadata(&self.path).is_ok_and(|m| m.ino() == self.inode) {
-            // Gone already: nothing to do about it.
+            // It does not matter if the file is already gone.
             let _ = std::fs::remove_file(&self.path);
         }
     }
 }
 
-/// Listens for control requests of `mountpoint`.
+/// Serves control requests for `mountpoint` in the background.
 ///
 /// # Errors
-/// When the socket cannot be made.
+/// Fails if the socket cannot be created.
 pub fn listen(mountpoint: &Path, handler: Arc<dyn Handler>, tasks: &TaskGroup) -> Result<SocketFile> {
     let path = socket_path(mountpoint);
     let dir = run_dir();
     std::fs::create_dir_all(&dir).map_err(|e| Error::from(e).with("dir", dir.display()))?;
-    // Bound under a name of our own first, so that a predecessor's socket is replaced in one step.
-    // Processes of other containers may have the same number.
+    // Bind to a temporary name and rename it, so that a predecessor's socket is replaced
+    // atomically. The temporary name may exist, because pids are not unique across containers.
     let fresh = path.with_extension(format!("{}.new", std::process::id()));
     let _ = std::fs::remove_file(&fresh);
     let listener = UnixListener::bind(&fresh).map_err(|e| Error::from(e).with("socket", fresh.display()))?;
@@ -166,7 +175,8 @@ pub fn listen(mountpoint: &Path, handler: Arc<dyn Handler>, tasks: &TaskGroup) -
                     let (handler, tasks) = (handler.clone(), group.clone());
                     group.spawn_graceful(async move {
                         tokio::select! {
-                            // First: an answer that is there when the mount ends is still given.
+                            // Poll the request first, so that a finished reply is still sent during
+                            // shutdown.
                             biased;
                             served = serve(stream, handler) => {
                                 if let Err(e) = served {
@@ -178,7 +188,7 @@ pub fn listen(mountpoint: &Path, handler: Arc<dyn Handler>, tasks: &TaskGroup) -
                     });
                 }
                 Err(e) => {
-                    warn!(error = %e, "control socket cannot accept");
+                    warn!(error = %e, "cannot accept a connection on the control socket");
                     tokio::time::sleep(Duration::from_millis(200)).await;
                 }
             }
@@ -191,17 +201,17 @@ async fn serve(stream: UnixStream, handler: Arc<dyn Handler>) -> Result<()> {
     let (read, mut write) = stream.into_split();
     let mut line = String::new();
     let mut reader = BufReader::new(read.take(LINE_BYTES_MAX));
-    let n = tokio::time::timeout(REQUEST_DEADLINE, reader.read_line(&mut line))
+    let n = tokio::time::timeout(REQUEST_TIMEOUT, reader.read_line(&mut line))
         .await
-        .map_err(|_| Error::new(Kind::Timeout, "control client said nothing"))??;
+        .map_err(|_| Error::new(Kind::Timeout, "the control client sent no request"))??;
     if n == 0 {
         return Ok(());
     }
     let request: Request = match serde_json::from_str(&line) {
         Ok(r) => r,
         Err(e) => {
-            let answer = serde_json::json!({ "error": format!("request is not understood: {e}") });
-            return send(&mut write, &answer).await;
+            let reply = serde_json::json!({ "error": format!("request is not understood: {e}") });
+            return send(&mut write, &reply).await;
         }
     };
     let (tx, mut rx) = mpsc::channel(16);
@@ -209,12 +219,12 @@ async fn serve(stream: UnixStream, handler: Arc<dyn Handler>) -> Result<()> {
     let pump = async move {
         while let Some(value) = rx.recv().await {
             if send(&mut write, &value).await.is_err() {
-                // The asker went away; closing the channel tells the handler.
+                // The client disconnected. Dropping the receiver notifies the handler.
                 return;
             }
         }
     };
-    // In this order: what was found out goes out at once.
+    // Poll the handler first, so that its replies are sent in the same wakeup.
     futures::join!(work, pump);
     Ok(())
 }
@@ -225,62 +235,65 @@ async fn send(write: &mut tokio::net::unix::OwnedWriteHalf, value: &serde_json::
     Ok(write.write_all(line.as_bytes()).await?)
 }
 
-/// Is there a mount of EFC's at this path? Only what is written is looked at: one that does not answer is not touched.
+/// Returns whether `path` is an EFC mountpoint. This never accesses the mount itself, so it is safe
+/// to call on a hung mount.
 pub fn is_mount(path: &Path) -> bool {
-    socket_path(path).exists() || shared(path).is_some()
+    socket_path(path).exists() || find_shared_mount(path).is_some()
 }
 
-/// The shared mount of which a directory is bound at `mountpoint`, and that directory.
-fn shared(mountpoint: &Path) -> Option<(PathBuf, PathBuf)> {
+/// If `mountpoint` is a bind mount of a directory in a shared mount, returns the shared mountpoint
+/// and that directory.
+fn find_shared_mount(mountpoint: &Path) -> Option<(PathBuf, PathBuf)> {
     if socket_path(mountpoint).exists() {
         return None;
     }
-    let places = Mount::existing(mountpoint).ok()?.places().ok()?;
+    let places = Mount::existing(mountpoint).ok()?.mountpoints().ok()?;
     let (_, root) = places.iter().rev().find(|(place, _)| place == mountpoint)?;
-    let mount = places.iter().map(|(place, _)| place).find(|place| Place::at(place).is_some())?;
+    let mount = places.iter().map(|(place, _)| place).find(|place| SharedMountDir::from_mountpoint(place).is_some())?;
     Some((mount.clone(), root.clone()))
 }
 
-/// A mount that is served.
+/// A running mount, as described by its reply to [`Request::Status`].
 #[derive(Debug, Deserialize)]
-pub struct Served {
-    /// Its mountpoint.
+pub struct RunningMount {
+    /// The mountpoint.
     pub mountpoint: PathBuf,
-    /// The process that serves it.
+    /// The pid of the mount process.
     pub pid: u32,
 }
 
-/// Those of this machine. `None` stands for one that does not answer.
-pub fn mounts() -> Vec<Option<Served>> {
+/// Lists the mounts on this host. A `None` entry stands for a mount that does not reply.
+pub fn mounts() -> Vec<Option<RunningMount>> {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return Vec::new() };
     let sockets = std::fs::read_dir(run_dir()).into_iter().flatten().flatten().map(|e| e.path());
-    let is_mounts = |name: &str| name.len() == 16 && name.bytes().all(|b| b.is_ascii_hexdigit());
+    let is_mount_hash = |name: &str| name.len() == 16 && name.bytes().all(|b| b.is_ascii_hexdigit());
     let sockets = sockets.filter(|p| {
-        p.extension().is_some_and(|e| e == "sock") && p.file_stem().and_then(|n| n.to_str()).is_some_and(is_mounts)
+        p.extension().is_some_and(|e| e == "sock") && p.file_stem().and_then(|n| n.to_str()).is_some_and(is_mount_hash)
     });
     let status = |socket: PathBuf| {
-        let mut said = None;
-        let asked = ask_at(&socket, &Request::Status, |value| said = serde_json::from_value(value).ok());
-        match runtime.block_on(async { tokio::time::timeout(REQUEST_DEADLINE, asked).await }) {
-            // Left by a mount that is gone.
+        let mut reply = None;
+        let request = send_to_socket(&socket, &Request::Status, |value| reply = serde_json::from_value(value).ok());
+        match runtime.block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, request).await }) {
+            // The socket is left over from a mount that no longer exists.
             Ok(Err(e)) if e.is(Kind::NotFound) => None,
-            _ => Some(said),
+            _ => Some(reply),
         }
     };
     sockets.filter_map(status).collect()
 }
 
-/// Asks the process behind `mountpoint` and hands each answer to `each`, until it closes.
+/// Sends `request` to the process that serves `mountpoint`, and calls `each` for every reply.
 ///
 /// # Errors
-/// [`Kind::NotFound`] when no EFC process serves the mountpoint; [`Kind::Unavailable`] when it
-/// ended before it answered; what the process answered as `error`.
-pub async fn ask(mountpoint: &Path, request: &Request, each: impl FnMut(serde_json::Value)) -> Result<()> {
-    let (path, request) = match shared(mountpoint) {
-        Some((mount, root)) => (socket_path(&mount), request.below(&root)),
+/// - [`Kind::NotFound`] if no EFC process serves the mountpoint.
+/// - [`Kind::Unavailable`] if the process exited before replying.
+/// - [`Kind::Io`] if the process replied with `error`.
+pub async fn send_request(mountpoint: &Path, request: &Request, each: impl FnMut(serde_json::Value)) -> Result<()> {
+    let (path, request) = match find_shared_mount(mountpoint) {
+        Some((mount, root)) => (socket_path(&mount), request.prefixed_with(&root)),
         None => (socket_path(mountpoint), request.clone()),
     };
-    ask_at(&path, &request, each).await.map_err(|e| {
+    send_to_socket(&path, &request, each).await.map_err(|e| {
         if !e.is(Kind::NotFound) {
             return e;
         }
@@ -288,21 +301,22 @@ pub async fn ask(mountpoint: &Path, request: &Request, each: impl FnMut(serde_js
     })
 }
 
-/// Like [`ask`], for a request that has a single answer.
+/// Like [`send_request`], but deserializes a single reply.
 ///
 /// # Errors
-/// Those of [`ask`], and [`Kind::Corrupt`] for an answer of another shape.
-pub async fn ask_for<T: serde::de::DeserializeOwned>(mountpoint: &Path, request: &Request) -> Result<T> {
-    let mut answer = serde_json::Value::Null;
-    ask(mountpoint, request, |value| answer = value).await?;
-    serde_json::from_value(answer)
-        .map_err(|e| Error::new(Kind::Corrupt, "the mount process is of another version").caused_by(e))
+/// Fails like [`send_request`], or with [`Kind::Corrupt`] if the reply is not a `T`.
+pub async fn query<T: serde::de::DeserializeOwned>(mountpoint: &Path, request: &Request) -> Result<T> {
+    let mut reply = serde_json::Value::Null;
+    send_request(mountpoint, request, |value| reply = value).await?;
+    serde_json::from_value(reply)
+        .map_err(|e| Error::new(Kind::Corrupt, "the mount process runs a different version of EFC").caused_by(e))
 }
 
-/// As [`ask`], of who listens at `socket`.
-async fn ask_at(socket: &Path, request: &Request, mut each: impl FnMut(serde_json::Value)) -> Result<()> {
-    let nobody = |e| Error::new(Kind::NotFound, "nobody listens").caused_by(e).with("socket", socket.display());
-    let ended = || Error::new(Kind::Unavailable, "the process of the mount ended before it answered");
+/// Like [`send_request`], but takes the path of the socket.
+async fn send_to_socket(socket: &Path, request: &Request, mut each: impl FnMut(serde_json::Value)) -> Result<()> {
+    let nobody =
+        |e| Error::new(Kind::NotFound, "no process is listening").caused_by(e).with("socket", socket.display());
+    let ended = || Error::new(Kind::Unavailable, "the mount process exited before replying");
     let mut stream = UnixStream::connect(socket).await.map_err(nobody)?;
     let mut line = serde_json::to_string(request).map_err(|e| Error::new(Kind::Invalid, "request").caused_by(e))?;
     line.push('\n');
@@ -310,7 +324,7 @@ async fn ask_at(socket: &Path, request: &Request, mut each: impl FnMut(serde_jso
     let mut lines = BufReader::new(stream).lines();
     let mut answered = false;
     loop {
-        let line = match tokio::time::timeout(SILENCE, lines.next_line()).await {
+        let line = match tokio::time::timeout(REPLY_TIMEOUT, lines.next_line()).await {
             Ok(Ok(Some(line))) => line,
             Ok(Ok(None)) if answered => return Ok(()),
             Ok(Err(e)) if answered && e.kind() == ErrorKind::ConnectionReset => return Ok(()),
@@ -318,12 +332,12 @@ async fn ask_at(socket: &Path, request: &Request, mut each: impl FnMut(serde_jso
             Ok(Err(e)) if e.kind() == ErrorKind::ConnectionReset => return Err(ended().caused_by(e)),
             Ok(Err(e)) => return Err(e.into()),
             Err(_) => {
-                let text = format!("the process of the mount has not answered for {} s", SILENCE.as_secs());
+                let text = format!("the mount process has not replied for {} s", REPLY_TIMEOUT.as_secs());
                 return Err(Error::new(Kind::Timeout, text));
             }
         };
         let value: serde_json::Value = serde_json::from_str(&line)
-            .map_err(|e| Error::new(Kind::Corrupt, "answer of the mount process").caused_by(e))?;
+            .map_err(|e| Error::new(Kind::Corrupt, "invalid reply from the mount process").caused_by(e))?;
         if let Some(text) = value.get("error").and_then(|e| e.as_str()) {
             return Err(Error::new(Kind::Io, text));
         }
@@ -344,25 +358,26 @@ mod tests {
                     Request::Stats => serde_json::json!({ "n": 1 }),
                     _ => serde_json::json!({ "error": "no" }),
                 };
-                // The asker may be gone.
+                // The client may have disconnected.
                 let _ = out.send(answer).await;
             })
         }
     }
 
     #[tokio::test]
-    async fn asks_and_hears() {
+    async fn client_receives_replies_and_errors() {
         let run = tempfile::tempdir().expect("dir");
-        // SAFETY: no other test of this crate reads the environment variable, and none runs in this process before it is set.
+        // SAFETY: No other test in this crate reads this variable, and none runs in this process
+        // before it is set.
         unsafe { std::env::set_var("EFC_RUN_DIR", run.path()) };
         let tasks = TaskGroup::new();
         let mnt = Path::new("/mnt/x");
-        assert!(ask(mnt, &Request::Stats, |_| {}).await.is_err_and(|e| e.is(Kind::NotFound)));
+        assert!(send_request(mnt, &Request::Stats, |_| {}).await.is_err_and(|e| e.is(Kind::NotFound)));
         let socket = listen(mnt, Arc::new(Echo), &tasks).expect("listen");
         let mut got = Vec::new();
-        ask(mnt, &Request::Stats, |v| got.push(v)).await.expect("stats");
+        send_request(mnt, &Request::Stats, |v| got.push(v)).await.expect("stats");
         assert_eq!(got, [serde_json::json!({ "n": 1 })]);
-        assert!(ask(mnt, &Request::Metrics, |_| {}).await.is_err_and(|e| e.message() == "no"));
+        assert!(send_request(mnt, &Request::Metrics, |_| {}).await.is_err_and(|e| e.message() == "no"));
         let mut raw = UnixStream::connect(socket_path(mnt)).await.expect("connect");
         raw.write_all(b"garbage\n").await.expect("write");
         let mut answer = String::new();
@@ -371,10 +386,10 @@ mod tests {
         drop(socket);
         assert!(!socket_path(mnt).exists());
 
-        // A process that dies has accepted the connection, and says nothing.
+        // Simulate a process that accepts the connection and dies without replying.
         let dying = UnixListener::bind(socket_path(mnt)).expect("bind");
         let died = async { drop(dying.accept().await.expect("accept")) };
-        let (said, ()) = futures::join!(ask(mnt, &Request::Status, |_| {}), died);
+        let (said, ()) = futures::join!(send_request(mnt, &Request::Status, |_| {}), died);
         assert!(said.is_err_and(|e| e.is(Kind::Unavailable)));
         assert!(tasks.shutdown(Duration::from_secs(5)).await);
     }

@@ -1,18 +1,19 @@
-//! The embedded cluster: a single master and a single worker as child processes, so that a mount
-//! works with no cluster at hand.
+//! The embedded cluster: one master and one worker that a mount process starts as its children when
+//! it has no cluster to join.
 //!
-//! They are this program, started as `efc master` and `efc worker` as in a real cluster. They talk
-//! over loopback and a unix socket, and keep their state under the mount's data directory. A child
-//! that exits by itself is started again after a pause that doubles each time; reads go to the
-//! origin meanwhile.
+//! The children run `efc master` and `efc worker`, as in a real cluster. They communicate over
+//! loopback and a Unix socket, and store their state in the mount's data directory. A child that
+//! exits unexpectedly is restarted with exponential backoff. In the meantime, reads go to the
+//! origin.
 //!
-//! They live as long as the mount: their standard input is a pipe, and its other end is with the
-//! mount process and its supervisor. So one that takes the mount over finds them serving, with what
-//! they have in memory.
+//! The children live as long as the mount. Their standard input is a pipe, the lifeline, and they
+//! exit when its write end is closed. Both the mount process and its supervisor keep that end open.
+//! A successor (a process that takes the mount over) therefore finds the children still running,
+//! with the memory cache intact.
 
 use crate::program;
-use crate::supervisor::Held;
-use crate::supervisor::line::Item;
+use crate::supervisor::SupervisorLink;
+use crate::supervisor::channel::Item;
 use efc_common::error::Context as _;
 use efc_common::id::hex;
 use efc_common::task::TaskGroup;
@@ -32,49 +33,50 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tracing::{error, info, warn};
 
-/// The command that runs a master.
+/// The `efc` subcommand that runs a master.
 const MASTER: &str = "master";
-/// How long a child may take to say that it serves.
-const READY_DEADLINE: Duration = Duration::from_secs(30);
-/// How long a child may take to stop in good order.
-const STOP_PATIENCE: Duration = Duration::from_secs(5);
-/// How long the supervisor of a mount that has ended may have its data directory.
-const LOCK_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a child may take to report that it is ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a child may take to shut down gracefully.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for the supervisor of a previous mount to unlock the data directory.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the embedded cluster needs to know.
+/// The configuration of an embedded cluster.
 #[derive(Debug, Clone)]
 pub struct EmbeddedConfig {
-    /// Where state lives; see [`default_data_dir`].
+    /// The directory for the cluster's state and logs. See [`default_data_dir`].
     pub data_dir: PathBuf,
-    /// Memory tier, bytes.
+    /// The size of the memory tier in bytes.
     pub cache_memory_bytes: u64,
-    /// Disk tier: directory and quota in bytes.
+    /// The directory of the disk tier and its quota in bytes.
     pub disk: Option<(PathBuf, u64)>,
-    /// Log filter of the children.
+    /// The log filter of the child processes.
     pub log_level: String,
 }
 
-/// Sizes of the worker's tiers.
+/// The sizes of the worker's cache tiers. They can change at run time, and a restarted worker gets
+/// the latest values.
 #[derive(Debug)]
-pub struct Sizes {
-    /// Bytes.
+pub struct TierSizes {
+    /// The size of the memory tier in bytes.
     memory: AtomicU64,
-    /// Directory and quota, bytes.
+    /// The directory of the disk tier and its quota in bytes.
     disk: Option<(PathBuf, AtomicU64)>,
 }
 
-impl Sizes {
-    fn new(config: &EmbeddedConfig) -> Sizes {
+impl TierSizes {
+    fn new(config: &EmbeddedConfig) -> TierSizes {
         let disk = config.disk.clone().map(|(dir, quota)| (dir, AtomicU64::new(quota)));
-        Sizes { memory: AtomicU64::new(config.cache_memory_bytes), disk }
+        TierSizes { memory: AtomicU64::new(config.cache_memory_bytes), disk }
     }
 
-    /// Is there a disk tier?
+    /// Returns whether the worker has a disk tier.
     pub fn has_disk(&self) -> bool {
         self.disk.is_some()
     }
 
-    /// What a worker is to have that is started from now on, bytes (0: as it is).
+    /// Sets the sizes in bytes for the next start of the worker. Zero leaves a size unchanged.
     pub fn set(&self, memory: u64, disk: u64) {
         if memory > 0 {
             self.memory.store(memory, Relaxed);
@@ -84,7 +86,7 @@ impl Sizes {
         }
     }
 
-    /// Those of memory and disk, bytes (0: there is none).
+    /// Returns the sizes of the memory and disk tiers in bytes. A missing tier has size zero.
     pub fn get(&self) -> (u64, u64) {
         (self.memory.load(Relaxed), self.disk.as_ref().map_or(0, |(_, quota)| quota.load(Relaxed)))
     }
@@ -98,126 +100,131 @@ impl Sizes {
 
 /// A running embedded cluster.
 pub struct Embedded {
-    /// Address of its master.
+    /// The address of the master.
     pub master: String,
     master_task: TaskGroup,
     worker_task: TaskGroup,
-    kept: Arc<Kept>,
-    /// Those of its worker.
-    pub sizes: Arc<Sizes>,
-    /// A predecessor started it, perhaps with others.
+    handles: Arc<ClusterHandles>,
+    /// The sizes of the worker's cache tiers.
+    pub sizes: Arc<TierSizes>,
+    /// Whether a predecessor started the worker, possibly with different tier sizes.
     pub found_worker: bool,
 }
 
-/// An embedded cluster whose mount process is gone.
+/// An embedded cluster that has outlived the mount process that started it.
 #[derive(Debug)]
 pub struct Orphaned {
-    /// The end of the pipe for which it lives.
+    /// The write end of the pipe that keeps the children running.
     pub lifeline: OwnedFd,
-    /// The locked file of its data directory.
+    /// The lock file of the data directory, still locked.
     pub lock: OwnedFd,
-    /// What runs, as text.
+    /// The master's address and the children's process ids, as JSON.
     pub running: String,
 }
 
-/// What runs.
+/// The master's address and the children's process ids.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct Running {
+struct RunningChildren {
     master: String,
     master_pid: u32,
     worker_pid: u32,
 }
 
-/// What a successor of this process needs of the cluster, and who keeps it.
-struct Kept {
-    held: Option<Arc<Held>>,
+/// The descriptors and process ids that a successor needs to adopt the cluster. The supervisor, if
+/// there is one, keeps a copy of them.
+struct ClusterHandles {
+    supervisor: Option<Arc<SupervisorLink>>,
     lifeline: OwnedFd,
-    /// Of which the children have the other end as their standard input.
+    /// The read end of the lifeline, which the children get as their standard input.
     input: OwnedFd,
-    /// Locked.
+    /// The lock file of the data directory.
     lock: OwnedFd,
-    running: Mutex<Running>,
+    running: Mutex<RunningChildren>,
 }
 
-impl Kept {
-    /// Of a new cluster.
-    fn new(held: Option<Arc<Held>>, lock: OwnedFd) -> Result<Kept> {
+impl ClusterHandles {
+    /// Creates the handles for a new cluster.
+    fn new(supervisor: Option<Arc<SupervisorLink>>, lock: OwnedFd) -> Result<ClusterHandles> {
         let (input, lifeline) =
             rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).map_err(std::io::Error::from)?;
-        Ok(Kept { held, lifeline, input, lock, running: Mutex::default() })
+        Ok(ClusterHandles { supervisor, lifeline, input, lock, running: Mutex::default() })
     }
 
-    /// Of one that is there.
-    fn found(held: Option<Arc<Held>>, left: Orphaned) -> Result<Kept> {
-        let running = serde_json::from_str(&left.running)
-            .map_err(|e| Error::new(Kind::Corrupt, "what is said of the embedded cluster").caused_by(e))?;
-        // The same pipe, by its other end.
-        let place = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&left.lifeline));
-        let input = File::open(place)?.into();
-        let (lifeline, lock) = (left.lifeline, left.lock);
-        Ok(Kept { held, lifeline, input, lock, running: Mutex::new(running) })
+    /// Adopts the handles of a cluster that a predecessor started.
+    fn adopt(supervisor: Option<Arc<SupervisorLink>>, orphaned: Orphaned) -> Result<ClusterHandles> {
+        let running = serde_json::from_str(&orphaned.running).map_err(|e| {
+            Error::new(Kind::Corrupt, "the saved state of the embedded cluster is invalid").caused_by(e)
+        })?;
+        // Reopening the write end through /proc yields a read end of the same pipe.
+        let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&orphaned.lifeline));
+        let input = File::open(path)?.into();
+        let (lifeline, lock) = (orphaned.lifeline, orphaned.lock);
+        Ok(ClusterHandles { supervisor, lifeline, input, lock, running: Mutex::new(running) })
     }
 
-    /// Everything is kept for a successor.
+    /// Sends all handles to the supervisor, which keeps them for a successor.
     fn keep(&self) -> Result<()> {
-        let Some(held) = &self.held else { return Ok(()) };
-        held.keep(Item::Lifeline, "", Some(self.lifeline.as_fd()))?;
-        held.keep(Item::DataDir, "", Some(self.lock.as_fd()))?;
+        let Some(supervisor) = &self.supervisor else { return Ok(()) };
+        supervisor.keep(Item::Lifeline, "", Some(self.lifeline.as_fd()))?;
+        supervisor.keep(Item::DataDir, "", Some(self.lock.as_fd()))?;
         self.keep_running()
     }
 
-    /// Another process runs.
+    /// Sends the current address and process ids to the supervisor.
     fn keep_running(&self) -> Result<()> {
         let running = self.running.lock();
-        let Some(held) = &self.held else { return Ok(()) };
-        let text = serde_json::to_string(&*running).map_err(|e| Error::new(Kind::Io, "not kept").caused_by(e))?;
-        held.keep(Item::Cluster, &text, None)
+        let Some(supervisor) = &self.supervisor else { return Ok(()) };
+        let text = serde_json::to_string(&*running)
+            .map_err(|e| Error::new(Kind::Io, "cannot encode the state of the embedded cluster").caused_by(e))?;
+        supervisor.keep(Item::Cluster, &text, None)
     }
 
-    /// Nothing is left to a successor.
+    /// Makes the supervisor discard the handles, so that no successor inherits the cluster.
     fn drop_all(&self) {
-        if let Some(held) = &self.held {
-            let_end(held);
+        if let Some(supervisor) = &self.supervisor {
+            release(supervisor);
         }
     }
 }
 
-/// Lets the embedded cluster that is kept for this mount end: it lives for as long as somebody has
-/// its lifeline.
-pub(crate) fn let_end(held: &Held) {
+/// Makes the supervisor discard its handles to the mount's embedded cluster. The cluster exits once
+/// no process has the lifeline open.
+pub(crate) fn release(supervisor: &SupervisorLink) {
     for item in [Item::Cluster, Item::DataDir, Item::Lifeline] {
-        if let Err(e) = held.drop_item(item) {
-            warn!(error = %e, "the supervisor was not told that the embedded cluster ends");
+        if let Err(e) = supervisor.drop_item(item) {
+            warn!(error = %e, "cannot notify the supervisor that the embedded cluster is stopping");
         }
     }
 }
 
-/// A process of the cluster.
-enum Process {
-    /// Started by this one.
+/// The embedded master or worker.
+enum EmbeddedProcess {
+    /// A child of this process.
     Child(Child),
-    /// By a predecessor.
-    Found(AsyncFd<OwnedFd>),
+    /// A process that a predecessor started, identified by its pidfd.
+    Adopted(AsyncFd<OwnedFd>),
 }
 
-impl Process {
-    /// The process of that number, if it still is what a predecessor started with this data
-    /// directory.
-    fn find(role: &str, pid: u32, data_dir: &Path) -> Option<Process> {
+impl EmbeddedProcess {
+    /// Finds a process that a predecessor started. The pid may have been reused, so the command
+    /// line must match `role` and `data_dir`.
+    fn find(role: &str, pid: u32, data_dir: &Path) -> Option<EmbeddedProcess> {
         let fd = pidfd_open(Pid::from_raw(i32::try_from(pid).ok()?)?, PidfdFlags::NONBLOCK).ok()?;
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let line = String::from_utf8_lossy(&line);
         let is_it = line.split('\0').nth(1)? == role && line.contains(&*data_dir.to_string_lossy());
-        // SAFETY: the OwnedFd is the one descriptor, stays the same and open for as long as the
-        // AsyncFd holds it.
-        is_it.then(|| unsafe { AsyncFd::register(fd) }.ok().map(Process::Found))?
+        // SAFETY: The `AsyncFd` owns the `OwnedFd`, so the descriptor stays open and unchanged for
+        // as long as it is registered.
+        is_it.then(|| unsafe { AsyncFd::register(fd) }.ok().map(EmbeddedProcess::Adopted))?
     }
 
-    /// Waits for its end, and says how it was.
-    async fn ended(&mut self) -> String {
+    /// Waits for the process to exit and returns a description of its exit status.
+    async fn wait(&mut self) -> String {
         match self {
-            Process::Child(child) => child.wait().await.map(|s| s.to_string()).unwrap_or_else(|e| e.to_string()),
-            Process::Found(process) => {
+            EmbeddedProcess::Child(child) => {
+                child.wait().await.map(|s| s.to_string()).unwrap_or_else(|e| e.to_string())
+            }
+            EmbeddedProcess::Adopted(process) => {
                 let ended = process.readable().await.map(|_| "not started by this process".to_string());
                 ended.unwrap_or_else(|e| e.to_string())
             }
@@ -225,22 +232,22 @@ impl Process {
     }
 
     fn signal(&self, signal: Signal) {
-        // It may have ended this moment; then there is nobody to tell.
+        // The process may have just exited, so errors are ignored.
         let _ = match self {
-            Process::Child(child) => match child.id().and_then(|p| Pid::from_raw(p as i32)) {
+            EmbeddedProcess::Child(child) => match child.id().and_then(|p| Pid::from_raw(p as i32)) {
                 Some(pid) => kill_process(pid, signal),
                 None => Ok(()),
             },
-            Process::Found(process) => pidfd_send_signal(process.get_ref(), signal),
+            EmbeddedProcess::Adopted(process) => pidfd_send_signal(process.get_ref(), signal),
         };
     }
 
     async fn stop(&mut self, role: &str) {
         self.signal(Signal::TERM);
-        if tokio::time::timeout(STOP_PATIENCE, self.ended()).await.is_err() {
-            warn!(role, "embedded process did not stop when told to; killing it");
+        if tokio::time::timeout(STOP_TIMEOUT, self.wait()).await.is_err() {
+            warn!(role, "embedded process did not stop after SIGTERM; killing it");
             self.signal(Signal::KILL);
-            self.ended().await;
+            self.wait().await;
         }
     }
 }
@@ -250,7 +257,7 @@ struct MasterReady {
     grpc: String,
 }
 
-/// Where the embedded cluster of a mountpoint keeps its state by default: `/var/lib/efc/NAME-HASH`.
+/// Returns the default data directory for a mount point: `/var/lib/efc/NAME-HASH`.
 pub fn default_data_dir(mountpoint: &Path) -> PathBuf {
     use std::os::unix::ffi::OsStrExt;
     let hash = efc_common::id::ContentId::of(&[b"mountpoint", mountpoint.as_os_str().as_bytes()]);
@@ -259,55 +266,64 @@ pub fn default_data_dir(mountpoint: &Path) -> PathBuf {
 }
 
 impl Embedded {
-    /// Starts master and worker and waits until both serve; those of a predecessor are gone on
-    /// with.
+    /// Starts the master and the worker and waits until both are ready. Processes of an `orphaned`
+    /// cluster that are still running are adopted instead.
     ///
     /// # Errors
-    /// [`Kind::Busy`] when another mount uses the data directory; else what kept a child from
-    /// starting, with its last words.
-    pub async fn start(config: &EmbeddedConfig, held: Option<Arc<Held>>, left: Option<Orphaned>) -> Result<Embedded> {
+    /// Returns [`Kind::Busy`] if another mount uses the data directory. If a child exits during
+    /// startup, the error quotes its log.
+    pub async fn start(
+        config: &EmbeddedConfig,
+        supervisor: Option<Arc<SupervisorLink>>,
+        orphaned: Option<Orphaned>,
+    ) -> Result<Embedded> {
         let dir = &config.data_dir;
         std::fs::create_dir_all(dir).map_err(|e| Error::from(e).with("data_dir", dir.display()))?;
-        let kept = Arc::new(match left {
-            Some(left) => Kept::found(held, left)?,
-            None => Kept::new(held, lock(dir)?.into())?,
+        let handles = Arc::new(match orphaned {
+            Some(orphaned) => ClusterHandles::adopt(supervisor, orphaned)?,
+            None => ClusterHandles::new(supervisor, lock(dir)?.into())?,
         });
-        let before = kept.running.lock().clone();
+        let before = handles.running.lock().clone();
         let arg = |p: &Path| p.to_string_lossy().into_owned();
         let log = |name: &str| {
             vec!["--log-level".into(), config.log_level.clone(), "--log-file".into(), arg(&dir.join(name))]
         };
-        // A restart must come back at the address that workers and this process know.
+        // A restarted master must listen on the address that the worker and this process already
+        // know.
         let listen = if before.master.is_empty() { "127.0.0.1:0" } else { &before.master };
         let mut args: Vec<String> = vec!["--node-id".into(), "1".into(), "--listen".into(), listen.into()];
         args.extend(["--http".into(), "127.0.0.1:0".into(), "--data-dir".into(), arg(&dir.join("master"))]);
         args.extend(log("master.log"));
         let mut master =
-            Supervised { role: MASTER, args, log: dir.join("master.log"), kept: kept.clone(), sizes: None };
-        let process = match Process::find(MASTER, before.master_pid, dir) {
+            Supervised { role: MASTER, args, log: dir.join("master.log"), handles: handles.clone(), sizes: None };
+        let process = match EmbeddedProcess::find(MASTER, before.master_pid, dir) {
             Some(found) => found,
             None => {
                 let (child, ready) = master.spawn().await?;
                 let ready: MasterReady = serde_json::from_str(&ready).map_err(|e| {
-                    Error::new(Kind::Corrupt, format!("the master said `{ready}` when ready")).caused_by(e)
+                    Error::new(
+                        Kind::Corrupt,
+                        format!("the embedded master printed an invalid ready message: `{ready}`"),
+                    )
+                    .caused_by(e)
                 })?;
                 master.args[3] = ready.grpc.clone();
-                kept.running.lock().master = ready.grpc;
+                handles.running.lock().master = ready.grpc;
                 child
             }
         };
         let master_task = TaskGroup::new();
         master.supervise(&master_task, process);
 
-        let address = kept.running.lock().master.clone();
+        let address = handles.running.lock().master.clone();
         let mut args: Vec<String> = vec!["--id".into(), "embedded".into(), "--master".into(), address.clone()];
         args.extend(["--listen".into(), "127.0.0.1:0".into(), "--http".into(), "127.0.0.1:0".into()]);
         args.extend(["--unix".into(), arg(&dir.join("worker.sock"))]);
         args.extend(log("worker.log"));
-        let sizes = Arc::new(Sizes::new(config));
-        let (log, kept_too, of_tiers) = (dir.join("worker.log"), kept.clone(), Some(sizes.clone()));
-        let worker = Supervised { role: "worker", args, log, kept: kept_too, sizes: of_tiers };
-        let found = Process::find("worker", before.worker_pid, dir);
+        let sizes = Arc::new(TierSizes::new(config));
+        let (log, worker_handles, tier_sizes) = (dir.join("worker.log"), handles.clone(), Some(sizes.clone()));
+        let worker = Supervised { role: "worker", args, log, handles: worker_handles, sizes: tier_sizes };
+        let found = EmbeddedProcess::find("worker", before.worker_pid, dir);
         let found_worker = found.is_some();
         let process = match found {
             Some(found) => found,
@@ -315,20 +331,20 @@ impl Embedded {
         };
         let worker_task = TaskGroup::new();
         worker.supervise(&worker_task, process);
-        kept.keep()?;
+        handles.keep()?;
         info!(master = address, data_dir = %dir.display(), "embedded cluster is up");
-        Ok(Embedded { master: address, master_task, worker_task, kept, sizes, found_worker })
+        Ok(Embedded { master: address, master_task, worker_task, handles, sizes, found_worker })
     }
 
-    /// Stops both children in good order: the worker says goodbye to a master that still listens. A
-    /// successor begins with others.
+    /// Stops both children gracefully. The worker stops first so that it can still deregister from
+    /// the master. A successor would have to start a new cluster.
     pub async fn stop(&self) {
         for task in [&self.worker_task, &self.master_task] {
-            if !task.shutdown(STOP_PATIENCE * 2).await {
+            if !task.shutdown(STOP_TIMEOUT * 2).await {
                 warn!("embedded cluster did not stop in time; its processes were killed");
             }
         }
-        self.kept.drop_all();
+        self.handles.drop_all();
     }
 }
 
@@ -336,10 +352,13 @@ fn lock(dir: &Path) -> Result<File> {
     let path = dir.join("lock");
     let file = File::create(&path).map_err(|e| Error::from(e).with("data_dir", dir.display()))?;
     let begun = Instant::now();
-    // The supervisor of a mount that has just ended lets go of it a moment later.
+    // The supervisor of a mount that was just unmounted releases the lock a moment later.
     while rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive).is_err() {
-        if begun.elapsed() > LOCK_PATIENCE {
-            let text = format!("data directory {} is in use by another mount; give `-o data_dir=`", dir.display());
+        if begun.elapsed() > LOCK_TIMEOUT {
+            let text = format!(
+                "data directory {} is in use by another mount; choose another one with `-o data_dir=`",
+                dir.display()
+            );
             return Err(Error::new(Kind::Busy, text));
         }
         std::thread::sleep(Duration::from_millis(20));
@@ -347,20 +366,20 @@ fn lock(dir: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// A process that is to run as long as the mount.
+/// Describes how to start a child that must run for as long as the mount exists.
 struct Supervised {
-    /// The command of `efc` that it runs.
+    /// The `efc` subcommand to run.
     role: &'static str,
     args: Vec<String>,
     log: PathBuf,
-    kept: Arc<Kept>,
-    /// Of the worker: with those of the moment it is started.
-    sizes: Option<Arc<Sizes>>,
+    handles: Arc<ClusterHandles>,
+    /// The tier sizes, which are read again at each start. Only the worker has them.
+    sizes: Option<Arc<TierSizes>>,
 }
 
 impl Supervised {
-    /// Starts it and waits for the line it writes to stdout when it serves.
-    async fn spawn(&self) -> Result<(Process, String)> {
+    /// Starts the child and returns it with the line that it prints to stdout when it is ready.
+    async fn spawn(&self) -> Result<(EmbeddedProcess, String)> {
         let (role, path) = (self.role, program::to_start());
         let stderr = File::options().create(true).append(true).open(&self.log)?;
         let mut child = Command::new(&path)
@@ -368,42 +387,45 @@ impl Supervised {
             .args(&self.args)
             .args(self.sizes.iter().flat_map(|s| s.args()))
             .arg("--lifeline")
-            .stdin(self.kept.input.try_clone()?)
+            .stdin(self.handles.input.try_clone()?)
             .stdout(Stdio::piped())
             .stderr(stderr)
             .kill_on_drop(true)
             .spawn()
             .map_err(|e| Error::from(e).with("program", path.display()))
             .context(format!("the embedded {role} could not be started"))?;
-        let stdout = child.stdout.take().ok_or_else(|| Error::new(Kind::Io, "child without stdout"))?;
+        let stdout = child.stdout.take().ok_or_else(|| Error::new(Kind::Io, "the child process has no stdout"))?;
         let mut line = String::new();
         let mut reader = BufReader::new(stdout);
-        let said = tokio::time::timeout(READY_DEADLINE, reader.read_line(&mut line)).await;
-        match said {
+        let result = tokio::time::timeout(READY_TIMEOUT, reader.read_line(&mut line)).await;
+        match result {
             Ok(Ok(n)) if n > 0 => {
                 let pid = child.id().unwrap_or_default();
-                let mut running = self.kept.running.lock();
+                let mut running = self.handles.running.lock();
                 *(if role == MASTER { &mut running.master_pid } else { &mut running.worker_pid }) = pid;
-                Ok((Process::Child(child), line.trim().to_string()))
+                Ok((EmbeddedProcess::Child(child), line.trim().to_string()))
             }
             Ok(_) => {
                 let status = child.wait().await.map(|s| s.to_string()).unwrap_or_default();
-                let text = format!("the embedded {role} ended before it served ({status}): {}", last_words(&self.log));
+                let text = format!(
+                    "the embedded {role} exited before it was ready ({status}): {}",
+                    last_error_line(&self.log)
+                );
                 Err(Error::new(Kind::Unavailable, text))
             }
             Err(_) => Err(Error::new(
                 Kind::Timeout,
                 format!(
-                    "the embedded {role} did not serve within {}s, see {}",
-                    READY_DEADLINE.as_secs(),
+                    "the embedded {role} was not ready within {}s; see {}",
+                    READY_TIMEOUT.as_secs(),
                     self.log.display()
                 ),
             )),
         }
     }
 
-    /// Starts it again whenever it ends, until the group is stopped.
-    fn supervise(self, tasks: &TaskGroup, mut process: Process) {
+    /// Restarts the child whenever it exits, until `tasks` is stopped.
+    fn supervise(self, tasks: &TaskGroup, mut process: EmbeddedProcess) {
         let group = tasks.clone();
         let role = self.role;
         tasks.spawn_graceful(async move {
@@ -411,8 +433,8 @@ impl Supervised {
             loop {
                 tokio::select! {
                     _ = group.stopped() => return process.stop(role).await,
-                    status = process.ended() => {
-                        error!(role, status, "embedded process ended by itself; starting it again");
+                    status = process.wait() => {
+                        error!(role, status, "embedded process exited unexpectedly; restarting it");
                     }
                 }
                 process = loop {
@@ -423,20 +445,21 @@ impl Supervised {
                     pause = (pause * 2).min(Duration::from_secs(30));
                     match self.spawn().await {
                         Ok((process, _)) => break process,
-                        Err(e) => error!(role, error = %e, "embedded process could not be started again"),
+                        Err(e) => error!(role, error = %e, "cannot restart the embedded process"),
                     }
                 };
-                if let Err(e) = self.kept.keep_running() {
-                    warn!(error = %e, "a successor would start the embedded cluster anew");
+                if let Err(e) = self.handles.keep_running() {
+                    warn!(error = %e, "cannot send the new pid to the supervisor; a successor would not adopt the process");
                 }
             }
         });
     }
 }
 
-fn last_words(log: &Path) -> String {
+/// Returns the last line of `log` that mentions an error, or else its last non-empty line.
+fn last_error_line(log: &Path) -> String {
     let text = std::fs::read_to_string(log).unwrap_or_default();
     let lines = || text.lines().rev().filter(|l| !l.trim().is_empty());
-    let said = lines().find(|l| l.to_lowercase().contains("error")).or_else(|| lines().next());
-    said.unwrap_or("it said nothing").to_string()
+    let line = lines().find(|l| l.to_lowercase().contains("error")).or_else(|| lines().next());
+    line.unwrap_or("its log is empty").to_string()
 }

@@ -1,12 +1,13 @@
-//! The configuration that Fluid writes for its runtimes: `runtime.json` of a CacheRuntime,
-//! `config.json` of a ThinRuntime.
+//! Parses the configuration files of Fluid, a Kubernetes operator for datasets.
 //!
-//! Fluid replaces the file whenever the Dataset changes, so a mount reads it again
-//! ([`crate::several`]). Fields are those of Fluid's `api/v1alpha1` and `pkg/ddc` (v1.0.8 and
-//! v1.1.0-alpha): both files describe mounts alike, but a ThinRuntime has the paths of secrets
-//! among the options, and leaves `path` out where it is `/NAME`.
+//! Fluid writes `runtime.json` for a CacheRuntime and `config.json` for a ThinRuntime. It replaces
+//! the file whenever the Dataset changes, so a mount rereads it (see [`crate::multi_source`]).
+//!
+//! The fields follow Fluid's `api/v1alpha1` and `pkg/ddc` (v1.0.8 and v1.1.0-alpha). Both files
+//! describe mounts in the same way, except that a ThinRuntime lists the paths of secrets among the
+//! options and omits `path` if it is `/NAME`.
 
-use crate::resolve::{Mounted, Place};
+use crate::resolve::{ResolvedSource, Submount};
 use efc_client::warm::part_of;
 use efc_common::policy::CachePolicy;
 use efc_common::source::{self, Secret, SecretRef, SourceKind, SourceSpec, StaticKeys};
@@ -15,50 +16,50 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// Longest file that is read, bytes: a ConfigMap has at most 1 MiB.
+/// Maximum file size in bytes. A ConfigMap holds at most 1 MiB.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Where Fluid puts the secrets of a dataset.
 const SECRETS: &str = "/etc/fluid/secrets/";
-/// Options that are for Fluid itself begin with this.
-const OF_FLUID: &str = "fluid.";
-/// What users call the parts of a credential, once [`plain`] is done with it.
+/// The prefix of options that are meant for Fluid itself.
+const FLUID_OPTION_PREFIX: &str = "fluid.";
+/// The accepted option names for each part of a credential, after [`normalize_name`].
 const KEY_ID: [&str; 4] = ["accesskey", "accesskeyid", "awsaccesskeyid", "akid"];
 const KEY_SECRET: [&str; 5] = ["secretkey", "accesskeysecret", "secretaccesskey", "awssecretaccesskey", "aksecret"];
 const TOKEN: [&str; 3] = ["sessiontoken", "securitytoken", "awssessiontoken"];
 
-/// One configuration.
+/// The configuration of a Fluid runtime.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Config {
-    /// What the dataset consists of.
-    pub mounts: Vec<Mount>,
-    /// `ReadOnlyMany` and the like, of the dataset.
+    /// The sources that make up the dataset.
+    pub mounts: Vec<FluidMount>,
+    /// The dataset's access modes, such as `ReadOnlyMany`.
     pub access_modes: Vec<String>,
     /// Where the file system is to be mounted.
     pub target_path: PathBuf,
     /// The masters of a CacheRuntime.
     pub master: Option<Component>,
-    /// Its workers.
+    /// The workers of a CacheRuntime.
     pub worker: Option<Component>,
-    /// Its clients.
+    /// The clients of a CacheRuntime.
     pub client: Option<Component>,
 }
 
-/// A mount of a dataset.
+/// One entry in the `mounts` list of a Fluid Dataset.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Mount {
+pub struct FluidMount {
     /// The source, as a URL.
     pub mount_point: String,
-    /// Its options.
+    /// The source options.
     pub options: BTreeMap<String, String>,
     /// Files that hold the values of further options.
     pub encrypt_options: BTreeMap<String, String>,
-    /// Its name.
+    /// The name of this entry.
     pub name: String,
-    /// Where it is seen; empty: `/NAME`.
+    /// The path of the source within the dataset. If empty, it is `/NAME`.
     pub path: String,
-    /// Nothing may be changed there.
+    /// Whether the source is read-only.
     pub read_only: bool,
 }
 
@@ -66,23 +67,24 @@ pub struct Mount {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Component {
-    /// Of its Pods, which have a number behind it.
+    /// The name prefix of the component's pods. Each pod appends its ordinal.
     pub name: String,
-    /// From the class, the runtime and the component, the latter first.
+    /// The merged options of the class, the runtime and the component. The component's options take
+    /// precedence.
     pub options: BTreeMap<String, String>,
-    /// How many there are to be.
+    /// The desired number of pods.
     pub replicas: u32,
-    /// Its headless Service.
+    /// The component's headless Service.
     pub service: Service,
-    /// Where it may cache.
+    /// The cache tiers that the component may use.
     pub tiered_store_levels: Vec<Level>,
 }
 
-/// A Service.
+/// A reference to a Kubernetes Service.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Service {
-    /// Its name.
+    /// The name of the Service.
     pub name: String,
 }
 
@@ -90,11 +92,11 @@ pub struct Service {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Level {
-    /// Directories.
+    /// The directories that store the tier.
     pub mount_paths: Vec<PathBuf>,
-    /// `MEM` or `HDD`: Fluid does not tell SSDs apart.
+    /// `MEM` or `HDD`. Fluid reports SSDs as `HDD`.
     pub medium_type: String,
-    /// Kubernetes quantities, one for each directory.
+    /// The size of each directory, as a Kubernetes quantity.
     pub quotas: Vec<String>,
 }
 
@@ -102,7 +104,7 @@ impl Config {
     /// Reads a configuration.
     ///
     /// # Errors
-    /// [`Kind::NotFound`] without a file, [`Kind::Corrupt`] for one that is no such configuration.
+    /// Returns [`Kind::NotFound`] if the file is missing, or [`Kind::Corrupt`] if it is invalid.
     pub fn read(path: &Path) -> Result<Config> {
         use std::io::Read;
         let mut text = String::new();
@@ -115,61 +117,62 @@ impl Config {
     /// Parses a configuration.
     ///
     /// # Errors
-    /// [`Kind::Corrupt`] for what is none.
+    /// Returns [`Kind::Corrupt`] if `text` is not a valid configuration.
     pub fn parse(text: &str) -> Result<Config> {
         serde_json::from_str(text).map_err(|e| {
-            Error::new(Kind::Corrupt, "this is no configuration of a CacheRuntime or ThinRuntime of Fluid").caused_by(e)
+            Error::new(Kind::Corrupt, "not a valid configuration for a Fluid CacheRuntime or ThinRuntime").caused_by(e)
         })
     }
 
-    /// The mounts that are ours. Volumes of Kubernetes are mounted by Fluid itself.
-    pub fn sources(&self) -> impl Iterator<Item = &Mount> {
-        let is_fluids = |mount: &Mount| ["local://", "pvc://"].iter().any(|s| mount.mount_point.starts_with(s));
+    /// Returns the mounts that EFC serves. Fluid mounts `local://` and `pvc://` volumes itself.
+    pub fn sources(&self) -> impl Iterator<Item = &FluidMount> {
+        let is_fluids = |mount: &FluidMount| ["local://", "pvc://"].iter().any(|s| mount.mount_point.starts_with(s));
         self.mounts.iter().filter(move |mount| !is_fluids(mount))
     }
 
-    /// The sources and where they are seen.
+    /// Returns each source together with its path in the dataset.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] that names the mount and what is wrong with it.
-    pub(crate) fn places(&self) -> Result<Vec<Place>> {
-        let place = |mount: &Mount| {
+    /// Returns [`Kind::Invalid`] with the name of the first invalid mount.
+    pub(crate) fn submounts(&self) -> Result<Vec<Submount>> {
+        let submount = |mount: &FluidMount| {
             let (spec, keys) = mount.source().map_err(|e| e.with("mount", &mount.name))?;
             let session = spec.url();
-            let mounted = Mounted { spec, keys, cache: CachePolicy::default(), session };
-            Ok(Place { path: mount.seen_at(), read_only: mount.read_only, mounted })
+            let mounted = ResolvedSource { spec, keys, cache: CachePolicy::default(), session };
+            Ok(Submount { path: mount.dataset_path(), read_only: mount.read_only, mounted })
         };
-        self.sources().map(place).collect()
+        self.sources().map(submount).collect()
     }
 }
 
-impl Mount {
-    /// Where it is seen in the dataset: `/`, or a path without a slash at its end.
-    pub fn seen_at(&self) -> String {
+impl FluidMount {
+    /// Returns this mount's absolute path within the dataset. Only the root ends with a slash.
+    pub fn dataset_path(&self) -> String {
         let path = if self.path.is_empty() { &self.name } else { &self.path };
         format!("/{}", path.trim_matches('/'))
     }
 
-    /// What a path of the dataset means for this mount: the path below its source, empty for all of
-    /// it. `None`: nothing.
+    /// Translates a path in the dataset into a path within this source.
+    ///
+    /// Returns an empty string if `path` covers the whole source, or `None` if they do not overlap.
     pub fn part_of(&self, path: &str) -> Option<String> {
-        part_of(self.seen_at().trim_end_matches('/'), path)
+        part_of(self.dataset_path().trim_end_matches('/'), path)
     }
 
-    /// The source, and its keys if they are not in files.
+    /// Returns the source, along with its keys if they are given inline rather than in files.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] that names the option.
+    /// Returns [`Kind::Invalid`] if an option is unknown or invalid.
     pub fn source(&self) -> Result<(SourceSpec, Option<StaticKeys>)> {
         let mut options = BTreeMap::new();
         let [mut id, mut secret, mut token] = [const { String::new() }; 3];
         for (name, value) in self.options.iter().chain(&self.encrypt_options) {
-            let part = match plain(name) {
-                _ if name.starts_with(OF_FLUID) => continue,
+            let part = match normalize_name(name) {
+                _ if name.starts_with(FLUID_OPTION_PREFIX) => continue,
                 n if KEY_ID.contains(&n.as_str()) => &mut id,
                 n if KEY_SECRET.contains(&n.as_str()) => &mut secret,
                 n if TOKEN.contains(&n.as_str()) => &mut token,
-                n => match source::OPTIONS.iter().find(|o| plain(o.name) == n) {
+                n => match source::OPTIONS.iter().find(|o| normalize_name(o.name) == n) {
                     Some(known) => options.entry(known.name.to_string()).or_default(),
                     None => return Err(unknown(name)),
                 },
@@ -185,7 +188,7 @@ impl Mount {
                 (SecretRef::Keys, Some(keys))
             }
             _ => {
-                let text = "access-key and secret-key belong together: give both, in encryptOptions";
+                let text = "access-key and secret-key belong together: set both in encryptOptions";
                 return Err(Error::new(Kind::Invalid, text));
             }
         };
@@ -197,23 +200,25 @@ impl Mount {
     }
 }
 
-/// Why a mount of a dataset cannot have the option `name`.
+/// Returns the error for an option that is not valid on a dataset's mount.
 fn unknown(name: &str) -> Error {
     let text = if crate::options::OPTIONS.iter().any(|o| o.name == name) {
         format!(
-            "option `{name}` is for the whole dataset: write it among the options of `client` in the CacheRuntime, \
-or of `fuse` in the ThinRuntime"
+            "option `{name}` applies to the whole dataset; move it to the options of `client` in the CacheRuntime, or of `fuse` in the ThinRuntime"
         )
     } else {
         let all: Vec<&str> = source::OPTIONS.iter().map(|o| o.name).collect();
-        format!("option `{name}` is unknown; there are access-key, secret-key, session-token, {}", all.join(", "))
+        format!(
+            "option `{name}` is unknown; valid options are access-key, secret-key, session-token, {}",
+            all.join(", ")
+        )
     };
     Error::new(Kind::Invalid, text)
 }
 
-/// A name of an option without what differs between the tools that users come from:
-/// `fs.oss.accessKeyId`, `access-key-id`.
-fn plain(name: &str) -> String {
+/// Normalizes an option name so that the spellings of other tools match. For example,
+/// `fs.oss.accessKeyId` and `access-key-id` both become `accesskeyid`.
+fn normalize_name(name: &str) -> String {
     let last = name.rsplit('.').next().unwrap_or(name);
     last.chars().filter(|c| !matches!(c, '-' | '_')).map(|c| c.to_ascii_lowercase()).collect()
 }
@@ -222,7 +227,7 @@ fn plain(name: &str) -> String {
 mod tests {
     use super::*;
 
-    /// As the controllers of v1.1.0-alpha write it.
+    /// A CacheRuntime configuration as written by Fluid v1.1.0-alpha.
     const CACHE: &str = r#"{"mounts":[
         {"mountPoint":"s3://bkt/prefix","options":{"endpoint":"http://minio:9000","path-style":"true"},
          "encryptOptions":{"access-key":"/etc/fluid/secrets/sec/ak","secret-key":"/etc/fluid/secrets/sec/sk"},
@@ -235,9 +240,9 @@ mod tests {
           "tieredStoreLevels":[{"mountPaths":["/dev/shm"],"mediumType":"MEM","quotas":["4Gi"],"high":"0.9","low":"0.7"}]}}"#;
 
     #[test]
-    fn a_cache_runtime_has_its_mounts_as_directories() {
+    fn cache_runtime_mounts_become_directories() {
         let config = Config::parse(CACHE).expect("config");
-        let places = config.places().expect("places");
+        let places = config.submounts().expect("places");
         let seen: Vec<_> = places.iter().map(|p| (p.path.as_str(), p.read_only, p.mounted.spec.url())).collect();
         assert_eq!(
             seen,
@@ -258,13 +263,13 @@ mod tests {
     fn a_thin_runtime_has_secrets_among_the_options() {
         let text =
             |options: &str| format!(r#"{{"mounts":[{{"mountPoint":"s3://b","options":{options},"name":"data"}}]}}"#);
-        let source = |options: &str| Config::parse(&text(options)).expect("config").places();
+        let source = |options: &str| Config::parse(&text(options)).expect("config").submounts();
         let files =
             r#"{"fs.s3.accessKeyId":"/etc/fluid/secrets/s/ak","fs.s3.accessKeySecret":"/etc/fluid/secrets/s/sk"}"#;
         let places = source(files).expect("files");
         assert_eq!((places[0].path.as_str(), &places[0].mounted.keys), ("/data", &None));
         assert_eq!(places[0].mounted.spec.secret.to_string(), "files:/etc/fluid/secrets/s/ak:/etc/fluid/secrets/s/sk");
-        // Where Fluid is told to keep the configuration in a Secret.
+        // The keys are inline if Fluid is configured to store the configuration in a Secret.
         let plain =
             source(r#"{"access-key":"id","secret-key":"/secret","fluid.fuse.hostvolume":"/x"}"#).expect("plain");
         assert_eq!(plain[0].mounted.keys.as_ref().map(|k| (k.id.as_str(), k.secret.expose())), Some(("id", "/secret")));
@@ -279,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_in_a_source_or_above_it() {
+    fn part_of_maps_paths_inside_or_above_a_source() {
         for (at, path, part) in [
             ("/a", "/a/b/", Some("/b")),
             ("/a", "a", Some("")),
@@ -294,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn other_files_are_refused() {
+    fn invalid_or_missing_config_is_rejected() {
         assert!(Config::parse("{\"mounts\":3}").is_err_and(|e| e.is(Kind::Corrupt)));
         assert!(Config::read(Path::new("/none")).is_err_and(|e| e.is(Kind::NotFound)));
     }

@@ -1,32 +1,40 @@
-//! What the kernel may name, and what a successor of a process that was killed has to go on with, written down outside this process as it comes and goes: nodes, open files, locks, and files that
-//! their object store does not have yet.
+//! The journal records the state that a successor needs to resume the mount if this process is
+//! killed. That state consists of the inodes that the kernel knows, open files, locks, and dirty
+//! files (files with changes that the object store does not have yet).
 //!
-//! A journal is a file in memory (memfd) that somebody else holds as well. What an answer tells the kernel is written before the answer is sent ([`Journal::commit`]); what the kernel
-//! forgets, when it has been told. A file that has grown to several times what it says is replaced by a fresh one that begins with a snapshot.
+//! The journal is an in-memory file (memfd). It outlives this process because the supervisor also
+//! has it open. The file system must call [`Journal::commit`] before it sends a reply that reveals
+//! new state to the kernel. FORGET requests, in contrast, are recorded after they arrive. When the
+//! file grows to several times the size of its snapshot, it is replaced by a file that starts with
+//! a new snapshot.
 //!
 //! ```text
 //! file     "EFCN", format u32, frames
-//! frame    length u32, records, !length u32   a frame without its end was being written when the process died: nobody was told of it
-//! record   kind u8, length u32, content       a kind of 128 or more that is not known is left out, any other is an error
+//! frame    length u32, records, !length u32
+//! record   kind u8, length u32, content
 //!
-//! kind   1 efc.state.Checkpoint                   everything so far
-//!        2 efc.state.Inode                        a new node, looked up once
-//!        3 id u64                                 looked up once more
-//!        4 id u64, count u64                      the kernel forgot so many look-ups
-//!        5 id u64                                 the origin no longer has this version
-//!        6 efc.state.Inode                        a node is this now; its look-ups stay
-//!        7 efc.state.Handle                       a file was opened
-//!        8 fh u64                                 and closed
-//!        9 efc.state.Parked                       an open file is put aside, to be removed when it is closed
-//!       10 id u64                                 a node has no open handle any more
-//!       11 efc.state.Locks                        what one owner has locked of one file now
-//!       12 efc.state.Draft                        a file on an object store is this now
-//!       13 number, start, end, secs, nanos u64    these bytes of it were written then
-//!       14 number u64                             it is nothing any more that the store does not have
-//!       15                                        what comes after it is in another file, which this one may not be taken for
+//! kind content                              meaning
+//! 1    efc.state.Checkpoint                 snapshot of all earlier state
+//! 2    efc.state.Inode                      new inode with a lookup count of 1
+//! 3    id u64                               the inode was looked up again
+//! 4    id u64, count u64                    the kernel forgot `count` lookups
+//! 5    id u64                               the origin no longer has this version
+//! 6    efc.state.Inode                      the inode changed, except for its lookup count
+//! 7    efc.state.Handle                     a file was opened
+//! 8    fh u64                               a file was closed
+//! 9    efc.state.SillyRenamed               an open file has a hidden name until its last close
+//! 10   id u64                               the inode's last handle was closed
+//! 11   efc.state.Locks                      one owner's current locks on one file
+//! 12   efc.state.DirtyFile                  the current state of a dirty file
+//! 13   number, start, end, secs, nanos u64  a range of a dirty file was written at this time
+//! 14   number u64                           the dirty file was flushed or discarded
+//! 15   (none)                               this file is obsolete; a newer one replaced it
 //! ```
-//! Integers are little-endian. Content may be longer than it is known to be: what follows is for
-//! later versions.
+//! Integers are little-endian. An incomplete last frame is ignored, because the process died while
+//! writing it and sent no reply that depends on it.
+//!
+//! Later versions can extend the format. Readers ignore extra bytes at the end of a record and skip
+//! unknown kinds from 128 up. Any other unknown kind is an error.
 
 use bytes::Bytes;
 use efc_common::node::Time;
@@ -40,8 +48,8 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 
 const MAGIC: &[u8; 4] = b"EFCN";
-/// Format of the journal, and of what is in it. A program that has another one cannot take a mount
-/// over ([`crate::upgrade`]).
+/// The format version of the journal and its records. A program with a different format cannot take
+/// the mount over (see [`crate::upgrade`]).
 pub const FORMAT: u32 = 5;
 const HEAD_BYTES: u64 = 8;
 const SNAPSHOT: u8 = 1;
@@ -52,38 +60,41 @@ const STALE: u8 = 5;
 const MOVED: u8 = 6;
 const OPENED: u8 = 7;
 const CLOSED: u8 = 8;
-const PARKED: u8 = 9;
+const SILLY_RENAMED: u8 = 9;
 const UNUSED: u8 = 10;
 const LOCKED: u8 = 11;
-const DRAFT: u8 = 12;
+const DIRTY_FILE: u8 = 12;
 const WROTE: u8 = 13;
-const SETTLED: u8 = 14;
-const ENDED: u8 = 15;
-/// Kinds from here on may be left out by who does not know them.
+const CLEAN: u8 = 14;
+const SUPERSEDED: u8 = 15;
+/// The first record kind that a reader may skip if it does not know the kind.
 const OPTIONAL: u8 = 128;
-/// A journal is made anew when it is longer than this and three times its snapshot, bytes.
+/// The journal is replaced once it exceeds both this many bytes and three times the size of its
+/// snapshot.
 const LENGTH_MIN: u64 = 4 << 20;
-/// Nodes of a snapshot that come one by one are written when so many bytes of them wait.
+/// The inodes of a snapshot are written in frames of about this many bytes.
 const FRAME_BYTES: usize = 64 << 10;
-/// What the kernel forgot is written when so many bytes of it wait: a death loses less.
+/// FORGET records are written once more than this many bytes are buffered, which limits how many a
+/// crash can lose.
 const WAITING_MAX: usize = 256;
 
-/// Gives a new journal file to whoever holds it, in place of the one before.
-pub type Keep = Box<dyn Fn(BorrowedFd<'_>) -> Result<()> + Send + Sync>;
+/// A callback that passes a new journal file to the supervisor, replacing the previous one.
+pub type KeepJournalFn = Box<dyn Fn(BorrowedFd<'_>) -> Result<()> + Send + Sync>;
 
-/// What a new file begins with.
+/// The state with which a new journal file starts.
 pub struct Snapshot {
-    /// All but the nodes that come one by one.
+    /// All state except the inodes in `nodes`.
     pub whole: state::Checkpoint,
-    /// Millions perhaps, so they are never in memory together. Each costs a record for every further look-up.
+    /// Further inodes. There can be millions, so they are streamed rather than collected. Each
+    /// lookup after an inode's first takes an extra record.
     pub nodes: Box<dyn Iterator<Item = state::Inode>>,
 }
 
-/// Where changes are written down.
+/// The writer of a journal. Records are buffered until [`Journal::commit`].
 pub struct Journal {
-    keep: Keep,
+    keep: KeepJournalFn,
     log: Mutex<Log>,
-    /// Held shared by whoever changes something that is written down, alone for a new file.
+    /// Locked for reading while journaled state changes, and for writing while a snapshot is taken.
     gate: RwLock<()>,
 }
 
@@ -96,21 +107,25 @@ impl std::fmt::Debug for Journal {
 struct Log {
     file: File,
     end: u64,
-    /// Length with its snapshot only.
-    begun: u64,
+    /// The length of the file when it contained only the snapshot.
+    snapshot_end: u64,
     /// Records that are not in the file yet.
     waiting: Vec<u8>,
 }
 
 impl Log {
-    /// A new file that begins with `snapshot`.
-    fn begin(snapshot: &state::Checkpoint, nodes: impl Iterator<Item = state::Inode>, keep: &Keep) -> Result<Log> {
+    /// Creates a file that starts with `snapshot` and `nodes`, and passes it to `keep`.
+    fn begin(
+        snapshot: &state::Checkpoint,
+        nodes: impl Iterator<Item = state::Inode>,
+        keep: &KeepJournalFn,
+    ) -> Result<Log> {
         use std::os::fd::AsFd;
         let fd =
             rustix::fs::memfd_create("efc-nodes", rustix::fs::MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?;
         let file = File::from(fd);
         file.write_all_at(&[&MAGIC[..], &FORMAT.to_le_bytes()].concat(), 0)?;
-        let mut log = Log { file, end: HEAD_BYTES, begun: 0, waiting: Vec::new() };
+        let mut log = Log { file, end: HEAD_BYTES, snapshot_end: 0, waiting: Vec::new() };
         log.message(SNAPSHOT, snapshot);
         for node in nodes {
             log.message(NODE, &node);
@@ -120,7 +135,7 @@ impl Log {
             }
         }
         log.write()?;
-        log.begun = log.end;
+        log.snapshot_end = log.end;
         keep(log.file.as_fd())?;
         Ok(log)
     }
@@ -128,7 +143,7 @@ impl Log {
     fn message(&mut self, kind: u8, message: &impl prost::Message) {
         self.waiting.push(kind);
         self.waiting.extend((message.encoded_len() as u32).to_le_bytes());
-        // Fails only for want of room, which a Vec has.
+        // Encoding fails only if the buffer is full, and a `Vec` grows as needed.
         let _ = message.encode(&mut self.waiting);
     }
 
@@ -154,192 +169,197 @@ impl Log {
 }
 
 impl Journal {
-    /// Begins with `snapshot`.
+    /// Creates a journal that starts with `snapshot`.
     ///
     /// # Errors
-    /// When there is no memory for it, or nobody takes it.
-    pub fn new(snapshot: &state::Checkpoint, keep: Keep) -> Result<Journal> {
+    /// Fails if there is no memory for the file or if `keep` fails.
+    pub fn new(snapshot: &state::Checkpoint, keep: KeepJournalFn) -> Result<Journal> {
         let log = Log::begin(snapshot, std::iter::empty(), &keep)?;
         Ok(Journal { keep, log: Mutex::new(log), gate: RwLock::default() })
     }
 
-    /// To be held while something is changed and written down.
+    /// Returns a guard that blocks snapshots. Hold it while changing state and recording the
+    /// change.
     pub fn changing(&self) -> RwLockReadGuard<'_, ()> {
         self.gate.read()
     }
 
-    /// A node was given to the kernel for the first time.
+    /// Records that an inode was returned to the kernel for the first time.
     pub fn node(&self, node: &state::Inode) {
         self.log.lock().message(NODE, node);
     }
 
-    /// A node is this now.
+    /// Records the new state of a known inode. Its lookup count stays the same.
     pub fn moved(&self, node: &state::Inode) {
         self.log.lock().message(MOVED, node);
     }
 
-    /// Given once more.
+    /// Records another lookup of an inode.
     pub fn seen(&self, id: u64) {
         self.log.lock().numbers(SEEN, &[id]);
     }
 
-    /// A file was opened.
+    /// Records that a file was opened.
     pub fn opened(&self, handle: &state::Handle) {
         self.log.lock().message(OPENED, handle);
     }
 
-    /// A handle was closed.
+    /// Records that a file handle was closed.
     pub fn closed(&self, fh: u64) {
         self.log.lock().numbers(CLOSED, &[fh]);
     }
 
-    /// An open file is going to be put aside.
-    pub fn parked(&self, parked: &state::Parked) {
-        self.log.lock().message(PARKED, parked);
+    /// Records that an open file is about to be silly-renamed, which hides it until its last close.
+    pub fn silly_renamed(&self, parked: &state::SillyRenamed) {
+        self.log.lock().message(SILLY_RENAMED, parked);
     }
 
-    /// No handle of a node is open, and nothing of it lies aside.
+    /// Records that an inode has no open handles and no silly-renamed names left.
     pub fn unused(&self, node: u64) {
         self.log.lock().numbers(UNUSED, &[node]);
     }
 
-    /// An owner has these locks of a file now.
+    /// Records the locks that one owner now holds on one file.
     pub fn locks(&self, locks: &state::Locks) {
         self.log.lock().message(LOCKED, locks);
     }
 
-    /// A file on an object store is this now.
-    pub fn draft(&self, draft: &state::Draft) {
-        self.log.lock().message(DRAFT, draft);
+    /// Records the current state of a dirty file.
+    pub fn dirty_file(&self, draft: &state::DirtyFile) {
+        self.log.lock().message(DIRTY_FILE, draft);
     }
 
-    /// Bytes of it were written.
+    /// Records a write to the dirty file `number`.
     pub fn wrote(&self, number: u64, range: &Range<u64>, time: Time) {
         let numbers = [number, range.start, range.end, time.secs.cast_unsigned(), time.nanos.into()];
         self.log.lock().numbers(WROTE, &numbers);
     }
 
-    /// The store has all of it, or nobody needs it.
-    pub fn settled(&self, number: u64) {
-        self.log.lock().numbers(SETTLED, &[number]);
+    /// Records that the dirty file `number` was flushed or is no longer needed.
+    pub fn mark_clean(&self, number: u64) {
+        self.log.lock().numbers(CLEAN, &[number]);
     }
 
-    /// The kernel forgot look-ups.
+    /// Records that the kernel forgot `count` lookups of an inode.
     pub fn forgotten(&self, id: u64, count: u64) {
         let mut log = self.log.lock();
         log.numbers(FORGOTTEN, &[id, count]);
         if log.waiting.len() > WAITING_MAX
             && let Err(e) = log.write()
         {
-            tracing::error!(error = %e, "a successor of this process would not know what the kernel has forgotten");
+            tracing::error!(error = %e, "cannot write forgotten inodes to the journal; a successor would keep them");
         }
     }
 
-    /// The origin has another version now.
+    /// Records that the origin now has a different version of an inode.
     pub fn stale(&self, id: u64) {
         self.log.lock().numbers(STALE, &[id]);
     }
 
-    /// Brings everything into the file, for an answer that is about to be sent. True: it has become long, and is to be made anew.
+    /// Writes all buffered records to the file. Call this before sending a reply that depends on
+    /// them. Returns `true` if the file has grown enough to need [`Journal::renew`].
     ///
     /// # Errors
-    /// Those of the file: want of memory.
+    /// Fails if there is no memory to extend the file.
     pub fn commit(&self) -> Result<bool> {
         let mut log = self.log.lock();
         log.write()?;
-        Ok(log.end > LENGTH_MIN.max(3 * log.begun))
+        Ok(log.end > LENGTH_MIN.max(3 * log.snapshot_end))
     }
 
-    /// Goes on in a new file that begins with a snapshot.
+    /// Switches to a new file that starts with a snapshot, and marks the old file as obsolete.
     ///
     /// # Errors
-    /// As for [`Journal::new`]; the old one is used on.
+    /// Fails for the same reasons as [`Journal::new`]. If the new file cannot be set up, the old
+    /// one stays in use.
     pub fn renew(&self, snapshot: impl FnOnce() -> Snapshot) -> Result<()> {
         let _alone = self.gate.write();
         let mut log = self.log.lock();
         let Snapshot { whole, nodes } = snapshot();
         let next = Log::begin(&whole, nodes, &self.keep)?;
         let mut before = std::mem::replace(&mut *log, next);
-        before.numbers(ENDED, &[]);
+        before.numbers(SUPERSEDED, &[]);
         before.write()
     }
 }
 
-/// Enters that bytes of a file were written.
-pub fn written(draft: &mut state::Draft, range: &Range<u64>, time: Time) {
+/// Updates the extents, size and timestamps of a dirty file for a write to `range`.
+pub fn apply_write(file: &mut state::DirtyFile, range: &Range<u64>, time: Time) {
     let time = Some(state::Time { secs: time.secs, nanos: time.nanos });
-    let metadata = draft.metadata.get_or_insert_default();
-    (metadata.mtime, metadata.ctime, draft.changed) = (time, None, time);
-    draft.data_dirty = true;
-    draft.size = draft.size.max(range.end);
-    draft.extents.extend([range.start, range.end]);
+    let metadata = file.metadata.get_or_insert_default();
+    (metadata.mtime, metadata.ctime, file.changed) = (time, None, time);
+    file.data_dirty = true;
+    file.size = file.size.max(range.end);
+    file.extents.extend([range.start, range.end]);
 }
 
-fn bad(what: &'static str) -> Error {
-    Error::new(Kind::Corrupt, format!("journal of the predecessor: {what}"))
+fn corrupt(what: &'static str) -> Error {
+    Error::new(Kind::Corrupt, format!("cannot read the predecessor's journal: {what}"))
 }
 
-/// What a journal says.
+/// Replays a journal file and returns the resulting state.
 ///
 /// # Errors
-/// [`Kind::Corrupt`] for a file that is no journal of this format, or that contradicts itself.
+/// Returns [`Kind::Corrupt`] if the file is not a journal of this format or is inconsistent.
 pub fn read(file: &File) -> Result<state::Checkpoint> {
     let length = file.metadata()?.len();
-    let mut bytes = vec![0; usize::try_from(length).map_err(|_| bad("too long"))?];
+    let mut bytes = vec![0; usize::try_from(length).map_err(|_| corrupt("the file is too large"))?];
     file.read_exact_at(&mut bytes, 0)?;
     parse(&bytes)
 }
 
 fn parse(bytes: &[u8]) -> Result<state::Checkpoint> {
-    let mut rest = bytes.strip_prefix(MAGIC).ok_or_else(|| bad("is none"))?;
+    let mut rest = bytes.strip_prefix(MAGIC).ok_or_else(|| corrupt("wrong magic number"))?;
     let format = take_u32(&mut rest)?;
     if format != FORMAT {
-        return Err(bad("unknown format").with("format", format));
+        return Err(corrupt("unknown format").with("format", format));
     }
-    let mut said = Said::default();
+    let mut replay = ReplayState::default();
     while let Some(mut records) = take_frame(&mut rest)? {
         while let Some((kind, after)) = records.split_first() {
             records = after;
             let length = take_u32(&mut records)? as usize;
-            let (content, after) = records.split_at_checked(length).ok_or_else(|| bad("record is cut off"))?;
+            let (content, after) = records.split_at_checked(length).ok_or_else(|| corrupt("truncated record"))?;
             records = after;
-            said.take(*kind, content)?;
+            replay.apply(*kind, content)?;
         }
     }
-    said.checkpoint()
+    replay.checkpoint()
 }
 
-/// What the records said so far.
+/// The state built from the records that have been replayed so far.
 #[derive(Default)]
-struct Said {
+struct ReplayState {
     format: Option<u32>,
     next_id: u64,
-    /// Look-ups are counted apart: one that was counted before another was forgotten may be written after it.
+    /// Each inode with its lookup count. The count is signed because a lookup can be recorded after
+    /// a FORGET that happened later.
     nodes: BTreeMap<u64, (state::Inode, i128)>,
     handles: BTreeMap<u64, state::Handle>,
-    parked: BTreeMap<u64, Vec<state::Parked>>,
+    silly_renamed: BTreeMap<u64, Vec<state::SillyRenamed>>,
     locks: BTreeMap<(Vec<u8>, u64), state::Locks>,
-    drafts: BTreeMap<u64, state::Draft>,
+    dirty_files: BTreeMap<u64, state::DirtyFile>,
     owner: u64,
     staging_secret: Bytes,
 }
 
-impl Said {
-    fn take(&mut self, kind: u8, mut content: &[u8]) -> Result<()> {
+impl ReplayState {
+    fn apply(&mut self, kind: u8, mut content: &[u8]) -> Result<()> {
         match kind {
             SNAPSHOT if self.format.is_none() => {
                 let c: state::Checkpoint = decode(content)?;
                 (self.next_id, self.format) = (c.next_id, Some(c.format));
                 self.nodes.extend(c.inodes.into_iter().map(|i| (i.id, (i.clone(), i.lookups.into()))));
                 self.handles.extend(c.handles.into_iter().map(|h| (h.fh, h)));
-                c.parked.into_iter().for_each(|p| self.parked.entry(p.node).or_default().push(p));
+                c.silly_renamed.into_iter().for_each(|p| self.silly_renamed.entry(p.node).or_default().push(p));
                 c.locks.into_iter().for_each(|l| self.lock(l));
-                self.drafts.extend(c.drafts.into_iter().map(|d| (d.number, d)));
+                self.dirty_files.extend(c.dirty_files.into_iter().map(|d| (d.number, d)));
                 (self.owner, self.staging_secret) = (c.owner, c.staging_secret);
             }
             NODE => {
                 let node: state::Inode = decode(content)?;
-                self.next_id = self.next_id.max(node.id.checked_add(1).ok_or_else(|| bad("impossible node"))?);
+                self.next_id =
+                    self.next_id.max(node.id.checked_add(1).ok_or_else(|| corrupt("node id is out of range"))?);
                 self.nodes.insert(node.id, (node, 1));
             }
             SEEN => self.known(take_u64(&mut content)?)?.1 += 1,
@@ -350,7 +370,7 @@ impl Said {
             STALE => self.known(take_u64(&mut content)?)?.0.stale = true,
             MOVED => {
                 let node: state::Inode = decode(content)?;
-                // One that the kernel has forgotten since may still be in somebody's hands.
+                // An operation can still update an inode that the kernel has already forgotten.
                 if let Some((known, _)) = self.nodes.get_mut(&node.id) {
                     *known = node;
                 }
@@ -360,35 +380,36 @@ impl Said {
                 self.handles.insert(handle.fh, handle);
             }
             CLOSED => drop(self.handles.remove(&take_u64(&mut content)?)),
-            PARKED => {
-                let parked: state::Parked = decode(content)?;
-                self.parked.entry(parked.node).or_default().push(parked);
+            SILLY_RENAMED => {
+                let renamed: state::SillyRenamed = decode(content)?;
+                self.silly_renamed.entry(renamed.node).or_default().push(renamed);
             }
-            UNUSED => drop(self.parked.remove(&take_u64(&mut content)?)),
+            UNUSED => drop(self.silly_renamed.remove(&take_u64(&mut content)?)),
             LOCKED => {
                 let locks = decode(content)?;
                 self.lock(locks);
             }
-            DRAFT => {
-                let draft: state::Draft = decode(content)?;
-                self.drafts.insert(draft.number, draft);
+            DIRTY_FILE => {
+                let file: state::DirtyFile = decode(content)?;
+                self.dirty_files.insert(file.number, file);
             }
             WROTE => {
-                let draft = self.drafts.get_mut(&take_u64(&mut content)?).ok_or_else(|| bad("unknown draft"))?;
+                let file =
+                    self.dirty_files.get_mut(&take_u64(&mut content)?).ok_or_else(|| corrupt("unknown dirty file"))?;
                 let (start, end) = (take_u64(&mut content)?, take_u64(&mut content)?);
                 let (secs, nanos) = (take_u64(&mut content)?.cast_signed(), take_u64(&mut content)? as u32);
-                written(draft, &(start..end), Time { secs, nanos });
+                apply_write(file, &(start..end), Time { secs, nanos });
             }
-            SETTLED => drop(self.drafts.remove(&take_u64(&mut content)?)),
-            ENDED => return Err(bad("goes on in another file, which is lost")),
+            CLEAN => drop(self.dirty_files.remove(&take_u64(&mut content)?)),
+            SUPERSEDED => return Err(corrupt("it continues in another file, which is lost")),
             OPTIONAL.. => {}
-            _ => return Err(bad("unknown record")),
+            _ => return Err(corrupt("unknown record")),
         }
         Ok(())
     }
 
     fn known(&mut self, id: u64) -> Result<&mut (state::Inode, i128)> {
-        self.nodes.get_mut(&id).ok_or_else(|| bad("unknown node"))
+        self.nodes.get_mut(&id).ok_or_else(|| corrupt("unknown node"))
     }
 
     fn lock(&mut self, locks: state::Locks) {
@@ -402,7 +423,7 @@ impl Said {
     }
 
     fn checkpoint(self) -> Result<state::Checkpoint> {
-        let format = self.format.ok_or_else(|| bad("has no snapshot"))?;
+        let format = self.format.ok_or_else(|| corrupt("the snapshot is missing"))?;
         let held = self.nodes.into_values().filter(|(_, lookups)| *lookups > 0);
         let inodes = held.map(|(i, lookups)| state::Inode { lookups: u64::try_from(lookups).unwrap_or(u64::MAX), ..i });
         Ok(state::Checkpoint {
@@ -410,40 +431,40 @@ impl Said {
             next_id: self.next_id,
             inodes: inodes.collect(),
             handles: self.handles.into_values().collect(),
-            parked: self.parked.into_values().flatten().collect(),
+            silly_renamed: self.silly_renamed.into_values().flatten().collect(),
             locks: self.locks.into_values().collect(),
-            drafts: self.drafts.into_values().collect(),
+            dirty_files: self.dirty_files.into_values().collect(),
             owner: self.owner,
             staging_secret: self.staging_secret,
         })
     }
 }
 
-/// The records of the next whole frame.
+/// Consumes the next frame and returns its records, or `None` if no complete frame is left.
 fn take_frame<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>> {
     let mut at = *rest;
     let Ok(length) = take_u32(&mut at) else { return Ok(None) };
     let Some((records, mut end)) = at.split_at_checked(length as usize) else { return Ok(None) };
     let Ok(check) = take_u32(&mut end) else { return Ok(None) };
     if check != !length {
-        return Err(bad("broken frame"));
+        return Err(corrupt("broken frame"));
     }
     *rest = end;
     Ok(Some(records))
 }
 
 fn decode<T: prost::Message + Default>(content: &[u8]) -> Result<T> {
-    T::decode(content).map_err(|e| bad("record does not decode").caused_by(e))
+    T::decode(content).map_err(|e| corrupt("cannot decode a record").caused_by(e))
 }
 
 fn take_u32(rest: &mut &[u8]) -> Result<u32> {
-    let (number, after) = rest.split_first_chunk().ok_or_else(|| bad("record is cut off"))?;
+    let (number, after) = rest.split_first_chunk().ok_or_else(|| corrupt("truncated record"))?;
     *rest = after;
     Ok(u32::from_le_bytes(*number))
 }
 
 fn take_u64(rest: &mut &[u8]) -> Result<u64> {
-    let (number, after) = rest.split_first_chunk().ok_or_else(|| bad("record is cut off"))?;
+    let (number, after) = rest.split_first_chunk().ok_or_else(|| corrupt("truncated record"))?;
     *rest = after;
     Ok(u64::from_le_bytes(*number))
 }
@@ -452,13 +473,13 @@ fn take_u64(rest: &mut &[u8]) -> Result<u64> {
 mod tests {
     use super::*;
     use crate::namespace::tests::{dir, file, seen};
-    use crate::namespace::{Namespace, Nodes};
+    use crate::namespace::{InodeMode, Namespace};
     use bytes::Bytes;
     use proptest::prelude::*;
     use std::sync::Arc;
 
-    /// A supervisor that keeps the last file it was given.
-    fn supervisor() -> (Keep, Arc<Mutex<Option<File>>>) {
+    /// Returns a fake supervisor that keeps the last file it receives.
+    fn supervisor() -> (KeepJournalFn, Arc<Mutex<Option<File>>>) {
         let kept: Arc<Mutex<Option<File>>> = Arc::default();
         let keep = {
             let kept = kept.clone();
@@ -470,16 +491,16 @@ mod tests {
         (keep, kept)
     }
 
-    /// An empty namespace and its journal.
-    fn written_down(nodes: Nodes) -> (Namespace, Arc<Journal>, Arc<Mutex<Option<File>>>) {
+    /// Returns an empty namespace, its journal, and the supervisor's copy of the file.
+    fn journaled_namespace(nodes: InodeMode) -> (Namespace, Arc<Journal>, Arc<Mutex<Option<File>>>) {
         let mut ns = Namespace::new(dir(""), nodes);
         let (keep, kept) = supervisor();
         let journal = Arc::new(Journal::new(&ns.checkpoint(), keep).expect("journal"));
-        ns.write_down(journal.clone());
+        ns.set_journal(journal.clone());
         (ns, journal, kept)
     }
 
-    fn of(kept: &Mutex<Option<File>>) -> Vec<u8> {
+    fn contents(kept: &Mutex<Option<File>>) -> Vec<u8> {
         let file = kept.lock();
         let file = file.as_ref().expect("kept");
         let mut bytes = vec![0; file.metadata().expect("length").len() as usize];
@@ -488,13 +509,14 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever was looked up and forgotten: the journal says what the namespace holds, also when its last frame was cut off in the middle.
+        /// After any sequence of lookups and forgets, a replay restores the namespace. A truncated
+        /// last frame is ignored.
         #[test]
-        fn a_journal_says_what_the_namespace_holds(
+        fn replay_restores_the_namespace(
             ops in proptest::collection::vec((0u8..6, 0u8..3, 0u8..4, any::<bool>()), 0..120),
             cut in 0usize..40,
         ) {
-            let (ns, journal, kept) = written_down(Nodes::Versions);
+            let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
             let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
             let mut held = std::collections::BTreeMap::from([(d.id, 1u64)]);
             for (n, version, what, renew) in ops {
@@ -522,16 +544,16 @@ mod tests {
                 }
             }
             journal.commit().expect("commit");
-            let whole = of(&kept);
-            let back = Namespace::restore(&parse(&whole).expect("parse"), Nodes::Versions).expect("restore");
+            let whole = contents(&kept);
+            let back = Namespace::restore(&parse(&whole).expect("parse"), InodeMode::Versions).expect("restore");
             prop_assert_eq!(back.len(), ns.len());
             for (a, b) in ns.checkpoint().inodes.into_iter().zip(back.checkpoint().inodes) {
                 prop_assert_eq!((a.id, a.lookups, a.stale, a.node), (b.id, b.lookups, b.stale, b.node));
             }
-            // Cut anywhere in its end: still readable, if the snapshot is whole.
+            // The journal stays readable wherever its last frame is truncated.
             ns.intern(&ns.root(), &Bytes::from_static(b"late"), &file("late", "1"), seen());
             journal.commit().expect("commit");
-            let longer = of(&kept);
+            let longer = contents(&kept);
             let cut = longer.len() - cut.min(longer.len() - whole.len() - 1) - 1;
             if longer.starts_with(&whole) {
                 prop_assert_eq!(parse(&longer[..cut]).expect("cut off").inodes.len(), ns.all().len() - 1);
@@ -547,28 +569,28 @@ mod tests {
         }
     }
 
-    /// A journal with these records after a snapshot.
+    /// Parses a journal that consists of a snapshot followed by `records`.
     fn with_records(records: &[u8]) -> Result<state::Checkpoint> {
-        let (ns, journal, kept) = written_down(Nodes::Versions);
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
         journal.renew(|| ns.snapshot()).expect("renew");
         let length = records.len() as u32;
-        parse(&[&of(&kept), &length.to_le_bytes()[..], records, &(!length).to_le_bytes()].concat())
+        parse(&[&contents(&kept), &length.to_le_bytes()[..], records, &(!length).to_le_bytes()].concat())
     }
 
     #[test]
-    fn what_later_versions_add_is_left_out_if_it_may_be() {
+    fn optional_records_and_trailing_bytes_are_ignored() {
         let record = |kind: u8, content: &[u8]| [&[kind][..], &(content.len() as u32).to_le_bytes(), content].concat();
         let plain = with_records(&[]).expect("parse");
         assert_eq!(with_records(&record(200, b"what is this")).expect("left out"), plain);
-        assert_eq!(with_records(&record(SETTLED, &[7; 24])).expect("longer"), plain);
+        assert_eq!(with_records(&record(CLEAN, &[7; 24])).expect("longer"), plain);
         assert!(with_records(&record(50, b"what is this")).is_err_and(|e| e.is(Kind::Corrupt)));
-        assert!(with_records(&record(SETTLED, &[7; 4])).is_err_and(|e| e.is(Kind::Corrupt)));
+        assert!(with_records(&record(CLEAN, &[7; 4])).is_err_and(|e| e.is(Kind::Corrupt)));
         assert!(with_records(&record(200, b"what is this")[..9]).is_err_and(|e| e.is(Kind::Corrupt)));
     }
 
     #[test]
-    fn one_that_was_made_anew_stands_for_the_old_one() {
-        let (ns, journal, kept) = written_down(Nodes::Versions);
+    fn a_renewed_journal_supersedes_the_old_file() {
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
         let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
         journal.commit().expect("commit");
         let old = kept.lock().take();
@@ -576,25 +598,25 @@ mod tests {
         assert!(read(&old.expect("kept")).is_err_and(|e| e.to_string().contains("another file")));
         ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), seen());
         journal.commit().expect("commit");
-        assert_eq!(parse(&of(&kept)).expect("parse").inodes, ns.checkpoint().inodes);
+        assert_eq!(parse(&contents(&kept)).expect("parse").inodes, ns.checkpoint().inodes);
     }
 
     #[test]
-    fn children_of_what_was_forgotten_stay() {
-        let (ns, journal, kept) = written_down(Nodes::Versions);
+    fn children_of_a_forgotten_directory_are_restored() {
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
         let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
         let f = ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), seen()).0;
         ns.forget(d.id, 1);
         journal.commit().expect("commit");
-        let back = Namespace::restore(&parse(&of(&kept)).expect("parse"), Nodes::Versions).expect("restore");
+        let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Versions).expect("restore");
         assert_eq!(back.get(f.id).expect("known").locator(), f.locator());
-        // And what it hands on can be taken up again.
-        assert!(Namespace::restore(&back.checkpoint(), Nodes::Versions).expect("restore").get(f.id).is_some());
+        // The restored namespace can itself be checkpointed and restored.
+        assert!(Namespace::restore(&back.checkpoint(), InodeMode::Versions).expect("restore").get(f.id).is_some());
     }
 
     #[test]
-    fn following_nodes_have_their_names_and_places() {
-        let (ns, journal, kept) = written_down(Nodes::Follow { paths: true });
+    fn renamed_inodes_are_restored_with_their_paths_and_locators() {
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Follow { paths: true });
         let root = ns.root();
         let name = |n: &'static str| Bytes::from_static(n.as_bytes());
         let numbered = |locator: &str, fileid, nlink| {
@@ -604,7 +626,8 @@ mod tests {
         };
         let f = ns.intern(&root, &name("f"), &numbered("/f", 7, 1), seen()).0;
         let old = ns.intern(&root, &name("g"), &numbered("/g", 8, 1), seen()).0;
-        // In a directory that is younger than itself, over another file, and with a second name.
+        // Move one file into a newer directory. Rename a second file over a third, then add a hard
+        // link to it.
         let d = ns.intern(&root, &name("d"), &dir("/d"), seen()).0;
         let e = ns.intern(&d, &name("e"), &numbered("/d/e", 9, 1), seen()).0;
         ns.renamed((&root, b"f"), (&d, &name("f")), name("/d/f"));
@@ -614,44 +637,44 @@ mod tests {
         ns.intern(&root, &name("link"), &numbered("/link", 8, 2), seen());
         ns.renamed((&root, b"d"), (&root, &name("h")), name("/h"));
         journal.commit().expect("commit");
-        let back =
-            Namespace::restore(&parse(&of(&kept)).expect("parse"), Nodes::Follow { paths: true }).expect("restore");
+        let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Follow { paths: true })
+            .expect("restore");
         assert_eq!(back.checkpoint(), ns.checkpoint());
         let again = |id| back.get(id).expect("known");
         assert_eq!((again(f.id).path(), again(f.id).locator()), ("/h/f".into(), name("/h/f")));
         assert_eq!((again(old.id).path(), again(old.id).locator()), ("/h/e".into(), name("/h/e")));
         assert!(again(e.id).is_nameless() && !again(e.id).is_lost());
         assert_eq!(back.child(&again(d.id), b"f").map(|i| i.id), Some(f.id));
-        // One whose directory was forgotten is not to be believed where it was.
+        // Once its directory is forgotten, the location of a file is no longer valid.
         ns.forget(d.id, 1);
         journal.commit().expect("commit");
-        let back =
-            Namespace::restore(&parse(&of(&kept)).expect("parse"), Nodes::Follow { paths: true }).expect("restore");
+        let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Follow { paths: true })
+            .expect("restore");
         assert!(back.get(f.id).expect("known").is_lost());
     }
 
     #[test]
-    fn open_files_and_locks_are_those_of_the_end() {
-        let (ns, journal, kept) = written_down(Nodes::Follow { paths: true });
-        let handle = |fh| state::Handle { fh, node: 1, flags: 2, by: 3, direct: true, unique: fh, draft: 0 };
+    fn replay_yields_the_latest_open_files_and_locks() {
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Follow { paths: true });
+        let handle = |fh| state::Handle { fh, node: 1, flags: 2, by: 3, direct: true, unique: fh, dirty_file: 0 };
         let locks = |owner, held: usize| {
             let range = efc_proto::control::LockRange { start: 0, end: 9, exclusive: true };
             let state = efc_proto::control::LockState { owner, held: vec![range; held], ..Default::default() };
             state::Locks { state: Some(state), handles: vec![owner], descriptor: 3, inode: owner }
         };
-        let parked = |node| state::Parked { node, dir: "/".into(), name: format!("p{node}").into() };
+        let renamed = |node| state::SillyRenamed { node, dir: "/".into(), name: format!("p{node}").into() };
         (1..4).for_each(|fh| journal.opened(&handle(fh)));
         journal.closed(2);
         (1..3).for_each(|owner| journal.locks(&locks(owner, 1)));
         journal.locks(&locks(1, 0));
-        (5..7).for_each(|node| journal.parked(&parked(node)));
+        (5..7).for_each(|node| journal.silly_renamed(&renamed(node)));
         journal.unused(5);
         journal.commit().expect("commit");
-        let c = parse(&of(&kept)).expect("parse");
+        let c = parse(&contents(&kept)).expect("parse");
         assert_eq!(c.handles, [handle(1), handle(3)]);
-        assert_eq!((c.parked.clone(), c.locks.clone()), (vec![parked(6)], vec![locks(2, 1)]));
+        assert_eq!((c.silly_renamed.clone(), c.locks.clone()), (vec![renamed(6)], vec![locks(2, 1)]));
         let whole = state::Checkpoint { inodes: ns.checkpoint().inodes, ..c.clone() };
         journal.renew(|| Snapshot { whole, nodes: Box::new(std::iter::empty()) }).expect("renew");
-        assert_eq!(parse(&of(&kept)).expect("parse"), c);
+        assert_eq!(parse(&contents(&kept)).expect("parse"), c);
     }
 }

@@ -1,15 +1,30 @@
-//! The mount process: FUSE requests in, bytes from the pool of cache workers (or the origin) out.
+//! The mount process, which answers FUSE requests with data from the cache workers or the origin.
 //!
-//! [`kernel`] speaks to /dev/fuse. For each source, [`fs`] has one function per operation, [`namespace`] has the nodes and
-//! directories, [`read`] the bytes, and [`lease`] what may be believed and changed. `source` puts these together, `several`
-//! makes one mount of several sources, and [`process`] runs it. [`resolve`] finds out what a SOURCE names, [`cluster`] links a
-//! source to masters and workers, [`embedded`] starts a cluster of one for a mount without masters, and [`supervisor`] replaces
-//! a mount process that dies. [`control`] and [`tell`] answer questions, `live` takes options over, [`volumes`] keeps to the
-//! limits of directories, [`telemetry`] feeds the dashboard, and [`cli`] is the command line.
+//! The request path:
+//!
+//! - [`kernel`] talks to `/dev/fuse`, and [`fs`] has one function per FUSE operation.
+//! - [`namespace`] stores inodes and directory listings.
+//! - [`read`] fetches file data, and [`mod@write`] stages writes to object stores.
+//! - [`lease`] tracks what the mount may cache and change, and [`volumes`] enforces quotas.
+//!
+//! Starting and running a mount:
+//!
+//! - [`cli`] defines the command line, and [`resolve`] interprets its SOURCE argument.
+//! - `source` assembles the components that serve one source. `multi_source` combines several
+//!   sources into one mount, and [`process`] runs the mount.
+//! - [`cluster`] connects a source to the masters and workers. [`embedded`] starts a private
+//!   cluster for a mount that has no masters.
+//! - [`supervisor`] replaces a mount process that dies.
+//!
+//! Managing a running mount:
+//!
+//! - [`control`] and [`control_handler`] serve commands such as `efc stats`.
+//! - `live` applies option changes, and [`telemetry`] feeds the dashboard.
 
 pub mod cli;
 pub mod cluster;
 pub mod control;
+pub mod control_handler;
 pub mod embedded;
 pub mod fluid;
 pub mod fs;
@@ -18,22 +33,21 @@ pub mod kernel;
 pub mod lease;
 mod live;
 mod lock;
+mod multi_source;
 pub mod namespace;
 pub mod options;
 pub mod process;
 mod program;
 pub mod read;
 pub mod resolve;
-mod several;
 pub mod shared;
 mod source;
 pub mod stats;
 pub mod supervisor;
 pub mod telemetry;
-pub mod tell;
 pub mod upgrade;
 pub mod volumes;
 pub mod write;
 
 #[global_allocator]
-static ALLOCATOR: kernel::buffers::Buffers = kernel::buffers::Buffers;
+static ALLOCATOR: kernel::buffers::PrefaultAllocator = kernel::buffers::PrefaultAllocator;

@@ -1,10 +1,15 @@
-//! Options that a mount takes over while it serves ([`crate::options::all_live`]), and who has to hear of them.
+//! Applies option changes to a running mount.
+//!
+//! A live option is one that can change without a new mount process (see
+//! [`crate::options::all_live`]). Each source has a [`LiveOptions`], which validates a change and
+//! passes it to the affected components. This module also divides the memory budget among those
+//! components.
 
 use crate::cli::MountArgs;
-use crate::embedded::Sizes;
+use crate::embedded::TierSizes;
 use crate::fs::EfcFs;
 use crate::options::{self, MountOptions};
-use crate::resolve::{Tree, resolve};
+use crate::resolve::{MountLayout, resolve};
 use crate::write::ObjectTree;
 use efc_backend::connect::connect_counted;
 use efc_backend::limit::{Limits, Rates};
@@ -18,119 +23,122 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// Part of a process's budget (`memory`) for listings of directories.
+/// Directory listings get 1/N of the `memory` budget.
 const LISTING_SHARE: u64 = 4;
-/// Part of it that names have at least.
+/// Inodes and dentries get at least 1/N of the budget.
 const NAMES_SHARE: u64 = 8;
-/// Part of it for files of an object store that are being written.
+/// Staged writes to an object store get 1/N of the budget.
 const STAGING_SHARE: u64 = 4;
 
-/// Keys are renewed minutes before they expire, so looking for new ones so often is enough.
-const KEYS_EVERY: Duration = Duration::from_secs(30);
+/// How often to check for renewed keys. This is frequent enough, because keys are renewed minutes
+/// before they expire.
+const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How the budget of a mount process is divided, bytes.
+/// The division of a memory budget, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Shares {
-    /// Listings of directories.
+pub(crate) struct MemoryShares {
+    /// For directory listings.
     pub(crate) listings: u64,
-    /// Names that the kernel knows. They also take what listings and reads leave over.
+    /// For the inodes and dentries that the kernel knows. They may also use memory that listings
+    /// and reads leave unused.
     pub(crate) names: u64,
-    /// Files that are being written.
+    /// For the staged data of dirty files.
     pub(crate) staged: u64,
-    /// What is read, and on its way to the kernel.
+    /// For data that has been read but not yet delivered to the kernel.
     pub(crate) read: u64,
 }
 
-impl Shares {
-    /// Divides `memory` bytes. `stages`: files are staged here before a store has them.
-    pub(crate) fn of(memory: u64, stages: bool) -> Shares {
+impl MemoryShares {
+    /// Divides `memory` bytes. `stages` is true if the mount stages writes to an object store.
+    pub(crate) fn of(memory: u64, stages: bool) -> MemoryShares {
         let (listings, names) = (memory / LISTING_SHARE, memory / NAMES_SHARE);
         let staged = if stages { memory / STAGING_SHARE } else { 0 };
-        Shares { listings, names, staged, read: memory - listings - names - staged }
+        MemoryShares { listings, names, staged, read: memory - listings - names - staged }
     }
 }
 
-/// What live options reach.
-pub(crate) struct Reach {
-    /// The tree that stages files, if there is one.
-    pub(crate) drafts: Option<ObjectTree>,
-    /// Of what is read.
+/// The components that live options affect.
+pub(crate) struct LiveTargets {
+    /// The write path, if this is a read-write mount of an object store.
+    pub(crate) object_tree: Option<ObjectTree>,
+    /// The memory budget for reads.
     pub(crate) budget: ByteBudget,
-    /// The workers.
+    /// The client for the workers.
     pub(crate) peers: Peers,
-    /// Of this process's own requests, at object stores.
+    /// Signs this process's own requests to an object store.
     pub(crate) signer: Option<Signer>,
-    /// Of this process's own requests.
+    /// The rate limits on this process's own requests to the origin.
     pub(crate) limits: Arc<Limits>,
-    /// Of the embedded worker, if the mount has one.
-    pub(crate) sizes: Option<Arc<Sizes>>,
+    /// The tier sizes of the embedded worker, if the mount has one.
+    pub(crate) sizes: Option<Arc<TierSizes>>,
 }
 
-/// A mount's options, which can change.
-pub(crate) struct Live {
+/// The changeable options of one source of a mount.
+pub(crate) struct LiveOptions {
     args: MountArgs,
-    /// One change at a time.
-    current: Mutex<Current>,
-    reach: Reach,
+    /// The lock is held for a whole change, which serializes changes.
+    current: Mutex<CurrentSettings>,
+    targets: LiveTargets,
 }
 
-/// How things are now.
-struct Current {
+/// The settings that are currently in effect.
+struct CurrentSettings {
     options: Vec<String>,
     source: SourceSpec,
     keys: Option<StaticKeys>,
-    /// So many sources share the memory of the process.
-    among: u64,
+    /// The number of sources that share the process's memory budget.
+    source_count: u64,
 }
 
-impl Live {
-    /// Those of one `source` of a mount that was started with `args`. The memory of the process is divided `among` so many.
+impl LiveOptions {
+    /// Creates the live options for one `source` of a mount that was started with `args`.
     pub(crate) fn new(
         args: &MountArgs,
         source: SourceSpec,
         keys: Option<StaticKeys>,
-        among: u64,
-        reach: Reach,
-    ) -> Live {
-        let current = Mutex::new(Current { options: args.options.clone(), source, keys, among });
-        Live { args: args.clone(), current, reach }
+        source_count: u64,
+        targets: LiveTargets,
+    ) -> LiveOptions {
+        let current = Mutex::new(CurrentSettings { options: args.options.clone(), source, keys, source_count });
+        LiveOptions { args: args.clone(), current, targets }
     }
 
-    /// From now on so many sources share the memory of the process.
+    /// Resizes this source's budgets after the number of sources in the mount has changed.
     ///
     /// # Errors
-    /// Those of options that were taken over before.
-    pub(crate) async fn divide(&self, among: u64, fs: &EfcFs) -> Result<()> {
+    /// Fails if the current options no longer parse.
+    pub(crate) async fn set_source_count(&self, source_count: u64, fs: &EfcFs) -> Result<()> {
         let mut current = self.current.lock().await;
-        if current.among != among {
-            current.among = among;
-            self.resize(&MountOptions::parse(&current.options, (0, 0))?, among, fs);
+        if current.source_count != source_count {
+            current.source_count = source_count;
+            self.resize(&MountOptions::parse(&current.options, (0, 0))?, source_count, fs);
         }
         Ok(())
     }
 
-    fn resize(&self, options: &MountOptions, among: u64, fs: &EfcFs) {
-        let shares = Shares::of(options.memory_bytes / among, self.reach.drafts.is_some());
-        self.reach.budget.resize(shares.read);
+    fn resize(&self, options: &MountOptions, source_count: u64, fs: &EfcFs) {
+        let shares = MemoryShares::of(options.memory_bytes / source_count, self.targets.object_tree.is_some());
+        self.targets.budget.resize(shares.read);
         fs.directories().resize(shares.listings);
         fs.resize_names(shares.names);
-        if let Some(tree) = &self.reach.drafts {
+        if let Some(tree) = &self.targets.object_tree {
             tree.space().resize(shares.staged, options.staging_bytes);
         }
     }
 
-    /// Takes options over, all or none. Credentials are tried at the origin first.
+    /// Applies either all of the options or none. New credentials are first tested at the origin.
     ///
     /// # Errors
-    /// As [`options::check_live`]; [`Kind::Invalid`] for an option that says nothing to this mount; what origin or worker said against it.
+    /// Fails if [`options::check_live`] fails, or if the origin or the worker rejects the change.
+    /// Returns [`Kind::Invalid`] for an option that does not apply to this mount.
     pub(crate) async fn set(&self, texts: &[String], fs: &EfcFs) -> Result<()> {
         options::check_live(texts)?;
         let is_set = |name| texts.iter().any(|t| t.starts_with(&format!("{name}=")));
-        let reach = &self.reach;
+        let targets = &self.targets;
         let mut current = self.current.lock().await;
         let mut all = current.options.clone();
         options::replace(&mut all, texts);
-        // Once: a passwd file may be another the next time.
+        // Parse only once, because parsing reads `passwd_file`, which may change.
         let now = MountOptions::parse(&all, (0, 0))?;
         let (mut source, mut keys) = (current.source.clone(), current.keys.clone());
         let credentials = is_set("secret") || is_set("passwd_file");
@@ -141,32 +149,32 @@ impl Live {
         }
         source.take_rates(&now.source);
         let rates = Rates::of(&source)?;
-        if is_set("staging_size") && reach.drafts.is_none() {
-            return Err(without("staging_size", "is for read-write mounts of object stores"));
+        if is_set("staging_size") && targets.object_tree.is_none() {
+            return Err(not_applicable("staging_size", "is for read-write mounts of object stores"));
         }
         let (memory, disk) = (is_set("cache_memory"), is_set("cache_size"));
         if memory || disk {
-            let Some(sizes) = &reach.sizes else {
-                return Err(without(
+            let Some(sizes) = &targets.sizes else {
+                return Err(not_applicable(
                     "cache_memory` and `cache_size",
-                    "are of the embedded worker: a cluster's workers have their own sizes (efc worker --memory, --disk)",
+                    "only apply to the embedded worker; size a cluster's workers with efc worker --memory and --disk",
                 ));
             };
             if disk && !sizes.has_disk() {
-                return Err(without("cache_size", "is the size of cache_dir, and this mount has none"));
+                return Err(not_applicable("cache_size", "is the size of cache_dir, and this mount has none"));
             }
             let given = |is_set: bool, bytes: u64| if is_set { bytes } else { 0 };
             let (memory, disk) = (given(memory, now.cache_memory_bytes), given(disk, now.cache_size_bytes));
-            reach.peers.resize(memory, disk).await.context("the embedded worker keeps its sizes")?;
+            targets.peers.resize(memory, disk).await.context("cannot resize the embedded worker")?;
             sizes.set(memory, disk);
         }
-        // From here on nothing fails: what was given has been looked at.
-        if let (Some(tried), Some(signer)) = (&signer, &reach.signer) {
+        // All values have been validated, so nothing below can fail.
+        if let (Some(tried), Some(signer)) = (&signer, &targets.signer) {
             signer.replace(tried);
         }
         if credentials || source != current.source {
-            reach.limits.set(rates);
-            reach.peers.replace_source(source.clone(), keys.clone());
+            targets.limits.set(rates);
+            targets.peers.replace_source(source.clone(), keys.clone());
         }
         if is_set("log_level")
             && let Some(level) = &now.log_level
@@ -174,54 +182,56 @@ impl Live {
             log::set_level(level)?;
         }
         if is_set("memory") || is_set("staging_size") {
-            self.resize(&now, current.among, fs);
+            self.resize(&now, current.source_count, fs);
         }
         fs.reader().configure(|c| {
             c.readahead_bytes = now.readahead_bytes;
-            c.deadline = now.read_deadline;
+            c.deadline = now.read_timeout;
         });
-        *current = Current { options: all, source, keys, among: current.among };
+        *current = CurrentSettings { options: all, source, keys, source_count: current.source_count };
         Ok(())
     }
 
     /// Sends keys from this process's environment to the workers whenever they have been renewed.
     pub(crate) async fn share_keys(&self) {
-        let Some(signer) = &self.reach.signer else { return };
+        let Some(signer) = &self.targets.signer else { return };
         loop {
-            tokio::time::sleep(KEYS_EVERY).await;
-            // What goes wrong here goes wrong with this process's own requests too, which say so.
+            tokio::time::sleep(KEY_CHECK_INTERVAL).await;
+            // This process's own requests hit the same error and report it.
             let Ok(keys) = signer.keys_to_send().await else { continue };
             let mut current = self.current.lock().await;
             if keys != current.keys {
-                self.reach.peers.replace_source(current.source.clone(), keys.clone());
+                self.targets.peers.replace_source(current.source.clone(), keys.clone());
                 current.keys = keys;
             }
         }
     }
 
-    /// Tries the credentials that `options` name. Returns the source, the keys for the workers,
-    /// and what this process signs with.
+    /// Tests the credentials in `options` at the origin. Returns the source, the keys to send to
+    /// the workers, and the signer for this process.
     async fn credentials(&self, options: &MountOptions) -> Result<(SourceSpec, Option<StaticKeys>, Signer)> {
-        let without_keys = || without("secret` and `passwd_file", "are for object stores");
-        if self.reach.signer.is_none() {
+        let without_keys = || not_applicable("secret` and `passwd_file", "are for object stores");
+        if self.targets.signer.is_none() {
             return Err(without_keys());
         }
         if ["dataset://", "fluid://"].iter().any(|scheme| self.args.source.starts_with(scheme)) {
-            return Err(without(
+            return Err(not_applicable(
                 "secret` and `passwd_file",
-                "are those of the dataset here: change them with efc dataset, and have efc upgrade mount it anew",
+                "come from the dataset; change them with efc dataset, then run efc upgrade on the mount",
             ));
         }
-        let Tree::One(mounted) = resolve(&self.args.source, options).await?.tree else { return Err(without_keys()) };
+        let MountLayout::One(mounted) = resolve(&self.args.source, options).await?.tree else {
+            return Err(without_keys());
+        };
         let origin = connect_counted(&mounted.spec, mounted.keys.as_ref()).await?;
-        let goes_on = "the mount goes on with the credentials of before";
-        origin.backend.root().await.context(goes_on)?;
+        let context = "the mount keeps its previous credentials";
+        origin.backend.root().await.context(context)?;
         let signer = origin.signer.ok_or_else(without_keys)?;
-        Ok((mounted.spec, signer.keys_to_send().await.context(goes_on)?, signer))
+        Ok((mounted.spec, signer.keys_to_send().await.context(context)?, signer))
     }
 }
 
-fn without(name: &str, why: &str) -> Error {
+fn not_applicable(name: &str, why: &str) -> Error {
     Error::new(Kind::Invalid, format!("option `{name}` {why}"))
 }
 
@@ -230,9 +240,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_all_of_it() {
+    fn shares_add_up_to_the_budget() {
         for (memory, stages) in [(32 << 20, true), ((1 << 30) + 7, false), (1 << 40, true)] {
-            let s = Shares::of(memory, stages);
+            let s = MemoryShares::of(memory, stages);
             assert_eq!(s.listings + s.names + s.staged + s.read, memory);
             assert_eq!(s.staged > 0, stages);
         }

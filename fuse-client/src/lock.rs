@@ -1,14 +1,19 @@
-//! The advisory locks of a mount: what its owners have of files and want, told to the masters, who decide ([`efc_common::lock`]).
+//! Tracks the advisory locks that a mount holds or waits for.
 //!
-//! [`LockBook`] belongs to the mount's [`Leases`](crate::lease::Leases): its session carries the locks, a new leader is told of them with the claims of
-//! leases, and with the session all of them are lost. A state that was not heard is said again; an operation that is given up while it waits takes its
-//! want back. Each answer is entered before anybody hears of it, so what is said next has it.
+//! The masters decide who gets a lock (see [`efc_common::lock`]). For each file and lock owner,
+//! [`LockTracker`] sends them a versioned state with all held locks and pending requests. It
+//! resends the state until the masters have acknowledged it and decided every request. Each verdict
+//! is recorded before the caller continues, so the next state includes it.
+//!
+//! The tracker belongs to the mount's [`Leases`](crate::lease::Leases), and locks use the same
+//! session as leases. The mount reports both to a new leader and loses both when the session ends.
+//! Held locks are journaled, so they survive when a new mount process takes over.
 
 use crate::journal::Journal;
 use efc_client::lease::LeaseLink;
 use efc_common::id::Incarnation;
-use efc_common::lease::Ask;
-use efc_common::lock::{Lock, LockFile, LockOwner, LockSet, LockState, LockTell, LockWant, Patience, Verdict};
+use efc_common::lease::LeaseRequest;
+use efc_common::lock::{Lock, LockFile, LockNotice, LockOwner, LockRequest, LockSet, LockState, Verdict, WaitMode};
 use efc_common::{Error, Kind, Result};
 use efc_proto::lock::{state_in, state_out};
 use efc_proto::state;
@@ -21,36 +26,39 @@ use std::{fs, io};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
-/// After which a state that was not heard, or whose want is not settled, is said again.
-const AGAIN: Duration = Duration::from_secs(1);
-/// An unlock waits so long for the masters to hear of it; then they hear of it later.
-const UNLOCK_PATIENCE: Duration = Duration::from_secs(5);
+/// The interval for resending a state that is unacknowledged or has pending requests.
+const RESEND_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an unlock waits for an acknowledgement. Resending continues after this timeout.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One owner on one file.
+/// Identifies one lock owner on one file.
 type Key = (LockFile, LockOwner);
 
-struct Pending {
-    want: LockWant,
-    answer: oneshot::Sender<Verdict>,
+struct PendingLock {
+    request: LockRequest,
+    reply: oneshot::Sender<Verdict>,
 }
 
+/// The locks and pending requests of one owner on one file.
 #[derive(Default)]
-struct Owner {
+struct OwnerLocks {
     pid: u32,
-    /// Its locks end when its process closes this descriptor, of which the kernel says nothing.
-    closes: Option<Descriptor>,
+    /// The locks end when the process closes this descriptor. It is polled through `/proc`, because
+    /// the kernel does not report the close.
+    watched: Option<Descriptor>,
     version: u64,
-    heard: u64,
-    said: Option<Instant>,
+    /// The highest version that the masters have acknowledged.
+    acked: u64,
+    sent_at: Option<Instant>,
     held: LockSet,
-    wants: BTreeMap<u64, Pending>,
-    /// Handles through which it has locked: its locks end with the last of them, if not before.
+    wants: BTreeMap<u64, PendingLock>,
+    /// The handles that the owner has locked through. Closing the last one releases its locks.
     handles: BTreeSet<u64>,
-    /// They wait until a version is heard.
+    /// Tasks that wait for a version to be acknowledged. Dropping a sender wakes its task.
     listeners: Vec<(u64, oneshot::Sender<()>)>,
 }
 
-impl Owner {
+impl OwnerLocks {
     fn state(&self, key: &Key) -> LockState {
         LockState {
             file: key.0.clone(),
@@ -58,50 +66,50 @@ impl Owner {
             pid: self.pid,
             version: self.version,
             held: self.held.locks().to_vec(),
-            wants: self.wants.values().map(|p| p.want).collect(),
+            wants: self.wants.values().map(|p| p.request).collect(),
         }
     }
 
     fn wire(&self, key: &Key) -> state::Locks {
         let state = LockState { wants: Vec::new(), ..self.state(key) };
-        let Descriptor { number, inode } = self.closes.unwrap_or_default();
+        let Descriptor { number, inode } = self.watched.unwrap_or_default();
         let handles = self.handles.iter().copied().collect();
         state::Locks { state: Some(state_out(&state)), handles, descriptor: number, inode }
     }
 
     fn has_closed(&self) -> bool {
-        !self.held.is_empty() && self.closes.is_some_and(|descriptor| descriptor.is_closed_in(self.pid))
+        !self.held.is_empty() && self.watched.is_some_and(|descriptor| descriptor.is_closed_in(self.pid))
     }
 
-    fn is_over(&self) -> bool {
-        self.held.is_empty() && self.wants.is_empty() && self.heard >= self.version
+    fn is_idle(&self) -> bool {
+        self.held.is_empty() && self.wants.is_empty() && self.acked >= self.version
     }
 }
 
-/// What a predecessor had locked of one file for one owner.
-pub struct LocksLeft {
+/// The locks that the previous mount process held for one owner on one file.
+pub struct InheritedLocks {
     key: Key,
-    owner: Owner,
+    owner: OwnerLocks,
 }
 
-impl LocksLeft {
-    /// As it was written down.
+impl InheritedLocks {
+    /// Decodes a journal record.
     ///
     /// # Errors
-    /// [`Kind::Corrupt`] for what is none.
-    pub fn new(locks: &state::Locks) -> Result<LocksLeft> {
-        let bad = || Error::new(Kind::Corrupt, "locks of the predecessor are not understood");
+    /// Returns [`Kind::Corrupt`] if the record is malformed.
+    pub fn new(locks: &state::Locks) -> Result<InheritedLocks> {
+        let bad = || Error::new(Kind::Corrupt, "cannot decode the locks of the previous mount process");
         let state = state_in(locks.state.clone().ok_or_else(bad)?).map_err(|e| bad().caused_by(e))?;
         let mut held = LockSet::default();
         state.held.into_iter().for_each(|lock| held.set(lock));
         let handles = locks.handles.iter().copied().collect();
         let closes = Some(Descriptor { number: locks.descriptor, inode: locks.inode }).filter(|d| d.inode != 0);
-        let owner = Owner { pid: state.pid, closes, held, handles, ..Owner::default() };
-        Ok(LocksLeft { key: (state.file, state.owner), owner })
+        let owner = OwnerLocks { pid: state.pid, watched: closes, held, handles, ..OwnerLocks::default() };
+        Ok(InheritedLocks { key: (state.file, state.owner), owner })
     }
 }
 
-/// A descriptor of a process, and the inode number of the file that it is open on.
+/// A file descriptor in another process, and the inode number of the file that it refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Descriptor {
     number: u32,
@@ -109,14 +117,14 @@ pub(crate) struct Descriptor {
 }
 
 impl Descriptor {
-    /// A descriptor of a thread; `None` if it cannot be seen.
+    /// Inspects descriptor `number` of `thread`. Returns `None` if `/proc` does not show its inode.
     pub(crate) fn of(thread: u32, number: u32) -> Option<Descriptor> {
         let inode = inode_of(&PathBuf::from(format!("/proc/{thread}")), number).ok()?;
         (inode != 0).then_some(Descriptor { number, inode })
     }
 
-    /// Has `process` closed it? A process lives on when its first thread has ended, so any thread
-    /// that still has the descriptor counts.
+    /// Returns whether `process` has closed this descriptor. A process can outlive its main thread,
+    /// so all threads are checked.
     fn is_closed_in(self, process: u32) -> bool {
         let gone = |e: &io::Error| matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ESRCH));
         let still_open = |thread: io::Result<fs::DirEntry>| match thread.and_then(|t| inode_of(&t.path(), self.number))
@@ -131,78 +139,80 @@ impl Descriptor {
     }
 }
 
-/// The inode number behind a descriptor of the thread with this folder in `/proc`. This does not
-/// ask the file system.
+/// Returns the inode number of a descriptor without sending a request to the file system. `thread`
+/// is the thread's directory in `/proc`.
 fn inode_of(thread: &Path, number: u32) -> io::Result<u64> {
     let info = fs::read_to_string(thread.join(format!("fdinfo/{number}")))?;
-    // Linux has told it since 5.14.
+    // Linux has reported this field since 5.14.
     Ok(info.lines().find_map(|l| l.strip_prefix("ino:")?.trim().parse().ok()).unwrap_or_default())
 }
 
 #[derive(Default)]
-struct Inner {
-    life: Option<Incarnation>,
-    owners: HashMap<Key, Owner>,
-    /// Whose each want is.
+struct TrackerState {
+    incarnation: Option<Incarnation>,
+    owners: HashMap<Key, OwnerLocks>,
+    /// The file and owner of each pending request, by request id.
     wants: HashMap<u64, Key>,
-    /// Numbers of wants and versions: none is used twice.
+    /// The last number used as a request id or state version. Numbers are never reused.
     last: u64,
 }
 
-/// See the module.
-pub(crate) struct LockBook {
+/// Keeps a mount's advisory locks in sync with the masters.
+pub(crate) struct LockTracker {
     link: Arc<LeaseLink>,
     journal: Option<Arc<Journal>>,
-    inner: Mutex<Inner>,
+    inner: Mutex<TrackerState>,
 }
 
-/// Who asks for a lock, and through which open file.
+/// Identifies who requests a lock, and through which open file.
 #[derive(Debug, Clone)]
-pub(crate) struct Asker {
+pub(crate) struct Requester {
     pub(crate) file: LockFile,
     pub(crate) owner: LockOwner,
     pub(crate) handle: u64,
     pub(crate) pid: u32,
-    /// The process locks through this descriptor, and FUSE will not tell when it closes it.
-    pub(crate) closes: Option<Descriptor>,
-    /// What it has goes before it gets more: `flock` converts a lock in two steps.
-    pub(crate) anew: bool,
+    /// The descriptor used for locking, if FUSE will not report when the process closes it.
+    pub(crate) watched: Option<Descriptor>,
+    /// Whether to release the owner's current locks first, as `flock` does when it converts a lock.
+    pub(crate) release_first: bool,
 }
 
-impl LockBook {
-    /// The book of a predecessor, or an empty one. What is held is written down in `journal`.
-    pub(crate) fn new(link: Arc<LeaseLink>, journal: Option<Arc<Journal>>, left: Vec<LocksLeft>) -> LockBook {
-        // Numbers of a predecessor are not given again.
+impl LockTracker {
+    /// Creates a tracker with the locks of the previous mount process, if any. Held locks are
+    /// recorded in `journal`.
+    pub(crate) fn new(link: Arc<LeaseLink>, journal: Option<Arc<Journal>>, left: Vec<InheritedLocks>) -> LockTracker {
+        // Start from the current time to avoid reusing the numbers of the previous process.
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let mut inner = Inner { last: (since.as_millis() as u64) << 20, ..Inner::default() };
+        let mut inner = TrackerState { last: (since.as_millis() as u64) << 20, ..TrackerState::default() };
         inner.owners = left.into_iter().map(|l| (l.key, l.owner)).collect();
-        LockBook { link, journal, inner: Mutex::new(inner) }
+        LockTracker { link, journal, inner: Mutex::new(inner) }
     }
 
-    /// Everything that is held.
+    /// Returns a journal record for every owner that holds locks.
     pub(crate) fn checkpoint(&self) -> Vec<state::Locks> {
         let inner = self.inner.lock();
         let held = inner.owners.iter().filter(|(_, o)| !o.held.is_empty());
         held.map(|(key, owner)| owner.wire(key)).collect()
     }
 
-    /// To be held while something is changed and written down.
+    /// Returns the guard to hold while changing and journaling state.
     fn changing(&self) -> Option<RwLockReadGuard<'_, ()>> {
         self.journal.as_ref().map(|j| j.changing())
     }
 
-    /// Writes down what an owner has.
-    fn note(&self, inner: &Inner, key: &Key) {
+    /// Journals the locks that an owner holds.
+    fn record(&self, inner: &TrackerState, key: &Key) {
         if let (Some(journal), Some(owner)) = (&self.journal, inner.owners.get(key)) {
             journal.locks(&owner.wire(key));
         }
     }
 
-    /// Asks for a lock, or whether it could be had. Waits as long as its patience says, and for the masters; dropped, it takes the want back.
+    /// Requests or tests a lock and waits for the verdict of the masters. The wait mode decides
+    /// what happens on a conflict. Dropping the future withdraws the request.
     ///
     /// # Errors
-    /// [`Kind::Cancelled`] when the mount ends.
-    pub(crate) async fn lock(&self, by: &Asker, lock: Lock, patience: Patience) -> Result<Verdict> {
+    /// Returns [`Kind::Cancelled`] if the mount shuts down.
+    pub(crate) async fn lock(&self, by: &Requester, lock: Lock, wait_mode: WaitMode) -> Result<Verdict> {
         let key = (by.file.clone(), by.owner);
         let (tx, rx) = oneshot::channel();
         let id = {
@@ -210,61 +220,62 @@ impl LockBook {
             let mut inner = self.inner.lock();
             let id = inner.next();
             let owner = inner.owners.entry(key.clone()).or_default();
-            // The kernel names no process with F_GETLK.
-            if patience != Patience::Test {
+            // The kernel does not pass a process id with F_GETLK.
+            if wait_mode != WaitMode::Test {
                 owner.pid = by.pid;
                 owner.handles.insert(by.handle);
-                // The new lock must not end with a descriptor that was closed before it was asked for.
-                owner.closes = by.closes;
+                // Replace the watched descriptor, so that an earlier close cannot end the new lock.
+                owner.watched = by.watched;
             }
-            if by.anew {
+            if by.release_first {
                 owner.held = LockSet::default();
             }
-            owner.wants.insert(id, Pending { want: LockWant { id, lock, patience }, answer: tx });
+            owner.wants.insert(id, PendingLock { request: LockRequest { id, lock, wait_mode }, reply: tx });
             inner.wants.insert(id, key.clone());
-            if by.anew {
-                self.note(&inner, &key);
+            if by.release_first {
+                self.record(&inner, &key);
             }
-            self.say(&mut inner, &key);
+            self.send_update(&mut inner, &key);
             id
         };
-        let mut wait = Wait { book: self, key, id, lock, answer: rx, over: false };
-        let verdict = (&mut wait.answer).await;
-        wait.over = true;
-        verdict.map_err(|_| Error::new(Kind::Cancelled, "the mount ends"))
+        let mut wait = LockWaiter { tracker: self, key, id, lock, reply: rx, finished: false };
+        let verdict = (&mut wait.reply).await;
+        wait.finished = true;
+        verdict.map_err(|_| Error::new(Kind::Cancelled, "the mount is shutting down"))
     }
 
-    /// Would this lock take the place of a shared one of its owner, on the same bytes?
-    pub(crate) fn is_upgrade(&self, by: &Asker, lock: &Lock) -> bool {
+    /// Returns whether `lock` is exclusive and the owner's only lock is a shared one on the same
+    /// range.
+    pub(crate) fn is_upgrade(&self, by: &Requester, lock: &Lock) -> bool {
         let inner = self.inner.lock();
         let held = inner.owners.get(&(by.file.clone(), by.owner)).map_or(&[][..], |o| o.held.locks());
         lock.exclusive && *held == [Lock { exclusive: false, ..*lock }]
     }
 
-    /// Gives bytes of a file up.
+    /// Releases the owner's locks on a byte range.
     pub(crate) async fn unlock(&self, file: &LockFile, owner: LockOwner, start: u64, end: u64) {
         let key = (file.clone(), owner);
-        let heard = {
+        let acked = {
             let _changing = self.changing();
             let mut inner = self.inner.lock();
             let Some(entry) = inner.owners.get_mut(&key) else { return };
             entry.held.clear(start, end);
-            self.note(&inner, &key);
-            self.say(&mut inner, &key);
+            self.record(&inner, &key);
+            self.send_update(&mut inner, &key);
             inner.listen(&key)
         };
-        // Who does not hear it now hears it later: it is said until it is heard.
-        let _ = timeout(UNLOCK_PATIENCE, heard).await;
+        // A timeout is harmless, because `tick` resends the state until it is acknowledged.
+        let _ = timeout(UNLOCK_TIMEOUT, acked).await;
     }
 
-    /// Gives up what was locked through a handle that is closed for good.
+    /// Removes a closed handle, and releases the locks of owners that have no other handle.
     pub(crate) async fn close(&self, file: &LockFile, handle: u64) {
         let owners: Vec<LockOwner> = {
             let _changing = self.changing();
             let mut inner = self.inner.lock();
             let of_file = inner.owners.iter_mut().filter(|((f, _), _)| f == file);
             let by: Vec<Key> = of_file.filter_map(|(key, o)| o.handles.remove(&handle).then(|| key.clone())).collect();
-            by.iter().for_each(|key| self.note(&inner, key));
+            by.iter().for_each(|key| self.record(&inner, key));
             let by_none = |key: &&Key| inner.owners.get(*key).is_some_and(|o| o.handles.is_empty());
             by.iter().filter(by_none).map(|(_, owner)| *owner).collect()
         };
@@ -273,96 +284,98 @@ impl LockBook {
         }
     }
 
-    /// Does anybody have or want anything?
+    /// Returns whether no lock is held, requested or still being released.
     pub(crate) fn is_empty(&self) -> bool {
         self.inner.lock().owners.is_empty()
     }
 
-    /// Says something in a life; with the claims that a new leader is told go all states, and no other state comes in between.
-    pub(crate) fn say_with_locks(&self, life: Incarnation, mut ask: Ask) {
+    /// Sends a lease request, attaching all lock states if it is the first part of a reclaim. The
+    /// mutex stays locked, so a newer state cannot overtake the message.
+    pub(crate) fn send_with_locks(&self, incarnation: Incarnation, mut request: LeaseRequest) {
         let inner = self.inner.lock();
-        if let Ask::Reclaim { part: 0, locks, .. } = &mut ask {
+        if let LeaseRequest::Reclaim { part: 0, locks, .. } = &mut request {
             *locks = inner.owners.iter().map(|(key, owner)| owner.state(key)).collect();
         }
-        self.link.say(life, ask);
+        self.link.send(incarnation, request);
     }
 
-    /// A life of the session began: what is wanted is wanted in it.
-    pub(crate) fn opened(&self, life: Incarnation) {
+    /// Switches to a new incarnation of the session and resends all states.
+    pub(crate) fn opened(&self, incarnation: Incarnation) {
         let mut inner = self.inner.lock();
-        inner.life = Some(life);
+        inner.incarnation = Some(incarnation);
         let keys: Vec<Key> = inner.owners.keys().cloned().collect();
-        keys.iter().for_each(|key| self.say(&mut inner, key));
+        keys.iter().for_each(|key| self.send_update(&mut inner, key));
     }
 
-    /// The session is over, and what was held with it.
+    /// Discards all held locks, because the session has ended.
     pub(crate) fn lost(&self) {
         let _changing = self.changing();
         let mut inner = self.inner.lock();
-        inner.life = None;
+        inner.incarnation = None;
         let mut lost = 0;
         let keys: Vec<Key> = inner.owners.keys().cloned().collect();
         for key in &keys {
             if let Some(owner) = inner.owners.get_mut(key) {
                 lost += std::mem::take(&mut owner.held).locks().len();
             }
-            self.note(&inner, key);
+            self.record(&inner, key);
         }
         if lost > 0 {
             tracing::error!(
                 locks = lost,
-                "advisory locks were lost with the session: their owners are not told, others may have them now"
+                "advisory locks were lost with the session; their owners are not notified, and other processes may now acquire them"
             );
         }
     }
 
-    /// A master speaks to a life.
-    pub(crate) fn hear(&self, life: Incarnation, tell: LockTell) {
+    /// Handles a notice from the masters. Notices for other incarnations are ignored.
+    pub(crate) fn on_notice(&self, incarnation: Incarnation, notice: LockNotice) {
         let _changing = self.changing();
         let mut inner = self.inner.lock();
-        if inner.life != Some(life) {
+        if inner.incarnation != Some(incarnation) {
             return;
         }
-        match tell {
-            LockTell::Heard { file, owner, version } => {
+        match notice {
+            LockNotice::Acknowledged { file, owner, version } => {
                 let key = (file, owner);
                 let Some(owner) = inner.owners.get_mut(&key) else { return };
-                owner.heard = owner.heard.max(version);
-                let heard = owner.heard;
-                owner.listeners.retain(|(at, tx)| *at > heard && !tx.is_closed());
+                owner.acked = owner.acked.max(version);
+                let acked = owner.acked;
+                owner.listeners.retain(|(at, tx)| *at > acked && !tx.is_closed());
                 inner.tidy(&key);
             }
-            LockTell::Settled { file, owner, id, verdict } => match inner.wants.remove(&id) {
-                Some(key) => self.settled(&mut inner, &key, id, verdict),
-                // It was settled before, by an answer to a state that was said twice. The masters are told what there is.
+            LockNotice::Resolved { file, owner, id, verdict } => match inner.wants.remove(&id) {
+                Some(key) => self.apply_verdict(&mut inner, &key, id, verdict),
+                // A resent state can produce a second grant for a request that is already resolved.
+                // Report the locks that the owner really holds.
                 None if verdict == Verdict::Granted => {
                     let key = (file, owner);
                     inner.owners.entry(key.clone()).or_default();
-                    self.say(&mut inner, &key);
+                    self.send_update(&mut inner, &key);
                 }
                 None => {}
             },
         }
     }
 
-    fn settled(&self, inner: &mut Inner, key: &Key, id: u64, verdict: Verdict) {
+    fn apply_verdict(&self, inner: &mut TrackerState, key: &Key, id: u64, verdict: Verdict) {
         let Some(owner) = inner.owners.get_mut(key) else { return };
-        let Some(Pending { want, answer }) = owner.wants.remove(&id) else { return };
+        let Some(PendingLock { request: want, reply: answer }) = owner.wants.remove(&id) else { return };
         let before = owner.held.clone();
-        if verdict == Verdict::Granted && want.patience != Patience::Test {
+        if verdict == Verdict::Granted && want.wait_mode != WaitMode::Test {
             owner.held.set(want.lock);
         }
         if answer.send(verdict).is_err() {
-            // Given up just now.
+            // The caller has just cancelled the request.
             owner.held = before;
-            self.say(inner, key);
+            self.send_update(inner, key);
         }
-        self.note(inner, key);
+        self.record(inner, key);
         inner.tidy(key);
     }
 
-    /// Gives up the locks of processes that have closed the file, of which the kernel did not tell.
-    fn end_closed(&self) {
+    /// Releases the locks of processes that have closed their watched descriptor.
+    fn release_closed(&self) {
         let closed: Vec<Key> = {
             let inner = self.inner.lock();
             inner.owners.iter().filter(|(_, o)| o.has_closed()).map(|(key, _)| key.clone()).collect()
@@ -373,50 +386,52 @@ impl LockBook {
         let _changing = self.changing();
         let mut inner = self.inner.lock();
         for key in &closed {
-            // It may have locked it anew since.
+            // Check again, because the process may have taken a new lock in the meantime.
             if let Some(owner) = inner.owners.get_mut(key).filter(|o| o.has_closed()) {
                 owner.held = LockSet::default();
-                self.note(&inner, key);
-                self.say(&mut inner, key);
+                self.record(&inner, key);
+                self.send_update(&mut inner, key);
             }
         }
     }
 
-    /// Says again what was not heard or not settled.
+    /// Polls watched descriptors, and resends states that are unacknowledged or have pending
+    /// requests.
     pub(crate) fn tick(&self) {
-        self.end_closed();
+        self.release_closed();
         let mut inner = self.inner.lock();
-        let late =
-            |o: &Owner| (o.heard < o.version || !o.wants.is_empty()) && o.said.is_none_or(|at| at.elapsed() >= AGAIN);
+        let late = |o: &OwnerLocks| {
+            (o.acked < o.version || !o.wants.is_empty()) && o.sent_at.is_none_or(|at| at.elapsed() >= RESEND_INTERVAL)
+        };
         let keys: Vec<Key> = inner.owners.iter().filter(|(_, o)| late(o)).map(|(key, _)| key.clone()).collect();
-        keys.iter().for_each(|key| self.repeat(&mut inner, key));
+        keys.iter().for_each(|key| self.send_state(&mut inner, key));
     }
 
-    /// Says a state that is new.
-    fn say(&self, inner: &mut Inner, key: &Key) {
+    /// Sends an owner's state with a new version.
+    fn send_update(&self, inner: &mut TrackerState, key: &Key) {
         let version = inner.next();
         if let Some(owner) = inner.owners.get_mut(key) {
             owner.version = version;
         }
-        self.repeat(inner, key);
+        self.send_state(inner, key);
     }
 
-    fn repeat(&self, inner: &mut Inner, key: &Key) {
-        let Some(life) = inner.life else { return };
+    fn send_state(&self, inner: &mut TrackerState, key: &Key) {
+        let Some(incarnation) = inner.incarnation else { return };
         if let Some(owner) = inner.owners.get_mut(key) {
-            owner.said = Some(Instant::now());
-            self.link.say_locks(life, owner.state(key));
+            owner.sent_at = Some(Instant::now());
+            self.link.send_locks(incarnation, owner.state(key));
         }
     }
 }
 
-impl Inner {
+impl TrackerState {
     fn next(&mut self) -> u64 {
         self.last += 1;
         self.last
     }
 
-    /// Resolves when the masters have heard what was said last.
+    /// Returns a receiver that resolves when the masters acknowledge the owner's latest state.
     fn listen(&mut self, key: &Key) -> oneshot::Receiver<()> {
         let (tx, rx) = oneshot::channel();
         if let Some(owner) = self.owners.get_mut(key) {
@@ -426,40 +441,40 @@ impl Inner {
     }
 
     fn tidy(&mut self, key: &Key) {
-        if self.owners.get(key).is_some_and(Owner::is_over) {
+        if self.owners.get(key).is_some_and(OwnerLocks::is_idle) {
             self.owners.remove(key);
         }
     }
 }
 
-/// An operation that waits; dropped before it has its answer, it takes its want back.
-struct Wait<'a> {
-    book: &'a LockBook,
+/// Withdraws a lock request if the caller is cancelled before it receives the verdict.
+struct LockWaiter<'a> {
+    tracker: &'a LockTracker,
     key: Key,
     id: u64,
     lock: Lock,
-    answer: oneshot::Receiver<Verdict>,
-    over: bool,
+    reply: oneshot::Receiver<Verdict>,
+    finished: bool,
 }
 
-impl Drop for Wait<'_> {
+impl Drop for LockWaiter<'_> {
     fn drop(&mut self) {
-        if self.over {
+        if self.finished {
             return;
         }
-        let _changing = self.book.changing();
-        let mut inner = self.book.inner.lock();
+        let _changing = self.tracker.changing();
+        let mut inner = self.tracker.inner.lock();
         let waited = inner.wants.remove(&self.id).is_some();
-        // Answered at this moment: what it was given is given back.
-        let granted = !waited && self.answer.try_recv() == Ok(Verdict::Granted);
+        // If the grant raced with the cancellation, the lock must be released.
+        let granted = !waited && self.reply.try_recv() == Ok(Verdict::Granted);
         let Some(owner) = inner.owners.get_mut(&self.key) else { return };
         owner.wants.remove(&self.id);
         if granted {
             owner.held.clear(self.lock.start, self.lock.end);
-            self.book.note(&inner, &self.key);
+            self.tracker.record(&inner, &self.key);
         }
         if waited || granted {
-            self.book.say(&mut inner, &self.key);
+            self.tracker.send_update(&mut inner, &self.key);
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Mount options: one table that `--help`, the parser and the error for an unknown option all read.
+//! Defines and parses mount options (`-o`).
+//!
+//! Both `--help` and the parser read the [`OPTIONS`] table. Options marked as live can be changed
+//! on a running mount. Changing any other option requires a new mount process.
 
 use crate::fs::attr::Ownership;
 use crate::kernel::is_efc;
@@ -16,13 +19,13 @@ use std::time::Duration;
 /// One mount option.
 #[derive(Debug, Clone, Copy)]
 pub struct MountOption {
-    /// Name as in `-o name=value` or `-o name`.
+    /// The name, as in `-o name=value` or `-o name`.
     pub name: &'static str,
-    /// Shape of the value; empty for a flag.
+    /// The placeholder for the value in help text. Empty for a flag.
     pub value: &'static str,
     /// One line of help.
     pub help: &'static str,
-    /// A mount can take it over while it serves.
+    /// Whether the option can be changed on a running mount.
     live: bool,
 }
 
@@ -34,59 +37,66 @@ const fn live(name: &'static str, value: &'static str, help: &'static str) -> Mo
     MountOption { name, value, help, live: true }
 }
 
-/// Every mount option that is not a source option (those stand in [`source::OPTIONS`]).
+/// All mount options, except for the source options in [`source::OPTIONS`].
 pub const OPTIONS: &[MountOption] = &[
-    o("ro", "", "read-only (default): nothing is ever changed at the source, writing is answered EROFS"),
-    o("rw", "", "read-write: changes go through to the source"),
-    o("writable", "", "the same as rw; for mount(8), which says rw on its own account"),
+    o("ro", "", "read-only (default): writes fail with EROFS and the source is never changed"),
+    o("rw", "", "read-write: changes are written to the source"),
+    o("writable", "", "same as rw; use it with mount(8), which passes rw by default"),
     o(
         "consistency",
         "strict[=SECONDS]|ttl=SECONDS|immutable",
-        "how long names and attributes may be believed. strict (default with rw): what another mount of the cluster changes is seen at once, what is changed past EFC \
-after SECONDS (60). ttl (default with ro, 60): any change is seen after that time. immutable: for good",
+        "how long names and attributes are cached. strict (default with rw): changes by other mounts in the cluster appear immediately, and changes that bypass EFC after SECONDS (60). ttl (default with ro, 60): all changes appear after SECONDS. immutable: cache forever",
     ),
-    o("noexec", "", "no program on the mount can be started"),
-    o("allow_other", "", "let other users in (default when root mounts)"),
+    o("noexec", "", "do not allow programs on the mount to be executed"),
+    o("allow_other", "", "allow access by other users (default when root mounts)"),
     o("default_permissions", "", "let the kernel check modes and owners (default)"),
     o("no_default_permissions", "", "do not check modes and owners"),
-    o("uid", "UID", "owner of everything (default: the origin's, else who mounts)"),
-    o("gid", "GID", "group of everything (default: the origin's, else who mounts)"),
-    o("fs_group", "GID", "group of everything, which may do what the owner may (Kubernetes: fsGroup)"),
+    o("uid", "UID", "owner of all files (default: from the origin, else the mounting user)"),
+    o("gid", "GID", "group of all files (default: from the origin, else the mounting user's group)"),
+    o("fs_group", "GID", "group of all files, with the same permissions as the owner (fsGroup in Kubernetes)"),
     o("file_mode", "OCTAL", "permission bits of files (default: the origin's, else 0644)"),
     o("dir_mode", "OCTAL", "permission bits of directories (default: the origin's, else 0755)"),
-    o("umask", "OCTAL", "bits taken away from every mode (default 000)"),
-    o("master", "HOST:PORT[;HOST:PORT...]", "join this cluster; without it a master and a worker start with the mount"),
-    o("pki", "DIR", "certificate to show to masters and workers (see `efc pki`; default: EFC_PKI)"),
+    o("umask", "OCTAL", "permission bits to clear from every mode (default 000)"),
+    o("master", "HOST:PORT[;HOST:PORT...]", "cluster to join (default: start an embedded master and worker)"),
+    o("pki", "DIR", "certificate to present to masters and workers (see `efc pki`; default: EFC_PKI)"),
     o("insecure", "", "talk to a cluster that has no certificates, without encryption"),
-    o("data_dir", "DIR", "state of the embedded cluster (default /var/lib/efc/NAME-HASH, made of the mountpoint)"),
-    live("cache_memory", "SIZE", "memory tier of the embedded worker (default 1GiB or 10% of memory, the smaller)"),
+    o("data_dir", "DIR", "state of the embedded cluster (default /var/lib/efc/NAME-HASH, derived from the mountpoint)"),
+    live("cache_memory", "SIZE", "memory tier of the embedded worker (default 1GiB, at most 10% of memory)"),
     o("cache_dir", "DIR", "disk tier of the embedded worker (default: none)"),
     live("cache_size", "SIZE", "quota of cache_dir (default 10GiB)"),
-    live("memory", "SIZE", "budget of this process (default 1GiB or 10% of memory, the smaller)"),
+    live("memory", "SIZE", "memory budget of the mount process (default 1GiB, at most 10% of memory)"),
     o(
         "writeback",
         "",
-        "object stores: close does not wait for the store, fsync does; a node that dies loses what was closed and not synced",
+        "for object stores: only fsync waits for the upload, close does not; a host crash loses files that were closed but not synced",
     ),
     o(
         "staging",
         "DIR",
-        "where files of object stores wait that are being written (default data_dir/staging, else /var/tmp/efc)",
+        "local directory for data that awaits upload to an object store (default data_dir/staging, else /var/tmp/efc)",
     ),
-    live("staging_size", "SIZE", "room there; over it writers wait until files are at the store (default 10GiB)"),
-    live("readahead", "SIZE", "how far a sequential stream is read ahead at most (default 32MiB; 0 = off)"),
-    live("read_deadline", "DURATION", "a read ends with EIO after this (default 150s)"),
-    live("log_level", "FILTER", "what is logged, in place of --log-level (a comma is written \\,)"),
-    o("threads", "N", "threads that take kernel requests (default: cores, 2 to 16)"),
+    live(
+        "staging_size",
+        "SIZE",
+        "capacity of the staging directory; when it is full, writers wait for uploads (default 10GiB)",
+    ),
+    live("readahead", "SIZE", "maximum read-ahead for a sequential stream (default 32MiB; 0 = off)"),
+    live("read_timeout", "DURATION", "time after which a read fails with EIO (default 150s)"),
+    live("log_level", "FILTER", "log filter, overriding --log-level (write a comma as \\,)"),
+    o("threads", "N", "threads that handle kernel requests (default: cores, 2 to 16)"),
     o(
         "subpath",
         "DIR",
-        "mount this directory of the source, by one mount that all with the same source and options share on this node",
+        "mount only this directory of the source; such mounts on a host share one process if their source and options match",
     ),
-    o("sidecar", "SOCKET", "let `efc sidecar` serve the mount from inside a pod; it is told so at this socket"),
+    o(
+        "sidecar",
+        "SOCKET",
+        "let `efc sidecar` serve the mount from inside a pod; it receives the mount through this socket",
+    ),
     o("known_as", "PATH", "path that `efc sessions` shows, for a mount that its users see elsewhere"),
     o("label", "NAME=VALUE", "pod, namespace or pv under which the dashboard shows this mount; may be repeated"),
-    o("no_failover", "", "no supervisor: the mount dies with its process"),
+    o("no_failover", "", "run without a supervisor, so the mount fails if its process dies"),
     o("fsname", "TEXT", "source that `mount` and `df` show (default: SOURCE)"),
     o("subtype", "NAME", "type that `mount` shows, fuse.NAME; NAME contains `efc` (default efc)"),
     live(
@@ -95,12 +105,12 @@ after SECONDS (60). ttl (default with ro, 60): any change is seen after that tim
         "credentials: env (default), dir:/path, files:/id:/secret[:/token], process:/command, role[:NAME], oidc, anonymous",
     ),
     live("passwd_file", "FILE", "file with KEY_ID:KEY_SECRET[:TOKEN], mode 0600"),
-    o("workers_only", "", "testing only: never go to the origin past the workers"),
+    o("workers_only", "", "for testing only: never bypass the workers to read from the origin"),
 ];
 
-/// What mount(8) and /etc/fstab say of any file system. It holds for these mounts anyway, or is meant
-/// for mount(8) itself.
-const OF_MOUNT_8: [&str; 21] = [
+/// Generic options from mount(8) and /etc/fstab. They are ignored, because they either always apply
+/// to EFC or are meant for mount(8) itself.
+const IGNORED_OPTIONS: [&str; 21] = [
     "defaults",
     "auto",
     "noauto",
@@ -124,22 +134,22 @@ const OF_MOUNT_8: [&str; 21] = [
     "lazytime",
 ];
 
-/// Those that a mount can take over while it serves, of the source's too.
+/// Returns the names of all mount and source options that can be changed on a running mount.
 pub fn all_live() -> Vec<&'static str> {
     OPTIONS.iter().filter(|o| o.live).map(|o| o.name).chain(source::RATES).collect()
 }
 
-/// Are these `-o` texts options of which a mount takes others over while it serves? Their values are not looked at.
+/// Checks that every option in the `-o` arguments is live. Values are not checked.
 ///
 /// # Errors
-/// [`Kind::Unsupported`] for what needs another process.
+/// Returns [`Kind::Unsupported`] for an option that requires a new mount process.
 pub fn check_live(texts: &[String]) -> Result<()> {
     let all = all_live();
     for (name, value) in split(texts) {
         if !all.contains(&name.as_str()) {
             let option = value.map_or(name.clone(), |v| format!("{name}={v}"));
             let text = format!(
-                "option `{name}` needs another process, which is a short pause: efc upgrade MOUNTPOINT --option {option} (without one: {})",
+                "option `{name}` needs another process, which briefly pauses the mount; run efc upgrade MOUNTPOINT --option {option} (live options: {})",
                 all.join(", ")
             );
             return Err(Error::new(Kind::Unsupported, text));
@@ -151,72 +161,73 @@ pub fn check_live(texts: &[String]) -> Result<()> {
 /// Parsed options of a mount.
 #[derive(Debug, Clone)]
 pub struct MountOptions {
-    /// Consistency level, if given; a dataset may have one, else it is strict for read-write mounts and [`Consistency::default`] for others.
+    /// The consistency level, if given. Otherwise the dataset's level applies. The final fallback
+    /// is strict for read-write mounts and [`Consistency::default`] for read-only mounts.
     pub consistency: Option<Consistency>,
-    /// Changes are permitted.
+    /// Whether the mount is writable.
     pub read_write: bool,
-    /// No program on it can be started.
+    /// Whether executing programs from the mount is forbidden.
     pub no_exec: bool,
-    /// Other users may enter.
+    /// Whether other users may access the mount.
     pub allow_other: bool,
-    /// The kernel checks modes.
+    /// Whether the kernel checks permissions.
     pub default_permissions: bool,
-    /// Owners and modes.
+    /// Overrides for file owners and modes.
     pub ownership: Ownership,
-    /// Masters; empty = embedded cluster.
+    /// The addresses of the masters. If empty, the mount starts an embedded cluster.
     pub masters: Vec<String>,
-    /// What the masters and workers are shown.
+    /// The certificate to present to masters and workers.
     pub trust: TrustArgs,
-    /// State of the embedded cluster.
+    /// The state directory of the embedded cluster.
     pub data_dir: Option<PathBuf>,
-    /// Memory tier of the embedded worker, bytes.
+    /// The size of the embedded worker's memory tier.
     pub cache_memory_bytes: u64,
-    /// Disk tier of the embedded worker.
+    /// The directory of the embedded worker's disk tier.
     pub cache_dir: Option<PathBuf>,
-    /// Its quota, bytes.
+    /// The size of the embedded worker's disk tier.
     pub cache_size_bytes: u64,
-    /// Budget of this process, bytes.
+    /// The memory budget of this process.
     pub memory_bytes: u64,
-    /// A process of its own keeps what another mount process needs to take over.
+    /// Whether a supervisor runs, so that a new mount process can take over after a crash.
     pub failover: bool,
-    /// A directory of the source, bound from a mount that others share.
+    /// The directory of the source to bind-mount from a shared mount.
     pub subpath: Option<String>,
-    /// Where a sidecar comes that serves the mount.
+    /// The socket to which a sidecar connects in order to serve the mount.
     pub sidecar: Option<PathBuf>,
-    /// What `mount` shows as the source.
+    /// The source name that `mount` shows.
     pub fsname: Option<String>,
-    /// What it shows as the type, behind `fuse.`.
+    /// The file system type that `mount` shows after `fuse.`.
     pub subtype: String,
-    /// Where its users see the mount, if it is not at its mountpoint.
+    /// The path at which users see the mount, if it differs from the mountpoint.
     pub(crate) known_as: Option<PathBuf>,
-    /// Under which the dashboard shows it.
+    /// The labels under which the dashboard shows the mount.
     pub(crate) labels: PodLabels,
-    /// Files are committed behind their close.
+    /// Whether closed files are flushed in the background.
     pub writeback: bool,
-    /// Staging directory.
+    /// The directory that holds the data of dirty files.
     pub staging: Option<PathBuf>,
-    /// Room in it, bytes.
+    /// The capacity of the staging directory.
     pub staging_bytes: u64,
-    /// Furthest read-ahead of a stream, bytes.
+    /// The maximum read-ahead of a sequential stream.
     pub readahead_bytes: u64,
-    /// Longest a read may take.
-    pub read_deadline: Duration,
-    /// What is logged, if not what `--log-level` says.
+    /// The timeout for a read.
+    pub read_timeout: Duration,
+    /// A log filter that overrides `--log-level`.
     pub log_level: Option<String>,
-    /// Kernel request threads.
+    /// The number of threads that handle kernel requests.
     pub threads: usize,
     /// Where credentials come from.
     pub secret: SecretRef,
-    /// Literal keys.
+    /// The keys read from `passwd_file`.
     pub keys: Option<StaticKeys>,
     pub(crate) passwd_file: Option<String>,
-    /// Never go to the origin past the workers.
+    /// Whether reads must never bypass the workers.
     pub workers_only: bool,
     /// Options of the source.
     pub source: BTreeMap<String, String>,
 }
 
-/// Splits `-o` texts at commas; `\,` is a comma inside a value.
+/// Splits `-o` arguments at commas into names and values. `\,` escapes a comma.
 pub fn split(texts: &[String]) -> Vec<(String, Option<String>)> {
     let mut out = Vec::new();
     for text in texts {
@@ -239,11 +250,11 @@ pub fn split(texts: &[String]) -> Vec<(String, Option<String>)> {
     out
 }
 
-/// The options in `texts` with absolute paths, one each. Other processes of the mount have another
-/// working directory.
+/// Returns the options, one per element, with all paths made absolute. This is necessary because
+/// the mount's other processes have a different working directory.
 ///
 /// # Errors
-/// When the working directory is gone.
+/// Fails if the working directory no longer exists.
 pub fn with_absolute_paths(texts: &[String]) -> Result<Vec<String>> {
     const PATHS: [&str; 6] = ["data_dir", "cache_dir", "staging", "passwd_file", "sidecar", "pki"];
     let absolute = |path: &str| Ok::<_, Error>(std::path::absolute(path)?.to_string_lossy().into_owned());
@@ -261,18 +272,18 @@ pub fn with_absolute_paths(texts: &[String]) -> Result<Vec<String>> {
     split(texts).into_iter().map(of).collect()
 }
 
-/// The options in `texts` but for `name`, one each.
+/// Returns all options except `name`, one per element.
 pub fn all_but(texts: &[String], name: &str) -> Vec<String> {
     let others = split(texts).into_iter().filter(|(n, _)| n != name);
     others.map(|(name, value)| text(name, value)).collect()
 }
 
-/// A text in which commas do not separate options.
+/// Escapes the commas in an option value.
 pub fn escaped(text: &str) -> String {
     text.replace(',', "\\,")
 }
 
-/// An option as it is written.
+/// Formats an option in `-o` syntax.
 fn text(name: String, value: Option<String>) -> String {
     match value {
         Some(value) => format!("{name}={}", escaped(&value)),
@@ -280,22 +291,25 @@ fn text(name: String, value: Option<String>) -> String {
     }
 }
 
-/// Puts the options in `new` at the end of `all`, in which each text is one option, without those of these names that were there. There is one place from which credentials come.
+/// Appends the options in `new` to `all`, and removes earlier options with the same names.
+///
+/// `all` holds one option per element. `secret` and `passwd_file` also replace each other, because
+/// a mount has only one source of credentials.
 pub fn replace(all: &mut Vec<String>, new: &[String]) {
     const CREDENTIALS: [&str; 2] = ["secret", "passwd_file"];
     for (name, value) in split(new) {
         let replaced = if CREDENTIALS.contains(&name.as_str()) { &CREDENTIALS[..] } else { &[name.as_str()] };
-        // Each label is an option of its own, and the last value of one wins.
+        // `label` may be repeated, so keep the earlier ones. The last value of a label wins.
         replaced.iter().filter(|name| **name != "label").for_each(|name| *all = all_but(all, name));
         all.push(text(name, value));
     }
 }
 
 impl MountOptions {
-    /// Parses the `-o` texts, checking every name and value. `who` mounts: its uid and gid.
+    /// Parses and validates `-o` arguments. `who` is the uid and gid of the mounting user.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] that names the option and what to write instead.
+    /// Returns [`Kind::Invalid`] with the name of the invalid option and how to fix it.
     pub fn parse(texts: &[String], who: (u32, u32)) -> Result<Self> {
         let tenth = memory_limit_bytes() / 10;
         let mut m = MountOptions {
@@ -315,7 +329,7 @@ impl MountOptions {
                 mount_gid: who.1,
             },
             masters: Vec::new(),
-            trust: TrustArgs::of_environment(),
+            trust: TrustArgs::from_env(),
             data_dir: None,
             cache_memory_bytes: tenth.min(1 << 30),
             cache_dir: None,
@@ -324,7 +338,7 @@ impl MountOptions {
             staging: None,
             staging_bytes: 10 << 30,
             readahead_bytes: 32 << 20,
-            read_deadline: Duration::from_secs(150),
+            read_timeout: Duration::from_secs(150),
             log_level: None,
             threads: std::thread::available_parallelism().map_or(4, |n| n.get()).clamp(2, 16),
             secret: SecretRef::Env,
@@ -360,7 +374,7 @@ impl MountOptions {
             self.source.insert(name.into(), value);
             return Ok(());
         }
-        if OF_MOUNT_8.contains(&name) {
+        if IGNORED_OPTIONS.contains(&name) {
             return Ok(());
         }
         let Some(known) = OPTIONS.iter().find(|o| o.name == name) else {
@@ -419,7 +433,10 @@ impl MountOptions {
             "fsname" if v.is_empty() => return Err(Error::new(Kind::Invalid, "must not be empty")),
             "fsname" => self.fsname = Some(v.into()),
             "subtype" if !is_efc(&format!("fuse.{v}")) => {
-                return Err(Error::new(Kind::Invalid, "must contain `efc`: by that EFC finds its own mounts"));
+                return Err(Error::new(
+                    Kind::Invalid,
+                    "must contain `efc`, which EFC uses to recognize its own mounts",
+                ));
             }
             "subtype" => self.subtype = v.into(),
             "data_dir" => self.data_dir = Some(v.into()),
@@ -430,7 +447,7 @@ impl MountOptions {
             "staging" => self.staging = Some(v.into()),
             "staging_size" => self.staging_bytes = parse_bytes(v)?,
             "readahead" => self.readahead_bytes = parse_bytes(v)?,
-            "read_deadline" => self.read_deadline = parse_duration(v)?,
+            "read_timeout" => self.read_timeout = parse_duration(v)?,
             "log_level" => {
                 efc_common::log::check_level(v)?;
                 self.log_level = Some(v.into());
@@ -457,18 +474,18 @@ impl MountOptions {
         if !(1..=256).contains(&self.threads) {
             return Err(invalid("threads", "must be 1 to 256"));
         }
-        if self.read_deadline < Duration::from_secs(1) {
-            return Err(invalid("read_deadline", "must be at least 1s"));
+        if self.read_timeout < Duration::from_secs(1) {
+            return Err(invalid("read_timeout", "must be at least 1s"));
         }
         if self.sidecar.is_some() && self.subpath.is_some() {
-            let text = "options `sidecar` and `subpath` exclude each other: write the directory behind the source";
+            let text = "options `sidecar` and `subpath` cannot be combined; append the directory to the source instead";
             return Err(Error::new(Kind::Invalid, text));
         }
         let embedded = self.data_dir.is_some() || self.cache_dir.is_some();
         if embedded && !self.masters.is_empty() {
             return Err(Error::new(
                 Kind::Invalid,
-                "options `data_dir` and `cache_dir` belong to the embedded cluster and cannot stand beside `master`",
+                "options `data_dir` and `cache_dir` belong to the embedded cluster and cannot be combined with `master`",
             ));
         }
         Ok(())
@@ -490,7 +507,8 @@ fn read_passwd(path: &str) -> Result<StaticKeys> {
     StaticKeys::parse(&text).ok_or_else(|| bad("must hold one line KEY_ID:KEY_SECRET or KEY_ID:KEY_SECRET:TOKEN"))
 }
 
-/// What this process may use: the cgroup's limit, else the machine's memory, bytes.
+/// Returns the memory available to this process, which is the smaller of its cgroup limit and the
+/// host's memory.
 pub fn memory_limit_bytes() -> u64 {
     let number = |path: &str| std::fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
     let cgroup = std::fs::read_to_string("/proc/self/cgroup").ok().and_then(|text| {
@@ -514,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn values_reach_their_fields() {
+    fn values_are_parsed_into_their_fields() {
         let m =
             parse("ro,consistency=ttl=5,uid=3,umask=027,master=a:1;b:2,readahead=8MiB,endpoint=http://h:1,region=x")
                 .expect("valid");
@@ -527,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_takes_the_place_of_what_was() {
+    fn replace_overrides_earlier_options() {
         let mut all = Vec::new();
         replace(&mut all, &["readahead=1,log_level=info\\,h2=trace".into(), "ro".into()]);
         assert_eq!(all, ["readahead=1", "log_level=info\\,h2=trace", "ro"]);
@@ -539,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_option() {
         for (text, names) in [
             ("nonsense", "nonsense"),
             ("uid", "uid"),
@@ -561,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_ro_and_rw_counts() {
+    fn the_last_of_ro_and_rw_wins() {
         let read_write = |text| parse(text).expect(text).read_write;
         assert_eq!((read_write("uid=1"), read_write("rw"), read_write("rw,ro")), (false, true, false));
     }
@@ -569,7 +587,7 @@ mod tests {
     #[test]
     fn every_option_of_the_table_has_an_arm() {
         for o in OPTIONS.iter().filter(|o| !o.value.is_empty()) {
-            // Any answer will do; a missing arm would panic.
+            // The result does not matter. A missing match arm would panic.
             let _ = parse(&format!("{}=x", o.name));
         }
     }

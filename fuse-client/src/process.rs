@@ -1,22 +1,30 @@
-//! The life of a mount process, top to bottom: resolve the source, reach the origin, reach (or start) a cluster, mount or go on with a mount,
-//! serve, tell, end.
+//! The lifecycle of a mount process, the process that handles the kernel's FUSE requests.
+//!
+//! `efc mount` calls [`run`]. It resolves the source, connects to the origin, and joins or starts a
+//! cluster. It then creates a new mount, or takes over the mount of a predecessor that crashed or
+//! was upgraded. The supervisor makes a takeover possible by keeping the FUSE connection and the
+//! journals open.
+//!
+//! Serving ends in one of two ways. After an unmount, the process flushes its sources and cleans
+//! up. In a handover, it exits without cleanup so that a successor can resume the mount.
 
 use crate::cli::MountArgs;
 use crate::cluster::Cluster;
 use crate::control::{self, SocketFile};
+use crate::control_handler::ControlHandler;
 use crate::embedded;
 use crate::kernel::{
-    Ended, FileSystem, InitRecord, Mount, MountConfig, NodeSpace, Outcomes, Session, SessionConfig, adopt, serve,
+    DuplicateRequestCache, Ended, FileSystem, InitRecord, Mount, MountConfig, NodeSpace, Session, SessionConfig, adopt,
+    serve,
 };
+use crate::multi_source::{self, MultiSourceFs};
 use crate::options::MountOptions;
-use crate::resolve::{Resolved, Tree, resolve};
-use crate::several::{self, Several};
-use crate::source::{Opened, Setting, Source};
-use crate::supervisor::line::Item;
-use crate::supervisor::{Held, Wish};
+use crate::resolve::{MountLayout, Resolved, resolve};
+use crate::source::{ConnectedSource, Source, SourceContext};
+use crate::supervisor::channel::Item;
+use crate::supervisor::{SupervisorLink, SupervisorRequest};
 use crate::telemetry::Telemetry;
-use crate::tell::Teller;
-use crate::upgrade::{Agreed, Preflight};
+use crate::upgrade::{MountContract, Preflight};
 use efc_client::master::MasterClient;
 use efc_common::cli::set_process_name;
 use efc_common::error::Context as _;
@@ -30,28 +38,39 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-/// How long requests that are under way may take when another program is to serve the mount; what takes longer is done again by that.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(1);
-/// How long the mount may take to answer for the first time.
-const CHECK_PATIENCE: Duration = Duration::from_secs(30);
-/// How long who asked how the mount ended may take to hear it.
-const TELL_PATIENCE: Duration = Duration::from_secs(1);
-/// A file that is open for longer when a sidecar is told to end is in use.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
-/// Programs that were killed with their pod have ended when they have asked nothing for so long.
-const QUIET: Duration = Duration::from_millis(400);
-/// Stands for the device number of a mount in another mount namespace. No mount has it.
-const OUT_OF_SIGHT: (u32, u32) = (0, 0);
-/// How long tasks of the mount may take to end.
-const STOP_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a handover waits for in-flight requests. The successor repeats any that take longer.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the mount may take to answer its first request.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long control clients that wait for the unmount may take to receive its result.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a stopping sidecar waits for the mount to become idle before it assumes that the mount
+/// is still in use.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Programs that were killed with their pod are assumed to have exited after this long without a
+/// request.
+const QUIET_PERIOD: Duration = Duration::from_millis(400);
+/// A placeholder for the device number of a mount in another mount namespace. No real mount has
+/// this number.
+const UNKNOWN_DEVICE: (u32, u32) = (0, 0);
+/// How long background tasks may take to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Mounts, serves until the mount ends, and cleans up. `ready` is called once, when the mount answers. `held`: what keeps the mount, if something does.
+/// Mounts the source, serves it until it is unmounted, and cleans up. Calls `ready` as soon as the
+/// mount responds.
 ///
 /// # Errors
-/// What kept the mount from coming up (nothing stays mounted then), or how serving failed.
-pub fn run(args: &MountArgs, options: MountOptions, held: Option<Arc<Held>>, ready: impl FnOnce()) -> Result<()> {
-    // Received blocks live for moments: their memory is to be used again, not mapped anew each time. The buffers that `fuser` has for each thread (16 MiB and 4 KiB, of which
-    // a request needs 1 MiB at most) are mapped: of heap that was used before all of it would be cleared, and so be taken.
+/// Fails if the mount cannot be started, in which case nothing stays mounted, or if serving fails.
+pub fn run(
+    args: &MountArgs,
+    options: MountOptions,
+    supervisor: Option<Arc<SupervisorLink>>,
+    ready: impl FnOnce(),
+) -> Result<()> {
+    // Received blocks are short-lived, so they should reuse heap memory instead of being mapped
+    // each time. The per-thread buffers of `fuser` (16 MiB + 4 KiB) must be mapped, though. A
+    // request touches at most 1 MiB of such a buffer, but recycled heap memory would be zeroed in
+    // full and so become resident.
     efc_common::alloc::tune(Some(16 << 20), 32 << 20);
     set_process_name(c"efc-mount");
     args.log.install()?;
@@ -61,36 +80,39 @@ pub fn run(args: &MountArgs, options: MountOptions, held: Option<Arc<Held>>, rea
     let exposition = metrics::install()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("efc-mount").build()?;
     let outcome = runtime.block_on(async {
-        // Who goes on with a mount has what its predecessor was given to keep: it ends in order, also when it is told to end before it serves. Who mounts anew may simply die.
-        let early = match &held {
-            Some(held) if held.goes_on() => Some(Stop::new()?),
+        // A successor inherits its predecessor's unflushed data, so it must shut down gracefully
+        // even if a signal arrives during startup. A new mount has nothing to lose yet.
+        let early = match &supervisor {
+            Some(supervisor) if supervisor.can_resume() => Some(StopSignals::new()?),
             _ => None,
         };
         let has_masters = !options.masters.is_empty();
-        let process = Process::start(args, options, exposition, held.clone()).await?;
-        let stop = early.map_or_else(Stop::new, Ok)?;
+        let process = MountProcess::start(args, options, exposition, supervisor.clone()).await?;
+        let stop = early.map_or_else(StopSignals::new, Ok)?;
         ready();
-        // A predecessor may have had none, and so an embedded cluster.
-        if let Some(held) = held.filter(|_| has_masters) {
-            embedded::let_end(&held);
+        // A predecessor without masters may have left an embedded cluster, which is no longer
+        // needed.
+        if let Some(supervisor) = supervisor.filter(|_| has_masters) {
+            embedded::release(&supervisor);
         }
         process.serve(stop).await
     });
-    runtime.shutdown_timeout(STOP_PATIENCE);
+    runtime.shutdown_timeout(STOP_TIMEOUT);
     outcome
 }
 
-/// Looks whether this program could serve the mount, and says what it would agree on ([`crate::upgrade`]).
+/// Checks that this program could serve the mount, and prints its version and the settings that an
+/// upgrade must preserve (see [`crate::upgrade`]).
 ///
 /// # Errors
-/// Why it could not.
+/// Returns the reason why this program could not serve the mount.
 pub fn preflight(args: &MountArgs, options: &MountOptions) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let source = runtime.block_on(async {
         let resolved = resolve(&args.source, options).await?;
-        // Sources that may change need not all be there.
-        if resolved.follows.is_none() {
-            try_join_all(resolved.tree.sources().cloned().map(Opened::new)).await?;
+        // If the list of sources can change at run time, some of them may be unavailable.
+        if resolved.watched_file.is_none() {
+            try_join_all(resolved.tree.sources().cloned().map(ConnectedSource::new)).await?;
         }
         if !options.masters.is_empty() {
             let status = MasterClient::new(options.masters.clone(), &options.trust.load()?)?.status().await?;
@@ -100,24 +122,29 @@ pub fn preflight(args: &MountArgs, options: &MountOptions) -> Result<()> {
         }
         Ok::<_, Error>(resolved)
     })?;
-    let agreed = Agreed::new(options.read_write, source.consistency.is_strict());
-    let said = Preflight { version: env!("CARGO_PKG_VERSION").into(), agreed };
-    println!("{}", serde_json::to_string(&said).map_err(|e| Error::new(Kind::Io, "not said").caused_by(e))?);
+    let agreed = MountContract::new(options.read_write, source.consistency.is_strict());
+    let report = Preflight { version: env!("CARGO_PKG_VERSION").into(), agreed };
+    println!(
+        "{}",
+        serde_json::to_string(&report)
+            .map_err(|e| Error::new(Kind::Io, "cannot encode the preflight report").caused_by(e))?
+    );
     Ok(())
 }
 
-/// The signals that end a mount in order, from its making on.
-struct Stop {
+/// The signals that request a graceful shutdown. They are caught from the moment this value is
+/// created.
+struct StopSignals {
     term: Signal,
     int: Signal,
 }
 
-impl Stop {
-    fn new() -> Result<Stop> {
-        Ok(Stop { term: signal(SignalKind::terminate())?, int: signal(SignalKind::interrupt())? })
+impl StopSignals {
+    fn new() -> Result<StopSignals> {
+        Ok(StopSignals { term: signal(SignalKind::terminate())?, int: signal(SignalKind::interrupt())? })
     }
 
-    async fn asked(&mut self) {
+    async fn recv(&mut self) {
         tokio::select! {
             _ = self.term.recv() => {}
             _ = self.int.recv() => {}
@@ -125,12 +152,12 @@ impl Stop {
     }
 }
 
-/// What a mount process serves.
+/// The sources that a mount process serves.
 pub(crate) enum Sources {
-    /// One source.
+    /// A single source at the root of the mount.
     One(Arc<Source>),
-    /// Several, each in a directory.
-    Several(Arc<Several>),
+    /// Several sources, each in its own directory.
+    Several(Arc<MultiSourceFs>),
 }
 
 impl Sources {
@@ -148,7 +175,8 @@ impl Sources {
         }
     }
 
-    /// The sources, with their paths in the mount. One that has no path any more is still in use.
+    /// Returns the sources with their paths in the mount. A source without a path has been removed
+    /// but is still in use.
     pub(crate) fn all(&self) -> Vec<(Option<String>, Arc<Source>)> {
         match self {
             Sources::One(source) => vec![(Some(String::new()), source.clone())],
@@ -157,83 +185,86 @@ impl Sources {
     }
 }
 
-/// A mount that is up.
-struct Process {
+/// A running mount process.
+struct MountProcess {
     mount: Mount,
     sources: Arc<Sources>,
     session: Arc<Session>,
-    /// None: of a mount that is out of the tree, whose place may be another's.
+    /// The control socket. A detached mount has none, because another mount may now use its mount
+    /// point.
     control: Option<SocketFile>,
-    teller: Arc<Teller>,
-    held: Option<Arc<Held>>,
+    control_handler: Arc<ControlHandler>,
+    supervisor: Option<Arc<SupervisorLink>>,
     cluster: Arc<Cluster>,
     tasks: TaskGroup,
-    /// Changes which sources there are.
-    following: TaskGroup,
+    /// The task that watches the list of sources and applies changes to it.
+    source_watcher: TaskGroup,
 }
 
-impl Process {
+impl MountProcess {
     async fn start(
         args: &MountArgs,
         options: MountOptions,
         exposition: metrics::PrometheusHandle,
-        held: Option<Arc<Held>>,
-    ) -> Result<Process> {
+        supervisor: Option<Arc<SupervisorLink>>,
+    ) -> Result<MountProcess> {
         let begun = Instant::now();
-        if let Some(held) = &held {
-            held.expose();
+        if let Some(supervisor) = &supervisor {
+            supervisor.expose();
         }
-        let (tasks, following) = (TaskGroup::new(), TaskGroup::new());
+        let (tasks, source_watcher) = (TaskGroup::new(), TaskGroup::new());
         tasks.spawn(efc_common::alloc::trim_when_idle());
-        let Resolved { tree, consistency, follows } = resolve(&args.source, &options).await?;
-        let mut left = held.as_ref().map(|h| h.left_behind()).transpose()?.flatten();
-        // Before anything is started for it.
+        let Resolved { tree, consistency, watched_file: follows } = resolve(&args.source, &options).await?;
+        let mut inherited = supervisor.as_ref().map(|h| h.inherited_state()).transpose()?.flatten();
+        // Open the source first, so that a bad source fails before a cluster is started.
         let tree = match tree {
-            Tree::One(mounted) => Either::Left(Opened::new(*mounted).await?),
-            Tree::Several(places) => Either::Right(places),
+            MountLayout::One(mounted) => Either::Left(ConnectedSource::new(*mounted).await?),
+            MountLayout::Several(entries) => Either::Right(entries),
         };
         let writes_through = matches!(&tree, Either::Left(only) if !only.is_object_store());
         if options.writeback && (!options.read_write || writes_through) {
-            let text = "writeback is for read-write mounts of object stores: leave it out, or add -o rw (NAS sources are written through)";
+            let text = "writeback is for read-write mounts of object stores: remove the option, or add -o rw (NAS sources are written through)";
             return Err(Error::new(Kind::Invalid, text));
         }
-        let is_sidecar = held.as_ref().is_some_and(|h| h.is_sidecar());
-        // That of a sidecar ends with its container.
-        let orphaned = (held.clone().filter(|_| !is_sidecar), left.as_mut().and_then(|l| l.cluster.take()));
+        let is_sidecar = supervisor.as_ref().is_some_and(|h| h.is_sidecar());
+        // A sidecar's embedded cluster exits with its container, so the supervisor does not keep
+        // it.
+        let orphaned = (supervisor.clone().filter(|_| !is_sidecar), inherited.as_mut().and_then(|l| l.cluster.take()));
         let cluster = Arc::new(Cluster::start(&options, &args.mountpoint, &args.log.log_level, orphaned).await?);
-        let outcomes = held.as_ref().map(|held| {
-            let outcomes = Outcomes::new(left.as_ref().and_then(|l| l.outcomes.as_ref()))?;
-            held.keep(Item::Outcomes, "", Some(outcomes.fd()))?;
-            Ok::<_, Error>(Arc::new(outcomes))
+        let duplicates = supervisor.as_ref().map(|supervisor| {
+            let duplicates = DuplicateRequestCache::new(inherited.as_ref().and_then(|l| l.duplicates.as_ref()))?;
+            supervisor.keep(Item::Outcomes, "", Some(duplicates.fd()))?;
+            Ok::<_, Error>(Arc::new(duplicates))
         });
-        let outcomes = outcomes.transpose()?;
+        let duplicates = duplicates.transpose()?;
         let sources = match tree {
-            Either::Right(places) => {
-                let mount = several::Mount {
+            Either::Right(entries) => {
+                let mount = multi_source::MountContext {
                     args: args.clone(),
                     options: options.clone(),
                     consistency,
                     cluster: cluster.clone(),
-                    held: held.clone(),
-                    outcomes,
+                    supervisor: supervisor.clone(),
+                    duplicates,
                 };
-                let left = left.as_mut().and_then(|l| Some((l.sources.take()?, std::mem::take(&mut l.of))));
-                Sources::Several(Several::start(mount, places, follows.is_some(), left).await?)
+                let inherited =
+                    inherited.as_mut().and_then(|l| Some((l.sources.take()?, std::mem::take(&mut l.by_source))));
+                Sources::Several(MultiSourceFs::start(mount, entries, follows.is_some(), inherited).await?)
             }
             Either::Left(opened) => {
-                let of = Setting {
+                let setting = SourceContext {
                     args,
                     options: &options,
                     consistency,
                     cluster: &cluster,
-                    held: held.clone(),
-                    outcomes,
+                    supervisor: supervisor.clone(),
+                    duplicates,
                     mountpoint: &args.mountpoint,
                     space: NodeSpace::default(),
-                    among: 1,
+                    source_count: 1,
                 };
-                let left = left.as_mut().and_then(|l| l.of.remove(&0));
-                Sources::One(Arc::new(Source::start(of, opened, left).await?))
+                let inherited = inherited.as_mut().and_then(|l| l.by_source.remove(&0));
+                Sources::One(Arc::new(Source::start(setting, opened, inherited).await?))
             }
         };
         let config = SessionConfig {
@@ -241,122 +272,132 @@ impl Process {
             no_open: !options.read_write,
             locks: options.read_write && consistency.is_strict(),
             default_permissions: options.default_permissions,
-            outside: held.as_ref().and_then(|h| h.outside()),
+            relay: supervisor.as_ref().and_then(|h| h.relay()),
             ..SessionConfig::default()
         };
-        let new_mount = held.as_ref().map(|h| h.new_mount()).transpose()?.flatten();
-        let (session, mount) = match (left, new_mount) {
-            (Some(left), _) => {
-                let record = InitRecord::from_bytes(left.init.as_bytes())?;
+        let new_mount = supervisor.as_ref().map(|h| h.new_mount()).transpose()?.flatten();
+        let (session, mount) = match (inherited, new_mount) {
+            (Some(inherited), _) => {
+                let record = InitRecord::from_bytes(inherited.init.as_bytes())?;
                 let mount = match record.device {
-                    Some(device) => Mount::made(&args.mountpoint, device)?,
+                    Some(device) => Mount::with_device(&args.mountpoint, device)?,
                     None => Mount::existing(&args.mountpoint)?,
                 };
-                let session = adopt(sources.file_system(), left.connection, &record, &config)?;
+                let session = adopt(sources.file_system(), inherited.connection, &record, &config)?;
                 let nodes: u64 = sources.all().iter().map(|(_, source)| source.namespace.len()).sum();
                 let took_ms = begun.elapsed().as_millis() as u64;
-                info!(nodes, took_ms, "took the mount over from a process that is gone");
+                info!(nodes, took_ms, "took the mount over from the previous process");
                 (session, mount)
             }
             (None, Some(connection)) => {
                 let session = Session::start(sources.file_system(), connection, &config)?;
-                (session, Mount::made(&args.mountpoint, OUT_OF_SIGHT)?)
+                (session, Mount::with_device(&args.mountpoint, UNKNOWN_DEVICE)?)
             }
             (None, None) => {
-                let keep = |fd: BorrowedFd<'_>| match &held {
-                    Some(held) => held.keep(Item::Connection, "", Some(fd)),
+                let keep = |fd: BorrowedFd<'_>| match &supervisor {
+                    Some(supervisor) => supervisor.keep(Item::Connection, "", Some(fd)),
                     None => Ok(()),
                 };
                 serve(sources.file_system(), &mount_config(args, &options), &config, keep)?
             }
         };
-        if let Some(held) = &held {
+        if let Some(supervisor) = &supervisor {
             let record = InitRecord { device: Some(mount.device()), ..session.init_record().clone() };
             let record = String::from_utf8_lossy(&record.to_bytes()?).into_owned();
-            held.keep(Item::Init, &record, None)?;
+            supervisor.keep(Item::Init, &record, None)?;
         }
         let session = Arc::new(session);
         sources.set_session(&session);
         if let (Sources::Several(several), Some(file)) = (&sources, follows) {
-            following.spawn(several.clone().follow(file));
+            source_watcher.spawn(several.clone().follow(file));
         }
         let sources = Arc::new(sources);
-        let teller = Arc::new(Teller {
+        let control_handler = Arc::new(ControlHandler {
             mountpoint: args.mountpoint.clone(),
             source: args.source.clone(),
             started: Instant::now(),
             exposition,
             sources: sources.clone(),
             masters: cluster.masters.clone(),
-            telemetry: Telemetry::new(args, &options, mount.device(), held.as_ref().and_then(|h| h.takeovers().1)),
-            held: held.clone(),
-            agreed: Agreed::new(options.read_write, consistency.is_strict()),
+            telemetry: Telemetry::new(
+                args,
+                &options,
+                mount.device(),
+                supervisor.as_ref().and_then(|h| h.takeovers().1),
+            ),
+            supervisor: supervisor.clone(),
+            agreed: MountContract::new(options.read_write, consistency.is_strict()),
             ended: watch::Sender::default(),
         });
-        let is_there = is_sidecar || mount.is_mounted()?;
-        let process = Process {
-            control: is_there.then(|| control::listen(&args.mountpoint, teller.clone(), &tasks)).transpose()?,
-            teller,
-            held,
+        let is_attached = is_sidecar || mount.is_mounted()?;
+        let process = MountProcess {
+            control: is_attached
+                .then(|| control::listen(&args.mountpoint, control_handler.clone(), &tasks))
+                .transpose()?,
+            control_handler,
+            supervisor,
             mount,
             sources,
             session,
             cluster,
             tasks,
-            following,
+            source_watcher,
         };
         process.check(args).await?;
-        if is_there {
+        if is_attached {
             let master = MasterClient::new(process.cluster.masters.clone(), &process.cluster.trust)?;
-            process.teller.start_reporting(master, &process.tasks);
+            process.control_handler.start_reporting(master, &process.tasks);
         }
         Ok(process)
     }
 
-    /// Proves that the mount answers before anybody is told that it does.
+    /// Starts the HTTP listener, if any, and verifies that the mount responds before it is reported
+    /// as ready.
     async fn check(&self, args: &MountArgs) -> Result<()> {
         if let Some(http) = &args.http {
-            self.teller.clone().serve_http(http, self.cluster.trust.clone(), &self.tasks).await?;
+            self.control_handler.clone().serve_http(http, self.cluster.trust.clone(), &self.tasks).await?;
         }
         if self.control.is_none() {
-            info!(mountpoint = %args.mountpoint.display(), "serves what is still open of a mount that is out of the tree");
+            info!(mountpoint = %args.mountpoint.display(), "serving the remaining open files of a detached mount");
             return Ok(());
         }
         if self.is_sidecar() {
-            info!(source = args.source, "serves a volume of this pod");
+            info!(source = args.source, "serving a volume of this pod");
             return Ok(());
         }
         let mount = self.mount.clone();
-        let said = tokio::task::spawn_blocking(move || mount.answers(CHECK_PATIENCE)).await;
-        match said.unwrap_or_else(|e| Err(Error::new(Kind::Io, "nobody looked at the mount").caused_by(e))) {
+        let result = tokio::task::spawn_blocking(move || mount.probe(CHECK_TIMEOUT)).await;
+        match result.unwrap_or_else(|e| Err(Error::new(Kind::Io, "the task that checks the mount failed").caused_by(e)))
+        {
             Ok(()) => {
                 info!(mountpoint = %args.mountpoint.display(), source = args.source, "mounted");
                 Ok(())
             }
             Err(e) => {
-                self.leave(true);
+                self.unmount(true);
                 Err(e).context("the new mount does not answer")
             }
         }
     }
 
     fn is_sidecar(&self) -> bool {
-        self.held.as_ref().is_some_and(|held| held.is_sidecar())
+        self.supervisor.as_ref().is_some_and(|link| link.is_sidecar())
     }
 
-    /// Until the supervisor wants another program in the place of this process; on the way it is asked for one, if the supervisor was told to by a signal.
-    async fn asked_to_leave(&self) {
-        let Some(held) = &self.held else { return std::future::pending().await };
-        let mut wishes = held.wishes();
-        while let Ok(wish) = wishes.wait_for(|w| *w != Wish::Nothing).await.map(|w| w.clone()) {
-            match wish {
-                Wish::Leave => return,
-                Wish::Nothing => {}
-                Wish::Upgrade(u) => {
-                    if let Err(e) = self.teller.upgrade(u.id, Some(u.program.into()), u.options).await {
-                        warn!(error = %e, "no other program takes over");
+    /// Waits until the supervisor requests a handover to another program. In the meantime, this
+    /// prepares any upgrade that the supervisor forwards after receiving a signal.
+    async fn handover_requested(&self) {
+        let Some(supervisor) = &self.supervisor else { return std::future::pending().await };
+        let mut requests = supervisor.requests();
+        while let Ok(request) = requests.wait_for(|w| *w != SupervisorRequest::Nothing).await.map(|w| w.clone()) {
+            match request {
+                SupervisorRequest::Leave => return,
+                SupervisorRequest::Nothing => {}
+                SupervisorRequest::Upgrade(u) => {
+                    if let Err(e) = self.control_handler.upgrade(u.id, Some(u.program.into()), u.options).await {
+                        warn!(error = %e, "the upgrade failed");
                     }
-                    if wishes.changed().await.is_err() {
+                    if requests.changed().await.is_err() {
                         break;
                     }
                 }
@@ -365,84 +406,88 @@ impl Process {
         std::future::pending().await
     }
 
-    /// Ends without unmounting: the supervisor has what another process needs. What is not answered by then comes to that.
-    async fn leave_to_another(self) -> Result<()> {
+    /// Exits without unmounting. The supervisor has the state that a successor needs, and the
+    /// kernel resends unanswered requests to the successor.
+    async fn hand_over(self) -> Result<()> {
         let session = self.session.clone();
-        let drained = tokio::task::spawn_blocking(move || session.drain(DRAIN_PATIENCE)).await;
-        self.sources.all().iter().for_each(|(_, source)| source.fs.write_down());
-        info!(?drained, "leaves the mount to another program");
-        if let Some(held) = &self.held {
-            held.left()?;
+        let drained = tokio::task::spawn_blocking(move || session.drain(DRAIN_TIMEOUT)).await;
+        self.sources.all().iter().for_each(|(_, source)| source.fs.commit_journal());
+        info!(?drained, "handing the mount over to another process");
+        if let Some(supervisor) = &self.supervisor {
+            supervisor.report_handover()?;
         }
-        // Nothing may be cleaned up that the successor goes on with: session, sockets, files put aside.
+        // Skip all destructors. The successor still needs the session, the sockets and the
+        // silly-renamed files.
         std::process::exit(0);
     }
 
-    /// Ends with the container of this sidecar. If a file is open or somebody still asks, the pod
-    /// lives, and the next sidecar goes on. Otherwise everything is flushed to the source, and the
-    /// leases are given back so that others need not wait for them.
-    async fn end_with_container(self) -> Result<()> {
+    /// Shuts down a sidecar whose container is stopping.
+    ///
+    /// If a file is open or requests keep arriving, the pod is still running, and the next sidecar
+    /// resumes the mount. Otherwise, this flushes all data to the origin and releases the leases so
+    /// that other mounts need not wait for them to expire.
+    async fn stop_sidecar(self) -> Result<()> {
         let begun = Instant::now();
         let sources: Vec<Arc<Source>> = self.sources.all().into_iter().map(|(_, source)| source).collect();
-        // Kubelet kills programs that do not end in time at the moment when it tells us to end.
-        // They can die only when their last requests are answered.
-        let (mut asked, mut since) = (self.session.taken(), begun);
-        while since.elapsed() < QUIET || sources.iter().any(|source| source.fs.has_open_files()) {
-            if begun.elapsed() > CLOSE_PATIENCE {
-                info!("the mount is in use; the next sidecar goes on");
-                return self.leave_to_another().await;
+        // Kubelet kills programs that did not exit in time at the same moment as it signals the
+        // sidecar. They cannot exit until their last requests are answered.
+        let (mut request_count, mut since) = (self.session.total_requests(), begun);
+        while since.elapsed() < QUIET_PERIOD || sources.iter().any(|source| source.fs.has_open_files()) {
+            if begun.elapsed() > CLOSE_TIMEOUT {
+                info!("the mount is in use; the next sidecar will resume it");
+                return self.hand_over().await;
             }
-            tokio::time::sleep(QUIET / 10).await;
-            let now = self.session.taken();
-            if now != asked {
-                (asked, since) = (now, Instant::now());
+            tokio::time::sleep(QUIET_PERIOD / 10).await;
+            let now = self.session.total_requests();
+            if now != request_count {
+                (request_count, since) = (now, Instant::now());
             }
         }
         let session = self.session.clone();
-        let drained = tokio::task::spawn_blocking(move || session.drain(DRAIN_PATIENCE)).await;
-        let kept = join_all(sources.iter().map(|source| source.end())).await.into_iter().collect::<Result<()>>();
-        info!(?drained, took_ms = begun.elapsed().as_millis() as u64, "everything that was written is at the source");
-        self.teller.telemetry.flush(true).await;
-        kept.context("not everything that was written is at the source")?;
-        self.leave_to_another().await
+        let drained = tokio::task::spawn_blocking(move || session.drain(DRAIN_TIMEOUT)).await;
+        let flushed = join_all(sources.iter().map(|source| source.end())).await.into_iter().collect::<Result<()>>();
+        info!(?drained, took_ms = begun.elapsed().as_millis() as u64, "finished flushing to the origin");
+        self.control_handler.telemetry.flush(true).await;
+        flushed.context("some written data could not be flushed to the origin")?;
+        self.hand_over().await
     }
 
-    fn leave(&self, detach: bool) {
+    fn unmount(&self, detach: bool) {
         match self.mount.unmount(detach) {
             Ok(how) => info!(?how, "unmounted"),
             Err(e) => warn!(error = %e, "mount point could not be unmounted"),
         }
     }
 
-    /// Serves until the mount is gone, handed over, or a signal asks to end.
-    async fn serve(self, mut stop: Stop) -> Result<()> {
+    /// Serves until the mount is unmounted or handed over, or until a stop signal arrives.
+    async fn serve(self, mut stop: StopSignals) -> Result<()> {
         let mut ended = self.session.ended();
         let outcome = tokio::select! {
             why = ended.wait_for(Option::is_some) => match why.map(|w| w.clone()) {
                 Ok(Some(Ended::Failed(e))) => Err(Error::new(Kind::Io, format!("the FUSE session failed: {e}"))),
                 _ => Ok(()),
             },
-            () = self.asked_to_leave() => return self.leave_to_another().await,
-            () = stop.asked() => {
+            () = self.handover_requested() => return self.hand_over().await,
+            () = stop.recv() => {
                 if self.is_sidecar() {
-                    return self.end_with_container().await;
+                    return self.stop_sidecar().await;
                 }
-                self.leave(true);
+                self.unmount(true);
                 Ok(())
             }
         };
-        // A source that came now would not be ended.
-        self.following.shutdown(STOP_PATIENCE).await;
+        // Stop the watcher first, because a source added after this point would not be shut down.
+        self.source_watcher.shutdown(STOP_TIMEOUT).await;
         let sources: Vec<Arc<Source>> = self.sources.all().into_iter().map(|(_, source)| source).collect();
-        let kept = join_all(sources.iter().map(|source| source.end())).await.into_iter().collect::<Result<()>>();
-        self.teller.ended.send_replace(Some(kept.as_ref().map(|_| ()).map_err(ToString::to_string)));
-        // Who asked for that has it.
-        let _ = tokio::time::timeout(TELL_PATIENCE, self.teller.ended.closed()).await;
-        tokio::join!(join_all(sources.iter().map(|source| source.stop())), self.teller.telemetry.flush(true));
-        self.tasks.shutdown(STOP_PATIENCE).await;
+        let flushed = join_all(sources.iter().map(|source| source.end())).await.into_iter().collect::<Result<()>>();
+        self.control_handler.ended.send_replace(Some(flushed.as_ref().map(|_| ()).map_err(ToString::to_string)));
+        // Give waiting control clients time to receive the result.
+        let _ = tokio::time::timeout(REPORT_TIMEOUT, self.control_handler.ended.closed()).await;
+        tokio::join!(join_all(sources.iter().map(|source| source.stop())), self.control_handler.telemetry.flush(true));
+        self.tasks.shutdown(STOP_TIMEOUT).await;
         drop((self.control, self.session));
         self.cluster.stop().await;
-        outcome.and(kept)
+        outcome.and(flushed)
     }
 }
 

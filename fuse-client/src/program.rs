@@ -1,18 +1,19 @@
-//! The file of this program. All processes of a mount, and of its embedded cluster, are this one
-//! program started again.
+//! Locates the `efc` executable. All processes of a mount and of its embedded cluster run this same
+//! program.
 
 use efc_common::Result;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-/// The running executable, whatever became of its file.
+/// A path to the running executable that works even if its file was removed or replaced.
 pub(crate) const RUNNING: &str = "/proc/self/exe";
 
-/// The path this program was started from. Another version may have replaced the file since.
+/// Returns the path from which this program was started. Another version may have replaced the file
+/// since.
 ///
 /// # Errors
-/// When /proc is not mounted.
+/// Fails if /proc is not mounted.
 pub(crate) fn path() -> Result<PathBuf> {
     let path = std::env::current_exe()?;
     // The kernel appends this to the name of a file that was removed or replaced (fs/d_path.c).
@@ -20,8 +21,8 @@ pub(crate) fn path() -> Result<PathBuf> {
     Ok(name.map_or_else(|| path.clone(), |name| PathBuf::from(OsStr::from_bytes(name))))
 }
 
-/// What to start for another process: the file at [`path`], or the running executable if there is
-/// none.
+/// Returns the executable to use for a new process: the file at [`path`] if it exists, or else the
+/// running executable.
 pub(crate) fn to_start() -> PathBuf {
     path().ok().filter(|p| p.exists()).unwrap_or_else(|| RUNNING.into())
 }

@@ -1,4 +1,8 @@
-//! What a `SOURCE` argument names: a store, a dataset of the cluster, or what Fluid asks for.
+//! Resolves the `SOURCE` argument of `efc mount` into the sources to serve.
+//!
+//! The argument is the URL of an origin, a dataset registered with the masters, or a configuration
+//! file written by Fluid (a Kubernetes operator). The last two may contain several sources, each of
+//! which becomes a directory of the mount.
 
 use crate::fluid;
 use crate::options::MountOptions;
@@ -12,26 +16,26 @@ use efc_proto::convert::cache_policy;
 use efc_trust::{Peer, Trust};
 use std::path::PathBuf;
 
-/// What a `SOURCE` argument names.
+/// A parsed `SOURCE` argument.
 #[derive(Debug, Clone, PartialEq)]
 pub enum SourceArg {
-    /// A store, directly.
+    /// The URL of an origin.
     Store(SourceSpec),
     /// A dataset of the cluster, or one of its mounts.
     Dataset {
-        /// Its name.
+        /// The name of the dataset.
         name: String,
-        /// Path of the mount in the dataset. `/`: all of them.
+        /// The path of one mount within the dataset, or `/` for all of them.
         path: String,
     },
-    /// The mounts in a configuration file of Fluid, which may change.
+    /// A Fluid configuration file, which may change while mounted.
     Fluid(PathBuf),
 }
 
 /// Parses the SOURCE argument.
 ///
 /// # Errors
-/// [`Kind::Invalid`] that says what to write.
+/// Returns [`Kind::Invalid`] if the argument is malformed or conflicts with `options`.
 pub fn parse_source(text: &str, options: &MountOptions) -> Result<SourceArg> {
     if let Some(path) = text.strip_prefix("fluid://") {
         return match path.starts_with('/') {
@@ -46,131 +50,134 @@ pub fn parse_source(text: &str, options: &MountOptions) -> Result<SourceArg> {
     if name.is_empty() {
         return Err(Error::new(Kind::Invalid, format!("source `{text}` has no dataset; write dataset://name")));
     }
-    let is_up_to_the_mount = |name: &str| name == "prefetch" || source::RATES.contains(&name);
-    if let Some(option) = options.source.keys().find(|name| !is_up_to_the_mount(name)) {
-        let text = format!("option `{option}` is the dataset's here: leave it out (efc dataset show {name})");
+    let is_per_mount = |name: &str| name == "prefetch" || source::RATES.contains(&name);
+    if let Some(option) = options.source.keys().find(|name| !is_per_mount(name)) {
+        let text = format!("option `{option}` is set by the dataset; remove it (see efc dataset show {name})");
         return Err(Error::new(Kind::Invalid, text));
     }
     if options.masters.is_empty() {
         return Err(Error::new(
             Kind::Invalid,
-            format!("source `{text}` is a dataset of a cluster: give `-o master=HOST:PORT` or set EFC_MASTER"),
+            format!("source `{text}` is a dataset and needs a cluster; pass `-o master=HOST:PORT` or set EFC_MASTER"),
         ));
     }
     Ok(SourceArg::Dataset { name: name.into(), path: format!("/{}", path.trim_matches('/')) })
 }
 
-/// A source to mount, with everything that was looked up for it.
+/// A source to mount, together with its credentials and cache policy.
 #[derive(Debug, Clone)]
-pub struct Mounted {
-    /// The source.
+pub struct ResolvedSource {
+    /// The URL and options of the source.
     pub spec: SourceSpec,
-    /// Keys that travel with it.
+    /// The keys to send to workers along with the source.
     pub keys: Option<StaticKeys>,
-    /// How workers keep what is read of it.
+    /// How workers cache the source's data.
     pub cache: CachePolicy,
-    /// What the masters are told is mounted: the name of a dataset, which then cannot be deleted,
-    /// or the URL of a source.
+    /// The dataset name or source URL that the mount's session reports to the masters. A dataset
+    /// cannot be deleted while a session uses it.
     pub session: String,
 }
 
-/// A source that is seen at a path of the mount.
+/// A source that appears at a given path within the mount.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
-    /// `/a/b`.
+pub(crate) struct Submount {
+    /// The absolute path within the mount, such as `/a/b`.
     pub(crate) path: String,
-    /// Nothing is changed there, also on a read-write mount.
+    /// Whether the source is read-only even on a read-write mount.
     pub(crate) read_only: bool,
-    pub(crate) mounted: Mounted,
+    pub(crate) mounted: ResolvedSource,
 }
 
-/// What the mount shows.
+/// How the sources of a mount are arranged.
 #[derive(Debug, Clone)]
-pub(crate) enum Tree {
-    /// One source is all of it.
-    One(Box<Mounted>),
-    /// Its sources are directories of it.
-    Several(Vec<Place>),
+pub(crate) enum MountLayout {
+    /// A single source forms the whole mount.
+    One(Box<ResolvedSource>),
+    /// Each source is a directory in the mount.
+    Several(Vec<Submount>),
 }
 
-impl Tree {
-    /// A source at `/` has the mount to itself.
-    fn of(places: Vec<Place>) -> Result<Tree> {
-        match <[Place; 1]>::try_from(places) {
-            Ok([only]) if only.path == "/" => Ok(Tree::One(Box::new(only.mounted))),
-            Ok([only]) => Ok(Tree::Several(directories(vec![only])?)),
-            Err(places) => Ok(Tree::Several(directories(places)?)),
+impl MountLayout {
+    /// Builds the layout. A source at `/` must be the only one.
+    fn of(submounts: Vec<Submount>) -> Result<MountLayout> {
+        match <[Submount; 1]>::try_from(submounts) {
+            Ok([only]) if only.path == "/" => Ok(MountLayout::One(Box::new(only.mounted))),
+            Ok([only]) => Ok(MountLayout::Several(check_submounts(vec![only])?)),
+            Err(submounts) => Ok(MountLayout::Several(check_submounts(submounts)?)),
         }
     }
 
-    /// All sources.
-    pub(crate) fn sources(&self) -> impl Iterator<Item = &Mounted> {
+    pub(crate) fn sources(&self) -> impl Iterator<Item = &ResolvedSource> {
         let (one, several) = match self {
-            Tree::One(mounted) => (Some(&**mounted), &[][..]),
-            Tree::Several(places) => (None, &places[..]),
+            MountLayout::One(mounted) => (Some(&**mounted), &[][..]),
+            MountLayout::Several(places) => (None, &places[..]),
         };
         one.into_iter().chain(several.iter().map(|p| &p.mounted))
     }
 }
 
-/// Checks that each source can have a directory of its own.
+/// Checks that all paths are valid and that no source is nested inside another.
 ///
 /// # Errors
-/// [`Kind::Invalid`] that names the path.
-pub(crate) fn directories(places: Vec<Place>) -> Result<Vec<Place>> {
-    for (at, Place { path, .. }) in places.iter().enumerate() {
+/// Returns [`Kind::Invalid`] with the offending path.
+pub(crate) fn check_submounts(submounts: Vec<Submount>) -> Result<Vec<Submount>> {
+    for (at, Submount { path, .. }) in submounts.iter().enumerate() {
         let is_name = |name: &str| !matches!(name, "" | "." | "..") && name.len() <= 255;
         if !path.strip_prefix('/').is_some_and(|path| path.split('/').all(is_name)) {
-            let text = format!("a source cannot be at `{path}` beside others: give each a path of its own, /NAME");
+            let text = format!(
+                "`{path}` is not a valid path in a mount with several sources; give each a path of its own, such as /NAME"
+            );
             return Err(Error::new(Kind::Invalid, text));
         }
-        let is_in = |other: &Place| path.strip_prefix(&other.path).is_some_and(|p| p.is_empty() || p.starts_with('/'));
-        if let Some((_, other)) = places.iter().enumerate().find(|(n, other)| *n != at && is_in(other)) {
+        let is_in =
+            |other: &Submount| path.strip_prefix(&other.path).is_some_and(|p| p.is_empty() || p.starts_with('/'));
+        if let Some((_, other)) = submounts.iter().enumerate().find(|(n, other)| *n != at && is_in(other)) {
             let text =
                 format!("the source at `{path}` would be inside the one at `{}`: give it another path", other.path);
             return Err(Error::new(Kind::Invalid, text));
         }
     }
-    Ok(places)
+    Ok(submounts)
 }
 
-/// What a `SOURCE` argument stands for now.
+/// The result of resolving a `SOURCE` argument.
 pub(crate) struct Resolved {
-    pub(crate) tree: Tree,
+    pub(crate) tree: MountLayout,
     pub(crate) consistency: Consistency,
-    /// The file that says which sources there are, if that may change.
-    pub(crate) follows: Option<PathBuf>,
+    /// The Fluid configuration file to watch for changes to the list of sources.
+    pub(crate) watched_file: Option<PathBuf>,
 }
 
-/// The store behind a source, which may be a dataset.
+/// Resolves a `SOURCE` argument, which may be a dataset, to exactly one source.
 ///
 /// # Errors
-/// What is wrong with the source or its options; [`Kind::NotFound`] for an unknown dataset;
-/// [`Kind::Invalid`] for several stores.
-pub async fn store_of(source: &str, options: &MountOptions) -> Result<SourceSpec> {
+/// Returns [`Kind::NotFound`] for an unknown dataset. Returns [`Kind::Invalid`] if the argument or
+/// options are invalid, or if there are several sources.
+pub async fn resolve_single(source: &str, options: &MountOptions) -> Result<SourceSpec> {
     match resolve(source, options).await?.tree {
-        Tree::One(mounted) => Ok(mounted.spec),
-        Tree::Several(places) => {
+        MountLayout::One(mounted) => Ok(mounted.spec),
+        MountLayout::Several(places) => {
             let paths: Vec<&str> = places.iter().map(|p| p.path.as_str()).collect();
-            let text = format!("`{source}` has several stores, at {}: name one, {source}/PATH", paths.join(", "));
+            let text = format!("`{source}` has several stores, at {}; select one with {source}/PATH", paths.join(", "));
             Err(Error::new(Kind::Invalid, text))
         }
     }
 }
 
-/// Looks up what a `SOURCE` argument stands for.
+/// Resolves a `SOURCE` argument, querying the masters or reading Fluid's file if necessary.
 ///
 /// # Errors
-/// As [`store_of`].
+/// Returns [`Kind::NotFound`] for an unknown dataset, or [`Kind::Invalid`] if the argument or
+/// options are invalid.
 pub(crate) async fn resolve(source: &str, options: &MountOptions) -> Result<Resolved> {
-    let (mut offered, mut follows) = (None, None);
-    // Without masters there is nobody to show a certificate to.
+    let (mut offered, mut watched_file) = (None, None);
+    // A mount without masters needs no certificate.
     let trust = if options.masters.is_empty() { Trust::default() } else { options.trust.load()? };
     let mut tree = match parse_source(source, options)? {
         SourceArg::Store(spec) => {
             let session = spec.url();
-            let mounted = Mounted { spec, keys: options.keys.clone(), cache: CachePolicy::default(), session };
-            Tree::One(Box::new(mounted))
+            let mounted = ResolvedSource { spec, keys: options.keys.clone(), cache: CachePolicy::default(), session };
+            MountLayout::One(Box::new(mounted))
         }
         SourceArg::Dataset { name, path } => {
             let master = MasterClient::new(options.masters.clone(), &trust)?;
@@ -178,29 +185,30 @@ pub(crate) async fn resolve(source: &str, options: &MountOptions) -> Result<Reso
             if !dataset.consistency.is_empty() {
                 offered = Some(dataset.consistency.parse()?);
             }
-            of_dataset(dataset, &path, options)?
+            dataset_layout(dataset, &path, options)?
         }
         SourceArg::Fluid(file) => {
-            let places = fluid::Config::read(&file)?.places()?;
-            follows = Some(file);
-            Tree::of(places)?
+            let places = fluid::Config::read(&file)?.submounts()?;
+            watched_file = Some(file);
+            MountLayout::of(places)?
         }
     };
     let usual = if options.read_write { Consistency::strict() } else { Consistency::default() };
     let consistency = options.consistency.or(offered).unwrap_or(usual);
     match (trust.own().filter(|own| own.is_tenant()), &mut tree) {
-        // Workers compare the path with that of the dataset.
+        // Leave a tenant's paths as they are, because workers compare them with the dataset's.
         (Some(own), tree) => check_tenant(&own, tree, consistency, options.read_write)?,
-        (None, Tree::One(mounted)) => mounted.spec.path = direct_path(&mounted.spec),
-        (None, Tree::Several(places)) => {
-            places.iter_mut().for_each(|p| p.mounted.spec.path = direct_path(&p.mounted.spec));
+        (None, MountLayout::One(mounted)) => mounted.spec.path = canonical_path(&mounted.spec),
+        (None, MountLayout::Several(places)) => {
+            places.iter_mut().for_each(|p| p.mounted.spec.path = canonical_path(&p.mounted.spec));
         }
     }
-    Ok(Resolved { tree, consistency, follows })
+    Ok(Resolved { tree, consistency, watched_file })
 }
 
-/// Tells a tenant early what the masters and workers would refuse later.
-fn check_tenant(own: &Peer, tree: &Tree, consistency: Consistency, write: bool) -> Result<()> {
+/// Fails early if the masters and workers would refuse this mount. A tenant is a client whose
+/// certificate only gives access to specific datasets.
+fn check_tenant(own: &Peer, tree: &MountLayout, consistency: Consistency, write: bool) -> Result<()> {
     tree.sources().try_for_each(|mounted| own.check_dataset(&mounted.session, write))?;
     if consistency.is_strict() {
         let text = "the mount of a tenant gets no leases, so it cannot be strict: use -o consistency=ttl=60";
@@ -209,40 +217,40 @@ fn check_tenant(own: &Peer, tree: &Tree, consistency: Consistency, write: bool) 
     Ok(())
 }
 
-/// All mounts of a dataset, or the one at `path`. Its only one is the whole mount, whatever its
-/// path.
-fn of_dataset(dataset: Dataset, path: &str, options: &MountOptions) -> Result<Tree> {
+/// Returns the layout for a whole dataset if `path` is `/`, and otherwise for its source at `path`.
+/// A dataset's only source forms the whole mount, regardless of its path.
+fn dataset_layout(dataset: Dataset, path: &str, options: &MountOptions) -> Result<MountLayout> {
     let cache = cache_policy(&dataset);
     let Dataset { name, mounts, .. } = dataset;
-    let mut places = Vec::new();
+    let mut submounts = Vec::new();
     for mount in mounts {
         let mut spec = SourceSpec::from_record(&mount.source_json).context(format!("dataset `{name}`"))?;
         if matches!(options.secret, source::SecretRef::Files(_) | source::SecretRef::Process(_)) {
             spec.secret = options.secret.clone();
         }
         spec.options.extend(options.source.clone());
-        let mounted = Mounted { spec, keys: options.keys.clone(), cache, session: name.clone() };
-        places.push(Place { path: mount.path, read_only: false, mounted });
+        let mounted = ResolvedSource { spec, keys: options.keys.clone(), cache, session: name.clone() };
+        submounts.push(Submount { path: mount.path, read_only: false, mounted });
     }
     if path == "/" {
-        return match <[Place; 1]>::try_from(places) {
-            Ok([only]) => Ok(Tree::One(Box::new(only.mounted))),
-            Err(places) => Tree::of(places),
+        return match <[Submount; 1]>::try_from(submounts) {
+            Ok([only]) => Ok(MountLayout::One(Box::new(only.mounted))),
+            Err(submounts) => MountLayout::of(submounts),
         };
     }
-    let paths: Vec<String> = places.iter().map(|p| p.path.clone()).collect();
-    let found = places.into_iter().find(|p| p.path == path).ok_or_else(|| {
+    let paths: Vec<String> = submounts.iter().map(|p| p.path.clone()).collect();
+    let found = submounts.into_iter().find(|p| p.path == path).ok_or_else(|| {
         let text = format!("dataset `{name}` has no mount at {path}, only at {}", paths.join(", "));
         Error::new(Kind::NotFound, text)
     })?;
-    Ok(Tree::One(Box::new(found.mounted)))
+    Ok(MountLayout::One(Box::new(found.mounted)))
 }
 
-/// The path of a source without detours. Volumes are found by it, and their limits must hold on
-/// every way to them.
-fn direct_path(spec: &SourceSpec) -> String {
+/// Returns the canonical path of a source. Volumes are matched by path, so their limits could
+/// otherwise be evaded with `..` or a symbolic link.
+fn canonical_path(spec: &SourceSpec) -> String {
     match spec.kind {
-        // One that is not there is refused later, under the name that was given.
+        // A missing directory is reported later, with the path that the user gave.
         SourceKind::File => std::fs::canonicalize(&spec.path)
             .ok()
             .and_then(|path| path.into_os_string().into_string().ok())
@@ -268,16 +276,19 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn sources_have_directories_of_their_own() {
+    fn submount_paths_must_be_valid_and_disjoint() {
         let tree = |paths: &[&str]| {
             let spec = SourceSpec::parse("file:///x", BTreeMap::new(), Default::default()).expect("source");
-            let mounted = Mounted { spec, keys: None, cache: CachePolicy::default(), session: "x".into() };
-            let place = |path: &&str| Place { path: (*path).into(), read_only: false, mounted: mounted.clone() };
-            Tree::of(paths.iter().map(place).collect())
+            let mounted = ResolvedSource { spec, keys: None, cache: CachePolicy::default(), session: "x".into() };
+            let place = |path: &&str| Submount { path: (*path).into(), read_only: false, mounted: mounted.clone() };
+            MountLayout::of(paths.iter().map(place).collect())
         };
-        assert!(matches!(tree(&["/"]), Ok(Tree::One(_))));
+        assert!(matches!(tree(&["/"]), Ok(MountLayout::One(_))));
         for several in [&[][..], &["/a"], &["/a", "/b/c", "/b/d", "/ab"]] {
-            assert!(matches!(tree(several), Ok(Tree::Several(places)) if places.len() == several.len()), "{several:?}");
+            assert!(
+                matches!(tree(several), Ok(MountLayout::Several(places)) if places.len() == several.len()),
+                "{several:?}"
+            );
         }
         for bad in [&["/", "/a"][..], &["/a", "/a/b"], &["/a", "/a"], &["/a//b"], &["/.."], &["a"]] {
             assert!(tree(bad).is_err_and(|e| e.is(Kind::Invalid)), "{bad:?}");

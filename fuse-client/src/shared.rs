@@ -1,12 +1,16 @@
-//! One mount of a source for all who want it on a node (`-o subpath=DIR`): the mount itself is at a place of EFC's own, and what its users see are bind mounts of directories in it.
-//! So a thousand pods that mount a thousand directories of a dataset have one client process, one cache of names and one session with the masters.
+//! Shared mounts, which let all users of a source on a host use one mount (`-o subpath=DIR`).
+//!
+//! EFC mounts the source in a private directory and gives each user a bind mount of a subdirectory.
+//! A thousand pods that mount a thousand directories of a dataset thus need only one mount process,
+//! one metadata cache and one session with the masters.
 //!
 //! ```text
-//! /run/efc/shared/KEY/lock    held (flock) by who mounts, binds or ends it
-//! /run/efc/shared/KEY/used    held while anything of a mount is bound that a container serves
-//! /run/efc/shared/KEY/mnt     the mount
+//! /run/efc/shared/KEY/lock    locked (flock) while a process mounts, binds or unmounts
+//! /run/efc/shared/KEY/used    locked while a mount served by a container has bind mounts
+//! /run/efc/shared/KEY/mnt     the mount point
 //! ```
-//! KEY is made of the source and its options: other options, another mount. The supervisor of a shared mount ends it when nothing of it has been bound for a moment.
+//! KEY is a hash of the source and its options, so different options get different mounts. The
+//! supervisor unmounts a shared mount shortly after its last bind mount is removed.
 
 use crate::control::{self, Request};
 use crate::kernel::{Mount, mounted_at};
@@ -24,73 +28,77 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
-/// A shared mount of which nothing is bound is kept so long: the next one may come at once.
+/// How long a shared mount stays after its last bind mount is removed, in case a new user follows.
 const LINGER: Duration = Duration::from_secs(1);
-/// For a shared mount to say that it serves.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(30);
+/// How long a shared mount may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(10);
-/// A mount that nobody here uses any more ends within this time, or somebody has it in another mount namespace: nobody
-/// knows for how long, so the next one need not wait.
-const END_PATIENCE: Duration = Duration::from_secs(5);
+/// How long the lock is held after an unmount. If the mount process has not exited by then, the
+/// mount is still in use in another mount namespace. That can last indefinitely, so the next mount
+/// does not wait for it.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where a shared mount is.
+/// The directory that contains a shared mount's mount point and lock files.
 #[derive(Debug, Clone)]
-pub struct Place {
+pub struct SharedMountDir {
     dir: PathBuf,
 }
 
-impl Place {
-    /// Of a source with these options.
-    pub fn of(source: &str, options: &[String]) -> Place {
+impl SharedMountDir {
+    /// Returns the directory for `source` mounted with `options`.
+    pub fn for_source(source: &str, options: &[String]) -> SharedMountDir {
         let parts: Vec<&[u8]> =
             [source].into_iter().chain(options.iter().map(String::as_str)).map(str::as_bytes).collect();
-        Place { dir: control::run_dir().join("shared").join(hex(&ContentId::of(&parts).0[..8])) }
+        SharedMountDir { dir: control::run_dir().join("shared").join(hex(&ContentId::of(&parts).0[..8])) }
     }
 
-    /// That of a mountpoint, if it is a shared mount's own.
-    pub fn at(mountpoint: &Path) -> Option<Place> {
+    /// Returns the directory that contains `mountpoint`, if that is the private mount point of a
+    /// shared mount.
+    pub fn from_mountpoint(mountpoint: &Path) -> Option<SharedMountDir> {
         let dir = mountpoint.parent()?;
         let is_ours = mountpoint.file_name()? == "mnt" && dir.parent()? == control::run_dir().join("shared");
-        is_ours.then(|| Place { dir: dir.into() })
+        is_ours.then(|| SharedMountDir { dir: dir.into() })
     }
 
-    /// The mount itself.
+    /// Returns the private mount point.
     pub fn mountpoint(&self) -> PathBuf {
         self.dir.join("mnt")
     }
 
-    /// The certificate of a mount whose container has one of its own.
+    /// Returns the certificate directory for a mount whose container has its own certificate.
     pub(crate) fn certificate(&self) -> PathBuf {
         self.dir.join("pki")
     }
 
-    /// The directory of the mount, with nothing else in it but what belongs to that.
+    /// Returns the path of the directory, which contains only this mount's files.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Takes the mount for one process: nobody else may serve or end it. `None`: somebody has it.
+    /// Tries to take the exclusive lock, which stops other processes from serving or unmounting the
+    /// mount. Returns `None` if another process holds the lock.
     ///
     /// # Errors
-    /// When the directory cannot be made.
-    pub(crate) fn take(&self) -> Result<Option<Flock<File>>> {
+    /// Fails if the directory or the lock file cannot be created.
+    pub(crate) fn try_acquire(&self) -> Result<Option<Flock<File>>> {
         self.lock("lock", FlockArg::LockExclusiveNonblock)
     }
 
-    /// The same, when whoever has it is done.
+    /// Takes the exclusive lock, waiting for its current holder if necessary.
     ///
     /// # Errors
-    /// As [`Place::take`].
-    pub(crate) fn wait(&self) -> Result<Flock<File>> {
+    /// Fails if the directory or the lock file cannot be created.
+    pub(crate) fn acquire(&self) -> Result<Flock<File>> {
         self.lock("lock", FlockArg::LockExclusive)?
-            .ok_or_else(|| Error::new(Kind::Busy, "another process has the mount"))
+            .ok_or_else(|| Error::new(Kind::Busy, "another process has locked the mount"))
     }
 
-    /// The same, and makes nothing if the mount has ended by then.
+    /// Waits for the exclusive lock without creating any files. Returns `None` if the mount's
+    /// directory has already been removed.
     ///
     /// # Errors
-    /// What the system said.
-    pub(crate) fn wait_for_end(&self) -> Result<Option<Flock<File>>> {
+    /// Fails if the lock file exists but cannot be opened.
+    pub(crate) fn acquire_if_exists(&self) -> Result<Option<Flock<File>>> {
         match File::open(self.dir.join("lock")) {
             Ok(file) => Ok(Flock::lock(file, FlockArg::LockExclusive).ok()),
             Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
@@ -98,12 +106,14 @@ impl Place {
         }
     }
 
-    /// Does any pod of this node have it? Only who keeps the mount can see that ([`Users::mark`]).
+    /// Returns whether any pod on this host uses the mount. Only the supervisor can see the bind
+    /// mounts, so this reads the marker that [`UsageMonitor::update_marker`] maintains.
     pub(crate) fn is_used(&self) -> bool {
         self.lock("used", FlockArg::LockExclusiveNonblock).is_ok_and(|free| free.is_none())
     }
 
-    /// None: somebody else has it, and it was not to be waited for.
+    /// Creates and locks the file `name`. Returns `None` if `how` is non-blocking and another
+    /// process holds the lock.
     fn lock(&self, name: &str, how: FlockArg) -> Result<Option<Flock<File>>> {
         let path = self.dir.join(name);
         let with = |e: std::io::Error| Error::from(e).with("path", path.display());
@@ -118,7 +128,7 @@ impl Place {
                 Err((_, nix::Error::EWOULDBLOCK)) => return Ok(None),
                 Err((_, e)) => return Err(with(e.into())),
             };
-            // Whoever ended the last mount has removed its file ([`Users::clear_away`]).
+            // [`UsageMonitor::clean_up`] may have removed the file in the meantime. If so, retry.
             let ours = held.metadata().map_err(with)?.ino();
             if std::fs::metadata(&path).is_ok_and(|there| there.ino() == ours) {
                 return Ok(Some(held));
@@ -126,19 +136,22 @@ impl Place {
         }
     }
 
-    /// Makes sure that the mount is there, by `start` if it is not, and binds `sub` of it at `mountpoint`.
+    /// Bind-mounts the subdirectory `sub` at `mountpoint`. Calls `start` first if the shared mount
+    /// is not running.
     ///
     /// # Errors
-    /// What `start` said; [`Kind::NotFound`] for a directory that the source does not have; [`Kind::PermissionDenied`] for who may not mount.
+    /// Returns the error of `start`, [`Kind::NotFound`] if the source has no such directory, or
+    /// [`Kind::PermissionDenied`] if the caller may not mount.
     pub fn bind(&self, sub: &str, mountpoint: &Path, start: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
         let root = self.mountpoint();
-        // Until it is bound nobody may end it; others may bind it at the same time.
+        // A shared lock prevents an unmount until the bind mount exists, but allows concurrent
+        // binds.
         let mut _held = self.lock("lock", FlockArg::LockShared)?;
         let mut dir = open_served(&root, sub)?;
         if dir.is_none() {
             drop(_held);
             _held = self.lock("lock", FlockArg::LockExclusive)?;
-            // Somebody else may have started it meanwhile.
+            // Another process may have started the mount in the meantime.
             dir = open_served(&root, sub)?;
         }
         if dir.is_none() {
@@ -149,17 +162,18 @@ impl Place {
             start(&root)?;
             dir = open_served(&root, sub)?;
         }
-        let dir = dir.ok_or_else(|| Error::new(Kind::Unavailable, "the mount ended as soon as it was there"))?;
+        let dir =
+            dir.ok_or_else(|| Error::new(Kind::Unavailable, "the shared mount stopped immediately after it started"))?;
         let from = format!("/proc/self/fd/{}", dir.as_raw_fd());
         mount(Some(from.as_str()), mountpoint, None::<&str>, MsFlags::MS_BIND, None::<&str>).map_err(|e| match e {
-            nix::Error::EPERM => Error::new(Kind::PermissionDenied, "subpath= binds directories, which needs root"),
+            nix::Error::EPERM => Error::new(Kind::PermissionDenied, "subpath= creates a bind mount, which needs root"),
             e => Error::from(std::io::Error::from(e)).with("mountpoint", mountpoint.display()),
         })
     }
 }
 
 fn no_directory(sub: &str, e: std::io::Error) -> Error {
-    // It leads out of the source, or is a file or nothing.
+    // These errors mean that the path leaves the source, does not exist or is not a directory.
     let none = [libc::EXDEV, libc::ENOENT, libc::ENOTDIR, libc::ELOOP].map(Some).contains(&e.raw_os_error());
     if none {
         return Error::new(Kind::NotFound, format!("subpath={sub}: the source has no such directory")).caused_by(e);
@@ -167,16 +181,16 @@ fn no_directory(sub: &str, e: std::io::Error) -> Error {
     Error::from(e).with("subpath", sub)
 }
 
-/// Opens the directory `sub` of a mount for a new user, who sees its current state and not what the
-/// mount has cached for others. A process that is being replaced is waited for. `None`: nobody
-/// serves the mount.
+/// Opens the directory `sub` of a shared mount for a new user. Returns `None` if no process serves
+/// the mount, and waits if a takeover is in progress.
 ///
-/// Kubelet asks for hundreds of volumes at once when a node starts, so this does not read the list
-/// of mounts unless something is wrong.
+/// The directory is refreshed first, so that the new user does not see state that was cached for
+/// others. Kubelet requests hundreds of volumes concurrently when a node starts, so this avoids
+/// reading the mount table unless something is wrong.
 ///
 /// # Errors
-/// [`Kind::Timeout`] when the mount lives and does not answer; [`Kind::NotFound`] when the source
-/// has no such directory.
+/// Returns [`Kind::Timeout`] if the mount is alive but does not respond, or [`Kind::NotFound`] if
+/// the source has no such directory.
 fn open_served(root: &Path, sub: &str) -> Result<Option<OwnedFd>> {
     let is_plain = sub.split('/').all(|name| !matches!(name, "." | ".."));
     let refresh = Request::Refresh { path: if is_plain { sub } else { "" }.into() };
@@ -184,17 +198,17 @@ fn open_served(root: &Path, sub: &str) -> Result<Option<OwnedFd>> {
     let begun = Instant::now();
     let late = || Error::new(Kind::Timeout, "the mount does not answer");
     while mounted_at(root)?.is_some() {
-        let left = ANSWER_DEADLINE.checked_sub(begun.elapsed()).ok_or_else(late)?;
-        let asked = async { tokio::time::timeout(left, control::ask(root, &refresh, |_| {})).await };
-        let said = runtime.block_on(asked).map_err(|_| late())?;
-        // A process may still listen, and say anything, when its connection has ended. Nobody will
-        // serve that one again.
-        if !answers(root, left)? {
+        let left = RESPONSE_TIMEOUT.checked_sub(begun.elapsed()).ok_or_else(late)?;
+        let request = async { tokio::time::timeout(left, control::send_request(root, &refresh, |_| {})).await };
+        let reply = runtime.block_on(request).map_err(|_| late())?;
+        // A process can still reply on its control socket after its FUSE connection has closed.
+        // Such a mount can never be served again.
+        if !is_alive(root, left)? {
             return Ok(None);
         }
-        match said {
+        match reply {
             Ok(()) => return open_below(root, sub).map(Some),
-            // The next process has yet to begin.
+            // The successor has not started yet.
             Err(e) if e.is(Kind::NotFound) || e.is(Kind::Unavailable) => {}
             Err(e) => return Err(e),
         }
@@ -203,12 +217,12 @@ fn open_served(root: &Path, sub: &str) -> Result<Option<OwnedFd>> {
     Ok(None)
 }
 
-/// Does the mount answer? False when its connection has ended.
-fn answers(root: &Path, patience: Duration) -> Result<bool> {
+/// Returns `true` if the mount responds, and `false` if it is gone or its connection has closed.
+fn is_alive(root: &Path, timeout: Duration) -> Result<bool> {
     let Some(device) = mounted_at(root)? else { return Ok(false) };
-    match Mount::made(root, device)?.answers(patience) {
+    match Mount::with_device(root, device)?.probe(timeout) {
         Err(e) if e.is(Kind::Unavailable) => Ok(false),
-        said => said.map(|()| true),
+        result => result.map(|()| true),
     }
 }
 
@@ -220,45 +234,46 @@ fn open_below(root: &Path, sub: &str) -> Result<OwnedFd> {
     openat2(&top, &below, flags, Mode::empty(), no_way_out).map_err(|e| no_directory(sub, e.into()))
 }
 
-/// Was anything mounted or unmounted since the last look through this descriptor?
+/// Returns whether the mount table has changed since this descriptor was last polled.
 fn has_changed(mounts: &File) -> bool {
     let mut changed = [PollFd::new(mounts.as_fd(), PollFlags::POLLPRI)];
     poll(&mut changed, PollTimeout::ZERO).is_ok_and(|n| n > 0)
 }
 
-/// Looks whether anything of a shared mount is bound, for its supervisor.
-pub struct Users {
-    place: Place,
-    /// The kernel says by it that something was mounted or unmounted.
+/// Tracks whether a shared mount has any bind mounts. The mount's supervisor polls it.
+pub struct UsageMonitor {
+    location: SharedMountDir,
+    /// `/proc/self/mountinfo`, on which the kernel signals every mount and unmount.
     mounts: File,
-    /// Since when nothing is bound.
+    /// The time since which the mount has had no bind mounts.
     idle: Option<Instant>,
-    /// The mount that is looked after: there may be another at this place later.
+    /// The monitored mount. It is remembered because a different mount may later use the same path.
     mount: Option<Mount>,
-    /// It is unmounted. Until it has ended, or for a while, nobody may begin another.
-    last: Option<(Instant, Option<Flock<File>>)>,
-    /// Something is bound, and whoever serves the mount is told so ([`Users::mark`]).
+    /// The time of the unmount, and the lock that delays the next mount until the mount process
+    /// exits or `EXIT_TIMEOUT` passes.
+    unmounted: Option<(Instant, Option<Flock<File>>)>,
+    /// The lock on the `used` file, held while the mount has bind mounts.
     used: Option<Flock<File>>,
-    /// Tells [`Users::mark`] what `mounts` tells [`Users::look`]. `None` before the first look.
+    /// A second descriptor like `mounts`, which [`Self::update_marker`] opens on its first call.
     changes: Option<File>,
 }
 
-impl Users {
-    /// Of the shared mount at `mountpoint`, if it is one.
+impl UsageMonitor {
+    /// Creates a monitor for `mountpoint`, or returns `None` if it is not a shared mount.
     ///
     /// # Errors
-    /// When the kernel does not tell what is mounted.
-    pub fn of(mountpoint: &Path) -> Result<Option<Users>> {
-        let Some(place) = Place::at(mountpoint) else { return Ok(None) };
+    /// Fails if the mount table cannot be opened.
+    pub fn for_mountpoint(mountpoint: &Path) -> Result<Option<UsageMonitor>> {
+        let Some(location) = SharedMountDir::from_mountpoint(mountpoint) else { return Ok(None) };
         let mounts = File::open("/proc/self/mountinfo")?;
         let idle = Some(Instant::now());
-        Ok(Some(Users { place, mounts, idle, mount: None, last: None, used: None, changes: None }))
+        Ok(Some(UsageMonitor { location, mounts, idle, mount: None, unmounted: None, used: None, changes: None }))
     }
 
-    /// To be called again and again: ends the mount when nobody uses it any more.
-    pub fn look(&mut self) {
-        if let Some((since, held)) = &mut self.last {
-            if since.elapsed() > END_PATIENCE {
+    /// Unmounts the mount once it is no longer used. Call this periodically.
+    pub fn check(&mut self) {
+        if let Some((since, held)) = &mut self.unmounted {
+            if since.elapsed() > EXIT_TIMEOUT {
                 *held = None;
             }
             return;
@@ -266,62 +281,63 @@ impl Users {
         if !has_changed(&self.mounts) && self.idle.is_none_or(|t| t.elapsed() < LINGER) {
             return;
         }
-        match self.end_if_unused() {
+        match self.unmount_if_unused() {
             Ok(()) => {}
-            Err(e) => warn!(error = %e, "a shared mount that nobody uses stays"),
+            Err(e) => warn!(error = %e, "cannot unmount an unused shared mount"),
         }
     }
 
-    /// Tells whoever serves the mount whether anything of it is bound ([`Place::is_used`]).
+    /// Locks the `used` file while the mount has bind mounts. The mount's container reads this
+    /// marker with [`SharedMountDir::is_used`].
     ///
     /// # Errors
-    /// When the mounts cannot be read.
-    pub(crate) fn mark(&mut self) -> Result<()> {
+    /// Fails if the mount table cannot be read.
+    pub(crate) fn update_marker(&mut self) -> Result<()> {
         match &self.changes {
             Some(changes) if !has_changed(changes) => return Ok(()),
             Some(_) => {}
             None => self.changes = Some(File::open("/proc/self/mountinfo")?),
         }
-        let is_used = Mount::existing(&self.place.mountpoint())?.places()?.len() > 1;
+        let is_used = Mount::existing(&self.location.mountpoint())?.mountpoints()?.len() > 1;
         if is_used != self.used.is_some() {
-            self.used = if is_used { self.place.lock("used", FlockArg::LockShared)? } else { None };
+            self.used = if is_used { self.location.lock("used", FlockArg::LockShared)? } else { None };
         }
         Ok(())
     }
 
-    /// Removes what was made for the mount, which has ended.
-    pub(crate) fn clear_away(self) {
-        let held = self.last.and_then(|(_, held)| held).or_else(|| self.place.take().ok().flatten());
-        // Another process goes on here.
+    /// Removes the files and directories of a mount that has stopped.
+    pub(crate) fn clean_up(self) {
+        let held = self.unmounted.and_then(|(_, held)| held).or_else(|| self.location.try_acquire().ok().flatten());
+        // If another process holds the lock, it is reusing the directory.
         let Some(_held) = held else { return };
-        let mountpoint = self.place.mountpoint();
-        // What is missing is as good as removed, and what stays is in nobody's way.
+        let mountpoint = self.location.mountpoint();
+        // Errors are ignored, because missing files and leftovers are both harmless.
         let _ = std::fs::remove_file(control::socket_path(&mountpoint));
         let _ = std::fs::remove_dir(mountpoint);
-        let _ = std::fs::remove_dir_all(self.place.certificate());
-        ["used", "lock"].iter().for_each(|name| drop(std::fs::remove_file(self.place.dir.join(name))));
-        let _ = std::fs::remove_dir(&self.place.dir);
+        let _ = std::fs::remove_dir_all(self.location.certificate());
+        ["used", "lock"].iter().for_each(|name| drop(std::fs::remove_file(self.location.dir.join(name))));
+        let _ = std::fs::remove_dir(&self.location.dir);
     }
 
-    fn end_if_unused(&mut self) -> Result<()> {
+    fn unmount_if_unused(&mut self) -> Result<()> {
         if self.mount.is_none() {
-            self.mount = Mount::existing(&self.place.mountpoint()).ok();
+            self.mount = Mount::existing(&self.location.mountpoint()).ok();
         }
         let Some(mount) = self.mount.as_ref().filter(|m| m.is_mounted().unwrap_or(false)) else { return Ok(()) };
-        if mount.places()?.len() > 1 {
+        if mount.mountpoints()?.len() > 1 {
             self.idle = None;
             return Ok(());
         }
         if self.idle.get_or_insert_with(Instant::now).elapsed() < LINGER {
             return Ok(());
         }
-        // Anew, whatever comes of it.
+        // Restart the idle timer, so that a failed attempt is not repeated immediately.
         self.idle = Some(Instant::now());
-        let Some(held) = self.place.lock("lock", FlockArg::LockExclusiveNonblock)? else { return Ok(()) };
-        if mount.places()?.len() == 1 {
-            info!("nothing of the shared mount is bound any more");
+        let Some(held) = self.location.lock("lock", FlockArg::LockExclusiveNonblock)? else { return Ok(()) };
+        if mount.mountpoints()?.len() == 1 {
+            info!("the shared mount has no bind mounts left; unmounting it");
             mount.unmount(false)?;
-            self.last = Some((Instant::now(), Some(held)));
+            self.unmounted = Some((Instant::now(), Some(held)));
         }
         Ok(())
     }

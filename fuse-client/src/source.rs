@@ -1,26 +1,31 @@
-//! One source that a mount serves: its origin, its link to the cluster, and the file system in
-//! front of both. A mount has one source or several ([`crate::several`]), and each lives from
-//! [`Source::start`] to [`Source::end`].
+//! Assembles the components that serve one source of a mount.
+//!
+//! A source is a directory tree at an origin. [`Source`] combines its backend, its cluster
+//! connections and the file system that uses both. A mount has one source or several (see
+//! [`crate::multi_source`]), each of which runs from [`Source::start`] to [`Source::end`].
+//!
+//! After a crash or an upgrade, a source starts from the state that the previous mount process (the
+//! predecessor) stored with the supervisor.
 
 use crate::cli::MountArgs;
 use crate::cluster::{Cluster, ClusterLink};
 use crate::fs::directory::Directories;
 use crate::fs::failover::{Failover, Inherited, session_from};
-use crate::fs::{EfcFs, Parts, Strict};
+use crate::fs::{EfcFs, FsParts, LeaseSetup};
 use crate::journal::{self, Journal};
-use crate::kernel::{NodeSpace, Outcomes};
-use crate::live::{Live, Reach, Shares};
-use crate::lock::LocksLeft;
-use crate::namespace::{Namespace, Nodes};
+use crate::kernel::{DuplicateRequestCache, NodeSpace};
+use crate::live::{LiveOptions, LiveTargets, MemoryShares};
+use crate::lock::InheritedLocks;
+use crate::namespace::{InodeMode, Namespace};
 use crate::options::MountOptions;
 use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
 use crate::read::{ReadConfig, Reader};
-use crate::resolve::Mounted;
-use crate::supervisor::line::Part;
-use crate::supervisor::{Held, Keeper, LeftOfSource};
+use crate::resolve::ResolvedSource;
+use crate::supervisor::channel::SourceItem;
+use crate::supervisor::{InheritedSource, SourceLink, SupervisorLink};
 use crate::volumes::Volumes;
-use crate::write::{Kept, ObjectTree, Space};
+use crate::write::{DirtyJournal, ObjectTree, StagingSpace};
 use efc_backend::DynBackend;
 use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::tree::DynTree;
@@ -39,82 +44,85 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long tasks of a source may take to end.
-const STOP_PATIENCE: Duration = Duration::from_secs(5);
-/// How long workers may take to hear what a source that ends has changed.
-const TELL_PATIENCE: Duration = Duration::from_secs(1);
-/// How long a directory must stay unchanged before workers are told about its changes.
-const QUIET: Duration = Duration::from_secs(1);
+/// How long to wait for a source's tasks to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a stopping source may take to report its last changes to the workers.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a directory must stay unchanged before its changes are reported to the workers.
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
 /// How many directories are reported at the same time.
-const CHANGES_AT_ONCE: usize = 16;
+const REPORT_CONCURRENCY: usize = 16;
 
-/// A source whose origin has answered.
-pub(crate) struct Opened {
-    mounted: Mounted,
+/// A source that is connected to its origin but not yet served.
+pub(crate) struct ConnectedSource {
+    mounted: ResolvedSource,
     origin: Connected,
     root: Node,
 }
 
-impl Opened {
-    /// Reaches the origin.
+impl ConnectedSource {
+    /// Connects to the origin and fetches the root directory.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] naming the option or credential that makes no sense, else what the origin
-    /// said.
-    pub(crate) async fn new(mut mounted: Mounted) -> Result<Opened> {
+    /// Returns [`Kind::Invalid`] for an invalid option or credential, or the origin's error.
+    pub(crate) async fn new(mut mounted: ResolvedSource) -> Result<ConnectedSource> {
         let origin = connect_counted(&mounted.spec, mounted.keys.as_ref()).await?;
         let root = origin.backend.root().await?;
         if let Some(signer) = &origin.signer {
             mounted.keys = signer.keys_to_send().await?;
         }
-        Ok(Opened { mounted, origin, root })
+        Ok(ConnectedSource { mounted, origin, root })
     }
 
-    /// Is it a bucket?
     pub(crate) fn is_object_store(&self) -> bool {
         self.origin.objects.is_some()
     }
 }
 
-/// What a source has of the mount that it belongs to.
-pub(crate) struct Setting<'a> {
+/// The settings and shared components that a source gets from its mount.
+pub(crate) struct SourceContext<'a> {
     pub(crate) args: &'a MountArgs,
     pub(crate) options: &'a MountOptions,
     pub(crate) consistency: Consistency,
     pub(crate) cluster: &'a Cluster,
-    pub(crate) held: Option<Arc<Held>>,
-    /// Of the kernel connection, if the mount outlives its process.
-    pub(crate) outcomes: Option<Arc<Outcomes>>,
-    /// Where the source is seen.
+    pub(crate) supervisor: Option<Arc<SupervisorLink>>,
+    /// The duplicate request cache of the FUSE connection, if failover is enabled.
+    pub(crate) duplicates: Option<Arc<DuplicateRequestCache>>,
+    /// The path at which the source appears.
     pub(crate) mountpoint: &'a Path,
     pub(crate) space: NodeSpace,
-    /// So many sources share the memory of the process.
-    pub(crate) among: u64,
+    /// The number of sources that share the process's memory budget.
+    pub(crate) source_count: u64,
 }
 
-/// A source that is served.
+/// A running source.
 pub(crate) struct Source {
     pub(crate) fs: Arc<EfcFs>,
     pub(crate) data: Arc<DataSource>,
     pub(crate) namespace: Arc<Namespace>,
-    /// Of what is read.
+    /// The memory budget for reads.
     pub(crate) budget: ByteBudget,
-    pub(crate) live: Arc<Live>,
+    pub(crate) live: Arc<LiveOptions>,
     pub(crate) cluster: ClusterLink,
-    /// Only a read-write mount of an object store has one.
-    drafts: Option<ObjectTree>,
+    /// The write path, if this is a read-write mount of an object store.
+    object_tree: Option<ObjectTree>,
     tasks: TaskGroup,
 }
 
 impl Source {
-    /// Begins to serve a source, or goes on with what a predecessor has `left` of it. Nothing is
-    /// asked of it before the kernel session is there ([`EfcFs::set_session`]).
+    /// Starts serving a source. After a takeover, `saved` holds the predecessor's state.
+    ///
+    /// The source receives no requests until [`EfcFs::set_session`] has been called.
     ///
     /// # Errors
-    /// What is wrong with the options; what origin or masters said.
-    pub(crate) async fn start(of: Setting<'_>, opened: Opened, left: Option<LeftOfSource>) -> Result<Source> {
+    /// Fails if the options are invalid, or if the origin or the masters return an error.
+    pub(crate) async fn start(
+        context: SourceContext<'_>,
+        opened: ConnectedSource,
+        saved: Option<InheritedSource>,
+    ) -> Result<Source> {
         let tasks = TaskGroup::new();
-        let started = Self::start_with(of, opened, left, tasks.clone()).await;
+        let started = Self::start_with(context, opened, saved, tasks.clone()).await;
         if started.is_err() {
             tasks.cancel();
         }
@@ -122,42 +130,45 @@ impl Source {
     }
 
     async fn start_with(
-        of: Setting<'_>,
-        opened: Opened,
-        left: Option<LeftOfSource>,
+        context: SourceContext<'_>,
+        opened: ConnectedSource,
+        saved: Option<InheritedSource>,
         tasks: TaskGroup,
     ) -> Result<Source> {
-        let options = of.options;
-        let Opened { mounted, origin, root } = opened;
+        let options = context.options;
+        let ConnectedSource { mounted, origin, root } = opened;
         let root_locator = root.locator.clone();
-        let ttl = of.consistency.ttl();
-        let shares = Shares::of(options.memory_bytes / of.among, options.read_write && origin.objects.is_some());
-        let inherited = left.as_ref().and_then(|l| l.nodes.as_ref()).map(journal::read).transpose()?;
-        let mut left = left.unwrap_or_default();
+        let ttl = context.consistency.ttl();
+        let shares = MemoryShares::of(
+            options.memory_bytes / context.source_count,
+            options.read_write && origin.objects.is_some(),
+        );
+        let inherited = saved.as_ref().and_then(|l| l.nodes.as_ref()).map(journal::read).transpose()?;
+        let mut saved = saved.unwrap_or_default();
         let (signer, limits) = (origin.signer.clone(), origin.limits.clone());
-        let Origin { backend, tree, drafts } = if options.read_write {
-            let before = left.staging.as_ref().zip(inherited.as_ref());
+        let OriginHandles { backend, tree, object_tree } = if options.read_write {
+            let before = saved.staging.as_ref().zip(inherited.as_ref());
             writable(origin, &root, options, (ttl, shares.staged), before, &tasks)?
         } else {
-            Origin { backend: origin.backend, tree: None, drafts: None }
+            OriginHandles { backend: origin.backend, tree: None, object_tree: None }
         };
-        let strict = of.consistency.is_strict();
+        let strict = context.consistency.is_strict();
         let paths = backend.capabilities().path_locators;
-        let nodes = if options.read_write { Nodes::Follow { paths } } else { Nodes::Versions };
-        let cluster = ClusterLink::new(of.cluster, options, &mounted, of.mountpoint, &tasks).await?;
+        let nodes = if options.read_write { InodeMode::Follow { paths } } else { InodeMode::Versions };
+        let cluster = ClusterLink::new(context.cluster, options, &mounted, context.mountpoint, &tasks).await?;
         if !strict {
             cluster.keep_session(&tasks);
         }
-        let keeper = of.held.map(|held| Keeper::new(held, of.space));
+        let store = context.supervisor.map(|held| SourceLink::new(held, context.space));
         let volumes = match options.masters.is_empty() {
             true => None,
-            false => Some(Volumes::new(&cluster.master, &mounted.spec, left.volumes.take()).await?),
+            false => Some(Volumes::new(&cluster.master, &mounted.spec, saved.volumes.take()).await?),
         };
         if let Some(volumes) = &volumes {
-            if let Some(keeper) = &keeper {
-                keeper.keep(Part::Volumes, "", Some(volumes.tally()))?;
+            if let Some(store) = &store {
+                store.keep(SourceItem::Volumes, "", Some(volumes.tally()))?;
             }
-            tasks.spawn_graceful(volumes.clone().tend(tasks.clone()));
+            tasks.spawn_graceful(volumes.clone().run_reports(tasks.clone()));
         }
         let data = Arc::new(DataSource::new(backend, cluster.peers.clone(), options.workers_only));
 
@@ -165,21 +176,23 @@ impl Source {
             Some(state) => Namespace::restore(state, nodes)?,
             None => Namespace::new(root, nodes),
         };
-        let failover = match (keeper.zip(of.outcomes), &inherited) {
-            (Some(by), Some(state)) => Some(failover(by, std::mem::take(&mut left.staged), state, drafts.clone())?),
+        let failover = match (store.zip(context.duplicates), &inherited) {
+            (Some(by), Some(state)) => {
+                Some(start_journal(by, std::mem::take(&mut saved.staged), state, object_tree.clone())?)
+            }
             (Some(by), None) => {
-                let state = match &drafts {
+                let state = match &object_tree {
                     Some(tree) => tree.checkpoint(namespace.checkpoint()),
                     None => namespace.checkpoint(),
                 };
-                Some(failover(by, HashMap::new(), &state, drafts.clone())?)
+                Some(start_journal(by, HashMap::new(), &state, object_tree.clone())?)
             }
             (None, _) => None,
         };
         if let Some(failover) = &failover {
-            namespace.write_down(failover.journal.clone());
+            namespace.set_journal(failover.journal.clone());
         }
-        if let Some(tree) = &drafts {
+        if let Some(tree) = &object_tree {
             tree.recover(&tasks).await;
             // A predecessor may have died before it reported its changes.
             let changed = inherited.is_some().then(|| root_locator.clone());
@@ -189,22 +202,29 @@ impl Source {
                     peers.changed(&root, true).await;
                 }
                 loop {
-                    tokio::time::sleep(QUIET).await;
-                    tell_changes(&tree, &peers, QUIET).await;
+                    tokio::time::sleep(QUIET_PERIOD).await;
+                    report_changes(&tree, &peers, QUIET_PERIOD).await;
                 }
             });
         }
         let namespace = Arc::new(namespace);
-        let last = left.session.as_deref().map(session_from).transpose()?;
-        let locks = inherited.iter().flat_map(|s| &s.locks).map(LocksLeft::new).collect::<Result<_>>()?;
+        let last = saved.session.as_deref().map(session_from).transpose()?;
+        let locks = inherited.iter().flat_map(|s| &s.locks).map(InheritedLocks::new).collect::<Result<_>>()?;
         let budget = ByteBudget::new(shares.read);
-        let (peers, sizes) = (cluster.peers.clone(), of.cluster.sizes());
-        let reach = Reach { drafts: drafts.clone(), budget: budget.clone(), peers, signer, limits, sizes };
-        let live = Arc::new(Live::new(of.args, mounted.spec.clone(), mounted.keys.clone(), of.among, reach));
-        let read = ReadConfig { readahead_bytes: options.readahead_bytes, deadline: options.read_deadline };
+        let (peers, sizes) = (cluster.peers.clone(), context.cluster.sizes());
+        let targets =
+            LiveTargets { object_tree: object_tree.clone(), budget: budget.clone(), peers, signer, limits, sizes };
+        let live = Arc::new(LiveOptions::new(
+            context.args,
+            mounted.spec.clone(),
+            mounted.keys.clone(),
+            context.source_count,
+            targets,
+        ));
+        let read = ReadConfig { readahead_bytes: options.readahead_bytes, deadline: options.read_timeout };
         let fs = Arc::new(EfcFs::new(
-            Parts {
-                space: of.space,
+            FsParts {
+                space: context.space,
                 namespace: namespace.clone(),
                 source: data.clone(),
                 directories: Directories::new(data.clone(), tree.clone(), shares.listings, ttl),
@@ -216,90 +236,95 @@ impl Source {
                 ttl,
                 names_bytes: shares.names,
                 tasks: tasks.clone(),
-                strict: strict.then(|| Strict {
+                strict: strict.then(|| LeaseSetup {
                     master: cluster.master.clone(),
                     who: cluster.who.clone(),
                     bucket: Some(mounted.spec.bucket.clone()).filter(|b| !b.is_empty()),
-                    deadline: options.read_deadline,
+                    timeout: options.read_timeout,
                     last,
                     locks,
-                    mountpoint: of.mountpoint.into(),
+                    mountpoint: context.mountpoint.into(),
                 }),
                 failover,
             },
             tokio::runtime::Handle::current(),
         ));
         if let Some(state) = inherited {
-            fs.restore(Inherited { state, files: left.files }).await?;
+            fs.restore(Inherited { state, files: saved.files }).await?;
         }
         let sharing = live.clone();
         tasks.spawn(async move { sharing.share_keys().await });
-        Ok(Source { fs, data, namespace, budget, live, cluster, drafts, tasks })
+        Ok(Source { fs, data, namespace, budget, live, cluster, object_tree, tasks })
     }
 
-    /// Ends the file system. The kernel asks nothing of it any more.
+    /// Flushes and shuts down the file system. The kernel must have stopped sending requests.
     ///
     /// # Errors
-    /// What keeps changes from the origin; they are lost.
+    /// Fails if changes could not be flushed to the origin. Those changes are lost.
     pub(crate) async fn end(&self) -> Result<()> {
-        let kept = self.fs.end(STOP_PATIENCE).await;
-        if let Some(tree) = &self.drafts {
-            let told = tell_changes(tree, &self.cluster.peers, Duration::ZERO);
-            let _ = tokio::time::timeout(TELL_PATIENCE, told).await;
+        let flushed = self.fs.shut_down(STOP_TIMEOUT).await;
+        if let Some(tree) = &self.object_tree {
+            let report = report_changes(tree, &self.cluster.peers, Duration::ZERO);
+            let _ = tokio::time::timeout(REPORT_TIMEOUT, report).await;
         }
-        kept
+        flushed
     }
 
-    /// Stops what works for it. Reads under way are answered by now or never: nobody is left to
-    /// hear them.
+    /// Stops the source's background tasks. Reads in flight are abandoned, because nothing waits
+    /// for their replies any more.
     pub(crate) async fn stop(&self) {
-        self.tasks.shutdown(STOP_PATIENCE).await;
+        self.tasks.shutdown(STOP_TIMEOUT).await;
     }
 }
 
-/// Tells the workers which directories of a store this mount has changed, except those that
-/// changed within the last `quiet`. Mounts without leases would otherwise use older listings for
-/// their `ttl`.
-async fn tell_changes(tree: &ObjectTree, peers: &Peers, quiet: Duration) {
+/// Reports the directories that this mount has changed to the workers, except for those changed
+/// within the last `quiet`. Otherwise mounts without leases would get stale listings until their
+/// `ttl` expires.
+async fn report_changes(tree: &ObjectTree, peers: &Peers, quiet: Duration) {
     let changed = stream::iter(tree.take_changed(quiet));
-    changed.for_each_concurrent(CHANGES_AT_ONCE, |(dir, below)| async move { peers.changed(&dir, below).await }).await;
+    changed
+        .for_each_concurrent(REPORT_CONCURRENCY, |(dir, below)| async move { peers.changed(&dir, below).await })
+        .await;
 }
 
-/// What is mounted.
-struct Origin {
-    /// As it is looked at.
+/// The interfaces through which a source accesses its origin.
+struct OriginHandles {
+    /// The interface for reads.
     backend: DynBackend,
-    /// As it is changed.
+    /// The interface for changes, if the mount is writable.
     tree: Option<DynTree>,
-    /// That of an object store.
-    drafts: Option<ObjectTree>,
+    /// The concrete type behind `tree`, if the origin is an object store.
+    object_tree: Option<ObjectTree>,
 }
 
-/// Begins to write down what a successor needs. `state`: what the journal begins with; `staged`:
-/// files of the predecessor.
-fn failover(
-    (keeper, outcomes): (Keeper, Arc<Outcomes>),
+/// Starts the journal that a successor needs in order to take over.
+///
+/// `state` is the initial checkpoint, and `staged` holds the predecessor's staging files.
+fn start_journal(
+    (store, duplicates): (SourceLink, Arc<DuplicateRequestCache>),
     staged: HashMap<u64, OwnedFd>,
     state: &Checkpoint,
-    drafts: Option<ObjectTree>,
+    object_tree: Option<ObjectTree>,
 ) -> Result<Failover> {
-    let keep_nodes = keeper.clone();
-    let keep = move |fd: BorrowedFd<'_>| keep_nodes.keep(Part::Nodes, "", Some(fd));
+    let keep_nodes = store.clone();
+    let keep = move |fd: BorrowedFd<'_>| keep_nodes.keep(SourceItem::Nodes, "", Some(fd));
     let journal = Arc::new(Journal::new(state, Box::new(keep))?);
-    if let Some(tree) = &drafts {
-        keeper.keep(Part::Staging, "", Some(tree.staging()))?;
-        let keep_files = keeper.clone();
+    if let Some(tree) = &object_tree {
+        store.keep(SourceItem::Staging, "", Some(tree.staging()))?;
+        let keep_files = store.clone();
         let keep_file = move |number, file: Option<BorrowedFd<'_>>| match file {
-            Some(_) => keep_files.keep(Part::Staged(number), "", file),
-            None => keep_files.drop_part(Part::Staged(number)),
+            Some(_) => keep_files.keep(SourceItem::Staged(number), "", file),
+            None => keep_files.drop_part(SourceItem::Staged(number)),
         };
-        tree.keep(Arc::new(Kept::new(journal.clone(), Box::new(keep_file))), state, staged);
+        tree.start_journal(Arc::new(DirtyJournal::new(journal.clone(), Box::new(keep_file))), state, staged);
     }
-    Ok(Failover { journal, outcomes, drafts, keeper })
+    Ok(Failover { journal, duplicates, object_tree, supervisor: store })
 }
 
-/// A source that can be changed. `staged`: bytes of memory for files that are being written.
-/// `before`: what a predecessor had staged, and what it had written down of that.
+/// Opens an origin for writing.
+///
+/// `staged` is the memory budget for dirty data, in bytes. After a takeover, `before` holds the
+/// predecessor's staging memory and the checkpoint that describes it.
 fn writable(
     origin: Connected,
     root: &Node,
@@ -307,9 +332,9 @@ fn writable(
     (ttl, staged): (Duration, u64),
     before: Option<(&File, &Checkpoint)>,
     tasks: &TaskGroup,
-) -> Result<Origin> {
+) -> Result<OriginHandles> {
     if origin.tree.is_some() {
-        return Ok(Origin { backend: origin.backend, tree: origin.tree, drafts: None });
+        return Ok(OriginHandles { backend: origin.backend, tree: origin.tree, object_tree: None });
     }
     let Some(objects) = origin.objects else {
         return Err(Error::new(Kind::Unsupported, "sources of this kind cannot be written to; mount with -o ro"));
@@ -317,11 +342,11 @@ fn writable(
     let default = || options.data_dir.as_ref().map_or_else(|| "/var/tmp/efc".into(), |d| d.join("staging"));
     let dir = options.staging.clone().unwrap_or_else(default);
     let space = match before {
-        Some((file, state)) => Space::inherited(dir, staged, options.staging_bytes, file.try_clone()?, state)?,
-        None => Space::new(dir, staged, options.staging_bytes)?,
+        Some((file, state)) => StagingSpace::inherited(dir, staged, options.staging_bytes, file.try_clone()?, state)?,
+        None => StagingSpace::new(dir, staged, options.staging_bytes)?,
     };
     let owner = before.map_or_else(rand::random, |(_, state)| state.owner);
     let stores = (objects, origin.backend);
     let tree = ObjectTree::new(stores, root.locator.clone(), space, ttl, tasks, options.writeback, owner);
-    Ok(Origin { backend: Arc::new(tree.clone()), tree: Some(Arc::new(tree.clone())), drafts: Some(tree) })
+    Ok(OriginHandles { backend: Arc::new(tree.clone()), tree: Some(Arc::new(tree.clone())), object_tree: Some(tree) })
 }

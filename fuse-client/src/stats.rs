@@ -1,6 +1,7 @@
-//! What a mount tells about itself: built from the process's own metrics and the workers' counters, shown by `efc stats`.
+//! The mount statistics that `efc stats` shows. They combine the mount process's metrics with the
+//! workers' counters.
 
-use crate::supervisor::line::Event;
+use crate::supervisor::channel::Event;
 use efc_common::units::show_bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -9,91 +10,92 @@ use std::fmt::Write as _;
 /// Counters of one FUSE operation.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct OpStats {
-    /// Requests answered.
+    /// The number of completed requests.
     pub requests: u64,
-    /// Of them with an error.
+    /// The number of requests that failed.
     pub errors: u64,
-    /// Mean time to the answer, microseconds.
+    /// The mean latency in microseconds.
     pub mean_us: f64,
 }
 
-/// Reads answered by one tier.
+/// Counters for the reads served by one tier.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct TierStats {
-    /// Reads (chunks) it answered.
+    /// The number of chunks served.
     pub reads: u64,
-    /// Bytes it gave.
+    /// The number of bytes served.
     pub bytes: u64,
 }
 
-/// One worker as it reports itself.
+/// The counters reported by one worker.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct WorkerStats {
-    /// Its id.
+    /// The worker's id.
     pub id: String,
     /// Bytes stored in all tiers.
     pub used_bytes: u64,
-    /// Quota of all tiers, bytes.
+    /// The total capacity of all tiers.
     pub capacity_bytes: u64,
-    /// Segment look-ups that found the segment.
+    /// Segment lookups that hit the cache.
     pub hits: u64,
-    /// Look-ups that did not.
+    /// Segment lookups that missed the cache.
     pub misses: u64,
-    /// Requests it sent to the origin.
+    /// Requests sent to the origin.
     pub origin_requests: u64,
-    /// Bytes it fetched from the origin and served.
+    /// Bytes fetched from the origin and served.
     pub origin_bytes: u64,
-    /// Set when it could not be asked.
+    /// The error, if the worker could not be queried.
     pub error: Option<String>,
 }
 
 /// Statistics of a mount.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Stats {
-    /// Where it is mounted.
+    /// The mountpoint.
     pub mountpoint: String,
-    /// What is mounted.
+    /// The `SOURCE` argument of the mount.
     pub source: String,
-    /// Process id.
+    /// The pid of the mount process.
     pub pid: u32,
     /// Seconds since the process started.
     pub uptime_s: u64,
-    /// By FUSE operation.
+    /// Counters for each FUSE operation.
     pub ops: BTreeMap<String, OpStats>,
-    /// By tier: client (read ahead), local_worker, remote_worker, origin.
+    /// Counters for each tier: `client` (read-ahead), `local_worker`, `remote_worker` and `origin`.
     pub tiers: BTreeMap<String, TierStats>,
-    /// Bytes the kernel asked for with READ. What applications read beyond that came from the kernel's page cache.
+    /// Bytes that the kernel requested with READ. This excludes hits in the kernel's page cache.
     pub fuse_read_bytes: u64,
-    /// Nodes the kernel may know.
+    /// The number of inodes that the kernel may reference.
     pub inodes: u64,
-    /// Process budget: bytes used, bytes in all, callers that had to wait.
+    /// The read memory budget, as (used bytes, total bytes, number of waits).
     pub budget: (u64, u64, u64),
-    /// Leases held and operations that wait for one, on mounts with `consistency=strict`.
+    /// The number of held leases and of operations waiting for one. Only set for
+    /// `consistency=strict`.
     pub leases: Option<(u64, u64)>,
     /// Ring epoch in use.
     pub ring_epoch: u64,
     /// Requests this process itself sent to the origin, by kind.
     pub origin_requests: BTreeMap<String, u64>,
-    /// How often its process was replaced.
+    /// How many times the mount process has been replaced.
     pub takeovers: u64,
-    /// How that went the last time.
+    /// The most recent replacement.
     pub last_takeover: Option<Event>,
-    /// The workers.
+    /// The counters of each worker.
     pub workers: Vec<WorkerStats>,
 }
 
 /// One sample of a Prometheus text exposition.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Sample {
-    /// Series name.
+    /// The metric name.
     pub name: String,
-    /// Labels.
+    /// The label values by name.
     pub labels: BTreeMap<String, String>,
-    /// Value.
+    /// The sample value.
     pub value: f64,
 }
 
-/// Reads a Prometheus text exposition; lines it does not understand are skipped.
+/// Parses the Prometheus text format, skipping malformed lines.
 pub fn parse_exposition(text: &str) -> Vec<Sample> {
     let sample = |line: &str| {
         let (series, value) = line.rsplit_once(' ')?;
@@ -110,7 +112,7 @@ pub fn parse_exposition(text: &str) -> Vec<Sample> {
 }
 
 impl Stats {
-    /// Takes over what the process's own exposition says.
+    /// Fills in the counters from this process's metrics, given in the Prometheus text format.
     pub fn absorb(&mut self, exposition: &str) {
         for s in parse_exposition(exposition) {
             let label = |k: &str| s.labels.get(k).cloned().unwrap_or_default();
@@ -132,7 +134,7 @@ impl Stats {
         }
     }
 
-    /// The statistics as a table for people.
+    /// Formats the statistics as a human-readable table.
     pub fn table(&self) -> String {
         let mut t = String::new();
         // Writing to a String cannot fail.
@@ -148,7 +150,8 @@ impl Stats {
             ));
         }
         line(format!("{:<16}{:>12}{:>14}{:>8}", "tier", "reads", "bytes", "share"));
-        // What was read ahead is also counted in the tier that it came from.
+        // Exclude read-ahead hits, because their bytes also count toward the tier that supplied
+        // them.
         let total: u64 = self.tiers.iter().filter(|(tier, _)| *tier != "client").map(|(_, t)| t.bytes).sum();
         for tier in ["client", "local_worker", "remote_worker", "origin"] {
             let s = self.tiers.get(tier).cloned().unwrap_or_default();
@@ -156,7 +159,7 @@ impl Stats {
             line(format!("{tier:<16}{:>12}{:>14}{share:>7.1}%", s.reads, show_bytes(s.bytes)));
         }
         line(format!(
-            "kernel asked for {}; what applications read beyond that came from its page cache",
+            "kernel requested {}; all other reads were served from its page cache",
             show_bytes(self.fuse_read_bytes)
         ));
         line(format!("{:<16}{:>12}{:>10}{:>12}", "operation", "requests", "errors", "mean us"));
@@ -181,7 +184,7 @@ impl Stats {
         let origin: Vec<String> =
             self.origin_requests.iter().filter(|(_, n)| **n > 0).map(|(k, n)| format!("{k} {n}")).collect();
         if let Some((held, waiting)) = self.leases {
-            line(format!("leases {held}, operations that wait for one {waiting}"));
+            line(format!("leases {held}, operations waiting for a lease {waiting}"));
         }
         line(format!(
             "inodes {}, ring epoch {}, memory {} of {}, waits {}, own origin requests: {}",

@@ -1,7 +1,10 @@
-//! Another program in the place of a mount process (hot upgrade, decision 0011): what is looked at before the old one leaves.
+//! The compatibility check that runs before a hot upgrade replaces a mount process (see
+//! docs/design/failover.md).
 //!
-//! The new program is run with the arguments of the mount and [`PREFLIGHT`] set. Then it mounts nothing: it reads its options, reaches origin and masters, says in one line what it would agree on, and ends. What it cannot
-//! do, or would do otherwise than the kernel was told, is refused while the old process serves on.
+//! The running process starts the new program with the mount's arguments and with [`PREFLIGHT`]
+//! set. In this mode, the program mounts nothing. It parses its options, contacts the origin and
+//! the masters, prints its [`MountContract`] in one line of JSON, and exits. If it fails or its
+//! contract differs, the upgrade is refused and the old process keeps serving.
 
 use crate::journal;
 use crate::kernel::INIT_RECORD_FORMAT;
@@ -11,57 +14,58 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-/// Tells a program that it is only to look.
+/// The environment variable that makes a program run the check instead of mounting.
 pub const PREFLIGHT: &str = "EFC_PREFLIGHT";
-/// For that.
-const DEADLINE: Duration = Duration::from_secs(10);
+/// How long the check may take.
+const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a mount's processes have to agree on.
+/// The settings that must be the same in every process that serves a given mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Agreed {
-    /// Format of the journal.
+pub struct MountContract {
+    /// The format version of the journal.
     pub journal: u32,
-    /// Format of the INIT record.
+    /// The format version of the saved FUSE INIT record.
     pub init: u32,
-    /// Can it be written to?
+    /// Whether the mount is writable.
     pub read_write: bool,
-    /// Does it have leases?
+    /// Whether the mount uses leases (`consistency=strict`).
     pub strict: bool,
 }
 
-impl Agreed {
-    /// As this program does it.
-    pub fn new(read_write: bool, strict: bool) -> Agreed {
-        Agreed { journal: journal::FORMAT, init: INIT_RECORD_FORMAT, read_write, strict }
+impl MountContract {
+    /// Returns a contract with this program's format versions.
+    pub fn new(read_write: bool, strict: bool) -> MountContract {
+        MountContract { journal: journal::FORMAT, init: INIT_RECORD_FORMAT, read_write, strict }
     }
 
-    /// Why a program that would agree on `other` cannot take over, for people.
-    fn why_not(&self, other: &Agreed) -> &'static str {
+    /// Explains to the user why a program with the contract `other` cannot take over.
+    fn mismatch_reason(&self, other: &MountContract) -> &'static str {
         if self.read_write != other.read_write {
             "a mount stays read-only or read-write"
         } else if self.strict != other.strict {
-            "a mount keeps or lacks leases (consistency=strict) for as long as it lives"
+            "a running mount cannot switch leases (consistency=strict) on or off"
         } else {
-            "the two programs write down its state in different formats"
+            "the two programs record the mount's state in different formats"
         }
     }
 }
 
-/// What a program says of itself.
+/// The report that a program prints in preflight mode.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Preflight {
-    /// Its version.
+    /// The program's version.
     pub version: String,
-    /// What it would agree on.
-    pub agreed: Agreed,
+    /// The settings with which the program would serve the mount.
+    pub agreed: MountContract,
 }
 
-/// Runs `program` as it would run for this mount, with further `options`, and looks whether it
-/// agrees with `ours`.
+/// Runs `program` in preflight mode with this mount's arguments plus `options`, and checks that its
+/// contract equals `ours`.
 ///
 /// # Errors
-/// [`Kind::Unsupported`] when it does not, [`Kind::Timeout`] when it does not say; what it said when it cannot run.
-pub async fn preflight(program: &Path, options: &[String], ours: &Agreed) -> Result<()> {
+/// Returns [`Kind::Unsupported`] if the program fails or its contract differs, [`Kind::Timeout`] if
+/// it takes too long, or the I/O error if it cannot be started.
+pub async fn preflight(program: &Path, options: &[String], ours: &MountContract) -> Result<()> {
     let name = program.display();
     let mut command = tokio::process::Command::new(program);
     command.args(std::env::args_os().skip(1)).env(PREFLIGHT, "1").stdin(Stdio::null());
@@ -69,22 +73,27 @@ pub async fn preflight(program: &Path, options: &[String], ours: &Agreed) -> Res
         command.arg("-o").arg(o);
     });
     let run = command.kill_on_drop(true).output();
-    let late = |_| Error::new(Kind::Timeout, format!("{name} did not say within {} s what it is", DEADLINE.as_secs()));
-    let out = tokio::time::timeout(DEADLINE, run).await.map_err(late)?;
+    let late = |_| {
+        Error::new(
+            Kind::Timeout,
+            format!("{name} did not say within {} s whether it can serve this mount", PREFLIGHT_TIMEOUT.as_secs()),
+        )
+    };
+    let out = tokio::time::timeout(PREFLIGHT_TIMEOUT, run).await.map_err(late)?;
     let out = out.map_err(|e| Error::from(e).with("program", name.to_string()))?;
     let text = String::from_utf8_lossy(&out.stdout);
-    let said = text.lines().last().and_then(|line| serde_json::from_str::<Preflight>(line).ok());
-    let Some(said) = said.filter(|_| out.status.success()) else {
+    let report = text.lines().last().and_then(|line| serde_json::from_str::<Preflight>(line).ok());
+    let Some(report) = report.filter(|_| out.status.success()) else {
         let why = String::from_utf8_lossy(&out.stderr);
-        // A wrong option is named first. The last line only points to the help.
+        // For an invalid option, the reason comes first and the last line only refers to `--help`.
         let reason = why.lines().find(|line| line.starts_with("error: ")).or(why.lines().last());
-        let text = format!("{name} cannot serve this mount ({}): {}", out.status, reason.unwrap_or("it says nothing"));
+        let text = format!("{name} cannot serve this mount ({}): {}", out.status, reason.unwrap_or("no error output"));
         return Err(Error::new(Kind::Unsupported, text));
     };
-    if said.agreed == *ours {
+    if report.agreed == *ours {
         return Ok(());
     }
-    let (version, why) = (said.version, ours.why_not(&said.agreed));
-    let text = format!("{name} (version {version}) cannot go on with this mount: {why}; unmount and mount instead");
+    let (version, why) = (report.version, ours.mismatch_reason(&report.agreed));
+    let text = format!("{name} (version {version}) cannot continue with this mount: {why}; unmount and mount instead");
     Err(Error::new(Kind::Unsupported, text))
 }

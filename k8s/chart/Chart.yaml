@@ -1,6 +1,6 @@
 apiVersion: v2
 name: efc
-description: Volumes from buckets and NFS exports, through a cache that the nodes share
+description: Mounts buckets and NFS exports as volumes, with a cache shared by all nodes
 type: application
 version: 0.1.0
 appVersion: 0.1.0

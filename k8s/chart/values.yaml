@@ -1,32 +1,36 @@
 # The image that `./run image` builds.
 image:
   repository: efc.io/efc
-  # Default: the version of the chart.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Kubelet's directory: /var/lib/k0s/kubelet on k0s, /var/snap/microk8s/common/var/lib/kubelet on microk8s.
+# Kubelet's root directory. Use /var/lib/k0s/kubelet on k0s, and
+# /var/snap/microk8s/common/var/lib/kubelet on microk8s.
 kubeletDir: /var/lib/kubelet
-# A directory of each node, for what has to outlive the pods: programs and logs of mounts, files on their way to a
-# bucket, the disk cache. Programs must be allowed to run from there (not so in /var on Container-Optimized OS).
+# A directory on each node for data that must outlive the pods: the mounts' binaries and logs, files
+# waiting to be uploaded, and the disk cache. It must allow running programs, which /var on
+# Container-Optimized OS does not.
 hostDir: /var/lib/efc
 
-# What is logged: error, warn, info, debug or trace.
+# One of error, warn, info, debug or trace.
 logLevel: info
 
-# Who makes the certificates by which masters, workers and mounts know each other:
-#   helm          when the chart is installed, for ten years
-#   cert-manager  which also renews them
-#   nobody        the Secrets are there already (docs/SECURITY.md)
-# With a tool that renders the chart without the cluster, such as Argo CD, `helm` would make others each time.
+# Selects who issues the certificates with which masters, workers and mounts authenticate:
+#   helm          Helm issues them during installation. They are valid for ten years.
+#   cert-manager  cert-manager issues and renews them.
+#   nobody        You create the Secrets beforehand (see docs/SECURITY.md).
+# Do not use `helm` with tools that render the chart without cluster access, such as Argo CD. Every
+# render would create new certificates.
 certificates: helm
 
 masters:
-  # 1 or 3. Three go on when one of them is gone.
+  # Either 1 or 3. Three masters tolerate the loss of one.
   replicas: 3
-  # Storage class for their state. Without one a master that loses its pod is filled by the others, and what they know
-  # (datasets, and the volumes of claims with their limits) is lost when all pods are deleted at once.
+  # The storage class for the masters' state (datasets, provisioned volumes and their limits).
+  # Without one, a master that loses its pod recovers the state from the others. The state is then
+  # lost if all master pods are deleted at the same time.
   storageClass: ""
   resources:
     requests: {cpu: 50m, memory: 128Mi}
@@ -35,10 +39,10 @@ masters:
   tolerations: []
 
 workers:
-  # The cache of each node.
+  # The cache sizes on each node.
   memory: 1GiB
   disk: 10GiB
-  # Encrypt what is cached on disks. The cache is empty after a change of this.
+  # Encrypts the disk cache. Changing this setting empties the cache.
   encrypt: false
   resources:
     requests: {cpu: 100m, memory: 2Gi}
@@ -47,16 +51,18 @@ workers:
   tolerations: []
 
 mounts:
-  # Memory that all processes of one mount may have together. They do not run in a pod, so leave room on the nodes.
+  # The combined memory limit for all processes of one mount. They run outside any pod, so reserve
+  # memory for them on the nodes.
   memoryLimit: 4GiB
   nodeSelector: {}
   tolerations: [{operator: Exists}]
 
 controller:
-  # It makes the volumes for claims, which wait while its node is away. With 2, on different nodes, another one takes over
-  # within seconds. 0 for a cluster without claims of StorageClasses.
+  # The controller provisions volumes for claims. With 1 replica, new claims wait while its node is
+  # down. With 2, the replica on another node takes over within seconds. Use 0 if you do not need
+  # dynamic provisioning.
   replicas: 1
-  # Kubernetes' own companions of a driver.
+  # The images of the standard Kubernetes CSI sidecars.
   provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0
   resizer: registry.k8s.io/sig-storage/csi-resizer:v2.1.0
   resources:
@@ -65,24 +71,27 @@ controller:
   nodeSelector: {}
   tolerations: []
 
-# The StorageClasses efc-training, efc-serving and efc-checkpoint. Each claim gets a directory of this source.
+# Configures the StorageClasses efc-training, efc-serving and efc-checkpoint. Each claim gets its
+# own directory in the source.
 claims:
-  # For example s3://bucket/claims or nfs://server/export/claims. Without it there are no classes.
+  # For example s3://bucket/claims or nfs://server/export/claims. If empty, no classes are created.
   source: ""
   # Mount options, for example endpoint=http://10.0.0.5:9000
   options: ""
-  # Secret in the namespace of the release, with the key of the bucket.
+  # The name of a Secret in the release's namespace that holds the bucket's credentials.
   secret: ""
   pathPattern: ${pvc.namespace}/${pvc.name}-${pv.name}
-  # What becomes of the directory: delete, keep or, on a NAS, archive.
+  # What to do with the directory of a deleted claim: delete, keep or archive (NAS only).
   onDelete: delete
 
-# Volumes with the attribute `sidecar: "true"` are served by a container of their pod. Kubernetes 1.36 and later add it to pods
-# that describe such a volume themselves, or have the annotation csi.efc.io/sidecar: "true".
+# A volume with the attribute `sidecar: "true"` is served by a sidecar container in the pod that
+# uses it. Kubernetes 1.36 and later inject the sidecar into pods that define such a volume inline,
+# or that have the annotation `csi.efc.io/sidecar: "true"`.
 sidecars:
-  # The webhook also adds it to pods that have such a volume by a claim, and does so in any Kubernetes from 1.29 on.
+  # Enables a webhook that also injects the sidecar into pods that use such a volume through a
+  # claim. The webhook works on Kubernetes 1.29 and later.
   webhook: false
-  # Of the container.
+  # The resources of the sidecar container.
   resources:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 1Gi}

@@ -8,7 +8,7 @@ apiVersion: v1
 kind: PersistentVolume
 metadata: {name: images}
 spec:
-  # Required by Kubernetes, and without effect.
+  # Kubernetes requires a capacity, but EFC ignores it here.
   capacity: {storage: 1Gi}
   accessModes: [ReadWriteMany]
   mountOptions: [endpoint=http://10.0.0.5:9000]
@@ -31,7 +31,7 @@ apiVersion: v1
 kind: Pod
 metadata: {name: reader, namespace: default}
 spec:
-  # Without a group, only root may write: a bucket has no owners.
+  # Objects in a bucket have no owner, so only root can write unless fsGroup is set.
   securityContext: {fsGroup: 65532}
   containers:
     - name: reader

@@ -1,4 +1,5 @@
-# A claim gets a directory of its own, and no more room than it asks for. Set `claims.source` of the chart first.
+# A claim gets its own directory, with the requested size as its quota. Set `claims.source` in the
+# chart's values first.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: checkpoints, namespace: default}

@@ -1,4 +1,4 @@
-# A directory of a NAS in one pod, without a PersistentVolume.
+# Mounts a NAS directory in a single pod, without a PersistentVolume.
 apiVersion: v1
 kind: Pod
 metadata: {name: inline, namespace: default}
@@ -15,5 +15,5 @@ spec:
         readOnly: true
         volumeAttributes:
           source: nfs://nas/export/data
-          # As `efc mount -o` takes them.
+          # These are the same options as for `efc mount -o`.
           options: readahead=64MiB

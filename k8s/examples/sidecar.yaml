@@ -1,5 +1,6 @@
-# A Job whose volume is served inside its own pod, by a container without any privilege. Its memory and CPU count for the
-# pod, and its log is there. The node only mounts the volume. Fill in the key, the bucket and the endpoint.
+# A Job whose volume is served by an unprivileged sidecar container. The sidecar's memory, CPU and
+# log belong to the pod, and the node only mounts the volume. Fill in the key, the bucket and the
+# endpoint.
 apiVersion: v1
 kind: Secret
 metadata: {name: results-key, namespace: default}
@@ -12,10 +13,11 @@ spec:
   template:
     spec:
       restartPolicy: Never
-      # So long may it take until everything is written, after the other containers have ended.
+      # Gives the sidecar time to flush all writes after the other containers have exited.
       terminationGracePeriodSeconds: 150
       initContainers:
-        # The first one, so that all others find the volume served. It ends after them, when everything is written.
+        # The sidecar starts first, so that the volume is ready for all other containers. It exits
+        # last, after it has flushed all writes.
         - name: efc-sidecar
           image: efc.io/efc:0.1.0
           args: [sidecar]
@@ -24,7 +26,7 @@ spec:
             exec: {command: [/usr/bin/efc, sidecar, --check]}
             periodSeconds: 1
             failureThreshold: 120
-          # A sidecar that hangs is replaced, and the pod goes on.
+          # Kubernetes restarts a hung sidecar while the rest of the pod keeps running.
           livenessProbe:
             exec: {command: [/usr/bin/efc, sidecar, --check]}
             timeoutSeconds: 10
@@ -41,7 +43,7 @@ spec:
           command: [sh, -c, date > /data/result]
           volumeMounts: [{name: data, mountPath: /data}]
       volumes:
-        # By this name the driver finds the sidecar.
+        # Do not rename this volume. The driver uses its name to find the sidecar.
         - {name: efc-sidecar, emptyDir: {}}
         - name: data
           csi:
@@ -49,6 +51,6 @@ spec:
             nodePublishSecretRef: {name: results-key}
             volumeAttributes:
               source: s3://bucket/results
-              # The group of the writer: without it only root may write.
+              # fs_group is the writer's group. Without it, only root can write.
               options: endpoint=http://10.0.0.5:9000,fs_group=65532
               sidecar: "true"

@@ -1,8 +1,9 @@
-# What a CacheRuntime of Fluid (1.1, alpha) runs. Fluid copies changes of a class into runtimes that exist, so a new version
-# of EFC is a class of its own. The quotas of `tieredStore` decide the memory of the workers.
+# Defines the pods that a Fluid CacheRuntime runs (Fluid 1.1, alpha). Fluid applies changes in a
+# class to existing runtimes, so each EFC version has its own class. The quotas in `tieredStore`
+# determine how much memory the workers use.
 #
-# The Secrets efc-pki-ROLE in the namespace of the dataset have its certificates (docs/SECURITY.md). Without them its links
-# are not encrypted.
+# The certificates come from the Secrets efc-pki-ROLE in the dataset's namespace (see
+# docs/SECURITY.md). Without these Secrets, connections are not encrypted.
 apiVersion: data.fluid.io/v1alpha1
 kind: CacheRuntimeClass
 metadata:
@@ -11,7 +12,8 @@ fileSystemType: fuse.efc-cache
 topology:
   master:
     service: {headless: {}}
-    # What Fluid runs in this pod is a client of the master.
+    # The master gets its certificate here. EFC_PKI holds a client certificate for the commands that
+    # Fluid runs in this pod.
     options: {pki: /etc/efc/master}
     executionEntries:
       mountUFS: {command: [/usr/bin/efc, fluid, mount-ufs], timeout: 20}
@@ -23,7 +25,8 @@ topology:
             image: efc.io/efc:0.1.0
             args: [fluid, run]
             env: [{name: EFC_PKI, value: /etc/efc/pki}, {name: EFC_INSECURE, value: "true"}]
-            # Fluid gives a dataset up when a master is not ready, so this says no more than that it has a leader.
+            # Fluid gives up on a dataset if a master is not ready, so this probe only checks that
+            # there is a leader.
             readinessProbe:
               httpGet: {path: /healthz, port: 7481}
               periodSeconds: 5
@@ -35,14 +38,14 @@ topology:
         volumes:
           - {name: master, secret: {secretName: efc-pki-master, optional: true}}
           - {name: pki, secret: {secretName: efc-pki-client, optional: true}}
-          # A master that loses its state is filled by the others.
+          # A master that loses its state recovers it from the other masters.
           - {name: state, emptyDir: {}}
           - {name: run, emptyDir: {medium: Memory}}
   worker:
     service: {headless: {}}
     template:
       spec:
-        # It tells the others that it leaves, and serves on until they know.
+        # A stopping worker leaves the ring, and keeps serving until its clients have noticed.
         terminationGracePeriodSeconds: 45
         containers:
           - name: worker
@@ -63,7 +66,7 @@ topology:
     template:
       spec:
         tolerations: [{operator: Exists}]
-        # Files that were written last are brought to their source.
+        # Gives the client time to flush recently written files to the origin.
         terminationGracePeriodSeconds: 150
         containers:
           - name: client
@@ -76,7 +79,8 @@ topology:
               - {name: staging, mountPath: /var/tmp/efc}
               - {name: run, mountPath: /run/efc, mountPropagation: HostToContainer}
               - {name: pki, mountPath: /etc/efc/pki}
-          # No container can start with a volume that does not answer, and Fluid makes the mountpoint a volume.
+          # Clears dead mounts. Fluid uses the mountpoint as a volume, and a container cannot start
+          # if one of its volumes is unresponsive.
           - name: clear-mounts
             image: efc.io/efc:0.1.0
             args: [fluid, clear-mounts, /runtime-mnt]
@@ -89,15 +93,17 @@ topology:
           - {name: mounts, hostPath: {path: /runtime-mnt, type: DirectoryOrCreate}}
           - {name: state, emptyDir: {}}
           - {name: staging, emptyDir: {}}
-          # Where our chart is installed, the node keeps the mount when this container ends.
+          # If the EFC chart is installed, the node supervisor keeps the mount alive when this
+          # container exits.
           - {name: run, hostPath: {path: /run/efc, type: DirectoryOrCreate}}
 dataOperationSpecs:
   - name: DataLoad
-    # Needs Fluid 1.1.0-alpha.11 or later, and a runtime without certificates: Fluid gives this pod no Secret.
+    # Requires Fluid 1.1.0-alpha.11 or later. The runtime must not use certificates, because Fluid
+    # mounts no Secrets in this pod.
     command: [env, EFC_INSECURE=true, /usr/bin/efc, fluid, dataload]
 ---
-# Fluid's webhook looks at the runtimes of Pods that have one of its labels. Its own chart lets it
-# read all but these (July 2026), and such a Pod would not start.
+# Fluid's webhook reads the runtimes of pods that have a Fluid label. As of July 2026, Fluid's own
+# chart does not allow it to read CacheRuntimes, so such pods cannot start without this role.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

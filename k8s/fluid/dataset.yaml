@@ -1,5 +1,6 @@
-# A dataset of two sources, and the runtime that caches it. Its claim has the name of the dataset. Fill in the key, both
-# sources, the directory on your SSDs and the sizes. For another namespace, change the DataLoad as well.
+# A dataset with two sources, and the runtime that caches it. The claim has the same name as the
+# dataset. Fill in the key, both sources, the directory on your SSDs and the sizes. If you use
+# another namespace, also change it in the DataLoad.
 apiVersion: v1
 kind: Secret
 metadata: {name: photos-key}
@@ -9,7 +10,7 @@ apiVersion: data.fluid.io/v1alpha1
 kind: Dataset
 metadata: {name: photos}
 spec:
-  # Without this it is mounted read-only.
+  # Without this setting, the dataset is mounted read-only.
   accessModes: [ReadWriteMany]
   # Several datasets may have workers on one node.
   placement: Shared

@@ -1,5 +1,5 @@
-# A dataset on a NAS of Alibaba Cloud with an EFCRuntime, and a pod that has it. Fill in the address of the NAS and the
-# directory.
+# A dataset on an Alibaba Cloud NAS, its EFCRuntime, and a pod that mounts it. Fill in the address
+# of the NAS and the directory.
 apiVersion: data.fluid.io/v1alpha1
 kind: Dataset
 metadata: {name: models}
@@ -14,7 +14,7 @@ kind: EFCRuntime
 metadata: {name: models}
 spec:
   replicas: 1
-  # Without a network of its own, only one master has room on a node.
+  # On the host network, only one master could run on each node.
   master: {networkMode: ContainerNetwork, version: {image: efc.io/efc, imageTag: 0.1.0-root}}
   worker: {version: {image: efc.io/efc, imageTag: 0.1.0-root}}
   fuse: {version: {image: efc.io/efc, imageTag: 0.1.0-root}}

@@ -1,4 +1,5 @@
-# What a ThinRuntime of Fluid runs on each node. Masters and workers are those of the chart (k8s/chart).
+# Defines the client that a Fluid ThinRuntime runs on each node. The client uses the masters and
+# workers of the EFC chart (k8s/chart).
 apiVersion: data.fluid.io/v1alpha1
 kind: ThinRuntimeProfile
 metadata:
@@ -11,22 +12,23 @@ spec:
     imagePullPolicy: IfNotPresent
     args: [fluid, run]
     options:
-      # Semicolons between the masters: a comma ends an option.
+      # Separate the masters with semicolons, because commas separate options.
       master: efc-master-0.efc-master.efc:7480;efc-master-1.efc-master.efc:7480;efc-master-2.efc-master.efc:7480
     env:
-      # The chart puts the certificate of the node there.
+      # The EFC chart stores the node's certificate in this directory.
       - {name: EFC_PKI, value: /run/efc/pki}
-      # Tells the clients of the nodes from those that Fluid puts into pods.
+      # Distinguishes per-node clients from the sidecars that Fluid injects into pods.
       - {name: POD_ROLE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['role']"}}}
     volumeMounts:
       - {name: efc-run, mountPath: /run/efc, mountPropagation: HostToContainer}
   volumes:
-    # By it the node keeps the mount when this container ends.
+    # Gives access to the node supervisor, which keeps the mount alive when this container exits.
     - {name: efc-run, hostPath: {path: /run/efc, type: DirectoryOrCreate}}
 ---
-# With this role the clients write what `kubectl get dataset` shows of a ThinRuntime. They are Pods in
-# the namespace of the dataset, so the role is given there:
-#   kubectl create rolebinding efc-columns --clusterrole=efc-columns --serviceaccount=NAMESPACE:default -n NAMESPACE
+# This role lets the clients update the status that `kubectl get dataset` shows for a ThinRuntime.
+# The clients run in the dataset's namespace, so bind the role there:
+#   kubectl create rolebinding efc-columns --clusterrole=efc-columns \
+#     --serviceaccount=NAMESPACE:default -n NAMESPACE
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -1,14 +1,14 @@
-"""Writes the container images of EFC, without Docker and without a registry: a tar file in the OCI image layout.
+"""Writes EFC's container images as a tar file in the OCI layout, without Docker or a registry.
 
 usage: build.py PROGRAM VERSION OUTPUT.tar [SBOM.json]
 
-The image has the program, what it needs of Debian (the C library, certificates) and busybox, for people who look into a
-container. The same program and Debian packages give the same bytes. SBOM.json, a CycloneDX document of the program, is
-completed with the Debian packages and put into the image.
+An image contains the program, Debian's C library and CA certificates, and busybox for debugging.
+The same program and Debian packages always produce the same bytes. SBOM.json is the program's
+CycloneDX bill of materials. This script adds the Debian packages to it and stores it in the image.
 
-There are two images of the same files. VERSION runs as an ordinary user unless its manifest says otherwise. VERSION-root
-runs as root and without certificates, for the pods of Fluid's EFCRuntime: nobody can say in their manifests what they
-need.
+The output holds two images with the same files. VERSION runs as an unprivileged user by default.
+VERSION-root runs as root and without cluster certificates. It exists for Fluid's EFCRuntime, whose
+pod manifests cannot be customised.
 
 https://github.com/opencontainers/image-spec
 """
@@ -25,19 +25,19 @@ import tarfile
 import tempfile
 
 PACKAGES = ["libc6", "ca-certificates", "busybox-static"]
-# Not needed to run the program.
+# The program does not need these paths at run time.
 LEFT_OUT = ["usr/share/doc", "usr/share/man", "usr/share/lintian", "usr/share/locale", "usr/lib/x86_64-linux-gnu/gconv", "usr/sbin", "etc/ld.so.conf.d"]
-# Masters, workers and the controller run as this user. What mounts has to be root, and its manifest says so.
+# The image's default user. Containers that need root, for example to mount, override it.
 USER = 65532
 EPOCH = int(os.environ.get("SOURCE_DATE_EPOCH", "0"))
 
 
 def unpack(root):
-    """Fills `root` with the Debian packages, and gives their names and versions."""
+    """Unpacks the Debian packages into `root`, and returns their names and versions."""
     with tempfile.TemporaryDirectory() as here:
         download = ["apt-get", "-q", "download", "-o", "APT::Sandbox::User=root", *PACKAGES]
         if subprocess.run(download, cwd=here, capture_output=True).returncode != 0:
-            # The lists of packages are missing or old.
+            # The package lists are missing or out of date.
             subprocess.run(["apt-get", "-q", "update"], check=True, stdout=subprocess.DEVNULL)
             subprocess.run(download, cwd=here, check=True, stdout=subprocess.DEVNULL)
         found = []
@@ -52,7 +52,7 @@ def unpack(root):
 
 
 def complete(root):
-    """What the packages' scripts would do, as far as it is needed."""
+    """Does the necessary setup that the packages' install scripts would normally do."""
     certificates = sorted((root / "usr/share/ca-certificates").rglob("*.crt"))
     bundle = root / "etc/ssl/certs/ca-certificates.crt"
     bundle.parent.mkdir(parents=True, exist_ok=True)
@@ -69,7 +69,8 @@ def complete(root):
     (root / "etc/group").write_text(f"root:x:0:\nefc:x:{USER}:\n")
     (root / "etc/nsswitch.conf").write_text("hosts: files dns\n")
     (root / "tmp").mkdir(exist_ok=True)
-    # A file, because `efc supervisor --host-dir` mounts something over it: a link would go with the image.
+    # Replace the loader's symlink with a regular file. `efc supervisor --host-dir` mounts over this
+    # path, and a symlink would disappear when the image is removed.
     loader = root / "lib64/ld-linux-x86-64.so.2"
     content = (root / "lib/x86_64-linux-gnu/ld-linux-x86-64.so.2").read_bytes()
     loader.unlink()
@@ -78,7 +79,7 @@ def complete(root):
 
 
 def layer(root):
-    """A directory as a tar file that depends on names and contents only."""
+    """Returns a reproducible tar archive of `root`, with fixed owners and timestamps."""
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w", format=tarfile.PAX_FORMAT) as tar:
         for path in sorted(root.rglob("*")):
@@ -86,7 +87,7 @@ def layer(root):
             info.uid = info.gid = 0
             info.uname = info.gname = ""
             info.mtime = EPOCH
-            # Temporary files are anybody's.
+            # All users must be able to write to /tmp.
             info.mode = 0o1777 if info.name == "tmp" else info.mode
             with open(path, "rb") if info.isreg() else io.BytesIO() as content:
                 tar.addfile(info, content if info.isreg() else None)
@@ -94,7 +95,7 @@ def layer(root):
 
 
 class Layout:
-    """Blobs that are named by their hash, and the tar file of them."""
+    """Collects content-addressed blobs, and writes them as a tar file."""
 
     def __init__(self):
         self.files = {"oci-layout": json.dumps({"imageLayoutVersion": "1.0.0"}).encode()}
@@ -121,7 +122,7 @@ def with_packages(sbom, packages):
 
 
 def image(layout, layers, plain, tag, user, environment):
-    """Adds an image that runs as `user`, and gives its entry for the index."""
+    """Adds an image that runs as `user`, and returns its index entry."""
     config = {
         "architecture": "amd64",
         "os": "linux",
@@ -136,7 +137,8 @@ def image(layout, layers, plain, tag, user, environment):
         "annotations": {"org.opencontainers.image.title": "efc", "org.opencontainers.image.version": tag},
     }
     entry = layout.blob("manifest.v1+json", json.dumps(manifest).encode())
-    # containerd takes the whole name from its own annotation, others the tag from the standard one.
+    # containerd reads the full name from its own annotation. Other tools read the tag from the
+    # standard annotation.
     entry["annotations"] = {"org.opencontainers.image.ref.name": tag, "io.containerd.image.name": f"efc.io/efc:{tag}"}
     return entry
 
@@ -151,12 +153,12 @@ def main(program, version, output, sbom=None):
         (ours / "usr/bin").mkdir(parents=True)
         (ours / "usr/bin/efc").write_bytes(pathlib.Path(program).read_bytes())
         (ours / "usr/bin/efc").chmod(0o755)
-        # What Fluid's EFCRuntime calls.
+        # Fluid's EFCRuntime runs /entrypoint.sh.
         (ours / "entrypoint.sh").symlink_to("usr/bin/efc")
         if sbom:
             (ours / "usr/share").mkdir()
             (ours / "usr/share/efc.cdx.json").write_text(with_packages(sbom, packages))
-        # The base first: a new version of EFC leaves it as it is on the nodes.
+        # The base layer comes first, so that nodes can reuse it across EFC versions.
         for root in [base, ours]:
             content = layer(root)
             plain.append("sha256:" + hashlib.sha256(content).hexdigest())

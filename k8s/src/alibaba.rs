@@ -1,8 +1,9 @@
-//! Volumes as Alibaba Cloud's drivers for OSS, NAS and StrmVol describe them. Their users change the name of the driver,
-//! and the rest of the YAML stays (`docs/KUBERNETES.md`).
+//! Translates volumes that were written for Alibaba Cloud's OSS, NAS and StrmVol drivers. Users can
+//! then migrate by changing only the driver name in their YAML (see `docs/KUBERNETES.md`).
 //!
-//! Those drivers take attributes in any case and ignore unknown ones. What only tunes them is ignored here as well. What
-//! changes which files there are, or who may see them, is translated or refused.
+//! Attribute names are case-insensitive, as in those drivers. Attributes that only tune those
+//! drivers are ignored. Attributes that affect which files are visible, or to whom, are translated
+//! or rejected. Unlike those drivers, EFC also rejects unknown attributes.
 
 use crate::volume::unknown;
 use efc_common::{Error, Kind, Result};
@@ -10,7 +11,8 @@ use efc_fuse::options;
 use std::collections::{BTreeMap, HashMap};
 use tracing::info;
 
-/// What only tunes their drivers, or says which of them it is.
+/// Attributes that are accepted but not suggested in errors. Most of them only tune or select one
+/// of Alibaba's drivers.
 const IGNORED: [&str; 19] = [
     "fuseType",
     "fsType",
@@ -32,7 +34,7 @@ const IGNORED: [&str; 19] = [
     "otherOpts",
     "umask",
 ];
-/// What is translated.
+/// The attributes that are translated.
 const KNOWN: [&str; 16] = [
     "bucket",
     "path",
@@ -51,7 +53,7 @@ const KNOWN: [&str; 16] = [
     "mountType",
     "secretRef",
 ];
-/// Options of ossfs that are ours, too.
+/// The ossfs options that EFC also supports.
 const SHARED_OPTIONS: [&str; 6] = ["ro", "uid", "gid", "umask", "allow_other", "noexec"];
 /// Options of the kernel's NFS client, which EFC does not use.
 const KERNEL_NFS: [&str; 38] = [
@@ -99,12 +101,12 @@ fn refused(name: &str, value: &str, cure: &str) -> Error {
     Error::new(Kind::Invalid, format!("`{name}: {value}` is not supported by EFC: {cure}"))
 }
 
-/// A volume under our names.
+/// A volume expressed as an EFC source and mount options.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Translated {
     pub(crate) source: String,
     pub(crate) options: Vec<String>,
-    /// An access key as `passwd_file` has it.
+    /// An access key in the `passwd_file` format.
     pub(crate) key: Option<String>,
 }
 
@@ -116,10 +118,11 @@ impl Attributes {
     }
 }
 
-/// Attributes of a volume, or parameters of a StorageClass. `None`: they are not of those drivers.
+/// Translates the attributes of a volume or the parameters of a StorageClass. Returns `None` if
+/// they are not in Alibaba's format.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for what EFC has not, with what to do instead.
+/// Returns [`Kind::Invalid`] for a setting that EFC does not support, and suggests an alternative.
 pub(crate) fn translated(attributes: &HashMap<String, String>) -> Result<Option<Translated>> {
     let all = attributes.iter().filter(|(name, _)| !name.contains('/'));
     let all = Attributes(all.map(|(name, value)| (name.trim().to_lowercase(), value.trim().to_string())).collect());
@@ -163,18 +166,18 @@ fn object_store(bucket: &str, all: &Attributes) -> Result<Translated> {
             return Err(refused("authType", other, "use a Secret with an access key, or `authType: sts`"));
         }
     }
-    // As users write them for ossfs: `-o a -o b=1,c`.
+    // `otherOpts` uses the ossfs syntax, such as `-o a -o b=1,c`.
     let texts = all.get("otherOpts").unwrap_or_default().split_whitespace();
     let texts: Vec<String> = texts.map(|word| word.strip_prefix("-o").unwrap_or(word).to_string()).collect();
     let (ours, others): (Vec<_>, Vec<_>) =
         options::split(&texts).into_iter().partition(|(name, _)| SHARED_OPTIONS.contains(&name.as_str()));
     if !others.is_empty() {
         let names: Vec<&str> = others.iter().map(|(name, _)| name.as_str()).collect();
-        info!(bucket, ignored = names.join(","), "options of ossfs that EFC does not need");
+        info!(bucket, ignored = names.join(","), "ignoring ossfs options that EFC does not need");
     }
     found.extend(ours.into_iter().map(|(name, value)| value.map_or(name.clone(), |v| format!("{name}={v}"))));
     if all.get("directMode").is_some() || all.get("resourceLimit").is_some() {
-        // StrmVol is for reading.
+        // These attributes identify a StrmVol volume, which is read-only.
         found.push("ro".into());
     }
     let path = all.get("path").unwrap_or_default().trim_matches('/');
@@ -186,7 +189,7 @@ fn nas(all: &Attributes) -> Result<Translated> {
     let server = all.get("server").unwrap_or_default();
     for (name, good, cure) in [
         ("mountProtocol", &["nfs", "efc", "alinas", "cpfs-nfs"][..], "mount it over NFS"),
-        ("mountType", &["", "nfs"], "mount the directory itself; its size is limited all the same"),
+        ("mountType", &["", "nfs"], "mount the directory itself; its size is still limited"),
     ] {
         if let Some(value) = all.get(name).filter(|value| !good.contains(value)) {
             return Err(refused(name, value, cure));
@@ -194,7 +197,7 @@ fn nas(all: &Attributes) -> Result<Translated> {
     }
     let texts = all.get("options").into_iter().map(Into::into).chain(all.get("vers").map(|v| format!("vers={v}")));
     let options = without_kernel_nfs(&texts.collect::<Vec<String>>())?;
-    // A StorageClass may name several places; volumes are made in the first.
+    // A StorageClass may list several servers. Volumes are created on the first.
     let (host, path) = match server.split(',').next().unwrap_or(server).split_once(":/") {
         Some((host, path)) => (host, path),
         None => (server, all.get("path").unwrap_or_default()),
@@ -202,10 +205,10 @@ fn nas(all: &Attributes) -> Result<Translated> {
     Ok(Translated { source: format!("nfs://{host}/{}", path.trim_matches('/')), options, key: None })
 }
 
-/// Mount options without those of the kernel's NFS client.
+/// Removes the options that are meant for the kernel's NFS client.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for version 4 of the protocol.
+/// Returns [`Kind::Invalid`] if they request an NFS version other than 3.
 pub(crate) fn without_kernel_nfs(texts: &[String]) -> Result<Vec<String>> {
     let mut kept = Vec::new();
     for (name, value) in options::split(texts) {
@@ -230,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_of_their_drivers_are_ours() {
+    fn alibaba_volumes_are_translated() {
         for (pairs, source, options) in [
             (
                 &[
@@ -265,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_efc_has_not_is_refused_with_a_cure() {
+    fn unsupported_settings_are_rejected_with_advice() {
         let bucket = [("bucket", "b"), ("url", "u")];
         for (pairs, word) in [
             ([&bucket[..], &[("authType", "rrsa")]].concat(), "Secret"),

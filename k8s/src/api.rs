@@ -1,4 +1,4 @@
-//! Kubernetes' API, for a process in a pod: with the rights of the pod's service account.
+//! A minimal client for the Kubernetes API, which authenticates as the pod's service account.
 
 use efc_common::{Error, Kind, Result};
 use reqwest::header::CONTENT_TYPE;
@@ -9,7 +9,8 @@ use std::time::Duration;
 
 /// Where kubelet puts the token and the certificate authority. The token is replaced every hour.
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// For one request. Admission webhooks have to answer within three seconds.
+/// The timeout for one request. It is short because the admission webhook must reply within three
+/// seconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A client of the API server.
@@ -19,13 +20,14 @@ pub struct Api {
 }
 
 impl Api {
-    /// Finds the API server as kubelet tells every container.
+    /// Creates a client from the environment variables and files that kubelet gives every
+    /// container.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] outside a pod, or without a service account.
+    /// Fails outside a pod, or if the pod has no service account.
     pub fn in_cluster() -> Result<Api> {
         let variable = |name: &str| {
-            let outside = || Error::new(Kind::Invalid, format!("{name} is not set: this command runs in a pod"));
+            let outside = || Error::new(Kind::Invalid, format!("{name} is not set: this command must run in a pod"));
             std::env::var(name).map_err(|_| outside())
         };
         let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
@@ -40,42 +42,42 @@ impl Api {
         Ok(Api { http, server: format!("https://{host}:{port}") })
     }
 
-    /// The object at `path`; `None` if there is none.
+    /// Returns the object at `path`, or `None` if it does not exist.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] when the server does not answer; [`Kind::PermissionDenied`] when the
-    /// service account may not read the object.
+    /// Returns [`Kind::Unavailable`] if the server does not reply, or [`Kind::PermissionDenied`] if
+    /// the service account may not read the object.
     pub(crate) async fn get(&self, path: &str) -> Result<Option<Value>> {
-        self.ask(Method::GET, path, None).await
+        self.request(Method::GET, path, None).await
     }
 
-    /// Merges `change` into the object at `path` (RFC 7396), and gives the object; `None` if there
-    /// is none.
+    /// Applies the merge patch `change` (RFC 7396) to the object at `path`. Returns the updated
+    /// object, or `None` if it does not exist.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] when the server does not answer; [`Kind::PermissionDenied`] when the
-    /// service account may not change the object.
+    /// Returns [`Kind::Unavailable`] if the server does not reply, or [`Kind::PermissionDenied`] if
+    /// the service account may not change the object.
     pub async fn merge(&self, path: &str, change: &Value) -> Result<Option<Value>> {
-        self.ask(Method::PATCH, path, Some(change)).await
+        self.request(Method::PATCH, path, Some(change)).await
     }
 
-    async fn ask(&self, method: Method, path: &str, change: Option<&Value>) -> Result<Option<Value>> {
+    async fn request(&self, method: Method, path: &str, change: Option<&Value>) -> Result<Option<Value>> {
         let token = String::from_utf8_lossy(&read("token")?).trim().to_string();
         let failed = |e: reqwest::Error| {
-            Error::new(Kind::Unavailable, "Kubernetes' API does not answer").with("path", path).caused_by(e)
+            Error::new(Kind::Unavailable, "the Kubernetes API does not answer").with("path", path).caused_by(e)
         };
         let mut request = self.http.request(method, format!("{}{path}", self.server)).bearer_auth(token);
         if let Some(change) = change {
             request = request.header(CONTENT_TYPE, "application/merge-patch+json").body(change.to_string());
         }
-        let answer = request.send().await.map_err(failed)?;
-        match answer.status() {
-            StatusCode::OK => Ok(Some(answer.json().await.map_err(failed)?)),
+        let response = request.send().await.map_err(failed)?;
+        match response.status() {
+            StatusCode::OK => Ok(Some(response.json().await.map_err(failed)?)),
             StatusCode::NOT_FOUND => Ok(None),
             status => {
                 let denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
                 let kind = if denied { Kind::PermissionDenied } else { Kind::Unavailable };
-                Err(Error::new(kind, format!("Kubernetes' API answers {status}")).with("path", path))
+                Err(Error::new(kind, format!("the Kubernetes API returned {status}")).with("path", path))
             }
         }
     }

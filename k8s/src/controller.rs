@@ -1,24 +1,25 @@
-//! Dynamic volumes: each claim of a StorageClass gets a directory of the source that the class names, with the claim's
-//! size as its limit.
+//! The CSI controller service, which provisions volumes dynamically.
 //!
-//! The masters know the volumes (`efc volume list`), so the controller keeps nothing, and any number of them may run.
-//! What takes longer than a call may, like removing a large directory, goes on, and the next call finds it done.
+//! Each claim gets a directory in the source that its StorageClass names, with the claim's size as
+//! the quota. The masters store the volumes (see `efc volume list`), so the controller is stateless
+//! and any number of replicas may run. Slow work, such as deleting a large directory, continues
+//! after its call times out, and a retry finds it done.
 
 use crate::alibaba::translated;
-use crate::profile::{Facts, Profile};
-use crate::volume::{OF_KUBERNETES, key_in, mount_of, mount_options, unknown};
-use crate::{ControllerArgs, Turns, needed, status};
+use crate::profile::{Profile, ProfileInputs};
+use crate::volume::{KUBERNETES_PREFIXES, key_in, mount_of, mount_options, unknown};
+use crate::{ControllerArgs, InFlight, required, status};
 use efc_client::master::MasterClient;
-use efc_common::amount::{Amount, Pace};
+use efc_common::amount::{Amount, IoLimits};
 use efc_common::error::Context;
 use efc_common::source::{SecretRef, SourceSpec, StaticKeys};
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::options::MountOptions;
-use efc_fuse::resolve::store_of;
-use efc_fuse::volumes::origin::{Origin, no_archive};
+use efc_fuse::resolve::resolve_single;
+use efc_fuse::volumes::origin::{VolumeOrigin, no_archive};
 use efc_proto::control::{Volume as Record, WorkerState};
-use efc_proto::convert::{amount, amount_wire, pace, pace_wire};
+use efc_proto::convert::{amount, amount_wire, io_limits_from_wire, io_limits_to_wire};
 use efc_proto::csi::controller_server::Controller;
 use efc_proto::csi::controller_service_capability::{Rpc, Type, rpc};
 use efc_proto::csi::validate_volume_capabilities_response::Confirmed;
@@ -33,31 +34,33 @@ use std::time::Duration;
 use tonic::{Request, Response, Status};
 use tracing::info;
 
-/// The provisioner gives up a call after 15 s, the resizer after 10 s.
-const CALL_DEADLINE: Duration = Duration::from_secs(9);
-/// What `parameters` of a StorageClass may hold.
+/// Shorter than the timeouts of the callers, csi-provisioner (15 s) and csi-resizer (10 s).
+const CALL_TIMEOUT: Duration = Duration::from_secs(9);
+/// The valid `parameters` of a StorageClass.
 const PARAMETERS: [&str; 7] = ["source", "options", "profile", "pathPattern", "onDelete", "mode", "files"];
 const PATTERN: &str = "${pv.name}";
-/// Of a volume's directory: the pods that will use it are not known.
-const MODE: &str = "0777";
+/// The default mode of a volume's directory. It is open to everyone, because the pods that will use
+/// it are not known yet.
+const DEFAULT_MODE: &str = "0777";
 
-type Answer<T> = std::result::Result<Response<T>, Status>;
+type ControllerResult<T> = std::result::Result<Response<T>, Status>;
 
-/// The controller part of the driver.
-pub(crate) struct Volumes {
+/// The implementation of the CSI controller service.
+pub(crate) struct ControllerService {
     master: MasterClient,
-    turns: Turns<String>,
-    /// Of a mount, bytes; 0: not known.
+    in_flight: InFlight<String>,
+    /// The memory limit of a mount in bytes, or 0 if unknown.
     memory_limit: u64,
 }
 
-/// What a StorageClass says about its volumes.
+/// The parameters of a StorageClass, resolved for one volume.
 #[derive(Debug, PartialEq, Eq)]
-struct Class {
+struct ClassParameters {
     source: String,
     options: Vec<String>,
     profile: Option<Profile>,
-    /// Of the volume's directory below the source. `None`: all claims share the source itself, and have no limit.
+    /// The volume's directory, relative to the source. If `None`, all claims share the source
+    /// itself and have no quota.
     path: Option<String>,
     on_delete: String,
     mode: u32,
@@ -68,63 +71,65 @@ fn invalid(text: String) -> Error {
     Error::new(Kind::Invalid, text)
 }
 
-impl Class {
-    fn new(name: &str, parameters: &HashMap<String, String>) -> Result<Class> {
+impl ClassParameters {
+    fn new(name: &str, parameters: &HashMap<String, String>) -> Result<ClassParameters> {
         if let Some(theirs) = translated(parameters)? {
             let value = |wanted: &str| {
                 let found = parameters.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
                 found.map(|(_, value)| value.as_str())
             };
             let is_shared = matches!(value("volumeAs"), Some("sharepath" | "direct"));
-            // As their drivers do it: directories of a NAS are kept aside, objects are not.
+            // Like Alibaba's drivers, archive NAS directories by default but delete objects.
             let archives = theirs.source.starts_with("nfs://") && value("archiveOnDelete") != Some("false");
-            return Ok(Class {
+            return Ok(ClassParameters {
                 source: theirs.source,
                 options: theirs.options,
                 profile: None,
                 path: (!is_shared).then(|| name.into()),
                 on_delete: if archives { "archive" } else { "delete" }.into(),
-                mode: octal(value("mode").unwrap_or(MODE))?,
+                mode: octal(value("mode").unwrap_or(DEFAULT_MODE))?,
                 files: 0,
             });
         }
-        let is_ours = |name: &&String| !OF_KUBERNETES.iter().any(|p| name.starts_with(p));
+        let is_ours = |name: &&String| !KUBERNETES_PREFIXES.iter().any(|p| name.starts_with(p));
         if let Some(name) = parameters.keys().filter(is_ours).find(|name| !PARAMETERS.contains(&name.as_str())) {
             return Err(unknown("parameters of the StorageClass", name, &PARAMETERS));
         }
         let value = |name: &str| parameters.get(name).map(String::as_str).filter(|v| !v.is_empty());
         let source = value("source").ok_or_else(|| {
-            invalid("the StorageClass has no parameter `source`: write for example nfs://server/export".into())
+            invalid("the StorageClass has no parameter `source`: set it to a URL such as nfs://server/export".into())
         })?;
         let on_delete = value("onDelete").unwrap_or("delete");
         if on_delete == "archive" && (source.starts_with("s3://") || source.starts_with("oss://")) {
             return Err(no_archive());
         }
         let files = value("files").unwrap_or("0");
-        Ok(Class {
+        Ok(ClassParameters {
             source: source.into(),
             options: value("options").into_iter().map(Into::into).collect(),
             profile: value("profile").map(str::parse).transpose()?,
             path: Some(path_of(value("pathPattern").unwrap_or(PATTERN), name, parameters)?),
             on_delete: on_delete.into(),
-            mode: octal(value("mode").unwrap_or(MODE))?,
-            files: files.parse().map_err(|e| invalid(format!("files `{files}` is no number")).caused_by(e))?,
+            mode: octal(value("mode").unwrap_or(DEFAULT_MODE))?,
+            files: files.parse().map_err(|e| invalid(format!("files `{files}` is not a number")).caused_by(e))?,
         })
     }
 }
 
 fn octal(mode: &str) -> Result<u32> {
-    let text = || invalid(format!("mode `{mode}` is no octal number, for example 0770"));
+    let text = || invalid(format!("mode `{mode}` is not an octal number such as 0770"));
     u32::from_str_radix(mode, 8).map_err(|e| text().caused_by(e))
 }
 
-/// The directory that a pattern makes of the names of a claim.
+/// Expands `pathPattern` with the names of the volume and its claim.
 fn path_of(pattern: &str, name: &str, parameters: &HashMap<String, String>) -> Result<String> {
     let mut path = pattern.replace(PATTERN, name);
     for (word, key) in [("${pvc.name}", "pvc/name"), ("${pvc.namespace}", "pvc/namespace")] {
         if path.contains(word) {
             let value = parameters.get(&format!("csi.storage.k8s.io/{key}")).ok_or_else(|| {
-                invalid(format!("pathPattern has {word}, which the provisioner tells with --extra-create-metadata"))
+                invalid(format!(
+                    "pathPattern uses {word}, which requires running the provisioner with --extra-create-metadata"
+                ))
             })?;
             path = path.replace(word, value);
         }
@@ -132,26 +137,26 @@ fn path_of(pattern: &str, name: &str, parameters: &HashMap<String, String>) -> R
     let names: Vec<&str> = path.split('/').filter(|name| !name.is_empty()).collect();
     if path.contains("${") || names.is_empty() || names.iter().any(|name| matches!(*name, "." | "..")) {
         let text = "use names, ${pvc.namespace}, ${pvc.name} and ${pv.name}, with / between them";
-        return Err(invalid(format!("pathPattern `{pattern}` makes no path: {text}")));
+        return Err(invalid(format!("pathPattern `{pattern}` is not a valid path: {text}")));
     }
     Ok(names.join("/"))
 }
 
-/// The size that is asked for, bytes; 0: any.
+/// Returns the requested size in bytes, or 0 for no limit.
 fn size(range: Option<&CapacityRange>) -> Result<i64> {
     let CapacityRange { required_bytes, limit_bytes } = range.copied().unwrap_or_default();
     if required_bytes < 0 || limit_bytes < 0 || (limit_bytes > 0 && limit_bytes < required_bytes) {
-        return Err(Error::new(Kind::OutOfRange, "the volume is to be larger than it may be"));
+        return Err(Error::new(Kind::OutOfRange, "the requested capacity is negative or exceeds its limit"));
     }
     Ok(if required_bytes > 0 { required_bytes } else { limit_bytes })
 }
 
-/// A pace with the parameters of a VolumeAttributesClass; what they do not name stays.
-fn changed(mut pace: Pace, parameters: &HashMap<String, String>) -> Result<Pace> {
+/// Applies the parameters of a VolumeAttributesClass to `limits`, leaving other limits unchanged.
+fn apply_limits(mut limits: IoLimits, parameters: &HashMap<String, String>) -> Result<IoLimits> {
     for (name, value) in parameters {
-        pace.set(name, value).context("VolumeAttributesClass")?;
+        limits.set(name, value).context("VolumeAttributesClass")?;
     }
-    Ok(pace)
+    Ok(limits)
 }
 
 fn check_capabilities(capabilities: &[VolumeCapability]) -> Result<()> {
@@ -161,7 +166,7 @@ fn check_capabilities(capabilities: &[VolumeCapability]) -> Result<()> {
     capabilities.iter().try_for_each(|capability| mount_of(capability).map(drop))
 }
 
-/// A source with the key of a secret.
+/// Configures `spec` to use the access key from a Secret, if there is one.
 fn with_key(spec: SourceSpec, key: Option<&str>) -> (SourceSpec, Option<StaticKeys>) {
     match key.and_then(StaticKeys::parse) {
         Some(keys) => (SourceSpec { secret: SecretRef::Keys, ..spec }, Some(keys)),
@@ -169,36 +174,38 @@ fn with_key(spec: SourceSpec, key: Option<&str>) -> (SourceSpec, Option<StaticKe
     }
 }
 
-/// Makes the directory of `record` in the class's source, and a volume of it. Gives the mount options that its
-/// directory needs as well.
+/// Creates the volume's directory at the origin and registers the volume with the masters.
+///
+/// Returns the volume, and a `dir_mode` mount option if the origin does not store the directory's
+/// mode.
 async fn create(
     master: &MasterClient,
     mut record: Record,
-    class: Class,
+    class: ClassParameters,
     key: Option<String>,
 ) -> Result<(Record, Option<String>)> {
     let masters = format!("master={}", master.addrs().join(";"));
     let options = MountOptions::parse(&mount_options(&class.source, &class.options, &masters), (0, 0))?;
-    let spec = store_of(&class.source, &options).await?;
+    let spec = resolve_single(&class.source, &options).await?;
     record.source_json = serde_json::to_string(&SourceSpec { secret: SecretRef::Env, ..spec.clone() })
         .map_err(|e| invalid(format!("source {}", class.source)).caused_by(e))?;
     let (spec, keys) = with_key(spec, key.as_deref());
-    let origin = Origin::connect(&spec, keys.as_ref()).await?;
+    let origin = VolumeOrigin::connect(&spec, keys.as_ref()).await?;
     match master.get_volume(&record.name).await {
-        // Made by a call before this one. The masters compare it.
+        // This is a retry. `create_volume` checks that the existing volume matches.
         Ok(_) => {}
         Err(e) if e.is(Kind::NotFound) => {
-            if !origin.make(&record.path, class.mode).await? {
+            if !origin.create(&record.path, class.mode).await? {
                 record.used = amount_wire(origin.count(&record.path).await?);
             }
         }
         Err(e) => return Err(e),
     }
-    let made = master.create_volume(record).await?;
-    // Else nobody but root could write there.
-    let mode = (!origin.has_mode(&made.path).await?).then(|| format!("dir_mode={:o}", class.mode));
-    info!(volume = made.name, path = made.path, bytes = amount(made.limit).bytes, "created");
-    Ok((made, mode))
+    let created = master.create_volume(record).await?;
+    // Without this option, only root could write to a directory that has no stored mode.
+    let mode = (!origin.has_mode(&created.path).await?).then(|| format!("dir_mode={:o}", class.mode));
+    info!(volume = created.name, path = created.path, bytes = amount(created.limit).bytes, "created");
+    Ok((created, mode))
 }
 
 async fn delete(master: &MasterClient, name: &str, key: Option<String>) -> Result<()> {
@@ -209,7 +216,7 @@ async fn delete(master: &MasterClient, name: &str, key: Option<String>) -> Resul
     if record.on_delete != "keep" {
         let spec = SourceSpec::from_record(&record.source_json).map_err(|e| e.with("volume", &record.name))?;
         let (spec, keys) = with_key(spec, key.as_deref());
-        let origin = Origin::connect(&spec, keys.as_ref()).await?;
+        let origin = VolumeOrigin::connect(&spec, keys.as_ref()).await?;
         match record.on_delete.as_str() {
             "archive" => origin.archive(&record.path).await?,
             _ => origin.remove(&record.path).await?,
@@ -222,20 +229,20 @@ async fn delete(master: &MasterClient, name: &str, key: Option<String>) -> Resul
     Ok(())
 }
 
-impl Volumes {
-    pub(crate) fn new(args: &ControllerArgs) -> Result<Volumes> {
+impl ControllerService {
+    pub(crate) fn new(args: &ControllerArgs) -> Result<ControllerService> {
         let memory_limit = args.memory_limit.as_deref().map(parse_bytes).transpose().context("--memory-limit")?;
         let master = MasterClient::new(args.master.clone(), &args.trust.load()?)?;
-        Ok(Volumes { master, turns: Turns::default(), memory_limit: memory_limit.unwrap_or(0) })
+        Ok(ControllerService { master, in_flight: InFlight::default(), memory_limit: memory_limit.unwrap_or(0) })
     }
 
-    /// What a profile's choice for this volume depends on.
-    async fn facts(&self, volume: &Record) -> Result<Facts> {
+    /// Collects the inputs from which a profile chooses this volume's mount options.
+    async fn facts(&self, volume: &Record) -> Result<ProfileInputs> {
         let all = self.master.list_workers().await?.workers;
         let live: Vec<u64> =
             all.iter().filter(|w| w.state() == WorkerState::WorkerLive).map(|w| w.capacity_bytes).collect();
         let (limit, used) = (amount(volume.limit), amount(volume.used));
-        Ok(Facts {
+        Ok(ProfileInputs {
             size: limit.bytes.max(0) as u64,
             files: used.files.max(limit.files).max(0) as u64,
             workers: live.len() as u64,
@@ -246,17 +253,17 @@ impl Volumes {
 }
 
 #[tonic::async_trait]
-impl Controller for Volumes {
-    async fn create_volume(&self, request: Request<CreateVolumeRequest>) -> Answer<CreateVolumeResponse> {
+impl Controller for ControllerService {
+    async fn create_volume(&self, request: Request<CreateVolumeRequest>) -> ControllerResult<CreateVolumeResponse> {
         let request = request.into_inner();
-        let name = needed("name", &request.name)?.to_string();
+        let name = required("name", &request.name)?.to_string();
         check_capabilities(&request.volume_capabilities).map_err(|e| status(&e))?;
         if request.volume_content_source.is_some() {
-            return Err(Status::not_found("EFC has no snapshots and clones: leave out dataSource"));
+            return Err(Status::not_found("EFC does not support snapshots or clones; remove dataSource"));
         }
-        let pace = changed(Pace::default(), &request.mutable_parameters).map_err(|e| status(&e))?;
+        let limits = apply_limits(IoLimits::default(), &request.mutable_parameters).map_err(|e| status(&e))?;
         let bytes = size(request.capacity_range.as_ref()).map_err(|e| status(&e))?;
-        let mut class = Class::new(&name, &request.parameters).map_err(|e| status(&e))?;
+        let mut class = ClassParameters::new(&name, &request.parameters).map_err(|e| status(&e))?;
         let key = key_in(&request.secrets).map_err(|e| status(&e))?;
         let (source, profile, mut options) = (class.source.clone(), class.profile, class.options.clone());
         let mut volume_context = HashMap::from([("source".to_string(), source)]);
@@ -267,22 +274,22 @@ impl Controller for Volumes {
                 path,
                 on_delete: class.on_delete.clone(),
                 limit: amount_wire(Amount { bytes, files: class.files }),
-                pace: pace_wire(pace),
+                io_limits: io_limits_to_wire(limits),
                 ..Record::default()
             };
             let master = self.master.clone();
             let work = async move { create(&master, record, class, key).await };
-            let (made, mode) = self.turns.take(volume.volume_id.clone(), CALL_DEADLINE, work).await?;
-            // What the StorageClass says comes later, and counts.
+            let (created, mode) = self.in_flight.run(volume.volume_id.clone(), CALL_TIMEOUT, work).await?;
+            // Insert generated options first, so that those of the StorageClass override them.
             options.splice(0..0, mode);
             if let Some(profile) = profile {
-                let facts = self.facts(&made).await.map_err(|e| status(&e))?;
+                let facts = self.facts(&created).await.map_err(|e| status(&e))?;
                 let choice = profile.choose(&facts);
                 options.insert(0, choice.options);
                 volume_context.insert("profile".into(), choice.reasons);
             }
-            volume.capacity_bytes = amount(made.limit).bytes;
-            volume_context.insert("subpath".into(), made.path);
+            volume.capacity_bytes = amount(created.limit).bytes;
+            volume_context.insert("subpath".into(), created.path);
         }
         if !options.is_empty() {
             volume_context.insert("options".into(), options.join(","));
@@ -291,22 +298,22 @@ impl Controller for Volumes {
         Ok(Response::new(CreateVolumeResponse { volume: Some(volume) }))
     }
 
-    async fn delete_volume(&self, request: Request<DeleteVolumeRequest>) -> Answer<DeleteVolumeResponse> {
+    async fn delete_volume(&self, request: Request<DeleteVolumeRequest>) -> ControllerResult<DeleteVolumeResponse> {
         let request = request.into_inner();
-        let name = needed("volume_id", &request.volume_id)?.to_string();
+        let name = required("volume_id", &request.volume_id)?.to_string();
         let key = key_in(&request.secrets).map_err(|e| status(&e))?;
         let master = self.master.clone();
         let work = async move { delete(&master, &request.volume_id, key).await };
-        self.turns.take(name, CALL_DEADLINE, work).await?;
+        self.in_flight.run(name, CALL_TIMEOUT, work).await?;
         Ok(Response::new(DeleteVolumeResponse {}))
     }
 
     async fn validate_volume_capabilities(
         &self,
         request: Request<ValidateVolumeCapabilitiesRequest>,
-    ) -> Answer<ValidateVolumeCapabilitiesResponse> {
+    ) -> ControllerResult<ValidateVolumeCapabilitiesResponse> {
         let request = request.into_inner();
-        let name = needed("volume_id", &request.volume_id)?;
+        let name = required("volume_id", &request.volume_id)?;
         if request.volume_capabilities.is_empty() {
             return Err(Status::invalid_argument("volume_capabilities are missing"));
         }
@@ -328,7 +335,7 @@ impl Controller for Volumes {
     async fn controller_get_capabilities(
         &self,
         _: Request<ControllerGetCapabilitiesRequest>,
-    ) -> Answer<ControllerGetCapabilitiesResponse> {
+    ) -> ControllerResult<ControllerGetCapabilitiesResponse> {
         let all = [
             rpc::Type::CreateDeleteVolume,
             rpc::Type::ExpandVolume,
@@ -343,9 +350,9 @@ impl Controller for Volumes {
     async fn controller_expand_volume(
         &self,
         request: Request<ControllerExpandVolumeRequest>,
-    ) -> Answer<ControllerExpandVolumeResponse> {
+    ) -> ControllerResult<ControllerExpandVolumeResponse> {
         let request = request.into_inner();
-        let name = needed("volume_id", &request.volume_id)?;
+        let name = required("volume_id", &request.volume_id)?;
         let range = request.capacity_range.ok_or_else(|| Status::invalid_argument("capacity_range is missing"))?;
         let bytes = size(Some(&range)).map_err(|e| status(&e))?;
         let expand = async {
@@ -363,12 +370,12 @@ impl Controller for Volumes {
     async fn controller_modify_volume(
         &self,
         request: Request<ControllerModifyVolumeRequest>,
-    ) -> Answer<ControllerModifyVolumeResponse> {
+    ) -> ControllerResult<ControllerModifyVolumeResponse> {
         let request = request.into_inner();
-        let name = needed("volume_id", &request.volume_id)?;
+        let name = required("volume_id", &request.volume_id)?;
         let modify = async {
-            let now = pace(self.master.get_volume(name).await?.pace);
-            let new = changed(now, &request.mutable_parameters)?;
+            let now = io_limits_from_wire(self.master.get_volume(name).await?.io_limits);
+            let new = apply_limits(now, &request.mutable_parameters)?;
             self.master.change_volume(name, None, Some(new)).await
         };
         modify.await.map_err(|e| status(&e))?;
@@ -381,12 +388,12 @@ impl Controller for Volumes {
 mod tests {
     use super::*;
 
-    fn class(pairs: &[(&str, &str)]) -> Result<Class> {
-        Class::new("pvc-1", &pairs.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect())
+    fn class(pairs: &[(&str, &str)]) -> Result<ClassParameters> {
+        ClassParameters::new("pvc-1", &pairs.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect())
     }
 
     #[test]
-    fn claims_get_the_directory_that_the_pattern_makes() {
+    fn path_pattern_determines_the_directory_of_a_claim() {
         let claim = [("csi.storage.k8s.io/pvc/name", "data"), ("csi.storage.k8s.io/pvc/namespace", "ml")];
         let path = |pattern| {
             let all = [&[("source", "nfs://h/e"), ("pathPattern", pattern)], &claim[..]].concat();
@@ -407,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn classes_of_other_drivers_are_taken() {
+    fn alibaba_storage_classes_are_accepted() {
         let nas = class(&[("server", "h:/a"), ("volumeAs", "subpath"), ("mode", "0755")]).expect("a class");
         assert_eq!((nas.source.as_str(), nas.on_delete.as_str(), nas.mode), ("nfs://h/a", "archive", 0o755));
         assert_eq!(nas.path.as_deref(), Some("pvc-1"));
@@ -416,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_in_a_class_are_named() {
+    fn errors_name_the_invalid_parameter() {
         for (pairs, word) in [
             (&[("source", "nfs://h/e"), ("ondelete", "keep")][..], "`onDelete`"),
             (&[], "`source`"),
@@ -429,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_make_sense() {
+    fn capacity_ranges_are_validated() {
         let size = |required_bytes, limit_bytes| size(Some(&CapacityRange { required_bytes, limit_bytes })).ok();
         assert_eq!(
             [size(5, 0), size(5, 9), size(0, 9), size(9, 5), size(-1, 0)],

@@ -1,4 +1,4 @@
-//! An HTTPS server for Kubernetes' API server, which calls webhooks over HTTP/1.1.
+//! The HTTPS server for webhooks, which the Kubernetes API server calls over HTTP/1.1.
 
 use axum::Router;
 use efc_common::task::TaskGroup;
@@ -16,30 +16,32 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use tracing::{error, warn};
 
-/// A caller that takes longer to say hello is cut off.
+/// How long a client may take to complete the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// After the system had no room for a connection.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The delay after a failed `accept`, such as when file descriptors run out.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Serves `app` for as long as the future is polled. The certificate is `tls.crt` and `tls.key` in
-/// a directory. It is read for each connection, because Kubernetes replaces it at any time.
+/// Serves `app` until the future is dropped.
+///
+/// `certificate` is a directory with `tls.crt` and `tls.key`. The files are reread for each
+/// connection, because Kubernetes may replace them at any time.
 pub async fn serve(listener: TcpListener, certificate: &Path, app: Router) {
     let connections = TaskGroup::new();
-    // They end with this future.
+    // Close all connections when this future is dropped.
     let _end = connections.token().drop_guard();
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(e) => {
-                warn!(error = %e, "a connection is not accepted");
-                tokio::time::sleep(PAUSE).await;
+                warn!(error = %e, "cannot accept a connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
         let config = match server_config(certificate) {
             Ok(config) => config,
             Err(e) => {
-                error!(error = %e, "no connection can be served");
+                error!(error = %e, "cannot load the TLS certificate; closing the connection");
                 continue;
             }
         };
@@ -47,17 +49,17 @@ pub async fn serve(listener: TcpListener, certificate: &Path, app: Router) {
         connections.spawn(async move {
             let handshake = TlsAcceptor::from(Arc::new(config)).accept(stream);
             let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await else { return };
-            // A caller that hangs up is not our failure.
+            // A client that disconnects is not a server error.
             let _ =
                 http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service).await;
         });
     }
 }
 
-/// What the files in `dir` say.
+/// Loads the TLS configuration from `tls.crt` and `tls.key` in `dir`.
 ///
 /// # Errors
-/// [`Kind::Invalid`] that names the file.
+/// Returns [`Kind::Invalid`] with the name of the missing or invalid file.
 pub(crate) fn server_config(dir: &Path) -> Result<ServerConfig> {
     let invalid = |name: &str, e: String| Error::new(Kind::Invalid, format!("{}: {e}", dir.join(name).display()));
     let chain = CertificateDer::pem_file_iter(dir.join("tls.crt")).and_then(Iterator::collect);

@@ -1,11 +1,12 @@
-//! `efc inject`: a webhook that adds a sidecar to the pods that need one.
+//! `efc inject`, an admission webhook that adds the EFC sidecar to pods. The sidecar is a container
+//! that runs the mount process inside the pod.
 //!
-//! The API server asks it about each new pod. A pod needs a sidecar if one of its volumes has the
-//! attribute `sidecar: "true"`: a volume that the pod describes itself, or the PersistentVolume of
-//! a claim. The annotation [`ANNOTATION`] says so without a look at the volumes.
+//! The API server calls the webhook for each new pod. A pod needs a sidecar if an inline volume, or
+//! the PersistentVolume of a claim, has the attribute `sidecar: "true"`. The annotation
+//! [`ANNOTATION`] requests a sidecar regardless of the volumes.
 //!
-//! It never refuses a pod. Without a sidecar the pod's volumes are not mounted, and the driver says
-//! why; a pod without such volumes must not suffer when this webhook fails.
+//! The webhook never rejects a pod, so its failures cannot affect unrelated pods. If a required
+//! sidecar is missing, the volume fails to mount and the CSI driver reports why.
 
 use crate::api::Api;
 use crate::node::SIDECAR;
@@ -24,12 +25,12 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tracing::{info, warn};
 
-/// An annotation of pods: `"true"` if one of their claims has a volume for a sidecar.
+/// The pod annotation that requests a sidecar when it is `"true"`.
 const ANNOTATION: &str = "csi.efc.io/sidecar";
 
-/// How long the webhook still answers after it was told to end. The API server calls it for another
-/// moment, and a pod that gets no answer lacks its sidecar for good.
-const LAST_CALLS: Duration = Duration::from_secs(5);
+/// How long the webhook keeps serving after a stop signal. The API server still calls it for a
+/// short time, and a pod that misses the webhook never gets its sidecar.
+const SHUTDOWN_DELAY: Duration = Duration::from_secs(5);
 
 /// Arguments of `efc inject`.
 #[derive(Debug, Args)]
@@ -49,27 +50,27 @@ pub struct InjectArgs {
 }
 
 impl InjectArgs {
-    /// Serves until it is told to stop.
+    /// Runs the webhook until it receives SIGTERM or SIGINT.
     ///
     /// # Errors
-    /// What kept it from serving.
+    /// Fails outside a pod, if a configured file is invalid, or if the address cannot be bound.
     pub fn run(self) -> Result<()> {
         self.log.install()?;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         runtime.block_on(async {
-            // Both files are read again when they are needed. A mistake in them should show now.
+            // These files are reread on each use. Check them now so that mistakes fail at startup.
             read_container(&self.container)?;
             https::server_config(&self.certificate)?;
             let webhook = Arc::new(Webhook { api: Api::in_cluster()?, container: self.container });
             let listener = TcpListener::bind(self.listen).await;
             let listener = listener.map_err(|e| Error::from(e).with("address", self.listen))?;
-            info!(address = %listener.local_addr()?, "the webhook serves");
+            info!(address = %listener.local_addr()?, "the webhook is serving");
             let review = move |Json(review): Json<Value>| async move { Json(webhook.review(&review).await) };
             let app = Router::new().route("/", post(review)).route("/healthz", get(async || ()));
             let stopped = crate::stopped()?;
             let end = async {
                 stopped.await;
-                tokio::time::sleep(LAST_CALLS).await;
+                tokio::time::sleep(SHUTDOWN_DELAY).await;
             };
             tokio::select! {
                 () = https::serve(listener, &self.certificate, app) => {}
@@ -102,14 +103,15 @@ impl Webhook {
         match self.changes(pod, namespace).await {
             Ok(changes) if changes.is_empty() => {}
             Ok(changes) => {
-                info!(namespace, pod = name, "gets a sidecar");
+                info!(namespace, pod = name, "adding a sidecar");
                 response["patchType"] = "JSONPatch".into();
                 let changes = Value::from(changes).to_string();
                 response["patch"] = base64::engine::general_purpose::STANDARD.encode(changes).into();
             }
             Err(e) => {
-                warn!(namespace, pod = name, error = %e, "nobody knows whether this pod needs a sidecar");
-                response["warnings"] = json!([format!("efc inject: does this pod need a sidecar? {e}")]);
+                warn!(namespace, pod = name, error = %e, "cannot determine whether this pod needs a sidecar");
+                response["warnings"] =
+                    json!([format!("efc inject: cannot determine whether this pod needs a sidecar: {e}")]);
             }
         }
         json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response})
@@ -137,9 +139,10 @@ impl Webhook {
         Ok(false)
     }
 
-    /// Does this claim have a volume for a sidecar? A claim without a volume has none.
+    /// Returns whether the claim is bound to a volume that needs a sidecar.
     async fn has_sidecar_volume(&self, namespace: &str, claim: Option<&str>) -> Result<bool> {
-        // The pod has not been validated yet, and must not choose what else is asked for.
+        // The pod has not been validated yet, so a crafted name could otherwise redirect the
+        // request to another API path.
         let Some(claim) = claim.filter(|name| is_name(name) && is_name(namespace)) else { return Ok(false) };
         let path = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}");
         let claim = self.api.get(&path).await?.unwrap_or_default();
@@ -149,13 +152,13 @@ impl Webhook {
     }
 }
 
-/// Could this be the name of an object?
+/// Returns whether `text` looks like a Kubernetes object name and is safe to use in a URL path.
 fn is_name(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric())
         && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'.'))
 }
 
-/// Looks at the field `csi` of a pod's volume or of a PersistentVolume.
+/// Returns whether the `csi` field of an inline volume or PersistentVolume requests a sidecar.
 fn is_for_sidecar(csi: &Value) -> bool {
     csi["driver"] == DRIVER && csi["volumeAttributes"]["sidecar"] == "true"
 }
@@ -164,8 +167,8 @@ fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// The changes (RFC 6902) that give a pod the container, before all others, and the directory that
-/// it shares with the node.
+/// Returns a JSON Patch (RFC 6902) that adds `container` as the first init container, along with
+/// the emptyDir that it shares with the CSI driver.
 fn patch(pod: &Value, container: &Value) -> Vec<Value> {
     let spec = &pod["spec"];
     let first = |name: &str, value: &Value| match list(&spec[name]) {
@@ -196,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_leads_nowhere_else() {
+    fn names_that_could_change_the_api_path_are_rejected() {
         assert!(is_name("data-0.a"));
         for text in ["", "..", "../secrets/key", "a/b", "a?b", "A"] {
             assert!(!is_name(text), "{text}");

@@ -1,19 +1,22 @@
-//! The driver `csi.efc.io`: Kubernetes volumes that are EFC mounts.
+//! The CSI driver `csi.efc.io`, which provides EFC mounts as Kubernetes volumes.
 //!
 //! ```text
-//! controller  dynamic volumes: a directory for each claim
-//! node        the calls of kubelet: publish a volume to a pod, take it back, tell its usage
-//! volume      what a volume's attributes, secrets and access mode mean for the mount
-//! alibaba     the same for volumes of Alibaba Cloud's drivers
-//! certificate what the mounts of a node show to masters and workers
-//! profile     which mount options fit training, serving and checkpoints
-//! register    how kubelet learns of the driver
-//! inject      the webhook that adds sidecars to pods;  https  its server;  api  Kubernetes' API
+//! controller   creates a directory for each claim (dynamic provisioning)
+//! node         serves kubelet's calls to publish, unpublish and measure volumes
+//! volume       turns a volume's attributes, secrets and access mode into mount options
+//! alibaba      translates volumes that were written for Alibaba Cloud's drivers
+//! certificate  provides the certificate that a node's mounts present to the cluster
+//! profile      chooses mount options for training, serving and checkpoints
+//! register     registers the driver with kubelet
+//! inject       is the admission webhook that adds sidecars to pods
+//! https        is the server for that webhook
+//! api          is a client for the Kubernetes API
 //! ```
-//! The driver keeps nothing in memory that it could not find again: what is mounted is in `/proc/self/mountinfo`. The
-//! mounts are in the care of `efc supervisor` ([`efc_fuse::supervisor::node`]), so the driver may end at any moment.
-//! All volumes with the same source and options share one mount on a node ([`efc_fuse::shared`]), and what a pod gets
-//! is a bind mount of a directory in it.
+//! The driver can be restarted at any time. It finds existing mounts in `/proc/self/mountinfo`, and
+//! `efc supervisor` ([`efc_fuse::supervisor::node`]) keeps them alive.
+//!
+//! All volumes on a node with the same source and options share one mount ([`efc_fuse::shared`]).
+//! Each pod gets a bind mount of a directory in it.
 
 mod alibaba;
 pub mod api;
@@ -29,7 +32,7 @@ mod volume;
 pub use inject::InjectArgs;
 
 use clap::{Args, Subcommand};
-use controller::Volumes;
+use controller::ControllerService;
 use efc_common::cli::LogArgs;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::SocketFile;
@@ -43,7 +46,7 @@ use efc_proto::csi::{
 };
 use efc_trust::TrustArgs;
 use futures::{Stream, stream};
-use node::Driver;
+use node::NodeService;
 use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::fmt::Debug;
@@ -57,38 +60,38 @@ use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status};
 use tracing::info;
 
-/// Name of the driver, as in PersistentVolumes and StorageClasses.
+/// The driver name that PersistentVolumes and StorageClasses refer to.
 pub const DRIVER: &str = "csi.efc.io";
 
-/// `efc csi`.
+/// The subcommands of `efc csi`.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum CsiCommand {
     /// Serve kubelet on this node
     #[command(
         after_help = "Example:\n  efc csi node --node-id n1 --endpoint /var/lib/kubelet/plugins/csi.efc.io/csi.sock \\\n    \
 --registration /var/lib/kubelet/plugins_registry --supervisor /run/efc/supervisor.sock"
     )]
     Node(NodeArgs),
-    /// Make volumes for claims (beside csi-provisioner and csi-resizer)
+    /// Create volumes for claims (runs alongside csi-provisioner and csi-resizer)
     #[command(
         after_help = "Example: efc csi controller --endpoint /csi/csi.sock --master efc-master-0.efc-master:7480"
     )]
     Controller(ControllerArgs),
 }
 
-impl Command {
+impl CsiCommand {
     /// Runs the command.
     ///
     /// # Errors
-    /// What kept the driver from serving.
+    /// Fails if the driver cannot start or its server fails.
     pub fn run(self) -> Result<()> {
-        let (Command::Node(NodeArgs { log, .. }) | Command::Controller(ControllerArgs { log, .. })) = &self;
+        let (CsiCommand::Node(NodeArgs { log, .. }) | CsiCommand::Controller(ControllerArgs { log, .. })) = &self;
         log.install()?;
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("efc-csi").build()?;
         runtime.block_on(async {
             match self {
-                Command::Node(args) => serve_node(args).await,
-                Command::Controller(args) => serve_controller(args).await,
+                CsiCommand::Node(args) => serve_node(args).await,
+                CsiCommand::Controller(args) => serve_controller(args).await,
             }
         })
     }
@@ -97,26 +100,26 @@ impl Command {
 /// Arguments of `efc csi node`.
 #[derive(Debug, Args)]
 pub struct NodeArgs {
-    /// The Unix socket that kubelet calls, as the host names it
+    /// The Unix socket that kubelet connects to, as a path on the host
     #[arg(long, value_name = "SOCKET", env = "CSI_ENDPOINT")]
     endpoint: String,
     /// Name of this node in Kubernetes
     #[arg(long, value_name = "NAME", env = "NODE_NAME")]
     node_id: String,
-    /// Kubelet's directory plugins_registry, to register there; without it something else has to
+    /// Kubelet's plugins_registry directory; if omitted, an external registrar is needed
     #[arg(long, value_name = "DIR")]
     registration: Option<PathBuf>,
     /// Socket of the service that keeps the mounts of this node (`efc supervisor`)
     #[arg(long, value_name = "SOCKET", default_value = "/run/efc/supervisor.sock")]
     supervisor: PathBuf,
-    /// Masters that volumes join unless they name others
+    /// Masters to use for volumes that do not specify their own
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', env = "EFC_MASTER")]
     master: Vec<String>,
-    /// What the mounts show to masters and workers. They outlive this process and its directories,
-    /// so they get a copy
+    /// The certificate that mounts present to masters and workers. They get a copy, because they
+    /// outlive this container
     #[command(flatten)]
     trust: TrustArgs,
-    /// Memory that all processes of a mount may have together, for example 4GiB
+    /// Memory limit for all processes of a mount combined, such as 4GiB
     #[arg(long, value_name = "SIZE")]
     memory_limit: Option<String>,
     #[command(flatten)]
@@ -126,15 +129,15 @@ pub struct NodeArgs {
 /// Arguments of `efc csi controller`.
 #[derive(Debug, Args)]
 pub struct ControllerArgs {
-    /// The Unix socket that the sidecars call
+    /// The Unix socket that csi-provisioner and csi-resizer connect to
     #[arg(long, value_name = "SOCKET", env = "CSI_ENDPOINT")]
     endpoint: String,
-    /// Masters that know the volumes
+    /// Masters that track the volumes
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', env = "EFC_MASTER", required = true)]
     master: Vec<String>,
     #[command(flatten)]
     trust: TrustArgs,
-    /// Memory that a mount's processes may have together on the nodes, for classes with a profile
+    /// Memory limit per mount on the nodes, used by StorageClasses with a profile
     #[arg(long, value_name = "SIZE")]
     memory_limit: Option<String>,
     #[command(flatten)]
@@ -145,14 +148,14 @@ async fn serve_controller(args: ControllerArgs) -> Result<()> {
     let endpoint = socket_of(&args.endpoint);
     let server = Server::builder()
         .add_service(IdentityServer::new(Plugin { is_controller: true }))
-        .add_service(ControllerServer::new(Volumes::new(&args)?))
+        .add_service(ControllerServer::new(ControllerService::new(&args)?))
         .serve_with_incoming_shutdown(listen(&endpoint)?, stopped()?);
-    info!(endpoint = %endpoint.display(), "the controller serves");
-    server.await.map_err(ended)
+    info!(endpoint = %endpoint.display(), "the controller is serving");
+    server.await.map_err(server_error)
 }
 
-fn ended(e: tonic::transport::Error) -> Error {
-    Error::new(Kind::Io, "the driver ended").caused_by(e)
+fn server_error(e: tonic::transport::Error) -> Error {
+    Error::new(Kind::Io, "the driver's gRPC server failed").caused_by(e)
 }
 
 fn socket_of(endpoint: &str) -> PathBuf {
@@ -166,9 +169,9 @@ async fn serve_node(args: NodeArgs) -> Result<()> {
     let (node_id, incoming) = (args.node_id.clone(), listen(&endpoint)?);
     let server = Server::builder()
         .add_service(IdentityServer::new(Plugin { is_controller: false }))
-        .add_service(NodeServer::new(Driver::new(args)))
+        .add_service(NodeServer::new(NodeService::new(args)))
         .serve_with_incoming_shutdown(incoming, stopped()?);
-    info!(endpoint = %endpoint.display(), node_id, "the driver serves");
+    info!(endpoint = %endpoint.display(), node_id, "the driver is serving");
     let register = async {
         match registration {
             Some(dir) => register::serve(&dir, &endpoint).await,
@@ -179,12 +182,12 @@ async fn serve_node(args: NodeArgs) -> Result<()> {
         tokio::spawn(certificate::keep_copying(secret));
     }
     tokio::select! {
-        served = server => served.map_err(ended),
+        served = server => served.map_err(server_error),
         refused = register => refused,
     }
 }
 
-/// Takes the place of whoever listened at `socket` before.
+/// Listens at `socket`, replacing any existing socket file.
 fn listen(socket: &Path) -> Result<impl Stream<Item = std::io::Result<UnixStream>>> {
     let with = |e: std::io::Error| Error::from(e).with("socket", socket.display());
     if let Some(dir) = socket.parent() {
@@ -195,7 +198,7 @@ fn listen(socket: &Path) -> Result<impl Stream<Item = std::io::Result<UnixStream
         _ => {}
     }
     let listener = UnixListener::bind(socket).map_err(with)?;
-    // Kubelet takes a driver for registered as long as its socket is there.
+    // Remove the socket on exit, because kubelet considers a driver registered while it exists.
     let file = SocketFile::new(socket).map_err(with)?;
     let accept = async |(listener, file): (UnixListener, SocketFile)| {
         Some((listener.accept().await.map(|(stream, _)| stream), (listener, file)))
@@ -210,8 +213,8 @@ fn stopped() -> Result<impl Future<Output = ()>> {
     })
 }
 
-/// What kubelet is answered. It calls again after `UNAVAILABLE`, `ABORTED` and `DEADLINE_EXCEEDED`, and takes any other
-/// code as final.
+/// Converts an error into a CSI status. Kubelet retries after `UNAVAILABLE`, `ABORTED` and
+/// `DEADLINE_EXCEEDED`, and treats any other code as final.
 fn status(e: &Error) -> Status {
     let code = match e.kind() {
         Kind::Invalid => Code::InvalidArgument,
@@ -228,13 +231,13 @@ fn status(e: &Error) -> Status {
     Status::new(code, without_details(e.to_string()))
 }
 
-/// Kubernetes shows equal errors as one event, with a count. So this leaves out what differs from one
-/// attempt to the next.
+/// Removes the details that differ between attempts, so that Kubernetes can merge repeated errors
+/// into one event.
 fn without_details(mut text: String) -> String {
     for detail in ["request_id=", "attempts=", "elapsed="] {
         while let Some(at) = text.find(detail) {
             let end = text[at..].find([',', ')']).map_or(text.len(), |length| at + length);
-            // With the separator that belongs to it.
+            // Remove the adjacent separator too.
             let range = match text[..at].strip_suffix(", ") {
                 Some(before) => before.len()..end,
                 None if text[end..].starts_with(", ") => at..end + 2,
@@ -246,50 +249,51 @@ fn without_details(mut text: String) -> String {
     text.replace(" ()", "")
 }
 
-/// A field that must be there.
-fn needed<'a>(name: &str, value: &'a str) -> std::result::Result<&'a str, Status> {
+/// Returns `value`, or an error if this required field is empty.
+fn required<'a>(name: &str, value: &'a str) -> std::result::Result<&'a str, Status> {
     if value.is_empty() { Err(Status::invalid_argument(format!("{name} is missing"))) } else { Ok(value) }
 }
 
-/// Work that is under way, by what it is about.
-struct Turns<K>(Arc<Mutex<HashSet<K>>>);
+/// The keys (volume names or target paths) that have an operation in flight.
+struct InFlight<K>(Arc<Mutex<HashSet<K>>>);
 
-impl<K> Default for Turns<K> {
+impl<K> Default for InFlight<K> {
     fn default() -> Self {
-        Turns(Arc::default())
+        InFlight(Arc::default())
     }
 }
 
-/// Until this is dropped nothing else is done about it.
-struct Turn<K: Eq + Hash>(Arc<Mutex<HashSet<K>>>, K);
+/// Marks a key as busy until it is dropped.
+struct InFlightGuard<K: Eq + Hash>(Arc<Mutex<HashSet<K>>>, K);
 
-impl<K: Eq + Hash> Drop for Turn<K> {
+impl<K: Eq + Hash> Drop for InFlightGuard<K> {
     fn drop(&mut self) {
         self.0.lock().remove(&self.1);
     }
 }
 
-impl<K: Eq + Hash + Clone + Debug + Send + 'static> Turns<K> {
-    /// Does work that nobody else is doing. What takes longer than `deadline` goes on, and the next call finds what came
-    /// of it.
-    async fn take<T: Send + 'static>(
+impl<K: Eq + Hash + Clone + Debug + Send + 'static> InFlight<K> {
+    /// Runs `work`, or fails with `ABORTED` if another operation on `key` is in flight.
+    ///
+    /// If `deadline` passes, the call fails but the work continues, so a retry will find it done.
+    async fn run<T: Send + 'static>(
         &self,
-        about: K,
+        key: K,
         deadline: Duration,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> std::result::Result<T, Status> {
-        if !self.0.lock().insert(about.clone()) {
-            return Err(Status::aborted(format!("something is being done about {about:?} already")));
+        if !self.0.lock().insert(key.clone()) {
+            return Err(Status::aborted(format!("an operation on {key:?} is already in progress")));
         }
-        let turn = Turn(self.0.clone(), about);
+        let guard = InFlightGuard(self.0.clone(), key);
         let work = tokio::spawn(async move {
-            let _turn = turn;
+            let _guard = guard;
             work.await
         });
         match tokio::time::timeout(deadline, work).await {
             Ok(Ok(done)) => done.map_err(|e| status(&e)),
             Ok(Err(e)) => Err(Status::internal(format!("the driver failed: {e}"))),
-            Err(_) => Err(Status::deadline_exceeded("this takes longer than a call may; it goes on")),
+            Err(_) => Err(Status::deadline_exceeded("the call timed out; the operation continues in the background")),
         }
     }
 }

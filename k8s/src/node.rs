@@ -1,11 +1,16 @@
-//! The calls of kubelet. It makes them again until they succeed, and also for what is done already: after its own
-//! restart, after ours, and after an answer that came too late.
+//! The CSI node service, which kubelet calls to mount and unmount the volumes of pods.
+//!
+//! A volume is normally a bind mount from a mount that pods on the node share. A sidecar volume
+//! instead has its own mount, which a container in the pod serves.
+//!
+//! Every call must be idempotent. Kubelet retries until a call succeeds, and it repeats completed
+//! calls after a timeout or after either side restarts.
 
-use crate::volume::{Volume, forget_key, keep_key, kept_key, key_in};
-use crate::{NodeArgs, Turns, certificate, needed, status};
+use crate::volume::{VolumeSpec, forget_key, key_in, save_key, saved_key};
+use crate::{InFlight, NodeArgs, certificate, required, status};
 use efc_common::{Error, Kind, Result};
 use efc_fuse::cli::MountArgs;
-use efc_fuse::cli::mount::{mount, shared_place};
+use efc_fuse::cli::mount::{mount, shared_location};
 use efc_fuse::kernel::{Mount, detach_all, usage};
 use efc_fuse::options;
 use efc_fuse::supervisor::sidecar::VOLUME;
@@ -29,44 +34,44 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
-/// Kubelet gives up a call after two minutes.
-const CALL_DEADLINE: Duration = Duration::from_secs(110);
-/// The sidecar's container, and the emptyDir of the pod that it shares with the driver.
+/// Shorter than kubelet's own timeout of two minutes.
+const CALL_TIMEOUT: Duration = Duration::from_secs(110);
+/// The name of the sidecar container, and of the emptyDir that it shares with the driver.
 pub(crate) const SIDECAR: &str = "efc-sidecar";
-/// A mount that says nothing for so long is not asked any further: kubelet asks again a minute later.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+/// How long to wait for a mount's usage statistics. Kubelet requests them again a minute later.
+const STATS_TIMEOUT: Duration = Duration::from_secs(1);
 
-type Answer<T> = std::result::Result<Response<T>, Status>;
+type NodeResult<T> = std::result::Result<Response<T>, Status>;
 
-/// The node part of the driver.
-pub(crate) struct Driver {
+/// The implementation of the CSI node service.
+pub(crate) struct NodeService {
     args: Arc<NodeArgs>,
-    turns: Turns<PathBuf>,
+    in_flight: InFlight<PathBuf>,
 }
 
-impl Driver {
-    pub(crate) fn new(args: NodeArgs) -> Driver {
-        Driver { args: Arc::new(args), turns: Turns::default() }
+impl NodeService {
+    pub(crate) fn new(args: NodeArgs) -> NodeService {
+        NodeService { args: Arc::new(args), in_flight: InFlight::default() }
     }
 
-    /// Does `work` at `place` in a thread of its own, when nothing else is being done there.
-    async fn at<T: Send + 'static>(
+    /// Runs `work` on a blocking thread. Fails if another operation on `target` is in flight.
+    async fn run_exclusive<T: Send + 'static>(
         &self,
-        place: &str,
+        target: &str,
         work: impl FnOnce(&Path) -> Result<T> + Send + 'static,
     ) -> std::result::Result<T, Status> {
-        let place = PathBuf::from(place);
-        let about = place.clone();
+        let target = PathBuf::from(target);
+        let key = target.clone();
         let work = async move {
-            let done = tokio::task::spawn_blocking(move || work(&place)).await;
+            let done = tokio::task::spawn_blocking(move || work(&target)).await;
             done.map_err(|e| Error::new(Kind::Io, "the driver failed").caused_by(e))?
         };
-        self.turns.take(about, CALL_DEADLINE, work).await
+        self.in_flight.run(key, CALL_TIMEOUT, work).await
     }
 }
 
-/// What `efc mount` is told to mount a volume.
-fn mount_args(args: &NodeArgs, volume: &Volume, target: &Path) -> MountArgs {
+/// Builds the `efc mount` arguments for a volume.
+fn mount_args(args: &NodeArgs, volume: &VolumeSpec, target: &Path) -> MountArgs {
     MountArgs {
         source: volume.source.clone(),
         mountpoint: target.into(),
@@ -87,18 +92,19 @@ fn mount_args(args: &NodeArgs, volume: &Volume, target: &Path) -> MountArgs {
 fn publish(args: &MountArgs, mode: Mode, read_only: bool) -> Result<()> {
     let target = &args.mountpoint;
     if let Ok(there) = Mount::existing(target) {
-        // Kubelet asks for what its pods have, after its own restart. Whatever the volume says by now, they keep that.
+        // Kubelet republishes volumes after it restarts. Running pods keep their mount, even if the
+        // volume's attributes have changed.
         if there.is_served_by_sidecar() || !there.is_dead() {
             return Ok(());
         }
-        // A container that has it does not see what comes in its place, the next one does.
+        // Replace the dead mount. Containers only see the new one after they restart.
         detach_all(target)?;
     }
     if mode == Mode::SingleNodeSingleWriter
-        && let Ok(shared) = Mount::existing(&shared_place(args.clone())?.mountpoint())
-        && shared.places()?.iter().any(|(place, _)| volume_of(place) == volume_of(target))
+        && let Ok(shared) = Mount::existing(&shared_location(args.clone())?.mountpoint())
+        && shared.mountpoints()?.iter().any(|(place, _)| volume_of(place) == volume_of(target))
     {
-        return Err(Error::new(Kind::Unsupported, "the volume is for one pod (ReadWriteOncePod), and another has it"));
+        return Err(Error::new(Kind::Unsupported, "the volume is ReadWriteOncePod and another pod is using it"));
     }
     match std::fs::create_dir(target) {
         Err(e) if e.kind() != ErrorKind::AlreadyExists => return Err(Error::from(e).with("target", target.display())),
@@ -106,31 +112,32 @@ fn publish(args: &MountArgs, mode: Mode, read_only: bool) -> Result<()> {
     }
     let mounted = mount(args.clone()).and_then(|()| if read_only { make_read_only(target) } else { Ok(()) });
     mounted.inspect_err(|_| {
-        // Kubelet need not call again after an error.
-        if let Err(e) = withdraw(target) {
-            warn!(target = %target.display(), error = %e, "something is left of a volume that could not be mounted");
+        // Clean up now, because kubelet may not call again after an error.
+        if let Err(e) = unpublish(target) {
+            warn!(target = %target.display(), error = %e, "cannot clean up a volume that failed to mount");
         }
     })
 }
 
-/// Tells the shared mount behind a volume which pod uses it.
+/// Records which pod uses the volume's shared mount, for the dashboard.
 fn note_pod(args: MountArgs, uid: String, labels: PodLabels) -> Result<()> {
     let target = args.mountpoint.clone();
-    Ok(PodNote { uid, mountpoint: shared_place(args)?.mountpoint(), labels }.write(&target)?)
+    Ok(PodNote { uid, mountpoint: shared_location(args)?.mountpoint(), labels }.write(&target)?)
 }
 
-/// The directory of a volume in kubelet's directory of a pod, which is called as the PersistentVolume:
+/// Extracts the PersistentVolume name from a target path of the form
 /// `pods/UID/volumes/kubernetes.io~csi/NAME/mount`.
 fn volume_of(target: &Path) -> Option<&OsStr> {
     let dir = target.parent()?;
     (dir.parent()?.file_name()? == "kubernetes.io~csi").then(|| dir.file_name())?
 }
 
-/// Where the sidecar of a pod comes to serve a volume: in the emptyDir that it shares with us.
+/// Returns the socket through which the pod's sidecar receives this volume. It is in the emptyDir
+/// that the sidecar shares with the driver.
 ///
 /// # Errors
-/// [`Kind::Unavailable`] when there is none. Kubelet makes it at about the same time, and calls
-/// again.
+/// Returns [`Kind::Unavailable`] if the emptyDir does not exist. Kubelet creates it concurrently
+/// and will retry.
 fn sidecar_socket(target: &Path) -> Result<String> {
     let volumes = target.ancestors().nth(3);
     let dir = volumes.map(|dir| dir.join("kubernetes.io~empty-dir").join(SIDECAR));
@@ -138,23 +145,22 @@ fn sidecar_socket(target: &Path) -> Result<String> {
         Some((dir, name)) => Ok(format!("{}/{}.{VOLUME}", dir.display(), name.display())),
         None => {
             let text = format!(
-                "the pod has no container {SIDECAR} with an emptyDir of that name: write them into it, or have them added \
-                 (sidecars.webhook in the chart) and make the pod again"
+                "the pod has no container {SIDECAR} with an emptyDir of that name: add both to the pod, or enable sidecars.webhook in the chart and recreate the pod"
             );
             Err(Error::new(Kind::Unavailable, text))
         }
     }
 }
 
-/// For one pod; others may write.
+/// Makes this pod's bind mount read-only. Other pods can still write.
 fn make_read_only(target: &Path) -> Result<()> {
     let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     nix::mount::mount(None::<&str>, target, None::<&str>, flags, None::<&str>)
         .map_err(|e| Error::from(std::io::Error::from(e)).with("target", target.display()))
 }
 
-/// Takes a volume from a pod. Kubelet must find neither mount nor directory there afterwards, or the pod never ends.
-fn withdraw(target: &Path) -> Result<()> {
+/// Unmounts a pod's volume and removes its directory. The pod cannot terminate while either exists.
+fn unpublish(target: &Path) -> Result<()> {
     PodNote::remove(target);
     match detach_all(target) {
         Err(e) if e.is(Kind::NotFound) => return Ok(()),
@@ -167,29 +173,32 @@ fn withdraw(target: &Path) -> Result<()> {
     }
 }
 
-/// Somebody has written there while nothing was mounted. That is not ours to delete.
+/// Moves a non-empty target directory out of the way. Its files were written while nothing was
+/// mounted, so they are user data and must not be deleted.
 fn set_aside(target: &Path) -> Result<()> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    // Beside the directory of the pods, which is in the same file system.
+    // Move it next to kubelet's `pods` directory, which is on the same file system.
     let pods = target.ancestors().find(|dir| dir.file_name().is_some_and(|n| n == "pods"));
-    let place = pods.and_then(Path::parent).or(target.parent()).unwrap_or(target).join(format!("efc-found-{now}"));
-    std::fs::rename(target, &place).map_err(|e| Error::from(e).with("target", target.display()))?;
-    warn!(target = %target.display(), now_at = %place.display(), "files were written below a volume that was not mounted");
+    let destination =
+        pods.and_then(Path::parent).or(target.parent()).unwrap_or(target).join(format!("efc-found-{now}"));
+    std::fs::rename(target, &destination).map_err(|e| Error::from(e).with("target", target.display()))?;
+    warn!(target = %target.display(), now_at = %destination.display(), "files were written below a volume that was not mounted");
     Ok(())
 }
 
 #[tonic::async_trait]
-impl Node for Driver {
-    /// Only keeps the volume's key: the first pod's call mounts it, because some users have the key there.
-    async fn node_stage_volume(&self, request: Request<NodeStageVolumeRequest>) -> Answer<NodeStageVolumeResponse> {
+impl Node for NodeService {
+    /// Only validates the volume and saves its access key. Mounting waits for the first publish
+    /// call, because some users supply the key there.
+    async fn node_stage_volume(&self, request: Request<NodeStageVolumeRequest>) -> NodeResult<NodeStageVolumeResponse> {
         let request = request.into_inner();
-        needed("volume_id", &request.volume_id)?;
-        needed("staging_target_path", &request.staging_target_path)?;
+        required("volume_id", &request.volume_id)?;
+        required("staging_target_path", &request.staging_target_path)?;
         let capability = request.volume_capability;
         let capability = capability.ok_or_else(|| Status::invalid_argument("volume_capability is missing"))?;
-        Volume::new(&request.volume_context, &capability).map_err(|e| status(&e))?;
+        VolumeSpec::new(&request.volume_context, &capability).map_err(|e| status(&e))?;
         if let Some(key) = key_in(&request.secrets).map_err(|e| status(&e))? {
-            keep_key(&request.volume_id, &key).map_err(|e| status(&e))?;
+            save_key(&request.volume_id, &key).map_err(|e| status(&e))?;
         }
         Ok(Response::new(NodeStageVolumeResponse {}))
     }
@@ -197,10 +206,10 @@ impl Node for Driver {
     async fn node_unstage_volume(
         &self,
         request: Request<NodeUnstageVolumeRequest>,
-    ) -> Answer<NodeUnstageVolumeResponse> {
+    ) -> NodeResult<NodeUnstageVolumeResponse> {
         let request = request.into_inner();
-        needed("volume_id", &request.volume_id)?;
-        needed("staging_target_path", &request.staging_target_path)?;
+        required("volume_id", &request.volume_id)?;
+        required("staging_target_path", &request.staging_target_path)?;
         forget_key(&request.volume_id);
         Ok(Response::new(NodeUnstageVolumeResponse {}))
     }
@@ -208,32 +217,32 @@ impl Node for Driver {
     async fn node_publish_volume(
         &self,
         request: Request<NodePublishVolumeRequest>,
-    ) -> Answer<NodePublishVolumeResponse> {
+    ) -> NodeResult<NodePublishVolumeResponse> {
         let request = request.into_inner();
-        let id = needed("volume_id", &request.volume_id)?.to_string();
-        let target = needed("target_path", &request.target_path)?;
+        let id = required("volume_id", &request.volume_id)?.to_string();
+        let target = required("target_path", &request.target_path)?;
         let capability = request.volume_capability;
         let capability = capability.ok_or_else(|| Status::invalid_argument("volume_capability is missing"))?;
         let is_inline = request.volume_context.get("csi.storage.k8s.io/ephemeral").is_some_and(|v| v == "true");
         if request.staging_target_path.is_empty() && !is_inline {
             return Err(Status::failed_precondition("staging_target_path is missing: the volume was not staged"));
         }
-        let mut volume = Volume::new(&request.volume_context, &capability).map_err(|e| status(&e))?;
+        let mut volume = VolumeSpec::new(&request.volume_context, &capability).map_err(|e| status(&e))?;
         if is_inline {
             volume.check_inline().map_err(|e| status(&e))?;
         }
         let key = key_in(&request.secrets).map_err(|e| status(&e))?;
         let args = self.args.clone();
         let mode = capability.access_mode.unwrap_or_default().mode();
-        self.at(target, move |target| {
-            let key = key.or_else(|| kept_key(&id)).or_else(|| volume.key.take());
+        self.run_exclusive(target, move |target| {
+            let key = key.or_else(|| saved_key(&id)).or_else(|| volume.key.take());
             if let Some(key) = &key {
                 volume.use_key(key)?;
             }
             if !args.master.is_empty() {
                 volume.default_option("master", &args.master.join(";"));
                 if args.trust.pki.is_some() {
-                    // The option `insecure` of a volume comes after it, and wins.
+                    // Insert it first, so that a volume's `insecure` option overrides it.
                     volume.options.insert(0, format!("pki={}", certificate::directory().display()));
                 }
             }
@@ -269,12 +278,12 @@ impl Node for Driver {
     async fn node_unpublish_volume(
         &self,
         request: Request<NodeUnpublishVolumeRequest>,
-    ) -> Answer<NodeUnpublishVolumeResponse> {
+    ) -> NodeResult<NodeUnpublishVolumeResponse> {
         let request = request.into_inner();
-        let id = needed("volume_id", &request.volume_id)?.to_string();
-        let target = needed("target_path", &request.target_path)?;
-        self.at(target, move |target| {
-            withdraw(target)?;
+        let id = required("volume_id", &request.volume_id)?.to_string();
+        let target = required("target_path", &request.target_path)?;
+        self.run_exclusive(target, move |target| {
+            unpublish(target)?;
             info!(volume = id, target = %target.display(), "withdrawn");
             Ok(())
         })
@@ -285,35 +294,35 @@ impl Node for Driver {
     async fn node_get_volume_stats(
         &self,
         request: Request<NodeGetVolumeStatsRequest>,
-    ) -> Answer<NodeGetVolumeStatsResponse> {
+    ) -> NodeResult<NodeGetVolumeStatsResponse> {
         let request = request.into_inner();
-        needed("volume_id", &request.volume_id)?;
-        let path = PathBuf::from(needed("volume_path", &request.volume_path)?);
-        let ask = move || {
+        required("volume_id", &request.volume_id)?;
+        let path = PathBuf::from(required("volume_path", &request.volume_path)?);
+        let query = move || {
             if Mount::existing(&path)?.is_served_by_sidecar() {
                 return Ok(None);
             }
             let late = || Error::new(Kind::Timeout, format!("{} does not answer", path.display()));
-            usage(&path, ANSWER_PATIENCE)?.ok_or_else(late).map(Some)
+            usage(&path, STATS_TIMEOUT)?.ok_or_else(late).map(Some)
         };
-        let said = tokio::task::spawn_blocking(ask).await;
-        let said = said.map_err(|e| Status::internal(e.to_string()))?.map_err(|e| status(&e))?;
-        let Some(said) = said else { return Ok(Response::new(NodeGetVolumeStatsResponse::default())) };
+        let stats = tokio::task::spawn_blocking(query).await;
+        let stats = stats.map_err(|e| Status::internal(e.to_string()))?.map_err(|e| status(&e))?;
+        let Some(stats) = stats else { return Ok(Response::new(NodeGetVolumeStatsResponse::default())) };
         let usage = |unit: Unit, total: u64, free: u64, available: u64, size: u64| VolumeUsage {
             unit: unit.into(),
             total: (total * size) as i64,
             used: (total.saturating_sub(free) * size) as i64,
             available: (available * size) as i64,
         };
-        let bytes = usage(Unit::Bytes, said.f_blocks, said.f_bfree, said.f_bavail, said.f_frsize);
-        let inodes = usage(Unit::Inodes, said.f_files, said.f_ffree, said.f_favail, 1);
+        let bytes = usage(Unit::Bytes, stats.f_blocks, stats.f_bfree, stats.f_bavail, stats.f_frsize);
+        let inodes = usage(Unit::Inodes, stats.f_files, stats.f_ffree, stats.f_favail, 1);
         Ok(Response::new(NodeGetVolumeStatsResponse { usage: vec![bytes, inodes] }))
     }
 
     async fn node_get_capabilities(
         &self,
         _: Request<NodeGetCapabilitiesRequest>,
-    ) -> Answer<NodeGetCapabilitiesResponse> {
+    ) -> NodeResult<NodeGetCapabilitiesResponse> {
         let all = [
             rpc::Type::StageUnstageVolume,
             rpc::Type::GetVolumeStats,
@@ -324,7 +333,7 @@ impl Node for Driver {
         Ok(Response::new(NodeGetCapabilitiesResponse { capabilities: capabilities.into() }))
     }
 
-    async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> Answer<NodeGetInfoResponse> {
+    async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> NodeResult<NodeGetInfoResponse> {
         let node_id = self.args.node_id.clone();
         Ok(Response::new(NodeGetInfoResponse { node_id, max_volumes_per_node: 0 }))
     }

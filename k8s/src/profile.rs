@@ -1,5 +1,7 @@
-//! What the StorageClasses for training, serving and checkpoints mean for a mount. The choice is made once, when the
-//! volume is made, and stands in the PersistentVolume with its reasons (`kubectl describe pv`).
+//! Chooses mount options for a StorageClass with a `profile` of training, serving or checkpoint.
+//!
+//! The controller chooses once, when it creates the volume. It stores the options and the reasons
+//! for them in the PersistentVolume, where `kubectl describe pv` shows them.
 
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
@@ -7,34 +9,36 @@ use std::str::FromStr;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
-/// What a mount holds of a file that the kernel knows (`docs/OPERATIONS.md`, `memory=`).
+/// The memory that a mount needs per file that the kernel knows (see `memory=` in
+/// `docs/OPERATIONS.md`).
 const NAME_BYTES: u64 = 300;
-/// Least budgets of a mount process and of its staging, which are the defaults of `memory=` and `staging_size=`.
+/// The lower bounds for `memory=` and `staging_size=`, which equal their defaults.
 const MEMORY_MIN: u64 = GIB;
 const STAGING_MIN: u64 = 10 * GIB;
 
-/// What the files of a volume are for.
+/// The kind of workload that uses a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Profile {
     /// Many files, read again in each epoch.
     Training,
-    /// Few long files, which each new pod reads once from start to end.
+    /// A few large files, which each new pod reads once from start to end.
     Serving,
-    /// Long files that are written all at once, and seldom read.
+    /// Large files that are written in bursts and rarely read.
     Checkpoint,
 }
 
-/// What the choice depends on.
+/// The properties of the volume and cluster on which the options depend.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Facts {
-    /// Largest size of the volume, bytes; 0: not known.
+pub(crate) struct ProfileInputs {
+    /// The volume's quota in bytes, or 0 if unknown.
     pub(crate) size: u64,
-    /// Files that it has already, or may have; 0: not known.
+    /// The larger of the volume's current file count and its file quota, or 0 if unknown.
     pub(crate) files: u64,
-    /// Workers, and what they can cache together, bytes.
+    /// The number of live workers.
     pub(crate) workers: u64,
+    /// The total cache capacity of those workers, in bytes.
     pub(crate) cache: u64,
-    /// Memory that all processes of a mount may have together, bytes.
+    /// The memory limit for all processes of a mount combined, in bytes.
     pub(crate) memory_limit: u64,
 }
 
@@ -62,16 +66,17 @@ impl FromStr for Profile {
 }
 
 impl Profile {
-    pub(crate) fn choose(self, facts: &Facts) -> Choice {
-        // The other half is for the journal, which is shared memory, and for the supervisor.
+    pub(crate) fn choose(self, facts: &ProfileInputs) -> Choice {
+        // Leave half of the limit for the supervisor and the journal, which is in shared memory.
         let memory_max = (facts.memory_limit / 2).max(MEMORY_MIN);
         let (options, reasons) = match self {
             Profile::Training => {
                 let names = facts.files * NAME_BYTES;
-                // Steps of two, so that volumes of one source mostly have the same options and share a mount.
+                // Round to a power of two, so that volumes of one source usually get identical
+                // options and can share a mount.
                 let memory = (MEMORY_MIN / 2 + names).next_power_of_two().clamp(MEMORY_MIN, memory_max);
                 let of_files = match facts.files {
-                    0 => "its number of files is not known".to_string(),
+                    0 => "the number of files is unknown".to_string(),
                     files if MEMORY_MIN / 2 + names > memory => {
                         format!("{files} files do not all fit there: raise mounts.memoryLimit")
                     }
@@ -85,7 +90,7 @@ impl Profile {
                 (
                     options,
                     format!(
-                        "readahead=128MiB: a model is read by one stream, and a store answers late; memory={memory}: room for several such streams"
+                        "readahead=128MiB: a model is read by one stream, and object stores have high latency; memory={memory}: enough for several such streams"
                     ),
                 )
             }
@@ -97,7 +102,7 @@ impl Profile {
                 (
                     options,
                     format!(
-                        "staging_size={staging}: what a node caches or the volume holds, and at least {}; memory={memory}: parts of long files wait there on their way to the store",
+                        "staging_size={staging}: the smaller of a node's cache and the volume's size, but at least {}; memory={memory}: buffers the parts of large files during upload",
                         mib(STAGING_MIN)
                     ),
                 )
@@ -111,12 +116,12 @@ fn mib(bytes: u64) -> String {
     format!("{}MiB", bytes / MIB)
 }
 
-fn cached(facts: &Facts) -> String {
+fn cached(facts: &ProfileInputs) -> String {
     let cache = format!("the cache of {} workers has {}", facts.workers, show_bytes(facts.cache));
     match facts.size {
         0 => cache,
         size if size <= facts.cache => format!("{cache}, enough for all of the volume"),
-        size => format!("{cache} and the volume {}: more is read from the store each time", show_bytes(size)),
+        size => format!("{cache} and the volume {}: the excess is read from the store each time", show_bytes(size)),
     }
 }
 
@@ -124,11 +129,12 @@ fn cached(facts: &Facts) -> String {
 mod tests {
     use super::*;
 
-    const FACTS: Facts = Facts { size: 100 * GIB, files: 0, workers: 4, cache: 400 * GIB, memory_limit: 8 * GIB };
+    const FACTS: ProfileInputs =
+        ProfileInputs { size: 100 * GIB, files: 0, workers: 4, cache: 400 * GIB, memory_limit: 8 * GIB };
 
     #[test]
     fn training_has_memory_for_the_names_of_its_files() {
-        let choose = |files| Profile::Training.choose(&Facts { files, ..FACTS });
+        let choose = |files| Profile::Training.choose(&ProfileInputs { files, ..FACTS });
         assert_eq!(choose(0).options, "memory=1024MiB");
         assert_eq!(choose(4_000_000).options, "memory=2048MiB");
         assert!(choose(4_000_000).reasons.contains("names of 4000000 files"));
@@ -138,16 +144,16 @@ mod tests {
     }
 
     #[test]
-    fn checkpoints_wait_in_as_much_room_as_a_node_has() {
-        let choose = |size| Profile::Checkpoint.choose(&Facts { size, ..FACTS }).options;
+    fn checkpoint_staging_matches_the_cache_size_of_a_node() {
+        let choose = |size| Profile::Checkpoint.choose(&ProfileInputs { size, ..FACTS }).options;
         assert_eq!(choose(0), "staging_size=102400MiB,memory=4096MiB");
         assert_eq!(choose(50 * GIB), "staging_size=51200MiB,memory=4096MiB");
         assert_eq!(choose(GIB), "staging_size=10240MiB,memory=4096MiB");
     }
 
     #[test]
-    fn a_cache_that_is_too_small_is_told() {
-        let reasons = |size| Profile::Serving.choose(&Facts { size, ..FACTS }).reasons;
+    fn reasons_mention_a_cache_that_is_too_small() {
+        let reasons = |size| Profile::Serving.choose(&ProfileInputs { size, ..FACTS }).reasons;
         assert!(reasons(GIB).contains("enough for all"));
         assert!(reasons(1000 * GIB).contains("from the store each time"));
     }

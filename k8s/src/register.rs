@@ -1,10 +1,12 @@
-//! Registration with kubelet: it finds a socket in its directory `plugins_registry`, asks there who the driver is, and
-//! then calls the driver's own socket.
+//! Registers the CSI driver with kubelet.
 //!
-//! Most drivers leave this to a sidecar of another project, because kubelet's client sends the percent-encoded path of
-//! the socket as `:authority`, and an HTTP/2 server refuses `%` in a host name. It may stand in the user part of an
-//! authority, though (RFC 3986, 3.2.1), and kubelet does not encode `@`. So a socket with `@` in its name is answered
-//! by any server.
+//! Kubelet discovers a socket in its `plugins_registry` directory, queries it for the driver's name
+//! and endpoint, and then connects to that endpoint.
+//!
+//! Most drivers use a separate registrar container for this. Kubelet sends the percent-encoded
+//! socket path as `:authority`, and an HTTP/2 server rejects `%` in a host name. However, `%` is
+//! allowed in the userinfo part (RFC 3986, section 3.2.1), and kubelet does not encode `@`. Putting
+//! `@` in the socket's name therefore makes the authority valid.
 
 use crate::{DRIVER, listen};
 use efc_common::{Error, Kind, Result};
@@ -16,10 +18,10 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 use tracing::info;
 
-/// Answers kubelet in `dir` for the driver at `endpoint`, for as long as it does not refuse the driver.
+/// Serves a registration socket in `dir` that points kubelet to `endpoint`.
 ///
 /// # Errors
-/// Why kubelet refused; what the system said.
+/// Fails if the socket cannot be served or kubelet rejects the driver.
 pub(crate) async fn serve(dir: &Path, endpoint: &Path) -> Result<()> {
     let socket = dir.join(format!("efc@{DRIVER}-reg.sock"));
     let (refused, mut refusals) = mpsc::unbounded_channel();
@@ -59,7 +61,7 @@ impl Registration for Registrar {
         if status.plugin_registered {
             info!("kubelet has registered the driver");
         } else {
-            // The driver ends with this, and is started again.
+            // This makes the driver exit, so that Kubernetes restarts it.
             let _ = self.refused.send(status.error);
         }
         Ok(Response::new(RegistrationStatusResponse {}))

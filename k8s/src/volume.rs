@@ -1,4 +1,5 @@
-//! What a PersistentVolume, or a volume in a pod, says about its mount.
+//! Turns the attributes of a PersistentVolume or an inline volume into a source and mount options.
+//! This module also stores the access keys from Secrets in files that mounts can read.
 
 use crate::alibaba::{Translated, translated, without_kernel_nfs};
 use efc_common::id::{ContentId, hex};
@@ -12,14 +13,15 @@ use std::collections::HashMap;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-/// What `volumeAttributes` may hold. `profile` is for people: why the volume has its options.
+/// The valid `volumeAttributes`. `profile` is only a note that explains the volume's options.
 const ATTRIBUTES: [&str; 5] = ["source", "options", "subpath", "sidecar", "profile"];
-/// Options that name files of the node, or who tells the node what to mount.
-const ON_THE_NODE: [&str; 8] =
+/// The options that inline volumes may not use, because they name files on the node or masters that
+/// decide what it mounts.
+const PRIVILEGED_OPTIONS: [&str; 8] =
     ["passwd_file", "ca_file", "data_dir", "cache_dir", "staging", "sidecar", "master", "pki"];
-/// Attributes that Kubernetes adds begin with one of these.
-pub(crate) const OF_KUBERNETES: [&str; 2] = ["csi.storage.k8s.io/", "storage.kubernetes.io/"];
-/// Under which names secrets have an access key: its id, its secret, and the token of a temporary one.
+/// The prefixes of the attributes that Kubernetes adds itself.
+pub(crate) const KUBERNETES_PREFIXES: [&str; 2] = ["csi.storage.k8s.io/", "storage.kubernetes.io/"];
+/// The accepted field names in a Secret, as [key id, key secret, optional session token].
 const KEY_NAMES: [[&str; 3]; 5] = [
     ["akId", "akSecret", "securityToken"],
     ["AccessKeyId", "AccessKeySecret", "SecurityToken"],
@@ -28,66 +30,68 @@ const KEY_NAMES: [[&str; 3]; 5] = [
     ["key_id", "access_key", "session_token"],
 ];
 
-/// Refuses a name that is not among `known`, and says which it may have been.
-pub(crate) fn unknown(place: &str, name: &str, known: &[&str]) -> Error {
+/// Returns the error for a `name` that is not in `known`, with a suggestion.
+pub(crate) fn unknown(section: &str, name: &str, known: &[&str]) -> Error {
     let meant = known.iter().find(|k| k.eq_ignore_ascii_case(name));
-    let cure = meant.map_or_else(|| format!("there are {}", known.join(", ")), |k| format!("did you mean `{k}`?"));
-    Error::new(Kind::Invalid, format!("{place}: `{name}` is unknown; {cure}"))
+    let cure =
+        meant.map_or_else(|| format!("valid names are {}", known.join(", ")), |k| format!("did you mean `{k}`?"));
+    Error::new(Kind::Invalid, format!("{section}: `{name}` is unknown; {cure}"))
 }
 
-/// The options to find a source with. Only a dataset needs the masters for that.
+/// Returns the options needed to resolve `source`. The `masters` option is only added for a
+/// dataset.
 pub(crate) fn mount_options(source: &str, options: &[String], masters: &str) -> Vec<String> {
     let masters = source.starts_with("dataset://").then(|| masters.to_string());
     options.iter().cloned().chain(masters).collect()
 }
 
-/// What is to be mounted.
+/// Describes how to mount a volume.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Volume {
-    /// As `efc mount` takes it.
+pub(crate) struct VolumeSpec {
+    /// The `SOURCE` argument for `efc mount`.
     pub(crate) source: String,
-    /// Mount options, those that come later count.
+    /// The mount options. Later ones override earlier ones.
     pub(crate) options: Vec<String>,
-    /// An access key in the attributes, as `passwd_file` has it.
+    /// An access key from the attributes, in the `passwd_file` format.
     pub(crate) key: Option<String>,
-    /// A sidecar of the pod serves it.
+    /// Whether a sidecar container in the pod serves the mount.
     pub(crate) by_sidecar: bool,
 }
 
-/// How a volume is to be mounted.
+/// Returns the file system settings of a capability.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for a block device.
+/// Returns [`Kind::Invalid`] if it requests a block device.
 pub(crate) fn mount_of(capability: &VolumeCapability) -> Result<&MountVolume> {
     match &capability.access_type {
         Some(AccessType::Mount(mount)) => Ok(mount),
-        _ => Err(Error::new(Kind::Invalid, "EFC has file systems only: leave out volumeMode: Block")),
+        _ => Err(Error::new(Kind::Invalid, "EFC only provides file systems; remove volumeMode: Block")),
     }
 }
 
-/// Source, options and key of attributes under our own names.
-fn described(attributes: &HashMap<String, String>) -> Result<Translated> {
-    let is_ours = |name: &&String| !OF_KUBERNETES.iter().any(|p| name.starts_with(p));
+/// Parses attributes that are in EFC's own format rather than Alibaba's.
+fn parse_native(attributes: &HashMap<String, String>) -> Result<Translated> {
+    let is_ours = |name: &&String| !KUBERNETES_PREFIXES.iter().any(|p| name.starts_with(p));
     if let Some(name) = attributes.keys().filter(is_ours).find(|name| !ATTRIBUTES.contains(&name.as_str())) {
         return Err(unknown("volumeAttributes", name, &ATTRIBUTES));
     }
     let source = attributes.get("source").filter(|s| !s.is_empty()).ok_or_else(|| {
-        let text = "volumeAttributes has no `source`: write for example s3://bucket/path or nfs://server/export";
+        let text = "volumeAttributes has no `source`: set it to a URL such as s3://bucket/path or nfs://server/export";
         Error::new(Kind::Invalid, text)
     })?;
     let options = attributes.get("options").into_iter().cloned().collect();
     Ok(Translated { source: source.clone(), options, key: None })
 }
 
-impl Volume {
-    /// Of a volume's attributes and of how a pod may use it.
+impl VolumeSpec {
+    /// Combines a volume's attributes with the access mode and mount flags in `capability`.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] that names the attribute.
-    pub(crate) fn new(attributes: &HashMap<String, String>, capability: &VolumeCapability) -> Result<Volume> {
+    /// Returns [`Kind::Invalid`] with the name of the invalid attribute.
+    pub(crate) fn new(attributes: &HashMap<String, String>, capability: &VolumeCapability) -> Result<VolumeSpec> {
         let Translated { source, options: mut all, key } = match translated(attributes)? {
             Some(theirs) => theirs,
-            None => described(attributes)?,
+            None => parse_native(attributes)?,
         };
         let mount = mount_of(capability)?;
         if source.starts_with("nfs://") {
@@ -95,15 +99,15 @@ impl Volume {
         } else {
             all.extend(mount.mount_flags.iter().cloned());
         }
-        let says =
+        let has_any =
             |all: &[String], names: &[&str]| options::split(all).iter().any(|(n, _)| names.contains(&n.as_str()));
         let mode = capability.access_mode.unwrap_or_default().mode();
         if matches!(mode, Mode::MultiNodeReaderOnly | Mode::SingleNodeReaderOnly) {
             all.push("ro".into());
-        } else if !says(&all, &["ro", "rw", "writable"]) {
+        } else if !has_any(&all, &["ro", "rw", "writable"]) {
             all.push("rw".into());
         }
-        if !mount.volume_mount_group.is_empty() && !says(&all, &["gid", "fs_group"]) {
+        if !mount.volume_mount_group.is_empty() && !has_any(&all, &["gid", "fs_group"]) {
             all.push(format!("fs_group={}", mount.volume_mount_group));
         }
         let by_sidecar = match attributes.get("sidecar").map(String::as_str) {
@@ -115,34 +119,36 @@ impl Volume {
         };
         let subpath = attributes.get("subpath");
         if by_sidecar && subpath.is_some() {
-            let text = "a volume for a sidecar has no `subpath`: write the directory behind the `source`";
+            let text = "a sidecar volume cannot have a `subpath`; append the directory to `source` instead";
             return Err(Error::new(Kind::Invalid, text));
         }
-        // Mounts with a subpath are shared, and that of a sidecar is its pod's own.
+        // The `subpath` option selects a shared mount. A sidecar's mount is private to its pod.
         if !by_sidecar {
             all.push(format!("subpath={}", options::escaped(subpath.map_or("/", String::as_str))));
         }
-        Ok(Volume { source, options: all, key, by_sidecar })
+        Ok(VolumeSpec { source, options: all, key, by_sidecar })
     }
 
-    /// Whoever may make pods describes an inline volume, and the mount runs as root of the node. So
-    /// it may name nothing there: no files, no programs, and no masters, which say what to mount.
+    /// Checks the restrictions on an inline volume, which is declared in the pod itself.
+    ///
+    /// Anyone who can create pods can declare one, but the mount runs as root on the node. It must
+    /// therefore not name the node's files or programs, or masters, which decide what is mounted.
     ///
     /// # Errors
-    /// [`Kind::PermissionDenied`] that names the option.
+    /// Returns [`Kind::PermissionDenied`] with the name of the forbidden source or option.
     pub(crate) fn check_inline(&self) -> Result<()> {
         let refused = |what: &str| {
-            let text = format!("{what} is not for volumes that a pod describes itself: use a PersistentVolume");
+            let text = format!("{what} is not allowed in an inline volume; use a PersistentVolume");
             Err(Error::new(Kind::PermissionDenied, text))
         };
         if self.source.starts_with("file:") {
-            return refused("a source of the node (file://)");
+            return refused("a source on the node (file://)");
         }
         for (name, value) in options::split(&self.options) {
             let secret = value.as_deref().unwrap_or_default();
-            let is_the_nodes = ON_THE_NODE.contains(&name.as_str())
+            let is_privileged = PRIVILEGED_OPTIONS.contains(&name.as_str())
                 || name == "secret" && ["dir:", "files:", "process:"].iter().any(|kind| secret.starts_with(kind));
-            if is_the_nodes {
+            if is_privileged {
                 return refused(&format!("option `{name}`"));
             }
         }
@@ -156,24 +162,26 @@ impl Volume {
         }
     }
 
-    /// Has the mount use this access key, if it is of an object store and names no other credentials.
+    /// Passes `key` to the mount, if the source is an object store and `passwd_file` is not set.
     ///
     /// # Errors
-    /// What the system said.
+    /// Fails if the key file cannot be written.
     pub(crate) fn use_key(&mut self, key: &str) -> Result<()> {
         if self.source.starts_with("s3://") || self.source.starts_with("oss://") {
-            // By its content, so that volumes with the same key share a mount, and others never do.
-            let path = keep(&hex(&ContentId::of(&[b"key", key.as_bytes()]).0[..16]), key)?;
+            // Name the file by the key's hash, so that only volumes with the same key share a
+            // mount.
+            let path = write_key_file(&hex(&ContentId::of(&[b"key", key.as_bytes()]).0[..16]), key)?;
             self.default_option("passwd_file", &path.display().to_string());
         }
         Ok(())
     }
 }
 
-/// The access key in a secret, as `passwd_file` has it. `None` for an empty one.
+/// Extracts the access key from a Secret, in the `passwd_file` format. Returns `None` if the Secret
+/// is empty.
 ///
 /// # Errors
-/// [`Kind::Invalid`] when it holds something else.
+/// Returns [`Kind::Invalid`] if the Secret has no recognized key.
 pub(crate) fn key_in(secrets: &HashMap<String, String>) -> Result<Option<String>> {
     if secrets.is_empty() {
         return Ok(None);
@@ -189,8 +197,9 @@ pub(crate) fn key_in(secrets: &HashMap<String, String>) -> Result<Option<String>
     })
 }
 
-/// Keys are where only root reads them, and in memory: `/run` is a tmpfs.
-fn place(name: &str) -> PathBuf {
+/// Returns the path of a key file. Only root can read these files, and they never reach a disk
+/// because `/run` is a tmpfs.
+fn key_path(name: &str) -> PathBuf {
     run_dir().join("keys").join(name)
 }
 
@@ -198,12 +207,12 @@ fn name_of(volume: &str) -> String {
     format!("volume-{}", hex(&ContentId::of(&[volume.as_bytes()]).0[..16]))
 }
 
-fn keep(name: &str, key: &str) -> Result<PathBuf> {
-    let path = place(name);
+fn write_key_file(name: &str, key: &str) -> Result<PathBuf> {
+    let path = key_path(name);
     let write = || {
-        std::fs::create_dir_all(place(""))?;
-        // Whoever reads it at this moment has the old one or the new one.
-        let fresh = tempfile::NamedTempFile::new_in(place(""))?;
+        std::fs::create_dir_all(key_path(""))?;
+        // Replace the file atomically, because a mount may be reading it.
+        let fresh = tempfile::NamedTempFile::new_in(key_path(""))?;
         fresh.as_file().write_all_at(key.as_bytes(), 0)?;
         fresh.persist(&path).map_err(|e| e.error)
     };
@@ -211,23 +220,24 @@ fn keep(name: &str, key: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Keeps the key of a volume until [`forget_key`]: kubelet tells it once, or with each pod.
+/// Saves a volume's key until [`forget_key`] is called. Kubelet may send the key only once, when it
+/// stages the volume.
 ///
 /// # Errors
-/// What the system said.
-pub(crate) fn keep_key(volume: &str, key: &str) -> Result<()> {
-    keep(&name_of(volume), key).map(drop)
+/// Fails if the key file cannot be written.
+pub(crate) fn save_key(volume: &str, key: &str) -> Result<()> {
+    write_key_file(&name_of(volume), key).map(drop)
 }
 
-/// The key that was kept for a volume.
-pub(crate) fn kept_key(volume: &str) -> Option<String> {
-    std::fs::read_to_string(place(&name_of(volume))).ok()
+/// Returns the saved key of a volume, if any.
+pub(crate) fn saved_key(volume: &str) -> Option<String> {
+    std::fs::read_to_string(key_path(&name_of(volume))).ok()
 }
 
-/// The volume is not used here any more.
+/// Deletes the saved key of a volume that this node no longer uses.
 pub(crate) fn forget_key(volume: &str) {
-    // Most volumes have none.
-    let _ = std::fs::remove_file(place(&name_of(volume)));
+    // Most volumes have no saved key.
+    let _ = std::fs::remove_file(key_path(&name_of(volume)));
 }
 
 #[cfg(test)]
@@ -256,7 +266,7 @@ mod tests {
             ("subpath", "a,b"),
             ("csi.storage.k8s.io/pod.name", "p"),
         ]);
-        let volume = |capability| Volume::new(&attributes, &capability).expect("a volume").options;
+        let volume = |capability| VolumeSpec::new(&attributes, &capability).expect("a volume").options;
         let all = volume(used(Mode::MultiNodeMultiWriter, &["noatime,threads=4"], "7"));
         assert_eq!(all, ["endpoint=http://h,umask=002", "noatime,threads=4", "rw", "fs_group=7", "subpath=a\\,b"]);
         let all = volume(used(Mode::MultiNodeReaderOnly, &["rw", "gid=1"], "7"));
@@ -266,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_attribute() {
         let usual = used(Mode::MultiNodeMultiWriter, &[], "");
         for (attributes, capability, word) in [
             (texts(&[("sorce", "s3://b")]), usual.clone(), "`sorce`"),
@@ -275,7 +285,7 @@ mod tests {
             (texts(&[("source", "s3://b"), ("sidecar", "yes")]), usual.clone(), "`yes`"),
             (texts(&[("source", "s3://b"), ("sidecar", "true"), ("subpath", "d")]), usual.clone(), "`subpath`"),
         ] {
-            let e = Volume::new(&attributes, &capability).expect_err(word);
+            let e = VolumeSpec::new(&attributes, &capability).expect_err(word);
             assert!(e.is(Kind::Invalid) && e.message().contains(word), "{e}");
         }
         let e = key_in(&texts(&[("user", "a")])).expect_err("no key");
@@ -283,9 +293,9 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_names_nothing_of_the_node() {
+    fn inline_volumes_cannot_refer_to_the_node() {
         let check = |source, options| {
-            let volume = Volume::new(
+            let volume = VolumeSpec::new(
                 &texts(&[("source", source), ("options", options)]),
                 &used(Mode::SingleNodeWriter, &[], ""),
             );
@@ -306,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_many_names() {
+    fn keys_are_found_under_several_field_names() {
         let key = |pairs| key_in(&texts(pairs)).expect("a key");
         assert_eq!(key(&[]), None);
         assert_eq!(key(&[("akId", "a\n"), ("akSecret", " s")]).as_deref(), Some("a:s\n"));

@@ -1,10 +1,10 @@
-//! Links RocksDB and what it needs statically, so that the program runs where none of it is
+//! Links RocksDB and its dependencies statically, so that `efc` runs on hosts where they are not
 //! installed.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// In the order in which they need each other.
+/// The libraries in link order. Each one comes before its dependencies.
 const LIBRARIES: [&str; 7] = ["rocksdb", "snappy", "lz4", "zstd", "bz2", "z", "stdc++"];
 
 fn main() {
@@ -13,7 +13,7 @@ fn main() {
     for library in LIBRARIES {
         let file = format!("lib{library}.a");
         let Some(path) = find(&file) else {
-            panic!("{file} is missing: `./run setup` installs librocksdb-dev and g++, which bring it");
+            panic!("{file} is missing: `./run setup` installs librocksdb-dev and g++, which provide it");
         };
         let directory = path.parent().expect("a file has a directory").to_path_buf();
         if !directories.contains(&directory) {
@@ -24,7 +24,7 @@ fn main() {
     }
 }
 
-/// Where the C++ compiler finds a library.
+/// Asks the C++ compiler for the path of a library.
 fn find(file: &str) -> Option<PathBuf> {
     let out = Command::new("g++").arg(format!("-print-file-name={file}")).output().ok()?;
     let path = String::from_utf8(out.stdout).ok()?;

@@ -1,5 +1,5 @@
-//! `efc master`: parses the arguments, starts [`Master`], says when it is ready, and stops it on a
-//! signal.
+//! The `efc master` command. It parses the arguments, starts a [`Master`], reports when it is
+//! ready, and stops it on a signal.
 
 use crate::dashboard::Prices;
 use crate::{Config, Master};
@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Without a leader for this long after the start, somebody should look.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// A warning is logged if there is still no leader this long after startup.
+const NO_LEADER_WARNING_DELAY: Duration = Duration::from_secs(15);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -30,63 +30,63 @@ Examples:
     efc master --node-id 4 --listen 0.0.0.0:7480 --advertise m4:7480 --data-dir /var/lib/efc/master --pki /etc/efc/pki \\
                --join m1:7480,m2:7480
 
-When the master serves and knows a leader, it prints one line of JSON: {\"grpc\":\"host:port\",\"http\":\"host:port\"}.
-SIGTERM and SIGINT stop it cleanly. It may also be killed at any time: nothing acknowledged is lost.";
+Once the master is ready and a leader is elected, it prints one line of JSON: {\"grpc\":\"host:port\",\"http\":\"host:port\"}.
+SIGTERM and SIGINT stop it cleanly. It may also be killed at any time without losing acknowledged changes.";
 
 /// Arguments of `efc master`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct MasterArgs {
-    /// Number of this master in its group, from 1; it belongs to the data directory for good
+    /// Id of this master in its group, from 1; permanently tied to the data directory
     #[arg(long, env = "EFC_NODE_ID")]
     node_id: u64,
-    /// Where gRPC listens; port 0 takes a free one
+    /// gRPC listen address; port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7480")]
     listen: String,
-    /// Where masters, workers and clients reach it [default: its entry in --peers, else the
-    /// listening address]
+    /// Address at which others reach this master [default: its entry in --peers, else the listen
+    /// address]
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// Directory of this master's state; needs little space but honest fsync
+    /// Directory for this master's state; needs little space but reliable fsync
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Where HTTP listens: the dashboard, /metrics, /healthz, /status; port 0 takes a free one
+    /// HTTP listen address for the dashboard, /metrics, /healthz and /status; port 0 picks a free
+    /// port
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0")]
     http: String,
-    /// Take notes of changes from OSS, S3, SNS or EventBridge at POST /events from senders that
-    /// know this word (`Authorization: Bearer WORD` or `?token=WORD`)
+    /// Accept change notifications from OSS, S3, SNS or EventBridge at POST /events if they carry
+    /// this token (`Authorization: Bearer WORD` or `?token=WORD`)
     #[arg(long, value_name = "WORD", env = "EFC_EVENTS_TOKEN", hide_env_values = true)]
     events_token: Option<String>,
     /// All masters of a new group, the same list on each: 1=host:port,2=host:port,3=host:port
     #[arg(long, value_name = "ID=HOST:PORT", value_delimiter = ',', value_parser = parse_peer, conflicts_with = "join")]
     peers: Vec<(u64, String)>,
-    /// Masters of a running group to join, any of them
+    /// Join a running group through any of these masters
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     join: Vec<String>,
-    /// A worker silent for this long leaves the ring
+    /// Remove a worker from the ring after this long without a heartbeat
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     worker_expire: Duration,
-    /// A client session silent for this long ends, if it holds no leases (a read-only mount)
+    /// Expire a session without leases (a read-only mount) after this long without a renewal
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_duration)]
     session_expire: Duration,
-    /// A client session that holds leases ends when it was silent for this long; the same on all
-    /// masters
+    /// Expire a session with leases after this long without a renewal; must match on all masters
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     lease: Duration,
-    /// Milliseconds between heartbeats of the leading master; above the time of an fsync
+    /// Milliseconds between the leader's heartbeats; should exceed the time of an fsync
     #[arg(long, value_name = "MS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(10..=60_000))]
     heartbeat_ms: u64,
-    /// Milliseconds without a leader before another stands for election (at most a third more)
+    /// Milliseconds without a leader before an election starts (plus up to a third)
     #[arg(long, value_name = "MS", default_value_t = 1500, value_parser = clap::value_parser!(u64).range(30..=600_000))]
     election_ms: u64,
-    /// Log entries between two snapshots (the log before a snapshot is dropped)
+    /// Log entries between snapshots (older entries are discarded)
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     snapshot_logs: u64,
     #[command(flatten)]
     prices: Prices,
     #[command(flatten)]
     trust: TrustArgs,
-    /// Directory of `efc pki init`, so that this master can make certificates (see `efc token`)
+    /// Directory created by `efc pki init`; lets this master issue certificates (see `efc token`)
     #[arg(long, value_name = "DIR", env = "EFC_AUTHORITY")]
     authority: Option<PathBuf>,
     #[command(flatten)]
@@ -154,12 +154,12 @@ async fn serve(args: MasterArgs) -> Result<()> {
     let work = async {
         tokio::select! {
             r = master.ready() => r?,
-            () = tokio::time::sleep(PATIENCE) => {
-                tracing::warn!("no leader yet: does a majority of the masters run, and is this one still a member?");
+            () = tokio::time::sleep(NO_LEADER_WARNING_DELAY) => {
+                tracing::warn!("no leader yet; check that a majority of the masters is running and that this master is still a member");
                 master.ready().await?;
             }
         }
-        ready.say(&serde_json::json!({"grpc": master.grpc_addr(), "http": master.http_addr()}))?;
+        ready.send(&serde_json::json!({"grpc": master.grpc_addr(), "http": master.http_addr()}))?;
         tracing::info!("ready");
         std::future::pending::<Result<&'static str>>().await
     };
@@ -168,7 +168,7 @@ async fn serve(args: MasterArgs) -> Result<()> {
         e = master.failed() => Err(e),
         _ = terminate.recv() => Ok("SIGTERM"),
         _ = interrupt.recv() => Ok("SIGINT"),
-        () = parent.ended() => Ok("the process that started it has ended"),
+        () = parent.exited() => Ok("the parent process has exited"),
     };
     match &result {
         Ok(why) => tracing::info!(why, "stopping"),
@@ -178,14 +178,13 @@ async fn serve(args: MasterArgs) -> Result<()> {
     result.map(|_| ())
 }
 
-/// Runs a master until a signal, or the end of its parent, stops it.
+/// Runs a master until it receives a signal or its watched parent exits.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for arguments that do not fit together, else what keeps the master from
-/// serving.
+/// [`Kind::Invalid`] for conflicting arguments, or any error that prevents the master from serving.
 pub fn run(mut args: MasterArgs) -> Result<()> {
     efc_common::alloc::tune(Some(4 << 20), 8 << 20);
-    // openraft logs many lines about what we log in one; it speaks only if the filter names it.
+    // openraft is verbose and repeats our own log, so silence it unless the filter mentions it.
     if !args.log.log_level.contains("openraft") {
         args.log.log_level.push_str(",openraft=off");
     }

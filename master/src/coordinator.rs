@@ -1,12 +1,16 @@
-//! Who is silent. The leader keeps in memory when each worker and session was last heard, and turns too long a silence into a command;
-//! nothing of this is replicated. One task on every master owns the decisions; it acts only while the node leads.
+//! Handles leadership changes, and expires workers and sessions that stop sending heartbeats.
 //!
-//! What must stay true: nobody is expired who was not silent for the whole grace period *as this leader could hear it*. A new
-//! leader therefore counts from its election, and one that was stopped or starved (its clock jumped) begins anew.
+//! Every master runs the coordinator task, but only the leader's task acts. The leader keeps the
+//! time of each last heartbeat in memory, without replicating it. When a heartbeat is overdue, it
+//! proposes a Raft command that ends that incarnation (one lifetime of the worker or session).
+//!
+//! A worker or session may only expire if this leader could have received its heartbeats for the
+//! whole grace period. The timers therefore restart after an election, and after this process was
+//! paused or starved of CPU.
 
-use crate::lease::Desk;
-use crate::raft::Node;
-use crate::state::{Command, Outcome, State};
+use crate::lease::LeaseServer;
+use crate::raft::RaftNode;
+use crate::state::{Command, CommandOutcome, State};
 use crate::telemetry::Telemetry;
 use efc_common::events::EventKind;
 use efc_common::id::{Incarnation, SessionId, WorkerId};
@@ -20,28 +24,28 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Silences that end a life.
+/// How long heartbeats may be missing before their sender expires.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Grace {
-    /// Of a worker.
+    /// The grace period for a worker.
     pub(crate) worker: Duration,
-    /// Of a client session.
+    /// The grace period for a session that does not use leases.
     pub(crate) session: Duration,
 }
 
 impl Grace {
-    /// How often the silence is looked at.
+    /// Returns the interval between checks for overdue heartbeats.
     fn tick(&self) -> Duration {
         (self.worker.min(self.session) / 20).clamp(Duration::from_millis(10), Duration::from_millis(500))
     }
 
-    /// How often a worker should be heard: three may be lost.
+    /// Returns the workers' heartbeat interval, which allows three heartbeats to be lost.
     pub(crate) fn heartbeat(&self) -> Duration {
         (self.worker / 4).max(Duration::from_millis(20))
     }
 }
 
-struct Beat {
+struct LastHeartbeat {
     incarnation: Incarnation,
     at: Instant,
     load: Option<WorkerLoad>,
@@ -49,34 +53,36 @@ struct Beat {
 
 #[derive(Default)]
 struct Tables {
-    workers: HashMap<WorkerId, Beat>,
-    sessions: HashMap<SessionId, Beat>,
+    workers: HashMap<WorkerId, LastHeartbeat>,
+    sessions: HashMap<SessionId, LastHeartbeat>,
 }
 
-/// What the leader heard, shared by the gRPC doors (they note) and the coordinator (it judges).
+/// The last heartbeat of each worker and session. The gRPC services record heartbeats, and the
+/// coordinator checks them.
 #[derive(Default)]
-pub(crate) struct Heard {
+pub(crate) struct Heartbeats {
     tables: Mutex<Tables>,
 }
 
-impl Heard {
-    /// A worker was heard in a life.
-    pub(crate) fn worker(&self, id: &WorkerId, incarnation: Incarnation, load: Option<WorkerLoad>) {
-        self.tables.lock().workers.insert(id.clone(), Beat { incarnation, at: Instant::now(), load });
+impl Heartbeats {
+    /// Records a heartbeat from a worker.
+    pub(crate) fn record_worker(&self, id: &WorkerId, incarnation: Incarnation, load: Option<WorkerLoad>) {
+        self.tables.lock().workers.insert(id.clone(), LastHeartbeat { incarnation, at: Instant::now(), load });
     }
 
-    /// A session was heard in a life.
-    pub(crate) fn session(&self, id: SessionId, incarnation: Incarnation) {
-        self.tables.lock().sessions.insert(id, Beat { incarnation, at: Instant::now(), load: None });
+    /// Records a heartbeat from a session.
+    pub(crate) fn record_session(&self, id: SessionId, incarnation: Incarnation) {
+        self.tables.lock().sessions.insert(id, LastHeartbeat { incarnation, at: Instant::now(), load: None });
     }
 
-    /// Silence and last load of a worker in a life.
+    /// Returns the time since the last heartbeat of this worker incarnation, and the load that it
+    /// reported.
     pub(crate) fn of_worker(&self, id: &WorkerId, incarnation: Incarnation) -> Option<(Duration, Option<WorkerLoad>)> {
         let t = self.tables.lock();
         t.workers.get(id).filter(|b| b.incarnation == incarnation).map(|b| (b.at.elapsed(), b.load))
     }
 
-    /// Silence of a session in a life.
+    /// Returns the time since the last heartbeat of this session incarnation.
     pub(crate) fn of_session(&self, id: SessionId, incarnation: Incarnation) -> Option<Duration> {
         let t = self.tables.lock();
         t.sessions.get(&id).filter(|b| b.incarnation == incarnation).map(|b| b.at.elapsed())
@@ -86,15 +92,16 @@ impl Heard {
         *self.tables.lock() = Tables::default();
     }
 
-    /// The commands that end the lives that were silent for too long. Lives not heard yet are counted from now.
-    fn silent(&self, state: &State, grace: Grace, now: Instant) -> Vec<Command> {
+    /// Returns an expiry command for each overdue worker and session. If no heartbeat has been
+    /// recorded for one yet, its grace period starts now.
+    fn expiry_commands(&self, state: &State, grace: Grace, now: Instant) -> Vec<Command> {
         let mut t = self.tables.lock();
         let workers = state.workers().filter(|w| !w.gone).map(|w| (w.id.clone(), w.incarnation));
         let mut out: Vec<Command> = overdue(&mut t.workers, workers, grace.worker, now)
             .into_iter()
             .map(|(id, incarnation)| Command::ExpireWorker { id, incarnation })
             .collect();
-        // Those that lease are judged by the desk of leases, by their own time.
+        // The lease server expires sessions that use leases, with its own timeout.
         let sessions = state.sessions().values().filter(|s| s.lease_ms == 0).map(|s| (s.id, s.incarnation));
         out.extend(
             overdue(&mut t.sessions, sessions, grace.session, now)
@@ -105,9 +112,10 @@ impl Heard {
     }
 }
 
-/// Judges the living against a table, and drops from the table who is not among them.
+/// Returns the members of `living` whose heartbeat is older than `grace`. Also removes the entries
+/// of `table` that are not in `living`.
 fn overdue<K: Hash + Eq + Clone>(
-    table: &mut HashMap<K, Beat>,
+    table: &mut HashMap<K, LastHeartbeat>,
     living: impl Iterator<Item = (K, Incarnation)>,
     grace: Duration,
     now: Instant,
@@ -117,8 +125,9 @@ fn overdue<K: Hash + Eq + Clone>(
     for (key, incarnation) in living {
         let beat = match table.remove(&key) {
             Some(b) if b.incarnation == incarnation => b,
-            // A life that this leader has not heard, or the table is behind or ahead of the applied state.
-            _ => Beat { incarnation, at: now, load: None },
+            // This incarnation has sent no heartbeat to this leader yet, or the table is out of
+            // step with the applied state.
+            _ => LastHeartbeat { incarnation, at: now, load: None },
         };
         if now.saturating_duration_since(beat.at) > grace {
             out.push((key.clone(), incarnation));
@@ -129,8 +138,13 @@ fn overdue<K: Hash + Eq + Clone>(
     out
 }
 
-/// Runs until Raft stops. The owner of all commands that nobody asked for.
-pub(crate) async fn run(telemetry: Arc<Telemetry>, heard: Arc<Heard>, desk: Arc<Desk>, grace: Grace) {
+/// Runs the coordinator until its task is cancelled.
+pub(crate) async fn run(
+    telemetry: Arc<Telemetry>,
+    heartbeats: Arc<Heartbeats>,
+    lease_server: Arc<LeaseServer>,
+    grace: Grace,
+) {
     let node = telemetry.node.clone();
     let mut ticks = tokio::time::interval(grace.tick());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -140,74 +154,78 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>, heard: Arc<Heard>, desk: Arc<
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
-            // An election need not wait for the tick; but one attempt to take office a tick.
+            // React to winning an election immediately. After a failed attempt to start the leader
+            // epoch, wait for the next tick.
             Ok(_) = node.wait(|v| v.leads), if led.is_none() && !refused => {}
         }
         let now = Instant::now();
         let gap = now - std::mem::replace(&mut last, now);
         let view = node.view();
-        export(&node, view.term, view.applied, view.leads);
+        export_metrics(&node, view.term, view.applied, view.leads);
         if !view.leads {
             refused = false;
-            desk.leave(&node.not_leader());
+            lease_server.leave(&node.not_leader());
             if led.take().is_some() {
                 tracing::info!(node = view.node, "no longer the leader");
             }
             continue;
         }
-        if led != Some(view.term) || !desk.in_office(node.read(State::office)) {
-            // What was acknowledged before this leader's time must be applied before anybody is judged by it.
-            let taken = take_office(&node, &desk).await;
+        if led != Some(view.term) || !lease_server.is_in_epoch(node.read(State::leader_epoch)) {
+            // Apply everything that earlier leaders committed before deciding on any expiry.
+            let taken = start_leader_epoch(&node, &lease_server).await;
             refused = taken.is_err();
             if let Err(e) = taken {
                 tracing::debug!(error = %e, "not yet the leader");
                 continue;
             }
             led = Some(view.term);
-            heard.forget_all();
+            heartbeats.forget_all();
             last = Instant::now();
-            tracing::info!(node = view.node, term = view.term, "leads the masters");
+            tracing::info!(node = view.node, term = view.term, "became the leader");
             telemetry.event(EventKind::Failover, &format!("Master {} became the leader.", view.node), "/nodes");
             continue;
         }
         if gap > grace.worker.min(grace.session) / 2 {
             tracing::warn!(
                 gap_ms = gap.as_millis() as u64,
-                "this master stood still; all workers and clients get a new period of grace"
+                "this master was stalled; restarting the grace period of all workers and clients"
             );
-            heard.forget_all();
+            heartbeats.forget_all();
         }
-        let commands = node.read(|s| heard.silent(s, grace, now));
+        let commands = node.read(|s| heartbeats.expiry_commands(s, grace, now));
         for c in commands {
             if !expire(&telemetry, c).await {
                 break;
             }
         }
-        // Time spent here is no reason to suspect the clock.
+        // Do not mistake the time spent proposing commands for a stall.
         last = Instant::now();
     }
 }
 
-/// A new leader names the cluster if it is the first, ends a change of the voters that its predecessor left half done, and opens the desk of
-/// leases under a number that no other time of office has.
-async fn take_office(node: &Node, desk: &Desk) -> Result<()> {
+/// Prepares this master to act as the leader.
+///
+/// The first leader names the cluster. Any leader completes a membership change that its
+/// predecessor left unfinished. It then opens the lease server with a new leader epoch, a number
+/// that is unique to this period of leadership.
+async fn start_leader_epoch(node: &RaftNode, lease_server: &LeaseServer) -> Result<()> {
     node.linearizable().await?;
     if node.read(|s| s.cluster().is_empty()) {
         let cluster = format!("{:016x}", rand::random::<u64>());
         node.propose(Command::Found { cluster }).await?;
-        tracing::info!(cluster = node.read(|s| s.cluster().to_string()), "the cluster is founded");
+        tracing::info!(cluster = node.read(|s| s.cluster().to_string()), "created the cluster");
     }
     if node.view().joint {
         node.finish_change().await?;
     }
-    let Outcome::Office { office } = node.propose(Command::TakeOffice).await? else {
-        return Err(Error::new(Kind::Io, "apply answered something else than was asked"));
+    let CommandOutcome::Office { office } = node.propose(Command::TakeOffice).await? else {
+        return Err(Error::new(Kind::Io, "the state machine returned an unexpected outcome"));
     };
-    desk.open(node, office);
+    lease_server.open(node, office);
     Ok(())
 }
 
-/// False if nothing can be agreed on now.
+/// Proposes an expiry command. Returns false if Raft cannot commit commands right now.
 async fn expire(telemetry: &Telemetry, command: Command) -> bool {
     let what = match &command {
         Command::ExpireWorker { id, .. } => format!("worker {id}"),
@@ -218,13 +236,13 @@ async fn expire(telemetry: &Telemetry, command: Command) -> bool {
         Ok(_) => {
             tracing::warn!(
                 epoch = telemetry.node.read(|s| s.epoch().0),
-                "{what} was silent for too long and is expired"
+                "{what} expired because it stopped sending heartbeats"
             );
             true
         }
-        // It left or began a new life meanwhile.
+        // The worker or session has left or started a new incarnation in the meantime.
         Err(e) if matches!(e.kind(), Kind::Stale | Kind::NotFound) => true,
-        // The next tick sees it again, if this node still leads.
+        // The next tick retries if this master is still the leader.
         Err(e) => {
             tracing::debug!(error = %e, "{what} could not be expired");
             false
@@ -232,9 +250,9 @@ async fn expire(telemetry: &Telemetry, command: Command) -> bool {
     }
 }
 
-fn export(node: &Node, term: u64, applied: u64, leads: bool) {
+fn export_metrics(node: &RaftNode, term: u64, applied: u64, leads: bool) {
     let (live, draining, gone, sessions, epoch) = node.read(|s| {
-        let count = |f: fn(&crate::state::Worker) -> bool| s.workers().filter(|w| f(w)).count();
+        let count = |f: fn(&crate::state::WorkerRecord) -> bool| s.workers().filter(|w| f(w)).count();
         let (live, gone) = (count(|w| w.in_ring()), count(|w| w.gone));
         (live, count(|w| !w.gone && w.is_draining()), gone, s.sessions().len(), s.epoch().0)
     });
@@ -248,17 +266,18 @@ fn export(node: &Node, term: u64, applied: u64, leads: bool) {
     gauge!("efc_ring_epoch").set(epoch as f64);
 }
 
-/// The life a heartbeat names, checked against the applied state.
+/// Checks that a heartbeat comes from the worker's current incarnation. Returns whether the worker
+/// is draining.
 ///
 /// # Errors
-/// [`Kind::NotFound`] or [`Kind::Stale`]: the worker must register again.
-pub(crate) fn check_life(state: &State, id: &WorkerId, incarnation: Incarnation) -> Result<bool> {
+/// [`Kind::NotFound`] or [`Kind::Stale`] if the worker must register again.
+pub(crate) fn check_incarnation(state: &State, id: &WorkerId, incarnation: Incarnation) -> Result<bool> {
     let again = "register again";
     match state.worker(id) {
         None => Err(Error::new(Kind::NotFound, format!("worker `{id}` is unknown; {again}"))),
         Some(w) if w.incarnation != incarnation => Err(Error::new(
             Kind::Stale,
-            format!("worker `{id}` is in life {}, not {incarnation}; {again}", w.incarnation),
+            format!("worker `{id}` has incarnation {}, not {incarnation}; {again}", w.incarnation),
         )),
         Some(w) if w.gone => Err(Error::new(Kind::Stale, format!("worker `{id}` was expired; {again}"))),
         Some(w) => Ok(w.is_draining()),
@@ -287,9 +306,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_silent_are_expired_and_everybody_gets_the_whole_grace() {
+    async fn silent_workers_and_sessions_expire_after_the_full_grace_period() {
         let grace = Grace { worker: Duration::from_secs(10), session: Duration::from_secs(30) };
-        let (heard, mut s) = (Heard::default(), state(&["a", "b"]));
+        let (heartbeats, mut s) = (Heartbeats::default(), state(&["a", "b"]));
         for lease_ms in [0, 1000] {
             s.apply(&Command::OpenSession {
                 client: "c".into(),
@@ -299,32 +318,32 @@ mod tests {
                 lease_ms,
             });
         }
-        // Never heard: counted from the first look.
-        assert_eq!(heard.silent(&s, grace, Instant::now()), []);
+        // Without any heartbeat, the grace period starts at the first check.
+        assert_eq!(heartbeats.expiry_commands(&s, grace, Instant::now()), []);
         tokio::time::advance(Duration::from_secs(9)).await;
-        heard.worker(&WorkerId("a".into()), Incarnation(1), None);
+        heartbeats.record_worker(&WorkerId("a".into()), Incarnation(1), None);
         tokio::time::advance(Duration::from_secs(2)).await;
         let b = Command::ExpireWorker { id: WorkerId("b".into()), incarnation: Incarnation(2) };
-        assert_eq!(heard.silent(&s, grace, Instant::now()), std::slice::from_ref(&b));
-        // A heartbeat of an older life is none.
+        assert_eq!(heartbeats.expiry_commands(&s, grace, Instant::now()), std::slice::from_ref(&b));
+        // An expired worker is not reported again.
         s.apply(&b);
         tokio::time::advance(Duration::from_secs(20)).await;
         let c = Command::ExpireSession { session: SessionId(1), incarnation: Incarnation(3), office: 0 };
         let a = Command::ExpireWorker { id: WorkerId("a".into()), incarnation: Incarnation(1) };
-        assert_eq!(heard.silent(&s, grace, Instant::now()), [a, c]);
-        // A new leader begins anew.
-        heard.forget_all();
-        assert_eq!(heard.silent(&s, grace, Instant::now()), []);
+        assert_eq!(heartbeats.expiry_commands(&s, grace, Instant::now()), [a, c]);
+        // A new leader restarts all grace periods.
+        heartbeats.forget_all();
+        assert_eq!(heartbeats.expiry_commands(&s, grace, Instant::now()), []);
     }
 
     #[test]
-    fn lives_are_checked() {
+    fn heartbeats_need_the_current_incarnation() {
         let mut s = state(&["a"]);
         let a = WorkerId("a".into());
-        assert!(check_life(&s, &a, Incarnation(1)).is_ok_and(|draining| !draining));
-        assert!(check_life(&s, &a, Incarnation(2)).is_err_and(|e| e.is(Kind::Stale)));
-        assert!(check_life(&s, &WorkerId("b".into()), Incarnation(1)).is_err_and(|e| e.is(Kind::NotFound)));
+        assert!(check_incarnation(&s, &a, Incarnation(1)).is_ok_and(|draining| !draining));
+        assert!(check_incarnation(&s, &a, Incarnation(2)).is_err_and(|e| e.is(Kind::Stale)));
+        assert!(check_incarnation(&s, &WorkerId("b".into()), Incarnation(1)).is_err_and(|e| e.is(Kind::NotFound)));
         s.apply(&Command::ExpireWorker { id: a.clone(), incarnation: Incarnation(1) });
-        assert!(check_life(&s, &a, Incarnation(1)).is_err_and(|e| e.is(Kind::Stale)));
+        assert!(check_incarnation(&s, &a, Incarnation(1)).is_err_and(|e| e.is(Kind::Stale)));
     }
 }

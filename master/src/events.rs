@@ -1,6 +1,12 @@
-//! What stores say of changes in their buckets: JSON as OSS, S3, SNS and EventBridge send it, read without asking which of them it is. An *event* is an object that
-//! has `bucket.name` and `object.key`, wherever it stands, also in a string that holds JSON (SNS). Keys are taken as they are and decoded: some senders
-//! encode them, and a hint of a key that is not there costs nothing.
+//! Parses the change notifications that OSS, S3, SNS and EventBridge post to `/events`, and turns
+//! them into hints that make mounts revalidate their caches.
+//!
+//! One parser handles all senders. An *event* is any JSON object with `bucket.name` and
+//! `object.key`. It may be nested anywhere, even inside a string that contains JSON, as SNS sends
+//! it.
+//!
+//! Only some senders URL-encode keys, so each key is used both verbatim and decoded. A hint for a
+//! key that does not exist is harmless.
 
 use bytes::Bytes;
 use efc_common::hint::{HINT_KEYS_MAX, Hint};
@@ -8,38 +14,41 @@ use efc_common::{Error, Kind, Result};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// JSON in strings in JSON, and objects in objects.
+/// The maximum nesting depth, including JSON nested in strings.
 const DEPTH_MAX: usize = 16;
-/// Longest key a store has.
+/// The maximum length of an object key.
 const KEY_BYTES_MAX: usize = 1024;
-/// Events of one request.
+/// The maximum number of events read from one request.
 pub(crate) const EVENTS_MAX: usize = 10_000;
 
-/// What a request says.
+/// A parsed request to `/events`.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Told {
-    /// Changes.
+pub(crate) enum Notification {
+    /// Objects have changed.
     Changes(Vec<Hint>),
-    /// SNS asks whether its messages are wanted; who visits this address says yes.
+    /// SNS needs a subscription to be confirmed by visiting this URL.
     Confirm(String),
 }
 
-/// Reads a request.
+/// Parses the body of a request.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for what is no JSON, or names no change.
-pub(crate) fn read(body: &[u8]) -> Result<Told> {
+/// [`Kind::Invalid`] if the body is not JSON or contains no event.
+pub(crate) fn read(body: &[u8]) -> Result<Notification> {
     let value: Value = serde_json::from_slice(body)
-        .map_err(|e| Error::new(Kind::Invalid, format!("an event is JSON, this is not: {e}")))?;
+        .map_err(|e| Error::new(Kind::Invalid, format!("the request is not valid JSON: {e}")))?;
     if value.get("Type").and_then(Value::as_str) == Some("SubscriptionConfirmation")
         && let Some(url) = value.get("SubscribeURL").and_then(Value::as_str)
     {
-        return Ok(Told::Confirm(url.to_string()));
+        return Ok(Notification::Confirm(url.to_string()));
     }
-    let mut found = Found::default();
-    found.look(&value, 0);
+    let mut found = ChangedKeys::default();
+    found.visit(&value, 0);
     if found.events == 0 {
-        return Err(Error::new(Kind::Invalid, "no event in it: an event has `bucket.name` and `object.key`"));
+        return Err(Error::new(
+            Kind::Invalid,
+            "no event in the request: an event needs `bucket.name` and `object.key`",
+        ));
     }
     let hints = found.keys.into_iter().flat_map(|(bucket, keys)| {
         let keys: Vec<Bytes> = keys.into_iter().collect();
@@ -47,17 +56,18 @@ pub(crate) fn read(body: &[u8]) -> Result<Told> {
             .map(|k| Hint { bucket: bucket.clone(), keys: k.to_vec(), renamed: None })
             .collect::<Vec<_>>()
     });
-    Ok(Told::Changes(hints.collect()))
+    Ok(Notification::Changes(hints.collect()))
 }
 
+/// Collects the changed keys of each bucket from a JSON document.
 #[derive(Default)]
-struct Found {
+struct ChangedKeys {
     keys: BTreeMap<String, BTreeSet<Bytes>>,
     events: usize,
 }
 
-impl Found {
-    fn look(&mut self, value: &Value, depth: usize) {
+impl ChangedKeys {
+    fn visit(&mut self, value: &Value, depth: usize) {
         if depth > DEPTH_MAX || self.events >= EVENTS_MAX {
             return;
         }
@@ -68,12 +78,12 @@ impl Found {
                     self.add(bucket, key);
                     return;
                 }
-                fields.values().for_each(|v| self.look(v, depth + 1));
+                fields.values().for_each(|v| self.visit(v, depth + 1));
             }
-            Value::Array(all) => all.iter().for_each(|v| self.look(v, depth + 1)),
+            Value::Array(all) => all.iter().for_each(|v| self.visit(v, depth + 1)),
             Value::String(text) if text.starts_with(['{', '[']) => {
                 if let Ok(inner) = serde_json::from_str::<Value>(text) {
-                    self.look(&inner, depth + 1);
+                    self.visit(&inner, depth + 1);
                 }
             }
             _ => {}
@@ -91,7 +101,7 @@ impl Found {
     }
 }
 
-/// `application/x-www-form-urlencoded`, as S3 writes keys into its events.
+/// Decodes `application/x-www-form-urlencoded`, which S3 uses for keys in events.
 fn decoded(key: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len());
     let bytes = key.as_bytes();
@@ -118,11 +128,11 @@ mod tests {
 
     fn keys(body: &str) -> Vec<(String, Vec<String>)> {
         match read(body.as_bytes()).expect("events") {
-            Told::Changes(hints) => {
+            Notification::Changes(hints) => {
                 let text = |k: &Bytes| String::from_utf8_lossy(k).into_owned();
                 hints.into_iter().map(|h| (h.bucket, h.keys.iter().map(text).collect())).collect()
             }
-            Told::Confirm(url) => panic!("{url}"),
+            Notification::Confirm(url) => panic!("{url}"),
         }
     }
 
@@ -131,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_forms_of_the_senders() {
+    fn the_formats_of_all_senders_are_parsed() {
         let s3 = r#"{"Records":[{"eventName":"ObjectCreated:Put","s3":{"bucket":{"name":"b","arn":"x"},"object":{"key":"a+b%2Fc.txt","size":3}}}]}"#;
         assert_eq!(keys(s3), one("b", &["a b/c.txt", "a+b%2Fc.txt"]));
         let sns = serde_json::json!({"Type": "Notification", "Message": s3}).to_string();
@@ -144,7 +154,7 @@ mod tests {
         let cloud = r#"[{"type":"oss:ObjectCreated:PutObject","source":"acs.oss","data":{"oss":{"bucket":{"name":"b"},"object":{"key":"%"}}}}]"#;
         assert_eq!(keys(cloud), one("b", &["%"]));
         let confirm = r#"{"Type":"SubscriptionConfirmation","SubscribeURL":"https://sns/?x"}"#;
-        assert_eq!(read(confirm.as_bytes()).expect("read"), Told::Confirm("https://sns/?x".into()));
+        assert_eq!(read(confirm.as_bytes()).expect("read"), Notification::Confirm("https://sns/?x".into()));
         for bad in ["", "x", "{}", "[]", r#"{"bucket":{"name":1},"object":{"key":"x"}}"#] {
             assert!(read(bad.as_bytes()).is_err_and(|e| e.is(Kind::Invalid)), "{bad}");
         }
@@ -152,7 +162,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn garbage_is_an_error_or_sense(body in "\\PC{0,200}", key in "\\PC{0,40}") {
+        fn arbitrary_input_does_not_panic(body in "\\PC{0,200}", key in "\\PC{0,40}") {
             let _ = read(body.as_bytes());
             let event = serde_json::json!({"bucket": {"name": "b"}, "object": {"key": key}}).to_string();
             prop_assert!(read(event.as_bytes()).is_ok());

@@ -1,59 +1,65 @@
-//! How a node comes into a group when it starts: founding one, joining one, or telling it a new address. Runs once, after the
-//! gRPC doors are open (others must be able to say hello), and ends when nothing is left to do.
+//! Brings a starting master into its Raft group, by creating the group, joining it, or reporting a
+//! new address to it.
 //!
-//! What must stay true: a group is founded only when every node of the list has answered that it has no data. So a founder that lost its
-//! data directory joins the others instead of founding a second cluster, and with a peer missing nothing is founded at all.
+//! This runs once, after the gRPC services have started, because the other masters must be able to
+//! call `Hello`.
+//!
+//! A group is only created after every listed master has replied that it has no data. A master that
+//! lost its data directory therefore rejoins the others instead of creating a second cluster. No
+//! group is created while any peer is unreachable.
 
-use crate::raft::Node;
+use crate::raft::RaftNode;
 use efc_client::master::MasterClient;
 use efc_common::{Error, Kind, Result};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const HELLO_DEADLINE: Duration = Duration::from_secs(1);
-const JOIN_DEADLINE: Duration = Duration::from_secs(5);
-/// Pause between two rounds of asking the others; doubles up to the maximum, with jitter.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The initial delay between retries. It doubles up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// What the flags say about the group.
+/// How this master finds its group, according to `--peers` and `--join`.
 #[derive(Debug, Clone)]
 pub(crate) enum Formation {
-    /// Alone.
+    /// This master is the only member.
     Single,
-    /// The same list on every node: id → address.
+    /// The ids and addresses of all members. Every master has the same list.
     Peers(BTreeMap<u64, String>),
-    /// An existing group, any of its addresses.
+    /// The addresses of some members of an existing group.
     Join(Vec<String>),
 }
 
 /// Brings `node` into its group.
 ///
 /// # Errors
-/// What no waiting mends: [`Kind::Invalid`] when the others refuse this node, [`Kind::Io`] when Raft has stopped.
-pub(crate) async fn form(node: &Node, formation: &Formation) -> Result<()> {
+/// Transient errors are retried. Returns [`Kind::Invalid`] if the other masters reject this one, or
+/// [`Kind::Io`] if Raft has stopped.
+pub(crate) async fn form(node: &RaftNode, formation: &Formation) -> Result<()> {
     if !node.is_initialised().await? {
         match formation {
-            Formation::Single => node.initialise(BTreeMap::from([me(node)])).await?,
-            Formation::Peers(peers) => found_or_join(node, peers).await?,
+            Formation::Single => node.initialise(BTreeMap::from([own_member(node)])).await?,
+            Formation::Peers(peers) => create_or_join(node, peers).await?,
             Formation::Join(addrs) => join(node, addrs.clone()).await?,
         }
     }
     announce_address(node).await
 }
 
-fn me(node: &Node) -> (u64, (String, u64)) {
+/// Returns this master's node id, with its address and the id of its data directory.
+fn own_member(node: &RaftNode) -> (u64, (String, u64)) {
     let identity = node.identity();
     (identity.node, (node.advertise().to_string(), identity.store))
 }
 
-/// Pauses that grow, with jitter.
-struct Pauses(Duration);
+/// Exponential backoff with jitter.
+struct Backoff(Duration);
 
-impl Pauses {
+impl Backoff {
     fn new() -> Self {
-        Pauses(PAUSE_MIN)
+        Backoff(PAUSE_MIN)
     }
 
     async fn next(&mut self) {
@@ -62,16 +68,18 @@ impl Pauses {
     }
 }
 
-async fn found_or_join(node: &Node, peers: &BTreeMap<u64, String>) -> Result<()> {
+/// Polls the peers until a group exists. If no peer has data, the master with the lowest id creates
+/// the group.
+async fn create_or_join(node: &RaftNode, peers: &BTreeMap<u64, String>) -> Result<()> {
     let mine = node.identity().node;
     let others: Vec<(u64, String)> =
         peers.iter().filter(|(id, _)| **id != mine).map(|(i, a)| (*i, a.clone())).collect();
-    let mut pauses = Pauses::new();
-    let mut told = false;
-    // A leader elsewhere may bring this node in while it asks around.
+    let mut pauses = Backoff::new();
+    let mut logged = false;
+    // A leader may add this master to the group during the loop.
     while !node.is_initialised().await? {
-        let answers = join_all(others.iter().map(|(_, addr)| node.hello(addr, HELLO_DEADLINE))).await;
-        let mut members = BTreeMap::from([me(node)]);
+        let answers = join_all(others.iter().map(|(_, addr)| node.hello(addr, HELLO_TIMEOUT))).await;
+        let mut members = BTreeMap::from([own_member(node)]);
         let mut formed = false;
         for ((id, addr), answer) in others.iter().zip(answers) {
             let Ok(hello) = answer else { continue };
@@ -88,11 +96,11 @@ async fn found_or_join(node: &Node, peers: &BTreeMap<u64, String>) -> Result<()>
             return join(node, others.into_iter().map(|(_, addr)| addr).collect()).await;
         }
         if members.len() == peers.len() && peers.keys().next() == Some(&mine) {
-            tracing::info!(nodes = members.len(), "all masters answer and none has data; forming the group");
+            tracing::info!(nodes = members.len(), "all masters are reachable and none has data; forming the group");
             return node.initialise(members).await;
         }
-        if !told {
-            told = true;
+        if !logged {
+            logged = true;
             tracing::info!(answering = members.len(), of = peers.len(), "waiting for the other masters");
         }
         pauses.next().await;
@@ -100,25 +108,25 @@ async fn found_or_join(node: &Node, peers: &BTreeMap<u64, String>) -> Result<()>
     Ok(())
 }
 
-async fn join(node: &Node, addrs: Vec<String>) -> Result<()> {
-    let masters = MasterClient::new(addrs, node.trust())?.with_deadline(JOIN_DEADLINE);
+async fn join(node: &RaftNode, addrs: Vec<String>) -> Result<()> {
+    let masters = MasterClient::new(addrs, node.trust())?.with_deadline(JOIN_TIMEOUT);
     tracing::info!(masters = masters.addrs().join(","), "asking to join");
     ask_to_be_added(node, &masters).await
 }
 
-/// Asks the leader until this node is a voter.
-async fn ask_to_be_added(node: &Node, masters: &MasterClient) -> Result<()> {
-    let mut pauses = Pauses::new();
-    let mut told = false;
+/// Calls `AddMaster` on the leader until this master is a voter.
+async fn ask_to_be_added(node: &RaftNode, masters: &MasterClient) -> Result<()> {
+    let mut pauses = Backoff::new();
+    let mut logged = false;
     loop {
         match masters.add_master(node.identity().node, node.advertise()).await {
             Ok(_) => return Ok(()),
             Err(e) if matches!(e.kind(), Kind::Invalid | Kind::Unsupported | Kind::PermissionDenied) => {
                 return Err(Error::new(e.kind(), "the masters refuse this node").caused_by(e));
             }
-            Err(e) if !told => {
-                told = true;
-                tracing::warn!(error = %e, "not added to the masters yet; asking on");
+            Err(e) if !logged => {
+                logged = true;
+                tracing::warn!(error = %e, "not added to the masters yet; retrying");
             }
             Err(e) => tracing::debug!(error = %e, "not added to the masters yet"),
         }
@@ -126,14 +134,14 @@ async fn ask_to_be_added(node: &Node, masters: &MasterClient) -> Result<()> {
     }
 }
 
-/// If the group knows this node under another address (a new port, a new host), tells it the present one.
-async fn announce_address(node: &Node) -> Result<()> {
+/// Updates the group's record of this master's address if the host or port has changed.
+async fn announce_address(node: &RaftNode) -> Result<()> {
     let view = node.wait(|v| v.leader.is_some()).await?;
     if node.recorded_addr().as_deref() == Some(node.advertise()) || node.recorded_addr().is_none() {
         return Ok(());
     }
     let mut addrs: Vec<String> = view.masters.iter().map(|m| m.addr.clone()).collect();
-    // The node itself may be the leader; it then answers at its own door.
+    // This master may itself be the leader, so try its new address too.
     addrs.push(node.advertise().to_string());
-    ask_to_be_added(node, &MasterClient::new(addrs, node.trust())?.with_deadline(JOIN_DEADLINE)).await
+    ask_to_be_added(node, &MasterClient::new(addrs, node.trust())?.with_deadline(JOIN_TIMEOUT)).await
 }

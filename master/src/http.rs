@@ -1,8 +1,11 @@
-//! What a person or a monitoring system reads: `/metrics` (Prometheus), `/healthz`, `/status` (JSON); and what stores tell: `/events`.
+//! The master's HTTP server.
+//!
+//! It serves the dashboard, `/metrics` (Prometheus), `/healthz` and `/status` (JSON). It also
+//! accepts change notifications from object stores at `/events`.
 
 use crate::dashboard::{Dashboard, web};
-use crate::events::{self, Told};
-use crate::raft::Node;
+use crate::events::{self, Notification};
+use crate::raft::RaftNode;
 use crate::service::status_reply;
 use axum::body::Body;
 use axum::extract::{Query, State};
@@ -17,10 +20,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::net::TcpListener;
 
-/// Longest message of a store.
+/// The maximum size of a request to `/events`.
 const EVENT_BYTES_MAX: usize = 2 << 20;
 
-/// Serves until `tasks` stop. `metrics` renders the exposition text.
+/// Serves HTTP until `tasks` is stopped. `metrics` renders the Prometheus text.
 ///
 /// # Errors
 /// The I/O error of the listener.
@@ -38,25 +41,26 @@ pub(crate) async fn serve(
         .route("/healthz", get(move || std::future::ready(healthz(&health))))
         .route("/status", get(move || std::future::ready(axum::Json(status_json(&status)))))
         .route("/events", post(take_events).with_state(events.map(Arc::new)));
-    // Senders of events show a word in place of a certificate, and the dashboard has its login.
+    // These paths need no client certificate. `/events` checks a token, and the dashboard has its
+    // own login.
     efc_trust::http::serve(app, listener, &trust, [&["/healthz", "/events"], &web::paths()[..]].concat(), &tasks).await
 }
 
-/// Who takes events, and passes them on to the leader.
+/// The state of the `/events` endpoint, which forwards change notifications to the leader.
 pub(crate) struct Events {
     token: String,
-    /// Finds the leader by itself, beginning with this node.
+    /// A client that finds the leader, starting at this master.
     leader: MasterClient,
 }
 
 impl Events {
-    /// For senders that know `token`; `own` is this node's gRPC address.
+    /// Creates an endpoint that requires `token`. `own` is this master's gRPC address.
     ///
     /// # Errors
     /// [`Kind::Invalid`] for an empty token.
     pub(crate) fn new(token: String, own: &str, trust: &Trust) -> Result<Events, Error> {
         if token.is_empty() {
-            return Err(Error::new(Kind::Invalid, "--events-token is empty: anybody would know it"));
+            return Err(Error::new(Kind::Invalid, "--events-token is empty; set it to a secret value"));
         }
         Ok(Events { token, leader: MasterClient::new(vec![own.to_string()], trust)? })
     }
@@ -69,24 +73,25 @@ async fn take_events(
     body: Body,
 ) -> (StatusCode, String) {
     let Some(events) = events else {
-        return (StatusCode::NOT_FOUND, "this master takes no events: start it with --events-token\n".into());
+        return (StatusCode::NOT_FOUND, "this master does not accept events: start it with --events-token\n".into());
     };
     let bearer = headers.get("authorization").and_then(|v| v.to_str().ok()?.strip_prefix("Bearer "));
     let given = bearer.or(query.get("token").map(String::as_str)).unwrap_or_default();
-    if !same(given.as_bytes(), events.token.as_bytes()) {
-        return (StatusCode::FORBIDDEN, "not the word given with --events-token\n".into());
+    if !constant_time_eq(given.as_bytes(), events.token.as_bytes()) {
+        return (StatusCode::FORBIDDEN, "the token does not match --events-token\n".into());
     }
-    // Strangers must not fill our memory.
+    // Read the body only after checking the token, so that unauthenticated peers cannot fill our
+    // memory.
     let Ok(body) = axum::body::to_bytes(body, EVENT_BYTES_MAX).await else {
         return (StatusCode::PAYLOAD_TOO_LARGE, format!("more than {EVENT_BYTES_MAX} bytes of events\n"));
     };
     match events::read(&body) {
         Err(e) => (StatusCode::BAD_REQUEST, format!("{e}\n")),
-        Ok(Told::Confirm(url)) => {
-            tracing::warn!(url, "SNS asks whether its messages are wanted: visit this address to say yes");
+        Ok(Notification::Confirm(url)) => {
+            tracing::warn!(url, "visit this URL to confirm the SNS subscription");
             (StatusCode::OK, "visit the address in the master's log\n".into())
         }
-        Ok(Told::Changes(hints)) => {
+        Ok(Notification::Changes(hints)) => {
             let keys: usize = hints.iter().map(|h| h.keys.len()).sum();
             counter!("efc_master_event_keys_total").increment(keys as u64);
             match events.leader.hint(&hints).await {
@@ -97,20 +102,20 @@ async fn take_events(
     }
 }
 
-/// Are they equal? Takes as long for each guess of a length.
-fn same(a: &[u8], b: &[u8]) -> bool {
+/// Compares two byte strings in a time that depends only on their lengths.
+fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.iter().zip(b).fold(0, |all, (x, y)| all | (x ^ y)) == 0
 }
 
-/// Healthy is a node that knows a leader.
-fn healthz(node: &Node) -> (StatusCode, &'static str) {
+/// Reports the master as healthy if it knows a leader.
+fn healthz(node: &RaftNode) -> (StatusCode, &'static str) {
     match node.view().leader {
         Some(_) => (StatusCode::OK, "ok\n"),
         None => (StatusCode::SERVICE_UNAVAILABLE, "no leader\n"),
     }
 }
 
-fn status_json(node: &Node) -> serde_json::Value {
+fn status_json(node: &RaftNode) -> serde_json::Value {
     let s = status_reply(node);
     let masters: Vec<_> = s
         .masters

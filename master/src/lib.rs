@@ -1,11 +1,19 @@
-//! The master: a small Raft group that owns the datasets, the workers with their ring, and the client sessions.
+//! The EFC master. A small Raft group of masters tracks datasets, volumes, cache workers and client
+//! sessions. Masters never handle file data.
 //!
-//! Rooms: `state` (commands, pure apply), `raft` (the only door to openraft and RocksDB),
-//! `coordinator` (who is silent), [`lease`] (who may believe and change what), `service` (gRPC),
-//! `formation` (how a node comes into a group), `http` (metrics), [`telemetry`] (reports and their
-//! history), [`dashboard`] (the pages). [`Master::start`] puts them together, and [`cli`] is the
-//! command `efc master`.
+//! [`Master::start`] assembles a master from these modules, and [`cli`] wraps it as `efc master`:
+//!
+//! - `state` defines the replicated state and the commands that change it.
+//! - `raft` replicates that state. It is the only module that uses openraft and RocksDB.
+//! - `formation` creates or joins the Raft group.
+//! - `coordinator` expires workers and sessions that stop sending heartbeats.
+//! - [`lease`] decides which mounts may cache or change which files.
+//! - `lock` tracks advisory locks, and `allowances` divides volume quotas among mounts.
+//! - `service` implements the gRPC API, and `roles` decides who may call it.
+//! - [`telemetry`] collects usage reports and stores their history.
+//! - `http` serves the metrics and the [`dashboard`].
 
+mod allowances;
 pub mod cli;
 mod coordinator;
 pub mod dashboard;
@@ -16,12 +24,11 @@ pub mod lease;
 mod lock;
 mod raft;
 mod roles;
-mod rooms;
 mod service;
 mod state;
 pub mod telemetry;
 
-use coordinator::{Grace, Heard};
+use coordinator::{Grace, Heartbeats};
 use dashboard::{Dashboard, Prices};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
@@ -29,8 +36,8 @@ use efc_trust::Trust;
 use efc_trust::authority::Authority;
 use formation::Formation;
 use futures::StreamExt;
-use lease::Desk;
-use raft::{Node, RaftDoor, Tuning};
+use lease::LeaseServer;
+use raft::{RaftNode, RaftService, Tuning};
 use roles::Guarded;
 pub use roles::MAY_CALL;
 use std::collections::BTreeMap;
@@ -43,56 +50,60 @@ use tokio::net::TcpListener;
 use tokio::sync::{Mutex, mpsc};
 use tonic::transport::Server;
 
-/// Time for open calls to end when the process stops.
-const STOP_PATIENCE: Duration = Duration::from_secs(5);
+/// How long in-flight calls may take to finish during shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEPALIVE: Duration = Duration::from_secs(10);
-/// Open calls of one connection; ring polls are among them.
+/// The maximum number of concurrent calls per connection, including long polls for ring changes.
 const STREAMS_MAX: u32 = 1024;
 
-/// What a master is started with.
+/// The configuration of a master.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// This node's id, from 1; stays with the data directory.
+    /// This master's id, at least 1. It is permanently tied to the data directory.
     pub node_id: u64,
-    /// Where gRPC listens, `host:port`; port 0: any.
+    /// The gRPC listen address, as `host:port`. Port 0 picks a free port.
     pub listen: String,
-    /// Where others reach it, `host:port`; port 0: the one that was chosen. None: the listening address.
+    /// The `host:port` at which other processes reach this master. Port 0 stands for the bound
+    /// port. Defaults to this master's entry in `peers`, or else to the listen address.
     pub advertise: Option<String>,
-    /// Where HTTP listens, `host:port`; port 0: any.
+    /// The HTTP listen address, as `host:port`. Port 0 picks a free port.
     pub http: String,
-    /// What senders of events must know to be heard at `/events`. None: nobody is.
+    /// The token required to post change notifications to `/events`. `None` disables the endpoint.
     pub events_token: Option<String>,
-    /// What the dashboard assumes that the origin charges.
+    /// The storage prices from which the dashboard estimates savings.
     pub prices: Prices,
-    /// State of this node.
+    /// The directory in which this master stores its state.
     pub data_dir: PathBuf,
-    /// Static list of the group, id → address, this node included. Empty: no list.
+    /// The ids and addresses of all masters in a new group, including this one. May be empty.
     pub peers: BTreeMap<u64, String>,
-    /// Addresses of a group to join. Empty: none.
+    /// The addresses of masters in an existing group to join. May be empty.
     pub join: Vec<String>,
-    /// Between heartbeats of the leader to the other masters.
+    /// The interval between the leader's heartbeats to the other masters.
     pub heartbeat: Duration,
-    /// Silence of the leader after which others stand for election, at most a third later.
+    /// How long a follower waits for the leader before starting an election. The actual timeout is
+    /// up to a third longer.
     pub election: Duration,
-    /// Log entries between two snapshots.
+    /// The number of log entries between snapshots.
     pub snapshot_logs: u64,
-    /// Silence after which a worker leaves the ring.
+    /// A worker is removed from the ring if it sends no heartbeat for this long.
     pub worker_expire: Duration,
-    /// Silence after which a client session ends that holds no leases.
+    /// A session that does not use leases expires if it is not renewed for this long.
     pub session_expire: Duration,
-    /// Silence after which a client session ends that holds leases, and so long do its leases live after it was heard.
+    /// A session that uses leases expires, along with its leases, if it is not renewed for this
+    /// long.
     pub lease: Duration,
-    /// What it shows to others, and whom it believes.
+    /// This master's certificate and the authority against which it verifies peers.
     pub trust: Trust,
-    /// Makes certificates for those who have a token. None: another master does, or nobody.
+    /// The certificate authority that serves holders of a join token. `None` if this master does
+    /// not issue certificates.
     pub authority: Option<Arc<Authority>>,
 }
 
 /// A running master.
 pub struct Master {
-    node: Arc<Node>,
+    node: Arc<RaftNode>,
     tasks: TaskGroup,
-    /// What ended a part of it; the process should not go on then.
+    /// Receives fatal errors from the master's tasks.
     failures: Mutex<mpsc::Receiver<Error>>,
     http: SocketAddr,
 }
@@ -109,7 +120,7 @@ impl Config {
             (false, false) => invalid("give --peers or --join, not both".into()),
             (false, true) => match self.peers.get(&self.node_id) {
                 None => invalid(format!(
-                    "--peers does not list this node ({}); every node gets the same list",
+                    "--peers does not list this node ({}); pass the same list to every node",
                     self.node_id
                 )),
                 Some(_) if self.peers.len() == 1 => Ok(Formation::Single),
@@ -118,7 +129,7 @@ impl Config {
         }
     }
 
-    /// The address others are told, once the port is known.
+    /// Returns the address to advertise, given the address that the gRPC listener is bound to.
     fn advertised(&self, bound: SocketAddr) -> Result<String> {
         let given = self.advertise.as_ref().or_else(|| self.peers.get(&self.node_id));
         match given {
@@ -130,7 +141,7 @@ impl Config {
             None if bound.ip().is_unspecified() => Err(Error::new(
                 Kind::Invalid,
                 format!(
-                    "--listen {bound} is every address; say with --advertise host:port under which one others reach it"
+                    "--listen {bound} is a wildcard address; use --advertise host:port to set the address at which others reach this master"
                 ),
             )),
             None => Ok(bound.to_string()),
@@ -147,10 +158,12 @@ async fn bind(flag: &'static str, addr: &str, trust: &Trust) -> Result<(TcpListe
 }
 
 impl Master {
-    /// Opens the data, listens, and begins to form or join its group. `metrics` renders the Prometheus text of the process.
+    /// Opens the data directory, starts listening, and begins to form or join the Raft group.
+    /// `metrics` renders the process's Prometheus metrics.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for a bad configuration; those of listening and of the data directory.
+    /// [`Kind::Invalid`] for a bad configuration, or the error from binding a listener or opening
+    /// the data directory.
     pub async fn start(config: Config, metrics: Arc<dyn Fn() -> String + Send + Sync>) -> Result<Master> {
         let formation = config.formation()?;
         let trust = &config.trust;
@@ -162,7 +175,7 @@ impl Master {
             election: config.election,
             snapshot_logs: config.snapshot_logs.max(1),
         };
-        let node = Node::start(config.node_id, &config.data_dir, advertise, &tuning, trust).await?;
+        let node = RaftNode::start(config.node_id, &config.data_dir, advertise, &tuning, trust).await?;
         let tasks = TaskGroup::new();
         let (failed, failures) = mpsc::channel(4);
         let master = Master { node, tasks, failures: Mutex::new(failures), http: http_addr };
@@ -177,12 +190,12 @@ impl Master {
         let formed = async move { formation::form(&node, &formation).await };
         master.spawn_part("formation", formed, failed.clone());
         let node = master.node.clone();
-        // Ends only with an error: no view satisfies it.
+        // The condition is never true, so this only returns when Raft stops.
         master.spawn_part("raft", async move { node.wait(|_| false).await.map(|_| ()) }, failed);
         Ok(master)
     }
 
-    /// Runs a part of the master; its error is the master's.
+    /// Spawns a task whose failure is fatal to the master.
     fn spawn_part(
         &self,
         name: &'static str,
@@ -194,12 +207,12 @@ impl Master {
             if let Err(e) = part.await
                 && !stop.is_stopped()
             {
-                // Only the first failure is looked at.
+                // Only the first failure matters, so a full channel is fine.
                 let _ = failed.try_send(Error::new(e.kind(), format!("{name} failed")).caused_by(e));
             }
         };
         match name {
-            // These end by themselves when told to stop.
+            // The servers watch the stop signal and shut down gracefully.
             "grpc" | "http" => self.tasks.spawn_graceful(run),
             _ => self.tasks.spawn(run),
         }
@@ -217,17 +230,24 @@ impl Master {
         config: &Config,
         failed: mpsc::Sender<Error>,
     ) {
-        let heard = Arc::new(Heard::default());
-        let desk = Arc::new(Desk::new(config.lease));
+        let heartbeats = Arc::new(Heartbeats::default());
+        let lease_server = Arc::new(LeaseServer::new(config.lease));
         let (node, tasks, trust) = (&self.node, &self.tasks, &config.trust);
-        let leases = service::LeaseDoor::service(node.clone(), desk.clone(), heard.clone(), tasks.clone());
+        let leases =
+            service::LeaseService::service(node.clone(), lease_server.clone(), heartbeats.clone(), tasks.clone());
         let authority = config.authority.clone();
-        let cluster =
-            service::Door::service(dashboard.clone(), heard.clone(), desk.clone(), grace, authority, tasks.clone());
+        let cluster = service::MasterService::service(
+            dashboard.clone(),
+            heartbeats.clone(),
+            lease_server.clone(),
+            grace,
+            authority,
+            tasks.clone(),
+        );
         let server = Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE))
             .max_concurrent_streams(Some(STREAMS_MAX))
-            .add_service(Guarded::new(RaftDoor::service(node.clone()), trust))
+            .add_service(Guarded::new(RaftService::service(node.clone()), trust))
             .add_service(Guarded::new(leases, trust))
             .add_service(Guarded::new(cluster, trust));
         let mut accepted = trust.listen(listener, false, tasks);
@@ -237,39 +257,41 @@ impl Master {
             server
                 .serve_with_incoming_shutdown(incoming, stop)
                 .await
-                .map_err(|e| Error::new(Kind::Io, "the gRPC server ended").caused_by(e))
+                .map_err(|e| Error::new(Kind::Io, "the gRPC server stopped").caused_by(e))
         };
         self.spawn_part("grpc", served, failed);
-        self.tasks.spawn_graceful(lease::keep_time(desk.clone(), self.tasks.clone()));
-        self.tasks.spawn(lease::prove(desk.clone(), self.node.clone()));
-        self.tasks.spawn(lease::fence(desk.clone(), dashboard.telemetry.clone()));
-        self.tasks.spawn(coordinator::run(dashboard.telemetry.clone(), heard, desk, grace));
+        self.tasks.spawn_graceful(lease::run_timers(lease_server.clone(), self.tasks.clone()));
+        self.tasks.spawn(lease::prove(lease_server.clone(), self.node.clone()));
+        self.tasks.spawn(lease::fence(lease_server.clone(), dashboard.telemetry.clone()));
+        self.tasks.spawn(coordinator::run(dashboard.telemetry.clone(), heartbeats, lease_server, grace));
     }
 
-    /// The advertised gRPC address, `host:port`.
+    /// Returns the advertised gRPC address as `host:port`.
     pub fn grpc_addr(&self) -> &str {
         self.node.advertise()
     }
 
-    /// The HTTP address, `host:port`.
+    /// Returns the HTTP address as `host:port`.
     pub fn http_addr(&self) -> String {
         self.http.to_string()
     }
 
-    /// Returns when the node is a member that knows a leader, and the cluster has its name.
+    /// Waits until this master is a member of the group, a leader is known, and the cluster has a
+    /// name.
     ///
     /// # Errors
     /// [`Kind::Io`] when Raft has stopped.
     pub async fn ready(&self) -> Result<()> {
-        let named = |n: &Node| n.read(|s| !s.cluster().is_empty());
-        // Naming the cluster is a log entry, so the view changes after it.
+        let named = |n: &RaftNode| n.read(|s| !s.cluster().is_empty());
+        // Naming the cluster applies a log entry, which changes the view and so re-evaluates the
+        // condition.
         self.node
             .wait(|v| v.leader.is_some() && v.masters.iter().any(|m| m.node == v.node) && named(&self.node))
             .await?;
         Ok(())
     }
 
-    /// Returns when a part of the master has failed: the process should end.
+    /// Waits for a fatal error in one of the master's tasks. The process should then exit.
     pub async fn failed(&self) -> Error {
         let mut failures = self.failures.lock().await;
         match failures.recv().await {
@@ -278,10 +300,10 @@ impl Master {
         }
     }
 
-    /// Ends open calls, then Raft, in good order.
+    /// Lets in-flight calls finish, then shuts down Raft.
     pub async fn stop(self) {
-        if !self.tasks.shutdown(STOP_PATIENCE).await {
-            tracing::info!("calls were cut off at the end of the stop period");
+        if !self.tasks.shutdown(STOP_TIMEOUT).await {
+            tracing::info!("shutdown timed out; aborting the remaining calls");
         }
         self.node.shutdown().await;
     }

@@ -1,50 +1,60 @@
-//! Advisory locks as the leading master sees them: a pure table. [`LockTable::say`] takes what an owner has and wants of a file
-//! ([`efc_common::lock`]) and gives what is to be told; it does no I/O and reads no clock. It lives and dies with the lease engine of one office: a new
-//! leader's is empty, is told by the sessions what they hold together with their claims of leases, and grants nothing before all have spoken
-//! ([`LockTable::open`]). For the same reasons as there no two sessions ever hold what conflicts, also while an old leader has not noticed.
+//! The leader's table of advisory locks. It does no I/O and reads no clock.
 //!
-//! Locks outlive the life of their session in which they were taken, for its next one ([`LockTable::begin_life`]): until its owners have spoken in that,
-//! or its time for it is over, nobody else gets what they have.
+//! A session (a mount) sends the complete lock state of one owner on one file, as described in
+//! [`efc_common::lock`]. The lease server passes it to [`LockTable::update`] and delivers the
+//! resulting notices.
 //!
-//! A want that waits is granted as soon as nothing stands against it, in the order of arrival; one that does not wait is not held up by those that do.
-//! Deadlocks are found when a want begins to wait: by following, from owner to owner, who waits for whom.
+//! The table is not replicated, so a new leader starts with an empty one. Sessions report their
+//! locks when they reclaim their leases, and nothing is granted until the reclaim has ended
+//! ([`LockTable::open`]). As with leases, two sessions therefore never hold conflicting locks, even
+//! if an old leader has not noticed that it was replaced.
+//!
+//! Locks survive the replacement of a mount process, which starts a new incarnation of its session
+//! ([`LockTable::begin_incarnation`]). They stay reserved until their owners report again or a
+//! deadline passes.
+//!
+//! Waiting requests are granted in order of arrival, as soon as no held lock conflicts with them.
+//! They do not block later requests. When a request starts to wait, the table searches the wait-for
+//! graph for a deadlock.
 
 use efc_common::id::SessionId;
 use efc_common::lease::Moment;
 use efc_common::lock::{
-    LOCKS_MAX, Lock, LockFile, LockOwner, LockSet, LockState, LockTell, LockWant, Patience, Verdict,
+    LOCKS_MAX, Lock, LockFile, LockNotice, LockOwner, LockRequest, LockSet, LockState, Verdict, WaitMode,
 };
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
-/// Owners of one session, over all files, and locks and wants of all of them.
+/// The maximum number of locks and requests per session, across all owners and files.
 const ENTRIES_MAX: usize = 100_000;
 
-type Who = (SessionId, LockOwner);
-type Out<'a> = &'a mut Vec<(SessionId, LockTell)>;
+/// Identifies a lock owner across the cluster.
+type OwnerId = (SessionId, LockOwner);
+/// Collects the notices to send, each with its recipient.
+type Outbox<'a> = &'a mut Vec<(SessionId, LockNotice)>;
 
-/// One owner on one file.
+/// The locks and requests of one owner on one file.
 #[derive(Default)]
-struct Owned {
+struct OwnerLocks {
     pid: u32,
-    /// As its session says.
+    /// The locks that the session has reported as held.
     held: LockSet,
-    /// Granted, and its session does not know it yet.
+    /// Granted requests, by id, that the session has not yet reported as held.
     granted: Vec<(u64, Lock)>,
-    waits: Vec<LockWant>,
-    /// All it has: what others must respect.
-    has: LockSet,
-    /// It has not spoken in this life of its session.
+    waits: Vec<LockRequest>,
+    /// The combination of `held` and `granted`. Conflicts are checked against this set.
+    effective: LockSet,
+    /// Whether the owner has yet to report in its session's current incarnation.
     unclaimed: bool,
 }
 
-impl Owned {
-    fn add_up(&mut self) {
-        self.has = self.held.clone();
-        self.granted.iter().for_each(|(_, lock)| self.has.set(*lock));
+impl OwnerLocks {
+    fn recompute_effective(&mut self) {
+        self.effective = self.held.clone();
+        self.granted.iter().for_each(|(_, lock)| self.effective.set(*lock));
     }
 
-    fn is_over(&self) -> bool {
-        self.has.is_empty() && self.waits.is_empty()
+    fn is_empty(&self) -> bool {
+        self.effective.is_empty() && self.waits.is_empty()
     }
 
     fn entries(&self) -> usize {
@@ -53,41 +63,45 @@ impl Owned {
 }
 
 #[derive(Default)]
-struct File {
-    owners: BTreeMap<Who, Owned>,
-    /// Wants that wait, in the order of arrival.
-    queue: VecDeque<(Who, u64)>,
+struct FileLocks {
+    owners: BTreeMap<OwnerId, OwnerLocks>,
+    /// The owners and ids of waiting requests, in order of arrival.
+    queue: VecDeque<(OwnerId, u64)>,
 }
 
-impl File {
-    /// Whose lock stands first against this one.
-    fn against(&self, who: Who, lock: &Lock) -> Option<(Who, Lock)> {
+impl FileLocks {
+    /// Returns the first lock of another owner that conflicts with `lock`, along with that owner.
+    fn first_conflict(&self, who: OwnerId, lock: &Lock) -> Option<(OwnerId, Lock)> {
         let others = self.owners.iter().filter(|(other, _)| **other != who);
-        others.into_iter().find_map(|(other, owned)| Some((*other, owned.has.against(lock)?)))
+        others.into_iter().find_map(|(other, owned)| Some((*other, owned.effective.first_conflict(lock)?)))
     }
 
-    fn blockers(&self, who: Who, lock: &Lock) -> impl Iterator<Item = Who> {
-        self.owners.iter().filter(move |(o, owned)| **o != who && owned.has.against(lock).is_some()).map(|(o, _)| *o)
+    fn blockers(&self, who: OwnerId, lock: &Lock) -> impl Iterator<Item = OwnerId> {
+        self.owners
+            .iter()
+            .filter(move |(o, owned)| **o != who && owned.effective.first_conflict(lock).is_some())
+            .map(|(o, _)| *o)
     }
 }
 
-impl File {
-    /// Goes once through what waits; true if something was granted.
-    fn grant_some(&mut self, name: &LockFile, out: Out<'_>) -> bool {
+impl FileLocks {
+    /// Makes one pass over the queue and grants every request without a conflict. Returns whether
+    /// any was granted.
+    fn grant_some(&mut self, name: &LockFile, out: Outbox<'_>) -> bool {
         let (mut left, mut some) = (VecDeque::new(), false);
         for (who, id) in std::mem::take(&mut self.queue) {
             let waits = self.owners.get(&who).and_then(|o| o.waits.iter().find(|w| w.id == id)).copied();
-            // Taken back meanwhile.
+            // Skip a request that has been cancelled.
             let Some(want) = waits else { continue };
-            if self.against(who, &want.lock).is_some() {
+            if self.first_conflict(who, &want.lock).is_some() {
                 left.push_back((who, id));
                 continue;
             }
             if let Some(owned) = self.owners.get_mut(&who) {
                 owned.waits.retain(|w| w.id != id);
                 owned.granted.push((id, want.lock));
-                owned.has.set(want.lock);
-                out.push(settled(name, who, id, Verdict::Granted));
+                owned.effective.set(want.lock);
+                out.push(resolved(name, who, id, Verdict::Granted));
                 some = true;
             }
         }
@@ -96,34 +110,38 @@ impl File {
     }
 }
 
-fn settled(file: &LockFile, (session, owner): Who, id: u64, verdict: Verdict) -> (SessionId, LockTell) {
-    (session, LockTell::Settled { file: file.clone(), owner, id, verdict })
+fn resolved(file: &LockFile, (session, owner): OwnerId, id: u64, verdict: Verdict) -> (SessionId, LockNotice) {
+    (session, LockNotice::Resolved { file: file.clone(), owner, id, verdict })
 }
 
-/// See the module.
+/// All advisory locks and waiting lock requests in the cluster.
 #[derive(Default)]
 pub(crate) struct LockTable {
-    files: HashMap<LockFile, File>,
-    /// The files on which an owner has or wants something.
-    by_owner: BTreeMap<Who, BTreeSet<LockFile>>,
-    /// Has and wants of each session.
+    files: HashMap<LockFile, FileLocks>,
+    /// The files on which each owner holds or requests locks.
+    by_owner: BTreeMap<OwnerId, BTreeSet<LockFile>>,
+    /// The number of locks and requests of each session.
     entries: HashMap<SessionId, usize>,
-    /// Until when owners who have not spoken in the life that their session began are waited for.
+    /// For each session with a new incarnation, the deadline by which its owners must report their
+    /// locks.
     claims: BTreeMap<SessionId, Moment>,
-    /// All sessions have claimed.
+    /// Whether the reclaim has ended, so that locks can be granted.
     open: bool,
 }
 
 impl LockTable {
-    /// Takes up what an owner has and wants. What it says to hold is believed while claims are made, later only as far as it is so.
-    pub(crate) fn say(&mut self, session: SessionId, state: LockState, out: Out<'_>) {
+    /// Replaces the state of one owner on one file, and handles its new requests.
+    ///
+    /// Until the table is open, the locks reported as held are accepted as they are. After that,
+    /// they only count where the table confirms them.
+    pub(crate) fn update(&mut self, session: SessionId, state: LockState, out: Outbox<'_>) {
         let LockState { file: name, owner, pid, version, held, wants } = state;
         let who = (session, owner);
         let file = self.files.entry(name.clone()).or_default();
         let owned = file.owners.entry(who).or_default();
         let before = owned.entries();
         let known = match self.open {
-            true => held.into_iter().flat_map(|l| owned.has.parts_of(l)).collect(),
+            true => held.into_iter().flat_map(|l| owned.effective.parts_of(l)).collect(),
             false => held,
         };
         owned.pid = pid;
@@ -133,7 +151,7 @@ impl LockTable {
         let named = |id: u64| wants.iter().any(|w| w.id == id);
         owned.granted.retain(|(id, _)| named(*id));
         owned.waits.retain(|w| named(w.id));
-        owned.add_up();
+        owned.recompute_effective();
         let waits: BTreeSet<u64> = owned.waits.iter().map(|w| w.id).collect();
         let granted: BTreeSet<u64> = owned.granted.iter().map(|(id, _)| *id).collect();
         let after = owned.entries();
@@ -142,18 +160,18 @@ impl LockTable {
         self.by_owner.entry(who).or_default().insert(name.clone());
         for want in wants {
             if granted.contains(&want.id) {
-                // Its answer was lost.
-                out.push(settled(&name, who, want.id, Verdict::Granted));
+                // The grant may have been lost, so resend it.
+                out.push(resolved(&name, who, want.id, Verdict::Granted));
             } else if !waits.contains(&want.id) {
-                self.want(&name, who, want, out);
+                self.handle_request(&name, who, want, out);
             }
         }
-        out.push((session, LockTell::Heard { file: name.clone(), owner, version }));
+        out.push((session, LockNotice::Acknowledged { file: name.clone(), owner, version }));
         self.progress(&name, out);
     }
 
-    /// All sessions have claimed what they hold: wants are granted from now on.
-    pub(crate) fn open(&mut self, out: Out<'_>) {
+    /// Starts granting requests. Called once the sessions have reclaimed their locks.
+    pub(crate) fn open(&mut self, out: Outbox<'_>) {
         if self.open {
             return;
         }
@@ -164,54 +182,57 @@ impl LockTable {
             let Some(file) = self.files.get_mut(&name) else { continue };
             for (who, id) in std::mem::take(&mut file.queue) {
                 if let Some(want) = self.take_wait(&name, who, id) {
-                    self.want(&name, who, want, out);
+                    self.handle_request(&name, who, want, out);
                 }
             }
             self.progress(&name, out);
         }
     }
 
-    /// A session begins another life: nobody hears any more what its owners waited for, and what they have is kept for them until this time, at which
-    /// [`LockTable::end_unclaimed`] is due.
-    pub(crate) fn begin_life(&mut self, session: SessionId, until: Moment, out: Out<'_>) {
+    /// Starts a new incarnation of a session. Its waiting requests are dropped, and its locks stay
+    /// reserved up to the deadline `until`. [`LockTable::end_unclaimed`] enforces that deadline.
+    pub(crate) fn begin_incarnation(&mut self, session: SessionId, until: Moment, out: Outbox<'_>) {
         self.claims.insert(session, until);
         self.replace(session, out, |owned| {
-            // Its session may have heard of what was granted.
-            let (pid, held, has) = (owned.pid, owned.has.clone(), std::mem::take(&mut owned.has));
-            *owned = Owned { pid, held, has, unclaimed: true, ..Owned::default() };
+            // Treat granted locks as held, because the session may have received the grants.
+            let (pid, held, has) = (owned.pid, owned.effective.clone(), std::mem::take(&mut owned.effective));
+            *owned = OwnerLocks { pid, held, effective: has, unclaimed: true, ..OwnerLocks::default() };
         });
     }
 
-    /// Ends owners who did not speak in the new lives of their sessions in time.
-    pub(crate) fn end_unclaimed(&mut self, now: Moment, out: Out<'_>) {
+    /// Releases the locks of owners that did not report in time after their session started a new
+    /// incarnation.
+    pub(crate) fn end_unclaimed(&mut self, now: Moment, out: Outbox<'_>) {
         let due: Vec<SessionId> = self.claims.iter().filter(|(_, until)| **until <= now).map(|(s, _)| *s).collect();
         for session in due {
             self.claims.remove(&session);
             self.replace(session, out, |owned| {
                 if owned.unclaimed {
-                    *owned = Owned::default();
+                    *owned = OwnerLocks::default();
                 }
             });
         }
     }
 
-    /// A session is over.
-    pub(crate) fn end(&mut self, session: SessionId, out: Out<'_>) {
-        self.replace(session, out, |owned| *owned = Owned::default());
+    /// Removes all locks and requests of a session that has ended.
+    pub(crate) fn end(&mut self, session: SessionId, out: Outbox<'_>) {
+        self.replace(session, out, |owned| *owned = OwnerLocks::default());
         self.claims.remove(&session);
         self.entries.remove(&session);
     }
 
-    /// Locks held, and wants that wait.
+    /// Returns the number of held locks and the number of waiting requests.
     pub(crate) fn counts(&self) -> (usize, usize) {
         let owned = || self.files.values().flat_map(|f| f.owners.values());
-        (owned().map(|o| o.has.locks().len()).sum(), owned().map(|o| o.waits.len()).sum())
+        (owned().map(|o| o.effective.locks().len()).sum(), owned().map(|o| o.waits.len()).sum())
     }
 
-    /// Changes what the owners of a session have, on each file.
-    fn replace(&mut self, session: SessionId, out: Out<'_>, mut change: impl FnMut(&mut Owned)) {
+    /// Applies `change` to each owner of `session` on each file, then grants any requests that this
+    /// unblocks.
+    fn replace(&mut self, session: SessionId, out: Outbox<'_>, mut change: impl FnMut(&mut OwnerLocks)) {
         let owners = self.by_owner.range((session, LockOwner(0))..=(session, LockOwner(u64::MAX)));
-        let all: Vec<(Who, LockFile)> = owners.flat_map(|(w, files)| files.iter().map(|f| (*w, f.clone()))).collect();
+        let all: Vec<(OwnerId, LockFile)> =
+            owners.flat_map(|(w, files)| files.iter().map(|f| (*w, f.clone()))).collect();
         for (who, name) in all {
             let Some(file) = self.files.get_mut(&name) else { continue };
             if let Some(owned) = file.owners.get_mut(&who) {
@@ -226,59 +247,59 @@ impl LockTable {
         }
     }
 
-    fn take_wait(&mut self, name: &LockFile, who: Who, id: u64) -> Option<LockWant> {
+    fn take_wait(&mut self, name: &LockFile, who: OwnerId, id: u64) -> Option<LockRequest> {
         let owned = self.files.get_mut(name)?.owners.get_mut(&who)?;
         let at = owned.waits.iter().position(|w| w.id == id)?;
         *self.entries.entry(who.0).or_default() -= 1;
         Some(owned.waits.swap_remove(at))
     }
 
-    /// A new want.
-    fn want(&mut self, name: &LockFile, who: Who, want: LockWant, out: Out<'_>) {
-        let mut settle = |verdict| out.push(settled(name, who, want.id, verdict));
+    /// Grants, denies or queues a new request.
+    fn handle_request(&mut self, name: &LockFile, who: OwnerId, want: LockRequest, out: Outbox<'_>) {
+        let mut resolve = |verdict| out.push(resolved(name, who, want.id, verdict));
         let Some(file) = self.files.get_mut(name) else { return };
-        let against = if self.open { file.against(who, &want.lock) } else { None };
-        if self.open && against.is_none() && want.patience == Patience::Test {
-            return settle(Verdict::Granted);
+        let against = if self.open { file.first_conflict(who, &want.lock) } else { None };
+        if self.open && against.is_none() && want.wait_mode == WaitMode::Test {
+            return resolve(Verdict::Granted);
         }
         if let Some((holder, by)) = against {
-            if want.patience != Patience::Wait {
+            if want.wait_mode != WaitMode::Wait {
                 let pid = if holder.0 == who.0 { file.owners.get(&holder).map_or(0, |o| o.pid) } else { 0 };
-                return settle(Verdict::Denied { by, pid });
+                return resolve(Verdict::Denied { by, pid });
             }
-            if self.waits_for_itself(name, who, &want.lock) {
-                return settle(Verdict::Deadlock);
+            if self.would_deadlock(name, who, &want.lock) {
+                return resolve(Verdict::Deadlock);
             }
         }
         let entries = self.entries.entry(who.0).or_default();
         let (Some(file), true) = (self.files.get_mut(name), *entries < ENTRIES_MAX) else {
-            return settle(Verdict::TooMany);
+            return resolve(Verdict::TooMany);
         };
         let owned = file.owners.entry(who).or_default();
         if owned.entries() >= LOCKS_MAX {
-            return settle(Verdict::TooMany);
+            return resolve(Verdict::TooMany);
         }
         *entries += 1;
         if self.open && against.is_none() {
             owned.granted.push((want.id, want.lock));
-            owned.has.set(want.lock);
-            return settle(Verdict::Granted);
+            owned.effective.set(want.lock);
+            return resolve(Verdict::Granted);
         }
         owned.waits.push(want);
         file.queue.push_back((who, want.id));
     }
 
-    /// Grants what waits and can be granted, and forgets what is over.
-    fn progress(&mut self, name: &LockFile, out: Out<'_>) {
+    /// Grants the waiting requests that no longer conflict, and removes empty entries.
+    fn progress(&mut self, name: &LockFile, out: Outbox<'_>) {
         let Some(file) = self.files.get_mut(name) else { return };
-        // A grant can weaken what its owner had, which lets in who was passed over.
+        // A grant can downgrade its owner's lock and so unblock a request that was skipped.
         while self.open && file.grant_some(name, out) {}
         let (by_owner, mut idle) = (&mut self.by_owner, Vec::new());
         file.owners.retain(|who, owned| {
-            if owned.is_over() {
+            if owned.is_empty() {
                 idle.push(*who);
             }
-            !owned.is_over()
+            !owned.is_empty()
         });
         for who in idle {
             if let Some(files) = by_owner.get_mut(&who) {
@@ -293,10 +314,10 @@ impl LockTable {
         }
     }
 
-    /// Would `who`, waiting for this lock, wait for itself?
-    fn waits_for_itself(&self, name: &LockFile, who: Who, lock: &Lock) -> bool {
+    /// Returns whether `who` would end up waiting for itself if it waited for `lock`.
+    fn would_deadlock(&self, name: &LockFile, who: OwnerId, lock: &Lock) -> bool {
         let Some(file) = self.files.get(name) else { return false };
-        let mut next: Vec<Who> = file.blockers(who, lock).collect();
+        let mut next: Vec<OwnerId> = file.blockers(who, lock).collect();
         let mut seen = BTreeSet::new();
         while let Some(owner) = next.pop() {
             if owner == who {
@@ -331,16 +352,16 @@ mod tests {
 
     const LEASE: Moment = Moment::from_secs(10);
 
-    /// Sessions with one owner each, as a client keeps them.
+    /// Simulates the client side of several sessions, each with one owner.
     struct Sim {
         table: LockTable,
         now: Moment,
         ids: u64,
-        /// What session `s` knows to hold of file `f`, and wants.
-        known: BTreeMap<(u64, u8), (LockSet, Vec<LockWant>)>,
-        /// Has said nothing in its new life.
+        /// The held locks and pending requests as the client sees them, by session and file.
+        known: BTreeMap<(u64, u8), (LockSet, Vec<LockRequest>)>,
+        /// The (session, file) pairs that have not been reported in the current incarnation.
         silent: BTreeSet<(u64, u8)>,
-        settled: BTreeMap<u64, Verdict>,
+        verdicts: BTreeMap<u64, Verdict>,
     }
 
     impl Sim {
@@ -353,7 +374,7 @@ mod tests {
                 ids: 0,
                 known: BTreeMap::new(),
                 silent: BTreeSet::new(),
-                settled: BTreeMap::new(),
+                verdicts: BTreeMap::new(),
             }
         }
 
@@ -363,22 +384,22 @@ mod tests {
             LockState { file: file(f), owner: LockOwner(s), pid: s as u32, version: 1, held, wants }
         }
 
-        fn say(&mut self, s: u64, f: u8) {
+        fn send_state(&mut self, s: u64, f: u8) {
             let mut out = Vec::new();
-            self.table.say(SessionId(s), self.state(s, f), &mut out);
+            self.table.update(SessionId(s), self.state(s, f), &mut out);
             self.silent.remove(&(s, f));
-            self.hear(out);
+            self.receive(out);
         }
 
-        /// A process goes on with what its predecessor knew to hold.
-        fn begin_life(&mut self, s: u64) {
+        /// Simulates a new mount process that takes over the locks of its predecessor.
+        fn begin_incarnation(&mut self, s: u64) {
             for (key, (_, wants)) in self.known.iter_mut().filter(|(key, _)| key.0 == s) {
                 wants.clear();
                 self.silent.insert(*key);
             }
             let mut out = Vec::new();
-            self.table.begin_life(SessionId(s), self.now + LEASE, &mut out);
-            self.hear(out);
+            self.table.begin_incarnation(SessionId(s), self.now + LEASE, &mut out);
+            self.receive(out);
         }
 
         fn pass(&mut self, time: Moment) {
@@ -390,60 +411,60 @@ mod tests {
                 self.known.retain(|key, _| key.0 != s || !self.silent.contains(key));
                 self.silent.retain(|key| key.0 != s);
             }
-            self.hear(out);
+            self.receive(out);
         }
 
-        fn hear(&mut self, out: Vec<(SessionId, LockTell)>) {
-            for (_, tell) in out {
-                let LockTell::Settled { id, verdict, .. } = tell else { continue };
-                self.settled.insert(id, verdict);
+        fn receive(&mut self, out: Vec<(SessionId, LockNotice)>) {
+            for (_, notice) in out {
+                let LockNotice::Resolved { id, verdict, .. } = notice else { continue };
+                self.verdicts.insert(id, verdict);
                 for (held, wants) in self.known.values_mut() {
                     let Some(at) = wants.iter().position(|w| w.id == id) else { continue };
                     let want = wants.remove(at);
-                    if verdict == Verdict::Granted && want.patience != Patience::Test {
+                    if verdict == Verdict::Granted && want.wait_mode != WaitMode::Test {
                         held.set(want.lock);
                     }
                 }
             }
         }
 
-        fn want(&mut self, s: u64, f: u8, lock: Lock, patience: Patience) -> u64 {
+        fn want(&mut self, s: u64, f: u8, lock: Lock, wait_mode: WaitMode) -> u64 {
             self.ids += 1;
-            let want = LockWant { id: self.ids, lock, patience };
+            let want = LockRequest { id: self.ids, lock, wait_mode };
             self.known.entry((s, f)).or_default().1.push(want);
-            self.say(s, f);
+            self.send_state(s, f);
             self.ids
         }
 
         fn unlock(&mut self, s: u64, f: u8, start: u64, end: u64) {
             self.known.entry((s, f)).or_default().0.clear(start, end);
-            self.say(s, f);
+            self.send_state(s, f);
         }
 
         fn verdict(&self, id: u64) -> Option<Verdict> {
-            self.settled.get(&id).copied()
+            self.verdicts.get(&id).copied()
         }
     }
 
     #[test]
-    fn ranges_of_others_are_respected_and_waiting_ends_with_them() {
+    fn conflicting_requests_are_denied_or_wait_for_the_unlock() {
         let mut sim = Sim::new();
-        let a = sim.want(1, 0, lock(0, 9, true), Patience::Try);
-        let b = sim.want(2, 0, lock(10, 19, true), Patience::Try);
+        let a = sim.want(1, 0, lock(0, 9, true), WaitMode::Try);
+        let b = sim.want(2, 0, lock(10, 19, true), WaitMode::Try);
         assert_eq!((sim.verdict(a), sim.verdict(b)), (Some(Verdict::Granted), Some(Verdict::Granted)));
         let denied = Verdict::Denied { by: lock(0, 9, true), pid: 0 };
-        let c = sim.want(2, 0, lock(5, 6, false), Patience::Try);
-        let d = sim.want(2, 0, lock(5, 6, false), Patience::Test);
+        let c = sim.want(2, 0, lock(5, 6, false), WaitMode::Try);
+        let d = sim.want(2, 0, lock(5, 6, false), WaitMode::Test);
         assert_eq!((sim.verdict(c), sim.verdict(d)), (Some(denied), Some(denied)));
-        let e = sim.want(2, 0, lock(5, 6, false), Patience::Wait);
-        let f = sim.want(3, 0, lock(4, 8, false), Patience::Wait);
+        let e = sim.want(2, 0, lock(5, 6, false), WaitMode::Wait);
+        let f = sim.want(3, 0, lock(4, 8, false), WaitMode::Wait);
         sim.unlock(1, 0, 0, 5);
         assert_eq!((sim.verdict(e), sim.verdict(f)), (None, None));
         sim.unlock(1, 0, 6, 7);
         assert_eq!((sim.verdict(e), sim.verdict(f)), (Some(Verdict::Granted), None));
         let mut out = Vec::new();
         sim.table.end(SessionId(1), &mut out);
-        sim.hear(out);
+        sim.receive(out);
         assert_eq!(sim.verdict(f), Some(Verdict::Granted));
         sim.unlock(2, 0, 0, u64::MAX);
         sim.unlock(3, 0, 0, u64::MAX);
@@ -451,133 +472,133 @@ mod tests {
     }
 
     #[test]
-    fn who_would_wait_for_itself_is_told() {
+    fn a_request_that_would_deadlock_is_refused() {
         let mut sim = Sim::new();
         for s in 1..=3 {
-            sim.want(s, s as u8, lock(0, 0, true), Patience::Try);
+            sim.want(s, s as u8, lock(0, 0, true), WaitMode::Try);
         }
-        assert_eq!(sim.want(1, 2, lock(0, 0, true), Patience::Wait), 4);
-        assert_eq!(sim.want(2, 3, lock(0, 0, false), Patience::Wait), 5);
-        let closing = sim.want(3, 1, lock(0, 5, false), Patience::Wait);
+        assert_eq!(sim.want(1, 2, lock(0, 0, true), WaitMode::Wait), 4);
+        assert_eq!(sim.want(2, 3, lock(0, 0, false), WaitMode::Wait), 5);
+        let closing = sim.want(3, 1, lock(0, 5, false), WaitMode::Wait);
         assert_eq!((sim.verdict(4), sim.verdict(5), sim.verdict(closing)), (None, None, Some(Verdict::Deadlock)));
         sim.unlock(3, 3, 0, 0);
         assert_eq!((sim.verdict(5), sim.verdict(4)), (Some(Verdict::Granted), None));
     }
 
     #[test]
-    fn an_answer_that_was_lost_is_given_again_and_a_want_taken_back_is_given_up() {
+    fn a_lost_grant_is_resent_and_a_cancelled_grant_is_released() {
         let mut sim = Sim::new();
-        let want = LockWant { id: 1, lock: lock(0, 9, true), patience: Patience::Wait };
+        let want = LockRequest { id: 1, lock: lock(0, 9, true), wait_mode: WaitMode::Wait };
         sim.known.insert((1, 0), (LockSet::default(), vec![want]));
         let mut out = Vec::new();
         for _ in 0..2 {
             out.clear();
-            sim.table.say(SessionId(1), sim.state(1, 0), &mut out);
-            assert_eq!(out[0], settled(&file(0), (SessionId(1), LockOwner(1)), 1, Verdict::Granted));
+            sim.table.update(SessionId(1), sim.state(1, 0), &mut out);
+            assert_eq!(out[0], resolved(&file(0), (SessionId(1), LockOwner(1)), 1, Verdict::Granted));
         }
-        let waits = sim.want(2, 0, lock(0, 0, false), Patience::Wait);
+        let waits = sim.want(2, 0, lock(0, 0, false), WaitMode::Wait);
         sim.known.insert((1, 0), Default::default());
-        sim.say(1, 0);
+        sim.send_state(1, 0);
         assert_eq!(sim.verdict(waits), Some(Verdict::Granted));
     }
 
     #[test]
     fn a_new_leader_grants_nothing_before_all_have_claimed() {
         let mut sim = Sim::new();
-        sim.want(1, 0, lock(0, 9, true), Patience::Try);
+        sim.want(1, 0, lock(0, 9, true), WaitMode::Try);
         sim.table = LockTable::default();
         let (test, wait) =
-            (sim.want(2, 0, lock(0, 0, false), Patience::Test), sim.want(2, 0, lock(0, 0, false), Patience::Wait));
+            (sim.want(2, 0, lock(0, 0, false), WaitMode::Test), sim.want(2, 0, lock(0, 0, false), WaitMode::Wait));
         assert_eq!((sim.verdict(test), sim.verdict(wait)), (None, None));
-        sim.say(1, 0);
+        sim.send_state(1, 0);
         let mut out = Vec::new();
         sim.table.open(&mut out);
-        sim.hear(out);
+        sim.receive(out);
         assert_eq!(sim.verdict(test), Some(Verdict::Denied { by: lock(0, 9, true), pid: 0 }));
         assert_eq!(sim.verdict(wait), None);
         sim.unlock(1, 0, 0, 9);
         assert_eq!(sim.verdict(wait), Some(Verdict::Granted));
-        // What a session says to have and never had is not believed.
+        // After the reclaim, the table ignores reported locks that it never granted.
         sim.known.entry((3, 0)).or_default().0.set(lock(0, 100, true));
-        sim.say(3, 0);
-        let other = sim.want(1, 0, lock(50, 60, true), Patience::Try);
+        sim.send_state(3, 0);
+        let other = sim.want(1, 0, lock(50, 60, true), WaitMode::Try);
         assert_eq!(sim.verdict(other), Some(Verdict::Granted));
     }
 
     #[test]
-    fn locks_outlive_the_life_they_were_taken_in_and_are_claimed() {
+    fn a_new_incarnation_can_reclaim_its_locks() {
         let mut sim = Sim::new();
-        sim.want(1, 0, lock(0, 9, true), Patience::Try);
-        let first = sim.want(2, 0, lock(0, 0, false), Patience::Wait);
-        sim.begin_life(1);
+        sim.want(1, 0, lock(0, 9, true), WaitMode::Try);
+        let first = sim.want(2, 0, lock(0, 0, false), WaitMode::Wait);
+        sim.begin_incarnation(1);
         let denied = Verdict::Denied { by: lock(0, 9, true), pid: 0 };
-        let tried = sim.want(3, 0, lock(9, 9, false), Patience::Try);
+        let tried = sim.want(3, 0, lock(9, 9, false), WaitMode::Try);
         assert_eq!((sim.verdict(first), sim.verdict(tried)), (None, Some(denied)));
-        // Not all of it is claimed, and more than there was.
+        // The claim omits part of the old lock and also extends beyond it.
         sim.pass(LEASE / 2);
         sim.known.insert((1, 0), Default::default());
         sim.known.entry((1, 0)).or_default().0.set(lock(5, 20, true));
-        sim.say(1, 0);
+        sim.send_state(1, 0);
         assert_eq!(sim.verdict(first), Some(Verdict::Granted));
         sim.pass(LEASE);
-        let more = sim.want(3, 0, lock(10, 20, true), Patience::Try);
-        let tried = sim.want(3, 0, lock(9, 9, false), Patience::Try);
+        let more = sim.want(3, 0, lock(10, 20, true), WaitMode::Try);
+        let tried = sim.want(3, 0, lock(9, 9, false), WaitMode::Try);
         let denied = Verdict::Denied { by: lock(5, 9, true), pid: 0 };
         assert_eq!((sim.verdict(more), sim.verdict(tried)), (Some(Verdict::Granted), Some(denied)));
     }
 
     #[test]
-    fn locks_that_nobody_claims_end_with_the_time_for_it() {
+    fn unclaimed_locks_are_released_at_the_deadline() {
         let mut sim = Sim::new();
-        sim.want(1, 0, lock(0, 9, true), Patience::Try);
-        sim.want(1, 1, lock(0, 9, true), Patience::Try);
-        sim.begin_life(1);
-        sim.say(1, 1);
+        sim.want(1, 0, lock(0, 9, true), WaitMode::Try);
+        sim.want(1, 1, lock(0, 9, true), WaitMode::Try);
+        sim.begin_incarnation(1);
+        sim.send_state(1, 1);
         sim.pass(LEASE / 2);
-        // The process that was to claim them died too.
-        sim.begin_life(1);
-        sim.say(1, 1);
-        let waits = sim.want(2, 0, lock(5, 5, true), Patience::Wait);
+        // The successor process crashes too.
+        sim.begin_incarnation(1);
+        sim.send_state(1, 1);
+        let waits = sim.want(2, 0, lock(5, 5, true), WaitMode::Wait);
         sim.pass(LEASE - Moment::from_millis(1));
         assert_eq!(sim.verdict(waits), None);
         sim.pass(Moment::from_millis(1));
-        let claimed = sim.want(2, 1, lock(5, 5, true), Patience::Wait);
+        let claimed = sim.want(2, 1, lock(5, 5, true), WaitMode::Wait);
         assert_eq!((sim.verdict(waits), sim.verdict(claimed)), (Some(Verdict::Granted), None));
-        // What was not claimed is over.
+        // It is too late to claim the released lock.
         sim.known.entry((1, 0)).or_default().0.set(lock(0, 9, true));
-        sim.say(1, 0);
-        let rest = sim.want(2, 0, lock(0, 9, true), Patience::Try);
+        sim.send_state(1, 0);
+        let rest = sim.want(2, 0, lock(0, 9, true), WaitMode::Try);
         assert_eq!(sim.verdict(rest), Some(Verdict::Granted));
     }
 
     #[test]
-    fn what_was_granted_and_not_heard_ends_with_the_first_word_of_a_new_life() {
+    fn an_unreceived_grant_is_released_when_the_new_incarnation_reports() {
         let mut sim = Sim::new();
-        sim.want(1, 0, lock(0, 9, true), Patience::Try);
+        sim.want(1, 0, lock(0, 9, true), WaitMode::Try);
         let mut state = sim.state(1, 0);
-        state.wants.push(LockWant { id: 90, lock: lock(20, 29, true), patience: Patience::Try });
-        sim.table.say(SessionId(1), state, &mut Vec::new());
-        sim.begin_life(1);
-        let waits = sim.want(2, 0, lock(20, 20, true), Patience::Wait);
+        state.wants.push(LockRequest { id: 90, lock: lock(20, 29, true), wait_mode: WaitMode::Try });
+        sim.table.update(SessionId(1), state, &mut Vec::new());
+        sim.begin_incarnation(1);
+        let waits = sim.want(2, 0, lock(20, 20, true), WaitMode::Wait);
         assert_eq!(sim.verdict(waits), None, "its session may have heard");
-        sim.say(1, 0);
-        let tried = sim.want(2, 0, lock(0, 0, true), Patience::Try);
+        sim.send_state(1, 0);
+        let tried = sim.want(2, 0, lock(0, 0, true), WaitMode::Try);
         let denied = Verdict::Denied { by: lock(0, 9, true), pid: 0 };
         assert_eq!((sim.verdict(waits), sim.verdict(tried)), (Some(Verdict::Granted), Some(denied)));
     }
 
     #[test]
-    fn nobody_waits_for_what_was_wanted_in_an_old_life() {
+    fn a_new_incarnation_drops_waiting_requests() {
         let mut sim = Sim::new();
-        sim.want(2, 0, lock(0, 9, true), Patience::Try);
-        let old = sim.want(1, 0, lock(0, 0, true), Patience::Wait);
-        let waits = sim.want(3, 0, lock(0, 0, true), Patience::Wait);
-        sim.begin_life(1);
+        sim.want(2, 0, lock(0, 9, true), WaitMode::Try);
+        let old = sim.want(1, 0, lock(0, 0, true), WaitMode::Wait);
+        let waits = sim.want(3, 0, lock(0, 0, true), WaitMode::Wait);
+        sim.begin_incarnation(1);
         assert_eq!(sim.table.counts(), (1, 1));
-        // Numbers begin anew too.
-        let again = LockWant { id: old, lock: lock(5, 5, true), patience: Patience::Wait };
+        // The new incarnation may reuse request ids.
+        let again = LockRequest { id: old, lock: lock(5, 5, true), wait_mode: WaitMode::Wait };
         sim.known.entry((1, 0)).or_default().1.push(again);
-        sim.say(1, 0);
+        sim.send_state(1, 0);
         sim.unlock(2, 0, 0, 4);
         assert_eq!((sim.verdict(old), sim.verdict(waits)), (None, Some(Verdict::Granted)));
         sim.unlock(2, 0, 5, 9);
@@ -585,57 +606,57 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_was_said_before_a_weaker_lock_was_heard_of_gives_up_nothing_else() {
+    fn resending_a_downgrade_keeps_the_surrounding_lock() {
         let mut sim = Sim::new();
-        sim.want(1, 0, lock(0, 9, true), Patience::Try);
+        sim.want(1, 0, lock(0, 9, true), WaitMode::Try);
         let mut state = sim.state(1, 0);
-        state.wants.push(LockWant { id: 90, lock: lock(4, 5, false), patience: Patience::Wait });
+        state.wants.push(LockRequest { id: 90, lock: lock(4, 5, false), wait_mode: WaitMode::Wait });
         for _ in 0..2 {
-            sim.table.say(SessionId(1), state.clone(), &mut Vec::new());
+            sim.table.update(SessionId(1), state.clone(), &mut Vec::new());
         }
         let (weaker, around) =
-            (sim.want(2, 0, lock(4, 5, false), Patience::Try), sim.want(2, 0, lock(6, 6, false), Patience::Try));
+            (sim.want(2, 0, lock(4, 5, false), WaitMode::Try), sim.want(2, 0, lock(6, 6, false), WaitMode::Try));
         let denied = Verdict::Denied { by: lock(6, 9, true), pid: 0 };
         assert_eq!((sim.verdict(weaker), sim.verdict(around)), (Some(Verdict::Granted), Some(denied)));
     }
 
     proptest! {
         #[test]
-        fn no_two_owners_ever_have_what_conflicts_and_nobody_waits_for_nothing(
+        fn held_locks_never_conflict_and_requests_only_wait_for_conflicts(
             steps in vec((1u64..5, 0u8..2, 0u64..8, 0u64..8, any::<bool>(), 0u8..10), 1..60)
         ) {
             let mut sim = Sim::new();
             for (s, f, a, b, exclusive, what) in steps {
                 let l = lock(a.min(b), a.max(b), exclusive);
                 match what {
-                    0..=2 => drop(sim.want(s, f, l, Patience::Wait)),
-                    3 => drop(sim.want(s, f, l, Patience::Try)),
+                    0..=2 => drop(sim.want(s, f, l, WaitMode::Wait)),
+                    3 => drop(sim.want(s, f, l, WaitMode::Try)),
                     4..=5 => sim.unlock(s, f, l.start, l.end),
                     6 => {
                         sim.known.entry((s, f)).or_default().1.clear();
-                        sim.say(s, f);
+                        sim.send_state(s, f);
                     }
                     7 => {
                         let mut out = Vec::new();
                         sim.table.end(SessionId(s), &mut out);
                         sim.known.retain(|(session, _), _| *session != s);
                         sim.silent.retain(|(session, _)| *session != s);
-                        sim.hear(out);
+                        sim.receive(out);
                     }
-                    8 => sim.begin_life(s),
+                    8 => sim.begin_incarnation(s),
                     _ => sim.pass(LEASE / 2),
                 }
                 for ((s, f), (held, wants)) in &sim.known {
                     for ((t, g), (others, _)) in &sim.known {
-                        let clash = f == g && s != t && held.locks().iter().any(|l| others.against(l).is_some());
+                        let clash = f == g && s != t && held.locks().iter().any(|l| others.first_conflict(l).is_some());
                         prop_assert!(!clash, "{s} and {t} on {f}");
                     }
                     for want in wants {
-                        let blocked = sim.known.iter().any(|((t, g), (o, _))| g == f && t != s && o.against(&want.lock).is_some());
+                        let blocked = sim.known.iter().any(|((t, g), (o, _))| g == f && t != s && o.first_conflict(&want.lock).is_some());
                         prop_assert!(blocked, "{s} waits on {f} for nothing: {want:?}");
                     }
                 }
-                let sums: usize = sim.table.files.values().flat_map(|f| f.owners.values()).map(Owned::entries).sum();
+                let sums: usize = sim.table.files.values().flat_map(|f| f.owners.values()).map(OwnerLocks::entries).sum();
                 prop_assert_eq!(sim.table.entries.values().sum::<usize>(), sums);
             }
         }

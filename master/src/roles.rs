@@ -1,5 +1,6 @@
-//! Which role may call what. Every RPC of a master stands in [`MAY_CALL`]; what does not stand
-//! there is refused.
+//! Authorizes gRPC calls by the role in the caller's certificate.
+//!
+//! [`MAY_CALL`] lists every RPC of a master. Calls that are not listed are rejected.
 
 use efc_common::{Error, Kind};
 use efc_proto::status::to_status;
@@ -13,37 +14,36 @@ use tonic::server::NamedService;
 
 use Role::{Admin, Client, Master, ReadOnly, Tenant, Worker};
 
-/// Everybody who has a certificate.
+/// Any caller with a certificate.
 const ALL: &[Role] = &Role::ALL;
-/// Those who look at the state of the cluster. A mount does so when it looks for others like
-/// itself.
-const LOOK: &[Role] = &[Admin, ReadOnly, Client];
-/// Those who change it.
+/// Roles that may read the cluster's state. Mounts need this to find other mounts.
+const INSPECT: &[Role] = &[Admin, ReadOnly, Client];
+/// Roles that may change the cluster's state.
 const MANAGE: &[Role] = &[Admin];
-/// Mounts. What a tenant may name in these calls is checked by each of them.
+/// The roles of mounts. Each RPC also checks that a tenant only uses its own datasets.
 const MOUNT: &[Role] = &[Client, Tenant];
-/// Those who report to the dashboard.
+/// Roles that send telemetry reports.
 const REPORT: &[Role] = &[Client, Tenant, Worker];
 
-/// Service and method, and the roles that may call it.
+/// Maps each RPC, as `SERVICE/METHOD`, to the roles that may call it.
 #[rustfmt::skip]
 pub const MAY_CALL: &[(&str, &[Role])] = &[
     ("Cluster/Status",         ALL),
     ("Cluster/GetRing",        ALL),
-    // For one like their own. Administrators may name any role.
+    // Callers may renew their own certificate. Administrators may request any role.
     ("Cluster/Certify",        ALL),
-    ("Cluster/ListSessions",   LOOK),
+    ("Cluster/ListSessions",   INSPECT),
     // Workers look up what a tenant may read.
     ("Cluster/GetDataset",     &[Admin, ReadOnly, Client, Tenant, Worker]),
-    ("Cluster/ListDatasets",   LOOK),
+    ("Cluster/ListDatasets",   INSPECT),
     ("Cluster/GetSecrets",     &[Worker]),
-    ("Cluster/GetVolume",      LOOK),
-    ("Cluster/ListVolumes",    LOOK),
-    // A worker that was given up looks whether another has its name by now.
+    ("Cluster/GetVolume",      INSPECT),
+    ("Cluster/ListVolumes",    INSPECT),
+    // An expired worker checks whether another worker has taken its name.
     ("Cluster/ListWorkers",    &[Admin, ReadOnly, Client, Worker]),
     ("Cluster/RegisterWorker", &[Worker]),
     ("Cluster/Heartbeat",      &[Worker]),
-    // A worker that ends says so itself.
+    // A worker that shuts down drains and removes itself.
     ("Cluster/DrainWorker",    &[Admin, Worker]),
     ("Cluster/LeaveWorker",    &[Admin, Worker]),
     ("Cluster/UndrainWorker",  MANAGE),
@@ -53,11 +53,11 @@ pub const MAY_CALL: &[(&str, &[Role])] = &[
     ("Cluster/ChangeVolume",   MANAGE),
     ("Cluster/DeleteVolume",   MANAGE),
     ("Cluster/RemoveMaster",   MANAGE),
-    // A new master asks for itself.
+    // A new master adds itself.
     ("Cluster/AddMaster",      &[Admin, Master]),
-    // Masters pass on what stores have told them, and mounts that they have renamed a directory.
+    // Masters forward notifications from object stores, and mounts report renamed directories.
     ("Cluster/Hint",           &[Admin, Master, Client]),
-    // Mounts count what they write, and an administrator counts anew.
+    // Mounts report their usage, and administrators submit recounts.
     ("Cluster/UseVolumes",     &[Admin, Client, Tenant]),
     ("Cluster/OpenSession",    MOUNT),
     ("Cluster/KeepSession",    MOUNT),
@@ -66,7 +66,7 @@ pub const MAY_CALL: &[(&str, &[Role])] = &[
     ("Cluster/NextOrder",      REPORT),
     ("Cluster/FinishOrder",    REPORT),
     ("Cluster/UpdateJob",      &[Admin, Client, Worker]),
-    // A master passes the requests of its visitors on to the leader.
+    // Followers forward dashboard requests to the leader.
     ("Cluster/Page",           &[Admin, ReadOnly, Master]),
     ("Cluster/CopyHistory",    &[Master]),
     ("Leases/Talk",            &[Client]),
@@ -76,13 +76,14 @@ pub const MAY_CALL: &[(&str, &[Role])] = &[
     ("Raft/Snapshot",          &[Master]),
 ];
 
-/// The entry of `path`, which is `/efc.control.SERVICE/METHOD`.
+/// Returns the [`MAY_CALL`] entry for a path of the form `/efc.control.SERVICE/METHOD`. An unknown
+/// path allows no roles.
 fn entry(path: &str) -> (&'static str, &'static [Role]) {
     let name = path.strip_prefix("/efc.control.").unwrap_or_default();
     MAY_CALL.iter().find(|(rpc, _)| *rpc == name).copied().unwrap_or(("an unknown call", &[]))
 }
 
-/// A gRPC service that is called only by those who may.
+/// Wraps a gRPC service and rejects the calls that [`MAY_CALL`] does not allow.
 #[derive(Clone)]
 pub(crate) struct Guarded<S> {
     service: S,
@@ -96,7 +97,7 @@ impl<S> Guarded<S> {
 
     fn check<B>(&self, request: &Request<B>) -> Result<(), Error> {
         let Some(peer) = request.extensions().get::<Peer>() else {
-            return Err(Error::new(Kind::PermissionDenied, "it is not known who calls"));
+            return Err(Error::new(Kind::PermissionDenied, "the caller's identity is unknown"));
         };
         let (name, roles) = entry(request.uri().path());
         if peer.is_one_of(roles) { Ok(()) } else { Err(self.trust.refused_role(peer, name)) }
@@ -132,7 +133,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    /// All RPCs of the protocol, as `SERVICE/METHOD`.
+    /// Returns all RPCs in `control.proto`, as `SERVICE/METHOD`.
     fn declared() -> BTreeSet<String> {
         let text = include_str!("../../proto/efc/control.proto");
         let mut service = "";

@@ -1,38 +1,39 @@
-//! Conversions between wire messages and house types; the only place that knows both.
+//! Converts file metadata, cache policies and volume limits between their protobuf messages and the
+//! types in [`efc_common`]. File metadata from the wire is validated here.
 
 use crate::{control, data};
 use bytes::Bytes;
-use efc_common::amount::{Amount, Pace};
+use efc_common::amount::{Amount, IoLimits};
 use efc_common::node::{Attr, Entry, FileKind, LOCATOR_BYTES_MAX, Node, Time, VERSION_BYTES_MAX};
 use efc_common::policy::CachePolicy;
 use efc_common::{Error, Kind, Result};
 
-/// How workers keep what is read of a dataset.
+/// Returns the policy with which workers cache a dataset's data.
 pub fn cache_policy(dataset: &control::Dataset) -> CachePolicy {
     let p = dataset.cache.unwrap_or_default();
     let ttl = (p.ttl_seconds > 0).then(|| std::time::Duration::from_secs(p.ttl_seconds));
     CachePolicy { ttl, pin: p.pin, dataset: dataset.id }
 }
 
-/// An amount from the wire; none given is nothing.
+/// Decodes an amount of bytes and files. A missing message means zero.
 pub fn amount(wire: Option<control::Amount>) -> Amount {
     wire.map_or(Amount::ZERO, |a| Amount { bytes: a.bytes, files: a.files })
 }
 
-/// An amount as messages have it.
+/// Encodes an amount as an optional message field.
 pub fn amount_wire(a: Amount) -> Option<control::Amount> {
     Some(control::Amount { bytes: a.bytes, files: a.files })
 }
 
-/// A pace from the wire; none given is no limit.
-pub fn pace(wire: Option<control::Pace>) -> Pace {
-    let control::Pace { bandwidth, request_rate, readahead } = wire.unwrap_or_default();
-    Pace { bandwidth, request_rate, readahead }
+/// Decodes I/O limits. A missing message means no limits.
+pub fn io_limits_from_wire(wire: Option<control::IoLimits>) -> IoLimits {
+    let control::IoLimits { bandwidth, request_rate, readahead } = wire.unwrap_or_default();
+    IoLimits { bandwidth, request_rate, readahead }
 }
 
-/// A pace as messages have it.
-pub fn pace_wire(Pace { bandwidth, request_rate, readahead }: Pace) -> Option<control::Pace> {
-    Some(control::Pace { bandwidth, request_rate, readahead })
+/// Encodes I/O limits as an optional message field.
+pub fn io_limits_to_wire(IoLimits { bandwidth, request_rate, readahead }: IoLimits) -> Option<control::IoLimits> {
+    Some(control::IoLimits { bandwidth, request_rate, readahead })
 }
 
 fn kind_code(k: FileKind) -> u32 {
@@ -47,7 +48,7 @@ fn kind_code(k: FileKind) -> u32 {
     }
 }
 
-/// A node for the wire.
+/// Encodes a node, which describes a file, directory or link at the origin.
 pub fn node_to_wire(n: &Node) -> data::Node {
     data::Node {
         locator: n.locator.clone(),
@@ -71,10 +72,11 @@ pub fn node_to_wire(n: &Node) -> data::Node {
     }
 }
 
-/// A node from the wire.
+/// Decodes and validates a node.
 ///
 /// # Errors
-/// [`Kind::Corrupt`] for values the house types exclude.
+/// Returns [`Kind::Corrupt`] for an unknown file type, an oversized locator or version, or an
+/// invalid timestamp.
 pub fn node_from_wire(n: data::Node) -> Result<Node> {
     let bad = |what: &'static str| Err(Error::new(Kind::Corrupt, what));
     let kind = match n.kind {
@@ -91,7 +93,7 @@ pub fn node_from_wire(n: data::Node) -> Result<Node> {
         return bad("node with an oversized locator or version");
     }
     if n.mtime_nanos >= 1_000_000_000 || n.ctime_nanos >= 1_000_000_000 || n.atime_nanos >= 1_000_000_000 {
-        return bad("node with an impossible time");
+        return bad("node with an invalid timestamp");
     }
     let attr = Attr {
         kind,
@@ -111,24 +113,24 @@ pub fn node_from_wire(n: data::Node) -> Result<Node> {
     Ok(Node { locator: n.locator, version: n.version, attr })
 }
 
-/// An entry for the wire.
+/// Encodes a directory entry.
 pub fn entry_to_wire(e: &Entry) -> data::Entry {
     data::Entry { name: e.name.clone(), node: Some(node_to_wire(&e.node)) }
 }
 
-/// An entry from the wire.
+/// Decodes and validates a directory entry.
 ///
 /// # Errors
-/// [`Kind::Corrupt`] for a name that cannot be a directory entry or a bad node.
+/// Returns [`Kind::Corrupt`] if the name is invalid, or the node is missing or invalid.
 pub fn entry_from_wire(e: data::Entry) -> Result<Entry> {
     if !valid_name(&e.name) {
-        return Err(Error::new(Kind::Corrupt, "entry with an impossible name"));
+        return Err(Error::new(Kind::Corrupt, "entry with an invalid name"));
     }
     let node = node_from_wire(e.node.ok_or_else(|| Error::new(Kind::Corrupt, "entry without a node"))?)?;
     Ok(Entry { name: e.name, node })
 }
 
-/// May `name` stand in a directory?
+/// Returns whether `name` is valid for a directory entry.
 pub fn valid_name(name: &Bytes) -> bool {
     !name.is_empty() && name.as_ref() != b"." && name.as_ref() != b".." && !name.iter().any(|b| *b == b'/' || *b == 0)
 }
@@ -140,7 +142,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nodes_survive(locator in proptest::collection::vec(any::<u8>(), 0..64), size: u64, secs: i64,
+        fn nodes_round_trip(locator in proptest::collection::vec(any::<u8>(), 0..64), size: u64, secs: i64,
                          nanos in 0u32..1_000_000_000, mode: Option<u32>, kind in 0u32..4) {
             let wire = data::Node { locator: locator.into(), kind, size, mtime_secs: secs, mtime_nanos: nanos, mode,
                                     ..Default::default() };
@@ -150,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_values_are_refused() {
+    fn invalid_values_are_rejected() {
         assert!(node_from_wire(data::Node { kind: 9, ..Default::default() }).is_err());
         assert!(node_from_wire(data::Node { mtime_nanos: 1_000_000_000, ..Default::default() }).is_err());
         assert!(

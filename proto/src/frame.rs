@@ -1,15 +1,23 @@
-//! The data-plane frame: a 32-byte header, a small protobuf message (`meta`), raw bytes (`bulk`).
+//! The frame format of the data plane, which carries file data and listings between clients and
+//! workers.
+//!
+//! A frame consists of a 32-byte header, a small protobuf message (`meta`) and a raw payload
+//! (`bulk`). All numbers are little-endian.
 //!
 //! ```text
-//!  0  u32  magic "EFC1"              16  u32  deadline, ms the asker still waits (answers: 0)
+//!  0  u32  magic "EFC1"              16  u32  remaining timeout in ms (0 in replies)
 //!  4  u8   format, 1                 20  u32  meta length, at most META_BYTES_MAX
 //!  5  u8   kind, see Message         24  u32  bulk length, at most BULK_BYTES_MAX
 //!  6  u16  0                         28  u32  CRC-32C of bytes 0..28 and of meta
 //!  8  u64  request number            32  meta, then bulk
 //! ```
-//! Numbers are little-endian. The bulk of `Data` is covered by its granule checksums, the bulk of `Listing` by `bulk_sum`, so
-//! that a bulk can leave by `sendfile` untouched. Every length is checked before anything is allocated for it, and the header's own
-//! checksum before a message is believed. `docs/FORMATS.md` has the same page.
+//!
+//! The header's checksum excludes the payload, so that a payload can be sent with `sendfile`
+//! without being read. Instead, `Data` messages carry granule checksums and `Listing` messages
+//! carry `bulk_sum`.
+//!
+//! The decoder checks every length before allocating, and verifies the checksum before decoding the
+//! message. `docs/FORMATS.md` also describes this format.
 
 use crate::data;
 use bytes::{Bytes, BytesMut};
@@ -18,15 +26,17 @@ use efc_common::{Error, Kind, Result};
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Raised when an older peer would misread us; both sides of a connection must have the same.
+/// The protocol version, which must match on both sides. Increase it for any change that an older
+/// peer would misinterpret.
 pub const PROTOCOL_VERSION: u32 = 1;
-/// Bytes of a header.
+/// The size of a frame header.
 pub const HEADER_BYTES: usize = 32;
-/// Longest meta part, bytes: a `ReadMany` of [`ITEMS_MAX`] items with the longest locators fits.
+/// The maximum size of an encoded message. It fits a `ReadMany` with [`ITEMS_MAX`] items and the
+/// longest locators.
 pub const META_BYTES_MAX: u32 = 1 << 20;
-/// Longest bulk part, bytes: one block.
+/// The maximum size of a payload, which is one block.
 pub const BULK_BYTES_MAX: u32 = efc_common::block::BLOCK_BYTES;
-/// Most items of a `ReadMany`.
+/// The maximum number of items in a `ReadMany`.
 pub const ITEMS_MAX: usize = 128;
 
 const MAGIC: [u8; 4] = *b"EFC1";
@@ -34,14 +44,14 @@ const FORMAT: u8 = 1;
 
 macro_rules! messages {
     ($($code:literal $name:ident: $doc:literal;)*) => {
-        /// What a frame says. The discriminants are the wire's `kind`.
+        /// The message in a frame. The header's `kind` field selects the variant.
         #[derive(Debug, Clone, PartialEq)]
         #[allow(clippy::large_enum_variant, reason = "messages are moved once")]
         pub enum Message { $(#[doc = $doc] $name(data::$name)),* }
 
         impl Message {
             fn kind(&self) -> u8 { match self { $(Message::$name(_) => $code),* } }
-            /// Name of the message, for logs and metrics.
+            /// Returns the name of the message type, for logs and metrics.
             pub fn name(&self) -> &'static str { match self { $(Message::$name(_) => stringify!($name)),* } }
             fn encoded_len(&self) -> usize { match self { $(Message::$name(m) => m.encoded_len()),* } }
             fn encode(&self, out: &mut BytesMut) -> std::result::Result<(), prost::EncodeError> {
@@ -50,9 +60,9 @@ macro_rules! messages {
             fn decode(kind: u8, meta: Bytes) -> Result<Self> {
                 let message = match kind {
                     $($code => data::$name::decode(meta).map(Message::$name),)*
-                    _ => return Err(refused("unknown message kind").with("kind", kind)),
+                    _ => return Err(corrupt("unknown message kind").with("kind", kind)),
                 };
-                message.map_err(|e| refused("malformed message").with("kind", kind).caused_by(e))
+                message.map_err(|e| corrupt("malformed message").with("kind", kind).caused_by(e))
             }
         }
         $(impl From<data::$name> for Message { fn from(m: data::$name) -> Self { Message::$name(m) } })*
@@ -60,38 +70,38 @@ macro_rules! messages {
 }
 
 messages! {
-    1 Hello: "First frame both ways; sent again later it asks whether the worker is alive.";
-    2 Attach: "Client names a source.";
-    3 Attached: "Worker accepts it.";
-    4 Read: "Client asks for bytes.";
-    5 ReadMany: "Client asks for bytes of many files.";
-    6 Data: "Worker sends bytes (bulk).";
-    7 List: "Client asks for a directory.";
-    8 Listing: "Worker sends entries (bulk).";
-    9 Manage: "Evict, pin, unpin or look at one file's segments.";
-    10 Managed: "Answer to it.";
-    11 CacheStat: "Asks for the worker's counters.";
-    12 CacheStats: "Answer to it.";
-    13 EvictAll: "Drops all that is not pinned.";
+    1 Hello: "The handshake, sent by both sides. Clients also resend it as a ping.";
+    2 Attach: "Attaches a source to the connection.";
+    3 Attached: "The reply to `Attach`.";
+    4 Read: "Requests a range of a file.";
+    5 ReadMany: "Requests ranges of several files.";
+    6 Data: "A reply to a read. The payload holds the file data.";
+    7 List: "Requests a directory listing.";
+    8 Listing: "A reply to `List`. The payload holds the entries.";
+    9 Manage: "Evicts, pins, unpins or counts one file's cached segments.";
+    10 Managed: "The reply to `Manage`.";
+    11 CacheStat: "Requests the worker's cache statistics.";
+    12 CacheStats: "The reply to `CacheStat`, `EvictAll` and `Resize`.";
+    13 EvictAll: "Evicts all unpinned data.";
     14 Fail: "The request, or one item of it, failed.";
-    15 Touched: "What the client read in shared memory; not answered.";
-    16 Resize: "Gives the tiers other sizes.";
+    15 Touched: "Reports the client's reads from shared memory. It has no reply.";
+    16 Resize: "Changes the sizes of the cache tiers.";
 }
 
-/// A frame in memory.
+/// A complete frame, including its payload.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Frame {
-    /// Chosen by the asker; its answers repeat it.
+    /// The request id, which the client chooses and each reply repeats.
     pub request: u64,
-    /// How long the asker still waits, milliseconds; 0 in answers.
+    /// The request's remaining timeout in milliseconds, or 0 in a reply.
     pub deadline_ms: u32,
-    /// The message.
+    /// The decoded message.
     pub message: Message,
-    /// Raw bytes that follow it.
+    /// The raw payload.
     pub bulk: Bytes,
 }
 
-/// A checked header.
+/// A header whose magic, format and lengths have been validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     kind: u8,
@@ -102,14 +112,15 @@ pub struct Header {
     sum: u32,
 }
 
-fn refused(what: &'static str) -> Error {
+fn corrupt(what: &'static str) -> Error {
     Error::new(Kind::Corrupt, what)
 }
 
-/// Header and meta of a frame whose bulk of `bulk_len` bytes is sent separately (vectored or by `sendfile`).
+/// Encodes a frame's header and message. The caller sends the `bulk_len` payload bytes separately,
+/// with a vectored write or `sendfile`.
 ///
 /// # Errors
-/// [`Kind::Exhausted`] (never retried) when meta or bulk is longer than the format permits.
+/// Returns a non-retryable [`Kind::Exhausted`] if the message or payload is too long.
 pub fn encode_head(request: u64, deadline_ms: u32, message: &Message, bulk_len: usize) -> Result<BytesMut> {
     let meta_len = message.encoded_len();
     if meta_len > META_BYTES_MAX as usize || bulk_len > BULK_BYTES_MAX as usize {
@@ -127,29 +138,30 @@ pub fn encode_head(request: u64, deadline_ms: u32, message: &Message, bulk_len: 
     out.extend_from_slice(&(meta_len as u32).to_le_bytes());
     out.extend_from_slice(&(bulk_len as u32).to_le_bytes());
     out.extend_from_slice(&[0; 4]);
-    message.encode(&mut out).map_err(|e| refused("encode message").caused_by(e))?;
+    message.encode(&mut out).map_err(|e| corrupt("encode message").caused_by(e))?;
     let sum = head_sum(&out[..28], &out[HEADER_BYTES..]);
     out[28..32].copy_from_slice(&sum.to_le_bytes());
     Ok(out)
 }
 
-/// The checksums of header and meta, folded into one; the rotation keeps equal parts from cancelling out.
+/// Combines the checksums of the header and the message. The rotation prevents equal checksums from
+/// cancelling out.
 fn head_sum(header: &[u8], meta: &[u8]) -> u32 {
     crc32c(meta) ^ crc32c(header).rotate_left(1)
 }
 
 impl Header {
-    /// Checks a header without allocating.
+    /// Decodes and validates a header without allocating.
     ///
     /// # Errors
-    /// [`Kind::Corrupt`] for a wrong magic or format and for lengths over the bounds.
+    /// Returns [`Kind::Corrupt`] if the magic or format is wrong, or a length exceeds its limit.
     pub fn decode(raw: &[u8; HEADER_BYTES]) -> Result<Self> {
         let u32_at = |i: usize| u32::from_le_bytes([raw[i], raw[i + 1], raw[i + 2], raw[i + 3]]);
         if raw[..4] != MAGIC {
-            return Err(refused("not an EFC frame"));
+            return Err(corrupt("not an EFC frame"));
         }
         if raw[4] != FORMAT || raw[6] != 0 || raw[7] != 0 {
-            return Err(refused("frame format is not supported").with("format", raw[4]));
+            return Err(corrupt("frame format is not supported").with("format", raw[4]));
         }
         let h = Header {
             kind: raw[5],
@@ -160,52 +172,53 @@ impl Header {
             sum: u32_at(28),
         };
         if h.meta_len > META_BYTES_MAX || h.bulk_len > BULK_BYTES_MAX {
-            return Err(refused("frame is too long").with("meta", h.meta_len).with("bulk", h.bulk_len));
+            return Err(corrupt("frame is too long").with("meta", h.meta_len).with("bulk", h.bulk_len));
         }
         Ok(h)
     }
 
-    /// Bytes of meta that follow the header.
+    /// Returns the length of the message that follows the header.
     pub fn meta_len(&self) -> usize {
         self.meta_len as usize
     }
 
-    /// Bytes of bulk that follow meta.
+    /// Returns the length of the payload that follows the message.
     pub fn bulk_len(&self) -> usize {
         self.bulk_len as usize
     }
 
-    /// Checks and decodes the message.
+    /// Verifies the checksum and decodes the message.
     ///
     /// # Errors
-    /// [`Kind::Corrupt`] when the checksum or the message is wrong.
+    /// Returns [`Kind::Corrupt`] if the checksum does not match or the message is malformed.
     pub fn message(&self, raw: &[u8; HEADER_BYTES], meta: Bytes) -> Result<Message> {
         if head_sum(&raw[..28], &meta) != self.sum {
-            return Err(refused("frame checksum does not match"));
+            return Err(corrupt("frame checksum does not match"));
         }
         Message::decode(self.kind, meta)
     }
 }
 
-/// A frame up to its bulk, which follows on the stream: the reader decides what to do with it before it is read.
+/// A frame whose payload has not been read yet. The caller must read or skip the payload next.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Head {
-    /// Chosen by the asker; its answers repeat it.
+    /// The request id, which the client chooses and each reply repeats.
     pub request: u64,
-    /// How long the asker still waits, milliseconds; 0 in answers.
+    /// The request's remaining timeout in milliseconds, or 0 in a reply.
     pub deadline_ms: u32,
-    /// The message.
+    /// The decoded message.
     pub message: Message,
-    /// Bytes of bulk that follow.
+    /// The length of the payload that follows on the stream.
     pub bulk_len: usize,
 }
 
-/// Reads a frame up to its bulk; `None` at a clean end between frames. A peer that may not send a bulk is held to
-/// `bulk_max` 0.
+/// Reads a frame's header and message. Returns `None` if the stream ends cleanly between frames.
+/// Pass 0 as `bulk_max` to reject all payloads.
 ///
 /// # Errors
-/// [`Kind::Corrupt`] for bytes that are not a frame or a bulk over `bulk_max` bytes (nothing is allocated for it),
-/// [`Kind::Unavailable`] when the peer went away inside a frame.
+/// Returns [`Kind::Corrupt`] if the frame is malformed or its payload exceeds `bulk_max`. Nothing
+/// is allocated for such a payload. Returns [`Kind::Unavailable`] if the stream ends within the
+/// frame.
 pub async fn read_head<R: AsyncRead + Unpin>(from: &mut R, bulk_max: u32) -> Result<Option<Head>> {
     let mut raw = [0u8; HEADER_BYTES];
     let mut have = 0;
@@ -218,19 +231,19 @@ pub async fn read_head<R: AsyncRead + Unpin>(from: &mut R, bulk_max: u32) -> Res
     }
     let header = Header::decode(&raw)?;
     if header.bulk_len > bulk_max {
-        return Err(refused("frame has a bulk longer than allowed here").with("bulk", header.bulk_len));
+        return Err(corrupt("frame payload is longer than allowed").with("bulk", header.bulk_len));
     }
     let meta = read_bulk(from, header.meta_len()).await?;
     let message = header.message(&raw, meta)?;
     Ok(Some(Head { request: header.request, deadline_ms: header.deadline_ms, message, bulk_len: header.bulk_len() }))
 }
 
-/// Reads the `len` bytes of a bulk into one fresh buffer: the only copy from the socket to its user.
+/// Reads a payload of `len` bytes directly into a new buffer.
 ///
 /// # Errors
-/// [`Kind::Unavailable`] when the peer went away inside it, or the socket's error.
+/// Returns [`Kind::Unavailable`] if the stream ends early, or the socket's error.
 pub async fn read_bulk<R: AsyncRead + Unpin>(from: &mut R, len: usize) -> Result<Bytes> {
-    // `limit` + `read_buf` fills fresh memory without zeroing it first.
+    // `take` with `read_buf` fills the buffer without zeroing it first.
     let mut buf = BytesMut::with_capacity(len);
     let mut limited = from.take(len as u64);
     while buf.len() < len {
@@ -241,10 +254,10 @@ pub async fn read_bulk<R: AsyncRead + Unpin>(from: &mut R, len: usize) -> Result
     Ok(buf.freeze())
 }
 
-/// Reads the `len` bytes of a bulk that nobody wants any more, without keeping them.
+/// Reads and discards a payload of `len` bytes.
 ///
 /// # Errors
-/// As [`read_bulk`].
+/// See [`read_bulk`].
 pub async fn skip_bulk<R: AsyncRead + Unpin>(from: &mut R, len: usize) -> Result<()> {
     let mut scratch = [0u8; 4096];
     let mut left = len;
@@ -258,10 +271,10 @@ pub async fn skip_bulk<R: AsyncRead + Unpin>(from: &mut R, len: usize) -> Result
     Ok(())
 }
 
-/// Reads one whole frame; `None` at a clean end between frames.
+/// Reads a complete frame. Returns `None` if the stream ends cleanly between frames.
 ///
 /// # Errors
-/// As [`read_head`] and [`read_bulk`].
+/// See [`read_head`] and [`read_bulk`].
 pub async fn read_frame<R: AsyncRead + Unpin>(from: &mut R) -> Result<Option<Frame>> {
     let Some(head) = read_head(from, BULK_BYTES_MAX).await? else { return Ok(None) };
     let bulk = read_bulk(from, head.bulk_len).await?;
@@ -295,8 +308,19 @@ mod tests {
                 .prop_map(|items| data::ReadMany { prefetch: items.clone(), items }.into()),
             (any::<u32>(), any::<u64>(), proptest::collection::vec(any::<u32>(), 0..16), any::<bool>()).prop_map(
                 |(item, offset, sums, last)| {
-                    let (places, placed) = (vec![data::Place { at: offset, seal: 3, len: 7, sums: sums.clone() }], 5);
-                    data::Data { item, offset, sums, last, tier: 1, places, placed, ..Default::default() }.into()
+                    let (places, placed) =
+                        (vec![data::Location { at: offset, seal: 3, len: 7, sums: sums.clone() }], 5);
+                    data::Data {
+                        item,
+                        offset,
+                        sums,
+                        last,
+                        tier: 1,
+                        locations: places,
+                        shared_len: placed,
+                        ..Default::default()
+                    }
+                    .into()
                 }
             ),
             (any::<u64>(), any::<u64>(), any::<u32>()).prop_map(|(version, age_ms, bulk_sum)| data::Listing {
@@ -324,7 +348,7 @@ mod tests {
                 length,
                 fill_only,
                 cached_only: false,
-                by_place: fill_only,
+                by_location: fill_only,
             },
         )
     }
@@ -372,7 +396,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_bulk_where_none_is_allowed_is_refused_and_an_unwanted_one_can_be_skipped() {
+    async fn payload_can_be_rejected_or_skipped() {
         let message = Message::from(data::EvictAll {});
         let f = Frame { request: 1, deadline_ms: 0, message, bulk: Bytes::from(vec![1; 10_000]) };
         let raw = [encode(&f), encode(&f)].concat();

@@ -1,4 +1,7 @@
-//! Wire contracts: gRPC for the control plane, frames for the data plane, and the only conversions between wire and house types.
+//! EFC's wire protocols. The control plane uses gRPC, and the data plane, which carries file data
+//! and listings, uses the framing in [`frame`].
+//!
+//! This crate also contains all conversions between wire messages and the types in [`efc_common`].
 
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated code")]
 /// Generated control-plane types (`efc/control.proto`).
@@ -6,12 +9,12 @@ pub mod control {
     include!("generated/efc.control.rs");
 }
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated code")]
-/// Generated types of the Container Storage Interface (`efc/csi.proto`).
+/// Generated types for the Container Storage Interface (`efc/csi.proto`).
 pub mod csi {
     include!("generated/csi.v1.rs");
 }
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated code")]
-/// Generated types of kubelet's registration of drivers (`efc/kubelet.proto`).
+/// Generated types for registering a driver with the kubelet (`efc/kubelet.proto`).
 pub mod kubelet {
     include!("generated/pluginregistration.rs");
 }
@@ -21,13 +24,13 @@ pub mod data {
     include!("generated/efc.data.rs");
 }
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated code")]
-/// Generated state of a mount process (`efc/state.proto`).
+/// Generated types for the saved state of a mount process (`efc/state.proto`).
 pub mod state {
     include!("generated/efc.state.rs");
 }
 
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated code")]
-/// Generated reports and history of the dashboard (`efc/telemetry.proto`).
+/// Generated types for dashboard reports and history (`efc/telemetry.proto`).
 pub mod telemetry {
     include!("generated/efc.telemetry.rs");
 }

@@ -1,10 +1,13 @@
-//! Advisory locks on the wire: parts of the messages of [`crate::lease`]. What comes from outside is checked here.
+//! Converts advisory lock messages between `control.proto` and the types in [`efc_common::lock`].
+//! These messages travel on the lease stream (see [`crate::lease`]).
+//!
+//! Functions that end in `_out` encode. Functions that end in `_in` decode and validate.
 
 use crate::control;
-use crate::lease::{bad, need};
-use control::lease_tell::Tell as WireTell;
+use crate::lease::{corrupt, required};
+use control::lease_server_message::Kind as WireTell;
 use efc_common::Result;
-use efc_common::lock::{LOCKS_MAX, Lock, LockFile, LockOwner, LockState, LockTell, LockWant, Patience, Verdict};
+use efc_common::lock::{LOCKS_MAX, Lock, LockFile, LockNotice, LockOwner, LockRequest, LockState, Verdict, WaitMode};
 
 fn range_out(l: &Lock) -> control::LockRange {
     control::LockRange { start: l.start, end: l.end, exclusive: l.exclusive }
@@ -12,31 +15,31 @@ fn range_out(l: &Lock) -> control::LockRange {
 
 fn range_in(l: control::LockRange) -> Result<Lock> {
     if l.end < l.start {
-        return bad("a lock that ends before it begins");
+        return corrupt("lock range ends before it starts");
     }
     Ok(Lock { start: l.start, end: l.end, exclusive: l.exclusive })
 }
 
-fn want_out(w: &LockWant) -> control::LockWant {
-    let patience = match w.patience {
-        Patience::Test => control::LockPatience::Test,
-        Patience::Try => control::LockPatience::Try,
-        Patience::Wait => control::LockPatience::Wait,
+fn request_out(w: &LockRequest) -> control::LockRequest {
+    let wait_mode = match w.wait_mode {
+        WaitMode::Test => control::LockWaitMode::Test,
+        WaitMode::Try => control::LockWaitMode::Try,
+        WaitMode::Wait => control::LockWaitMode::Wait,
     };
-    control::LockWant { id: w.id, lock: Some(range_out(&w.lock)), patience: patience.into() }
+    control::LockRequest { id: w.id, lock: Some(range_out(&w.lock)), wait_mode: wait_mode.into() }
 }
 
-fn want_in(w: control::LockWant) -> Result<LockWant> {
-    let patience = match control::LockPatience::try_from(w.patience) {
-        Ok(control::LockPatience::Test) => Patience::Test,
-        Ok(control::LockPatience::Try) => Patience::Try,
-        Ok(control::LockPatience::Wait) => Patience::Wait,
-        Err(_) => return bad("a lock wanted in an unknown way"),
+fn request_in(w: control::LockRequest) -> Result<LockRequest> {
+    let wait_mode = match control::LockWaitMode::try_from(w.wait_mode) {
+        Ok(control::LockWaitMode::Test) => WaitMode::Test,
+        Ok(control::LockWaitMode::Try) => WaitMode::Try,
+        Ok(control::LockWaitMode::Wait) => WaitMode::Wait,
+        Err(_) => return corrupt("lock request has an unknown wait mode"),
     };
-    Ok(LockWant { id: w.id, lock: range_in(need(w.lock, "a want without a lock")?)?, patience })
+    Ok(LockRequest { id: w.id, lock: range_in(required(w.lock, "lock request has no range")?)?, wait_mode })
 }
 
-/// What an owner has and wants.
+/// Encodes the locks that one owner holds and requests on a file.
 pub fn state_out(s: &LockState) -> control::LockState {
     control::LockState {
         file: s.file.as_bytes().clone(),
@@ -44,17 +47,17 @@ pub fn state_out(s: &LockState) -> control::LockState {
         pid: s.pid,
         version: s.version,
         held: s.held.iter().map(range_out).collect(),
-        wants: s.wants.iter().map(want_out).collect(),
+        requests: s.wants.iter().map(request_out).collect(),
     }
 }
 
-/// The same, from outside.
+/// Decodes and validates the locks that one owner holds and requests on a file.
 ///
 /// # Errors
-/// [`efc_common::Kind::Corrupt`].
+/// Returns [`efc_common::Kind::Corrupt`] if there are too many locks or one of them is invalid.
 pub fn state_in(s: control::LockState) -> Result<LockState> {
-    if s.held.len() > LOCKS_MAX || s.wants.len() > LOCKS_MAX {
-        return bad("too many locks of one owner");
+    if s.held.len() > LOCKS_MAX || s.requests.len() > LOCKS_MAX {
+        return corrupt("too many locks for one owner");
     }
     Ok(LockState {
         file: LockFile::from_bytes(s.file)?,
@@ -62,16 +65,16 @@ pub fn state_in(s: control::LockState) -> Result<LockState> {
         pid: s.pid,
         version: s.version,
         held: s.held.into_iter().map(range_in).collect::<Result<_>>()?,
-        wants: s.wants.into_iter().map(want_in).collect::<Result<_>>()?,
+        wants: s.requests.into_iter().map(request_in).collect::<Result<_>>()?,
     })
 }
 
-pub(crate) fn tell_out(tell: &LockTell) -> WireTell {
-    match tell {
-        LockTell::Heard { file, owner, version } => {
-            WireTell::LockHeard(control::LockHeard { file: file.as_bytes().clone(), owner: owner.0, version: *version })
+pub(crate) fn notice_out(notice: &LockNotice) -> WireTell {
+    match notice {
+        LockNotice::Acknowledged { file, owner, version } => {
+            WireTell::LockAck(control::LockAck { file: file.as_bytes().clone(), owner: owner.0, version: *version })
         }
-        LockTell::Settled { file, owner, id, verdict } => {
+        LockNotice::Resolved { file, owner, id, verdict } => {
             let (code, by, pid) = match verdict {
                 Verdict::Granted => (control::LockVerdict::Granted, None, 0),
                 Verdict::Denied { by, pid } => (control::LockVerdict::Denied, Some(range_out(by)), *pid),
@@ -79,26 +82,27 @@ pub(crate) fn tell_out(tell: &LockTell) -> WireTell {
                 Verdict::TooMany => (control::LockVerdict::TooMany, None, 0),
             };
             let (file, owner) = (file.as_bytes().clone(), owner.0);
-            WireTell::LockSettled(control::LockSettled { id: *id, verdict: code.into(), by, pid, file, owner })
+            WireTell::LockResolved(control::LockResolved { id: *id, verdict: code.into(), by, pid, file, owner })
         }
     }
 }
 
-pub(crate) fn heard_in(h: control::LockHeard) -> Result<LockTell> {
-    Ok(LockTell::Heard { file: LockFile::from_bytes(h.file)?, owner: LockOwner(h.owner), version: h.version })
+pub(crate) fn ack_in(h: control::LockAck) -> Result<LockNotice> {
+    Ok(LockNotice::Acknowledged { file: LockFile::from_bytes(h.file)?, owner: LockOwner(h.owner), version: h.version })
 }
 
-pub(crate) fn settled_in(s: control::LockSettled) -> Result<LockTell> {
+pub(crate) fn verdict_in(s: control::LockResolved) -> Result<LockNotice> {
     let verdict = match control::LockVerdict::try_from(s.verdict) {
         Ok(control::LockVerdict::Granted) => Verdict::Granted,
-        Ok(control::LockVerdict::Denied) => {
-            Verdict::Denied { by: range_in(need(s.by, "a denial without a lock")?)?, pid: s.pid }
-        }
+        Ok(control::LockVerdict::Denied) => Verdict::Denied {
+            by: range_in(required(s.by, "lock denial does not name the conflicting lock")?)?,
+            pid: s.pid,
+        },
         Ok(control::LockVerdict::Deadlock) => Verdict::Deadlock,
         Ok(control::LockVerdict::TooMany) => Verdict::TooMany,
-        Err(_) => return bad("an unknown verdict"),
+        Err(_) => return corrupt("unknown lock verdict"),
     };
-    Ok(LockTell::Settled { file: LockFile::from_bytes(s.file)?, owner: LockOwner(s.owner), id: s.id, verdict })
+    Ok(LockNotice::Resolved { file: LockFile::from_bytes(s.file)?, owner: LockOwner(s.owner), id: s.id, verdict })
 }
 
 #[cfg(test)]
@@ -117,9 +121,9 @@ pub(crate) mod tests {
         any::<(u64, u64, bool)>().prop_map(|(a, b, exclusive)| Lock { start: a.min(b), end: a.max(b), exclusive })
     }
 
-    fn want() -> impl Strategy<Value = LockWant> {
-        let patience = proptest::sample::select(vec![Patience::Test, Patience::Try, Patience::Wait]);
-        (any::<u64>(), lock(), patience).prop_map(|(id, lock, patience)| LockWant { id, lock, patience })
+    fn want() -> impl Strategy<Value = LockRequest> {
+        let patience = proptest::sample::select(vec![WaitMode::Test, WaitMode::Try, WaitMode::Wait]);
+        (any::<u64>(), lock(), patience).prop_map(|(id, lock, patience)| LockRequest { id, lock, wait_mode: patience })
     }
 
     pub(crate) fn state() -> impl Strategy<Value = LockState> {
@@ -135,7 +139,7 @@ pub(crate) mod tests {
         )
     }
 
-    pub(crate) fn tell() -> impl Strategy<Value = LockTell> {
+    pub(crate) fn notice() -> impl Strategy<Value = LockNotice> {
         let verdict = prop_oneof![
             Just(Verdict::Granted),
             (lock(), any::<u32>()).prop_map(|(by, pid)| Verdict::Denied { by, pid }),
@@ -143,12 +147,12 @@ pub(crate) mod tests {
             Just(Verdict::TooMany)
         ];
         prop_oneof![
-            (file(), any::<(u64, u64)>()).prop_map(|(file, (o, version))| LockTell::Heard {
+            (file(), any::<(u64, u64)>()).prop_map(|(file, (o, version))| LockNotice::Acknowledged {
                 file,
                 owner: LockOwner(o),
                 version
             }),
-            (file(), any::<(u64, u64)>(), verdict).prop_map(|(file, (o, id), verdict)| LockTell::Settled {
+            (file(), any::<(u64, u64)>(), verdict).prop_map(|(file, (o, id), verdict)| LockNotice::Resolved {
                 file,
                 owner: LockOwner(o),
                 id,
@@ -158,7 +162,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_no_session_says_is_refused() {
+    fn invalid_lock_messages_are_rejected() {
         let good = control::LockState::default();
         assert!(state_in(good.clone()).is_ok());
         let backwards = control::LockRange { start: 2, end: 1, exclusive: false };
@@ -167,10 +171,10 @@ pub(crate) mod tests {
             control::LockState { file: vec![0; LOCK_FILE_BYTES_MAX + 1].into(), ..good.clone() },
             control::LockState { held: vec![backwards], ..good.clone() },
             control::LockState { held: many, ..good.clone() },
-            control::LockState { wants: vec![control::LockWant::default()], ..good.clone() },
+            control::LockState { requests: vec![control::LockRequest::default()], ..good.clone() },
         ];
         assert!(bad.into_iter().all(|s| state_in(s).is_err()));
-        assert!(settled_in(control::LockSettled { verdict: 9, ..Default::default() }).is_err());
-        assert!(settled_in(control::LockSettled { verdict: 1, ..Default::default() }).is_err());
+        assert!(verdict_in(control::LockResolved { verdict: 9, ..Default::default() }).is_err());
+        assert!(verdict_in(control::LockResolved { verdict: 1, ..Default::default() }).is_err());
     }
 }

@@ -1,14 +1,20 @@
-//! Memory that a worker shares with clients on its host: the data file of its memory tier, and the *seals* of its slots.
+//! The protocol with which clients read the memory tier of a worker on the same host.
 //!
-//! A client that was told where a segment is reads it there by itself, with no message to the worker and for as long as the seal of
-//! its slot is unbroken. The scheme is a sequence lock (H.-J. Boehm, "Can seqlocks get along with programming language memory
-//! models?", MSPC 2012): the worker breaks the seal *before* it changes the slot; the client reads the seal, copies the bytes, reads the
-//! seal again, and believes the copy only if both are the seal it was told of. Neither waits for the other; a client that dies or
-//! sleeps holds nothing up.
+//! The tier's data file is divided into slots of
+//! [`SEGMENT_BYTES`](efc_common::block::SEGMENT_BYTES). Each slot has a *seal*, a counter in shared
+//! memory. Once a client has received a segment's slot and seal value, it can read the segment
+//! without contacting the worker for as long as the seal is unchanged.
 //!
-//! Both files are memfds, passed as read-only descriptors over the worker's unix socket with its Hello. The seals' file is an array of
-//! u64 in the machine's order, one per slot of [`SEGMENT_BYTES`](efc_common::block::SEGMENT_BYTES), and cannot shrink
-//! (`F_SEAL_SHRINK`, checked), so that mapping it is safe. The data file is read by `pread`, never mapped.
+//! The seal works as a sequence lock (H.-J. Boehm, "Can seqlocks get along with programming
+//! language memory models?", MSPC 2012). The worker increments ("breaks") the seal *before* it
+//! changes the slot. The client checks the seal before and after copying the data, and accepts the
+//! copy only if both checks match. Neither side waits, so a dead or paused client cannot block the
+//! worker.
+//!
+//! The data file and the seals file are memfds. The worker passes read-only descriptors for them
+//! over its Unix socket, attached to its `Hello`. The seals file is an array of native-endian `u64`
+//! values, one per slot. Clients check that it cannot shrink (`F_SEAL_SHRINK`), which makes mapping
+//! it safe. They read the data file with `pread` and never map it.
 
 use efc_common::error::Context;
 use efc_common::{Error, Kind, Result};
@@ -21,28 +27,29 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
-/// Does a slot lie in the file of whole segments, where there is one? Every other slot does.
+/// Returns whether `slot` is stored in the tier's separate file for full-size segments, if it has
+/// one. That file holds the odd slots.
 pub fn in_whole_file(slot: u64) -> bool {
     slot % 2 == 1
 }
 
-/// The seals of a memory tier, mapped.
+/// A memory mapping of a tier's seals.
 #[derive(Debug)]
 pub struct Seals {
     at: NonNull<AtomicU64>,
     slots: usize,
 }
 
-// SAFETY: the mapping belongs to the value and is only accessed through atomics.
+// SAFETY: `Seals` owns the mapping and only accesses it through atomics.
 unsafe impl Send for Seals {}
-// SAFETY: as above.
+// SAFETY: All shared access to the mapping is atomic.
 unsafe impl Sync for Seals {}
 
 impl Seals {
-    /// Seals for `slots` slots, all unbroken, and the file to hand to clients (read-only).
+    /// Creates zeroed seals for `slots` slots. Also returns a read-only descriptor for clients.
     ///
     /// # Errors
-    /// When the system gives no memory file.
+    /// Fails if the memfd cannot be created, mapped or reopened.
     pub fn create(slots: u32) -> Result<(Seals, OwnedFd)> {
         let make = || -> io::Result<OwnedFd> {
             let file = memfd_create("efc-seals", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
@@ -50,26 +57,27 @@ impl Seals {
             fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
             Ok(file)
         };
-        let file = make().context("make the seals' file")?;
+        let file = make().context("create the seals file")?;
         let seals = Self::map(&file, slots.max(1) as usize, ProtFlags::READ | ProtFlags::WRITE)?;
         Ok((seals, read_only(&file)?))
     }
 
-    /// The seals of a worker, from the file it handed over.
+    /// Maps a worker's seals file for reading.
     ///
     /// # Errors
-    /// [`Kind::Corrupt`] for a file that is not what [`Seals::create`] makes.
+    /// Returns [`Kind::Corrupt`] if the file is too small or is not protected against shrinking.
     pub fn open(file: &OwnedFd) -> Result<Seals> {
         let sealed = fcntl_get_seals(file).is_ok_and(|s| s.contains(SealFlags::SHRINK));
-        let bytes = rustix::fs::fstat(file).map_err(io::Error::from).context("look at the seals' file")?.st_size;
+        let bytes = rustix::fs::fstat(file).map_err(io::Error::from).context("stat the seals file")?.st_size;
         if !sealed || bytes < 8 {
-            return Err(Error::new(Kind::Corrupt, "worker shared a file that is no seals' file"));
+            return Err(Error::new(Kind::Corrupt, "worker shared an invalid seals file"));
         }
         Self::map(file, bytes as usize / 8, ProtFlags::READ)
     }
 
     fn map(file: &OwnedFd, slots: usize, access: ProtFlags) -> Result<Seals> {
-        // SAFETY: a new mapping of a file that cannot shrink below `slots` seals; nothing else knows its address.
+        // SAFETY: This creates a new mapping, so no references into it exist. The file cannot
+        // shrink below `slots` seals.
         let at = unsafe { mmap(std::ptr::null_mut(), slots * 8, access, MapFlags::SHARED, file, 0) };
         let at = at.map_err(io::Error::from).context("map the seals")?;
         let at = NonNull::new(at.cast()).ok_or_else(|| Error::new(Kind::Io, "seals mapped at address zero"))?;
@@ -78,18 +86,21 @@ impl Seals {
 
     fn seal(&self, slot: u64) -> Option<&AtomicU64> {
         let slot = usize::try_from(slot).ok().filter(|s| *s < self.slots)?;
-        // SAFETY: inside the mapping, which lives as long as `self`; page-aligned plus a multiple of 8.
+        // SAFETY: The index is within the mapping, which lives as long as `self`. The address is
+        // aligned, because it is a multiple of 8 bytes from a page boundary.
         Some(unsafe { self.at.add(slot).as_ref() })
     }
 
-    /// The seal of a slot; `None` past the last one.
+    /// Returns the current seal of `slot`, or `None` if the slot is out of range.
     pub fn get(&self, slot: u64) -> Option<u64> {
-        // Orders what the caller reads before it (the bytes) against this load, and this load against what it reads after it.
+        // The fence orders the caller's earlier data reads before this load. The acquire load
+        // orders later reads after it.
         fence(Ordering::Acquire);
         Some(self.seal(slot)?.load(Ordering::Acquire))
     }
 
-    /// Breaks the seal of a slot. Only the worker may, and before it changes a byte of it.
+    /// Increments the seal of `slot`. Only the worker may call this, and it must do so before it
+    /// modifies the slot.
     pub fn break_seal(&self, slot: u64) {
         if let Some(seal) = self.seal(slot) {
             seal.fetch_add(1, Ordering::SeqCst);
@@ -100,16 +111,16 @@ impl Seals {
 
 impl Drop for Seals {
     fn drop(&mut self) {
-        // SAFETY: our own mapping, and nobody can have a reference into it any more.
+        // SAFETY: `self` owns the mapping, and no references into it remain.
         let unmapped = unsafe { munmap(self.at.as_ptr().cast(), self.slots * 8) };
         debug_assert!(unmapped.is_ok());
     }
 }
 
-/// The same file, opened again for reading only.
+/// Opens a new, read-only descriptor for the same file.
 ///
 /// # Errors
-/// When /proc is not there.
+/// Fails if `/proc` is not mounted.
 pub fn read_only(file: impl AsFd) -> Result<OwnedFd> {
     let path = format!("/proc/self/fd/{}", file.as_fd().as_raw_fd());
     let opened = open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());

@@ -1,9 +1,12 @@
-//! The one table between [`Kind`] and wire codes, for data-plane `Fail` frames and gRPC statuses.
+//! Converts errors to and from data-plane `Fail` frames and gRPC statuses. This module has the only
+//! mapping between [`Kind`] and wire codes.
 
 use crate::data;
 use efc_common::{Error, Kind, Retry};
 use tonic::Code;
 
+/// Each row has an error kind, its EFC wire code and the closest gRPC code. The last row is the
+/// fallback for unlisted kinds.
 const TABLE: &[(Kind, u32, Code)] = &[
     (Kind::NotFound, 1, Code::NotFound),
     (Kind::AlreadyExists, 2, Code::AlreadyExists),
@@ -36,27 +39,28 @@ const TABLE: &[(Kind, u32, Code)] = &[
     (Kind::Io, 19, Code::Internal),
 ];
 
-/// Metadata keys of a gRPC status: our exact kind, and the leader's address with [`Kind::NotLeader`].
+/// The gRPC metadata key for the EFC wire code, which is more precise than the gRPC code.
 pub const KIND_KEY: &str = "efc-kind";
-/// See [`KIND_KEY`].
+/// The gRPC metadata key for the leader's address, which accompanies [`Kind::NotLeader`].
 pub const LEADER_KEY: &str = "efc-leader";
 
 fn row(kind: Kind) -> &'static (Kind, u32, Code) {
     TABLE.iter().find(|r| r.0 == kind).unwrap_or(&TABLE[TABLE.len() - 1])
 }
 
-/// The `Fail` message of an error.
+/// Converts an error to a `Fail` message. `item` is the index of the failed read within a batch.
 pub fn to_fail(e: &Error, item: u32) -> data::Fail {
     data::Fail { item, code: row(e.kind()).1, retry: e.retry() == Retry::Later, message: e.to_string() }
 }
 
-/// The error of a `Fail` message; an unknown code is an I/O error.
+/// Converts a `Fail` message to an error. An unknown code becomes [`Kind::Io`].
 pub fn from_fail(f: &data::Fail) -> Error {
     let kind = TABLE.iter().find(|r| r.1 == f.code).map_or(Kind::Io, |r| r.0);
     Error::new(kind, f.message.clone()).with_retry(if f.retry { Retry::Later } else { Retry::Never })
 }
 
-/// The gRPC status of an error. A `leader` context value travels as metadata.
+/// Converts an error to a gRPC status. The error's `leader` context value, if any, is sent as
+/// metadata.
 pub fn to_status(e: &Error) -> tonic::Status {
     let mut s = tonic::Status::new(row(e.kind()).2, e.to_string());
     let mut put = |key: &'static str, value: &str| {
@@ -71,7 +75,8 @@ pub fn to_status(e: &Error) -> tonic::Status {
     s
 }
 
-/// The error of a gRPC status, ours or one the transport made.
+/// Converts a gRPC status to an error. The status may come from [`to_status`] or from the
+/// transport.
 pub fn from_status(s: &tonic::Status) -> Error {
     let code = s.metadata().get(KIND_KEY).and_then(|v| v.to_str().ok()).and_then(|t| t.parse::<u32>().ok());
     let kind = match code.and_then(|c| TABLE.iter().find(|r| r.1 == c)) {
@@ -90,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_survives_both_wires() {
+    fn every_kind_round_trips_through_frames_and_grpc() {
         for (kind, _, _) in TABLE {
             let e = Error::new(*kind, "x").with("leader", "h:1");
             let back = from_fail(&to_fail(&e, 3));

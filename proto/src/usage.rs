@@ -1,6 +1,9 @@
-//! Counters by workload, in memory and as a [`UsageTable`].
+//! Per-workload usage counters for the dashboard.
 //!
-//! Thousands of workloads share a few hundred label values, so both forms store each value once.
+//! A workload is a combination of labels, such as dataset, namespace and pod. [`UsageSums`]
+//! accumulates the counters in memory, and [`UsageTable`] is the form in which they are sent and
+//! stored. Thousands of workloads share a few hundred label values, so both forms store each value
+//! only once.
 
 use crate::telemetry::{Stages, UsageTable};
 use efc_common::usage::{LABELS, Usage, Workload};
@@ -10,12 +13,12 @@ use prost::Message;
 
 const ROW_WIDTH: usize = LABELS.len() + Usage::WIDTH;
 
-/// Chooses rows by their labels.
+/// Selects rows by their labels.
 #[derive(Debug, Clone, Copy)]
 pub struct RowFilter<'a> {
-    /// The value that each of [`LABELS`] must have. An empty one matches all.
+    /// The required value for each of [`LABELS`]. An empty string matches any value.
     pub exact: [&'a str; LABELS.len()],
-    /// Some label must contain this, or `NAMESPACE/POD` must begin with it.
+    /// Search text. A row matches if any label contains it, or if `NAMESPACE/POD` starts with it.
     pub text: &'a str,
 }
 
@@ -28,19 +31,19 @@ impl UsageTable {
     /// Decodes a table.
     ///
     /// # Errors
-    /// [`Kind::Corrupt`] if the bytes are not one.
+    /// Returns [`Kind::Corrupt`] if the bytes are not a valid table.
     pub fn parse(bytes: &[u8]) -> Result<UsageTable> {
-        Self::decode(bytes).map_err(|e| Error::new(Kind::Corrupt, "a usage table does not parse").caused_by(e))
+        Self::decode(bytes).map_err(|e| Error::new(Kind::Corrupt, "cannot decode a usage table").caused_by(e))
     }
 
-    /// Its rows. Malformed ones are skipped.
+    /// Returns all rows, skipping malformed ones.
     pub fn rows(&self) -> impl Iterator<Item = (Workload<&str>, Usage)> {
         self.matching(RowFilter::ALL)
     }
 
-    /// The rows that match a filter.
+    /// Returns the rows that match `filter`.
     pub fn matching(&self, filter: RowFilter<'_>) -> impl Iterator<Item = (Workload<&str>, Usage)> {
-        // There are far fewer strings than labels, so each string is searched only once.
+        // Many rows share the same strings, so search each string only once.
         let has_text: Vec<bool> = self.strings.iter().map(|string| string.contains(filter.text)).collect();
         let pod = filter.text.split_once('/');
         self.cells.chunks_exact((self.width as usize).max(LABELS.len())).filter_map(move |row| {
@@ -60,10 +63,11 @@ impl UsageTable {
     }
 }
 
-/// Adds up counters by workload, in bounded memory.
+/// Sums counters per workload in bounded memory.
 ///
-/// Once it has [`UsageSums::ROWS_MAX`] rows or very long labels, further workloads keep only
-/// their dataset. With too many datasets they lose that too. The grand total is always exact.
+/// After [`UsageSums::ROWS_MAX`] rows or too much label text, new workloads are merged into one row
+/// per dataset. If there are also too many datasets, they are merged into a single unlabelled row.
+/// The grand total is always exact.
 #[derive(Debug, Default)]
 pub struct UsageSums {
     strings: Vec<String>,
@@ -73,12 +77,12 @@ pub struct UsageSums {
 }
 
 impl UsageSums {
-    /// The number of workloads that are kept apart.
+    /// The maximum number of workloads that get their own row.
     pub const ROWS_MAX: usize = 6000;
     const STRING_BYTES_MAX: usize = 512 << 10;
     const DATASETS_MAX: usize = 1000;
 
-    /// Adds to the row of a workload.
+    /// Adds `usage` to a workload's row.
     pub fn add(&mut self, mut workload: Workload<&str>, usage: Usage) {
         if (self.rows.len() >= Self::ROWS_MAX || self.string_bytes >= Self::STRING_BYTES_MAX)
             && !self.contains(workload)
@@ -92,7 +96,7 @@ impl UsageSums {
         *self.rows.entry(key).or_default() += usage;
     }
 
-    /// Whether it has a row for this workload.
+    /// Returns whether the workload has its own row.
     pub fn contains(&self, workload: Workload<&str>) -> bool {
         self.rows.contains_key(&workload.map(|label| self.indexes.get(*label).copied().unwrap_or(u32::MAX)))
     }
@@ -108,25 +112,25 @@ impl UsageSums {
         index
     }
 
-    /// Whether nothing was added.
+    /// Returns whether there are no rows.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// Its rows, in any order.
+    /// Returns all rows in arbitrary order.
     pub fn rows(&self) -> impl Iterator<Item = (Workload<&str>, Usage)> {
         self.rows.iter().map(|(key, usage)| (key.map(|index| self.strings[*index as usize].as_str()), *usage))
     }
 
-    /// The sum of all rows.
+    /// Returns the sum of all rows.
     pub fn total(&self) -> Usage {
         let mut total = Usage::default();
         self.rows.values().for_each(|usage| total += *usage);
         total
     }
 
-    /// The form in which it is sent and stored. The workloads that waited longest come first, so
-    /// they are the ones that stay apart when tables are added up.
+    /// Converts the sums to a table. Workloads with the longest wait time come first, so that they
+    /// keep their own rows when tables are merged.
     pub fn into_table(self) -> UsageTable {
         let mut rows: Vec<_> = self.rows.into_iter().collect();
         rows.sort_by_cached_key(|(_, usage)| std::cmp::Reverse(usage.wait_us()));
@@ -148,10 +152,10 @@ impl<'a> FromIterator<(Workload<&'a str>, Usage)> for UsageSums {
 }
 
 impl Stages {
-    /// The names of the stages, in the order of [`Stages::times`].
+    /// The names of the stages of a read, in the order of [`Stages::times`].
     pub const TITLES: [&str; 7] = ["Kernel queue", "Client", "Ring", "Worker memory", "Disk", "Origin", "Retries"];
 
-    /// The time in each stage, in microseconds.
+    /// Returns the time spent in each stage, in microseconds.
     pub fn times(&self) -> [u64; 7] {
         [self.kernel_us, self.client_us, self.ring_us, self.memory_us, self.disk_us, self.origin_us, self.retries_us]
     }
@@ -186,7 +190,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_table_keeps_its_row(labels: [String; 6], counters: [u64; Usage::WIDTH]) {
+        fn row_round_trips_through_an_encoded_table(labels: [String; 6], counters: [u64; Usage::WIDTH]) {
             let (workload, mut usage) = (Workload::from_labels(labels), Usage::default());
             usage.counters().into_iter().zip(counters).for_each(|(counter, value)| *counter = value);
             let row = (workload.map(String::as_str), usage);

@@ -1,4 +1,4 @@
-"""Judges the S3 dialect of the test server with boto3: path style and virtual host."""
+"""Checks the test server's S3 dialect with boto3, using path-style and virtual-hosted URLs."""
 import hashlib
 
 import boto3

@@ -1,4 +1,4 @@
-"""What both judges share: arguments, name resolution for virtual hosts, small assertions."""
+"""Helpers for the judges, the scripts that check our test server with official SDKs."""
 import argparse
 import socket
 
@@ -7,7 +7,7 @@ DOMAINS = (DOMAIN, "s3.test")
 
 
 def arguments():
-    p = argparse.ArgumentParser(description="Judges an OSS server with an official SDK. Exit code 0: it passed.")
+    p = argparse.ArgumentParser(description="Checks an OSS server with an official SDK. Exits with 0 if all checks pass.")
     p.add_argument("port", type=int, help="port on 127.0.0.1")
     p.add_argument("--key", default="efckey")
     p.add_argument("--secret", default="efcsecret")
@@ -19,7 +19,7 @@ def arguments():
 
 
 def resolve_test_domain():
-    """BUCKET.oss.test and BUCKET.s3.test are this machine, so that virtual-host style needs no DNS."""
+    """Resolves the test domains to 127.0.0.1, so that virtual-hosted URLs work without DNS."""
     real = socket.getaddrinfo
 
     def lookup(host, *rest, **named):
@@ -37,10 +37,10 @@ def equal(got, want, what=""):
 
 
 def refused(status, code, call, *, error, read):
-    """`call` must raise `error`, of which `read` tells (status, code)."""
+    """Asserts that `call` raises `error` with this status and code, which `read` extracts."""
     try:
         call()
     except error as e:
         equal(read(e), (status, code), f"refusal ({e})")
         return e
-    raise AssertionError(f"was not refused with {status} {code}")
+    raise AssertionError(f"expected {status} {code}, but the call succeeded")

@@ -1,4 +1,7 @@
-"""Judges the OSS test server with oss2, the first official SDK: V1 and V4, path style and virtual host."""
+"""Checks the OSS test server with oss2, the older official SDK.
+
+The checks cover V1 and V4 signatures, with both path-style and virtual-hosted URLs.
+"""
 import hashlib
 import time
 
@@ -288,7 +291,7 @@ class Judge:
 
 
 def _raw_complete(b, key, upload_id, parts):
-    """The SDK sorts parts; this sends them as they are."""
+    """Completes an upload with the parts in the given order. The SDK would sort them."""
     body = "".join(f"<Part><PartNumber>{p.part_number}</PartNumber><ETag>\"{p.etag}\"</ETag></Part>" for p in parts)
     return b._Bucket__do_object("POST", key, params={"uploadId": upload_id}, data=f"<CompleteMultipartUpload>{body}</CompleteMultipartUpload>")
 

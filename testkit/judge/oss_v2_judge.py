@@ -1,4 +1,7 @@
-"""Judges the OSS test server with alibabacloud-oss-v2, the second official SDK: V1 and V4, path style and virtual host."""
+"""Checks the OSS test server with alibabacloud-oss-v2, the newer official SDK.
+
+The checks cover V1 and V4 signatures, with both path-style and virtual-hosted URLs.
+"""
 import hashlib
 import time
 from datetime import timedelta
@@ -186,7 +189,8 @@ class Judge:
         refused(403, "InvalidAccessKeyId", lambda: self.get("plain", self.open("nobody", A.secret)))
         sts = self.open(A.sts_key, A.sts_secret, A.sts_token)
         equal(requests.get(sign(sts)).content, b"body")
-        if self.version == "v4":  # with V1 this SDK sends the token in a header that is not OSS's
+        # With V1 signatures, this SDK sends the token in a header that OSS does not define.
+        if self.version == "v4":
             equal(self.get("signed ü", sts).body.read(), b"body")
             refused(403, "InvalidSecurityToken", lambda: self.get("plain", self.open(A.sts_key, A.sts_secret, "old")))
             refused(400, "AuthorizationHeaderMalformed", lambda: self.get("plain", self.open(A.key, A.secret, region="mars")))

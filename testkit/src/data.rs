@@ -1,7 +1,8 @@
-//! Deterministic data sets, and manifests that say what a copy of one must hold.
+//! Generates deterministic data sets and verifies copies of them.
 //!
-//! A file's bytes follow from its path below the root and the offset alone, eight at a time, so a misplaced block shows as well as a damaged one.
-//! A [`Manifest`] lists size and SHA-256 per file; [`Manifest::verify`] compares a tree with it: every name and every byte.
+//! Every 8-byte word of a file depends only on the file's relative path and the word's offset. A
+//! misplaced block is therefore detected as reliably as a corrupted one. A [`Manifest`] records the
+//! size and SHA-256 of each file, and [`Manifest::verify`] checks a tree against it.
 
 use crate::sign::{encode, hex};
 use anyhow::{Context, Result, bail};
@@ -16,11 +17,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
-/// Bytes written or read at a time.
+/// The number of bytes per write.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Differences that [`Manifest::verify`] names before it only counts.
+/// The maximum number of differences that [`Manifest::verify`] lists in its error.
 const SHOWN_DIFFERENCES: usize = 20;
-/// Sizes at and around every boundary of the data path: page, granule, segment, block.
+/// File sizes at and around the page, granule, segment and block boundaries.
 const EDGE_SIZES: [u64; 19] = [
     0,
     1,
@@ -46,9 +47,10 @@ const EDGE_SIZES: [u64; 19] = [
 /// A kind of data set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
-    /// About 400 files and 50 MB: edge sizes, odd names, a deep tree. Made in a fraction of a second.
+    /// About 400 files and 50 MB, with edge sizes, odd names and a deep tree. It takes less than a
+    /// second to create.
     Small,
-    /// More than 10,000 files, 0 B to 1 GiB, about 2 GB in all.
+    /// More than 10,000 files of 0 B to 1 GiB, about 2 GB in total.
     E2e,
 }
 
@@ -63,7 +65,7 @@ impl std::str::FromStr for Profile {
     }
 }
 
-/// Names that break careless code; all of them valid UTF-8, so that they can be object keys.
+/// Returns file names that tend to expose bugs. All are valid UTF-8, so they can be object keys.
 pub fn odd_names() -> Vec<String> {
     let mut names: Vec<String> = [
         " leading and trailing ",
@@ -96,7 +98,8 @@ pub fn odd_names() -> Vec<String> {
     names
 }
 
-/// The bytes of a file at `offset`: word i is a hash (SplitMix64) of the path's seed and i.
+/// Fills `out` with a file's content at `offset`. Word `i` is the SplitMix64 hash of `seed` and
+/// `i`.
 pub fn fill(seed: u64, offset: u64, out: &mut [u8]) {
     let word = |i: u64| split_mix(seed.wrapping_add(i.wrapping_mul(0x9e37_79b9_7f4a_7c15))).to_le_bytes();
     let from = (offset % 8) as usize;
@@ -113,25 +116,25 @@ pub fn fill(seed: u64, offset: u64, out: &mut [u8]) {
     last.copy_from_slice(&word(start + whole)[..last.len()]);
 }
 
-/// Where two pieces of data differ first.
+/// Returns the index of the first differing byte, ignoring any difference in length.
 pub fn difference(a: &[u8], b: &[u8]) -> Option<usize> {
     a.iter().zip(b).position(|(a, b)| a != b)
 }
 
-/// The seed of a path.
+/// Returns the seed from which [`fill`] generates the content of a path.
 pub fn seed_of(relative: &Path) -> u64 {
     let bytes = relative.as_os_str().as_bytes();
     bytes.iter().fold(0x6566_6321, |h, b| split_mix(h ^ u64::from(*b)))
 }
 
-/// SplitMix64 (Steele, Lea, Flood 2014), the finaliser.
+/// The finalizer of SplitMix64 (Steele, Lea, Flood 2014).
 fn split_mix(x: u64) -> u64 {
     let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     x ^ (x >> 31)
 }
 
-/// Which files a profile has, with their sizes.
+/// Returns the paths and sizes of a profile's files.
 pub fn plan(profile: Profile) -> BTreeMap<PathBuf, u64> {
     let mut files = BTreeMap::new();
     for size in EDGE_SIZES {
@@ -148,7 +151,8 @@ pub fn plan(profile: Profile) -> BTreeMap<PathBuf, u64> {
         deep.push(format!("level-{level:02}"));
         files.insert(deep.join("file"), 3000 + level);
     }
-    // `a-b` and `a0` sort around `a/`: listings with and without delimiter disagree on the order.
+    // `a-b` and `a0` sort on either side of `a/`, so listings with and without a delimiter disagree
+    // on the order.
     for name in ["a/1", "a-b", "a0", "a/b/2", "a.x"] {
         files.insert(Path::new("order").join(name), 10);
     }
@@ -157,7 +161,7 @@ pub fn plan(profile: Profile) -> BTreeMap<PathBuf, u64> {
         Profile::E2e => (10_000, 1000),
     };
     for i in 0..many {
-        // Between 0 and 64 KiB, most of them small.
+        // Squaring gives sizes of up to 64 KiB and favours small ones.
         let draw = split_mix(i) % 256;
         files.insert(format!("many/{:02}/{i:05}.dat", i / per_dir).into(), draw * draw);
     }
@@ -170,18 +174,19 @@ pub fn plan(profile: Profile) -> BTreeMap<PathBuf, u64> {
     files
 }
 
-/// Writes a profile's files below `dir`.
+/// Writes a profile's files under `dir`.
 ///
 /// # Errors
-/// When a file cannot be written.
+/// Fails if a file cannot be written.
 pub fn make_tree(dir: &Path, profile: Profile) -> Result<Manifest> {
     write_plan(dir, plan(profile))
 }
 
-/// Writes `count` files of `size` bytes, `00000.dat` and so on, into one directory: what training jobs read.
+/// Writes `count` files of `size` bytes into one directory, like a training data set. They are
+/// named `00000.dat`, `00001.dat` and so on.
 ///
 /// # Errors
-/// When a file cannot be written.
+/// Fails if a file cannot be written.
 pub fn make_flat(dir: &Path, count: u64, size: u64) -> Result<Manifest> {
     write_plan(dir, (0..count).map(|i| (format!("{i:05}.dat").into(), size)).collect())
 }
@@ -199,11 +204,12 @@ fn write_plan(dir: &Path, plan: BTreeMap<PathBuf, u64>) -> Result<Manifest> {
     Ok(Manifest { files: entries.into_iter().collect() })
 }
 
-/// Adds what a NAS has and an object store has not: names that are no UTF-8, symbolic and hard links, an empty directory, odd
-/// modes. Give the manifest anew afterwards ([`Manifest::of_tree`]).
+/// Adds entries that a NAS supports but an object store does not. They include non-UTF-8 names,
+/// symlinks, hard links, an empty directory and unusual modes. Rebuild the manifest with
+/// [`Manifest::of_tree`] afterwards.
 ///
 /// # Errors
-/// When something cannot be made.
+/// Fails if an entry cannot be created.
 pub fn add_nas_oddities(dir: &Path) -> Result<()> {
     use std::os::unix::fs::{PermissionsExt, symlink};
     let at = dir.join("nas");
@@ -247,36 +253,36 @@ fn threads() -> usize {
     std::thread::available_parallelism().map_or(2, |n| n.get())
 }
 
-/// Size and SHA-256 of a file's bytes.
+/// The size and SHA-256 of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileSum {
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// Lower-case hexadecimal.
+    /// The digest in lower-case hexadecimal.
     pub sha256: String,
 }
 
-/// What a tree holds: all regular files by relative path.
+/// The expected content of a directory tree.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Manifest {
-    /// The files.
+    /// All regular files, keyed by their relative paths.
     pub files: BTreeMap<PathBuf, FileSum>,
 }
 
-/// What a verification read.
+/// The totals of a successful verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Verified {
-    /// Files that were compared.
+    /// The number of files that were compared.
     pub files: usize,
-    /// Their bytes.
+    /// The total size of those files.
     pub bytes: u64,
 }
 
 impl Manifest {
-    /// Reads a whole tree.
+    /// Builds a manifest by reading every file under `dir`.
     ///
     /// # Errors
-    /// When something in it cannot be read.
+    /// Fails if a file or directory cannot be read.
     pub fn of_tree(dir: &Path) -> Result<Manifest> {
         let entries = in_parallel(&regular_files(dir)?, threads(), |relative| {
             let sum = sum_of(&dir.join(relative)).with_context(|| format!("read {}", relative.display()))?;
@@ -285,21 +291,21 @@ impl Manifest {
         Ok(Manifest { files: entries.into_iter().collect() })
     }
 
-    /// Bytes of all files.
+    /// Returns the total size of all files.
     pub fn bytes(&self) -> u64 {
         self.files.values().map(|f| f.size).sum()
     }
 
-    /// The files below one directory of the tree, relative to it.
+    /// Returns the manifest of the subdirectory `prefix`.
     pub fn below(&self, prefix: &Path) -> Manifest {
         let inside = |(p, s): (&PathBuf, &FileSum)| Some((p.strip_prefix(prefix).ok()?.to_path_buf(), s.clone()));
         Manifest { files: self.files.iter().filter_map(inside).collect() }
     }
 
-    /// Writes one line per file: sum, size, percent-encoded path.
+    /// Saves the manifest. Each line holds a file's digest, size and percent-encoded path.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn save(&self, to: &Path) -> Result<()> {
         let mut out = BufWriter::new(File::create(to).with_context(|| to.display().to_string())?);
         for (path, sum) in &self.files {
@@ -308,10 +314,10 @@ impl Manifest {
         Ok(out.flush()?)
     }
 
-    /// Reads what [`Manifest::save`] wrote.
+    /// Loads a manifest that [`Manifest::save`] wrote.
     ///
     /// # Errors
-    /// When it cannot be read or a line is malformed; the message names the line.
+    /// Fails if the file cannot be read or contains a malformed line.
     pub fn load(from: &Path) -> Result<Manifest> {
         let mut files = BTreeMap::new();
         for (number, line) in
@@ -329,10 +335,11 @@ impl Manifest {
         Ok(Manifest { files })
     }
 
-    /// Compares every name and every byte below `dir` with the manifest, by `readers` threads.
+    /// Compares all names and contents under `dir` with the manifest, using `readers` threads.
     ///
     /// # Errors
-    /// When anything is missing, too much or different: the message names the first twenty and counts the rest.
+    /// Fails if a file is missing, unexpected or different. The error counts the differences and
+    /// lists the first twenty.
     pub fn verify(&self, dir: &Path, readers: usize) -> Result<Verified> {
         let differences = Mutex::new(Vec::new());
         let report = |text: String| differences.lock().expect("no reader panics").push(text);
@@ -358,7 +365,7 @@ impl Manifest {
                 Ok(got) if got.size != want.size => {
                     report(format!("{relative:?} has {} bytes, not {}", got.size, want.size))
                 }
-                Ok(_) => report(format!("{relative:?} has other bytes")),
+                Ok(_) => report(format!("{relative:?} has different content")),
                 Err(e) => report(format!("{relative:?} cannot be read: {e:#}")),
             }
             Ok(())
@@ -387,7 +394,8 @@ fn sum_of(path: &Path) -> Result<FileSum> {
     }
 }
 
-/// Runs `work` over all items on some threads; results in any order, the first error ends it.
+/// Runs `work` on all items in parallel and returns the results in arbitrary order. Stops at the
+/// first error.
 fn in_parallel<I: Sync, O: Send>(items: &[I], threads: usize, work: impl Fn(&I) -> Result<O> + Sync) -> Result<Vec<O>> {
     let next = AtomicUsize::new(0);
     let run = || -> Result<Vec<O>> {
@@ -413,10 +421,10 @@ fn in_parallel<I: Sync, O: Send>(items: &[I], threads: usize, work: impl Fn(&I) 
     })
 }
 
-/// Relative paths of all regular files below `dir`, sorted.
+/// Returns the sorted relative paths of all regular files under `dir`.
 ///
 /// # Errors
-/// When a directory cannot be read.
+/// Fails if a directory cannot be read.
 pub fn regular_files(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     let mut stack = vec![PathBuf::new()];
@@ -455,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn the_e2e_plan_is_what_was_promised() {
+    fn the_e2e_plan_has_the_documented_size_and_valid_keys() {
         let files = plan(Profile::E2e);
         assert!(files.len() > 10_000);
         assert_eq!((files.values().min(), files.values().max()), (Some(&0), Some(&(1 << 30))));
@@ -490,7 +498,7 @@ mod tests {
         fs::write(root.join("extra"), b"").unwrap();
         let e = manifest.verify(&root, 4).unwrap_err().to_string();
         for part in [
-            "\"edge/262145.bin\" has other bytes",
+            "\"edge/262145.bin\" has different content",
             "\"edge/4097.bin\" has 4096 bytes, not 4097",
             "\"order/a0\" is not listed",
             "\"order/a0\" cannot be read",

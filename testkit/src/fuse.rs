@@ -1,8 +1,11 @@
-//! Mountpoints that cannot hang a test run.
+//! Protects a test run from hung FUSE mounts.
 //!
-//! A FUSE mount whose daemon does not answer blocks everybody who touches it, even `ps`. [`FuseGuard`] detaches the mount and aborts its
-//! connection when dropped, and [`FuseGuard::with_timeout`] runs whatever touches the mount on a thread of its own with a deadline. Nothing here ever
-//! touches the mount itself: the connection's number is read from `/proc/self/mountinfo`.
+//! An unresponsive FUSE mount blocks every process that touches it, even `ps`. [`FuseGuard`]
+//! detaches the mount and aborts its connection on drop. [`FuseGuard::with_timeout`] runs code that
+//! accesses the mount on a separate thread.
+//!
+//! This module never accesses the mount itself. It reads connection numbers from
+//! `/proc/self/mountinfo`.
 
 use anyhow::{Context, Result, anyhow};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -13,54 +16,55 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
-/// After an abort blocked calls return within this time.
+/// How long blocked calls may take to return after an abort.
 const ABORT_GRACE: Duration = Duration::from_secs(5);
 
-/// Owns a mountpoint; make it before anything is mounted there.
+/// Cleans up the FUSE mounts at a mount point on drop. Create it before mounting anything there.
 #[derive(Debug)]
 pub struct FuseGuard {
     mountpoint: PathBuf,
 }
 
 impl FuseGuard {
-    /// Guards a mountpoint, which is made if it does not exist.
+    /// Guards a mount point, creating the directory if necessary.
     ///
     /// # Errors
-    /// When it cannot be made or resolved.
+    /// Fails if the directory cannot be created or resolved.
     pub fn new(mountpoint: &Path) -> Result<FuseGuard> {
-        fs::create_dir_all(mountpoint).with_context(|| format!("make {}", mountpoint.display()))?;
+        fs::create_dir_all(mountpoint).with_context(|| format!("create {}", mountpoint.display()))?;
         let mountpoint = mountpoint.canonicalize().with_context(|| mountpoint.display().to_string())?;
         Ok(FuseGuard { mountpoint })
     }
 
-    /// The mountpoint.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.mountpoint
     }
 
-    /// Is anything mounted there?
+    /// Returns whether a FUSE file system is mounted here.
     pub fn is_mounted(&self) -> bool {
         !self.connections().is_empty()
     }
 
-    /// Numbers of the FUSE connections mounted here, the topmost last.
+    /// Returns the numbers of the FUSE connections mounted here, with the topmost one last.
     pub fn connections(&self) -> Vec<u64> {
         let text = fs::read("/proc/self/mountinfo").unwrap_or_default();
         text.split(|b| *b == b'\n').filter_map(|line| connection_of(line, &self.mountpoint)).collect()
     }
 
-    /// Aborts the connections: everybody who is blocked on the mount gets an error, the daemon sees its device closed.
+    /// Aborts the connections. All blocked calls fail, and the FUSE daemon sees its device close.
     ///
     /// # Errors
-    /// When the control file system cannot be mounted or written.
+    /// Fails if the FUSE control file system cannot be mounted or written.
     pub fn abort(&self) -> Result<()> {
         self.connections().into_iter().try_for_each(abort)
     }
 
-    /// Runs `f`, which may touch the mount, and waits at most `limit` for it.
+    /// Runs `f`, which may access the mount, and waits at most `limit` for it. A panic in `f`
+    /// propagates to the caller.
     ///
     /// # Errors
-    /// When time ran out; the connection is aborted then, so that `f` ends. A panic of `f` goes on in the caller.
+    /// Fails on timeout, after aborting the connection to unblock `f`.
     pub fn with_timeout<T: Send + 'static>(
         &self,
         limit: Duration,
@@ -69,7 +73,7 @@ impl FuseGuard {
         let (tx, rx) = mpsc::channel();
         let thread = std::thread::Builder::new().name("on-the-mount".into()).spawn(move || {
             let result = f();
-            // The receiver is gone when the time ran out before.
+            // The receiver is gone if it has timed out.
             let _ = tx.send(result);
         })?;
         match rx.recv_timeout(limit) {
@@ -92,7 +96,7 @@ impl FuseGuard {
 
 impl Drop for FuseGuard {
     fn drop(&mut self) {
-        // Mounts may be stacked, and foreign ones may refuse: so it is bounded.
+        // Mounts may be stacked. Bound the loop in case a foreign mount cannot be removed.
         for _ in 0..8 {
             let connections = self.connections();
             if connections.is_empty() {
@@ -100,7 +104,7 @@ impl Drop for FuseGuard {
             }
             let detached = umount2(&self.mountpoint, MntFlags::MNT_DETACH);
             for connection in connections {
-                // A healthy daemon may have ended its connection by now.
+                // A healthy daemon may already have closed its connection.
                 let _ = abort(connection);
             }
             if detached.is_err() {
@@ -110,21 +114,21 @@ impl Drop for FuseGuard {
     }
 }
 
-/// Ends the FUSE mounts below a directory whose test was killed. Whoever looks into one that nobody
-/// serves any more would hang.
+/// Removes the FUSE mounts that a killed test left under `directory`. Accessing one of them could
+/// hang.
 pub(crate) fn release_below(directory: &Path) {
     let text = fs::read("/proc/self/mountinfo").unwrap_or_default();
     for line in text.split(|b| *b == b'\n') {
-        let place = line.split(|b| *b == b' ').nth(4).map(unescape).unwrap_or_default();
-        let mountpoint = PathBuf::from(std::ffi::OsString::from_vec(place));
+        let path = line.split(|b| *b == b' ').nth(4).map(unescape).unwrap_or_default();
+        let mountpoint = PathBuf::from(std::ffi::OsString::from_vec(path));
         if mountpoint.starts_with(directory) {
             drop(FuseGuard { mountpoint });
         }
     }
 }
 
-/// The FUSE connection that a line of mountinfo tells of, if it is mounted at `mountpoint`. The number of a connection is the minor number
-/// of its device.
+/// Returns the connection number if a mountinfo line describes a FUSE mount at `mountpoint`. The
+/// connection number is the device's minor number.
 fn connection_of(line: &[u8], mountpoint: &Path) -> Option<u64> {
     let fields: Vec<&[u8]> = line.split(|b| *b == b' ').collect();
     let kind = fields.iter().position(|f| *f == b"-").and_then(|i| fields.get(i + 1))?;
@@ -136,7 +140,7 @@ fn connection_of(line: &[u8], mountpoint: &Path) -> Option<u64> {
     std::str::from_utf8(fields.get(2)?).ok()?.split_once(':')?.1.parse().ok()
 }
 
-/// Blanks, tabs, line feeds and backslashes are written as octal escapes.
+/// Decodes the octal escapes that mountinfo uses for spaces, tabs, newlines and backslashes.
 fn unescape(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut i = 0;
@@ -178,7 +182,7 @@ mod tests {
     use std::os::fd::AsRawFd;
     use std::time::Instant;
 
-    /// A mount whose daemon never answers, not even INIT.
+    /// Mounts a FUSE file system that never replies, not even to INIT.
     fn dead_mount(guard: &FuseGuard) -> fs::File {
         let device = fs::File::options().read(true).write(true).open("/dev/fuse").unwrap();
         let options = format!("fd={},rootmode=40000,user_id=0,group_id=0", device.as_raw_fd());
@@ -225,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn mountinfo_lines() {
+    fn connection_numbers_are_parsed_from_mountinfo() {
         let line = br"36 35 0:87 / /mnt/a\040b rw,nosuid - fuse.efc efc rw,user_id=0";
         assert_eq!(connection_of(line, Path::new("/mnt/a b")), Some(87));
         assert_eq!(connection_of(line, Path::new("/mnt/a")), None);

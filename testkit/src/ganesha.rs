@@ -1,11 +1,13 @@
-//! A private NFS server: Debian's nfs-ganesha over a directory, on ports of its own.
+//! Runs Debian's nfs-ganesha as a private NFS server for one directory.
 //!
-//! Serves NFSv3 (plus MOUNT) and v4.0-4.2 on loopback. NFSv3 makes ganesha register with rpcbind and exit when there is none, so
-//! one is started if none answers; it is left running, as the system service that it is, because other servers register there too.
-//! What clients of tests use are the port numbers, never the portmapper: with several instances it knows only the last.
+//! The server speaks NFSv3 with MOUNT, and NFSv4.0 to 4.2, by default on loopback only. For NFSv3,
+//! ganesha exits unless it can register with rpcbind, so this module starts rpcbind if necessary.
+//! It leaves rpcbind running, because other servers share it.
+//!
+//! Tests must connect by port number. rpcbind only knows the instance that started last.
 
 use crate::port::Port;
-use crate::process::{Guarded, START_DEADLINE, connects, scratch, scratch_root};
+use crate::process::{Guarded, START_TIMEOUT, connects, scratch, scratch_root};
 use anyhow::{Context, Result, bail};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
@@ -16,22 +18,23 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// How a server is set up. The default is what most tests want.
+/// The configuration of a server. The default suits most tests.
 #[derive(Debug, Clone, Default)]
 pub struct GaneshaOptions {
-    /// Seconds ganesha trusts its own attribute cache; 0 shows changes made below it at once.
+    /// How long ganesha caches attributes, in seconds. With 0, direct changes to the directory are
+    /// visible immediately.
     pub attr_expiry_s: u32,
-    /// Refuse changes.
+    /// Whether the export is read-only.
     pub read_only: bool,
-    /// Speak NFSv4 only (needs no rpcbind).
+    /// Whether to serve NFSv4 only, which does not need rpcbind.
     pub v4_only: bool,
-    /// Map root to nobody.
+    /// Whether to map the user `root` to `nobody`.
     pub root_squash: bool,
-    /// Serve all addresses of this host, not only loopback.
+    /// Whether to listen on all addresses instead of loopback only.
     pub everywhere: bool,
 }
 
-/// A running nfs-ganesha; stopped on drop.
+/// A running nfs-ganesha server. It stops on drop.
 #[derive(Debug)]
 pub struct Ganesha {
     child: Guarded,
@@ -43,18 +46,18 @@ pub struct Ganesha {
 }
 
 impl Ganesha {
-    /// Exports `export_dir` read-write, root not squashed. Up in about one second.
+    /// Exports `export_dir` read-write, without root squashing. Startup takes about a second.
     ///
     /// # Errors
-    /// When ganesha is not installed or does not come up; the message carries its log.
+    /// Fails if ganesha is not installed or does not become ready. The error includes its log.
     pub fn start(export_dir: &Path) -> Result<Ganesha> {
         Ganesha::start_with(export_dir, &GaneshaOptions::default())
     }
 
-    /// Exports `export_dir` with options.
+    /// Exports `export_dir` with the given options.
     ///
     /// # Errors
-    /// As [`Ganesha::start`].
+    /// See [`Ganesha::start`].
     pub fn start_with(export_dir: &Path, options: &GaneshaOptions) -> Result<Ganesha> {
         let export = export_dir.canonicalize().with_context(|| format!("export {}", export_dir.display()))?;
         let state = scratch("ganesha")?;
@@ -62,7 +65,7 @@ impl Ganesha {
         let [nfs, mount, nlm, quota] = Port::lease_many()?;
         let conf = config(&export, state.path(), [&nfs, &mount, &nlm, &quota], options);
         fs::write(state.path().join("ganesha.conf"), conf)?;
-        let _turn = turn()?;
+        let _turn = lock_startup()?;
         if !options.v4_only {
             ensure_rpcbind()?;
         }
@@ -72,67 +75,71 @@ impl Ganesha {
         Ok(server)
     }
 
-    /// Port of NFS.
+    /// Returns the NFS port.
     pub fn port(&self) -> u16 {
         self.nfs.number()
     }
 
-    /// Port of the MOUNT service (v3). In the v4-only mode nobody listens there.
+    /// Returns the port of the NFSv3 MOUNT service. It is unused with `v4_only`.
     pub fn mount_port(&self) -> u16 {
         self.mount.number()
     }
 
-    /// The exported directory: its path is the v3 export path. The v4 pseudo path is `/export`.
+    /// Returns the exported directory, which is also the NFSv3 export path. The NFSv4 pseudo path
+    /// is `/export`.
     pub fn export(&self) -> &Path {
         &self.export
     }
 
-    /// The source as EFC writes it: `nfs://127.0.0.1:PORT/EXPORT`. Add the option `mount_port` from [`Ganesha::mount_port`].
+    /// Returns the source URL, `nfs://127.0.0.1:PORT/EXPORT`. Pass [`Ganesha::mount_port`] with it
+    /// as the option `mount_port`.
     pub fn url(&self) -> String {
         format!("nfs://127.0.0.1:{}{}", self.port(), self.export.display())
     }
 
-    /// Process id.
+    /// Returns the server's pid.
     pub fn pid(&self) -> u32 {
         self.child.pid()
     }
 
-    /// The server's log.
+    /// Returns the path of the server's log.
     pub fn log_path(&self) -> PathBuf {
         self.state.path().join("ganesha.log")
     }
 
-    /// SIGKILL, as a crash. The ports stay reserved for [`Ganesha::restart`].
+    /// Simulates a crash with SIGKILL. The ports stay reserved for [`Ganesha::restart`].
     pub fn kill(&mut self) {
         self.child.kill_hard();
     }
 
-    /// Starts again on the same ports and state, killing the old process first if it still runs.
+    /// Restarts the server with the same ports and state. Kills the old process if it is still
+    /// running.
     ///
     /// # Errors
-    /// As [`Ganesha::start`].
+    /// See [`Ganesha::start`].
     pub fn restart(&mut self) -> Result<()> {
         self.child.kill_hard();
-        let _turn = turn()?;
+        let _turn = lock_startup()?;
         self.child = launch(self.state.path())?;
         self.wait_ready()
     }
 
-    /// SIGSTOP: connections stay open and nothing answers. Back when all its threads have stopped.
+    /// Freezes the server with SIGSTOP, so that connections stay open but get no replies. Returns
+    /// once all its threads have stopped.
     ///
     /// # Errors
-    /// When the process is gone.
+    /// Fails if the process has exited.
     pub fn freeze(&self) -> Result<()> {
         self.child.signal(nix::sys::signal::Signal::SIGSTOP)?;
         let pid = nix::unistd::Pid::from_raw(self.child.pid() as i32);
-        waitid(Id::Pid(pid), WaitPidFlag::WSTOPPED).context("wait until ganesha stands still")?;
+        waitid(Id::Pid(pid), WaitPidFlag::WSTOPPED).context("wait for ganesha to stop")?;
         Ok(())
     }
 
-    /// SIGCONT after [`Ganesha::freeze`].
+    /// Resumes the server after [`Ganesha::freeze`].
     ///
     /// # Errors
-    /// When the process is gone.
+    /// Fails if the process has exited.
     pub fn thaw(&self) -> Result<()> {
         self.child.signal(nix::sys::signal::Signal::SIGCONT)
     }
@@ -140,9 +147,10 @@ impl Ganesha {
     fn wait_ready(&mut self) -> Result<()> {
         let log = self.log_path();
         let port = self.port();
-        // The port opens before the exports are ready. Log lines carry the pid, so those of a process before a restart do not count.
+        // The port opens before the exports are ready, so check the log too. Match the pid to skip
+        // lines from before a restart.
         let us = format!("ganesha-{}[", self.child.pid());
-        self.child.wait_until("NFS answered", START_DEADLINE, || {
+        self.child.wait_until("NFS answered", START_TIMEOUT, || {
             let ready = |line: &str| line.contains(&us) && line.contains("NFS SERVER INITIALIZED");
             connects(port) && fs::read_to_string(&log).is_ok_and(|text| text.lines().any(ready))
         })
@@ -151,7 +159,7 @@ impl Ganesha {
 
 impl Drop for Ganesha {
     fn drop(&mut self) {
-        // With open v4 leases a polite stop takes over 10 s, and there is nothing to save.
+        // A graceful shutdown takes over 10 s with open NFSv4 leases, and there is nothing to save.
         self.child.kill_hard();
     }
 }
@@ -196,14 +204,16 @@ LOG {{ Default_Log_Level = EVENT; }}
     )
 }
 
-/// One start at a time on this machine: ganesha clears its program numbers at the portmapper and then sets them, and exits when another
-/// one set them in between. Held until the server answers.
-fn turn() -> Result<Flock<File>> {
+/// Takes a machine-wide lock that serializes server starts. Hold it until the server is ready.
+///
+/// Ganesha unregisters its program numbers from rpcbind and then registers them. It exits if
+/// another instance registers them in between.
+fn lock_startup() -> Result<Flock<File>> {
     let lock = File::create(scratch_root()?.join("ganesha.lock"))?;
     Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, e)| e).context("wait for the start of other servers")
 }
 
-/// Makes sure that a portmapper answers on loopback; see the module. The caller holds the [`turn`].
+/// Starts rpcbind unless it is already running. The caller must hold the [`lock_startup`] lock.
 fn ensure_rpcbind() -> Result<()> {
     if connects(111) {
         return Ok(());
@@ -214,7 +224,7 @@ fn ensure_rpcbind() -> Result<()> {
     }
     fs::create_dir_all("/run/rpcbind")?;
     let log = File::create(scratch_root()?.join("rpcbind.log"))?;
-    // Without -f it goes to the background and belongs to init. `-h 127.0.0.1` crashes in Debian 12.
+    // Without `-f`, rpcbind daemonizes and outlives us. `-h 127.0.0.1` crashes it on Debian 12.
     let status = Command::new("rpcbind")
         .arg("-w")
         .stdin(Stdio::null())
@@ -223,7 +233,7 @@ fn ensure_rpcbind() -> Result<()> {
         .process_group(0)
         .status()
         .context("start rpcbind (`./run setup` installs it)")?;
-    let deadline = Instant::now() + START_DEADLINE;
+    let deadline = Instant::now() + START_TIMEOUT;
     while !connects(111) {
         if Instant::now() > deadline {
             bail!("rpcbind ({status}) does not answer on port 111; see {}/rpcbind.log", scratch_root()?.display());
@@ -238,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_servers_at_once_and_a_crash() {
+    fn two_servers_run_concurrently_and_one_can_be_restarted() {
         let dirs = [scratch("export").unwrap(), scratch("export").unwrap()];
         let mut a = Ganesha::start(dirs[0].path()).unwrap();
         let b = Ganesha::start(dirs[1].path()).unwrap();

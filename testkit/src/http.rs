@@ -1,43 +1,44 @@
-//! The smallest HTTP/1.1 client that can set up tests: blocking, kept-alive, whole bodies in memory. It is ours so that what fills and
-//! inspects a server in a test is not the code under test.
+//! A minimal blocking HTTP/1.1 client with keep-alive. It holds whole bodies in memory.
+//!
+//! Tests use it to populate and inspect servers without depending on the client under test.
 
 use anyhow::{Context, Result, bail};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-/// Connect, and each read or write on the socket, end after this.
-const IO_DEADLINE: Duration = Duration::from_secs(60);
-/// More than this in one answer is refused.
+/// The timeout for connecting, and for each read or write on the socket.
+const IO_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum size of a response body.
 const BODY_LIMIT_BYTES: usize = 2 << 30;
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug, Clone, Default)]
-pub struct Answer {
-    /// Status code.
+pub struct HttpResponse {
+    /// The status code.
     pub status: u16,
-    /// Headers, names in lower case.
+    /// The headers, with lower-case names.
     pub headers: Vec<(String, String)>,
     /// The body.
     pub body: Vec<u8>,
 }
 
-impl Answer {
-    /// The first header of that (lower-case) name.
+impl HttpResponse {
+    /// Returns the first header with the given lower-case name.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str())
     }
 
-    /// The body as text.
+    /// Returns the body as text.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The answer itself if its status is 2xx.
+    /// Returns the response if its status is 2xx.
     ///
     /// # Errors
-    /// Else an error with status and body.
-    pub fn ok(self) -> Result<Answer> {
+    /// Fails for any other status. The error includes the status and the body.
+    pub fn ok(self) -> Result<HttpResponse> {
         if (200..300).contains(&self.status) {
             return Ok(self);
         }
@@ -45,7 +46,7 @@ impl Answer {
     }
 }
 
-/// A kept-alive connection to `host:port`.
+/// A persistent connection to a server.
 #[derive(Debug)]
 pub struct Connection {
     stream: BufReader<TcpStream>,
@@ -53,31 +54,37 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects.
+    /// Connects to `host:port`.
     ///
     /// # Errors
-    /// When the name does not resolve or nobody answers.
+    /// Fails if the name does not resolve or the connection fails.
     pub fn open(authority: &str) -> Result<Connection> {
         let addr: SocketAddr =
             authority.to_socket_addrs().with_context(|| authority.to_string())?.next().context("no address")?;
         let stream =
-            TcpStream::connect_timeout(&addr, IO_DEADLINE).with_context(|| format!("connect to {authority}"))?;
-        stream.set_read_timeout(Some(IO_DEADLINE))?;
-        stream.set_write_timeout(Some(IO_DEADLINE))?;
+            TcpStream::connect_timeout(&addr, IO_TIMEOUT).with_context(|| format!("connect to {authority}"))?;
+        stream.set_read_timeout(Some(IO_TIMEOUT))?;
+        stream.set_write_timeout(Some(IO_TIMEOUT))?;
         stream.set_nodelay(true)?;
         Ok(Connection { stream: BufReader::new(stream), reusable: true })
     }
 
-    /// May another request be sent?
+    /// Returns whether the connection can send another request.
     pub fn is_reusable(&self) -> bool {
         self.reusable
     }
 
-    /// Sends one request (`headers` must hold Host) and reads the whole answer.
+    /// Sends a request and reads the whole response. `headers` must include `Host`.
     ///
     /// # Errors
-    /// When the connection breaks or the answer is no HTTP.
-    pub fn send(&mut self, method: &str, target: &str, headers: &[(String, String)], body: &[u8]) -> Result<Answer> {
+    /// Fails if the connection breaks or the response is not valid HTTP.
+    pub fn send(
+        &mut self,
+        method: &str,
+        target: &str,
+        headers: &[(String, String)],
+        body: &[u8],
+    ) -> Result<HttpResponse> {
         let mut head = format!("{method} {target} HTTP/1.1\r\n");
         for (name, value) in headers {
             head += &format!("{name}: {value}\r\n");
@@ -87,12 +94,12 @@ impl Connection {
         let socket = self.stream.get_mut();
         socket.write_all(head.as_bytes())?;
         socket.write_all(body)?;
-        let answer = self.receive(method == "HEAD")?;
-        self.reusable = answer.header("connection").is_none_or(|v| !v.eq_ignore_ascii_case("close"));
-        Ok(answer)
+        let response = self.receive(method == "HEAD")?;
+        self.reusable = response.header("connection").is_none_or(|v| !v.eq_ignore_ascii_case("close"));
+        Ok(response)
     }
 
-    fn receive(&mut self, head_only: bool) -> Result<Answer> {
+    fn receive(&mut self, head_only: bool) -> Result<HttpResponse> {
         let status = loop {
             let line = self.line()?;
             let status: u16 = line.split(' ').nth(1).and_then(|s| s.parse().ok()).context("no HTTP status line")?;
@@ -101,40 +108,40 @@ impl Connection {
             }
             while !self.line()?.is_empty() {}
         };
-        let mut answer = Answer { status, ..Answer::default() };
+        let mut response = HttpResponse { status, ..HttpResponse::default() };
         loop {
             let line = self.line()?;
             if line.is_empty() {
                 break;
             }
             let (name, value) = line.split_once(':').context("a header without a colon")?;
-            answer.headers.push((name.to_ascii_lowercase(), value.trim().to_string()));
+            response.headers.push((name.to_ascii_lowercase(), value.trim().to_string()));
         }
         if head_only || status == 204 || status == 304 {
-            return Ok(answer);
+            return Ok(response);
         }
-        if answer.header("transfer-encoding").is_some_and(|v| v.eq_ignore_ascii_case("chunked")) {
+        if response.header("transfer-encoding").is_some_and(|v| v.eq_ignore_ascii_case("chunked")) {
             loop {
                 let line = self.line()?;
                 let size =
                     usize::from_str_radix(line.split(';').next().unwrap_or("").trim(), 16).context("chunk size")?;
-                self.take(size, &mut answer.body)?;
+                self.take(size, &mut response.body)?;
                 self.line()?;
                 if size == 0 {
-                    return Ok(answer);
+                    return Ok(response);
                 }
             }
         }
-        match answer.header("content-length") {
+        match response.header("content-length") {
             Some(v) => {
                 let size = v.parse().context("content-length")?;
-                self.take(size, &mut answer.body)?;
+                self.take(size, &mut response.body)?;
             }
             None => {
-                self.stream.read_to_end(&mut answer.body)?;
+                self.stream.read_to_end(&mut response.body)?;
             }
         }
-        Ok(answer)
+        Ok(response)
     }
 
     fn line(&mut self) -> Result<String> {
@@ -156,12 +163,12 @@ impl Connection {
     }
 }
 
-/// One unsigned request to `http://host:port/path?query` on a connection of its own.
+/// Sends an unsigned request to `http://host:port/path?query` on a new connection.
 ///
 /// # Errors
-/// As [`Connection::send`].
-pub fn request(method: &str, url: &str, body: &[u8]) -> Result<Answer> {
-    let rest = url.strip_prefix("http://").context("only http:// is spoken")?;
+/// See [`Connection::send`].
+pub fn request(method: &str, url: &str, body: &[u8]) -> Result<HttpResponse> {
+    let rest = url.strip_prefix("http://").context("only http:// URLs are supported")?;
     let slash = rest.find('/').unwrap_or(rest.len());
     let (authority, target) = (&rest[..slash], &rest[slash..]);
     let headers = [("host".to_string(), authority.to_string()), ("connection".into(), "close".into())];

@@ -1,8 +1,11 @@
-//! Test servers of our own and starters of real ones. Never linked into a product.
+//! Servers and utilities for tests. This crate is never linked into the product.
 //!
-//! Every starter is synchronous, gives a server that answers, on ports of its own, and stops it on drop, also after a panic. Several
-//! instances of everything may run at once, in one test process or many. What the servers need is installed by `./run setup`;
-//! when it is missing, a starter fails and says so.
+//! It implements two object stores ([`oss`], [`s3ro`]) and launches third-party servers
+//! ([`ganesha`], [`moto`], [`weed`]). Every `start` function blocks until its server is ready. The
+//! server stops when it is dropped, including after a panic. Each one has its own ports, so any
+//! number can run concurrently, in one test process or in several.
+//!
+//! `./run setup` installs the third-party servers. Starting a missing one fails with that advice.
 
 pub mod data;
 pub mod fuse;
@@ -24,7 +27,7 @@ pub use data::{Manifest, Profile, make_tree};
 pub use fuse::FuseGuard;
 pub use ganesha::{Ganesha, GaneshaOptions};
 pub use moto::Moto;
-pub use oss::{Action, Dialect, Fault, Identity, OssOptions, OssServer, Special};
+pub use oss::{Action, BucketQuirk, Dialect, Fault, Identity, OssOptions, OssServer};
 pub use process::{Guarded, scratch};
 pub use s3ro::{S3Ro, S3RoStats};
 pub use target::S3Target;

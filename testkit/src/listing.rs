@@ -1,35 +1,37 @@
-//! One page of a flat, sorted key space, as every object store lists it: prefix, delimiter, start, limit. Shared by our servers.
+//! Implements paginated LIST requests over a sorted map of keys. Both of our test object stores use
+//! it.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// What a LIST asks for.
+/// The parameters of a LIST request.
 #[derive(Debug, Clone, Default)]
 pub struct Query {
-    /// Only keys that start with it.
+    /// Only keys with this prefix are listed.
     pub prefix: Vec<u8>,
-    /// Keys that share the part up to the first delimiter after the prefix become one common prefix. Empty: none.
+    /// Keys that are equal up to the first delimiter after `prefix` are grouped into one common
+    /// prefix. An empty delimiter disables grouping.
     pub delimiter: Vec<u8>,
-    /// Only names (keys or common prefixes) after it.
+    /// Only keys and common prefixes that sort after this value are listed.
     pub after: Vec<u8>,
-    /// At most so many names.
+    /// The maximum number of keys and common prefixes in the page.
     pub limit: usize,
 }
 
-/// What a LIST answers.
+/// One page of a LIST response.
 #[derive(Debug)]
-pub struct Page<'a, T> {
-    /// Keys with their objects, in key order.
+pub struct KeyPage<'a, T> {
+    /// The keys and their objects, in key order.
     pub contents: Vec<(&'a [u8], &'a T)>,
-    /// Common prefixes, in order.
+    /// The common prefixes, in order.
     pub prefixes: Vec<Vec<u8>>,
-    /// The last name of a page that is not the last: the next one starts after it.
+    /// The value of [`Query::after`] for the next page, or `None` if this page is the last.
     pub next: Option<Vec<u8>>,
 }
 
-/// Cuts one page out of `objects`.
-pub fn page<'a, T>(objects: &'a BTreeMap<Vec<u8>, T>, query: &Query) -> Page<'a, T> {
-    let mut page = Page { contents: Vec::new(), prefixes: Vec::new(), next: None };
+/// Returns the page of `objects` that `query` selects.
+pub fn page<'a, T>(objects: &'a BTreeMap<Vec<u8>, T>, query: &Query) -> KeyPage<'a, T> {
+    let mut page = KeyPage { contents: Vec::new(), prefixes: Vec::new(), next: None };
     let mut last: &[u8] = &[];
     let mut from = if query.after > query.prefix {
         Bound::Excluded(query.after.clone())
@@ -71,7 +73,7 @@ fn common_prefix<'k>(key: &'k [u8], query: &Query) -> Option<&'k [u8]> {
     Some(&key[..query.prefix.len() + at + query.delimiter.len()])
 }
 
-/// The first key that sorts after every key starting with `prefix`.
+/// Returns the first key that sorts after every key starting with `prefix`.
 fn after_all_with(prefix: &[u8]) -> Vec<u8> {
     let mut next = prefix.to_vec();
     while let Some(last) = next.pop() {
@@ -80,7 +82,8 @@ fn after_all_with(prefix: &[u8]) -> Vec<u8> {
             return next;
         }
     }
-    // All bytes were 0xff: nothing sorts after them but longer runs of 0xff, which no key has (1,024 bytes is the limit).
+    // The prefix consists of 0xff bytes only. Keys have at most 1,024 bytes, so a longer run of
+    // 0xff sorts after all of them.
     vec![u8::MAX; 2048]
 }
 

@@ -1,4 +1,5 @@
-//! moto as an S3 server: an exact model of S3's API in memory, slow, lists in key order, accepts any key.
+//! Runs moto, an in-memory S3 server. It is slow, but models the S3 API exactly, lists in key order
+//! and accepts any key.
 
 use crate::port::Port;
 use crate::process::{Guarded, scratch};
@@ -7,7 +8,7 @@ use anyhow::Result;
 use std::process::Command;
 use tempfile::TempDir;
 
-/// A running moto server; stopped on drop.
+/// A running moto server. It stops on drop.
 #[derive(Debug)]
 pub struct Moto {
     child: Guarded,
@@ -16,14 +17,15 @@ pub struct Moto {
 }
 
 impl Moto {
-    /// Starts a server without buckets. Up in about two seconds.
+    /// Starts a server without buckets. Startup takes about two seconds.
     ///
     /// # Errors
-    /// When it is not installed or does not come up; the message carries its log.
+    /// Fails if moto is not installed or does not become ready. The error includes its log.
     pub fn start() -> Result<Moto> {
         let dir = scratch("moto")?;
         let port = Port::lease()?;
-        // Through the interpreter: the script's first line breaks when the environment's path is long.
+        // Call the interpreter directly, because the script's shebang breaks if the virtual
+        // environment's path is long.
         let mut command = Command::new(venv::program("python")?);
         command.arg(venv::program("moto_server")?).args(["-H", "127.0.0.1", "-p", &port.number().to_string()]);
         let mut child = Guarded::spawn("moto", command, dir.path())?;
@@ -31,12 +33,12 @@ impl Moto {
         Ok(Moto { child, port, _dir: dir })
     }
 
-    /// Endpoint, keys and region to reach it.
+    /// Returns the server's endpoint, credentials and region.
     pub fn target(&self) -> S3Target {
         S3Target { endpoint: format!("http://127.0.0.1:{}", self.port.number()), ..S3Target::default() }
     }
 
-    /// Process id.
+    /// Returns the server's pid.
     pub fn pid(&self) -> u32 {
         self.child.pid()
     }

@@ -1,6 +1,8 @@
-//! Ports for test servers. A port is leased: one file lock per port, held until the lease is dropped and shared by every
-//! process that uses this crate, so that two tests never pick the same one. Leases lie below the range the kernel takes ports for outgoing
-//! connections from (32768 on Linux), so those cannot collide with them either.
+//! Reserves TCP ports for test servers.
+//!
+//! Each reservation holds a lock on a file named after the port, so concurrent test processes never
+//! pick the same one. The ports are below the kernel's ephemeral range, which starts at 32768 on
+//! Linux, so outgoing connections cannot take them either.
 
 use crate::process::scratch_root;
 use anyhow::{Context, Result, bail};
@@ -11,7 +13,7 @@ use std::net::{Ipv4Addr, TcpListener};
 const FIRST: u16 = 10_000;
 const LAST: u16 = 32_000;
 
-/// A leased TCP port on loopback.
+/// A TCP port that stays reserved until this value is dropped.
 #[derive(Debug)]
 pub struct Port {
     number: u16,
@@ -19,10 +21,10 @@ pub struct Port {
 }
 
 impl Port {
-    /// Leases a port nobody listens on.
+    /// Reserves an unused port.
     ///
     /// # Errors
-    /// When the scratch directory cannot be written or no port is free.
+    /// Fails if the scratch directory is not writable or no port is free.
     pub fn lease() -> Result<Port> {
         let dir = scratch_root()?.join("ports");
         std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
@@ -31,7 +33,7 @@ impl Port {
             let path = dir.join(number.to_string());
             let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path)?;
             let Ok(lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else { continue };
-            // Somebody outside this crate may have it.
+            // A program that ignores our locks may be using the port.
             if TcpListener::bind((Ipv4Addr::UNSPECIFIED, number)).is_ok() {
                 return Ok(Port { number, _lock: lock });
             }
@@ -39,16 +41,16 @@ impl Port {
         bail!("no free port between {FIRST} and {LAST}")
     }
 
-    /// Leases `N` ports.
+    /// Reserves `N` ports.
     ///
     /// # Errors
-    /// As [`Port::lease`].
+    /// See [`Port::lease`].
     pub fn lease_many<const N: usize>() -> Result<[Port; N]> {
         let ports = (0..N).map(|_| Port::lease()).collect::<Result<Vec<_>>>()?;
         Ok(ports.try_into().expect("N ports were leased"))
     }
 
-    /// The number.
+    /// Returns the port number.
     pub fn number(&self) -> u16 {
         self.number
     }

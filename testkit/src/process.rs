@@ -1,8 +1,11 @@
-//! Child processes that cannot outlive their test, and scratch directories that do not pile up.
+//! Child processes that cannot outlive their test, and scratch directories that are cleaned up.
 //!
-//! A [`Guarded`] child dies when the guard is dropped (SIGTERM, then SIGKILL to its process group) and when the test process itself dies, by
-//! whatever cause (`PR_SET_PDEATHSIG`). The kernel sends that signal when the *thread* that forked ends, and test threads
-//! end before servers shared by several tests, so all forks happen on one thread that lives as long as the process.
+//! Dropping a [`Guarded`] sends SIGTERM and then SIGKILL to the child's process group.
+//! `PR_SET_PDEATHSIG` also kills the child if the test process dies for any reason.
+//!
+//! The kernel sends that signal when the *thread* that forked the child exits, and a shared server
+//! may have to outlive a test thread. All children are therefore forked on one thread that lives as
+//! long as the process.
 
 use anyhow::{Context, Result, anyhow, bail};
 use nix::sys::signal::{Signal, kill, killpg};
@@ -17,52 +20,53 @@ use std::sync::{Once, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// How long a server may take to answer after its start.
-pub const START_DEADLINE: Duration = Duration::from_secs(60);
-/// How long a process may take to stop by SIGTERM before it is killed.
-const TERM_DEADLINE: Duration = Duration::from_secs(3);
+/// How long a server may take to become ready.
+pub const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a process may take to exit after SIGTERM before it is killed.
+const TERM_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(10);
 const TAIL_BYTES: u64 = 8 * 1024;
 
-/// The directory all scratch lives in: `$TMPDIR/efc-testkit`.
+/// Returns `$TMPDIR/efc-testkit`, the parent of all scratch directories.
 ///
 /// # Errors
-/// When it cannot be made.
+/// Fails if the directory cannot be created.
 pub fn scratch_root() -> Result<PathBuf> {
     let root = std::env::temp_dir().join("efc-testkit");
     fs::create_dir_all(&root).with_context(|| format!("create {}", root.display()))?;
     Ok(root)
 }
 
-/// A fresh directory, removed on drop. What a killed test process left behind is removed by the next one.
+/// Creates a directory that is removed on drop. The first call also removes the directories that
+/// killed test processes left behind.
 ///
 /// # Errors
-/// When it cannot be made.
+/// Fails if the directory cannot be created.
 pub fn scratch(name: &str) -> Result<TempDir> {
     static SWEEP: Once = Once::new();
     let root = scratch_root()?;
     SWEEP.call_once(|| sweep(&root));
     let prefix = format!("{}-{name}-", std::process::id());
-    tempfile::Builder::new().prefix(&prefix).tempdir_in(&root).context("make a scratch directory")
+    tempfile::Builder::new().prefix(&prefix).tempdir_in(&root).context("create a scratch directory")
 }
 
-/// Removes scratch whose owner (the number its name starts with) is no longer alive.
+/// Removes the scratch directories of dead processes. Each name starts with its owner's pid.
 fn sweep(root: &Path) {
     for entry in fs::read_dir(root).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let owner = name.to_str().and_then(|n| n.split_once('-')).and_then(|(pid, _)| pid.parse::<i32>().ok());
         if owner.is_some_and(|pid| kill(Pid::from_raw(pid), None) == Err(nix::errno::Errno::ESRCH)) {
             crate::fuse::release_below(&entry.path());
-            // Another process may sweep at the same time: the loser finds nothing, which is as good.
+            // Ignore errors, because another process may be removing it concurrently.
             let _ = fs::remove_dir_all(entry.path());
         }
     }
 }
 
-/// A program of the workspace, built beside the running test.
+/// Returns the path of a workspace binary in the running test's target directory.
 ///
 /// # Errors
-/// When it was not built; the message says how.
+/// Fails if the binary has not been built.
 pub fn program(name: &str) -> Result<PathBuf> {
     let exe = std::env::current_exe()?;
     let found = exe.ancestors().skip(1).take(3).map(|d| d.join(name)).find(|p| p.is_file());
@@ -71,7 +75,7 @@ pub fn program(name: &str) -> Result<PathBuf> {
 
 type Job = (Command, mpsc::Sender<std::io::Result<Child>>);
 
-/// Forks on the one thread that lives as long as the process; see the module.
+/// Spawns `command` from a thread that never exits. The module docs explain why.
 fn spawn_on_lasting_thread(command: Command) -> std::io::Result<Child> {
     static SPAWNER: OnceLock<mpsc::Sender<Job>> = OnceLock::new();
     let spawner = SPAWNER.get_or_init(|| {
@@ -79,9 +83,10 @@ fn spawn_on_lasting_thread(command: Command) -> std::io::Result<Child> {
         std::thread::Builder::new()
             .name("spawner".into())
             .spawn(move || {
-                for (mut command, answer) in rx {
-                    // A caller that went away drops the child's handle; PDEATHSIG still ends the child.
-                    let _ = answer.send(command.spawn());
+                for (mut command, reply) in rx {
+                    // If the caller is gone, the handle is lost, but PDEATHSIG still kills the
+                    // child.
+                    let _ = reply.send(command.spawn());
                 }
             })
             .expect("start the spawner thread");
@@ -92,7 +97,7 @@ fn spawn_on_lasting_thread(command: Command) -> std::io::Result<Child> {
     rx.recv().map_err(std::io::Error::other)?
 }
 
-/// A child process with its log; see the module.
+/// A child process that logs to a file and is stopped on drop.
 #[derive(Debug)]
 pub struct Guarded {
     name: String,
@@ -101,23 +106,24 @@ pub struct Guarded {
 }
 
 impl Guarded {
-    /// Starts `command` in a process group of its own, stdin closed, stdout and stderr appended to `dir/NAME.log`.
+    /// Starts `command` in a new process group, with no input. Its stdout and stderr are appended
+    /// to `dir/NAME.log`.
     ///
     /// # Errors
-    /// When the log cannot be opened or the program not be started.
+    /// Fails if the log cannot be opened or the program cannot be started.
     pub fn spawn(name: &str, mut command: Command, dir: &Path) -> Result<Guarded> {
         let log = dir.join(format!("{name}.log"));
         let out = File::options().create(true).append(true).open(&log).with_context(|| format!("{}", log.display()))?;
         let program = command.get_program().to_string_lossy().into_owned();
         command.stdin(Stdio::null()).stdout(out.try_clone()?).stderr(out).process_group(0);
         let parent = std::process::id();
-        // SAFETY: between fork and exec only async-signal-safe calls are made: prctl and getppid.
+        // SAFETY: the closure only calls `prctl` and `getppid`, which are async-signal-safe.
         unsafe {
             command.pre_exec(move || {
                 if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
                     return Err(std::io::Error::last_os_error());
                 }
-                // The parent may have died before the prctl: then no signal would ever come.
+                // If the parent died before the `prctl`, the signal would never arrive.
                 if libc::getppid() as u32 != parent {
                     return Err(std::io::Error::from_raw_os_error(libc::ESRCH));
                 }
@@ -130,22 +136,22 @@ impl Guarded {
         Ok(Guarded { name: name.into(), child, log })
     }
 
-    /// Process id.
+    /// Returns the child's pid.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// The file that collects stdout and stderr.
+    /// Returns the path of the file that collects stdout and stderr.
     pub fn log_path(&self) -> &Path {
         &self.log
     }
 
-    /// The last 8 KiB of the log.
+    /// Returns the last 8 KiB of the log.
     pub fn log_tail(&self) -> String {
         tail(&self.log)
     }
 
-    /// Does it still run?
+    /// Returns whether the child is still running.
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
@@ -153,12 +159,12 @@ impl Guarded {
     /// Sends a signal to the process (not to its group).
     ///
     /// # Errors
-    /// When the process is gone.
+    /// Fails if the process no longer exists.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         kill(self.nix_pid(), signal).with_context(|| format!("signal {} ({})", self.name, self.pid()))
     }
 
-    /// SIGKILL to the group, and waits until the process is reaped.
+    /// Sends SIGKILL to the process group and reaps the child.
     pub fn kill_hard(&mut self) {
         if self.is_running() {
             let _ = killpg(self.nix_pid(), Signal::SIGKILL);
@@ -166,20 +172,21 @@ impl Guarded {
         }
     }
 
-    /// SIGTERM to the group, SIGKILL after three seconds.
+    /// Sends SIGTERM to the process group, and SIGKILL if the child is still running after three
+    /// seconds.
     pub fn stop(&mut self) {
         if !self.is_running() {
             return;
         }
         let _ = killpg(self.nix_pid(), Signal::SIGTERM);
-        if self.wait_exit(TERM_DEADLINE).is_none() {
+        if self.wait_exit(TERM_TIMEOUT).is_none() {
             self.kill_hard();
         }
     }
 
-    /// Waits for the process to end by itself; `None` when it still runs after `patience`.
-    pub fn wait_exit(&mut self, patience: Duration) -> Option<ExitStatus> {
-        let deadline = Instant::now() + patience;
+    /// Waits for the process to exit. Returns `None` if it is still running after `timeout`.
+    pub fn wait_exit(&mut self, timeout: Duration) -> Option<ExitStatus> {
+        let deadline = Instant::now() + timeout;
         loop {
             match self.child.try_wait() {
                 Ok(Some(status)) => return Some(status),
@@ -189,30 +196,31 @@ impl Guarded {
         }
     }
 
-    /// Polls `ready` until it holds.
+    /// Polls `ready` until it returns true.
     ///
     /// # Errors
-    /// When the process ends first or `patience` runs out; the message carries the log's tail.
-    pub fn wait_until(&mut self, what: &str, patience: Duration, mut ready: impl FnMut() -> bool) -> Result<()> {
-        let deadline = Instant::now() + patience;
+    /// Fails if the process exits first or `timeout` elapses. The error includes the end of the
+    /// log.
+    pub fn wait_until(&mut self, what: &str, timeout: Duration, mut ready: impl FnMut() -> bool) -> Result<()> {
+        let deadline = Instant::now() + timeout;
         while !ready() {
             if let Ok(Some(status)) = self.child.try_wait() {
-                bail!("{} ended ({status}) before {what}:\n{}", self.name, self.log_tail());
+                bail!("{} exited ({status}) while we waited for `{what}`:\n{}", self.name, self.log_tail());
             }
             if Instant::now() > deadline {
-                bail!("{}: no {what} within {patience:?}:\n{}", self.name, self.log_tail());
+                bail!("{}: timed out after {timeout:?} waiting for `{what}`:\n{}", self.name, self.log_tail());
             }
             std::thread::sleep(POLL);
         }
         Ok(())
     }
 
-    /// Waits until a TCP port of loopback accepts connections.
+    /// Waits until a loopback TCP port accepts connections.
     ///
     /// # Errors
-    /// As [`Guarded::wait_until`].
+    /// See [`Guarded::wait_until`].
     pub fn wait_port(&mut self, port: u16) -> Result<()> {
-        self.wait_until(&format!("port {port} answered"), START_DEADLINE, || connects(port))
+        self.wait_until(&format!("port {port} answered"), START_TIMEOUT, || connects(port))
     }
 
     fn nix_pid(&self) -> Pid {
@@ -229,7 +237,7 @@ impl Drop for Guarded {
     }
 }
 
-/// Does a TCP port of loopback accept connections?
+/// Returns whether a loopback TCP port accepts connections.
 pub fn connects(port: u16) -> bool {
     TcpStream::connect_timeout(&SocketAddr::from(([127, 0, 0, 1], port)), Duration::from_secs(1)).is_ok()
 }
@@ -246,19 +254,20 @@ fn tail(path: &Path) -> String {
     read().unwrap_or_else(|e| format!("({}: {e})", path.display()))
 }
 
-/// Runs a command to its end with a deadline and gives its stdout.
+/// Runs a command to completion and returns its combined stdout and stderr.
 ///
 /// # Errors
-/// When it cannot start, fails or takes longer than `patience` (it is killed then); the message carries its output.
-pub fn run_to_end(name: &str, command: Command, patience: Duration) -> Result<String> {
+/// Fails if the command cannot start, exits with an error or exceeds `timeout`, in which case it is
+/// killed. The error includes its output.
+pub fn run_to_end(name: &str, command: Command, timeout: Duration) -> Result<String> {
     let dir = scratch(name)?;
     let mut child = Guarded::spawn(name, command, dir.path())?;
-    let status = child.wait_exit(patience);
+    let status = child.wait_exit(timeout);
     let output = fs::read(child.log_path()).map(|b| String::from_utf8_lossy(&b).into_owned())?;
     match status {
         Some(s) if s.success() => Ok(output),
         Some(s) => Err(anyhow!("{name} failed ({s}):\n{output}")),
-        None => Err(anyhow!("{name} did not end within {patience:?}:\n{output}")),
+        None => Err(anyhow!("{name} did not exit within {timeout:?}:\n{output}")),
     }
 }
 
@@ -277,13 +286,13 @@ mod tests {
     }
 
     #[test]
-    fn drop_ends_the_child_and_its_children() {
+    fn drop_kills_the_child_and_its_children() {
         let dir = scratch("guard").unwrap();
         let mut c = Command::new("sh");
         c.args(["-c", "sleep 1000 & echo $!; wait"]);
         let mut g = Guarded::spawn("sh", c, dir.path()).unwrap();
         let log = g.log_path().to_path_buf();
-        g.wait_until("the grandchild's pid", START_DEADLINE, || {
+        g.wait_until("the grandchild's pid", START_TIMEOUT, || {
             fs::read_to_string(&log).is_ok_and(|t| t.ends_with('\n'))
         })
         .unwrap();
@@ -291,7 +300,7 @@ mod tests {
         let pid = g.pid();
         drop(g);
         assert!(!alive(pid));
-        // An orphan is reaped by init, in its own time.
+        // Init may take a while to reap the orphan.
         let deadline = Instant::now() + Duration::from_secs(10);
         while alive(grandchild) && Instant::now() < deadline {
             let stat = fs::read_to_string(format!("/proc/{grandchild}/stat")).unwrap_or_default();
@@ -304,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_survives_the_thread_that_asked_for_it() {
+    fn a_child_outlives_the_thread_that_spawned_it() {
         let dir = scratch("guard").unwrap();
         let path = dir.path().to_path_buf();
         let mut g = std::thread::spawn(move || Guarded::spawn("sleep", sleeper(), &path).unwrap()).join().unwrap();
@@ -313,12 +322,12 @@ mod tests {
     }
 
     #[test]
-    fn an_early_end_is_reported_with_the_log() {
+    fn an_early_exit_is_reported_with_the_log() {
         let dir = scratch("guard").unwrap();
         let mut c = Command::new("sh");
         c.args(["-c", "echo the reason >&2; exit 3"]);
         let mut g = Guarded::spawn("sh", c, dir.path()).unwrap();
-        let e = g.wait_until("readiness", START_DEADLINE, || false).unwrap_err().to_string();
+        let e = g.wait_until("readiness", START_TIMEOUT, || false).unwrap_err().to_string();
         assert!(e.contains("the reason") && e.contains("3"), "{e}");
     }
 

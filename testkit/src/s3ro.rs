@@ -1,8 +1,12 @@
-//! A read-only S3 server for benchmarks: as little CPU as possible, so that the client under test is what gets measured.
+//! A read-only S3 server for benchmarks. It uses as little CPU as possible, so that results reflect
+//! the client under test.
 //!
-//! Each directory below the root is a bucket. One blocking thread per connection, bodies by `sendfile`, listings from an index made at the
-//! start, an optional latency before every answer as from a far store. Path style; signatures are not looked at. `GET /-/stats` shows
-//! the counters as JSON, `/-/reset` zeroes them. What it serves must not change while it runs.
+//! Each directory under the root is a bucket. The files are indexed at startup and must not change
+//! afterwards. Each connection has its own thread, which sends bodies with `sendfile`. An optional
+//! delay before every response simulates a remote store.
+//!
+//! Requests must use path-style addressing, and signatures are not checked. `GET /-/stats` returns
+//! the counters as JSON, and `/-/reset` resets them.
 
 use crate::listing::{Query, page};
 use crate::sign::{http_date, iso_date, sha256_hex};
@@ -21,28 +25,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
-/// Longest request line or header that is read.
+/// The maximum length of a request line or header.
 const LINE_LIMIT_BYTES: u64 = 64 << 10;
-/// Bytes handed to one `sendfile` call.
+/// The maximum number of bytes per `sendfile` call.
 const SEND_BYTES: u64 = 4 << 20;
 
-/// What was served since the start or the last reset.
+/// The request counters since startup or the last reset.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct S3RoStats {
-    /// GETs of objects.
+    /// The number of GET requests for objects.
     pub get: u64,
-    /// HEADs of objects.
+    /// The number of HEAD requests for objects.
     pub head: u64,
-    /// Listings.
+    /// The number of LIST requests.
     pub list: u64,
-    /// All else.
+    /// The number of all other requests.
     pub other: u64,
-    /// Body bytes of objects sent.
+    /// The number of object bytes sent.
     pub bytes: u64,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct IndexedObject {
     path: PathBuf,
     size: u64,
     modified: SystemTime,
@@ -59,61 +63,61 @@ struct Counters {
 }
 
 #[derive(Debug)]
-struct Shared {
-    buckets: BTreeMap<String, BTreeMap<Vec<u8>, Entry>>,
+struct S3RoState {
+    buckets: BTreeMap<String, BTreeMap<Vec<u8>, IndexedObject>>,
     latency: Duration,
     counters: Counters,
     stopping: AtomicBool,
 }
 
-/// A running server; it stops accepting on drop.
+/// A running server. It stops accepting connections on drop.
 #[derive(Debug)]
 pub struct S3Ro {
-    shared: Arc<Shared>,
+    shared: Arc<S3RoState>,
     addr: SocketAddr,
     acceptor: Option<std::thread::JoinHandle<()>>,
 }
 
 impl S3Ro {
-    /// Serves the directories below `root` as buckets on any port of loopback.
+    /// Serves the directories under `root` as buckets, on a free loopback port.
     ///
     /// # Errors
-    /// When the tree cannot be read or no socket can be had.
+    /// Fails if the tree cannot be read or the port cannot be bound.
     pub fn start(root: &Path, latency: Duration) -> Result<S3Ro> {
         S3Ro::start_on(root, latency, 0)
     }
 
-    /// Serves on a given port.
+    /// Like [`S3Ro::start`], but listens on the given port.
     ///
     /// # Errors
-    /// As [`S3Ro::start`].
+    /// See [`S3Ro::start`].
     pub fn start_on(root: &Path, latency: Duration, port: u16) -> Result<S3Ro> {
         let buckets = index(root)?;
         let listener = TcpListener::bind(("127.0.0.1", port)).with_context(|| format!("listen on 127.0.0.1:{port}"))?;
         let addr = listener.local_addr()?;
         let shared =
-            Arc::new(Shared { buckets, latency, counters: Counters::default(), stopping: AtomicBool::new(false) });
+            Arc::new(S3RoState { buckets, latency, counters: Counters::default(), stopping: AtomicBool::new(false) });
         let accepting = shared.clone();
         let acceptor = std::thread::Builder::new().name("s3ro".into()).spawn(move || accept(&listener, &accepting))?;
         Ok(S3Ro { shared, addr, acceptor: Some(acceptor) })
     }
 
-    /// `http://127.0.0.1:PORT`.
+    /// Returns `http://127.0.0.1:PORT`.
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.addr)
     }
 
-    /// Endpoint with keys, for set-up code.
+    /// Returns the endpoint together with the default credentials.
     pub fn target(&self) -> crate::S3Target {
         crate::S3Target { endpoint: self.endpoint(), ..crate::S3Target::default() }
     }
 
-    /// Buckets with their number of objects.
+    /// Returns the name and object count of each bucket.
     pub fn buckets(&self) -> Vec<(&str, usize)> {
         self.shared.buckets.iter().map(|(name, objects)| (name.as_str(), objects.len())).collect()
     }
 
-    /// The counters.
+    /// Returns the request counters.
     pub fn stats(&self) -> S3RoStats {
         self.shared.counters.read()
     }
@@ -123,7 +127,7 @@ impl S3Ro {
         self.shared.counters.reset();
     }
 
-    /// Waits for ever: for a program that is only this server.
+    /// Blocks forever. This is for programs that only run the server.
     pub fn join(mut self) {
         if let Some(acceptor) = self.acceptor.take() {
             let _ = acceptor.join();
@@ -134,7 +138,7 @@ impl S3Ro {
 impl Drop for S3Ro {
     fn drop(&mut self) {
         self.shared.stopping.store(true, Relaxed);
-        // Wakes the acceptor. Connection threads end with their clients.
+        // Wake the acceptor. Connection threads exit when their clients disconnect.
         let _ = TcpStream::connect(self.addr);
         if let Some(acceptor) = self.acceptor.take() {
             let _ = acceptor.join();
@@ -160,7 +164,7 @@ impl Counters {
     }
 }
 
-fn index(root: &Path) -> Result<BTreeMap<String, BTreeMap<Vec<u8>, Entry>>> {
+fn index(root: &Path) -> Result<BTreeMap<String, BTreeMap<Vec<u8>, IndexedObject>>> {
     let mut buckets = BTreeMap::new();
     for entry in std::fs::read_dir(root).with_context(|| root.display().to_string())? {
         let entry = entry?;
@@ -174,23 +178,23 @@ fn index(root: &Path) -> Result<BTreeMap<String, BTreeMap<Vec<u8>, Entry>>> {
             let modified = meta.modified()?;
             let key = relative.as_os_str().as_bytes().to_vec();
             let seed = format!("{}/{}/{modified:?}", relative.display(), meta.len());
-            // Shaped like a multipart upload's: clients take a plain one for the MD5 of the bytes.
+            // Use a multipart-style ETag, because clients treat a plain one as the content's MD5.
             let etag = format!("\"{}-1\"", &sha256_hex(seed.as_bytes())[..32]);
-            objects.insert(key, Entry { path, size: meta.len(), modified, etag });
+            objects.insert(key, IndexedObject { path, size: meta.len(), modified, etag });
         }
         buckets.insert(entry.file_name().to_string_lossy().into_owned(), objects);
     }
     Ok(buckets)
 }
 
-fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
+fn accept(listener: &TcpListener, shared: &Arc<S3RoState>) {
     for stream in listener.incoming().flatten() {
         if shared.stopping.load(Relaxed) {
             return;
         }
         let shared = shared.clone();
         let serve = move || {
-            // A broken connection concerns its client only.
+            // A broken connection only affects its own client.
             let _ = serve(&stream, &shared);
             let _ = stream.shutdown(Shutdown::Both);
         };
@@ -200,7 +204,7 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
     }
 }
 
-/// The parts of a request that matter here.
+/// The request line and the headers that this server uses.
 #[derive(Default)]
 struct Head {
     method: String,
@@ -217,7 +221,7 @@ impl Head {
     }
 }
 
-/// Reads one request with its body; `None` at the end of the connection.
+/// Reads one request and discards its body. Returns `None` when the connection is closed.
 fn read_head(reader: &mut impl BufRead) -> std::io::Result<Option<Head>> {
     let mut line = String::new();
     let mut next = |reader: &mut dyn BufRead| -> std::io::Result<Option<String>> {
@@ -253,7 +257,7 @@ fn read_head(reader: &mut impl BufRead) -> std::io::Result<Option<Head>> {
     Ok(Some(head))
 }
 
-fn serve(stream: &TcpStream, shared: &Shared) -> std::io::Result<()> {
+fn serve(stream: &TcpStream, shared: &S3RoState) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     let mut reader = BufReader::new(stream);
     while let Some(head) = read_head(&mut reader)? {
@@ -262,18 +266,18 @@ fn serve(stream: &TcpStream, shared: &Shared) -> std::io::Result<()> {
                 shared.counters.reset();
             }
             let text = serde_json::to_string(&shared.counters.read()).map_err(std::io::Error::other)?;
-            say(stream, 200, "application/json", &text, false)?;
+            send_response(stream, 200, "application/json", &text, false)?;
             continue;
         }
         if !shared.latency.is_zero() {
             std::thread::sleep(shared.latency);
         }
-        answer(stream, shared, &head)?;
+        handle_request(stream, shared, &head)?;
     }
     Ok(())
 }
 
-fn say(mut stream: &TcpStream, status: u16, kind: &str, body: &str, head_only: bool) -> std::io::Result<()> {
+fn send_response(mut stream: &TcpStream, status: u16, kind: &str, body: &str, head_only: bool) -> std::io::Result<()> {
     let body_sent = if head_only { "" } else { body };
     let text = format!(
         "HTTP/1.1 {status} -\r\nServer: efc-s3ro\r\nContent-Type: {kind}\r\nContent-Length: {}\r\n\r\n{body_sent}",
@@ -282,13 +286,13 @@ fn say(mut stream: &TcpStream, status: u16, kind: &str, body: &str, head_only: b
     stream.write_all(text.as_bytes())
 }
 
-fn refuse(stream: &TcpStream, status: u16, code: &str, head_only: bool) -> std::io::Result<()> {
+fn send_error(stream: &TcpStream, status: u16, code: &str, head_only: bool) -> std::io::Result<()> {
     let mut x = Xml::new("Error", "");
     x.text("Code", code).text("Message", code);
-    say(stream, status, "application/xml", &x.finish("Error"), head_only)
+    send_response(stream, status, "application/xml", &x.finish("Error"), head_only)
 }
 
-fn answer(stream: &TcpStream, shared: &Shared, head: &Head) -> std::io::Result<()> {
+fn handle_request(stream: &TcpStream, shared: &S3RoState, head: &Head) -> std::io::Result<()> {
     let head_only = head.method == "HEAD";
     let path = head.path.strip_prefix(b"/").unwrap_or(&head.path);
     let slash = path.iter().position(|b| *b == b'/').unwrap_or(path.len());
@@ -297,13 +301,13 @@ fn answer(stream: &TcpStream, shared: &Shared, head: &Head) -> std::io::Result<(
     let count = |counter: &AtomicU64| counter.fetch_add(1, Relaxed);
     if !head_only && head.method != "GET" {
         count(&shared.counters.other);
-        return refuse(stream, 403, "AccessDenied", false);
+        return send_error(stream, 403, "AccessDenied", false);
     }
     let Some(objects) = shared.buckets.get(name.as_ref()) else {
         count(&shared.counters.other);
         return match name.is_empty() {
-            true => say(stream, 200, "application/xml", &list_buckets(shared), head_only),
-            false => refuse(stream, 404, "NoSuchBucket", head_only),
+            true => send_response(stream, 200, "application/xml", &list_buckets(shared), head_only),
+            false => send_error(stream, 404, "NoSuchBucket", head_only),
         };
     };
     if key.is_empty() {
@@ -313,22 +317,22 @@ fn answer(stream: &TcpStream, shared: &Shared, head: &Head) -> std::io::Result<(
             true => Xml::new("LocationConstraint", "").finish("LocationConstraint"),
             false => list(&name, objects, head),
         };
-        return say(stream, 200, "application/xml", if head_only { "" } else { &body }, head_only);
+        return send_response(stream, 200, "application/xml", if head_only { "" } else { &body }, head_only);
     }
     count(if head_only { &shared.counters.head } else { &shared.counters.get });
     match objects.get(key) {
         Some(entry) => object(stream, shared, head, entry),
-        None => refuse(stream, 404, "NoSuchKey", head_only),
+        None => send_error(stream, 404, "NoSuchKey", head_only),
     }
 }
 
-fn object(mut stream: &TcpStream, shared: &Shared, head: &Head, entry: &Entry) -> std::io::Result<()> {
+fn object(mut stream: &TcpStream, shared: &S3RoState, head: &Head, entry: &IndexedObject) -> std::io::Result<()> {
     let head_only = head.method == "HEAD";
     let matches = |list: &str| {
         list.split(',').any(|t| t.trim() == "*" || t.trim().trim_matches('"') == entry.etag.trim_matches('"'))
     };
     if head.if_match.as_ref().is_some_and(|v| !matches(v)) {
-        return refuse(stream, 412, "PreconditionFailed", head_only);
+        return send_error(stream, 412, "PreconditionFailed", head_only);
     }
     if head.if_none_match.as_ref().is_some_and(|v| matches(v)) {
         let text = format!("HTTP/1.1 304 -\r\nETag: {}\r\n\r\n", entry.etag);
@@ -336,7 +340,7 @@ fn object(mut stream: &TcpStream, shared: &Shared, head: &Head, entry: &Entry) -
     }
     let (start, end) = match byte_range(head.range.as_deref(), entry.size) {
         Some(range) => range,
-        None => return refuse(stream, 416, "InvalidRange", head_only),
+        None => return send_error(stream, 416, "InvalidRange", head_only),
     };
     let partial = head.range.is_some();
     let content_range = match partial {
@@ -365,7 +369,8 @@ fn object(mut stream: &TcpStream, shared: &Shared, head: &Head, entry: &Entry) -
     Ok(())
 }
 
-/// `None` when the range cannot be satisfied. A header this server does not understand asks for the whole object.
+/// Parses a `Range` header into start and exclusive end offsets. Returns `None` if the range cannot
+/// be satisfied. A missing or malformed header selects the whole object.
 fn byte_range(header: Option<&str>, size: u64) -> Option<(u64, u64)> {
     let Some((first, last)) = header.and_then(|h| h.strip_prefix("bytes=")).and_then(|r| r.split_once('-')) else {
         return Some((0, size));
@@ -379,7 +384,7 @@ fn byte_range(header: Option<&str>, size: u64) -> Option<(u64, u64)> {
     (start < end).then_some((start, end))
 }
 
-fn list_buckets(shared: &Shared) -> String {
+fn list_buckets(shared: &S3RoState) -> String {
     let root = "ListAllMyBucketsResult";
     let mut x = Xml::new(root, "");
     x.open("Buckets");
@@ -390,7 +395,7 @@ fn list_buckets(shared: &Shared) -> String {
     x.finish(root)
 }
 
-fn list(bucket: &str, objects: &BTreeMap<Vec<u8>, Entry>, head: &Head) -> String {
+fn list(bucket: &str, objects: &BTreeMap<Vec<u8>, IndexedObject>, head: &Head) -> String {
     let bytes = |name: &str| head.param(name).unwrap_or(&[]).to_vec();
     let v2 = head.param("list-type") == Some(b"2");
     let url = head.param("encoding-type") == Some(b"url");

@@ -1,10 +1,11 @@
-//! The pieces of the signature schemes that servers verify and set-up code signs with: encodings, hashes, HMACs, dates.
+//! Encodings, hashes, HMACs and date formats for S3 and OSS signatures. The test servers use them
+//! to verify requests, and test setup code uses them to sign.
 
 use ring::{digest, hmac};
 use std::fmt::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Lower-case hexadecimal.
+/// Encodes bytes as lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut s, b| {
         let _ = write!(s, "{b:02x}");
@@ -12,22 +13,23 @@ pub fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// SHA-256 as lower-case hexadecimal.
+/// Returns the SHA-256 digest as lower-case hexadecimal.
 pub fn sha256_hex(bytes: &[u8]) -> String {
     hex(digest::digest(&digest::SHA256, bytes).as_ref())
 }
 
-/// HMAC-SHA256.
+/// Computes an HMAC-SHA256.
 pub fn hmac_sha256(key: &[u8], data: &[u8]) -> Vec<u8> {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), data).as_ref().to_vec()
 }
 
-/// HMAC-SHA1 (OSS V1).
+/// Computes an HMAC-SHA1, which OSS V1 signatures use.
 pub fn hmac_sha1(key: &[u8], data: &[u8]) -> Vec<u8> {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, key), data).as_ref().to_vec()
 }
 
-/// Percent-encodes all but RFC 3986's unreserved characters, and `/` only when it does not separate (`keep_slash`).
+/// Percent-encodes everything except the unreserved characters of RFC 3986. `/` is also left alone
+/// if `keep_slash` is true.
 pub fn encode(bytes: &[u8], keep_slash: bool) -> String {
     let mut out = String::with_capacity(bytes.len());
     for &b in bytes {
@@ -40,19 +42,19 @@ pub fn encode(bytes: &[u8], keep_slash: bool) -> String {
     out
 }
 
-/// `20260102T030405Z`.
+/// Formats a time for signatures, as in `20260102T030405Z`.
 pub fn amz_date(t: SystemTime) -> String {
     let c = Civil::of(t);
     format!("{:04}{:02}{:02}T{:02}{:02}{:02}Z", c.year, c.month, c.day, c.hour, c.minute, c.second)
 }
 
-/// `2026-01-02T03:04:05.000Z`, as listings write it.
+/// Formats a time for listings, as in `2026-01-02T03:04:05.000Z`.
 pub fn iso_date(t: SystemTime) -> String {
     let c = Civil::of(t);
     format!("{:04}-{:02}-{:02}T{:02}:{:02}:{:02}.000Z", c.year, c.month, c.day, c.hour, c.minute, c.second)
 }
 
-/// `Fri, 02 Jan 2026 03:04:05 GMT`, as HTTP headers write it.
+/// Formats a time for HTTP headers, as in `Fri, 02 Jan 2026 03:04:05 GMT`.
 pub fn http_date(t: SystemTime) -> String {
     const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
     const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
@@ -61,7 +63,7 @@ pub fn http_date(t: SystemTime) -> String {
     format!("{day}, {:02} {month} {:04} {:02}:{:02}:{:02} GMT", c.day, c.year, c.hour, c.minute, c.second)
 }
 
-/// Seconds since the epoch of a date written by [`amz_date`], or of an HTTP date.
+/// Parses a date in the format of [`amz_date`] or [`http_date`] into seconds since the Unix epoch.
 pub fn parse_date(text: &str) -> Option<i64> {
     const MONTHS: &str = "JanFebMarAprMayJunJulAugSepOctNovDec";
     let number = |s: Option<&str>| s.and_then(|s| s.parse::<i64>().ok());
@@ -90,7 +92,8 @@ struct Civil {
 }
 
 impl Civil {
-    /// UTC calendar date; the day arithmetic counts in eras of 400 years that start on 1 March.
+    /// Converts a time to a UTC calendar date. The arithmetic uses 400-year eras that start on 1
+    /// March.
     fn of(t: SystemTime) -> Civil {
         let seconds = t.duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs() as i64);
         let (days, rest) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
@@ -119,12 +122,12 @@ fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
     era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year - 719_468
 }
 
-/// AWS Signature Version 4: HMAC of the string to sign under the key of `scope` (`date/region/service/aws4_request`).
+/// Computes an AWS Signature Version 4. `scope` has the form `date/region/service/aws4_request`.
 pub fn sigv4_signature(secret: &str, scope: &str, date: &str, canonical_request: &str) -> Vec<u8> {
     chained_signature("AWS4", "AWS4-HMAC-SHA256", secret, scope, date, canonical_request)
 }
 
-/// OSS V4: the same chain with other names.
+/// Computes an OSS V4 signature, which differs from SigV4 only in its constants.
 pub fn oss_v4_signature(secret: &str, scope: &str, date: &str, canonical_request: &str) -> Vec<u8> {
     chained_signature("aliyun_v4", "OSS4-HMAC-SHA256", secret, scope, date, canonical_request)
 }
@@ -142,7 +145,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn dates() {
+    fn dates_are_formatted_and_parsed() {
         let t = UNIX_EPOCH + Duration::from_secs(1_709_210_096); // 29 February 2024, a Thursday
         assert_eq!(http_date(t), "Thu, 29 Feb 2024 12:34:56 GMT");
         assert_eq!(amz_date(t), "20240229T123456Z");
@@ -154,8 +157,9 @@ mod tests {
     }
 
     #[test]
-    fn sigv4_known_answer() {
-        // AWS documentation, "Signature calculations for the Authorization header", example GET Object.
+    fn sigv4_matches_the_aws_example() {
+        // This is the GET Object example from "Signature calculations for the Authorization header"
+        // in the AWS documentation.
         let canonical = "GET\n/test.txt\n\nhost:examplebucket.s3.amazonaws.com\nrange:bytes=0-9\n\
             x-amz-content-sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855\n\
             x-amz-date:20130524T000000Z\n\nhost;range;x-amz-content-sha256;x-amz-date\n\
@@ -170,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn encoding() {
+    fn encode_escapes_reserved_characters() {
         assert_eq!(encode("a b/ü~".as_bytes(), true), "a%20b/%C3%BC~");
         assert_eq!(encode(b"a/b", false), "a%2Fb");
     }

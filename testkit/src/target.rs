@@ -1,28 +1,30 @@
-//! An S3 endpoint with its keys, and what tests do to one from outside: make buckets, put, get, delete, upload a tree.
-//! Signs with AWS Signature Version 4 (docs.aws.amazon.com, "Signature Version 4 signing process"), path style.
+//! A small S3 client with which tests create buckets and put, get or delete objects.
+//!
+//! It uses path-style addressing and AWS Signature Version 4 (see "Signature Version 4 signing
+//! process" on docs.aws.amazon.com).
 
-use crate::http::{Answer, Connection};
+use crate::http::{Connection, HttpResponse};
 use crate::sign::{amz_date, encode, hex, sha256_hex, sigv4_signature};
 use anyhow::{Context, Result};
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::SystemTime;
 
-/// Where an S3 server is and how to sign for it.
+/// The endpoint of an S3 server and the credentials for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct S3Target {
-    /// `http://host:port`.
+    /// The endpoint, as `http://host:port`.
     pub endpoint: String,
-    /// Region to sign for.
+    /// The region to use in signatures.
     pub region: String,
-    /// Access key id.
+    /// The access key id.
     pub key_id: String,
-    /// Access key secret.
+    /// The secret access key.
     pub secret: String,
 }
 
 impl Default for S3Target {
-    /// The keys that our servers accept; no endpoint.
+    /// Returns the credentials that our test servers accept, with an empty endpoint.
     fn default() -> Self {
         S3Target {
             endpoint: String::new(),
@@ -34,28 +36,29 @@ impl Default for S3Target {
 }
 
 impl S3Target {
-    /// `host:port`.
+    /// Returns the endpoint's `host:port`.
     pub fn authority(&self) -> &str {
         self.endpoint.trim_start_matches("http://")
     }
 
-    /// The environment variables under which SDKs look for these keys.
+    /// Returns the credentials and the region as the environment variables that AWS SDKs read.
     pub fn env(&self) -> [(&'static str, &str); 3] {
         [("AWS_ACCESS_KEY_ID", &self.key_id), ("AWS_SECRET_ACCESS_KEY", &self.secret), ("AWS_REGION", &self.region)]
     }
 
-    /// One signed request on a connection of its own. `target` is an encoded path with an optional query.
+    /// Sends a signed request on a new connection. `target` is a percent-encoded path with an
+    /// optional query.
     ///
     /// # Errors
-    /// When the connection fails; a refusal is an [`Answer`].
-    pub fn request(&self, method: &str, target: &str, body: &[u8]) -> Result<Answer> {
+    /// Fails if the connection fails. An error status is returned as a normal [`HttpResponse`].
+    pub fn request(&self, method: &str, target: &str, body: &[u8]) -> Result<HttpResponse> {
         self.request_on(&mut Connection::open(self.authority())?, method, target, &[], body)
     }
 
-    /// One signed request with further (signed) headers on an open connection.
+    /// Sends a signed request on an open connection. The `extra` headers are signed too.
     ///
     /// # Errors
-    /// As [`S3Target::request`].
+    /// See [`S3Target::request`].
     pub fn request_on(
         &self,
         connection: &mut Connection,
@@ -63,7 +66,7 @@ impl S3Target {
         target: &str,
         extra: &[(&str, &str)],
         body: &[u8],
-    ) -> Result<Answer> {
+    ) -> Result<HttpResponse> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let date = amz_date(SystemTime::now());
         let digest = sha256_hex(body);
@@ -95,48 +98,49 @@ impl S3Target {
         connection.send(method, target, &headers, body)
     }
 
-    /// Makes a bucket.
+    /// Creates a bucket.
     ///
     /// # Errors
-    /// When the server refuses.
+    /// Fails if the request does not succeed.
     pub fn create_bucket(&self, bucket: &str) -> Result<()> {
         self.request("PUT", &format!("/{bucket}"), b"")?.ok().with_context(|| format!("create bucket {bucket}"))?;
         Ok(())
     }
 
-    /// Puts an object; the key is bytes, as keys are.
+    /// Uploads an object. The key may be arbitrary bytes.
     ///
     /// # Errors
-    /// When the server refuses.
+    /// Fails if the request does not succeed.
     pub fn put(&self, bucket: &str, key: &[u8], body: &[u8]) -> Result<()> {
-        let answer = self.request("PUT", &object_path(bucket, key), body)?;
-        answer.ok().with_context(|| format!("put {bucket}/{}", String::from_utf8_lossy(key)))?;
+        let response = self.request("PUT", &object_path(bucket, key), body)?;
+        response.ok().with_context(|| format!("put {bucket}/{}", String::from_utf8_lossy(key)))?;
         Ok(())
     }
 
-    /// Gets a whole object.
+    /// Downloads a whole object.
     ///
     /// # Errors
-    /// When the server refuses.
+    /// Fails if the request does not succeed.
     pub fn get(&self, bucket: &str, key: &[u8]) -> Result<Vec<u8>> {
-        let answer = self.request("GET", &object_path(bucket, key), b"")?;
-        Ok(answer.ok().with_context(|| format!("get {bucket}/{}", String::from_utf8_lossy(key)))?.body)
+        let response = self.request("GET", &object_path(bucket, key), b"")?;
+        Ok(response.ok().with_context(|| format!("get {bucket}/{}", String::from_utf8_lossy(key)))?.body)
     }
 
     /// Deletes an object.
     ///
     /// # Errors
-    /// When the server refuses.
+    /// Fails if the request does not succeed.
     pub fn delete(&self, bucket: &str, key: &[u8]) -> Result<()> {
-        let answer = self.request("DELETE", &object_path(bucket, key), b"")?;
-        answer.ok().with_context(|| format!("delete {bucket}/{}", String::from_utf8_lossy(key)))?;
+        let response = self.request("DELETE", &object_path(bucket, key), b"")?;
+        response.ok().with_context(|| format!("delete {bucket}/{}", String::from_utf8_lossy(key)))?;
         Ok(())
     }
 
-    /// Uploads every regular file below `dir` as `prefix` + its relative path, over `threads` connections. Gives the number of files.
+    /// Uploads all regular files under `dir` over `threads` connections and returns their number.
+    /// Each key is `prefix` followed by the file's relative path.
     ///
     /// # Errors
-    /// The first refusal or broken file.
+    /// Fails if a file cannot be read or uploaded.
     pub fn upload_tree(&self, dir: &Path, bucket: &str, prefix: &str, threads: usize) -> Result<usize> {
         let files = crate::data::regular_files(dir)?;
         let next = AtomicUsize::new(0);
@@ -149,7 +153,7 @@ impl S3Target {
                     connection = Connection::open(self.authority())?;
                 }
                 self.request_on(&mut connection, "PUT", &object_path(bucket, &key), &[], &body)
-                    .and_then(Answer::ok)
+                    .and_then(HttpResponse::ok)
                     .with_context(|| format!("upload {}", relative.display()))?;
             }
             Ok(())
@@ -162,7 +166,7 @@ impl S3Target {
     }
 }
 
-/// `/bucket/key`, percent-encoded as S3 signs it.
+/// Returns `/bucket/key`, percent-encoded as S3 signatures require.
 pub fn object_path(bucket: &str, key: &[u8]) -> String {
     format!("/{bucket}/{}", encode(key, true))
 }

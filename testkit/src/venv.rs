@@ -1,9 +1,11 @@
-//! The Python environment that `./run setup` makes: SeaweedFS, moto and the official SDKs come from PyPI.
+//! Locates the Python virtual environment that `./run setup` creates. It provides SeaweedFS, moto
+//! and the official SDKs from PyPI.
 
 use anyhow::{Result, bail};
 use std::path::PathBuf;
 
-/// The environment's directory: `$EFC_VENV`, else `${XDG_CACHE_HOME:-~/.cache}/efc/venv`.
+/// Returns the environment's directory. That is `$EFC_VENV` if set, and
+/// `${XDG_CACHE_HOME:-~/.cache}/efc/venv` otherwise.
 pub fn dir() -> PathBuf {
     if let Some(v) = std::env::var_os("EFC_VENV").filter(|v| !v.is_empty()) {
         return v.into();
@@ -14,14 +16,17 @@ pub fn dir() -> PathBuf {
     cache.join("efc/venv")
 }
 
-/// The path of a program of the environment (`python`, `weed`, `moto_server`).
+/// Returns the path of a program in the environment, such as `python`, `weed` or `moto_server`.
 ///
 /// # Errors
-/// When it is not there: the message says to run `./run setup`.
+/// Fails if the program is not installed.
 pub fn program(name: &str) -> Result<PathBuf> {
     let path = dir().join("bin").join(name);
     if !path.exists() {
-        bail!("{} is missing: run `./run setup` (or set EFC_VENV to the Python environment it made)", path.display());
+        bail!(
+            "{} is missing: run `./run setup` (or set EFC_VENV to the Python environment that it created)",
+            path.display()
+        );
     }
     Ok(path)
 }

@@ -1,10 +1,11 @@
-//! SeaweedFS as a real S3 server: one process with master, volume server, filer and S3 gateway.
+//! Runs SeaweedFS as a real S3 server. One process contains its master, volume server, filer and S3
+//! gateway.
 //!
-//! It checks signatures (a wrong key is refused), and lists `d/x` before `d-x`, unlike S3 itself: tests that need key order use
-//! [`crate::moto::Moto`] or our own server.
+//! SeaweedFS verifies signatures. Unlike S3, it lists `d/x` before `d-x`, so tests that depend on
+//! key order use [`crate::moto::Moto`] or [`crate::OssServer`].
 
 use crate::port::Port;
-use crate::process::{Guarded, START_DEADLINE, connects, scratch};
+use crate::process::{Guarded, START_TIMEOUT, connects, scratch};
 use crate::{S3Target, http, venv};
 use anyhow::Result;
 use serde_json::json;
@@ -12,7 +13,7 @@ use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// A running SeaweedFS; stopped on drop.
+/// A running SeaweedFS server. It stops on drop.
 #[derive(Debug)]
 pub struct Weed {
     child: Guarded,
@@ -22,10 +23,11 @@ pub struct Weed {
 }
 
 impl Weed {
-    /// Starts a server with one identity (key `efckey`, secret `efcsecret`) that may do everything. Up in about three seconds.
+    /// Starts a server that gives full access to the key `efckey` with the secret `efcsecret`.
+    /// Startup takes about three seconds.
     ///
     /// # Errors
-    /// When it is not installed or does not come up; the message carries its log.
+    /// Fails if SeaweedFS is not installed or does not become ready. The error includes its log.
     pub fn start() -> Result<Weed> {
         let data = scratch("weed")?;
         let target = S3Target::default();
@@ -46,7 +48,7 @@ impl Weed {
         command.args(["-volume.max=100", "-volume.index=memory"]);
         command.args(["-filer".into(), format!("-filer.port={filer}"), format!("-filer.port.grpc={filer_grpc}")]);
         command.args(["-s3".into(), format!("-s3.port={}", s3.number()), format!("-s3.port.grpc={s3_grpc}")]);
-        // These would listen on fixed ports, and a second server could not start.
+        // Disable the services with fixed ports, which would keep a second server from starting.
         command.args(["-s3.port.iceberg=0", "-s3.port.lance=0"]);
         command.arg(format!("-s3.config={}", config.display()));
         let child = Guarded::spawn("weed", command, data.path())?;
@@ -55,29 +57,29 @@ impl Weed {
         Ok(server)
     }
 
-    /// Endpoint, keys and region to reach it.
+    /// Returns the server's endpoint, credentials and region.
     pub fn target(&self) -> S3Target {
         S3Target { endpoint: format!("http://127.0.0.1:{}", self.s3.number()), ..S3Target::default() }
     }
 
-    /// Process id.
+    /// Returns the server's pid.
     pub fn pid(&self) -> u32 {
         self.child.pid()
     }
 
-    /// SIGKILL, as a crash.
+    /// Simulates a crash with SIGKILL.
     pub fn kill(&mut self) {
         self.child.kill_hard();
     }
 
-    /// The S3 gateway opens its port last but answers errors until the filer and a volume server have found the master: a bucket
-    /// with an object that can be written is the only honest sign.
+    /// Waits until an object can be written. An open port is not enough, because the gateway
+    /// returns errors until the filer and a volume server have found their master.
     fn wait_ready(&mut self, volume: u16) -> Result<()> {
         let s3 = self.s3.number();
         let target = self.target();
-        self.child.wait_until("S3 answered", START_DEADLINE, || connects(volume) && connects(s3))?;
-        self.child.wait_until("an object could be written", START_DEADLINE, || {
-            let done = |answer: Result<http::Answer>| answer.is_ok_and(|a| a.status < 300);
+        self.child.wait_until("S3 answered", START_TIMEOUT, || connects(volume) && connects(s3))?;
+        self.child.wait_until("an object could be written", START_TIMEOUT, || {
+            let done = |response: Result<http::HttpResponse>| response.is_ok_and(|a| a.status < 300);
             let put =
                 done(target.request("PUT", "/efc-ready", b"")) && done(target.request("PUT", "/efc-ready/x", b"x"));
             if !put {

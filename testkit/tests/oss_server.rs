@@ -1,7 +1,8 @@
-//! The test store from outside: signatures of the S3 dialect, faults, counters. What the official SDKs say is in `judges.rs`.
+//! Tests the S3 signature checks, faults and counters of the test object store over HTTP. The tests
+//! with the official SDKs are in `judges.rs`.
 
 use anyhow::Result;
-use efc_testkit::http::{self, Answer, Connection};
+use efc_testkit::http::{self, Connection, HttpResponse};
 use efc_testkit::{Action, Fault, OssOptions, OssServer, S3Target};
 use std::time::{Duration, Instant};
 
@@ -11,11 +12,11 @@ fn s3() -> Result<OssServer> {
     Ok(server)
 }
 
-fn code(answer: Result<Answer>) -> Result<(u16, String)> {
-    let answer = answer?;
-    let text = answer.text();
+fn code(response: Result<HttpResponse>) -> Result<(u16, String)> {
+    let response = response?;
+    let text = response.text();
     let code = text.split("<Code>").nth(1).and_then(|t| t.split("</Code>").next()).unwrap_or("").to_string();
-    Ok((answer.status, code))
+    Ok((response.status, code))
 }
 
 #[test]
@@ -42,7 +43,7 @@ fn s3_signatures_are_verified() {
 }
 
 #[test]
-fn every_fault_strikes_and_passes() {
+fn every_fault_takes_effect_once() {
     let server = s3().unwrap();
     let target = server.target();
     let get = || target.get("bkt", b"k");
@@ -71,7 +72,7 @@ fn every_fault_strikes_and_passes() {
 }
 
 #[test]
-fn a_change_in_mid_read_is_refused_by_if_match() {
+fn if_match_detects_a_change_between_two_reads() {
     let server = s3().unwrap();
     let target = server.target();
     server.fault(Fault::on("get", Action::Mutate).after(1).times(1));
@@ -89,7 +90,7 @@ fn a_change_in_mid_read_is_refused_by_if_match() {
 }
 
 #[test]
-fn the_side_door_sets_faults_and_shows_counters() {
+fn the_control_endpoints_set_faults_and_show_counters() {
     let server = s3().unwrap();
     let side = |method, path: &str, body: &str| {
         http::request(method, &format!("{}/-/{path}", server.endpoint()), body.as_bytes()).unwrap()

@@ -1,4 +1,4 @@
-//! The starters of real servers: they answer, refuse what they should, and go away.
+//! Tests that the third-party S3 servers start, serve requests and shut down.
 
 use anyhow::Result;
 use efc_testkit::process::connects;
@@ -22,15 +22,15 @@ fn weed_serves_and_checks_signatures() {
     let mut weed = Weed::start().unwrap();
     round_trip(&weed.target()).unwrap();
     let forger = S3Target { secret: "wrong".into(), ..weed.target() };
-    let answer = forger.request("GET", "/bucket-1/empty", b"").unwrap();
-    assert_eq!(answer.status, 403, "{}", answer.text());
+    let response = forger.request("GET", "/bucket-1/empty", b"").unwrap();
+    assert_eq!(response.status, 403, "{}", response.text());
     let target = weed.target();
     weed.kill();
     assert!(target.request("GET", "/", b"").is_err());
 }
 
 #[test]
-fn two_motos() {
+fn two_moto_servers_are_independent() {
     let (a, b) = (Moto::start().unwrap(), Moto::start().unwrap());
     round_trip(&a.target()).unwrap();
     assert_eq!(b.target().request("GET", "/bucket-1", b"").unwrap().status, 404);

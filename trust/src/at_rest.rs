@@ -1,8 +1,8 @@
-//! Encryption of what lies on disks, with AES-256-GCM.
+//! Authenticated encryption of data on disk, using AES-256-GCM.
 //!
-//! A [`Secret`] never encrypts anything itself. Each piece of data has a key of its own, made of
-//! the secret and a salt (HKDF, RFC 5869). So pieces that are written with one secret, by any
-//! number of processes, never share a key and a nonce.
+//! A [`Secret`] is never used as a key directly. Each item of data gets its own key, derived from
+//! the secret and a salt (HKDF, RFC 5869). Any number of processes can therefore share a secret
+//! without ever reusing the same key and nonce.
 
 use efc_common::{Error, Kind, Result};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -11,48 +11,48 @@ use ring::hkdf::{HKDF_SHA256, Prk};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 
-/// Bytes that prove that a piece is as it was written.
+/// The length of an authentication tag.
 pub const TAG_BYTES: usize = 16;
 const SECRET_BYTES: usize = 32;
 const LENGTHS_FIT: &str = "keys and hashes have 32 bytes";
 
-/// What the keys of many pieces are made of.
+/// A root secret from which encryption keys are derived.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; SECRET_BYTES]);
 
 impl Secret {
-    /// One that nobody can guess.
+    /// Generates a random secret.
     pub fn random() -> Secret {
         Secret(rand::random())
     }
 
-    /// A secret that was passed on.
+    /// Restores a secret from the output of [`Secret::bytes`].
     ///
     /// # Errors
-    /// [`Kind::Corrupt`] if it has another length.
+    /// Returns [`Kind::Corrupt`] if the length is wrong.
     pub fn from_bytes(bytes: &[u8]) -> Result<Secret> {
-        let bytes = bytes.try_into().map_err(|_| Error::new(Kind::Corrupt, "a secret of the wrong length"))?;
+        let bytes = bytes.try_into().map_err(|_| Error::new(Kind::Corrupt, "the secret has the wrong length"))?;
         Ok(Secret(bytes))
     }
 
-    /// To pass it on.
+    /// Returns the raw bytes, for passing the secret to another process.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// A number by which to find the secret again, and which says nothing about it. Never 0.
+    /// Returns a nonzero id that identifies the secret without revealing it.
     pub fn id(&self) -> u32 {
         let hash = digest(&SHA256, &[b"efc secret id".as_slice(), &self.0].concat());
         hash.as_ref().iter().take(4).fold(0, |id, byte| id << 8 | u32::from(*byte)).max(1)
     }
 
-    /// The key of the piece that has this salt. Use a salt for one piece only.
+    /// Derives the cipher for one item of data. Never use the same `salt` for two items.
     pub fn cipher(&self, salt: &[u8]) -> Cipher {
         let key = UnboundKey::new(&AES_256_GCM, &self.derive(salt)).expect(LENGTHS_FIT);
         Cipher(LessSafeKey::new(key))
     }
 
-    /// Another secret, for one purpose only.
+    /// Derives a key that is specific to `purpose`.
     pub(crate) fn derive(&self, purpose: &[u8]) -> [u8; SECRET_BYTES] {
         let mut derived = [0; SECRET_BYTES];
         let prk = Prk::new_less_safe(HKDF_SHA256, &self.0);
@@ -61,7 +61,7 @@ impl Secret {
     }
 }
 
-/// Says nothing, so that no log has it.
+/// Omits the value, so that it never appears in a log.
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret")
@@ -80,26 +80,26 @@ impl<'a> Deserialize<'a> for Secret {
     }
 }
 
-/// The key of one piece of data.
+/// The key for one item of data, which may be encrypted in several parts.
 pub struct Cipher(LessSafeKey);
 
 impl Cipher {
-    /// Encrypts a part of the piece in place. Each part, and each version of it, needs another
-    /// `nonce`.
+    /// Encrypts one part in place and returns its authentication tag. Every part, and every version
+    /// of a part, needs a different `nonce`.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for parts of more than 64 GiB.
+    /// Returns [`Kind::Invalid`] if the part is larger than 64 GiB.
     pub fn seal(&self, nonce: [u8; 12], part: &mut [u8]) -> Result<[u8; TAG_BYTES]> {
         let nonce = Nonce::assume_unique_for_key(nonce);
         let tag = self.0.seal_in_place_separate_tag(nonce, Aad::empty(), part);
-        let tag = tag.map_err(|_| Error::new(Kind::Invalid, "too much to encrypt at once"))?;
+        let tag = tag.map_err(|_| Error::new(Kind::Invalid, "the data is too large to encrypt in one call"))?;
         let mut out = [0; TAG_BYTES];
         out.copy_from_slice(tag.as_ref());
         Ok(out)
     }
 
-    /// Decrypts a part in place. False if it is not as it was written, or was written with another
-    /// key; then the part is of no use.
+    /// Decrypts one part in place. Returns `false` if the part was modified or was encrypted with
+    /// another key. The caller must then discard `part`.
     #[must_use]
     pub fn open(&self, nonce: [u8; 12], part: &mut [u8], tag: [u8; TAG_BYTES]) -> bool {
         let nonce = Nonce::assume_unique_for_key(nonce);
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_passed_on_whole_and_never_printed() {
+    fn a_secret_round_trips_and_is_never_printed() {
         let secret = Secret([7; 32]);
         assert_eq!(format!("{secret:?}"), "Secret");
         let json = serde_json::to_string(&secret).expect("written");

@@ -1,4 +1,7 @@
-//! Makes certificates: what `efc pki` does, and masters for those who come with a token.
+//! The cluster's certificate authority, and the file and token formats of its certificates.
+//!
+//! `efc pki` uses this module to issue certificates offline. Masters use it to issue them to
+//! processes that present a join token, which is a short-lived certificate and key encoded as text.
 
 use crate::files::{AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE};
 use crate::role::{DOMAIN, Permission, Role};
@@ -15,15 +18,15 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// The key of the authority. Who has it can become anybody.
+/// The authority's private key. Anyone who has it can impersonate any member of the cluster.
 const AUTHORITY_KEY_FILE: &str = "ca.key";
-/// The subject of every authority of ours. Certificates name their issuer by it.
+/// The subject name of every EFC authority, and so the issuer name in its certificates.
 const AUTHORITY_NAME: &str = "EFC authority";
-const AUTHORITY_LIFE: Duration = Duration::from_secs(10 * 365 * 86_400);
-/// Clocks of other hosts may be behind by so much.
-const CLOCKS_DIFFER: Duration = Duration::from_secs(300);
+const AUTHORITY_VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);
+/// Certificates are backdated by this much, in case another host's clock is behind.
+const CLOCK_SKEW: Duration = Duration::from_secs(300);
 
-/// Makes certificates that the cluster believes.
+/// Issues the certificates that a cluster trusts.
 pub struct Authority {
     certificate: String,
     key: KeyPair,
@@ -35,55 +38,55 @@ impl fmt::Debug for Authority {
     }
 }
 
-/// Whom a certificate is for, and what it permits.
+/// The identity and permissions to put in a certificate.
 #[derive(Debug, Clone)]
 pub struct Subject {
-    /// What its holder may do.
+    /// The role, which decides what the holder may do.
     pub role: Role,
-    /// What logs call the holder. A DNS name.
+    /// The holder's name in logs. It must be a valid DNS name.
     pub name: String,
-    /// The datasets of a tenant; empty for all other roles.
+    /// The datasets that a tenant may access. Empty for all other roles.
     pub datasets: Vec<Permission>,
 }
 
 impl Subject {
-    /// Somebody who is no tenant.
+    /// Creates a subject without datasets, for any role except tenant.
     pub fn new(role: Role, name: &str) -> Subject {
         Subject { role, name: name.into(), datasets: Vec::new() }
     }
 
-    /// The DNS names that say so.
+    /// Validates the subject, and encodes its role, name and datasets as DNS names.
     fn dns_names(&self) -> Result<Vec<String>> {
         let invalid = |text: String| Err(Error::new(Kind::Invalid, text));
         let Subject { role, name, datasets } = self;
         let is_host = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c));
         if !is_host || name.to_ascii_lowercase().ends_with(DOMAIN) {
-            return invalid(format!("`{name}` is no name for a host"));
+            return invalid(format!("`{name}` is not a valid host name"));
         }
         if (*role == Role::Tenant) == datasets.is_empty() {
-            return invalid("datasets are for a tenant, and a tenant needs at least one".into());
+            return invalid("a tenant needs at least one dataset, and other roles cannot have any".into());
         }
         let is_label = |name: &str| name.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-'));
         if let Some(bad) = datasets.iter().find(|p| p.dataset.is_empty() || !is_label(&p.dataset)) {
-            return invalid(format!("`{}` is no name for a dataset", bad.dataset));
+            return invalid(format!("`{}` is not a valid dataset name", bad.dataset));
         }
         Ok([role.dns_name(), name.clone()].into_iter().chain(datasets.iter().map(Permission::dns_name)).collect())
     }
 }
 
-/// A certificate with its key, in PEM.
+/// A certificate with its private key and trusted authorities, all in PEM format.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// The authority.
+    /// The certificates of the trusted authorities.
     pub authority: String,
-    /// What is shown to others.
+    /// The certificate that is presented to peers.
     pub certificate: String,
-    /// The secret part.
+    /// The private key.
     pub key: String,
 }
 
 fn failed(e: rcgen::Error) -> Error {
-    Error::new(Kind::Io, "cannot make a certificate").caused_by(e)
+    Error::new(Kind::Io, "cannot create a certificate").caused_by(e)
 }
 
 fn named(common_name: &str) -> DistinguishedName {
@@ -92,17 +95,17 @@ fn named(common_name: &str) -> DistinguishedName {
     name
 }
 
-fn valid_for(params: &mut CertificateParams, life: Duration) {
+fn valid_for(params: &mut CertificateParams, validity: Duration) {
     let now = SystemTime::now();
-    params.not_before = (now - CLOCKS_DIFFER).into();
-    params.not_after = (now + life).into();
+    params.not_before = (now - CLOCK_SKEW).into();
+    params.not_after = (now + validity).into();
 }
 
 impl Authority {
-    /// A new authority, for ten years.
+    /// Creates an authority that is valid for ten years.
     ///
     /// # Errors
-    /// [`Kind::Io`] when the system gives no random numbers.
+    /// Returns [`Kind::Io`] if the system's random number generator fails.
     pub fn new() -> Result<Authority> {
         let key = KeyPair::generate().map_err(failed)?;
         let certificate = Self::params().self_signed(&key).map_err(failed)?.pem();
@@ -114,85 +117,85 @@ impl Authority {
         params.distinguished_name = named(AUTHORITY_NAME);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        valid_for(&mut params, AUTHORITY_LIFE);
+        valid_for(&mut params, AUTHORITY_VALIDITY);
         params
     }
 
-    /// Reads what [`Authority::save`] wrote.
+    /// Loads the files written by [`Authority::save`].
     ///
     /// # Errors
-    /// [`Kind::Invalid`] naming the file that is missing or of no use.
+    /// Returns [`Kind::Invalid`] with the name of the missing or invalid file.
     pub fn load(dir: &Path) -> Result<Authority> {
         let read = |name: &str| {
             let path = dir.join(name);
             fs::read_to_string(&path).map_err(|e| {
-                let text = format!("cannot read {}; `efc pki init` makes an authority", path.display());
+                let text = format!("cannot read {}; `efc pki init` creates an authority", path.display());
                 Error::new(Kind::Invalid, text).caused_by(e)
             })
         };
         let (certificate, key) = (read(AUTHORITY_FILE)?, read(AUTHORITY_KEY_FILE)?);
         let key = KeyPair::from_pem(&key).map_err(|e| {
-            Error::new(Kind::Invalid, format!("{} is of no use", dir.join(AUTHORITY_KEY_FILE).display())).caused_by(e)
+            Error::new(Kind::Invalid, format!("{} is invalid", dir.join(AUTHORITY_KEY_FILE).display())).caused_by(e)
         })?;
         Ok(Authority { certificate, key })
     }
 
-    /// Writes `ca.crt` and `ca.key` to `dir`, which is made if it is missing.
+    /// Writes `ca.crt` and `ca.key` to `dir`, creating the directory if needed.
     ///
     /// # Errors
-    /// [`Kind::AlreadyExists`] when there is an authority: to replace it by accident would lock all
-    /// out.
+    /// Returns [`Kind::AlreadyExists`] if `dir` already contains an authority. Replacing it by
+    /// accident would lock everyone out.
     pub fn save(&self, dir: &Path) -> Result<()> {
-        fs::create_dir_all(dir).context(format!("make {}", dir.display()))?;
+        fs::create_dir_all(dir).context(format!("create {}", dir.display()))?;
         write_new(&dir.join(AUTHORITY_KEY_FILE), &self.key.serialize_pem(), 0o600, None)?;
         write_new(&dir.join(AUTHORITY_FILE), &self.certificate, 0o644, None)
     }
 
-    /// A certificate with its key that lives for `life`.
+    /// Generates a key and issues a certificate for it that expires after `validity`.
     ///
     /// # Errors
-    /// As [`Authority::certify`].
-    pub fn issue(&self, subject: &Subject, life: Duration) -> Result<Certificate> {
+    /// See [`Authority::certify`].
+    pub fn issue(&self, subject: &Subject, validity: Duration) -> Result<Certificate> {
         let key = NewKey::new()?;
-        let (authority, certificate) = self.certify(subject, life, key.public())?;
-        Ok(key.with(authority, certificate))
+        let (authority, certificate) = self.certify(subject, validity, key.public())?;
+        Ok(key.into_certificate(authority, certificate))
     }
 
-    /// Certifies the public half of somebody's key ([`NewKey::public`]). Answers the authority and
-    /// the certificate.
+    /// Issues a certificate for a public key from [`NewKey::public`]. Returns the authority's
+    /// certificate and the new one, both in PEM format.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for names that are no DNS names, for datasets of somebody who is no
-    /// tenant, and for bytes that are no key.
-    pub fn certify(&self, subject: &Subject, life: Duration, public_key: &[u8]) -> Result<(String, String)> {
+    /// Returns [`Kind::Invalid`] if a name is not a valid DNS name, if the datasets do not match
+    /// the role, or if `public_key` is malformed.
+    pub fn certify(&self, subject: &Subject, validity: Duration, public_key: &[u8]) -> Result<(String, String)> {
         let names = subject.dns_names()?;
         if public_key.len() != POINT_BYTES || public_key[0] != UNCOMPRESSED {
-            return Err(Error::new(Kind::Invalid, "what is to be certified is no public key"));
+            return Err(Error::new(Kind::Invalid, "the key to certify is not a P-256 public key"));
         }
         let name = &subject.name;
-        let bad = |e| Error::new(Kind::Invalid, format!("`{name}` is no name of a host")).caused_by(e);
+        let bad = |e| Error::new(Kind::Invalid, format!("`{name}` is not a valid host name")).caused_by(e);
         let mut params = CertificateParams::new(names).map_err(bad)?;
         params.distinguished_name = named(name);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        valid_for(&mut params, life);
+        valid_for(&mut params, validity);
         let own = Self::params();
         let issuer = Issuer::from_params(&own, &self.key);
-        let certificate = params.signed_by(&Public(public_key), &issuer).map_err(failed)?.pem();
+        let certificate = params.signed_by(&RawPublicKey(public_key), &issuer).map_err(failed)?.pem();
         Ok((self.certificate.clone(), certificate))
     }
 }
 
-/// A point on the curve P-256 and the byte before it, which says that both coordinates follow (SEC
-/// 1, section 2.3.3).
+/// The length of an uncompressed P-256 point: a marker byte and both coordinates (SEC 1, section
+/// 2.3.3).
 const POINT_BYTES: usize = 65;
 const UNCOMPRESSED: u8 = 4;
 
-/// A public key whose secret half somebody else has.
-struct Public<'a>(&'a [u8]);
+/// A public key to certify. The requester keeps the private key.
+struct RawPublicKey<'a>(&'a [u8]);
 
-impl PublicKeyData for Public<'_> {
+impl PublicKeyData for RawPublicKey<'_> {
     fn der_bytes(&self) -> &[u8] {
         self.0
     }
@@ -202,64 +205,64 @@ impl PublicKeyData for Public<'_> {
     }
 }
 
-/// A key that is not certified yet. Its secret half stays in this process.
+/// A key pair that has no certificate yet. Only the public key is sent to the authority.
 pub struct NewKey(KeyPair);
 
 impl NewKey {
-    /// A random one.
+    /// Generates a key pair.
     ///
     /// # Errors
-    /// [`Kind::Io`] when the system gives no random numbers.
+    /// Returns [`Kind::Io`] if the system's random number generator fails.
     pub fn new() -> Result<NewKey> {
         KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map(NewKey).map_err(failed)
     }
 
-    /// What an authority certifies.
+    /// Returns the public key to pass to [`Authority::certify`].
     pub fn public(&self) -> &[u8] {
         self.0.public_key_raw()
     }
 
-    /// The key with what an authority has answered.
-    pub fn with(self, authority: String, certificate: String) -> Certificate {
+    /// Combines the key with the result of [`Authority::certify`].
+    pub fn into_certificate(self, authority: String, certificate: String) -> Certificate {
         Certificate { authority, certificate, key: self.0.serialize_pem() }
     }
 }
 
-/// What a token begins with, and what stands between its parts.
-const TOKEN: &str = "efc1";
-const BETWEEN_PARTS: char = ':';
-const BETWEEN_AUTHORITIES: char = ',';
+/// A token has the form `efc1:AUTHORITY[,AUTHORITY...]:CERTIFICATE:KEY`.
+const TOKEN_PREFIX: &str = "efc1";
+const PART_SEPARATOR: char = ':';
+const AUTHORITY_SEPARATOR: char = ',';
 const CERTIFICATE_LABEL: &str = "CERTIFICATE";
 const KEY_LABEL: &str = "PRIVATE KEY";
 
 impl Certificate {
-    /// The certificate with its key as one word, for somebody who is to show it once and get his
-    /// own.
+    /// Encodes the certificate and its key as a join token without whitespace. A new process
+    /// presents the token to get its own certificate.
     pub fn token(&self) -> String {
-        let authorities = bodies(&self.authority).join(&BETWEEN_AUTHORITIES.to_string());
+        let authorities = bodies(&self.authority).join(&AUTHORITY_SEPARATOR.to_string());
         let [certificate, key] = [&self.certificate, &self.key].map(|pem| bodies(pem).concat());
-        [TOKEN, &authorities, &certificate, &key].join(&BETWEEN_PARTS.to_string())
+        [TOKEN_PREFIX, &authorities, &certificate, &key].join(&PART_SEPARATOR.to_string())
     }
 
-    /// Reads [`Certificate::token`].
+    /// Parses the output of [`Certificate::token`].
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for anything else. The error does not repeat it.
-    pub fn of_token(token: &str) -> Result<Certificate> {
-        match token.trim().split(BETWEEN_PARTS).collect::<Vec<_>>()[..] {
-            [TOKEN, authorities, certificate, key] => Ok(Certificate {
-                authority: authorities.split(BETWEEN_AUTHORITIES).map(|a| pem(CERTIFICATE_LABEL, a)).collect(),
+    /// Returns [`Kind::Invalid`] if the token is malformed. The error never includes the token.
+    pub fn from_token(token: &str) -> Result<Certificate> {
+        match token.trim().split(PART_SEPARATOR).collect::<Vec<_>>()[..] {
+            [TOKEN_PREFIX, authorities, certificate, key] => Ok(Certificate {
+                authority: authorities.split(AUTHORITY_SEPARATOR).map(|a| pem(CERTIFICATE_LABEL, a)).collect(),
                 certificate: pem(CERTIFICATE_LABEL, certificate),
                 key: pem(KEY_LABEL, key),
             }),
-            _ => Err(Error::new(Kind::Invalid, "this is no token: `efc token create` makes one")),
+            _ => Err(Error::new(Kind::Invalid, "this is not a valid token; create one with `efc token create`")),
         }
     }
 
-    /// Reads what [`Certificate::write`] wrote, or what Kubernetes shows of a Secret.
+    /// Reads a directory written by [`Certificate::write`], or a mounted Kubernetes Secret.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] naming the file that is missing.
+    /// Returns [`Kind::Invalid`] with the name of the missing file.
     pub fn read(dir: &Path) -> Result<Certificate> {
         let read = |name: &str| {
             let path = dir.join(name);
@@ -269,24 +272,27 @@ impl Certificate {
         Ok(Certificate { authority: read(AUTHORITY_FILE)?, certificate: read(CERTIFICATE_FILE)?, key: read(KEY_FILE)? })
     }
 
-    /// Everything in one text. [`crate::Trust::load`] takes a file with it in place of a directory.
+    /// Concatenates the certificate, authorities and key. [`crate::Trust::load`] accepts a file
+    /// with this text instead of a directory.
     pub fn text(&self) -> String {
         [&self.certificate, &self.authority, &self.key].map(|part| format!("{}\n", part.trim_end())).concat()
     }
 
-    /// Does its holder believe all these authorities?
-    pub fn believes(&self, authorities: &str) -> bool {
+    /// Returns whether the holder trusts every authority in the PEM text `authorities`.
+    pub fn trusts(&self, authorities: &str) -> bool {
         let own = bodies(&self.authority);
         bodies(authorities).iter().all(|authority| own.contains(authority))
     }
 
-    /// Writes `ca.crt`, `tls.crt` and `tls.key` to `dir`, and replaces what is there, for the same
-    /// users. Processes that use the directory take the new certificate for their next connection.
+    /// Writes `ca.crt`, `tls.crt` and `tls.key` to `dir`.
+    ///
+    /// Existing files are replaced, keeping their permissions and, if possible, their owner.
+    /// Processes that use the directory pick up the new certificate for their next connection.
     ///
     /// # Errors
-    /// Why a file cannot be written. Then nothing is replaced.
+    /// Fails if a file cannot be written. Nothing is replaced until all three have been written.
     pub fn write(&self, dir: &Path) -> Result<()> {
-        fs::create_dir_all(dir).context(format!("make {}", dir.display()))?;
+        fs::create_dir_all(dir).context(format!("create {}", dir.display()))?;
         let files = [
             (AUTHORITY_FILE, &self.authority, 0o644),
             (CERTIFICATE_FILE, &self.certificate, 0o644),
@@ -294,7 +300,7 @@ impl Certificate {
         ];
         let new = |name: &str| dir.join(format!(".{name}.new"));
         for (name, text, mode) in files {
-            // Left by a run that was interrupted, if at all.
+            // An interrupted run may have left the temporary file behind.
             let _ = fs::remove_file(new(name));
             write_new(&new(name), text, mode, fs::metadata(dir.join(name)).ok())?;
         }
@@ -306,31 +312,32 @@ impl Certificate {
     }
 }
 
-/// The certificate in a directory, for somebody who copies it on whenever it is replaced there.
-pub struct Followed {
+/// Tracks the certificate in a directory, so that the caller can copy each new version elsewhere.
+pub struct CertificateWatcher {
     dir: PathBuf,
     last: Certificate,
 }
 
-impl Followed {
-    /// Reads it.
+impl CertificateWatcher {
+    /// Reads the current certificate in `dir`.
     ///
     /// # Errors
-    /// As [`Certificate::read`].
-    pub fn new(dir: &Path) -> Result<Followed> {
-        Ok(Followed { dir: dir.into(), last: Certificate::read(dir)? })
+    /// See [`Certificate::read`].
+    pub fn new(dir: &Path) -> Result<CertificateWatcher> {
+        Ok(CertificateWatcher { dir: dir.into(), last: Certificate::read(dir)? })
     }
 
-    /// The one that was there last.
+    /// Returns the most recently copied certificate, or the initial one.
     pub fn last(&self) -> &Certificate {
         &self.last
     }
 
-    /// Has `copy` take a new one, again and again until it succeeds. Answers whether it took one.
+    /// Rereads the certificate and passes it to `copy` if it has changed. Returns whether it had
+    /// changed. If `copy` fails, the next call tries again.
     ///
     /// # Errors
-    /// As [`Certificate::read`], and those of `copy`.
-    pub fn follow(&mut self, copy: impl FnOnce(&Certificate) -> Result<()>) -> Result<bool> {
+    /// Returns the error from [`Certificate::read`] or from `copy`.
+    pub fn copy_if_changed(&mut self, copy: impl FnOnce(&Certificate) -> Result<()>) -> Result<bool> {
         let now = Certificate::read(&self.dir)?;
         let is_new = now != self.last;
         if is_new {
@@ -341,7 +348,7 @@ impl Followed {
     }
 }
 
-/// What stands between the first and the last line of each part of a PEM text, without line ends.
+/// Returns the Base64 body of each section in a PEM text, without line breaks.
 fn bodies(text: &str) -> Vec<String> {
     let mut bodies = Vec::new();
     for line in text.lines().map(str::trim) {
@@ -358,12 +365,13 @@ fn pem(label: &str, body: &str) -> String {
     format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n")
 }
 
-/// Writes a file that is to replace another one, if there is one.
+/// Creates and syncs a new file. It takes the owner and permissions from `old`, the file that it
+/// will replace, and otherwise uses `mode`.
 fn write_new(path: &Path, text: &str, mode: u32, old: Option<Metadata>) -> Result<()> {
     let write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
         if let Some(old) = &old {
-            // Only root can give a file to others. Everybody else keeps their own.
+            // Only root can change the owner. For other users, the file remains theirs.
             let _ = fchown(&file, Some(old.uid()), Some(old.gid()));
             file.set_permissions(old.permissions())?;
         }
@@ -379,7 +387,7 @@ mod tests {
     use crate::Trust;
 
     #[test]
-    fn a_new_certificate_is_for_the_users_of_the_old_one() {
+    fn replacing_a_certificate_keeps_the_file_permissions() {
         let (first, second) = (Authority::new().expect("authority"), Authority::new().expect("authority"));
         let issue = |by: &Authority| by.issue(&Subject::new(Role::Worker, "w1"), MINUTE).expect("certificate");
         let dir = tempfile::tempdir().expect("directory");
@@ -392,28 +400,28 @@ mod tests {
         next.write(dir.path()).expect("written");
         assert_eq!((mode(&key), fs::read_dir(dir.path()).expect("directory").count()), (0o640, 3));
 
-        assert!(next.believes(&first.certificate) && !next.believes(&second.certificate));
+        assert!(next.trusts(&first.certificate) && !next.trusts(&second.certificate));
         next.authority += &second.certificate;
-        assert!(next.believes(&first.certificate) && next.believes(&second.certificate));
+        assert!(next.trusts(&first.certificate) && next.trusts(&second.certificate));
     }
 
     #[test]
-    fn a_token_is_a_certificate() {
+    fn a_certificate_round_trips_through_a_token() {
         let (first, second) = (Authority::new().expect("authority"), Authority::new().expect("authority"));
         let mut made = first.issue(&Subject::new(Role::Worker, "w1"), MINUTE).expect("certificate");
-        // As while an authority is replaced.
+        // Two authorities are trusted while one replaces the other.
         made.authority += &second.certificate;
         let dir = tempfile::tempdir().expect("directory");
-        Certificate::of_token(&made.token()).expect("token").write(dir.path()).expect("written");
+        Certificate::from_token(&made.token()).expect("token").write(dir.path()).expect("written");
         assert!(Trust::load(dir.path()).is_ok());
-        assert_eq!(Certificate::of_token(&made.token()).expect("token").token(), made.token());
+        assert_eq!(Certificate::from_token(&made.token()).expect("token").token(), made.token());
         assert_eq!(Certificate::read(dir.path()).expect("read").token(), made.token());
 
         let file = dir.path().join("all");
         fs::write(&file, made.text()).expect("written");
         assert!(Trust::load(&file).is_ok());
         for bad in ["", "efc1", "efc1:a:b", "efc2:a:b:c", "a:b:c:d:e"] {
-            assert!(Certificate::of_token(bad).is_err_and(|e| e.is(Kind::Invalid)), "{bad}");
+            assert!(Certificate::from_token(bad).is_err_and(|e| e.is(Kind::Invalid)), "{bad}");
         }
     }
 

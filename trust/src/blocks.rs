@@ -1,38 +1,39 @@
-//! AES-256-XTS (IEEE 1619), for files that are written again and again at any place. It keeps the
-//! length, and each block of 16 bytes can be changed by itself. So a process that dies while it
-//! writes spoils no other byte. The price is that changes made by others are not noticed, only
-//! turned into noise.
+//! AES-256-XTS (IEEE 1619) encryption for files that are overwritten at arbitrary offsets.
 //!
-//! Blocks of zeros stay zeros, so that holes can be read.
+//! XTS preserves the length of the data, and each 16-byte block can be rewritten independently. A
+//! process that crashes during a write therefore corrupts no other block. The drawback is that
+//! tampering is not detected: a modified block just decrypts to garbage.
+//!
+//! All-zero blocks are left unchanged, so that holes in sparse files read as zeros.
 
 use crate::at_rest::Secret;
 use aes::cipher::{BlockCipherDecrypt, BlockCipherEncrypt, KeyInit};
 use aes::{Aes256, Block};
 
-/// Bytes that are encrypted together.
+/// The size of an AES block, the smallest unit that can be encrypted.
 pub const BLOCK_BYTES: usize = 16;
-/// Blocks of a data unit. Each unit has a tweak of its own.
+/// The number of blocks in an XTS data unit. Each unit has its own initial tweak.
 const UNIT_BLOCKS: u64 = 256;
 
-/// Encrypts the blocks of one file.
-pub struct Blocks {
+/// Encrypts and decrypts the blocks of one file.
+pub struct XtsCipher {
     data: Aes256,
     tweak: Aes256,
 }
 
-impl Blocks {
-    /// With keys made of `secret` for this file alone.
-    pub fn new(secret: &Secret, file: u64) -> Blocks {
+impl XtsCipher {
+    /// Derives keys from `secret` that are unique to the file with the id `file`.
+    pub fn new(secret: &Secret, file: u64) -> XtsCipher {
         let [data, tweak] = [b"data", b"unit"].map(|what| secret.derive(&[what, &file.to_le_bytes()[..]].concat()));
-        Blocks { data: Aes256::new(&data.into()), tweak: Aes256::new(&tweak.into()) }
+        XtsCipher { data: Aes256::new(&data.into()), tweak: Aes256::new(&tweak.into()) }
     }
 
-    /// Encrypts whole blocks in place, the first of which is number `first` of the file.
+    /// Encrypts whole blocks in place. `first` is the index of the first block in the file.
     pub fn encrypt(&self, first: u64, data: &mut [u8]) {
         self.each_unit(first, data, |blocks| self.data.encrypt_blocks(blocks));
     }
 
-    /// The other way round.
+    /// Decrypts whole blocks in place. `first` is the index of the first block in the file.
     pub fn decrypt(&self, first: u64, data: &mut [u8]) {
         self.each_unit(first, data, |blocks| self.data.decrypt_blocks(blocks));
     }
@@ -44,9 +45,9 @@ impl Blocks {
             let (unit, rest) = data.split_at_mut(left.min(data.len()));
             let tweak = self.tweak_of(at);
             let holes = holes(unit);
-            add(tweak, unit);
+            xor_tweaks(tweak, unit);
             work(Block::slice_as_chunks_mut(unit).0);
-            add(tweak, unit);
+            xor_tweaks(tweak, unit);
             for hole in holes {
                 unit[hole * BLOCK_BYTES..][..BLOCK_BYTES].fill(0);
             }
@@ -55,7 +56,7 @@ impl Blocks {
         }
     }
 
-    /// What is added to a block before and after it is encrypted.
+    /// Returns the tweak that is XORed into a block before and after the AES operation.
     fn tweak_of(&self, block: u64) -> u128 {
         let mut unit = Block::from(u128::from(block / UNIT_BLOCKS).to_le_bytes());
         self.tweak.encrypt_block(&mut unit);
@@ -63,19 +64,19 @@ impl Blocks {
     }
 }
 
-/// The tweak of the next block: multiplied by x in GF(2^128).
+/// Returns the next block's tweak by multiplying by x in GF(2^128).
 fn next(tweak: u128) -> u128 {
     (tweak << 1) ^ (0x87 * (tweak >> 127))
 }
 
-fn add(mut tweak: u128, data: &mut [u8]) {
+fn xor_tweaks(mut tweak: u128, data: &mut [u8]) {
     for block in data.as_chunks_mut::<BLOCK_BYTES>().0 {
         *block = (u128::from_le_bytes(*block) ^ tweak).to_le_bytes();
         tweak = next(tweak);
     }
 }
 
-/// The blocks of zeros.
+/// Returns the indices of the all-zero blocks.
 fn holes(data: &[u8]) -> Vec<usize> {
     let blocks = data.as_chunks::<BLOCK_BYTES>().0.iter();
     blocks.enumerate().filter(|(_, block)| **block == [0; BLOCK_BYTES]).map(|(n, _)| n).collect()
@@ -89,12 +90,12 @@ mod tests {
         std::array::from_fn(|i| u8::from_str_radix(&text[2 * i..2 * i + 2], 16).expect("hex"))
     }
 
-    /// The tenth example of IEEE 1619: 512 bytes as unit 255.
+    /// Test vector 10 of IEEE 1619, which encrypts 512 bytes as data unit 255.
     #[test]
-    fn it_is_the_standard() {
+    fn output_matches_the_ieee_test_vector() {
         let data = hex::<32>("2718281828459045235360287471352662497757247093699959574966967627");
         let tweak = hex::<32>("3141592653589793238462643383279502884197169399375105820974944592");
-        let blocks = Blocks { data: Aes256::new(&data.into()), tweak: Aes256::new(&tweak.into()) };
+        let blocks = XtsCipher { data: Aes256::new(&data.into()), tweak: Aes256::new(&tweak.into()) };
         let plain: Vec<u8> = (0..=255).chain(0..=255).collect();
         let mut sealed = plain.clone();
         blocks.encrypt(255 * UNIT_BLOCKS, &mut sealed);
@@ -105,9 +106,9 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_changed_by_themselves_and_holes_stay() {
+    fn blocks_are_independent_and_holes_stay_zero() {
         let secret = Secret::random();
-        let blocks = Blocks::new(&secret, 1);
+        let blocks = XtsCipher::new(&secret, 1);
         let mut plain: Vec<u8> = (0..20_000u32).map(|n| n as u8).collect();
         plain[4080..8208].fill(0);
         let mut whole = plain.clone();
@@ -121,7 +122,7 @@ mod tests {
         }
         assert_eq!(parts, whole);
         let mut other = plain.clone();
-        Blocks::new(&secret, 2).encrypt(300, &mut other);
+        XtsCipher::new(&secret, 2).encrypt(300, &mut other);
         assert_ne!(other, whole);
         blocks.decrypt(300 + 1, &mut whole[16..48]);
         assert_eq!(whole[16..48], plain[16..48]);

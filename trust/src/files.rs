@@ -1,13 +1,14 @@
-//! The certificate of this process, and the authority it believes: `ca.crt`, `tls.crt` and
-//! `tls.key` in one directory, the names that Kubernetes gives them in a Secret.
+//! Loads this process's certificate and trusted authorities into a [`Trust`], which every client
+//! and server uses to secure its connections.
 //!
-//! The files are looked at whenever a connection begins, so certificates are replaced while
-//! everything runs. To replace the authority as well, first add the new one to each `ca.crt`, then
-//! replace the certificates, then remove the old authority.
+//! The files are `ca.crt`, `tls.crt` and `tls.key` in one directory, named as in a Kubernetes
+//! Secret. They are checked for changes on each new connection, so certificates can be replaced
+//! without a restart. To replace the authority too, first add the new one to every `ca.crt`, then
+//! replace the certificates, and finally remove the old authority.
 //!
-//! One file can stand for the directory: the certificate, the authorities and the key
-//! ([`crate::authority::Certificate::text`]). So a process that has no such directory can be handed
-//! an open file.
+//! A single file with the certificate, authorities and key can be used instead of the directory
+//! ([`crate::authority::Certificate::text`]). This lets a process without access to the directory
+//! receive its certificate as an open file.
 
 use crate::role::{Peer, Standing};
 use efc_common::events::{self, EventKind};
@@ -30,47 +31,50 @@ use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 use webpki::{EndEntityCert, KeyUsage};
 
-/// The authorities that are believed.
+/// The certificates of the trusted authorities.
 pub(crate) const AUTHORITY_FILE: &str = "ca.crt";
-/// The certificate shown to others.
+/// The certificate that is presented to peers.
 pub(crate) const CERTIFICATE_FILE: &str = "tls.crt";
-/// Its private key.
+/// The private key for that certificate.
 pub(crate) const KEY_FILE: &str = "tls.key";
-/// From so long before its end on, each day's first connection logs that the certificate expires.
+/// When the certificate expires within this time, new connections log a warning once a day.
 const EXPIRES_SOON: Duration = Duration::from_secs(14 * DAY_SECS);
 const DAY_SECS: u64 = 86_400;
-/// Peers whose refusal was logged. When there are more, all may be logged once again.
-const STRANGERS_MAX: usize = 1024;
+/// The number of logged refusals to remember. At this limit the set is cleared, so each refusal may
+/// be logged again.
+const LOGGED_REFUSALS_MAX: usize = 1024;
 
-/// Connections from one address whose other side is not known yet. Only so many descriptors and so
-/// much memory can a stranger take.
-const ARRIVALS_MAX: usize = 128;
+/// The maximum number of unauthenticated connections from one IP address. This limits the file
+/// descriptors and memory that an attacker can consume.
+const UNAUTHENTICATED_MAX: usize = 128;
 
-/// How a process proves who it is. The options of every command that talks to others.
+/// The authentication options of every command that talks to other processes.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct TrustArgs {
     /// Directory with the certificate of this process: ca.crt, tls.crt and tls.key (see `efc pki`)
     #[arg(long, env = "EFC_PKI", value_name = "DIR", global = true)]
     pub pki: Option<PathBuf>,
-    /// Without a certificate in --pki: talk to other hosts without encryption, and let everybody in
-    /// who reaches this process
+    /// If --pki provides no certificate, talk to other hosts unencrypted and accept all peers
     #[arg(long, env = "EFC_INSECURE", value_parser = is_yes, num_args = 0, default_missing_value = "yes", global = true)]
     pub insecure: bool,
 }
 
 impl TrustArgs {
-    /// What the environment says, for commands that take mount options in place of these.
-    pub fn of_environment() -> TrustArgs {
+    /// Reads the options from the environment, for commands that take mount options instead of
+    /// these flags.
+    pub fn from_env() -> TrustArgs {
         let insecure = std::env::var("EFC_INSECURE").is_ok_and(|text| is_yes(&text) == Ok(true));
         let pki = std::env::var_os("EFC_PKI").filter(|dir| !dir.is_empty());
-        TrustArgs { pki: pki.and_then(|dir| std::path::absolute(dir).ok()), insecure }.settled()
+        TrustArgs { pki: pki.and_then(|dir| std::path::absolute(dir).ok()), insecure }.resolved()
     }
 
-    /// Either a certificate or none. A pod whose Secret is optional has both arguments, and an
-    /// empty directory if there is no Secret. Whatever else is wrong with the directory is an error
-    /// later.
-    fn settled(self) -> TrustArgs {
-        // Kubelet puts files of its own into it.
+    /// Chooses between `pki` and `insecure` if both are set.
+    ///
+    /// A Pod with an optional Secret sets both, and gets an empty directory if the Secret does not
+    /// exist. Only that case selects `insecure`. Any other problem with the directory causes an
+    /// error when it is loaded.
+    fn resolved(self) -> TrustArgs {
+        // Check only for our files, because kubelet adds its own to the directory.
         let is_empty = |dir: &Path| fs::read_dir(dir).is_ok() && !files(dir).iter().any(|file| file.exists());
         match self {
             TrustArgs { pki: Some(dir), insecure: true } if is_empty(&dir) => TrustArgs { pki: None, insecure: true },
@@ -79,12 +83,12 @@ impl TrustArgs {
         }
     }
 
-    /// Reads the files.
+    /// Returns the [`Trust`] that these options select.
     ///
     /// # Errors
-    /// As [`Trust::load`].
+    /// See [`Trust::load`].
     pub fn load(&self) -> Result<Trust> {
-        match self.clone().settled() {
+        match self.clone().resolved() {
             TrustArgs { pki: Some(dir), .. } => Trust::load(&dir),
             TrustArgs { insecure: true, .. } => Ok(Trust::insecure()),
             TrustArgs { insecure: false, .. } => Ok(Trust::host_only()),
@@ -92,16 +96,18 @@ impl TrustArgs {
     }
 }
 
-/// Whom this process believes, and what it shows them. Clones share it.
+/// This process's certificate and its policy for trusting peers. Clones share the same state.
 #[derive(Clone)]
 pub struct Trust {
-    shared: Arc<Shared>,
+    shared: Arc<TrustState>,
 }
 
-struct Shared {
+struct TrustState {
     mode: Mode,
-    strangers: Mutex<HashSet<(Option<IpAddr>, String)>>,
-    arrivals: Mutex<HashMap<IpAddr, usize>>,
+    /// The address and reason of each refusal that has been logged.
+    logged_refusals: Mutex<HashSet<(Option<IpAddr>, String)>>,
+    /// The number of open unauthenticated connections from each address.
+    unauthenticated: Mutex<HashMap<IpAddr, usize>>,
 }
 
 enum Mode {
@@ -110,20 +116,21 @@ enum Mode {
     Certificate { dir: PathBuf, loaded: Mutex<Loaded> },
 }
 
-/// The files as they were read last.
+/// The most recently loaded certificate.
 struct Loaded {
     stamp: Stamp,
     configs: Configs,
-    /// When it was last logged that the certificate expires.
+    /// When the last expiry warning was logged.
     warned: Option<Instant>,
 }
 
-/// Both sides of TLS. A worker is a server to mounts and a client of the masters.
+/// The client and server TLS configurations. A process may need both. For example, a worker is a
+/// server for mounts and a client of the masters.
 #[derive(Clone)]
 pub(crate) struct Configs {
-    /// What the own certificate says.
+    /// The identity in this process's certificate.
     pub(crate) own: Arc<Peer>,
-    /// Its end, Unix time in seconds.
+    /// The certificate's expiry time in Unix seconds.
     expires: u64,
     pub(crate) client: Arc<ClientConfig>,
     pub(crate) server: Arc<ServerConfig>,
@@ -132,7 +139,7 @@ pub(crate) struct Configs {
     pub(crate) verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// Tells whether files have changed: inode, size and time of each.
+/// The inode, size and modification time of each file, used to detect changes.
 type Stamp = [(u64, u64, i64, i64); 3];
 
 impl fmt::Debug for Trust {
@@ -153,15 +160,17 @@ impl Default for Trust {
 
 impl Trust {
     fn new(mode: Mode) -> Trust {
-        Trust { shared: Arc::new(Shared { mode, strangers: Mutex::default(), arrivals: Mutex::default() }) }
+        Trust {
+            shared: Arc::new(TrustState { mode, logged_refusals: Mutex::default(), unauthenticated: Mutex::default() }),
+        }
     }
 
-    /// Without a certificate: talks to processes on this host only.
+    /// Returns a policy without a certificate that only allows connections within this host.
     pub fn host_only() -> Trust {
         Trust::new(Mode::HostOnly)
     }
 
-    /// Talks to everybody, in the clear.
+    /// Returns a policy that trusts every peer and uses no encryption.
     pub fn insecure() -> Trust {
         static WARNED: Once = Once::new();
         WARNED.call_once(|| {
@@ -170,16 +179,15 @@ impl Trust {
         Trust::new(Mode::Insecure)
     }
 
-    /// Does it do without certificates?
+    /// Returns whether every peer is trusted without a certificate.
     pub fn is_insecure(&self) -> bool {
         matches!(self.shared.mode, Mode::Insecure)
     }
 
-    /// Shows the certificate in `dir`, which may also be one file, and believes the authorities
-    /// there.
+    /// Loads the certificate and trusted authorities from `dir`, which may also be a single file.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] naming the file that is missing or of no use.
+    /// Returns [`Kind::Invalid`] with the name of the missing or invalid file.
     pub fn load(dir: &Path) -> Result<Trust> {
         let stamp = stamp(dir)?;
         let configs = read(dir)?;
@@ -189,10 +197,11 @@ impl Trust {
         }))
     }
 
-    /// May this process listen there?
+    /// Checks that this process may listen on `addr`.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] if other hosts reach the address and there is no certificate.
+    /// Returns [`Kind::Invalid`] if other hosts can reach the address, and this process neither has
+    /// a certificate nor is insecure.
     pub fn check_listener(&self, addr: SocketAddr) -> Result<()> {
         if !matches!(self.shared.mode, Mode::HostOnly) || is_local(addr.ip()) {
             return Ok(());
@@ -200,16 +209,15 @@ impl Trust {
         Err(Error::new(
             Kind::Invalid,
             format!(
-                "other hosts reach {addr}, so this process needs a certificate: make one with `efc pki` and give its \
-                 directory with --pki; --insecure lets everybody in"
+                "other hosts can reach {addr}, so this process needs a certificate: create one with `efc pki` and pass its directory with --pki, or use --insecure to accept all peers"
             ),
         ))
     }
 
-    /// What to speak TLS with to somebody at `ip`; `None`: no TLS.
+    /// Returns the TLS configurations for connecting to `ip`, or `None` to use plaintext.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] if it is another host, and there is no certificate to show it.
+    /// Returns [`Kind::Invalid`] if `ip` is another host and the policy is [`Trust::host_only`].
     pub(crate) fn configs_for(&self, ip: IpAddr) -> Result<Option<Configs>> {
         if is_local(ip) {
             return Ok(None);
@@ -219,30 +227,29 @@ impl Trust {
             Mode::Certificate { .. } => Ok(self.configs()),
             Mode::HostOnly => Err(Error::new(
                 Kind::Invalid,
-                "another host wants to see a certificate: give the directory of one with --pki (mounts: -o pki=DIR), \
-                 or, if that cluster is insecure, --insecure (-o insecure)",
+                "connecting to another host requires a certificate: pass its directory with --pki (mounts: -o pki=DIR), or use --insecure (-o insecure) if that cluster is insecure",
             )
             .with("host", ip)),
         }
     }
 
-    /// What to speak TLS with; `None` without a certificate. Reads the files again if they have
-    /// changed.
+    /// Returns the TLS configurations, or `None` without a certificate. Reloads the files if they
+    /// have changed.
     pub(crate) fn configs(&self) -> Option<Configs> {
         let Mode::Certificate { dir, loaded } = &self.shared.mode else { return None };
         let mut loaded = loaded.lock();
-        // While somebody replaces the files, they may be missing for a moment, or not fit each
-        // other. Then the last ones that did are used on.
+        // While the files are being replaced, they may briefly be missing or mismatched. Keep the
+        // last valid configuration in that case.
         if let Ok(now) = stamp(dir)
             && now != loaded.stamp
         {
             loaded.stamp = now;
             match read(dir) {
                 Ok(configs) => {
-                    tracing::info!(dir = %dir.display(), "new certificate");
+                    tracing::info!(dir = %dir.display(), "loaded a new certificate");
                     loaded.configs = configs;
                 }
-                Err(e) => tracing::warn!(error = %e, "the new certificate is of no use; the old one is used on"),
+                Err(e) => tracing::warn!(error = %e, "the new certificate is invalid; keeping the old one"),
             }
         }
         gauge!("efc_certificate_expires").set(loaded.configs.expires as f64);
@@ -256,45 +263,47 @@ impl Trust {
         Some(loaded.configs.clone())
     }
 
-    /// What our own certificate says of us; `None` without one.
+    /// Returns the identity in this process's certificate, if it has one.
     pub fn own(&self) -> Option<Arc<Peer>> {
         self.configs().map(|configs| configs.own)
     }
 
-    /// Who somebody at `ip` is that has shown no certificate.
+    /// Returns the identity of a peer at `ip` that presented no certificate.
     pub(crate) fn without_certificate(&self, ip: IpAddr) -> Peer {
-        let is_believed = self.is_insecure() || is_local(ip);
-        let standing = if is_believed { Standing::Trusted } else { Standing::Stranger };
+        let is_trusted = self.is_insecure() || is_local(ip);
+        let standing = if is_trusted { Standing::Trusted } else { Standing::Unauthenticated };
         Peer::without_certificate(Some(ip), standing)
     }
 
-    /// Counts somebody among those of whom nobody knows yet who they are, until the answer is
-    /// dropped. `None`: too many have come from there.
-    pub fn arrival(&self, ip: IpAddr) -> Option<Arrival> {
-        let mut arrivals = self.shared.arrivals.lock();
-        let count = arrivals.entry(ip).or_default();
-        (*count < ARRIVALS_MAX).then(|| {
+    /// Counts a new connection from `ip` as unauthenticated until the returned permit is dropped.
+    /// Returns `None` if that address already has too many such connections.
+    pub fn admit(&self, ip: IpAddr) -> Option<UnauthenticatedPermit> {
+        let mut counts = self.shared.unauthenticated.lock();
+        let count = counts.entry(ip).or_default();
+        (*count < UNAUTHENTICATED_MAX).then(|| {
             *count += 1;
-            Arrival { trust: self.clone(), ip }
+            UnauthenticatedPermit { trust: self.clone(), ip }
         })
     }
 
-    /// Logs and counts that somebody was turned away: once for each reason, however often he tries.
+    /// Records that a peer was refused. Every refusal is counted, but each combination of address
+    /// and reason is logged only once.
     pub fn refused(&self, ip: Option<IpAddr>, why: &Error) {
-        counter!("efc_strangers_total").increment(1);
-        let mut strangers = self.shared.strangers.lock();
-        if strangers.len() >= STRANGERS_MAX {
-            strangers.clear();
+        counter!("efc_auth_refusals_total").increment(1);
+        let mut logged = self.shared.logged_refusals.lock();
+        if logged.len() >= LOGGED_REFUSALS_MAX {
+            logged.clear();
         }
-        // Without details, which may differ each time.
-        if strangers.insert((ip, why.message().to_string())) {
+        // Compare only the message, because the error's details may differ each time.
+        if logged.insert((ip, why.message().to_string())) {
             let from = ip.map_or_else(|| "this host".to_string(), |ip| ip.to_string());
             tracing::warn!(from, error = %why, "refused a connection or a call");
             events::record(EventKind::Refusal, format!("Refused a caller from {from}: {}.", why.message()));
         }
     }
 
-    /// As [`Trust::refused`], with the error for a peer whose role does not allow `what`.
+    /// Returns the error for a peer whose role does not allow `what`, and records it with
+    /// [`Trust::refused`].
     pub fn refused_role(&self, peer: &Peer, what: &str) -> Error {
         let e = Error::new(Kind::PermissionDenied, format!("the role of this certificate does not allow {what}"))
             .with("peer", peer);
@@ -303,19 +312,19 @@ impl Trust {
     }
 }
 
-/// Somebody of whom nobody knows yet who he is.
-pub struct Arrival {
+/// Counts one unauthenticated connection against the limit for its address, until dropped.
+pub struct UnauthenticatedPermit {
     trust: Trust,
     ip: IpAddr,
 }
 
-impl Drop for Arrival {
+impl Drop for UnauthenticatedPermit {
     fn drop(&mut self) {
-        let mut arrivals = self.trust.shared.arrivals.lock();
-        if let Some(count) = arrivals.get_mut(&self.ip) {
+        let mut counts = self.trust.shared.unauthenticated.lock();
+        if let Some(count) = counts.get_mut(&self.ip) {
             *count -= 1;
             if *count == 0 {
-                arrivals.remove(&self.ip);
+                counts.remove(&self.ip);
             }
         }
     }
@@ -325,17 +334,17 @@ fn is_yes(text: &str) -> std::result::Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "yes" | "y" | "true" | "on" | "1" => Ok(true),
         "no" | "n" | "false" | "off" | "0" | "" => Ok(false),
-        _ => Err("write yes or no".into()),
+        _ => Err("expected yes or no".into()),
     }
 }
 
-/// Is it this host, whatever the notation?
+/// Returns whether `ip` is a loopback address, including an IPv4-mapped one.
 fn is_local(ip: IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }
 
-/// The files of the authorities, the certificate and the key: one each in `dir`, or all of them
-/// `dir` itself if that is a file.
+/// Returns the paths of the authorities, the certificate and the key. If `dir` is a single file,
+/// all three are that file.
 fn files(dir: &Path) -> [PathBuf; 3] {
     let is_file = dir.is_file();
     [AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE].map(|name| if is_file { dir.into() } else { dir.join(name) })
@@ -343,19 +352,19 @@ fn files(dir: &Path) -> [PathBuf; 3] {
 
 fn stamp(dir: &Path) -> Result<Stamp> {
     let mut stamp = Stamp::default();
-    for (path, place) in files(dir).iter().zip(&mut stamp) {
+    for (path, entry) in files(dir).iter().zip(&mut stamp) {
         let file = fs::metadata(path).map_err(|e| {
-            let text = format!("cannot read {}: --pki wants a directory with ca.crt, tls.crt, tls.key", path.display());
+            let text = format!("cannot read {}: --pki needs a directory with ca.crt, tls.crt, tls.key", path.display());
             Error::new(Kind::Invalid, text).caused_by(e)
         })?;
-        *place = (file.ino(), file.size(), file.mtime(), file.mtime_nsec());
+        *entry = (file.ino(), file.size(), file.mtime(), file.mtime_nsec());
     }
     Ok(stamp)
 }
 
 fn read(dir: &Path) -> Result<Configs> {
     let bad = |path: &Path, e: Box<dyn std::error::Error + Send + Sync>| {
-        Error::new(Kind::Invalid, format!("{} is of no use", path.display())).caused_by(e)
+        Error::new(Kind::Invalid, format!("{} is invalid", path.display())).caused_by(e)
     };
     let certificates = |path: &Path| -> Result<Vec<CertificateDer<'static>>> {
         let all: std::result::Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).and_then(|all| all.collect());
@@ -366,15 +375,16 @@ fn read(dir: &Path) -> Result<Configs> {
     };
     let [authority_file, certificate_file, key_file] = files(dir);
     let mut roots = RootCertStore::empty();
-    // In the one file, the own certificate comes first.
+    // In the single-file format, skip the first certificate, which is this process's own.
     let own = usize::from(authority_file == certificate_file);
     for authority in certificates(&authority_file)?.into_iter().skip(own) {
         roots.add(authority).map_err(|e| bad(&authority_file, e.into()))?;
     }
     let roots = Arc::new(roots);
     let chain = certificates(&certificate_file)?;
-    let own = Peer::of_certificates(None, Some(&chain)).map_err(|e| bad(&certificate_file, e.into()))?;
-    let expires = chain.first().and_then(end_of).ok_or_else(|| bad(&certificate_file, "it has no end".into()))?;
+    let own = Peer::from_certificates(None, Some(&chain)).map_err(|e| bad(&certificate_file, e.into()))?;
+    let expires =
+        chain.first().and_then(expiry_of).ok_or_else(|| bad(&certificate_file, "it has no expiry time".into()))?;
     let key = PrivateKeyDer::from_pem_file(&key_file).map_err(|e| bad(&key_file, e.into()))?;
 
     let provider = Arc::new(provider());
@@ -384,7 +394,7 @@ fn read(dir: &Path) -> Result<Configs> {
         .with_root_certificates(roots.clone())
         .with_client_auth_cert(chain.clone(), key.clone_key())
         .map_err(|e| bad(&key_file, e.into()))?;
-    // A resumed session would outlast the authority that it was built on.
+    // A resumed session could remain valid after its authority has been removed.
     client.resumption = rustls::client::Resumption::disabled();
     client.enable_secret_extraction = true;
 
@@ -407,9 +417,11 @@ fn read(dir: &Path) -> Result<Configs> {
     Ok(Configs { own: Arc::new(own), expires, client: Arc::new(client), server, open_server, verifier })
 }
 
-/// The end of a certificate, Unix time in seconds. webpki has no call for it, but names it in the
-/// error for a certificate that has expired. In the last second of the year 9999, all have.
-fn end_of(certificate: &CertificateDer<'_>) -> Option<u64> {
+/// Returns a certificate's expiry time in Unix seconds.
+///
+/// webpki exposes this time only in its error for an expired certificate. To trigger that error,
+/// verify the certificate at the last second of the year 9999.
+fn expiry_of(certificate: &CertificateDer<'_>) -> Option<u64> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     let late = UnixTime::since_unix_epoch(Duration::from_secs(253_402_300_799));
     match certificate.verify_for_usage(&[], &[], &[], late, KeyUsage::client_auth(), None, None) {
@@ -418,7 +430,8 @@ fn end_of(certificate: &CertificateDer<'_>) -> Option<u64> {
     }
 }
 
-/// AES-128 goes first: it is the fastest, and strong enough for decades.
+/// Returns a provider that prefers AES-128, which is the fastest cipher and strong enough for
+/// decades.
 fn provider() -> CryptoProvider {
     let mut provider = crate::ring_provider();
     provider.cipher_suites.sort_by_key(|s| s.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);

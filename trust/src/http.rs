@@ -1,5 +1,7 @@
-//! The HTTP servers of all processes: metrics and state for whoever has a certificate, and health
-//! for everybody.
+//! The HTTP server that all EFC processes use, with its access control.
+//!
+//! Remote peers need an admin or read-only certificate to see metrics and state. The caller can
+//! open selected paths, such as health checks, to everyone.
 
 use crate::files::Trust;
 use crate::role::{Peer, Role};
@@ -18,23 +20,25 @@ use std::io;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
-/// Who may see metrics and state.
-pub const MAY_LOOK: &[Role] = &[Role::Admin, Role::ReadOnly];
+/// The roles that may see metrics and state.
+pub const MONITORING_ROLES: &[Role] = &[Role::Admin, Role::ReadOnly];
 
 /// The other end of an HTTP connection. Handlers get it as [`ConnectInfo`].
 #[derive(Debug, Clone)]
 pub struct HttpPeer {
-    /// Who it is.
+    /// The peer's identity.
     pub peer: Peer,
     /// Whether the connection uses TLS.
     pub encrypted: bool,
 }
 
-/// Serves `app` until `tasks` stop. Requests under way are answered then. Paths that start with
-/// an entry of `open` need no certificate. The entry `/` stands for that path alone.
+/// Serves `app` until `tasks` is cancelled, and then finishes the requests in flight.
+///
+/// Paths that start with an entry of `open` need no certificate. As an exception, the entry `/`
+/// matches only the root path.
 ///
 /// # Errors
-/// The I/O error of the listener.
+/// Returns the listener's I/O error.
 pub async fn serve(
     app: Router,
     listener: TcpListener,
@@ -42,10 +46,11 @@ pub async fn serve(
     open: Vec<&'static str>,
     tasks: &TaskGroup,
 ) -> Result<()> {
-    let door = Door { accepted: trust.listen(listener, true, tasks) };
+    let incoming = StreamListener { accepted: trust.listen(listener, true, tasks) };
     let app = app.layer(middleware::from_fn_with_state((trust.clone(), open), check));
     let stop = tasks.token().cancelled_owned();
-    let served = axum::serve(door, app.into_make_service_with_connect_info::<HttpPeer>()).with_graceful_shutdown(stop);
+    let served =
+        axum::serve(incoming, app.into_make_service_with_connect_info::<HttpPeer>()).with_graceful_shutdown(stop);
     served.await.map_err(Error::from)
 }
 
@@ -56,22 +61,24 @@ async fn check(
     next: Next,
 ) -> Response {
     let path = request.uri().path();
-    if peer.is_one_of(MAY_LOOK) {
+    if peer.is_one_of(MONITORING_ROLES) {
         return next.run(request).await;
     }
     if open.iter().any(|entry| path == *entry || (*entry != "/" && path.starts_with(entry))) {
-        // A stranger's connection is cut after a few seconds, which could hit its next request.
+        // Prevent reuse of the connection. Unauthenticated connections are closed after a few
+        // seconds, which could interrupt a later request.
         return ([(CONNECTION, "close")], next.run(request).await).into_response();
     }
     let e = trust.refused_role(&peer, "metrics and state");
-    (StatusCode::FORBIDDEN, format!("{e}: show a certificate of the role admin or read-only\n")).into_response()
+    (StatusCode::FORBIDDEN, format!("{e}: present a certificate with the role admin or read-only\n")).into_response()
 }
 
-struct Door {
+/// Passes the connections from [`Trust::listen`] to axum.
+struct StreamListener {
     accepted: mpsc::Receiver<Stream>,
 }
 
-impl Listener for Door {
+impl Listener for StreamListener {
     type Io = Stream;
     type Addr = Peer;
 
@@ -81,7 +88,7 @@ impl Listener for Door {
                 let peer = stream.peer().clone();
                 (stream, peer)
             }
-            // Nobody accepts any more: the process is about to end.
+            // The accept task has stopped, so the process is shutting down.
             None => std::future::pending().await,
         }
     }
@@ -91,8 +98,8 @@ impl Listener for Door {
     }
 }
 
-impl Connected<IncomingStream<'_, Door>> for HttpPeer {
-    fn connect_info(stream: IncomingStream<'_, Door>) -> HttpPeer {
+impl Connected<IncomingStream<'_, StreamListener>> for HttpPeer {
+    fn connect_info(stream: IncomingStream<'_, StreamListener>) -> HttpPeer {
         HttpPeer { peer: stream.remote_addr().clone(), encrypted: stream.io().is_encrypted() }
     }
 }

@@ -1,16 +1,17 @@
-//! Who may talk to whom. All links between processes are encrypted and authenticated by TLS 1.3,
-//! with certificates of the cluster's own authority on both sides.
+//! Authentication and encryption for EFC.
 //!
-//! - [`role`]: what a certificate makes of its holder.
-//! - [`files`]: the certificate of this process, which may be replaced while the process runs.
-//! - [`authority`]: makes certificates.
-//! - [`stream`]: TLS for gRPC and HTTP; [`http`]: the HTTP servers of all processes.
-//! - [`login`]: how a browser proves a role.
-//! - [`link`] and [`record`]: TLS for the data plane, where every copy counts.
-//! - [`at_rest`] and [`blocks`]: encryption of what lies on disks.
+//! Connections between hosts use TLS 1.3, and both sides present a certificate from the cluster's
+//! own authority (CA). Processes on the same host trust each other, so loopback and Unix socket
+//! connections need no certificate.
 //!
-//! Processes on the same host trust each other: what comes over the loopback or a unix socket needs
-//! no certificate.
+//! - [`role`] defines what a certificate permits its holder to do.
+//! - [`files`] loads this process's certificate, and reloads it when it is replaced.
+//! - [`authority`] issues certificates.
+//! - [`stream`] provides TLS for gRPC and HTTP, and [`http`] runs every process's HTTP server.
+//! - [`login`] lets a browser prove a role.
+//! - [`link`] and [`record`] provide TLS with minimal copying for the data plane, which carries
+//!   file data between mounts and workers.
+//! - [`at_rest`] and [`blocks`] encrypt data on disk.
 
 pub mod at_rest;
 pub mod authority;
@@ -26,14 +27,16 @@ pub mod stream;
 pub use files::{Trust, TrustArgs};
 pub use role::{Peer, Role};
 
-/// Makes ring the TLS provider of this process, unless it has one.
+/// Installs the `ring` crate as this process's TLS provider, unless one is already installed.
 pub fn install_ring() {
     let _ = ring_provider().install_default();
 }
 
-/// Cryptography by ring. rustls prefers aws-lc-rs, which also has key exchange that withstands
-/// quantum computers, and which costs every build two minutes of C.
-#[expect(deprecated, reason = "only because of that key exchange")]
+/// Returns the TLS provider that is based on the `ring` crate.
+///
+/// rustls prefers aws-lc-rs, which adds post-quantum key exchange. We avoid it because compiling
+/// its C code adds two minutes to every build.
+#[expect(deprecated, reason = "deprecated only because it lacks post-quantum key exchange")]
 pub fn ring_provider() -> rustls::crypto::CryptoProvider {
     rustls::crypto::ring::default_provider()
 }

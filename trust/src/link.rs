@@ -1,8 +1,10 @@
-//! The handshake of a data-plane connection. rustls does it without buffers of its own, and then
-//! hands its keys to [`crate::record`].
+//! The TLS handshake for the data plane, which carries file data between mounts and workers.
+//!
+//! The unbuffered API of rustls performs the handshake. The session keys then pass to
+//! [`crate::record`], which encrypts the traffic with fewer copies than rustls would make.
 
 use crate::files::Trust;
-use crate::record::{Early, Opener, Renewal, Sealer};
+use crate::record::{HandshakeLeftover, Opener, Renewal, Sealer};
 use crate::role::{Peer, Role};
 use efc_common::error::Context;
 use efc_common::{Error, Kind, Result, Retry};
@@ -18,128 +20,136 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedReadHalf;
 
-/// The first byte of TLS. Nothing that we speak in the clear begins with it.
-pub(crate) const TLS_BEGINS: u8 = 22;
-/// What the other side may send before we know who it is: a handshake with a long chain of
-/// certificates.
+/// The first byte of a TLS handshake. None of our plaintext protocols starts with it.
+pub(crate) const TLS_FIRST_BYTE: u8 = 22;
+/// The limit on buffered handshake data from an unauthenticated peer. It allows for a long
+/// certificate chain.
 const HANDSHAKE_BYTES_MAX: usize = 16 << 10;
 const READ_BYTES: usize = 4096;
 
-/// The keys of a connection whose other side is known.
+/// The session keys of an authenticated connection.
 pub struct Keys {
     secrets: ExtractedSecrets,
     renewal: Renewal,
-    early: Early,
+    early: HandshakeLeftover,
 }
 
 impl Keys {
-    /// Both directions. `buffer_bytes` are taken from `reader` at once.
+    /// Returns the decrypting reader and the encrypter for the connection. `buffer_bytes` is the
+    /// size of the read buffer.
     ///
     /// # Errors
-    /// When TLS agreed on a cipher that is not known here.
+    /// Fails if the negotiated cipher is not supported.
     pub fn split(self, reader: OwnedReadHalf, buffer_bytes: usize) -> Result<(Opener, Sealer)> {
         let ExtractedSecrets { tx, rx } = self.secrets;
         let opener = Opener::new(reader, rx, self.renewal.clone(), self.early, buffer_bytes)?;
         Ok((opener, Sealer::new(tx, self.renewal)?))
     }
 
-    fn new<Side: Send + 'static>((secrets, renewal): (ExtractedSecrets, KernelConnection<Side>), early: Early) -> Keys {
+    fn new<Side: Send + 'static>(
+        (secrets, renewal): (ExtractedSecrets, KernelConnection<Side>),
+        early: HandshakeLeftover,
+    ) -> Keys {
         Keys { secrets, renewal: Arc::new(Mutex::new(Box::new(renewal))), early }
     }
 }
 
 impl Trust {
-    /// Shakes hands with the server at the other end of `socket`, which has to have `role`. `None`:
-    /// talk to it in the clear.
+    /// Performs the client handshake on `socket`, and checks that the server has `role`. Returns
+    /// `None` if the connection should use plaintext.
     ///
     /// # Errors
-    /// [`Kind::PermissionDenied`] for a server that is not believed, [`Kind::Invalid`] if we have
-    /// no certificate to show, and those of the connection.
+    /// Returns [`Kind::PermissionDenied`] if the server is not trusted, [`Kind::Invalid`] if this
+    /// process lacks a required certificate, or the connection's I/O error.
     pub async fn connect(&self, socket: &mut TcpStream, role: Role) -> Result<Option<Keys>> {
-        let ip = socket.peer_addr().context("address of the other side")?.ip();
+        let ip = socket.peer_addr().context("get the peer's address")?.ip();
         match self.configs_for(ip)? {
             Some(configs) => connect(configs.client, socket, role).await.map(Some),
             None => Ok(None),
         }
     }
 
-    /// Finds out who has opened `socket`, and shakes hands if it speaks TLS. Without keys, talk to
-    /// it in the clear. A [stranger](crate::role::Standing::Stranger) is to be told only that it
-    /// needs a certificate.
+    /// Identifies the peer that opened `socket`, and performs the server handshake if it starts
+    /// TLS. Returns no keys for a plaintext connection.
+    ///
+    /// If the peer is [unauthenticated](crate::role::Standing::Unauthenticated), the caller must
+    /// reply only that a certificate is required.
     ///
     /// # Errors
-    /// [`Kind::PermissionDenied`] for a certificate that is not believed; those of the connection.
+    /// Returns [`Kind::PermissionDenied`] for an untrusted certificate, or the connection's I/O
+    /// error.
     pub async fn accept(&self, socket: &mut TcpStream) -> Result<(Peer, Option<Keys>)> {
-        let ip = socket.peer_addr().context("address of the other side")?.ip();
+        let ip = socket.peer_addr().context("get the peer's address")?.ip();
         let Some(configs) = self.tls_wanted(socket).await? else { return Ok((self.without_certificate(ip), None)) };
-        let mut tls = UnbufferedServerConnection::new(configs.server).map_err(refused)?;
-        let early = shake_hands(&mut tls, socket).await?;
-        let peer = Peer::of_certificates(Some(ip), tls.peer_certificates())?;
-        Ok((peer, Some(Keys::new(tls.dangerous_into_kernel_connection().map_err(refused)?, early))))
+        let mut tls = UnbufferedServerConnection::new(configs.server).map_err(handshake_error)?;
+        let early = handshake(&mut tls, socket).await?;
+        let peer = Peer::from_certificates(Some(ip), tls.peer_certificates())?;
+        Ok((peer, Some(Keys::new(tls.dangerous_into_kernel_connection().map_err(handshake_error)?, early))))
     }
 
-    /// What to answer with, if the other side of an accepted connection begins to speak TLS, and we
-    /// can.
+    /// Returns the TLS configurations if this process has a certificate and the peer starts a TLS
+    /// handshake. Peeks at the first byte without consuming it.
     pub(crate) async fn tls_wanted(&self, socket: &TcpStream) -> Result<Option<crate::files::Configs>> {
         let Some(configs) = self.configs() else { return Ok(None) };
         let mut first = [0];
-        let n = socket.peek(&mut first).await.context("read from the other side")?;
-        Ok(Some(configs).filter(|_| n == 1 && first[0] == TLS_BEGINS))
+        let n = socket.peek(&mut first).await.context("read from the peer")?;
+        Ok(Some(configs).filter(|_| n == 1 && first[0] == TLS_FIRST_BYTE))
     }
 }
 
 async fn connect(config: Arc<ClientConfig>, socket: &mut TcpStream, role: Role) -> Result<Keys> {
-    let mut tls = UnbufferedClientConnection::new(config, role.server_name()?).map_err(refused)?;
-    let early = shake_hands(&mut tls, socket).await?;
-    Peer::of_certificates(None, tls.peer_certificates())?;
-    Ok(Keys::new(tls.dangerous_into_kernel_connection().map_err(refused)?, early))
+    let mut tls = UnbufferedClientConnection::new(config, role.server_name()?).map_err(handshake_error)?;
+    let early = handshake(&mut tls, socket).await?;
+    Peer::from_certificates(None, tls.peer_certificates())?;
+    Ok(Keys::new(tls.dangerous_into_kernel_connection().map_err(handshake_error)?, early))
 }
 
-/// Why TLS did not come about. Another server may be asked, and the certificates may be about to be
-/// replaced, so it is worth another try.
-pub(crate) fn refused(e: rustls::Error) -> Error {
+/// Converts a handshake failure to an EFC error. The error is retryable, because another server may
+/// accept the connection, or the certificates may be replaced soon.
+pub(crate) fn handshake_error(e: rustls::Error) -> Error {
     use rustls::CertificateError as Bad;
     let why = match &e {
         rustls::Error::AlertReceived(alert) => {
-            return Error::from(crate::record::alerted(*alert)).with_retry(Retry::Later);
+            return Error::from(crate::record::alert_error(*alert)).with_retry(Retry::Later);
         }
-        // All authorities of `efc pki` have the same name, so only the signature tells them apart.
+        // All authorities from `efc pki` have the same name, so a certificate from the wrong one
+        // fails with a bad signature.
         rustls::Error::InvalidCertificate(Bad::UnknownIssuer | Bad::BadSignature) => {
-            "its certificate is of another authority"
+            "its certificate is from another authority"
         }
         rustls::Error::InvalidCertificate(Bad::Expired | Bad::ExpiredContext { .. }) => "its certificate has expired",
         rustls::Error::InvalidCertificate(Bad::NotValidForName | Bad::NotValidForNameContext { .. }) => {
-            "its certificate is not for the role that was expected"
+            "its certificate does not have the expected role"
         }
-        rustls::Error::NoCertificatesPresented => "it has shown no certificate",
+        rustls::Error::NoCertificatesPresented => "it presented no certificate",
         _ => "TLS failed",
     };
-    let error = Error::new(Kind::PermissionDenied, format!("the other side is not believed: {why}")).caused_by(e);
+    let error = Error::new(Kind::PermissionDenied, format!("the peer is not trusted: {why}")).caused_by(e);
     error.with_retry(Retry::Later)
 }
 
-/// What the two sides of rustls have in common and do not share by a type.
+/// Abstracts over the client and server connections of rustls, which share no trait for this.
 trait Side {
-    type Data;
-    fn step<'c, 'i>(&'c mut self, incoming: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::Data>;
+    type ConnectionData;
+    fn step<'c, 'i>(&'c mut self, incoming: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::ConnectionData>;
 }
 
 impl Side for UnbufferedClientConnection {
-    type Data = ClientConnectionData;
-    fn step<'c, 'i>(&'c mut self, incoming: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::Data> {
+    type ConnectionData = ClientConnectionData;
+    fn step<'c, 'i>(&'c mut self, incoming: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::ConnectionData> {
         self.process_tls_records(incoming)
     }
 }
 
 impl Side for UnbufferedServerConnection {
-    type Data = ServerConnectionData;
-    fn step<'c, 'i>(&'c mut self, incoming: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::Data> {
+    type ConnectionData = ServerConnectionData;
+    fn step<'c, 'i>(&'c mut self, incoming: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::ConnectionData> {
         self.process_tls_records(incoming)
     }
 }
 
-/// Shakes hands, and returns what came after the handshake.
-async fn shake_hands<S: Side>(tls: &mut S, socket: &mut TcpStream) -> Result<Early> {
+/// Runs the handshake, and returns any data that was read beyond its end.
+async fn handshake<S: Side>(tls: &mut S, socket: &mut TcpStream) -> Result<HandshakeLeftover> {
     enum Next {
         Step,
         Send,
@@ -164,43 +174,43 @@ async fn shake_hands<S: Side>(tls: &mut S, socket: &mut TcpStream) -> Result<Ear
             Ok(ConnectionState::WriteTraffic(_)) => Next::Done,
             Ok(ConnectionState::ReadTraffic(mut records)) => {
                 while let Some(record) = records.next_record() {
-                    let record = record.map_err(refused)?;
+                    let record = record.map_err(handshake_error)?;
                     discard += record.discard;
                     plain.extend_from_slice(record.payload);
                 }
                 Next::Step
             }
-            Ok(_) => return Err(Error::new(Kind::Corrupt, "the other side broke off the TLS handshake")),
+            Ok(_) => return Err(Error::new(Kind::Corrupt, "the peer aborted the TLS handshake")),
             Err(e) => {
-                // rustls has an alert for the other side, and wants to see the same bytes again
-                // before it gives it.
+                // rustls has queued an alert for the peer, and yields it only when it is called
+                // again with the same input.
                 if let Ok(ConnectionState::EncodeTlsData(mut alert)) = tls.step(&mut incoming).state {
                     append(&mut outgoing, |into| alert.encode(into))?;
-                    // It may have gone already.
+                    // The peer may already have disconnected.
                     let _ = socket.write_all(&outgoing).await;
                 }
-                return Err(refused(e));
+                return Err(handshake_error(e));
             }
         };
         incoming.drain(..discard);
         match next {
             Next::Step => {}
             Next::Send => {
-                socket.write_all(&outgoing).await.context("shake hands")?;
+                socket.write_all(&outgoing).await.context("TLS handshake")?;
                 outgoing.clear();
             }
-            Next::Done => return Ok(Early { plain, sealed: incoming }),
+            Next::Done => return Ok(HandshakeLeftover { plain, sealed: incoming }),
             Next::Read => {
                 if incoming.len() > HANDSHAKE_BYTES_MAX {
-                    return Err(Error::new(Kind::Corrupt, "the TLS handshake of the other side is too long"));
+                    return Err(Error::new(Kind::Corrupt, "the peer's TLS handshake is too long"));
                 }
                 let had = incoming.len();
                 incoming.resize(had + READ_BYTES, 0);
-                let n = socket.read(&mut incoming[had..]).await.context("shake hands")?;
+                let n = socket.read(&mut incoming[had..]).await.context("TLS handshake")?;
                 incoming.truncate(had + n);
                 if n == 0 {
                     return Err(Error::from(io::Error::from(io::ErrorKind::UnexpectedEof))).context(
-                        "the other side ended the TLS handshake; does it have a certificate, or is it --insecure?",
+                        "the peer closed the connection during the TLS handshake; check that it has a certificate and does not use --insecure",
                     );
                 }
             }
@@ -239,9 +249,13 @@ mod tests {
 
     const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
-    fn certificate_of(authority: &Authority, role: Role, life: Duration) -> (TempDir, Trust) {
+    fn certificate_of(authority: &Authority, role: Role, validity: Duration) -> (TempDir, Trust) {
         let dir = TempDir::new().expect("directory");
-        authority.issue(&Subject::new(role, "test"), life).expect("certificate").write(dir.path()).expect("written");
+        authority
+            .issue(&Subject::new(role, "test"), validity)
+            .expect("certificate")
+            .write(dir.path())
+            .expect("written");
         let trust = Trust::load(dir.path()).expect("trust");
         (dir, trust)
     }
@@ -253,13 +267,18 @@ mod tests {
         (client.expect("connect"), server.expect("accept").0)
     }
 
-    /// A client that speaks TLS also on this host, and how the server and it see the outcome.
-    async fn meet(client: &Trust, server: &Trust, role: Role) -> (Result<Keys>, Result<(Peer, Option<Keys>)>) {
+    /// Runs a handshake, forcing TLS even on loopback. Returns the client's and the server's
+    /// results.
+    async fn handshake_pair(
+        client: &Trust,
+        server: &Trust,
+        role: Role,
+    ) -> (Result<Keys>, Result<(Peer, Option<Keys>)>) {
         let (mut near, mut far) = sockets().await;
         let config = client.configs().expect("certificate").client;
         tokio::join!(connect(config, &mut near, role), async {
             let accepted = server.accept(&mut far).await;
-            // The client reads the alert before the socket closes.
+            // Let the client read the alert before the socket closes.
             tokio::time::sleep(Duration::from_millis(50)).await;
             accepted
         })
@@ -278,7 +297,7 @@ mod tests {
             (certificate_of(&authority, Role::Client, YEAR), certificate_of(&authority, Role::Worker, YEAR));
         let (mut near, mut far) = sockets().await;
         let config = client.configs().expect("certificate").client;
-        // The client speaks at once, so its first words arrive with the end of the handshake.
+        // The client sends immediately, so its first data arrives with the end of the handshake.
         let connected = async {
             let keys = connect(config, &mut near, Role::Worker).await.expect("connected");
             let (r, mut w) = near.into_split();
@@ -296,7 +315,7 @@ mod tests {
         let (mut far_r, mut far_s) = theirs.expect("keys").split(far_r, 1 << 20).expect("split");
         expect(&mut far_r, b"hello").await;
 
-        // Above 20 records the key changes, here after 320 KiB.
+        // In tests, the key changes every 20 records, which is at most 320 KiB.
         for len in [1, 5, 16_383, 16_384, 16_385, 100_000, 3_000_000, 7] {
             let bytes: Vec<u8> = (0..len).map(|i: usize| (i * 31 + len) as u8).collect();
             near_s.push(&bytes).expect("push");
@@ -324,23 +343,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_not_believed_gets_no_keys() {
+    async fn the_handshake_fails_for_an_untrusted_peer() {
         let (ours, other) = (Authority::new().expect("authority"), Authority::new().expect("authority"));
         let (_s, server) = certificate_of(&ours, Role::Worker, YEAR);
         let (_e, expired) = certificate_of(&ours, Role::Client, Duration::ZERO);
-        let (_o, stranger) = certificate_of(&other, Role::Client, YEAR);
+        let (_o, untrusted) = certificate_of(&other, Role::Client, YEAR);
         let (_c, client) = certificate_of(&ours, Role::Client, YEAR);
         // Certificates expire at the end of a second.
         tokio::time::sleep(Duration::from_millis(1100)).await;
-        for (who, what) in [(&expired, "expired"), (&stranger, "authority")] {
-            let (_, accepted) = meet(who, &server, Role::Worker).await;
+        for (who, what) in [(&expired, "expired"), (&untrusted, "authority")] {
+            let (_, accepted) = handshake_pair(who, &server, Role::Worker).await;
             let e = accepted.err().expect("refused");
             assert!(e.is(Kind::PermissionDenied), "{what}: {e}");
         }
         // A client with a certificate cannot pretend to be a worker.
-        let (connected, _) = meet(&client, &client, Role::Worker).await;
+        let (connected, _) = handshake_pair(&client, &client, Role::Worker).await;
         assert!(connected.err().expect("refused").is(Kind::PermissionDenied));
-        assert!(meet(&client, &server, Role::Worker).await.1.is_ok());
+        assert!(handshake_pair(&client, &server, Role::Worker).await.1.is_ok());
     }
 
     #[tokio::test]
@@ -348,12 +367,12 @@ mod tests {
         let (old, new) = (Authority::new().expect("authority"), Authority::new().expect("authority"));
         let (dir, server) = certificate_of(&old, Role::Worker, YEAR);
         let (_c, client) = certificate_of(&new, Role::Client, YEAR);
-        assert!(meet(&client, &server, Role::Worker).await.1.is_err());
+        assert!(handshake_pair(&client, &server, Role::Worker).await.1.is_err());
         new.issue(&Subject::new(Role::Worker, "test"), YEAR).expect("certificate").write(dir.path()).expect("written");
-        assert!(meet(&client, &server, Role::Worker).await.1.is_ok());
-        // What does not fit is not taken.
+        assert!(handshake_pair(&client, &server, Role::Worker).await.1.is_ok());
+        // An invalid replacement is ignored.
         std::fs::write(dir.path().join("tls.key"), "nonsense").expect("write");
-        assert!(meet(&client, &server, Role::Worker).await.1.is_ok());
+        assert!(handshake_pair(&client, &server, Role::Worker).await.1.is_ok());
         assert!(Trust::load(dir.path()).is_err_and(|e| e.to_string().contains("tls.key")));
         assert!(Trust::load(Path::new("/nonexistent")).is_err_and(|e| e.to_string().contains("ca.crt")));
     }

@@ -1,8 +1,8 @@
-//! Logins to the dashboard. A browser has no certificate of the cluster, so it shows a ticket.
+//! Dashboard logins. A browser has no cluster certificate, so it presents a ticket instead.
 //!
-//! A ticket is a certificate and an expiry time, signed with the certificate's key. Every master
-//! can check it without shared state. It does not contain the key, so a stolen ticket opens the
-//! pages until it expires and nothing else.
+//! A ticket consists of a certificate and an expiry time, signed with the certificate's key. Any
+//! master can verify it without shared state. The ticket does not contain the key, so a stolen one
+//! gives access only to the dashboard, and only until it expires.
 
 use crate::authority::Certificate;
 use crate::files::Trust;
@@ -15,24 +15,24 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use std::time::Duration;
 
 /// How long a login lasts, unless its certificate expires earlier.
-pub const TICKET_LIFE: Duration = Duration::from_secs(12 * 3600);
-/// Every ticket starts with this. No message of a TLS handshake does, so signatures cannot be
-/// carried from one use to the other.
+pub const TICKET_VALIDITY: Duration = Duration::from_secs(12 * 3600);
+/// The prefix of every ticket. No TLS handshake message starts with it, so a ticket's signature
+/// cannot be reused in a handshake, or vice versa.
 const PREFIX: &str = "efclogin1";
 
 impl Certificate {
-    /// Signs a ticket that is valid for `life`.
+    /// Signs a ticket that expires after `validity`.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] if the certificate or its key is damaged.
-    pub fn ticket(&self, life: Duration) -> Result<String> {
+    /// Returns [`Kind::Invalid`] if the certificate or its key is damaged.
+    pub fn ticket(&self, validity: Duration) -> Result<String> {
         let sign = || {
             let provider = crate::ring_provider();
             let certificate = CertificateDer::from_pem_slice(self.certificate.as_bytes()).ok()?;
             let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes()).ok()?;
             let schemes = provider.signature_verification_algorithms.supported_schemes();
             let signer = provider.key_provider.load_private_key(key).ok()?.choose_scheme(&schemes)?;
-            let expires = UnixTime::now().as_secs() + life.as_secs();
+            let expires = UnixTime::now().as_secs() + validity.as_secs();
             let claim = format!("{PREFIX}.{expires}.{}", BASE64.encode(certificate));
             Some(format!("{claim}.{}", BASE64.encode(signer.sign(claim.as_bytes()).ok()?)))
         };
@@ -41,11 +41,11 @@ impl Certificate {
 }
 
 impl Trust {
-    /// The holder of a ticket.
+    /// Verifies a ticket and returns the identity of its holder.
     ///
     /// # Errors
-    /// [`Kind::PermissionDenied`] if the ticket is malformed, forged, expired or of another
-    /// authority.
+    /// Returns [`Kind::PermissionDenied`] if the ticket is malformed, forged, expired or from
+    /// another authority.
     pub fn check_ticket(&self, ticket: &str) -> Result<Peer> {
         let verify = || {
             let (claim, signature) = ticket.rsplit_once('.')?;
@@ -59,8 +59,8 @@ impl Trust {
                 algorithms.iter().any(|a| holder.verify_signature(*a, claim.as_bytes(), &signature).is_ok());
             (is_signed && now.as_secs() < expires.parse().ok()?).then_some(certificate)
         };
-        let refused = || Error::new(Kind::PermissionDenied, "the token has expired, or is not one of this cluster");
-        Peer::of_certificates(None, Some(&[verify().ok_or_else(refused)?]))
+        let refused = || Error::new(Kind::PermissionDenied, "the token has expired or belongs to another cluster");
+        Peer::from_certificates(None, Some(&[verify().ok_or_else(refused)?]))
     }
 }
 
@@ -71,18 +71,18 @@ mod tests {
     use crate::authority::{Authority, Subject};
 
     #[test]
-    fn only_a_fresh_ticket_of_the_key_holder_is_accepted() -> Result<()> {
+    fn only_an_unexpired_ticket_signed_by_the_key_holder_is_accepted() -> Result<()> {
         let (ours, other, dir) = (Authority::new()?, Authority::new()?, tempfile::tempdir()?);
-        ours.issue(&Subject::new(Role::Master, "m"), TICKET_LIFE)?.write(dir.path())?;
+        ours.issue(&Subject::new(Role::Master, "m"), TICKET_VALIDITY)?.write(dir.path())?;
         let trust = Trust::load(dir.path())?;
         let subject = Subject::new(Role::Admin, "ada");
-        let (ada, stranger) = (ours.issue(&subject, TICKET_LIFE)?, other.issue(&subject, TICKET_LIFE)?);
-        assert_eq!(trust.check_ticket(&ada.ticket(TICKET_LIFE)?)?.to_string(), "admin ada");
+        let (ada, untrusted) = (ours.issue(&subject, TICKET_VALIDITY)?, other.issue(&subject, TICKET_VALIDITY)?);
+        assert_eq!(trust.check_ticket(&ada.ticket(TICKET_VALIDITY)?)?.to_string(), "admin ada");
 
         let expired = ada.ticket(Duration::ZERO)?;
         let extended = expired.replacen('.', ".9", 1);
-        let forged = Certificate { key: stranger.key.clone(), ..ada }.ticket(TICKET_LIFE)?;
-        for bad in [expired, extended, forged, stranger.ticket(TICKET_LIFE)?, String::new()] {
+        let forged = Certificate { key: untrusted.key.clone(), ..ada }.ticket(TICKET_VALIDITY)?;
+        for bad in [expired, extended, forged, untrusted.ticket(TICKET_VALIDITY)?, String::new()] {
             assert!(trust.check_ticket(&bad).is_err_and(|e| e.is(Kind::PermissionDenied)), "{bad}");
         }
         Ok(())

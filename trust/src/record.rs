@@ -1,13 +1,13 @@
-//! The record layer of TLS 1.3 (RFC 8446, section 5) for the data plane, after rustls has shaken
-//! hands.
+//! The TLS 1.3 record layer (RFC 8446, section 5) for the data plane, which carries file data
+//! between mounts and workers. It takes over once rustls has completed the handshake.
 //!
-//! rustls copies what it sends and receives several times. On the links that carry the cache that
-//! costs more than the encryption. Here the worker copies a byte once, from the cache into the record
-//! that is sealed in place. Records of a long answer are read into the buffer of their reader, and
-//! opened there.
+//! rustls copies the data several times, which on these connections costs more than the encryption.
+//! With a [`Sealer`], a worker copies each byte once, from the cache into a record that is then
+//! *sealed* (encrypted) in place. An [`Opener`] reads the records of a large reply directly into
+//! the caller's buffer, and *opens* (decrypts) them there.
 //!
-//! Only processes of ours speak here. Each side renews its own keys, so a request for new ones is
-//! an error.
+//! Both ends are always EFC processes. Each side updates its own sending key, so a request to
+//! update ours is treated as an error.
 
 use parking_lot::Mutex;
 use ring::aead::{AES_128_GCM, AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, Tag, UnboundKey};
@@ -22,26 +22,28 @@ use tokio::net::tcp::OwnedReadHalf;
 
 const HEADER_BYTES: usize = 5;
 const TAG_BYTES: usize = 16;
-/// Between the contents of two records: type and tag of the first, and the header of the next.
-const BETWEEN_BYTES: usize = 1 + TAG_BYTES + HEADER_BYTES;
-/// Most content of a record.
+/// The gap between the contents of two records: the first one's type and tag, and the second one's
+/// header.
+const GAP_BYTES: usize = 1 + TAG_BYTES + HEADER_BYTES;
+/// The maximum length of a record's content.
 const CONTENT_MAX: usize = 1 << 14;
-/// Most bytes after the header: content, its type, padding and tag (section 5.2).
+/// The maximum length after the header, covering content, type, padding and tag (section 5.2).
 const SEALED_MAX: usize = CONTENT_MAX + 256;
 /// AES-GCM may seal 2^24.5 full records with one key (section 5.5).
 const RECORDS_PER_KEY: u64 = if cfg!(test) { 20 } else { 1 << 24 };
 
-/// A reader with room for so many bytes gets the records themselves. Each time about half a record
-/// is left over and has to be copied, so this pays for several of them only.
+/// The minimum free space in the caller's buffer for reading records directly into it. Each direct
+/// read leaves about half a record that must be copied back, so it only pays off for several
+/// records.
 const DIRECT_MIN: usize = 4 * CONTENT_MAX;
 
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 const APPLICATION_DATA: u8 = 23;
-/// A whole `KeyUpdate` message that asks for none in return (section 4.6.3).
+/// A complete `KeyUpdate` message that does not request an update in return (section 4.6.3).
 const KEY_UPDATE: [u8; 5] = [24, 0, 0, 1, 0];
 
-/// Gives new keys. The two directions share it.
+/// Derives the next traffic keys. Both directions of a connection share one instance.
 pub(crate) trait Renew: Send {
     fn sending(&mut self) -> Result<(u64, ConnectionTrafficSecrets), rustls::Error>;
     fn receiving(&mut self) -> Result<(u64, ConnectionTrafficSecrets), rustls::Error>;
@@ -63,27 +65,27 @@ fn broken(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// The key of one direction, and the number of its next record.
-struct Secret {
+/// The key for one direction, and the sequence number of its next record.
+struct TrafficKey {
     key: LessSafeKey,
     iv: [u8; 12],
     next: u64,
 }
 
-impl Secret {
-    fn new((next, secrets): (u64, ConnectionTrafficSecrets)) -> io::Result<Secret> {
+impl TrafficKey {
+    fn new((next, secrets): (u64, ConnectionTrafficSecrets)) -> io::Result<TrafficKey> {
         let (algorithm, key, iv) = match &secrets {
             ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&AES_128_GCM, key, iv),
             ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (&AES_256_GCM, key, iv),
             ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (&CHACHA20_POLY1305, key, iv),
-            _ => return Err(broken("TLS agreed on a cipher that is not known here")),
+            _ => return Err(broken("TLS negotiated an unsupported cipher")),
         };
-        let key = UnboundKey::new(algorithm, key.as_ref()).map_err(|_| broken("TLS made a key of the wrong length"))?;
-        let iv = iv.as_ref().try_into().map_err(|_| broken("TLS made a nonce of the wrong length"))?;
-        Ok(Secret { key: LessSafeKey::new(key), iv, next })
+        let key = UnboundKey::new(algorithm, key.as_ref()).map_err(|_| broken("the TLS key has the wrong length"))?;
+        let iv = iv.as_ref().try_into().map_err(|_| broken("the TLS nonce has the wrong length"))?;
+        Ok(TrafficKey { key: LessSafeKey::new(key), iv, next })
     }
 
-    /// Each record has its own nonce (section 5.3).
+    /// Returns the nonce for the next record, and advances the sequence number (section 5.3).
     fn nonce(&mut self) -> Nonce {
         let mut nonce = self.iv;
         for (byte, number) in nonce[4..].iter_mut().zip(self.next.to_be_bytes()) {
@@ -99,41 +101,45 @@ fn header(sealed: usize) -> [u8; HEADER_BYTES] {
     [APPLICATION_DATA, 3, 3, high, low]
 }
 
-/// Encrypts what one side sends. Bytes gather in full records until [`Sealer::finish`].
+/// Encrypts outgoing data into a buffer of records, which the caller writes to the socket.
+///
+/// Pushed bytes accumulate in full-size records. [`Sealer::finish`] seals the last record. After
+/// any error, the connection is unusable.
 pub struct Sealer {
-    secret: Secret,
+    secret: TrafficKey,
     renewal: Renewal,
-    /// Records up to `end`; room for more behind it.
+    /// The records, which occupy `..end`. The rest is free space.
     out: Vec<u8>,
     end: usize,
-    /// Where the record begins that is not sealed yet.
+    /// The offset of the record that is still being filled.
     open: Option<usize>,
 }
 
 impl Sealer {
     pub(crate) fn new(secrets: (u64, ConnectionTrafficSecrets), renewal: Renewal) -> io::Result<Sealer> {
-        Ok(Sealer { secret: Secret::new(secrets)?, renewal, out: Vec::new(), end: 0, open: None })
+        Ok(Sealer { secret: TrafficKey::new(secrets)?, renewal, out: Vec::new(), end: 0, open: None })
     }
 
-    /// Adds bytes to what is to be sent.
+    /// Appends `bytes` to the outgoing data.
     ///
     /// # Errors
-    /// When new keys are due and cannot be made: the connection is of no more use, as for all
-    /// errors here.
+    /// Fails if a key update is due and the new key cannot be derived.
     pub fn push(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let (now, rest) = bytes.split_at(bytes.len().min(self.room()?));
+            let (now, rest) = bytes.split_at(bytes.len().min(self.ensure_space()?));
             self.append(now);
             bytes = rest;
         }
         Ok(())
     }
 
-    /// Adds `len` bytes that `read` writes in place: it fills all slices, and is told how many
-    /// bytes came before.
+    /// Appends `len` bytes that `read` writes directly into the records.
+    ///
+    /// `read` may be called several times. It receives the number of bytes written so far, and must
+    /// fill all the slices.
     ///
     /// # Errors
-    /// Those of `read`, and as [`Sealer::push`].
+    /// Returns the error from `read`, or fails like [`Sealer::push`].
     pub fn push_from(
         &mut self,
         len: usize,
@@ -141,12 +147,12 @@ impl Sealer {
     ) -> io::Result<()> {
         let mut done = 0;
         while done < len {
-            // The rest of the open record, and whole ones behind it.
-            let first = self.room()?.min(len - done);
+            // Fill the rest of the current record, and as many more as the current key allows.
+            let first = self.ensure_space()?.min(len - done);
             let others = (len - done - first).div_ceil(CONTENT_MAX);
             let others = others.min((RECORDS_PER_KEY - self.secret.next - 1) as usize);
             let n = (first + others * CONTENT_MAX).min(len - done);
-            self.grow(n + (others + 1) * BETWEEN_BYTES);
+            self.grow(n + (others + 1) * GAP_BYTES);
 
             let (mut slices, mut left) = (Vec::with_capacity(others + 1), n);
             let mut rest = &mut self.out[self.end..];
@@ -155,7 +161,7 @@ impl Sealer {
                 let (slice, behind) = std::mem::take(&mut rest).split_at_mut(content);
                 slices.push(IoSliceMut::new(slice));
                 left -= content;
-                rest = &mut behind[BETWEEN_BYTES..];
+                rest = &mut behind[GAP_BYTES..];
             }
             read(done, &mut slices)?;
             drop(slices);
@@ -171,7 +177,8 @@ impl Sealer {
         Ok(())
     }
 
-    /// What is to be sent so far. Complete after [`Sealer::finish`].
+    /// Returns the records that are ready to send. Call [`Sealer::finish`] first to include all
+    /// pushed data.
     pub fn sealed(&self) -> &[u8] {
         &self.out[..self.open.unwrap_or(self.end)]
     }
@@ -179,7 +186,7 @@ impl Sealer {
     /// Seals the last record.
     ///
     /// # Errors
-    /// As [`Sealer::push`].
+    /// See [`Sealer::push`].
     pub fn finish(&mut self) -> io::Result<()> {
         match self.open.take() {
             Some(begin) => self.seal(begin, APPLICATION_DATA),
@@ -187,7 +194,7 @@ impl Sealer {
         }
     }
 
-    /// Forgets what [`Sealer::sealed`] gave: it was sent.
+    /// Discards the records returned by [`Sealer::sealed`], after the caller has sent them.
     pub fn clear(&mut self) {
         let sealed = self.sealed().len();
         self.out.copy_within(sealed..self.end, 0);
@@ -195,15 +202,16 @@ impl Sealer {
         self.open = self.open.map(|_| 0);
     }
 
-    /// Gives the memory back, if everything was sent. Most connections are idle most of the time.
-    pub fn rest(&mut self) {
+    /// Frees the buffer if everything has been sent. Most connections are idle most of the time.
+    pub fn release_buffer(&mut self) {
         if self.end == 0 {
             self.out = Vec::new();
         }
     }
 
-    /// Has room in an open record; how much?
-    fn room(&mut self) -> io::Result<usize> {
+    /// Returns the free space in the current record. Starts a new record if necessary, after
+    /// updating the key if that is due.
+    fn ensure_space(&mut self) -> io::Result<usize> {
         if let Some(begin) = self.open {
             let has = self.end - begin - HEADER_BYTES;
             if has < CONTENT_MAX {
@@ -225,11 +233,11 @@ impl Sealer {
         self.append(&KEY_UPDATE);
         self.seal(begin, HANDSHAKE)?;
         let secrets = self.renewal.lock().sending().map_err(io::Error::other)?;
-        self.secret = Secret::new(secrets)?;
+        self.secret = TrafficKey::new(secrets)?;
         Ok(())
     }
 
-    /// Makes room for so many bytes behind `end`.
+    /// Ensures that the buffer has `bytes` of free space after `end`.
     fn grow(&mut self, bytes: usize) {
         if self.out.len() < self.end + bytes {
             self.out.resize(self.end + bytes, 0);
@@ -242,7 +250,7 @@ impl Sealer {
         self.end += bytes.len();
     }
 
-    /// Seals the record from `begin` to the end.
+    /// Seals the record in `begin..self.end`.
     fn seal(&mut self, begin: usize, kind: u8) -> io::Result<()> {
         self.append(&[kind]);
         let content = begin + HEADER_BYTES;
@@ -257,67 +265,68 @@ impl Sealer {
     }
 }
 
-/// What came behind the handshake. rustls has opened the records that it found whole.
+/// Data that was read together with the end of the handshake. rustls has decrypted the complete
+/// records into `plain`, and `sealed` holds the rest.
 #[derive(Default)]
-pub(crate) struct Early {
+pub(crate) struct HandshakeLeftover {
     pub(crate) plain: Vec<u8>,
     pub(crate) sealed: Vec<u8>,
 }
 
-/// Decrypts what the other side sends.
+/// Reads records from a socket and decrypts them.
 pub struct Opener {
     from: OwnedReadHalf,
-    secret: Secret,
+    secret: TrafficKey,
     renewal: Renewal,
     buffer: Vec<u8>,
-    /// Read and not opened.
+    /// The part of `buffer` that has been received but not yet decrypted.
     sealed: std::ops::Range<usize>,
-    /// Opened and not taken by the reader.
+    /// The part of `buffer` that has been decrypted but not yet returned to the caller.
     plain: std::ops::Range<usize>,
     ended: bool,
 }
 
 impl Opener {
-    /// `buffer_bytes` are taken from `from` at once; at least one record is.
+    /// Creates a reader with a buffer of `buffer_bytes`, enlarged if needed to hold one record.
     pub(crate) fn new(
         from: OwnedReadHalf,
         secrets: (u64, ConnectionTrafficSecrets),
         renewal: Renewal,
-        early: Early,
+        early: HandshakeLeftover,
         buffer_bytes: usize,
     ) -> io::Result<Opener> {
-        let Early { plain, sealed } = early;
+        let HandshakeLeftover { plain, sealed } = early;
         let (plain, sealed, mut buffer) =
             (0..plain.len(), plain.len()..plain.len() + sealed.len(), [plain, sealed].concat());
         buffer.resize(buffer_bytes.max(HEADER_BYTES + SEALED_MAX).max(buffer.len()), 0);
-        let secret = Secret::new(secrets)?;
+        let secret = TrafficKey::new(secrets)?;
         Ok(Opener { from, secret, renewal, buffer, sealed, plain, ended: false })
     }
 
-    /// Acts on a record that was opened, and gives the length of its content. `record`: without its
-    /// header.
-    fn take(&mut self, record: &[u8]) -> io::Result<usize> {
-        // The type stands behind the content, and zeros may follow it.
+    /// Handles a decrypted record, given without its header. Returns the length of its application
+    /// data, which is 0 for a control message.
+    fn handle_record(&mut self, record: &[u8]) -> io::Result<usize> {
+        // The type byte follows the content, and may itself be followed by zero padding.
         let Some(last) = record.iter().rposition(|b| *b != 0) else { return Err(broken("a TLS record has no type")) };
         let (content, kind) = (&record[..last], record[last]);
         match kind {
             APPLICATION_DATA => return Ok(last),
             HANDSHAKE if *content == KEY_UPDATE => {
                 let secrets = self.renewal.lock().receiving().map_err(io::Error::other)?;
-                self.secret = Secret::new(secrets)?;
+                self.secret = TrafficKey::new(secrets)?;
             }
             ALERT => match content {
                 [_, 0] => self.ended = true,
-                [_, alert] => return Err(alerted((*alert).into())),
-                _ => return Err(broken("a TLS alert does not parse")),
+                [_, alert] => return Err(alert_error((*alert).into())),
+                _ => return Err(broken("malformed TLS alert")),
             },
-            _ => return Err(broken("a TLS message that is not expected here")),
+            _ => return Err(broken("unexpected TLS message")),
         }
         Ok(0)
     }
 
-    /// Opens the whole records that `buffer` has from `sealed` on, and puts their content together
-    /// from `plain` on. Gives where the content ends, and where the rest begins.
+    /// Decrypts all complete records in `buffer[sealed..]`, and stores their content contiguously
+    /// from offset `plain`. Returns the end of the content and the start of the unprocessed bytes.
     fn open_all(&mut self, buffer: &mut [u8], mut plain: usize, mut sealed: usize) -> io::Result<(usize, usize)> {
         while let Some(len) = whole_record(&buffer[sealed..])?
             && !self.ended
@@ -326,25 +335,26 @@ impl Opener {
             let nonce = self.secret.nonce();
             let into = &mut buffer[plain..sealed + len];
             let opened = self.secret.key.open_within(nonce, Aad::from(header), into, sealed + HEADER_BYTES - plain..);
-            plain += self.take(opened.map_err(|_| broken("a TLS record was changed on its way"))?)?;
+            plain += self.handle_record(opened.map_err(|_| broken("a TLS record was modified in transit"))?)?;
             sealed += len;
         }
         Ok((plain, sealed))
     }
 
-    /// Reads records into the buffer of a reader. It gets nothing if no record is whole yet.
+    /// Reads records directly into the caller's buffer and decrypts them there. Returns the number
+    /// of bytes read from the socket. `buf` gains no data until a record is complete.
     fn poll_direct(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<usize>> {
         let begin = buf.filled().len();
         buf.put_slice(&self.buffer[self.sealed.clone()]);
         let had = buf.filled().len();
         let read = Pin::new(&mut self.from).poll_read(cx, buf);
         let end = buf.filled().len();
-        // Nothing of this is the reader's yet.
+        // Hide the bytes from the caller until they are decrypted.
         buf.set_filled(begin);
         ready!(read)?;
         let all = &mut buf.initialized_mut()[begin..end];
         let (plain, rest) = self.open_all(all, 0, 0)?;
-        // Nothing counts that comes after the end.
+        // Ignore any data after the `close_notify` alert.
         let rest = if self.ended { &[] } else { &all[rest..] };
         self.buffer[..rest.len()].copy_from_slice(rest);
         self.sealed = 0..rest.len();
@@ -352,7 +362,7 @@ impl Opener {
         Poll::Ready(Ok(end - had))
     }
 
-    /// Opens the next record of our own buffer. False if none is whole.
+    /// Decrypts the next record in the internal buffer. Returns `false` if it is incomplete.
     fn open_next(&mut self) -> io::Result<bool> {
         let Some(len) = whole_record(&self.buffer[self.sealed.clone()])? else { return Ok(false) };
         let begin = self.sealed.start;
@@ -364,7 +374,8 @@ impl Opener {
         Ok(true)
     }
 
-    /// Reads more behind what is there. At the end of the stream nothing is added.
+    /// Reads more data into the internal buffer. Returns the number of bytes read, or 0 at the end
+    /// of the stream.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         self.buffer.copy_within(self.sealed.clone(), 0);
         self.sealed = 0..self.sealed.len();
@@ -376,8 +387,8 @@ impl Opener {
     }
 }
 
-/// The length of the record that `bytes` begin with, its header included, if it is there as a
-/// whole.
+/// Returns the length of the first record in `bytes` including its header, or `None` if the record
+/// is incomplete.
 fn whole_record(bytes: &[u8]) -> io::Result<Option<usize>> {
     let &[kind, _, _, high, low, ..] = bytes else { return Ok(None) };
     let len = u16::from_be_bytes([high, low]) as usize;
@@ -387,17 +398,17 @@ fn whole_record(bytes: &[u8]) -> io::Result<Option<usize>> {
     Ok(Some(HEADER_BYTES + len).filter(|len| *len <= bytes.len()))
 }
 
-/// The other side's reason to refuse us.
-pub(crate) fn alerted(alert: AlertDescription) -> io::Error {
+/// Converts a TLS alert from the peer to an error that explains the cause.
+pub(crate) fn alert_error(alert: AlertDescription) -> io::Error {
     let why = match alert {
         AlertDescription::CertificateExpired => "our certificate has expired, or the clocks differ",
-        AlertDescription::UnknownCA | AlertDescription::DecryptError => "our certificate is of another authority",
-        AlertDescription::CertificateRequired => "it wants a certificate",
+        AlertDescription::UnknownCA | AlertDescription::DecryptError => "our certificate is from another authority",
+        AlertDescription::CertificateRequired => "it requires a certificate",
         AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => "it does not accept our certificate",
-        AlertDescription::AccessDenied => "the role of our certificate is not enough",
-        other => return io::Error::other(format!("the other side ended TLS: {other:?}")),
+        AlertDescription::AccessDenied => "the role of our certificate is not allowed",
+        other => return io::Error::other(format!("the peer closed the TLS connection: {other:?}")),
     };
-    io::Error::new(io::ErrorKind::PermissionDenied, format!("the other side refuses us: {why}"))
+    io::Error::new(io::ErrorKind::PermissionDenied, format!("the peer refused the connection: {why}"))
 }
 
 impl AsyncRead for Opener {

@@ -1,18 +1,21 @@
-//! Roles. A certificate names the role of its holder in a DNS name of its subject,
-//! `ROLE.efc.internal`. Every tool that makes certificates can write one, and a TLS client checks
-//! the role of a server just as it checks the name of a web server.
+//! Roles, and the identity of a peer as derived from its certificate.
 //!
-//! A tenant's certificate also names the datasets that it opens: `DATASET.read.efc.internal` or
-//! `DATASET.write.efc.internal`.
+//! A certificate encodes its holder's role as the DNS name `ROLE.efc.internal`. Any certificate
+//! tool can add such a name, and a TLS client can check a server's role in the same way as a web
+//! server's host name.
+//!
+//! A *tenant* is a client that may access only certain datasets. Its certificate lists them as
+//! `DATASET.read.efc.internal` or `DATASET.write.efc.internal`.
 
 use efc_common::{Error, Kind, Result};
 use rustls::pki_types::{CertificateDer, ServerName};
 use std::fmt;
 use std::net::IpAddr;
 
-/// All role names end like this. The domain is reserved for private use, so nobody else has it.
+/// The suffix of all role and permission names. `.internal` is reserved for private use, so no
+/// public certificate contains it.
 pub(crate) const DOMAIN: &str = ".efc.internal";
-/// What stands between a dataset and [`DOMAIN`].
+/// The access labels, which go between a dataset name and [`DOMAIN`].
 const READ: &str = "read";
 const WRITE: &str = "write";
 
@@ -25,12 +28,11 @@ pub enum Role {
     Master,
     /// A member of the cache ring.
     Worker,
-    /// A mount, of any source.
+    /// A mount that may access any source.
     Client,
-    /// A mount of the datasets that its certificate names.
+    /// A mount that may access only the datasets in its certificate.
     Tenant,
-    /// Somebody who looks, such as a monitoring system: sees the state of the cluster, and no
-    /// files.
+    /// An observer, such as a monitoring system, that may see the cluster's state but no files.
     ReadOnly,
 }
 
@@ -38,7 +40,7 @@ impl Role {
     /// All roles.
     pub const ALL: [Role; 6] = [Role::Admin, Role::Master, Role::Worker, Role::Client, Role::Tenant, Role::ReadOnly];
 
-    /// Its name in certificates and options.
+    /// Returns the name used in certificates and options.
     pub fn name(self) -> &'static str {
         match self {
             Role::Admin => "admin",
@@ -50,24 +52,24 @@ impl Role {
         }
     }
 
-    /// The role of that name.
-    pub fn of_name(name: &str) -> Option<Role> {
+    /// Returns the role called `name`, if there is one.
+    pub fn from_name(name: &str) -> Option<Role> {
         Role::ALL.into_iter().find(|r| r.name() == name)
     }
 
-    /// The DNS name that gives a certificate this role.
+    /// Returns the DNS name that gives a certificate this role.
     pub fn dns_name(self) -> String {
         format!("{}{DOMAIN}", self.name())
     }
 
-    /// What a client expects in the certificate of a server.
+    /// Returns the name that a client expects in the certificate of a server with this role.
     pub(crate) fn server_name(self) -> Result<ServerName<'static>> {
         let name = ServerName::try_from(self.dns_name());
         name.map_err(|e| Error::new(Kind::Invalid, "not a DNS name").caused_by(e))
     }
 
     fn parse(dns_name: &str) -> Option<Role> {
-        Role::of_name(dns_name.strip_suffix(DOMAIN)?)
+        Role::from_name(dns_name.strip_suffix(DOMAIN)?)
     }
 }
 
@@ -80,14 +82,14 @@ impl fmt::Display for Role {
 /// A dataset that a tenant may mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Permission {
-    /// Its name.
+    /// The name of the dataset.
     pub dataset: String,
-    /// May the tenant change files?
+    /// Whether the tenant may modify files.
     pub write: bool,
 }
 
 impl Permission {
-    /// The DNS name that gives a certificate this permission.
+    /// Returns the DNS name that gives a certificate this permission.
     pub(crate) fn dns_name(&self) -> String {
         format!("{}.{}{DOMAIN}", self.dataset, if self.write { WRITE } else { READ })
     }
@@ -103,28 +105,28 @@ impl Permission {
     }
 }
 
-/// Why a peer may do something.
+/// How a peer was authenticated, which determines what it may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// It needs no certificate, because it is on this host or the cluster is insecure. It may do
-    /// everything.
+    /// The peer needs no certificate, because it is on this host or the cluster is insecure. It may
+    /// do everything.
     Trusted,
-    /// Its certificate was verified.
+    /// The peer presented a valid certificate with this role.
     Certified(Role),
-    /// It is on another host, and has shown no certificate.
-    Stranger,
+    /// The peer is on another host and presented no certificate.
+    Unauthenticated,
 }
 
-/// Who is at the other end of a connection.
+/// The identity of the other end of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Where it calls from; `None` for a unix socket.
+    /// The peer's address, or `None` if it has none, as on a Unix socket.
     pub ip: Option<IpAddr>,
-    /// Why it may do something.
+    /// How the peer was authenticated.
     pub standing: Standing,
-    /// What its certificate calls it beside its role; may be empty.
+    /// The holder's name from the certificate. May be empty.
     pub name: String,
-    /// The datasets of a tenant; empty for everybody else.
+    /// The datasets that a tenant may access. Empty for all other peers.
     pub datasets: Vec<Permission>,
 }
 
@@ -132,22 +134,25 @@ impl Peer {
     /// A peer on this host.
     pub const LOCAL: Peer = Peer::without_certificate(None, Standing::Trusted);
 
-    /// A peer that has shown no certificate.
+    /// Returns a peer that presented no certificate.
     pub(crate) const fn without_certificate(ip: Option<IpAddr>, standing: Standing) -> Peer {
         Peer { ip, standing, name: String::new(), datasets: Vec::new() }
     }
 
-    /// The peer that has shown these certificates, of which rustls has verified the first.
+    /// Reads a peer's identity from the first certificate in `chain`. This does not verify the
+    /// certificate, so rustls must already have done so.
     ///
     /// # Errors
-    /// [`Kind::PermissionDenied`] if there is none, if it names no role or several, and if it has a
-    /// name in our domain that is not understood, because that could be a limit.
-    pub(crate) fn of_certificates(ip: Option<IpAddr>, shown: Option<&[CertificateDer<'_>]>) -> Result<Peer> {
-        let Some([certificate, ..]) = shown else {
-            return Err(Error::new(Kind::PermissionDenied, "no certificate was shown"));
+    /// Returns [`Kind::PermissionDenied`] if there is no certificate, if it does not name exactly
+    /// one role, or if it lists datasets for a role other than tenant. An unknown name under
+    /// [`DOMAIN`] is also rejected, because it could be a restriction that we would fail to
+    /// enforce.
+    pub(crate) fn from_certificates(ip: Option<IpAddr>, chain: Option<&[CertificateDer<'_>]>) -> Result<Peer> {
+        let Some([certificate, ..]) = chain else {
+            return Err(Error::new(Kind::PermissionDenied, "no certificate was presented"));
         };
         let certificate = webpki::EndEntityCert::try_from(certificate)
-            .map_err(|e| Error::new(Kind::Corrupt, "the certificate does not parse").caused_by(e))?;
+            .map_err(|e| Error::new(Kind::Corrupt, "the certificate is malformed").caused_by(e))?;
         let refuse = |text: String| Err(Error::new(Kind::PermissionDenied, text));
         let (mut role, mut name, mut datasets) = (None, String::new(), Vec::new());
         for dns in certificate.valid_dns_names() {
@@ -169,31 +174,30 @@ impl Peer {
             return refuse(text);
         };
         if role != Role::Tenant && !datasets.is_empty() {
-            return refuse(format!(
-                "only the certificate of a tenant names datasets, and this one has the role {role}"
-            ));
+            return refuse(format!("only a tenant's certificate may name datasets, but this one has the role {role}"));
         }
         Ok(Peer { ip, standing: Standing::Certified(role), name, datasets })
     }
 
-    /// Does it have one of these roles, or need none?
+    /// Returns whether the peer has one of `roles`, or is trusted without a certificate.
     pub fn is_one_of(&self, roles: &[Role]) -> bool {
         match self.standing {
             Standing::Trusted => true,
             Standing::Certified(role) => roles.contains(&role),
-            Standing::Stranger => false,
+            Standing::Unauthenticated => false,
         }
     }
 
-    /// Is it limited to its [`Peer::datasets`]?
+    /// Returns whether the peer is restricted to [`Peer::datasets`].
     pub fn is_tenant(&self) -> bool {
         self.standing == Standing::Certified(Role::Tenant)
     }
 
-    /// Checks that it may mount a dataset, and change it if `write`.
+    /// Checks that a tenant may read `dataset`, and also modify it if `write` is set. All other
+    /// peers pass this check.
     ///
     /// # Errors
-    /// [`Kind::PermissionDenied`] that names what its certificate permits.
+    /// Returns [`Kind::PermissionDenied`] with a list of the certificate's permissions.
     pub fn check_dataset(&self, dataset: &str, write: bool) -> Result<()> {
         if !self.is_tenant() || self.datasets.iter().any(|p| p.dataset == dataset && (p.write || !write)) {
             return Ok(());
@@ -201,7 +205,8 @@ impl Peer {
         let may = |p: &Permission| format!("{} {}", if p.write { WRITE } else { READ }, p.dataset);
         let all: Vec<String> = self.datasets.iter().map(may).collect();
         let verb = if write { WRITE } else { READ };
-        let text = format!("this certificate does not permit to {verb} `{dataset}`, only to {}", all.join(", "));
+        let text =
+            format!("this certificate does not permit its holder to {verb} `{dataset}`, only to {}", all.join(", "));
         Err(Error::new(Kind::PermissionDenied, text).with("peer", self))
     }
 }
@@ -211,7 +216,7 @@ impl fmt::Display for Peer {
         match self.standing {
             Standing::Trusted => f.write_str("trusted process")?,
             Standing::Certified(role) => write!(f, "{role}")?,
-            Standing::Stranger => f.write_str("stranger")?,
+            Standing::Unauthenticated => f.write_str("unauthenticated peer")?,
         }
         if !self.name.is_empty() {
             write!(f, " {}", self.name)?;
@@ -225,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_survives_its_name() {
+    fn a_role_round_trips_through_its_dns_name() {
         for role in Role::ALL {
             assert_eq!(Role::parse(&role.dns_name()), Some(role));
             assert!(role.server_name().is_ok());
@@ -235,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_may_what_its_certificate_says() {
+    fn a_tenant_has_only_the_permissions_in_its_certificate() {
         let permission = |dataset: &str, write| Permission { dataset: dataset.into(), write };
         let datasets = vec![permission("read", false), permission("models", true)];
         for p in &datasets {

@@ -1,7 +1,10 @@
-//! TLS for gRPC and HTTP, which bring their own way of reading and writing.
+//! TLS for gRPC and HTTP, whose libraries need an ordinary `AsyncRead + AsyncWrite` stream.
+//!
+//! Servers get their connections from [`Trust::listen`], and gRPC clients use [`Trust::channel`].
+//! One port accepts both TLS and plaintext, because peers on the same host need no certificate.
 
-use crate::files::{Arrival, Trust};
-use crate::link::refused;
+use crate::files::{Trust, UnauthenticatedPermit};
+use crate::link::handshake_error;
 use crate::role::{Peer, Role, Standing};
 use efc_common::error::Context as _;
 use efc_common::task::TaskGroup;
@@ -22,21 +25,21 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint};
 
-const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
-/// How long somebody without a certificate may stay, for example to ask for the health of a
-/// process.
-const STRANGER_LIFE: Duration = Duration::from_secs(10);
-/// For finding one of a server's addresses that answers.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
-/// Pause after `accept` failed for want of file descriptors or memory.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an unauthenticated peer may stay connected, for example for a health check.
+const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(10);
+/// The total time for trying all of a server's addresses.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause after `accept` fails, typically because file descriptors or memory ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A connection that is encrypted where it has to be.
+/// A TLS or plaintext connection, together with the identity of its peer.
 pub struct Stream {
     io: Io,
     peer: Peer,
-    /// Of a stranger: he is counted, and cut off in the end.
-    stranger: Option<(Arrival, Pin<Box<Sleep>>)>,
+    /// Set if the peer is unauthenticated. The permit counts the connection against the limit for
+    /// its address, and reads fail once the timer expires.
+    unauthenticated: Option<(UnauthenticatedPermit, Pin<Box<Sleep>>)>,
 }
 
 enum Io {
@@ -45,12 +48,12 @@ enum Io {
 }
 
 impl Stream {
-    /// Who is at the other end.
+    /// Returns the identity of the peer.
     pub fn peer(&self) -> &Peer {
         &self.peer
     }
 
-    /// Whether it uses TLS.
+    /// Returns whether the connection uses TLS.
     pub fn is_encrypted(&self) -> bool {
         matches!(self.io, Io::Tls(_))
     }
@@ -82,14 +85,14 @@ macro_rules! poll {
 impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut me = self;
-        if let Some((_, end)) = &mut me.stranger
+        if let Some((_, end)) = &mut me.unauthenticated
             && end.as_mut().poll(cx).is_ready()
         {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        // A client hears only now that its certificate was not accepted.
+        // In TLS 1.3, a client learns only on its first read that its certificate was rejected.
         poll!(me, io => io.poll_read(cx, buf)).map_err(|e| match e.downcast::<rustls::Error>() {
-            Ok(e) => io::Error::new(io::ErrorKind::PermissionDenied, refused(e)),
+            Ok(e) => io::Error::new(io::ErrorKind::PermissionDenied, handshake_error(e)),
             Err(e) => e,
         })
     }
@@ -125,10 +128,17 @@ impl AsyncWrite for Stream {
 }
 
 impl Trust {
-    /// Accepts connections in a task of `tasks`, and gives those whose other side is known.
-    /// `strangers`: gives also those that come from other hosts without a certificate.
-    pub fn listen(&self, listener: TcpListener, strangers: bool, tasks: &TaskGroup) -> mpsc::Receiver<Stream> {
-        // Each waits to be taken at once, so there is no need for a queue.
+    /// Spawns a task in `tasks` that accepts connections, and yields each one after its handshake.
+    ///
+    /// Peers on other hosts that lack a required certificate are refused, unless
+    /// `allow_unauthenticated` is set.
+    pub fn listen(
+        &self,
+        listener: TcpListener,
+        allow_unauthenticated: bool,
+        tasks: &TaskGroup,
+    ) -> mpsc::Receiver<Stream> {
+        // The server takes each connection immediately, so no queue is needed.
         let (known, accepted) = mpsc::channel(1);
         let (trust, group) = (self.clone(), tasks.clone());
         tasks.spawn(async move {
@@ -141,17 +151,17 @@ impl Trust {
                         continue;
                     }
                 };
-                // He may have gone already.
+                // The peer may already have disconnected.
                 let Ok(ip) = socket.peer_addr().map(|a| a.ip()) else { continue };
-                let Some(arrival) = trust.arrival(ip) else { continue };
+                let Some(permit) = trust.admit(ip) else { continue };
                 let (trust, known) = (trust.clone(), known.clone());
                 group.spawn(async move {
-                    match timeout(HANDSHAKE_DEADLINE, trust.accept_stream(socket, strangers, arrival)).await {
-                        // The server may be about to end.
+                    match timeout(HANDSHAKE_TIMEOUT, trust.accept_stream(socket, allow_unauthenticated, permit)).await {
+                        // Sending fails only if the server is shutting down.
                         Ok(Ok(stream)) => drop(known.send(stream).await),
                         Ok(Err(e)) if e.is(Kind::PermissionDenied) => trust.refused(Some(ip), &e),
-                        Ok(Err(e)) => tracing::debug!(%ip, error = %e, "a connection ended in its handshake"),
-                        Err(_) => tracing::debug!(%ip, "a connection said nothing"),
+                        Ok(Err(e)) => tracing::debug!(%ip, error = %e, "a connection failed during its handshake"),
+                        Err(_) => tracing::debug!(%ip, "a connection timed out during its handshake"),
                     }
                 });
             }
@@ -159,29 +169,38 @@ impl Trust {
         accepted
     }
 
-    async fn accept_stream(&self, socket: TcpStream, strangers: bool, arrival: Arrival) -> Result<Stream> {
-        // Best effort: without it small answers wait for an acknowledgement.
+    async fn accept_stream(
+        &self,
+        socket: TcpStream,
+        allow_unauthenticated: bool,
+        permit: UnauthenticatedPermit,
+    ) -> Result<Stream> {
+        // This is best effort. Without `TCP_NODELAY`, small replies wait for an acknowledgement.
         let _ = socket.set_nodelay(true);
-        let ip = socket.peer_addr().context("address of the other side")?.ip();
+        let ip = socket.peer_addr().context("get the peer's address")?.ip();
         let (io, certified) = match self.tls_wanted(&socket).await? {
             None => (Io::Clear(socket), None),
             Some(configs) => {
-                let config = if strangers { configs.open_server } else { configs.server };
-                let tls = TlsAcceptor::from(config).accept(socket).await.map_err(of_handshake)?;
+                let config = if allow_unauthenticated { configs.open_server } else { configs.server };
+                let tls = TlsAcceptor::from(config).accept(socket).await.map_err(convert_tls_error)?;
                 let shown = tls.get_ref().1.peer_certificates();
-                let certified = shown.is_some().then(|| Peer::of_certificates(Some(ip), shown)).transpose()?;
+                let certified = shown.is_some().then(|| Peer::from_certificates(Some(ip), shown)).transpose()?;
                 (Io::Tls(Box::new(tls.into())), certified)
             }
         };
         let peer = certified.unwrap_or_else(|| self.without_certificate(ip));
-        let is_stranger = peer.standing == Standing::Stranger;
-        if is_stranger && !strangers {
-            return Err(Error::new(Kind::PermissionDenied, "no certificate was shown"));
+        let is_unauthenticated = peer.standing == Standing::Unauthenticated;
+        if is_unauthenticated && !allow_unauthenticated {
+            return Err(Error::new(Kind::PermissionDenied, "no certificate was presented"));
         }
-        Ok(Stream { io, peer, stranger: is_stranger.then(|| (arrival, Box::pin(sleep(STRANGER_LIFE)))) })
+        Ok(Stream {
+            io,
+            peer,
+            unauthenticated: is_unauthenticated.then(|| (permit, Box::pin(sleep(UNAUTHENTICATED_TIMEOUT)))),
+        })
     }
 
-    /// A channel to a server that has to have `role`. Connects when first used.
+    /// Returns a gRPC channel to a server that must have `role`. It connects on first use.
     pub fn channel(&self, endpoint: &Endpoint, role: Role) -> Channel {
         endpoint.connect_with_connector_lazy(Connector { trust: self.clone(), role })
     }
@@ -193,20 +212,20 @@ impl Trust {
         let ip = socket.peer_addr()?.ip();
         let Some(configs) = self.configs_for(ip)? else {
             let peer = Peer { ip: Some(ip), ..Peer::LOCAL };
-            return Ok(Stream { io: Io::Clear(socket), peer, stranger: None });
+            return Ok(Stream { io: Io::Clear(socket), peer, unauthenticated: None });
         };
         let tls = TlsConnector::from(configs.client).connect(role.server_name()?, socket).await;
-        let tls = tls.map_err(of_handshake)?;
-        let peer = Peer::of_certificates(Some(ip), tls.get_ref().1.peer_certificates())?;
-        Ok(Stream { io: Io::Tls(Box::new(tls.into())), peer, stranger: None })
+        let tls = tls.map_err(convert_tls_error)?;
+        let peer = Peer::from_certificates(Some(ip), tls.get_ref().1.peer_certificates())?;
+        Ok(Stream { io: Io::Tls(Box::new(tls.into())), peer, unauthenticated: None })
     }
 }
 
-/// Connects to the first address of `host` that answers. Each has its share of the time, so that a
-/// dead one does not use it up.
+/// Connects to the first address of `host` that accepts. The timeout is split evenly between the
+/// addresses, so that a dead one cannot use it all.
 async fn connect_any(host: &str, port: u16) -> io::Result<TcpStream> {
     let addrs: Vec<SocketAddr> = lookup_host((host, port)).await?.collect();
-    let share = CONNECT_DEADLINE / u32::try_from(addrs.len()).unwrap_or(u32::MAX).max(1);
+    let share = CONNECT_TIMEOUT / u32::try_from(addrs.len()).unwrap_or(u32::MAX).max(1);
     let mut last = io::ErrorKind::NotFound.into();
     for addr in addrs {
         match timeout(share, TcpStream::connect(addr)).await {
@@ -218,10 +237,10 @@ async fn connect_any(host: &str, port: u16) -> io::Result<TcpStream> {
     Err(last)
 }
 
-/// tokio-rustls wraps what rustls says.
-fn of_handshake(e: io::Error) -> Error {
+/// Converts a handshake error, unwrapping the rustls error that tokio-rustls puts inside it.
+fn convert_tls_error(e: io::Error) -> Error {
     match e.downcast::<rustls::Error>() {
-        Ok(e) => refused(e),
+        Ok(e) => handshake_error(e),
         Err(e) => Error::from(e),
     }
 }

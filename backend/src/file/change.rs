@@ -1,13 +1,16 @@
-//! Changes to a local directory: [`Tree`] of `file` sources.
+//! Implements [`Tree`], the write interface, for local directories (`file` sources).
 //!
-//! A change is a call on the opened parent directory and a name without `/`, so that nothing it meets leads out of the root. What is not a
-//! name is reached through an `O_PATH` descriptor, which opens neither devices nor FIFOs, and its `/proc/self/fd` entry, which leads to that very
-//! object: a symbolic link is changed itself, never what it points to. New objects are made first and then given owner and mode, in this order
-//! because chown(2) clears set-id bits; one that cannot be given both is removed again.
+//! No change may escape the source's root. Operations on names therefore use a descriptor for the
+//! parent directory and a name without `/`. Other operations use an `O_PATH` descriptor, which has
+//! no side effects on devices or FIFOs, and its `/proc/self/fd` entry. For a symbolic link, they
+//! affect the link itself and never its target.
+//!
+//! A new node is created first, then gets its owner, and finally its mode, because chown(2) clears
+//! the set-id bits. If either step fails, the node is removed.
 
-use super::open::Opened;
+use super::open::LocalFile;
 use super::{File, Root, error, node, show, stat};
-use crate::tree::{Change, New, NewNode, OpenFile, RenameMode, SetTime, Tree};
+use crate::tree::{Change, NewKind, NewNode, OpenFile, RenameMode, SetTime, Tree};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::node::Node;
@@ -75,7 +78,7 @@ impl Tree for File {
         self.run(move |root| {
             let fd = root.open(&locator, OFlags::PATH)?;
             let flags = XattrFlags::from_bits_retain(flags as u32);
-            rustix::fs::setxattr(itself(fd.as_fd()), OsStr::from_bytes(&name), &value, flags)
+            rustix::fs::setxattr(proc_path(fd.as_fd()), OsStr::from_bytes(&name), &value, flags)
                 .map_err(|e| error(e, &locator))
         })
         .await
@@ -85,7 +88,7 @@ impl Tree for File {
         let (locator, name) = (locator.clone(), name.to_vec());
         self.run(move |root| {
             let fd = root.open(&locator, OFlags::PATH)?;
-            rustix::fs::removexattr(itself(fd.as_fd()), OsStr::from_bytes(&name)).map_err(|e| error(e, &locator))
+            rustix::fs::removexattr(proc_path(fd.as_fd()), OsStr::from_bytes(&name)).map_err(|e| error(e, &locator))
         })
         .await
     }
@@ -93,16 +96,16 @@ impl Tree for File {
     async fn open(&self, locator: &Bytes, write: bool) -> Result<Arc<dyn OpenFile>> {
         let at = locator.clone();
         let fd = self.run(move |root| root.open_file(&at, write)).await?;
-        Ok(Arc::new(Opened::new(fd, locator.clone(), self.permits.clone())))
+        Ok(Arc::new(LocalFile::new(fd, locator.clone(), self.permits.clone())))
     }
 
     fn reopen(&self, fd: OwnedFd, locator: &Bytes) -> Option<Arc<dyn OpenFile>> {
-        Some(Arc::new(Opened::new(fd, locator.clone(), self.permits.clone())))
+        Some(Arc::new(LocalFile::new(fd, locator.clone(), self.permits.clone())))
     }
 }
 
 impl Root {
-    /// A directory to change names in.
+    /// Opens a directory for use with the `*at` system calls.
     fn dir(&self, locator: &[u8]) -> Result<OwnedFd> {
         self.open(locator, OFlags::PATH | OFlags::DIRECTORY)
     }
@@ -111,9 +114,9 @@ impl Root {
         let locator = self.child(dir, name)?;
         let fail = |e| error(e, &locator);
         let parent = self.dir(dir)?;
-        let above = stat(&parent).map_err(fail)?;
+        let parent_stat = stat(&parent).map_err(fail)?;
         let name = OsStr::from_bytes(name);
-        let made = make(&parent, name, new).map_err(fail)?;
+        let made = create_entry(&parent, name, new).map_err(fail)?;
         let finished = (|| {
             let fd = match made {
                 Some(fd) => fd,
@@ -122,12 +125,12 @@ impl Root {
                         .map_err(fail)?
                 }
             };
-            finish(&fd, new, &above, &locator)
+            finish(&fd, new, &parent_stat, &locator)
         })();
         match finished {
             Ok(stat) => Ok(node(locator, &stat)),
             Err(e) => {
-                let flags = if new.what == New::Directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+                let flags = if new.kind == NewKind::Directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
                 match rustix::fs::unlinkat(&parent, name, flags) {
                     Ok(()) | Err(Errno::NOENT) => Err(e),
                     Err(left) => Err(e.with("left_behind", left)),
@@ -140,7 +143,7 @@ impl Root {
         let locator = self.child(dir, name)?;
         let fd = self.open(file, OFlags::PATH)?;
         let name = OsStr::from_bytes(name);
-        rustix::fs::linkat(CWD, itself(fd.as_fd()), self.dir(dir)?, name, AtFlags::SYMLINK_FOLLOW)
+        rustix::fs::linkat(CWD, proc_path(fd.as_fd()), self.dir(dir)?, name, AtFlags::SYMLINK_FOLLOW)
             .map_err(|e| error(e, &locator))?;
         let stat = stat(&fd).map_err(|e| error(e, &locator))?;
         Ok(node(locator, &stat))
@@ -162,39 +165,40 @@ impl Root {
 
     fn open_file(&self, locator: &[u8], write: bool) -> Result<OwnedFd> {
         let fd = self.open(locator, OFlags::PATH)?;
-        regular(fd.as_fd(), locator)?;
+        require_regular_file(fd.as_fd(), locator)?;
         let flags = if write { OFlags::RDWR } else { OFlags::RDONLY };
         reopen(fd.as_fd(), flags, locator)
     }
 }
 
-/// Puts the object into its directory, without owner and set-id bits yet. The descriptor of a regular file is its own.
-fn make(parent: &OwnedFd, name: &OsStr, new: &NewNode) -> rustix::io::Result<Option<OwnedFd>> {
+/// Creates the node, still without its owner and set-id bits. Returns a descriptor for regular
+/// files only.
+fn create_entry(parent: &OwnedFd, name: &OsStr, new: &NewNode) -> rustix::io::Result<Option<OwnedFd>> {
     let mode = Mode::from_raw_mode(new.mode & 0o777);
     let node = |kind, number: u32| rustix::fs::mknodat(parent, name, kind, mode, number.into());
-    match &new.what {
-        New::File => {
+    match &new.kind {
+        NewKind::File => {
             let flags = OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::WRONLY | OFlags::CLOEXEC;
             return rustix::fs::openat(parent, name, flags, mode).map(Some);
         }
-        New::Directory => rustix::fs::mkdirat(parent, name, mode),
-        New::Symlink(target) => rustix::fs::symlinkat(OsStr::from_bytes(target), parent, name),
-        New::Fifo => node(FileType::Fifo, 0),
-        New::Socket => node(FileType::Socket, 0),
-        New::CharDevice(number) => node(FileType::CharacterDevice, *number),
-        New::BlockDevice(number) => node(FileType::BlockDevice, *number),
+        NewKind::Directory => rustix::fs::mkdirat(parent, name, mode),
+        NewKind::Symlink(target) => rustix::fs::symlinkat(OsStr::from_bytes(target), parent, name),
+        NewKind::Fifo => node(FileType::Fifo, 0),
+        NewKind::Socket => node(FileType::Socket, 0),
+        NewKind::CharDevice(number) => node(FileType::CharacterDevice, *number),
+        NewKind::BlockDevice(number) => node(FileType::BlockDevice, *number),
     }?;
     Ok(None)
 }
 
-/// Gives a new object its owner and mode; `above` is its directory.
-fn finish(fd: &OwnedFd, new: &NewNode, above: &Statx, locator: &[u8]) -> Result<Statx> {
+/// Sets the owner and mode of a new node, honouring the parent's set-group-id bit.
+fn finish(fd: &OwnedFd, new: &NewNode, parent_stat: &Statx, locator: &[u8]) -> Result<Statx> {
     let stat = stat(fd).map_err(|e| error(e, locator))?;
-    let inherits = u32::from(above.stx_mode) & SETGID != 0;
-    let gid = if inherits { above.stx_gid } else { new.gid };
-    let bit = if inherits && new.what == New::Directory { SETGID } else { 0 };
+    let inherits = u32::from(parent_stat.stx_mode) & SETGID != 0;
+    let gid = if inherits { parent_stat.stx_gid } else { new.gid };
+    let bit = if inherits && new.kind == NewKind::Directory { SETGID } else { 0 };
     let mode = new.mode & 0o7777 | bit;
-    let has_mode = !matches!(new.what, New::Symlink(_));
+    let has_mode = !matches!(new.kind, NewKind::Symlink(_));
     let change = Change {
         uid: (stat.stx_uid != new.uid).then_some(new.uid),
         gid: (stat.stx_gid != gid).then_some(gid),
@@ -204,18 +208,19 @@ fn finish(fd: &OwnedFd, new: &NewNode, above: &Statx, locator: &[u8]) -> Result<
     if change == Change::default() { Ok(stat) } else { apply(fd.as_fd(), &change, locator) }
 }
 
-/// Changes attributes of an open object of any kind (also one opened with `O_PATH`); the attributes after it.
+/// Applies `change` and returns the resulting attributes. `fd` may refer to any file type and may
+/// be an `O_PATH` descriptor.
 pub(super) fn apply(fd: BorrowedFd<'_>, change: &Change, locator: &[u8]) -> Result<Statx> {
     let fail = |e| error(e, locator);
     if let Some(size) = change.size {
-        regular(fd, locator)?;
+        require_regular_file(fd, locator)?;
         let file = reopen(fd, OFlags::WRONLY, locator)?;
         rustix::io::retry_on_intr(|| rustix::fs::ftruncate(&file, size)).map_err(fail)?;
     }
     if change.uid.is_some() || change.gid.is_some() {
-        // chown(2) reads the largest number as "leave alone".
+        // chown(2) would treat this value as "leave unchanged".
         if change.uid == Some(u32::MAX) || change.gid == Some(u32::MAX) {
-            return Err(Error::new(Kind::Invalid, format!("{} is no owner", u32::MAX)));
+            return Err(Error::new(Kind::Invalid, format!("{} is not a valid user or group id", u32::MAX)));
         }
         let (uid, gid) = (change.uid.map(Uid::from_raw), change.gid.map(Gid::from_raw));
         rustix::fs::chownat(fd, c"", uid, gid, AtFlags::EMPTY_PATH).map_err(fail)?;
@@ -225,11 +230,11 @@ pub(super) fn apply(fd: BorrowedFd<'_>, change: &Change, locator: &[u8]) -> Resu
         if FileType::from_raw_mode(stat.stx_mode.into()) == FileType::Symlink {
             return Err(Error::new(Kind::Unsupported, "symbolic links have no mode").with("path", show(locator)));
         }
-        rustix::fs::chmod(itself(fd), Mode::from_raw_mode(mode & 0o7777)).map_err(fail)?;
+        rustix::fs::chmod(proc_path(fd), Mode::from_raw_mode(mode & 0o7777)).map_err(fail)?;
     }
     if change.atime.is_some() || change.mtime.is_some() {
         let times = Timestamps { last_access: timespec(change.atime), last_modification: timespec(change.mtime) };
-        rustix::fs::utimensat(CWD, itself(fd), &times, AtFlags::empty()).map_err(fail)?;
+        rustix::fs::utimensat(CWD, proc_path(fd), &times, AtFlags::empty()).map_err(fail)?;
     }
     stat(fd).map_err(fail)
 }
@@ -242,23 +247,22 @@ fn timespec(time: Option<SetTime>) -> Timespec {
     }
 }
 
-/// A path that leads to the open object itself, even if it is a symbolic link.
-fn itself(fd: BorrowedFd<'_>) -> String {
+/// Returns a path that resolves to the file behind `fd`, even if that file is a symbolic link.
+fn proc_path(fd: BorrowedFd<'_>) -> String {
     format!("/proc/self/fd/{}", fd.as_raw_fd())
 }
 
-/// Opens the regular file behind `fd` once more.
+/// Opens the regular file behind `fd` again with different flags.
 fn reopen(fd: BorrowedFd<'_>, flags: OFlags, locator: &[u8]) -> Result<OwnedFd> {
-    rustix::fs::open(itself(fd), flags | OFlags::CLOEXEC, Mode::empty()).map_err(|e| error(e, locator))
+    rustix::fs::open(proc_path(fd), flags | OFlags::CLOEXEC, Mode::empty()).map_err(|e| error(e, locator))
 }
 
-/// Fails unless the object is a regular file.
-fn regular(fd: BorrowedFd<'_>, locator: &[u8]) -> Result<()> {
+fn require_regular_file(fd: BorrowedFd<'_>, locator: &[u8]) -> Result<()> {
     let stat = stat(fd).map_err(|e| error(e, locator))?;
     match FileType::from_raw_mode(stat.stx_mode.into()) {
         FileType::RegularFile => Ok(()),
         FileType::Directory => Err(Error::new(Kind::IsADirectory, format!("`{}` is a directory", show(locator)))),
-        _ => Err(Error::new(Kind::Invalid, format!("`{}` is no regular file", show(locator)))),
+        _ => Err(Error::new(Kind::Invalid, format!("`{}` is not a regular file", show(locator)))),
     }
 }
 
@@ -277,8 +281,8 @@ mod tests {
         Bytes::from(dir.join(below).into_os_string().into_encoded_bytes())
     }
 
-    fn new(what: New) -> NewNode {
-        NewNode { what, mode: 0o600, uid: 0, gid: 0 }
+    fn new(what: NewKind) -> NewNode {
+        NewNode { kind: what, mode: 0o600, uid: 0, gid: 0 }
     }
 
     #[tokio::test]
@@ -295,7 +299,7 @@ mod tests {
             (t.root().await.expect("root").locator, locator(dir.path(), "door"), locator(dir.path(), "link"));
         let through = locator(dir.path(), "door/file");
         let mode = Change { mode: Some(0o777), size: Some(0), ..Change::default() };
-        for what in [New::File, New::Directory, New::Fifo] {
+        for what in [NewKind::File, NewKind::Directory, NewKind::Fifo] {
             assert!(t.create(&door, b"x", &new(what)).await.is_err());
         }
         assert!(t.remove(&door, b"file", false).await.is_err());
@@ -308,8 +312,8 @@ mod tests {
         for bad in [&through, &link, &door] {
             assert!(t.open(bad, true).await.is_err());
         }
-        // What is at a name already is never written through.
-        assert!(t.create(&root, b"link", &new(New::File)).await.is_err_and(|e| e.is(Kind::AlreadyExists)));
+        // Create must not follow an existing symbolic link.
+        assert!(t.create(&root, b"link", &new(NewKind::File)).await.is_err_and(|e| e.is(Kind::AlreadyExists)));
         let after = std::fs::metadata(outside.path().join("file")).expect("metadata");
         assert_eq!(std::fs::read_dir(outside.path()).expect("list").count(), 1);
         assert_eq!((after.len(), after.permissions()), (before.len(), before.permissions()));
@@ -318,11 +322,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_finished_is_not_left_behind() {
+    async fn a_new_node_is_removed_if_setting_its_owner_fails() {
         let dir = tempfile::tempdir().expect("dir");
         let t = tree(dir.path());
         let root = t.root().await.expect("root").locator;
-        for what in [New::File, New::Directory, New::Symlink("x".into()), New::Fifo] {
+        for what in [NewKind::File, NewKind::Directory, NewKind::Symlink("x".into()), NewKind::Fifo] {
             let nobody = NewNode { uid: u32::MAX, ..new(what) };
             assert!(t.create(&root, b"half", &nobody).await.is_err_and(|e| e.is(Kind::Invalid)));
             assert_eq!(std::fs::read_dir(dir.path()).expect("list").count(), 0);
@@ -330,11 +334,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_open_file_needs_no_name() {
+    async fn an_open_file_stays_usable_after_unlink() {
         let dir = tempfile::tempdir().expect("dir");
         let t = tree(dir.path());
         let root = t.root().await.expect("root").locator;
-        let made = t.create(&root, b"file", &new(New::File)).await.expect("create");
+        let made = t.create(&root, b"file", &new(NewKind::File)).await.expect("create");
         let open = t.open(&made.locator, true).await.expect("open");
         t.remove(&root, b"file", false).await.expect("remove");
         let node = open.write(0, Bytes::from_static(b"content")).await.expect("write");

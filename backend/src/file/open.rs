@@ -1,9 +1,13 @@
-//! An open file of a `file` source: one descriptor, which serves it whatever becomes of its name.
+//! Open files of a `file` source. Each holds a descriptor, so it keeps working after a rename or
+//! unlink.
 //!
-//! A caller may give a call up while its thread still sits in the kernel (a hung mount below us), and send it again. Such a late call must
-//! not undo a younger one nor swallow an error: calls that change the file take turns, which the kernel makes them do anyway, and so do calls
-//! of sync; each holds its turn to its end, waited for or not. The kernel tells a lost write once; what a sync nobody waits for was told is
-//! kept for the next one.
+//! A caller may time out and retry while the original call is still blocked in the kernel, for
+//! example on a hung mount. The abandoned call must not overwrite newer data or swallow an error:
+//!
+//! - Changes to the file are serialized, as the kernel would do anyway, and so are syncs. Each call
+//!   holds its lock until the system call returns, even if the caller has gone.
+//! - The kernel reports a lost write only once. If an abandoned sync receives that error, it is
+//!   saved for the next sync.
 
 use super::change::apply;
 use super::{blocking, error, node, read_full, stat};
@@ -21,25 +25,26 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use tokio::sync::{Mutex as Turn, Semaphore};
 
-/// Most bytes one copy moves: the caller asks again for the rest, and no call outlasts its deadline.
+/// The maximum number of bytes per copy call, so that a call finishes within its deadline. The
+/// caller repeats the call for the rest.
 const COPY_BYTES: u64 = 64 * 1024 * 1024;
 
-/// An open file.
-pub(super) struct Opened {
+/// An open file in a local directory.
+pub(super) struct LocalFile {
     fd: Arc<OwnedFd>,
     locator: Bytes,
     permits: Arc<Semaphore>,
-    /// Held by what changes the file.
+    /// Serializes changes to the file.
     changing: Arc<Turn<()>>,
-    /// Held by what syncs it.
+    /// Serializes syncs.
     syncing: Arc<Turn<()>>,
-    /// An error of sync that nobody has been told.
+    /// A sync error that has not been reported yet.
     lost: Arc<Mutex<Option<Error>>>,
 }
 
-impl Opened {
-    pub(super) fn new(fd: OwnedFd, locator: Bytes, permits: Arc<Semaphore>) -> Opened {
-        Opened {
+impl LocalFile {
+    pub(super) fn new(fd: OwnedFd, locator: Bytes, permits: Arc<Semaphore>) -> LocalFile {
+        LocalFile {
             fd: Arc::new(fd),
             locator,
             permits,
@@ -49,7 +54,7 @@ impl Opened {
         }
     }
 
-    /// Runs blocking work.
+    /// Runs `work` on a blocking thread.
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&OwnedFd, &Bytes) -> Result<T> + Send + 'static,
@@ -58,24 +63,24 @@ impl Opened {
         blocking(&self.permits, move || work(&fd, &locator)).await
     }
 
-    /// Runs blocking work when its turn comes, and then looks at the file.
-    async fn take_turn<T: Send + 'static>(
+    /// Runs blocking `work` while holding `lock`. Returns its result and the updated node.
+    async fn run_locked<T: Send + 'static>(
         &self,
-        turns: &Arc<Turn<()>>,
+        lock: &Arc<Turn<()>>,
         work: impl FnOnce(&OwnedFd, &Bytes) -> Result<T> + Send + 'static,
     ) -> Result<(T, Node)> {
-        let turn = turns.clone().lock_owned().await;
+        let turn = lock.clone().lock_owned().await;
         self.run(move |fd, locator| {
             let _turn = turn;
             let done = work(fd, locator)?;
-            Ok((done, look(fd, locator)?))
+            Ok((done, current_node(fd, locator)?))
         })
         .await
     }
 }
 
 #[async_trait]
-impl OpenFile for Opened {
+impl OpenFile for LocalFile {
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
         self.run(move |fd, locator| {
             let size = stat(fd).map_err(|e| error(e, locator))?.stx_size;
@@ -93,7 +98,7 @@ impl OpenFile for Opened {
             let mut done = 0;
             while done < data.len() {
                 match rustix::io::pwrite(fd, &data[done..], offset + done as u64) {
-                    Ok(0) => return Err(Error::new(Kind::Io, "the file takes no more bytes")),
+                    Ok(0) => return Err(Error::new(Kind::Io, "the file system accepted no bytes of a write")),
                     Ok(n) => done += n,
                     Err(Errno::INTR) => {}
                     Err(e) => return Err(error(e, locator)),
@@ -101,7 +106,7 @@ impl OpenFile for Opened {
             }
             Ok(())
         };
-        Ok(self.take_turn(&self.changing, write).await?.1)
+        Ok(self.run_locked(&self.changing, write).await?.1)
     }
 
     async fn sync(&self, data_only: bool) -> Result<Node> {
@@ -113,7 +118,7 @@ impl OpenFile for Opened {
             }
             Ok(())
         };
-        let (_, node) = self.take_turn(&self.syncing, sync).await?;
+        let (_, node) = self.run_locked(&self.syncing, sync).await?;
         match self.lost.lock().take() {
             Some(e) => Err(e),
             None => Ok(node),
@@ -125,13 +130,13 @@ impl OpenFile for Opened {
     }
 
     async fn attr(&self) -> Result<Node> {
-        self.run(look).await
+        self.run(current_node).await
     }
 
     async fn set_attr(&self, change: &Change) -> Result<Node> {
         let change = *change;
         let set = move |fd: &OwnedFd, locator: &Bytes| apply(fd.as_fd(), &change, locator).map(drop);
-        Ok(self.take_turn(&self.changing, set).await?.1)
+        Ok(self.run_locked(&self.changing, set).await?.1)
     }
 
     async fn allocate(&self, range: Range<u64>, how: Allocate) -> Result<Node> {
@@ -142,17 +147,17 @@ impl OpenFile for Opened {
             Allocate::Zero { keep_size } => FallocateFlags::ZERO_RANGE | keep(keep_size),
         };
         let Some(len) = range.end.checked_sub(range.start) else {
-            return Err(Error::new(Kind::Invalid, "a range that ends before it begins"));
+            return Err(Error::new(Kind::Invalid, "the range ends before it starts"));
         };
         let allocate = move |fd: &OwnedFd, locator: &Bytes| {
             retry_on_intr(|| rustix::fs::fallocate(fd, flags, range.start, len)).map_err(|e| error(e, locator))
         };
-        Ok(self.take_turn(&self.changing, allocate).await?.1)
+        Ok(self.run_locked(&self.changing, allocate).await?.1)
     }
 
     async fn copy(&self, source: &dyn OpenFile, from: Range<u64>, offset: u64) -> Result<(u64, Node)> {
-        let Some(source) = source.as_any().downcast_ref::<Opened>() else {
-            return Err(Error::new(Kind::Unsupported, "the files are of different origins"));
+        let Some(source) = source.as_any().downcast_ref::<LocalFile>() else {
+            return Err(Error::new(Kind::Unsupported, "the files belong to different origins"));
         };
         let source = source.fd.clone();
         let copy = move |fd: &OwnedFd, locator: &Bytes| {
@@ -160,7 +165,7 @@ impl OpenFile for Opened {
             let end = from.end.min(from.start.saturating_add(COPY_BYTES));
             while at < end {
                 let len = (end - at) as usize;
-                // It moves `at` and `to` along.
+                // This call advances `at` and `to`.
                 match rustix::fs::copy_file_range(&source, Some(&mut at), fd, Some(&mut to), len) {
                     Ok(0) => break,
                     Ok(_) | Err(Errno::INTR) => {}
@@ -173,14 +178,14 @@ impl OpenFile for Opened {
             }
             Ok(at - from.start)
         };
-        self.take_turn(&self.changing, copy).await
+        self.run_locked(&self.changing, copy).await
     }
 
     async fn seek(&self, offset: u64, hole: bool) -> Result<u64> {
         self.run(move |fd, locator| {
             let to = if hole { SeekFrom::Hole(offset) } else { SeekFrom::Data(offset) };
             rustix::fs::seek(fd, to).map_err(|e| match e {
-                Errno::NXIO => Error::new(Kind::NotFound, "there is none beyond"),
+                Errno::NXIO => Error::new(Kind::NotFound, "there is no further data or hole after this offset"),
                 e => error(e, locator),
             })
         })
@@ -192,7 +197,7 @@ impl OpenFile for Opened {
     }
 }
 
-fn look(fd: &OwnedFd, locator: &Bytes) -> Result<Node> {
+fn current_node(fd: &OwnedFd, locator: &Bytes) -> Result<Node> {
     let stat = stat(fd).map_err(|e| error(e, locator))?;
     Ok(node(locator.clone(), &stat))
 }

@@ -1,10 +1,14 @@
-//! A server for tests that answers what it is told to: for what a real one never does.
+//! Tests the NFS client against a scripted server, which can misbehave in ways that real servers
+//! cannot be made to.
+//!
+//! The scripts match on NFSv3 procedure numbers: 1 GETATTR, 2 SETATTR, 3 LOOKUP, 6 READ, 7 WRITE, 8
+//! CREATE, 17 READDIRPLUS, 19 FSINFO and 21 COMMIT.
 
 use super::xdr::Reader;
 use super::{Nfs, node};
 use crate::Backend;
-use crate::connect::{Raw, Settings, stack};
-use crate::tree::{Change, New, NewNode, Tree};
+use crate::connect::{DecoratorSettings, RawOrigin, stack};
+use crate::tree::{Change, NewKind, NewNode, Tree};
 use bytes::{Bytes, BytesMut};
 use efc_common::node::Node;
 use efc_common::source::{SecretRef, SourceSpec};
@@ -20,39 +24,40 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 /// A call as the server sees it.
-struct Call {
+struct ReceivedCall {
     xid: u32,
     procedure: u32,
     arguments: Reader,
 }
 
-/// Of one call: short, because one test waits it out, and long enough for an answer on a busy machine.
+/// The timeout per call. It is short because one test waits for it to expire, but long enough for a
+/// busy machine.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the server does with a call.
-enum Answer {
-    /// A good reply with these results.
+/// The server's response to a call.
+enum ScriptedReply {
+    /// Sends a valid reply with these results.
     Results(Vec<u8>),
-    /// The same, its record cut into fragments of so many bytes.
+    /// Like `Results`, but splits the record into fragments of the given size.
     Fragments(Vec<u8>, usize),
-    /// These bytes, as they are.
+    /// Sends these bytes unchanged.
     Raw(Vec<u8>),
-    /// Nothing.
+    /// Sends nothing.
     Silence,
-    /// Closes the connection after these bytes.
+    /// Sends these bytes and closes the connection.
     Close(Vec<u8>),
 }
 
-/// The server; its tasks end with it.
-struct Fake {
+/// The scripted server. Dropping it stops its tasks.
+struct FakeServer {
     address: String,
     connections: Arc<AtomicU32>,
     _tasks: JoinSet<()>,
 }
 
-impl Fake {
-    /// Answers each call with what `answer` says.
-    async fn start(answer: impl Fn(Call) -> Answer + Send + Sync + 'static) -> Fake {
+impl FakeServer {
+    /// Starts a server that passes every call to the given handler.
+    async fn start(answer: impl Fn(ReceivedCall) -> ScriptedReply + Send + Sync + 'static) -> FakeServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listen");
         let address = listener.local_addr().expect("address").to_string();
         let (answer, connections) = (Arc::new(answer), Arc::new(AtomicU32::new(0)));
@@ -67,7 +72,7 @@ impl Fake {
                 }
             }
         });
-        Fake { address, connections, _tasks: tasks }
+        FakeServer { address, connections, _tasks: tasks }
     }
 
     fn client(&self, options: &[(&str, &str)]) -> Nfs {
@@ -78,7 +83,7 @@ impl Fake {
     }
 }
 
-async fn serve(mut stream: TcpStream, answer: Arc<impl Fn(Call) -> Answer>) {
+async fn serve(mut stream: TcpStream, answer: Arc<impl Fn(ReceivedCall) -> ScriptedReply>) {
     while let Ok(mark) = stream.read_u32().await {
         let mut call = BytesMut::zeroed((mark & 0x7fff_ffff) as usize);
         stream.read_exact(&mut call).await.expect("a whole call");
@@ -90,21 +95,21 @@ async fn serve(mut stream: TcpStream, answer: Arc<impl Fn(Call) -> Answer>) {
             r.u32().expect("flavor");
             r.opaque(400).expect("auth");
         }
-        let (bytes, close) = match answer(Call { xid, procedure: header[4], arguments: r }) {
-            Answer::Results(results) => (record(xid, &results, usize::MAX), false),
-            Answer::Fragments(results, size) => (record(xid, &results, size), false),
-            Answer::Raw(bytes) => (bytes, false),
-            Answer::Silence => continue,
-            Answer::Close(bytes) => (bytes, true),
+        let (bytes, close) = match answer(ReceivedCall { xid, procedure: header[4], arguments: r }) {
+            ScriptedReply::Results(results) => (record(xid, &results, usize::MAX), false),
+            ScriptedReply::Fragments(results, size) => (record(xid, &results, size), false),
+            ScriptedReply::Raw(bytes) => (bytes, false),
+            ScriptedReply::Silence => continue,
+            ScriptedReply::Close(bytes) => (bytes, true),
         };
-        // The client may have gone away by now.
+        // The client may have disconnected.
         if stream.write_all(&bytes).await.is_err() || close {
             return;
         }
     }
 }
 
-/// An accepted reply with `results`, in fragments of at most `size` bytes.
+/// Encodes an accepted reply with `results`, in fragments of at most `size` bytes.
 fn record(xid: u32, results: &[u8], size: usize) -> Vec<u8> {
     let mut body: Vec<u8> = [xid, 1, 0, 0, 0, 0].iter().flat_map(|w| w.to_be_bytes()).collect();
     body.extend_from_slice(results);
@@ -147,7 +152,7 @@ fn dir() -> Bytes {
     Bytes::from_static(b"dir")
 }
 
-/// Results of a procedure, put together piece by piece.
+/// A builder for the XDR results of a procedure.
 #[derive(Default)]
 struct Results(Vec<u8>);
 
@@ -170,9 +175,9 @@ impl Results {
     }
 }
 
-/// FSINFO with this rtmax and wtmax.
-fn fsinfo(most: u32) -> Answer {
-    Answer::Results(Results::default().words(&[0, 0, most, most, 1, most, most, 1, 0, 0, 0, 0, 0, 0]).0)
+/// Builds an FSINFO reply with `most` as both rtmax and wtmax.
+fn fsinfo(most: u32) -> ScriptedReply {
+    ScriptedReply::Results(Results::default().words(&[0, 0, most, most, 1, most, most, 1, 0, 0, 0, 0, 0, 0]).0)
 }
 
 fn read_ok(attributes: Option<fattr3>, data: &[u8], eof: bool) -> Vec<u8> {
@@ -184,7 +189,7 @@ fn read_ok(attributes: Option<fattr3>, data: &[u8], eof: bool) -> Vec<u8> {
     r.words(&[data.len() as u32, eof.into()]).opaque(data).0
 }
 
-/// Offset and count of a READ.
+/// Decodes the offset and count of a READ.
 fn read_arguments(mut r: Reader) -> (u64, u32) {
     r.opaque(64).expect("handle");
     (r.u64().expect("offset"), r.u32().expect("count"))
@@ -200,14 +205,14 @@ async fn read_all(nfs: &Nfs, node: &Node) -> Result<Vec<u8>, Error> {
 }
 
 #[tokio::test]
-async fn short_replies_in_fragments_without_attributes_are_put_together() {
-    let server = Fake::start(|call| match call.procedure {
+async fn short_fragmented_replies_without_attributes_are_reassembled() {
+    let server = FakeServer::start(|call| match call.procedure {
         19 => fsinfo(65536),
         6 => {
             let (at, count) = read_arguments(call.arguments);
-            Answer::Fragments(read_ok(None, &pattern(at, count.min(30_001) as usize), false), 10_007)
+            ScriptedReply::Fragments(read_ok(None, &pattern(at, count.min(30_001) as usize), false), 10_007)
         }
-        1 => Answer::Results(Results::default().words(&[0]).with(attributes(500_000, 1)).0),
+        1 => ScriptedReply::Results(Results::default().words(&[0]).with(attributes(500_000, 1)).0),
         other => panic!("procedure {other}"),
     });
     let server = server.await;
@@ -216,11 +221,11 @@ async fn short_replies_in_fragments_without_attributes_are_put_together() {
 }
 
 #[tokio::test]
-async fn a_reply_of_another_version_or_an_early_end_ends_the_stream() {
+async fn a_changed_version_or_early_eof_fails_the_stream() {
     for (ctime, data, eof, want) in [(2, 100, false, Kind::Stale), (1, 0, true, Kind::Io), (1, 0, false, Kind::Io)] {
-        let server = Fake::start(move |call| match call.procedure {
+        let server = FakeServer::start(move |call| match call.procedure {
             19 => fsinfo(65536),
-            _ => Answer::Results(read_ok(Some(attributes(100, ctime)), &pattern(0, data), eof)),
+            _ => ScriptedReply::Results(read_ok(Some(attributes(100, ctime)), &pattern(0, data), eof)),
         });
         let got = read_all(&server.await.client(&[]), &file(100)).await;
         assert!(got.as_ref().is_err_and(|e| e.is(want) && e.retry() == Retry::Never), "{got:?}");
@@ -229,9 +234,9 @@ async fn a_reply_of_another_version_or_an_early_end_ends_the_stream() {
 
 #[tokio::test]
 async fn replies_may_come_in_any_order() {
-    // READs are held back in pairs and answered the later one first.
+    // The server replies to each pair of READs in reverse order.
     let held = parking_lot::Mutex::new(None);
-    let server = Fake::start(move |call| match call.procedure {
+    let server = FakeServer::start(move |call| match call.procedure {
         19 => fsinfo(4096),
         _ => {
             let (at, count) = read_arguments(call.arguments);
@@ -241,9 +246,9 @@ async fn replies_may_come_in_any_order() {
             match held.take() {
                 None => {
                     *held = Some(reply);
-                    Answer::Silence
+                    ScriptedReply::Silence
                 }
-                Some(earlier) => Answer::Raw([reply, earlier].concat()),
+                Some(earlier) => ScriptedReply::Raw([reply, earlier].concat()),
             }
         }
     });
@@ -253,19 +258,19 @@ async fn replies_may_come_in_any_order() {
 }
 
 #[tokio::test]
-async fn broken_and_lying_connections_fail_the_call_and_the_next_one_connects_again() {
+async fn the_client_reconnects_after_a_broken_or_malformed_reply() {
     let good = || Results::default().words(&[0]).with(attributes(1, 1)).0;
     let turn = AtomicU32::new(0);
-    let server = Fake::start(move |call| {
+    let server = FakeServer::start(move |call| {
         let reply = record(call.xid, &good(), usize::MAX);
         match turn.fetch_add(1, SeqCst) {
-            0 => Answer::Close(reply[..20].to_vec()),
-            1 => Answer::Raw(0x7fff_ffff_u32.to_be_bytes().to_vec()),
-            2 => Answer::Raw(0xffff_ffff_u32.to_be_bytes().to_vec()),
-            3 => Answer::Raw([0, 0, 0, 0].to_vec()),
-            4 => Answer::Raw([0x80, 0, 0, 8, 1, 2, 3, 4, 0, 0, 0, 0].to_vec()),
-            5 => Answer::Close(Vec::new()),
-            _ => Answer::Raw(reply),
+            0 => ScriptedReply::Close(reply[..20].to_vec()),
+            1 => ScriptedReply::Raw(0x7fff_ffff_u32.to_be_bytes().to_vec()),
+            2 => ScriptedReply::Raw(0xffff_ffff_u32.to_be_bytes().to_vec()),
+            3 => ScriptedReply::Raw([0, 0, 0, 0].to_vec()),
+            4 => ScriptedReply::Raw([0x80, 0, 0, 8, 1, 2, 3, 4, 0, 0, 0, 0].to_vec()),
+            5 => ScriptedReply::Close(Vec::new()),
+            _ => ScriptedReply::Raw(reply),
         }
     });
     let server = server.await;
@@ -279,11 +284,11 @@ async fn broken_and_lying_connections_fail_the_call_and_the_next_one_connects_ag
 }
 
 #[tokio::test]
-async fn silence_ends_in_a_timeout_and_a_new_connection() {
+async fn a_missing_reply_causes_a_timeout_and_a_reconnect() {
     let turn = AtomicU32::new(0);
-    let server = Fake::start(move |_| match turn.fetch_add(1, SeqCst) {
-        0 => Answer::Silence,
-        _ => Answer::Results(Results::default().words(&[0]).with(attributes(1, 1)).0),
+    let server = FakeServer::start(move |_| match turn.fetch_add(1, SeqCst) {
+        0 => ScriptedReply::Silence,
+        _ => ScriptedReply::Results(Results::default().words(&[0]).with(attributes(1, 1)).0),
     });
     let server = server.await;
     let nfs = server.client(&[("connections", "1")]);
@@ -294,7 +299,7 @@ async fn silence_ends_in_a_timeout_and_a_new_connection() {
     assert_eq!(server.connections.load(SeqCst), 2);
 }
 
-/// One READDIRPLUS entry; what is `None` is absent.
+/// Appends one READDIRPLUS entry, omitting the fields that are `None`.
 fn entry(r: Results, name: &[u8], cookie: u32, attributes: Option<fattr3>, handle: Option<&[u8]>) -> Results {
     let r = r.words(&[1, 0, 9]).opaque(name).words(&[0, cookie]);
     let r = match attributes {
@@ -308,8 +313,8 @@ fn entry(r: Results, name: &[u8], cookie: u32, attributes: Option<fattr3>, handl
 }
 
 #[tokio::test]
-async fn listings_hide_impossible_names_and_look_up_what_is_missing() {
-    let server = Fake::start(|mut call| match call.procedure {
+async fn listings_hide_invalid_names_and_look_up_incomplete_entries() {
+    let server = FakeServer::start(|mut call| match call.procedure {
         17 => {
             let (a, h) = (Some(attributes(5, 1)), Some(&b"h"[..]));
             let mut r = Results::default().words(&[0, 0, 0xabcd, 0xef]);
@@ -319,15 +324,15 @@ async fn listings_hide_impossible_names_and_look_up_what_is_missing() {
             r = entry(r, b"no attributes", 20, None, h);
             r = entry(r, b"no handle", 21, a, None);
             r = entry(r, b"removed", 22, None, None);
-            Answer::Results(r.words(&[0, 0]).0)
+            ScriptedReply::Results(r.words(&[0, 0]).0)
         }
         3 => {
             call.arguments.opaque(64).expect("dir");
             match &call.arguments.opaque(255).expect("name")[..] {
-                b"removed" => Answer::Results(Results::default().words(&[2, 0]).0),
+                b"removed" => ScriptedReply::Results(Results::default().words(&[2, 0]).0),
                 name => {
                     let r = Results::default().words(&[0]).opaque(name).words(&[1]).with(attributes(6, 1));
-                    Answer::Results(r.words(&[0]).0)
+                    ScriptedReply::Results(r.words(&[0]).0)
                 }
             }
         }
@@ -344,8 +349,9 @@ async fn listings_hide_impossible_names_and_look_up_what_is_missing() {
 }
 
 #[tokio::test]
-async fn refusals_of_the_rpc_layer_say_what_to_look_at() {
-    // After xid and REPLY: denied by authentication; accepted, but the program, version or procedure is not there; a passing error.
+async fn rpc_rejections_map_to_error_kinds() {
+    // These words follow the xid and REPLY. They encode an authentication failure, an unknown
+    // program, a version mismatch, a system error and an invalid status.
     let cases: [(&[u32], Kind); 5] = [
         (&[1, 1, 5], Kind::PermissionDenied),
         (&[0, 0, 0, 1], Kind::Unsupported),
@@ -354,9 +360,9 @@ async fn refusals_of_the_rpc_layer_say_what_to_look_at() {
         (&[7], Kind::Corrupt),
     ];
     for (words, want) in cases {
-        let server = Fake::start(move |call| {
+        let server = FakeServer::start(move |call| {
             let body: Vec<u8> = [&[call.xid, 1], words].concat().iter().flat_map(|w| w.to_be_bytes()).collect();
-            Answer::Raw([&(body.len() as u32 | 1 << 31).to_be_bytes()[..], &body].concat())
+            ScriptedReply::Raw([&(body.len() as u32 | 1 << 31).to_be_bytes()[..], &body].concat())
         });
         let e = server.await.client(&[]).getattr(&dir()).await.expect_err("refused");
         assert_eq!(e.kind(), want, "{e}");
@@ -364,25 +370,25 @@ async fn refusals_of_the_rpc_layer_say_what_to_look_at() {
 }
 
 #[tokio::test]
-async fn jukebox_means_later() {
-    let server = Fake::start(|_| Answer::Results(Results::default().words(&[10008, 0]).0));
+async fn jukebox_errors_are_retryable() {
+    let server = FakeServer::start(|_| ScriptedReply::Results(Results::default().words(&[10008, 0]).0));
     let e = server.await.client(&[]).lookup(&dir(), b"x").await.expect_err("jukebox");
     assert_eq!((e.kind(), e.retry()), (Kind::Unavailable, Retry::Later));
 }
 
-/// A server that takes writes into its memory, and forgets them when it restarts.
+/// Simulates a server that buffers writes in memory and loses them when it restarts.
 #[derive(Default)]
 struct Disk {
     stable: Vec<u8>,
     memory: Vec<u8>,
-    /// Its restarts so far: the verifier.
+    /// The number of restarts, which serves as the write verifier.
     boots: u32,
-    /// After how many more calls it restarts, again and again.
+    /// If set, the server restarts each time it has handled this many calls.
     restart_every: Option<usize>,
     calls: usize,
-    /// COMMITs that it asks to send again later.
+    /// The number of COMMITs to reject with NFS3ERR_JUKEBOX.
     busy: u32,
-    /// Procedures called, and of WRITE whether it was to be stable.
+    /// The procedure number of each call, and whether the call was a stable WRITE.
     log: Vec<(u32, bool)>,
 }
 
@@ -392,14 +398,14 @@ impl Disk {
         self.boots += 1;
     }
 
-    fn answer(&mut self, call: Call) -> Answer {
+    fn handle(&mut self, call: ReceivedCall) -> ScriptedReply {
         let mut r = call.arguments;
         let mut results = Results::default().words(&[0]);
         let mut stable = false;
         match call.procedure {
             1 => results = results.with(attributes(self.memory.len() as u64, 1)),
             2 => {
-                // Sets the size to 10, whatever was asked.
+                // Always set the size to 10, regardless of the arguments.
                 self.memory.resize(10, 0);
                 self.stable = self.memory.clone();
                 results = results.words(&[0, 0]);
@@ -410,7 +416,7 @@ impl Disk {
                 stable = r.u32().expect("stable") == 2;
                 let data = r.opaque(1 << 20).expect("data");
                 assert_eq!((data.len() as u32, r.0.len()), (count, 0));
-                // It takes at most 1000 bytes of a small piece.
+                // Simulate short writes by accepting at most 1,000 bytes of a small WRITE.
                 let data = if data.len() < 4096 { data.slice(..data.len().min(1000)) } else { data };
                 self.memory.resize(self.memory.len().max(at + data.len()), 0);
                 self.memory[at..at + data.len()].copy_from_slice(&data);
@@ -435,15 +441,15 @@ impl Disk {
         if self.restart_every.is_some_and(|n| self.calls.is_multiple_of(n)) {
             self.restart();
         }
-        Answer::Results(results.0)
+        ScriptedReply::Results(results.0)
     }
 }
 
-async fn disk() -> (Fake, Nfs, Arc<parking_lot::Mutex<Disk>>) {
+async fn disk() -> (FakeServer, Nfs, Arc<parking_lot::Mutex<Disk>>) {
     let disk = Arc::new(parking_lot::Mutex::new(Disk::default()));
-    let server = Fake::start({
+    let server = FakeServer::start({
         let disk = disk.clone();
-        move |call| disk.lock().answer(call)
+        move |call| disk.lock().handle(call)
     });
     let server = server.await;
     let nfs = server.client(&[]);
@@ -456,12 +462,12 @@ fn put(image: &mut Vec<u8>, at: usize, data: &[u8]) {
 }
 
 #[tokio::test]
-async fn what_a_restarted_server_forgot_is_sent_again() {
+async fn uncommitted_writes_are_resent_after_a_server_restart() {
     for restarts in [vec![], vec![0], vec![1], vec![2], vec![3], vec![1, 3], vec![0, 1, 2, 3]] {
         let (_server, nfs, disk) = disk().await;
         let (one, two) = (nfs.open(&dir(), true).await.expect("open"), nfs.open(&dir(), true).await.expect("open"));
         let mut want = Vec::new();
-        // The second overwrites a part of the first, through another open file.
+        // The second write overlaps the first and uses a different open file.
         for (i, (at, len)) in
             [(0, 2_500_000), (50, 3001), (3_000_000, 10_000), (2_999_000, 2000)].into_iter().enumerate()
         {
@@ -482,39 +488,39 @@ async fn what_a_restarted_server_forgot_is_sent_again() {
 }
 
 #[tokio::test]
-async fn what_another_process_wrote_is_committed_once() {
+async fn writes_of_a_previous_process_are_committed_once() {
     let (server, nfs, disk) = disk().await;
-    // Another process, which died.
+    // This client plays a process that crashes after writing.
     let before = nfs.open(&dir(), true).await.expect("open");
     before.write(0, Bytes::from(pattern(0, 5000))).await.expect("write");
-    let limits = Settings { timeout: TIMEOUT, deadline: 5 * TIMEOUT, rates: Default::default() };
+    let limits = DecoratorSettings { timeout: TIMEOUT, deadline: 5 * TIMEOUT, rates: Default::default() };
     let nfs = Arc::new(server.client(&[]));
-    let raw = Raw { backend: nfs.clone(), tree: Some(nfs), objects: None, signer: None };
+    let raw = RawOrigin { backend: nfs.clone(), tree: Some(nfs), objects: None, signer: None };
     let tree = stack(raw, "nfs".into(), &limits).tree.expect("a tree");
-    // What it is asked from now on.
-    let asked = || std::mem::take(&mut disk.lock().log).iter().map(|call| call.0).collect::<Vec<_>>();
+    // Returns the procedures called since the last check.
+    let take_calls = || std::mem::take(&mut disk.lock().log).iter().map(|call| call.0).collect::<Vec<_>>();
     let open = tree.open(&dir(), true).await.expect("open");
     assert!(open.descriptor().is_none());
-    asked();
+    take_calls();
     assert!(open.close().await.expect("close").is_none());
-    assert!(asked().is_empty(), "nobody has told");
+    assert!(take_calls().is_empty(), "nobody has told");
     open.resumed();
     disk.lock().busy = 1;
     open.close().await.expect("close").expect("attributes");
-    assert_eq!(asked(), [21, 21, 1], "once more after a failure");
+    assert_eq!(take_calls(), [21, 21, 1], "once more after a failure");
     assert!(disk.lock().stable == pattern(0, 5000));
     assert!(open.close().await.expect("close").is_none());
     open.sync(false).await.expect("sync");
-    assert_eq!(asked(), [1], "nothing is left to commit");
+    assert_eq!(take_calls(), [1], "nothing is left to commit");
     open.resumed();
     open.write(5000, Bytes::from(pattern(5000, 5000))).await.expect("write");
     open.sync(false).await.expect("sync");
-    assert_eq!(asked(), [7, 1, 21, 1], "one COMMIT for both");
+    assert_eq!(take_calls(), [7, 1, 21, 1], "one COMMIT for both");
     assert!(disk.lock().stable == pattern(0, 10_000));
 }
 
 #[tokio::test]
-async fn a_server_that_never_stays_up_is_an_error_and_not_silence() {
+async fn sync_fails_if_the_server_keeps_restarting() {
     let (_server, nfs, disk) = disk().await;
     let open = nfs.open(&dir(), true).await.expect("open");
     for i in 0..4 {
@@ -533,12 +539,12 @@ async fn a_server_that_never_stays_up_is_an_error_and_not_silence() {
 }
 
 #[tokio::test]
-async fn a_new_size_comes_after_what_was_written_before() {
+async fn truncate_commits_earlier_writes_first() {
     let (_server, nfs, disk) = disk().await;
     let open = nfs.open(&dir(), true).await.expect("open");
     open.write(0, Bytes::from(pattern(0, 5000))).await.expect("write");
     let change = Change { size: Some(10), ..Change::default() };
-    // By the locator, not through the open file.
+    // Truncate by locator rather than through the open file.
     nfs.set_attr(&dir(), &change).await.expect("truncate");
     disk.lock().restart();
     open.sync(false).await.expect("sync");
@@ -548,7 +554,7 @@ async fn a_new_size_comes_after_what_was_written_before() {
 }
 
 #[tokio::test]
-async fn no_more_is_kept_than_there_is_room_for() {
+async fn uncommitted_data_stays_within_the_budget() {
     let (_server, nfs, disk) = disk().await;
     let piece = Bytes::from(pattern(0, 1 << 20));
     let count = |of: (u32, bool)| disk.lock().log.iter().filter(|l| **l == of).count();
@@ -560,7 +566,7 @@ async fn no_more_is_kept_than_there_is_room_for() {
     for i in 65..128 {
         first.write(i << 20, piece.clone()).await.expect("write");
     }
-    // The first file has taken all the room, and the second has nothing to commit.
+    // The first file holds the whole budget, and the second cannot free any by committing.
     let second = nfs.open(&Bytes::from_static(b"other"), true).await.expect("open");
     second.write(0, piece.clone()).await.expect("write");
     assert_eq!((count((21, false)), count((7, true))), (1, 1));
@@ -573,7 +579,7 @@ async fn no_more_is_kept_than_there_is_room_for() {
 async fn a_create_sent_again_has_the_same_verifier_and_times_are_set_last() {
     let seen = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let log = seen.clone();
-    let server = Fake::start(move |call| {
+    let server = FakeServer::start(move |call| {
         let mut r = call.arguments;
         let mut seen = log.lock();
         match call.procedure {
@@ -583,11 +589,11 @@ async fn a_create_sent_again_has_the_same_verifier_and_times_are_set_last() {
                 assert_eq!(r.u32().expect("how"), 2, "EXCLUSIVE");
                 seen.push(format!("create {:x}", r.u64().expect("verifier")));
                 if seen.len() == 1 {
-                    return Answer::Close(Vec::new());
+                    return ScriptedReply::Close(Vec::new());
                 }
                 let r = Results::default().words(&[0, 1]).opaque(b"made").words(&[1]).with(attributes(0, 1));
                 let above = fattr3 { type_: ftype3::NF3DIR, mode: 0o2755, gid: 9, ..attributes(0, 1) };
-                Answer::Results(r.words(&[0, 1]).with(above).0)
+                ScriptedReply::Results(r.words(&[0, 1]).with(above).0)
             }
             2 => {
                 r.opaque(64).expect("handle");
@@ -601,14 +607,14 @@ async fn a_create_sent_again_has_the_same_verifier_and_times_are_set_last() {
                 assert!(!r.bool().expect("size"));
                 given.push(format!("times {} {}", r.u32().expect("atime"), r.u32().expect("mtime")));
                 seen.push(given.join(", "));
-                Answer::Results(Results::default().words(&[0, 0, 1]).with(attributes(0, 2)).0)
+                ScriptedReply::Results(Results::default().words(&[0, 0, 1]).with(attributes(0, 2)).0)
             }
             other => panic!("procedure {other}"),
         }
     });
     let server = server.await;
     let nfs = server.client(&[]);
-    let new = NewNode { what: New::File, mode: 0o4711, uid: 5, gid: 6 };
+    let new = NewNode { kind: NewKind::File, mode: 0o4711, uid: 5, gid: 6 };
     let e = nfs.create(&dir(), b"x", &new).await.expect_err("the connection broke");
     assert_eq!((e.retry(), e.context("executed")), (Retry::Later, None), "it may have been executed");
     nfs.create(&dir(), b"x", &new).await.expect("create");

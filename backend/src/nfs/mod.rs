@@ -1,9 +1,18 @@
-//! NFSv3 in user space: a client of our own over the codecs of `nfs3_types`, no kernel NFS, no privileges but a reserved port where we may.
+//! A user-space NFSv3 client, built on the codecs of `nfs3_types`.
 //!
-//! `rpc` moves calls over several TCP connections, `mount` finds the root handle, `ops` and `changes` are the procedures, `status` the one table of
-//! errors; `tree` changes the export, `open` are open files. This file makes a [`Backend`] of them: locator = file handle, version = fileid + ctime + mtime + size. READ is
-//! conditional although NFSv3 has no such thing: each reply carries the file's attributes, and one that does not match ends the stream.
-//! Reading needs the handle alone, so a worker never mounts. Names and handles are the server's word and are checked.
+//! It needs neither the kernel's NFS client nor privileges, although it uses a reserved port when
+//! permitted. Names and handles from the server are validated before use.
+//!
+//! This file implements [`Backend`]. A locator is a file handle, and a version consists of the
+//! fileid, ctime, mtime and size. NFSv3 has no conditional READ, so we compare the attributes in
+//! each reply with the version and fail the stream on a mismatch. Reading needs only a handle, so
+//! workers never call MOUNT.
+//!
+//! - `rpc` multiplexes calls over several TCP connections.
+//! - `mount` finds the export's root handle.
+//! - `ops` and `changes` implement the reading and the modifying procedures.
+//! - `status` maps NFS status codes to errors.
+//! - `tree` and `open` implement the write interface and open files.
 
 mod changes;
 #[cfg(test)]
@@ -27,33 +36,33 @@ use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use nfs3_types::nfs3::{fattr3, ftype3, nfstime3};
-use open::KeptFiles;
-use ops::{Found, Place};
+use open::UncommittedFiles;
+use ops::{DirCursor, LookupReply};
 use parking_lot::Mutex;
-use rpc::Client;
+use rpc::RpcClient;
 use std::hash::RandomState;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
 
-/// Connections to one server, unless the source says otherwise.
+/// The default number of connections to a server.
 const CONNECTIONS: usize = 4;
-/// Most connections a source may ask for.
+/// The maximum value of the `connections` option.
 const CONNECTIONS_MAX: usize = 64;
-/// Largest READ or WRITE we send, bytes, if the server takes it (its rtmax, wtmax).
+/// The maximum size of a READ or WRITE. The server's rtmax and wtmax may lower it.
 const UNIT_BYTES_MAX: u32 = 1024 * 1024;
-/// READs in flight for one stream: hides the round trip and keeps all connections busy.
+/// The number of concurrent READs per stream, which hides latency and keeps all connections busy.
 const READ_AHEAD: usize = 4;
-/// LOOKUPs in flight for the entries of a page that came without attributes.
+/// The number of concurrent LOOKUPs for directory entries that were listed without attributes.
 const LOOKUPS: usize = 16;
-/// Bytes of a version token.
+/// The length of an encoded version.
 const VERSION_BYTES: usize = 32;
 
 /// An NFSv3 export.
 pub(crate) struct Nfs {
     id: SourceId,
-    shared: Arc<Shared>,
+    shared: Arc<NfsState>,
     host: String,
     mount_port: Option<u16>,
     path: String,
@@ -61,37 +70,37 @@ pub(crate) struct Nfs {
     root: Mutex<Option<Bytes>>,
 }
 
-/// What streams and open files need after the call that made them.
-struct Shared {
-    client: Client,
-    units: OnceCell<Units>,
-    /// What the server may lose.
-    kept: KeptFiles,
-    /// Keys of the verifiers of CREATE.
+/// The state that the backend shares with its streams and open files.
+struct NfsState {
+    client: RpcClient,
+    io_sizes: OnceCell<IoSizes>,
+    /// Written data that the server could still lose in a crash.
+    uncommitted: UncommittedFiles,
+    /// The random hash keys from which CREATE verifiers are derived.
     keys: RandomState,
 }
 
-/// Bytes of one READ and one WRITE: what the server takes, cut at our own limit.
+/// The sizes of one READ and one WRITE in bytes: the server's maximums, capped at our own limit.
 #[derive(Debug, Clone, Copy)]
-struct Units {
+struct IoSizes {
     read: u32,
     write: u32,
 }
 
 impl Nfs {
-    /// A client for `spec`. Touches no network: the server may be down and come back.
+    /// Creates a client for `spec` without connecting, so the server does not have to be up yet.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] naming the option that makes no sense.
+    /// Returns [`Kind::Invalid`] if an option is invalid. The message names it.
     pub(crate) fn new(spec: &SourceSpec, timeout: Duration) -> Result<Nfs> {
         let host = spec.endpoint.rsplit_once(':').map_or(spec.endpoint.as_str(), |(host, _)| host);
         let connections = number(spec, "connections", CONNECTIONS_MAX)?.unwrap_or(CONNECTIONS);
         Ok(Nfs {
             id: spec.id(),
-            shared: Arc::new(Shared {
-                client: Client::new(ops::NFS, &spec.endpoint, connections, timeout),
-                units: OnceCell::new(),
-                kept: KeptFiles::default(),
+            shared: Arc::new(NfsState {
+                client: RpcClient::new(ops::NFS, &spec.endpoint, connections, timeout),
+                io_sizes: OnceCell::new(),
+                uncommitted: UncommittedFiles::default(),
                 keys: RandomState::new(),
             }),
             host: host.into(),
@@ -102,7 +111,8 @@ impl Nfs {
         })
     }
 
-    /// The root's handle, mounting at the first need. Two that need it at once may both mount, which is harmless.
+    /// Returns the root handle, mounting on first use. Concurrent callers may both mount, which is
+    /// harmless.
     async fn root_handle(&self) -> Result<Bytes> {
         let known = self.root.lock().clone();
         match known {
@@ -124,7 +134,7 @@ impl Nfs {
     async fn mount(&self) -> Result<Bytes> {
         let export = mount::mount(&self.host, self.mount_port, &self.path, self.timeout).await?;
         let mut handle = export.handle;
-        for name in export.below.split('/').filter(|n| !n.is_empty()) {
+        for name in export.subpath.split('/').filter(|n| !n.is_empty()) {
             let found = ops::lookup(&self.shared.client, &handle, name.as_bytes()).await;
             handle = found.context(format!("cannot open {} on {}", self.path, self.host))?.handle;
         }
@@ -132,7 +142,7 @@ impl Nfs {
     }
 }
 
-/// A numeric option between 1 and `max`.
+/// Parses a numeric option that must be between 1 and `max`.
 fn number(spec: &SourceSpec, name: &str, max: usize) -> Result<Option<usize>> {
     let Some(text) = spec.option(name) else { return Ok(None) };
     match text.parse() {
@@ -161,7 +171,7 @@ impl Backend for Nfs {
 
     async fn root(&self) -> Result<Node> {
         let found = match self.root_attributes().await {
-            // The export was made anew since we mounted it.
+            // The export was recreated after we mounted it, so mount it again.
             Err(e) if e.is(Kind::Stale) => {
                 *self.root.lock() = None;
                 self.root_attributes().await
@@ -170,7 +180,7 @@ impl Backend for Nfs {
         };
         let (handle, attributes) = found.context(format!("cannot open {} on {}", self.path, self.host))?;
         if attributes.type_ != ftype3::NF3DIR {
-            return Err(Error::new(Kind::NotADirectory, format!("{} on {} is no directory", self.path, self.host)));
+            return Err(Error::new(Kind::NotADirectory, format!("{} on {} is not a directory", self.path, self.host)));
         }
         Ok(node(handle, &attributes))
     }
@@ -185,12 +195,12 @@ impl Backend for Nfs {
     }
 
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
-        let place = from.map_or(Ok(Place::default()), |token| place_of(&token))?;
-        let page = ops::list(&self.shared.client, dir, place).await?;
+        let cursor = from.map_or(Ok(DirCursor::default()), |token| decode_cursor(&token))?;
+        let page = ops::list(&self.shared.client, dir, cursor).await?;
         let mut hidden = Vec::new();
         let mut shown = Vec::with_capacity(page.entries.len());
         for entry in page.entries {
-            match unfit(&entry.name) {
+            match invalid_name_reason(&entry.name) {
                 Some(why) => hidden.push((entry.name, why)),
                 None => shown.push(entry),
             }
@@ -203,7 +213,7 @@ impl Backend for Nfs {
                     }
                     _ => match self.shared.resolve(dir, &e.name).await {
                         Ok(node) => Ok(Some(Entry { name: e.name, node })),
-                        // Removed since the server made the page.
+                        // The entry was removed after the server listed it.
                         Err(gone) if gone.is(Kind::NotFound) => Ok(None),
                         Err(other) => Err(other),
                     },
@@ -213,7 +223,7 @@ impl Backend for Nfs {
             .try_filter_map(|e| async move { Ok(e) })
             .try_collect()
             .await?;
-        Ok(ListPage { entries, next: page.next.map(token_of), hidden })
+        Ok(ListPage { entries, next: page.next.map(encode_cursor), hidden })
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
@@ -222,7 +232,7 @@ impl Backend for Nfs {
         if range.is_empty() {
             return Ok(stream::empty().boxed());
         }
-        let unit = self.shared.units(locator).await?.read as u64;
+        let unit = self.shared.io_sizes(locator).await?.read as u64;
         let (shared, locator, version) = (self.shared.clone(), locator.clone(), version.clone());
         let cuts = stream::iter(std::iter::successors(Some(range.start), move |at| Some((at / unit + 1) * unit)))
             .take_while({
@@ -257,19 +267,19 @@ impl Backend for Nfs {
     }
 }
 
-impl Shared {
-    /// Asked once.
-    async fn units(&self, handle: &[u8]) -> Result<Units> {
-        let ask = || async {
+impl NfsState {
+    /// Returns the READ and WRITE sizes, querying the server on first use.
+    async fn io_sizes(&self, handle: &[u8]) -> Result<IoSizes> {
+        let query = || async {
             let info = ops::fsinfo(&self.client, handle).await?;
             let unit = |max: u32| max.clamp(4096, UNIT_BYTES_MAX);
-            Ok(Units { read: unit(info.rtmax), write: unit(info.wtmax) })
+            Ok(IoSizes { read: unit(info.rtmax), write: unit(info.wtmax) })
         };
-        self.units.get_or_try_init(ask).await.copied()
+        self.io_sizes.get_or_try_init(query).await.copied()
     }
 
     async fn resolve(&self, dir: &[u8], name: &[u8]) -> Result<Node> {
-        let Found { handle, attributes } = ops::lookup(&self.client, dir, name).await?;
+        let LookupReply { handle, attributes } = ops::lookup(&self.client, dir, name).await?;
         let attributes = match attributes {
             Some(a) => a,
             None => ops::getattr(&self.client, &handle).await?,
@@ -277,7 +287,7 @@ impl Shared {
         Ok(node(handle, &attributes))
     }
 
-    /// The bytes `range`, in as many parts as the server wants.
+    /// Reads `range`, continuing after short READs. Fails if the file no longer has `version`.
     async fn read_piece(&self, file: &Bytes, version: &Bytes, range: Range<u64>) -> Result<Vec<Bytes>> {
         let mut parts = Vec::with_capacity(1);
         let mut at = range.start;
@@ -285,14 +295,16 @@ impl Shared {
             let piece = ops::read(&self.client, file, at, (range.end - at) as u32).await?;
             let attributes = match piece.attributes {
                 Some(a) => a,
-                // Attributes as of after the READ serve as well: if they match now they matched then.
+                // A later GETATTR is just as good. If the version matches now, it also matched
+                // during the READ.
                 None => ops::getattr(&self.client, file).await?,
             };
             if version_of(&attributes) != version[..] {
                 return Err(Error::new(Kind::Stale, "the file changed while it was read").with("offset", at));
             }
             if piece.data.is_empty() {
-                let what = if piece.eof { "says end of file before the size it reports" } else { "sends no data" };
+                let what =
+                    if piece.eof { "reported end of file before the file's stated size" } else { "sent no data" };
                 return Err(Error::new(Kind::Io, format!("{} {what}", self.client.address())).with("offset", at));
             }
             at += piece.data.len() as u64;
@@ -302,8 +314,8 @@ impl Shared {
     }
 }
 
-/// Why a name cannot be shown, if it cannot.
-fn unfit(name: &[u8]) -> Option<&'static str> {
+/// Returns the reason why `name` is not a valid file name, or `None` if it is valid.
+fn invalid_name_reason(name: &[u8]) -> Option<&'static str> {
     match name {
         b"" => Some("empty name"),
         b"." | b".." => Some("`.` or `..`"),
@@ -314,18 +326,19 @@ fn unfit(name: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// Fails unless `name` can be one.
+/// Fails unless `name` is a valid file name.
 fn check_name(name: &[u8]) -> Result<()> {
-    match unfit(name) {
+    match invalid_name_reason(name) {
         None => Ok(()),
         Some(why) => {
             let kind = if name.len() > 255 { Kind::NameTooLong } else { Kind::Invalid };
-            Err(Error::new(kind, format!("that is no name: {why}")))
+            Err(Error::new(kind, format!("invalid file name: {why}")))
         }
     }
 }
 
-/// Linux' 32-bit encoding of a device number: 12 bits of major in the middle of 20 bits of minor.
+/// Encodes a device number in Linux's 32-bit format, which puts the 12 major bits between the low 8
+/// and high 12 minor bits.
 fn device(major: u32, minor: u32) -> u32 {
     minor & 0xff | (major & 0xfff) << 8 | (minor & 0xfff00) << 12
 }
@@ -363,7 +376,7 @@ fn node(locator: Bytes, a: &fattr3) -> Node {
     Node { locator, version, attr }
 }
 
-/// fileid, ctime, mtime, size, each big endian.
+/// Encodes the fileid, ctime, mtime and size in big-endian order.
 fn version_of(a: &fattr3) -> [u8; VERSION_BYTES] {
     let mut token = [0; VERSION_BYTES];
     let mut out = &mut token[..];
@@ -376,26 +389,26 @@ fn version_of(a: &fattr3) -> [u8; VERSION_BYTES] {
     token
 }
 
-/// The size that a version had.
+/// Extracts the file size from a version.
 fn size_of(version: &[u8]) -> Result<u64> {
     match version.last_chunk::<8>() {
         Some(size) if version.len() == VERSION_BYTES => Ok(u64::from_be_bytes(*size)),
-        _ => Err(Error::new(Kind::Invalid, format!("{} bytes are no version of an NFS file", version.len()))),
+        _ => Err(Error::new(Kind::Invalid, format!("invalid version for an NFS file ({} bytes)", version.len()))),
     }
 }
 
-fn token_of(place: Place) -> Bytes {
+fn encode_cursor(cursor: DirCursor) -> Bytes {
     let mut token = BytesMut::with_capacity(16);
-    token.put_u64(place.cookie);
-    token.put_slice(&place.verifier);
+    token.put_u64(cursor.cookie);
+    token.put_slice(&cursor.verifier);
     token.freeze()
 }
 
-fn place_of(token: &[u8]) -> Result<Place> {
+fn decode_cursor(token: &[u8]) -> Result<DirCursor> {
     match (token.first_chunk::<8>(), token.last_chunk::<8>()) {
         (Some(cookie), Some(verifier)) if token.len() == 16 => {
-            Ok(Place { cookie: u64::from_be_bytes(*cookie), verifier: *verifier })
+            Ok(DirCursor { cookie: u64::from_be_bytes(*cookie), verifier: *verifier })
         }
-        _ => Err(Error::new(Kind::Invalid, format!("{} bytes are no place in an NFS directory", token.len()))),
+        _ => Err(Error::new(Kind::Invalid, format!("invalid NFS directory cursor ({} bytes)", token.len()))),
     }
 }

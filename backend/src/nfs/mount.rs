@@ -1,7 +1,10 @@
-//! Finds an export's root handle: the portmapper (RFC 1833, version 2) for the port of the MOUNT service unless the source names it, then
-//! MOUNT version 3 (RFC 1813 appendix I). Runs once per backend, when the root is first asked for; reading by handle needs none of it.
+//! Finds the root file handle of an NFS export.
+//!
+//! Unless the source specifies the MOUNT port, it is obtained from the portmapper (RFC 1833,
+//! version 2). MOUNT version 3 (RFC 1813 appendix I) then returns the handle. The backend does this
+//! when it first needs the root. Reading by handle does not require it.
 
-use super::rpc::{Client, Program};
+use super::rpc::{Program, RpcClient};
 use super::xdr::{Reader, garbled};
 use bytes::Bytes;
 use efc_common::error::Context;
@@ -17,69 +20,75 @@ const PMAPPROC_GETPORT: u32 = 3;
 const MOUNTPROC3_MNT: u32 = 1;
 const MOUNTPROC3_EXPORT: u32 = 5;
 const PORTMAP_PORT: u16 = 111;
-/// Longest file handle, bytes (RFC 1813 section 2.4).
+/// The maximum length of a file handle (RFC 1813 section 2.4).
 pub(super) const HANDLE_BYTES_MAX: usize = 64;
-/// Exports named in an error message.
+/// The maximum number of exports to list in an error message.
 const EXPORTS_SHOWN: usize = 8;
 
-/// Where the root was found.
+/// The export that contains the source's path.
 pub(super) struct Export {
     /// Handle of the exported directory.
     pub(super) handle: Bytes,
-    /// What of the path lies below it, to be looked up: empty unless only a parent directory is exported.
-    pub(super) below: String,
+    /// The rest of the path, which the caller must look up. It is empty unless only an ancestor
+    /// directory is exported.
+    pub(super) subpath: String,
 }
 
-/// Asks `host` for the handle of `path`.
+/// Mounts `path` on `host`, falling back to the nearest exported ancestor.
 ///
 /// # Errors
-/// Names what was asked of whom, and the exports where the path was refused.
+/// Fails if the server is unreachable or refuses the path. A refusal names the host, the path and
+/// the available exports.
 pub(super) async fn mount(host: &str, port: Option<u16>, path: &str, timeout: Duration) -> Result<Export> {
     let port = match port {
         Some(port) => port,
-        None => ask_portmapper(host, timeout).await?,
+        None => query_portmapper(host, timeout).await?,
     };
-    let service = Client::new(MOUNT, &format!("{host}:{port}"), 1, timeout);
+    let service = RpcClient::new(MOUNT, &format!("{host}:{port}"), 1, timeout);
     let status = match mnt(&service, path).await? {
-        Ok(handle) => return Ok(Export { handle, below: String::new() }),
+        Ok(handle) => return Ok(Export { handle, subpath: String::new() }),
         Err(status) => status,
     };
-    // The server may not list its exports to us: then the message does without.
+    // The server may refuse to list its exports. The error message then omits them.
     let exports = exports(&service).await.unwrap_or_default();
     for e in &exports {
         let below = path.strip_prefix(e.trim_end_matches('/')).and_then(|rest| rest.strip_prefix('/'));
         if let Some(below) = below.filter(|b| !b.is_empty())
             && let Ok(handle) = mnt(&service, e).await?
         {
-            return Ok(Export { handle, below: below.into() });
+            return Ok(Export { handle, subpath: below.into() });
         }
     }
     Err(refusal(status, host, path, &exports))
 }
 
-async fn ask_portmapper(host: &str, timeout: Duration) -> Result<u16> {
-    let portmapper = Client::new(PORTMAP, &format!("{host}:{PORTMAP_PORT}"), 1, timeout);
+async fn query_portmapper(host: &str, timeout: Duration) -> Result<u16> {
+    let portmapper = RpcClient::new(PORTMAP, &format!("{host}:{PORTMAP_PORT}"), 1, timeout);
     let what = mapping { prog: MOUNT.number, vers: MOUNT.version, prot: IPPROTO_TCP, port: 0 };
-    let asked = portmapper.call(PMAPPROC_GETPORT, &what).await;
-    let port = asked.context("cannot find the port of the MOUNT service; name it with `-o mount_port=PORT`")?.u32()?;
+    let reply = portmapper.call(PMAPPROC_GETPORT, &what).await;
+    let port =
+        reply.context("cannot find the port of the MOUNT service; specify it with `-o mount_port=PORT`")?.u32()?;
     match u16::try_from(port) {
         Ok(0) => Err(Error::new(
             Kind::Unavailable,
-            format!("{host} offers no MOUNT version 3 over TCP; is NFSv3 switched on there? Else `-o mount_port=PORT`"),
+            format!(
+                "{host} does not offer MOUNT version 3 over TCP; enable NFSv3 on the server or set `-o mount_port=PORT`"
+            ),
         )),
         Ok(port) => Ok(port),
         Err(_) => Err(garbled(&format!("port {port}"))),
     }
 }
 
-/// The handle, or the MOUNT status.
-async fn mnt(service: &Client, path: &str) -> Result<std::result::Result<Bytes, u32>> {
+/// Sends MNT. The inner result is the handle, or the MOUNT status if the server refused.
+async fn mnt(service: &RpcClient, path: &str) -> Result<std::result::Result<Bytes, u32>> {
     let argument = dirpath(Opaque::borrowed(path.as_bytes()));
     let mut r = service.call(MOUNTPROC3_MNT, &argument).await?;
     match r.u32()? {
         0 => {
             let handle = r.opaque(HANDLE_BYTES_MAX)?;
-            // Flavors the export accepts; 1 is AUTH_SYS, the one we speak. An empty list says nothing.
+            // Check the export's security flavors. We use AUTH_SYS (1). An empty list implies no
+            // restriction.
             let flavors = (0..r.u32()?.min(64)).map(|_| r.u32()).collect::<Result<Vec<u32>>>()?;
             if !flavors.is_empty() && !flavors.contains(&1) && !flavors.contains(&0) {
                 return Err(Error::new(
@@ -93,8 +102,8 @@ async fn mnt(service: &Client, path: &str) -> Result<std::result::Result<Bytes, 
     }
 }
 
-/// Exported directories.
-async fn exports(service: &Client) -> Result<Vec<String>> {
+/// Lists the exported directories.
+async fn exports(service: &RpcClient) -> Result<Vec<String>> {
     let mut r = service.call(MOUNTPROC3_EXPORT, &Void).await?;
     decode_exports(&mut r)
 }
@@ -107,7 +116,7 @@ fn decode_exports(r: &mut Reader) -> Result<Vec<String>> {
             r.opaque(255)?;
         }
     }
-    // The longest first: it is the nearest parent.
+    // Sort the longest path first, so that the nearest ancestor is tried first.
     found.sort_by_key(|e| std::cmp::Reverse(e.len()));
     Ok(found)
 }
@@ -118,11 +127,11 @@ fn refusal(status: u32, host: &str, path: &str, exports: &[String]) -> Error {
             (Kind::PermissionDenied, "refuses to export it to this machine; add its address to the export's clients")
         }
         2 => (Kind::NotFound, "has no such export"),
-        20 => (Kind::NotADirectory, "says that it is no directory"),
-        63 => (Kind::NameTooLong, "finds the path too long"),
+        20 => (Kind::NotADirectory, "reports that it is not a directory"),
+        63 => (Kind::NameTooLong, "reports that the path is too long"),
         10004 => (Kind::Unsupported, "does not support MOUNT"),
-        10006 => (Kind::Unavailable, "has a passing fault"),
-        _ => (Kind::Io, "answers with an error"),
+        10006 => (Kind::Unavailable, "has a temporary fault"),
+        _ => (Kind::Io, "returned an error"),
     };
     let mut text = format!("cannot mount {path}: {host} {what}");
     if !exports.is_empty() {
@@ -139,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_names_the_path_the_cure_and_the_exports() {
+    fn a_refusal_names_the_path_and_the_exports() {
         let e = refusal(13, "nas", "/x", &["/data".into()]);
         assert_eq!((e.kind(), e.retry()), (Kind::PermissionDenied, Retry::Never));
         assert!(e.message().contains("/x") && e.message().contains("exports /data"), "{e}");

@@ -1,24 +1,30 @@
-//! Open files of an NFSv3 export, and the data their server may still lose.
+//! Open files of an NFSv3 export, and the buffering of their uncommitted writes.
 //!
-//! A WRITE is UNSTABLE: the server answers when it has the data, and may lose it in a crash until a COMMIT. Every reply carries a verifier that
-//! changes with the server's restart. So we keep what was written, each piece with its verifier, until a COMMIT answers with the same one; with another one
-//! everything kept of the file is sent again, in its old order, and committed again. What is kept belongs to the *file*, not to the open file:
-//! two writers of one mount share it, a change of the size commits it first, and it is dropped with the last open file (who closes without a sync
-//! has no promise). All files of a mount together keep at most [`KEPT_BYTES_MAX`]; over it a file is committed first, and if others hold the
-//! room, written stably, which needs no keeping.
+//! WRITEs are sent as UNSTABLE, so the server can lose them in a crash until we send a COMMIT.
+//! Every reply carries a verifier, which changes when the server restarts. We buffer each write
+//! with its verifier until a COMMIT returns the same one. If the verifiers differ, we resend all of
+//! the file's buffered writes in their original order and commit again.
 //!
-//! What another process wrote before us ([`OpenFile::resumed`]) is committed, too, but not kept: if the server restarted in between, it is lost, and we
-//! cannot tell.
+//! All open handles of a file share one buffer. It is committed before the file's size is changed,
+//! and discarded with the last handle, so dropping a handle without a sync guarantees nothing.
 //!
-//! We notice a restart only as well as the server tells: Ganesha's verifier is the second of its start, so two starts within one look alike.
+//! A mount buffers at most [`UNCOMMITTED_BYTES_MAX`]. At the limit, a writer first commits its own
+//! file. If other files still hold the budget, it uses stable WRITEs, which need no buffering.
 //!
-//! What must stay true: a piece is never sent again while younger WRITEs of the file are under way, and pieces that are sent again include all
-//! younger ones that were answered.
+//! Resending must never overwrite newer data. It therefore never runs while other WRITEs to the
+//! file are in flight, and it includes all newer acknowledged writes.
+//!
+//! Two kinds of loss cannot be detected:
+//!
+//! - Writes from a previous process ([`OpenFile::resumed`]) are committed but not buffered. They
+//!   are lost if the server has restarted in the meantime.
+//! - Ganesha's verifier is its start time in seconds, so two starts within one second look the
+//!   same.
 
 use super::changes::{self, Verifier};
-use super::rpc::Client;
+use super::rpc::RpcClient;
 use super::tree::unsupported;
-use super::{READ_AHEAD, Shared, ops};
+use super::{NfsState, READ_AHEAD, ops};
 use crate::tree::{Allocate, Change, OpenFile};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
@@ -35,76 +41,76 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use tokio::sync::{Mutex as Turn, OwnedSemaphorePermit, RwLock, Semaphore};
 
-/// Bytes kept for all files of a mount.
-const KEPT_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// WRITEs in flight for one call.
+/// The maximum amount of uncommitted data buffered across all files of a mount.
+const UNCOMMITTED_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The number of concurrent WRITEs per call.
 const WRITES: usize = 4;
-/// Rounds of sending everything again before the server counts as unavailable.
+/// The number of commit-and-resend rounds before the server is considered unavailable.
 const ROUNDS: usize = 5;
 
-/// What the server may lose, of all files.
-pub(super) struct KeptFiles {
-    room: Arc<Semaphore>,
-    files: Mutex<HashMap<Bytes, Weak<Kept>>>,
+/// The uncommitted writes of all open files, by file handle.
+pub(super) struct UncommittedFiles {
+    budget: Arc<Semaphore>,
+    files: Mutex<HashMap<Bytes, Weak<UncommittedWrites>>>,
 }
 
-impl Default for KeptFiles {
+impl Default for UncommittedFiles {
     fn default() -> Self {
-        KeptFiles { room: Arc::new(Semaphore::new(KEPT_BYTES_MAX)), files: Mutex::default() }
+        UncommittedFiles { budget: Arc::new(Semaphore::new(UNCOMMITTED_BYTES_MAX)), files: Mutex::default() }
     }
 }
 
-impl KeptFiles {
-    /// What is kept of a file, if anybody has it open.
-    pub(super) fn of(&self, file: &Bytes) -> Option<Arc<Kept>> {
+impl UncommittedFiles {
+    /// Returns the uncommitted writes of `file`, if it is open.
+    pub(super) fn of(&self, file: &Bytes) -> Option<Arc<UncommittedWrites>> {
         self.files.lock().get(file).and_then(Weak::upgrade)
     }
 
-    /// The same for one more open file.
-    fn open(&self, file: &Bytes) -> Arc<Kept> {
+    /// Returns the write buffer of `file`, creating it if necessary.
+    fn open(&self, file: &Bytes) -> Arc<UncommittedWrites> {
         let mut files = self.files.lock();
         if let Some(kept) = files.get(file).and_then(Weak::upgrade) {
             return kept;
         }
-        // The dead are buried whenever the table would grow.
+        // Prune the entries of closed files before the table grows.
         if files.len() == files.capacity() {
             files.retain(|_, kept| kept.strong_count() > 0);
         }
-        let kept = Arc::new(Kept::default());
+        let kept = Arc::new(UncommittedWrites::default());
         files.insert(file.clone(), Arc::downgrade(&kept));
         kept
     }
 }
 
-/// What the server may lose of one file.
+/// The writes to one file that the server could still lose.
 #[derive(Default)]
-pub(super) struct Kept {
-    /// In the order of their answers.
-    pieces: Mutex<Vec<Piece>>,
-    /// Has the server perhaps more to commit, which another process wrote?
+pub(super) struct UncommittedWrites {
+    /// The buffered writes, in the order in which their replies arrived.
+    pieces: Mutex<Vec<BufferedWrite>>,
+    /// Whether a previous process may have left uncommitted writes on the server.
     resumed: AtomicBool,
-    /// Shared by WRITEs under way; alone who sends pieces again.
+    /// In-flight WRITEs hold this lock shared. Resending holds it exclusively.
     gate: RwLock<()>,
-    /// Held by who commits: only there pieces go away.
+    /// Serializes commits. Only the holder removes entries from `pieces`.
     committing: Turn<()>,
 }
 
-/// Data that was written and is not committed.
-struct Piece {
+/// A write that the server has acknowledged but not committed.
+struct BufferedWrite {
     offset: u64,
     data: Bytes,
     verifier: Verifier,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Kept {
-    /// Is there nothing to commit?
+impl UncommittedWrites {
+    /// Returns whether there is nothing to commit.
     fn is_empty(&self) -> bool {
         self.pieces.lock().is_empty() && !self.resumed.load(Relaxed)
     }
 
-    /// Makes all that is kept durable; attributes, if the server gave some.
-    pub(super) async fn commit(&self, client: &Client, file: &[u8]) -> Result<Option<fattr3>> {
+    /// Makes all buffered writes durable. Returns the file's attributes if the server sent them.
+    pub(super) async fn commit(&self, client: &RpcClient, file: &[u8]) -> Result<Option<fattr3>> {
         let _turn = self.committing.lock().await;
         for _ in 0..ROUNDS {
             if self.is_empty() {
@@ -120,13 +126,16 @@ impl Kept {
                     return Ok(attributes);
                 }
             }
-            self.send_again(client, file).await?;
+            self.resend(client, file).await?;
         }
-        Err(Error::new(Kind::Unavailable, format!("{} restarts again and again", client.address())))
+        Err(Error::new(
+            Kind::Unavailable,
+            format!("{} keeps restarting, so writes cannot be committed", client.address()),
+        ))
     }
 
-    /// Writes all that is kept once more, for a COMMIT after it.
-    async fn send_again(&self, client: &Client, file: &[u8]) -> Result<()> {
+    /// Resends all buffered writes in preparation for another COMMIT.
+    async fn resend(&self, client: &RpcClient, file: &[u8]) -> Result<()> {
         let _alone = self.gate.write().await;
         let n = self.pieces.lock().len();
         tracing::warn!(server = client.address(), pieces = n, "the server restarted, sending uncommitted data again");
@@ -141,7 +150,7 @@ impl Kept {
                 let written = changes::write(client, file, offset, data.clone(), false).await?;
                 offset += written.count as u64;
                 let _ = data.split_to(written.count);
-                // Of the oldest part: a restart in between shows at the COMMIT.
+                // Keep the first verifier, so that the COMMIT detects a restart between the parts.
                 first.get_or_insert(written.verifier);
             }
             if let Some(verifier) = first {
@@ -152,43 +161,46 @@ impl Kept {
     }
 }
 
-/// An open file: a handle, and what is kept of the file.
-pub(super) struct Opened {
-    shared: Arc<Shared>,
+/// An open NFS file: its handle and its uncommitted writes.
+pub(super) struct NfsFile {
+    shared: Arc<NfsState>,
     file: Bytes,
-    kept: Arc<Kept>,
+    uncommitted: Arc<UncommittedWrites>,
 }
 
-impl Opened {
-    pub(super) fn new(shared: Arc<Shared>, file: Bytes) -> Opened {
-        let kept = shared.kept.open(&file);
-        Opened { shared, file, kept }
+impl NfsFile {
+    pub(super) fn new(shared: Arc<NfsState>, file: Bytes) -> NfsFile {
+        let kept = shared.uncommitted.open(&file);
+        NfsFile { shared, file, uncommitted: kept }
     }
 
-    /// Room to keep `len` bytes; `None` if other files have taken it.
-    async fn room(&self, len: usize) -> Result<Option<OwnedSemaphorePermit>> {
-        let room = &self.shared.kept.room;
-        if let Ok(room) = room.clone().try_acquire_many_owned(len as u32) {
-            return Ok(Some(room));
+    /// Reserves `len` bytes of buffer space, committing this file first if necessary. Returns
+    /// `None` if other files hold the budget.
+    async fn reserve(&self, len: usize) -> Result<Option<OwnedSemaphorePermit>> {
+        let budget = &self.shared.uncommitted.budget;
+        if let Ok(budget) = budget.clone().try_acquire_many_owned(len as u32) {
+            return Ok(Some(budget));
         }
-        self.kept.commit(&self.shared.client, &self.file).await?;
-        Ok(room.clone().try_acquire_many_owned(len as u32).ok())
+        self.uncommitted.commit(&self.shared.client, &self.file).await?;
+        Ok(budget.clone().try_acquire_many_owned(len as u32).ok())
     }
 
-    /// Writes at most one WRITE's worth; attributes, if the server gave some.
+    /// Writes `data`, which must fit in one WRITE. Returns the file's attributes if the server sent
+    /// them.
     async fn write_piece(&self, mut offset: u64, mut data: Bytes) -> Result<Option<fattr3>> {
-        let mut room = self.room(data.len()).await?;
-        let _under_way = self.kept.gate.read().await;
+        let mut permit = self.reserve(data.len()).await?;
+        let _in_flight = self.uncommitted.gate.read().await;
         let mut attributes = None;
         while !data.is_empty() {
-            let stable = room.is_none();
+            let stable = permit.is_none();
             let written = changes::write(&self.shared.client, &self.file, offset, data.clone(), stable).await?;
             let part = data.split_to(written.count);
-            if let Some(room) = room.as_mut().and_then(|r| r.split(part.len())) {
-                let mut pieces = self.kept.pieces.lock();
-                // A stable piece is kept, too, when older ones are: they must not be sent again without it.
+            if let Some(permit) = permit.as_mut().and_then(|r| r.split(part.len())) {
+                let mut pieces = self.uncommitted.pieces.lock();
+                // If older writes are buffered, buffer even a stable write. Resending the older
+                // ones alone could overwrite it.
                 if !written.stable || !pieces.is_empty() {
-                    pieces.push(Piece { offset, data: part, verifier: written.verifier, _room: room });
+                    pieces.push(BufferedWrite { offset, data: part, verifier: written.verifier, _permit: permit });
                 }
             }
             offset += written.count as u64;
@@ -197,12 +209,13 @@ impl Opened {
         Ok(attributes)
     }
 
+    /// Reads `range`. Returns the data and whether the end of the file was reached.
     async fn read_piece(&self, range: Range<u64>) -> Result<(Vec<Bytes>, bool)> {
         let mut parts = Vec::with_capacity(1);
         let mut at = range.start;
         while at < range.end {
             let piece = match ops::read(&self.shared.client, &self.file, at, (range.end - at) as u32).await {
-                // Beyond the largest file the server can have: nothing is there.
+                // The offset exceeds the server's maximum file size, so treat it as end of file.
                 Err(e) if e.is(Kind::TooLarge) => return Ok((parts, true)),
                 other => other?,
             };
@@ -217,18 +230,19 @@ impl Opened {
     }
 }
 
-/// Cuts a range at multiples of `unit`.
-fn cuts(range: Range<u64>, unit: u64) -> impl Iterator<Item = Range<u64>> {
+/// Splits a range at multiples of `unit`.
+fn split_range(range: Range<u64>, unit: u64) -> impl Iterator<Item = Range<u64>> {
     let border = move |at: u64| (at / unit + 1).saturating_mul(unit).min(range.end);
     let next = move |at: &u64| Some(border(*at));
     std::iter::successors(Some(range.start), next).take_while(move |at| *at < range.end).map(move |at| at..border(at))
 }
 
 #[async_trait]
-impl OpenFile for Opened {
+impl OpenFile for NfsFile {
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
-        let unit = self.shared.units(&self.file).await?.read as u64;
-        let mut pieces = stream::iter(cuts(range, unit)).map(|piece| self.read_piece(piece)).buffered(READ_AHEAD);
+        let unit = self.shared.io_sizes(&self.file).await?.read as u64;
+        let mut pieces =
+            stream::iter(split_range(range, unit)).map(|piece| self.read_piece(piece)).buffered(READ_AHEAD);
         let mut all = Vec::new();
         while let Some((parts, end)) = pieces.try_next().await? {
             all.extend(parts.into_iter().filter(|p| !p.is_empty()));
@@ -247,37 +261,37 @@ impl OpenFile for Opened {
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<Node> {
         let Some(end) = offset.checked_add(data.len() as u64) else {
-            return Err(Error::new(Kind::TooLarge, "beyond the end of any file"));
+            return Err(Error::new(Kind::TooLarge, "the write exceeds the maximum file size"));
         };
-        let unit = self.shared.units(&self.file).await?.write as u64;
-        let pieces = cuts(offset..end, unit).map(|piece| {
+        let unit = self.shared.io_sizes(&self.file).await?.write as u64;
+        let pieces = split_range(offset..end, unit).map(|piece| {
             let part = data.slice((piece.start - offset) as usize..(piece.end - offset) as usize);
             (piece.start, part)
         });
-        let mut answers = stream::iter(pieces)
+        let mut replies = stream::iter(pieces)
             .map(|(at, part)| self.write_piece(at, part))
             .buffer_unordered(WRITES)
             .try_collect::<Vec<_>>()
             .await?;
-        // Which of several answers is the last is unknown.
-        let attributes = if answers.len() == 1 { answers.pop().flatten() } else { None };
+        // With several replies, we cannot tell which one has the latest attributes.
+        let attributes = if replies.len() == 1 { replies.pop().flatten() } else { None };
         self.shared.fresh(&self.file, attributes).await
     }
 
     async fn sync(&self, _data_only: bool) -> Result<Node> {
-        let attributes = self.kept.commit(&self.shared.client, &self.file).await?;
+        let attributes = self.uncommitted.commit(&self.shared.client, &self.file).await?;
         self.shared.fresh(&self.file, attributes).await
     }
 
     async fn close(&self) -> Result<Option<Node>> {
-        if self.kept.is_empty() {
+        if self.uncommitted.is_empty() {
             return Ok(None);
         }
         self.sync(true).await.map(Some)
     }
 
     fn resumed(&self) {
-        self.kept.resumed.store(true, Relaxed);
+        self.uncommitted.resumed.store(true, Relaxed);
     }
 
     async fn attr(&self) -> Result<Node> {
@@ -289,15 +303,15 @@ impl OpenFile for Opened {
     }
 
     async fn allocate(&self, _range: Range<u64>, _how: Allocate) -> Result<Node> {
-        Err(unsupported("allocation"))
+        Err(unsupported("space allocation"))
     }
 
     async fn copy(&self, _source: &dyn OpenFile, _from: Range<u64>, _offset: u64) -> Result<(u64, Node)> {
-        Err(unsupported("copy inside the server"))
+        Err(unsupported("server-side copy"))
     }
 
     async fn seek(&self, _offset: u64, _hole: bool) -> Result<u64> {
-        Err(unsupported("search for holes"))
+        Err(unsupported("searching for holes"))
     }
 
     fn as_any(&self) -> &dyn Any {

@@ -1,20 +1,23 @@
-//! Calls on their way to a socket: frames gather in one buffer, payloads stay the slices they are, and everything leaves by vectored writes.
+//! The send buffer of an RPC connection.
+//!
+//! Small frames (RPC headers and arguments) are copied into one buffer, while WRITE payloads are
+//! queued without copying. The writer task in `rpc` sends both with vectored writes.
 
 use bytes::{Buf, Bytes, BytesMut};
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
-/// Bytes to send, in order. None of `parts` is empty.
+/// A queue of bytes to send. No element of `parts` is empty.
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
     parts: VecDeque<Bytes>,
-    /// What comes after the parts.
+    /// The bytes that follow `parts`. New frames are appended here.
     tail: BytesMut,
     len: usize,
 }
 
 impl Outgoing {
-    /// Adds a frame, and the payload behind it with its padding.
+    /// Appends a frame, its payload and the payload's XDR padding.
     pub(super) fn put(&mut self, frame: &[u8], payload: Bytes) {
         self.tail.extend_from_slice(frame);
         self.len += frame.len();
@@ -69,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_and_payloads_keep_their_order_and_payloads_their_place() {
+    fn order_is_preserved_and_payloads_are_not_copied() {
         let payload = Bytes::from_static(b"payload");
         let mut out = Outgoing::default();
         out.put(b"one.", Bytes::new());
@@ -81,7 +84,7 @@ mod tests {
         assert_eq!(out.chunks_vectored(&mut slices), 3);
         assert_eq!(slices[1].as_ptr(), payload.as_ptr());
         let mut sent = Vec::new();
-        // Steps across every border.
+        // Advance in steps that cross the chunk boundaries.
         while out.has_remaining() {
             let n = out.remaining().min(5);
             let whole: Vec<u8> = {

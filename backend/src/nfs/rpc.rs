@@ -1,19 +1,26 @@
-//! ONC RPC over TCP (RFC 5531): record marking, AUTH_SYS, and several connections to one server, each with many calls in flight.
+//! An ONC RPC client over TCP (RFC 5531), with record marking and AUTH_SYS. It carries the NFS,
+//! MOUNT and portmapper calls.
 //!
-//! A [`Client`] owns `N` slots. A slot is one connection that is made when the first call needs it and made again after it broke. Its
-//! writer task takes calls from a bounded queue, connects if need be, and sends what has queued up with one write; while a connection
-//! lives, a reader task cuts replies out of the stream and hands each to the caller that waits for its number (xid). Callers own the
-//! deadline: a call that is not answered in time fails, and takes the connection with it if nothing at all arrived since the call began.
-//! A failed call may have been executed unless its error is marked [`unsent`].
+//! A [`Client`] spreads calls over several slots. Each slot manages one connection, which is opened
+//! on first use and reopened after a failure. The slot's writer task takes calls from a bounded
+//! queue and sends them in batches. A reader task per connection passes each reply to the caller
+//! that waits for its transaction id (xid).
 //!
-//! What must stay true: a reply longer than [`REPLY_BYTES_MAX`] is refused before anything is allocated for it; a broken connection
-//! fails every call that was sent on it (all calls we make can be sent again); a caller that goes away leaves nothing behind in the
-//! table of waiting calls. READ data is never copied: a large reply is received into one buffer of its own size, and data handed
-//! out is a slice of it. WRITE data is never copied either: a call has a payload beside its frame, and both go out in one vectored write.
+//! Each call enforces its own timeout. A timeout also closes the connection if no reply at all has
+//! arrived since the call was sent. A failed call may have been executed unless its error is marked
+//! [`unsent`].
+//!
+//! Invariants:
+//!
+//! - A reply larger than [`REPLY_BYTES_MAX`] is rejected before memory is allocated for it.
+//! - A broken connection fails every call that was sent on it. Higher layers can retry all of them.
+//! - A cancelled caller leaves no entry in the table of waiting calls.
+//! - READ data is not copied. A large reply gets its own buffer, and callers receive a slice of it.
+//! - WRITE data is not copied. It stays separate from its frame, and one vectored write sends both.
 
 use super::outgoing::Outgoing;
 use super::xdr::{Reader, garbled};
-use crate::tree::settle::unsent;
+use crate::tree::retry::unsent;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result, Retry};
@@ -32,134 +39,138 @@ use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
-/// Longest reply we accept, bytes: the largest READ we send (1 MiB) or directory page, with its headers.
+/// The maximum size of a reply: the largest READ (1 MiB) or directory page, plus headers.
 pub(super) const REPLY_BYTES_MAX: usize = 1024 * 1024 + 64 * 1024;
-/// Calls in flight on one connection.
+/// The maximum number of calls in flight on one connection.
 const CALLS_MAX: usize = 64;
-/// Bytes asked of the socket at a time while no large reply is being received: some 60 small replies, and at most this much of a large
-/// one is copied.
+/// The size of the general receive buffer. It holds about 60 small replies, and limits how much of
+/// a large reply is copied.
 const SCRATCH_BYTES: usize = 8 * 1024;
-/// Bytes of calls sent with one write.
+/// The size at which the writer stops adding calls to a batch.
 const BATCH_BYTES: usize = 64 * 1024;
 
-/// A server program: what RPC calls number and what messages name.
+/// Identifies an RPC program.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Program {
-    /// Program number.
+    /// The program number.
     pub(super) number: u32,
-    /// Its version.
+    /// The program version.
     pub(super) version: u32,
-    /// Name for messages.
+    /// The name used in error messages.
     pub(super) name: &'static str,
 }
 
-/// A call on its way to a writer.
-struct Call {
+/// A call that is queued for a writer task.
+struct QueuedCall {
     xid: u32,
     frame: BytesMut,
-    /// Opaque data that ends the call: its length is in the frame, its padding is not.
+    /// Opaque data that follows the frame. The frame contains its length but not its padding.
     payload: Bytes,
     reply: oneshot::Sender<Result<Bytes>>,
 }
 
 /// A caller that waits for a reply.
 struct Waiting {
-    /// Number of the connection the call was sent on.
+    /// The sequence number of the connection on which the call was sent.
     connection: u64,
     sent: Instant,
     reply: oneshot::Sender<Result<Bytes>>,
 }
 
-/// What the callers, the writer and the reader of one connection share.
-struct Slot {
+/// The state shared by one connection's callers, writer task and reader task. It persists across
+/// reconnects.
+struct ConnectionSlot {
     address: String,
     timeout: Duration,
     permits: Semaphore,
     waiting: Mutex<HashMap<u32, Waiting>>,
-    /// When the connection last received anything.
-    heard: Mutex<Instant>,
-    /// Asks the writer to drop the connection.
+    /// The time at which the last reply arrived.
+    last_reply: Mutex<Instant>,
+    /// Signals the writer to close the connection.
     suspect: watch::Sender<u64>,
 }
 
-/// Several connections to one server program.
-pub(super) struct Client {
+/// An RPC client with several connections to one server program.
+pub(super) struct RpcClient {
     program: Program,
     address: String,
     timeout: Duration,
     credential: Vec<u8>,
-    slots: Vec<(Arc<Slot>, mpsc::Sender<Call>)>,
-    turn: AtomicUsize,
+    slots: Vec<(Arc<ConnectionSlot>, mpsc::Sender<QueuedCall>)>,
+    next_slot: AtomicUsize,
     xid: AtomicU32,
     tasks: TaskGroup,
 }
 
-/// Removes a caller from the table of waiting calls, also when its future is dropped.
-struct Forget<'a>(&'a Slot, u32);
+/// Removes a call from the table of waiting calls on drop, even if the caller was cancelled.
+struct WaitingGuard<'a>(&'a ConnectionSlot, u32);
 
-impl Drop for Forget<'_> {
+impl Drop for WaitingGuard<'_> {
     fn drop(&mut self) {
         self.0.waiting.lock().remove(&self.1);
     }
 }
 
-impl Client {
-    /// A client of `program` at `address` (`host:port`) over `connections` connections; no network is touched before the first call.
-    /// `timeout` bounds each call and each attempt to connect.
-    pub(super) fn new(program: Program, address: &str, connections: usize, timeout: Duration) -> Client {
+impl RpcClient {
+    /// Creates a client for `program` at `address` (`host:port`). It does not connect until the
+    /// first call. `timeout` applies to each call and each connection attempt.
+    pub(super) fn new(program: Program, address: &str, connections: usize, timeout: Duration) -> RpcClient {
         let tasks = TaskGroup::new();
         let slots = (0..connections.max(1)).map(|_| {
-            let slot = Arc::new(Slot {
+            let slot = Arc::new(ConnectionSlot {
                 address: address.into(),
                 timeout,
                 permits: Semaphore::new(CALLS_MAX),
                 waiting: Mutex::default(),
-                heard: Mutex::new(Instant::now()),
+                last_reply: Mutex::new(Instant::now()),
                 suspect: watch::Sender::new(0),
             });
             let (queue, calls) = mpsc::channel(CALLS_MAX);
             tasks.spawn(write_calls(slot.clone(), calls, tasks.clone()));
             (slot, queue)
         });
-        Client {
+        RpcClient {
             program,
             address: address.into(),
             timeout,
             credential: credential(),
             slots: slots.collect(),
-            turn: AtomicUsize::new(0),
+            next_slot: AtomicUsize::new(0),
             xid: AtomicU32::new(rand::random()),
             tasks,
         }
     }
 
-    /// `host:port`.
+    /// Returns the server's `host:port`.
     pub(super) fn address(&self) -> &str {
         &self.address
     }
 
-    /// One call; the reader stands at the results of the procedure.
+    /// Calls `procedure` and returns a reader positioned at its results.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] when the server cannot be reached or the connection broke, [`Kind::Timeout`] when it did not answer in
-    /// time, [`Kind::PermissionDenied`] when it refused our credential, [`Kind::Unsupported`] for an unknown program or
-    /// procedure, [`Kind::Corrupt`] for bytes that are no reply.
+    /// - [`Kind::Unavailable`] if the server is unreachable or the connection broke.
+    /// - [`Kind::Timeout`] if the server did not reply in time.
+    /// - [`Kind::PermissionDenied`] if the server rejected our credential.
+    /// - [`Kind::Unsupported`] if the program or procedure is unknown.
+    /// - [`Kind::Corrupt`] if the reply is malformed.
     pub(super) async fn call(&self, procedure: u32, arguments: &impl Pack) -> Result<Reader> {
         self.call_with(procedure, arguments, Bytes::new()).await
     }
 
-    /// As [`Client::call`]; `arguments` end with the length of `payload`, which follows them.
+    /// Like [`Self::call`], but sends `payload` after `arguments`, which must end with the
+    /// payload's length.
     ///
     /// # Errors
-    /// As [`Client::call`].
+    /// Fails in the same cases as [`Self::call`].
     pub(super) async fn call_with(&self, procedure: u32, arguments: &impl Pack, payload: Bytes) -> Result<Reader> {
-        let (slot, queue) = &self.slots[self.turn.fetch_add(1, Relaxed) % self.slots.len()];
+        let (slot, queue) = &self.slots[self.next_slot.fetch_add(1, Relaxed) % self.slots.len()];
         let xid = self.xid.fetch_add(1, Relaxed);
         let frame = self.encode(xid, procedure, arguments, payload.len())?;
-        let _forget = Forget(slot, xid);
+        let _forget = WaitingGuard(slot, xid);
         let answer = timeout(self.timeout, exchange(slot, queue, xid, frame, payload)).await;
         let Ok(answer) = answer else {
-            slot.doubt(xid);
+            slot.close_if_silent(xid);
             let text = format!("{} at {} did not answer within {:?}", self.program.name, self.address, self.timeout);
             return Err(Error::new(Kind::Timeout, text));
         };
@@ -182,7 +193,8 @@ impl Client {
         let len = head + payload.next_multiple_of(4);
         let mut frame = BytesMut::with_capacity(head + 4).writer();
         let packed = (|| {
-            // Record mark: this is the last (and only) fragment, and its length.
+            // The record mark holds the length and the last-fragment bit. We send only one
+            // fragment.
             (len as u32 | 1 << 31).pack(&mut frame)?;
             message.pack(&mut frame)?;
             arguments.pack(&mut frame)
@@ -192,23 +204,25 @@ impl Client {
     }
 }
 
-impl Drop for Client {
+impl Drop for RpcClient {
     fn drop(&mut self) {
         self.tasks.cancel();
     }
 }
 
-impl Slot {
-    /// A call was not answered in time: give its connection up if nothing else came since it was sent either.
-    fn doubt(&self, xid: u32) {
+impl ConnectionSlot {
+    /// Handles a timed-out call. Closes the connection if no reply at all has arrived since the
+    /// call was sent.
+    fn close_if_silent(&self, xid: u32) {
         let sent = self.waiting.lock().get(&xid).map(|w| w.sent);
-        if sent.is_some_and(|sent| *self.heard.lock() <= sent) {
+        if sent.is_some_and(|sent| *self.last_reply.lock() <= sent) {
             self.suspect.send_modify(|n| *n += 1);
         }
     }
 
-    /// Puts a call into the table of waiting calls and its bytes into `out`, unless its caller went away.
-    fn register(&self, connection: u64, call: Call, out: &mut Outgoing) {
+    /// Adds a call to the table of waiting calls and appends its bytes to `out`, unless the caller
+    /// was cancelled.
+    fn register(&self, connection: u64, call: QueuedCall, out: &mut Outgoing) {
         if !call.reply.is_closed() {
             let waiting = Waiting { connection, sent: Instant::now(), reply: call.reply };
             self.waiting.lock().insert(call.xid, waiting);
@@ -224,21 +238,29 @@ impl Slot {
         };
         for w in lost {
             let text = format!("the connection to {} broke: {why}", self.address);
-            // A caller that went away meanwhile does not mind.
+            // The caller may have been cancelled.
             let _ = w.reply.send(Err(Error::new(Kind::Unavailable, text)));
         }
     }
 }
 
-async fn exchange(slot: &Slot, queue: &mpsc::Sender<Call>, xid: u32, frame: BytesMut, payload: Bytes) -> Result<Bytes> {
+/// Queues a call on `slot` and waits for its reply.
+async fn exchange(
+    slot: &ConnectionSlot,
+    queue: &mpsc::Sender<QueuedCall>,
+    xid: u32,
+    frame: BytesMut,
+    payload: Bytes,
+) -> Result<Bytes> {
     let stopping = || Error::new(Kind::Cancelled, "the NFS client is stopping");
     let _permit = slot.permits.acquire().await.map_err(|_| stopping())?;
     let (reply, answer) = oneshot::channel();
-    queue.send(Call { xid, frame, payload, reply }).await.map_err(|_| stopping())?;
+    queue.send(QueuedCall { xid, frame, payload, reply }).await.map_err(|_| stopping())?;
     answer.await.map_err(|_| stopping())?
 }
 
-/// AUTH_SYS credential (RFC 5531 appendix A) of this process: effective ids and up to 16 groups.
+/// Encodes this process's AUTH_SYS credential (RFC 5531 appendix A), with its effective ids and up
+/// to 16 groups.
 fn credential() -> Vec<u8> {
     let gids = rustix::process::getgroups().unwrap_or_default();
     let mut host = std::fs::read("/proc/sys/kernel/hostname").unwrap_or_default();
@@ -253,10 +275,11 @@ fn credential() -> Vec<u8> {
     opaque_auth::auth_unix(&auth).body.into_owned()
 }
 
-/// Checks the RPC header of a reply (RFC 5531 section 9) and leaves the reader at the results.
+/// Checks the RPC header of a reply (RFC 5531 section 9) and returns a reader positioned at the
+/// results.
 fn accepted(frame: Bytes, program: Program) -> Result<Reader> {
     let mut r = Reader(frame);
-    // The xid brought the frame here; the message type was checked by the reader task.
+    // Skip the xid and the message type, which the reader task has already checked.
     r.u32()?;
     r.u32()?;
     match r.u32()? {
@@ -266,11 +289,11 @@ fn accepted(frame: Bytes, program: Program) -> Result<Reader> {
                 (1, why) => Error::new(
                     Kind::PermissionDenied,
                     format!(
-                        "{} refused our AUTH_SYS identity (auth_stat {why}); the export may want another security flavor",
+                        "{} refused our AUTH_SYS identity (auth_stat {why}); the export may require another security flavor",
                         program.name
                     ),
                 ),
-                _ => Error::new(Kind::Unsupported, format!("{} does not speak RPC version 2", program.name)),
+                _ => Error::new(Kind::Unsupported, format!("{} does not support RPC version 2", program.name)),
             });
         }
         other => return Err(garbled(&format!("reply_stat {other}"))),
@@ -285,17 +308,17 @@ fn accepted(frame: Bytes, program: Program) -> Result<Reader> {
     };
     match r.u32()? {
         0 => Ok(r),
-        1 => refused(Kind::Unsupported, "is not served there; is the port right?"),
-        2 => refused(Kind::Unsupported, "is served in other versions only"),
-        3 => refused(Kind::Unsupported, "does not know the procedure"),
+        1 => refused(Kind::Unsupported, "is not available at this address; check the port"),
+        2 => refused(Kind::Unsupported, "is only available in other versions"),
+        3 => refused(Kind::Unsupported, "does not support the procedure"),
         4 => refused(Kind::Io, "could not decode our call"),
-        5 => refused(Kind::Unavailable, "has a passing system error"),
+        5 => refused(Kind::Unavailable, "reported a temporary system error"),
         other => Err(garbled(&format!("accept_stat {other}"))),
     }
 }
 
-/// The writer of one slot: lives as long as the client.
-async fn write_calls(slot: Arc<Slot>, mut calls: mpsc::Receiver<Call>, tasks: TaskGroup) {
+/// Runs the writer task of one slot for the lifetime of the client.
+async fn write_calls(slot: Arc<ConnectionSlot>, mut calls: mpsc::Receiver<QueuedCall>, tasks: TaskGroup) {
     let mut number = 0u64;
     let mut suspect = slot.suspect.subscribe();
     while let Some(first) = calls.recv().await {
@@ -320,37 +343,38 @@ async fn write_calls(slot: Arc<Slot>, mut calls: mpsc::Receiver<Call>, tasks: Ta
         let mut out = Outgoing::default();
         slot.register(number, first, &mut out);
         let why = tokio::select! {
-            // In this order: calls that wait in the queue are not sent on a connection that is known to be bad.
+            // Check for failure first, so that queued calls are not sent on a broken connection.
             biased;
             why = &mut is_broken => why.unwrap_or_else(|_| "the reader stopped".into()),
-            _ = suspect.changed() => "no answer at all for the whole timeout".into(),
+            _ = suspect.changed() => "no reply arrived within the timeout".into(),
             why = send_all(&slot, number, &mut write, &mut calls, out) => why,
         };
-        // Dropping the write half alone would keep the socket open: its other half belongs to the reader, which ends on shutdown.
+        // The reader owns the other half of the socket, so dropping the write half would not close
+        // it. Shut it down and stop the reader.
         let _ = write.shutdown().await;
         drop(is_broken);
         slot.fail(number, &why);
     }
 }
 
-fn refuse(call: Call, e: &Error) {
-    // A caller that went away meanwhile does not mind.
+fn refuse(call: QueuedCall, e: &Error) {
+    // The caller may have been cancelled.
     let _ = call.reply.send(Err(unsent(e.share())));
 }
 
-/// Sends `out`, and then calls as they come, as many as there are with one write; returns why it cannot go on.
+/// Sends `out` and then keeps sending queued calls in batches. Returns the reason why it stopped.
 async fn send_all(
-    slot: &Slot,
+    slot: &ConnectionSlot,
     connection: u64,
     write: &mut OwnedWriteHalf,
-    calls: &mut mpsc::Receiver<Call>,
+    calls: &mut mpsc::Receiver<QueuedCall>,
     mut out: Outgoing,
 ) -> String {
     loop {
         match timeout(slot.timeout, write.write_all_buf(&mut out)).await {
             Ok(Ok(())) => {}
             Ok(Err(e)) => return e.to_string(),
-            Err(_) => return format!("it took nothing for {:?}", slot.timeout),
+            Err(_) => return format!("sending timed out after {:?}", slot.timeout),
         }
         let Some(call) = calls.recv().await else { return "the client is stopping".into() };
         slot.register(connection, call, &mut out);
@@ -362,23 +386,28 @@ async fn send_all(
     }
 }
 
-/// The reader of one connection: ends with it.
-async fn read_replies(slot: Arc<Slot>, connection: u64, read: OwnedReadHalf, mut broken: oneshot::Sender<String>) {
+/// Runs the reader task of one connection until the connection closes.
+async fn read_replies(
+    slot: Arc<ConnectionSlot>,
+    connection: u64,
+    read: OwnedReadHalf,
+    mut broken: oneshot::Sender<String>,
+) {
     let mut records = Records { read, scratch: BytesMut::new() };
     let why = loop {
         let record = tokio::select! {
             record = records.next() => record,
-            _ = broken.closed() => break "the writer gave it up".to_string(),
+            _ = broken.closed() => break "the writer closed it".to_string(),
         };
         let frame = match record {
             Ok(frame) => frame,
             Err(e) => break e.to_string(),
         };
         let mut r = Reader(frame.clone());
-        let (Ok(xid), Ok(1)) = (r.u32(), r.u32()) else { break "it sent something that is no RPC reply".into() };
-        *slot.heard.lock() = Instant::now();
+        let (Ok(xid), Ok(1)) = (r.u32(), r.u32()) else { break "the server sent an invalid RPC reply".into() };
+        *slot.last_reply.lock() = Instant::now();
         let waiting = slot.waiting.lock().remove(&xid);
-        // A reply nobody waits for any more is dropped.
+        // Discard the reply if its caller is no longer waiting.
         if let Some(w) = waiting {
             let _ = w.reply.send(Ok(frame));
         }
@@ -387,14 +416,15 @@ async fn read_replies(slot: Arc<Slot>, connection: u64, read: OwnedReadHalf, mut
     let _ = broken.send(why);
 }
 
-/// Cuts records (RFC 5531 section 11) out of the byte stream.
+/// Splits a byte stream into records (RFC 5531 section 11).
 struct Records {
     read: OwnedReadHalf,
     scratch: BytesMut,
 }
 
 impl Records {
-    /// The next record. Fragments of one record arrive in one buffer; a record that fits into what was read already is a slice of it.
+    /// Returns the next record, with its fragments joined. An unfragmented record that is already
+    /// in the scratch buffer is not copied.
     async fn next(&mut self) -> Result<Bytes> {
         let mut record = BytesMut::new();
         loop {
@@ -445,17 +475,18 @@ fn closed() -> Error {
     Error::new(Kind::Unavailable, "the server closed it")
 }
 
-/// Connects, from a reserved port (< 1024) where we may: exports are `secure` by default on many servers, which refuse others.
-async fn open(address: &str, patience: Duration) -> Result<TcpStream> {
-    let found = within(patience, address, async { Ok(lookup_host(address).await?.collect::<Vec<_>>()) }).await;
-    // Name servers have passing troubles, too.
+/// Connects to `address`, from a reserved port (below 1024) if permitted. Many servers default to
+/// `secure` exports, which reject other ports.
+async fn open(address: &str, time_limit: Duration) -> Result<TcpStream> {
+    let found = within(time_limit, address, async { Ok(lookup_host(address).await?.collect::<Vec<_>>()) }).await;
+    // DNS failures can be transient, so report them as retryable.
     let addresses = found.map_err(|e| {
         let text = format!("cannot find the address of {address}; is the host name right?");
         Error::new(Kind::Unavailable, text).caused_by(e)
     })?;
     let mut last = Error::new(Kind::Unavailable, format!("the name {address} has no address"));
     for a in addresses {
-        match within(patience, address, dial(a)).await {
+        match within(time_limit, address, dial(a)).await {
             Ok(stream) => {
                 stream.set_nodelay(true)?;
                 let keepalive = socket2::TcpKeepalive::new()
@@ -478,13 +509,14 @@ async fn open(address: &str, patience: Duration) -> Result<TcpStream> {
     Err(last)
 }
 
-async fn within<T>(patience: Duration, address: &str, work: impl Future<Output = Result<T>>) -> Result<T> {
-    match timeout(patience, work).await {
+async fn within<T>(time_limit: Duration, address: &str, work: impl Future<Output = Result<T>>) -> Result<T> {
+    match timeout(time_limit, work).await {
         Ok(done) => done,
-        Err(_) => Err(Error::new(Kind::Timeout, format!("{address} did not answer within {patience:?}"))),
+        Err(_) => Err(Error::new(Kind::Timeout, format!("{address} did not answer within {time_limit:?}"))),
     }
 }
 
+/// Tries up to 64 reserved source ports, then falls back to an ephemeral port.
 async fn dial(to: SocketAddr) -> Result<TcpStream> {
     use std::io::ErrorKind as K;
     let start = rand::random_range(0..400u16);

@@ -1,10 +1,11 @@
-//! What an NFSv3 status (RFC 1813 section 2.6) means in our terms: the only table of it.
+//! Maps NFSv3 status codes (RFC 1813 section 2.6) to EFC errors. Every NFS procedure uses this one
+//! table.
 
 use super::xdr::Reader;
-use crate::tree::settle::unsent;
+use crate::tree::retry::unsent;
 use efc_common::{Error, Kind, Result, Retry};
 
-/// Name, kind and retry verdict of a status other than NFS3_OK.
+/// Returns the name, error kind and retry policy for a status other than NFS3_OK.
 fn meaning(status: u32) -> (&'static str, Kind, Retry) {
     use Retry::{Later, Never};
     match status {
@@ -26,12 +27,12 @@ fn meaning(status: u32) -> (&'static str, Kind, Retry) {
         63 => ("NFS3ERR_NAMETOOLONG", Kind::NameTooLong, Never),
         66 => ("NFS3ERR_NOTEMPTY", Kind::NotEmpty, Never),
         69 => ("NFS3ERR_DQUOT", Kind::NoQuota, Never),
-        // The object behind the handle is gone: whoever asks must look its name up again.
+        // The handle's file no longer exists. The caller must look up the name again.
         70 => ("NFS3ERR_STALE", Kind::Stale, Never),
         71 => ("NFS3ERR_REMOTE", Kind::Unsupported, Never),
         10001 => ("NFS3ERR_BADHANDLE", Kind::Stale, Never),
         10002 => ("NFS3ERR_NOT_SYNC", Kind::Stale, Never),
-        // The directory changed so much that the place in it is lost: whoever lists must start again.
+        // A directory change invalidated the cookie. The caller must restart the listing.
         10003 => ("NFS3ERR_BAD_COOKIE", Kind::Stale, Never),
         10004 => ("NFS3ERR_NOTSUPP", Kind::Unsupported, Never),
         10005 => ("NFS3ERR_TOOSMALL", Kind::Io, Never),
@@ -43,17 +44,17 @@ fn meaning(status: u32) -> (&'static str, Kind, Retry) {
     }
 }
 
-/// Reads the status of a reply of `operation`.
+/// Reads the status from a reply to `operation`.
 ///
 /// # Errors
-/// The status, if it is not NFS3_OK, as the table says.
+/// Returns the corresponding error for any status other than NFS3_OK.
 pub(super) fn check(r: &mut Reader, operation: &str) -> Result<()> {
     match r.u32()? {
         0 => Ok(()),
         status => {
             let (name, kind, retry) = meaning(status);
             let e = Error::new(kind, format!("{operation}: {name}")).with_retry(retry).with("status", status);
-            // The server answered that it did nothing yet.
+            // A retryable status means that the server has not executed the call.
             Err(if retry == Retry::Later { unsent(e) } else { e })
         }
     }
@@ -65,14 +66,14 @@ mod tests {
     use bytes::Bytes;
 
     #[test]
-    fn statuses_keep_their_meaning_and_unknown_ones_their_number() {
+    fn statuses_map_to_error_kinds_and_keep_their_number() {
         let of = |n: u32| {
             check(&mut Reader(Bytes::copy_from_slice(&n.to_be_bytes())), "READ").map_err(|e| (e.kind(), e.retry()))
         };
         assert_eq!(of(0), Ok(()));
         assert_eq!(of(10008), Err((Kind::Unavailable, Retry::Later)));
         assert_eq!(of(70), Err((Kind::Stale, Retry::Never)));
-        // EPERM and EACCES stay apart.
+        // EPERM and EACCES map to different kinds.
         assert_eq!([of(1), of(13)].map(|e| e.map_err(|e| e.0)), [Err(Kind::NotPermitted), Err(Kind::PermissionDenied)]);
         let e = check(&mut Reader(Bytes::from_static(&[0, 0, 9, 9])), "READ").expect_err("unknown");
         assert_eq!((e.kind(), e.context("status")), (Kind::Io, Some("2313")));

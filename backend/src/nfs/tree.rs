@@ -1,20 +1,29 @@
-//! Changes to an NFSv3 export: [`Tree`] of `nfs` sources.
+//! Implements [`Tree`], the write interface, for NFSv3 exports.
 //!
-//! The server knows us as root (AUTH_SYS), so a new object gets its owner from us: in the call that makes it, and corrected after it where that was not
-//! enough (a directory with the set-group-id bit, seen in the directory's attributes in the same reply; set-id bits, which a change of owner
-//! clears). Regular files are made by CREATE EXCLUSIVE, which has no room for attributes, and get theirs by SETATTR. The verifier is a hash of what is
-//! to be made where, keyed at random for each client: a call sent again brings the same one, and the server, which keeps it in the file's times,
-//! knows its own work again. The *last* SETATTR sets the times, so a file that is not finished is recognised to the end.
-//! What cannot be finished is removed again.
+//! # Creating nodes
 //!
-//! NFSv3 has no rename that refuses to replace: [`RenameMode::NoReplace`] looks first, and the caller's lease keeps other EFC clients from the
-//! name in between. It has no exchange, no extended attributes and no OPEN: opening asks nothing, and a file whose last name is removed is gone
-//! for those who have it open (the FUSE client renames such files away instead).
+//! We authenticate as root (AUTH_SYS), so we must set each new node's owner ourselves, normally in
+//! the creating call. A follow-up SETATTR is needed if the reply shows a set-group-id parent
+//! directory, or if the change of owner cleared the set-id bits. If that fails permanently, the
+//! node is removed.
+//!
+//! Regular files use CREATE EXCLUSIVE, which takes no attributes, so they always need a SETATTR.
+//! The CREATE verifier is a hash of the request, with a random key per client. A retry therefore
+//! sends the same verifier, and the server recognizes the file. The server stores the verifier in
+//! the file's timestamps, so only the *last* SETATTR sets the times.
+//!
+//! # Protocol limitations
+//!
+//! - RENAME always replaces its target. [`RenameMode::NoReplace`] looks up the target first, and
+//!   the caller's lease stops other EFC clients from creating it in between.
+//! - There is no exchange operation and there are no extended attributes.
+//! - There is no OPEN, so opening sends no request, and removing a file's last name breaks its open
+//!   handles. The FUSE client moves such a file to a hidden name instead (a silly rename).
 
-use super::changes::{self, Made};
-use super::open::Opened;
-use super::{Nfs, Shared, check_name, node, ops};
-use crate::tree::{Change, New, NewNode, OpenFile, RenameMode, SetTime, Tree};
+use super::changes::{self, CreateReply};
+use super::open::NfsFile;
+use super::{Nfs, NfsState, check_name, node, ops};
+use crate::tree::{Change, NewKind, NewNode, OpenFile, RenameMode, SetTime, Tree};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::node::{Node, Time};
@@ -39,30 +48,35 @@ impl Tree for Nfs {
         let wanted = Change { mode: Some(new.mode), uid: Some(new.uid), gid: Some(new.gid), ..Change::default() };
         let attributes = sattr(&wanted);
         let device = |attributes, n: u32| devicedata3 { dev_attributes: attributes, spec: specdata(n) };
-        let made = match &new.what {
-            New::File => {
+        let created = match &new.kind {
+            NewKind::File => {
                 let hash = shared.keys.hash_one((&dir[..], name, new.mode, new.uid, new.gid));
                 changes::create(client, dir, name, hash.to_be_bytes()).await
             }
-            New::Directory => changes::mkdir(client, dir, name, attributes).await,
-            New::Symlink(target) => {
+            NewKind::Directory => changes::mkdir(client, dir, name, attributes).await,
+            NewKind::Symlink(target) => {
                 let attributes = sattr3 { mode: Nfs3Option::None, ..attributes };
                 changes::symlink(client, dir, name, target, attributes).await
             }
-            New::Fifo => changes::mknod(client, dir, name, mknoddata3::NF3FIFO(attributes)).await,
-            New::Socket => changes::mknod(client, dir, name, mknoddata3::NF3SOCK(attributes)).await,
-            New::CharDevice(n) => changes::mknod(client, dir, name, mknoddata3::NF3CHR(device(attributes, *n))).await,
-            New::BlockDevice(n) => changes::mknod(client, dir, name, mknoddata3::NF3BLK(device(attributes, *n))).await,
+            NewKind::Fifo => changes::mknod(client, dir, name, mknoddata3::NF3FIFO(attributes)).await,
+            NewKind::Socket => changes::mknod(client, dir, name, mknoddata3::NF3SOCK(attributes)).await,
+            NewKind::CharDevice(n) => {
+                changes::mknod(client, dir, name, mknoddata3::NF3CHR(device(attributes, *n))).await
+            }
+            NewKind::BlockDevice(n) => {
+                changes::mknod(client, dir, name, mknoddata3::NF3BLK(device(attributes, *n))).await
+            }
         }?;
-        match shared.finish(dir, name, new, made).await {
+        match shared.finish(dir, name, new, created).await {
             Ok(node) => Ok(node),
-            // The next attempt finds it and goes on. Part of this one was executed, whatever the error says of the rest.
+            // A retry finds the node and finishes it. The node exists by now, so use `share` to
+            // drop any `unsent` mark from the error.
             Err(e) if e.retry() == Retry::Later => Err(e.share()),
             Err(e) => {
-                let left = changes::remove(client, dir, name, new.what == New::Directory).await;
+                let left = changes::remove(client, dir, name, new.kind == NewKind::Directory).await;
                 Err(match left {
-                    Ok(()) => refused(e),
-                    Err(left) => refused(e).with("left_behind", left),
+                    Ok(()) => explain_chown_error(e),
+                    Err(left) => explain_chown_error(e).with("left_behind", left),
                 })
             }
         }
@@ -90,10 +104,10 @@ impl Tree for Nfs {
                 Err(e) if e.is(Kind::NotFound) => {}
                 Err(e) => return Err(e),
             },
-            RenameMode::Exchange => return Err(unsupported("exchange of two names")),
+            RenameMode::Exchange => return Err(unsupported("exchanging two names")),
         }
         changes::rename(client, (from.0, from.1), (to.0, to.1)).await.map_err(|e| match e.kind() {
-            // How some servers say that the directory to be replaced is not empty (RFC 1813 section 3.3.14).
+            // Some servers report a non-empty target directory this way (RFC 1813 section 3.3.14).
             Kind::AlreadyExists => Error::new(Kind::NotEmpty, "the target of the rename is in use").caused_by(e),
             _ => e,
         })?;
@@ -105,21 +119,21 @@ impl Tree for Nfs {
     }
 
     async fn set_xattr(&self, _locator: &Bytes, _name: &[u8], _value: &[u8], _flags: i32) -> Result<()> {
-        Err(unsupported("extended attribute"))
+        Err(unsupported("extended attributes"))
     }
 
     async fn remove_xattr(&self, _locator: &Bytes, _name: &[u8]) -> Result<()> {
-        Err(unsupported("extended attribute"))
+        Err(unsupported("extended attributes"))
     }
 
     async fn open(&self, locator: &Bytes, _write: bool) -> Result<Arc<dyn OpenFile>> {
         ops::fh(locator)?;
-        Ok(Arc::new(Opened::new(self.shared.clone(), locator.clone())))
+        Ok(Arc::new(NfsFile::new(self.shared.clone(), locator.clone())))
     }
 }
 
-impl Shared {
-    /// The node of `attributes`, asked for if the server left them out.
+impl NfsState {
+    /// Builds a node from `attributes`, or fetches them if the server omitted them.
     pub(super) async fn fresh(&self, locator: &Bytes, attributes: Option<fattr3>) -> Result<Node> {
         let attributes = match attributes {
             Some(a) => a,
@@ -128,19 +142,21 @@ impl Shared {
         Ok(node(locator.clone(), &attributes))
     }
 
-    /// Sets attributes and returns the fresh ones.
+    /// Sets attributes and returns the updated node.
     pub(super) async fn change(&self, locator: &Bytes, change: &Change) -> Result<Node> {
         if change.size.is_some()
-            && let Some(kept) = self.kept.of(locator)
+            && let Some(kept) = self.uncommitted.of(locator)
         {
-            // Else data sent again after a restart of the server would undo this.
+            // Commit first. Otherwise, writes resent after a server restart could undo the size
+            // change.
             kept.commit(&self.client, locator).await?;
         }
         let attributes = self.set(locator, change).await?;
         self.fresh(locator, attributes).await
     }
 
-    /// SETATTR, in two steps where the first would undo a part of the second.
+    /// Sends SETATTR. Changing the owner clears the set-id bits, so a change to both takes two
+    /// calls.
     async fn set(&self, object: &[u8], change: &Change) -> Result<Option<fattr3>> {
         let owned = change.uid.is_some() || change.gid.is_some();
         if owned && change.mode.is_some_and(|m| m & SETID != 0) {
@@ -152,47 +168,47 @@ impl Shared {
         changes::setattr(&self.client, object, sattr(change)).await
     }
 
-    /// Gives a new object what the call that made it could not.
-    async fn finish(&self, dir: &Bytes, name: &[u8], new: &NewNode, made: Made) -> Result<Node> {
-        let handle = match made.handle {
+    /// Sets any attributes of a new node that the creating call could not set.
+    async fn finish(&self, dir: &Bytes, name: &[u8], new: &NewNode, created: CreateReply) -> Result<Node> {
+        let handle = match created.handle {
             Some(handle) => handle,
             None => ops::lookup(&self.client, dir, name).await?.handle,
         };
-        let is = match made.attributes {
+        let current = match created.attributes {
             Some(a) => a,
             None => ops::getattr(&self.client, &handle).await?,
         };
-        let above = match made.above {
+        let parent = match created.parent_attributes {
             Some(a) => a,
             None => ops::getattr(&self.client, dir).await?,
         };
-        let inherits = above.mode & SETGID != 0;
-        let gid = if inherits { above.gid } else { new.gid };
-        let mode = new.mode & 0o7777 | if inherits && new.what == New::Directory { SETGID } else { 0 };
-        let has_mode = !matches!(new.what, New::Symlink(_));
-        let times = (new.what == New::File).then_some(SetTime::Now);
+        let inherits = parent.mode & SETGID != 0;
+        let gid = if inherits { parent.gid } else { new.gid };
+        let mode = new.mode & 0o7777 | if inherits && new.kind == NewKind::Directory { SETGID } else { 0 };
+        let has_mode = !matches!(new.kind, NewKind::Symlink(_));
+        let times = (new.kind == NewKind::File).then_some(SetTime::Now);
         let change = Change {
-            uid: (is.uid != new.uid).then_some(new.uid),
-            gid: (is.gid != gid).then_some(gid),
-            mode: (has_mode && is.mode & 0o7777 != mode).then_some(mode),
+            uid: (current.uid != new.uid).then_some(new.uid),
+            gid: (current.gid != gid).then_some(gid),
+            mode: (has_mode && current.mode & 0o7777 != mode).then_some(mode),
             size: None,
             atime: times,
             mtime: times,
         };
         if change == Change::default() {
-            return Ok(node(handle, &is));
+            return Ok(node(handle, &current));
         }
         let attributes = self.set(&handle, &change).await?;
         self.fresh(&handle, attributes).await
     }
 }
 
-/// The error of a new object that could not be given its owner.
-fn refused(e: Error) -> Error {
+/// Adds advice to a permission error from setting a new node's owner.
+fn explain_chown_error(e: Error) -> Error {
     match e.kind() {
         Kind::NotPermitted | Kind::PermissionDenied => Error::new(
             Kind::PermissionDenied,
-            "the server does not let us give a new file to its owner; export with no_root_squash",
+            "the server does not allow setting the owner of a new file; export with no_root_squash",
         )
         .caused_by(e),
         _ => e,
@@ -200,7 +216,7 @@ fn refused(e: Error) -> Error {
 }
 
 pub(super) fn unsupported(what: &str) -> Error {
-    Error::new(Kind::Unsupported, format!("NFSv3 has no {what}"))
+    Error::new(Kind::Unsupported, format!("NFSv3 does not support {what}"))
 }
 
 fn sattr(change: &Change) -> sattr3 {
@@ -225,7 +241,8 @@ fn sattr(change: &Change) -> sattr3 {
     }
 }
 
-/// NFSv3 has unsigned 32-bit seconds: times before 1970 and after 2106 become the nearest it has, as in the kernel's client.
+/// Converts a time to NFSv3's unsigned 32-bit seconds. Times before 1970 or after 2106 are clamped,
+/// as in the kernel's client.
 fn wire_time(t: Time) -> nfstime3 {
     match u32::try_from(t.secs) {
         Ok(seconds) => nfstime3 { seconds, nseconds: t.nanos.min(999_999_999) },
@@ -234,7 +251,7 @@ fn wire_time(t: Time) -> nfstime3 {
     }
 }
 
-/// The reverse of [`super::device`].
+/// Splits a device number into major and minor. This is the inverse of [`super::device`].
 fn specdata(device: u32) -> specdata3 {
     specdata3 { specdata1: device >> 8 & 0xfff, specdata2: device & 0xff | device >> 12 & 0xfff00 }
 }
@@ -244,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn device_numbers_go_there_and_back() {
+    fn device_numbers_round_trip() {
         for n in [0, 0x103, 0x801, 0xf_ffff, u32::MAX, 0x1234_5678] {
             let s = specdata(n);
             assert_eq!(super::super::device(s.specdata1, s.specdata2), n, "{n:x}");
@@ -252,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn times_that_the_wire_does_not_have_become_the_nearest() {
+    fn out_of_range_times_are_clamped() {
         let at = |secs| wire_time(Time { secs, nanos: 5 });
         assert_eq!((at(-1).seconds, at(7).seconds, at(7).nseconds, at(1 << 33).seconds), (0, 7, 5, u32::MAX));
     }

@@ -1,6 +1,9 @@
-//! Reads XDR (RFC 4506) out of a reply frame. `nfs3_types` encodes our calls and decodes parts of fixed size; everything with a length in
-//! it goes through [`Reader`], because the crate allocates what the peer's length says before it looks whether the bytes are there.
-//! Here a length is checked against a bound and against the frame, and opaque data is a slice of the frame, not a copy.
+//! Decodes XDR (RFC 4506) from RPC replies.
+//!
+//! `nfs3_types` encodes our calls and decodes fixed-size structures. For variable-length data, that
+//! crate allocates whatever length the peer claims before it checks that the bytes exist.
+//! [`Reader`] decodes such data instead. It checks each length against a limit and against the
+//! frame, and returns slices of the frame rather than copies.
 
 use bytes::{Buf, Bytes};
 use efc_common::{Error, Kind, Result};
@@ -10,41 +13,40 @@ use nfs3_types::xdr_codec::Unpack;
 #[derive(Debug, Clone)]
 pub(super) struct Reader(pub(super) Bytes);
 
-/// The error for bytes that are not what the protocol says.
+/// Returns the error for a malformed reply.
 pub(super) fn garbled(what: &str) -> Error {
     Error::new(Kind::Corrupt, format!("the NFS server sent a malformed reply: {what}"))
 }
 
 impl Reader {
-    /// Skips `n` bytes.
     fn skip(&mut self, n: usize) -> Result<()> {
         if self.0.len() < n {
-            return Err(garbled("it is cut short"));
+            return Err(garbled("it is truncated"));
         }
         self.0.advance(n);
         Ok(())
     }
 
-    /// An unsigned 32-bit number.
+    /// Reads an unsigned 32-bit integer.
     pub(super) fn u32(&mut self) -> Result<u32> {
-        self.0.try_get_u32().map_err(|_| garbled("it is cut short"))
+        self.0.try_get_u32().map_err(|_| garbled("it is truncated"))
     }
 
-    /// An unsigned 64-bit number.
+    /// Reads an unsigned 64-bit integer.
     pub(super) fn u64(&mut self) -> Result<u64> {
-        self.0.try_get_u64().map_err(|_| garbled("it is cut short"))
+        self.0.try_get_u64().map_err(|_| garbled("it is truncated"))
     }
 
-    /// A boolean, also the discriminant of an optional value.
+    /// Reads a boolean, or the presence flag of an optional value.
     pub(super) fn bool(&mut self) -> Result<bool> {
         match self.u32()? {
             0 => Ok(false),
             1 => Ok(true),
-            other => Err(garbled(&format!("{other} is no boolean"))),
+            other => Err(garbled(&format!("{other} is not a boolean"))),
         }
     }
 
-    /// Variable-length opaque data of at most `max` bytes: a slice of the frame.
+    /// Reads variable-length opaque data of at most `max` bytes, without copying it.
     pub(super) fn opaque(&mut self, max: usize) -> Result<Bytes> {
         let len = self.u32()? as usize;
         if len > max {
@@ -58,7 +60,7 @@ impl Reader {
         Ok(data)
     }
 
-    /// A structure of `nfs3_types` that has no variable length in it.
+    /// Reads an `nfs3_types` structure, which must not contain variable-length data.
     pub(super) fn fixed<T: Unpack>(&mut self) -> Result<T> {
         let mut bytes: &[u8] = &self.0;
         let (value, n) = T::unpack(&mut bytes).map_err(|e| garbled(&e.to_string()))?;
@@ -66,7 +68,7 @@ impl Reader {
         Ok(value)
     }
 
-    /// An optional structure without variable length.
+    /// Like [`Self::fixed`], but for an optional structure.
     pub(super) fn optional<T: Unpack>(&mut self) -> Result<Option<T>> {
         if self.bool()? { self.fixed().map(Some) } else { Ok(None) }
     }
@@ -97,7 +99,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_end_in_a_value_or_an_error(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let mut r = Reader(Bytes::from(bytes));
             let before = r.0.len();
             let _ = r.optional::<nfs3_types::nfs3::fattr3>();

@@ -1,15 +1,17 @@
-//! POSIX attributes of objects, with as few requests as possible. Listings do not contain them.
+//! Fetches and caches the POSIX attributes of objects, which listings do not include.
 //!
-//! The marker of a directory says whether objects in it have attributes ([`Metadata::keeps`]). A
-//! listing shows whether there is a marker, so directories without one cost nothing. In the other
-//! directories, each object needs one HEAD after each change. The answers are remembered. Entries
-//! whose attributes are not known yet are [`efc_common::node::Attr::partial`], and the caller may
-//! ask for them with [`crate::Backend::getattr`].
+//! A directory's marker is the empty object at its prefix. The marker signals whether the
+//! directory's objects have attributes ([`Metadata::signals_attributes`]). The listing shows
+//! whether a marker exists, so directories without one need no extra requests.
+//!
+//! In a directory with attributes, each object needs one HEAD after each change, and the result is
+//! cached. Entries that are not in the cache are marked [`efc_common::node::Attr::partial`]. The
+//! caller can complete them with [`crate::Backend::getattr`].
 
-use super::client::Call;
+use super::client::StoreRequest;
 use super::directory::directory_node;
-use super::list::Listing;
-use super::put::{answered_at, node_of};
+use super::list::ListResponse;
+use super::put::{node_of, response_date};
 use super::version::key_of;
 use super::{ObjectBackend, head_version, metadata};
 use crate::ListPage;
@@ -23,61 +25,63 @@ use moka::sync::Cache;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How many objects' attributes are remembered. They take about 32 MiB.
-const LEARNT_MAX: u64 = 100_000;
-/// How long look-ups in one directory may rely on one answer about its marker.
-const LOOKUPS_SHARE: Duration = Duration::from_secs(1);
-/// How many directories have such an answer remembered.
+/// The maximum number of objects with cached attributes, which take about 32 MiB.
+const CACHED_OBJECTS_MAX: u64 = 100_000;
+/// How long lookups in a directory reuse the result of checking its marker.
+const MARKER_TTL: Duration = Duration::from_secs(1);
+/// The maximum number of directories with a cached marker result.
 const DIRS_MAX: u64 = 10_000;
 
-/// What the store has told about attributes.
-pub(super) struct Learnt {
-    /// The key is made of the locator and the store's time of modification, which each change
-    /// moves.
+/// The cached results of HEAD requests for attributes.
+pub(super) struct AttributeCache {
+    /// Attributes by locator and the store's modification time. Every change updates that time and
+    /// therefore the key.
     objects: Cache<ContentId, Arc<Metadata>>,
-    /// Whether objects in a directory have attributes, for directories with recent look-ups.
+    /// Whether a directory's objects have attributes, for directories with recent lookups.
     dirs: Cache<Bytes, bool>,
 }
 
-impl Default for Learnt {
+impl Default for AttributeCache {
     fn default() -> Self {
-        Learnt {
-            objects: Cache::new(LEARNT_MAX),
-            dirs: Cache::builder().max_capacity(DIRS_MAX).time_to_live(LOOKUPS_SHARE).build(),
+        AttributeCache {
+            objects: Cache::new(CACHED_OBJECTS_MAX),
+            dirs: Cache::builder().max_capacity(DIRS_MAX).time_to_live(MARKER_TTL).build(),
         }
     }
 }
 
-/// The key of a node that has the store's own time, not one from its attributes.
+/// Returns the cache key. `node` must still have the store's modification time, not one from its
+/// POSIX attributes.
 fn key(node: &Node) -> ContentId {
     ContentId::of(&[&node.locator, &node.attr.mtime.secs.to_le_bytes()])
 }
 
 impl ObjectBackend {
-    /// A node with its attributes (HEAD).
+    /// Fetches a node and its attributes with HEAD.
     pub(super) async fn node_with_attributes(&self, locator: &Bytes) -> Result<Node> {
-        let (node, metadata) = self.ask_attributes(locator).await?;
+        let (node, metadata) = self.fetch_attributes(locator).await?;
         Ok(metadata.apply(node?))
     }
 
-    async fn ask_attributes(&self, locator: &Bytes) -> Result<(Result<Node>, Arc<Metadata>)> {
-        let answer = self.client.send(&Call::new(Method::HEAD, key_of(locator)?)).await?;
+    async fn fetch_attributes(&self, locator: &Bytes) -> Result<(Result<Node>, Arc<Metadata>)> {
+        let answer = self.client.send(&StoreRequest::new(Method::HEAD, key_of(locator)?)).await?;
         let node = match head_version(answer.headers()) {
             Ok(version) => Ok(node_of(locator, self.as_listed(locator, version).await)),
             Err(e) => Err(e),
         };
         let all = metadata::read(self.client.dialect, answer.headers());
         let metadata = Arc::new(all.attributes());
-        // Times have whole seconds, so a second change in the same second would go unnoticed.
-        if let (Ok(node), Some(at)) = (&node, answered_at(answer.headers()))
+        // Do not cache an object that has just changed. Timestamps have one-second resolution, so
+        // another change in the same second would go unnoticed.
+        if let (Ok(node), Some(at)) = (&node, response_date(answer.headers()))
             && at > node.attr.mtime.secs + 1
         {
-            self.learnt.objects.insert(key(node), metadata.clone());
+            self.attribute_cache.objects.insert(key(node), metadata.clone());
         }
         Ok((node, metadata))
     }
 
-    /// Gives the entries of a page their attributes, as far as they are known.
+    /// Applies cached attributes to the entries of `page`, and marks the other entries as partial.
     pub(super) fn complete(&self, page: &mut ListPage) {
         for entry in &mut page.entries {
             self.complete_node(&mut entry.node);
@@ -85,57 +89,60 @@ impl ObjectBackend {
     }
 
     fn complete_node(&self, node: &mut Node) {
-        match self.learnt.objects.get(&key(node)) {
+        match self.attribute_cache.objects.get(&key(node)) {
             Some(metadata) => *node = metadata.apply(node.clone()),
             None => node.attr.partial = true,
         }
     }
 
-    /// May the entries of `dir` have attributes? `listing`: its first page.
-    pub(super) async fn keeps_attributes(&self, dir: &[u8], listing: &Listing) -> Result<bool> {
+    /// Returns whether the entries of `dir` may have attributes. `listing` must be the directory's
+    /// first page.
+    pub(super) async fn may_have_attributes(&self, dir: &[u8], listing: &ListResponse) -> Result<bool> {
         if dir.is_empty() {
             let marker = marker_of(&Bytes::new());
             let last = listing.objects.iter().map(|o| &o.key).chain(&listing.prefixes).max();
             let is_passed = listing.next.is_none() || last.is_some_and(|last| last[..] >= marker[..]);
             return match is_passed {
                 true => Ok(listing.prefixes.iter().any(|p| p[..] == marker[..])),
-                false => self.marker_keeps(&marker).await,
+                false => self.marker_signals_attributes(&marker).await,
             };
         }
         let Some(marker) = listing.objects.first().filter(|o| o.key == dir) else { return Ok(false) };
         let node = directory_node(dir.to_vec(), marker.version.mtime_secs);
-        match self.learnt.objects.get(&key(&node)) {
-            Some(known) => Ok(known.keeps()),
-            None => self.marker_keeps(&node.locator).await,
+        match self.attribute_cache.objects.get(&key(&node)) {
+            Some(known) => Ok(known.signals_attributes()),
+            None => self.marker_signals_attributes(&node.locator).await,
         }
     }
 
-    async fn marker_keeps(&self, marker: &Bytes) -> Result<bool> {
-        match self.ask_attributes(marker).await {
-            Ok((_, metadata)) => Ok(metadata.keeps()),
+    async fn marker_signals_attributes(&self, marker: &Bytes) -> Result<bool> {
+        match self.fetch_attributes(marker).await {
+            Ok((_, metadata)) => Ok(metadata.signals_attributes()),
             Err(e) if is_absent(&e) => Ok(false),
             Err(e) => Err(e),
         }
     }
 
-    /// Gives a node that was looked up in `dir` its attributes, as far as they are known.
+    /// Like [`Self::complete`], but for one node found by a lookup in `dir`. Leaves the node
+    /// unchanged if the directory has no attributes.
     pub(super) async fn complete_found(&self, dir: &Bytes, mut node: Node) -> Result<Node> {
-        let keeps = match self.learnt.dirs.get(dir) {
-            Some(keeps) => keeps,
+        let has_attributes = match self.attribute_cache.dirs.get(dir) {
+            Some(has_attributes) => has_attributes,
             None => {
-                let keeps = self.marker_keeps(&marker_of(dir)).await?;
-                self.learnt.dirs.insert(dir.clone(), keeps);
-                keeps
+                let has_attributes = self.marker_signals_attributes(&marker_of(dir)).await?;
+                self.attribute_cache.dirs.insert(dir.clone(), has_attributes);
+                has_attributes
             }
         };
-        if keeps {
+        if has_attributes {
             self.complete_node(&mut node);
         }
         Ok(node)
     }
 }
 
-/// A marker that may not be read counts as missing.
+/// Returns whether `e` means that a marker is missing. A marker that we may not read counts as
+/// missing.
 pub(super) fn is_absent(e: &Error) -> bool {
     e.is(Kind::NotFound) || e.is(Kind::PermissionDenied)
 }

@@ -1,7 +1,8 @@
-//! The body of a request: pieces that are sent in order without being joined, and a clock that tells whether they get on.
+//! A zero-copy HTTP request body that records its progress. `client` uses the progress to time out
+//! stalled uploads.
 //!
-//! What must stay true: a payload byte is copied by the kernel (and by TLS) only. hyper queues the pieces it takes from here and hands them to
-//! `writev` as they are, because its sockets write vectored; `tests::hyper_writes_our_own_memory` holds it to that.
+//! Only the kernel and TLS may copy the payload. hyper's sockets support vectored writes, so it
+//! passes our chunks to `writev` unchanged. The test in this file verifies that.
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
@@ -13,10 +14,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::time::Instant;
 
-/// Longest frame: small enough that progress shows on a slow line, large enough that `writev` gets its worth.
+/// The maximum frame size. It is small enough to show progress on a slow connection, and large
+/// enough for efficient `writev` calls.
 const FRAME_BYTES: usize = 256 << 10;
 
-/// When a request last got on: began, or had a piece of its body taken.
+/// The time at which a request started, or at which hyper last took a frame of its body.
 #[derive(Debug, Clone)]
 pub(crate) struct Progress(Arc<Mutex<Instant>>);
 
@@ -29,38 +31,38 @@ impl Progress {
         *self.0.lock() = Instant::now();
     }
 
-    /// The last time.
+    /// Returns the time of the most recent progress.
     pub(crate) fn last(&self) -> Instant {
         *self.0.lock()
     }
 }
 
-/// See the module.
-pub(crate) struct Pieces {
+/// A request body that sends its chunks in order without concatenating them.
+pub(crate) struct RequestBody {
     pieces: VecDeque<Bytes>,
     left: u64,
     progress: Progress,
 }
 
-impl Pieces {
-    /// A body of these pieces, whose clock starts now. No piece is copied.
-    pub(crate) fn new(pieces: &[Bytes]) -> Pieces {
+impl RequestBody {
+    /// Creates a body without copying `pieces`, and starts tracking progress.
+    pub(crate) fn new(pieces: &[Bytes]) -> RequestBody {
         let pieces: VecDeque<Bytes> = pieces.iter().filter(|p| !p.is_empty()).cloned().collect();
-        Pieces { left: total(pieces.iter()), pieces, progress: Progress::now() }
+        RequestBody { left: total(pieces.iter()), pieces, progress: Progress::now() }
     }
 
-    /// Its clock.
+    /// Returns a handle for observing the body's progress.
     pub(crate) fn progress(&self) -> Progress {
         self.progress.clone()
     }
 }
 
-/// Bytes of all pieces.
+/// Returns the total length of `pieces` in bytes.
 pub(crate) fn total<'a>(pieces: impl IntoIterator<Item = &'a Bytes>) -> u64 {
     pieces.into_iter().map(|p| p.len() as u64).sum()
 }
 
-impl Body for Pieces {
+impl Body for RequestBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -95,23 +97,24 @@ mod tests {
     use std::ops::Range;
     use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-    /// Where the bytes lay that a socket was given, and how many of them.
-    type Written = Arc<Mutex<Vec<Range<usize>>>>;
+    /// The memory address ranges that were passed to the socket.
+    type WrittenRanges = Arc<Mutex<Vec<Range<usize>>>>;
 
-    /// A socket that answers once a whole request was written to it, and remembers the addresses it was handed.
+    /// A fake socket that records the addresses of written buffers and responds once the whole
+    /// request has arrived.
     struct Recorder {
-        written: Written,
+        written: WrittenRanges,
         expect: usize,
-        answered: bool,
+        responded: bool,
     }
 
     impl AsyncRead for Recorder {
         fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<Result<()>> {
-            if self.answered || self.written.lock().iter().map(Range::len).sum::<usize>() < self.expect {
+            if self.responded || self.written.lock().iter().map(Range::len).sum::<usize>() < self.expect {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            self.answered = true;
+            self.responded = true;
             buf.put_slice(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n");
             Poll::Ready(Ok(()))
         }
@@ -149,13 +152,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn hyper_writes_our_own_memory() {
+    async fn hyper_sends_the_payload_without_copying_it() {
         let pieces: Vec<Bytes> = [1usize, 4096, 0, 300_000, 5 << 20, 77].iter().map(|n| vec![7u8; *n].into()).collect();
         let size = total(&pieces);
-        let written = Written::default();
-        let io = Recorder { written: Arc::clone(&written), expect: size as usize, answered: false };
+        let written = WrittenRanges::default();
+        let io = Recorder { written: Arc::clone(&written), expect: size as usize, responded: false };
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(io)).await.expect("hands");
-        let request = http::Request::put("/k").body(Pieces::new(&pieces)).expect("request");
+        let request = http::Request::put("/k").body(RequestBody::new(&pieces)).expect("request");
         tokio::select! {
             answer = sender.send_request(request) => assert_eq!(answer.expect("answer").status(), 200),
             _ = connection => panic!("the connection ended"),

@@ -1,8 +1,12 @@
-//! [`Objects`] of an object store: which file does what. One attempt per request, as everywhere in this room.
+//! Implements [`Objects`], the write interface of an object store.
+//!
+//! Most methods delegate to `put`, `multipart`, `copy`, `delete` or `probe`. Transient errors are
+//! not retried here. A copy is repeated once if the store lists a different ETag than it expects in
+//! requests (see `listed`).
 
-use super::version::{KEY_BYTES_MAX, Place, file_locator, place};
+use super::version::{KEY_BYTES_MAX, ParsedLocator, file_locator, parse_locator};
 use super::{Cursor, ObjectBackend, PAGE_KEYS, copy, directory, not_a_directory};
-use crate::objects::{Body, Condition, Metadata, ObjectLimits, Objects, OpenUpload, Part, UploadId};
+use crate::objects::{Body, Condition, Metadata, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart};
 use crate::{ListPage, names};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -28,7 +32,7 @@ impl Objects for ObjectBackend {
         self.begin_upload(locator, metadata).await
     }
 
-    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<Part> {
+    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<UploadedPart> {
         self.upload_part(locator, upload, number, &body).await
     }
 
@@ -39,21 +43,21 @@ impl Objects for ObjectBackend {
         number: u32,
         source: (&Bytes, &Bytes),
         range: Range<u64>,
-    ) -> Result<Part> {
-        let asked = self.listed.answered(source.0, source.1);
-        let refusal = match self.copy_part(locator, upload, number, (source.0, &asked), range.clone()).await {
+    ) -> Result<UploadedPart> {
+        let expected = self.listed.version_for_get(source.0, source.1);
+        let refusal = match self.copy_part(locator, upload, number, (source.0, &expected), range.clone()).await {
             Err(e) if e.is(Kind::Stale) => e,
             answer => return answer,
         };
-        let asked = self.ask_again(source.0, source.1).await.ok_or(refusal)?;
-        self.copy_part(locator, upload, number, (source.0, &asked), range).await
+        let expected = self.find_get_version(source.0, source.1).await.ok_or(refusal)?;
+        self.copy_part(locator, upload, number, (source.0, &expected), range).await
     }
 
     async fn complete(
         &self,
         locator: &Bytes,
         upload: &UploadId,
-        parts: &[Part],
+        parts: &[UploadedPart],
         condition: &Condition,
     ) -> Result<Node> {
         self.complete_upload(locator, upload, parts, condition).await
@@ -81,13 +85,13 @@ impl Objects for ObjectBackend {
         if copy::size_of(source.1)? > copy::SINGLE_BYTES_MAX {
             return copy::by_parts(self, source, target, metadata, condition, copy::part_bytes()).await;
         }
-        let asked = self.listed.answered(source.0, source.1);
-        let refusal = match self.copy_object((source.0, &asked), target, metadata, condition).await {
+        let expected = self.listed.version_for_get(source.0, source.1);
+        let refusal = match self.copy_object((source.0, &expected), target, metadata, condition).await {
             Err(e) if e.is(Kind::Stale) => e,
             answer => return answer,
         };
-        let asked = self.ask_again(source.0, source.1).await.ok_or(refusal)?;
-        self.copy_object((source.0, &asked), target, metadata, condition).await
+        let expected = self.find_get_version(source.0, source.1).await.ok_or(refusal)?;
+        self.copy_object((source.0, &expected), target, metadata, condition).await
     }
 
     async fn delete(&self, locators: &[Bytes]) -> Result<Vec<(usize, Error)>> {
@@ -99,7 +103,7 @@ impl Objects for ObjectBackend {
     }
 
     async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
-        let Place::Directory(prefix) = place(dir) else { return Err(not_a_directory()) };
+        let ParsedLocator::Directory(prefix) = parse_locator(dir) else { return Err(not_a_directory()) };
         let cursor = from.as_deref().map_or(Ok(Cursor::default()), Cursor::decode)?;
         let listing = self.list_keys(prefix, false, PAGE_KEYS, &cursor.token).await?;
         if listing.next.as_ref().is_some_and(|next| *next == cursor.token) {
@@ -119,15 +123,19 @@ impl Objects for ObjectBackend {
 }
 
 fn child(dir: &Bytes, name: &[u8], directory: bool) -> Result<Bytes> {
-    let Place::Directory(prefix) = place(dir) else { return Err(not_a_directory()) };
+    let ParsedLocator::Directory(prefix) = parse_locator(dir) else { return Err(not_a_directory()) };
     let shown = name.escape_ascii();
     let segment = names::decode(name).ok_or_else(|| {
-        let text =
-            format!("no object can have the name `{shown}`: `%efc-` is kept for keys that have no name of their own");
+        let text = format!(
+            "`{shown}` is not a valid object name: `%efc-` is reserved for escaping keys that are not valid file names"
+        );
         Error::new(Kind::Invalid, text)
     })?;
     if directory && segment.beside_directory {
-        return Err(Error::new(Kind::Invalid, format!("`{shown}` is the name of an object beside a directory")));
+        return Err(Error::new(
+            Kind::Invalid,
+            format!("`{shown}` cannot name a directory: the suffix `%efc-file` is reserved for objects"),
+        ));
     }
     let mut key = [prefix, &segment.bytes].concat();
     if directory {
@@ -138,7 +146,7 @@ fn child(dir: &Bytes, name: &[u8], directory: bool) -> Result<Bytes> {
         1..=KEY_BYTES_MAX => Ok(if directory { key.into() } else { file_locator(key) }),
         n => Err(Error::new(
             Kind::NameTooLong,
-            format!("the path makes a key of {n} bytes: object stores take {KEY_BYTES_MAX}"),
+            format!("the path needs a key of {n} bytes, but object stores allow at most {KEY_BYTES_MAX}"),
         )),
     }
 }
@@ -152,7 +160,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_shown_name_leads_back_to_its_key(
+        fn an_encoded_name_maps_back_to_its_key(
             dir in vec(prop_oneof![Just(b'/'), Just(b'd'), Just(b'.')], 0..5),
             segment in vec(prop_oneof![Just(b'.'), Just(0u8), Just(b'%'), Just(b'a'), Just(0xffu8)], 0..5),
             beside: bool,
@@ -161,14 +169,14 @@ mod tests {
             let key = [&dir[..], &segment].concat();
             prop_assume!(!key.is_empty());
             let locator = child(&dir, &names::encode(&segment, beside), false).expect("a file");
-            prop_assert_eq!(place(&locator), Place::File(&key));
+            prop_assert_eq!(parse_locator(&locator), ParsedLocator::File(&key));
             let directory = child(&dir, &names::encode(&segment, false), true).expect("a directory");
             prop_assert_eq!(key_of(&directory).expect("key"), [&key[..], b"/"].concat());
         }
     }
 
     #[test]
-    fn names_that_cannot_be() {
+    fn invalid_names_are_rejected() {
         let dir = Bytes::from_static(b"d/");
         for name in [&b"x%efc-y"[..], b"", b".", b"..", b"a/b", b"a\0b"] {
             let e = child(&dir, name, false).expect_err("refused");

@@ -1,22 +1,31 @@
-//! One HTTP/1.1 client for one bucket: addresses, signs and sends a request once, and turns every answer that is no success into an
-//! error with kind, retry verdict and cure. Called by [`super::ObjectBackend`] only.
+//! The HTTP/1.1 client for one bucket, used only by [`super::ObjectBackend`].
 //!
-//! It stands on hyper's own client (the engine below reqwest), because reqwest takes URLs only as `url::Url`, which folds `.` and
-//! `..` segments of a path away, encoded or not: keys such as `a/../b` could not be asked for. It also hands us hyper's buffers untouched.
+//! It builds, signs and sends requests. A failed response becomes an error with a kind, a retry
+//! policy and a suggested fix. Retrying is left to the caller.
 //!
-//! What must stay true: the bytes that are signed are the bytes that are sent; every wait has a deadline (connect, each piece of our body that is
-//! taken, and first byte: `timeout`, then `timeout` between two pieces of the answer); connections belong to the client and end with it.
+//! It uses hyper directly, because reqwest only accepts `url::Url`. That type removes `.` and `..`
+//! path segments even when they are encoded, which makes keys such as `a/../b` unreachable. hyper
+//! also gives us its buffers without a copy.
 //!
-//! What is signed of a body: OSS never signs content. S3 takes a SHA-256 of it or the word UNSIGNED-PAYLOAD; over https we send the word, as SDKs do,
-//! because TLS protects the content already; over http the hash, since nothing else guards it and some servers insist. `payload_hash` overrules.
+//! Invariants:
 //!
-//! Buckets with a default retention only accept uploads with a Content-MD5. Computing it is
-//! expensive, so the client sends it only after a refusal has asked for it.
+//! - The bytes that are signed are exactly the bytes that are sent.
+//! - The `timeout` option bounds every wait: connecting, sending each body chunk, and receiving the
+//!   first and each later chunk of the response.
+//! - Dropping the client closes its connections.
+//!
+//! OSS never signs the body. S3 signs either its SHA-256 or the placeholder UNSIGNED-PAYLOAD. Over
+//! https we use the placeholder, as the SDKs do, because TLS already protects the content. Over
+//! http we use the hash, because nothing else protects the content and some servers require it. The
+//! `payload_hash` option overrides this choice.
+//!
+//! Buckets with a default retention period only accept uploads with a Content-MD5. It is expensive
+//! to compute, so the client sends it only after the store has rejected an upload without it.
 
-use super::body::{Pieces, Progress, total};
-use super::credentials::{Credentials, Held};
-use super::error::{self, About, Label};
-use super::proxy::{self, Way};
+use super::body::{Progress, RequestBody, total};
+use super::credentials::{Credentials, LoadedKeys};
+use super::error::{self, Label, StoreInfo};
+use super::proxy::{self, StoreConnector};
 use super::sign::{self, Signature, Target};
 use bytes::Bytes;
 use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
@@ -44,26 +53,28 @@ use tracing::trace;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 const DEFAULT_CONNECTIONS: usize = 64;
-/// Stores close idle connections after 20 s (S3) to 60 s (OSS): we close first, so that no request meets a closing connection.
+/// Stores close idle connections after 20 s (S3) to 60 s (OSS). We close them earlier, so that no
+/// request is sent on a closing connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Longest error body that is read.
+/// The maximum size of an error body.
 const ERROR_BYTES_MAX: usize = 64 << 10;
-/// Bodies up to this are hashed whatever the policy: they are documents, or cost nothing.
+/// S3 bodies up to this size are always hashed. They include the XML documents, and hashing them is
+/// cheap.
 const HASH_ALWAYS_BYTES: u64 = 16 << 10;
-/// Bodies from this on are hashed beside the runtime's threads.
-const HASH_ASIDE_BYTES: u64 = 1 << 20;
+/// Bodies of at least this size are hashed on a blocking thread.
+const HASH_BLOCKING_BYTES: u64 = 1 << 20;
 
-/// How this store differs from its sibling.
+/// The protocol that a store uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Dialect {
-    /// S3.
+    /// Amazon S3 and compatible stores.
     S3,
-    /// OSS, native.
+    /// The native protocol of Alibaba Cloud OSS.
     Oss,
 }
 
 impl Dialect {
-    /// The one of two that fits.
+    /// Returns the argument that matches this dialect.
     pub(crate) fn pick<T>(self, s3: T, oss: T) -> T {
         match self {
             Dialect::S3 => s3,
@@ -72,31 +83,31 @@ impl Dialect {
     }
 }
 
-/// A request.
-pub(crate) struct Call<'a> {
-    /// Method.
+/// A request to the store, before it is encoded and signed.
+pub(crate) struct StoreRequest<'a> {
+    /// The HTTP method.
     pub(crate) method: Method,
-    /// Raw key; empty for the bucket itself.
+    /// The unencoded object key. It is empty for requests to the bucket itself.
     pub(crate) key: &'a [u8],
-    /// Parameters: name and raw value.
+    /// The query parameters, with unencoded values.
     pub(crate) query: &'a [(&'static str, &'a [u8])],
-    /// Headers of this request.
+    /// The request-specific headers.
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
-    /// The body, in pieces.
+    /// The chunks of the body.
     pub(crate) body: &'a [Bytes],
-    /// How much longer than `timeout` the store may work before it answers.
-    pub(crate) patience: Duration,
+    /// The time that the store may take to respond in addition to `timeout`.
+    pub(crate) extra_timeout: Duration,
 }
 
-impl<'a> Call<'a> {
-    /// A request without parameters, headers and body.
-    pub(crate) fn new(method: Method, key: &'a [u8]) -> Call<'a> {
-        Call { method, key, query: &[], headers: Vec::new(), body: &[], patience: Duration::ZERO }
+impl<'a> StoreRequest<'a> {
+    /// Creates a request with no parameters, headers or body.
+    pub(crate) fn new(method: Method, key: &'a [u8]) -> StoreRequest<'a> {
+        StoreRequest { method, key, query: &[], headers: Vec::new(), body: &[], extra_timeout: Duration::ZERO }
     }
 }
 
-/// Method, key, parameters and conditions, for logs.
-impl Display for Call<'_> {
+/// Formats the method, key, parameters and preconditions for logs.
+impl Display for StoreRequest<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.method, self.key.escape_ascii())?;
         self.query.iter().try_for_each(|(name, value)| write!(f, " {name}={}", value.escape_ascii()))?;
@@ -105,31 +116,31 @@ impl Display for Call<'_> {
     }
 }
 
-/// See the module.
-pub(crate) struct Client {
-    engine: Engine<HttpsConnector<Way>, Pieces>,
-    /// What an HTTP proxy has to know of us.
+/// The connection pool, credentials and request settings for one bucket.
+pub(crate) struct BucketClient {
+    engine: Engine<HttpsConnector<StoreConnector>, RequestBody>,
+    /// The `Proxy-Authorization` header, if an HTTP proxy requires one.
     proxy_auth: Option<HeaderValue>,
     tasks: TaskGroup,
     signature: Signature,
-    /// Replaced by others while requests are under way: each goes on with those that it began with.
+    /// Replacing the credentials does not affect requests that are already in flight.
     credentials: RwLock<Arc<Credentials>>,
-    /// `http://host[:port]`, the host with the bucket unless path style.
+    /// `http[s]://host[:port]`. The host includes the bucket unless `path_style` is set.
     base: String,
     host: String,
     path_style: bool,
     hash_payload: bool,
-    /// The store has refused an upload for having no Content-MD5.
+    /// Whether the store has rejected an upload for lacking a Content-MD5.
     wants_md5: AtomicBool,
     timeout: Duration,
-    /// Headers that the mount's options give to what is written: storage class and encryption.
+    /// The storage class and encryption headers that the mount options apply to new objects.
     pub(crate) defaults: Vec<(HeaderName, HeaderValue)>,
     requester_pays: bool,
     pub(crate) dialect: Dialect,
-    pub(crate) about: About,
+    pub(crate) about: StoreInfo,
 }
 
-impl Drop for Client {
+impl Drop for BucketClient {
     fn drop(&mut self) {
         self.tasks.cancel();
     }
@@ -151,13 +162,13 @@ where
     }
 }
 
-impl Client {
-    /// Reads the options of `spec`; sends nothing.
-    pub(crate) fn new(spec: &SourceSpec, credentials: Credentials) -> Result<Client> {
+impl BucketClient {
+    /// Creates a client from the options of `spec`, without sending any request.
+    pub(crate) fn new(spec: &SourceSpec, credentials: Credentials) -> Result<BucketClient> {
         let dialect = match spec.kind {
             SourceKind::S3 => Dialect::S3,
             SourceKind::Oss => Dialect::Oss,
-            other => return Err(invalid(format!("{}:// is no object store", other.scheme()))),
+            other => return Err(invalid(format!("{}:// is not an object store", other.scheme()))),
         };
         check_bucket(&spec.bucket)?;
         let timeout = spec.option("timeout").map_or(Ok(DEFAULT_TIMEOUT), parse_duration)?;
@@ -172,8 +183,8 @@ impl Client {
         let hash_payload = flag(spec, "payload_hash")?.unwrap_or(scheme != "https");
         let host = if path_style { service.to_string() } else { format!("{}.{service}", spec.bucket) };
         let base = format!("{scheme}://{host}");
-        let store: Uri =
-            (base.parse()).map_err(|e| invalid(format!("endpoint `{}` is no address", spec.endpoint)).caused_by(e))?;
+        let store: Uri = (base.parse())
+            .map_err(|e| invalid(format!("endpoint `{}` is not a valid address", spec.endpoint)).caused_by(e))?;
         let (connector, proxy_auth) = connector(spec, &store, timeout)?;
         let tasks = TaskGroup::new();
         let engine = Engine::builder(Spawner(tasks.clone()))
@@ -181,13 +192,13 @@ impl Client {
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_timer(TokioTimer::new())
             .build(connector);
-        let about = About {
+        let about = StoreInfo {
             bucket: spec.bucket.clone(),
             endpoint: spec.endpoint.clone(),
             credentials: Label::new(credentials.label()),
         };
         let signature = signature(spec, dialect, service)?;
-        Ok(Client {
+        Ok(BucketClient {
             engine,
             proxy_auth,
             tasks,
@@ -206,19 +217,20 @@ impl Client {
         })
     }
 
-    /// Is it Amazon's own service, and not one that resembles it?
+    /// Returns whether the endpoint is Amazon S3 itself rather than a compatible store.
     pub(crate) fn is_amazon(&self) -> bool {
         let host = host_name(&self.host);
         self.dialect == Dialect::S3 && (host.ends_with(".amazonaws.com") || host.ends_with(".amazonaws.com.cn"))
     }
 
-    /// Is it a store whose listings are known to show the ETags that GET gives?
-    pub(crate) fn lists_as_it_answers(&self) -> bool {
+    /// Returns whether the store is known to report the same ETags in listings and in GET
+    /// responses.
+    pub(crate) fn has_consistent_etags(&self) -> bool {
         self.dialect == Dialect::Oss || self.is_amazon()
     }
 
-    /// From now on requests are signed with the credentials of `other`.
-    pub(crate) fn replace_credentials(&self, other: &Client) {
+    /// Signs all future requests with the credentials of `other`.
+    pub(crate) fn replace_credentials(&self, other: &BucketClient) {
         let credentials = other.credentials.read().clone();
         self.about.credentials.replace(credentials.label());
         *self.credentials.write() = credentials;
@@ -230,27 +242,28 @@ impl Client {
         credentials.keys_to_send().await
     }
 
-    /// Sends `call` once. Answers with status 2xx come back as they are, with their body still to be read.
-    pub(crate) async fn send(&self, call: &Call<'_>) -> Result<Response<Incoming>> {
+    /// Sends `call`. A 2xx response is returned with its body unread, and any other status becomes
+    /// an error.
+    pub(crate) async fn send(&self, call: &StoreRequest<'_>) -> Result<Response<Incoming>> {
         let credentials = self.credentials.read().clone();
         let held = credentials.get().await?;
         let has_md5 = self.wants_md5.load(Relaxed);
-        let mut answer = self.exchange(call, held.as_deref()).await?;
+        let mut response = self.exchange(call, held.as_deref()).await?;
         let mut reason = None;
         if let Some(held) = held.as_deref()
             && call.method == Method::HEAD
-            && matches!(answer.status().as_u16(), 400 | 403)
+            && matches!(response.status().as_u16(), 400 | 403)
         {
-            reason = self.reason(call.key, held, answer.status()).await;
+            reason = self.head_error_body(call.key, held, response.status()).await;
             if reason.is_none() {
-                answer = self.exchange(call, Some(held)).await?;
+                response = self.exchange(call, Some(held)).await?;
             }
         }
-        if answer.status().is_success() {
+        if response.status().is_success() {
             held.iter().for_each(|held| credentials.accepted(held));
-            return Ok(answer);
+            return Ok(response);
         }
-        let (head, body) = answer.into_parts();
+        let (head, body) = response.into_parts();
         let body = match reason {
             Some(reason) => reason,
             // An error body that breaks off still has a status.
@@ -263,13 +276,13 @@ impl Client {
         };
         let lacks_md5 = !has_md5 && call.method == Method::PUT && document.wants_md5();
         if lacks_md5 && !self.wants_md5.swap(true, Relaxed) {
-            tracing::info!(bucket = %self.about.bucket, "the bucket wants a Content-MD5 with each upload and gets it from now on");
+            tracing::info!(bucket = %self.about.bucket, "the bucket requires Content-MD5 on uploads; sending it from now on");
         }
         Err(if renewed || lacks_md5 { error.with_retry(Retry::Later) } else { error })
     }
 
-    /// Signs and sends a request, and waits for the head of its answer.
-    async fn exchange(&self, call: &Call<'_>, held: Option<&Held>) -> Result<Response<Incoming>> {
+    /// Signs and sends a request, and waits for the response headers.
+    async fn exchange(&self, call: &StoreRequest<'_>, held: Option<&LoadedKeys>) -> Result<Response<Incoming>> {
         let payload = match held {
             Some(_) => self.payload(call.body).await?,
             None => String::new(),
@@ -280,21 +293,23 @@ impl Client {
         };
         let request = self.request(call, held, &payload, md5)?;
         let progress = request.body().progress();
-        trace!(request = %call, "asks the store");
-        let answer = self.within(&progress, call.patience, self.engine.request(request)).await?.map_err(|e| {
+        trace!(request = %call, "sending request to the store");
+        let answer = self.within(&progress, call.extra_timeout, self.engine.request(request)).await?.map_err(|e| {
             let connecting = e.is_connect();
             error::unreachable(&self.about, e, connecting)
         })?;
-        trace!(request = %call, status = answer.status().as_u16(), "the store answers");
+        trace!(request = %call, status = answer.status().as_u16(), "received response from the store");
         Ok(answer)
     }
 
-    /// Finds out why a HEAD was refused. The answer to a HEAD has no body, so it cannot say that
-    /// the keys have expired. A GET of the same object is refused for the same reason and says so.
-    /// `None` when it is not refused: whatever the reason was, it is gone.
-    async fn reason(&self, key: &[u8], held: &Held, status: StatusCode) -> Option<Vec<u8>> {
+    /// Returns the error body for a rejected HEAD.
+    ///
+    /// A HEAD response has no body, so it cannot report details such as expired keys. A GET for the
+    /// same object fails for the same reason and does have a body. Returns `None` if the GET
+    /// succeeds, which means that the problem has gone away.
+    async fn head_error_body(&self, key: &[u8], held: &LoadedKeys, status: StatusCode) -> Option<Vec<u8>> {
         let first_byte = (RANGE, HeaderValue::from_static("bytes=0-0"));
-        let call = Call { headers: vec![first_byte], ..Call::new(Method::GET, key) };
+        let call = StoreRequest { headers: vec![first_byte], ..StoreRequest::new(Method::GET, key) };
         match self.exchange(&call, Some(held)).await {
             Ok(answer) if answer.status().is_success() => None,
             Ok(answer) if answer.status() == status => {
@@ -304,22 +319,27 @@ impl Client {
         }
     }
 
-    /// Waits for `call` as long as it gets on.
-    async fn within<T>(&self, progress: &Progress, patience: Duration, call: impl Future<Output = T>) -> Result<T> {
-        let patience = self.timeout + patience;
+    /// Waits for `call`, and times out only if it stops making progress.
+    async fn within<T>(
+        &self,
+        progress: &Progress,
+        extra_timeout: Duration,
+        call: impl Future<Output = T>,
+    ) -> Result<T> {
+        let extra_timeout = self.timeout + extra_timeout;
         let mut call = std::pin::pin!(call);
         loop {
-            if let Ok(answer) = timeout_at(progress.last() + patience, &mut call).await {
+            if let Ok(answer) = timeout_at(progress.last() + extra_timeout, &mut call).await {
                 return Ok(answer);
             }
-            if progress.last() + patience <= Instant::now() {
-                let (endpoint, ms) = (&self.about.endpoint, patience.as_millis());
+            if progress.last() + extra_timeout <= Instant::now() {
+                let (endpoint, ms) = (&self.about.endpoint, extra_timeout.as_millis());
                 return Err(Error::new(Kind::Timeout, format!("{endpoint} did not answer within {ms} ms")));
             }
         }
     }
 
-    /// What the signature says of a body; see the module.
+    /// Returns the payload hash to sign. The module documentation explains the policy.
     async fn payload(&self, body: &[Bytes]) -> Result<String> {
         let size = total(body);
         match self.dialect {
@@ -335,7 +355,7 @@ impl Client {
         let mut out = Vec::new();
         while let Some(piece) = self.piece(&mut body).await? {
             if out.len() + piece.len() > max {
-                let message = format!("{} sent an answer of more than {max} bytes", self.about.endpoint);
+                let message = format!("{} sent a response of more than {max} bytes", self.about.endpoint);
                 return Err(Error::new(Kind::Corrupt, message));
             }
             out.extend_from_slice(&piece);
@@ -343,17 +363,17 @@ impl Client {
         Ok(out)
     }
 
-    /// The next piece of a body; `None` at its end.
+    /// Returns the next chunk of a response body, or `None` at the end.
     pub(crate) async fn piece(&self, body: &mut Incoming) -> Result<Option<Bytes>> {
         loop {
             let frame = tokio::time::timeout(self.timeout, body.frame()).await.map_err(|_| {
                 let (endpoint, ms) = (&self.about.endpoint, self.timeout.as_millis());
-                Error::new(Kind::Timeout, format!("{endpoint} sent nothing for {ms} ms in the middle of an answer"))
+                Error::new(Kind::Timeout, format!("{endpoint} sent nothing for {ms} ms in the middle of a response"))
             })?;
             match frame {
                 None => return Ok(None),
                 Some(Err(e)) => return Err(error::unreachable(&self.about, e, false)),
-                // Trailers carry nothing for us.
+                // Skip trailers and empty frames.
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) if !data.is_empty() => return Ok(Some(data)),
                     _ => continue,
@@ -362,13 +382,14 @@ impl Client {
         }
     }
 
+    /// Builds the HTTP request, and signs it unless access is anonymous.
     fn request(
         &self,
-        call: &Call<'_>,
-        held: Option<&Held>,
+        call: &StoreRequest<'_>,
+        held: Option<&LoadedKeys>,
         payload: &str,
         md5: Option<String>,
-    ) -> Result<http::Request<Pieces>> {
+    ) -> Result<http::Request<RequestBody>> {
         let key = sign::encode_path(call.key);
         let path = if self.path_style { format!("/{}/{key}", self.about.bucket) } else { format!("/{key}") };
         let mut query: Vec<(String, String)> =
@@ -394,15 +415,15 @@ impl Client {
             };
             self.signature.sign(&held.keys, SystemTime::now(), &target, &mut headers)?;
         }
-        let host =
-            HeaderValue::from_str(&self.host).map_err(|_| invalid(format!("`{}` is no host name", self.host)))?;
+        let host = HeaderValue::from_str(&self.host)
+            .map_err(|_| invalid(format!("`{}` is not a valid host name", self.host)))?;
         headers.insert(HOST, host);
         if let Some(auth) = &self.proxy_auth {
             headers.insert(PROXY_AUTHORIZATION, auth.clone());
         }
         headers.insert(USER_AGENT, HeaderValue::from_static(concat!("efc/", env!("CARGO_PKG_VERSION"))));
         if matches!(call.method, Method::PUT | Method::POST) {
-            // hyper leaves it out where a body is empty, and stores answer 411 then.
+            // hyper omits this header for an empty body, which stores reject with 411.
             headers.insert(CONTENT_LENGTH, HeaderValue::from(total(call.body)));
         }
         let mark = if query.is_empty() { "" } else { "?" };
@@ -410,16 +431,16 @@ impl Client {
         let mut request = http::Request::builder()
             .method(call.method.clone())
             .uri(uri)
-            .body(Pieces::new(call.body))
+            .body(RequestBody::new(call.body))
             .map_err(|e| invalid("the key is too long for a request".into()).caused_by(e))?;
         *request.headers_mut() = headers;
         Ok(request)
     }
 }
 
-/// Hashes a body. Long bodies are hashed outside the runtime's threads.
+/// Hashes a body, on a blocking thread if it is large.
 async fn hashed(body: &[Bytes], hash: fn(&[Bytes]) -> String) -> Result<String> {
-    if total(body) < HASH_ASIDE_BYTES {
+    if total(body) < HASH_BLOCKING_BYTES {
         return Ok(hash(body));
     }
     let body = body.to_vec();
@@ -431,7 +452,7 @@ fn invalid(message: String) -> Error {
     Error::new(Kind::Invalid, message)
 }
 
-/// An option that is true or false.
+/// Parses a boolean option.
 fn flag(spec: &SourceSpec, name: &str) -> Result<Option<bool>> {
     match spec.option(name) {
         None => Ok(None),
@@ -446,7 +467,7 @@ fn defaults(spec: &SourceSpec, dialect: Dialect) -> Result<Vec<(HeaderName, Head
     let key = spec.option("sse_kms_key");
     let sse = spec.option("sse").or(key.map(|_| dialect.pick("aws:kms", "KMS")));
     if let (Some(_), Some("AES256")) = (key, sse) {
-        return Err(invalid("sse_kms_key is for encryption by a KMS: leave it out, or sse=AES256".into()));
+        return Err(invalid("sse_kms_key requires KMS encryption: remove either it or sse=AES256".into()));
     }
     let class = dialect.pick("x-amz-storage-class", "x-oss-storage-class");
     let encryption = dialect.pick("x-amz-server-side-encryption", "x-oss-server-side-encryption");
@@ -457,7 +478,7 @@ fn defaults(spec: &SourceSpec, dialect: Dialect) -> Result<Vec<(HeaderName, Head
     headers
         .map(|(option, header, value)| match HeaderValue::from_str(value) {
             Ok(v) if !value.is_empty() => Ok((HeaderName::from_static(header), v)),
-            _ => Err(invalid(format!("{option}={value} cannot be sent to a store"))),
+            _ => Err(invalid(format!("{option}={value} is not a valid HTTP header value"))),
         })
         .collect()
 }
@@ -473,13 +494,14 @@ fn check_bucket(bucket: &str) -> Result<()> {
     }
 }
 
-/// Host and port as HTTP clients write them into Host (and the signature covers them): without the scheme's own port.
+/// Strips the scheme's default port, as HTTP clients do for the Host header that the signature
+/// covers.
 fn without_default_port(host: &str, scheme: &str) -> String {
     let port = if scheme == "https" { ":443" } else { ":80" };
     host.strip_suffix(port).unwrap_or(host).to_string()
 }
 
-/// The host without its port.
+/// Returns the host without its port.
 pub(super) fn host_name(service: &str) -> &str {
     match service.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|b| b.is_ascii_digit()) => host,
@@ -505,13 +527,14 @@ pub(super) fn region_in(dialect: Dialect, host: &str) -> Option<&str> {
     service.split('.').map(|label| label.strip_prefix("s3-").unwrap_or(label)).rfind(is_region)
 }
 
+/// Decides whether the bucket name goes in the URL's path instead of its host name.
 fn path_style(spec: &SourceSpec, scheme: &str, service: &str) -> Result<bool> {
     let name = host_name(service);
     match flag(spec, "path_style")? {
         Some(given) => Ok(given),
-        // An address cannot be put behind a bucket name.
+        // A bucket name cannot be prepended to `localhost` or an IP address.
         None if name == "localhost" || name.starts_with('[') || name.parse::<std::net::Ipv4Addr>().is_ok() => Ok(true),
-        // A wildcard certificate does not cover a name with one more dot.
+        // A wildcard certificate does not match a bucket name that contains a dot.
         None => Ok(spec.kind == SourceKind::S3
             && (spec.option("endpoint").is_some() || (scheme == "https" && spec.bucket.contains('.')))),
     }
@@ -536,13 +559,17 @@ fn signature(spec: &SourceSpec, dialect: Dialect, service: &str) -> Result<Signa
             })?;
             Ok(Signature::OssV4 { region: region.to_string() })
         }
-        (Dialect::S3, other) => Err(invalid(format!("sig={other} is not offered for s3://: use v4"))),
+        (Dialect::S3, other) => Err(invalid(format!("sig={other} is not supported for s3://: use v4"))),
         (Dialect::Oss, other) => Err(invalid(format!("sig={other} is unknown: use v4 or v1"))),
     }
 }
 
 /// Returns the connector for `store`, and the header that authenticates each request to a proxy.
-fn connector(spec: &SourceSpec, store: &Uri, timeout: Duration) -> Result<(HttpsConnector<Way>, Option<HeaderValue>)> {
+fn connector(
+    spec: &SourceSpec,
+    store: &Uri,
+    timeout: Duration,
+) -> Result<(HttpsConnector<StoreConnector>, Option<HeaderValue>)> {
     install_ring();
     let mut http = HttpConnector::new();
     http.set_nodelay(true);
@@ -555,7 +582,7 @@ fn connector(spec: &SourceSpec, store: &Uri, timeout: Duration) -> Result<(Https
             CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<std::result::Result<Vec<_>, _>>);
         extra = certificates.map_err(|e| invalid(format!("ca_file={path} cannot be read as PEM: {e}")))?;
         if extra.is_empty() {
-            return Err(invalid(format!("ca_file={path} holds no certificate")));
+            return Err(invalid(format!("ca_file={path} contains no certificate")));
         }
     }
     let provider = Arc::new(ring_provider());
@@ -569,10 +596,10 @@ fn connector(spec: &SourceSpec, store: &Uri, timeout: Duration) -> Result<(Https
         })?;
         config.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()
     } else {
-        // Plain http never asks it.
+        // Plain http never uses this configuration.
         config.with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth()
     };
-    let (way, auth) = Way::to(store, http, &proxy::from_env())?;
+    let (way, auth) = StoreConnector::to(store, http, &proxy::from_env())?;
     Ok((HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1().wrap_connector(way), auth))
 }
 
@@ -581,14 +608,14 @@ mod tests {
     use super::*;
     use efc_common::source::SecretRef;
 
-    fn client(url: &str, options: &[(&str, &str)]) -> Result<Client> {
+    fn client(url: &str, options: &[(&str, &str)]) -> Result<BucketClient> {
         let options = options.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
         let spec = SourceSpec::parse(url, options, SecretRef::Anonymous)?;
-        Client::new(&spec, Credentials::new(&spec, None)?)
+        BucketClient::new(&spec, Credentials::new(&spec, None)?)
     }
 
     #[test]
-    fn addresses() {
+    fn the_addressing_style_depends_on_endpoint_and_bucket() {
         for (url, options, base, path_style) in [
             ("s3://b", &[][..], "https://b.s3.us-east-1.amazonaws.com", false),
             ("s3://b.c", &[], "https://s3.us-east-1.amazonaws.com", true),
@@ -605,7 +632,7 @@ mod tests {
     }
 
     #[test]
-    fn regions() {
+    fn the_signing_region_comes_from_options_or_endpoint() {
         for (url, options, signature) in [
             (
                 "s3://b",
@@ -661,7 +688,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_options_are_refused_with_a_cure() {
+    fn invalid_options_are_rejected_with_a_helpful_message() {
         for (url, options, text) in [
             ("oss://b", &[("endpoint", "https://oss-accelerate.aliyuncs.com")][..], "region="),
             ("s3://b", &[("sig", "v1")], "use v4"),
@@ -680,7 +707,7 @@ mod tests {
     }
 
     #[test]
-    fn any_key_is_sent_as_it_is() {
+    fn keys_are_sent_without_path_normalization() {
         let c = client("s3://b", &[("endpoint", "http://h:1")]).expect("client");
         for (key, path) in [
             (&b"a/../b/./c"[..], "/b/a/../b/./c"),
@@ -688,7 +715,10 @@ mod tests {
             (b"//x//", "/b///x//"),
             (b"\xff\n\0 +?#%", "/b/%FF%0A%00%20%2B%3F%23%25"),
         ] {
-            let call = Call { query: &[("prefix", b"a b"), ("delimiter", b"/")], ..Call::new(Method::GET, key) };
+            let call = StoreRequest {
+                query: &[("prefix", b"a b"), ("delimiter", b"/")],
+                ..StoreRequest::new(Method::GET, key)
+            };
             let request = c.request(&call, None, "", None).expect("request");
             assert_eq!(
                 request.uri().path_and_query().expect("path").as_str(),

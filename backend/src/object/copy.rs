@@ -1,13 +1,17 @@
-//! Copies inside the store: one request up to the store's limit for it, beyond that an upload whose parts the store copies itself.
+//! Server-side copies of objects.
 //!
-//! [`by_parts`] works on any [`Objects`], so that the decorator that asks again runs it over itself: a failed part of a terabyte costs a part.
+//! An object up to [`SINGLE_BYTES_MAX`] is copied with one request. A larger object is copied with
+//! a multipart upload whose parts the store copies itself.
+//!
+//! [`by_parts`] accepts any [`Objects`], so that the retry decorator can pass itself. A transient
+//! failure then repeats one part instead of the whole copy.
 
 use super::ObjectBackend;
-use super::client::{Call, Dialect};
-use super::multipart::{changed, copy_patience};
+use super::client::{Dialect, StoreRequest};
+use super::multipart::{copy_extra_timeout, map_copy_error};
 use super::version::{Version, key_of};
 use super::{document, metadata, sign};
-use crate::objects::{Condition, Metadata, Objects, Part, TAGS_OF, UploadId};
+use crate::objects::{Condition, Metadata, Objects, TAGS_OF, UploadId, UploadedPart};
 use bytes::Bytes;
 use efc_common::Result;
 use efc_common::node::Node;
@@ -16,22 +20,23 @@ use http::Method;
 use http::header::{HeaderName, HeaderValue};
 use reqsign_core::time::Timestamp;
 
-/// Largest object that one request copies, bytes: OSS's limit. S3's is five times that, but as one answer that comes after minutes.
+/// The largest object that is copied with one request. This is OSS's limit. S3 allows five times as
+/// much, but would take minutes to respond.
 pub(crate) const SINGLE_BYTES_MAX: u64 = 1 << 30;
-/// Usual size of a copied part, bytes.
+/// The default size of a copied part.
 const PART_BYTES: u64 = 512 << 20;
-/// Most parts of an upload.
+/// The maximum number of parts in an upload.
 const PARTS_MAX: u64 = 10_000;
-/// Parts under way at once.
-const PARTS_AT_ONCE: usize = 4;
+/// The number of parts that are copied concurrently.
+const CONCURRENT_PARTS: usize = 4;
 
-/// Length of the object that a version token names.
+/// Extracts the object's size from an encoded version.
 pub(crate) fn size_of(version: &Bytes) -> Result<u64> {
     Ok(Version::decode(version)?.size)
 }
 
 impl ObjectBackend {
-    /// One request of [`crate::objects::Objects::copy`].
+    /// Implements [`crate::objects::Objects::copy`] with a single CopyObject request.
     pub(super) async fn copy_object(
         &self,
         (source, version): (&Bytes, &Bytes),
@@ -50,7 +55,8 @@ impl ObjectBackend {
                 headers.extend(self.metadata_headers(target, m)?);
             }
             None => {
-                // The store copies everything but what says how it keeps the object.
+                // The store copies all metadata except storage settings, such as the storage class
+                // and encryption.
                 let kept = self.source_metadata(source, version).await?;
                 headers.push((directive, HeaderValue::from_static("COPY")));
                 headers.extend(metadata::store_headers(dialect, &kept)?);
@@ -61,10 +67,14 @@ impl ObjectBackend {
             headers.push(self.absent_header());
         }
         let headers = self.with_defaults(key_of(target)?, headers);
-        let patience = copy_patience(wanted.size);
-        let answer = self.client.send(&Call { headers, patience, ..Call::new(Method::PUT, key_of(target)?) }).await;
-        let answer = answer.map_err(changed)?;
-        let (mut head, fields) = document::fields(&self.client, answer, "CopyObjectResult").await.map_err(changed)?;
+        let extra_timeout = copy_extra_timeout(wanted.size);
+        let answer = self
+            .client
+            .send(&StoreRequest { headers, extra_timeout, ..StoreRequest::new(Method::PUT, key_of(target)?) })
+            .await;
+        let answer = answer.map_err(map_copy_error)?;
+        let (mut head, fields) =
+            document::fields(&self.client, answer, "CopyObjectResult").await.map_err(map_copy_error)?;
         let time = fields.get("LastModified").and_then(|t| t.trim().parse::<Timestamp>().ok());
         if let Some(value) = time.and_then(|t| http_date(t.as_second())) {
             head.insert(http::header::LAST_MODIFIED, value);
@@ -78,10 +88,11 @@ fn http_date(secs: i64) -> Option<HeaderValue> {
     HeaderValue::from_str(&httpdate::fmt_http_date(time)).ok()
 }
 
-/// Copies by parts of `part_bytes`, at least as large as ten thousand of them allow.
+/// Copies an object in parts of `part_bytes`. Parts are enlarged if necessary to stay within
+/// [`PARTS_MAX`].
 ///
 /// # Errors
-/// As [`Objects::copy`]; the upload it began is thrown away then.
+/// Fails in the same cases as [`Objects::copy`], and then aborts the upload.
 pub(crate) async fn by_parts(
     objects: &dyn Objects,
     source: (&Bytes, &Bytes),
@@ -95,7 +106,7 @@ pub(crate) async fn by_parts(
     let m = match m {
         Some(m) => m,
         None => {
-            // Each part is held to the version that is meant.
+            // This HEAD does not need to check the version, because each part copy does.
             let (_, mut kept) = objects.head(source.0).await?;
             kept.headers.insert(TAGS_OF.into(), sign::encode_path(key_of(source.0)?));
             found = kept;
@@ -109,9 +120,9 @@ pub(crate) async fn by_parts(
         Err(e) => Err(e),
     };
     if let Err(e) = &done {
-        // What is not thrown away now is found by the sweep of open uploads.
+        // If this fails, the cleanup of abandoned uploads aborts the upload later.
         if let Err(left) = objects.abort(target, &upload).await {
-            tracing::debug!(error = %left, after = %e, "an upload stays open");
+            tracing::debug!(error = %left, after = %e, "failed to abort a multipart upload");
         }
     }
     done
@@ -124,16 +135,16 @@ async fn copy_parts(
     upload: &UploadId,
     size: u64,
     part_bytes: u64,
-) -> Result<Vec<Part>> {
+) -> Result<Vec<UploadedPart>> {
     let numbered = (1u32..).zip((0..size).step_by(usize::try_from(part_bytes).unwrap_or(usize::MAX)));
     let copies = numbered.map(|(number, start)| {
         let range = start..size.min(start.saturating_add(part_bytes));
         objects.part_copy(target, upload, number, source, range)
     });
-    stream::iter(copies).buffered(PARTS_AT_ONCE).try_collect().await
+    stream::iter(copies).buffered(CONCURRENT_PARTS).try_collect().await
 }
 
-/// The usual size of parts.
+/// Returns the default size of a copied part.
 pub(crate) fn part_bytes() -> u64 {
     PART_BYTES
 }

@@ -1,11 +1,18 @@
-//! Access keys and where they come from, one [`SecretRef`] per source. Called by `client` before each request.
+//! Caches and refreshes the access keys of an object store.
 //!
-//! What must stay true: at most one refresh runs at a time, and everybody who needs its outcome waits for that one; keys are renewed
-//! before they expire; while a refresh fails, keys that are still valid stay in use; no secret is ever printed. `load.rs` fetches.
+//! A source's [`SecretRef`] specifies where its keys come from, and `load` fetches them. `client`
+//! calls this module before each request.
 //!
-//! Temporary keys are sometimes renewed late. Expired keys, and keys that the store no longer
-//! knows, are therefore a passing fault: requests are retried until new keys arrive or the deadline
-//! ends.
+//! Invariants:
+//!
+//! - At most one refresh runs at a time, and all callers that need it share its result.
+//! - Keys are refreshed before they expire.
+//! - If a refresh fails, the old keys stay in use while they are valid.
+//! - Secrets are never printed.
+//!
+//! Providers sometimes renew temporary keys late. An expired key, or one that the store no longer
+//! recognizes, is therefore a transient error. Requests are retried until new keys arrive or the
+//! deadline passes.
 
 mod load;
 
@@ -22,39 +29,46 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
-/// A refresh takes no longer.
+/// The timeout for one refresh.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
-/// Secret files are looked at no more often.
+/// The minimum interval between checks of the secret files.
 const DIR_INTERVAL: Duration = Duration::from_secs(1);
-/// After a failed refresh the old keys are used for this long before the next try.
+/// The delay before a failed refresh is retried. The old keys are used in the meantime.
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
-/// Keys the store refused are renewed no more often.
+/// The minimum interval between refreshes caused by the store rejecting the keys.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(10);
-/// Keys are renewed this long before they expire, or a fifth of their life if that is less.
+/// Keys are refreshed this long before they expire, or a fifth of their lifetime before if that is
+/// shorter.
 const EARLY_MAX: Duration = Duration::from_secs(300);
 
-/// Keys in use.
+/// A set of access keys and its expiry time.
 #[derive(Debug)]
-pub(crate) struct Held {
-    /// What to sign with.
+pub(crate) struct LoadedKeys {
+    /// The keys to sign requests with.
     pub(crate) keys: StaticKeys,
-    /// When they stop being valid.
+    /// The expiry time, if the keys are temporary.
     expires: Option<SystemTime>,
     obtained: SystemTime,
-    /// Which state of the secret files they were read from.
+    /// A fingerprint of the secret files at the time of reading, used to detect changes.
     stamp: Vec<u8>,
     is_accepted: AtomicBool,
 }
 
-impl Held {
-    fn new(keys: StaticKeys, expires: Option<SystemTime>) -> Held {
-        Held { keys, expires, obtained: SystemTime::now(), stamp: Vec::new(), is_accepted: AtomicBool::new(false) }
+impl LoadedKeys {
+    fn new(keys: StaticKeys, expires: Option<SystemTime>) -> LoadedKeys {
+        LoadedKeys {
+            keys,
+            expires,
+            obtained: SystemTime::now(),
+            stamp: Vec::new(),
+            is_accepted: AtomicBool::new(false),
+        }
     }
 
     fn wants_renewal(&self, now: SystemTime) -> bool {
         self.expires.is_some_and(|end| {
-            let life = end.duration_since(self.obtained).unwrap_or_default();
-            now + EARLY_MAX.min(life / 5) >= end
+            let lifetime = end.duration_since(self.obtained).unwrap_or_default();
+            now + EARLY_MAX.min(lifetime / 5) >= end
         })
     }
 
@@ -63,38 +77,40 @@ impl Held {
     }
 }
 
-type Flight = Shared<BoxFuture<'static, std::result::Result<Arc<Held>, Arc<Error>>>>;
+/// A refresh whose result all waiting callers share.
+type SharedRefresh = Shared<BoxFuture<'static, std::result::Result<Arc<LoadedKeys>, Arc<Error>>>>;
 
 #[derive(Default)]
-struct State {
-    held: Option<Arc<Held>>,
-    /// The refresh under way.
-    flight: Option<Flight>,
-    /// Not before this is `held` looked at again.
-    rest_until: Option<Instant>,
-    /// The store refused `held`.
+struct RefreshState {
+    current: Option<Arc<LoadedKeys>>,
+    /// The refresh in flight.
+    flight: Option<SharedRefresh>,
+    /// No refresh starts before this time, unless the keys expire or are rejected.
+    next_check: Option<Instant>,
+    /// Whether the store has rejected the current keys.
     refused: bool,
     refused_at: Option<Instant>,
-    /// The store has taken keys from here.
+    /// Whether the store has ever accepted keys from this provider.
     has_worked: bool,
 }
 
-/// See the module.
+/// The provider of access keys for one source.
 pub(crate) struct Credentials {
-    source: Source,
+    source: KeySource,
     label: String,
-    /// Workers are given the keys, because they cannot find them.
-    travels: bool,
+    /// Whether the keys must be sent to workers, which cannot load them on their own.
+    send_to_workers: bool,
 }
 
-enum Source {
+enum KeySource {
     Anonymous,
-    Fixed(Arc<Held>),
-    Renewed { loader: Arc<Loader>, state: Mutex<State> },
+    Fixed(Arc<LoadedKeys>),
+    Renewed { loader: Arc<Loader>, state: Mutex<RefreshState> },
 }
 
 impl Credentials {
-    /// The credentials `spec` refers to; `keys` are the literal ones that came beside it. Reads the environment at most.
+    /// Creates the provider that `spec` specifies. `keys` are the literal keys passed with the
+    /// source. This may read the environment, but sends no requests.
     pub(crate) fn new(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Credentials> {
         Credentials::with_env(spec, keys, OsEnv)
     }
@@ -107,21 +123,24 @@ impl Credentials {
                     "the access key id or its secret is empty: check the credentials",
                 ));
             }
-            Ok(Source::Fixed(Arc::new(Held::new(keys, None))))
+            Ok(KeySource::Fixed(Arc::new(LoadedKeys::new(keys, None))))
         };
         let source = match (&spec.secret, keys) {
             (SecretRef::Keys | SecretRef::Env | SecretRef::Files(_), Some(keys)) => fixed(keys.clone())?,
             (SecretRef::Keys, None) => {
-                return Err(Error::new(Kind::Invalid, "the source says that keys come beside it, but none came"));
+                return Err(Error::new(
+                    Kind::Invalid,
+                    "the source requires explicit access keys, but none were provided",
+                ));
             }
-            (SecretRef::Anonymous, _) => Source::Anonymous,
+            (SecretRef::Anonymous, _) => KeySource::Anonymous,
             (secret, _) => {
                 let is_env = *secret == SecretRef::Env;
                 match is_env.then(|| environment::keys(spec.kind, &env)).flatten() {
                     Some(keys) => fixed(keys)?,
                     None => {
                         let loader = Loader::new(secret, spec.kind, env)?;
-                        Source::Renewed { loader: Arc::new(loader), state: Mutex::default() }
+                        KeySource::Renewed { loader: Arc::new(loader), state: Mutex::default() }
                     }
                 }
             }
@@ -129,52 +148,53 @@ impl Credentials {
         let label = match &spec.secret {
             SecretRef::Keys => "the given keys".to_string(),
             SecretRef::Env => "the environment".to_string(),
-            // Arguments may hold what should not be shown.
+            // Omit the arguments, which may contain secrets.
             SecretRef::Process(p) => format!("process:{}", p.split_whitespace().next().unwrap_or_default()),
             other => other.to_string(),
         };
-        let travels = matches!(spec.secret, SecretRef::Keys | SecretRef::Env | SecretRef::Files(_));
-        Ok(Credentials { source, label, travels })
+        let send_to_workers = matches!(spec.secret, SecretRef::Keys | SecretRef::Env | SecretRef::Files(_));
+        Ok(Credentials { source, label, send_to_workers })
     }
 
     /// See [`crate::object::Signer::keys_to_send`].
     pub(crate) async fn keys_to_send(&self) -> Result<Option<StaticKeys>> {
-        if !self.travels {
+        if !self.send_to_workers {
             return Ok(None);
         }
         Ok(self.get().await?.map(|held| held.keys.clone()))
     }
 
-    /// Where the keys come from, for messages.
+    /// Describes where the keys come from, for use in messages.
     pub(crate) fn label(&self) -> &str {
         &self.label
     }
 
-    /// Keys to sign with now; `None` for anonymous requests.
-    pub(crate) async fn get(&self) -> Result<Option<Arc<Held>>> {
+    /// Returns the keys to sign with, refreshing them if necessary. Returns `None` for anonymous
+    /// access.
+    pub(crate) async fn get(&self) -> Result<Option<Arc<LoadedKeys>>> {
         let (loader, state) = match &self.source {
-            Source::Anonymous => return Ok(None),
-            Source::Fixed(held) => return Ok(Some(Arc::clone(held))),
-            Source::Renewed { loader, state } => (loader, state),
+            KeySource::Anonymous => return Ok(None),
+            KeySource::Fixed(held) => return Ok(Some(Arc::clone(held))),
+            KeySource::Renewed { loader, state } => (loader, state),
         };
         let flight = {
             let mut s = state.lock();
             if let Some(held) = s.fresh(loader.is_files()) {
                 return Ok(Some(held));
             }
-            let previous = s.held.clone().filter(|_| !s.refused);
+            let previous = s.current.clone().filter(|_| !s.refused);
             s.flight.get_or_insert_with(|| start(Arc::clone(loader), previous)).clone()
         };
         let outcome = flight.clone().await;
         let mut s = state.lock();
-        // The first of those who waited enters the outcome.
+        // The first waiter to wake up records the result.
         if s.flight.as_ref().is_some_and(|f| f.ptr_eq(&flight)) {
             s.flight = None;
-            s.enter(&outcome, loader.is_files(), &self.label);
+            s.record_refresh(&outcome, loader.is_files(), &self.label);
         }
         match outcome {
             Ok(held) => Ok(Some(held)),
-            Err(e) => match s.held.clone().filter(|h| !s.refused && h.is_valid(SystemTime::now())) {
+            Err(e) => match s.current.clone().filter(|h| !s.refused && h.is_valid(SystemTime::now())) {
                 Some(held) => Ok(Some(held)),
                 None => {
                     let verdict = if s.has_worked { Retry::Later } else { e.retry() };
@@ -184,22 +204,23 @@ impl Credentials {
         }
     }
 
-    /// Notes that the store accepted `held`.
-    pub(crate) fn accepted(&self, held: &Held) {
-        if let Source::Renewed { state, .. } = &self.source
+    /// Records that the store accepted these keys.
+    pub(crate) fn accepted(&self, held: &LoadedKeys) {
+        if let KeySource::Renewed { state, .. } = &self.source
             && !held.is_accepted.swap(true, Relaxed)
         {
             state.lock().has_worked = true;
         }
     }
 
-    /// Notes that the store refused `held`, because it `has_expired` or is unknown. Returns true
-    /// if a later request may succeed: the keys were renewed meanwhile, are about to be, or are
-    /// late.
-    pub(crate) fn refused(&self, held: &Arc<Held>, has_expired: bool) -> bool {
-        let Source::Renewed { state, .. } = &self.source else { return false };
+    /// Records that the store rejected these keys as expired or unknown.
+    ///
+    /// Returns whether a retry may succeed, because the keys have been refreshed, are about to be,
+    /// or are expected to arrive late.
+    pub(crate) fn refused(&self, held: &Arc<LoadedKeys>, has_expired: bool) -> bool {
+        let KeySource::Renewed { state, .. } = &self.source else { return false };
         let mut s = state.lock();
-        if !s.held.as_ref().is_some_and(|current| Arc::ptr_eq(current, held)) {
+        if !s.current.as_ref().is_some_and(|current| Arc::ptr_eq(current, held)) {
             return true;
         }
         let now = Instant::now();
@@ -211,25 +232,27 @@ impl Credentials {
     }
 }
 
-impl State {
-    fn fresh(&self, files: bool) -> Option<Arc<Held>> {
-        let held = self.held.as_ref().filter(|_| !self.refused)?;
+impl RefreshState {
+    /// Returns the current keys unless a refresh is due. Keys from `files` are checked
+    /// periodically.
+    fn fresh(&self, files: bool) -> Option<Arc<LoadedKeys>> {
+        let held = self.current.as_ref().filter(|_| !self.refused)?;
         let now = SystemTime::now();
-        let resting = self.rest_until.is_some_and(|t| Instant::now() < t) && held.is_valid(now);
+        let resting = self.next_check.is_some_and(|t| Instant::now() < t) && held.is_valid(now);
         (resting || !(files || held.wants_renewal(now))).then(|| Arc::clone(held))
     }
 
-    fn enter(&mut self, outcome: &std::result::Result<Arc<Held>, Arc<Error>>, files: bool, label: &str) {
+    fn record_refresh(&mut self, outcome: &std::result::Result<Arc<LoadedKeys>, Arc<Error>>, files: bool, label: &str) {
         let now = Instant::now();
         match outcome {
             Ok(held) => {
-                self.held = Some(Arc::clone(held));
+                self.current = Some(Arc::clone(held));
                 self.refused = false;
-                self.rest_until = files.then(|| now + DIR_INTERVAL);
+                self.next_check = files.then(|| now + DIR_INTERVAL);
             }
             Err(e) => {
-                self.rest_until = Some(now + FAILURE_PAUSE);
-                if self.held.is_some() {
+                self.next_check = Some(now + FAILURE_PAUSE);
+                if self.current.is_some() {
                     tracing::warn!(credentials = label, error = %e, "credentials were not renewed; the old ones are used as long as they are valid");
                 }
             }
@@ -237,13 +260,11 @@ impl State {
     }
 }
 
-fn start(loader: Arc<Loader>, previous: Option<Arc<Held>>) -> Flight {
+fn start(loader: Arc<Loader>, previous: Option<Arc<LoadedKeys>>) -> SharedRefresh {
     let load = async move {
         match tokio::time::timeout(LOAD_TIMEOUT, loader.load(previous)).await {
             Ok(outcome) => outcome.map_err(Arc::new),
-            Err(_) => {
-                Err(Arc::new(Error::new(Kind::Timeout, format!("nothing came within {} s", LOAD_TIMEOUT.as_secs()))))
-            }
+            Err(_) => Err(Arc::new(Error::new(Kind::Timeout, format!("timed out after {} s", LOAD_TIMEOUT.as_secs())))),
         }
     };
     load.boxed().shared()

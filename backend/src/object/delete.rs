@@ -1,10 +1,12 @@
-//! Deleting: a thousand keys at a request where XML can carry them, one by one where it cannot.
+//! Deletes objects in batches of up to 1,000. Keys that XML cannot represent are deleted
+//! individually.
 //!
-//! What must stay true: a key counts as deleted only when the store says so by name. OSS tells nothing of failures in its answer (it leaves the key
-//! out), so the long answer is asked for, and what is in neither list is deleted once more alone, where the status cannot be mistaken.
+//! A key counts as deleted only if the store confirms it by name. OSS does not report failures and
+//! simply omits those keys, so we request the verbose response. A key that is reported as neither
+//! deleted nor failed is deleted again on its own, which gives an unambiguous status.
 
 use super::ObjectBackend;
-use super::client::{Call, Dialect};
+use super::client::{Dialect, StoreRequest};
 use super::document::{self, element};
 use super::error;
 use super::sign;
@@ -16,10 +18,10 @@ use http::header::{self, HeaderValue};
 use http::{HeaderMap, Method};
 use std::collections::{HashMap, HashSet};
 
-/// Most keys of one request.
+/// The maximum number of keys per request.
 pub(crate) const BATCH_KEYS: usize = 1000;
-/// Single deletions under way at once.
-const SINGLE_AT_ONCE: usize = 16;
+/// The number of concurrent single-key deletions.
+const CONCURRENT_DELETES: usize = 16;
 
 impl ObjectBackend {
     /// See [`crate::objects::Objects::delete`].
@@ -28,11 +30,12 @@ impl ObjectBackend {
         let (mut batched, mut single) = (Vec::new(), Vec::new());
         for (i, locator) in locators.iter().enumerate() {
             match key_of(locator) {
-                Ok(key) => if is_plain(key) { &mut batched } else { &mut single }.push((i, key)),
+                Ok(key) => if is_xml_safe(key) { &mut batched } else { &mut single }.push((i, key)),
                 Err(e) => failed.push((i, e)),
             }
         }
-        // Stores that keep directories (SeaweedFS) let go of a marker only when nothing is below it any more.
+        // Delete directory markers last, deepest first. Stores with real directories (SeaweedFS)
+        // only delete the marker of an empty directory.
         batched.sort_by_key(|(_, key)| (key.ends_with(b"/"), std::cmp::Reverse(key.len())));
         for batch in batched.chunks(BATCH_KEYS) {
             if let [one] = batch {
@@ -49,19 +52,19 @@ impl ObjectBackend {
             }
         }
         let single: Vec<_> = single.into_iter().map(|(i, key)| self.delete_numbered(i, key)).collect();
-        let single: Vec<_> = stream::iter(single).buffer_unordered(SINGLE_AT_ONCE).collect().await;
+        let single: Vec<_> = stream::iter(single).buffer_unordered(CONCURRENT_DELETES).collect().await;
         failed.extend(single.into_iter().filter_map(|(i, e)| Some((i, e?))));
         failed.sort_by_key(|(i, _)| *i);
         Ok(failed)
     }
 
-    /// Deletes one object; a missing one is no error.
+    /// Deletes one object. Succeeds if the object does not exist.
     pub(super) async fn delete_one(&self, locator: &Bytes) -> Result<()> {
         self.delete_key(key_of(locator)?).await
     }
 
     async fn delete_key(&self, key: &[u8]) -> Result<()> {
-        match self.client.send(&Call::new(Method::DELETE, key)).await {
+        match self.client.send(&StoreRequest::new(Method::DELETE, key)).await {
             Ok(answer) => self.client.collect(answer.into_body(), 64 << 10).await.map(drop),
             Err(e) if e.is(efc_common::Kind::NotFound) && e.context("code") != Some("NoSuchBucket") => Ok(()),
             Err(e) => Err(e),
@@ -85,14 +88,14 @@ impl ObjectBackend {
             (sign::CONTENT_MD5, sign::header_value(&sign::md5(&body))?),
             (header::CONTENT_TYPE, HeaderValue::from_static("application/xml")),
         ];
-        // Only OSS can be asked to spell keys in a way that survives XML.
+        // Only OSS can URL-encode the keys in its response.
         let query: &[(&'static str, &[u8])] = match self.client.dialect {
             Dialect::S3 => &[("delete", b"")],
             Dialect::Oss => &[("delete", b""), ("encoding-type", b"url")],
         };
-        let call = Call { query, headers, body: &body, ..Call::new(Method::POST, b"") };
+        let call = StoreRequest { query, headers, body: &body, ..StoreRequest::new(Method::POST, b"") };
         let answer = self.client.send(&call).await?;
-        let mut reader = Reader::default();
+        let mut reader = DeleteResultParser::default();
         document::elements(&self.client, answer, "DeleteResult", |path, value| reader.end(path, value)).await?;
         let mut out = Deleted::default();
         out.deleted.extend(reader.deleted.iter().map(|k| document::key(k, reader.encoded)));
@@ -105,8 +108,9 @@ impl ObjectBackend {
     }
 }
 
-/// Can XML carry the key, and every server's XML reader give it back? Blanks at the ends and line ends are what some of them lose.
-fn is_plain(key: &[u8]) -> bool {
+/// Returns whether the key survives every server's XML parser. Some parsers drop line breaks and
+/// surrounding whitespace.
+fn is_xml_safe(key: &[u8]) -> bool {
     std::str::from_utf8(key).is_ok_and(|k| {
         k.trim() == k
             && !k.chars().any(|c| c.is_control() || matches!(c, '\u{fffe}' | '\u{ffff}' | '\u{2028}' | '\u{2029}'))
@@ -117,23 +121,23 @@ fn escape(text: &str) -> std::borrow::Cow<'_, str> {
     quick_xml::escape::escape(text)
 }
 
-/// What became of a batch.
+/// The result of a batch deletion.
 #[derive(Default)]
 struct Deleted {
     deleted: HashSet<Vec<u8>>,
     failed: HashMap<Vec<u8>, Error>,
 }
 
-/// The answer as it is read.
+/// The parser state for a `DeleteResult` response.
 #[derive(Default)]
-struct Reader {
+struct DeleteResultParser {
     encoded: bool,
     fields: [String; 3],
     deleted: Vec<String>,
     failed: Vec<[String; 3]>,
 }
 
-impl Reader {
+impl DeleteResultParser {
     fn end(&mut self, path: &[String], value: String) {
         let names: Vec<&str> = path.iter().skip(1).map(String::as_str).collect();
         match names.as_slice() {
@@ -153,12 +157,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_that_xml_can_carry() {
+    fn only_xml_safe_keys_are_batched() {
         for key in [&b"a/b"[..], "\u{e9}".as_bytes(), b"a b", b"<&>\"'"] {
-            assert!(is_plain(key), "{}", key.escape_ascii());
+            assert!(is_xml_safe(key), "{}", key.escape_ascii());
         }
         for key in [&b"\xff"[..], b"a\nb", b"\x01", b" a", b"a ", b"a\0", "\u{fffe}".as_bytes(), "\u{85}".as_bytes()] {
-            assert!(!is_plain(key), "{}", key.escape_ascii());
+            assert!(!is_xml_safe(key), "{}", key.escape_ascii());
         }
     }
 }

@@ -1,14 +1,20 @@
-//! From list pages to directory pages: keys become names (`crate::names`), and names are unique over *all* pages of a directory.
+//! Converts an object store's list pages into directory pages.
 //!
-//! The difficulty: object `a` is called `a%efc-file` when prefix `a/` exists too, and keys between them (`a-x`, `a.txt`) may fill
-//! many pages, so that one page cannot tell. Stores list in byte order, so an object `f` is in doubt exactly while the last key seen is
-//! smaller than `f/`; then that last key begins with `f`, hence very few objects are in doubt at once. They are held back, travel in the
-//! page's `next` token, and come out on the page that decides them. No extra request, no state between calls.
+//! Keys become POSIX names (see `crate::names`), which must be unique across *all* pages of a
+//! directory. If both the object `a` and the prefix `a/` exist, the object is named `a%efc-file`.
+//! One page is not enough to detect this, because the keys that sort between them (`a-x`, `a.txt`)
+//! may fill many pages.
 //!
-//! SeaweedFS lists by path component (`d/` before `d-x`) and S3 Express in no order; the former cannot hold `a` beside `a/`.
-//! S3 Express directory buckets can in principle show `a` twice: they are not supported.
+//! Stores list in byte order, so the name of an object `f` stays undecided while the last key seen
+//! sorts before `f/`. Such a key must start with `f`, so only a few objects are undecided at a
+//! time. They are carried in the page's `next` token and returned with the page that decides their
+//! names. This needs no extra requests and no state between calls.
+//!
+//! Two stores do not list in byte order. SeaweedFS sorts by path component (`d/` before `d-x`),
+//! which is harmless because it cannot store both `a` and `a/`. S3 Express directory buckets are
+//! unordered and could show `a` twice, so they are not supported.
 
-use super::list::{Listing, Object};
+use super::list::{ListResponse, Object};
 use super::version::{Version, file_locator};
 use crate::{ListPage, names};
 use bytes::Bytes;
@@ -22,25 +28,25 @@ use std::collections::HashSet;
 pub(crate) struct Cursor {
     /// The store's continuation token; empty on the first page.
     pub(crate) token: String,
-    /// Objects of earlier pages whose names are not decided.
-    pub(crate) open: Vec<Object>,
-    /// Objects in the directory have attributes.
-    pub(crate) keeps: bool,
+    /// Objects from earlier pages whose names are still undecided.
+    pub(crate) undecided: Vec<Object>,
+    /// Whether the directory's objects have POSIX attributes.
+    pub(crate) has_attributes: bool,
 }
 
-/// First byte of a token, plus one where objects have attributes.
+/// The first byte of a page token. It is incremented by one if `has_attributes` is set.
 const LAYOUT: u8 = 2;
 
 impl Cursor {
-    /// The page token.
+    /// Encodes the cursor as a page token.
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = vec![LAYOUT + u8::from(self.keeps)];
+        let mut out = vec![LAYOUT + u8::from(self.has_attributes)];
         let mut push = |bytes: &[u8]| {
             out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
             out.extend_from_slice(bytes);
         };
         push(self.token.as_bytes());
-        for object in &self.open {
+        for object in &self.undecided {
             push(&object.key);
             push(&object.version.encode());
             push(&object.version.mtime_secs.to_le_bytes());
@@ -48,13 +54,12 @@ impl Cursor {
         out.into()
     }
 
-    /// Reads a page token, which may have come over the wire.
+    /// Decodes and validates a page token, which may come from a peer.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Cursor> {
-        let bad =
-            || Error::new(Kind::Invalid, "not a page token of an object store: list the directory from its start");
+        let bad = || Error::new(Kind::Invalid, "invalid object store page token: restart the directory listing");
         let (layout, mut rest) = bytes.split_first().ok_or_else(bad)?;
-        let keeps = match layout.checked_sub(LAYOUT) {
-            Some(keeps @ 0..=1) => keeps == 1,
+        let has_attributes = match layout.checked_sub(LAYOUT) {
+            Some(has_attributes @ 0..=1) => has_attributes == 1,
             _ => return Err(bad()),
         };
         let mut pull = || {
@@ -64,43 +69,46 @@ impl Cursor {
             Some((piece, tail.is_empty()))
         };
         let (token, mut end) = pull().ok_or_else(bad)?;
-        let mut cursor =
-            Cursor { token: String::from_utf8(token.to_vec()).map_err(|_| bad())?, open: Vec::new(), keeps };
+        let mut cursor = Cursor {
+            token: String::from_utf8(token.to_vec()).map_err(|_| bad())?,
+            undecided: Vec::new(),
+            has_attributes,
+        };
         while !end {
             let (key, _) = pull().ok_or_else(bad)?;
             let (version, _) = pull().ok_or_else(bad)?;
             let (mtime, last) = pull().ok_or_else(bad)?;
             let mtime_secs = i64::from_le_bytes(mtime.try_into().map_err(|_| bad())?);
             let version = Version { mtime_secs, ..Version::decode(version)? };
-            cursor.open.push(Object { key: key.to_vec(), version });
+            cursor.undecided.push(Object { key: key.to_vec(), version });
             end = last;
         }
         Ok(cursor)
     }
 }
 
-/// The node of an object.
+/// Builds the node for an object.
 pub(crate) fn file_node(object: Object) -> Node {
     let version = object.version.encode();
     let mtime = Time { secs: object.version.mtime_secs, nanos: 0 };
     Node { locator: file_locator(object.key), version, attr: Attr::object(object.version.size, mtime) }
 }
 
-/// The node of a prefix; `mtime_secs` is its marker's, 0 where it is not known.
+/// Builds the node for a prefix. `mtime_secs` is the time of its marker object, or 0 if unknown.
 pub(crate) fn directory_node(prefix: Vec<u8>, mtime_secs: i64) -> Node {
     Node { locator: prefix.into(), version: Bytes::new(), attr: Attr::prefix(Time { secs: mtime_secs, nanos: 0 }) }
 }
 
-/// Makes the directory page of `dir` (a prefix) out of `listing` and `at`, the state after the
-/// page before.
-pub(crate) fn page(dir: &[u8], listing: Listing, at: Cursor) -> ListPage {
-    let Listing { objects, prefixes, next, unusable } = listing;
+/// Converts `listing` into a page of the directory with the prefix `dir`. `at` is the cursor from
+/// the previous page.
+pub(crate) fn page(dir: &[u8], listing: ListResponse, at: Cursor) -> ListPage {
+    let ListResponse { objects, prefixes, next, unusable } = listing;
     let mut out =
         ListPage { hidden: unusable.into_iter().map(|(k, why)| (k.into(), why)).collect(), ..ListPage::default() };
     let beside: HashSet<&[u8]> = prefixes.iter().filter_map(|p| p.strip_suffix(b"/")).collect();
     let last = objects.iter().map(|o| &o.key).chain(&prefixes).max().cloned();
     let mut undecided = Vec::new();
-    for object in at.open.into_iter().chain(objects) {
+    for object in at.undecided.into_iter().chain(objects) {
         if object.key == dir && object.version.size == 0 {
             continue; // the directory's marker
         }
@@ -116,16 +124,17 @@ pub(crate) fn page(dir: &[u8], listing: Listing, at: Cursor) -> ListPage {
         let end = prefix.len().saturating_sub(1);
         push(&mut out, dir, end, false, directory_node(prefix, 0));
     }
-    out.next = next.map(|token| Cursor { token, open: undecided, keeps: at.keeps }.encode());
+    out.next = next.map(|token| Cursor { token, undecided, has_attributes: at.has_attributes }.encode());
     out
 }
 
-/// Is `last` at or behind `key/`, so that in byte order `key/` cannot come any more?
+/// Returns whether `last` sorts at or after `key/`, so that `key/` cannot appear on a later page.
 fn is_past(last: &[u8], key: &[u8]) -> bool {
     last.iter().cmp(key.iter().chain(b"/")).is_ge()
 }
 
-/// Adds an entry; its segment is what the locator holds between `dir` and `end`.
+/// Adds `node` to the page, named after `locator[dir.len()..end]`. Hides the node if that name is
+/// unusable.
 fn push(out: &mut ListPage, dir: &[u8], end: usize, beside_directory: bool, node: Node) {
     let segment = match node.locator.get(dir.len()..end) {
         Some(s) if node.locator.starts_with(dir) && !s.contains(&b'/') => s,
@@ -154,8 +163,9 @@ mod tests {
         Object { key: key.to_vec(), version: Version { size, mtime_secs: 7, etag: b"e".to_vec() } }
     }
 
-    /// What a store answers: byte order, delimiter `/`, `max` keys and prefixes a page.
-    fn serve(keys: &BTreeMap<Vec<u8>, u64>, dir: &[u8], token: &str, max: usize) -> Listing {
+    /// Simulates a store's listing, in byte order, with the delimiter `/` and at most `max` rows
+    /// per page.
+    fn serve(keys: &BTreeMap<Vec<u8>, u64>, dir: &[u8], token: &str, max: usize) -> ListResponse {
         let skip: usize = token.parse().unwrap_or(0);
         let mut rows: Vec<(Vec<u8>, Option<u64>)> = Vec::new();
         for (key, size) in keys.iter().filter(|(k, _)| k.starts_with(dir)) {
@@ -165,7 +175,7 @@ mod tests {
             }
         }
         rows.dedup();
-        let mut listing = Listing::default();
+        let mut listing = ListResponse::default();
         for (key, size) in rows.iter().skip(skip).take(max) {
             match size {
                 Some(size) => listing.objects.push(object(key, *size)),
@@ -232,12 +242,12 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_shown_is_reported() {
+    fn unusable_keys_are_reported_as_hidden() {
         let long = [b"d/".to_vec(), vec![b'x'; 1025]].concat();
-        let listing = Listing {
+        let listing = ListResponse {
             objects: vec![object(&long, 1), object(b"e/outside", 1), object(b"d/ok", 1)],
             unusable: vec![(b"d/bad".to_vec(), "why")],
-            ..Listing::default()
+            ..ListResponse::default()
         };
         let page = page(b"d/", listing, Cursor::default());
         assert_eq!(page.entries.iter().map(|e| &e.name[..]).collect::<Vec<_>>(), [b"ok"]);
@@ -246,7 +256,8 @@ mod tests {
 
     #[test]
     fn marker_with_content_is_an_entry_with_a_locator_of_its_own() {
-        let page = page(b"d/", Listing { objects: vec![object(b"d/", 5)], ..Listing::default() }, Cursor::default());
+        let page =
+            page(b"d/", ListResponse { objects: vec![object(b"d/", 5)], ..ListResponse::default() }, Cursor::default());
         assert_eq!((&page.entries[0].name[..], &page.entries[0].node.locator[..]), (&b"%efc-empty"[..], &b"d/\0"[..]));
     }
 }

@@ -1,9 +1,11 @@
-//! XML beside listings: the small documents that changes send and are answered with. Pure, but for [`fields`], which reads an answer.
+//! Helpers for the XML documents that write requests send and receive. Listings are parsed in
+//! `list`.
 //!
-//! Three S3 requests (copy, part copy, completion) send status 200 before they know how it ends, keep the connection alive with blanks, and may then
-//! put an error document into the body: a success is only what names the root element that was asked for.
+//! For a copy, a part copy or the completion of an upload, S3 sends status 200 before it knows the
+//! result. It keeps the connection alive with whitespace and may then send an error document. A
+//! response therefore counts as a success only if it has the expected root element.
 
-use super::client::Client;
+use super::client::BucketClient;
 use super::error;
 use super::list::{Element, each_element};
 use efc_common::{Error, Kind, Result, Retry};
@@ -13,17 +15,19 @@ use percent_encoding::percent_decode;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// Longest of these answers that is read: a thousand keys, deleted one by one, as long and as oddly spelt as can be.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+/// The maximum size of a response. It allows for a deletion result with 1,000 fully escaped keys of
+/// maximum length.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// The elements below `root`, by name, and the headers of the answer.
+/// Reads a response whose root element must be `root`. Returns its headers and the text of the
+/// root's children by name.
 pub(super) async fn fields(
-    client: &Client,
-    answer: Response<Incoming>,
+    client: &BucketClient,
+    response: Response<Incoming>,
     root: &str,
 ) -> Result<(HeaderMap, BTreeMap<String, String>)> {
-    let (head, body) = answer.into_parts();
-    let body = client.collect(body, ANSWER_BYTES_MAX).await?;
+    let (head, body) = response.into_parts();
+    let body = client.collect(body, RESPONSE_BYTES_MAX).await?;
     let mut found = BTreeMap::new();
     walk(client, &head.headers, &body, root, |path, value| {
         if let [_, name] = path {
@@ -33,20 +37,20 @@ pub(super) async fn fields(
     Ok((head.headers, found))
 }
 
-/// As [`fields`], with every element that closes, by its path from the root.
+/// Like [`fields`], but calls `step` with the path and text of every element as it closes.
 pub(super) async fn elements(
-    client: &Client,
-    answer: Response<Incoming>,
+    client: &BucketClient,
+    response: Response<Incoming>,
     root: &str,
     step: impl FnMut(&[String], String),
 ) -> Result<()> {
-    let (head, body) = answer.into_parts();
-    let body = client.collect(body, ANSWER_BYTES_MAX).await?;
+    let (head, body) = response.into_parts();
+    let body = client.collect(body, RESPONSE_BYTES_MAX).await?;
     walk(client, &head.headers, &body, root, step)
 }
 
 fn walk(
-    client: &Client,
+    client: &BucketClient,
     headers: &HeaderMap,
     body: &[u8],
     root: &str,
@@ -69,13 +73,13 @@ fn walk(
             Err(error::refused(&client.about, status, headers, body).0)
         }
         other => {
-            let message = format!("{} answered with <{other}> instead of <{root}>", client.about.endpoint);
+            let message = format!("{} responded with <{other}> instead of <{root}>", client.about.endpoint);
             Err(Error::new(Kind::Corrupt, message).with_retry(Retry::Later))
         }
     }
 }
 
-/// A key as an answer spells it.
+/// Decodes a key from a response. `encoded` indicates URL encoding.
 pub(super) fn key(text: &str, encoded: bool) -> Vec<u8> {
     if encoded { percent_decode(text.replace('+', " ").as_bytes()).collect() } else { text.as_bytes().to_vec() }
 }

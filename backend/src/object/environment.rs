@@ -1,9 +1,11 @@
-//! What other S3 and OSS clients take from their environment: variables, and the configuration
-//! files of the stores' own tools.
+//! Reads the environment variables and configuration files that standard S3 and OSS tools use.
 //!
 //! [`options_from_env`] returns the endpoint and the region. The mount command reads them once and
-//! keeps them as mount options, because workers and later processes of the mount may have another
-//! environment. `keys` returns access keys that cost no request; `credentials` tries it first.
+//! stores them as mount options, because workers and later mount processes may have a different
+//! environment.
+//!
+//! `keys` returns access keys that are available without a network request. `credentials` tries it
+//! before other providers.
 
 use super::client::{Dialect, host_name, region_in};
 use efc_common::source::{Secret, SourceKind, StaticKeys};
@@ -13,11 +15,11 @@ use reqsign_aws_v4::SharedConfig;
 use reqsign_core::{Context, Env, FileRead, OsEnv};
 use std::collections::BTreeMap;
 
-/// Returns the source options `endpoint` and `region` that the environment sets for the URL
-/// `source` and that `given` lacks.
+/// Returns the `endpoint` and `region` options that the environment sets for the URL `source`.
+/// Options that are already in `given` are omitted.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for a configuration file that cannot be understood.
+/// Returns [`Kind::Invalid`] if a configuration file cannot be parsed.
 pub fn options_from_env(source: &str, given: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>> {
     options(source, given, OsEnv)
 }
@@ -30,7 +32,7 @@ fn options(source: &str, given: &BTreeMap<String, String>, env: impl Env) -> Res
         _ => return Ok(BTreeMap::new()),
     };
     let endpoint = endpoint.filter(|_| !given.contains_key("endpoint"));
-    // An endpoint that says its region knows better.
+    // A region in the endpoint's host name takes precedence over the environment.
     let used = endpoint.as_ref().or(given.get("endpoint"));
     let is_known = given.contains_key("region") || used.is_some_and(|e| region_in(dialect, host_of(e)).is_some());
     let region = region.filter(|_| !is_known);
@@ -42,14 +44,14 @@ fn host_of(endpoint: &str) -> &str {
     host_name(endpoint.split_once("://").map_or(endpoint, |(_, host)| host).trim_end_matches('/'))
 }
 
-/// Endpoint and region for S3.
+/// Returns the endpoint and region for S3.
 fn of_aws(env: impl Env) -> Result<(Option<String>, Option<String>)> {
     let s3_only = variable(&env, "AWS_ENDPOINT_URL_S3");
     let ignores_endpoints = variable(&env, "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS").is_some_and(|v| v == "true");
-    let context = Context::new().with_file_read(Files).with_env(env);
-    // Files are read at once, so there is nothing to wait for.
+    let context = Context::new().with_file_read(SyncFileReader).with_env(env);
+    // Files are read synchronously, so the future completes immediately.
     let profile = SharedConfig::new().load(&context).now_or_never().transpose().map_err(|e| {
-        let text = "the AWS configuration (~/.aws/config, ~/.aws/credentials) cannot be understood: mend it, or set endpoint= and region=";
+        let text = "the AWS configuration (~/.aws/config, ~/.aws/credentials) cannot be parsed: fix it, or set endpoint= and region=";
         Error::new(Kind::Invalid, text).caused_by(e)
     })?;
     let text = |value: Option<&str>| value.filter(|v| !v.is_empty()).map(str::to_string);
@@ -57,7 +59,7 @@ fn of_aws(env: impl Env) -> Result<(Option<String>, Option<String>)> {
     Ok((endpoint, text(profile.as_ref().and_then(|p| p.region()))))
 }
 
-/// Endpoint and region for OSS.
+/// Returns the endpoint and region for OSS.
 fn of_oss(env: &impl Env) -> (Option<String>, Option<String>) {
     let file = Ossutil::read(env);
     let value = |name, field| variable(env, name).or_else(|| file.get(field));
@@ -94,7 +96,7 @@ fn variable(env: &impl Env, name: &str) -> Option<String> {
 struct Ossutil(Vec<(String, String)>);
 
 impl Ossutil {
-    /// Empty where there is none.
+    /// Reads the file. The result is empty if the file is missing or invalid.
     fn read(env: &impl Env) -> Ossutil {
         let path = variable(env, "OSSUTIL_CONFIG_FILE").map(Into::into);
         let path = path.or_else(|| Some(env.home_dir()?.join(".ossutilconfig")));
@@ -112,9 +114,9 @@ impl Ossutil {
 
 /// Reads files without a runtime.
 #[derive(Debug)]
-struct Files;
+struct SyncFileReader;
 
-impl FileRead for Files {
+impl FileRead for SyncFileReader {
     async fn file_read(&self, path: &str) -> reqsign_core::Result<Vec<u8>> {
         std::fs::read(path).map_err(|e| reqsign_core::Error::unexpected("the file cannot be read").with_source(e))
     }
@@ -133,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoint_and_region_of_the_environment() {
+    fn endpoint_and_region_are_read_from_the_environment() {
         let home = tempfile::tempdir().expect("a directory");
         let home_dir = Some(home.path());
         let all = [("AWS_ENDPOINT_URL", "http://all"), ("AWS_REGION", "eu-west-1")];

@@ -1,5 +1,8 @@
-//! What a store's refusal means: HTTP status + error code → kind, retry verdict and a sentence that names the bucket, the endpoint and
-//! the cure. These sentences are what a user sees when a mount fails, so they come from one place.
+//! Translates object store failures into EFC errors.
+//!
+//! The HTTP status and error code determine the error kind and whether to retry. Users see these
+//! messages when a mount fails, so they are all defined here. They name the bucket or endpoint and
+//! suggest a fix.
 
 use super::list::{Element, each_element};
 use efc_common::{Error, Kind, Retry};
@@ -8,10 +11,10 @@ use parking_lot::RwLock;
 use std::fmt;
 use std::time::SystemTime;
 
-/// Where requests go and as whom: what error messages name.
+/// The details about a store that error messages include.
 #[derive(Debug)]
-pub(crate) struct About {
-    /// Bucket.
+pub(crate) struct StoreInfo {
+    /// The bucket's name.
     pub(crate) bucket: String,
     /// `http[s]://host[:port]`.
     pub(crate) endpoint: String,
@@ -19,7 +22,7 @@ pub(crate) struct About {
     pub(crate) credentials: Label,
 }
 
-/// A text that may change.
+/// A description of the credentials, which is updated when they are replaced.
 #[derive(Debug)]
 pub(crate) struct Label(RwLock<String>);
 
@@ -49,14 +52,14 @@ pub(crate) struct Document {
     pub(crate) request_id: String,
 }
 
-/// Longest text of a server's that we quote, characters.
+/// The maximum number of characters that we quote from a server's text.
 const QUOTE_CHARS: usize = 300;
 
 impl Document {
-    /// Reads an error body; all fields are empty when it is none (HEAD has no body).
+    /// Parses an error body. All fields are empty if there is no error document, as for HEAD.
     pub(crate) fn parse(body: &[u8]) -> Document {
         let mut d = Document::default();
-        // Whatever could be read before the document broke still helps.
+        // Keep any fields that were parsed before a syntax error.
         let _ = each_element(&String::from_utf8_lossy(body), |e| {
             if let Element::End([_, name], value) = e {
                 let value: String = value.trim().chars().take(QUOTE_CHARS).collect();
@@ -74,26 +77,27 @@ impl Document {
         d
     }
 
-    /// The temporary credentials have run out.
+    /// Returns whether the temporary credentials have expired.
     pub(crate) fn has_expired(&self) -> bool {
         matches!(self.code.as_str(), "ExpiredToken" | "TokenRefreshRequired" | "SecurityTokenExpired")
     }
 
-    /// The temporary credentials have run out, or the key id is unknown (it may just have been rotated).
+    /// Returns whether the credentials have expired or are unknown, which can mean that they were
+    /// just rotated.
     pub(crate) fn wants_fresh_credentials(&self) -> bool {
         let is_unknown = matches!(self.code.as_str(), "InvalidToken" | "InvalidSecurityToken" | "InvalidAccessKeyId");
         is_unknown || self.has_expired()
     }
 
-    /// The upload was refused for having neither a Content-MD5 nor another checksum. Stores differ
-    /// in the code.
+    /// Returns whether an upload was rejected for lacking a checksum. Stores use different codes
+    /// for this, so the message is checked too.
     pub(crate) fn wants_md5(&self) -> bool {
         self.message.to_ascii_lowercase().contains("content-md5") || self.code == "MissingContentMD5"
     }
 }
 
-/// The error for an answer that is no success.
-pub(crate) fn refused(about: &About, status: StatusCode, headers: &HeaderMap, body: &[u8]) -> (Error, Document) {
+/// Builds the error for a failed response, and also returns the parsed error document.
+pub(crate) fn refused(about: &StoreInfo, status: StatusCode, headers: &HeaderMap, body: &[u8]) -> (Error, Document) {
     let mut d = Document::parse(body);
     for name in ["x-amz-request-id", "x-oss-request-id"] {
         if let (true, Some(v)) = (d.request_id.is_empty(), headers.get(name).and_then(|v| v.to_str().ok())) {
@@ -114,7 +118,8 @@ pub(crate) fn refused(about: &About, status: StatusCode, headers: &HeaderMap, bo
     (error, d)
 }
 
-/// The status that a code comes with, where a document comes without its own: one key of many, or behind a status that was sent too early.
+/// Returns the usual HTTP status for an error code. This is for errors inside a 200 response, such
+/// as one failed key in a batch or a copy that failed late.
 pub(crate) fn status_of(code: &str) -> StatusCode {
     match code {
         "AccessDenied" => StatusCode::FORBIDDEN,
@@ -128,9 +133,9 @@ pub(crate) fn status_of(code: &str) -> StatusCode {
     }
 }
 
-/// Codes that say more than their status.
-fn by_code(about: &About, status: StatusCode, headers: &HeaderMap, d: &Document) -> Option<Error> {
-    let About { bucket, endpoint, credentials } = about;
+/// Translates the error codes that are more specific than their HTTP status.
+fn by_code(about: &StoreInfo, status: StatusCode, headers: &HeaderMap, d: &Document) -> Option<Error> {
+    let StoreInfo { bucket, endpoint, credentials } = about;
     let denied = |what: String| Some(Error::new(Kind::PermissionDenied, what));
     match d.code.as_str() {
         "NoSuchBucket" => {
@@ -143,7 +148,7 @@ fn by_code(about: &About, status: StatusCode, headers: &HeaderMap, d: &Document)
             "{endpoint} does not know the access key id from {credentials}: check the key, or that it belongs to this store"
         )),
         "SignatureDoesNotMatch" => denied(format!(
-            "{endpoint} refused the signature: the access key secret from {credentials} is wrong, or the region or `sig` option does not fit"
+            "{endpoint} refused the signature: the access key secret from {credentials} is wrong, or the region or `sig` option does not match the store"
         )),
         "RequestTimeTooSkewed" => denied(format!(
             "this machine's clock differs from {endpoint}'s{}: synchronise it (NTP)",
@@ -153,10 +158,10 @@ fn by_code(about: &About, status: StatusCode, headers: &HeaderMap, d: &Document)
             denied(format!("the session token from {credentials} has expired or is not valid: renew the credentials"))
         }
         "PermanentRedirect" | "AuthorizationHeaderMalformed" | "IllegalLocationConstraintException" => {
-            Some(elsewhere(about, d))
+            Some(wrong_region(about, d))
         }
-        // OSS says it this way when the bucket is in another region.
-        "AccessDenied" if !d.endpoint.is_empty() && !endpoint.ends_with(&d.endpoint) => Some(elsewhere(about, d)),
+        // OSS reports a bucket in another region as AccessDenied.
+        "AccessDenied" if !d.endpoint.is_empty() && !endpoint.ends_with(&d.endpoint) => Some(wrong_region(about, d)),
         "InvalidObjectState" => {
             Some(Error::new(Kind::Io, "the object is archived: restore it at the store before reading it"))
         }
@@ -165,19 +170,18 @@ fn by_code(about: &About, status: StatusCode, headers: &HeaderMap, d: &Document)
             Some(Error::new(Kind::Conflict, "the object exists already, nothing was overwritten"))
         }
         "PositionNotEqualToLength" => {
-            Some(Error::new(Kind::Conflict, "the object has another size than the appended bytes were meant for"))
+            Some(Error::new(Kind::Conflict, "the append position does not match: the object has another size"))
         }
-        "ObjectNotAppendable" => Some(Error::new(
-            Kind::Unsupported,
-            "the object was not made by appending, so nothing can be appended to it",
-        )),
-        "FileImmutable" => Some(Error::new(Kind::NotPermitted, "the object is under retention: nothing may change it")),
-        "EntityTooLarge" => Some(Error::new(Kind::TooLarge, format!("{endpoint} takes no object this large"))),
+        "ObjectNotAppendable" => {
+            Some(Error::new(Kind::Unsupported, "cannot append because the object was not created by appending"))
+        }
+        "FileImmutable" => Some(Error::new(Kind::NotPermitted, "the object is under retention and cannot be changed")),
+        "EntityTooLarge" => Some(Error::new(Kind::TooLarge, format!("{endpoint} does not accept objects this large"))),
         "KeyTooLongError" | "KeyTooLong" => {
-            Some(Error::new(Kind::NameTooLong, format!("{endpoint} takes no key this long")))
+            Some(Error::new(Kind::NameTooLong, format!("{endpoint} does not accept keys this long")))
         }
         "BadDigest" | "InvalidDigest" | "XAmzContentSHA256Mismatch" => {
-            let what = format!("{endpoint} received other bytes than were sent");
+            let what = format!("the upload was corrupted in transit: {endpoint} received other bytes than were sent");
             Some(Error::new(Kind::Corrupt, what).with_retry(Retry::Later))
         }
         "XMinioStorageFull" | "InsufficientStorage" => Some(Error::new(Kind::NoSpace, format!("{endpoint} is full"))),
@@ -187,18 +191,18 @@ fn by_code(about: &About, status: StatusCode, headers: &HeaderMap, d: &Document)
         "SlowDown" | "ServiceUnavailable" | "RequestLimitExceeded" | "ThrottlingException" | "QpsLimitExceeded" => {
             Some(Error::new(Kind::Unavailable, format!("{endpoint} is overloaded or limits our request rate")))
         }
-        "RequestTimeout" => Some(Error::new(Kind::Timeout, format!("{endpoint} gave the request up"))),
+        "RequestTimeout" => Some(Error::new(Kind::Timeout, format!("the request timed out at {endpoint}"))),
         "SecondLevelDomainForbidden" => Some(Error::new(
             Kind::Invalid,
-            format!("{endpoint} wants the bucket in the host name: set path_style=false"),
+            format!("{endpoint} requires the bucket in the host name: set path_style=false"),
         )),
-        _ if status.is_redirection() && status != StatusCode::NOT_MODIFIED => Some(elsewhere(about, d)),
+        _ if status.is_redirection() && status != StatusCode::NOT_MODIFIED => Some(wrong_region(about, d)),
         _ => None,
     }
 }
 
-fn elsewhere(about: &About, d: &Document) -> Error {
-    let About { bucket, endpoint, .. } = about;
+fn wrong_region(about: &StoreInfo, d: &Document) -> Error {
+    let StoreInfo { bucket, endpoint, .. } = about;
     let (place, cure) = match (d.region.as_str(), d.endpoint.as_str()) {
         ("", "") => ("elsewhere".to_string(), "set endpoint= and region= to the bucket's own".to_string()),
         ("", e) => (format!("at {e}"), format!("set endpoint={}", e.strip_prefix(&format!("{bucket}.")).unwrap_or(e))),
@@ -207,15 +211,15 @@ fn elsewhere(about: &About, d: &Document) -> Error {
     Error::new(Kind::Invalid, format!("bucket `{bucket}` is {place}, not at {endpoint}: {cure}"))
 }
 
-/// Seconds between the store's clock and ours.
+/// Returns the difference between the store's clock and ours, in seconds.
 fn skew(headers: &HeaderMap) -> Option<u64> {
     let theirs = httpdate::parse_http_date(headers.get(http::header::DATE)?.to_str().ok()?).ok()?;
     let now = SystemTime::now();
     now.duration_since(theirs).or_else(|_| theirs.duration_since(now)).ok().map(|d| d.as_secs())
 }
 
-fn by_status(about: &About, status: StatusCode, d: &Document) -> Error {
-    let About { bucket, endpoint, credentials } = about;
+fn by_status(about: &StoreInfo, status: StatusCode, d: &Document) -> Error {
+    let StoreInfo { bucket, endpoint, credentials } = about;
     let said = match (d.code.as_str(), d.message.as_str()) {
         ("", "") => String::new(),
         (c, "") => format!(" ({c})"),
@@ -223,7 +227,7 @@ fn by_status(about: &About, status: StatusCode, d: &Document) -> Error {
     };
     let (kind, what) = match status.as_u16() {
         400 | 411 | 414 | 431 => {
-            (Kind::Invalid, format!("{endpoint} calls our request for bucket `{bucket}` malformed{said}"))
+            (Kind::Invalid, format!("{endpoint} rejected a request for bucket `{bucket}` as malformed{said}"))
         }
         401 | 403 => (
             Kind::PermissionDenied,
@@ -233,20 +237,21 @@ fn by_status(about: &About, status: StatusCode, d: &Document) -> Error {
         ),
         404 | 410 => (Kind::NotFound, format!("no such object in bucket `{bucket}`{said}")),
         405 | 501 => (Kind::Unsupported, format!("{endpoint} does not offer this request{said}")),
-        408 => (Kind::Timeout, format!("{endpoint} gave the request up{said}")),
+        408 => (Kind::Timeout, format!("the request timed out at {endpoint}{said}")),
         409 => (Kind::Busy, format!("{endpoint} is busy with a conflicting request{said}")),
         412 | 416 => (Kind::Stale, format!("the object changed{said}")),
-        413 => (Kind::TooLarge, format!("{endpoint} takes no request this large{said}")),
+        413 => (Kind::TooLarge, format!("{endpoint} does not accept requests this large{said}")),
         507 => (Kind::NoSpace, format!("{endpoint} is full{said}")),
         429 => (Kind::Unavailable, format!("{endpoint} limits our request rate{said}")),
         500..=599 => (Kind::Unavailable, format!("{endpoint} failed{said}")),
-        _ => (Kind::Io, format!("{endpoint} gave an answer that means nothing here{said}")),
+        _ => (Kind::Io, format!("{endpoint} returned an unexpected status{said}")),
     };
     let error = Error::new(kind, what);
     if status.as_u16() == 409 { error.with_retry(Retry::Later) } else { error }
 }
 
-/// Looks for TLS's verdict below an error. An I/O error hides the one it carries from `source`.
+/// Returns whether the error chain contains a TLS certificate error. `io::Error::source` skips the
+/// wrapped error, so that is checked separately.
 fn refuses_certificate(e: &(dyn std::error::Error + 'static)) -> bool {
     if let Some(rustls::Error::InvalidCertificate(_)) = e.downcast_ref() {
         return true;
@@ -255,16 +260,16 @@ fn refuses_certificate(e: &(dyn std::error::Error + 'static)) -> bool {
     carried.is_some_and(|c| refuses_certificate(c)) || e.source().is_some_and(refuses_certificate)
 }
 
-/// The error for a request that got no answer.
+/// Builds the error for a connection that could not be opened or that broke.
 pub(crate) fn unreachable(
-    about: &About,
+    about: &StoreInfo,
     cause: impl std::error::Error + Send + Sync + 'static,
     connecting: bool,
 ) -> Error {
     let endpoint = &about.endpoint;
     if refuses_certificate(&cause) {
         let what = format!(
-            "{endpoint} shows a certificate that is not trusted here: set ca_file= to its authority's PEM file"
+            "{endpoint} presented a certificate that is not trusted here: set ca_file= to its authority's PEM file"
         );
         return Error::new(Kind::Invalid, what).caused_by(cause);
     }
@@ -280,16 +285,16 @@ pub(crate) fn unreachable(
 mod tests {
     use super::*;
 
-    fn about() -> About {
-        About { bucket: "b".into(), endpoint: "http://h".into(), credentials: Label::new("env") }
+    fn about() -> StoreInfo {
+        StoreInfo { bucket: "b".into(), endpoint: "http://h".into(), credentials: Label::new("env") }
     }
 
-    fn answer(status: u16, body: &str) -> Error {
+    fn error_for(status: u16, body: &str) -> Error {
         refused(&about(), StatusCode::from_u16(status).expect("status"), &HeaderMap::new(), body.as_bytes()).0
     }
 
     fn code(status: u16, code: &str) -> Error {
-        answer(
+        error_for(
             status,
             &format!(
                 "<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>m</Message><RequestId>r</RequestId></Error>"
@@ -298,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_verdicts_and_cures() {
+    fn responses_map_to_error_kinds_retry_policies_and_messages() {
         use Kind::*;
         use Retry::*;
         for (e, kind, retry, text) in [
@@ -321,10 +326,10 @@ mod tests {
             (code(400, "EntityTooLarge"), TooLarge, Never, "this large"),
             (code(400, "KeyTooLongError"), NameTooLong, Never, "this long"),
             (code(400, "BadDigest"), Corrupt, Later, "other bytes"),
-            (answer(507, ""), NoSpace, Never, "full"),
-            (answer(502, "<html>"), Unavailable, Later, "failed"),
-            (answer(429, ""), Unavailable, Later, "rate"),
-            (answer(301, ""), Invalid, Never, "elsewhere"),
+            (error_for(507, ""), NoSpace, Never, "full"),
+            (error_for(502, "<html>"), Unavailable, Later, "failed"),
+            (error_for(429, ""), Unavailable, Later, "rate"),
+            (error_for(301, ""), Invalid, Never, "elsewhere"),
         ] {
             assert_eq!((e.kind(), e.retry()), (kind, retry), "{e}");
             assert!(e.to_string().contains(text), "{e} lacks `{text}`");
@@ -332,10 +337,11 @@ mod tests {
     }
 
     #[test]
-    fn another_region_is_named() {
-        let e = answer(403, "<Error><Code>AccessDenied</Code><Endpoint>oss-cn-beijing.aliyuncs.com</Endpoint></Error>");
+    fn a_wrong_region_error_names_the_right_region() {
+        let e =
+            error_for(403, "<Error><Code>AccessDenied</Code><Endpoint>oss-cn-beijing.aliyuncs.com</Endpoint></Error>");
         assert!(e.is(Kind::Invalid) && e.message().contains("endpoint=oss-cn-beijing.aliyuncs.com"), "{e}");
-        let e = answer(400, "<Error><Code>AuthorizationHeaderMalformed</Code><Region>eu-west-1</Region></Error>");
+        let e = error_for(400, "<Error><Code>AuthorizationHeaderMalformed</Code><Region>eu-west-1</Region></Error>");
         assert!(e.message().contains("region `eu-west-1`"), "{e}");
         let mut headers = HeaderMap::new();
         headers.insert("x-amz-bucket-region", http::HeaderValue::from_static("ap-south-1"));

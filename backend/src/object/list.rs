@@ -1,8 +1,9 @@
-//! The answer to ListObjects (version 2), which S3 and OSS share: XML in, raw keys out. Pure and bounded: the caller limits the
-//! body, this file looks at each byte once.
+//! Parses the ListObjectsV2 responses of S3 and OSS into raw keys.
 //!
-//! We always ask for `encoding-type=url`, since XML cannot carry most control characters. Keys then come encoded like form fields: `%XX`,
-//! and `+` for a space.
+//! The parser does no I/O and makes a single pass. The caller limits the size of the body.
+//!
+//! We always request `encoding-type=url`, because XML cannot represent most control characters.
+//! Keys are then encoded like form fields, with `%XX` escapes and `+` for a space.
 
 use super::version::{self, ETAG_BYTES_MAX, Version};
 use efc_common::{Error, Kind, Result, Retry};
@@ -14,15 +15,15 @@ use std::borrow::Cow;
 /// One object of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Object {
-    /// Its whole key.
+    /// The object's full key.
     pub(crate) key: Vec<u8>,
-    /// Its version.
+    /// The object's size, modification time and ETag.
     pub(crate) version: Version,
 }
 
-/// One page.
+/// One parsed page of a list response.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Listing {
+pub(crate) struct ListResponse {
     /// Objects, in the server's order.
     pub(crate) objects: Vec<Object>,
     /// Common prefixes, each ending in the delimiter.
@@ -44,12 +45,12 @@ struct Fields {
     prefix: Option<String>,
 }
 
-/// Reads a page.
-pub(crate) fn parse(body: &[u8]) -> Result<Listing> {
+/// Parses the body of a list response.
+pub(crate) fn parse(body: &[u8]) -> Result<ListResponse> {
     let text = String::from_utf8_lossy(body);
-    // The server ignored the encoding we asked for: what could not be spelt as UTF-8 is lost.
+    // If the server ignored the requested encoding, any bytes that are not UTF-8 have been lost.
     let lossy = matches!(text, Cow::Owned(_));
-    let mut page = Page { lossy, ..Page::default() };
+    let mut page = ListParser { lossy, ..ListParser::default() };
     let mut seen_root = false;
     each_element(&text, |event| {
         match event {
@@ -64,7 +65,9 @@ pub(crate) fn parse(body: &[u8]) -> Result<Listing> {
         Ok(())
     })?;
     if !seen_root {
-        return Err(corrupt("the answer to a list request is no ListBucketResult: is this an S3 or OSS endpoint?"));
+        return Err(corrupt(
+            "the response to a list request is not a ListBucketResult: is this an S3 or OSS endpoint?",
+        ));
     }
     page.finish()
 }
@@ -73,8 +76,9 @@ fn corrupt(message: impl Into<String>) -> Error {
     Error::new(Kind::Corrupt, message).with_retry(Retry::Later)
 }
 
+/// The parser state. Keys are decoded at the end, once the encoding is known.
 #[derive(Default)]
-struct Page {
+struct ListParser {
     lossy: bool,
     encoded: bool,
     truncated: bool,
@@ -84,7 +88,7 @@ struct Page {
     prefixes: Vec<String>,
 }
 
-impl Page {
+impl ListParser {
     fn end(&mut self, path: &[String], value: String) {
         let names: Vec<&str> = path.iter().skip(1).map(String::as_str).collect();
         let f = &mut self.fields;
@@ -116,16 +120,16 @@ impl Page {
         percent_decode(text.replace('+', " ").as_bytes()).collect()
     }
 
-    /// `Err` with the reason when the key was damaged on its way.
+    /// Decodes a key. If invalid UTF-8 has damaged it, returns the key and the reason as an error.
     fn usable_key(&self, text: &str) -> std::result::Result<Vec<u8>, (Vec<u8>, &'static str)> {
         if self.lossy && text.contains('\u{fffd}') {
-            return Err((text.as_bytes().to_vec(), "the server lists this key with bytes it cannot spell"));
+            return Err((text.as_bytes().to_vec(), "the server listed this key as unencoded, invalid UTF-8"));
         }
         Ok(self.key(text))
     }
 
-    fn finish(self) -> Result<Listing> {
-        let mut out = Listing::default();
+    fn finish(self) -> Result<ListResponse> {
+        let mut out = ListResponse::default();
         for prefix in &self.prefixes {
             match self.usable_key(prefix) {
                 Ok(key) => out.prefixes.push(key),
@@ -171,20 +175,21 @@ fn version_of(fields: &Fields) -> std::result::Result<Version, &'static str> {
     Ok(Version { size, mtime_secs, etag })
 }
 
-/// A step of [`each_element`]: the names from the root down to the element, and its text.
+/// An event from [`each_element`]. The slice holds the element names from the root down to the
+/// current element.
 pub(crate) enum Element<'a> {
-    /// Opened.
+    /// An element was opened.
     Start(&'a [String]),
-    /// Closed.
+    /// An element was closed. The string is its text.
     End(&'a [String], String),
 }
 
-/// Deepest nesting that is read.
+/// The maximum nesting depth.
 const DEPTH_MAX: usize = 16;
 
 /// Walks an XML document; namespaces are ignored.
 pub(crate) fn each_element(text: &str, mut step: impl FnMut(Element<'_>) -> Result<()>) -> Result<()> {
-    let bad = |e: quick_xml::Error| corrupt("the server's answer is not XML").caused_by(e);
+    let bad = |e: quick_xml::Error| corrupt("the server's response is not XML").caused_by(e);
     let mut reader = quick_xml::Reader::from_str(text);
     let mut path: Vec<String> = Vec::new();
     let mut value = String::new();
@@ -243,7 +248,7 @@ mod tests {
 <CommonPrefixes><Prefix>d/e%2F/</Prefix></CommonPrefixes></ListBucketResult>"#;
 
     #[test]
-    fn a_page() {
+    fn an_encoded_page_is_parsed() {
         let page = parse(PAGE.as_bytes()).expect("page");
         let version = Version { size: 12, mtime_secs: 1_767_225_601, etag: b"ab-1".to_vec() };
         assert_eq!(page.objects, [Object { key: b"d/a b+c\n\xff".to_vec(), version }]);
@@ -253,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_ignores_the_encoding() {
+    fn unencoded_keys_are_taken_literally() {
         let body = b"<ListBucketResult><Contents><Key>a+%20</Key><Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified>\
             </Contents><Contents><Key>\xff</Key></Contents><CommonPrefixes><Prefix>\xfe/</Prefix></CommonPrefixes></ListBucketResult>";
         let page = parse(body).expect("page");
@@ -262,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_listing_is_refused() {
+    fn invalid_list_responses_are_rejected() {
         for body in [
             "",
             "<html></html>",

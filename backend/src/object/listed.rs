@@ -1,11 +1,11 @@
-//! Some stores list other ETags than GET and HEAD return.
+//! A workaround for stores whose listings report different ETags than GET and HEAD.
 //!
-//! A file's version comes from the listing. When GET refuses that version although it is still
-//! listed, we ask for the ETag that GET returns, and remember the pair. Changes are still noticed.
-//! The price is two more requests for each file.
+//! A file's version comes from the listing, so a conditional GET on such a store fails even though
+//! the file is unchanged. If the rejected version is still listed, we fetch the ETag that GET uses
+//! and cache the mapping. Real changes are still detected. This costs two extra requests per file.
 
-use super::client::Call;
-use super::version::{Place, Version, bare_etag, place};
+use super::client::StoreRequest;
+use super::version::{ParsedLocator, Version, bare_etag, parse_locator};
 use super::{LOOKUP_KEYS, ObjectBackend, last_modified};
 use bytes::Bytes;
 use http::Method;
@@ -14,88 +14,88 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// Versions whose other ETag is remembered; then it begins anew.
+/// The maximum number of cached mappings. The cache is cleared when it is full.
 const KNOWN_MAX: usize = 16_384;
 
-/// What is known of the ETags that a store lists.
+/// Tracks whether a store's listed ETags differ from its GET ETags, and maps between them.
 #[derive(Default)]
-pub(super) struct Listed {
-    /// One object was looked at.
-    is_looked_at: AtomicBool,
-    /// It lists other ETags.
-    is_other: AtomicBool,
-    /// Locator and listed version to the version that GET knows.
-    answered: Mutex<HashMap<(Bytes, Bytes), Bytes>>,
+pub(super) struct EtagMap {
+    /// Whether the two ETags have been compared for at least one object.
+    is_checked: AtomicBool,
+    /// Whether a mismatch has been seen.
+    has_mismatch: AtomicBool,
+    /// Maps a locator and its listed version to the version that GET expects.
+    get_versions: Mutex<HashMap<(Bytes, Bytes), Bytes>>,
 }
 
-impl Listed {
-    /// Returns the version to ask GET for.
-    pub(super) fn answered(&self, locator: &Bytes, version: &Bytes) -> Bytes {
-        if !self.is_other.load(Relaxed) {
+impl EtagMap {
+    /// Returns the version to use in a GET for the listed `version`.
+    pub(super) fn version_for_get(&self, locator: &Bytes, version: &Bytes) -> Bytes {
+        if !self.has_mismatch.load(Relaxed) {
             return version.clone();
         }
-        self.answered.lock().get(&(locator.clone(), version.clone())).unwrap_or(version).clone()
+        self.get_versions.lock().get(&(locator.clone(), version.clone())).unwrap_or(version).clone()
     }
 }
 
 impl ObjectBackend {
     /// Returns the version to try next after GET refused `version`. `None` if the object has
     /// really changed.
-    pub(super) async fn ask_again(&self, locator: &Bytes, version: &Bytes) -> Option<Bytes> {
-        if self.client.lists_as_it_answers() {
+    pub(super) async fn find_get_version(&self, locator: &Bytes, version: &Bytes) -> Option<Bytes> {
+        if self.client.has_consistent_etags() {
             return None;
         }
-        let Place::File(key) = place(locator) else { return None };
+        let ParsedLocator::File(key) = parse_locator(locator) else { return None };
         let wanted = Version::decode(version).ok()?;
-        // The listing comes second, so that it shows a change between the two requests.
+        // List after the GET, so that the listing reveals any change between the two requests.
         let first_byte = (header::RANGE, HeaderValue::from_static("bytes=0-0"));
-        let call = Call { headers: vec![first_byte], ..Call::new(Method::GET, key) };
+        let call = StoreRequest { headers: vec![first_byte], ..StoreRequest::new(Method::GET, key) };
         let answer = self.client.send(&call).await.ok()?;
         let etag = bare_etag(answer.headers().get(header::ETAG)?.as_bytes()).to_vec();
         let listed = self.listed_version(locator, last_modified(answer.headers())?).await?;
         if listed.encode() != *version || etag == wanted.etag {
             return None;
         }
-        self.lists_others();
-        let answered = Version { etag, ..wanted }.encode();
-        let mut known = self.listed.answered.lock();
+        self.record_etag_mismatch();
+        let get_version = Version { etag, ..wanted }.encode();
+        let mut known = self.listed.get_versions.lock();
         if known.len() >= KNOWN_MAX {
             known.clear();
         }
-        known.insert((locator.clone(), version.clone()), answered.clone());
-        Some(answered)
+        known.insert((locator.clone(), version.clone()), get_version.clone());
+        Some(get_version)
     }
 
-    /// Translates a version that HEAD returned into the one that the listing shows. The first call
-    /// looks at one object to learn whether they differ.
-    pub(super) async fn as_listed(&self, locator: &Bytes, answered: Version) -> Version {
-        let knows_enough = self.listed.is_looked_at.load(Relaxed) && !self.listed.is_other.load(Relaxed);
-        if knows_enough || self.client.lists_as_it_answers() {
-            return answered;
+    /// Translates a version from HEAD into the version that the listing shows. The first call
+    /// compares the two for one object to learn whether they differ.
+    pub(super) async fn as_listed(&self, locator: &Bytes, from_head: Version) -> Version {
+        let knows_enough = self.listed.is_checked.load(Relaxed) && !self.listed.has_mismatch.load(Relaxed);
+        if knows_enough || self.client.has_consistent_etags() {
+            return from_head;
         }
-        let Some(listed) = self.listed_version(locator, answered.mtime_secs).await else { return answered };
-        self.listed.is_looked_at.store(true, Relaxed);
-        if listed.size != answered.size || listed.etag == answered.etag {
-            return answered;
+        let Some(listed) = self.listed_version(locator, from_head.mtime_secs).await else { return from_head };
+        self.listed.is_checked.store(true, Relaxed);
+        if listed.size != from_head.size || listed.etag == from_head.etag {
+            return from_head;
         }
-        self.lists_others();
+        self.record_etag_mismatch();
         listed
     }
 
     /// Returns the version in the listing if its time matches `mtime_secs`. Some stores round
     /// times up.
     async fn listed_version(&self, locator: &Bytes, mtime_secs: i64) -> Option<Version> {
-        let Place::File(key) = place(locator) else { return None };
+        let ParsedLocator::File(key) = parse_locator(locator) else { return None };
         let listing = self.list_keys(key, true, LOOKUP_KEYS, "").await.ok()?;
         let listed = listing.objects.into_iter().find(|o| o.key == key)?.version;
         (listed.mtime_secs.abs_diff(mtime_secs) <= 1).then_some(listed)
     }
 
-    fn lists_others(&self) {
-        if !self.listed.is_other.swap(true, Relaxed) {
+    fn record_etag_mismatch(&self) {
+        if !self.listed.has_mismatch.swap(true, Relaxed) {
             tracing::warn!(
                 endpoint = self.client.about.endpoint,
-                "the store lists other ETags than it answers with: files are read all the same, with two more requests each"
+                "the store's listings and GET responses have different ETags; reads still work, but need two extra requests per file"
             );
         }
     }

@@ -1,12 +1,16 @@
-//! POSIX attributes beside the bytes of an object: user metadata `mode`, `uid`, `gid`, `mtime`, `atime`, `ctime`, as s3fs, ossfs and rclone read and write them.
+//! Converts between [`Metadata`] and HTTP headers.
 //!
-//! We write decimal numbers, times in seconds with a fraction only when there is one. We read what the others write as well: `mtime` as a decimal
-//! fraction of any length (rclone), `mode` in octal (`rclone --metadata`): a decimal number whose type bits are no type is taken for octal
-//! digits. Of the two readings at most one is a mode with a type; without type bits (`420`) it is decimal. What cannot be read stays in
-//! [`Metadata::other`], so that a copy does not lose it.
+//! POSIX attributes are stored as the user metadata `mode`, `uid`, `gid`, `mtime`, `atime` and
+//! `ctime`, in a format compatible with s3fs, ossfs and rclone. We write decimal numbers. Times are
+//! in seconds, with a fraction only if it is nonzero.
 //!
-//! Stores do not pass the storage class and the encryption of an object on to a copy or a new
-//! version. So we read them from each HEAD and send them with each change.
+//! We also read rclone's variants: fractions of any length, and an octal `mode`
+//! (`rclone --metadata`). A mode is read as octal if its decimal value has invalid type bits. At
+//! most one of the two readings has a valid type, and a mode without type bits (`420`) is decimal.
+//! Unparsable values stay in [`Metadata::other`], so that a copy preserves them.
+//!
+//! Stores do not carry an object's storage class and encryption over to a copy or a new version, so
+//! we read them from each HEAD and send them with each change.
 
 use super::client::Dialect;
 use crate::objects::{Metadata, TAGS_OF};
@@ -19,8 +23,8 @@ use std::collections::BTreeMap;
 /// The content type of directory markers.
 pub(crate) const DIRECTORY_TYPE: &str = "application/x-directory";
 
-/// Headers beside the content type that objects keep.
-const KEPT: [HeaderName; 5] = [
+/// The standard headers, other than Content-Type, that are stored with an object.
+const STORED_HEADERS: [HeaderName; 5] = [
     header::CACHE_CONTROL,
     header::CONTENT_DISPOSITION,
     header::CONTENT_ENCODING,
@@ -28,8 +32,9 @@ const KEPT: [HeaderName; 5] = [
     header::EXPIRES,
 ];
 
-/// Headers that say how the store keeps an object. Answers and requests call them the same.
-fn of_store(dialect: Dialect) -> &'static [&'static str] {
+/// Returns the names of the headers for storage settings, such as class and encryption. Requests
+/// and responses use the same names.
+fn storage_header_names(dialect: Dialect) -> &'static [&'static str] {
     dialect.pick(
         &[
             "x-amz-storage-class",
@@ -47,7 +52,7 @@ fn of_store(dialect: Dialect) -> &'static [&'static str] {
     )
 }
 
-/// The header by which an answer says that an object has tags.
+/// Returns the name of the response header that holds an object's tag count.
 pub(crate) fn tag_count(dialect: Dialect) -> &'static str {
     dialect.pick("x-amz-tagging-count", "x-oss-tagging-count")
 }
@@ -56,10 +61,10 @@ fn prefix(dialect: Dialect) -> &'static str {
     dialect.pick("x-amz-meta-", "x-oss-meta-")
 }
 
-/// The headers that give an object this metadata.
+/// Encodes metadata as request headers.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for what no header can carry.
+/// Returns [`Kind::Invalid`] if a name or value cannot be sent in a header.
 pub(crate) fn headers(dialect: Dialect, m: &Metadata) -> Result<Vec<(HeaderName, HeaderValue)>> {
     let mut own: BTreeMap<&str, String> = BTreeMap::new();
     own.extend(m.mode.map(|v| ("mode", v.to_string())));
@@ -80,9 +85,12 @@ pub(crate) fn headers(dialect: Dialect, m: &Metadata) -> Result<Vec<(HeaderName,
         out.push((CONTENT_TYPE, value_of(content_type)?));
     }
     for (name, value) in &m.headers {
-        if let Some(name) = KEPT.iter().find(|k| k.as_str() == name) {
+        if let Some(name) = STORED_HEADERS.iter().find(|k| k.as_str() == name) {
             out.push((name.clone(), value_of(value)?));
-        } else if name != tag_count(dialect) && name != TAGS_OF && !of_store(dialect).contains(&name.as_str()) {
+        } else if name != tag_count(dialect)
+            && name != TAGS_OF
+            && !storage_header_names(dialect).contains(&name.as_str())
+        {
             return Err(unsendable());
         }
     }
@@ -90,13 +98,13 @@ pub(crate) fn headers(dialect: Dialect, m: &Metadata) -> Result<Vec<(HeaderName,
     Ok(out)
 }
 
-/// Those of the headers that say how the store keeps the object.
+/// Encodes only the storage settings, such as class and encryption.
 ///
 /// # Errors
-/// As [`headers`].
+/// Fails in the same cases as [`headers`].
 pub(crate) fn store_headers(dialect: Dialect, m: &Metadata) -> Result<Vec<(HeaderName, HeaderValue)>> {
-    let told = of_store(dialect).iter().filter_map(|name| Some((name, m.headers.get(*name)?)));
-    told.map(|(name, value)| Ok((HeaderName::from_static(name), value_of(value)?))).collect()
+    let present = storage_header_names(dialect).iter().filter_map(|name| Some((name, m.headers.get(*name)?)));
+    present.map(|(name, value)| Ok((HeaderName::from_static(name), value_of(value)?))).collect()
 }
 
 fn value_of(text: &str) -> Result<HeaderValue> {
@@ -106,15 +114,15 @@ fn value_of(text: &str) -> Result<HeaderValue> {
 fn unsendable() -> Error {
     Error::new(
         Kind::Invalid,
-        "metadata that no HTTP header can carry: names are letters, digits and `-`, values one line",
+        "the metadata cannot be sent in an HTTP header: use letters, digits and `-` in names, and single-line values",
     )
 }
 
-/// The metadata that the headers of an answer describe.
+/// Decodes metadata from response headers.
 pub(crate) fn read(dialect: Dialect, headers: &HeaderMap) -> Metadata {
     let text = |v: &HeaderValue| String::from_utf8_lossy(v.as_bytes()).trim().to_string();
     let mut m = Metadata { content_type: headers.get(CONTENT_TYPE).map(text), ..Metadata::default() };
-    let kept = KEPT.iter().map(HeaderName::as_str).chain(of_store(dialect).iter().copied());
+    let kept = STORED_HEADERS.iter().map(HeaderName::as_str).chain(storage_header_names(dialect).iter().copied());
     for name in kept.chain([tag_count(dialect)]) {
         if let Some(value) = headers.get(name) {
             m.headers.insert(name.to_string(), text(value));
@@ -144,14 +152,15 @@ fn set<T>(slot: &mut Option<T>, value: Option<T>) -> bool {
     slot.is_some()
 }
 
-/// A mode in decimal or, where that is none, in octal digits.
+/// Parses a mode as decimal, or as octal if the decimal value is not a valid mode.
 fn mode_of(text: &str) -> Option<u32> {
     let is_mode = |m: &u32| matches!(m >> 12, 0 | 1 | 2 | 4 | 6 | 8 | 10 | 12);
     let decimal = text.parse().ok().filter(is_mode);
     decimal.or_else(|| u32::from_str_radix(text, 8).ok().filter(is_mode))
 }
 
-/// Seconds, with a fraction when there is one. `nanos` go forward, the text does not: half a second before 1970 is `-0.5`.
+/// Formats a time as seconds with an optional fraction. `nanos` always counts forward, so
+/// `secs = -1` plus half a second becomes `-0.5`.
 fn time_text(t: Time) -> String {
     match (t.secs, t.nanos) {
         (secs, 0) => secs.to_string(),
@@ -187,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_write_is_read() {
+    fn metadata_from_other_tools_is_parsed() {
         for (text, secs, nanos) in [
             ("1700000000", 1_700_000_000, 0),
             ("1700000000.5", 1_700_000_000, 500_000_000),
@@ -225,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_sent_is_refused() {
+    fn metadata_that_does_not_fit_a_header_is_rejected() {
         for m in [
             Metadata { other: [("a b".into(), "v".into())].into(), ..Metadata::default() },
             Metadata { other: [("a".into(), "two\nlines".into())].into(), ..Metadata::default() },
@@ -238,7 +247,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn round_trip(
+        fn metadata_round_trips_through_headers(
             mode in proptest::option::of(prop_oneof![Just(0o100_644u32), Just(0o40755), Just(0o120_777), 0u32..0o10000]),
             uid: Option<u32>,
             gid: Option<u32>,

@@ -1,18 +1,24 @@
-//! Object stores: native OSS and S3 clients behind [`Backend`]. The two differ in signature, a few headers and error codes; listing,
-//! names and reading are the same. One request per call where the protocol permits it, never a HEAD for what a listing tells.
+//! The backend for object stores, with native S3 and OSS clients.
 //!
-//! - `client` sends one signed request; `sign`, `body`, `proxy` and `credentials` serve it;
-//!   `error` words its failures.
-//! - `environment` is what users of the stores have in theirs: endpoint, region, keys.
-//! - `list` reads XML pages, `directory` turns them into directory pages with POSIX names ([`crate::names`]).
-//! - `attributes` finds out which objects have POSIX attributes, and remembers them.
-//! - `version` is the layout of version tokens and locators; `listed` deals with stores that list
-//!   other versions than they answer with.
-//! - `change` is the way in for everything that writes: `put`, `multipart`, `copy`, `delete`; `metadata` is the layout of POSIX attributes,
-//!   `probe` finds out which conditions the store honours, `document` is the XML that is no listing.
+//! The two protocols differ only in signatures, a few headers and error codes. This file implements
+//! [`Backend`]. A directory is a key prefix that ends in `/`. It may have a *marker*, an empty
+//! object whose key is that prefix. Calls use a single request where the protocol allows, and never
+//! send a HEAD for information that a listing provides.
 //!
-//! What must stay true: one attempt per request (retries are a decorator's); [`Backend::read`] yields bytes of exactly the version
-//! asked for, or an error.
+//! This module does not retry transient errors, because a decorator does that. [`Backend::read`]
+//! yields bytes of exactly the requested version, or fails.
+//!
+//! - `client` sends signed requests, using `sign`, `body`, `proxy` and `credentials`. `error`
+//!   translates failures.
+//! - `environment` reads the endpoint, region and keys from the user's environment.
+//! - `list` parses XML listings, and `directory` converts them to pages with POSIX names
+//!   ([`crate::names`]).
+//! - `attributes` fetches and caches POSIX attributes, and `metadata` defines how they are stored.
+//! - `version` encodes versions and locators. `listed` handles stores whose listings and GETs
+//!   return different ETags.
+//! - `change` is the entry point for writes, which `put`, `multipart`, `copy` and `delete`
+//!   implement. `document` handles their XML, and `probe` detects which preconditions the store
+//!   enforces.
 
 mod attributes;
 mod body;
@@ -41,7 +47,7 @@ pub use environment::options_from_env;
 use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, names};
 use async_trait::async_trait;
 use bytes::Bytes;
-use client::{Call, Client};
+use client::{BucketClient, StoreRequest};
 use credentials::Credentials;
 use directory::Cursor;
 use efc_common::id::SourceId;
@@ -50,69 +56,77 @@ use efc_common::source::{SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use futures::TryStreamExt;
 use http::{Method, header};
-use list::Listing;
+use list::ListResponse;
 use std::ops::Range;
 use std::sync::Arc;
-use version::{ETAG_BYTES_MAX, Place, Version, bare_etag, place};
+use version::{ETAG_BYTES_MAX, ParsedLocator, Version, bare_etag, parse_locator};
 
-/// Keys in a page: the most that stores give.
+/// The number of keys per page, which is the maximum that stores return.
 const PAGE_KEYS: usize = 1000;
-/// Keys asked for to find one name: enough for the object, its directory and the usual neighbours between them.
+/// The number of keys listed for a lookup. This usually covers the object, a directory of the same
+/// name and the keys that sort between them.
 const LOOKUP_KEYS: usize = 16;
-/// Longest target of a symbolic link (PATH_MAX).
+/// The maximum length of a symbolic link's target (PATH_MAX).
 const LINK_BYTES_MAX: u64 = 4096;
-/// Longest list answer that is read: 1,000 keys of 1,024 bytes, three characters each, with generous attributes.
+/// The maximum size of a list response. It allows for 1,000 fully percent-encoded keys of 1,024
+/// bytes each, with ample space for their attributes.
 const LIST_BYTES_MAX: usize = 16 << 20;
 
-/// The client of one bucket. Cheap to construct; connections are made by the first requests.
+/// The backend for one bucket. It is cheap to create, because it connects on first use.
 pub struct ObjectBackend {
-    client: Arc<Client>,
+    client: Arc<BucketClient>,
     source: SourceId,
     path: Bytes,
     conditions: tokio::sync::OnceCell<probe::Conditions>,
-    listed: listed::Listed,
-    learnt: attributes::Learnt,
+    listed: listed::EtagMap,
+    attribute_cache: attributes::AttributeCache,
 }
 
-/// What the requests to one store are signed with; may be replaced while it serves.
+/// A handle to a backend's credentials, which can be replaced while the backend is in use.
 #[derive(Clone)]
-pub struct Signer(Arc<Client>);
+pub struct Signer(Arc<BucketClient>);
 
 impl Signer {
-    /// Signs with the credentials of `other` from now on. Requests under way keep the old ones.
+    /// Switches to the credentials of `other`. Requests in flight keep the old credentials.
     pub fn replace(&self, other: &Signer) {
         self.0.replace_credentials(&other.0);
     }
 
-    /// Returns the keys that workers need: those given beside the source, or those in this
-    /// process's environment, which workers cannot read. `None` if each process finds its own
-    /// keys.
+    /// Returns the access keys that must be sent to workers, or `None` if each process loads its
+    /// own.
+    ///
+    /// Workers cannot load keys that were passed with the source or that come from this process's
+    /// environment or files.
     ///
     /// # Errors
-    /// When there are none to be had.
+    /// Fails if the keys cannot be loaded.
     pub async fn keys_to_send(&self) -> Result<Option<StaticKeys>> {
         self.0.keys_to_send().await
     }
 }
 
 impl ObjectBackend {
-    /// What its requests are signed with.
+    /// Returns a handle to this backend's credentials.
     pub fn signer(&self) -> Signer {
         Signer(self.client.clone())
     }
 }
 
-/// Makes the backend of an `oss://` or `s3://` source. No network I/O; must run inside a tokio runtime only once requests are sent.
-/// `keys`: literal keys that came beside the source ([`efc_common::source::SecretRef::Keys`], or `Env` read by the mounting process).
+/// Creates the backend for an `oss://` or `s3://` source.
+///
+/// This does no network I/O and needs no tokio runtime until the first request. `keys` are the
+/// literal keys passed with the source, either [`efc_common::source::SecretRef::Keys`] or `Env`
+/// keys that the mount process has read.
 ///
 /// # Errors
-/// [`Kind::Invalid`] that names the option or the missing credential and the cure.
+/// Returns [`Kind::Invalid`] for an invalid option or a missing credential. The message names it
+/// and suggests a fix.
 pub fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<ObjectBackend> {
     let credentials = Credentials::new(spec, keys)?;
-    let client = Arc::new(Client::new(spec, credentials)?);
+    let client = Arc::new(BucketClient::new(spec, credentials)?);
     let path = Bytes::copy_from_slice(spec.path.as_bytes());
-    let (conditions, listed, learnt) = Default::default();
-    Ok(ObjectBackend { client, source: spec.id(), path, conditions, listed, learnt })
+    let (conditions, listed, attribute_cache) = Default::default();
+    Ok(ObjectBackend { client, source: spec.id(), path, conditions, listed, attribute_cache })
 }
 
 #[async_trait]
@@ -125,19 +139,20 @@ impl Backend for ObjectBackend {
         Capabilities { shared_listing: true, path_locators: true, conditional_read: true, ..Capabilities::default() }
     }
 
-    /// Checks bucket, key and endpoint by asking for the bucket's location: neither a LIST nor a HEAD. Keys that may not ask that (and
-    /// servers that cannot answer) are checked by a list of one key. A prefix without any key is an empty directory, not an error.
+    /// Checks the bucket, access key and endpoint with GetBucketLocation, which avoids a LIST or
+    /// HEAD. If that call is forbidden or unsupported, lists one key instead. A prefix with no keys
+    /// counts as an empty directory.
     async fn root(&self) -> Result<Node> {
-        let call = Call { query: &[("location", b"")], ..Call::new(Method::GET, b"") };
+        let call = StoreRequest { query: &[("location", b"")], ..StoreRequest::new(Method::GET, b"") };
         match self.client.send(&call).await {
             Ok(answer) => {
                 self.client.collect(answer.into_body(), LIST_BYTES_MAX).await?;
                 let mut root = directory::directory_node(self.path.to_vec(), 0);
-                // Its marker is read when somebody needs the attributes.
+                // Defer reading the marker until a caller needs the attributes.
                 root.attr.partial = !self.path.is_empty();
                 Ok(root)
             }
-            Err(e) if may_not_ask_location(&e) => {
+            Err(e) if is_location_call_rejected(&e) => {
                 let listing = self.list_keys(&self.path, false, 1, "").await?;
                 Ok(directory::directory_node(self.path.to_vec(), marker_mtime(&self.path, &listing)))
             }
@@ -145,10 +160,10 @@ impl Backend for ObjectBackend {
         }
     }
 
-    /// One LIST, or two when the name has many neighbours that begin with it. The first look-up in
-    /// a directory also needs a HEAD of its marker.
+    /// Costs one LIST, or two if many keys start with the name. The first lookup in a directory
+    /// also sends a HEAD for the directory's marker.
     async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
-        let Place::Directory(prefix) = place(dir) else { return Err(not_a_directory()) };
+        let ParsedLocator::Directory(prefix) = parse_locator(dir) else { return Err(not_a_directory()) };
         let absent = || Error::new(Kind::NotFound, "no such name in this directory");
         let segment = names::decode(name).ok_or_else(absent)?;
         let key = [prefix, &segment.bytes].concat();
@@ -156,7 +171,7 @@ impl Backend for ObjectBackend {
         let listing = self.list_keys(&key, true, LOOKUP_KEYS, "").await?;
         let mut is_directory = listing.prefixes.contains(&below);
         if !is_directory && listing.next.is_some() {
-            // `key-x` comes before `key/`, so the directory may be out of sight.
+            // `key-x` sorts before `key/`, so the directory may be beyond this page.
             let first = self.list_keys(&below, false, 1, "").await?;
             is_directory = !first.objects.is_empty() || !first.unusable.is_empty();
         }
@@ -169,10 +184,10 @@ impl Backend for ObjectBackend {
         self.complete_found(dir, node).await
     }
 
-    /// One HEAD. A directory without a marker needs a LIST of one key as well.
+    /// Costs one HEAD. A directory without a marker also needs a LIST of one key.
     async fn getattr(&self, locator: &Bytes) -> Result<Node> {
-        match place(locator) {
-            Place::Directory(prefix) => {
+        match parse_locator(locator) {
+            ParsedLocator::Directory(prefix) => {
                 if !prefix.is_empty() {
                     match self.node_with_attributes(locator).await {
                         Err(e) if attributes::is_absent(&e) => {}
@@ -186,12 +201,12 @@ impl Backend for ObjectBackend {
                 }
                 Ok(directory::directory_node(prefix.to_vec(), marker_mtime(prefix, &listing)))
             }
-            Place::File(_) => self.node_with_attributes(locator).await,
+            ParsedLocator::File(_) => self.node_with_attributes(locator).await,
         }
     }
 
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
-        let Place::Directory(prefix) = place(dir) else { return Err(not_a_directory()) };
+        let ParsedLocator::Directory(prefix) = parse_locator(dir) else { return Err(not_a_directory()) };
         let cursor = from.as_deref().map_or(Ok(Cursor::default()), Cursor::decode)?;
         let listing = self.list_keys(prefix, true, PAGE_KEYS, &cursor.token).await?;
         let nothing = listing.objects.is_empty() && listing.prefixes.is_empty() && listing.unusable.is_empty();
@@ -201,32 +216,34 @@ impl Backend for ObjectBackend {
         if listing.next.as_ref().is_some_and(|next| *next == cursor.token) {
             return Err(Error::new(Kind::Corrupt, "the server's listing does not advance"));
         }
-        let keeps = cursor.keeps || from.is_none() && self.keeps_attributes(prefix, &listing).await?;
-        let mut page = directory::page(prefix, listing, Cursor { keeps, ..cursor });
-        if keeps {
+        let has_attributes =
+            cursor.has_attributes || from.is_none() && self.may_have_attributes(prefix, &listing).await?;
+        let mut page = directory::page(prefix, listing, Cursor { has_attributes, ..cursor });
+        if has_attributes {
             self.complete(&mut page);
         }
         Ok(page)
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
-        let Place::File(key) = place(locator) else {
+        let ParsedLocator::File(key) = parse_locator(locator) else {
             return Err(Error::new(Kind::IsADirectory, "a directory cannot be read"));
         };
-        let asked = Version::decode(&self.listed.answered(locator, version))?;
-        let refusal = match read::read(&self.client, key, &asked, range.clone()).await {
+        let expected = Version::decode(&self.listed.version_for_get(locator, version))?;
+        let refusal = match read::read(&self.client, key, &expected, range.clone()).await {
             Err(e) if e.is(Kind::Stale) => e,
             answer => return answer,
         };
-        let asked = self.ask_again(locator, version).await.ok_or(refusal)?;
-        read::read(&self.client, key, &Version::decode(&asked)?, range).await
+        let expected = self.find_get_version(locator, version).await.ok_or(refusal)?;
+        read::read(&self.client, key, &Version::decode(&expected)?, range).await
     }
 
-    /// The content of an object that its mode says to be a link.
+    /// Reads the target from the object's content. The stored mode must mark the object as a
+    /// symbolic link.
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
         let node = self.node_with_attributes(locator).await?;
         if node.attr.kind != FileKind::Symlink {
-            return Err(Error::new(Kind::Invalid, "the object is no symbolic link"));
+            return Err(Error::new(Kind::Invalid, "the object is not a symbolic link"));
         }
         let target = self.read(locator, &node.version, 0..node.attr.size.min(LINK_BYTES_MAX)).await?;
         Ok(target.try_collect::<Vec<_>>().await?.concat().into())
@@ -237,13 +254,14 @@ impl Backend for ObjectBackend {
     }
 
     async fn statfs(&self) -> Result<FsStats> {
-        Err(Error::new(Kind::Unsupported, "an object store has no capacity"))
+        Err(Error::new(Kind::Unsupported, "object stores do not report a capacity"))
     }
 }
 
 impl ObjectBackend {
-    /// One list request: up to `max` keys that begin with `prefix`, folded at the next `/` if `fold`.
-    async fn list_keys(&self, prefix: &[u8], fold: bool, max: usize, token: &str) -> Result<Listing> {
+    /// Lists up to `max` keys that start with `prefix`, in one request. If `fold` is set, keys are
+    /// grouped into common prefixes at the next `/`.
+    async fn list_keys(&self, prefix: &[u8], fold: bool, max: usize, token: &str) -> Result<ListResponse> {
         let max = max.to_string();
         let mut query: Vec<(&'static str, &[u8])> =
             vec![("list-type", b"2"), ("encoding-type", b"url"), ("max-keys", max.as_bytes())];
@@ -256,16 +274,16 @@ impl ObjectBackend {
         if !token.is_empty() {
             query.push(("continuation-token", token.as_bytes()));
         }
-        let answer = self.client.send(&Call { query: &query, ..Call::new(Method::GET, b"") }).await?;
+        let answer = self.client.send(&StoreRequest { query: &query, ..StoreRequest::new(Method::GET, b"") }).await?;
         let body = self.client.collect(answer.into_body(), LIST_BYTES_MAX).await?;
         list::parse(&body)
     }
 }
 
-/// A copy by parts of a size to choose, so that tests need no object of 5 GiB.
+/// Performs a multipart copy with a custom part size, so that tests do not need huge objects.
 ///
 /// # Errors
-/// As [`crate::objects::Objects::copy`].
+/// Fails in the same cases as [`crate::objects::Objects::copy`].
 pub async fn copy_by_parts(
     objects: &dyn crate::objects::Objects,
     source: (&Bytes, &Bytes),
@@ -278,25 +296,26 @@ pub async fn copy_by_parts(
 }
 
 fn not_a_directory() -> Error {
-    Error::new(Kind::NotADirectory, "an object is no directory")
+    Error::new(Kind::NotADirectory, "the object is not a directory")
 }
 
-/// The bucket may well be there and readable. Not so when the key itself was refused.
-fn may_not_ask_location(e: &Error) -> bool {
+/// Returns whether only the GetBucketLocation call was rejected, so that the bucket may still be
+/// readable. This is false if the access key itself is invalid.
+fn is_location_call_rejected(e: &Error) -> bool {
     let denied = e.is(Kind::PermissionDenied) && matches!(e.context("code"), None | Some("AccessDenied"));
     let other =
         e.is(Kind::Invalid) && e.context("status") == Some("400") && e.context("code") != Some("InvalidBucketName");
     denied || other || e.is(Kind::Unsupported)
 }
 
-fn marker_mtime(prefix: &[u8], listing: &Listing) -> i64 {
+fn marker_mtime(prefix: &[u8], listing: &ListResponse) -> i64 {
     listing.objects.first().filter(|o| o.key == prefix && !prefix.is_empty()).map_or(0, |o| o.version.mtime_secs)
 }
 
-/// The version that a HEAD or GET answer describes.
+/// Extracts the version from the headers of a HEAD or GET response.
 fn head_version(headers: &http::HeaderMap) -> Result<Version> {
     let text = |name| headers.get(name).and_then(|v| v.to_str().ok());
-    let bad = |what| Error::new(Kind::Corrupt, format!("the server's answer has no usable {what}"));
+    let bad = |what| Error::new(Kind::Corrupt, format!("the server's response has no usable {what}"));
     let size = text(header::CONTENT_LENGTH).and_then(|v| v.parse().ok()).ok_or_else(|| bad("Content-Length"))?;
     let mtime_secs = last_modified(headers).ok_or_else(|| bad("Last-Modified"))?;
     let etag = headers.get(header::ETAG).map_or(&b""[..], |v| bare_etag(v.as_bytes())).to_vec();

@@ -1,11 +1,14 @@
-//! Multipart uploads: begin, parts sent and parts copied inside the store, completion, abortion, and the list of those that were never ended.
+//! Multipart uploads: starting, uploading and copying parts, completing, aborting and listing.
+//!
+//! These methods implement the multipart calls of [`crate::objects::Objects`]. The checks on a
+//! copy's source version are also used by `copy`.
 
 use super::ObjectBackend;
-use super::client::Call;
+use super::client::StoreRequest;
 use super::document::{self, element};
-use super::put::{Headers, if_match, loses_tags, refused};
+use super::put::{Headers, if_match, loses_tags, map_condition_error};
 use super::version::{Version, bare_etag, key_of};
-use crate::objects::{Condition, Metadata, OpenUpload, Part, UploadId};
+use crate::objects::{Condition, Metadata, OpenUpload, UploadId, UploadedPart};
 use bytes::Bytes;
 use efc_common::node::{Node, Time};
 use efc_common::{Error, Kind, Result, Retry};
@@ -15,9 +18,10 @@ use reqsign_core::time::Timestamp;
 use std::ops::Range;
 use std::time::Duration;
 
-/// Stores put large objects together before they answer: as much longer than `timeout` is waited for it.
-pub(crate) const COMPLETE_PATIENCE: Duration = Duration::from_secs(60);
-/// Slowest copy inside a store, bytes a second, before it is taken for dead.
+/// The time allowed in addition to `timeout` for completing an upload. Stores assemble the object
+/// before they respond.
+pub(crate) const COMPLETE_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
+/// The minimum expected speed of a server-side copy, in bytes per second. Slower copies time out.
 const COPY_RATE: u64 = 64 << 20;
 
 const GONE: &str = "the source of the copy changed or was removed";
@@ -27,7 +31,8 @@ impl ObjectBackend {
     pub(super) async fn begin_upload(&self, locator: &Bytes, m: &Metadata) -> Result<UploadId> {
         let key = key_of(locator)?;
         let headers = self.with_defaults(key, self.metadata_headers(locator, m)?);
-        let call = |headers| Call { query: &[("uploads", b"")], headers, ..Call::new(Method::POST, key) };
+        let call =
+            |headers| StoreRequest { query: &[("uploads", b"")], headers, ..StoreRequest::new(Method::POST, key) };
         let answer = match self.tags(key, m).await? {
             None => self.client.send(&call(headers)).await?,
             Some(tags) => match self.client.send(&call([headers.clone(), vec![tags]].concat())).await {
@@ -38,7 +43,7 @@ impl ObjectBackend {
         let (_, mut fields) = document::fields(&self.client, answer, "InitiateMultipartUploadResult").await?;
         match fields.remove("UploadId") {
             Some(id) if !id.is_empty() => Ok(UploadId(id)),
-            _ => Err(Error::new(Kind::Corrupt, "an upload was begun without an id").with_retry(Retry::Later)),
+            _ => Err(Error::new(Kind::Corrupt, "the store returned no id for a new upload").with_retry(Retry::Later)),
         }
     }
 
@@ -49,10 +54,10 @@ impl ObjectBackend {
         upload: &UploadId,
         number: u32,
         body: &[Bytes],
-    ) -> Result<Part> {
+    ) -> Result<UploadedPart> {
         let text = number.to_string();
         let query = part_query(&text, upload);
-        let call = Call { query: &query, body, ..Call::new(Method::PUT, key_of(locator)?) };
+        let call = StoreRequest { query: &query, body, ..StoreRequest::new(Method::PUT, key_of(locator)?) };
         let (head, rest) = self.client.send(&call).await?.into_parts();
         self.client.collect(rest, 64 << 10).await?;
         let etag = head.headers.get(header::ETAG).map(HeaderValue::as_bytes);
@@ -67,12 +72,14 @@ impl ObjectBackend {
         number: u32,
         (source, version): (&Bytes, &Bytes),
         range: Range<u64>,
-    ) -> Result<Part> {
+    ) -> Result<UploadedPart> {
         self.check_source(source, version).await?;
-        self.copy_part_raw(locator, upload, number, (source, &Version::decode(version)?), range).await.map_err(changed)
+        self.copy_part_raw(locator, upload, number, (source, &Version::decode(version)?), range)
+            .await
+            .map_err(map_copy_error)
     }
 
-    /// The request alone.
+    /// Sends UploadPartCopy without checking the source's version first.
     pub(super) async fn copy_part_raw(
         &self,
         locator: &Bytes,
@@ -80,10 +87,10 @@ impl ObjectBackend {
         number: u32,
         (source, version): (&Bytes, &Version),
         range: Range<u64>,
-    ) -> Result<Part> {
+    ) -> Result<UploadedPart> {
         if range.is_empty() || range.end > version.size {
             let Range { start, end } = range;
-            let message = format!("range {start}..{end} is no part of the source's {} bytes", version.size);
+            let message = format!("range {start}..{end} is empty or outside the source's {} bytes", version.size);
             return Err(Error::new(Kind::Invalid, message));
         }
         let text = number.to_string();
@@ -91,45 +98,50 @@ impl ObjectBackend {
         let mut headers = self.source_headers(source, version)?;
         let bytes = format!("bytes={}-{}", range.start, range.end - 1);
         let name = self.client.dialect.pick("x-amz-copy-source-range", "x-oss-copy-source-range");
-        let bytes = HeaderValue::from_str(&bytes).map_err(|_| Error::new(Kind::Invalid, "no such range"))?;
+        let bytes = HeaderValue::from_str(&bytes).map_err(|_| Error::new(Kind::Invalid, "invalid copy range"))?;
         headers.push((HeaderName::from_static(name), bytes));
-        let patience = copy_patience(range.end - range.start);
-        let call = Call { query: &query, headers, patience, ..Call::new(Method::PUT, key_of(locator)?) };
+        let extra_timeout = copy_extra_timeout(range.end - range.start);
+        let call =
+            StoreRequest { query: &query, headers, extra_timeout, ..StoreRequest::new(Method::PUT, key_of(locator)?) };
         let answer = self.client.send(&call).await?;
         let (head, fields) = document::fields(&self.client, answer, "CopyPartResult").await?;
         let etag = fields.get("ETag").map(String::as_bytes).or(head.get(header::ETAG).map(HeaderValue::as_bytes));
         part_of(number, etag)
     }
 
-    /// Does the store itself make sure that the source of a copy is still this version?
-    async fn holds_source(&self, version: &Bytes) -> Result<bool> {
+    /// Returns whether the store itself verifies that a copy's source has this version.
+    async fn verifies_copy_source(&self, version: &Bytes) -> Result<bool> {
         Ok(self.conditions().await?.source && !Version::decode(version)?.etag.is_empty())
     }
 
-    /// Is the source of a copy still this version? Only where the store does not look itself.
+    /// Checks with HEAD that a copy's source still has `version`, unless the store verifies that
+    /// itself.
     pub(super) async fn check_source(&self, source: &Bytes, version: &Bytes) -> Result<()> {
-        if self.holds_source(version).await? {
+        if self.verifies_copy_source(version).await? {
             return Ok(());
         }
         let known = self.check(source, &Condition::Version(version.clone())).await;
         known.map_err(|e| if e.is(Kind::Conflict) { Error::new(Kind::Stale, GONE).caused_by(e) } else { e })
     }
 
-    /// The same, with the metadata of the source.
+    /// Like [`Self::check_source`], but always sends a HEAD and returns the source's metadata.
     pub(super) async fn source_metadata(&self, source: &Bytes, version: &Bytes) -> Result<Metadata> {
         match self.head_object(source).await {
-            Ok((node, metadata)) if node.version == *version || self.holds_source(version).await? => Ok(metadata),
+            Ok((node, metadata)) if node.version == *version || self.verifies_copy_source(version).await? => {
+                Ok(metadata)
+            }
             Ok(_) => Err(Error::new(Kind::Stale, GONE)),
             Err(e) if e.is(Kind::NotFound) => Err(Error::new(Kind::Stale, GONE).caused_by(e)),
             Err(e) => Err(e),
         }
     }
 
-    /// What names the source of a copy, and holds it to its version.
+    /// Returns the headers that identify a copy's source and require it to have `version`.
     pub(super) fn source_headers(&self, source: &Bytes, version: &Version) -> Result<Headers> {
         let dialect = self.client.dialect;
         let from = format!("/{}/{}", self.client.about.bucket, super::sign::encode_path(key_of(source)?));
-        let from = HeaderValue::from_str(&from).map_err(|_| Error::new(Kind::Invalid, "the source cannot be named"))?;
+        let from = HeaderValue::from_str(&from)
+            .map_err(|_| Error::new(Kind::Invalid, "the copy source cannot be sent in a header"))?;
         let name = dialect.pick("x-amz-copy-source", "x-oss-copy-source");
         let mut headers = vec![(HeaderName::from_static(name), from)];
         if !version.etag.is_empty() {
@@ -139,22 +151,24 @@ impl ObjectBackend {
         Ok(headers)
     }
 
-    /// See [`crate::objects::Objects::complete`]. The size of what came out is not in the answer, so this ends with a HEAD.
+    /// See [`crate::objects::Objects::complete`]. The response lacks the object's size, so this
+    /// also sends a HEAD.
     pub(super) async fn complete_upload(
         &self,
         locator: &Bytes,
         upload: &UploadId,
-        parts: &[Part],
+        parts: &[UploadedPart],
         condition: &Condition,
     ) -> Result<Node> {
         let headers = self.condition(locator, condition).await?;
         let done = self.complete_raw(locator, upload, parts, headers).await;
         let etag = done.map_err(|e| match e.context("code") {
-            // Somebody wrote the key while S3 put the parts together; it wants to have them all again.
+            // Another client wrote the key while S3 was assembling the parts. A retry cannot
+            // succeed, because S3 requires a new upload.
             Some("ConditionalRequestConflict") => {
                 Error::new(Kind::Conflict, "somebody else changed the object meanwhile").caused_by(e)
             }
-            _ => refused(e, condition),
+            _ => map_condition_error(e, condition),
         })?;
         let node = self.head_object(locator).await?.0;
         let replaced = match Version::decode(&node.version) {
@@ -168,12 +182,12 @@ impl ObjectBackend {
         Ok(node)
     }
 
-    /// The completion alone. Gives the ETag it was answered with.
+    /// Sends CompleteMultipartUpload and returns the new object's ETag.
     pub(super) async fn complete_raw(
         &self,
         locator: &Bytes,
         upload: &UploadId,
-        parts: &[Part],
+        parts: &[UploadedPart],
         mut headers: Headers,
     ) -> Result<Vec<u8>> {
         let mut xml = String::from("<CompleteMultipartUpload>");
@@ -185,12 +199,12 @@ impl ObjectBackend {
         }
         xml.push_str("</CompleteMultipartUpload>");
         headers.push((header::CONTENT_TYPE, HeaderValue::from_static("application/xml")));
-        let call = Call {
+        let call = StoreRequest {
             query: &[("uploadId", upload.0.as_bytes())],
             headers,
             body: &[xml.into()],
-            patience: COMPLETE_PATIENCE,
-            ..Call::new(Method::POST, key_of(locator)?)
+            extra_timeout: COMPLETE_EXTRA_TIMEOUT,
+            ..StoreRequest::new(Method::POST, key_of(locator)?)
         };
         let answer = self.client.send(&call).await?;
         let (_, fields) = document::fields(&self.client, answer, "CompleteMultipartUploadResult").await?;
@@ -200,7 +214,7 @@ impl ObjectBackend {
     /// See [`crate::objects::Objects::abort`].
     pub(super) async fn abort_upload(&self, locator: &Bytes, upload: &UploadId) -> Result<()> {
         let query: &[(&'static str, &[u8])] = &[("uploadId", upload.0.as_bytes())];
-        match self.client.send(&Call { query, ..Call::new(Method::DELETE, key_of(locator)?) }).await {
+        match self.client.send(&StoreRequest { query, ..StoreRequest::new(Method::DELETE, key_of(locator)?) }).await {
             Ok(answer) => self.client.collect(answer.into_body(), 64 << 10).await.map(drop),
             Err(e) if e.is(Kind::NotFound) && e.context("code") != Some("NoSuchBucket") => Ok(()),
             Err(e) => Err(e),
@@ -213,7 +227,7 @@ impl ObjectBackend {
         let mut marker: Option<(Vec<u8>, String)> = None;
         loop {
             let page = self.uploads_page(marker.as_ref()).await?;
-            // Some servers do not look at the prefix.
+            // Some servers ignore the prefix.
             all.extend(page.uploads.into_iter().filter(|u| u.locator.starts_with(&self.path)));
             match page.next {
                 None => return Ok(all),
@@ -234,7 +248,7 @@ impl ObjectBackend {
         if let Some((key, id)) = marker {
             query.extend([("key-marker", &key[..]), ("upload-id-marker", id.as_bytes())]);
         }
-        let answer = self.client.send(&Call { query: &query, ..Call::new(Method::GET, b"") }).await?;
+        let answer = self.client.send(&StoreRequest { query: &query, ..StoreRequest::new(Method::GET, b"") }).await?;
         let mut page = UploadsPage::default();
         document::elements(&self.client, answer, "ListMultipartUploadsResult", |path, value| page.end(path, value))
             .await?;
@@ -242,7 +256,7 @@ impl ObjectBackend {
     }
 }
 
-/// A list of uploads as it is read.
+/// The parser state and result for one page of ListMultipartUploads.
 #[derive(Default)]
 struct UploadsPage {
     encoded: bool,
@@ -274,7 +288,7 @@ impl UploadsPage {
     fn finish(mut self) -> Result<UploadsPage> {
         for [key, id, begun] in std::mem::take(&mut self.raw) {
             let key = document::key(&key, self.encoded);
-            // An upload whose begin nobody knows counts as old, hence is swept.
+            // An upload with no start time counts as old, so that it gets cleaned up.
             let secs = begun.trim().parse::<Timestamp>().map_or(0, |t| t.as_second());
             let locator = if key.ends_with(b"/") { key.into() } else { super::version::file_locator(key) };
             self.uploads.push(OpenUpload { locator, id: UploadId(id), begun: Time { secs, nanos: 0 } });
@@ -294,20 +308,20 @@ fn part_query<'a>(number: &'a str, upload: &'a UploadId) -> [(&'static str, &'a 
     [("partNumber", number.as_bytes()), ("uploadId", upload.0.as_bytes())]
 }
 
-fn part_of(number: u32, etag: Option<&[u8]>) -> Result<Part> {
+fn part_of(number: u32, etag: Option<&[u8]>) -> Result<UploadedPart> {
     match etag.map(bare_etag) {
-        Some(etag) if !etag.is_empty() => Ok(Part { number, etag: etag.to_vec() }),
-        _ => Err(Error::new(Kind::Corrupt, "the store took a part and gave no ETag for it").with_retry(Retry::Later)),
+        Some(etag) if !etag.is_empty() => Ok(UploadedPart { number, etag: etag.to_vec() }),
+        _ => Err(Error::new(Kind::Corrupt, "the store returned no ETag for an uploaded part").with_retry(Retry::Later)),
     }
 }
 
-/// How much longer than `timeout` a copy of so many bytes may take before the store answers.
-pub(crate) fn copy_patience(bytes: u64) -> Duration {
+/// Returns the time allowed in addition to `timeout` for a server-side copy of `bytes` bytes.
+pub(crate) fn copy_extra_timeout(bytes: u64) -> Duration {
     Duration::from_secs(bytes / COPY_RATE)
 }
 
-/// What a copy's refusal says of its source.
-pub(super) fn changed(e: Error) -> Error {
+/// Converts a copy error to `Stale` if it means that the source was changed or removed.
+pub(super) fn map_copy_error(e: Error) -> Error {
     let gone = e.is(Kind::Stale) || (e.is(Kind::NotFound) && e.context("code") == Some("NoSuchKey"));
     if gone { Error::new(Kind::Stale, GONE).caused_by(e) } else { e }
 }
@@ -317,7 +331,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_of_uploads() {
+    fn a_page_of_uploads_is_parsed() {
         let mut page = UploadsPage::default();
         let p = |names: &[&str]| names.iter().map(|n| n.to_string()).collect::<Vec<_>>();
         for (path, value) in [

@@ -1,8 +1,8 @@
 //! Connections to a store, direct or through an HTTP proxy. The environment names the proxy
 //! (`HTTP_PROXY`, `HTTPS_PROXY`, `NO_PROXY`, in upper or lower case).
 //!
-//! For an http store, the proxy gets requests with the whole URL. For an https store, it only
-//! passes bytes on (CONNECT). Loopback addresses are never reached through a proxy.
+//! For an http store, requests go to the proxy with an absolute URL. For an https store, the proxy
+//! only tunnels bytes (CONNECT). Loopback addresses always bypass the proxy.
 
 use efc_common::{Error, Kind, Result};
 use futures::FutureExt;
@@ -24,35 +24,41 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Opens connections to one store.
 #[derive(Clone)]
-pub(super) enum Way {
-    /// To the store itself.
-    Straight(HttpConnector),
-    /// To a proxy that sees the requests.
+pub(super) enum StoreConnector {
+    /// Connects directly to the store.
+    Direct(HttpConnector),
+    /// Connects to a proxy that forwards HTTP requests.
     Proxy(HttpConnector, Uri),
-    /// Through a proxy that sees only bytes.
+    /// Connects through a proxy's CONNECT tunnel.
     Tunnel(Tunnel<HttpConnector>),
 }
 
-/// The proxies of the environment.
+/// Reads the proxy settings from the environment.
 pub(super) fn from_env() -> Matcher {
     let value = |name: &str| std::env::var(name.to_ascii_lowercase()).or_else(|_| std::env::var(name));
     let value = |name: &str| value(name).unwrap_or_default();
     Matcher::builder().http(value("HTTP_PROXY")).https(value("HTTPS_PROXY")).no(value("NO_PROXY")).build()
 }
 
-impl Way {
-    /// Chooses the way to `store`. Also returns the header that authenticates each request to a
-    /// proxy, if the proxy wants one.
+impl StoreConnector {
+    /// Chooses how to connect to `store`. Also returns the `Proxy-Authorization` header if each
+    /// request needs one.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for a proxy that speaks anything but plain HTTP.
-    pub(super) fn to(store: &Uri, http: HttpConnector, proxies: &Matcher) -> Result<(Way, Option<HeaderValue>)> {
+    /// Returns [`Kind::Invalid`] if the proxy does not use plain HTTP.
+    pub(super) fn to(
+        store: &Uri,
+        http: HttpConnector,
+        proxies: &Matcher,
+    ) -> Result<(StoreConnector, Option<HeaderValue>)> {
         let host = store.host().unwrap_or_default().trim_matches(['[', ']']);
-        let is_here = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let Some(proxy) = proxies.intercept(store).filter(|_| !is_here) else { return Ok((Way::Straight(http), None)) };
+        let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let Some(proxy) = proxies.intercept(store).filter(|_| !is_loopback) else {
+            return Ok((StoreConnector::Direct(http), None));
+        };
         if proxy.uri().scheme_str() != Some("http") {
             let text = format!(
-                "the environment names the proxy {} for {store}: only http:// proxies are supported; NO_PROXY excepts hosts",
+                "the environment names the proxy {} for {store}: only http:// proxies are supported; add the host to NO_PROXY to bypass it",
                 proxy.uri()
             );
             return Err(Error::new(Kind::Invalid, text));
@@ -60,9 +66,9 @@ impl Way {
         tracing::debug!(proxy = %proxy.uri(), %store, "the store is reached through a proxy");
         let auth = proxy.basic_auth().cloned();
         if store.scheme_str() == Some("http") {
-            return Ok((Way::Proxy(http, proxy.uri().clone()), auth));
+            return Ok((StoreConnector::Proxy(http, proxy.uri().clone()), auth));
         }
-        Ok((Way::Tunnel(tunnel(http, &proxy)), None))
+        Ok((StoreConnector::Tunnel(tunnel(http, &proxy)), None))
     }
 }
 
@@ -74,47 +80,49 @@ fn tunnel(http: HttpConnector, proxy: &Intercept) -> Tunnel<HttpConnector> {
     }
 }
 
-impl Service<Uri> for Way {
-    type Response = Line;
+impl Service<Uri> for StoreConnector {
+    type Response = StoreConnection;
     type Error = BoxError;
-    type Future = BoxFuture<'static, std::result::Result<Line, BoxError>>;
+    type Future = BoxFuture<'static, std::result::Result<StoreConnection, BoxError>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<std::result::Result<(), BoxError>> {
         match self {
-            Way::Straight(http) | Way::Proxy(http, _) => http.poll_ready(cx).map_err(Into::into),
-            Way::Tunnel(tunnel) => tunnel.poll_ready(cx).map_err(Into::into),
+            StoreConnector::Direct(http) | StoreConnector::Proxy(http, _) => http.poll_ready(cx).map_err(Into::into),
+            StoreConnector::Tunnel(tunnel) => tunnel.poll_ready(cx).map_err(Into::into),
         }
     }
 
     fn call(&mut self, store: Uri) -> Self::Future {
-        let line = |is_proxied| move |io| Line { io, is_proxied };
+        let connection = |is_proxied| move |io| StoreConnection { io, is_proxied };
         match self {
-            Way::Straight(http) => http.call(store).map(move |c| Ok(c.map(line(false))?)).boxed(),
-            Way::Proxy(http, proxy) => http.call(proxy.clone()).map(move |c| Ok(c.map(line(true))?)).boxed(),
-            Way::Tunnel(tunnel) => tunnel.call(store).map(move |c| Ok(c.map(line(false))?)).boxed(),
+            StoreConnector::Direct(http) => http.call(store).map(move |c| Ok(c.map(connection(false))?)).boxed(),
+            StoreConnector::Proxy(http, proxy) => {
+                http.call(proxy.clone()).map(move |c| Ok(c.map(connection(true))?)).boxed()
+            }
+            StoreConnector::Tunnel(tunnel) => tunnel.call(store).map(move |c| Ok(c.map(connection(false))?)).boxed(),
         }
     }
 }
 
-/// A connection that knows whether a proxy reads its requests, which then have the whole URL.
-pub(super) struct Line {
+/// A connection that tells hyper whether it leads to a forwarding proxy, which needs absolute URLs.
+pub(super) struct StoreConnection {
     io: TokioIo<TcpStream>,
     is_proxied: bool,
 }
 
-impl Connection for Line {
+impl Connection for StoreConnection {
     fn connected(&self) -> Connected {
         self.io.connected().proxy(self.is_proxied)
     }
 }
 
-impl Read for Line {
+impl Read for StoreConnection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: ReadBufCursor<'_>) -> Poll<std::io::Result<()>> {
         Pin::new(&mut self.io).poll_read(cx, buf)
     }
 }
 
-impl Write for Line {
+impl Write for StoreConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<std::io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(cx, buf)
     }
@@ -144,22 +152,22 @@ impl Write for Line {
 mod tests {
     use super::*;
 
-    fn way(store: &str) -> Result<(Way, Option<HeaderValue>)> {
+    fn connector_for(store: &str) -> Result<(StoreConnector, Option<HeaderValue>)> {
         let proxies = Matcher::builder().http("http://me:secret@proxy:3128").https("proxy:3129").no("10.0.0.0/8,.near");
-        Way::to(&store.parse().expect("a store"), HttpConnector::new(), &proxies.build())
+        StoreConnector::to(&store.parse().expect("a store"), HttpConnector::new(), &proxies.build())
     }
 
     #[test]
-    fn only_far_stores_are_reached_through_the_proxy() {
+    fn loopback_and_no_proxy_hosts_bypass_the_proxy() {
         for near in
             ["http://10.1.2.3:9000", "https://s3.near", "http://localhost:9000", "http://127.0.0.1", "http://[::1]:1"]
         {
-            assert!(matches!(way(near), Ok((Way::Straight(_), None))), "{near}");
+            assert!(matches!(connector_for(near), Ok((StoreConnector::Direct(_), None))), "{near}");
         }
-        assert!(matches!(way("http://s3.far"), Ok((Way::Proxy(..), Some(_)))));
-        assert!(matches!(way("https://s3.far"), Ok((Way::Tunnel(_), None))));
+        assert!(matches!(connector_for("http://s3.far"), Ok((StoreConnector::Proxy(..), Some(_)))));
+        assert!(matches!(connector_for("https://s3.far"), Ok((StoreConnector::Tunnel(_), None))));
         let socks = Matcher::builder().all("socks5://proxy:1080").build();
-        let refused = Way::to(&"http://s3.far".parse().expect("a store"), HttpConnector::new(), &socks);
+        let refused = StoreConnector::to(&"http://s3.far".parse().expect("a store"), HttpConnector::new(), &socks);
         assert!(refused.is_err_and(|e| e.is(Kind::Invalid) && e.message().contains("socks5://proxy:1080")));
     }
 }

@@ -1,16 +1,19 @@
-//! Writing whole objects, appending, HEAD with metadata, and what makes a change conditional.
+//! Whole-object writes, appends, HEAD requests and write preconditions.
 //!
-//! Conditions. The store itself decides where it can (`If-None-Match: *`, `If-Match`, `x-oss-forbid-overwrite`); which of these a store honours is
-//! found out once (`probe`). For the rest a HEAD right before the change says no to whoever is late: OSS has no `If-Match` for PUT at all.
+//! Where possible, the store enforces preconditions through `If-None-Match: *`, `If-Match` or
+//! `x-oss-forbid-overwrite`. `probe` detects which of these work. For example, OSS has no
+//! `If-Match` for PUT. The fallback is a HEAD just before the change, which detects earlier writers
+//! but not concurrent ones.
 //!
-//! The node of what was written costs no request: its version needs size and ETag only (see `version`), and the answer to a PUT tells the ETag.
+//! Building the node for a new object needs no extra request. Its version consists of the size and
+//! the ETag (see `version`), and the PUT response contains the ETag.
 
 use super::body::total;
-use super::client::{Call, Dialect};
+use super::client::{Dialect, StoreRequest};
 use super::directory::{directory_node, file_node};
 use super::list::Object;
 use super::metadata::{self, DIRECTORY_TYPE};
-use super::version::{ETAG_BYTES_MAX, Place, Version, bare_etag, key_of, place};
+use super::version::{ETAG_BYTES_MAX, ParsedLocator, Version, bare_etag, key_of, parse_locator};
 use super::{ObjectBackend, document, head_version, last_modified, sign};
 use crate::objects::{Body, Condition, Metadata, TAGS_OF};
 use bytes::Bytes;
@@ -21,8 +24,8 @@ use http::{HeaderMap, Method};
 use percent_encoding::percent_decode_str;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Longest answer to a PUT that is read; there should be none.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+/// The maximum size of a PUT response body, which should be empty.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 pub(super) type Headers = Vec<(HeaderName, HeaderValue)>;
 
@@ -45,13 +48,12 @@ impl ObjectBackend {
                 answer => answer,
             },
         };
-        let answer = answer.map_err(|e| refused(e, condition))?;
+        let answer = answer.map_err(|e| map_condition_error(e, condition))?;
         self.written(locator, &answer, None, total(&body)).await
     }
 
-    /// Adds the storage class and the encryption of the mount options to the headers for `key`,
-    /// unless the object has its own. AES256 does not count as its own, because stores apply it by
-    /// default.
+    /// Adds the storage class and encryption from the mount options, unless `headers` already sets
+    /// them. The mount's encryption does override AES256, because stores apply AES256 by default.
     pub(super) fn with_defaults(&self, key: &[u8], mut headers: Headers) -> Headers {
         let defaults = &self.client.defaults;
         let encryption = self.client.dialect.pick("x-amz-server-side-encryption", "x-oss-server-side-encryption");
@@ -59,7 +61,8 @@ impl ObjectBackend {
             headers.retain(|(name, value)| name != encryption || value != "AES256");
         }
         let is_encrypted = headers.iter().any(|(name, _)| name == encryption);
-        // We must be able to read our own journals at once, so they are never archived.
+        // EFC's journals must be readable immediately, so they never get a storage class that could
+        // archive them.
         let is_journal = key.strip_prefix(&self.path[..]).is_some_and(|key| key.starts_with(b".efc/"));
         let has_own = |name: &HeaderName| match name.as_str().starts_with(encryption) {
             true => is_encrypted,
@@ -70,25 +73,33 @@ impl ObjectBackend {
         headers
     }
 
-    /// One PUT. Gives the headers of its answer.
+    /// Sends one PUT and returns the response headers.
     pub(super) async fn put_raw(&self, key: &[u8], headers: Headers, body: &[Bytes]) -> Result<HeaderMap> {
         let headers = self.with_defaults(key, headers);
-        let (head, rest) = self.client.send(&Call { headers, body, ..Call::new(Method::PUT, key) }).await?.into_parts();
-        // Read to its end, so that the connection can be used again.
-        self.client.collect(rest, ANSWER_BYTES_MAX).await?;
+        let (head, rest) = self
+            .client
+            .send(&StoreRequest { headers, body, ..StoreRequest::new(Method::PUT, key) })
+            .await?
+            .into_parts();
+        // Drain the body so that the connection can be reused.
+        self.client.collect(rest, RESPONSE_BYTES_MAX).await?;
         Ok(head.headers)
     }
 
-    /// Returns the tags of the object `key` as a header for its next version. Stores keep tags
-    /// only when they copy. `None` if `m` knows of no tags, or if the credentials may not read
-    /// them.
+    /// Fetches the tags of the object `key` as a header for its next version, because stores
+    /// preserve tags only in copies. Returns `None` if `m` indicates no tags or the credentials may
+    /// not read them.
     pub(super) async fn tags(&self, key: &[u8], m: &Metadata) -> Result<Option<(HeaderName, HeaderValue)>> {
         if !m.headers.contains_key(metadata::tag_count(self.client.dialect)) {
             return Ok(None);
         }
         let other: Option<Vec<u8>> = m.headers.get(TAGS_OF).map(|text| percent_decode_str(text).collect());
         let key = other.as_deref().unwrap_or(key);
-        let answer = match self.client.send(&Call { query: &[("tagging", b"")], ..Call::new(Method::GET, key) }).await {
+        let answer = match self
+            .client
+            .send(&StoreRequest { query: &[("tagging", b"")], ..StoreRequest::new(Method::GET, key) })
+            .await
+        {
             Err(e) if e.is(Kind::NotFound) || loses_tags(&e) => return Ok(None),
             answer => answer?,
         };
@@ -108,16 +119,17 @@ impl ObjectBackend {
         Ok(Some((name, sign::header_value(&text)?)))
     }
 
-    /// Metadata as headers; a marker is called one.
+    /// Encodes metadata as headers. A directory marker gets the directory content type by default.
     pub(super) fn metadata_headers(&self, locator: &[u8], m: &Metadata) -> Result<Headers> {
         let mut headers = metadata::headers(self.client.dialect, m)?;
-        if m.content_type.is_none() && matches!(place(locator), Place::Directory(_)) {
+        if m.content_type.is_none() && matches!(parse_locator(locator), ParsedLocator::Directory(_)) {
             headers.push((header::CONTENT_TYPE, HeaderValue::from_static(DIRECTORY_TYPE)));
         }
         Ok(headers)
     }
 
-    /// The headers that make a change of `locator` conditional. Where the store does not decide, this is the moment when it is looked at.
+    /// Returns the headers that make the store enforce `condition`. If the store cannot, checks the
+    /// condition now with HEAD and returns no headers.
     pub(super) async fn condition(&self, locator: &Bytes, condition: &Condition) -> Result<Headers> {
         match condition {
             Condition::Any => Ok(Vec::new()),
@@ -133,7 +145,7 @@ impl ObjectBackend {
         }
     }
 
-    /// The header for [`Condition::Absent`].
+    /// Returns the header that enforces [`Condition::Absent`].
     pub(super) fn absent_header(&self) -> (HeaderName, HeaderValue) {
         self.client.dialect.pick(
             (header::IF_NONE_MATCH, HeaderValue::from_static("*")),
@@ -141,7 +153,7 @@ impl ObjectBackend {
         )
     }
 
-    /// Does the condition hold now?
+    /// Checks `condition` with HEAD, and fails with [`Kind::Conflict`] if it does not hold.
     pub(super) async fn check(&self, locator: &Bytes, condition: &Condition) -> Result<()> {
         if *condition == Condition::Any {
             return Ok(());
@@ -155,11 +167,14 @@ impl ObjectBackend {
             (Condition::Any, _) | (Condition::Absent, None) => Ok(()),
             (Condition::Version(wanted), Some(found)) if *wanted == found => Ok(()),
             (Condition::Absent, Some(_)) => Err(Error::new(Kind::Conflict, "the object exists already")),
-            (Condition::Version(_), _) => Err(Error::new(Kind::Conflict, "the object is no longer the version known")),
+            (Condition::Version(_), _) => {
+                Err(Error::new(Kind::Conflict, "the object no longer has the expected version"))
+            }
         }
     }
 
-    /// The node of what was just written to `locator`, from the headers of the answer and, where its document tells it, an ETag.
+    /// Builds the node for a newly written object from the response headers. `etag` is the ETag
+    /// from the response body, if any. Falls back to HEAD if there is no usable ETag.
     pub(super) async fn written(
         &self,
         locator: &Bytes,
@@ -172,7 +187,7 @@ impl ObjectBackend {
         if etag.is_empty() || etag.len() > ETAG_BYTES_MAX {
             return Ok(self.head_object(locator).await?.0);
         }
-        let mtime_secs = last_modified(headers).or_else(|| answered_at(headers)).unwrap_or_else(now);
+        let mtime_secs = last_modified(headers).or_else(|| response_date(headers)).unwrap_or_else(now);
         Ok(node_of(locator, Version { size, mtime_secs, etag }))
     }
 
@@ -185,36 +200,36 @@ impl ObjectBackend {
         let headers = if position == 0 { self.metadata_headers(locator, m)? } else { Vec::new() };
         let at = position.to_string();
         let query: &[(&'static str, &[u8])] = &[("append", b""), ("position", at.as_bytes())];
-        let call = Call { query, headers, body: &body, ..Call::new(Method::POST, key) };
+        let call = StoreRequest { query, headers, body: &body, ..StoreRequest::new(Method::POST, key) };
         let (head, rest) = self.client.send(&call).await?.into_parts();
-        self.client.collect(rest, ANSWER_BYTES_MAX).await?;
+        self.client.collect(rest, RESPONSE_BYTES_MAX).await?;
         self.written(locator, &head.headers, None, position + total(&body)).await
     }
 
     /// See [`crate::objects::Objects::head`].
     pub(super) async fn head_object(&self, locator: &Bytes) -> Result<(Node, Metadata)> {
-        let answer = self.client.send(&Call::new(Method::HEAD, key_of(locator)?)).await?;
+        let answer = self.client.send(&StoreRequest::new(Method::HEAD, key_of(locator)?)).await?;
         let node = node_of(locator, head_version(answer.headers())?);
         Ok((node, metadata::read(self.client.dialect, answer.headers())))
     }
 }
 
-/// The node of the object, or marker, that a locator names.
+/// Builds the node for the object or directory marker at `locator`.
 pub(super) fn node_of(locator: &[u8], version: Version) -> Node {
-    match place(locator) {
-        Place::Directory(prefix) => directory_node(prefix.to_vec(), version.mtime_secs),
-        Place::File(key) => file_node(Object { key: key.to_vec(), version }),
+    match parse_locator(locator) {
+        ParsedLocator::Directory(prefix) => directory_node(prefix.to_vec(), version.mtime_secs),
+        ParsedLocator::File(key) => file_node(Object { key: key.to_vec(), version }),
     }
 }
 
-/// `NAME: "etag"`.
+/// Builds the header `name` with the quoted `etag` as its value.
 pub(super) fn if_match(name: HeaderName, etag: &[u8]) -> Result<(HeaderName, HeaderValue)> {
     let value = HeaderValue::from_bytes(&[b"\"", etag, b"\""].concat());
     Ok((name, value.map_err(|_| Error::new(Kind::Invalid, "the version's ETag cannot be sent"))?))
 }
 
-/// Returns true if the credentials may not read or write tags. The write then goes on without
-/// them.
+/// Returns whether `e` means that tags are forbidden or unsupported, and logs a warning if so. The
+/// write then continues without tags.
 pub(super) fn loses_tags(e: &Error) -> bool {
     let loses = e.is(Kind::PermissionDenied) || e.is(Kind::Unsupported);
     if loses {
@@ -223,8 +238,8 @@ pub(super) fn loses_tags(e: &Error) -> bool {
     loses
 }
 
-/// What the refusal of a conditional change means: [`Kind::Conflict`] when it is the condition that did not hold.
-pub(super) fn refused(e: Error, condition: &Condition) -> Error {
+/// Converts the error from a conditional change to [`Kind::Conflict`] if the condition failed.
+pub(super) fn map_condition_error(e: Error, condition: &Condition) -> Error {
     let failed = match condition {
         Condition::Any => false,
         Condition::Absent => e.is(Kind::Stale),
@@ -235,7 +250,8 @@ pub(super) fn refused(e: Error, condition: &Condition) -> Error {
     if failed { Error::new(Kind::Conflict, "somebody else changed the object meanwhile").caused_by(e) } else { e }
 }
 
-pub(super) fn answered_at(headers: &HeaderMap) -> Option<i64> {
+/// Returns the response's `Date` header in seconds since the epoch.
+pub(super) fn response_date(headers: &HeaderMap) -> Option<i64> {
     let time = httpdate::parse_http_date(headers.get(header::DATE)?.to_str().ok()?).ok()?;
     Some(seconds(time))
 }

@@ -1,9 +1,11 @@
-//! Reading a range of one version of an object: one GET, whose answer is held against the version before a byte is passed on.
+//! Reads a range from one version of an object, with a single GET.
 //!
-//! A store serves one answer from one version, so checking the head (status, ETag or time, Content-Range) is enough to never mix two;
-//! the length is checked again as the bytes come. hyper's buffers are passed on as they are.
+//! A store serves each response from one version. To avoid mixing versions, it is therefore enough
+//! to check the status, the ETag (or modification time) and the Content-Range before yielding any
+//! data. The length is checked again as the data arrives. hyper's buffers are passed on without a
+//! copy.
 
-use super::client::{Call, Client, Dialect};
+use super::client::{BucketClient, Dialect, StoreRequest};
 use super::last_modified;
 use super::version::{Version, bare_etag};
 use crate::ByteStream;
@@ -17,7 +19,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// See [`crate::Backend::read`].
-pub(super) async fn read(client: &Arc<Client>, key: &[u8], version: &Version, range: Range<u64>) -> Result<ByteStream> {
+pub(super) async fn read(
+    client: &Arc<BucketClient>,
+    key: &[u8],
+    version: &Version,
+    range: Range<u64>,
+) -> Result<ByteStream> {
     if range.start > range.end || range.end > version.size {
         let Range { start, end } = range;
         return Err(Error::new(
@@ -34,16 +41,16 @@ pub(super) async fn read(client: &Arc<Client>, key: &[u8], version: &Version, ra
         headers.push((header::IF_MATCH, header_value(&[b"\"", &version.etag[..], b"\""].concat())?));
     }
     if client.dialect == Dialect::Oss {
-        // Without it OSS answers a range behind the end with the whole object.
+        // Without this header, OSS returns the whole object for a range past the end.
         headers.push((HeaderName::from_static("x-oss-range-behavior"), HeaderValue::from_static("standard")));
     }
-    let call = Call { headers, ..Call::new(Method::GET, key) };
-    let answer = client.send(&call).await.map_err(|e| match e.kind() {
+    let call = StoreRequest { headers, ..StoreRequest::new(Method::GET, key) };
+    let response = client.send(&call).await.map_err(|e| match e.kind() {
         Kind::NotFound if e.context("code") != Some("NoSuchBucket") => stale("it was removed").caused_by(e),
         _ => e,
     })?;
-    check(answer.status(), answer.headers(), version, &range)?;
-    let state = Body { client: Arc::clone(client), body: answer.into_body(), left: range.end - range.start };
+    check(response.status(), response.headers(), version, &range)?;
+    let state = Body { client: Arc::clone(client), body: response.into_body(), left: range.end - range.start };
     Ok(stream::try_unfold(state, Body::step).boxed())
 }
 
@@ -55,34 +62,34 @@ fn stale(what: &str) -> Error {
     Error::new(Kind::Stale, format!("the object changed while it was read: {what}"))
 }
 
-/// Is this the answer for `range` of `version`?
+/// Checks that the response headers match `version` and `range`.
 fn check(status: StatusCode, headers: &HeaderMap, version: &Version, range: &Range<u64>) -> Result<()> {
     let etag = headers.get(header::ETAG).map_or(&b""[..], |v| bare_etag(v.as_bytes()));
     if !version.etag.is_empty() && etag != version.etag {
-        return Err(stale("its ETag is another"));
+        return Err(stale("its ETag differs"));
     }
-    // Without ETags the time of the last change is all there is.
+    // Without an ETag, we can only compare the modification time.
     if version.etag.is_empty() && last_modified(headers) != Some(version.mtime_secs) {
-        return Err(stale("its time of modification is another"));
+        return Err(stale("its modification time differs"));
     }
     let text = |name: HeaderName| headers.get(name).and_then(|v| v.to_str().ok());
     if status == StatusCode::PARTIAL_CONTENT {
         let (first, last, total) = text(header::CONTENT_RANGE).and_then(content_range).ok_or_else(|| {
-            Error::new(Kind::Corrupt, "a partial answer came without a Content-Range").with_retry(Retry::Later)
+            Error::new(Kind::Corrupt, "a partial response has no valid Content-Range").with_retry(Retry::Later)
         })?;
         if total.is_some_and(|t| t != version.size) {
-            return Err(stale("its length is another"));
+            return Err(stale("its length differs"));
         }
         if (first, last) != (range.start, range.end - 1) {
-            let message = format!("asked for bytes {}-{}, got {first}-{last}", range.start, range.end - 1);
+            let message = format!("requested bytes {}-{}, got {first}-{last}", range.start, range.end - 1);
             return Err(Error::new(Kind::Corrupt, message).with_retry(Retry::Later));
         }
     } else if *range != (0..version.size) {
-        return Err(Error::new(Kind::Unsupported, "the server does not answer range requests"));
+        return Err(Error::new(Kind::Unsupported, "the server does not support range requests"));
     }
     match text(header::CONTENT_LENGTH).and_then(|v| v.parse::<u64>().ok()) {
         Some(length) if length != range.end - range.start && status != StatusCode::PARTIAL_CONTENT => {
-            Err(stale("its length is another"))
+            Err(stale("its length differs"))
         }
         Some(length) if length != range.end - range.start => Err(wrong_length()),
         _ => Ok(()),
@@ -90,10 +97,10 @@ fn check(status: StatusCode, headers: &HeaderMap, version: &Version, range: &Ran
 }
 
 fn wrong_length() -> Error {
-    Error::new(Kind::Corrupt, "the server's answer has another length than asked for").with_retry(Retry::Later)
+    Error::new(Kind::Corrupt, "the response length does not match the requested range").with_retry(Retry::Later)
 }
 
-/// `bytes FIRST-LAST/TOTAL`, TOTAL may be `*`.
+/// Parses `bytes FIRST-LAST/TOTAL`, where TOTAL may be `*`.
 fn content_range(text: &str) -> Option<(u64, u64, Option<u64>)> {
     let (range, total) = text.trim().strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = range.split_once('-')?;
@@ -101,9 +108,9 @@ fn content_range(text: &str) -> Option<(u64, u64, Option<u64>)> {
     Some((first.parse().ok()?, last.parse().ok()?, total))
 }
 
-/// A body on its way; keeps its client alive.
+/// A response body that is being streamed. It keeps the client, and thus the connection, alive.
 struct Body {
-    client: Arc<Client>,
+    client: Arc<BucketClient>,
     body: Incoming,
     left: u64,
 }
@@ -116,7 +123,7 @@ impl Body {
                 Ok(Some((piece, self)))
             }
             None if self.left > 0 => {
-                let message = format!("the answer ended {} bytes early", self.left);
+                let message = format!("the response ended {} bytes early", self.left);
                 Err(Error::new(Kind::Unavailable, message))
             }
             None => Ok(None),
@@ -129,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn content_ranges() {
+    fn content_range_headers_are_parsed() {
         assert_eq!(content_range("bytes 0-9/10"), Some((0, 9, Some(10))));
         assert_eq!(content_range("bytes 5-9/*"), Some((5, 9, None)));
         for bad in ["", "bytes */10", "bytes 0-9", "items 0-9/10", "bytes a-9/10", "bytes 0-99999999999999999999/1"] {

@@ -1,11 +1,17 @@
 //! Request signatures: AWS Signature Version 4 for S3, OSS header signatures V1 and V4.
 //!
-//! Our own, about a hundred lines, because the `reqsign` signers decode keys as UTF-8 and so cannot sign a request for a key (or a list
-//! prefix) that is not; the tests hold ours against theirs for the keys both can sign, and against published examples.
-//! Called by `client` only, which hands over exactly what it will send: signature and request cannot drift apart.
+//! We implement these ourselves because the `reqsign` signers cannot handle keys or list prefixes
+//! that are not UTF-8. The tests compare our signatures with theirs and with published examples.
 //!
-//! Sources: AWS "Signature Calculations for the Authorization Header: Transferring Payload in a Single Chunk"; Alibaba Cloud OSS
-//! "Include a V1 signature in the Authorization header", "Include a V4 signature in the Authorization header".
+//! The only signing caller is `client`. It passes exactly the data that it sends, so the signature
+//! always matches the request.
+//!
+//! References:
+//!
+//! - AWS, "Signature Calculations for the Authorization Header: Transferring Payload in a Single
+//!   Chunk".
+//! - Alibaba Cloud OSS, "Include a V1 signature in the Authorization header" and "Include a V4
+//!   signature in the Authorization header".
 
 use bytes::Bytes;
 use efc_common::source::StaticKeys;
@@ -19,21 +25,21 @@ use ring::{digest, hmac};
 use std::fmt::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// SHA-256 of nothing.
+/// The SHA-256 of an empty body.
 pub(crate) const EMPTY_SHA256: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
-/// Stands for the hash of a body that is not signed.
+/// The placeholder for the hash of an unsigned body.
 pub(crate) const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 
-/// The header that [`md5`] goes into.
+/// The header for the result of [`md5()`].
 pub(crate) const CONTENT_MD5: HeaderName = HeaderName::from_static("content-md5");
 
-/// Bytes that both signatures leave unencoded in a query.
+/// The bytes to percent-encode in a query: all except letters, digits and `-_.~`.
 const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
-/// The same for a path, which keeps its slashes.
+/// Like [`QUERY`], but leaves slashes unencoded.
 const PATH: &AsciiSet = &QUERY.remove(b'/');
 
-/// Of the parameters we send those that V1 signs.
+/// The query parameters that we use and that an OSS V1 signature covers.
 const V1_SUBRESOURCES: [&str; 10] = [
     "append",
     "bucketInfo",
@@ -47,7 +53,7 @@ const V1_SUBRESOURCES: [&str; 10] = [
     "uploads",
 ];
 
-/// Percent-encodes raw bytes for a path; slashes stay.
+/// Percent-encodes raw bytes for a path, leaving slashes unchanged.
 pub(crate) fn encode_path(bytes: &[u8]) -> String {
     percent_encode(bytes, PATH).to_string()
 }
@@ -57,21 +63,21 @@ pub(crate) fn encode_query(bytes: &[u8]) -> String {
     percent_encode(bytes, QUERY).to_string()
 }
 
-/// SHA-256 of a body, in hexadecimal.
+/// Returns the SHA-256 of a body in hexadecimal.
 pub(crate) fn hash(pieces: &[Bytes]) -> String {
     let mut context = digest::Context::new(&digest::SHA256);
     pieces.iter().for_each(|p| context.update(p));
     efc_common::id::hex(context.finish().as_ref())
 }
 
-/// MD5 of a body, as Content-MD5 has it.
+/// Returns the MD5 of a body in Base64, as Content-MD5 requires.
 pub(crate) fn md5(pieces: &[Bytes]) -> String {
     let mut context = Md5::new();
     pieces.iter().for_each(|p| context.update(p));
     base64(&context.finalize())
 }
 
-/// Which signature, with the region it is made for.
+/// A signature algorithm and, for V4, its signing region.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Signature {
     /// AWS V4, service `s3`.
@@ -84,13 +90,13 @@ pub(crate) enum Signature {
 
 /// A request as it will be sent.
 pub(crate) struct Target<'a> {
-    /// Method.
+    /// The HTTP method.
     pub(crate) method: &'a str,
     /// Value of the Host header.
     pub(crate) host: &'a str,
     /// Path as sent, percent-encoded.
     pub(crate) path: &'a str,
-    /// `/bucket/key`, raw.
+    /// The unencoded `/bucket/key`.
     pub(crate) resource: &'a [u8],
     /// Encoded names and values, sorted by name.
     pub(crate) query: &'a [(String, String)],
@@ -99,7 +105,8 @@ pub(crate) struct Target<'a> {
 }
 
 impl Signature {
-    /// Adds the headers that prove who asks. `headers` holds what will be sent already.
+    /// Adds the authentication headers. `headers` must already contain every header that needs to
+    /// be signed.
     pub(crate) fn sign(
         &self,
         keys: &StaticKeys,
@@ -116,7 +123,7 @@ impl Signature {
 }
 
 fn sign_s3(region: &str, keys: &StaticKeys, now: SystemTime, t: &Target<'_>, headers: &mut HeaderMap) -> Result<()> {
-    let time = Moment::at(now);
+    let time = SigningTime::at(now);
     put(headers, "x-amz-content-sha256", t.payload)?;
     put(headers, "x-amz-date", &time.long)?;
     if !keys.token.expose().is_empty() {
@@ -125,7 +132,7 @@ fn sign_s3(region: &str, keys: &StaticKeys, now: SystemTime, t: &Target<'_>, hea
     let wanted = |name: &str| name.starts_with("x-amz-") || name == "content-type" || name == "content-md5";
     let mut signed = canonical_headers(headers, wanted, Some(t.host));
     for (_, value) in &mut signed {
-        // AWS signs runs of blanks as one; OSS does not.
+        // AWS collapses consecutive spaces before signing, but OSS does not.
         value.dedup_by(|a, b| (*a, *b) == (b' ', b' '));
     }
     let names = signed.iter().map(|(n, _)| n.as_str()).collect::<Vec<_>>().join(";");
@@ -133,8 +140,15 @@ fn sign_s3(region: &str, keys: &StaticKeys, now: SystemTime, t: &Target<'_>, hea
     push_headers(&mut request, &signed);
     request.extend_from_slice(format!("\n{names}\n{}", t.payload).as_bytes());
     let scope = format!("{}/{region}/s3/aws4_request", time.short);
-    let signature =
-        chain(b"AWS4", keys, [&time.short, region, "s3", "aws4_request"], "AWS4-HMAC-SHA256", &time, &scope, &request);
+    let signature = v4_signature(
+        b"AWS4",
+        keys,
+        [&time.short, region, "s3", "aws4_request"],
+        "AWS4-HMAC-SHA256",
+        &time,
+        &scope,
+        &request,
+    );
     authorize(
         headers,
         &format!("AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={signature}", keys.id),
@@ -148,7 +162,7 @@ fn sign_oss_v4(
     t: &Target<'_>,
     headers: &mut HeaderMap,
 ) -> Result<()> {
-    let time = Moment::at(now);
+    let time = SigningTime::at(now);
     put(headers, "x-oss-content-sha256", UNSIGNED)?;
     put(headers, "x-oss-date", &time.long)?;
     if !keys.token.expose().is_empty() {
@@ -158,11 +172,11 @@ fn sign_oss_v4(
     let signed = canonical_headers(headers, default, None);
     let mut request = format!("{}\n{}\n{}\n", t.method, encode_path(t.resource), query(t.query, false)).into_bytes();
     push_headers(&mut request, &signed);
-    // No additional signed headers: an empty line.
+    // The empty line is the list of additional signed headers.
     request.extend_from_slice(format!("\n\n{UNSIGNED}").as_bytes());
     let scope = format!("{}/{region}/oss/aliyun_v4_request", time.short);
     let steps = [time.short.as_str(), region, "oss", "aliyun_v4_request"];
-    let signature = chain(b"aliyun_v4", keys, steps, "OSS4-HMAC-SHA256", &time, &scope, &request);
+    let signature = v4_signature(b"aliyun_v4", keys, steps, "OSS4-HMAC-SHA256", &time, &scope, &request);
     authorize(headers, &format!("OSS4-HMAC-SHA256 Credential={}/{scope},Signature={signature}", keys.id))
 }
 
@@ -192,27 +206,28 @@ fn sign_oss_v1(keys: &StaticKeys, now: SystemTime, t: &Target<'_>, headers: &mut
     authorize(headers, &format!("OSS {}:{signature}", keys.id))
 }
 
-/// One instant in the two forms V4 signatures want.
-struct Moment {
+/// A time in the two formats that V4 signatures need: a full ISO 8601 timestamp and a date.
+struct SigningTime {
     long: String,
     short: String,
 }
 
-impl Moment {
-    fn at(now: SystemTime) -> Moment {
+impl SigningTime {
+    fn at(now: SystemTime) -> SigningTime {
         let secs = now.duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
         let stamp = Timestamp::from_second(i64::try_from(secs).unwrap_or(0)).unwrap_or_default();
-        Moment { long: stamp.format_iso8601(), short: stamp.format_date() }
+        SigningTime { long: stamp.format_iso8601(), short: stamp.format_date() }
     }
 }
 
-/// The signature of V4: a key derived step by step from the secret signs a text that holds the hash of the request.
-fn chain(
+/// Computes a V4 signature. Derives the signing key from the secret with one HMAC per step, then
+/// signs a string that contains the hash of the canonical request.
+fn v4_signature(
     first: &[u8],
     keys: &StaticKeys,
     steps: [&str; 4],
     algorithm: &str,
-    time: &Moment,
+    time: &SigningTime,
     scope: &str,
     request: &[u8],
 ) -> String {
@@ -229,7 +244,7 @@ fn sha256_mac(key: &[u8], text: &[u8]) -> hmac::Tag {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text)
 }
 
-/// The headers that are signed, sorted by name, with `host` if given.
+/// Returns the headers to sign, sorted by name and including `host` if given.
 fn canonical_headers(headers: &HeaderMap, wanted: impl Fn(&str) -> bool, host: Option<&str>) -> Vec<(String, Vec<u8>)> {
     let mut out: Vec<(String, Vec<u8>)> = headers
         .iter()
@@ -250,7 +265,8 @@ fn push_headers(text: &mut Vec<u8>, headers: &[(String, Vec<u8>)]) {
     }
 }
 
-/// The query as sent (`name`) or in the form AWS signs it (`name=`) where a value is empty.
+/// Builds a query string. An empty value is written as `name`, or as `name=` (the form that AWS
+/// signs) if `always_equals` is set.
 pub(crate) fn query(pairs: &[(String, String)], always_equals: bool) -> String {
     pairs.iter().fold(String::new(), |mut out, (name, value)| {
         if !out.is_empty() {
@@ -277,7 +293,7 @@ fn authorize(headers: &mut HeaderMap, value: &str) -> Result<()> {
     Ok(())
 }
 
-/// A header's value that is made of credentials or of a hash.
+/// Converts a credential or hash to a header value.
 pub(crate) fn header_value(value: &str) -> Result<HeaderValue> {
     HeaderValue::from_str(value).map_err(|_| {
         Error::new(
@@ -287,7 +303,7 @@ pub(crate) fn header_value(value: &str) -> Result<HeaderValue> {
     })
 }
 
-/// Base64 with padding.
+/// Encodes `bytes` as padded Base64.
 fn base64(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut out = String::with_capacity(bytes.len().div_ceil(3) * 4);

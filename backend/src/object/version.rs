@@ -1,14 +1,25 @@
-//! The bytes of an object's version and locator. They are written here only, and opaque everywhere else; workers hash them into cache
-//! keys, so that a change of layout empties every cache (hence the leading layout byte).
+//! The encoding of object versions and locators, which are opaque to all other code.
 //!
-//! Version: layout byte 2, size (u64 LE), mtime in whole seconds (i64 LE) where there is no ETag and else 0, then the ETag without quotes.
-//! An ETag names the content alone, and reads are held to it by `If-Match`; the time is only for stores without. So the answer to a PUT, which
-//! has an ETag but no Last-Modified, gives the very version that a later listing or HEAD shows, at no further request; and what changes
-//! only metadata (a copy onto itself) empties no cache. Where the time counts it has whole seconds, because LIST has fractions at some stores
-//! and HEAD has none.
+//! Workers hash both into cache keys, so changing the encoding invalidates every cache. That is why
+//! a version starts with a layout byte.
 //!
-//! Locator: a directory's is its key prefix (empty, or ending in `/`), a file's is its key. Only a key that ends in `/` (a directory marker
-//! with content) or in NUL could be taken for something else: such a file's locator has one NUL more.
+//! # Versions
+//!
+//! A version identifies an object's content. It consists of the layout byte 2, the size (u64 LE),
+//! the mtime in seconds (i64 LE) and the unquoted ETag. Reads enforce the ETag with `If-Match`. The
+//! mtime is 0 unless the store has no ETags, which has two benefits:
+//!
+//! - A PUT response has an ETag but no Last-Modified, yet it yields the same version as a later
+//!   listing or HEAD.
+//! - Changing only the metadata, by copying an object onto itself, does not invalidate cached data.
+//!
+//! The mtime has whole seconds, because some stores report fractions in LIST but none do in HEAD.
+//!
+//! # Locators
+//!
+//! A directory's locator is its key prefix, which is empty or ends in `/`. A file's locator is its
+//! key. If that key ends in `/` (a directory marker with content) or in NUL, a NUL is appended to
+//! keep the locator unambiguous.
 
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result};
@@ -16,25 +27,25 @@ use efc_common::{Error, Kind, Result};
 const LAYOUT: u8 = 2;
 const HEAD_BYTES: usize = 17;
 
-/// Longest ETag that fits a version, bytes.
+/// The maximum length of an ETag in a version.
 pub(crate) const ETAG_BYTES_MAX: usize = 200;
 
-/// Longest key of S3 and OSS, bytes.
+/// The maximum length of a key in S3 and OSS.
 pub(crate) const KEY_BYTES_MAX: usize = 1024;
 
-/// What an object was when it was listed.
+/// The decoded form of an object's version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Version {
-    /// Length, bytes.
+    /// The object's size in bytes.
     pub(crate) size: u64,
-    /// Last-Modified, seconds since the epoch.
+    /// Last-Modified, in seconds since the epoch.
     pub(crate) mtime_secs: i64,
-    /// ETag without quotes and without the weak mark; empty if the server gives none.
+    /// The ETag without quotes or a `W/` prefix. It is empty if the server sends none.
     pub(crate) etag: Vec<u8>,
 }
 
 impl Version {
-    /// The token. It holds the time only where there is no ETag.
+    /// Encodes the version. The time is included only if there is no ETag.
     pub(crate) fn encode(&self) -> Bytes {
         let mtime_secs = if self.etag.is_empty() { self.mtime_secs } else { 0 };
         let mut out = Vec::with_capacity(HEAD_BYTES + self.etag.len());
@@ -45,7 +56,7 @@ impl Version {
         out.into()
     }
 
-    /// Reads a token, which may have come over the wire.
+    /// Decodes and validates a version, which may come from a peer.
     pub(crate) fn decode(token: &[u8]) -> Result<Version> {
         let read = || {
             let (head, etag) = token.split_at_checked(HEAD_BYTES)?;
@@ -55,18 +66,18 @@ impl Version {
             (head[0] == LAYOUT && canonical && etag.len() <= ETAG_BYTES_MAX && !etag.iter().any(u8::is_ascii_control))
                 .then(|| Version { size, mtime_secs, etag: etag.to_vec() })
         };
-        read().ok_or_else(|| Error::new(Kind::Invalid, "not the version token of an object: look the file up again"))
+        read().ok_or_else(|| Error::new(Kind::Invalid, "invalid object version: look up the file again"))
     }
 }
 
-/// The ETag in the form versions hold: without quotes and weak mark.
+/// Strips the quotes and any `W/` prefix from an ETag.
 pub(crate) fn bare_etag(text: &[u8]) -> &[u8] {
     let text = text.trim_ascii();
     let text = text.strip_prefix(b"W/").unwrap_or(text);
     text.strip_prefix(b"\"").and_then(|t| t.strip_suffix(b"\"")).unwrap_or(text)
 }
 
-/// The locator of the object `key`.
+/// Returns the locator for the object `key`.
 pub(crate) fn file_locator(mut key: Vec<u8>) -> Bytes {
     if matches!(key.last(), Some(b'/' | 0)) {
         key.push(0);
@@ -74,34 +85,38 @@ pub(crate) fn file_locator(mut key: Vec<u8>) -> Bytes {
     key.into()
 }
 
-/// The key that a locator names: of an object, or of a directory's marker.
+/// Returns the key of the object or directory marker at `locator`.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for the bucket itself, [`Kind::NameTooLong`] for a key that no store takes.
+/// Returns [`Kind::Invalid`] for the bucket's root, and [`Kind::NameTooLong`] if the key is too
+/// long.
 pub(crate) fn key_of(locator: &[u8]) -> Result<&[u8]> {
-    let (Place::Directory(key) | Place::File(key)) = place(locator);
+    let (ParsedLocator::Directory(key) | ParsedLocator::File(key)) = parse_locator(locator);
     match key.len() {
-        0 => Err(Error::new(Kind::Invalid, "the bucket itself is no object")),
+        0 => Err(Error::new(Kind::Invalid, "the bucket's root is not an object")),
         1..=KEY_BYTES_MAX => Ok(key),
-        n => Err(Error::new(Kind::NameTooLong, format!("a key of {n} bytes: object stores take {KEY_BYTES_MAX}"))),
+        n => Err(Error::new(
+            Kind::NameTooLong,
+            format!("the key has {n} bytes, but object stores allow at most {KEY_BYTES_MAX}"),
+        )),
     }
 }
 
-/// What a locator names.
+/// The decoded form of a locator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place<'a> {
+pub(crate) enum ParsedLocator<'a> {
     /// A key prefix, empty or ending in `/`.
     Directory(&'a [u8]),
     /// An object's key.
     File(&'a [u8]),
 }
 
-/// Reads a locator.
-pub(crate) fn place(locator: &[u8]) -> Place<'_> {
+/// Decodes a locator.
+pub(crate) fn parse_locator(locator: &[u8]) -> ParsedLocator<'_> {
     match locator.split_last() {
-        None | Some((b'/', _)) => Place::Directory(locator),
-        Some((0, key)) => Place::File(key),
-        Some(_) => Place::File(locator),
+        None | Some((b'/', _)) => ParsedLocator::Directory(locator),
+        Some((0, key)) => ParsedLocator::File(key),
+        Some(_) => ParsedLocator::File(locator),
     }
 }
 
@@ -128,20 +143,20 @@ mod tests {
         }
 
         #[test]
-        fn locators_are_told_apart(key in vec(prop_oneof![Just(b'/'), Just(0u8), Just(b'a')], 1..6)) {
+        fn file_locators_are_unambiguous(key in vec(prop_oneof![Just(b'/'), Just(0u8), Just(b'a')], 1..6)) {
             let file = file_locator(key.clone());
-            prop_assert_eq!(place(&file), Place::File(&key));
+            prop_assert_eq!(parse_locator(&file), ParsedLocator::File(&key));
         }
     }
 
     #[test]
-    fn etags_and_plain_locators() {
+    fn etags_and_locators_are_parsed() {
         for (text, bare) in [("\"ab\"", "ab"), ("W/\"ab-1\"", "ab-1"), ("ab", "ab"), (" \"AB\" ", "AB"), ("", "")] {
             assert_eq!(bare_etag(text.as_bytes()), bare.as_bytes());
         }
         assert_eq!(file_locator(b"a/b".to_vec()), "a/b");
-        assert_eq!(place(b""), Place::Directory(b""));
-        assert_eq!(place(b"a/"), Place::Directory(b"a/"));
+        assert_eq!(parse_locator(b""), ParsedLocator::Directory(b""));
+        assert_eq!(parse_locator(b"a/"), ParsedLocator::Directory(b"a/"));
         assert_eq!(key_of(b"a/").expect("marker"), b"a/");
         assert_eq!(key_of(b"a/\0").expect("marker with content"), b"a/");
         assert!(key_of(b"").is_err_and(|e| e.is(Kind::Invalid)));

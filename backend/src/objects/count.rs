@@ -1,9 +1,10 @@
-//! Counts what we ask of an object store beyond reading; see [`crate::count`]. A call of the trait is one request, whatever it takes.
+//! Counts calls to an object store's write interface, in the counters of [`crate::count`]. Each
+//! trait call counts as one request, even if it needs several HTTP requests.
 
 use crate::ListPage;
 use crate::count::{Counters, Request};
 use crate::objects::{
-    Body, Condition, DynObjects, Metadata, ObjectLimits, Objects, OpenUpload, Part, UploadId, body_bytes,
+    Body, Condition, DynObjects, Metadata, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart, body_bytes,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -12,14 +13,13 @@ use efc_common::{Error, Result};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The decorator.
+/// An [`Objects`] decorator that records every call in [`Counters`].
 pub(crate) struct Count {
     inner: DynObjects,
     counters: Arc<Counters>,
 }
 
 impl Count {
-    /// Counts in `counters`.
     pub(crate) fn new(inner: DynObjects, counters: Arc<Counters>) -> Count {
         Count { inner, counters }
     }
@@ -45,7 +45,7 @@ impl Objects for Count {
         self.counters.count(Request::Other, self.inner.begin(locator, metadata)).await
     }
 
-    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<Part> {
+    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<UploadedPart> {
         let bytes = body_bytes(&body);
         let answer = self.counters.count(Request::Part, self.inner.part(locator, upload, number, body)).await;
         answer.inspect(|_| self.counters.wrote(bytes))
@@ -58,7 +58,7 @@ impl Objects for Count {
         number: u32,
         source: (&Bytes, &Bytes),
         range: Range<u64>,
-    ) -> Result<Part> {
+    ) -> Result<UploadedPart> {
         self.counters.count(Request::Copy, self.inner.part_copy(locator, upload, number, source, range)).await
     }
 
@@ -66,7 +66,7 @@ impl Objects for Count {
         &self,
         locator: &Bytes,
         upload: &UploadId,
-        parts: &[Part],
+        parts: &[UploadedPart],
         condition: &Condition,
     ) -> Result<Node> {
         self.counters.count(Request::Complete, self.inner.complete(locator, upload, parts, condition)).await

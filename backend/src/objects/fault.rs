@@ -1,8 +1,11 @@
-//! Injected faults in front of an [`Objects`]: a change may fail before it is made, or be made without an answer.
+//! Injects faults into an object store's write interface, as configured in [`crate::fault`]. A
+//! change may fail before it is sent, or succeed and lose its reply.
 
 use crate::ListPage;
 use crate::fault::Faults;
-use crate::objects::{Body, Condition, DynObjects, Metadata, ObjectLimits, Objects, OpenUpload, Part, UploadId};
+use crate::objects::{
+    Body, Condition, DynObjects, Metadata, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart,
+};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::node::Node;
@@ -10,14 +13,13 @@ use efc_common::{Error, Result};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The decorator.
+/// An [`Objects`] decorator that injects faults.
 pub(crate) struct Fault {
     inner: DynObjects,
     faults: Arc<Faults>,
 }
 
 impl Fault {
-    /// Faults from `faults`.
     pub(crate) fn new(inner: DynObjects, faults: Arc<Faults>) -> Fault {
         Fault { inner, faults }
     }
@@ -26,7 +28,7 @@ impl Fault {
 #[async_trait]
 impl Objects for Fault {
     async fn limits(&self) -> Result<ObjectLimits> {
-        self.faults.disturb(self.inner.limits()).await
+        self.faults.inject(self.inner.limits()).await
     }
 
     fn child(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<Bytes> {
@@ -34,15 +36,15 @@ impl Objects for Fault {
     }
 
     async fn put(&self, locator: &Bytes, body: Body, metadata: &Metadata, condition: &Condition) -> Result<Node> {
-        self.faults.disturb_change(self.inner.put(locator, body, metadata, condition)).await
+        self.faults.inject_into_change(self.inner.put(locator, body, metadata, condition)).await
     }
 
     async fn begin(&self, locator: &Bytes, metadata: &Metadata) -> Result<UploadId> {
-        self.faults.disturb(self.inner.begin(locator, metadata)).await
+        self.faults.inject(self.inner.begin(locator, metadata)).await
     }
 
-    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<Part> {
-        self.faults.disturb_change(self.inner.part(locator, upload, number, body)).await
+    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<UploadedPart> {
+        self.faults.inject_into_change(self.inner.part(locator, upload, number, body)).await
     }
 
     async fn part_copy(
@@ -52,30 +54,30 @@ impl Objects for Fault {
         number: u32,
         source: (&Bytes, &Bytes),
         range: Range<u64>,
-    ) -> Result<Part> {
-        self.faults.disturb_change(self.inner.part_copy(locator, upload, number, source, range)).await
+    ) -> Result<UploadedPart> {
+        self.faults.inject_into_change(self.inner.part_copy(locator, upload, number, source, range)).await
     }
 
     async fn complete(
         &self,
         locator: &Bytes,
         upload: &UploadId,
-        parts: &[Part],
+        parts: &[UploadedPart],
         condition: &Condition,
     ) -> Result<Node> {
-        self.faults.disturb_change(self.inner.complete(locator, upload, parts, condition)).await
+        self.faults.inject_into_change(self.inner.complete(locator, upload, parts, condition)).await
     }
 
     async fn abort(&self, locator: &Bytes, upload: &UploadId) -> Result<()> {
-        self.faults.disturb(self.inner.abort(locator, upload)).await
+        self.faults.inject(self.inner.abort(locator, upload)).await
     }
 
     async fn open_uploads(&self) -> Result<Vec<OpenUpload>> {
-        self.faults.disturb(self.inner.open_uploads()).await
+        self.faults.inject(self.inner.open_uploads()).await
     }
 
     async fn append(&self, locator: &Bytes, position: u64, body: Body, metadata: &Metadata) -> Result<Node> {
-        self.faults.disturb_change(self.inner.append(locator, position, body, metadata)).await
+        self.faults.inject_into_change(self.inner.append(locator, position, body, metadata)).await
     }
 
     async fn copy(
@@ -85,18 +87,18 @@ impl Objects for Fault {
         metadata: Option<&Metadata>,
         condition: &Condition,
     ) -> Result<Node> {
-        self.faults.disturb_change(self.inner.copy(source, target, metadata, condition)).await
+        self.faults.inject_into_change(self.inner.copy(source, target, metadata, condition)).await
     }
 
     async fn delete(&self, locators: &[Bytes]) -> Result<Vec<(usize, Error)>> {
-        self.faults.disturb_change(self.inner.delete(locators)).await
+        self.faults.inject_into_change(self.inner.delete(locators)).await
     }
 
     async fn head(&self, locator: &Bytes) -> Result<(Node, Metadata)> {
-        self.faults.disturb(self.inner.head(locator)).await
+        self.faults.inject(self.inner.head(locator)).await
     }
 
     async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
-        self.faults.disturb(self.inner.keys_below(dir, from)).await
+        self.faults.inject(self.inner.keys_below(dir, from)).await
     }
 }

@@ -1,14 +1,19 @@
-//! Limits on what one object store is asked beyond reading; see [`crate::limit`], whose limits this shares. Sent bytes count as received ones do.
+//! Applies rate limits and a fallback timeout to an object store's write interface.
 //!
-//! The safety net is wider here: a call with a body may take as long as its bytes allow, and calls of several requests (a trial of conditions, keys
-//! deleted one by one, pages of uploads) a multiple of one. The protocol client watches each request by itself.
+//! The limits are shared with reads (see [`crate::limit`]), so sent and received bytes use the same
+//! bandwidth limit.
+//!
+//! The protocol client already times out each request, and the fallback only catches hangs that it
+//! misses. The fallback grows with the size of the body. It is multiplied for calls that can need
+//! several requests, such as probing preconditions, deleting keys individually or listing uploads.
 
 use crate::ListPage;
 use crate::limit::{Limits, within};
 use crate::object::copy::size_of;
-use crate::object::multipart::{COMPLETE_PATIENCE, copy_patience as copying};
+use crate::object::multipart::{COMPLETE_EXTRA_TIMEOUT, copy_extra_timeout as copying};
 use crate::objects::{
-    Body, Condition, DynObjects, Metadata, ObjectLimits, Objects, OpenUpload, Part, UploadId, allowance, body_bytes,
+    Body, Condition, DynObjects, Metadata, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart, body_bytes,
+    transfer_time,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -20,19 +25,19 @@ use std::time::Duration;
 
 const NONE: Duration = Duration::ZERO;
 
-/// The decorator.
+/// An [`Objects`] decorator that applies [`Limits`] to every call.
 pub(crate) struct Limit {
     inner: DynObjects,
     limits: Arc<Limits>,
 }
 
 impl Limit {
-    /// Limits by `limits`.
     pub(crate) fn new(inner: DynObjects, limits: Arc<Limits>) -> Limit {
         Limit { inner, limits }
     }
 
-    /// One call that sends `bytes` and may take `times` as long as a single request, and `more`.
+    /// Rate-limits and runs a call that sends `bytes`. Its timeout is that of `times` requests,
+    /// plus the transfer time and `more`.
     async fn limit<T>(
         &self,
         bytes: u64,
@@ -42,12 +47,13 @@ impl Limit {
     ) -> Result<T> {
         self.limits.requests.take(1).await;
         self.limits.bytes.take(bytes).await;
-        within(self.limits.patience * times + allowance(bytes) + more, call).await
+        within(self.limits.timeout * times + transfer_time(bytes) + more, call).await
     }
 }
 
-/// Requests that a change may take: itself, and the first time the trial of conditions (which copies need as well).
-fn times(condition: &Condition) -> u32 {
+/// Returns how many requests a change may need. The first conditional change also probes the
+/// store's preconditions, as does the first copy.
+fn max_requests(condition: &Condition) -> u32 {
     if *condition == Condition::Any { 2 } else { 18 }
 }
 
@@ -63,14 +69,14 @@ impl Objects for Limit {
 
     async fn put(&self, locator: &Bytes, body: Body, metadata: &Metadata, condition: &Condition) -> Result<Node> {
         let bytes = body_bytes(&body);
-        self.limit(bytes, times(condition), NONE, self.inner.put(locator, body, metadata, condition)).await
+        self.limit(bytes, max_requests(condition), NONE, self.inner.put(locator, body, metadata, condition)).await
     }
 
     async fn begin(&self, locator: &Bytes, metadata: &Metadata) -> Result<UploadId> {
         self.limit(0, 1, NONE, self.inner.begin(locator, metadata)).await
     }
 
-    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<Part> {
+    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<UploadedPart> {
         let bytes = body_bytes(&body);
         self.limit(bytes, 1, NONE, self.inner.part(locator, upload, number, body)).await
     }
@@ -82,7 +88,7 @@ impl Objects for Limit {
         number: u32,
         source: (&Bytes, &Bytes),
         range: Range<u64>,
-    ) -> Result<Part> {
+    ) -> Result<UploadedPart> {
         let more = copying(range.end.saturating_sub(range.start));
         self.limit(0, 18, more, self.inner.part_copy(locator, upload, number, source, range)).await
     }
@@ -91,10 +97,16 @@ impl Objects for Limit {
         &self,
         locator: &Bytes,
         upload: &UploadId,
-        parts: &[Part],
+        parts: &[UploadedPart],
         condition: &Condition,
     ) -> Result<Node> {
-        self.limit(0, times(condition), COMPLETE_PATIENCE, self.inner.complete(locator, upload, parts, condition)).await
+        self.limit(
+            0,
+            max_requests(condition),
+            COMPLETE_EXTRA_TIMEOUT,
+            self.inner.complete(locator, upload, parts, condition),
+        )
+        .await
     }
 
     async fn abort(&self, locator: &Bytes, upload: &UploadId) -> Result<()> {

@@ -1,4 +1,8 @@
-//! One decorator of trees and their open files for every policy: what a policy does, it does around single calls.
+//! A generic decorator for a [`Tree`] and its open files.
+//!
+//! Counters, limits, faults and retries each implement [`Around`], which wraps a single call.
+//! [`Decorated`] applies such a policy to the tree's calls, so the policies do not have to
+//! implement [`Tree`] themselves. `connect` uses it for `file` and `nfs` origins.
 
 use super::{Allocate, Change, DynTree, NewNode, OpenFile, RenameMode, Tree};
 use crate::count::Request;
@@ -12,22 +16,23 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// A policy: counts, limits, disturbs or repeats calls.
+/// A policy that wraps calls to an origin, to count, limit, retry or inject faults into them.
 pub(crate) trait Around: Send + Sync + 'static {
-    /// Makes a call of kind `request`, as often as the policy says.
+    /// Runs `call` under the policy, which may run it more than once. `request` is the kind of
+    /// call.
     fn around<T, F, C>(&self, request: Request, call: F) -> impl Future<Output = Result<T>> + Send
     where
         T: Send,
         F: FnMut() -> C + Send,
         C: Future<Output = Result<T>> + Send;
 
-    /// Content has been read or written.
-    fn moved(&self, _request: Request, _bytes: u64) -> impl Future<Output = ()> + Send {
+    /// Notifies the policy that content was read or written.
+    fn transferred(&self, _request: Request, _bytes: u64) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
 }
 
-/// A tree under a policy.
+/// A tree whose calls go through the policy `P`.
 pub(crate) struct Decorated<P> {
     inner: DynTree,
     policy: Arc<P>,
@@ -53,16 +58,16 @@ impl<P: Around> Tree for Decorated<P> {
         self.inner.child(dir, name)
     }
 
-    fn drafts(&self) -> bool {
-        self.inner.drafts()
+    fn stages_changes(&self) -> bool {
+        self.inner.stages_changes()
     }
 
-    fn overlay(&self, dir: &Bytes, asked: Instant) -> Vec<(Bytes, Option<Node>)> {
-        self.inner.overlay(dir, asked)
+    fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)> {
+        self.inner.overlay(dir, requested_at)
     }
 
-    fn find_overlay(&self, dir: &Bytes, name: &[u8], asked: Instant) -> Option<Option<Node>> {
-        self.inner.find_overlay(dir, name, asked)
+    fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
+        self.inner.find_overlay(dir, name, requested_at)
     }
 
     fn replaced(&self, dir: &Bytes) -> Option<Instant> {
@@ -115,7 +120,7 @@ impl<P: Around> Tree for Decorated<P> {
     }
 }
 
-/// An open file under a policy.
+/// An open file whose calls go through the policy `P`.
 struct DecoratedFile<P> {
     inner: Arc<dyn OpenFile>,
     policy: Arc<P>,
@@ -125,13 +130,13 @@ struct DecoratedFile<P> {
 impl<P: Around> OpenFile for DecoratedFile<P> {
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
         let data = self.policy.around(Request::Read, || self.inner.read(range.clone())).await?;
-        self.policy.moved(Request::Read, data.len() as u64).await;
+        self.policy.transferred(Request::Read, data.len() as u64).await;
         Ok(data)
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<Node> {
         let node = self.policy.around(Request::Write, || self.inner.write(offset, data.clone())).await?;
-        self.policy.moved(Request::Write, data.len() as u64).await;
+        self.policy.transferred(Request::Write, data.len() as u64).await;
         Ok(node)
     }
 
@@ -165,7 +170,7 @@ impl<P: Around> OpenFile for DecoratedFile<P> {
 
     async fn copy(&self, source: &dyn OpenFile, from: Range<u64>, offset: u64) -> Result<(u64, Node)> {
         let Some(source) = source.as_any().downcast_ref::<DecoratedFile<P>>() else {
-            return Err(Error::new(Kind::Unsupported, "the files are of different origins"));
+            return Err(Error::new(Kind::Unsupported, "the files belong to different origins"));
         };
         self.policy.around(Request::Write, || self.inner.copy(&*source.inner, from.clone(), offset)).await
     }

@@ -1,5 +1,8 @@
-//! The backend suite over every kind of origin, each plain and behind injected faults. One function per server: a new server adds
-//! one, which starts it, makes a [`suite::Store`] of its back, and calls [`run`].
+//! Runs the shared backend and tree suites against local directories and NFS, with and without
+//! injected faults.
+//!
+//! To add a server, write a function that starts it, creates a [`suite::BackingStore`] for its
+//! storage and calls [`run`].
 
 use crate::suite::{self, DirStore};
 use efc_backend::connect::connect_counted;
@@ -10,9 +13,9 @@ use std::path::Path;
 
 type Options<'a> = &'a [(&'a str, &'a str)];
 
-/// Five of a hundred calls fail, and as many streams end short or break.
+/// Makes 5% of calls fail, 5% of streams end early and 5% of streams break.
 const FAULTS: &str = "error=0.05,short=0.05,reset=0.05,seed=20";
-/// Every fifth change is made and its answer lost.
+/// Loses the reply to 20% of successful changes, in addition to other faults.
 const LOST: &str = "error=0.05,reset=0.05,lost=0.2,seed=21";
 
 fn source(url: &str, options: Options, more: Options) -> SourceSpec {
@@ -21,8 +24,8 @@ fn source(url: &str, options: Options, more: Options) -> SourceSpec {
     SourceSpec::parse(url, options, SecretRef::Anonymous).expect("a source")
 }
 
-/// The suite over the source at `url`, plain or behind faults.
-async fn run(url: &str, options: Options<'_>, store: &dyn suite::Store, faults: bool) {
+/// Runs the read suite against the source at `url`.
+async fn run(url: &str, options: Options<'_>, store: &dyn suite::BackingStore, faults: bool) {
     let more: Options = if faults { &[("fault", FAULTS)] } else { &[] };
     let origin = connect_counted(&source(url, options, more), None).await.expect("connect");
     suite::run(origin.backend, store).await;
@@ -31,7 +34,7 @@ async fn run(url: &str, options: Options<'_>, store: &dyn suite::Store, faults: 
     assert!(stats.bytes > 100 << 20, "{stats:?}");
 }
 
-/// The suite of trees over the source at `url`, whose back is `dir`, plain or behind faults.
+/// Runs the tree suite against the source at `url`, whose files are stored in `dir`.
 async fn run_tree(url: &str, options: Options<'_>, dir: &Path, faults: bool) {
     let more: Options = if faults { &[("fault", LOST)] } else { &[] };
     let origin = connect_counted(&source(url, options, more), None).await.expect("connect");
@@ -54,22 +57,22 @@ async fn nfs_tree(faults: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn file_tree_plain() {
+async fn file_passes_the_tree_suite() {
     file_tree(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn file_tree_with_lost_answers() {
+async fn file_passes_the_tree_suite_with_lost_replies() {
     file_tree(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nfs_tree_plain() {
+async fn nfs_passes_the_tree_suite() {
     nfs_tree(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nfs_tree_with_lost_answers() {
+async fn nfs_passes_the_tree_suite_with_lost_replies() {
     nfs_tree(true).await;
 }
 
@@ -85,23 +88,23 @@ async fn nfs(dir: &Path, faults: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn file_plain() {
+async fn file_passes_the_read_suite() {
     file(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn file_with_faults() {
+async fn file_passes_the_read_suite_with_faults() {
     file(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nfs_plain() {
+async fn nfs_passes_the_read_suite() {
     let dir = scratch("suite-nfs").expect("scratch");
     nfs(dir.path(), false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nfs_with_faults() {
+async fn nfs_passes_the_read_suite_with_faults() {
     let dir = scratch("suite-nfs").expect("scratch");
     nfs(dir.path(), true).await;
 }

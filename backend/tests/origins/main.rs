@@ -1,5 +1,5 @@
-//! Origins from outside: the suite that every one of them must pass, and what is particular to
-//! each.
+//! Integration tests for the backends. They consist of shared suites that every origin must pass,
+//! and tests for specific kinds of origin.
 
 mod all;
 mod nfs;

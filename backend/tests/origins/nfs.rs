@@ -1,9 +1,10 @@
-//! NFS against a real server in trouble: restarts, silence, refusals. What every origin must do is in `suite.rs`.
+//! Tests the NFS backend against a real server (Ganesha) that restarts, hangs or rejects requests.
+//! The checks common to all origins are in `suite.rs`.
 
 use crate::suite::content;
 use bytes::Bytes;
 use efc_backend::connect::{Connected, connect_counted};
-use efc_backend::tree::{New, NewNode};
+use efc_backend::tree::{NewKind, NewNode};
 use efc_backend::{DynBackend, connect};
 use efc_common::node::Node;
 use efc_common::source::{SecretRef, SourceSpec};
@@ -20,23 +21,23 @@ use tempfile::TempDir;
 
 const LEN: usize = 8 << 20;
 
-/// A server over a directory with `sub/file` of [`LEN`] bytes.
-struct Rig {
+/// An NFS server whose export contains `sub/file`, with [`LEN`] bytes.
+struct NfsFixture {
     server: Ganesha,
     dir: TempDir,
     data: Vec<u8>,
 }
 
-impl Rig {
-    fn start() -> Rig {
+impl NfsFixture {
+    fn start() -> NfsFixture {
         let dir = scratch("nfs").expect("scratch");
         let data = content(3, LEN);
         std::fs::create_dir(dir.path().join("sub")).expect("a directory");
         std::fs::write(dir.path().join("sub/file"), &data).expect("a file");
-        Rig { server: Ganesha::start(dir.path()).expect("ganesha"), dir, data }
+        NfsFixture { server: Ganesha::start(dir.path()).expect("ganesha"), dir, data }
     }
 
-    /// The source at `below` the export.
+    /// Connects to the path `below` within the export.
     async fn source(&self, below: &str, options: &[(&str, &str)]) -> DynBackend {
         let url = format!("{}{below}", self.server.url());
         open(&url, self.server.mount_port(), options).await
@@ -71,8 +72,8 @@ async fn find(backend: &DynBackend, path: &str) -> Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_of_the_server_costs_a_pause() {
-    let mut rig = Rig::start();
+async fn reads_survive_a_server_restart() {
+    let mut rig = NfsFixture::start();
     let backend = rig.source("", &[("timeout", "5s"), ("deadline", "30s")]).await;
     let file = find(&backend, "sub/file").await;
     let mut stream = backend.read(&file.locator, &file.version, 0..LEN as u64).await.expect("open");
@@ -81,7 +82,7 @@ async fn a_restart_of_the_server_costs_a_pause() {
     let (data, back) = {
         let backend = backend.clone();
         let locator = file.locator.clone();
-        let asked = tokio::spawn(async move { backend.getattr(&locator).await });
+        let getattr = tokio::spawn(async move { backend.getattr(&locator).await });
         let rest = tokio::spawn(async move { stream.try_collect::<Vec<_>>().await });
         let mut server = rig;
         let server = tokio::task::spawn_blocking(move || {
@@ -89,7 +90,7 @@ async fn a_restart_of_the_server_costs_a_pause() {
             server
         });
         rig = server.await.expect("restarted");
-        (rest.await.expect("joined").expect("the rest of the stream"), asked.await.expect("joined").expect("getattr"))
+        (rest.await.expect("joined").expect("the rest of the stream"), getattr.await.expect("joined").expect("getattr"))
     };
     got.extend_from_slice(&data.concat());
     assert!(got == rig.data, "the bytes differ");
@@ -97,8 +98,8 @@ async fn a_restart_of_the_server_costs_a_pause() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_falls_silent_is_an_error_after_the_deadline_and_recovers() {
-    let rig = Rig::start();
+async fn calls_time_out_on_a_hung_server_and_work_after_it_resumes() {
+    let rig = NfsFixture::start();
     let backend = rig.source("", &[("timeout", "1s"), ("deadline", "3s")]).await;
     let file = find(&backend, "sub/file").await;
     rig.server.freeze().expect("freeze");
@@ -115,11 +116,11 @@ async fn a_server_that_falls_silent_is_an_error_after_the_deadline_and_recovers(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_below_the_export_can_be_the_source() {
-    let rig = Rig::start();
+    let rig = NfsFixture::start();
     let backend = rig.source("/sub", &[]).await;
     let file = find(&backend, "file").await;
     assert!(rig.read(&backend, &file).await.expect("read") == rig.data);
-    // A worker is given a locator and never mounts: the MOUNT port is wrong here and nobody minds.
+    // A worker receives a locator and never mounts, so a wrong MOUNT port does not matter.
     let port = Port::lease().expect("port");
     let worker = open(&rig.server.url(), port.number(), &[]).await;
     assert!(rig.read(&worker, &file).await.expect("read") == rig.data);
@@ -129,8 +130,8 @@ async fn a_directory_below_the_export_can_be_the_source() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_source_that_cannot_be_mounted_says_why() {
-    let rig = Rig::start();
+async fn mount_errors_explain_the_cause() {
+    let rig = NfsFixture::start();
     let quick = [("timeout", "2s")];
     let export = rig.dir.path().to_str().expect("utf-8").to_string();
     let e = rig.source("/absent", &quick).await.root().await.expect_err("absent");
@@ -154,10 +155,10 @@ async fn a_source_that_cannot_be_mounted_says_why() {
 }
 
 /// Kills the server and starts it again, off the async threads.
-async fn crash(mut rig: Rig) -> Rig {
+async fn crash(mut rig: NfsFixture) -> NfsFixture {
     let work = move || {
         rig.server.kill();
-        // Ganesha's verifier is the second of its start. It must not be the old one.
+        // Ganesha's verifier is its start time in seconds, so wait until it will differ.
         std::thread::sleep(Duration::from_millis(1100));
         rig.server.restart().expect("restart");
         rig
@@ -170,11 +171,11 @@ async fn restarts_in_the_middle_of_writes_lose_nothing() {
     const PIECE: usize = 96 << 10;
     const COUNT: usize = 512;
     let metrics = efc_common::metrics::install().expect("the only recorder of this process");
-    let mut rig = Rig::start();
+    let mut rig = NfsFixture::start();
     let origin = connected(&rig.server, &[("timeout", "5s"), ("deadline", "60s")]).await;
     let (backend, tree) = (origin.backend, origin.tree.expect("a tree"));
     let root = backend.root().await.expect("root");
-    let new = NewNode { what: New::File, mode: 0o644, uid: 1234, gid: 4321 };
+    let new = NewNode { kind: NewKind::File, mode: 0o644, uid: 1234, gid: 4321 };
     let node = tree.create(&root.locator, b"new", &new).await.expect("create");
     let open = tree.open(&node.locator, true).await.expect("open");
     let data = content(9, PIECE * COUNT);
@@ -211,19 +212,19 @@ async fn restarts_in_the_middle_of_writes_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_squashes_root_refuses_to_give_files_away_and_says_so() {
+async fn create_under_root_squash_fails_with_a_helpful_error() {
     let dir = scratch("nfs-squash").expect("scratch");
     rustix::fs::chmod(dir.path(), rustix::fs::Mode::from_raw_mode(0o777)).expect("chmod");
     let options = GaneshaOptions { root_squash: true, ..GaneshaOptions::default() };
     let server = Ganesha::start_with(dir.path(), &options).expect("ganesha");
     let origin = connected(&server, &[("timeout", "5s")]).await;
     let (root, tree) = (origin.backend.root().await.expect("root"), origin.tree.expect("a tree"));
-    let new = NewNode { what: New::File, mode: 0o644, uid: 1234, gid: 4321 };
+    let new = NewNode { kind: NewKind::File, mode: 0o644, uid: 1234, gid: 4321 };
     let e = tree.create(&root.locator, b"new", &new).await.expect_err("squashed");
     assert!(e.is(Kind::PermissionDenied) && e.to_string().contains("no_root_squash"), "{e:?}");
     assert_eq!(std::fs::read_dir(dir.path()).expect("list").count(), 0, "nothing is left behind");
-    // Ganesha lets us name the owner in the call that makes a directory; another server may refuse.
-    match tree.create(&root.locator, b"dir", &NewNode { what: New::Directory, ..new }).await {
+    // Ganesha accepts an owner in MKDIR, but other servers may refuse it.
+    match tree.create(&root.locator, b"dir", &NewNode { kind: NewKind::Directory, ..new }).await {
         Ok(node) => assert_eq!((node.attr.uid, node.attr.gid), (Some(1234), Some(4321))),
         Err(e) => assert!(e.is(Kind::PermissionDenied), "{e:?}"),
     }

@@ -1,22 +1,22 @@
-//! Single points of changing object stores: changes whose answer is lost on the wire, conditions that somebody else decides, refusals key by key, numbers of
-//! requests, bodies that do not get on, and answers that no honest server gives.
+//! Edge cases of writing to object stores: lost responses, competing writers, per-key failures,
+//! request counts, stalled uploads and malformed responses.
 
 use bytes::Bytes;
 use efc_backend::Backend;
 use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::object::{self, ObjectBackend, copy_by_parts};
-use efc_backend::objects::{Condition, DynObjects, Metadata, Objects, Part, UploadId};
+use efc_backend::objects::{Condition, DynObjects, Metadata, Objects, UploadId, UploadedPart};
 use efc_common::node::Node;
 use efc_common::source::{Secret, SecretRef, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind};
-use efc_testkit::{Action, Fault, OssOptions, OssServer, Special};
+use efc_testkit::{Action, BucketQuirk, Fault, OssOptions, OssServer};
 use futures::TryStreamExt;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-/// A server of ours, and the whole stack over it.
-struct Rig {
+/// Our test server, and a backend with all decorators connected to it.
+struct WriteFixture {
     server: OssServer,
     origin: Connected,
     objects: DynObjects,
@@ -34,10 +34,10 @@ fn keys() -> StaticKeys {
     StaticKeys { id: "efckey".into(), secret: Secret::new("efcsecret"), token: Secret::default() }
 }
 
-async fn rig(options: OssOptions, more: &[(&str, &str)]) -> Rig {
+async fn rig(options: OssOptions, more: &[(&str, &str)]) -> WriteFixture {
     let url = if options.dialect == efc_testkit::Dialect::Oss { "oss://bucket" } else { "s3://bucket" };
     let region = options.region.clone();
-    // The server has a runtime, which it must not make inside of ours.
+    // The server creates its own runtime, which is not allowed on a runtime thread.
     let server = std::thread::spawn(|| OssServer::start_with(options)).join().expect("a thread").expect("a server");
     server.create_bucket("bucket");
     let more: Vec<(&str, &str)> = [("region", region.as_str())].iter().chain(more).copied().collect();
@@ -45,10 +45,10 @@ async fn rig(options: OssOptions, more: &[(&str, &str)]) -> Rig {
     let objects = origin.objects.clone().expect("an object store");
     objects.limits().await.expect("limits");
     server.reset_stats();
-    Rig { server, origin, objects, url, region }
+    WriteFixture { server, origin, objects, url, region }
 }
 
-async fn both() -> [Rig; 2] {
+async fn both() -> [WriteFixture; 2] {
     [rig(OssOptions::s3(), &[]).await, rig(OssOptions::default(), &[]).await]
 }
 
@@ -67,13 +67,13 @@ fn assert_kind<T: std::fmt::Debug>(answer: Result<T, Error>, kind: Kind) {
     }
 }
 
-impl Rig {
-    /// The next answer to `op` is lost on the wire, after the server has done it.
+impl WriteFixture {
+    /// Makes the server execute the next `op` request and then drop the response.
     fn lose(&self, op: &str) {
         self.server.fault(Fault::on(op, Action::Drop).times(1));
     }
 
-    /// The next request `op` is refused as by an overloaded server, which has not done it.
+    /// Makes the server reject the next `op` request with 503, without executing it.
     fn refuse(&self, op: &str) {
         self.server.fault(Fault::on(op, Action::Status { status: 503, code: String::new() }).times(1));
     }
@@ -90,7 +90,7 @@ impl Rig {
 }
 
 #[tokio::test]
-async fn a_conditional_put_whose_answer_is_lost_has_happened_once() {
+async fn a_conditional_put_with_a_lost_response_is_applied_once() {
     for r in both().await {
         r.lose("put");
         let made = r.put("f", "one", Condition::Absent).await.expect("it was us");
@@ -99,7 +99,7 @@ async fn a_conditional_put_whose_answer_is_lost_has_happened_once() {
         let known = Condition::Version(made.version);
         let made = r.put("f", "two", known.clone()).await.expect("it was us");
         r.assert_is(&made, "two").await;
-        // The same bytes as somebody else has put are still somebody else's: this is what O_EXCL asks.
+        // O_EXCL requires a conflict even if another writer's object has identical content.
         r.refuse("put");
         r.server.put("bucket", "lock", "");
         assert_kind(r.put("lock", "", Condition::Absent).await, Kind::Conflict);
@@ -109,7 +109,7 @@ async fn a_conditional_put_whose_answer_is_lost_has_happened_once() {
 }
 
 #[tokio::test]
-async fn a_completion_whose_answer_is_lost_has_happened_once() {
+async fn a_completion_with_a_lost_response_is_applied_once() {
     for r in both().await {
         for condition in [Condition::Absent, Condition::Any] {
             let f = key("f");
@@ -121,7 +121,8 @@ async fn a_completion_whose_answer_is_lost_has_happened_once() {
             let (_, kept) = r.objects.head(&f).await.expect("head");
             assert!(kept.other.is_empty(), "{kept:?}");
         }
-        // Thrown away by somebody else while we could not see: not ours.
+        // The upload is aborted before the retry, which must not mistake the existing object for
+        // its result.
         let f = key("f");
         let upload = r.objects.begin(&f, &Metadata::default()).await.expect("begin");
         let part = r.objects.part(&f, &upload, 1, body("late")).await.expect("part");
@@ -133,7 +134,7 @@ async fn a_completion_whose_answer_is_lost_has_happened_once() {
 }
 
 #[tokio::test]
-async fn an_append_whose_answer_is_lost_has_happened_once() {
+async fn an_append_with_a_lost_response_is_applied_once() {
     let r = rig(OssOptions::default(), &[]).await;
     let (log, none) = (key("log"), Metadata::default());
     for (at, text, all) in [(0, "one ", "one "), (4, "two", "one two")] {
@@ -147,7 +148,7 @@ async fn an_append_whose_answer_is_lost_has_happened_once() {
 }
 
 #[tokio::test]
-async fn copies_whose_answers_are_lost_have_happened_once() {
+async fn a_copy_with_a_lost_response_is_applied_once() {
     for r in both().await {
         let f = r.put("f", "bytes", Condition::Any).await.expect("put");
         let from = (&f.locator, &f.version);
@@ -170,9 +171,9 @@ async fn copies_whose_answers_are_lost_have_happened_once() {
 }
 
 #[tokio::test]
-async fn a_bucket_with_a_default_retention_gets_the_checksums_it_wants() {
+async fn content_md5_is_sent_once_the_bucket_requires_it() {
     let r = rig(OssOptions::s3(), &[]).await;
-    r.server.set("bucket", Special::Retained);
+    r.server.set("bucket", BucketQuirk::Retained);
     let made = r.put("f", "one", Condition::Absent).await.expect("a whole object");
     r.assert_is(&made, "one").await;
     let (f, none) = (key("parts"), Metadata::default());
@@ -184,9 +185,9 @@ async fn a_bucket_with_a_default_retention_gets_the_checksums_it_wants() {
 }
 
 #[tokio::test]
-async fn a_store_that_lists_other_etags_is_read_and_copied_from() {
+async fn reads_and_copies_work_if_listed_etags_differ() {
     let r = rig(OssOptions::s3(), &[]).await;
-    r.server.set("bucket", Special::OtherEtags);
+    r.server.set("bucket", BucketQuirk::OtherEtags);
     let backend = &r.origin.backend;
     let read = async |node: &Node| {
         let all = backend.read(&node.locator, &node.version, 0..node.attr.size).await?;
@@ -205,8 +206,8 @@ async fn a_store_that_lists_other_etags_is_read_and_copied_from() {
     }
 }
 
-/// What belongs to an object and not to its content, as the two stores call it.
-fn belongings(r: &Rig) -> Metadata {
+/// Returns metadata with a storage class, encryption and a tag, using the store's header names.
+fn storage_metadata(r: &WriteFixture) -> Metadata {
     let headers = match r.url {
         "s3://bucket" => [
             ("x-amz-storage-class", "STANDARD_IA"),
@@ -226,9 +227,9 @@ fn belongings(r: &Rig) -> Metadata {
 }
 
 #[tokio::test]
-async fn what_belongs_to_an_object_stays_with_it() {
+async fn storage_settings_and_tags_survive_copies_and_overwrites() {
     for r in both().await {
-        let (f, any, wanted) = (key("f"), Condition::Any, belongings(&r));
+        let (f, any, wanted) = (key("f"), Condition::Any, storage_metadata(&r));
         let node = r.objects.put(&f, body("bytes"), &wanted, &any).await.expect("put");
         r.server.tag("bucket", "f", "cost center", "a&b=c");
         let assert_kept = async |at: &'static str, what: &str| {
@@ -253,7 +254,7 @@ async fn what_belongs_to_an_object_stays_with_it() {
 }
 
 #[tokio::test]
-async fn options_say_how_the_store_keeps_what_is_written() {
+async fn options_set_the_default_storage_class_and_encryption() {
     let options = [("storage_class", "STANDARD_IA"), ("sse_kms_key", "alias/mount")];
     let r = rig(OssOptions::s3(), &options).await;
     let kept = async |at: &'static str| r.objects.head(&key(at)).await.expect("head").1.headers;
@@ -262,7 +263,7 @@ async fn options_say_how_the_store_keeps_what_is_written() {
     assert_eq!(new["x-amz-storage-class"], "STANDARD_IA");
     assert_eq!(new["x-amz-server-side-encryption"], "aws:kms");
     assert_eq!(new["x-amz-server-side-encryption-aws-kms-key-id"], "alias/mount");
-    let own = belongings(&r);
+    let own = storage_metadata(&r);
     r.objects.put(&key("old"), body("x"), &own, &Condition::Any).await.expect("put");
     assert_eq!(kept("old").await["x-amz-server-side-encryption-aws-kms-key-id"], "alias/team", "it has a key");
     let usual = [("x-amz-server-side-encryption".to_string(), "AES256".to_string())].into();
@@ -272,7 +273,7 @@ async fn options_say_how_the_store_keeps_what_is_written() {
 }
 
 #[tokio::test]
-async fn who_asks_pays_if_told_so() {
+async fn requester_pays_sends_the_payer_header() {
     let store = against(&[("requester_pays", "true")], |stream| {
         let mut reader = BufReader::new(stream);
         let lines = head(&mut reader)?;
@@ -285,13 +286,13 @@ async fn who_asks_pays_if_told_so() {
 }
 
 #[tokio::test]
-async fn who_may_not_tag_still_writes() {
+async fn writes_succeed_without_permission_for_tags() {
     for r in both().await {
         r.put("f", "one", Condition::Any).await.expect("put");
         r.server.tag("bucket", "f", "a", "b");
         let denied = Action::Status { status: 403, code: "AccessDenied".into() };
         r.server.fault(Fault::on("tagging", denied.clone()).times(1));
-        let put = async || r.objects.put(&key("f"), body("two"), &belongings(&r), &Condition::Any).await;
+        let put = async || r.objects.put(&key("f"), body("two"), &storage_metadata(&r), &Condition::Any).await;
         put().await.expect("tags may not be read");
         r.server.tag("bucket", "f", "a", "b");
         r.server.fault(Fault::on("put", denied).times(1));
@@ -310,10 +311,10 @@ async fn a_small_write_is_one_request() {
 }
 
 #[tokio::test]
-async fn oss_with_versioning_ignores_forbid_overwrite_and_is_found_out() {
+async fn the_probe_detects_that_versioned_oss_ignores_forbid_overwrite() {
     let server = std::thread::spawn(OssServer::start).join().expect("a thread").expect("a server");
     server.create_bucket("bucket");
-    server.set("bucket", Special::Versioned);
+    server.set("bucket", BucketQuirk::Versioned);
     let source = spec("oss://bucket/dir", &server.endpoint(), &[("sig", "v1")]);
     let objects = connect_counted(&source, Some(&keys())).await.expect("connect").objects.expect("objects");
     let limits = objects.limits().await.expect("limits");
@@ -329,7 +330,7 @@ async fn oss_with_versioning_ignores_forbid_overwrite_and_is_found_out() {
 }
 
 #[tokio::test]
-async fn who_may_not_write_beside_the_tree_still_writes_in_it() {
+async fn conditional_writes_work_if_the_probe_is_denied() {
     let r = rig(OssOptions::s3(), &[]).await;
     let server = &r.server;
     server.fault(Fault::on("put", Action::Status { status: 403, code: String::new() }).keys(".efc/"));
@@ -346,7 +347,7 @@ async fn who_may_not_write_beside_the_tree_still_writes_in_it() {
 }
 
 #[tokio::test]
-async fn deletions_fail_key_by_key_and_pass_when_the_fault_does() {
+async fn delete_reports_failures_per_key_and_retries_lost_batches() {
     for r in both().await {
         let names: Vec<String> = (0..2300).map(|i| format!("d/{i:04}")).collect();
         for name in &names {
@@ -367,7 +368,7 @@ async fn deletions_fail_key_by_key_and_pass_when_the_fault_does() {
 }
 
 #[tokio::test]
-async fn all_keys_below_a_directory_come_page_by_page() {
+async fn recursive_listings_are_paginated() {
     let r = rig(OssOptions::default(), &[]).await;
     let mut names: Vec<String> = (0..2500).map(|i| format!("d/{}/{i:04}", i % 7)).collect();
     names.sort();
@@ -390,7 +391,7 @@ async fn all_keys_below_a_directory_come_page_by_page() {
 }
 
 #[tokio::test]
-async fn open_uploads_come_page_by_page_and_only_from_the_mounted_prefix() {
+async fn open_uploads_are_paginated_and_limited_to_the_mounted_prefix() {
     for r in both().await {
         let plain = r.objects.clone();
         for i in 0..1100 {
@@ -411,19 +412,20 @@ async fn open_uploads_come_page_by_page_and_only_from_the_mounted_prefix() {
     }
 }
 
-/// A plain client, without the stack, of a server that `serve` plays: it gets each connection.
+/// Starts a server that passes each connection to `serve`, and returns an undecorated client for
+/// it.
 fn against(
     more: &[(&str, &str)],
     mut serve: impl FnMut(TcpStream) -> std::io::Result<()> + Send + 'static,
 ) -> ObjectBackend {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let endpoint = format!("http://{}", listener.local_addr().expect("its address"));
-    // Ends with the process; a client that hangs up is not our failure.
+    // The thread runs until the process exits. Errors from clients that disconnect are ignored.
     std::thread::spawn(move || listener.incoming().flatten().for_each(|s| drop(serve(s))));
     object::connect(&spec("s3://bucket", &endpoint, more), Some(&keys())).expect("connect")
 }
 
-/// Reads a request's head; its lines in lower case.
+/// Reads the request line and headers, and returns them in lower case.
 fn head(reader: &mut impl BufRead) -> std::io::Result<Vec<String>> {
     let mut lines = Vec::new();
     loop {
@@ -449,11 +451,11 @@ async fn put_large(store: &ObjectBackend, bytes: usize) -> Result<Node, Error> {
 }
 
 #[tokio::test]
-async fn an_upload_that_does_not_get_on_ends_after_the_timeout() {
+async fn a_stalled_upload_times_out() {
     let options = [("timeout", "1s"), ("payload_hash", "false")];
     let mut held = Vec::new();
     let store = against(&options, move |stream| {
-        // Never reads.
+        // Keep the connection open without reading from it.
         held.push(stream);
         Ok(())
     });
@@ -464,10 +466,10 @@ async fn an_upload_that_does_not_get_on_ends_after_the_timeout() {
 }
 
 #[tokio::test]
-async fn an_upload_that_gets_on_slowly_may_take_longer_than_the_timeout() {
+async fn a_slow_upload_does_not_time_out_while_it_makes_progress() {
     let options = [("timeout", "1s"), ("payload_hash", "false")];
     let store = against(&options, |stream| {
-        // Small buffers, so that the pace is the reader's.
+        // Read in small chunks, so that the server determines the upload's speed.
         let mut reader = BufReader::new(stream);
         let mut left = length(&head(&mut reader)?);
         let mut piece = vec![0u8; 512 << 10];
@@ -496,8 +498,8 @@ async fn an_empty_body_has_a_length() {
     store.put(&key("f"), Vec::new(), &Metadata::default(), &Condition::Any).await.expect("put");
 }
 
-/// A server that answers with status 200 and this document where there should be one.
-fn answering(xml: &'static str) -> ObjectBackend {
+/// Returns a client for a server that sends status 200 and `xml` whenever a document is expected.
+fn responding_with(xml: &'static str) -> ObjectBackend {
     against(&[], move |stream| {
         let mut reader = BufReader::new(stream);
         let lines = head(&mut reader)?;
@@ -521,9 +523,9 @@ fn answering(xml: &'static str) -> ObjectBackend {
 }
 
 #[tokio::test]
-async fn a_success_that_carries_an_error_is_an_error() {
+async fn status_200_with_an_error_document_is_an_error() {
     let upload = UploadId("u".into());
-    let parts = [Part { number: 1, etag: b"e".to_vec() }];
+    let parts = [UploadedPart { number: 1, etag: b"e".to_vec() }];
     let version = Bytes::from([&[2u8][..], &5u64.to_le_bytes(), &0i64.to_le_bytes(), b"e"].concat());
     for (xml, kind) in [
         ("\n  \n<?xml version=\"1.0\"?><Error><Code>InternalError</Code></Error>", Kind::Unavailable),
@@ -533,7 +535,7 @@ async fn a_success_that_carries_an_error_is_an_error() {
         ("", Kind::Corrupt),
         ("<CompleteMultipartUploadResult><ETag>", Kind::Corrupt),
     ] {
-        let store = answering(xml);
+        let store = responding_with(xml);
         assert_kind(store.complete(&key("f"), &upload, &parts, &Condition::Any).await, kind);
         let from = (&key("s"), &version);
         assert_kind(store.copy(from, &key("f"), None, &Condition::Any).await, kind);
@@ -543,7 +545,7 @@ async fn a_success_that_carries_an_error_is_an_error() {
 }
 
 #[tokio::test]
-async fn an_answer_without_an_etag_is_asked_for_once_more() {
+async fn a_put_response_without_an_etag_is_followed_by_a_head() {
     let store = against(&[], |stream| {
         let mut reader = BufReader::new(stream);
         let lines = head(&mut reader)?;

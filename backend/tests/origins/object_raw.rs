@@ -1,5 +1,8 @@
-//! Answers that no honest server gives (wrong ranges, too many bytes, other versions, redirects, floods), and TLS with an own authority: a
-//! server of canned answers, plain or behind TLS. `tests/data` holds the authority and a certificate for `localhost`, valid until 2126.
+//! Tests the object store client against canned HTTP responses: wrong ranges, lengths and versions,
+//! redirects and oversized bodies.
+//!
+//! It also tests TLS with a custom certificate authority. `tests/data` contains the authority and a
+//! certificate for `localhost`, valid until 2126.
 
 use bytes::Bytes;
 use efc_backend::Backend;
@@ -18,10 +21,10 @@ const CA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/ca.pem");
 const CERTIFICATE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/server.pem");
 const KEY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/server.key.pem");
 
-/// The first line of a request to the bytes of an answer.
+/// Maps a request line to the raw bytes of the response.
 type Script = Arc<dyn Fn(&str) -> Vec<u8> + Send + Sync>;
 
-/// Serves one request a connection, and stops on drop.
+/// A server that handles one request per connection and stops when dropped.
 struct Canned {
     addr: SocketAddr,
     stop: Arc<AtomicBool>,
@@ -40,7 +43,7 @@ impl Canned {
                 if stopped.load(Relaxed) {
                     return;
                 }
-                // A client that hangs up early (it refuses our certificate) is not our failure.
+                // Ignore errors, because a client that rejects our certificate disconnects early.
                 let _ = match &config {
                     None => serve(stream, &script),
                     Some(config) => {
@@ -97,22 +100,23 @@ fn serve(stream: impl Read + Write, script: &Script) -> std::io::Result<()> {
     stream.flush()
 }
 
-fn answer(status: &str, headers: &str, body: &str) -> Vec<u8> {
+fn response(status: &str, headers: &str, body: &str) -> Vec<u8> {
     format!("HTTP/1.1 {status}\r\nConnection: close\r\n{headers}\r\n{body}").into_bytes()
 }
 
-/// Everything about the one object there is, a listing that names it, and `get` for its content.
+/// Starts a server that lists a single object, `f`. A GET for it returns the status `get` with
+/// `headers` and `body`.
 fn store(get: &'static str, headers: &'static str, body: &'static str) -> Canned {
     Canned::start(false, move |request| {
         if request.starts_with("GET /bucket/?") {
             let xml = "<ListBucketResult><Contents><Key>f</Key><Size>10</Size><ETag>\"e\"</ETag>\
                 <LastModified>2026-01-01T00:00:00Z</LastModified></Contents></ListBucketResult>";
-            answer("200 OK", &format!("Content-Length: {}\r\n", xml.len()), xml)
+            response("200 OK", &format!("Content-Length: {}\r\n", xml.len()), xml)
         } else if request.starts_with("HEAD") {
             // No directory has a marker.
-            answer("404 No", "", "")
+            response("404 No", "", "")
         } else {
-            answer(get, headers, body)
+            response(get, headers, body)
         }
     })
 }
@@ -129,7 +133,7 @@ fn assert_error(e: &Error, kind: Kind, retry: Retry, text: &str) {
 }
 
 #[tokio::test]
-async fn only_the_answer_for_this_range_of_this_version_is_taken() {
+async fn read_rejects_responses_for_the_wrong_range_or_version() {
     use Kind::*;
     use Retry::*;
     for (status, headers, body, outcome) in [
@@ -157,7 +161,7 @@ async fn only_the_answer_for_this_range_of_this_version_is_taken() {
             "206 P",
             "ETag: \"e\"\r\nContent-Range: bytes 3-6/10\r\nContent-Length: 4\r\n",
             "3456",
-            Err((Corrupt, Later, "asked for bytes 2-5")),
+            Err((Corrupt, Later, "requested bytes 2-5")),
         ),
         ("206 P", "ETag: \"e\"\r\nContent-Length: 4\r\n", "2345", Err((Corrupt, Later, "Content-Range"))),
         (
@@ -190,7 +194,7 @@ async fn only_the_answer_for_this_range_of_this_version_is_taken() {
 }
 
 #[tokio::test]
-async fn a_server_without_ranges_can_give_whole_files() {
+async fn whole_files_can_be_read_without_range_support() {
     let server = store("200 OK", "ETag: \"e\"\r\nContent-Length: 10\r\n", "0123456789");
     assert_eq!(read(&server.backend("http", &[]), 0..10).await.expect("whole"), b"0123456789");
     assert_eq!(read(&server.backend("http", &[]), 3..3).await.expect("nothing is asked"), b"");
@@ -204,32 +208,32 @@ async fn a_server_without_ranges_can_give_whole_files() {
 async fn listings_are_bounded_and_must_advance() {
     let flood = "x".repeat(17 << 20);
     let server =
-        Canned::start(false, move |_| answer("200 OK", &format!("Content-Length: {}\r\n", flood.len()), &flood));
+        Canned::start(false, move |_| response("200 OK", &format!("Content-Length: {}\r\n", flood.len()), &flood));
     let e = server.backend("http", &[]).list(&Bytes::new(), None).await.expect_err("too much");
     assert!(e.is(Kind::Corrupt) && e.message().contains("more than"), "{e}");
     let xml = "<ListBucketResult><IsTruncated>true</IsTruncated><NextContinuationToken>t</NextContinuationToken></ListBucketResult>";
-    let server = Canned::start(false, move |_| answer("200 OK", &format!("Content-Length: {}\r\n", xml.len()), xml));
+    let server = Canned::start(false, move |_| response("200 OK", &format!("Content-Length: {}\r\n", xml.len()), xml));
     let backend = server.backend("http", &[]);
     let page = backend.list(&Bytes::new(), None).await.expect("the first page");
     let e = backend.list(&Bytes::new(), page.next).await.expect_err("the same again");
     assert!(e.is(Kind::Corrupt) && e.message().contains("advance"), "{e}");
-    let server = Canned::start(false, |_| answer("200 OK", "Content-Length: 15\r\n", "<html>hi</html>"));
+    let server = Canned::start(false, |_| response("200 OK", "Content-Length: 15\r\n", "<html>hi</html>"));
     let e = server.backend("http", &[]).list(&Bytes::new(), None).await.expect_err("a portal");
     assert!(e.to_string().contains("is this an S3 or OSS endpoint"), "{e}");
 }
 
 #[tokio::test]
-async fn a_bucket_in_another_region_is_named() {
+async fn a_redirect_error_names_the_region_of_the_bucket() {
     let server = Canned::start(false, |_| {
-        answer("301 Moved Permanently", "x-amz-bucket-region: eu-west-1\r\nContent-Length: 0\r\n", "")
+        response("301 Moved Permanently", "x-amz-bucket-region: eu-west-1\r\nContent-Length: 0\r\n", "")
     });
     let e = server.backend("http", &[]).root().await.expect_err("elsewhere");
     assert_error(&e, Kind::Invalid, Retry::Never, "region `eu-west-1`");
 }
 
 #[tokio::test]
-async fn tls_with_an_own_authority() {
-    let server = Canned::start(true, |_| answer("200 OK", "Content-Length: 21\r\n", "<LocationConstraint/>"));
+async fn a_custom_authority_is_trusted_only_with_ca_file() {
+    let server = Canned::start(true, |_| response("200 OK", "Content-Length: 21\r\n", "<LocationConstraint/>"));
     server.backend("https", &[("ca_file", CA)]).root().await.expect("trusted");
     let e = server.backend("https", &[]).root().await.expect_err("not trusted");
     assert_error(&e, Kind::Invalid, Retry::Never, "set ca_file=");

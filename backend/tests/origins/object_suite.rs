@@ -1,15 +1,18 @@
-//! The backend suite over object stores: our own OSS server (signatures V1 and V4 verified), its S3 dialect, SeaweedFS and moto; each
-//! plain, and our own behind injected faults. What is special to object stores stands in `object_wire.rs`.
+//! Runs the shared read suite against object stores.
+//!
+//! The stores are our OSS test server (which verifies V1 and V4 signatures), its S3 mode, SeaweedFS
+//! and moto. Our server is also tested with injected faults. Tests specific to object stores are in
+//! `object_wire.rs`.
 
-use crate::suite::{self, Store};
+use crate::suite::{self, BackingStore};
 use efc_backend::connect::connect_counted;
 use efc_common::source::{Secret, SecretRef, SourceSpec, StaticKeys};
 use efc_testkit::{Moto, OssOptions, OssServer, S3Target, Weed};
 
-/// Our server seen from behind.
-struct Behind<'a>(&'a OssServer);
+/// Direct access to our test server's storage, bypassing HTTP.
+struct DirectStore<'a>(&'a OssServer);
 
-impl Store for Behind<'_> {
+impl BackingStore for DirectStore<'_> {
     fn put(&self, path: &[u8], data: &[u8]) {
         self.0.put("bucket", path, data.to_vec());
     }
@@ -39,11 +42,11 @@ impl Store for Behind<'_> {
 /// A real S3 server, filled through its own API.
 struct Remote {
     target: S3Target,
-    /// It takes a backslash for a slash (SeaweedFS).
+    /// Whether the server treats a backslash as a slash, as SeaweedFS does.
     folds_backslashes: bool,
 }
 
-impl Store for Remote {
+impl BackingStore for Remote {
     fn put(&self, path: &[u8], data: &[u8]) {
         self.target.put("bucket", path, data).expect("put");
     }
@@ -71,7 +74,7 @@ impl Store for Remote {
     }
 }
 
-async fn run(url: &str, options: &[(&str, &str)], store: &dyn Store, faults: bool) {
+async fn run(url: &str, options: &[(&str, &str)], store: &dyn BackingStore, faults: bool) {
     let mut options: std::collections::BTreeMap<String, String> =
         options.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
     if faults {
@@ -85,7 +88,7 @@ async fn run(url: &str, options: &[(&str, &str)], store: &dyn Store, faults: boo
     assert_eq!(faults, stats.retries > 20, "{stats:?}");
 }
 
-/// A server of ours has a runtime, which it must not make inside of ours.
+/// Starts our test server on a separate thread, because it cannot create its runtime inside ours.
 fn start(options: OssOptions) -> OssServer {
     let server = std::thread::spawn(|| OssServer::start_with(options)).join().expect("a thread");
     let server = server.expect("a server");
@@ -97,28 +100,28 @@ async fn oss(sig: &str, faults: bool) {
     let server = start(OssOptions::default());
     let options = [("endpoint", server.endpoint()), ("region", "cn-hangzhou".into()), ("sig", sig.into())];
     let options: Vec<(&str, &str)> = options.iter().map(|(k, v)| (*k, v.as_str())).collect();
-    run("oss://bucket/", &options, &Behind(&server), faults).await;
+    run("oss://bucket/", &options, &DirectStore(&server), faults).await;
     assert_eq!(server.stats().of("head_bucket"), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn oss_v4() {
+async fn oss_v4_passes_the_read_suite() {
     oss("v4", false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn oss_v1_with_faults() {
+async fn oss_v1_passes_the_read_suite_with_faults() {
     oss("v1", true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s3() {
+async fn s3_passes_the_read_suite() {
     let server = start(OssOptions::s3());
-    run("s3://bucket/", &[("endpoint", &server.endpoint())], &Behind(&server), false).await;
+    run("s3://bucket/", &[("endpoint", &server.endpoint())], &DirectStore(&server), false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn seaweedfs() {
+async fn seaweedfs_passes_the_read_suite() {
     let server = Weed::start().expect("weed");
     let target = server.target();
     target.create_bucket("bucket").expect("bucket");
@@ -127,7 +130,7 @@ async fn seaweedfs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn moto() {
+async fn moto_passes_the_read_suite() {
     let server = Moto::start().expect("moto");
     let target = server.target();
     target.create_bucket("bucket").expect("bucket");

@@ -1,9 +1,11 @@
-//! What is special to object stores, on the wire against our own OSS and S3 server: odd keys, names over pages, numbers of requests, errors
-//! that a mount shows, and faults in the middle of an answer. No retries here: the backend is the plain one.
+//! Tests read behaviour that is specific to object stores, against our OSS and S3 test server.
+//!
+//! The tests cover unusual keys, name conflicts across pages, request counts, mount errors and
+//! faults during a response. Most use the undecorated backend, so requests are not retried.
 
 use bytes::Bytes;
 use efc_backend::object::{self, ObjectBackend};
-use efc_backend::objects::{Condition, KEEPS, Metadata, Objects};
+use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, Metadata, Objects};
 use efc_backend::{Backend, ListPage};
 use efc_common::node::{FileKind, Node};
 use efc_common::source::{Secret, SecretRef, SourceSpec, StaticKeys};
@@ -12,30 +14,34 @@ use efc_testkit::{Action, Dialect, Fault, Identity, OssOptions, OssServer};
 use futures::TryStreamExt;
 use std::collections::BTreeMap;
 
-/// A store with one bucket, and how to sign for it.
-struct Store {
+/// A test server with one bucket, and the settings for signing requests to it.
+struct BucketFixture {
     server: OssServer,
     scheme: &'static str,
     sig: &'static str,
     region: String,
 }
 
-impl Store {
-    fn start(options: OssOptions, sig: &'static str) -> Store {
+impl BucketFixture {
+    fn start(options: OssOptions, sig: &'static str) -> BucketFixture {
         let scheme = if options.dialect == Dialect::Oss { "oss" } else { "s3" };
         let region = options.region.clone();
-        // The server has a runtime, which it must not make inside of ours.
+        // The server creates its own runtime, which is not allowed on a runtime thread.
         let server = std::thread::spawn(|| OssServer::start_with(options)).join().expect("a thread").expect("a server");
         server.create_bucket("bucket");
-        Store { server, scheme, sig, region }
+        BucketFixture { server, scheme, sig, region }
     }
 
-    fn oss() -> Store {
-        Store::start(OssOptions::default(), "v4")
+    fn oss() -> BucketFixture {
+        BucketFixture::start(OssOptions::default(), "v4")
     }
 
-    fn all() -> [Store; 3] {
-        [Store::oss(), Store::start(OssOptions::default(), "v1"), Store::start(OssOptions::s3(), "v4")]
+    fn all() -> [BucketFixture; 3] {
+        [
+            BucketFixture::oss(),
+            BucketFixture::start(OssOptions::default(), "v1"),
+            BucketFixture::start(OssOptions::s3(), "v4"),
+        ]
     }
 
     fn put(&self, key: impl AsRef<[u8]>, body: &str) {
@@ -58,7 +64,7 @@ impl Store {
         self.connect("bucket", &[], KEYS)
     }
 
-    /// The node of a file that has just been put, found without the backend's help.
+    /// Stores an object directly on the server, then looks it up through `backend`.
     async fn file(&self, backend: &ObjectBackend, key: &str, body: &str) -> Node {
         self.put(key, body);
         backend.lookup(&Bytes::new(), key.as_bytes()).await.expect("lookup")
@@ -92,7 +98,8 @@ async fn list(backend: &ObjectBackend, dir: &Bytes) -> BTreeMap<Vec<u8>, Node> {
     }
 }
 
-/// Every file below `dir` by its path of shown names; looks each name up again on the way.
+/// Returns the content of every file under `dir`, keyed by its POSIX path. Also checks that lookups
+/// agree with the listings.
 async fn walk(backend: &ObjectBackend, dir: &Bytes) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut files = BTreeMap::new();
     let mut open = vec![(Vec::new(), dir.clone())];
@@ -141,7 +148,7 @@ async fn every_odd_key_is_reachable_under_its_documented_name() {
         (b"\x01\x7f", b"/\x01\x7f"),
         (&long, &long_shown),
     ];
-    for store in Store::all() {
+    for store in BucketFixture::all() {
         for (i, (key, _)) in keys.iter().enumerate() {
             store.put(key, &format!("content {i}"));
         }
@@ -162,8 +169,8 @@ async fn every_odd_key_is_reachable_under_its_documented_name() {
 }
 
 #[tokio::test]
-async fn a_listing_costs_one_request_a_page_and_nothing_else() {
-    let store = Store::oss();
+async fn a_listing_costs_one_request_per_page() {
+    let store = BucketFixture::oss();
     for i in 0..2500 {
         store.put(format!("dir/{i:05}"), "x");
     }
@@ -178,10 +185,10 @@ async fn a_listing_costs_one_request_a_page_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn attributes_are_asked_for_once_and_only_where_they_are_kept() {
-    for store in Store::all() {
+async fn attributes_are_fetched_once_and_only_in_flagged_directories() {
+    for store in BucketFixture::all() {
         let backend = store.backend();
-        // A marker without attributes, as made by the consoles of stores.
+        // The stores' web consoles create markers like this one, without attributes.
         store.put("plain/", "");
         store.put("plain/f", "x");
         let requests = || (store.server.stats().of("list"), store.server.stats().of("head"));
@@ -195,7 +202,7 @@ async fn attributes_are_asked_for_once_and_only_where_they_are_kept() {
             let body = if body.is_empty() { vec![] } else { vec![Bytes::from_static(body.as_bytes())] };
             backend.put(&Bytes::from_static(key.as_bytes()), body, &m, &Condition::Any).await.expect("put");
         };
-        let keeps = Metadata { other: [(KEEPS.to_string(), "1".to_string())].into(), ..Metadata::default() };
+        let keeps = Metadata { other: [(ATTRIBUTES_FLAG.to_string(), "1".to_string())].into(), ..Metadata::default() };
         let mode = |mode| Metadata { mode: Some(mode), ..Metadata::default() };
         put("d/", "", keeps.clone()).await;
         put("d/secret", "x", mode(0o100_600)).await;
@@ -218,7 +225,7 @@ async fn attributes_are_asked_for_once_and_only_where_they_are_kept() {
         assert!(backend.readlink(&Bytes::from_static(b"d/secret")).await.is_err_and(|e| e.is(Kind::Invalid)));
         assert!(list(&backend, &Bytes::new()).await[&b"d"[..]].attr.partial);
 
-        // Attributes are remembered once the second of the last change is over.
+        // Attributes are cached only once the last change is more than a second old.
         let mut all = list(&backend, &d).await;
         while all[&b"secret"[..]].attr.partial {
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
@@ -234,8 +241,8 @@ async fn attributes_are_asked_for_once_and_only_where_they_are_kept() {
 }
 
 #[tokio::test]
-async fn an_object_and_a_directory_of_one_name_on_different_pages() {
-    let store = Store::oss();
+async fn a_name_conflict_is_detected_across_pages() {
+    let store = BucketFixture::oss();
     store.put("a", "object");
     store.put("a-b", "object too");
     for i in 0..1500 {
@@ -256,7 +263,7 @@ async fn an_object_and_a_directory_of_one_name_on_different_pages() {
         (b"a-b%efc-file", FileKind::File),
     ] {
         assert_eq!(all[name].attr.kind, kind);
-        // The listing behind the look-up shows only the first neighbours: the directory is found all the same.
+        // The lookup's first listing ends before the directory, but the lookup must still find it.
         assert_eq!(backend.lookup(&Bytes::new(), name).await.expect("lookup"), all[name]);
     }
     for absent in [&b"a-0000%efc-file"[..], b"a-", b"%efc-x", b"a-b-", b"x"] {
@@ -266,8 +273,8 @@ async fn an_object_and_a_directory_of_one_name_on_different_pages() {
 }
 
 #[tokio::test]
-async fn directories_live_by_their_keys() {
-    let store = Store::oss();
+async fn a_directory_exists_only_if_it_has_keys_or_is_the_root() {
+    let store = BucketFixture::oss();
     let backend = store.connect("bucket/empty", &[], KEYS);
     let root = backend.root().await.expect("an empty prefix can be mounted");
     assert!(list(&backend, &root.locator).await.is_empty());
@@ -291,8 +298,8 @@ fn assert_error(e: &Error, kind: Kind, retry: Retry, text: &str) {
 }
 
 #[tokio::test]
-async fn a_mount_that_cannot_work_says_why() {
-    for store in Store::all() {
+async fn mount_errors_explain_the_cause() {
+    for store in BucketFixture::all() {
         let root = |path: &'static str, keys| {
             let backend = store.connect(path, &[], keys);
             async move { backend.root().await.expect_err("must fail") }
@@ -318,16 +325,16 @@ async fn a_mount_that_cannot_work_says_why() {
 }
 
 #[tokio::test]
-async fn root_falls_back_to_a_list_when_the_location_may_not_be_asked() {
+async fn root_falls_back_to_a_list_if_the_location_call_is_rejected() {
     for (status, code) in [(403, "AccessDenied"), (501, "NotImplemented"), (405, "MethodNotAllowed")] {
-        let store = Store::oss();
+        let store = BucketFixture::oss();
         store.put("p/", "");
         store.server.fault(Fault::on("location", Action::Status { status, code: code.into() }));
         let root = store.connect("bucket/p", &[], KEYS).root().await.expect("root");
         assert!(root.attr.mtime.secs > 0);
         assert_eq!(store.server.stats().of("list"), 1);
     }
-    let store = Store::oss();
+    let store = BucketFixture::oss();
     store.server.set_acl("bucket", "public-read");
     let backend = object::connect(&store.spec("bucket", &[], SecretRef::Anonymous), None).expect("connect");
     assert_eq!(backend.root().await.expect("a public bucket").attr.kind, FileKind::Directory);
@@ -335,7 +342,7 @@ async fn root_falls_back_to_a_list_when_the_location_may_not_be_asked() {
 
 #[tokio::test]
 async fn a_changed_object_is_stale_and_never_mixed() {
-    for store in Store::all() {
+    for store in BucketFixture::all() {
         let backend = store.backend();
         let node = store.file(&backend, "f", "old content").await;
         assert_eq!(read(&backend, &node, 4..7).await.expect("a range"), b"con");
@@ -354,8 +361,8 @@ async fn a_changed_object_is_stale_and_never_mixed() {
 }
 
 #[tokio::test]
-async fn faults_have_a_verdict() {
-    let store = Store::oss();
+async fn transient_faults_are_marked_as_retryable() {
+    let store = BucketFixture::oss();
     let backend = store.connect("bucket", &[("timeout", "300ms")], KEYS);
     let body = "x".repeat(1 << 20);
     let node = store.file(&backend, "f", &body).await;
@@ -381,7 +388,7 @@ async fn faults_have_a_verdict() {
 
 #[tokio::test]
 async fn a_stream_outlives_its_backend() {
-    let store = Store::oss();
+    let store = BucketFixture::oss();
     let backend = store.backend();
     let body = "y".repeat(8 << 20);
     let node = store.file(&backend, "f", &body).await;
@@ -393,7 +400,7 @@ async fn a_stream_outlives_its_backend() {
 
 #[tokio::test]
 async fn rotated_secret_files_are_picked_up() {
-    let store = Store::oss();
+    let store = BucketFixture::oss();
     let dir = tempfile::tempdir().expect("a directory");
     let write = |id: &str, secret: &str| {
         std::fs::write(dir.path().join("akId"), format!("{id}\n")).expect("write");
@@ -405,12 +412,13 @@ async fn rotated_secret_files_are_picked_up() {
     backend.root().await.expect("the first keys");
     store.server.set_identities(vec![Identity::new("next", "nextsecret")]);
     write("next", "nextsecret");
-    // The old keys may be used once more: their refusal asks for new ones.
+    // The old keys may be used once more. Their rejection triggers a reload.
     if let Err(e) = backend.root().await {
         assert_error(&e, Kind::PermissionDenied, Retry::Later, "access key id");
         backend.root().await.expect("the new keys");
     }
-    // Who replaces keys that worked may be late. Keys that never worked are wrong.
+    // If keys have worked before, a rejection may just mean a late rotation and is retryable.
+    // Otherwise it is final.
     store.server.set_identities(vec![Identity::new("third", "thirdsecret")]);
     for (backend, verdict) in
         [(&backend, Retry::Later), (&object::connect(&spec, None).expect("connect"), Retry::Never)]
@@ -424,8 +432,8 @@ async fn rotated_secret_files_are_picked_up() {
 }
 
 #[tokio::test]
-async fn late_keys_are_waited_for() {
-    let store = Store::start(OssOptions::s3(), "v4");
+async fn requests_are_retried_until_expired_keys_are_renewed() {
+    let store = BucketFixture::start(OssOptions::s3(), "v4");
     let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("akId"), "efckey").expect("write");
     std::fs::write(dir.path().join("akSecret"), "efcsecret").expect("write");
@@ -447,10 +455,10 @@ async fn late_keys_are_waited_for() {
         let all = backend.read(&node.locator, &node.version, 0..7).await?;
         Ok::<_, Error>(all.try_collect::<Vec<Bytes>>().await?.concat())
     };
-    // The answer to getattr's HEAD does not say what is wrong.
+    // getattr uses HEAD, whose response has no body to explain the error.
     let done = tokio::try_join!(backend.getattr(&node.locator), read, renewed);
     assert_eq!(done.expect("no error"), (node.clone(), b"content".to_vec(), ()));
-    // The keys are good again before we could find out why the HEAD was refused.
+    // Here the problem disappears before the follow-up GET can diagnose the rejected HEAD.
     store.server.fault(Fault::on("head", Action::Status { status: 400, code: String::new() }).times(1));
     assert_eq!(backend.getattr(&node.locator).await.expect("no error"), node);
 }

@@ -1,6 +1,11 @@
-//! Everything that [`Objects`] promises, over every object store: our own OSS server (signatures V1 and V4 verified), its S3 dialect, SeaweedFS and moto;
-//! each plain, and our own behind injected faults (calls that fail, changes whose answer is lost). What the stores differ in is chosen by the declared limits.
-//! What was written is read back from behind: by the server's own memory, or over another client. Single points stand in `object_change.rs`.
+//! The shared suite for the `Objects` trait, the write interface of object stores.
+//!
+//! It runs against our OSS test server (which verifies V1 and V4 signatures), its S3 mode,
+//! SeaweedFS and moto. Our server is also tested with failing calls and lost responses. Each
+//! store's declared limits select the checks that apply.
+//!
+//! Writes are verified independently, through the server's memory or a separate client. Edge cases
+//! are in `object_change.rs`.
 
 use bytes::Bytes;
 use efc_backend::connect::{Connected, connect_counted};
@@ -15,10 +20,10 @@ use efc_testkit::{Moto, OssOptions, OssServer, S3Target, Weed};
 use futures::TryStreamExt;
 use std::collections::BTreeMap;
 
-/// A store seen by somebody else.
+/// Access to a store that bypasses the backend under test.
 trait View: Sync {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>>;
-    /// Headers of HEAD, names in lower case.
+    /// Returns the object's HEAD headers, with lower-case names.
     fn headers(&self, key: &[u8]) -> BTreeMap<String, String>;
     fn put(&self, key: &[u8], body: &[u8]);
 }
@@ -54,20 +59,20 @@ impl View for S3Target {
     }
 }
 
-/// How a server falls short of the protocol, as far as we cannot find out ourselves.
+/// A server's deviations from the protocol that the backend cannot detect.
 #[derive(Clone, Copy, Default)]
 struct Quirks {
     /// Prefix of user metadata in the server's headers.
     meta: &'static str,
-    /// Keys are text, and no control characters in it.
+    /// Keys must be text without control characters.
     no_control_bytes: bool,
-    /// A part for an upload that is gone is answered with an internal error.
+    /// Uploading a part to an aborted upload causes an internal error.
     breaks_on_lost_uploads: bool,
-    /// Directory markers keep no user metadata.
+    /// Directory markers cannot store user metadata.
     bare_markers: bool,
 }
 
-struct Rig<'a> {
+struct ObjectsSuite<'a> {
     origin: Connected,
     objects: DynObjects,
     limits: ObjectLimits,
@@ -114,7 +119,7 @@ fn assert_kind<T: std::fmt::Debug>(answer: Result<T, Error>, kind: Kind) {
     }
 }
 
-impl Rig<'_> {
+impl ObjectsSuite<'_> {
     fn file(&self, dir: &str, name: &str) -> Bytes {
         let dir = Bytes::from(format!("{dir}/"));
         self.objects.child(&dir, name.as_bytes(), false).expect("a name")
@@ -129,7 +134,8 @@ impl Rig<'_> {
         stream.try_collect::<Vec<Bytes>>().await.expect("read").concat()
     }
 
-    /// What a change returned is what everybody sees afterwards, bytes and version.
+    /// Asserts that the store, HEAD, LIST and a read all agree with the returned `node` and with
+    /// `data`.
     async fn assert_written(&self, node: &Node, data: &[u8]) {
         let key = &node.locator[..];
         let shown = key.escape_ascii();
@@ -167,7 +173,7 @@ impl Rig<'_> {
         assert_eq!((meta("mode"), meta("uid")), (Some("33184"), Some("1000")), "{headers:?}");
         assert_eq!((meta("mtime"), meta("atime")), (Some("1700000001.250000000"), Some("1700000002")));
         assert_eq!(meta("ctime"), None);
-        // Another content gives another version, the same one the same.
+        // Different content must produce a different version.
         let locator = self.file("whole", "again");
         let first = self.put(&locator, b"one").await;
         let second = self.put(&locator, b"two").await;
@@ -246,7 +252,7 @@ impl Rig<'_> {
         self.assert_written(&node, &data).await;
         let (_, kept) = self.objects.head(&locator).await.expect("head");
         assert_eq!((kept.mode, kept.other.len()), (Some(0o100_640), 1), "{kept:?}");
-        // A lost race, and an upload that is given up.
+        // This upload loses a race and is then aborted.
         let id = self.objects.begin(&locator, &Metadata::default()).await.expect("begin");
         let part = self.objects.part(&locator, &id, 1, whole(b"late")).await.expect("part");
         let parts = [part];
@@ -314,7 +320,7 @@ impl Rig<'_> {
         self.assert_written(&copied.expect("copy"), &data).await;
         let (_, kept) = self.objects.head(&target).await.expect("head");
         assert_eq!((kept.mode, kept.uid, kept.other.len()), (Some(0o100_600), None, 0));
-        // Onto itself: how metadata is changed. Same bytes, same version.
+        // Copying an object onto itself changes its metadata but keeps its content and version.
         let changed = self.objects.copy(from, &source, Some(&other), &Condition::Any).await.expect("copy");
         assert_eq!(changed.version, node.version);
         self.assert_written(&changed, &data).await;
@@ -373,7 +379,7 @@ impl Rig<'_> {
         let page = self.objects.keys_below(&Bytes::from_static(b"tree/"), None).await.expect("keys");
         let mut found: Vec<Vec<u8>> = Vec::new();
         for e in &page.entries {
-            // A marker's locator is that of an object here.
+            // This listing returns markers as objects, whose locators end in NUL.
             found.push(e.node.locator.strip_suffix(b"\0").unwrap_or(&e.node.locator).to_vec());
             assert_eq!(e.node.attr.kind, FileKind::File);
         }
@@ -409,7 +415,7 @@ async fn run(url: &str, options: &[(&str, &str)], view: &dyn View, quirks: Quirk
     let origin = connect_counted(&spec, Some(&keys)).await.expect("connect");
     let objects = origin.objects.clone().expect("an object store can be changed");
     let limits = objects.limits().await.expect("limits");
-    let rig = Rig { origin, objects, limits, view, quirks };
+    let rig = ObjectsSuite { origin, objects, limits, view, quirks };
     rig.run().await;
     let stats = rig.origin.counters.stats();
     assert_eq!(faults, stats.retries > 20, "{stats:?}");
@@ -417,7 +423,7 @@ async fn run(url: &str, options: &[(&str, &str)], view: &dyn View, quirks: Quirk
     limits
 }
 
-/// A server of ours has a runtime, which it must not make inside of ours.
+/// Starts our test server on a separate thread, because it cannot create its runtime inside ours.
 fn start(options: OssOptions) -> OssServer {
     let server = std::thread::spawn(|| OssServer::start_with(options)).join().expect("a thread");
     let server = server.expect("a server");
@@ -444,32 +450,32 @@ async fn s3(payload_hash: &str, faults: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn oss_v4() {
+async fn oss_v4_passes_the_write_suite() {
     oss("v4", false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn oss_v1() {
+async fn oss_v1_passes_the_write_suite() {
     oss("v1", false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn oss_with_faults() {
+async fn oss_passes_the_write_suite_with_faults() {
     oss("v4", true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s3_with_signed_payload() {
+async fn s3_passes_the_write_suite_with_signed_payloads() {
     s3("true", false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s3_with_unsigned_payload_and_faults() {
+async fn s3_passes_the_write_suite_with_unsigned_payloads_and_faults() {
     s3("false", true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn seaweedfs() {
+async fn seaweedfs_passes_the_write_suite() {
     let server = Weed::start().expect("weed");
     let target = server.target();
     target.create_bucket("bucket").expect("bucket");
@@ -481,7 +487,7 @@ async fn seaweedfs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn moto() {
+async fn moto_passes_the_write_suite() {
     let server = Moto::start().expect("moto");
     let target = server.target();
     target.create_bucket("bucket").expect("bucket");
@@ -489,6 +495,6 @@ async fn moto() {
     let quirks =
         Quirks { meta: "x-amz-meta-", no_control_bytes: true, breaks_on_lost_uploads: true, ..Quirks::default() };
     let limits = run("s3://bucket/", &[("endpoint", &endpoint)], &target, quirks, false).await;
-    // It looks at `If-Match` in PUT only, and not at all at the version of what is copied.
+    // moto checks `If-Match` only for PUT, and never checks the version of a copy's source.
     assert!(limits.conditional && !limits.conditional_version && !limits.compose, "{limits:?}");
 }

@@ -1,9 +1,13 @@
-//! One suite for every implementation of [`Backend`](efc_backend::Backend), run against real servers by the other files here.
+//! The shared read suite for every [`Backend`](efc_backend::Backend). The sibling modules run it
+//! against real servers.
 //!
-//! It fills an origin through a [`Store`] (the origin seen from behind: a local directory, a bucket) and checks through the backend what
-//! callers rely on. Its checks are chosen by the declared [`Capabilities`](efc_backend::Capabilities), never by the kind of source. The store must
-//! be empty, and its root what the source's path names. Nothing here knows whether faults are injected below. What changes a tree is checked
-//! by [`tree`].
+//! The suite writes directly to the origin's storage through a [`BackingStore`], then checks the
+//! results through the backend. The storage must start empty, and its root must be the source's
+//! path.
+//!
+//! Checks are selected by the declared [`Capabilities`](efc_backend::Capabilities), never by the
+//! kind of source. They must pass unchanged when faults are injected. [`tree`] contains the suite
+//! for writes.
 
 mod open;
 pub(crate) mod tree;
@@ -22,29 +26,30 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The origin seen from behind. Paths are relative to its root, separated by `/`. Every method panics when it fails: that is the
-/// test's set-up, not what is tested.
-pub(crate) trait Store: Send + Sync {
-    /// Makes or replaces a file; one that is open keeps its old content. Parent directories are made.
+/// Direct access to an origin's storage, bypassing the backend. Paths are relative to the root and
+/// separated by `/`. These methods only set up tests, so they panic on failure.
+pub(crate) trait BackingStore: Send + Sync {
+    /// Creates or replaces a file, along with any missing parent directories. Open handles keep the
+    /// old content.
     fn put(&self, path: &[u8], data: &[u8]);
 
-    /// Changes a file where it is, keeping its size; false where the store has no such thing.
+    /// Overwrites a file in place, keeping its size. Returns `false` if the store cannot do that.
     fn overwrite(&self, path: &[u8], data: &[u8]) -> bool;
 
-    /// Makes an empty directory; false where the store has none.
+    /// Creates an empty directory. Returns `false` if the store cannot do that.
     fn mkdir(&self, path: &[u8]) -> bool;
 
-    /// Makes a symbolic link. Called only if the backend says that it has them.
+    /// Creates a symbolic link. This is called only if the backend supports them.
     fn symlink(&self, path: &[u8], target: &[u8]);
 
-    /// Sets an extended attribute. Called only if the backend says that it has them.
+    /// Sets an extended attribute. This is called only if the backend supports them.
     fn set_xattr(&self, path: &[u8], name: &str, value: &[u8]);
 
-    /// Can it hold a file of this name?
+    /// Returns whether the store allows this file name.
     fn accepts(&self, name: &[u8]) -> bool;
 }
 
-/// A directory as a [`Store`]: the back of `file` and NFS sources.
+/// The local directory that stores the files of a `file` or NFS source.
 #[derive(Debug, Clone)]
 pub(crate) struct DirStore(pub PathBuf);
 
@@ -54,7 +59,7 @@ impl DirStore {
     }
 }
 
-impl Store for DirStore {
+impl BackingStore for DirStore {
     fn put(&self, path: &[u8], data: &[u8]) {
         let path = self.path(path);
         std::fs::create_dir_all(path.parent().expect("a parent")).expect("make parent directories");
@@ -92,7 +97,7 @@ impl Store for DirStore {
 const LARGE: usize = 20 << 20;
 const MANY: usize = 3000;
 
-/// Sizes that sit on and beside the boundaries of segments, blocks and READs.
+/// File sizes at and around the boundaries of segments, blocks and READs.
 const SIZES: [(&str, usize); 6] = [
     ("empty", 0),
     ("one", 1),
@@ -102,7 +107,7 @@ const SIZES: [(&str, usize); 6] = [
     ("large", LARGE),
 ];
 
-/// Names that are legal and make trouble.
+/// Returns valid file names that often expose bugs.
 fn odd_names() -> Vec<Vec<u8>> {
     let long = vec![b'n'; 255];
     let odd: [&[u8]; 14] = [
@@ -124,7 +129,7 @@ fn odd_names() -> Vec<Vec<u8>> {
     odd.iter().map(|n| n.to_vec()).chain([long]).collect()
 }
 
-/// `len` bytes that depend on `seed`.
+/// Returns `len` pseudo-random bytes determined by `seed`.
 pub(crate) fn content(seed: u64, len: usize) -> Vec<u8> {
     let mut data = vec![0; len];
     StdRng::seed_from_u64(seed).fill_bytes(&mut data);
@@ -132,7 +137,7 @@ pub(crate) fn content(seed: u64, len: usize) -> Vec<u8> {
 }
 
 /// Runs the suite.
-pub(crate) async fn run(backend: DynBackend, store: &dyn Store) {
+pub(crate) async fn run(backend: DynBackend, store: &dyn BackingStore) {
     let suite = Suite { backend, store };
     suite.root().await;
     suite.names().await;
@@ -146,12 +151,12 @@ pub(crate) async fn run(backend: DynBackend, store: &dyn Store) {
     suite.xattrs().await;
     suite.statfs().await;
     suite.odd_names().await;
-    suite.nonsense().await;
+    suite.invalid_input().await;
 }
 
 struct Suite<'a> {
     backend: DynBackend,
-    store: &'a dyn Store,
+    store: &'a dyn BackingStore,
 }
 
 impl Suite<'_> {
@@ -159,7 +164,7 @@ impl Suite<'_> {
         self.backend.root().await.expect("root")
     }
 
-    /// The node at a `/`-separated path.
+    /// Looks up a `/`-separated path.
     async fn find(&self, path: &str) -> Node {
         let mut node = self.top().await;
         for name in path.split('/') {
@@ -193,7 +198,7 @@ impl Suite<'_> {
         self.read(node, 0..node.attr.size).await.expect("read")
     }
 
-    /// All entries of a directory; every page but the last says where to go on.
+    /// Collects all pages of a directory and checks that the names are unique.
     async fn list(&self, dir: &Node) -> BTreeMap<Vec<u8>, Entry> {
         let mut all = BTreeMap::new();
         let mut from = None;
@@ -314,7 +319,7 @@ impl Suite<'_> {
         futures::future::join_all(reads).await;
     }
 
-    /// The file was replaced, then overwritten, between the look at it and the read of it.
+    /// Checks reads of a file that was replaced or overwritten after its lookup.
     async fn stale_before(&self) {
         let len = 300 << 10;
         self.store.put(b"stale/before", &content(1, len));
@@ -332,7 +337,7 @@ impl Suite<'_> {
         }
     }
 
-    /// A conditional read of a version that is gone is stale; where the origin kept the old content for us, that is right too.
+    /// Asserts that reading an old version either fails with `Stale` or returns the old content.
     async fn expect_stale(&self, old: &Node, was: &[u8]) {
         if !self.backend.capabilities().conditional_read {
             return;
@@ -343,7 +348,8 @@ impl Suite<'_> {
         }
     }
 
-    /// The file changes while a stream of it is open: what comes is the old content, to its end or to a `Stale`.
+    /// Changes a file during a read. The stream must yield only old content, and either finish or
+    /// fail with `Stale`.
     async fn stale_in_the_middle(&self) {
         for in_place in [false, true] {
             self.store.put(b"stale/middle", &content(10, LARGE));
@@ -437,8 +443,9 @@ impl Suite<'_> {
         }
     }
 
-    /// Locators, versions and places come from peers: garbage is an error.
-    async fn nonsense(&self) {
+    /// Checks that invalid locators, versions and names are rejected, since they can come from
+    /// peers.
+    async fn invalid_input(&self) {
         let file = self.find("names/a/b/file").await;
         let garbage = Bytes::from_static(b"\xff/../../etc/passwd");
         let far = Bytes::from(vec![b'x'; LOCATOR_BYTES_MAX]);

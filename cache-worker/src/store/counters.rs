@@ -1,4 +1,4 @@
-//! What the store counts: for `CacheStat` answers and for Prometheus, in one place.
+//! The store's counters, which feed both `CacheStat` replies and Prometheus metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -6,13 +6,13 @@ use efc_common::metrics::{Counter, counter};
 
 use super::{BypassReason, Tier};
 
-/// Why an entry left a tier.
+/// The reason why an entry was removed from a tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Removal {
     Capacity,
     Ttl,
     Corrupt,
-    Asked,
+    Requested,
     IoError,
 }
 
@@ -22,7 +22,7 @@ impl Removal {
             Removal::Capacity => "capacity",
             Removal::Ttl => "ttl",
             Removal::Corrupt => "corrupt",
-            Removal::Asked => "asked",
+            Removal::Requested => "asked",
             Removal::IoError => "io_error",
         }
     }

@@ -1,9 +1,11 @@
-//! Encryption of disk tiers. Each granule is encrypted by itself, so that a small read decrypts
-//! little. Segments keep their length and place; what else is needed to decrypt them lies in the
-//! file `tags` beside them (`docs/FORMATS.md`).
+//! Encryption of the disk tiers.
 //!
-//! The secrets come from the masters, and are never on the worker's disks. So a stolen disk shows
-//! nothing, and neither does the disk of a worker after a dataset was deleted.
+//! Each 16 KiB granule is encrypted separately, so that a small read does not decrypt a whole
+//! segment. Encryption does not change a segment's length or offset. The salt and authentication
+//! tags of each slot are stored in a separate `tags` file (see `docs/FORMATS.md`).
+//!
+//! Each dataset has a secret, which comes from the masters and is never written to the worker's
+//! disks. A stolen disk is therefore unreadable, and so is the cached data of a deleted dataset.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
@@ -17,39 +19,39 @@ use efc_common::error::Context;
 use efc_trust::at_rest::{Secret, TAG_BYTES};
 use parking_lot::RwLock;
 
-/// Makes the key of a segment, together with the secret.
+/// The size of the random salt that is combined with the secret to derive a segment's key.
 const SALT_BYTES: usize = 16;
-/// What `tags` has for each slot.
+/// The size of one slot's entry in the `tags` file.
 const ENTRY_BYTES: usize = SALT_BYTES + GRANULES_PER_SEGMENT * TAG_BYTES;
 
-/// Bytes that `tags` takes for so many slots.
+/// Returns the disk space that the `tags` file needs for `slots` slots.
 pub(super) fn tags_bytes(slots: u64) -> u64 {
     (slots * ENTRY_BYTES as u64).next_multiple_of(4096)
 }
 
-/// The secrets of all datasets, as the masters gave them last. Empty until then.
+/// The dataset secrets last received from the masters. The set starts empty.
 #[derive(Default)]
-pub(super) struct Secrets(RwLock<Known>);
+pub(super) struct Secrets(RwLock<SecretMaps>);
 
 #[derive(Default)]
-struct Known {
-    /// [`Secret::id`] by the dataset's id.
+struct SecretMaps {
+    /// Maps a dataset id to its [`Secret::id`].
     of_dataset: HashMap<u64, u32>,
     secrets: HashMap<u32, Secret>,
 }
 
 impl Secrets {
-    /// True if some that were known are gone, or none were known.
+    /// Replaces all secrets. Returns `true` if a secret was removed or the set was empty before.
     pub(super) fn replace(&self, all: Vec<(u64, Secret)>) -> bool {
         let of_dataset = all.iter().map(|(dataset, secret)| (*dataset, secret.id())).collect();
         let secrets: HashMap<u32, Secret> = all.into_iter().map(|(_, secret)| (secret.id(), secret)).collect();
         let mut known = self.0.write();
         let has_gone = known.secrets.is_empty() || known.secrets.keys().any(|id| !secrets.contains_key(id));
-        *known = Known { of_dataset, secrets };
+        *known = SecretMaps { of_dataset, secrets };
         has_gone
     }
 
-    /// The id of a dataset's secret; 0 if it is not known.
+    /// Returns the id of a dataset's secret, or 0 if it is unknown.
     pub(super) fn id_for(&self, dataset: u64) -> u32 {
         self.0.read().of_dataset.get(&dataset).copied().unwrap_or(0)
     }
@@ -70,22 +72,22 @@ pub(super) struct Encryption {
 }
 
 impl Encryption {
-    /// Opens the file `tags`, or makes it.
+    /// Opens or creates the `tags` file.
     ///
     /// # Errors
-    /// What the file system says.
+    /// Returns the file system's error if the file cannot be opened.
     pub(super) fn open(path: &Path, secrets: Arc<Secrets>) -> Result<Encryption> {
         let mut options = OpenOptions::new();
         let tags = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
         Ok(Encryption { secrets, tags: tags.context("open the tags of the encrypted cache")? })
     }
 
-    /// Cuts the file after `slots` slots.
+    /// Truncates the `tags` file to `slots` entries.
     pub(super) fn truncate(&self, slots: u32) -> std::io::Result<()> {
         self.tags.set_len(slots as u64 * ENTRY_BYTES as u64)
     }
 
-    /// Encrypts a segment for `slot`, and stores its tags.
+    /// Encrypts a segment, stores its tags under `slot`, and returns the ciphertext.
     pub(super) fn seal(&self, slot: u32, secret: &Secret, pieces: &[&[u8]]) -> std::io::Result<Vec<u8>> {
         let mut segment = pieces.concat();
         let mut entry = [0; ENTRY_BYTES];
@@ -100,8 +102,8 @@ impl Encryption {
         Ok(segment)
     }
 
-    /// Decrypts `granules`, of which the first is number `first` of the segment. False if they are
-    /// not as they were written, or their secret is not known.
+    /// Decrypts `granules` in place. `first` is the index of the first granule within the segment.
+    /// Returns `false` if authentication fails or the secret is unknown.
     pub(super) fn open_granules(
         &self,
         slot: u32,
@@ -123,7 +125,8 @@ impl Encryption {
     }
 }
 
-/// Granules of one segment have one key, and their number as nonce.
+/// Returns the nonce for a granule. The granule's index is sufficient, because each segment has its
+/// own key.
 fn nonce(granule: u32) -> [u8; 12] {
     let mut nonce = [0; 12];
     nonce[..4].copy_from_slice(&granule.to_le_bytes());
@@ -132,7 +135,7 @@ fn nonce(granule: u32) -> [u8; 12] {
 
 #[cfg(test)]
 mod tests {
-    use super::super::suite::{Place, insert_with, is_right, key, secret};
+    use super::super::suite::{TierKind, has_expected_content, insert_with, key, secret};
     use super::super::{BypassReason, InsertOptions, Inserted, MemoryTier, Store, StoreConfig};
 
     fn insert(store: &Store, n: u64, dataset: u64) -> Inserted {
@@ -140,22 +143,22 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encrypted_waits_for_its_secret_and_goes_with_its_dataset() {
-        let dir = Place::Encrypted.dir();
-        let config = Place::Encrypted.config(dir.path(), 64 << 20);
+    fn encrypted_segments_need_their_secret_and_are_removed_with_their_dataset() {
+        let dir = TierKind::Encrypted.dir();
+        let config = TierKind::Encrypted.config(dir.path(), 64 << 20);
         let store = Store::open(config.clone()).expect("open");
         assert!(matches!(insert(&store, 1, 7), Inserted::Bypassed(BypassReason::NoSecret)));
         store.set_secrets(vec![(0, secret(0)), (7, secret(7)), (8, secret(8))]);
         for (n, dataset) in [(1, 7), (2, 8), (3, 0)] {
-            assert!(matches!(insert(&store, n, dataset), Inserted::Stored(s) if is_right(&s, n)));
+            assert!(matches!(insert(&store, n, dataset), Inserted::Stored(s) if has_expected_content(&s, n)));
         }
         drop(store);
 
         let store = Store::open(config).expect("reopen");
         assert!(!store.has_secret(7) && store.get(&key(1)).is_none(), "the masters have not answered yet");
-        // The masters have lost their state, and count datasets anew.
+        // The masters have lost their state and now assign different dataset ids.
         assert!(store.set_secrets(vec![(0, secret(0)), (7, secret(9)), (1, secret(8))]));
-        let found = [1, 2, 3].map(|n| store.get(&key(n)).is_some_and(|s| is_right(&s, n)));
+        let found = [1, 2, 3].map(|n| store.get(&key(n)).is_some_and(|s| has_expected_content(&s, n)));
         assert_eq!(found, [false, true, true]);
         assert_eq!(store.stats().corrupt, 0);
         assert!(
@@ -165,17 +168,17 @@ mod tests {
         assert!(store.set_secrets(vec![(0, secret(0))]));
         let segments = |store: &Store| store.stats().tiers[0].segments;
         assert!(store.get(&key(2)).is_none() && segments(&store) == 3);
-        // The dataset was made anew before all of the old one is gone.
-        assert!(matches!(insert(&store, 1, 0), Inserted::Stored(s) if is_right(&s, 1)));
+        // The dataset is recreated before all of its old segments have been removed.
+        assert!(matches!(insert(&store, 1, 0), Inserted::Stored(s) if has_expected_content(&s, 1)));
         store.remove_deleted();
         assert!([1, 3].iter().all(|n| store.get(&key(*n)).is_some()) && segments(&store) == 2);
     }
 
     #[test]
     fn memory_is_copied_to_disk_encrypted() {
-        let dir = Place::Encrypted.dir();
+        let dir = TierKind::Encrypted.dir();
         let memory = Some(MemoryTier { quota_bytes: 32 << 20, path: None });
-        let config = StoreConfig { memory, ..Place::Encrypted.config(dir.path(), 64 << 20) };
+        let config = StoreConfig { memory, ..TierKind::Encrypted.config(dir.path(), 64 << 20) };
         let store = Store::open(config.clone()).expect("open");
         store.set_secrets(vec![(7, secret(7))]);
         (0..20).for_each(|n| assert!(matches!(insert(&store, n, 7), Inserted::Stored(_))));
@@ -183,16 +186,16 @@ mod tests {
         drop(store);
         let store = Store::open(config).expect("reopen");
         store.set_secrets(vec![(7, secret(7))]);
-        assert!((0..20).all(|n| store.get(&key(n)).is_some_and(|s| is_right(&s, n))));
+        assert!((0..20).all(|n| store.get(&key(n)).is_some_and(|s| has_expected_content(&s, n))));
     }
 
     #[test]
-    fn a_disk_of_the_other_kind_starts_empty() {
-        let dir = Place::Disk.dir();
-        for place in [Place::Disk, Place::Encrypted, Place::Disk] {
+    fn toggling_encryption_empties_the_disk_tier() {
+        let dir = TierKind::Disk.dir();
+        for place in [TierKind::Disk, TierKind::Encrypted, TierKind::Disk] {
             let store = super::super::suite::open(place.config(dir.path(), 64 << 20)).expect("open");
             assert!(store.get(&key(1)).is_none(), "{place:?}");
-            assert!(matches!(insert(&store, 1, 0), Inserted::Stored(s) if is_right(&s, 1)), "{place:?}");
+            assert!(matches!(insert(&store, 1, 0), Inserted::Stored(s) if has_expected_content(&s, 1)), "{place:?}");
         }
     }
 }

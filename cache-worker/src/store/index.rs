@@ -1,10 +1,14 @@
-//! The record file beside a slab's data file: one fixed record per slot, so that a restart finds what the slab holds.
-//! `docs/FORMATS.md` has the layout. Only the slab calls this.
+//! The index file, which lets a tier recover its segments after a restart.
 //!
-//! What must stay true: a record is written after the data it names and cleared before its slot is punched or reused. A process
-//! killed at any point leaves either no record (the bytes are an orphan and are punched at the next start) or a record with its
-//! bytes. After a power cut the two may disagree: the record has its own checksum, the data has one per granule, and what does
-//! not match is dropped when it is read.
+//! A tier's data file (its slab) is divided into slots of one segment each. The index has one
+//! fixed-size record per slot. See `docs/FORMATS.md` for the layout.
+//!
+//! A record must be written after its data, and cleared before its slot is freed or reused. A
+//! killed process therefore never leaves a record without data. It may leave data without a record,
+//! which the next start frees.
+//!
+//! After a power failure, records and data may disagree. Each record and each granule has a
+//! checksum, and a mismatch discards the segment when it is read.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -19,53 +23,53 @@ use efc_common::{Error, Kind, Result};
 
 use super::segment::sum_count;
 
-/// Bytes before the first record.
+/// The offset of the first record.
 const HEADER_BYTES: u64 = 4096;
-/// Bytes of a record.
 const RECORD_BYTES: usize = 128;
 const MAGIC: [u8; 8] = *b"EFCSLAB1";
 const STATE_LIVE: u8 = 1;
 const FLAG_PINNED: u8 = 1;
 const FLAG_ENCRYPTED: u8 = 2;
-/// Where a record's own checksum stands.
+/// The offset of a record's own checksum.
 const CRC_AT: usize = RECORD_BYTES - 4;
-/// Records read at once at start-up.
+/// The number of records per read during recovery.
 const BATCH: usize = 8192;
 
-/// What a record says.
+/// Describes the segment stored in one slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Record {
+pub(super) struct IndexRecord {
     pub(super) key: SegmentKey,
     pub(super) len: u32,
     pub(super) pinned: bool,
     pub(super) encrypted: bool,
-    /// Grows with every insert into the slab: orders entries by age, and decides between two records of one key.
+    /// Increases with every insert into the slab. It orders entries by age and identifies the newer
+    /// of two records with the same key.
     pub(super) generation: u64,
-    /// Unix time, milliseconds; 0 = never.
+    /// The expiry time in Unix milliseconds, or 0 for no expiry.
     pub(super) expires_ms: u64,
-    /// Id of the secret that it is encrypted with.
+    /// The id of the secret that encrypts the segment.
     pub(super) secret: u32,
     pub(super) sums: [u32; GRANULES_PER_SEGMENT],
 }
 
-/// Bytes the file takes with records for `slots` slots.
+/// Returns the disk space that the index needs for `slots` slots.
 pub(super) fn index_bytes(slots: u64) -> u64 {
     HEADER_BYTES + (slots * RECORD_BYTES as u64).next_multiple_of(4096)
 }
 
-/// An open record file, locked against other processes.
+/// An open index file, locked against other processes.
 pub(super) struct Index {
     file: File,
 }
 
-/// What a record file held.
+/// The contents of an index file when it was opened.
 #[derive(Default)]
-pub(super) struct Found {
-    /// Live records by slot.
-    pub(super) live: Vec<(u32, Record)>,
-    /// Slots whose record was not zero and did not match its checksum.
+pub(super) struct IndexContents {
+    /// The valid records and their slots.
+    pub(super) live: Vec<(u32, IndexRecord)>,
+    /// The slots whose record is neither empty nor valid.
     pub(super) damaged: Vec<u32>,
-    /// The whole file was of another format, and was started afresh.
+    /// Whether the file had an unknown format and was reset.
     pub(super) reset: bool,
 }
 
@@ -73,8 +77,8 @@ impl Index {
     /// Opens or creates the file and reads every record.
     ///
     /// # Errors
-    /// [`Kind::Busy`] when another process has it open, else what the file system says.
-    pub(super) fn open(path: &Path) -> Result<(Self, Found)> {
+    /// Returns [`Kind::Busy`] if another process has the file open, or the file system's error.
+    pub(super) fn open(path: &Path) -> Result<(Self, IndexContents)> {
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -88,11 +92,11 @@ impl Index {
                 .with("index", path.display())
         })?;
         let index = Index { file };
-        let mut found = Found::default();
+        let mut found = IndexContents::default();
         let len = index.file.metadata().context("stat cache index")?.len();
-        if len == 0 || !index.header_fits()? {
+        if len == 0 || !index.header_matches()? {
             found.reset = len > 0;
-            index.start_afresh()?;
+            index.reset()?;
         } else {
             index.read_all(len, &mut found)?;
         }
@@ -110,7 +114,7 @@ impl Index {
         h
     }
 
-    fn header_fits(&self) -> Result<bool> {
+    fn header_matches(&self) -> Result<bool> {
         let mut h = [0; 28];
         match self.file.read_exact_at(&mut h, 0) {
             Ok(()) => Ok(h == Self::header()),
@@ -119,12 +123,12 @@ impl Index {
         }
     }
 
-    fn start_afresh(&self) -> Result<()> {
+    fn reset(&self) -> Result<()> {
         self.file.set_len(0).and_then(|()| self.file.set_len(HEADER_BYTES)).context("truncate cache index")?;
         self.file.write_all_at(&Self::header(), 0).context("write cache index header")
     }
 
-    fn read_all(&self, len: u64, found: &mut Found) -> Result<()> {
+    fn read_all(&self, len: u64, found: &mut IndexContents) -> Result<()> {
         let slots = len.saturating_sub(HEADER_BYTES) / RECORD_BYTES as u64;
         let slots = slots.min(super::slab::SLOTS_MAX as u64) as u32;
         let mut buf = vec![0; BATCH * RECORD_BYTES];
@@ -146,7 +150,7 @@ impl Index {
     }
 
     /// Writes a slot's record.
-    pub(super) fn write(&self, slot: u32, record: &Record) -> std::io::Result<()> {
+    pub(super) fn write(&self, slot: u32, record: &IndexRecord) -> std::io::Result<()> {
         self.file.write_all_at(&encode(record, slot), record_offset(slot))
     }
 
@@ -155,17 +159,17 @@ impl Index {
         self.file.write_all_at(&[0; RECORD_BYTES], record_offset(slot))
     }
 
-    /// Cuts the file after `slots` records.
+    /// Truncates the file to `slots` records.
     pub(super) fn truncate(&self, slots: u32) -> std::io::Result<()> {
         self.file.set_len(record_offset(slots))
     }
 
-    /// Marks a slot's record as pinned or not. A record that cannot be read back as live is left alone.
+    /// Updates the pinned flag of a slot's record. Does nothing if the record is empty or damaged.
     pub(super) fn set_pinned(&self, slot: u32, pinned: bool) -> std::io::Result<()> {
         let mut raw = [0; RECORD_BYTES];
         self.file.read_exact_at(&mut raw, record_offset(slot))?;
         match decode(&raw, slot) {
-            Some(Ok(record)) => self.write(slot, &Record { pinned, ..record }),
+            Some(Ok(record)) => self.write(slot, &IndexRecord { pinned, ..record }),
             _ => Ok(()),
         }
     }
@@ -173,8 +177,9 @@ impl Index {
 
 impl Drop for Index {
     fn drop(&mut self) {
-        // Unlocked by name: a child process that is between fork and exec holds a copy of the descriptor, and with it the lock.
-        // Cannot fail on an open file, and closing it would unlock it in the end.
+        // Unlock explicitly, because a child process between fork and exec shares the descriptor
+        // and would keep the lock. This cannot fail on an open file, and closing the file would
+        // eventually unlock it anyway.
         let _ = rustix::fs::flock(&self.file, rustix::fs::FlockOperation::Unlock);
     }
 }
@@ -183,7 +188,7 @@ fn record_offset(slot: u32) -> u64 {
     HEADER_BYTES + slot as u64 * RECORD_BYTES as u64
 }
 
-fn encode(r: &Record, slot: u32) -> [u8; RECORD_BYTES] {
+fn encode(r: &IndexRecord, slot: u32) -> [u8; RECORD_BYTES] {
     let mut b = [0; RECORD_BYTES];
     b[0] = STATE_LIVE;
     b[1] = (FLAG_PINNED * r.pinned as u8) | (FLAG_ENCRYPTED * r.encrypted as u8);
@@ -202,8 +207,8 @@ fn encode(r: &Record, slot: u32) -> [u8; RECORD_BYTES] {
     b
 }
 
-/// `None` for an empty record, `Some(Err)` for one that is damaged.
-fn decode(b: &[u8], slot: u32) -> Option<std::result::Result<Record, ()>> {
+/// Decodes a record. Returns `None` if it is empty and `Some(Err(()))` if it is damaged.
+fn decode(b: &[u8], slot: u32) -> Option<std::result::Result<IndexRecord, ()>> {
     if b.iter().all(|x| *x == 0) {
         return None;
     }
@@ -220,7 +225,7 @@ fn decode(b: &[u8], slot: u32) -> Option<std::result::Result<Record, ()>> {
     for (i, sum) in sums.iter_mut().enumerate().take(sum_count(len)) {
         *sum = u32_at(48 + 4 * i);
     }
-    Some(Ok(Record {
+    Some(Ok(IndexRecord {
         key: SegmentKey { content, index: u32_at(24) },
         len,
         pinned: b[1] & FLAG_PINNED != 0,
@@ -248,7 +253,7 @@ mod tests {
                 *s = seed.wrapping_mul(i as u32 + 1);
             }
             let key = SegmentKey { content: ContentId(content), index };
-            let r = Record { key, len, pinned, encrypted, generation, expires_ms, secret, sums };
+            let r = IndexRecord { key, len, pinned, encrypted, generation, expires_ms, secret, sums };
             let mut raw = encode(&r, slot);
             prop_assert_eq!(decode(&raw, slot), Some(Ok(r)));
             prop_assert_eq!(decode(&raw, slot + 1), Some(Err(())), "a record in a slot that is not its own");
@@ -258,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_process_is_refused_and_a_foreign_file_is_started_afresh() {
+    fn open_refuses_a_locked_index_and_resets_an_unknown_format() {
         let dir = tempfile::tempdir().expect("tempdir");
         let path = dir.path().join("index");
         let (index, found) = Index::open(&path).expect("fresh");

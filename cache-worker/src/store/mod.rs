@@ -1,13 +1,21 @@
-//! The tiers of the cache: an optional memory tier above any number of disk tiers, keyed by [`SegmentKey`].
+//! The segment cache. It consists of an optional memory tier above any number of disk tiers, and is
+//! keyed by [`SegmentKey`].
 //!
-//! Content is immutable under its key and may vanish at any time, so the store never has to be right about freshness, only about
-//! bytes: everything has one CRC-32C per 16 KiB granule, made when the bytes left the origin. The server and the fetcher call
-//! this room; it calls nobody. Look-ups are synchronous table work; [`Store::insert`] and [`Segment::read`] do file I/O.
+//! The data under a key never changes and may be evicted at any time, so the store has to guarantee
+//! integrity but not freshness. Each 16 KiB granule has a CRC-32C that was computed when the data
+//! arrived from the origin.
 //!
-//! Tiering: a fetched segment goes to memory and, if the disk's policy wants it, a background writer copies it to a disk at once
-//! (so that a killed worker comes back warm); memory evicts nothing that has still to be copied, so when it is full of that, new
-//! segments go straight to disk. A disk hit that comes again is copied up to memory if memory's policy prefers it to what it
-//! holds. A disk that fails or fills up is a miss, never an error to the caller.
+//! The service and the fetcher call this module. Lookups are synchronous and only access in-memory
+//! tables, whereas [`Store::insert`] and [`Segment::read`] do file I/O.
+//!
+//! Segments move between the tiers as follows:
+//! - A fetched segment goes to memory. If the disk's policy admits it, a background writer
+//!   immediately copies it to disk, so that the cache is still warm after a crash.
+//! - The memory tier does not evict segments that are waiting to be copied. When it is full of
+//!   them, new segments go straight to disk.
+//! - A second hit on disk promotes a segment to memory, if the memory tier's policy admits it.
+//!
+//! A failed or full disk causes cache misses, never errors for the caller.
 
 mod counters;
 mod encryption;
@@ -45,87 +53,92 @@ pub use segment::{Segment, Tier};
 use counters::{Counters, Removal};
 use efc_trust::at_rest::Secret;
 use encryption::Secrets;
-use segment::Entry;
+use segment::SlabEntry;
 use slab::{PutRequest, Slab, well_formed};
 use writer::Writer;
 
-/// Smallest quota of a tier, bytes: a few segments, the index and the room for entries in limbo.
+/// The minimum quota of a tier. It covers a few segments, the index, and removed entries that are
+/// still being read.
 pub const QUOTA_BYTES_MIN: u64 = 4 << 20;
 
-/// The memory tier.
+/// The configuration of the memory tier.
 #[derive(Debug, Clone)]
 pub struct MemoryTier {
-    /// Hard limit of the bytes it takes.
+    /// The hard limit on the tier's size.
     pub quota_bytes: u64,
-    /// A directory on tmpfs, which survives a restart of the worker; `None` = memfd, which does not.
+    /// A directory on tmpfs, whose contents survive a worker restart. If `None`, the tier uses a
+    /// memfd and always starts empty.
     pub path: Option<PathBuf>,
 }
 
-/// One disk tier.
+/// The configuration of one disk tier.
 #[derive(Debug, Clone)]
 pub struct DiskTier {
-    /// A directory of its own; made if it is missing.
+    /// A directory dedicated to this tier. It is created if missing.
     pub path: PathBuf,
-    /// Hard limit of the bytes it takes, record index included.
+    /// The hard limit on the tier's size, including its index.
     pub quota_bytes: u64,
 }
 
-/// What to open.
+/// The configuration of a [`Store`].
 #[derive(Debug, Clone, Default)]
 pub struct StoreConfig {
     /// The memory tier, if any.
     pub memory: Option<MemoryTier>,
-    /// Disk tiers; each has its own policy, quota and fate.
+    /// The disk tiers. Each one evicts and fails independently.
     pub disks: Vec<DiskTier>,
-    /// Eviction policy of every tier.
+    /// The eviction policy used by every tier.
     pub policy: Policy,
-    /// Encrypt what lies on disks. Nothing is stored there before [`Store::set_secrets`].
+    /// Whether to encrypt the disk tiers. If set, nothing is written to them until
+    /// [`Store::set_secrets`] is called.
     pub encrypt: bool,
-    /// Entries vanish this long after they were stored (our clock, never the file's mtime). `None` = never.
+    /// How long entries live after they are stored, regardless of the file's mtime. If `None`, they
+    /// never expire.
     pub ttl: Option<Duration>,
 }
 
-/// How to store one segment.
+/// Options for storing a segment.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct InsertOptions {
-    /// Exempt from eviction and from its time to live.
+    /// Whether the segment is exempt from eviction and expiry.
     pub pinned: bool,
     /// Overrides [`StoreConfig::ttl`].
     pub ttl: Option<Duration>,
-    /// Id of the dataset whose secret encrypts it on disk; 0: it is in none.
+    /// The id of the dataset whose secret encrypts the segment on disk, or 0 for no dataset.
     pub dataset: u64,
 }
 
-/// What became of an insert.
+/// The result of an insert.
 #[derive(Debug, Clone)]
 pub enum Inserted {
-    /// It is in a tier (this call stored it, or it was there).
+    /// The segment was stored, or was already present.
     Stored(Segment),
-    /// It is not; the caller serves the bytes it has. Counted.
+    /// The segment was not stored, so the caller must serve its own copy. The store has counted the
+    /// bypass.
     Bypassed(BypassReason),
 }
 
 /// Why a segment was not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum BypassReason {
-    /// Everything that could make room is pinned or being read.
+    /// No space can be freed, because all candidates are pinned or being read.
     Busy,
-    /// The policy prefers what is there.
+    /// The eviction policy prefers the existing entries.
     NotAdmitted,
     /// The file system failed.
     IoError,
-    /// The tier is out of use.
+    /// The tier was disabled after I/O errors.
     Ejected,
-    /// The disks are behind.
+    /// The disks cannot keep up with the writes.
     DiskQueue,
-    /// Disks are encrypted, and the secret of the dataset is not known.
+    /// The disks are encrypted, and the dataset's secret is unknown.
     NoSecret,
-    /// No bytes, too many bytes, or checksums that do not fit the length.
+    /// The segment is empty, is too large, or has the wrong number of checksums.
     Malformed,
 }
 
 impl BypassReason {
-    /// The metric label.
+    /// Returns the metric label for this reason.
     pub fn label(self) -> &'static str {
         match self {
             BypassReason::Busy => "busy",
@@ -139,60 +152,60 @@ impl BypassReason {
     }
 }
 
-/// One cached segment, as an administrator sees it.
+/// Describes a cached segment for admin commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentInfo {
-    /// Position in its file.
+    /// The index of the segment within its file.
     pub index: u32,
-    /// Bytes.
+    /// The length in bytes.
     pub len: u32,
-    /// The fastest tier that has it.
+    /// The fastest tier that contains the segment.
     pub tier: Tier,
-    /// Pinned in some tier.
+    /// Whether the segment is pinned in any tier.
     pub pinned: bool,
 }
 
-/// One tier now.
+/// A snapshot of one tier's usage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TierStats {
-    /// Which.
+    /// The tier that these statistics describe.
     pub tier: Tier,
-    /// `memory` or `disk:PATH`.
+    /// The display name, either `memory` or `disk:PATH`.
     pub name: String,
-    /// Quota, bytes.
+    /// The tier's quota.
     pub capacity_bytes: u64,
-    /// Bytes taken, record index included.
+    /// The space in use, including the index.
     pub used_bytes: u64,
-    /// Segments that can be found.
+    /// The number of segments that lookups can find.
     pub segments: u64,
-    /// Bytes of pinned segments.
+    /// The space used by pinned segments.
     pub pinned_bytes: u64,
-    /// Taken out of use after repeated I/O errors.
+    /// Whether the tier was disabled after repeated I/O errors.
     pub ejected: bool,
 }
 
-/// The store now, and what it counted since it was opened.
+/// The store's current usage, and its counters since it was opened.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StoreStats {
-    /// Memory first.
+    /// The usage of each tier, starting with the memory tier.
     pub tiers: Vec<TierStats>,
-    /// Look-ups that found a segment.
+    /// The number of lookups that found a segment.
     pub hits: u64,
-    /// Look-ups that did not.
+    /// The number of lookups that found no segment.
     pub misses: u64,
-    /// Segments and index records dropped because a checksum did not match.
+    /// The number of segments and index records discarded after a checksum mismatch.
     pub corrupt: u64,
-    /// Segments removed from a tier for any reason.
+    /// The number of segments removed from a tier for any reason.
     pub evictions: u64,
-    /// Segments that were not stored.
+    /// The number of inserts that did not store their segment.
     pub bypassed: u64,
 }
 
-/// The store's clock: Unix time in milliseconds, but it never jumps while the process lives.
+/// A monotonic millisecond clock that starts at the Unix time when the store was opened.
 pub(crate) struct Clock {
     start: Instant,
     start_unix_ms: u64,
-    /// Added by tests.
+    /// An offset that lets tests advance the clock.
     ahead_ms: AtomicU64,
 }
 
@@ -207,15 +220,15 @@ impl Clock {
     }
 }
 
-/// The tiers, without the thread that writes to disks.
+/// The state shared between the [`Store`] and its background writer.
 struct Tiers {
     memory: Option<Arc<Slab>>,
     disks: Vec<Arc<Slab>>,
-    /// Quotas of `disks`, to share keys out.
+    /// The quotas of `disks`, used as weights when assigning keys to disks.
     weights: Vec<u64>,
     clock: Arc<Clock>,
     counters: Arc<Counters>,
-    /// If disks are encrypted.
+    /// The dataset secrets, or `None` if encryption is off.
     secrets: Option<Arc<Secrets>>,
 }
 
@@ -227,11 +240,12 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the tiers and reads back what disk tiers (and a memory tier on tmpfs) held.
+    /// Opens the tiers and recovers the segments stored on disk or tmpfs. A disk that is faulty,
+    /// full or read-only is disabled and does not cause an error.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for a configuration that cannot work, [`Kind::Busy`] when another process uses a directory, else why a
-    /// directory cannot be made or opened. A disk that fails, is full or is read-only is not an error: it is out of use.
+    /// Returns [`Kind::Invalid`] for an invalid configuration and [`Kind::Busy`] if another process
+    /// uses a directory. Also fails if a directory cannot be created or opened.
     pub fn open(config: StoreConfig) -> Result<Arc<Store>> {
         if config.memory.is_none() && config.disks.is_empty() {
             return Err(Error::new(Kind::Invalid, "the cache has no tier; give it a memory quota or a disk directory"));
@@ -260,12 +274,14 @@ impl Store {
         Ok(Arc::new(Store { tiers, writer, ttl: config.ttl }))
     }
 
-    /// Gives the memory tier and the disk other quotas, in bytes (`None`: as it is). May block for the time that it takes to free what is too much.
+    /// Changes the memory and disk quotas, in bytes. `None` leaves a quota unchanged. May block
+    /// while it evicts excess data.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for a tier that is not there, is not the only disk, or cannot be of that size; then nothing has changed.
+    /// Returns [`Kind::Invalid`] and changes nothing if the tier does not exist, if a quota is too
+    /// small, or if a disk quota is given for a store with several disks.
     pub fn resize(&self, memory: Option<u64>, disk: Option<u64>) -> Result<()> {
-        let none = |what: &str| Error::new(Kind::Invalid, format!("the worker has no {what} whose size could change"));
+        let none = |what: &str| Error::new(Kind::Invalid, format!("the worker has no {what} to resize"));
         let mut all = Vec::new();
         if let Some(quota) = memory {
             check_quota("memory", quota)?;
@@ -280,37 +296,38 @@ impl Store {
         Ok(())
     }
 
-    /// Must it be told the secrets of datasets? See [`Store::set_secrets`].
+    /// Returns whether the store encrypts its disks and therefore needs [`Store::set_secrets`].
     pub fn encrypts(&self) -> bool {
         self.tiers.secrets.is_some()
     }
 
-    /// Is the secret of a dataset known, or not needed?
+    /// Returns `true` if the dataset's secret is known or encryption is off.
     pub fn has_secret(&self, dataset: u64) -> bool {
         self.tiers.secrets.as_ref().is_none_or(|s| s.id_for(dataset) != 0)
     }
 
-    /// The secrets of all datasets by their ids, as they are now. True if [`Store::remove_deleted`]
-    /// is due.
+    /// Replaces all secrets with the given pairs of dataset id and secret. Returns `true` if the
+    /// caller should now run [`Store::remove_deleted`].
     pub fn set_secrets(&self, all: Vec<(u64, Secret)>) -> bool {
         self.tiers.secrets.as_ref().is_some_and(|secrets| secrets.replace(all))
     }
 
-    /// Removes what was cached of datasets that have no secret any more, also if it is pinned.
-    /// Blocks for a hole punch per segment.
+    /// Removes all segments whose dataset secret no longer exists, including pinned ones. Blocks
+    /// while it punches a hole for each segment.
     pub fn remove_deleted(&self) {
         let Some(secrets) = &self.tiers.secrets else { return };
-        // Segments that were cached before any secret was known go too, because nothing ties
-        // them to their dataset.
-        let is_deleted = |e: &Entry| !secrets.has(e.secret);
+        // This also removes segments that were cached before their secret was known, because
+        // nothing links them to a dataset.
+        let is_deleted = |e: &SlabEntry| !secrets.has(e.secret);
         let gone: u64 = self.tiers.all().map(|slab| slab.evict(is_deleted)).sum();
         if gone > 0 {
-            tracing::info!(segments = gone, "removed what was cached of deleted datasets");
+            tracing::info!(segments = gone, "removed the cached data of deleted datasets");
         }
     }
 
-    /// Finds a segment: table work only. Counts a hit or a miss (`efc_cache_requests_total`); a disk hit that comes again is
-    /// copied up to memory in the background.
+    /// Looks up a segment without doing I/O, and counts a hit or miss in
+    /// `efc_cache_requests_total`. A repeated disk hit promotes the segment to memory in the
+    /// background.
     pub fn get(&self, key: &SegmentKey) -> Option<Segment> {
         let t = &*self.tiers;
         if let Some(memory) = &t.memory {
@@ -337,13 +354,15 @@ impl Store {
         None
     }
 
-    /// The files through which clients of this host read the memory tier by themselves, if it can be shared.
+    /// Returns the descriptors that let local clients read the memory tier directly, or `None` if
+    /// it cannot be shared.
     pub fn shared_files(&self) -> Option<Vec<BorrowedFd<'_>>> {
         let share = self.tiers.memory.as_ref()?.share()?;
         Some(share.files.iter().map(|f| f.as_fd()).collect())
     }
 
-    /// A client has read a segment in shared memory: it counts as a hit. Where there is another segment by now, nothing happens.
+    /// Counts a client's direct read from shared memory as a hit. The eviction policy ignores the
+    /// hit if `seal` shows that offset `at` now holds a different segment.
     pub fn touch(&self, at: u64, seal: u64) {
         if let Some(memory) = &self.tiers.memory {
             memory.touch(at, seal);
@@ -351,20 +370,23 @@ impl Store {
         }
     }
 
-    /// Whether the last tier of `key` could take `bytes` more and still have an eighth free. That
-    /// margin is for real reads, and for what memory has yet to copy to a disk.
-    pub fn has_room(&self, key: &SegmentKey, bytes: u64) -> bool {
-        let last = self.tiers.home(key).or(self.tiers.memory.as_ref());
+    /// Returns whether the slowest tier for `key` could store `bytes` more and still have an eighth
+    /// free. The margin is for real reads and for pending copies from memory to disk.
+    pub fn has_space(&self, key: &SegmentKey, bytes: u64) -> bool {
+        let last = self.tiers.disk_for(key).or(self.tiers.memory.as_ref());
         last.map(|tier| tier.occupancy()).is_some_and(|(held, limit)| held + bytes <= limit - limit / 8)
     }
 
-    /// Is the key in some tier? Not counted as a request.
+    /// Returns whether any tier contains `key`, without counting a hit or miss.
     pub fn contains(&self, key: &SegmentKey) -> bool {
         self.tiers.all().any(|s| s.peek(key).is_some())
     }
 
-    /// Stores a segment whose bytes are `pieces` in order, with one CRC-32C per granule in `sums` (not checked here). May block for a
-    /// write to disk. Never fails: what cannot be stored is bypassed and counted.
+    /// Stores the concatenation of `pieces` as one segment. `sums` holds one CRC-32C per granule
+    /// and is not verified here.
+    ///
+    /// May block on a disk write. A segment that cannot be stored is counted and reported as
+    /// bypassed.
     pub fn insert(&self, key: SegmentKey, pieces: &[Bytes], sums: &[u32], options: InsertOptions) -> Inserted {
         match self.insert_memory(key, pieces, sums, options) {
             Some(inserted) => inserted,
@@ -372,7 +394,8 @@ impl Store {
         }
     }
 
-    /// The part of [`Store::insert`] that waits for no disk. `None`: memory does not take it, so [`Store::insert_disk`] is due.
+    /// Runs the part of [`Store::insert`] that never waits for a disk. Returns `None` if the caller
+    /// should continue with [`Store::insert_disk`].
     pub fn insert_memory(
         &self,
         key: SegmentKey,
@@ -381,11 +404,11 @@ impl Store {
         options: InsertOptions,
     ) -> Option<Inserted> {
         let t = &*self.tiers;
-        let disk = t.home(&key).is_some();
+        let disk = t.disk_for(&key).is_some();
         let slices: Vec<&[u8]> = pieces.iter().map(|p| &p[..]).collect();
         let put = match (&t.memory, self.request(key, &slices, sums, options)) {
             (_, Err(reason)) => Err(reason),
-            // Pinned sets may be larger than memory: they live on disk if there is one.
+            // Pinned data may exceed the memory tier, so it goes to disk if there is one.
             (Some(memory), Ok(request)) if !(disk && options.pinned) => self.put_memory(memory, &request),
             (None, Ok(_)) if !disk => Err(BypassReason::Ejected),
             _ => return None,
@@ -396,12 +419,13 @@ impl Store {
         }
     }
 
-    /// Stores a segment on disk, past memory; a pinned one that no disk takes in memory after all. Blocks.
+    /// Writes a segment directly to disk, blocking the caller. A pinned segment falls back to
+    /// memory if the disk does not accept it.
     pub fn insert_disk(&self, key: SegmentKey, pieces: &[Bytes], sums: &[u32], options: InsertOptions) -> Inserted {
         let t = &*self.tiers;
         let slices: Vec<&[u8]> = pieces.iter().map(|p| &p[..]).collect();
         let put = self.request(key, &slices, sums, options).and_then(|request| {
-            let disk = t.home(&key).ok_or(BypassReason::Ejected);
+            let disk = t.disk_for(&key).ok_or(BypassReason::Ejected);
             let put = disk.and_then(|d| d.put(&PutRequest { trial: false, ..request }, &|_| true));
             match (put, &t.memory) {
                 (Err(_), Some(memory)) if options.pinned => self.put_memory(memory, &request),
@@ -411,8 +435,8 @@ impl Store {
         self.inserted(put)
     }
 
-    /// Counts a segment that was not stored because the disks are behind.
-    pub fn disk_is_behind(&self) {
+    /// Counts a segment that was not stored because the disks cannot keep up.
+    pub fn count_disk_backlog(&self) {
         self.tiers.counters.bypassed(BypassReason::DiskQueue);
     }
 
@@ -432,17 +456,19 @@ impl Store {
         Ok(PutRequest { key, pieces, len, sums, pinned, expires_ms, secret, trial: true, admitted: false })
     }
 
-    /// Memory never evicts what has still to be copied to a disk, unless the disks hang: nothing that was fetched is lost
-    /// because disks are slow, and what finds no room in memory goes to disk at the disk's pace.
-    fn put_memory(&self, memory: &Slab, request: &PutRequest<'_>) -> std::result::Result<Arc<Entry>, BypassReason> {
-        let copies = self.writer.copies();
-        let may_go = |e: &Entry| !copies || e.settled.load(Relaxed);
-        let entry = memory.put(request, &may_go)?;
+    /// Stores a segment in memory and queues it to be copied to disk.
+    ///
+    /// Entries that are waiting for that copy are not evicted unless the disks hang. Slow disks
+    /// therefore throttle fetches instead of losing fetched data.
+    fn put_memory(&self, memory: &Slab, request: &PutRequest<'_>) -> std::result::Result<Arc<SlabEntry>, BypassReason> {
+        let copies = self.writer.is_copying();
+        let can_evict = |e: &SlabEntry| !copies || e.copy_resolved.load(Relaxed);
+        let entry = memory.put(request, &can_evict)?;
         self.writer.offer(entry.clone());
         Ok(entry)
     }
 
-    fn inserted(&self, put: std::result::Result<Arc<Entry>, BypassReason>) -> Inserted {
+    fn inserted(&self, put: std::result::Result<Arc<SlabEntry>, BypassReason>) -> Inserted {
         match put {
             Ok(entry) => Inserted::Stored(Segment { entry }),
             Err(reason) => {
@@ -452,33 +478,37 @@ impl Store {
         }
     }
 
-    /// Removes a segment from every tier; true if it was in one. Blocks for a hole punch.
+    /// Removes a segment from every tier and returns whether it was present. Blocks while it
+    /// punches the hole.
     pub fn remove(&self, key: &SegmentKey) -> bool {
         self.writer.cancel(key);
         let mut found = false;
         for slab in self.tiers.all() {
-            found |= slab.remove(key, Removal::Asked);
+            found |= slab.remove(key, Removal::Requested);
         }
         found
     }
 
-    /// Pins or unpins a segment where it is; false if it is in no tier. Blocks for a small write on disk.
+    /// Pins or unpins a segment without moving it. Returns `false` if it is not cached. Blocks on a
+    /// small disk write.
     pub fn pin(&self, key: &SegmentKey, pinned: bool) -> bool {
         if !pinned {
-            // Every copy, and not only the first.
+            // Use `count` rather than `any`, so that every copy is unpinned.
             return self.tiers.all().filter(|s| s.pin(key, false)).count() > 0;
         }
         let t = &*self.tiers;
         t.disks.iter().any(|d| d.pin(key, true)) || t.memory.as_ref().is_some_and(|m| m.pin(key, true))
     }
 
-    /// Removes every segment that is not pinned; how many copies went. Blocks for a hole punch per copy: seconds for millions.
+    /// Removes all unpinned segments and returns the number of copies removed. Blocks while it
+    /// punches a hole for each copy, which takes seconds for millions of them.
     pub fn evict_all(&self) -> u64 {
         self.writer.cancel_all();
         self.tiers.all().map(|s| s.evict(|e| !e.pinned.load(Relaxed))).sum()
     }
 
-    /// The cached segments of a content of `size` bytes, by index, each once. Not counted as requests.
+    /// Returns the cached segments of a file version of `size` bytes, sorted by index and without
+    /// duplicates. Does not count hits or misses.
     pub fn content_segments(&self, content: ContentId, size: u64) -> Vec<SegmentInfo> {
         let mut out: std::collections::BTreeMap<u32, SegmentInfo> = Default::default();
         for slab in self.tiers.all() {
@@ -491,12 +521,17 @@ impl Store {
         out.into_values().collect()
     }
 
-    /// Waits (blocking) until the disk writer has nothing to do: before a planned exit, so that the next start is warm.
+    /// Blocks until the background writer is idle. Call this before exiting, so that the next
+    /// process starts with a warm cache.
     pub fn flush(&self) {
         self.writer.flush();
     }
 
-    /// Tiers and counters; gives back room whose last reader has gone since the last insert (a hole punch each), and sets the gauges `efc_cache_used_bytes` and `efc_cache_capacity_bytes`.
+    /// Returns the current statistics and updates the `efc_cache_used_bytes` and
+    /// `efc_cache_capacity_bytes` gauges.
+    ///
+    /// This may block, because it also punches holes for removed entries whose last reader has
+    /// finished.
     pub fn stats(&self) -> StoreStats {
         let tiers: Vec<TierStats> = self.tiers.all().map(|s| s.stats()).collect();
         for label in ["memory", "disk"] {
@@ -518,13 +553,14 @@ impl Store {
 }
 
 impl Tiers {
-    /// Memory first.
+    /// Returns all tiers, starting with the memory tier.
     fn all(&self) -> impl Iterator<Item = &Arc<Slab>> {
         self.memory.iter().chain(&self.disks)
     }
 
-    /// The disk a new key goes to: by weighted rendezvous among the disks in use, so that one disk's failure moves only its own keys.
-    fn home(&self, key: &SegmentKey) -> Option<&Arc<Slab>> {
+    /// Chooses the disk for a new key by weighted rendezvous hashing over the healthy disks. When a
+    /// disk fails, only its own keys move.
+    fn disk_for(&self, key: &SegmentKey) -> Option<&Arc<Slab>> {
         let hash = table::key_hash(key) as u64;
         let score = |i: usize| {
             let mixed = (hash ^ (i as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -536,12 +572,13 @@ impl Tiers {
     }
 }
 
-/// Part of the memory quota for entries that memory has forgotten but the disk writer or a reader still holds.
+/// Returns the part of the memory quota set aside for evicted entries that the background writer or
+/// a reader still uses.
 fn reserve(memory: &MemoryTier, disks: bool) -> u64 {
     if disks { (memory.quota_bytes / 8).min(64 << 20) } else { 0 }
 }
 
-/// Refuses a quota that cannot hold a few segments.
+/// Rejects a quota that is too small to hold a few segments.
 fn check_quota(name: &str, quota: u64) -> Result<()> {
     if quota < QUOTA_BYTES_MIN {
         return Err(Error::new(

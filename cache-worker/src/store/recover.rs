@@ -1,7 +1,11 @@
-//! Opens tiers: makes the files, reads the record index of a tier that has a directory, and makes the files agree with it again.
+//! Opens cache tiers and recovers the segments that a previous process left in them.
 //!
-//! After this every live slot has a sound record, every other slot is a hole, and the tier is within its quota, whatever state
-//! the last process left. Data is not read here: each granule is verified when it is read.
+//! A tier with a directory has a sparse data file, with one slot per segment, and an index, with
+//! one record per slot. Recovery makes the two consistent regardless of how the last process
+//! exited. Afterwards, every used slot has a valid record, every other slot is a hole, and the tier
+//! is within its quota.
+//!
+//! Recovery does not read segment data. Each granule is verified later, when it is read.
 
 use std::collections::HashSet;
 use std::fs::{File, OpenOptions};
@@ -16,16 +20,19 @@ use efc_proto::shared::{Seals, read_only};
 
 use super::counters::{Counters, Removal};
 use super::encryption::{Encryption, Secrets, tags_bytes};
-use super::index::{Found, Index, Record, index_bytes};
+use super::index::{Index, IndexContents, IndexRecord, index_bytes};
 use super::policy::Policy;
-use super::segment::{Share, Tier, slot_offset};
+use super::segment::{MemoryShare, Tier, slot_offset};
 use super::slab::{INDEX_SLACK_SLOTS, SLOTS_MAX, Slab, SlabSpec, punch};
 use super::table::cost;
 use super::whole::WholeFile;
 use super::{Clock, DiskTier, MemoryTier, check_quota};
 
-/// Shares a memory tier of `quota` bytes, which may grow up to the memory of this machine: there are never more slots than pages. Seals that are not used cost nothing.
-fn share(data: &File, whole: Option<&WholeFile>, quota: u64) -> Result<Share> {
+/// Creates the seals and read-only descriptors with which local clients read the memory tier.
+///
+/// The tier can be resized up to the machine's memory, and each slot uses at least one page. One
+/// seal per page of RAM is therefore enough. Unused seals cost no memory.
+fn share(data: &File, whole: Option<&WholeFile>, quota: u64) -> Result<MemoryShare> {
     let machine = rustix::system::sysinfo();
     let most = quota.max(machine.totalram as u64 * machine.mem_unit as u64);
     let slots = (most / 4096 + 1).min(SLOTS_MAX as u64) as u32;
@@ -34,15 +41,15 @@ fn share(data: &File, whole: Option<&WholeFile>, quota: u64) -> Result<Share> {
     if let Some(whole) = whole {
         files.push(read_only(whole.file())?);
     }
-    Ok(Share { seals, files })
+    Ok(MemoryShare { seals, files })
 }
 
-/// What all tiers of a store share.
+/// Opens tiers with the settings that all tiers of a store share.
 pub(super) struct Opener {
     pub(super) policy: Policy,
     pub(super) clock: Arc<Clock>,
     pub(super) counters: Arc<Counters>,
-    /// If disks are encrypted.
+    /// The dataset secrets, or `None` if encryption is off.
     pub(super) secrets: Option<Arc<Secrets>>,
 }
 
@@ -58,11 +65,13 @@ impl Opener {
                 let mut spec = self.spec(Tier::Memory, "memory".into(), m.quota_bytes, reserve, File::from(fd), None);
                 spec.whole = WholeFile::create()
                     .inspect_err(
-                        |e| tracing::info!(error = %e, "memory tier without large folios; it works, a little slower"),
+                        |e| tracing::info!(error = %e, "large folios are unavailable, so the memory tier will be slightly slower"),
                     )
                     .ok();
                 spec.share = share(&spec.data, spec.whole.as_ref(), m.quota_bytes)
-                    .inspect_err(|e| tracing::warn!(error = %e, "memory cannot be shared with mounts of this host"))
+                    .inspect_err(
+                        |e| tracing::warn!(error = %e, "cannot share the memory tier with mounts on this host"),
+                    )
                     .ok();
                 Ok(Slab::new(spec))
             }
@@ -70,14 +79,15 @@ impl Opener {
         }
     }
 
-    /// Opens a disk tier. A disk that fails, is full or is read-only comes back out of use.
+    /// Opens a disk tier. If the disk is faulty, full or read-only, returns an ejected (disabled)
+    /// tier.
     pub(super) fn disk(&self, d: &DiskTier, position: u16) -> Result<Arc<Slab>> {
         let name = format!("disk:{}", d.path.display());
         check_quota(&name, d.quota_bytes)?;
         let tier = Tier::Disk(position);
         match self.directory(tier, name.clone(), &d.path, d.quota_bytes, 0) {
             Err(e) if e.is(Kind::Io) || e.is(Kind::NoSpace) => {
-                tracing::error!(tier = name, error = %e, "cache disk cannot be opened and is left out; mend it and restart");
+                tracing::error!(tier = name, error = %e, "cannot open a cache disk and will not use it; repair it and restart the worker");
                 let nothing = File::open("/dev/null").context("open /dev/null")?;
                 let slab = Slab::new(self.spec(tier, name, d.quota_bytes, 0, nothing, None));
                 slab.eject();
@@ -106,8 +116,8 @@ impl Opener {
     }
 
     fn directory(&self, tier: Tier, name: String, path: &Path, quota: u64, reserve: u64) -> Result<Arc<Slab>> {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path).context("make cache directory")?;
-        // First the index: its lock covers the data file.
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path).context("create cache directory")?;
+        // Open the index first, because its lock also protects the data file.
         let (index, found) = Index::open(&path.join("index"))?;
         let data = OpenOptions::new()
             .read(true)
@@ -117,7 +127,7 @@ impl Opener {
             .mode(0o600)
             .open(path.join("data"))
             .context("open cache data file")?;
-        // A slot is read as a whole or by granule; read-ahead past it would read other files' slots.
+        // Disable the kernel's read-ahead, because adjacent slots hold segments of unrelated files.
         rustix::fs::fadvise(&data, 0, None, rustix::fs::Advice::Random)
             .map_err(std::io::Error::from)
             .context("fadvise")?;
@@ -131,21 +141,21 @@ impl Opener {
         }
         let plan = self.plan(&found, data_bytes, quota.saturating_sub(reserve), encryption.is_some());
         if found.reset {
-            tracing::warn!(tier = name, "cache index is of another format; the cache starts empty");
+            tracing::warn!(tier = name, "cache index has an unknown format; the cache starts empty");
         }
         self.counters.corrupt(tier, found.damaged.len() as u64);
         self.counters.removed(tier, Removal::Corrupt, found.damaged.len() as u64);
         self.counters.removed(tier, Removal::Ttl, plan.expired);
         self.counters.removed(tier, Removal::Capacity, plan.over_quota);
-        mend(&data, &index, &plan).context("mend cache files")?;
-        encryption.as_ref().map_or(Ok(()), |e| e.truncate(plan.slots)).context("mend cache files")?;
+        repair(&data, &index, &plan).context("repair cache files")?;
+        encryption.as_ref().map_or(Ok(()), |e| e.truncate(plan.slots)).context("repair cache files")?;
         tracing::info!(
             tier = name,
             segments = plan.keep.len(),
             damaged = found.damaged.len(),
             expired = plan.expired,
             over_quota = plan.over_quota,
-            encryption_changed = plan.of_other_encryption,
+            encryption_changed = plan.encryption_changed,
             "cache tier opened"
         );
         let spec = self.spec(tier, name, quota, reserve, data, Some(index));
@@ -154,29 +164,30 @@ impl Opener {
         Ok(slab)
     }
 
-    /// Decides which records live on.
-    fn plan(&self, found: &Found, data_bytes: u64, quota: u64, encrypted: bool) -> Plan {
-        let mut plan = Plan { dead: found.damaged.clone(), ..Plan::default() };
+    /// Decides which records to keep.
+    fn plan(&self, found: &IndexContents, data_bytes: u64, quota: u64, encrypted: bool) -> RecoveryPlan {
+        let mut plan = RecoveryPlan { dead: found.damaged.clone(), ..RecoveryPlan::default() };
         let now = self.clock.now_ms();
-        // Newest first, pinned before all: what does not fit the quota any more is the oldest.
+        // Sort pinned records first and then newest first, so that the oldest are discarded if the
+        // quota is exceeded.
         let mut live = found.live.clone();
         live.sort_unstable_by_key(|(_, r)| (!r.pinned, std::cmp::Reverse(r.generation)));
         let mut seen: HashSet<SegmentKey> = HashSet::with_capacity(live.len());
         let slots_seen = live.iter().map(|(s, _)| *s as u64 + 1).max().unwrap_or(0);
         let slots = slots_seen + INDEX_SLACK_SLOTS;
-        let beside = index_bytes(slots) + if encrypted { tags_bytes(slots) } else { 0 };
-        let room = quota.saturating_sub(beside);
+        let overhead = index_bytes(slots) + if encrypted { tags_bytes(slots) } else { 0 };
+        let capacity = quota.saturating_sub(overhead);
         let mut used = 0;
         for (slot, r) in live {
             if slot_offset(slot) + r.len as u64 > data_bytes || !seen.insert(r.key) {
                 plan.dead.push(slot);
             } else if r.encrypted != encrypted {
-                plan.of_other_encryption += 1;
+                plan.encryption_changed += 1;
                 plan.dead.push(slot);
             } else if !r.pinned && r.expires_ms != 0 && r.expires_ms <= now {
                 plan.expired += 1;
                 plan.dead.push(slot);
-            } else if used + cost(r.len) > room {
+            } else if used + cost(r.len) > capacity {
                 plan.over_quota += 1;
                 plan.dead.push(slot);
             } else {
@@ -184,7 +195,7 @@ impl Opener {
                 plan.keep.push((slot, r));
             }
         }
-        // Oldest first, so that a policy sees them in the order they came.
+        // Sort oldest first, so that the eviction policy sees the original insertion order.
         plan.keep.sort_unstable_by_key(|(_, r)| r.generation);
         plan.slots = plan.keep.iter().map(|(s, _)| s + 1).max().unwrap_or(0);
         plan
@@ -192,22 +203,23 @@ impl Opener {
 }
 
 #[derive(Default)]
-struct Plan {
-    /// Oldest first.
-    keep: Vec<(u32, Record)>,
+struct RecoveryPlan {
+    /// The slots and records to keep, oldest first.
+    keep: Vec<(u32, IndexRecord)>,
     /// Slots whose record has to be cleared.
     dead: Vec<u32>,
-    /// Slots the files keep.
+    /// The number of slots to which the files are truncated.
     slots: u32,
     expired: u64,
     over_quota: u64,
-    /// Written before encryption was switched on or off.
-    of_other_encryption: u64,
+    /// The number of records written before encryption was switched on or off.
+    encryption_changed: u64,
 }
 
-/// Clears dead records, cuts the files after the last live slot, and punches every slot between that has no record: also the
-/// bytes of an insert that was killed before its record was written.
-fn mend(data: &File, index: &Index, plan: &Plan) -> std::io::Result<()> {
+/// Clears discarded records, truncates the files after the last used slot, and punches a hole in
+/// every unused slot. This also frees the data of an insert that was interrupted before it wrote
+/// its record.
+fn repair(data: &File, index: &Index, plan: &RecoveryPlan) -> std::io::Result<()> {
     for slot in plan.dead.iter().filter(|s| **s < plan.slots) {
         index.clear(*slot)?;
     }
@@ -225,7 +237,7 @@ fn mend(data: &File, index: &Index, plan: &Plan) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Is the file system able to give back a part of a file?
+/// Checks that the file system supports hole punching.
 fn check_punch(data: &File, data_bytes: u64) -> Result<()> {
     let past_end = (data_bytes / slot_offset(1) + 1) as u32;
     punch(data, past_end..past_end + 1).map_err(|e| match e.kind() {

@@ -1,5 +1,5 @@
-//! Tests of what a tier finds again: after a clean end, after `kill -9`, after its files were damaged, on a file system that is
-//! full or gone.
+//! Tests that a tier recovers after a clean exit, `kill -9` or file corruption, and that it copes
+//! with a full file system or missing files.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::FileExt;
@@ -9,11 +9,11 @@ use std::process::{Child, Command, Stdio};
 use super::suite::*;
 use super::*;
 
-const KEPT: [Place; 3] = [Place::Tmpfs, Place::Disk, Place::Encrypted];
+const PERSISTENT_KINDS: [TierKind; 3] = [TierKind::Tmpfs, TierKind::Disk, TierKind::Encrypted];
 
-/// Keys that a reopened store serves; every one of them must be right.
+/// Returns the keys for which the store serves the correct content.
 fn served(store: &Store, keys: std::ops::Range<u64>) -> Vec<u64> {
-    keys.filter(|n| store.get(&key(*n)).is_some_and(|s| is_right(&s, *n))).collect()
+    keys.filter(|n| store.get(&key(*n)).is_some_and(|s| has_expected_content(&s, *n))).collect()
 }
 
 fn open_file(dir: &Path, name: &str) -> std::fs::File {
@@ -21,8 +21,8 @@ fn open_file(dir: &Path, name: &str) -> std::fs::File {
 }
 
 #[test]
-fn a_restart_is_warm_and_keeps_pins_and_times() {
-    for place in KEPT {
+fn restart_keeps_segments_pins_and_expiry_times() {
+    for place in PERSISTENT_KINDS {
         let dir = place.dir();
         let config = StoreConfig { ttl: Some(Duration::from_secs(600)), ..place.config(dir.path(), 64 << 20) };
         let store = open(config.clone()).expect("open");
@@ -38,7 +38,9 @@ fn a_restart_is_warm_and_keeps_pins_and_times() {
         let after = store.stats().tiers[0].clone();
         assert!(!store.get(&key(5)).expect("found").sendable(), "not verified since the start");
         assert_eq!(served(&store, 0..300), before, "{place:?}");
-        assert!(before.len() as u64 >= 297 && store.get(&key(5)).expect("found").sendable() == (place == Place::Tmpfs));
+        assert!(
+            before.len() as u64 >= 297 && store.get(&key(5)).expect("found").sendable() == (place == TierKind::Tmpfs)
+        );
         assert!(store.get(&key(300)).is_none(), "{place:?}: its time had passed");
         assert_eq!(after.pinned_bytes, stats.pinned_bytes);
         assert!(after.used_bytes <= stats.used_bytes && store.stats().corrupt == 0, "{place:?}");
@@ -46,8 +48,8 @@ fn a_restart_is_warm_and_keeps_pins_and_times() {
 }
 
 #[test]
-fn a_smaller_quota_keeps_the_newest_and_the_pinned() {
-    for place in KEPT {
+fn reopening_with_a_smaller_quota_keeps_new_and_pinned_segments() {
+    for place in PERSISTENT_KINDS {
         let dir = place.dir();
         let store = open(place.config(dir.path(), 64 << 20)).expect("open");
         for n in 0..200 {
@@ -62,13 +64,13 @@ fn a_smaller_quota_keeps_the_newest_and_the_pinned() {
         );
         assert!(used(&store) <= 8 << 20);
         store.evict_all();
-        assert!(matches!(insert(&store, 500), Inserted::Stored(s) if is_right(&s, 500)));
+        assert!(matches!(insert(&store, 500), Inserted::Stored(s) if has_expected_content(&s, 500)));
     }
 }
 
 #[test]
 fn damaged_index_records_are_dropped_and_counted_and_the_rest_is_served() {
-    for place in KEPT {
+    for place in PERSISTENT_KINDS {
         let dir = place.dir();
         let store = open(place.config(dir.path(), 64 << 20)).expect("open");
         for n in 0..100 {
@@ -83,7 +85,7 @@ fn damaged_index_records_are_dropped_and_counted_and_the_rest_is_served() {
             index.read_exact_at(&mut b, 4096 + slot * 128 + at).expect("read");
             index.write_all_at(&[b[0] ^ 0x40], 4096 + slot * 128 + at).expect("write");
         }
-        // A torn record, and one that says it is somewhere else.
+        // Simulate a torn record, and a record written to the wrong slot.
         index.write_all_at(&[0; 64], 4096 + 40 * 128).expect("write");
         let mut moved = [0; 128];
         index.read_exact_at(&mut moved, 4096 + 50 * 128).expect("read");
@@ -95,20 +97,20 @@ fn damaged_index_records_are_dropped_and_counted_and_the_rest_is_served() {
         assert_eq!(left.len(), 94, "{place:?}");
         for n in (0..100).filter(|n| !left.contains(n)) {
             assert!(store.get(&key(n)).is_none(), "{place:?}: {n} is there and wrong");
-            assert!(matches!(insert(&store, n), Inserted::Stored(s) if is_right(&s, n)));
+            assert!(matches!(insert(&store, n), Inserted::Stored(s) if has_expected_content(&s, n)));
         }
         drop(store);
-        // Nothing that can be called an index.
+        // Replace the whole index with garbage.
         std::fs::write(dir.path().join("index"), content(1, 100_000)).expect("write");
         let store = open(place.config(dir.path(), 64 << 20)).expect("reopen");
         assert!(served(&store, 0..100).is_empty() && occupied(dir.path()) < 65_536, "{place:?}");
-        assert!(matches!(insert(&store, 1), Inserted::Stored(s) if is_right(&s, 1)));
+        assert!(matches!(insert(&store, 1), Inserted::Stored(s) if has_expected_content(&s, 1)));
     }
 }
 
 #[test]
 fn damaged_data_is_dropped_and_counted_and_the_rest_is_served() {
-    for place in PLACES {
+    for place in TIER_KINDS {
         let dir = place.dir();
         let store = open(place.config(dir.path(), 64 << 20)).expect("open");
         for n in 0..100 {
@@ -131,13 +133,13 @@ fn damaged_data_is_dropped_and_counted_and_the_rest_is_served() {
         assert_eq!(store.stats().corrupt, 3, "{place:?}");
         assert_eq!(served(&store, 0..100).len(), 97, "{place:?}");
         assert!(store.get(&key(7)).is_none());
-        assert!(matches!(insert(&store, 7), Inserted::Stored(s) if is_right(&s, 7)));
+        assert!(matches!(insert(&store, 7), Inserted::Stored(s) if has_expected_content(&s, 7)));
     }
 }
 
 #[test]
-fn a_data_file_that_was_cut_or_lost_is_not_believed() {
-    for place in KEPT {
+fn recovery_discards_segments_of_a_truncated_or_missing_data_file() {
+    for place in PERSISTENT_KINDS {
         let dir = place.dir();
         let store = open(place.config(dir.path(), 64 << 20)).expect("open");
         for n in 0..40 {
@@ -154,12 +156,12 @@ fn a_data_file_that_was_cut_or_lost_is_not_believed() {
     }
 }
 
-/// Kills its process on drop, so that a failing test leaves none.
-struct Killed(Child);
+/// Kills the child process on drop, so that a failing test does not leak it.
+struct KillOnDrop(Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // Both fail only when the child is gone already.
+        // These calls only fail if the child has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -168,9 +170,10 @@ impl Drop for Killed {
 const CHILD_DIR: &str = "EFC_TEST_STORE_DIR";
 const CHILD_QUOTA: u64 = 24 << 20;
 
-/// What the child does until it is killed: inserts 300 keys round and round into room for about 160, and says how far it is.
+/// Runs in the child process until it is killed. Cycles through 300 keys in a tier that holds about
+/// 160, and prints its progress.
 fn insert_forever(dir: &Path) {
-    let store = open(Place::Disk.config(dir, CHILD_QUOTA)).expect("child opens");
+    let store = open(TierKind::Disk.config(dir, CHILD_QUOTA)).expect("child opens");
     for n in (0..300).cycle() {
         if n % 17 == 0 {
             store.remove(&key(n / 2));
@@ -185,7 +188,7 @@ fn kill_9_in_mid_insert_leaves_a_cache_that_opens_and_is_right() {
     if let Some(dir) = std::env::var_os(CHILD_DIR) {
         return insert_forever(Path::new(&dir));
     }
-    let dir = Place::Disk.dir();
+    let dir = TierKind::Disk.dir();
     for round in 0..6 {
         let name = "store::restart::kill_9_in_mid_insert_leaves_a_cache_that_opens_and_is_right";
         let child = Command::new(std::env::current_exe().expect("own path"))
@@ -194,13 +197,13 @@ fn kill_9_in_mid_insert_leaves_a_cache_that_opens_and_is_right() {
             .stdout(Stdio::piped())
             .spawn()
             .expect("child");
-        let mut child = Killed(child);
+        let mut child = KillOnDrop(child);
         let out = BufReader::new(child.0.stdout.take().expect("stdout"));
         let lines = out.lines().map_while(std::result::Result::ok).filter(|l| l.starts_with("inserted "));
         assert_eq!(lines.take(150 + 61 * round).count(), 150 + 61 * round, "the child ended by itself");
         child.0.kill().expect("kill -9");
         child.0.wait().expect("reap");
-        let store = open(Place::Disk.config(dir.path(), CHILD_QUOTA)).expect("reopen");
+        let store = open(TierKind::Disk.config(dir.path(), CHILD_QUOTA)).expect("reopen");
         let stats = store.stats();
         assert_eq!(stats.corrupt, 0, "round {round}");
         assert_eq!(served(&store, 0..300).len() as u64, stats.tiers[0].segments, "round {round}: a wrong byte");
@@ -212,16 +215,16 @@ fn kill_9_in_mid_insert_leaves_a_cache_that_opens_and_is_right() {
     }
 }
 
-/// A tmpfs of its own, unmounted on drop.
-struct Mounted(tempfile::TempDir);
+/// A private tmpfs mount that is unmounted on drop.
+struct TmpfsMount(tempfile::TempDir);
 
-impl Mounted {
+impl TmpfsMount {
     fn new(bytes: u64) -> Self {
         let dir = tempfile::tempdir().expect("tempdir");
         let options = std::ffi::CString::new(format!("size={bytes}")).expect("options");
         rustix::mount::mount("tmpfs", dir.path(), "tmpfs", rustix::mount::MountFlags::empty(), options.as_c_str())
             .expect("mounting a tmpfs needs root, as all tests of mounts do");
-        Mounted(dir)
+        TmpfsMount(dir)
     }
 
     fn path(&self) -> &Path {
@@ -229,19 +232,19 @@ impl Mounted {
     }
 }
 
-impl Drop for Mounted {
+impl Drop for TmpfsMount {
     fn drop(&mut self) {
         let _ = rustix::mount::unmount(self.path(), rustix::mount::UnmountFlags::DETACH);
     }
 }
 
 #[test]
-fn a_file_system_smaller_than_the_quota_costs_one_bypass_and_then_eviction() {
-    let fs = Mounted::new(8 << 20);
-    let store = open(Place::Disk.config(&fs.path().join("cache"), 64 << 20)).expect("open");
+fn tier_shrinks_to_fit_a_file_system_smaller_than_its_quota() {
+    let fs = TmpfsMount::new(8 << 20);
+    let store = open(TierKind::Disk.config(&fs.path().join("cache"), 64 << 20)).expect("open");
     let mut reasons = Vec::new();
     for n in 0..300 {
-        // As a reader would: ask first, so that a later round is preferred to what nobody asks for.
+        // Look up the key before inserting it, as a real reader would.
         if store.get(&key(n)).is_none()
             && let Inserted::Bypassed(r) = insert(&store, n)
         {
@@ -257,17 +260,17 @@ fn a_file_system_smaller_than_the_quota_costs_one_bypass_and_then_eviction() {
 }
 
 #[test]
-fn a_full_file_system_is_ejected_and_memory_serves_on() {
-    let fs = Mounted::new(8 << 20);
-    let mut config = Place::Memfd.config(fs.path(), 16 << 20);
-    config.disks = Place::Disk.config(&fs.path().join("cache"), 64 << 20).disks;
+fn full_disk_is_ejected_and_memory_keeps_serving() {
+    let fs = TmpfsMount::new(8 << 20);
+    let mut config = TierKind::Memfd.config(fs.path(), 16 << 20);
+    config.disks = TierKind::Disk.config(&fs.path().join("cache"), 64 << 20).disks;
     let store = open(config.clone()).expect("open");
     std::fs::write(fs.path().join("others"), content(1, 6 << 20)).expect("half");
-    // The rest to the last page: the write that fails is the point.
+    // Fill the remaining space. This write is expected to fail.
     let rest = std::fs::write(fs.path().join("more"), content(1, 8 << 20));
     assert!(rest.is_err_and(|e| e.kind() == std::io::ErrorKind::StorageFull));
     for n in 0..40 {
-        assert!(matches!(insert(&store, n), Inserted::Stored(s) if is_right(&s, n)), "{n}");
+        assert!(matches!(insert(&store, n), Inserted::Stored(s) if has_expected_content(&s, n)), "{n}");
         store.flush();
     }
     let stats = store.stats();
@@ -281,21 +284,21 @@ fn a_full_file_system_is_ejected_and_memory_serves_on() {
 }
 
 #[test]
-fn configurations_that_cannot_work_are_refused_with_a_cure() {
-    let dir = Place::Disk.dir();
+fn invalid_configurations_fail_with_a_helpful_message() {
+    let dir = TierKind::Disk.dir();
     let message = |config: StoreConfig| match open(config) {
         Ok(_) => panic!("opened"),
         Err(e) => (e.kind(), e.to_string()),
     };
     assert!(message(StoreConfig::default()).1.contains("no tier"));
-    let (kind, text) = message(Place::Disk.config(dir.path(), 1 << 20));
+    let (kind, text) = message(TierKind::Disk.config(dir.path(), 1 << 20));
     assert!(kind == Kind::Invalid && text.contains("4 MiB"), "{text}");
     std::fs::write(dir.path().join("file"), b"x").expect("write");
-    let (_, text) = message(Place::Disk.config(&dir.path().join("file/below"), 8 << 20));
+    let (_, text) = message(TierKind::Disk.config(&dir.path().join("file/below"), 8 << 20));
     assert!(text.contains("file/below"), "{text}");
-    let first = open(Place::Disk.config(dir.path(), 8 << 20)).expect("open");
-    let (kind, text) = message(Place::Disk.config(dir.path(), 8 << 20));
+    let first = open(TierKind::Disk.config(dir.path(), 8 << 20)).expect("open");
+    let (kind, text) = message(TierKind::Disk.config(dir.path(), 8 << 20));
     assert!(kind == Kind::Busy && text.contains("another worker"), "{text}");
     drop(first);
-    assert!(open(Place::Disk.config(dir.path(), 8 << 20)).is_ok());
+    assert!(open(TierKind::Disk.config(dir.path(), 8 << 20)).is_ok());
 }

@@ -1,6 +1,11 @@
-//! What a tier hands out: [`Segment`], a guard over the bytes of one stored segment. While one exists the slot under it is neither
-//! punched nor reused, so a read or a `sendfile` that is under way sees the bytes it began with even when the entry has been
-//! evicted meanwhile. The last guard of a forgotten entry does no I/O: it only puts the slot on the slab's freed list.
+//! Defines [`Segment`], the guard through which callers read one cached segment.
+//!
+//! A tier (a slab) stores each segment in a fixed-size slot of a sparse file, and frees the slot by
+//! punching a hole. A slot is neither punched nor reused while a guard exists. A read or `sendfile`
+//! in progress therefore sees stable data, even if the entry is evicted meanwhile.
+//!
+//! Dropping a guard never does I/O. The last guard of an evicted entry only queues the slot for the
+//! slab to reclaim.
 
 use std::fmt;
 use std::fs::File;
@@ -22,17 +27,17 @@ use super::encryption::Encryption;
 use super::slab::Slab;
 use super::whole::WholeFile;
 
-/// Where a segment's bytes are.
+/// Identifies a cache tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Tier {
     /// The memory tier (memfd or a file on tmpfs).
     Memory,
-    /// The disk tier with this position in [`super::StoreConfig::disks`].
+    /// The disk tier at this index in [`super::StoreConfig::disks`].
     Disk(u16),
 }
 
 impl Tier {
-    /// `memory` or `disk`: the metric label.
+    /// Returns the metric label, either `memory` or `disk`.
     pub fn label(self) -> &'static str {
         match self {
             Tier::Memory => "memory",
@@ -41,67 +46,74 @@ impl Tier {
     }
 }
 
-/// A memory tier as it is shared with clients of this host; see [`efc_proto::shared`].
-pub(super) struct Share {
+/// The resources that let local clients read a memory tier directly. See [`efc_proto::shared`].
+pub(super) struct MemoryShare {
     pub(super) seals: Seals,
-    /// For reading: the data file, the seals' file, and the file of whole segments if there is one.
+    /// Read-only descriptors of the data file, the seals file and the optional [`WholeFile`], in
+    /// that order.
     pub(super) files: Vec<OwnedFd>,
 }
 
-/// What a slab and all entries in it have in common. Entries hold it, it does not hold entries: no cycle.
-pub(super) struct Shared {
+/// The files and state that a slab shares with its entries. It does not own any entries, which
+/// avoids a reference cycle.
+pub(super) struct SlabStorage {
     pub(super) tier: Tier,
     pub(super) data: File,
-    /// Where the odd slots are, if not in `data`.
+    /// If present, this file holds the odd slots instead of `data`.
     pub(super) whole: Option<WholeFile>,
-    pub(super) share: Option<Share>,
+    pub(super) share: Option<MemoryShare>,
     pub(super) encryption: Option<Encryption>,
-    /// Slots whose last guard is gone and that are not punched yet. Taken after the slab's state lock, never before it.
-    pub(super) freed: Mutex<Vec<Freed>>,
-    /// Failures of the file system since the last success.
+    /// Slots that have no guards left and are waiting to be punched. Never acquire the slab's state
+    /// lock while holding this one.
+    pub(super) freed: Mutex<Vec<FreedSlot>>,
+    /// The number of consecutive I/O errors.
     pub(super) errors: AtomicU32,
     pub(super) slab: Weak<Slab>,
 }
 
-impl Shared {
-    /// The file that a slot is in, at [`slot_offset`].
+impl SlabStorage {
+    /// Returns the file that contains `slot`. The slot starts at [`slot_offset`].
     pub(super) fn file(&self, slot: u32) -> &File {
         self.whole.as_ref().filter(|_| WholeFile::has(slot)).map_or(&self.data, WholeFile::file)
     }
 }
 
-/// A slot to be punched.
-pub(super) struct Freed {
+/// A slot that is waiting to be punched.
+pub(super) struct FreedSlot {
     pub(super) slot: u32,
     pub(super) len: u32,
     pub(super) in_limbo: bool,
 }
 
-/// One stored segment. The slab's table holds one reference while the entry can be found; each guard holds one more.
-pub(super) struct Entry {
-    shared: Arc<Shared>,
+/// The metadata of one stored segment. The slab's table holds a reference until the entry is
+/// removed, and each guard holds another.
+pub(super) struct SlabEntry {
+    shared: Arc<SlabStorage>,
     pub(super) key: SegmentKey,
     pub(super) slot: u32,
     pub(super) len: u32,
-    /// The store's clock, milliseconds; 0 = never.
+    /// The expiry time on the store's clock, or 0 for no expiry.
     pub(super) expires_ms: u64,
-    /// Id of the secret that encrypts it on disk. 0: none, or it was not known.
+    /// The id of the secret that encrypts the segment on disk. It is 0 if encryption is off or the
+    /// secret was unknown.
     pub(super) secret: u32,
     sums: [u32; GRANULES_PER_SEGMENT],
     pub(super) pinned: AtomicBool,
-    /// A disk entry that was hit before: the next hit may promote it.
+    /// Whether this disk entry has had a hit. If so, the next hit may promote it to memory.
     pub(super) hit_before: AtomicBool,
-    /// In memory: a disk has been asked to take a copy. On disk: it waits to be copied to memory.
+    /// For a memory entry, whether it has been offered to a disk. For a disk entry, whether it is
+    /// queued for promotion.
     pub(super) offered: AtomicBool,
-    /// In memory: the disk that was asked has its copy, or will not have one.
-    pub(super) settled: AtomicBool,
-    /// Forgotten by the table while a guard existed.
+    /// For a memory entry, whether the copy to disk has completed, failed or been declined.
+    pub(super) copy_resolved: AtomicBool,
+    /// Whether the entry was removed from the table while a guard still existed.
     pub(super) in_limbo: AtomicBool,
-    /// Every granule is known to match its checksum: written by this process, or verified since.
+    /// Whether all granules are known to match their checksums, because this process wrote or
+    /// verified them.
     verified: AtomicBool,
 }
 
-/// What the table needs to make an entry.
+/// The parameters for creating an entry.
 pub(super) struct NewEntry<'a> {
     pub(super) key: SegmentKey,
     pub(super) slot: u32,
@@ -113,11 +125,11 @@ pub(super) struct NewEntry<'a> {
     pub(super) verified: bool,
 }
 
-impl Entry {
-    pub(super) fn new(shared: &Arc<Shared>, n: NewEntry<'_>) -> Self {
+impl SlabEntry {
+    pub(super) fn new(shared: &Arc<SlabStorage>, n: NewEntry<'_>) -> Self {
         let mut sums = [0; GRANULES_PER_SEGMENT];
         sums[..n.sums.len()].copy_from_slice(n.sums);
-        Entry {
+        SlabEntry {
             shared: shared.clone(),
             key: n.key,
             slot: n.slot,
@@ -128,7 +140,7 @@ impl Entry {
             pinned: AtomicBool::new(n.pinned),
             hit_before: AtomicBool::new(false),
             offered: AtomicBool::new(false),
-            settled: AtomicBool::new(false),
+            copy_resolved: AtomicBool::new(false),
             in_limbo: AtomicBool::new(false),
             verified: AtomicBool::new(n.verified),
         }
@@ -139,96 +151,102 @@ impl Entry {
     }
 }
 
-impl Drop for Entry {
+impl Drop for SlabEntry {
     fn drop(&mut self) {
-        let freed = Freed { slot: self.slot, len: self.len, in_limbo: *self.in_limbo.get_mut() };
+        let freed = FreedSlot { slot: self.slot, len: self.len, in_limbo: *self.in_limbo.get_mut() };
         self.shared.freed.lock().push(freed);
     }
 }
 
-/// Checksums that a segment of `len` bytes has.
+/// Returns the number of checksums in a segment of `len` bytes.
 pub(super) fn sum_count(len: u32) -> usize {
     len.div_ceil(GRANULE_BYTES) as usize
 }
 
-/// File offset of a slot.
+/// Returns the file offset at which a slot starts.
 pub(super) fn slot_offset(slot: u32) -> u64 {
     slot as u64 * SEGMENT_BYTES as u64
 }
 
-/// A stored segment, and a guard over its bytes: they stay readable until the last clone is dropped, even if the store forgets
-/// the entry meanwhile. Hold it for the length of one answer, not longer: its room cannot be reused before.
+/// A guard for a stored segment. The data stays readable until the last clone is dropped, even if
+/// the store evicts the segment.
+///
+/// Hold a guard only while serving one reply, because it prevents the space from being reused.
 #[derive(Clone)]
 pub struct Segment {
-    pub(super) entry: Arc<Entry>,
+    pub(super) entry: Arc<SlabEntry>,
 }
 
 impl Segment {
-    /// The key it is stored under.
+    /// Returns the segment's cache key.
     pub fn key(&self) -> SegmentKey {
         self.entry.key
     }
 
-    /// Length in bytes, at least 1.
+    /// Returns the length in bytes, which is never 0.
     #[allow(clippy::len_without_is_empty, reason = "never empty")]
     pub fn len(&self) -> u32 {
         self.entry.len
     }
 
-    /// One CRC-32C per 16 KiB granule, the last granule may be short.
+    /// Returns one CRC-32C per 16 KiB granule. The last granule may be shorter.
     pub fn sums(&self) -> &[u32] {
         self.entry.sums()
     }
 
-    /// Where the bytes are.
+    /// Returns the tier that stores the segment.
     pub fn tier(&self) -> Tier {
         self.entry.shared.tier
     }
 
-    /// Is it exempt from eviction?
+    /// Returns whether the segment is exempt from eviction.
     pub fn pinned(&self) -> bool {
         self.entry.pinned.load(Relaxed)
     }
 
-    /// The file that holds the bytes and the offset of the first one: for `sendfile` and `pread` while this guard lives.
-    /// Whoever sends from here sends unchecked bytes: see [`Segment::sendable`].
+    /// Returns the file and offset of the segment's data, for use with `sendfile` or `pread` while
+    /// this guard exists. Such reads skip verification, so check [`Segment::sendable`] first.
     pub fn file(&self) -> (BorrowedFd<'_>, u64) {
         (self.entry.shared.file(self.entry.slot).as_fd(), slot_offset(self.entry.slot))
     }
 
-    /// Where a client of this host finds the bytes, if the tier is shared and they are known to be right.
-    pub fn place(&self) -> Option<data::Place> {
+    /// Returns the location at which a local client can read the segment. Returns `None` unless the
+    /// tier is shared and the data is verified.
+    pub fn location(&self) -> Option<data::Location> {
         let share = self.entry.shared.share.as_ref().filter(|_| self.sendable())?;
         let slot = self.entry.slot as u64;
-        // Stable as long as this guard lives.
+        // The seal cannot change while this guard exists.
         let seal = share.seals.get(slot)?;
-        Some(data::Place { at: slot_offset(self.entry.slot), seal, len: self.len(), sums: self.sums().to_vec() })
+        Some(data::Location { at: slot_offset(self.entry.slot), seal, len: self.len(), sums: self.sums().to_vec() })
     }
 
-    /// May the bytes leave by `sendfile` without being looked at? True in the memory tier when this process wrote them or has
-    /// verified them whole since it started. A disk can change what it holds, so there it is always false: use
-    /// [`Segment::read`].
+    /// Returns whether the data may be sent without verifying its checksums.
+    ///
+    /// This is true in the memory tier if this process wrote the segment or has verified all of it.
+    /// Disks can corrupt data at any time, so disk segments always need [`Segment::read`].
     pub fn sendable(&self) -> bool {
         self.tier() == Tier::Memory && self.entry.verified.load(Relaxed)
     }
 
-    /// Reads `range` of the segment (blocking) and verifies every granule it touches.
+    /// Reads `range` of the segment and verifies every granule that it overlaps. This call blocks.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for a range outside the segment. [`Kind::Corrupt`] when a checksum does not match: the segment is
-    /// dropped from the store and counted. [`Kind::Io`] and the like when the disk fails; counted against the disk. The
-    /// caller treats the last two as a miss.
+    /// - [`Kind::Invalid`] if the range is outside the segment.
+    /// - [`Kind::Corrupt`] if a checksum does not match. The store removes and counts the segment.
+    /// - [`Kind::Io`] if the read fails. This counts towards ejecting the tier.
+    ///
+    /// Callers should treat the last two as a cache miss.
     pub fn read(&self, range: Range<u32>) -> Result<Bytes> {
         let mut out = Vec::new();
         let start = self.read_into(range.clone(), &mut out)?;
         Ok(Bytes::from(out).slice(start..start + range.len()))
     }
 
-    /// As [`Segment::read`], but the granules that `range` touches take the place of what `out` holds; returns where in `out` the
-    /// range begins.
+    /// Like [`Segment::read`], but replaces the contents of `out` with the granules that overlap
+    /// `range`. Returns the offset in `out` at which `range` starts.
     ///
     /// # Errors
-    /// As [`Segment::read`].
+    /// See [`Segment::read`].
     pub(super) fn read_into(&self, range: Range<u32>, out: &mut Vec<u8>) -> Result<usize> {
         let e = self.entry.deref();
         if range.start > range.end || range.end > e.len {
@@ -267,13 +285,14 @@ impl Segment {
         Ok((range.start - wide.start) as usize)
     }
 
-    /// Appends the bytes of `range` to the empty `out`; fewer only when the file ends early.
+    /// Reads `range` into `out`, which must be empty. The result is short only if the file ends
+    /// early.
     fn pread(&self, range: Range<u32>, out: &mut Vec<u8>) -> std::io::Result<()> {
         let (file, start) = self.file();
         out.reserve_exact(range.len());
         while out.len() < range.len() {
             let at = start + range.start as u64 + out.len() as u64;
-            // The capacity may be larger than asked for: what lies past the range is cut off below.
+            // The spare capacity may exceed the range. Any extra bytes are truncated below.
             match rustix::io::pread(file, rustix::buffer::spare_capacity(out), at) {
                 Ok(0) => break,
                 Ok(_) => {}

@@ -1,16 +1,25 @@
-//! One tier: a sparse file cut into virtual slots of 256 KiB, a table of what is in them, and a hard byte budget. An entry of n
-//! bytes takes n rounded up to 4 KiB of the file system, because the rest of its slot is a hole: small files cost what they are.
-//! Memory (memfd, or a file on tmpfs) and disks are the same code; a tier with a directory also has a record index
-//! ([`super::index`]) and finds its entries again after a restart ([`super::recover`]).
+//! A slab, which implements one cache tier.
 //!
-//! What must stay true:
-//! - Live pages are never overwritten. `sendfile` makes a socket refer to page-cache pages, so a slot is punched (the socket
-//!   keeps the old pages) and only then written again. Slots are aligned to 256 KiB and no page-cache folio is larger than that
-//!   (tmpfs with `huge=never`, read-ahead off; [`super::whole`] sees to it by itself), else a punch would zero a part of a folio in place.
-//! - `used` (what the files may occupy, index included) never exceeds the quota. Room is claimed after it is free, not before.
-//! - The state lock is held for table work only, never during I/O.
-//! - A guarded entry is not punched. It may be forgotten into *limbo*: still counted, freed by its last guard.
-//! - A shared slot's seal is broken before the slot is punched ([`efc_proto::shared`]).
+//! A slab consists of a sparse file divided into 256 KiB slots, a table of the segments in those
+//! slots, and a hard quota. The unused part of a slot is a hole, so a segment only takes its length
+//! rounded up to 4 KiB. A slot is freed by punching a hole over it.
+//!
+//! Memory tiers (memfd or tmpfs) and disk tiers share this code. A tier with a directory also keeps
+//! an index ([`super::index`]), from which it recovers after a restart ([`super::recover`]).
+//!
+//! Invariants:
+//! - Pages are never overwritten in place, because a socket may still refer to them after
+//!   `sendfile`. A slot is punched before it is rewritten, and the socket keeps the old pages.
+//! - No page-cache folio spans more than one slot. Otherwise, a punch would zero part of a folio in
+//!   place. This relies on `huge=never` for tmpfs and on disabled read-ahead. [`super::whole`] has
+//!   its own mechanism.
+//! - The space used by the files, including the index, never exceeds the quota. Space is reused
+//!   only after it has been punched.
+//! - The state lock is never held during I/O.
+//! - A slot is not punched while a reader holds a guard on its entry. An entry that is removed
+//!   while guarded is *in limbo*, and counts against the quota until its last guard is dropped.
+//! - In a shared memory tier, a slot's seal is broken before the slot is punched. This tells local
+//!   clients that the data is no longer valid ([`efc_proto::shared`]).
 
 use std::fs::File;
 use std::io::IoSlice;
@@ -23,60 +32,62 @@ use parking_lot::Mutex;
 
 use super::counters::{Counters, Removal};
 use super::encryption::{Encryption, tags_bytes};
-use super::index::{Index, Record, index_bytes};
+use super::index::{Index, IndexRecord, index_bytes};
 use super::policy::{self, Candidate, Policy};
-use super::segment::{Entry, Freed, NewEntry, Share, Shared, Tier, slot_offset, sum_count};
-use super::table::{Free, Table, candidate, cost, key_hash};
+use super::segment::{FreedSlot, MemoryShare, NewEntry, SlabEntry, SlabStorage, Tier, slot_offset, sum_count};
+use super::table::{SlabTable, SlotAllocator, candidate, cost, key_hash};
 use super::whole::{MARKER_BYTES, WholeFile};
 use super::{BypassReason, Clock, TierStats};
 
-mod room;
+mod eviction;
 
-/// Slots in one data file: ext4 ends a file at 16 TiB.
+/// The maximum number of slots in a data file. ext4 limits a file to 16 TiB.
 pub(super) const SLOTS_MAX: u32 = (1 << 26) - 1;
-/// Failed reads and writes in a row after which a tier is taken out of use.
+/// The number of consecutive I/O errors after which a tier is ejected.
 const ERRORS_MAX: u32 = 8;
-/// Slots that are freed in one go.
+/// The maximum number of slots reclaimed in one batch.
 const RECLAIM_MAX: usize = 1024;
-/// Slots that are kept in reserve for growth of the index (or of the markers), so that a claim need not count its own record.
+/// The number of extra slots for which index (or marker) space is set aside, so that an insert does
+/// not have to account for its own record.
 pub(super) const INDEX_SLACK_SLOTS: u64 = 64;
 
-/// What makes a slab.
+/// The parameters for creating a [`Slab`].
 pub(super) struct SlabSpec {
     pub(super) tier: Tier,
     pub(super) name: String,
     pub(super) quota: u64,
-    /// Part of the quota that entries in limbo may take.
+    /// The part of the quota that entries in limbo may use.
     pub(super) reserve: u64,
     pub(super) policy: Policy,
     pub(super) data: File,
     pub(super) whole: Option<WholeFile>,
     pub(super) index: Option<Index>,
-    /// If what is stored has to be encrypted.
+    /// Set if the tier encrypts its data.
     pub(super) encryption: Option<Encryption>,
-    /// What clients of this host need to read the tier by themselves.
-    pub(super) share: Option<Share>,
+    /// Set if local clients can read the tier directly.
+    pub(super) share: Option<MemoryShare>,
     pub(super) clock: Arc<Clock>,
     pub(super) counters: Arc<Counters>,
 }
 
-/// A tier.
+/// One memory or disk tier.
 pub(super) struct Slab {
-    shared: Arc<Shared>,
+    shared: Arc<SlabStorage>,
     name: String,
-    /// Changed under the lock of the state.
+    /// Only modified while `state` is locked.
     quota: AtomicU64,
     reserve: u64,
     index: Option<Index>,
     clock: Arc<Clock>,
     counters: Arc<Counters>,
     ejected: AtomicBool,
-    state: Mutex<Table>,
-    /// Held while freed slots are punched, so that who needs their room waits the few microseconds instead of bypassing.
+    state: Mutex<SlabTable>,
+    /// Held while slots are punched. An insert that needs their space then waits a few microseconds
+    /// instead of bypassing the cache.
     reclaim: Mutex<()>,
 }
 
-/// What to store.
+/// A segment to store, with its metadata.
 #[derive(Clone, Copy)]
 pub(super) struct PutRequest<'a> {
     pub(super) key: SegmentKey,
@@ -85,21 +96,20 @@ pub(super) struct PutRequest<'a> {
     pub(super) sums: &'a [u32],
     pub(super) pinned: bool,
     pub(super) expires_ms: u64,
-    /// See [`Entry::secret`].
+    /// See [`SlabEntry::secret`].
     pub(super) secret: u32,
     /// See [`Candidate::trial`].
     pub(super) trial: bool,
-    /// [`Slab::admits`] has been asked already.
+    /// Whether [`Slab::admits`] has already accepted this key.
     pub(super) admitted: bool,
 }
 
 impl Slab {
-    /// A slab with no entries. `slots` is how many slots the data file has already; all of them count as free but those that
-    /// `adopt` takes.
+    /// Creates an empty slab. Use [`Slab::adopt`] to add recovered entries.
     pub(super) fn new(spec: SlabSpec) -> Arc<Self> {
-        let free = Free::new(spec.whole.is_some());
+        let free = SlotAllocator::new(spec.whole.is_some());
         Arc::new_cyclic(|weak| Slab {
-            shared: Arc::new(Shared {
+            shared: Arc::new(SlabStorage {
                 tier: spec.tier,
                 data: spec.data,
                 whole: spec.whole,
@@ -116,7 +126,7 @@ impl Slab {
             clock: spec.clock,
             counters: spec.counters,
             ejected: AtomicBool::new(false),
-            state: Mutex::new(Table::new(
+            state: Mutex::new(SlabTable::new(
                 policy::build(spec.policy, spec.quota.saturating_sub(spec.reserve)),
                 spec.quota,
                 free,
@@ -125,8 +135,9 @@ impl Slab {
         })
     }
 
-    /// Takes in what a restart found, oldest first, in files of `slots` slots whose other slots are holes.
-    pub(super) fn adopt(&self, found: &[(u32, Record)], slots: u32) {
+    /// Adds the entries recovered at startup, which must be sorted oldest first. The files have
+    /// `slots` slots, and all slots not in `found` must be holes.
+    pub(super) fn adopt(&self, found: &[(u32, IndexRecord)], slots: u32) {
         let mut s = self.state.lock();
         s.slots.resize(slots as usize, None);
         for (slot, r) in found {
@@ -143,16 +154,19 @@ impl Slab {
             s.used += cost(r.len);
             s.resident += cost(r.len);
             s.generation = s.generation.max(r.generation);
-            s.link(Arc::new(Entry::new(&self.shared, entry)), false);
+            s.link(Arc::new(SlabEntry::new(&self.shared, entry)), false);
         }
-        // From the end, so that low slots are used first and the files stay short.
+        // Reverse the list, so that low slots are reused first and the files stay short.
         let free = (0..slots).rev().filter(|i| s.slots[*i as usize].is_none()).collect();
         s.free.adopt(slots, free);
     }
 
-    /// Finds an entry and counts the hit; also says whether it counted as a request of its own and not as a continuation of the
-    /// last one. An entry past its time is removed and not found.
-    pub(super) fn get(&self, key: &SegmentKey) -> Option<(Arc<Entry>, bool)> {
+    /// Looks up an entry and reports the hit to the eviction policy. An expired entry is removed
+    /// and treated as a miss.
+    ///
+    /// The returned flag is true if the policy counted a new access, rather than a continuation of
+    /// the previous one.
+    pub(super) fn get(&self, key: &SegmentKey) -> Option<(Arc<SlabEntry>, bool)> {
         let mut s = self.state.lock();
         let entry = s.find(key).filter(|e| self.is_readable(e))?.clone();
         if !entry.pinned.load(Relaxed) {
@@ -168,23 +182,26 @@ impl Slab {
         Some((entry, false))
     }
 
-    /// Is its secret known? If not, its dataset was deleted, or the masters have not answered yet.
-    fn is_readable(&self, entry: &Entry) -> bool {
+    /// Returns `false` if the entry is encrypted with an unknown secret. Either its dataset was
+    /// deleted, or the masters have not sent the secrets yet.
+    fn is_readable(&self, entry: &SlabEntry) -> bool {
         self.shared.encryption.as_ref().is_none_or(|e| e.secrets.has(entry.secret))
     }
 
     /// Finds an entry without counting a hit.
-    pub(super) fn peek(&self, key: &SegmentKey) -> Option<Arc<Entry>> {
+    pub(super) fn peek(&self, key: &SegmentKey) -> Option<Arc<SlabEntry>> {
         self.state.lock().find(key).filter(|e| self.is_readable(e)).cloned()
     }
 
-    /// A client read the segment in shared memory: a hit, if it is still there.
+    /// Reports a client's shared-memory read to the eviction policy, if the slot still holds the
+    /// same segment.
     pub(super) fn touch(&self, at: u64, seal: u64) {
         let Some(share) = &self.shared.share else { return };
         let slot = at / SEGMENT_BYTES as u64;
         let mut guard = self.state.lock();
         let s = &mut *guard;
-        // The seal is broken only after the entry has left the table, so under the lock an entry and its seal belong together.
+        // A seal is only broken after its entry has left the table, so the two are consistent while
+        // the lock is held.
         if let Some(Some(entry)) = s.slots.get(slot as usize)
             && share.seals.get(slot) == Some(seal)
             && !entry.pinned.load(Relaxed)
@@ -193,19 +210,24 @@ impl Slab {
         }
     }
 
-    /// What is handed to clients of this host, if the tier can be shared.
-    pub(super) fn share(&self) -> Option<&Share> {
+    /// Returns the resources for local clients, if the tier can be shared.
+    pub(super) fn share(&self) -> Option<&MemoryShare> {
         self.shared.share.as_ref()
     }
 
-    /// Tells the policy that another tier answered a request for the key.
+    /// Informs the eviction policy that another tier served a request for `key`.
     pub(super) fn seen(&self, key: &SegmentKey) {
         self.state.lock().policy.seen(key_hash(key));
     }
 
-    /// Stores a segment: makes room among what `may_go`, writes, and only then lets it be found. What had to go
-    /// and is still guarded is in limbo.
-    pub(super) fn put(&self, r: &PutRequest<'_>, may_go: &dyn Fn(&Entry) -> bool) -> Result<Arc<Entry>, BypassReason> {
+    /// Stores a segment, evicting entries that `can_evict` accepts if space is needed. The segment
+    /// becomes visible only after it has been written. Evicted entries that are still guarded go
+    /// into limbo.
+    pub(super) fn put(
+        &self,
+        r: &PutRequest<'_>,
+        can_evict: &dyn Fn(&SlabEntry) -> bool,
+    ) -> Result<Arc<SlabEntry>, BypassReason> {
         if self.ejected() {
             return Err(BypassReason::Ejected);
         }
@@ -213,10 +235,10 @@ impl Slab {
             Some(e) => Some((e, e.secrets.get(r.secret).ok_or(BypassReason::NoSecret)?)),
             None => None,
         };
-        let mut out = Vec::new();
-        let claimed = self.claim(r, may_go, &mut out);
-        self.counters.removed(self.shared.tier, Removal::Capacity, out.len() as u64);
-        drop(out);
+        let mut evicted = Vec::new();
+        let claimed = self.claim(r, can_evict, &mut evicted);
+        self.counters.removed(self.shared.tier, Removal::Capacity, evicted.len() as u64);
+        drop(evicted);
         if let Some(existing) = claimed? {
             if r.pinned {
                 self.pin(&r.key, true);
@@ -232,7 +254,7 @@ impl Slab {
             None => self.write(slot, generation, r, r.pieces),
         };
         if let Err(e) = written {
-            self.give_back(slot, r.len);
+            self.release_slot(slot, r.len);
             self.io_error(&e);
             return Err(BypassReason::IoError);
         }
@@ -240,8 +262,10 @@ impl Slab {
         self.publish(slot, r)
     }
 
-    /// Would the policy take the key in, without a trial? Counts a request for it if `fetched` (an answer of another tier is
-    /// counted by `seen`).
+    /// Returns whether the eviction policy would admit `key` on its merits, without a trial period.
+    ///
+    /// If `fetched` is true, this also counts an access to the key. Hits in other tiers are counted
+    /// through `seen` instead.
     pub(super) fn admits(&self, key: &SegmentKey, len: u32, fetched: bool) -> bool {
         let mut s = self.state.lock();
         if self.ejected() || s.find(key).is_some_and(|e| self.is_readable(e)) {
@@ -255,13 +279,14 @@ impl Slab {
         s.policy.admit(c)
     }
 
-    /// Takes a punched slot and counts the claimed room as used; on failure the claim is undone.
+    /// Allocates a free slot and counts the claimed space as used. Returns the slot and its
+    /// generation. On failure, releases the claim.
     fn take_slot(&self, len: u32) -> Result<(u32, u64), BypassReason> {
         let bytes = cost(len);
         let mut s = self.state.lock();
         let whole = len == SEGMENT_BYTES;
         let slots = s.free.charged(Some(whole));
-        if s.used + bytes + self.slot_bytes(slots) > s.limit || slots > SLOTS_MAX as u64 {
+        if s.used + bytes + self.overhead_bytes(slots) > s.limit || slots > SLOTS_MAX as u64 {
             s.resident -= bytes;
             return Err(BypassReason::Busy);
         }
@@ -270,7 +295,8 @@ impl Slab {
         Ok((s.free.take(whole), s.generation))
     }
 
-    /// Writes `pieces`, the bytes of `r` as they are to lie there, and then the record.
+    /// Writes `pieces` to the slot and then writes the index record. `pieces` is the data of `r`
+    /// after any encryption.
     fn write(&self, slot: u32, generation: u64, r: &PutRequest<'_>, pieces: &[&[u8]]) -> std::io::Result<()> {
         let mut slices: Vec<IoSlice<'_>> = pieces.iter().map(|p| IoSlice::new(p)).collect();
         let mut rest = &mut slices[..];
@@ -297,11 +323,11 @@ impl Slab {
         sums[..r.sums.len()].copy_from_slice(r.sums);
         let (key, len, pinned, expires_ms, secret) = (r.key, r.len, r.pinned, r.expires_ms, r.secret);
         let encrypted = self.shared.encryption.is_some();
-        index.write(slot, &Record { key, len, pinned, encrypted, generation, expires_ms, secret, sums })
+        index.write(slot, &IndexRecord { key, len, pinned, encrypted, generation, expires_ms, secret, sums })
     }
 
-    /// Lets a written slot be found.
-    fn publish(&self, slot: u32, r: &PutRequest<'_>) -> Result<Arc<Entry>, BypassReason> {
+    /// Makes a written slot visible to lookups.
+    fn publish(&self, slot: u32, r: &PutRequest<'_>) -> Result<Arc<SlabEntry>, BypassReason> {
         let fresh = NewEntry {
             key: r.key,
             slot,
@@ -312,36 +338,39 @@ impl Slab {
             pinned: r.pinned,
             verified: true,
         };
-        let entry = Arc::new(Entry::new(&self.shared, fresh));
+        let entry = Arc::new(SlabEntry::new(&self.shared, fresh));
         let mut s = self.state.lock();
-        // Another writer of the same key was faster, or the tier was ejected: ours is freed by its drop, outside the lock.
+        // Give up if another writer stored the key first or the tier was ejected. Dropping the new
+        // entry frees its slot, after the lock is released.
         let existing = s.find(&r.key).cloned();
         if existing.is_some() || self.ejected() {
             s.resident -= cost(r.len);
             return existing.ok_or(BypassReason::Ejected);
         }
         s.link(entry.clone(), r.trial);
-        // The room of a full file system comes back slowly, so that one failed write does not shrink the tier for good.
+        // A full file system lowers the limit. Raise it again slowly, so that one failed write does
+        // not shrink the tier permanently.
         s.limit = (s.limit + cost(r.len) / 64).min(self.quota.load(Relaxed));
         Ok(entry)
     }
 
     /// Undoes `take_slot` after a failed write.
-    fn give_back(&self, slot: u32, len: u32) {
-        self.shared.freed.lock().push(Freed { slot, len, in_limbo: false });
+    fn release_slot(&self, slot: u32, len: u32) {
+        self.shared.freed.lock().push(FreedSlot { slot, len, in_limbo: false });
         self.state.lock().resident -= cost(len);
         self.reclaim();
     }
 
-    /// Frees all slots whose last guard is gone.
+    /// Reclaims all slots that are waiting to be punched.
     pub(super) fn reclaim_all(&self) {
         while !self.shared.freed.lock().is_empty() {
             self.reclaim();
         }
     }
 
-    /// Clears, punches and frees slots whose last guard is gone, the newest first. Only some of
-    /// them at a time: an insert that has evicted a few must not wait while millions are removed.
+    /// Reclaims one batch of freed slots, newest first, by clearing their records and punching
+    /// them. The batch size is limited, so that an insert does not have to wait for a mass
+    /// eviction.
     pub(super) fn reclaim(&self) {
         let _one_at_a_time = self.reclaim.lock();
         let freed = {
@@ -360,7 +389,7 @@ impl Slab {
             let cleared = self.index.as_ref().map_or(Ok(()), |i| i.clear(f.slot));
             match cleared.and_then(|()| punch(self.shared.file(f.slot), f.slot..f.slot + 1)) {
                 Ok(()) => done.push(f),
-                // Its room stays counted: what the file system did not take back is not ours to give.
+                // The file system did not free the space, so it still counts as used.
                 Err(e) => self.io_error(&e),
             }
         }
@@ -370,12 +399,12 @@ impl Slab {
             if f.in_limbo {
                 s.limbo -= cost(f.len);
             }
-            s.free.give(f.slot);
+            s.free.release(f.slot);
         }
     }
 
-    /// What `slots` slots take beside their bytes.
-    fn slot_bytes(&self, slots: u64) -> u64 {
+    /// Returns the space that `slots` slots need for index records, encryption tags or markers.
+    fn overhead_bytes(&self, slots: u64) -> u64 {
         match (&self.index, &self.shared.whole) {
             (Some(_), _) if self.shared.encryption.is_some() => index_bytes(slots) + tags_bytes(slots),
             (Some(_), _) => index_bytes(slots),
@@ -384,7 +413,7 @@ impl Slab {
         }
     }
 
-    /// Removes one entry; true if it was there.
+    /// Removes an entry and returns whether it was present.
     pub(super) fn remove(&self, key: &SegmentKey, why: Removal) -> bool {
         let gone = self.state.lock().unlink(key);
         let found = gone.is_some();
@@ -394,14 +423,15 @@ impl Slab {
         found
     }
 
-    /// Removes all entries that are to go; how many went. Others get their turn meanwhile.
-    pub(super) fn evict(&self, is_to_go: impl Fn(&Entry) -> bool) -> u64 {
+    /// Removes all entries that match `should_evict` and returns their number. Releases the lock
+    /// between batches, so that other operations can proceed.
+    pub(super) fn evict(&self, should_evict: impl Fn(&SlabEntry) -> bool) -> u64 {
         let (mut count, mut from) = (0, 0);
         loop {
             let mut s = self.state.lock();
             let end = s.slots.len().min(from + RECLAIM_MAX);
             let Some(some) = s.slots.get(from..end).filter(|some| !some.is_empty()) else { break };
-            let keys: Vec<SegmentKey> = some.iter().flatten().filter(|e| is_to_go(e)).map(|e| e.key).collect();
+            let keys: Vec<SegmentKey> = some.iter().flatten().filter(|e| should_evict(e)).map(|e| e.key).collect();
             let gone: Vec<_> = keys.iter().filter_map(|k| s.unlink(k)).collect();
             drop(s);
             count += gone.len() as u64;
@@ -409,11 +439,11 @@ impl Slab {
             drop(gone);
             self.reclaim();
         }
-        self.counters.removed(self.shared.tier, Removal::Asked, count);
+        self.counters.removed(self.shared.tier, Removal::Requested, count);
         count
     }
 
-    /// Pins or unpins; true if the key is here.
+    /// Pins or unpins an entry and returns whether it is present.
     pub(super) fn pin(&self, key: &SegmentKey, pinned: bool) -> bool {
         let mut guard = self.state.lock();
         let s = &mut *guard;
@@ -436,8 +466,9 @@ impl Slab {
         true
     }
 
-    /// Entries in `slots` slots from `from` on that no other tier was asked to take, up to `bytes`; and where to go on.
-    pub(super) fn not_offered(&self, from: u32, slots: u32, bytes: u64) -> (Vec<Arc<Entry>>, Option<u32>) {
+    /// Scans up to `slots` slots, starting at `from`, for entries that have not been offered to
+    /// another tier. Returns about `bytes` worth of them, and the slot at which to resume.
+    pub(super) fn not_offered(&self, from: u32, slots: u32, bytes: u64) -> (Vec<Arc<SlabEntry>>, Option<u32>) {
         let s = self.state.lock();
         let end = (s.slots.len() as u32).min(from.saturating_add(slots));
         let (mut found, mut sum) = (Vec::new(), 0);
@@ -453,7 +484,7 @@ impl Slab {
     }
 
     /// Calls `each` for every entry of `content`, whose segments are `0..segments`.
-    pub(super) fn of_content(&self, content: ContentId, segments: u32, each: &mut dyn FnMut(&Entry)) {
+    pub(super) fn of_content(&self, content: ContentId, segments: u32, each: &mut dyn FnMut(&SlabEntry)) {
         let s = self.state.lock();
         if segments as usize > s.map.len() {
             s.slots.iter().flatten().filter(|e| e.key.content == content).for_each(|e| each(e));
@@ -462,26 +493,26 @@ impl Slab {
         }
     }
 
-    /// A guard found bytes that do not match their checksum.
-    pub(super) fn drop_corrupt(&self, entry: &Arc<Entry>) {
+    /// Removes and counts an entry that failed checksum verification.
+    pub(super) fn drop_corrupt(&self, entry: &Arc<SlabEntry>) {
         if self.remove_exactly(entry) {
             self.counters.corrupt(self.shared.tier, 1);
             self.counters.removed(self.shared.tier, Removal::Corrupt, 1);
             tracing::warn!(tier = self.name, content = %entry.key.content, segment = entry.key.index,
-                "cached segment does not match its checksum; dropped, it will be fetched again");
+                "cached segment does not match its checksum and will be fetched again");
         }
     }
 
-    /// A guard could not be read.
-    pub(super) fn read_failed(&self, entry: &Arc<Entry>, e: &std::io::Error) {
+    /// Removes an entry that could not be read, and records the I/O error.
+    pub(super) fn read_failed(&self, entry: &Arc<SlabEntry>, e: &std::io::Error) {
         if self.remove_exactly(entry) {
             self.counters.removed(self.shared.tier, Removal::IoError, 1);
         }
         self.io_error(e);
     }
 
-    /// Removes this entry, not a newer one of the same key.
-    fn remove_exactly(&self, entry: &Arc<Entry>) -> bool {
+    /// Removes this exact entry, but not a newer entry with the same key.
+    fn remove_exactly(&self, entry: &Arc<SlabEntry>) -> bool {
         let mut s = self.state.lock();
         if !s.find(&entry.key).is_some_and(|e| Arc::ptr_eq(e, entry)) {
             return false;
@@ -491,15 +522,15 @@ impl Slab {
         gone.is_some()
     }
 
-    /// Counts a failure of the file system below; too many in a row take the tier out of use.
+    /// Records an I/O error, and ejects the tier after [`ERRORS_MAX`] consecutive errors.
     fn io_error(&self, e: &std::io::Error) {
         if matches!(e.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded) {
-            // The file system has less room than the quota: evict from now on. Never below room for one segment, so that the
-            // tier is tried again.
+            // The file system filled up before the quota was reached, so lower the limit to trigger
+            // eviction. Always allow one segment, so that writes are still attempted.
             let mut s = self.state.lock();
             let slots = s.free.charged(None);
-            let least = self.reserve + self.slot_bytes(slots + INDEX_SLACK_SLOTS) + SEGMENT_BYTES as u64;
-            s.limit = s.limit.min((s.used + self.slot_bytes(slots)).max(least));
+            let least = self.reserve + self.overhead_bytes(slots + INDEX_SLACK_SLOTS) + SEGMENT_BYTES as u64;
+            s.limit = s.limit.min((s.used + self.overhead_bytes(slots)).max(least));
         }
         let n = self.shared.errors.fetch_add(1, Relaxed) + 1;
         if n == 1 {
@@ -507,12 +538,12 @@ impl Slab {
         }
         if n >= ERRORS_MAX && !self.ejected.swap(true, Relaxed) {
             tracing::error!(tier = self.name, errors = n, error = %e,
-                "cache tier taken out of use after repeated errors; replace the disk or make room, then restart the worker");
+                "cache tier disabled after repeated errors; replace the disk or free up space, then restart the worker");
             self.eject();
         }
     }
 
-    /// Takes the tier out of use: nothing is found in it or stored in it until it is opened again.
+    /// Disables the tier. It serves and stores nothing until the store is reopened.
     pub(super) fn eject(&self) {
         self.ejected.store(true, Relaxed);
         let mut s = self.state.lock();
@@ -522,7 +553,7 @@ impl Slab {
         self.counters.removed(self.shared.tier, Removal::IoError, gone.len() as u64);
     }
 
-    /// Has the tier been taken out of use?
+    /// Returns whether the tier has been disabled.
     pub(super) fn ejected(&self) -> bool {
         self.ejected.load(Relaxed)
     }
@@ -531,7 +562,7 @@ impl Slab {
         self.shared.tier
     }
 
-    /// Memory taken by the table, the entries and the policy, allocator rounding included.
+    /// Estimates the memory used by the table, entries and policy, including allocator rounding.
     #[cfg(test)]
     pub(super) fn memory_bytes(&self) -> usize {
         let s = self.state.lock();
@@ -545,7 +576,7 @@ impl Slab {
             tier: self.shared.tier,
             name: self.name.clone(),
             capacity_bytes: self.quota.load(Relaxed),
-            used_bytes: s.used + self.slot_bytes(s.free.charged(None)),
+            used_bytes: s.used + self.overhead_bytes(s.free.charged(None)),
             segments: s.map.len() as u64,
             pinned_bytes: s.pinned,
             ejected: self.ejected(),
@@ -553,7 +584,7 @@ impl Slab {
     }
 }
 
-/// Makes a range of slots a hole.
+/// Frees a range of slots by punching a hole in the file.
 pub(super) fn punch(data: &File, slots: std::ops::Range<u32>) -> std::io::Result<()> {
     use rustix::fs::{FallocateFlags, fallocate};
     let bytes = slots.len() as u64 * SEGMENT_BYTES as u64;
@@ -561,7 +592,8 @@ pub(super) fn punch(data: &File, slots: std::ops::Range<u32>) -> std::io::Result
     Ok(())
 }
 
-/// Do the lengths of a request fit together?
+/// Returns the total length of `pieces` if it is a valid segment length and `sums` has one checksum
+/// per granule.
 pub(super) fn well_formed(pieces: &[&[u8]], sums: &[u32]) -> Option<u32> {
     let len: usize = pieces.iter().map(|p| p.len()).sum();
     let len = u32::try_from(len).ok().filter(|n| (1..=SEGMENT_BYTES).contains(n))?;

@@ -1,4 +1,5 @@
-//! One suite over every kind of tier, against real files: a memfd, a directory on tmpfs, a directory on disk.
+//! Store tests that run against real files for every kind of tier: memfd, tmpfs, disk and encrypted
+//! disk. The other store tests also use the helpers defined here.
 
 use std::collections::HashMap;
 use std::os::fd::AsRawFd;
@@ -10,23 +11,23 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Where the tier under test is.
+/// The kind of tier under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum TierKind {
     Memfd,
     Tmpfs,
     Disk,
     Encrypted,
 }
 
-pub(super) const PLACES: [Place; 4] = [Place::Memfd, Place::Tmpfs, Place::Disk, Place::Encrypted];
+pub(super) const TIER_KINDS: [TierKind; 4] = [TierKind::Memfd, TierKind::Tmpfs, TierKind::Disk, TierKind::Encrypted];
 
-impl Place {
-    /// A directory that goes away with its guard.
+impl TierKind {
+    /// Creates a temporary directory on the right file system for this kind.
     pub(super) fn dir(self) -> tempfile::TempDir {
         match self {
-            Place::Tmpfs => tempfile::tempdir_in("/dev/shm").expect("tmpfs"),
-            // Beside the test program: /tmp may be tmpfs.
+            TierKind::Tmpfs => tempfile::tempdir_in("/dev/shm").expect("tmpfs"),
+            // Use the test binary's directory, because /tmp may be a tmpfs.
             _ => {
                 let exe = std::env::current_exe().expect("own path");
                 tempfile::tempdir_in(exe.parent().expect("a directory")).expect("disk")
@@ -37,20 +38,22 @@ impl Place {
     pub(super) fn config(self, dir: &Path, quota_bytes: u64) -> StoreConfig {
         let path = dir.to_path_buf();
         match self {
-            Place::Memfd => StoreConfig { memory: Some(MemoryTier { quota_bytes, path: None }), ..Default::default() },
-            Place::Tmpfs => {
+            TierKind::Memfd => {
+                StoreConfig { memory: Some(MemoryTier { quota_bytes, path: None }), ..Default::default() }
+            }
+            TierKind::Tmpfs => {
                 StoreConfig { memory: Some(MemoryTier { quota_bytes, path: Some(path) }), ..Default::default() }
             }
-            Place::Disk | Place::Encrypted => StoreConfig {
+            TierKind::Disk | TierKind::Encrypted => StoreConfig {
                 disks: vec![DiskTier { path, quota_bytes }],
-                encrypt: self == Place::Encrypted,
+                encrypt: self == TierKind::Encrypted,
                 ..Default::default()
             },
         }
     }
 }
 
-/// Opens a store that knows its secrets.
+/// Opens a store and sets the secret for data that belongs to no dataset.
 pub(super) fn open(config: StoreConfig) -> Result<Arc<Store>> {
     let store = Store::open(config)?;
     assert_eq!(store.set_secrets(vec![(0, secret(0))]), store.encrypts());
@@ -65,7 +68,7 @@ pub(super) fn key(n: u64) -> SegmentKey {
     SegmentKey { content: ContentId::of(&[&(n / 64).to_le_bytes()]), index: (n % 64) as u32 }
 }
 
-/// The bytes that belong under key `n`: they depend on the key and on every position.
+/// Returns the expected content for key `n`. Each byte depends on the key and its offset.
 pub(super) fn content(n: u64, len: usize) -> Bytes {
     let mut x = n.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut out = Vec::with_capacity(len + 8);
@@ -79,7 +82,7 @@ pub(super) fn content(n: u64, len: usize) -> Bytes {
     out.into()
 }
 
-/// A length for key `n`: small files, odd lengths and whole segments.
+/// Returns the length for key `n`. Lengths are a mix of small, unaligned and full segments.
 pub(super) fn len_of(n: u64) -> usize {
     let n = n.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 40;
     match n % 4 {
@@ -91,7 +94,7 @@ pub(super) fn len_of(n: u64) -> usize {
 
 pub(super) fn insert_with(store: &Store, n: u64, options: InsertOptions) -> Inserted {
     let bytes = content(n, len_of(n));
-    // In two pieces, cut at an odd place.
+    // Split the data at an unaligned offset.
     let cut = bytes.len() / 3;
     store.insert(key(n), &[bytes.slice(..cut), bytes.slice(cut..)], &granule_sums(&bytes), options)
 }
@@ -100,7 +103,7 @@ pub(super) fn insert(store: &Store, n: u64) -> Inserted {
     insert_with(store, n, InsertOptions::default())
 }
 
-pub(super) fn is_right(segment: &Segment, n: u64) -> bool {
+pub(super) fn has_expected_content(segment: &Segment, n: u64) -> bool {
     let want = content(n, len_of(n));
     segment.key() == key(n) && segment.read(0..segment.len()).is_ok_and(|got| got == want)
 }
@@ -109,24 +112,24 @@ pub(super) fn used(store: &Store) -> u64 {
     store.stats().tiers.iter().map(|t| t.used_bytes).sum()
 }
 
-/// What the file system says the files of a tier take.
+/// Returns the disk space that the file system has allocated to the files in `dir`.
 pub(super) fn occupied(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
     std::fs::read_dir(dir).expect("dir").map(|f| f.and_then(|f| f.metadata()).expect("file").blocks() * 512).sum()
 }
 
 #[test]
-fn what_goes_in_comes_out() {
-    for place in PLACES {
+fn inserted_segments_can_be_read_back() {
+    for place in TIER_KINDS {
         let dir = place.dir();
         let store = open(place.config(dir.path(), 64 << 20)).expect("open");
         assert!(store.get(&key(0)).is_none());
         for n in 0..50 {
-            assert!(matches!(insert(&store, n), Inserted::Stored(s) if is_right(&s, n)), "{place:?} {n}");
+            assert!(matches!(insert(&store, n), Inserted::Stored(s) if has_expected_content(&s, n)), "{place:?} {n}");
         }
         for n in 0..50 {
             let s = store.get(&key(n)).expect("stored");
-            assert!(is_right(&s, n) && s.sums() == granule_sums(&content(n, len_of(n))), "{place:?} {n}");
+            assert!(has_expected_content(&s, n) && s.sums() == granule_sums(&content(n, len_of(n))), "{place:?} {n}");
             let want = content(n, len_of(n));
             let g = GRANULE_BYTES as usize;
             for (from, to) in [(0, 1), (want.len() / 2, want.len()), (want.len().min(g) - 1, want.len().min(g + 1))] {
@@ -137,7 +140,7 @@ fn what_goes_in_comes_out() {
             let (file, offset) = s.file();
             let mut raw = vec![0; want.len()];
             assert_eq!(rustix::io::pread(file, &mut raw[..], offset), Ok(want.len()));
-            assert_eq!(raw == want, place != Place::Encrypted, "{place:?} {n}: the raw file");
+            assert_eq!(raw == want, place != TierKind::Encrypted, "{place:?} {n}: the raw file");
         }
         let stats = store.stats();
         assert_eq!((stats.tiers[0].segments, stats.hits, stats.misses), (50, 50, 1), "{place:?}");
@@ -154,8 +157,8 @@ fn what_goes_in_comes_out() {
 }
 
 #[test]
-fn small_entries_cost_their_size_and_evicted_room_goes_back_to_the_file_system() {
-    for place in [Place::Tmpfs, Place::Disk] {
+fn small_entries_use_little_space_and_eviction_frees_it() {
+    for place in [TierKind::Tmpfs, TierKind::Disk] {
         let dir = place.dir();
         let store = open(place.config(dir.path(), 16 << 20)).expect("open");
         let small = content(1, 100);
@@ -175,7 +178,7 @@ fn small_entries_cost_their_size_and_evicted_room_goes_back_to_the_file_system()
     }
 }
 
-/// Lets a file system that allocates late allocate.
+/// Syncs all files in `dir`, which forces any delayed allocation.
 fn sync(dir: &Path) {
     for f in std::fs::read_dir(dir).expect("dir") {
         std::fs::File::open(f.expect("entry").path()).and_then(|f| f.sync_all()).expect("sync");
@@ -183,8 +186,8 @@ fn sync(dir: &Path) {
 }
 
 #[test]
-fn entries_expire_by_our_clock_unless_pinned() {
-    for place in PLACES {
+fn entries_expire_after_their_ttl_unless_pinned() {
+    for place in TIER_KINDS {
         let dir = place.dir();
         let config = StoreConfig { ttl: Some(Duration::from_secs(60)), ..place.config(dir.path(), 16 << 20) };
         let store = open(config).expect("open");
@@ -196,13 +199,13 @@ fn entries_expire_by_our_clock_unless_pinned() {
         store.tiers.clock.ahead_ms.store(61_000, Relaxed);
         let found: Vec<_> = (1..4).filter(|n| store.get(&key(*n)).is_some()).collect();
         assert_eq!(found, [2, 3], "{place:?}");
-        assert!(matches!(insert(&store, 1), Inserted::Stored(s) if is_right(&s, 1)), "{place:?}");
+        assert!(matches!(insert(&store, 1), Inserted::Stored(s) if has_expected_content(&s, 1)), "{place:?}");
     }
 }
 
 #[test]
 fn pinned_entries_stay_and_are_listed() {
-    for place in PLACES {
+    for place in TIER_KINDS {
         let dir = place.dir();
         let store = open(place.config(dir.path(), 8 << 20)).expect("open");
         for n in 0..8 {
@@ -220,7 +223,7 @@ fn pinned_entries_stay_and_are_listed() {
         let left: Vec<_> =
             store.content_segments(key(0).content, 64 * SEGMENT_BYTES as u64).iter().map(|s| s.index).collect();
         assert_eq!(left, want, "{place:?}");
-        assert!(want.iter().all(|n| is_right(&store.get(&key(*n as u64)).expect("pinned"), *n as u64)));
+        assert!(want.iter().all(|n| has_expected_content(&store.get(&key(*n as u64)).expect("pinned"), *n as u64)));
         let bytes: u64 = want.iter().map(|n| table::cost(len_of(*n as u64) as u32)).sum();
         assert_eq!(store.stats().tiers[0].pinned_bytes, bytes, "{place:?}");
     }
@@ -228,7 +231,7 @@ fn pinned_entries_stay_and_are_listed() {
 
 #[test]
 fn when_everything_is_pinned_or_held_inserts_are_bypassed() {
-    for place in PLACES {
+    for place in TIER_KINDS {
         let dir = place.dir();
         let store = open(place.config(dir.path(), 4 << 20)).expect("open");
         let whole: Vec<u64> = (0..200).filter(|n| len_of(*n) == SEGMENT_BYTES as usize).collect();
@@ -244,7 +247,7 @@ fn when_everything_is_pinned_or_held_inserts_are_bypassed() {
             Inserted::Bypassed(BypassReason::Busy | BypassReason::NotAdmitted)
         ));
         assert!(used(&store) <= 4 << 20);
-        assert!(held.iter().all(|(n, s)| is_right(s, *n) && store.contains(&key(*n))), "{place:?}");
+        assert!(held.iter().all(|(n, s)| has_expected_content(s, *n) && store.contains(&key(*n))), "{place:?}");
         held.clear();
         assert!(matches!(
             insert_with(&store, whole[41], InsertOptions { pinned: true, ttl: None, dataset: 0 }),
@@ -258,8 +261,8 @@ fn when_everything_is_pinned_or_held_inserts_are_bypassed() {
 }
 
 #[test]
-fn a_guard_outlives_eviction_and_its_room_is_counted_until_it_goes() {
-    for place in PLACES {
+fn evicted_segment_stays_readable_and_counted_until_its_guard_is_dropped() {
+    for place in TIER_KINDS {
         let dir = place.dir();
         let store = open(place.config(dir.path(), 8 << 20)).expect("open");
         insert(&store, 3);
@@ -270,7 +273,7 @@ fn a_guard_outlives_eviction_and_its_room_is_counted_until_it_goes() {
         for n in 64..300 {
             insert(&store, n);
         }
-        assert!(is_right(&guard, 3), "{place:?}");
+        assert!(has_expected_content(&guard, 3), "{place:?}");
         let full = store.evict_all();
         assert!(full > 0 && used(&store) >= table::cost(guard.len()));
         drop(guard);
@@ -280,8 +283,8 @@ fn a_guard_outlives_eviction_and_its_room_is_counted_until_it_goes() {
 
 #[test]
 fn bytes_in_flight_in_a_socket_survive_the_reuse_of_their_slot() {
-    // What is encrypted never leaves as it lies there.
-    for place in PLACES.into_iter().filter(|place| *place != Place::Encrypted) {
+    // Encrypted segments are never sent with `sendfile`.
+    for place in TIER_KINDS.into_iter().filter(|place| *place != TierKind::Encrypted) {
         let dir = place.dir();
         let store = open(place.config(dir.path(), 4 << 20)).expect("open");
         let n = (0..).find(|n| len_of(*n) == SEGMENT_BYTES as usize).expect("a whole one");
@@ -306,8 +309,8 @@ fn bytes_in_flight_in_a_socket_survive_the_reuse_of_their_slot() {
 }
 
 #[test]
-fn readers_and_writers_at_once_see_only_right_bytes() {
-    for place in PLACES {
+fn concurrent_readers_and_writers_see_only_correct_data() {
+    for place in TIER_KINDS {
         let dir = place.dir();
         let store = open(place.config(dir.path(), 8 << 20)).expect("open");
         let hits = AtomicU64::new(0);
@@ -317,7 +320,7 @@ fn readers_and_writers_at_once_see_only_right_bytes() {
                 scope.spawn(move || {
                     let mut held = std::collections::VecDeque::new();
                     for i in 0..600u64 {
-                        // 100 keys of about 14 MiB in a tier of 8 MiB.
+                        // The 100 keys total about 14 MiB, and the tier holds 8 MiB.
                         let n = (i * 7 + t * 13 + i * i % 5) % 100;
                         match store.get(&key(n)) {
                             Some(s) => {
@@ -333,7 +336,7 @@ fn readers_and_writers_at_once_see_only_right_bytes() {
                         }
                         if held.len() > 5 {
                             let (n, s) = held.pop_front().expect("not empty");
-                            assert!(is_right(&s, n), "{place:?}: {n}");
+                            assert!(has_expected_content(&s, n), "{place:?}: {n}");
                         }
                         if i % 100 == 0 {
                             assert!(used(store) <= 8 << 20, "{place:?}: over quota");
@@ -350,7 +353,7 @@ fn readers_and_writers_at_once_see_only_right_bytes() {
 }
 
 #[derive(Debug, Clone)]
-enum Op {
+enum StoreOp {
     Insert(u64, bool),
     Get(u64),
     Hold(u64),
@@ -358,33 +361,33 @@ enum Op {
     Remove(u64),
     Pin(u64, bool),
     EvictAll,
-    /// To so many MiB.
+    /// Sets the quota, in MiB.
     Resize(u64),
 }
 
-fn op() -> impl Strategy<Value = Op> {
+fn op() -> impl Strategy<Value = StoreOp> {
     let n = 0u64..60;
     prop_oneof![
-        8 => (n.clone(), prop::bool::weighted(0.05)).prop_map(|(n, p)| Op::Insert(n, p)),
-        6 => n.clone().prop_map(Op::Get),
-        2 => n.clone().prop_map(Op::Hold),
-        2 => Just(Op::Release),
-        1 => n.clone().prop_map(Op::Remove),
-        1 => (n, any::<bool>()).prop_map(|(n, p)| Op::Pin(n, p)),
-        1 => (5u64..9).prop_map(Op::Resize),
-        1 => prop::bool::weighted(0.2).prop_map(|b| if b { Op::EvictAll } else { Op::Release }),
+        8 => (n.clone(), prop::bool::weighted(0.05)).prop_map(|(n, p)| StoreOp::Insert(n, p)),
+        6 => n.clone().prop_map(StoreOp::Get),
+        2 => n.clone().prop_map(StoreOp::Hold),
+        2 => Just(StoreOp::Release),
+        1 => n.clone().prop_map(StoreOp::Remove),
+        1 => (n, any::<bool>()).prop_map(|(n, p)| StoreOp::Pin(n, p)),
+        1 => (5u64..9).prop_map(StoreOp::Resize),
+        1 => prop::bool::weighted(0.2).prop_map(|b| if b { StoreOp::EvictAll } else { StoreOp::Release }),
     ]
 }
 
 #[test]
-fn a_tier_takes_another_size_while_it_serves() {
-    for place in PLACES {
+fn tier_can_be_resized_while_in_use() {
+    for place in TIER_KINDS {
         let dir = place.dir();
         let config = place.config(dir.path(), 16 << 20);
         let is_memory = config.memory.is_some();
         let store = open(config).expect("open");
         let resize = |bytes: u64| store.resize(is_memory.then_some(bytes), (!is_memory).then_some(bytes));
-        let kept = || (0..200).filter(|n| store.get(&key(*n)).is_some_and(|s| is_right(&s, *n))).count();
+        let kept = || (0..200).filter(|n| store.get(&key(*n)).is_some_and(|s| has_expected_content(&s, *n))).count();
         (0..200).for_each(|n| drop(insert(&store, n)));
         let before = kept();
         resize(4 << 20).expect("smaller");
@@ -394,7 +397,7 @@ fn a_tier_takes_another_size_while_it_serves() {
         resize(64 << 20).expect("larger");
         (0..200).for_each(|n| drop(insert(&store, n)));
         assert_eq!(kept(), 200, "{place:?}");
-        // What makes no sense changes nothing.
+        // Invalid requests change nothing.
         assert!(resize(1 << 20).is_err_and(|e| e.is(Kind::Invalid)));
         let other = store.resize((!is_memory).then_some(64 << 20), is_memory.then_some(64 << 20));
         assert!(other.is_err_and(|e| e.is(Kind::Invalid) && e.message().contains("has no")));
@@ -402,21 +405,23 @@ fn a_tier_takes_another_size_while_it_serves() {
     }
 }
 
-/// Runs operations against a store and a model that knows which keys may be there and which must.
-fn check_against_model(place: Place, policy: Policy, ops: Vec<Op>) -> std::result::Result<(), TestCaseError> {
+/// Runs `ops` against a store and checks it against a model that tracks which keys may be present
+/// and which must be.
+fn check_against_model(place: TierKind, policy: Policy, ops: Vec<StoreOp>) -> std::result::Result<(), TestCaseError> {
     let mut quota: u64 = 5 << 20;
     let dir = place.dir();
     let config = StoreConfig { policy, ..place.config(dir.path(), quota) };
     let is_memory = config.memory.is_some();
     let store = open(config).expect("open");
-    // true = pinned, so it must be there.
+    // The value is true for pinned keys, which must be present.
     let mut model: HashMap<u64, bool> = HashMap::new();
     let mut held: Vec<(u64, Segment)> = Vec::new();
     for op in ops {
         match op {
-            Op::Insert(n, pinned) => match insert_with(&store, n, InsertOptions { pinned, ttl: None, dataset: 0 }) {
+            StoreOp::Insert(n, pinned) => match insert_with(&store, n, InsertOptions { pinned, ttl: None, dataset: 0 })
+            {
                 Inserted::Stored(s) => {
-                    prop_assert!(is_right(&s, n));
+                    prop_assert!(has_expected_content(&s, n));
                     let was =
                         store.content_segments(key(n).content, 1 << 40).into_iter().find(|i| i.index == key(n).index);
                     model.insert(n, was.is_some_and(|i| i.pinned));
@@ -424,52 +429,57 @@ fn check_against_model(place: Place, policy: Policy, ops: Vec<Op>) -> std::resul
                 }
                 Inserted::Bypassed(_) => prop_assert!(model.get(&n) != Some(&true), "pinned and yet bypassed"),
             },
-            Op::Get(n) | Op::Hold(n) => match store.get(&key(n)) {
+            StoreOp::Get(n) | StoreOp::Hold(n) => match store.get(&key(n)) {
                 Some(s) => {
                     prop_assert!(
-                        model.contains_key(&n) && is_right(&s, n),
+                        model.contains_key(&n) && has_expected_content(&s, n),
                         "{n} is there and should not be, or is wrong"
                     );
-                    if matches!(op, Op::Hold(_)) && held.len() < 4 {
+                    if matches!(op, StoreOp::Hold(_)) && held.len() < 4 {
                         held.push((n, s));
                     }
                 }
                 None => prop_assert!(model.remove(&n) != Some(true), "{n} was pinned and is gone"),
             },
-            Op::Release => {
+            StoreOp::Release => {
                 if let Some((n, s)) = held.pop() {
-                    prop_assert!(is_right(&s, n), "held bytes of {n} changed");
+                    prop_assert!(has_expected_content(&s, n), "held bytes of {n} changed");
                 }
             }
-            Op::Remove(n) => {
+            StoreOp::Remove(n) => {
                 store.remove(&key(n));
                 model.remove(&n);
             }
-            Op::Pin(n, pinned) => {
+            StoreOp::Pin(n, pinned) => {
                 if store.pin(&key(n), pinned) {
                     prop_assert!(model.insert(n, pinned).is_some());
                 } else {
                     prop_assert!(model.remove(&n) != Some(true));
                 }
             }
-            Op::EvictAll => {
+            StoreOp::EvictAll => {
                 store.evict_all();
                 model.retain(|_, pinned| *pinned);
             }
-            Op::Resize(mib) => {
+            StoreOp::Resize(mib) => {
                 quota = mib << 20;
-                // What is held may be more than the tier that shrinks.
+                // Guarded segments could exceed the new quota.
                 held.clear();
                 store.resize(is_memory.then_some(quota), (!is_memory).then_some(quota)).expect("resize");
                 prop_assert_eq!(store.stats().tiers[0].capacity_bytes, quota);
             }
         }
-        // What was pinned in a larger tier stays.
+        // Pinned entries survive shrinking, even if they exceed the quota.
         let most = quota.max(store.stats().tiers[0].pinned_bytes + (1 << 20));
         prop_assert!(used(&store) <= most, "over quota: {}", used(&store));
     }
-    prop_assert!(held.iter().all(|(n, s)| is_right(s, *n)));
-    prop_assert!(model.iter().filter(|(_, p)| **p).all(|(n, _)| store.get(&key(*n)).is_some_and(|s| is_right(&s, *n))));
+    prop_assert!(held.iter().all(|(n, s)| has_expected_content(s, *n)));
+    prop_assert!(
+        model
+            .iter()
+            .filter(|(_, p)| **p)
+            .all(|(n, _)| store.get(&key(*n)).is_some_and(|s| has_expected_content(&s, *n)))
+    );
     prop_assert_eq!(store.stats().corrupt, 0);
     Ok(())
 }
@@ -479,7 +489,7 @@ proptest! {
 
     #[test]
     fn a_store_agrees_with_a_naive_model(
-        place in prop::sample::select(&PLACES[..]),
+        place in prop::sample::select(&TIER_KINDS[..]),
         policy in prop::sample::select(vec![Policy::ScanResistant, Policy::Arc, Policy::Lru]),
         ops in prop::collection::vec(op(), 1..200)
     ) {
@@ -487,13 +497,13 @@ proptest! {
     }
 }
 
-/// A pass over 4 times the quota through a real store, for every policy.
+/// Repeatedly scans four times the quota through a real store, with each policy.
 #[test]
 fn an_epoch_scan_over_four_times_the_quota_keeps_its_hit_rate() {
     println!("hit rate of passes 3 to 6 over 4 times the quota, 4 KiB segments, memfd (best possible: 0.25)");
     for policy in [Policy::ScanResistant, Policy::Arc, Policy::Lru] {
-        let dir = Place::Memfd.dir();
-        let store = open(StoreConfig { policy, ..Place::Memfd.config(dir.path(), 8 << 20) }).expect("open");
+        let dir = TierKind::Memfd.dir();
+        let store = open(StoreConfig { policy, ..TierKind::Memfd.config(dir.path(), 8 << 20) }).expect("open");
         let bytes = content(1, 4096);
         let sums = granule_sums(&bytes);
         let mut before = 0;
@@ -518,15 +528,16 @@ fn an_epoch_scan_over_four_times_the_quota_keeps_its_hit_rate() {
 }
 
 #[test]
-fn a_failing_disk_is_bypassed_and_then_ejected_and_never_an_error() {
-    let dir = Place::Disk.dir();
-    let store = open(Place::Disk.config(dir.path(), 16 << 20)).expect("open");
+fn failing_disk_is_bypassed_and_then_ejected() {
+    let dir = TierKind::Disk.dir();
+    let store = open(TierKind::Disk.config(dir.path(), 16 << 20)).expect("open");
     insert(&store, 1);
     let held = store.get(&key(1)).expect("stored");
-    // Under the store's descriptor the file becomes one that cannot be written and reads as empty.
+    // Redirect the store's descriptor, so that writes fail and reads return nothing.
     let null = std::fs::File::open("/dev/null").expect("null");
     let fd = held.file().0.as_raw_fd();
-    // SAFETY: both descriptors are open; dup2 closes and replaces `fd` in one step, and its owner keeps owning the number.
+    // SAFETY: Both descriptors are open. `dup2` replaces `fd` atomically, so the store still owns a
+    // valid descriptor.
     assert_eq!(unsafe { libc::dup2(null.as_raw_fd(), fd) }, fd);
     let reasons: Vec<_> = (10..30)
         .map(|n| match insert(&store, n) {

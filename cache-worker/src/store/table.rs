@@ -1,7 +1,8 @@
-//! The table of one slab, as it is under the slab's state lock: which key is in which slot, what the bytes add up to, and the policy
-//! that is told of every change. No I/O here.
+//! The in-memory table of a slab (one cache tier). It maps keys to slots, accounts for space, and
+//! keeps the eviction policy informed. The slab's state lock protects it, and it does no I/O.
 //!
-//! Every entry is in `map` and `slots` or in neither; an entry in them is in the policy unless it is pinned.
+//! An entry is either in both `map` and `slots` or in neither. The policy tracks every such entry
+//! unless it is pinned.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -11,18 +12,18 @@ use std::sync::atomic::Ordering::Relaxed;
 use efc_common::id::SegmentKey;
 
 use super::policy::{Candidate, EvictionPolicy};
-use super::segment::Entry;
+use super::segment::SlabEntry;
 use super::whole::WholeFile;
 
-/// Room a file system gives at least.
+/// The file system's allocation unit.
 const PAGE_BYTES: u64 = 4096;
 
-/// Room an entry of `len` bytes takes.
+/// Returns the space that an entry of `len` bytes occupies.
 pub(super) fn cost(len: u32) -> u64 {
     (len as u64).next_multiple_of(PAGE_BYTES)
 }
 
-/// Keys are hashes already: folding them is enough.
+/// A cheap hasher. Keys already contain a hash, so folding their bytes is enough.
 #[derive(Default)]
 pub(super) struct KeyHasher(u64);
 
@@ -40,7 +41,7 @@ impl Hasher for KeyHasher {
     }
 }
 
-/// The hash a policy knows a key by.
+/// Returns the hash by which eviction policies identify a key.
 pub(super) fn key_hash(key: &SegmentKey) -> u32 {
     use std::hash::Hash;
     let mut h = KeyHasher::default();
@@ -50,24 +51,27 @@ pub(super) fn key_hash(key: &SegmentKey) -> u32 {
 
 pub(super) type KeyMap = HashMap<SegmentKey, u32, BuildHasherDefault<KeyHasher>>;
 
-/// Slots without an entry: punched ones, and those that never had one. With a file of whole segments beside the data file
-/// ([`super::whole`]) the odd slots are for those, the even ones for the rest.
-pub(super) struct Free {
+/// Allocates slots, reusing freed (punched) ones before new ones.
+///
+/// If the tier has a separate file for full-size segments ([`super::whole`]), the allocator is
+/// `split`. Full-size segments then get odd slots, and shorter ones get even slots.
+pub(super) struct SlotAllocator {
     punched: [Vec<u32>; 2],
     /// The first slot of each kind that was never used.
     next: [u32; 2],
     split: bool,
 }
 
-impl Free {
-    /// No slot was ever used.
-    pub(super) fn new(split: bool) -> Free {
-        Free { punched: Default::default(), next: [0, 1], split }
+impl SlotAllocator {
+    /// Creates an allocator for an empty file.
+    pub(super) fn new(split: bool) -> SlotAllocator {
+        SlotAllocator { punched: Default::default(), next: [0, 1], split }
     }
 
-    /// Slots `0..slots` of a data file, of which `free` have no entry; the last of them is taken first.
+    /// Restores the state for a recovered file with `slots` slots. `free` lists the unused ones,
+    /// and its last element is allocated first.
     pub(super) fn adopt(&mut self, slots: u32, free: Vec<u32>) {
-        debug_assert!(!self.split, "what a restart finds lies in one file");
+        debug_assert!(!self.split, "a recovered tier has only one data file");
         self.punched[0] = free;
         self.next[0] = slots;
     }
@@ -76,7 +80,7 @@ impl Free {
         (self.split && whole) as usize
     }
 
-    /// A slot for a segment, which is `whole` or not.
+    /// Allocates a slot. `whole` is true for a full-size segment.
     pub(super) fn take(&mut self, whole: bool) -> u32 {
         let kind = self.kind(whole);
         self.punched[kind].pop().unwrap_or_else(|| {
@@ -86,13 +90,13 @@ impl Free {
         })
     }
 
-    /// Takes back a slot that was punched.
-    pub(super) fn give(&mut self, slot: u32) {
+    /// Makes a punched slot available again.
+    pub(super) fn release(&mut self, slot: u32) {
         self.punched[self.kind(WholeFile::has(slot))].push(slot);
     }
 
-    /// Slots that take room beside their bytes (a record in the index, or a marker), one more counted if [`Free::take`] would
-    /// need a new one.
+    /// Returns the number of slots that need space for an index record or a marker. If `taking` is
+    /// `Some(whole)`, the count includes any new slot that [`SlotAllocator::take`] would add.
     pub(super) fn charged(&self, taking: Option<bool>) -> u64 {
         let used = if self.split { self.next[1] / 2 } else { self.next[0] };
         used as u64 + taking.is_some_and(|whole| self.punched[self.kind(whole)].is_empty()) as u64
@@ -104,33 +108,34 @@ impl Free {
     }
 }
 
-/// See the module's text.
-pub(super) struct Table {
+/// The entries and space accounting of one slab.
+pub(super) struct SlabTable {
     pub(super) map: KeyMap,
-    pub(super) slots: Vec<Option<Arc<Entry>>>,
-    /// Slots without an entry.
-    pub(super) free: Free,
+    pub(super) slots: Vec<Option<Arc<SlabEntry>>>,
+    pub(super) free: SlotAllocator,
     pub(super) policy: Box<dyn EvictionPolicy>,
-    /// Quota, or less after the file system said that it is full.
+    /// The effective quota. It is lowered when the file system runs out of space.
     pub(super) limit: u64,
-    /// Bytes the data file may occupy: entries, limbo, being written, freed but not punched.
+    /// The bytes that the data file may occupy. This includes removed entries that are not punched
+    /// yet and writes in progress.
     pub(super) used: u64,
-    /// Bytes of entries in the table and of claims on the way into it.
+    /// The size of the entries in the table, plus the space claimed by inserts in progress.
     pub(super) resident: u64,
+    /// The size of the removed entries that readers still hold.
     pub(super) limbo: u64,
     pub(super) pinned: u64,
     pub(super) generation: u64,
 }
 
-/// The key as its policy sees it.
+/// Describes a key to the eviction policy.
 pub(super) fn candidate(key: &SegmentKey, len: u32, trial: bool) -> Candidate {
     Candidate { hash: key_hash(key), cost: cost(len) as u32, full: false, trial }
 }
 
-impl Table {
-    /// No entries, `limit` bytes.
-    pub(super) fn new(policy: Box<dyn EvictionPolicy>, limit: u64, free: Free) -> Self {
-        Table {
+impl SlabTable {
+    /// Creates an empty table with a limit of `limit` bytes.
+    pub(super) fn new(policy: Box<dyn EvictionPolicy>, limit: u64, free: SlotAllocator) -> Self {
+        SlabTable {
             map: KeyMap::default(),
             slots: Vec::new(),
             free,
@@ -144,8 +149,8 @@ impl Table {
         }
     }
 
-    /// Takes an entry out of the table and the policy.
-    pub(super) fn unlink(&mut self, key: &SegmentKey) -> Option<Arc<Entry>> {
+    /// Removes an entry from the table and the policy.
+    pub(super) fn unlink(&mut self, key: &SegmentKey) -> Option<Arc<SlabEntry>> {
         let slot = self.map.remove(key)?;
         let entry = self.slots[slot as usize].take()?;
         self.policy.remove(slot);
@@ -153,14 +158,15 @@ impl Table {
         Some(entry)
     }
 
-    /// Book-keeping for an entry that has just left the table and the policy.
-    pub(super) fn forget(&mut self, entry: &Arc<Entry>) {
+    /// Updates the byte counts for an entry that was just removed from the table and the policy.
+    pub(super) fn forget(&mut self, entry: &Arc<SlabEntry>) {
         let bytes = cost(entry.len);
         self.resident -= bytes;
         if entry.pinned.load(Relaxed) {
             self.pinned -= bytes;
         }
-        // One reference is the caller's; guards are made under the state lock only, so the count cannot grow.
+        // The caller holds one reference. Lookups need the state lock, so an entry without guards
+        // cannot gain one now.
         if Arc::strong_count(entry) > 1 {
             entry.in_limbo.store(true, Relaxed);
             self.limbo += bytes;
@@ -168,7 +174,7 @@ impl Table {
     }
 
     /// Puts an entry into the table, and into the policy unless it is pinned.
-    pub(super) fn link(&mut self, entry: Arc<Entry>, trial: bool) {
+    pub(super) fn link(&mut self, entry: Arc<SlabEntry>, trial: bool) {
         let at = entry.slot as usize;
         if at >= self.slots.len() {
             self.slots.resize(at + 1, None);
@@ -182,19 +188,19 @@ impl Table {
         self.slots[at] = Some(entry);
     }
 
-    /// The entry of a key.
-    pub(super) fn find(&self, key: &SegmentKey) -> Option<&Arc<Entry>> {
+    pub(super) fn find(&self, key: &SegmentKey) -> Option<&Arc<SlabEntry>> {
         self.slots[*self.map.get(key)? as usize].as_ref()
     }
 
-    /// Memory taken by the table, the entries and the policy, allocator rounding included.
+    /// Estimates the memory used by the table, entries and policy, including allocator rounding.
     #[cfg(test)]
     pub(super) fn memory_bytes(&self) -> usize {
-        // std's table: 8/7 of its capacity in buckets, rounded up to a power of two, one control byte each.
+        // `HashMap` has 8/7 of its capacity in buckets, rounded up to a power of two. Each bucket
+        // has one control byte.
         let buckets = (self.map.capacity() * 8 / 7).next_power_of_two();
         let map = buckets * (size_of::<(SegmentKey, u32)>() + 1);
-        let entry = (size_of::<Entry>() + 2 * size_of::<usize>() + size_of::<usize>()).next_multiple_of(16);
-        let lists = self.slots.capacity() * size_of::<Option<Arc<Entry>>>() + self.free.memory_bytes();
+        let entry = (size_of::<SlabEntry>() + 2 * size_of::<usize>() + size_of::<usize>()).next_multiple_of(16);
+        let lists = self.slots.capacity() * size_of::<Option<Arc<SlabEntry>>>() + self.free.memory_bytes();
         map + self.map.len() * entry + lists + self.policy.memory_bytes()
     }
 }

@@ -1,29 +1,30 @@
-//! Tests of memory above disks, and of what the store costs.
+//! Tests how segments move between the memory and disk tiers, and how much memory the store's
+//! metadata uses.
 
 use super::slab::SlabSpec;
 use super::suite::*;
 use super::*;
 
 fn two_tiers(dir: &std::path::Path, memory: u64, disk: u64) -> StoreConfig {
-    let mut config = Place::Memfd.config(dir, memory);
-    config.disks = Place::Disk.config(dir, disk).disks;
+    let mut config = TierKind::Memfd.config(dir, memory);
+    config.disks = TierKind::Disk.config(dir, disk).disks;
     config
 }
 
 fn tier_of(store: &Store, n: u64) -> Option<Tier> {
     store.get(&key(n)).map(|s| {
-        assert!(is_right(&s, n), "{n}");
+        assert!(has_expected_content(&s, n), "{n}");
         s.tier()
     })
 }
 
 #[test]
-fn what_memory_takes_is_on_disk_soon_and_survives_the_process() {
-    let dir = Place::Disk.dir();
+fn segments_in_memory_are_copied_to_disk_and_survive_a_restart() {
+    let dir = TierKind::Disk.dir();
     let store = open(two_tiers(dir.path(), 16 << 20, 128 << 20)).expect("open");
     for n in 0..200 {
         insert(&store, n);
-        // The writer keeps up, as it does when the origin is slower than the disk.
+        // Let the writer keep up, as it would with an origin that is slower than the disk.
         if n % 4 == 3 {
             store.flush();
         }
@@ -39,13 +40,13 @@ fn what_memory_takes_is_on_disk_soon_and_survives_the_process() {
 }
 
 #[test]
-fn a_disk_writer_that_is_behind_loses_nothing_and_memory_keeps_its_quota() {
-    let dir = Place::Disk.dir();
+fn slow_disk_writer_loses_nothing_and_memory_stays_within_quota() {
+    let dir = TierKind::Disk.dir();
     let config = two_tiers(dir.path(), 8 << 20, 256 << 20);
     let store = open(config.clone()).expect("open");
-    // About 70 MiB as fast as it goes, through 8 MiB of memory.
+    // Push about 70 MiB through 8 MiB of memory at full speed.
     for n in 0..400 {
-        assert!(matches!(insert(&store, n), Inserted::Stored(s) if is_right(&s, n)), "{n}");
+        assert!(matches!(insert(&store, n), Inserted::Stored(s) if has_expected_content(&s, n)), "{n}");
         assert!(store.stats().tiers[0].used_bytes <= 8 << 20);
     }
     store.flush();
@@ -56,10 +57,10 @@ fn a_disk_writer_that_is_behind_loses_nothing_and_memory_keeps_its_quota() {
 }
 
 #[test]
-fn a_burst_that_fits_memory_reaches_the_disk_in_the_end() {
-    let dir = Place::Disk.dir();
+fn burst_that_fits_in_memory_eventually_reaches_the_disk() {
+    let dir = TierKind::Disk.dir();
     let store = open(two_tiers(dir.path(), 32 << 20, 64 << 20)).expect("open");
-    // About 20 MiB at once; the queue holds 4 MiB.
+    // Insert a burst of about 20 MiB. The writer's queue holds only 4 MiB.
     (0..110).for_each(|n| assert!(matches!(insert(&store, n), Inserted::Stored(_))));
     store.flush();
     let stats = store.stats();
@@ -67,8 +68,8 @@ fn a_burst_that_fits_memory_reaches_the_disk_in_the_end() {
 }
 
 #[test]
-fn a_disk_entry_comes_up_on_its_second_hit() {
-    let dir = Place::Disk.dir();
+fn disk_entry_is_promoted_on_its_second_hit() {
+    let dir = TierKind::Disk.dir();
     let config = two_tiers(dir.path(), 16 << 20, 64 << 20);
     let store = open(config.clone()).expect("open");
     insert(&store, 1);
@@ -88,7 +89,7 @@ fn a_disk_entry_comes_up_on_its_second_hit() {
 
 #[test]
 fn a_scan_over_the_disk_does_not_churn_memory() {
-    let dir = Place::Disk.dir();
+    let dir = TierKind::Disk.dir();
     let store = open(two_tiers(dir.path(), 8 << 20, 128 << 20)).expect("open");
     let bytes = content(1, 16 << 10);
     let sums = efc_common::checksum::granule_sums(&bytes);
@@ -111,7 +112,7 @@ fn a_scan_over_the_disk_does_not_churn_memory() {
         pass();
     });
     let before = store.stats().evictions;
-    // Memory holds 7 of 32 MiB; the rest of its quota is the disk writer's.
+    // Memory holds 7 of the 32 MiB. The rest of its quota is reserved for the disk writer.
     let rates: Vec<f64> = (0..4).map(|_| pass()).collect();
     let moved = store.stats().evictions - before;
     assert!(rates.iter().all(|r| *r >= 0.8 * 7.0 / 32.0), "{rates:?}");
@@ -119,9 +120,9 @@ fn a_scan_over_the_disk_does_not_churn_memory() {
 }
 
 #[test]
-fn a_full_disk_does_not_take_what_it_would_throw_out_again() {
-    let dir = Place::Disk.dir();
-    let store = open(Place::Disk.config(dir.path(), 8 << 20)).expect("open");
+fn full_disk_rejects_segments_that_it_would_soon_evict() {
+    let dir = TierKind::Disk.dir();
+    let store = open(TierKind::Disk.config(dir.path(), 8 << 20)).expect("open");
     let whole: Vec<u64> = (0..2000).filter(|n| len_of(*n) == SEGMENT_BYTES as usize).take(120).collect();
     for _ in 0..3 {
         for n in &whole {
@@ -137,7 +138,7 @@ fn a_full_disk_does_not_take_what_it_would_throw_out_again() {
 
 #[test]
 fn removed_keys_do_not_come_back_from_the_writer() {
-    let dir = Place::Disk.dir();
+    let dir = TierKind::Disk.dir();
     let store = open(two_tiers(dir.path(), 32 << 20, 64 << 20)).expect("open");
     for round in 0..20 {
         for n in 0..8 {
@@ -156,8 +157,8 @@ fn removed_keys_do_not_come_back_from_the_writer() {
 }
 
 #[test]
-fn pins_live_on_disk_when_there_is_one() {
-    let dir = Place::Disk.dir();
+fn pinned_segments_are_stored_on_disk_if_available() {
+    let dir = TierKind::Disk.dir();
     let store = open(two_tiers(dir.path(), 4 << 20, 64 << 20)).expect("open");
     for n in 0..60 {
         assert!(
@@ -178,10 +179,10 @@ fn pins_live_on_disk_when_there_is_one() {
 }
 
 #[test]
-fn keys_are_shared_out_over_disks_by_quota_and_one_dead_disk_is_only_its_part() {
-    let (a, b) = (Place::Disk.dir(), Place::Disk.dir());
-    let mut config = Place::Disk.config(a.path(), 64 << 20);
-    config.disks.extend(Place::Disk.config(b.path(), 32 << 20).disks);
+fn keys_spread_over_disks_by_quota_and_a_failed_disk_loses_only_its_own() {
+    let (a, b) = (TierKind::Disk.dir(), TierKind::Disk.dir());
+    let mut config = TierKind::Disk.config(a.path(), 64 << 20);
+    config.disks.extend(TierKind::Disk.config(b.path(), 32 << 20).disks);
     let store = open(config.clone()).expect("open");
     for n in 0..200 {
         insert(&store, n);
@@ -189,7 +190,7 @@ fn keys_are_shared_out_over_disks_by_quota_and_one_dead_disk_is_only_its_part() 
     let parts: Vec<u64> = store.stats().tiers.iter().map(|t| t.segments).collect();
     assert!(parts[0] + parts[1] == 200 && (110..160).contains(&parts[0]), "{parts:?}");
     drop(store);
-    // A file where the second disk's directory should be readable: an index that is a directory cannot be opened.
+    // Break the second disk by replacing its index with a symlink loop.
     std::fs::remove_file(b.path().join("index")).expect("remove");
     std::os::unix::fs::symlink("index", b.path().join("index")).expect("a link to itself");
     let store = open(config).expect("opens without it");
@@ -201,7 +202,7 @@ fn keys_are_shared_out_over_disks_by_quota_and_one_dead_disk_is_only_its_part() 
 }
 
 #[test]
-fn the_table_takes_at_most_256_bytes_a_segment() {
+fn table_uses_at_most_256_bytes_per_segment() {
     for count in [10_000u32, 100_000, 230_000, 300_000] {
         let spec = SlabSpec {
             tier: Tier::Memory,
@@ -218,7 +219,7 @@ fn the_table_takes_at_most_256_bytes_a_segment() {
             counters: Arc::new(Counters::new()),
         };
         let slab = Slab::new(spec);
-        let record = |n: u32| index::Record {
+        let record = |n: u32| index::IndexRecord {
             key: key(n as u64),
             len: SEGMENT_BYTES,
             pinned: false,
@@ -230,7 +231,7 @@ fn the_table_takes_at_most_256_bytes_a_segment() {
         };
         let records: Vec<_> = (0..count).map(|n| (n, record(n))).collect();
         slab.adopt(&records, count);
-        // Requests for eight times as many keys, so that the sketch has grown to its limit.
+        // Request eight times as many keys, so that the sketch grows to its maximum size.
         (0..count).for_each(|n| assert!(slab.get(&key(n as u64)).is_some()));
         (count..count * 8).for_each(|n| slab.seen(&key(n as u64)));
         let each = slab.memory_bytes() as f64 / count as f64;

@@ -1,11 +1,19 @@
-//! The file that holds the whole segments of a memory tier, each in one folio of 256 KiB instead of 64 pages: the kernel allocates, charges
-//! and maps a folio about as fast as a page, so writes cost a fifth and reads a quarter of what they do in a memfd (decision 0009).
+//! A file that stores each full-size ("whole") segment of a memory tier in one 256 KiB folio
+//! instead of 64 pages.
 //!
-//! The file lies on a tmpfs of our own, which is mounted nowhere, with `huge=within_size`. Left alone the kernel would make folios of up to
-//! 2 MiB and [the slab's rule](super::slab) would be broken: a punched slot would be a part of a folio. It makes none over a range that has a
-//! page already, and none past the end of the file. So segments take the odd slots only, and in front of each lies a *marker*, one page that
-//! was written when it was the end of the file and that stays: every aligned range larger than a slot has one.
-//! (Linux `mm/shmem.c`: `shmem_get_orders_within_size`, `shmem_alloc_and_add_folio`.)
+//! The kernel allocates, accounts and maps a folio about as fast as a single page. Compared with a
+//! memfd, writes cost a fifth as much and reads a quarter (decision 0009).
+//!
+//! The file is on a private, detached tmpfs with `huge=within_size`. By default, the kernel would
+//! create folios of up to 2 MiB there. That would break [the slab's invariant](super::slab) that no
+//! folio spans more than one slot. However, the kernel never creates a folio over an existing page
+//! or past the end of the file.
+//!
+//! Segments therefore use only the odd slots, and each even slot starts with a *marker*. A marker
+//! is a single page that is appended to the file and never freed. Every aligned range larger than a
+//! slot contains a marker, so it cannot become one folio.
+//!
+//! See `shmem_get_orders_within_size` and `shmem_alloc_and_add_folio` in Linux's `mm/shmem.c`.
 
 use std::fs::File;
 use std::io;
@@ -19,25 +27,26 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, 
 use super::segment::slot_offset;
 use super::slab::punch;
 
-/// Bytes of a marker.
+/// The size of a marker, which is one page.
 pub(super) const MARKER_BYTES: u64 = 4096;
 
-/// See the module.
+/// The tmpfs file that holds a memory tier's full-size segments.
 pub(super) struct WholeFile {
     file: File,
-    /// Markers there are.
+    /// The number of markers written so far.
     markers: Mutex<u32>,
 }
 
 impl WholeFile {
-    /// An empty file, once it has shown that its kernel makes folios as it must.
+    /// Creates an empty file and checks that the kernel allocates its folios as expected.
     ///
     /// # Errors
-    /// When there may be no tmpfs of our own (it takes `CAP_SYS_ADMIN`), or its folios are larger than a slot.
+    /// Fails if a private tmpfs cannot be created, which requires `CAP_SYS_ADMIN`, or if the folios
+    /// are larger than a slot.
     pub(super) fn create() -> io::Result<WholeFile> {
         let fs = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_set_string(&fs, "huge", "within_size")?;
-        // No limit: the slab keeps the quota.
+        // Size 0 means unlimited. The slab enforces the quota.
         fsconfig_set_string(&fs, "size", "0")?;
         fsconfig_set_string(&fs, "mode", "700")?;
         fsconfig_create(&fs)?;
@@ -48,7 +57,7 @@ impl WholeFile {
         Ok(whole)
     }
 
-    /// Is a segment given 256 KiB, not more, and are they given back?
+    /// Checks that a segment allocates exactly 256 KiB, and that punching its slot frees all of it.
     fn check(&self) -> io::Result<()> {
         let taken = || rustix::fs::fstat(&self.file).map(|s| s.st_blocks as u64 * 512);
         self.prepare(1)?;
@@ -58,26 +67,26 @@ impl WholeFile {
         let (empty, want) = (taken()?, MARKER_BYTES + SEGMENT_BYTES as u64);
         if (full, empty) != (want, MARKER_BYTES) {
             return Err(io::Error::other(format!(
-                "a segment took {full} bytes of {want}, and {empty} when it had gone"
+                "a test segment used {full} bytes (expected {want}), and {empty} remained after it was freed"
             )));
         }
         Ok(())
     }
 
-    /// Is `slot` one of its?
+    /// Returns whether `slot` belongs in this file.
     pub(super) fn has(slot: u32) -> bool {
         in_whole_file(slot as u64)
     }
 
-    /// The file; slot `s` lies at the offset it has in every data file.
+    /// Returns the file. Slots have the same offsets as in a regular data file.
     pub(super) fn file(&self) -> &File {
         &self.file
     }
 
-    /// To be called before a slot is written: makes its marker, and all before it that are missing, in their order.
+    /// Appends all missing markers up to `slot`, in order. Call this before writing the slot.
     ///
     /// # Errors
-    /// When there is no memory.
+    /// Fails if the system is out of memory.
     pub(super) fn prepare(&self, slot: u32) -> io::Result<()> {
         let mut markers = self.markers.lock();
         while *markers * 2 < slot {
@@ -92,27 +101,27 @@ impl WholeFile {
 mod tests {
     use super::*;
 
-    /// A file; none where there can be none because the tests are not run by root.
+    /// Creates a file, or returns `None` if that fails because the tests are not running as root.
     fn whole() -> Option<WholeFile> {
         let made = WholeFile::create();
         let denied = made.is_err() && !rustix::process::geteuid().is_root();
         (!denied).then(|| made.expect("a kernel with folios that keep to the rule"))
     }
 
-    /// What the file takes, as the kernel counts it.
+    /// Returns the space that the kernel has allocated to the file.
     fn taken(f: &WholeFile) -> u64 {
         rustix::fs::fstat(f.file()).expect("stat").st_blocks as u64 * 512
     }
 
     #[test]
-    fn slots_come_and_go_one_by_one_in_any_order() {
+    fn slots_are_allocated_and_freed_individually_in_any_order() {
         let Some(f) = whole() else { return };
         let segment = |n: u8| vec![n; SEGMENT_BYTES as usize];
         let write = |slot: u32, n: u8| {
             f.prepare(slot).expect("markers");
             rustix::io::pwrite(f.file(), &segment(n), slot_offset(slot)).expect("write");
         };
-        // A 2 MiB range whose neighbours are all free is what a large folio would take.
+        // Scatter the writes, because the kernel would use a large folio for an empty 2 MiB range.
         for slot in [33, 1, 17, 3, 15] {
             write(slot, slot as u8);
         }

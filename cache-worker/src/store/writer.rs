@@ -1,8 +1,12 @@
-//! The one background thread of a store: copies segments from memory to disk, and hot ones from disk to memory.
+//! The store's background thread. It copies new segments from memory to disk, and promotes
+//! frequently read segments from disk to memory.
 //!
-//! Its queue holds guards, so it is bounded in bytes by the share of the memory quota that is set aside for entries in limbo
-//! ([`super::reserve`]). When the queue is full the segment is not written now: reads never wait for a cache disk. The thread
-//! looks for such segments in memory when it has nothing else to do, and memory keeps them until then ([`Writer::copies`]).
+//! A queued entry keeps its memory allocated even if it is evicted. The queue is therefore limited
+//! to the part of the memory quota that is reserved for such entries ([`super::reserve`]).
+//!
+//! Reads must never wait for a cache disk, so a segment is skipped when the queue is full. Once the
+//! thread is idle, it sweeps the memory tier for skipped segments. They are not evicted in the
+//! meantime ([`Writer::is_copying`]).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,69 +20,69 @@ use efc_common::{Kind, Result};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::Tiers;
-use super::segment::{Entry, Segment, Tier};
+use super::segment::{Segment, SlabEntry, Tier};
 use super::slab::{PutRequest, Slab};
 use super::table::cost;
 
-/// Disk entries waiting to be copied to memory.
+/// The maximum number of queued promotions.
 const PROMOTIONS_MAX: usize = 64;
-/// How much less the thread's processor time counts than that of the others (`nice(2)`; on Linux of this thread alone).
+/// The thread's `nice(2)` increment. On Linux, it only affects the calling thread.
 const NICE: i32 = 10;
-/// A write that takes longer is a disk that hangs.
-const HANG: Duration = Duration::from_secs(5);
-/// Slots of memory looked at in one go, under its lock.
+/// A disk is considered hung if one copy takes longer than this.
+const HANG_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of slots that a sweep scans each time it locks the memory tier.
 const SWEEP_SLOTS: u32 = 4096;
 
 #[derive(Default)]
 struct Queue {
     /// Memory entries to be written to disk.
-    writes: VecDeque<Arc<Entry>>,
-    /// Room of `writes` and of the write under way, bytes.
+    writes: VecDeque<Arc<SlabEntry>>,
+    /// The total size of `writes` and of the write in progress.
     writes_bytes: u64,
     /// Disk entries to be copied to memory.
-    promotions: VecDeque<Arc<Entry>>,
-    /// The queue was full for an entry that memory has: look for entries without a copy from this slot on.
+    promotions: VecDeque<Arc<SlabEntry>>,
+    /// The slot at which the sweep for skipped entries resumes, or `None` if no sweep is needed.
     sweep: Option<u32>,
-    /// It happened again during the sweep.
+    /// Whether the queue overflowed again during the sweep, so that another sweep must follow.
     sweep_again: bool,
-    /// What the thread works on, and whether it is pinned.
+    /// The key of the entry being copied, and whether it is pinned.
     busy: Option<(SegmentKey, bool)>,
-    /// Since when.
+    /// When the current copy started.
     busy_since: Option<Instant>,
-    /// `busy` was removed from the store meanwhile: undo the copy.
+    /// Whether the `busy` entry was removed from the store, so that its copy must be removed too.
     cancelled: bool,
     stop: bool,
 }
 
-struct State {
+struct WriterState {
     tiers: Arc<Tiers>,
     queue: Mutex<Queue>,
-    /// Work came, or stop.
+    /// Signalled when work is queued or the thread must stop.
     work: Condvar,
-    /// The queue ran empty.
+    /// Signalled when no work is left.
     idle: Condvar,
     bytes_max: u64,
 }
 
-/// Owner of the thread; dropping it ends the thread after the copy under way.
+/// Owns the background thread. Dropping it stops the thread after the current copy.
 pub(super) struct Writer {
-    state: Arc<State>,
+    state: Arc<WriterState>,
     thread: Option<JoinHandle<()>>,
 }
 
 enum Job {
-    Write(Arc<Entry>),
-    Promote(Arc<Entry>),
+    Write(Arc<SlabEntry>),
+    Promote(Arc<SlabEntry>),
 }
 
 impl Writer {
-    /// Starts the thread, if there are two kinds of tier to copy between.
+    /// Starts the thread if the store has both memory and disk tiers.
     ///
     /// # Errors
-    /// When the system has no thread to give.
+    /// Fails if the thread cannot be spawned.
     pub(super) fn start(tiers: Arc<Tiers>, bytes_max: u64) -> Result<Self> {
         let needed = tiers.memory.is_some() && !tiers.disks.is_empty();
-        let state = Arc::new(State {
+        let state = Arc::new(WriterState {
             tiers,
             queue: Mutex::new(Queue::default()),
             work: Condvar::new(),
@@ -95,23 +99,24 @@ impl Writer {
         Ok(Writer { state, thread })
     }
 
-    /// Memory took this entry in: have it written to disk if a disk wants it. A disk is asked once per entry, when there is room
-    /// in the queue.
-    pub(super) fn offer(&self, entry: Arc<Entry>) {
+    /// Queues a new memory entry for writing if the disk's policy admits it. The policy is
+    /// consulted once per entry, and only when the queue has space.
+    pub(super) fn offer(&self, entry: Arc<SlabEntry>) {
         if self.thread.is_some() {
             self.state.offer(entry);
         }
     }
 
-    /// Will what is in memory and not settled be settled? False without a disk in use, and while one hangs.
-    pub(super) fn copies(&self) -> bool {
+    /// Returns whether pending copies to disk can be expected to finish. This is false if there is
+    /// no healthy disk or a disk is hung.
+    pub(super) fn is_copying(&self) -> bool {
         self.thread.is_some()
             && self.state.tiers.disks.iter().any(|d| !d.ejected())
-            && self.state.queue.lock().busy_since.is_none_or(|t| t.elapsed() < HANG)
+            && self.state.queue.lock().busy_since.is_none_or(|t| t.elapsed() < HANG_TIMEOUT)
     }
 
-    /// A disk entry was asked for again.
-    pub(super) fn promote(&self, entry: &Arc<Entry>) {
+    /// Queues a disk entry for promotion after a repeated hit, if the memory tier admits it.
+    pub(super) fn promote(&self, entry: &Arc<SlabEntry>) {
         let Some(memory) = &self.state.tiers.memory else { return };
         if self.thread.is_none() || entry.offered.load(Relaxed) || !memory.admits(&entry.key, entry.len, false) {
             return;
@@ -123,14 +128,14 @@ impl Writer {
         }
     }
 
-    /// The key is being removed: forget work on it, and undo the copy under way.
+    /// Cancels the queued and running copies of a key that is being removed.
     pub(super) fn cancel(&self, key: &SegmentKey) {
         let mut q = self.state.queue.lock();
         q.cancelled |= q.busy.is_some_and(|(k, _)| k == *key);
         q.drop_where(|e| e.key == *key);
     }
 
-    /// Everything that is not pinned is being removed.
+    /// Cancels the queued and running copies of all unpinned entries.
     pub(super) fn cancel_all(&self) {
         let mut q = self.state.queue.lock();
         q.cancelled |= q.busy.is_some_and(|(_, pinned)| !pinned);
@@ -163,7 +168,7 @@ impl Queue {
         self.writes.is_empty() && self.promotions.is_empty() && self.busy.is_none() && self.sweep.is_none()
     }
 
-    fn drop_where(&mut self, gone: impl Fn(&Entry) -> bool) {
+    fn drop_where(&mut self, gone: impl Fn(&SlabEntry) -> bool) {
         let freed = &mut self.writes_bytes;
         self.writes.retain(|e| {
             let keep = !gone(e);
@@ -188,42 +193,44 @@ impl Queue {
 }
 
 impl Job {
-    fn entry(&self) -> &Arc<Entry> {
+    fn entry(&self) -> &Arc<SlabEntry> {
         let (Job::Write(e) | Job::Promote(e)) = self;
         e
     }
 }
 
-impl State {
+impl WriterState {
     fn run(&self) {
-        // Readers wait for what fetches and connections do, nobody for this thread: where they need all processors it stands back, and
-        // memory holds what has still to be copied. Refused: then as important as they are.
+        // Lower the priority, because readers wait for fetches and connections but not for this
+        // thread. Pending segments stay in memory while the CPUs are busy. If the call fails, the
+        // thread runs at normal priority.
         let _ = rustix::process::nice(NICE);
         let mut buffer = Vec::new();
         while let Some(job) = self.wait() {
             let target = match &job {
-                Job::Write(e) => self.tiers.home(&e.key),
+                Job::Write(e) => self.tiers.disk_for(&e.key),
                 Job::Promote(_) => self.tiers.memory.as_ref(),
             };
             if let Some(target) = target {
                 self.copy(&job, target, &mut buffer);
             }
-            let room = matches!(job, Job::Write(_)) as u64 * cost(job.entry().len);
+            let bytes = matches!(job, Job::Write(_)) as u64 * cost(job.entry().len);
             let key = job.entry().key;
             match &job {
-                Job::Write(e) => e.settled.store(true, Relaxed),
+                Job::Write(e) => e.copy_resolved.store(true, Relaxed),
                 Job::Promote(e) => e.offered.store(false, Relaxed),
             }
-            // The guard goes first, so that its room is free when the queue says that it has room.
+            // Drop the entry first, so that its memory is released before the queue reports free
+            // space.
             drop(job);
             let mut q = self.queue.lock();
-            q.writes_bytes -= room;
+            q.writes_bytes -= bytes;
             q.busy = None;
             q.busy_since = None;
             let cancelled = q.cancelled;
             drop(q);
             if cancelled && let Some(target) = target {
-                target.remove(&key, super::Removal::Asked);
+                target.remove(&key, super::Removal::Requested);
             }
         }
     }
@@ -248,17 +255,19 @@ impl State {
         }
     }
 
-    /// Offers some entries of memory that no disk was asked to take; the slot to go on from.
+    /// Offers one batch of skipped memory entries to the disks. Returns the slot at which to
+    /// resume.
     fn sweep(&self, from: u32) -> Option<u32> {
         let (entries, next) = self.tiers.memory.as_ref()?.not_offered(from, SWEEP_SLOTS, self.bytes_max / 2);
         entries.into_iter().for_each(|e| self.offer(e));
         next
     }
 
-    /// Is there room for one more write? If not, it has to be looked for later.
-    fn has_room(&self, room: u64) -> bool {
+    /// Returns whether the queue can take `bytes` more. If not, schedules a sweep to find the
+    /// skipped entry later.
+    fn has_space(&self, bytes: u64) -> bool {
         let mut q = self.queue.lock();
-        if q.writes_bytes + room <= self.bytes_max {
+        if q.writes_bytes + bytes <= self.bytes_max {
             return true;
         }
         if q.sweep.is_some() {
@@ -270,26 +279,26 @@ impl State {
     }
 
     /// See [`Writer::offer`].
-    fn offer(&self, entry: Arc<Entry>) {
-        let room = cost(entry.len);
-        let Some(disk) = self.tiers.home(&entry.key) else { return };
-        if entry.offered.load(Relaxed) || !self.has_room(room) {
+    fn offer(&self, entry: Arc<SlabEntry>) {
+        let bytes = cost(entry.len);
+        let Some(disk) = self.tiers.disk_for(&entry.key) else { return };
+        if entry.offered.load(Relaxed) || !self.has_space(bytes) {
             return;
         }
         if entry.offered.swap(true, Relaxed) {
             return;
         }
         if !(disk.admits(&entry.key, entry.len, true) || entry.pinned.load(Relaxed)) {
-            entry.settled.store(true, Relaxed);
+            entry.copy_resolved.store(true, Relaxed);
             return;
         }
         let mut q = self.queue.lock();
-        q.writes_bytes += room;
+        q.writes_bytes += bytes;
         q.writes.push_back(entry);
         self.work.notify_one();
     }
 
-    /// Copies one segment; what goes wrong is counted where it went wrong, and the segment is not copied.
+    /// Copies one segment to `target`. Failures are counted and the segment is skipped.
     fn copy(&self, job: &Job, target: &Slab, buffer: &mut Vec<u8>) {
         let entry = job.entry();
         let promote = matches!(job, Job::Promote(_));
@@ -312,16 +321,16 @@ impl State {
             trial: false,
             admitted: true,
         };
-        let may_go = |e: &Entry| !promote || e.settled.load(Relaxed);
-        match target.put(&request, &may_go) {
+        let can_evict = |e: &SlabEntry| !promote || e.copy_resolved.load(Relaxed);
+        match target.put(&request, &can_evict) {
             Ok(copy) => {
                 // A memory copy of a disk entry need not be written to disk.
                 copy.offered.store(promote, Relaxed);
-                copy.settled.store(promote, Relaxed);
+                copy.copy_resolved.store(promote, Relaxed);
                 if request.pinned
                     && let Some(memory) = &self.tiers.memory
                 {
-                    // The pinned copy is the one on disk.
+                    // Only the disk copy needs to stay pinned.
                     memory.pin(&entry.key, false);
                 }
             }

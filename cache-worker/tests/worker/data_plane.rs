@@ -1,4 +1,5 @@
-//! In-process workers before an origin that counts, and real sockets between.
+//! Tests the data plane over real sockets, with in-process workers and a fake origin that records
+//! its requests.
 
 use bytes::Bytes;
 use efc_client::peers::{FileRef, PeersOptions, ReadFlags, ReadItem, Tier, concat};
@@ -22,7 +23,7 @@ use tokio::time::{Instant, timeout};
 
 const SEG: u64 = SEGMENT_BYTES as u64;
 
-fn ask(file: &FileRef, range: Range<u64>) -> data::Read {
+fn read_request(file: &FileRef, range: Range<u64>) -> data::Read {
     data::Read {
         slot: 1,
         locator: file.locator.clone(),
@@ -32,16 +33,17 @@ fn ask(file: &FileRef, range: Range<u64>) -> data::Read {
         length: (range.end - range.start) as u32,
         fill_only: false,
         cached_only: false,
-        by_place: false,
+        by_location: false,
     }
 }
 
-/// All frames of one read over a raw connection, joined.
+/// Sends one read over a raw connection. Returns the concatenated data and the header of each reply
+/// frame.
 async fn read_raw(c: &Connection, read: data::Read, limit: Duration) -> Result<(Vec<u8>, Vec<data::Data>), Error> {
-    let mut answers = c.ask(read.into(), limit, 4 << 20).await?;
+    let mut replies = c.request(read.into(), limit, 4 << 20).await?;
     let (mut bytes, mut heads) = (Vec::new(), Vec::new());
     loop {
-        let f = answers.next().await?;
+        let f = replies.next().await?;
         match f.message {
             Message::Data(d) => {
                 verify(&f.bulk, &d.sums).expect("sums of the worker");
@@ -58,9 +60,9 @@ async fn read_raw(c: &Connection, read: data::Read, limit: Duration) -> Result<(
     }
 }
 
-async fn odd_ranges(store: StoreConfig, unix: bool, warm_tier: Tier) {
+async fn check_unaligned_ranges(store: StoreConfig, unix: bool, warm_tier: Tier) {
     let dir = tempfile::tempdir().expect("dir");
-    let origin = Origin::new();
+    let origin = FakeOrigin::new();
     let data = pattern(1, (9 * MIB + 12_345) as usize);
     let file = origin.put("f", "1", data.clone());
     let path = dir.path().join("w.sock");
@@ -68,7 +70,7 @@ async fn odd_ranges(store: StoreConfig, unix: bool, warm_tier: Tier) {
     let mut m = member("w0", worker.addr());
     if unix {
         (m.unix, m.host) = (path.display().to_string(), efc_client::peers::host_name());
-        // Nobody listens there: only the unix socket can have answered.
+        // Nothing listens on this address, so all replies must come through the Unix socket.
         m.addr = "127.0.0.1:1".into();
     }
     let peers = peers_with(vec![m], options());
@@ -94,30 +96,30 @@ async fn odd_ranges(store: StoreConfig, unix: bool, warm_tier: Tier) {
             }
         }
     }
-    // Every segment came once.
+    // Every segment was fetched exactly once.
     let fetched: u64 = origin.reads.lock().iter().map(|r| r.end - r.start).sum();
     assert_eq!(fetched, size);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn odd_ranges_from_memory_over_tcp() {
-    odd_ranges(memory(64 << 20), false, Tier::Memory).await;
+async fn unaligned_ranges_are_served_from_memory_over_tcp() {
+    check_unaligned_ranges(memory(64 << 20), false, Tier::Memory).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn odd_ranges_from_memory_over_unix() {
-    odd_ranges(memory(64 << 20), true, Tier::Memory).await;
+async fn unaligned_ranges_are_served_from_memory_over_unix() {
+    check_unaligned_ranges(memory(64 << 20), true, Tier::Memory).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn odd_ranges_from_disk_over_unix() {
+async fn unaligned_ranges_are_served_from_disk_over_unix() {
     let dir = tempfile::tempdir().expect("dir");
-    odd_ranges(disk(dir.path(), 64 << 20), true, Tier::Disk).await;
+    check_unaligned_ranges(disk(dir.path(), 64 << 20), true, Tier::Disk).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_hundred_cold_readers_cost_one_request_a_block() {
-    let origin = Origin::new();
+async fn concurrent_cold_readers_cause_one_origin_request_per_block() {
+    let origin = FakeOrigin::new();
     let data = pattern(2, (9 * MIB) as usize);
     let file = origin.put("f", "1", data.clone());
     let worker = start(config("w", memory(64 << 20)), &origin).await;
@@ -138,8 +140,8 @@ async fn two_hundred_cold_readers_cost_one_request_a_block() {
 }
 
 #[tokio::test]
-async fn a_small_read_fetches_its_segment_and_a_run_of_missing_ones_is_one_request() {
-    let origin = Origin::new();
+async fn small_read_fetches_one_segment_and_adjacent_misses_share_a_request() {
+    let origin = FakeOrigin::new();
     let data = pattern(3, (4 * MIB) as usize);
     let file = origin.put("f", "1", data.clone());
     let worker = start(config("w", memory(64 << 20)), &origin).await;
@@ -155,8 +157,8 @@ async fn a_small_read_fetches_its_segment_and_a_run_of_missing_ones_is_one_reque
 }
 
 #[tokio::test]
-async fn the_first_segment_is_usable_before_the_last_has_come() {
-    let origin = Origin::new();
+async fn first_segment_is_served_before_the_fetch_completes() {
+    let origin = FakeOrigin::new();
     let data = pattern(4, (4 * MIB) as usize);
     let file = origin.put("f", "1", data.clone());
     origin.piece.store(65_536, std::sync::atomic::Ordering::SeqCst);
@@ -174,7 +176,7 @@ async fn the_first_segment_is_usable_before_the_last_has_come() {
 
 #[tokio::test]
 async fn a_batch_of_128_small_files_is_one_request_and_bad_items_fail_alone() {
-    let origin = Origin::new();
+    let origin = FakeOrigin::new();
     let files: Vec<(FileRef, Bytes)> = (0..126)
         .map(|i| {
             let data = pattern(100 + i, 100 + 1_777 * i as usize);
@@ -185,12 +187,12 @@ async fn a_batch_of_128_small_files_is_one_request_and_bad_items_fail_alone() {
     let changed = FileRef { version: "0".into(), ..files[3].0.clone() };
     let worker = start(config("w", memory(64 << 20)), &origin).await;
     let c = raw(&worker).await;
-    let mut items: Vec<data::Read> = files.iter().map(|(f, _)| ask(f, 0..f.size)).collect();
-    items.push(ask(&gone, 0..10));
-    items.push(ask(&changed, 0..changed.size));
+    let mut items: Vec<data::Read> = files.iter().map(|(f, _)| read_request(f, 0..f.size)).collect();
+    items.push(read_request(&gone, 0..10));
+    items.push(read_request(&changed, 0..changed.size));
     for pass in 0..2 {
-        let mut answers = c
-            .ask(
+        let mut replies = c
+            .request(
                 data::ReadMany { prefetch: Vec::new(), items: items.clone() }.into(),
                 Duration::from_secs(10),
                 64 << 20,
@@ -200,7 +202,7 @@ async fn a_batch_of_128_small_files_is_one_request_and_bad_items_fail_alone() {
         let mut got = vec![Vec::new(); 126];
         let (mut done, mut failed) = (0, Vec::new());
         while done + failed.len() < 128 {
-            let f = answers.next().await.expect("answer");
+            let f = replies.next().await.expect("answer");
             match f.message {
                 Message::Data(d) => {
                     verify(&f.bulk, &d.sums).expect("sums");
@@ -215,13 +217,13 @@ async fn a_batch_of_128_small_files_is_one_request_and_bad_items_fail_alone() {
         failed.sort_by_key(|f| f.0);
         assert_eq!(failed, [(126, Kind::NotFound), (127, Kind::Stale)]);
     }
-    // The two bad ones were asked again, nothing else.
+    // The second pass only fetched the two failing items again.
     assert_eq!(origin.read_count(), 128 + 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_many_goes_to_all_owners_and_survives_a_dead_one() {
-    let origin = Origin::new();
+    let origin = FakeOrigin::new();
     let files: Vec<(FileRef, Bytes)> = (0..300)
         .map(|i| {
             let data = pattern(i, 1 + 911 * i as usize % 70_000);
@@ -249,8 +251,8 @@ async fn read_many_goes_to_all_owners_and_survives_a_dead_one() {
 }
 
 #[tokio::test]
-async fn a_waiter_that_goes_away_does_not_end_the_fetch() {
-    let origin = Origin::new();
+async fn cancelling_a_reader_does_not_cancel_the_fetch() {
+    let origin = FakeOrigin::new();
     let data = pattern(5, MIB as usize);
     let file = origin.put("f", "1", data.clone());
     origin.hold_after(0);
@@ -275,8 +277,8 @@ async fn a_waiter_that_goes_away_does_not_end_the_fetch() {
 }
 
 #[tokio::test]
-async fn errors_of_the_origin_keep_their_kind_and_the_next_ask_starts_anew() {
-    let origin = Origin::new();
+async fn origin_errors_keep_their_kind_and_are_not_cached() {
+    let origin = FakeOrigin::new();
     let data = pattern(6, 1000);
     let file = origin.put("f", "2", data.clone());
     let worker = start(config("w", memory(64 << 20)), &origin).await;
@@ -292,8 +294,8 @@ async fn errors_of_the_origin_keep_their_kind_and_the_next_ask_starts_anew() {
 }
 
 #[tokio::test]
-async fn a_wrong_size_poisons_nothing() {
-    let origin = Origin::new();
+async fn request_with_a_wrong_size_does_not_poison_the_cache() {
+    let origin = FakeOrigin::new();
     let data = pattern(7, 100_000);
     let file = origin.put("f", "1", data.clone());
     let worker = start(config("w", memory(64 << 20)), &origin).await;
@@ -305,31 +307,32 @@ async fn a_wrong_size_poisons_nothing() {
 }
 
 #[tokio::test]
-async fn the_deadline_holds_while_the_origin_stalls() {
-    let origin = Origin::new();
+async fn request_times_out_while_the_origin_stalls() {
+    let origin = FakeOrigin::new();
     let file = origin.put("f", "1", pattern(8, MIB as usize));
     origin.hold_after(0);
     let worker = start(config("w", memory(64 << 20)), &origin).await;
     let c = raw(&worker).await;
     let began = Instant::now();
-    // The client waits longer than it says, so it is the worker that keeps the deadline.
-    let mut answers = c.ask(ask(&file, 0..4096).into(), Duration::from_millis(300), 4 << 20).await.expect("ask");
-    let e = match answers.next().await {
+    // The worker receives the timeout too, so either side may report it.
+    let mut replies =
+        c.request(read_request(&file, 0..4096).into(), Duration::from_millis(300), 4 << 20).await.expect("ask");
+    let e = match replies.next().await {
         Ok(Frame { message: Message::Fail(f), .. }) => from_fail(&f),
         Ok(f) => panic!("{f:?}"),
         Err(e) => e,
     };
     assert!(e.is(Kind::Timeout), "{e}");
     assert!(began.elapsed() < Duration::from_secs(3));
-    // Other requests of the connection are not held up, and a slow origin is not a dead worker.
+    // The stall does not block other requests on the connection, so the worker still appears alive.
     c.ping(&me(), Duration::from_secs(3)).await.expect("alive");
     origin.release();
-    read_raw(&c, ask(&file, 0..4096), Duration::from_secs(5)).await.expect("after the stall");
+    read_raw(&c, read_request(&file, 0..4096), Duration::from_secs(5)).await.expect("after the stall");
 }
 
 #[tokio::test]
-async fn cached_only_fill_and_administration() {
-    let origin = Origin::new();
+async fn fill_pin_and_evict_control_which_segments_are_cached() {
+    let origin = FakeOrigin::new();
     let data = pattern(9, (2 * MIB) as usize);
     let file = origin.put("f", "1", data.clone());
     let worker = start(config("w", memory(64 << 20)), &origin).await;
@@ -355,8 +358,8 @@ async fn cached_only_fill_and_administration() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dataset_says_how_its_data_is_kept() {
-    let origin = Origin::new();
+async fn dataset_policy_sets_ttl_and_pinning() {
+    let origin = FakeOrigin::new();
     let file = origin.put("f", "1", pattern(11, MIB as usize));
     let worker = start(config("w", memory(64 << 20)), &origin).await;
     let with = |cache| peers_with(vec![member("w0", worker.addr())], PeersOptions { cache, ..options() });
@@ -381,8 +384,8 @@ async fn a_dataset_says_how_its_data_is_kept() {
 }
 
 #[tokio::test]
-async fn listings_are_walked_once_per_window() {
-    let origin = Origin::new();
+async fn directory_is_listed_once_per_freshness_window() {
+    let origin = FakeOrigin::new();
     let pages: Vec<Vec<_>> = (0..20)
         .map(|p| (0..1000).map(|i| entry(&format!("{p:03}-{i:04}-{}", "x".repeat(60)), "1")).collect())
         .collect();
@@ -394,15 +397,15 @@ async fn listings_are_walked_once_per_window() {
     let lists = clients.iter().map(|p| p.list(&dir, hour, 0));
     let got = futures::future::try_join_all(lists).await.expect("list");
     assert!(got.iter().all(|l| l.entries == all && l.version == got[0].version));
-    let asked = |n| assert_eq!(origin.lists.load(std::sync::atomic::Ordering::SeqCst), n);
-    asked(20);
+    let assert_pages_listed = |n| assert_eq!(origin.lists.load(std::sync::atomic::Ordering::SeqCst), n);
+    assert_pages_listed(20);
     let known = clients[0].list(&dir, hour, got[0].version).await.expect("known");
     assert!(known.unchanged && known.entries.is_empty() && !known.from_origin);
-    asked(20);
-    // Asked for the present: walked again, and unchanged.
+    assert_pages_listed(20);
+    // A maximum age of zero forces a new listing, which turns out to be unchanged.
     let now = clients[0].list(&dir, Duration::ZERO, got[0].version).await.expect("now");
     assert!(now.unchanged && now.from_origin);
-    asked(40);
+    assert_pages_listed(40);
     let mut changed = pages;
     changed[7][7].node.version = "2".into();
     origin.put_dir("d/", changed.clone());
@@ -414,8 +417,8 @@ async fn listings_are_walked_once_per_window() {
 }
 
 #[tokio::test]
-async fn after_a_change_nobody_gets_an_older_listing() {
-    let origin = Origin::new();
+async fn reported_change_invalidates_cached_listings() {
+    let origin = FakeOrigin::new();
     let dirs = ["d/", "d/e/", "f/"].map(|d| origin.put_dir(d, vec![vec![entry("a", "1")]]));
     let worker = start(config("w", memory(64 << 20)), &origin).await;
     let peers = peers(&[&worker]);
@@ -434,8 +437,8 @@ async fn after_a_change_nobody_gets_an_older_listing() {
 }
 
 #[tokio::test]
-async fn who_asks_for_the_present_does_not_get_a_walk_that_began_before() {
-    let origin = Origin::new();
+async fn zero_max_age_does_not_reuse_a_listing_that_is_already_in_flight() {
+    let origin = FakeOrigin::new();
     let dir = origin.put_dir("d/", vec![vec![entry("a", "1")]]);
     let worker = start(config("w", memory(64 << 20)), &origin).await;
     let peers = peers(&[&worker]);
@@ -457,7 +460,8 @@ async fn who_asks_for_the_present_does_not_get_a_walk_that_began_before() {
     assert_eq!(origin.lists.load(std::sync::atomic::Ordering::SeqCst), 2);
 }
 
-/// Sends bytes to the worker after a good handshake and returns what is left when it has closed the connection.
+/// Completes a handshake and sends `bytes`. Returns the number of bytes that the worker sends
+/// before it closes the connection.
 async fn after_handshake(addr: &str, bytes: &[u8]) -> usize {
     let mut s = TcpStream::connect(addr).await.expect("connect");
     let hello = data::Hello { protocol: PROTOCOL_VERSION, ..Default::default() };
@@ -472,11 +476,11 @@ async fn after_handshake(addr: &str, bytes: &[u8]) -> usize {
 }
 
 #[tokio::test]
-async fn what_is_not_a_request_is_refused() {
-    let origin = Origin::new();
+async fn malformed_requests_are_rejected() {
+    let origin = FakeOrigin::new();
     let file = origin.put("f", "1", pattern(10, 1000));
     let worker = start(config("w", memory(64 << 20)), &origin).await;
-    let good = frame::encode_head(1, 0, &ask(&file, 0..10).into(), 0).expect("encode").to_vec();
+    let good = frame::encode_head(1, 0, &read_request(&file, 0..10).into(), 0).expect("encode").to_vec();
     let mut oversized = good.clone();
     oversized[20..24].copy_from_slice(&u32::MAX.to_le_bytes());
     let mut with_bulk = good.clone();
@@ -496,37 +500,40 @@ async fn what_is_not_a_request_is_refused() {
     for (i, bytes) in cases.iter().enumerate() {
         assert_eq!(after_handshake(worker.addr(), bytes).await, 0, "case {i}");
     }
-    // Garbage instead of a greeting.
+    // Send garbage instead of a handshake.
     let mut s = TcpStream::connect(worker.addr()).await.expect("connect");
     s.write_all(&pattern(12, 100)).await.expect("send");
     let mut rest = Vec::new();
     let _ = timeout(Duration::from_secs(5), s.read_to_end(&mut rest)).await.expect("closed");
     assert!(rest.is_empty());
-    // A slot that was not attached: an error, and the connection lives.
+    // Using a slot without attaching it fails, but keeps the connection open.
     let at = Endpoint::Tcp(worker.addr().into());
     let c = Connection::open(&at, &me(), Duration::from_secs(5)).await.expect("connect");
-    assert!(read_raw(&c, ask(&file, 0..10), Duration::from_secs(5)).await.is_err_and(|e| e.is(Kind::Invalid)));
+    assert!(read_raw(&c, read_request(&file, 0..10), Duration::from_secs(5)).await.is_err_and(|e| e.is(Kind::Invalid)));
     c.attach(1, &spec("/t"), None, CachePolicy::default(), Duration::from_secs(5)).await.expect("attach");
     for bad in [
-        data::Read { length: 0, ..ask(&file, 0..10) },
-        data::Read { offset: 995, ..ask(&file, 0..10) },
-        data::Read { offset: u64::MAX, ..ask(&file, 0..10) },
-        data::Read { size: u64::MAX, ..ask(&file, 0..10) },
-        data::Read { size: 9 << 20, offset: (4 << 20) - 1, ..ask(&file, 0..10) },
-        data::Read { locator: Bytes::new(), ..ask(&file, 0..10) },
-        data::Read { locator: vec![b'x'; efc_common::node::LOCATOR_BYTES_MAX + 1].into(), ..ask(&file, 0..10) },
-        data::Read { version: vec![b'x'; 300].into(), ..ask(&file, 0..10) },
+        data::Read { length: 0, ..read_request(&file, 0..10) },
+        data::Read { offset: 995, ..read_request(&file, 0..10) },
+        data::Read { offset: u64::MAX, ..read_request(&file, 0..10) },
+        data::Read { size: u64::MAX, ..read_request(&file, 0..10) },
+        data::Read { size: 9 << 20, offset: (4 << 20) - 1, ..read_request(&file, 0..10) },
+        data::Read { locator: Bytes::new(), ..read_request(&file, 0..10) },
+        data::Read {
+            locator: vec![b'x'; efc_common::node::LOCATOR_BYTES_MAX + 1].into(),
+            ..read_request(&file, 0..10)
+        },
+        data::Read { version: vec![b'x'; 300].into(), ..read_request(&file, 0..10) },
     ] {
         let e = read_raw(&c, bad.clone(), Duration::from_secs(5)).await.expect_err("refused");
         assert!(e.is(Kind::Invalid), "{bad:?}: {e}");
     }
     assert_eq!(origin.read_count(), 0);
-    read_raw(&c, ask(&file, 0..10), Duration::from_secs(5)).await.expect("still serving");
+    read_raw(&c, read_request(&file, 0..10), Duration::from_secs(5)).await.expect("still serving");
 }
 
 #[tokio::test]
-async fn versions_and_clusters_must_match_and_sources_of_the_host_need_trust() {
-    let origin = Origin::new();
+async fn worker_rejects_other_protocol_versions_and_local_sources_over_tcp() {
+    let origin = FakeOrigin::new();
     let worker = start(WorkerConfig::new("w", memory(64 << 20)), &origin).await;
     let mut s = TcpStream::connect(worker.addr()).await.expect("connect");
     let hello = data::Hello { protocol: PROTOCOL_VERSION + 1, ..Default::default() };
@@ -554,8 +561,8 @@ async fn versions_and_clusters_must_match_and_sources_of_the_host_need_trust() {
 }
 
 #[tokio::test]
-async fn a_reader_that_does_not_read_costs_little_and_is_cut_off() {
-    let origin = Origin::new();
+async fn stalled_client_uses_bounded_memory_and_is_disconnected() {
+    let origin = FakeOrigin::new();
     let data = pattern(14, (32 * MIB) as usize);
     let file = origin.put("f", "1", data.clone());
     let dir = tempfile::tempdir().expect("dir");
@@ -573,25 +580,26 @@ async fn a_reader_that_does_not_read_costs_little_and_is_cut_off() {
     send(&mut s, 1, data::Attach { slot: 1, spec_json, keys_json: String::new(), ..Default::default() }.into())
         .await
         .expect("attach");
-    // 200 whole blocks: 800 MB of answers that nobody takes. The worker stops reading long before all are sent.
+    // Request 200 whole blocks (800 MiB) and never read the replies. The worker stops reading
+    // requests long before the last one.
     let mut taken = 0;
     for i in 0..200u64 {
         let block = i % 8 * 4 * MIB;
-        let m = ask(&file, block..block + 4 * MIB).into();
+        let m = read_request(&file, block..block + 4 * MIB).into();
         match timeout(Duration::from_millis(200), send(&mut s, 2 + i, m)).await {
             Ok(Ok(())) => taken += 1,
             _ => break,
         }
     }
     assert!(taken > 0);
-    // Meanwhile others are served.
+    // Other clients are still served.
     let peers = peers(&[&worker]);
     let (got, _) =
         timeout(Duration::from_secs(30), read(&peers, &file, 0..8 * MIB)).await.expect("in time").expect("read");
     assert!(got == data.slice(..(8 * MIB) as usize));
     let stats = http_json(&worker, "/stats").await;
     assert!(stats["inflight_bytes"].as_u64().expect("number") <= 16 << 20, "{stats}");
-    // Cut off: the socket ends after what was already under way.
+    // The worker has disconnected, so the socket reaches EOF after the buffered data.
     let mut sink = vec![0; 1 << 20];
     let drained = async { while s.read(&mut sink).await.is_ok_and(|n| n > 0) {} };
     tokio::time::sleep(Duration::from_millis(1500)).await;
@@ -608,18 +616,19 @@ async fn http_json(worker: &efc_worker::Worker, path: &str) -> serde_json::Value
     serde_json::from_str(body).expect("json")
 }
 
-/// What a scripted worker does with a read.
+/// How a scripted worker misbehaves when it receives a read.
 #[derive(Clone, Copy, PartialEq)]
 enum Script {
     WrongSums,
     Silence,
     HangUp,
     TooMuch,
-    /// Names places in memory that it never shared.
-    Places,
+    /// Replies with locations in memory that it never shared.
+    BogusLocations,
 }
 
-/// A worker that greets and attaches as it should, and then misbehaves.
+/// Starts a fake worker that handles the handshake and attach correctly and then misbehaves.
+/// Returns its address.
 async fn scripted(script: Script) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let addr = listener.local_addr().expect("addr").to_string();
@@ -647,10 +656,10 @@ async fn scripted(script: Script) -> String {
                                 Script::HangUp => return,
                                 Script::Silence => continue,
                                 Script::WrongSums | Script::TooMuch => (data::Data { sums, ..head }.into(), bulk),
-                                Script::Places => {
-                                    let places = vec![data::Place { at: 0, seal: 0, len: SEGMENT_BYTES, sums }];
+                                Script::BogusLocations => {
+                                    let places = vec![data::Location { at: 0, seal: 0, len: SEGMENT_BYTES, sums }];
                                     let placed = (wide.end - wide.start) as u32;
-                                    (data::Data { places, placed, ..head }.into(), Bytes::new())
+                                    (data::Data { locations: places, shared_len: placed, ..head }.into(), Bytes::new())
                                 }
                             }
                         }
@@ -672,9 +681,9 @@ async fn scripted(script: Script) -> String {
 }
 
 #[tokio::test]
-async fn a_misbehaving_owner_costs_bounded_time_and_no_wrong_byte() {
-    for script in [Script::WrongSums, Script::HangUp, Script::TooMuch, Script::Silence, Script::Places] {
-        let origin = Origin::new();
+async fn reads_fail_over_quickly_from_a_misbehaving_owner() {
+    for script in [Script::WrongSums, Script::HangUp, Script::TooMuch, Script::Silence, Script::BogusLocations] {
+        let origin = FakeOrigin::new();
         let worker = start(config("good", memory(64 << 20)), &origin).await;
         let members = vec![member("bad", &scripted(script).await), member("good", worker.addr())];
         let hedge_after = Duration::from_millis(200);
@@ -685,15 +694,16 @@ async fn a_misbehaving_owner_costs_bounded_time_and_no_wrong_byte() {
             let file = origin.put(&format!("f{i}"), "1", data.clone());
             assert!(read(&peers, &file, 1..file.size).await.expect("read").0 == data.slice(1..));
         }
-        // One silence costs twice `hedge_after`; all 40 reads must not pay it.
+        // Detecting a silent worker takes twice `hedge_after`. That delay must not apply to each of
+        // the 40 reads.
         assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
         assert_eq!(origin.read_count(), 40);
     }
 }
 
 #[tokio::test]
-async fn a_slow_origin_is_not_asked_twice() {
-    let origin = Origin::new();
+async fn slow_origin_does_not_cause_a_duplicate_fetch() {
+    let origin = FakeOrigin::new();
     let data = pattern(15, 50_000);
     let file = origin.put("f", "1", data.clone());
     let a = start(config("a", memory(64 << 20)), &origin).await;
@@ -705,7 +715,7 @@ async fn a_slow_origin_is_not_asked_twice() {
         let (peers, file) = (peers.clone(), file.clone());
         async move { read(&peers, &file, 0..file.size).await }
     });
-    // Many times `hedge_after`.
+    // Wait much longer than `hedge_after`.
     tokio::time::sleep(Duration::from_millis(700)).await;
     origin.release();
     assert!(reader.await.expect("task").expect("read").0 == data);
@@ -713,8 +723,8 @@ async fn a_slow_origin_is_not_asked_twice() {
 }
 
 #[tokio::test]
-async fn a_worker_that_comes_back_is_used_again() {
-    let origin = Origin::new();
+async fn restarted_worker_is_used_again() {
+    let origin = FakeOrigin::new();
     let data = pattern(16, 50_000);
     let file = origin.put("f", "1", data.clone());
     let worker = start(config("w", memory(64 << 20)), &origin).await;
@@ -737,11 +747,11 @@ async fn a_worker_that_comes_back_is_used_again() {
 }
 
 #[tokio::test]
-async fn the_greeting_names_the_cluster() {
-    let origin = Origin::new();
+async fn handshake_reports_the_worker_and_cluster_ids() {
+    let origin = FakeOrigin::new();
     let worker = start(config("w", memory(64 << 20)), &origin).await;
     let at = Endpoint::Tcp(worker.addr().into());
-    // Stand-alone: any cluster is welcome.
+    // A standalone worker accepts clients from any cluster.
     let from = Identity { cluster: "c".into(), ..me() };
     let c = Connection::open(&at, &from, Duration::from_secs(5)).await.expect("connect");
     assert_eq!((c.worker(), c.cluster()), ("w", ""));

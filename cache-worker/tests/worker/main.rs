@@ -1,4 +1,5 @@
-//! The cache worker from outside: in-process workers over sockets, and real processes. One binary, so that the support is compiled once.
+//! Integration tests for the cache worker, using both in-process workers and real processes. They
+//! share one binary so that the support code is compiled only once.
 
 mod data_plane;
 mod process;

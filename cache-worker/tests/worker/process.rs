@@ -1,4 +1,5 @@
-//! Real `efc worker` processes over a directory: signals, kills, restarts and the memory the kernel says they take.
+//! Tests real `efc worker` processes with a directory as the origin. Covers signals, crashes,
+//! restarts and memory use.
 
 use crate::support::{MIB, me, member, options, pattern, read, spec};
 use efc_client::peers::{FileRef, Peers, PeersOptions, ReadFlags, Tier, concat, host_name};
@@ -18,14 +19,13 @@ use std::time::Duration;
 
 const READY: Duration = Duration::from_secs(20);
 
-/// A worker process.
-struct Process {
+struct WorkerProcess {
     child: Guarded,
     ready: Value,
 }
 
-impl Process {
-    fn start(dir: &Path, id: &str, args: &[&str]) -> Process {
+impl WorkerProcess {
+    fn start(dir: &Path, id: &str, args: &[&str]) -> WorkerProcess {
         let ready = dir.join(format!("{id}.ready"));
         let _ = std::fs::remove_file(&ready);
         // The shell opens descriptor 3, as a supervisor would.
@@ -37,7 +37,7 @@ impl Process {
         let line = || std::fs::read_to_string(&ready).ok().filter(|t| t.ends_with('\n'));
         child.wait_until("ready", READY, || line().is_some()).expect("ready");
         let ready = serde_json::from_str(&line().expect("line")).expect("json");
-        Process { child, ready }
+        WorkerProcess { child, ready }
     }
 
     fn text(&self, key: &str) -> &str {
@@ -65,7 +65,7 @@ impl Process {
         serde_json::from_str(&self.get("/stats")).expect("json")
     }
 
-    /// Resident memory without the pages of the memory tier, which are a file.
+    /// Returns the resident set size. This excludes the memory tier, which is stored in a file.
     fn rss_bytes(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.pid())).expect("status");
         let line = status.lines().find(|l| l.starts_with("VmRSS:")).expect("VmRSS");
@@ -73,18 +73,18 @@ impl Process {
     }
 }
 
-/// Files on disk and how to ask for them.
-struct Files {
+/// A directory that serves as the origin.
+struct OriginDir {
     dir: PathBuf,
     spec: SourceSpec,
 }
 
-impl Files {
-    fn new(dir: &Path) -> Files {
+impl OriginDir {
+    fn new(dir: &Path) -> OriginDir {
         let dir = dir.join("data");
         std::fs::create_dir_all(&dir).expect("dir");
         let spec = spec(dir.to_str().expect("utf-8"));
-        Files { dir, spec }
+        OriginDir { dir, spec }
     }
 
     async fn put(&self, name: &str, data: &[u8]) -> FileRef {
@@ -102,14 +102,14 @@ impl Files {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn serves_over_tcp_and_unix_and_ends_in_good_order() {
+async fn serves_over_tcp_and_unix_and_exits_cleanly() {
     let dir = scratch("worker-serves").expect("dir");
-    let files = Files::new(dir.path());
+    let files = OriginDir::new(dir.path());
     let data = pattern(1, (6 * MIB + 999) as usize);
     let file = files.put("f", &data).await;
     let sock = dir.path().join("w.sock");
     let args = ["--memory", "64MiB", "--allow-local-sources", "--unix", sock.to_str().expect("utf-8")];
-    let mut w = Process::start(dir.path(), "w", &args);
+    let mut w = WorkerProcess::start(dir.path(), "w", &args);
     for unix in [false, true] {
         let peers = files.peers(vec![w.member("w", unix)]);
         for range in [0..file.size, 5..6, 4 * MIB - 1..4 * MIB + 1, 100_000..5_000_001] {
@@ -132,14 +132,14 @@ async fn serves_over_tcp_and_unix_and_ends_in_good_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_owner_costs_no_byte_and_no_error() {
+async fn reads_succeed_when_an_owner_is_killed() {
     let dir = scratch("worker-killed").expect("dir");
-    let files = Files::new(dir.path());
+    let files = OriginDir::new(dir.path());
     let data = pattern(2, (40 * MIB) as usize);
     let file = files.put("f", &data).await;
     let args = ["--memory", "64MiB", "--allow-local-sources"];
-    let mut a = Process::start(dir.path(), "a", &args);
-    let b = Process::start(dir.path(), "b", &args);
+    let mut a = WorkerProcess::start(dir.path(), "a", &args);
+    let b = WorkerProcess::start(dir.path(), "b", &args);
     let peers = files.peers(vec![a.member("a", false), b.member("b", false)]);
     let readers: Vec<_> = (0..4)
         .map(|i| {
@@ -159,7 +159,7 @@ async fn a_killed_owner_costs_no_byte_and_no_error() {
             })
         })
         .collect();
-    // In the middle of it.
+    // Kill the worker while the reads are in progress.
     while a.stats()["served_bytes"]["origin"].as_u64().expect("number") < 4 * MIB {
         tokio::task::yield_now().await;
     }
@@ -173,22 +173,22 @@ async fn a_killed_owner_costs_no_byte_and_no_error() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_keeps_the_disk_tier() {
     let dir = scratch("worker-restart").expect("dir");
-    let files = Files::new(dir.path());
+    let files = OriginDir::new(dir.path());
     let data = pattern(3, (48 * MIB) as usize);
     let file = files.put("f", &data).await;
     let disk = format!("{}:128MiB", dir.path().join("cache").display());
     let args = ["--memory", "64MiB", "--disk", &disk, "--allow-local-sources"];
-    let mut w = Process::start(dir.path(), "w", &args);
+    let mut w = WorkerProcess::start(dir.path(), "w", &args);
     let (got, _) = read(&files.peers(vec![w.member("w", false)]), &file, 0..file.size).await.expect("cold");
     assert!(got == data);
-    // Killed, but not before the disk writer has done its work.
-    let on_disk = |w: &Process| w.stats()["tiers"][1]["segments"].as_u64().expect("number");
-    let patience = std::time::Instant::now();
-    while on_disk(&w) < 192 && patience.elapsed() < Duration::from_secs(20) {
+    // Let the disk writer finish before killing the worker.
+    let on_disk = |w: &WorkerProcess| w.stats()["tiers"][1]["segments"].as_u64().expect("number");
+    let started = std::time::Instant::now();
+    while on_disk(&w) < 192 && started.elapsed() < Duration::from_secs(20) {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     w.child.kill_hard();
-    let w = Process::start(dir.path(), "w", &args);
+    let w = WorkerProcess::start(dir.path(), "w", &args);
     let (got, chunks) = read(&files.peers(vec![w.member("w", false)]), &file, 0..file.size).await.expect("warm");
     assert!(got == data);
     let from_disk: usize = chunks.iter().filter(|c| c.tier == Tier::Disk).map(|c| c.bytes.len()).sum();
@@ -199,14 +199,14 @@ async fn a_restart_keeps_the_disk_tier() {
 async fn memory_stays_within_the_limit() {
     const LIMIT: u64 = 128 << 20;
     let dir = scratch("worker-memory").expect("dir");
-    let files = Files::new(dir.path());
+    let files = OriginDir::new(dir.path());
     let data = pattern(4, (8 * MIB) as usize);
     let mut all: Vec<FileRef> = Vec::new();
-    // 768 MiB: six times the limit.
+    // The files total 768 MiB, which is six times the limit.
     for i in 0..96 {
         all.push(files.put(&format!("f{i}"), &data).await);
     }
-    let w = Process::start(dir.path(), "w", &["--memory-limit", "128MiB", "--allow-local-sources"]);
+    let w = WorkerProcess::start(dir.path(), "w", &["--memory-limit", "128MiB", "--allow-local-sources"]);
     let peers = files.peers(vec![w.member("w", false)]);
     let mut worst = 0;
     for pass in 0..2 {
@@ -230,13 +230,13 @@ async fn memory_stays_within_the_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stalled_origin_ends_in_an_error_within_the_deadline() {
+async fn read_from_a_stalled_origin_times_out() {
     let dir = scratch("worker-stall").expect("dir");
-    let mut files = Files::new(dir.path());
+    let mut files = OriginDir::new(dir.path());
     let data = pattern(5, 300_000);
     let file = files.put("f", &data).await;
     files.spec.options.insert("fault".into(), "latency=30s".into());
-    let w = Process::start(dir.path(), "w", &["--memory", "64MiB", "--allow-local-sources"]);
+    let w = WorkerProcess::start(dir.path(), "w", &["--memory", "64MiB", "--allow-local-sources"]);
     let ring = RingWatch::fixed(Ring::new(RingEpoch(1), vec![w.member("w", false)]));
     let short = PeersOptions { deadline: Duration::from_millis(700), ..options() };
     let peers = Peers::new(ring, files.spec.clone(), None, me(), short);
@@ -244,7 +244,8 @@ async fn a_stalled_origin_ends_in_an_error_within_the_deadline() {
     let e = read(&peers, &file, 0..file.size).await.expect_err("no origin");
     assert!(e.is(efc_common::Kind::Timeout), "{e}");
     assert!(began.elapsed() < Duration::from_secs(3));
-    // The same file without the fault is another attachment of the same worker, and it joins no stalled fetch of another block.
+    // Without the fault option, the source gets a separate backend on the same worker. Reading
+    // another file through it is not affected by the stalled fetch.
     files.spec.options.clear();
     let other = files.put("g", &data).await;
     let peers = files.peers(vec![w.member("w", false)]);
@@ -254,7 +255,7 @@ async fn a_stalled_origin_ends_in_an_error_within_the_deadline() {
 }
 
 #[test]
-fn bad_arguments_are_told_in_a_sentence() {
+fn invalid_arguments_produce_a_clear_error() {
     let cases: &[(&[&str], &str)] = &[
         (&["--memory", "lots"], "lots"),
         (&["--memory", "0"], "no tier"),

@@ -1,4 +1,5 @@
-//! A worker's memory read by its neighbours, over a real unix socket with real descriptors.
+//! Tests local clients that read a worker's memory tier directly, using descriptors passed over a
+//! real Unix socket.
 
 use crate::support::*;
 use bytes::Bytes;
@@ -18,8 +19,9 @@ use tokio::time::{Instant, sleep};
 
 const SEG: u64 = SEGMENT_BYTES as u64;
 
-/// A worker with `bytes` of memory, reachable by its unix socket alone, and its clients.
-async fn neighbour(dir: &Path, bytes: u64, origin: &Arc<Origin>) -> (Worker, PathBuf, Peers) {
+/// Starts a worker with `bytes` of memory. Returns it with its socket path and a client that can
+/// only reach it through that socket.
+async fn local_worker(dir: &Path, bytes: u64, origin: &Arc<FakeOrigin>) -> (Worker, PathBuf, Peers) {
     let path = dir.join("w.sock");
     let worker = start(WorkerConfig { unix: Some(path.clone()), ..config("w", memory(bytes)) }, origin).await;
     let mut m = member("w0", "127.0.0.1:1");
@@ -31,18 +33,18 @@ fn content(file: &FileRef) -> ContentId {
     ContentId::new(spec("/t").id(), &file.locator, &file.version)
 }
 
-fn here(peers: &Peers, file: &FileRef, range: Range<u64>) -> Option<Bytes> {
-    peers.read_here(content(file), &range).map(|pieces| pieces.concat().into())
+fn read_shared(peers: &Peers, file: &FileRef, range: Range<u64>) -> Option<Bytes> {
+    peers.read_shared(content(file), &range).map(|pieces| pieces.concat().into())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_read_once_is_read_again_without_the_worker_who_hears_of_it_later() {
+async fn repeated_reads_bypass_the_worker_and_are_reported_later() {
     let dir = tempfile::tempdir().expect("dir");
-    let origin = Origin::new();
+    let origin = FakeOrigin::new();
     let data = pattern(1, (5 * MIB + 777) as usize);
     let file = origin.put("f", "1", data.clone());
-    let (_worker, _, peers) = neighbour(dir.path(), 64 << 20, &origin).await;
-    assert!(here(&peers, &file, 0..10).is_none(), "nothing is known of it");
+    let (_worker, _, peers) = local_worker(dir.path(), 64 << 20, &origin).await;
+    assert!(read_shared(&peers, &file, 0..10).is_none(), "nothing is known of it");
     read(&peers, &file, 0..file.size).await.expect("read");
     let served = |stats: Vec<(_, efc_common::Result<data::CacheStats>)>| {
         let s = stats[0].1.as_ref().expect("stats");
@@ -53,7 +55,7 @@ async fn what_was_read_once_is_read_again_without_the_worker_who_hears_of_it_lat
         [0..1, 16_383..16_385, SEG - 1..SEG + 1, 4 * MIB - 5..4 * MIB + 5, 0..file.size, file.size - 1..file.size];
     let mut sum = 0;
     for r in ranges {
-        let got = here(&peers, &file, r.clone()).unwrap_or_else(|| panic!("{r:?} is not known"));
+        let got = read_shared(&peers, &file, r.clone()).unwrap_or_else(|| panic!("{r:?} is not known"));
         assert!(got == data.slice(r.start as usize..r.end as usize), "{r:?}");
         sum += r.end - r.start;
     }
@@ -62,7 +64,7 @@ async fn what_was_read_once_is_read_again_without_the_worker_who_hears_of_it_lat
     loop {
         let now = served(peers.cache_stat().await);
         if now.0 == before.0 + sum {
-            // 21 segments of this file, each touched at least once.
+            // Each of the file's 21 segments was read at least once.
             assert!(now.1 >= before.1 + 21, "{now:?} {before:?}");
             break;
         }
@@ -77,27 +79,28 @@ async fn what_was_read_once_is_read_again_without_the_worker_who_hears_of_it_lat
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_evicted_is_known_no_more_and_what_took_its_place_is_not_mistaken_for_it() {
+async fn evicted_segment_is_not_confused_with_the_next_one_in_its_slot() {
     let dir = tempfile::tempdir().expect("dir");
-    let origin = Origin::new();
+    let origin = FakeOrigin::new();
     let (a, b) = (pattern(1, MIB as usize), pattern(2, MIB as usize));
     let (fa, fb) = (origin.put("a", "1", a.clone()), origin.put("b", "1", b.clone()));
-    let (_worker, _, peers) = neighbour(dir.path(), 64 << 20, &origin).await;
+    let (_worker, _, peers) = local_worker(dir.path(), 64 << 20, &origin).await;
     read(&peers, &fa, 0..MIB).await.expect("read");
-    assert!(here(&peers, &fa, 0..MIB).is_some_and(|got| got == a));
+    assert!(read_shared(&peers, &fa, 0..MIB).is_some_and(|got| got == a));
     peers.evict_all().await;
-    assert!(here(&peers, &fa, 0..10).is_none());
+    assert!(read_shared(&peers, &fa, 0..10).is_none());
     read(&peers, &fb, 0..MIB).await.expect("read");
-    assert!((0..4).all(|i| here(&peers, &fa, i * SEG..i * SEG + 5000).is_none()));
-    assert!(here(&peers, &fb, 0..MIB).is_some_and(|got| got == b));
+    assert!((0..4).all(|i| read_shared(&peers, &fa, i * SEG..i * SEG + 5000).is_none()));
+    assert!(read_shared(&peers, &fb, 0..MIB).is_some_and(|got| got == b));
     assert!(read(&peers, &fa, 0..MIB).await.expect("read").0 == a);
 }
 
-/// Memory for an eighth of the data, readers of both kinds at once: every slot changes hands all the time.
+/// The memory tier holds an eighth of the data, so slots are constantly reused while clients read
+/// both directly and through the worker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn no_reader_sees_another_segments_bytes_while_slots_change_hands() {
+async fn readers_never_see_wrong_data_while_slots_are_reused() {
     let dir = tempfile::tempdir().expect("dir");
-    let origin = Origin::new();
+    let origin = FakeOrigin::new();
     let files: Vec<(FileRef, Bytes)> = (0..32)
         .map(|i| {
             let data = pattern(i, (2 * MIB) as usize - 1000 * i as usize);
@@ -105,31 +108,31 @@ async fn no_reader_sees_another_segments_bytes_while_slots_change_hands() {
         })
         .collect();
     let files = Arc::new(files);
-    let (_worker, _, peers) = neighbour(dir.path(), 8 << 20, &origin).await;
+    let (_worker, _, peers) = local_worker(dir.path(), 8 << 20, &origin).await;
     let end = Instant::now() + Duration::from_secs(4);
     let readers = (0..6u64).map(|seed| {
         let (files, peers) = (files.clone(), peers.clone());
         tokio::spawn(async move {
-            let (mut state, mut direct, mut asked) = (seed + 1, 0u64, 0u64);
+            let (mut state, mut direct, mut via_worker) = (seed + 1, 0u64, 0u64);
             while Instant::now() < end {
                 state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
                 let (file, data) = &files[(state >> 40) as usize % files.len()];
                 let from = (state >> 20) % (file.size - 1);
                 let range = from..(from + 1 + (state >> 33) % 100_000).min(file.size);
                 let want = data.slice(range.start as usize..range.end as usize);
-                match here(&peers, file, range.clone()) {
+                match read_shared(&peers, file, range.clone()) {
                     Some(got) => {
                         assert!(got == want, "{range:?} read directly");
                         direct += 1;
                     }
                     None => {
                         assert!(read(&peers, file, range.clone()).await.expect("read").0 == want, "{range:?}");
-                        asked += 1;
+                        via_worker += 1;
                     }
                 }
                 tokio::task::yield_now().await;
             }
-            (direct, asked)
+            (direct, via_worker)
         })
     });
     let counts = futures::future::join_all(readers).await;
@@ -138,7 +141,7 @@ async fn no_reader_sees_another_segments_bytes_while_slots_change_hands() {
     assert!(sum.0 > 100 && sum.1 > 100, "{sum:?}: both kinds are needed for the test to mean something");
 }
 
-/// Descriptors of this process that keep a memory tier alive.
+/// Counts the descriptors in this process that keep a memory tier alive.
 fn memory_files() -> usize {
     let files = std::fs::read_dir("/proc/self/fd").expect("fds").flatten();
     files.filter(|f| std::fs::read_link(f.path()).is_ok_and(|l| l.to_string_lossy().contains("efc-cache"))).count()
@@ -147,10 +150,10 @@ fn memory_files() -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_is_shared_over_the_unix_socket_only_and_only_as_long_as_the_worker_lives() {
     let dir = tempfile::tempdir().expect("dir");
-    let origin = Origin::new();
+    let origin = FakeOrigin::new();
     let data = pattern(3, 300_000);
     let file = origin.put("f", "1", data.clone());
-    let (worker, path, peers) = neighbour(dir.path(), 64 << 20, &origin).await;
+    let (worker, path, peers) = local_worker(dir.path(), 64 << 20, &origin).await;
     let limit = Duration::from_secs(5);
     let tcp = Connection::open(&Endpoint::Tcp(worker.addr().into()), &me(), limit).await.expect("tcp");
     let unix = Connection::open(&Endpoint::Unix(path), &me(), limit).await.expect("unix");
@@ -164,28 +167,28 @@ async fn memory_is_shared_over_the_unix_socket_only_and_only_as_long_as_the_work
             size: file.size,
             offset: 0,
             length: 100,
-            by_place: true,
+            by_location: true,
             ..Default::default()
         };
-        let frame = c.ask(read.into(), limit, 1 << 20).await.expect("ask").next().await.expect("answer");
+        let frame = c.request(read.into(), limit, 1 << 20).await.expect("ask").next().await.expect("answer");
         let Message::Data(d) = frame.message else { panic!("{:?}", frame.message) };
         match c.shared() {
             Some(shared) => {
-                assert!(frame.bulk.is_empty() && d.sums.is_empty() && d.placed == 16_384, "{d:?}");
-                let got = shared.read_run(&d.places, 0, 16_384).expect("read").expect("sealed");
+                assert!(frame.bulk.is_empty() && d.sums.is_empty() && d.shared_len == 16_384, "{d:?}");
+                let got = shared.read_run(&d.locations, 0, 16_384).expect("read").expect("sealed");
                 assert!(got == data.slice(..16_384));
             }
-            None => assert!(d.places.is_empty() && frame.bulk == data.slice(..16_384)),
+            None => assert!(d.locations.is_empty() && frame.bulk == data.slice(..16_384)),
         }
     }
     read(&peers, &file, 0..file.size).await.expect("read");
-    assert!(here(&peers, &file, 0..10).is_some() && memory_files() > 2);
+    assert!(read_shared(&peers, &file, 0..10).is_some() && memory_files() > 2);
     worker.stop(limit).await;
     let end = Instant::now() + limit;
-    // Nobody used these connections since; its memory must not live on in them.
+    // Even idle connections must release the memory of a stopped worker.
     while unix.shared().is_some() || memory_files() > 0 {
         assert!(Instant::now() < end, "a dead worker's memory is kept");
         sleep(Duration::from_millis(20)).await;
     }
-    assert!(here(&peers, &file, 0..10).is_none());
+    assert!(read_shared(&peers, &file, 0..10).is_none());
 }

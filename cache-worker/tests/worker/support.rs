@@ -1,4 +1,5 @@
-//! An origin that counts, stalls, fails and holds back on demand, and in-process workers with clients before it.
+//! Test helpers that start in-process workers and clients, and a fake origin that records requests
+//! and can stall or fail on demand.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -27,7 +28,7 @@ use tokio::sync::{Semaphore, watch};
 
 pub(crate) const MIB: u64 = 1 << 20;
 
-/// Reproducible bytes that differ everywhere.
+/// Returns deterministic pseudorandom bytes.
 pub(crate) fn pattern(seed: u64, len: usize) -> Bytes {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut out = Vec::with_capacity(len + 8);
@@ -41,27 +42,28 @@ pub(crate) fn pattern(seed: u64, len: usize) -> Bytes {
     out.into()
 }
 
-/// The origin.
-pub(crate) struct Origin {
+/// An in-memory origin that tests can inspect and control.
+pub(crate) struct FakeOrigin {
     files: Mutex<HashMap<Bytes, (Bytes, Bytes)>>,
     dirs: Mutex<HashMap<Bytes, Vec<Vec<Entry>>>>,
-    /// Ranges asked for.
+    /// The ranges of all read requests so far.
     pub(crate) reads: Mutex<Vec<Range<u64>>>,
     pub(crate) lists: AtomicU64,
-    /// The next read or page fails like this.
+    /// If set, the next read or listing page fails with this kind of error.
     pub(crate) fail_next: Mutex<Option<Kind>>,
-    /// Bytes of a read that are delivered before it waits for `gate`; `u64::MAX`: all at once.
+    /// The number of bytes that a read delivers before it waits for `gate`. With `u64::MAX`, it
+    /// never waits.
     pub(crate) free_bytes: AtomicU64,
     pub(crate) gate: watch::Sender<bool>,
-    /// Bytes of a piece of a stream.
+    /// The chunk size of read streams.
     pub(crate) piece: AtomicUsize,
-    /// A page of a listing takes a permit.
+    /// Each listing page consumes one permit.
     pub(crate) pages: Semaphore,
 }
 
-impl Origin {
+impl FakeOrigin {
     pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Origin {
+        Arc::new(FakeOrigin {
             files: Mutex::default(),
             dirs: Mutex::default(),
             reads: Mutex::default(),
@@ -91,7 +93,7 @@ impl Origin {
         self.reads.lock().len()
     }
 
-    /// Holds streams back after `bytes`.
+    /// Makes new reads stall after `bytes` bytes, until `release` is called.
     pub(crate) fn hold_after(&self, bytes: u64) {
         self.gate.send_replace(false);
         self.free_bytes.store(bytes, SeqCst);
@@ -118,7 +120,7 @@ pub(crate) fn entry(name: &str, version: &str) -> Entry {
 }
 
 struct Handle {
-    origin: Arc<Origin>,
+    origin: Arc<FakeOrigin>,
     id: SourceId,
 }
 
@@ -218,7 +220,7 @@ pub(crate) fn config(id: &str, store: StoreConfig) -> WorkerConfig {
     WorkerConfig { allow_local_sources: true, ..WorkerConfig::new(id, store) }
 }
 
-pub(crate) async fn start(config: WorkerConfig, origin: &Arc<Origin>) -> Worker {
+pub(crate) async fn start(config: WorkerConfig, origin: &Arc<FakeOrigin>) -> Worker {
     Worker::start(config, origin.connector(), None).await.expect("worker starts")
 }
 
@@ -263,7 +265,7 @@ pub(crate) async fn read(peers: &Peers, file: &FileRef, range: Range<u64>) -> Re
     Ok((concat(&all), all))
 }
 
-/// A raw connection with the source attached under slot 1.
+/// Opens a raw connection and attaches the test source under slot 1.
 pub(crate) async fn raw(worker: &Worker) -> Arc<Connection> {
     let at = Endpoint::Tcp(worker.addr().into());
     let c = Connection::open(&at, &me(), Duration::from_secs(5)).await.expect("connect");

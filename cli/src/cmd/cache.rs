@@ -1,10 +1,13 @@
-//! `efc cache`: what the workers hold, and changes of it. Files are named by dataset paths, directories with all below them.
+//! `efc cache`: shows the content of the workers' caches, and evicts, pins or unpins files.
+//!
+//! Files are specified as `dataset://` paths, and directories are processed recursively. Workers
+//! store files as 256 KiB *segments* in memory and disk *tiers*.
 
 use crate::context::{Cluster, Context};
-use crate::dataset::{DatasetPath, Found, each_file};
+use crate::dataset::{DatasetFile, DatasetPath, each_file};
 use crate::output::{percent, warn};
 use crate::progress::{Failure, Progress};
-use crate::table::Table;
+use crate::table::TextTable;
 use clap::{Args, Subcommand};
 use efc_client::wire::{Connection, Endpoint, Identity};
 use efc_common::units::show_bytes;
@@ -21,22 +24,22 @@ use std::ffi::OsString;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Connecting to one worker.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
-/// One question to one worker. Evicting all takes the longest.
-const ASK_DEADLINE: Duration = Duration::from_secs(60);
-/// Files asked for at once; each is one question to every worker.
-const FILES_AT_ONCE: usize = 32;
+/// The time limit for connecting to a worker.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time limit for a request to a worker. It must cover `evict --all`, the slowest request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of files to process concurrently. Each file takes one request to every worker.
+const CONCURRENT_FILES: usize = 32;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CacheCommand {
-    /// Without PATH each worker and tier; with PATH what is cached of those files.
+    /// Show cache usage by worker and tier, or how much of the given paths is cached.
     #[command(after_help = "Examples:\n  efc cache stat\n  efc cache stat dataset://images/train")]
     Stat(StatArgs),
-    /// Drop cached data; it is fetched again when it is read.
+    /// Remove data from the cache; the next read fetches it again.
     #[command(after_help = "Examples:\n  efc cache evict dataset://images/old\n  efc cache evict --all")]
     Evict(EvictArgs),
-    /// Keep what is cached of files from being evicted; warm them up first.
+    /// Protect the cached data of files from eviction; warm them up first.
     #[command(after_help = "Example: efc warmup dataset://images/hot && efc cache pin dataset://images/hot")]
     Pin(PathsArgs),
     /// Let pinned files be evicted again.
@@ -46,68 +49,66 @@ pub(crate) enum CacheCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct StatArgs {
-    /// dataset://name/path.
+    /// Files or directories, as dataset://name/path.
     paths: Vec<OsString>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct PathsArgs {
-    /// dataset://name/path.
+    /// Files or directories, as dataset://name/path.
     #[arg(required = true)]
     paths: Vec<OsString>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct EvictArgs {
-    /// dataset://name/path.
+    /// Files or directories, as dataset://name/path.
     #[arg(required_unless_present = "all", conflicts_with = "all")]
     paths: Vec<OsString>,
-    /// Everything in every worker that is not pinned.
+    /// Evict all unpinned data from every worker.
     #[arg(long)]
     all: bool,
 }
 
-/// JSON of `efc cache stat` without a path and of `efc cache evict --all` (counters after it).
+/// The JSON output of `efc cache stat` without a path, and of `efc cache evict --all` after the
+/// eviction.
 #[derive(Debug, Serialize)]
-struct Workers {
-    /// Workers that are live or draining, by id.
-    workers: Vec<Worker>,
-    /// Quota of all tiers that answered, bytes.
+struct CacheReport {
+    /// The live and draining workers, sorted by id.
+    workers: Vec<WorkerCache>,
+    /// The total capacity of all tiers of the workers that replied.
     capacity_bytes: u64,
-    /// Of it used.
+    /// The bytes used in those tiers.
     used_bytes: u64,
-    /// Segments in them.
+    /// The segments stored in those tiers.
     segments: u64,
-    /// Pinned bytes in them.
+    /// The bytes pinned in those tiers.
     pinned_bytes: u64,
 }
 
 /// One worker's cache.
 #[derive(Debug, Default, Serialize)]
-struct Worker {
-    /// Id.
+struct WorkerCache {
     id: String,
     /// `live` or `draining`.
     state: &'static str,
-    /// Why it could not be asked, else null; the counters are 0 then.
+    /// The error if the request failed. All counters are then 0.
     error: Option<String>,
     /// Memory first, then disks.
     tiers: Vec<Tier>,
-    /// Look-ups that found their segment, since it started.
+    /// Lookups that found their segment since the worker started.
     hits: u64,
-    /// Look-ups that did not.
+    /// Lookups that did not find their segment.
     misses: u64,
-    /// Bytes answered from memory.
     served_memory_bytes: u64,
-    /// Bytes answered from disk.
     served_disk_bytes: u64,
-    /// Bytes answered as they came from the origin.
+    /// Bytes served as they arrived from the origin.
     served_origin_bytes: u64,
     /// Requests sent to origins.
     origin_requests: u64,
-    /// Segments dropped because their checksum was wrong.
+    /// Segments discarded because of a checksum mismatch.
     corrupt: u64,
-    /// Segments evicted to make room.
+    /// Segments evicted to free space.
     evictions: u64,
 }
 
@@ -116,108 +117,108 @@ struct Worker {
 struct Tier {
     /// `memory`, or `disk:PATH`.
     name: String,
-    /// Quota, bytes.
     capacity_bytes: u64,
-    /// Of it used.
     used_bytes: u64,
-    /// Segments in it.
     segments: u64,
-    /// Pinned bytes in it.
     pinned_bytes: u64,
-    /// Taken out of use after an I/O error.
+    /// Whether the tier was disabled after an I/O error.
     ejected: bool,
 }
 
-/// JSON of `efc cache stat|evict|pin|unpin PATH...`.
+/// The JSON output of `efc cache stat|evict|pin|unpin PATH...`.
 #[derive(Debug, Serialize)]
-struct Files {
+struct FilesReport {
     /// `stat`, `evict`, `pin` or `unpin`.
     action: &'static str,
     /// Files found.
     files: u64,
-    /// Their bytes.
+    /// The total size of the files found.
     bytes: u64,
-    /// Files of which every byte is cached (is evicted, is pinned ...).
+    /// Files that were fully cached, so that the action covered every byte.
     files_whole: u64,
-    /// Cached segments that the action met. After a change of the ring a segment may be in two workers: it counts twice.
+    /// Cached segments that the action covered. After a ring change, two workers may hold the same
+    /// segment, which then counts twice.
     segments: u64,
-    /// Their bytes.
+    /// The total size of those segments.
     cached_bytes: u64,
-    /// Of them pinned now.
+    /// The part of `cached_bytes` that is now pinned.
     pinned_bytes: u64,
-    /// Paths that failed.
+    /// The number of paths that failed.
     failed: u64,
-    /// The first 10,000 of them.
+    /// The first 10,000 failures.
     errors: Vec<Failure>,
 }
 
 pub(crate) async fn run(context: &Context, command: CacheCommand) -> Result<()> {
     match command {
-        CacheCommand::Stat(a) if a.paths.is_empty() => workers(context, data::CacheStat {}.into()).await,
-        CacheCommand::Evict(a) if a.all => workers(context, data::EvictAll {}.into()).await,
-        CacheCommand::Stat(a) => files(context, "stat", Action::Stat, &a.paths).await,
-        CacheCommand::Evict(a) => files(context, "evict", Action::Evict, &a.paths).await,
-        CacheCommand::Pin(a) => files(context, "pin", Action::Pin, &a.paths).await,
-        CacheCommand::Unpin(a) => files(context, "unpin", Action::Unpin, &a.paths).await,
+        CacheCommand::Stat(a) if a.paths.is_empty() => run_on_workers(context, data::CacheStat {}.into()).await,
+        CacheCommand::Evict(a) if a.all => run_on_workers(context, data::EvictAll {}.into()).await,
+        CacheCommand::Stat(a) => run_on_files(context, "stat", Action::Stat, &a.paths).await,
+        CacheCommand::Evict(a) => run_on_files(context, "evict", Action::Evict, &a.paths).await,
+        CacheCommand::Pin(a) => run_on_files(context, "pin", Action::Pin, &a.paths).await,
+        CacheCommand::Unpin(a) => run_on_files(context, "unpin", Action::Unpin, &a.paths).await,
     }
 }
 
-/// Counters of every worker that runs, in the ring or not.
+/// Returns the counters of every running worker, including those outside the ring.
 ///
 /// # Errors
-/// When no master answers.
+/// Fails if no master responds.
 pub(crate) async fn worker_stats(context: &Context) -> Result<Vec<Result<data::CacheStats>>> {
-    Ok(ask_all(context, &data::CacheStat {}.into()).await?.into_iter().map(|(_, answer)| answer).collect())
+    Ok(request_from_all(context, &data::CacheStat {}.into()).await?.into_iter().map(|(_, reply)| reply).collect())
 }
 
-async fn ask_all(context: &Context, question: &Message) -> Result<Vec<(WorkerInfo, Result<data::CacheStats>)>> {
+async fn request_from_all(context: &Context, request: &Message) -> Result<Vec<(WorkerInfo, Result<data::CacheStats>)>> {
     let Cluster { master, me, .. } = context.cluster().await?;
     let mut known = master.list_workers().await?.workers;
     known.retain(|w| matches!(w.state(), WorkerState::WorkerLive | WorkerState::WorkerDraining));
     known.sort_by(|a, b| a.id.cmp(&b.id));
-    let answers = join_all(known.iter().map(|w| ask(w, &me, question))).await;
-    Ok(known.into_iter().zip(answers).collect())
+    let replies = join_all(known.iter().map(|w| request_from(w, &me, request))).await;
+    Ok(known.into_iter().zip(replies).collect())
 }
 
-/// Asks every worker that runs, and prints its counters.
-async fn workers(context: &Context, question: Message) -> Result<()> {
-    let all: Vec<Worker> = ask_all(context, &question).await?.into_iter().map(|(w, a)| worker(&w, a)).collect();
+/// Sends `request` to every running worker, and prints the counters in the replies.
+async fn run_on_workers(context: &Context, request: Message) -> Result<()> {
+    let all: Vec<WorkerCache> =
+        request_from_all(context, &request).await?.into_iter().map(|(w, a)| worker(&w, a)).collect();
     let sum = |of: fn(&Tier) -> u64| all.iter().flat_map(|w| &w.tiers).map(of).sum();
-    let report = Workers {
+    let report = CacheReport {
         capacity_bytes: sum(|t| t.capacity_bytes),
         used_bytes: sum(|t| t.used_bytes),
         segments: sum(|t| t.segments),
         pinned_bytes: sum(|t| t.pinned_bytes),
         workers: all,
     };
-    let silent: Vec<&Worker> = report.workers.iter().filter(|w| w.error.is_some()).collect();
+    let silent: Vec<&WorkerCache> = report.workers.iter().filter(|w| w.error.is_some()).collect();
     silent.iter().for_each(|w| warn(&format!("worker {}: {}", w.id, w.error.as_deref().unwrap_or_default())));
     context.print(&report, workers_table)?;
-    match (silent.len(), report.workers.len(), matches!(question, Message::EvictAll(_))) {
+    match (silent.len(), report.workers.len(), matches!(request, Message::EvictAll(_))) {
         (0, ..) => Ok(()),
-        (n, all, true) => {
-            Err(Error::new(Kind::Unavailable, format!("{n} of {all} workers did not answer and still hold their data")))
-        }
-        (n, all, false) if n == all => Err(Error::new(Kind::Unavailable, "no worker answers")),
+        (n, all, true) => Err(Error::new(
+            Kind::Unavailable,
+            format!("{n} of {all} workers did not respond and still hold their data"),
+        )),
+        (n, all, false) if n == all => Err(Error::new(Kind::Unavailable, "no worker responds")),
         _ => Ok(()),
     }
 }
 
-async fn ask(w: &WorkerInfo, me: &Identity, question: &Message) -> Result<data::CacheStats> {
-    let conn = Connection::open(&Endpoint::Tcp(w.addr.clone()), me, CONNECT_DEADLINE).await?;
-    let mut answers = conn.ask(question.clone(), ASK_DEADLINE, 0).await?;
-    match answers.next().await?.message {
+async fn request_from(w: &WorkerInfo, me: &Identity, request: &Message) -> Result<data::CacheStats> {
+    let conn = Connection::open(&Endpoint::Tcp(w.addr.clone()), me, CONNECT_TIMEOUT).await?;
+    let mut replies = conn.request(request.clone(), REQUEST_TIMEOUT, 0).await?;
+    match replies.next().await?.message {
         Message::CacheStats(s) => Ok(s),
         Message::Fail(f) => Err(from_fail(&f)),
-        m => Err(Error::new(Kind::Corrupt, "worker sent an answer that does not fit").with("message", m.name())),
+        m => Err(Error::new(Kind::Corrupt, "the worker sent an unexpected reply").with("message", m.name())),
     }
 }
 
-fn worker(w: &WorkerInfo, answer: Result<data::CacheStats>) -> Worker {
-    let known = Worker { id: w.id.clone(), state: super::workers::state_name(w.state()), ..Worker::default() };
-    let s = match answer {
+fn worker(w: &WorkerInfo, reply: Result<data::CacheStats>) -> WorkerCache {
+    let known =
+        WorkerCache { id: w.id.clone(), state: super::workers::state_name(w.state()), ..WorkerCache::default() };
+    let s = match reply {
         Ok(s) => s,
-        Err(e) => return Worker { error: Some(e.to_string()), ..known },
+        Err(e) => return WorkerCache { error: Some(e.to_string()), ..known },
     };
     let tier = |t: data::TierStats| Tier {
         name: t.name,
@@ -227,7 +228,7 @@ fn worker(w: &WorkerInfo, answer: Result<data::CacheStats>) -> Worker {
         pinned_bytes: t.pinned,
         ejected: t.ejected,
     };
-    Worker {
+    WorkerCache {
         tiers: s.tiers.into_iter().map(tier).collect(),
         hits: s.hits,
         misses: s.misses,
@@ -241,8 +242,8 @@ fn worker(w: &WorkerInfo, answer: Result<data::CacheStats>) -> Worker {
     }
 }
 
-fn workers_table(r: &Workers) -> String {
-    let mut t = Table::new(&["WORKER", "TIER", "CAPACITY", "USED", "USED%", "SEGMENTS", "PINNED"]);
+fn workers_table(r: &CacheReport) -> String {
+    let mut t = TextTable::new(&["WORKER", "TIER", "CAPACITY", "USED", "USED%", "SEGMENTS", "PINNED"]);
     for w in &r.workers {
         for tier in &w.tiers {
             let name = if tier.ejected { format!("{} (out of use)", tier.name) } else { tier.name.clone() };
@@ -257,8 +258,16 @@ fn workers_table(r: &Workers) -> String {
             ]);
         }
     }
-    let mut served =
-        Table::new(&["WORKER", "HIT RATE", "FROM MEMORY", "FROM DISK", "FROM ORIGIN", "GETS", "EVICTED", "CORRUPT"]);
+    let mut served = TextTable::new(&[
+        "WORKER",
+        "HIT RATE",
+        "FROM MEMORY",
+        "FROM DISK",
+        "FROM ORIGIN",
+        "GETS",
+        "EVICTED",
+        "CORRUPT",
+    ]);
     for w in r.workers.iter().filter(|w| w.error.is_none()) {
         served.row([
             w.id.clone(),
@@ -274,25 +283,28 @@ fn workers_table(r: &Workers) -> String {
     format!("{t}\n{served}")
 }
 
-async fn files(context: &Context, name: &'static str, action: Action, paths: &[OsString]) -> Result<()> {
+async fn run_on_files(context: &Context, name: &'static str, action: Action, paths: &[OsString]) -> Result<()> {
     let paths = paths.iter().map(|p| DatasetPath::required(p)).collect::<Result<Vec<_>>>()?;
     let cluster = context.cluster().await?;
     if cluster.ring.is_empty() {
-        return Err(Error::new(Kind::Unavailable, "the cluster has no live cache worker; `efc workers` shows all"));
+        return Err(Error::new(
+            Kind::Unavailable,
+            "the cluster has no live cache worker; `efc workers` lists all workers",
+        ));
     }
     let progress = Progress::new();
     let sum: [AtomicU64; 3] = Default::default();
     let cancelled = progress
         .drive(async {
-            let work = async |files: BoxStream<'static, Found>| {
-                files.for_each_concurrent(FILES_AT_ONCE, async |f| manage(&f, action, &sum, &progress).await).await;
+            let work = async |files: BoxStream<'static, DatasetFile>| {
+                files.for_each_concurrent(CONCURRENT_FILES, async |f| manage(&f, action, &sum, &progress).await).await;
             };
             each_file(&cluster, &paths, &progress, work).await;
             Ok(())
         })
         .await?;
     let (failed, errors) = progress.failures();
-    let report = Files {
+    let report = FilesReport {
         action: name,
         files: progress.files_total.load(Relaxed),
         bytes: progress.bytes_total.load(Relaxed),
@@ -307,7 +319,8 @@ async fn files(context: &Context, name: &'static str, action: Action, paths: &[O
     progress.verdict(cancelled, "managed")
 }
 
-async fn manage(found: &Found, action: Action, sum: &[AtomicU64; 3], progress: &Progress) {
+/// Applies `action` to one file. `sum` accumulates segments, cached bytes and pinned bytes.
+async fn manage(found: &DatasetFile, action: Action, sum: &[AtomicU64; 3], progress: &Progress) {
     let size = found.file.size;
     match found.origin.peers.manage(&found.file, action).await {
         Ok(m) => {
@@ -321,7 +334,7 @@ async fn manage(found: &Found, action: Action, sum: &[AtomicU64; 3], progress: &
     }
 }
 
-fn files_text(r: &Files) -> String {
+fn files_text(r: &FilesReport) -> String {
     let did = match r.action {
         "evict" => "evicted",
         "pin" => "pinned",
@@ -331,7 +344,7 @@ fn files_text(r: &Files) -> String {
     let pinned =
         if r.action == "stat" { format!(", {} of it pinned", show_bytes(r.pinned_bytes)) } else { String::new() };
     format!(
-        "{} files of {}: {did} {} ({}) in {} segments{pinned}; {} files whole",
+        "{} files of {}: {did} {} ({}) in {} segments{pinned}; {} complete files",
         r.files,
         show_bytes(r.bytes),
         show_bytes(r.cached_bytes),

@@ -1,9 +1,9 @@
-//! `efc dashboard` and `efc top`: the masters' pages in a browser and in a terminal.
+//! `efc dashboard` and `efc top`, which show the masters' dashboard in a browser and in a terminal.
 
 use crate::context::Context;
 use crate::mounts;
 use crate::output::percent;
-use crate::table::{Table, show};
+use crate::table::{TextTable, printable};
 use clap::Args;
 use efc_client::master::MasterClient;
 use efc_common::units::{show_bytes, show_micros};
@@ -14,7 +14,7 @@ use efc_master::dashboard::{ACTION_PATH, Overview, STATUSES, WorkloadRow, Worklo
 use efc_proto::telemetry::PageRequest;
 use efc_trust::Role;
 use efc_trust::authority::Certificate;
-use efc_trust::login::TICKET_LIFE;
+use efc_trust::login::TICKET_VALIDITY;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::{IsTerminal, Write};
@@ -28,13 +28,13 @@ const ALERTS_SHOWN: usize = 5;
 /// Arguments of `efc dashboard`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "With --pki, the link signs you in for 12 hours with the role of that certificate. Keep it to yourself.\n\n\
+    after_help = "With --pki, the link signs you in for 12 hours with the role of that certificate. Do not share it.\n\n\
 Examples:\n  efc dashboard /mnt\n  efc dashboard --master m1:7480 --pki admin"
 )]
 pub(crate) struct DashboardArgs {
-    /// A mount whose cluster to show, in place of --master
+    /// Show the cluster of this mount, instead of using --master
     mountpoint: Option<PathBuf>,
-    /// Where your browser reaches a master, for example through `kubectl port-forward`
+    /// The URL at which your browser reaches a master, for example through `kubectl port-forward`
     #[arg(long, value_name = "URL")]
     url: Option<String>,
 }
@@ -44,27 +44,28 @@ pub(crate) struct DashboardArgs {
 #[command(after_help = "In a terminal it updates until you press Ctrl-C. Otherwise it prints once.\n\n\
 Examples:\n  efc top /mnt\n  efc top --master m1:7480 --period 1h --filter team-a")]
 pub(crate) struct TopArgs {
-    /// A mount whose cluster to show, in place of --master
+    /// Show the cluster of this mount, instead of using --master
     mountpoint: Option<PathBuf>,
-    /// 5m, 1h, 6h, 24h, 7d or 30d
+    /// The period to show: 5m, 1h, 6h, 24h, 7d or 30d
     #[arg(long, default_value = "5m")]
     period: String,
-    /// wait, hit_rate, page_cache, client, local_worker, remote_worker, origin, stall or errors
+    /// Sort by wait, hit_rate, page_cache, client, local_worker, remote_worker, origin, stall or
+    /// errors
     #[arg(long, value_name = "COLUMN", default_value = "wait")]
     sort: String,
-    /// Only workloads whose pod, namespace, dataset, node or PV contains this
+    /// Show only workloads whose pod, namespace, dataset, node or PV contains this text
     #[arg(long, value_name = "TEXT")]
     filter: Option<String>,
 }
 
-/// JSON of `efc top`.
+/// The JSON output of `efc top`.
 #[derive(Serialize)]
 struct Top {
     overview: Overview,
     workloads: Workloads,
 }
 
-/// Has the leader answer a page or carry out an action, and returns the body.
+/// Requests a dashboard page or action from the leader, and returns the response body.
 pub(super) async fn request(master: &MasterClient, path: &str, fields: &[(&str, &str)]) -> Result<String> {
     let status = master.status().await?;
     let answered = status.masters.into_iter().find(|m| m.node == status.node);
@@ -77,14 +78,14 @@ pub(super) async fn request(master: &MasterClient, path: &str, fields: &[(&str, 
     if reply.status < 400 { Ok(reply.body) } else { Err(Error::new(kind, reply.body)) }
 }
 
-/// A page as JSON.
+/// Fetches a dashboard page as JSON and parses it.
 pub(super) async fn page<T: DeserializeOwned>(master: &MasterClient, path: &str, fields: &[(&str, &str)]) -> Result<T> {
     let body = request(master, path, fields).await?;
     serde_json::from_str(&body)
-        .map_err(|e| Error::new(Kind::Corrupt, "the masters are of another version").caused_by(e))
+        .map_err(|e| Error::new(Kind::Corrupt, "the masters run an incompatible version").caused_by(e))
 }
 
-/// The masters of a mount if one is given, and otherwise those of `--master`.
+/// Returns a client for the masters of `mountpoint`, or for `--master` if no mount is given.
 async fn masters_of(context: &Context, mountpoint: Option<&PathBuf>) -> Result<MasterClient> {
     #[derive(Deserialize)]
     struct Status {
@@ -92,11 +93,12 @@ async fn masters_of(context: &Context, mountpoint: Option<&PathBuf>) -> Result<M
     }
     let trust = context.trust.load()?;
     if let Some(own) = trust.own().filter(|own| !own.is_one_of(&[Role::Admin, Role::ReadOnly, Role::Master])) {
-        let text = format!("the dashboard needs --pki with the role admin or read-only, and this is {own}");
+        let text =
+            format!("the dashboard needs --pki with the role admin or read-only, but the certificate belongs to {own}");
         return Err(Error::new(Kind::PermissionDenied, text));
     }
     let Some(path) = mountpoint else { return context.master() };
-    let status: Status = control::ask_for(&mounts::locate(path)?.mountpoint, &Request::Status).await?;
+    let status: Status = control::query(&mounts::locate(path)?.mountpoint, &Request::Status).await?;
     MasterClient::new(status.masters, &trust)
 }
 
@@ -108,16 +110,18 @@ pub(crate) async fn open(context: &Context, args: DashboardArgs) -> Result<()> {
         None => address(&master, pki.is_some()).await?,
     };
     if let Some(dir) = pki {
-        url = format!("{url}/login#{}", Certificate::read(dir)?.ticket(TICKET_LIFE)?);
+        url = format!("{url}/login#{}", Certificate::read(dir)?.ticket(TICKET_VALIDITY)?);
     } else if context.is_interactive()
         && ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some())
     {
-        // A link with a ticket is only printed, because other users can read a command line.
+        // Only open links without a sign-in ticket, because other users can read command lines.
         let _ = Command::new("xdg-open").arg(&url).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
     }
     context.print(&serde_json::json!({ "url": url }), |_| url.clone())
 }
 
+/// Returns the dashboard's URL. Remote access needs a certificate, so without one the URL is on
+/// localhost.
 async fn address(master: &MasterClient, has_certificate: bool) -> Result<String> {
     let status = master.status().await?;
     let too_old = |_| Error::new(Kind::Unsupported, "the masters are too old to have a dashboard");
@@ -167,7 +171,7 @@ fn screen(Top { overview, workloads }: &Top, period: &str) -> String {
     let [read, saved, used, capacity] =
         [overview.usage.fetched_bytes(), saved_bytes, overview.used_bytes, overview.capacity_bytes].map(show_bytes);
     let mut lines = vec![
-        show(&overview.health),
+        printable(&overview.health),
         format!(
             "Last {period}: read {read}, saved {saved} and {saved_requests} requests (about ${:.2})",
             overview.saved_dollars
@@ -175,8 +179,8 @@ fn screen(Top { overview, workloads }: &Top, period: &str) -> String {
         format!("Cache: {used} of {capacity} used, workers: {}", overview.workers),
     ];
     let alerts = overview.alerts.iter().take(ALERTS_SHOWN);
-    lines.extend(alerts.map(|alert| show(&format!("{:?}: {} {}", alert.severity, alert.text, alert.subject))));
-    let mut table = Table::new(&[
+    lines.extend(alerts.map(|alert| printable(&format!("{:?}: {} {}", alert.severity, alert.text, alert.subject))));
+    let mut table = TextTable::new(&[
         "WORKLOAD",
         "DATASET",
         "WAITED",

@@ -1,8 +1,11 @@
-//! `efc dataset`: named sources with their policies. The same JSON goes in (`create --from-file`) and comes out (`show`).
+//! `efc dataset`: creates, lists, shows and deletes datasets.
+//!
+//! A dataset is a named set of sources with a consistency and cache policy. `show` prints the same
+//! JSON format that `create --from-file` reads.
 
 use crate::context::Context;
 use crate::output::{ago, fields, span};
-use crate::table::Table;
+use crate::table::TextTable;
 use clap::{Args, Subcommand};
 use efc_common::error::Context as _;
 use efc_common::source::{SecretRef, SourceSpec};
@@ -14,12 +17,11 @@ use std::collections::BTreeMap;
 use std::io::{IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 
-/// Consistency of a dataset that names none.
-const CONSISTENCY: &str = "ttl=60";
+const DEFAULT_CONSISTENCY: &str = "ttl=60";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DatasetCommand {
-    /// Name a source, or several under one tree.
+    /// Create a dataset from one or more sources.
     #[command(
         after_help = "Examples:\n  efc dataset create images s3://bucket/images -O endpoint=https://s3.example.com --secret \
 dir:/etc/efc/s3 --consistency immutable\n  efc dataset create home nfs://nas/export/home --consistency ttl=5\n  efc dataset create \
@@ -28,127 +30,122 @@ dir:/etc/efc/s3 --consistency immutable\n  efc dataset create home nfs://nas/exp
 \"ttl=60\", \"cache\": {\"ttl_seconds\": 0, \"pin\": false}}"
     )]
     Create(CreateArgs),
-    /// All datasets.
+    /// List all datasets.
     #[command(after_help = "Example: efc dataset list -o json")]
     List,
-    /// One dataset; the JSON can be given to `create --from-file`.
+    /// Show a dataset; `create --from-file` accepts the JSON output.
     #[command(after_help = "Example: efc dataset show images -o json > dataset.json")]
     Show(ShowArgs),
-    /// Forget a dataset; its data at the origin stays.
+    /// Delete a dataset, but keep its data at the origin.
     #[command(after_help = "Example: efc dataset delete images --yes")]
     Delete(DeleteArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
-    /// Its name: a-z, 0-9 and -.
+    /// The name of the dataset; may contain a-z, 0-9 and -.
     #[arg(required_unless_present = "from_file")]
     name: Option<String>,
     /// oss://bucket/prefix, s3://bucket/prefix, nfs://host[:port]/export/path or file:///dir.
     #[arg(required_unless_present = "from_file", conflicts_with = "from_file")]
     source: Option<String>,
-    /// Where in the dataset the source appears.
+    /// The path at which the source appears in the dataset.
     #[arg(long, default_value = "/", conflicts_with = "from_file")]
     path: String,
-    /// Option of the source (`efc mount --help` lists them); may be repeated.
+    /// A source option (see `efc mount --help`); may be repeated.
     #[arg(short = 'O', value_name = "KEY=VALUE", value_parser = key_value, conflicts_with = "from_file")]
     options: Vec<(String, String)>,
     /// Where the credentials are: env, dir:/path, role[:NAME], oidc or anonymous.
     #[arg(long, value_name = "REF", default_value = "env", conflicts_with = "from_file")]
     secret: String,
-    /// How long names and attributes may be believed: ttl=SECONDS or immutable.
-    #[arg(long, default_value = CONSISTENCY, conflicts_with = "from_file")]
+    /// How long names and attributes may be cached: ttl=SECONDS or immutable.
+    #[arg(long, default_value = DEFAULT_CONSISTENCY, conflicts_with = "from_file")]
     consistency: String,
-    /// Cached data is dropped after this, for example 7d (default: never).
+    /// Expire cached data after this time, for example 7d (default: never).
     #[arg(long, value_name = "TIME", conflicts_with = "from_file")]
     ttl: Option<String>,
-    /// What `efc warmup` brings into the cache of it is pinned there.
+    /// Pin the files that `efc warmup` loads into the cache.
     #[arg(long, conflicts_with = "from_file")]
     pin: bool,
-    /// Read the whole dataset from a JSON file (`-`: stdin); a NAME given beside it wins.
+    /// Read the definition from a JSON file (`-` for stdin); NAME overrides the name in it.
     #[arg(long, value_name = "FILE")]
     from_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ShowArgs {
-    /// Its name.
+    /// The name of the dataset.
     name: String,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
-    /// Its name.
+    /// The name of the dataset.
     name: String,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(short, long)]
     yes: bool,
 }
 
-/// JSON of a dataset: `efc dataset create|show|delete`, elements of `list`, and `--from-file`.
+/// The JSON form of a dataset, which all subcommands print and `--from-file` reads.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Dataset {
-    /// Its name.
     #[serde(default)]
     name: String,
-    /// Number given by the master; ignored on the way in.
+    /// The id that the master assigned. Ignored on input.
     #[serde(default)]
     id: u64,
-    /// When it was made, Unix milliseconds; ignored on the way in.
+    /// The creation time in Unix milliseconds. Ignored on input.
     #[serde(default)]
     created_ms: u64,
     /// `ttl=SECONDS` or `immutable`.
     #[serde(default = "default_consistency")]
     consistency: String,
-    /// Cache policy.
     #[serde(default)]
     cache: Cache,
-    /// Its sources.
-    mounts: Vec<Mount>,
+    mounts: Vec<DatasetMount>,
 }
 
-/// Cache policy in the JSON of a dataset.
+/// The JSON form of a dataset's cache policy.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Cache {
-    /// Cached data is dropped after so many seconds; 0: never.
+    /// The time after which cached data expires. 0 means never.
     #[serde(default)]
     ttl_seconds: u64,
-    /// Cached data is pinned.
+    /// Whether warm-ups pin the data that they load.
     #[serde(default)]
     pin: bool,
 }
 
-/// One source in the JSON of a dataset.
+/// The JSON form of one source in a dataset.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Mount {
-    /// Where it appears.
+pub(crate) struct DatasetMount {
+    /// The path at which the source appears in the dataset.
     #[serde(default = "default_path")]
     path: String,
-    /// Its URL.
+    /// The URL of the source.
     source: String,
-    /// Options of the source.
     #[serde(default)]
     options: BTreeMap<String, String>,
     /// Where the credentials are.
     #[serde(default)]
     secret: SecretRef,
-    /// Nothing is written to it.
     #[serde(default = "default_read_only")]
     read_only: bool,
 }
 
-/// JSON of `efc dataset list`.
+/// The JSON output of `efc dataset list`.
 #[derive(Debug, Serialize)]
-struct Listing {
-    /// By name.
+struct DatasetList {
+    /// Sorted by name.
     datasets: Vec<Dataset>,
 }
 
 fn default_consistency() -> String {
-    CONSISTENCY.into()
+    DEFAULT_CONSISTENCY.into()
 }
 
 fn default_path() -> String {
@@ -170,14 +167,14 @@ pub(crate) async fn run(context: &Context, command: DatasetCommand) -> Result<()
     match command {
         DatasetCommand::Create(a) => {
             let wanted = from_args(a)?.to_wire()?;
-            let made = context.master()?.create_dataset(wanted).await?;
-            context.print(&Dataset::from_wire(made)?, |d| format!("dataset {} is there", d.name))
+            let created = context.master()?.create_dataset(wanted).await?;
+            context.print(&Dataset::from_wire(created)?, |d| format!("dataset {} is ready", d.name))
         }
         DatasetCommand::List => {
             let all = context.master()?.list_datasets().await?;
             let mut datasets = all.into_iter().map(Dataset::from_wire).collect::<Result<Vec<_>>>()?;
             datasets.sort_by(|a, b| a.name.cmp(&b.name));
-            context.print(&Listing { datasets }, |l| list_table(&l.datasets))
+            context.print(&DatasetList { datasets }, |l| list_table(&l.datasets))
         }
         DatasetCommand::Show(a) => context.print(&get(context, &a.name).await?, show_table),
         DatasetCommand::Delete(a) => delete(context, &a).await,
@@ -194,7 +191,7 @@ async fn delete(context: &Context, args: &DeleteArgs) -> Result<()> {
         return Err(Error::new(Kind::Cancelled, format!("dataset `{}` was not deleted", args.name)));
     }
     match context.master()?.delete_dataset(&args.name).await {
-        Ok(gone) => context.print(&Dataset::from_wire(gone)?, |d| format!("dataset {} is deleted", d.name)),
+        Ok(gone) => context.print(&Dataset::from_wire(gone)?, |d| format!("dataset {} was deleted", d.name)),
         Err(e) if e.is(Kind::Busy) => {
             Err(e).context(format!("dataset `{}` is mounted; `efc sessions` shows where", args.name))
         }
@@ -204,12 +201,12 @@ async fn delete(context: &Context, args: &DeleteArgs) -> Result<()> {
 
 fn confirmed(d: &Dataset) -> Result<bool> {
     if !std::io::stdin().is_terminal() {
-        let what = format!("nobody can be asked whether to delete dataset `{}`; give --yes", d.name);
+        let what = format!("cannot confirm the deletion of dataset `{}` without a terminal; pass --yes", d.name);
         return Err(Error::new(Kind::Invalid, what));
     }
     let sources: Vec<&str> = d.mounts.iter().map(|m| m.source.as_str()).collect();
     let mut err = std::io::stderr();
-    write!(err, "Delete dataset {} ({})? Its data at the origin stays. [y/N] ", d.name, sources.join(", "))?;
+    write!(err, "Delete dataset {} ({})? Its data at the origin will be kept. [y/N] ", d.name, sources.join(", "))?;
     err.flush()?;
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
@@ -221,7 +218,7 @@ fn from_args(args: CreateArgs) -> Result<Dataset> {
         let mut d = from_file(file)?;
         d.name = args.name.unwrap_or(d.name);
         if d.name.is_empty() {
-            return Err(Error::new(Kind::Invalid, "the dataset has no name; give it in the file or as NAME"));
+            return Err(Error::new(Kind::Invalid, "the dataset has no name; specify one in the file or as NAME"));
         }
         return Ok(d);
     }
@@ -229,7 +226,7 @@ fn from_args(args: CreateArgs) -> Result<Dataset> {
         Some(text) => parse_duration(text).context("--ttl")?.as_secs(),
         None => 0,
     };
-    let mount = Mount {
+    let mount = DatasetMount {
         path: args.path,
         source: args.source.unwrap_or_default(),
         options: args.options.into_iter().collect(),
@@ -256,14 +253,15 @@ fn from_file(path: &Path) -> Result<Dataset> {
             .context(format!("dataset file {} cannot be read", path.display()))?;
     }
     serde_json::from_str(&text).map_err(|e| {
-        let what = format!("{} does not describe a dataset; `efc dataset create --help` shows one", path.display());
+        let what =
+            format!("{} does not describe a dataset; `efc dataset create --help` shows an example", path.display());
         Error::new(Kind::Invalid, what).caused_by(e)
     })
 }
 
 impl Dataset {
     fn to_wire(&self) -> Result<control::Dataset> {
-        let mounts = self.mounts.iter().map(Mount::to_wire).collect::<Result<_>>()?;
+        let mounts = self.mounts.iter().map(DatasetMount::to_wire).collect::<Result<_>>()?;
         Ok(control::Dataset {
             name: self.name.clone(),
             mounts,
@@ -278,7 +276,13 @@ impl Dataset {
         let mount = |m: control::Mount| {
             let spec = crate::dataset::source_of(&d.name, &m)?;
             let source = spec.url();
-            Ok(Mount { path: m.path, source, options: spec.options, secret: spec.secret, read_only: m.read_only })
+            Ok(DatasetMount {
+                path: m.path,
+                source,
+                options: spec.options,
+                secret: spec.secret,
+                read_only: m.read_only,
+            })
         };
         let mounts = d.mounts.into_iter().map(mount).collect::<Result<_>>()?;
         let cache = d.cache.unwrap_or_default();
@@ -293,7 +297,7 @@ impl Dataset {
     }
 }
 
-impl Mount {
+impl DatasetMount {
     fn to_wire(&self) -> Result<control::Mount> {
         let spec = SourceSpec::parse(&self.source, self.options.clone(), self.secret.clone())?;
         let source_json = serde_json::to_string(&spec)
@@ -308,7 +312,7 @@ fn policy(c: &Cache) -> String {
 }
 
 fn list_table(datasets: &[Dataset]) -> String {
-    let mut t = Table::new(&["NAME", "SOURCE", "CONSISTENCY", "CACHE", "CREATED"]);
+    let mut t = TextTable::new(&["NAME", "SOURCE", "CONSISTENCY", "CACHE", "CREATED"]);
     for d in datasets {
         let first = d.mounts.first().map(|m| m.source.clone()).unwrap_or_default();
         let more = d.mounts.len().saturating_sub(1);
@@ -319,7 +323,7 @@ fn list_table(datasets: &[Dataset]) -> String {
 }
 
 fn show_table(d: &Dataset) -> String {
-    let mut t = Table::new(&["PATH", "SOURCE", "SECRET", "OPTIONS"]);
+    let mut t = TextTable::new(&["PATH", "SOURCE", "SECRET", "OPTIONS"]);
     for m in &d.mounts {
         let options: Vec<String> = m.options.iter().map(|(k, v)| format!("{k}={v}")).collect();
         t.row([m.path.clone(), m.source.clone(), m.secret.to_string(), options.join(" ")]);
@@ -342,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_out_goes_in() {
+    fn a_dataset_round_trips_through_json_and_the_wire_format() {
         let d = parse(
             r#"{"name":"all","mounts":[
                 {"source":"s3://b/p","options":{"endpoint":"http://h:1","region":"x"},"secret":"dir:/k"},
@@ -360,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_descriptions_are_refused() {
+    fn invalid_definitions_are_rejected() {
         assert!(parse(r#"{"name":"x"}"#).is_err());
         assert!(parse(r#"{"mounts":[{"source":"s3://b","optoins":{}}]}"#).is_err());
         let d = parse(r#"{"name":"x","mounts":[{"source":"ftp://b"}]}"#).expect("parse");

@@ -1,6 +1,6 @@
-//! `efc masters`: the members of the master group.
+//! `efc masters`: lists, adds and removes the members of the masters' Raft group.
 
-use super::status::{self, Master, masters_table};
+use super::status::{self, MasterRow, masters_table};
 use crate::context::Context;
 use clap::{Args, Subcommand};
 use efc_common::{Error, Kind, Result};
@@ -17,39 +17,39 @@ pub(crate) struct MastersArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Make the master that runs at ADDR a voter; waits until it has caught up.
+    /// Add the master running at ADDR as a voter, and wait until it has caught up.
     #[command(
-        after_help = "A master started with `efc master --join` adds itself. Repeating that by hand does no harm.\n\nExample: efc masters add 4 10.0.0.4:7480"
+        after_help = "A master started with `efc master --join` adds itself. Adding it again is harmless.\n\nExample: efc masters add 4 10.0.0.4:7480"
     )]
     Add(AddArgs),
-    /// Take a master out of the group; stop its process afterwards.
+    /// Remove a master from the group; stop its process afterwards.
     #[command(after_help = "Example: efc masters remove 4")]
     Remove(RemoveArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct AddArgs {
-    /// Its node id.
+    /// The master's node id.
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     id: u64,
-    /// host:port of its gRPC service.
+    /// The host:port of the master's gRPC service.
     addr: String,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RemoveArgs {
-    /// Its node id.
+    /// The master's node id.
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     id: u64,
 }
 
-/// JSON of `efc masters`.
+/// The JSON output of `efc masters`.
 #[derive(Debug, Serialize)]
-struct Report {
+struct MastersReport {
     /// Node id of the leader.
     leader: u64,
-    /// The group, after the change if there was one.
-    masters: Vec<Master>,
+    /// The members of the group after any change.
+    masters: Vec<MasterRow>,
 }
 
 pub(crate) async fn run(context: &Context, args: MastersArgs) -> Result<()> {
@@ -66,5 +66,5 @@ pub(crate) async fn run(context: &Context, args: MastersArgs) -> Result<()> {
         },
     };
     let masters = status::members(&master, &group).await;
-    context.print(&Report { leader: group.leader_node, masters }, |r| masters_table(&r.masters))
+    context.print(&MastersReport { leader: group.leader_node, masters }, |r| masters_table(&r.masters))
 }

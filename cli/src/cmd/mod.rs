@@ -1,5 +1,7 @@
-//! The commands that ask a cluster. One file per command: its arguments, what it asks, the JSON it
-//! prints (a `Serialize` type, stable) and its table.
+//! The commands that talk to a cluster.
+//!
+//! Each submodule defines a command's arguments, its requests and its two output formats. The
+//! `Serialize` types define the JSON output, which must remain stable.
 
 mod cache;
 mod dashboard;
@@ -20,11 +22,11 @@ use efc_common::cli::LogArgs;
 use efc_common::{Result, log};
 
 pub(crate) use cache::worker_stats;
-pub(crate) use warmup::Told;
+pub(crate) use warmup::WarmupTracker;
 
 /// Commands for administrators of a cluster.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum AdminCommand {
     /// Show whether the cluster is healthy: masters, ring, workers, datasets
     #[command(after_help = "Example: efc status --master 10.0.0.1:7480,10.0.0.2:7480")]
     Status {
@@ -39,7 +41,7 @@ pub(crate) enum Command {
         args: masters::MastersArgs,
     },
     /// List the cache workers; drain, undrain or forget one
-    // Scripts use the name that it had in the first version.
+    // Existing scripts use `nodes`, the command's name in the first release.
     #[command(alias = "nodes")]
     Workers {
         #[command(flatten)]
@@ -54,7 +56,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: token::TokenCommand,
     },
-    /// List the clients: who has what mounted
+    /// List the clients and what they have mounted
     #[command(after_help = "Example: efc sessions -o json")]
     Sessions {
         #[command(flatten)]
@@ -67,7 +69,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: dataset::DatasetCommand,
     },
-    /// Create, list, change and delete volumes: directories with limits
+    /// Manage volumes, which are directories with quotas and rate limits
     Volume {
         #[command(flatten)]
         context: Context,
@@ -118,33 +120,33 @@ pub(crate) enum Command {
     },
 }
 
-impl Command {
+impl AdminCommand {
     /// Runs the command.
     ///
     /// # Errors
-    /// What the command could not do.
+    /// Returns the command's error.
     pub(crate) fn run(self) -> Result<()> {
         let filter = std::env::var(LogArgs::VARIABLE).unwrap_or_else(|_| "warn".into());
         log::install(&filter, log::Format::Text, None)?;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         let done = runtime.block_on(async {
             match self {
-                Command::Status { context } => status::run(&context).await,
-                Command::Masters { context, args } => masters::run(&context, args).await,
-                Command::Workers { context, args } => workers::run(&context, args).await,
-                Command::Sessions { context } => sessions::run(&context).await,
-                Command::Token { context, command } => token::run(&context, command).await,
-                Command::Dataset { context, command } => dataset::run(&context, command).await,
-                Command::Volume { context, command } => volume::run(&context, command).await,
-                Command::Warmup { context, args } => warmup::run(&context, args).await,
-                Command::Cache { context, command } => cache::run(&context, command).await,
-                Command::Dashboard { context, args } => dashboard::open(&context, args).await,
-                Command::Top { context, args } => dashboard::top(&context, args).await,
-                Command::Why { context, args } => why::run(&context, args).await,
-                Command::Ring { context, command } => ring::run(&context, command).await,
+                AdminCommand::Status { context } => status::run(&context).await,
+                AdminCommand::Masters { context, args } => masters::run(&context, args).await,
+                AdminCommand::Workers { context, args } => workers::run(&context, args).await,
+                AdminCommand::Sessions { context } => sessions::run(&context).await,
+                AdminCommand::Token { context, command } => token::run(&context, command).await,
+                AdminCommand::Dataset { context, command } => dataset::run(&context, command).await,
+                AdminCommand::Volume { context, command } => volume::run(&context, command).await,
+                AdminCommand::Warmup { context, args } => warmup::run(&context, args).await,
+                AdminCommand::Cache { context, command } => cache::run(&context, command).await,
+                AdminCommand::Dashboard { context, args } => dashboard::open(&context, args).await,
+                AdminCommand::Top { context, args } => dashboard::top(&context, args).await,
+                AdminCommand::Why { context, args } => why::run(&context, args).await,
+                AdminCommand::Ring { context, command } => ring::run(&context, command).await,
             }
         });
-        // A blocking call on a dead NAS must not keep the command from ending.
+        // A call that is blocked on an unresponsive NAS must not prevent the process from exiting.
         runtime.shutdown_background();
         done
     }

@@ -1,9 +1,12 @@
-//! `efc ring show`: the members of the ring, or who owns one file's blocks or one directory's listing.
+//! `efc ring show`: lists the members of the ring, or the owners of a path.
+//!
+//! The ring assigns each 4 MiB block of a file, and each directory listing of an object store, to
+//! the workers that *own* it. Its epoch increases with every change.
 
 use crate::context::{Cluster, Context};
-use crate::dataset::{DatasetPath, Tree};
+use crate::dataset::{DatasetPath, DatasetTree};
 use crate::output::{fields, percent};
-use crate::table::Table;
+use crate::table::TextTable;
 use clap::{Args, Subcommand};
 use efc_client::ring::RingWatch;
 use efc_common::block::{BLOCK_BYTES, split_blocks};
@@ -15,33 +18,33 @@ use serde::Serialize;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
-/// Owners that are asked before the origin is.
+/// The number of owners that a client tries before it falls back to the origin.
 const OWNERS: usize = 2;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RingCommand {
-    /// The members; with KEY who owns it.
+    /// List the members of the ring, or the workers that own KEY.
     #[command(
         after_help = "Examples:\n  efc ring show\n  efc ring show dataset://images/train/a.tar\n  efc ring show \
-dataset://images/train/a.tar@8388608\n\nA file whose own name ends in @NUMBER is written with an offset: name@7@0."
+dataset://images/train/a.tar@8388608\n\nIf a file name ends in @NUMBER, add an explicit offset: name@7@0."
     )]
     Show(ShowArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ShowArgs {
-    /// dataset://name/path, with @OFFSET only the block that holds that byte.
+    /// dataset://name/path; append @OFFSET to show only the block that contains that byte.
     key: Option<OsString>,
 }
 
-/// JSON of `efc ring show`.
+/// The JSON output of `efc ring show`.
 #[derive(Debug, Serialize)]
-struct Members {
+struct RingReport {
     /// Cluster id.
     cluster: String,
     /// Epoch of the ring.
     epoch: u64,
-    /// Its members, by id.
+    /// Sorted by id.
     members: Vec<Member>,
 }
 
@@ -52,47 +55,46 @@ struct Member {
     id: String,
     /// Data plane `host:port`.
     addr: String,
-    /// Its host's name.
     host: String,
     /// Failure zone, empty if none.
     zone: String,
-    /// Its capacity in MiB.
+    /// The worker's capacity in MiB.
     weight: u64,
-    /// Share of all keys it owns, 0 to 1.
+    /// The fraction of all keys that the worker owns, from 0 to 1.
     share: f64,
 }
 
-/// JSON of `efc ring show KEY`.
+/// The JSON output of `efc ring show KEY`.
 #[derive(Debug, Serialize)]
-struct Key {
-    /// The path.
+struct KeyReport {
     path: String,
     /// `file` or `directory`.
     kind: &'static str,
     /// Epoch of the ring.
     epoch: u64,
-    /// Identity of the file's content at this version, hexadecimal; null for a directory.
+    /// The hexadecimal content id of this version of the file. Null for a directory.
     content: Option<String>,
-    /// Size of the file, bytes.
+    /// The size of the file in bytes.
     size: u64,
-    /// Its blocks, or the one that was asked for.
+    /// All blocks of the file, or only the block at the requested offset.
     blocks: Vec<Block>,
-    /// Of a directory: who keeps its listing, first owner first. Empty where each client lists by itself.
+    /// The workers that cache a directory's listing, in order of preference. Empty if each client
+    /// lists the directory at the origin.
     listing_owners: Vec<Owner>,
 }
 
 /// A block of 4 MiB.
 #[derive(Debug, Serialize)]
 struct Block {
-    /// Where it begins in the file.
+    /// The byte offset in the file.
     offset: u64,
-    /// Its bytes.
+    /// The length in bytes.
     length: u64,
-    /// Who is asked for it, first owner first.
+    /// The workers that clients request the block from, in order of preference.
     owners: Vec<Owner>,
 }
 
-/// An owner.
+/// A worker that owns a block or a listing.
 #[derive(Debug, Serialize)]
 struct Owner {
     /// Worker id.
@@ -113,7 +115,7 @@ pub(crate) async fn run(context: &Context, command: RingCommand) -> Result<()> {
     }
 }
 
-fn members(cluster: &Cluster) -> Members {
+fn members(cluster: &Cluster) -> RingReport {
     let ring = &cluster.ring;
     let total: u64 = ring.members().iter().map(|m| m.weight).sum();
     let member = |m: &efc_common::ring::Member| Member {
@@ -125,7 +127,7 @@ fn members(cluster: &Cluster) -> Members {
         share: m.weight as f64 / total as f64,
     };
     let members = ring.members().iter().map(member).collect();
-    Members { cluster: cluster.me.cluster.clone(), epoch: ring.epoch().0, members }
+    RingReport { cluster: cluster.me.cluster.clone(), epoch: ring.epoch().0, members }
 }
 
 /// Splits `@OFFSET` off a key.
@@ -139,11 +141,11 @@ fn parse_key(text: &OsStr) -> Result<(DatasetPath, Option<u64>)> {
     }
 }
 
-async fn key(cluster: &Cluster, path: &DatasetPath, offset: Option<u64>) -> Result<Key> {
+async fn key(cluster: &Cluster, path: &DatasetPath, offset: Option<u64>) -> Result<KeyReport> {
     let ring = &cluster.ring;
-    let mut tree = Tree::open(cluster, &RingWatch::fixed(ring.clone()), &path.name).await?;
+    let mut tree = DatasetTree::open(cluster, &RingWatch::fixed(ring.clone()), &path.name).await?;
     let (origin, node) = tree.resolve(&path.parts).await?;
-    let mut key = Key {
+    let mut key = KeyReport {
         path: path.to_string(),
         kind: "file",
         epoch: ring.epoch().0,
@@ -164,7 +166,7 @@ async fn key(cluster: &Cluster, path: &DatasetPath, offset: Option<u64>) -> Resu
         _ => {
             return Err(Error::new(
                 Kind::Invalid,
-                format!("{path} is neither a file nor a directory; nothing of it is cached"),
+                format!("{path} is neither a file nor a directory, so it is never cached"),
             ));
         }
     }
@@ -195,8 +197,8 @@ fn owners(ring: &Ring, key: RingKey) -> Vec<Owner> {
     ring.owners(key, OWNERS).into_iter().map(|m| Owner { id: m.id.0.clone(), addr: m.addr.clone() }).collect()
 }
 
-fn members_table(r: &Members) -> String {
-    let mut t = Table::new(&["ID", "ADDRESS", "HOST", "ZONE", "WEIGHT", "SHARE"]);
+fn members_table(r: &RingReport) -> String {
+    let mut t = TextTable::new(&["ID", "ADDRESS", "HOST", "ZONE", "WEIGHT", "SHARE"]);
     let text = |s: &String| if s.is_empty() { "-".into() } else { s.clone() };
     let total = r.members.iter().map(|m| m.weight).sum();
     for m in &r.members {
@@ -212,10 +214,10 @@ fn members_table(r: &Members) -> String {
     format!("epoch {} of cluster {}\n{t}", r.epoch, r.cluster)
 }
 
-fn key_table(k: &Key) -> String {
+fn key_table(k: &KeyReport) -> String {
     let show = |o: &[Owner]| o.iter().map(|o| format!("{} ({})", o.id, o.addr)).collect::<Vec<_>>().join(", ");
     if k.kind == "directory" {
-        let owners = if k.listing_owners.is_empty() { "each client by itself".into() } else { show(&k.listing_owners) };
+        let owners = if k.listing_owners.is_empty() { "each client directly".into() } else { show(&k.listing_owners) };
         return fields(&[("path", k.path.clone()), ("epoch", k.epoch.to_string()), ("listed by", owners)]);
     }
     let head = fields(&[
@@ -224,7 +226,7 @@ fn key_table(k: &Key) -> String {
         ("size", k.size.to_string()),
         ("epoch", k.epoch.to_string()),
     ]);
-    let mut t = Table::new(&["OFFSET", "LENGTH", "OWNERS"]);
+    let mut t = TextTable::new(&["OFFSET", "LENGTH", "OWNERS"]);
     k.blocks.iter().for_each(|b| t.row([b.offset.to_string(), b.length.to_string(), show(&b.owners)]));
     format!("{head}\n{t}")
 }

@@ -1,38 +1,40 @@
-//! `efc sessions`: who has what mounted.
+//! `efc sessions`: lists the clients and what they have mounted.
+//!
+//! A session is a mount's registration with the masters.
 
 use crate::context::Context;
 use crate::output::span;
-use crate::table::Table;
+use crate::table::TextTable;
 use efc_common::Result;
 use serde::Serialize;
 
-/// JSON of `efc sessions`.
+/// The JSON output of `efc sessions`.
 #[derive(Debug, Serialize)]
-struct Report {
+struct SessionsReport {
     /// Open sessions.
-    sessions: Vec<Session>,
+    sessions: Vec<SessionRow>,
 }
 
-/// One mount.
+/// The session of one mount.
 #[derive(Debug, Serialize)]
-struct Session {
-    /// Number of the session.
+struct SessionRow {
+    /// The session id.
     session: u64,
-    /// Counts its lives.
+    /// Distinguishes the lifetimes of the session. It increases after an expiry or restart.
     incarnation: u64,
     /// `host:pid:mountpoint`.
     client: String,
     /// Dataset name, or the source URL of a mount without one.
     dataset: String,
-    /// Since it was last heard of, milliseconds.
+    /// Milliseconds since the mount last contacted the masters.
     silent_ms: u64,
 }
 
 pub(crate) async fn run(context: &Context) -> Result<()> {
-    let mut sessions: Vec<Session> = context.master()?.list_sessions().await?.into_iter().map(session).collect();
+    let mut sessions: Vec<SessionRow> = context.master()?.list_sessions().await?.into_iter().map(session).collect();
     sessions.sort_by_key(|s| s.session);
-    context.print(&Report { sessions }, |r| {
-        let mut t = Table::new(&["SESSION", "CLIENT", "DATASET", "SILENT"]);
+    context.print(&SessionsReport { sessions }, |r| {
+        let mut t = TextTable::new(&["SESSION", "CLIENT", "DATASET", "SILENT"]);
         for s in &r.sessions {
             t.row([s.session.to_string(), s.client.clone(), s.dataset.clone(), span(s.silent_ms)]);
         }
@@ -40,8 +42,8 @@ pub(crate) async fn run(context: &Context) -> Result<()> {
     })
 }
 
-fn session(s: efc_proto::control::Session) -> Session {
-    Session {
+fn session(s: efc_proto::control::Session) -> SessionRow {
+    SessionRow {
         session: s.session,
         incarnation: s.incarnation,
         client: s.client,

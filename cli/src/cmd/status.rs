@@ -1,8 +1,11 @@
-//! `efc status`: the master group as its leader sees it, checked against what each master says of itself.
+//! `efc status`: shows the health of the cluster.
+//!
+//! It fetches the leader's view of the master group, and then contacts each master to check that it
+//! responds.
 
 use crate::context::Context;
 use crate::output::{fields, warn};
-use crate::table::Table;
+use crate::table::TextTable;
 use efc_client::master::MasterClient;
 use efc_common::Result;
 use efc_proto::control::StatusReply;
@@ -10,19 +13,19 @@ use futures::future::join_all;
 use serde::Serialize;
 use std::time::Duration;
 
-/// How long one master may take to answer.
-const MASTER_DEADLINE: Duration = Duration::from_secs(2);
+/// The time limit for one master to respond.
+const MASTER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// JSON of `efc status`.
+/// The JSON output of `efc status`.
 #[derive(Debug, Serialize)]
-pub(crate) struct Report {
+pub(crate) struct StatusReport {
     /// Cluster id.
     cluster: String,
-    /// Software version of the master that answered.
+    /// Software version of the master that replied.
     version: String,
-    /// Node id of the leader, null if nobody leads.
+    /// Node id of the leader, or null if there is no leader.
     leader: Option<u64>,
-    /// Its address, empty if nobody leads.
+    /// Address of the leader, or empty if there is no leader.
     leader_addr: String,
     /// Raft term.
     term: u64,
@@ -30,65 +33,64 @@ pub(crate) struct Report {
     last_log: u64,
     /// Index of the last applied entry.
     applied: u64,
-    /// The group.
-    masters: Vec<Master>,
+    masters: Vec<MasterRow>,
     /// Epoch of the worker ring.
     ring_epoch: u64,
-    /// Workers in the ring.
+    /// The number of workers in the ring.
     workers: u64,
-    /// Datasets.
     datasets: u64,
-    /// Client sessions.
     sessions: u64,
-    /// One sentence for each thing that is not well.
+    /// One sentence for each problem found.
     warnings: Vec<String>,
 }
 
-/// One master in the JSON of `efc status` and `efc masters`.
+/// One master in the JSON output of `efc status` and `efc masters`.
 #[derive(Debug, Serialize)]
-pub(crate) struct Master {
+pub(crate) struct MasterRow {
     /// Node id.
     node: u64,
     /// `host:port`.
     addr: String,
     /// `leader`, `voter` or `learner`.
     role: &'static str,
-    /// Log entries it is behind the leader, as the leader knows; null if nobody leads.
+    /// The number of log entries by which this master trails the leader, according to the leader.
+    /// Null if there is no leader.
     lag: Option<u64>,
-    /// Index of the entry it has applied, as it says itself; null if it does not answer.
+    /// The index of the last applied entry, according to this master. Null if it did not respond.
     applied: Option<u64>,
-    /// Why it does not answer, else null.
+    /// The error if this master did not respond.
     error: Option<String>,
 }
 
 pub(crate) async fn run(context: &Context) -> Result<()> {
-    let report = ask(&context.master()?).await?;
+    let report = fetch_status(&context.master()?).await?;
     report.warnings.iter().for_each(|w| warn(w));
     context.print(&report, table)
 }
 
-/// Asks the group and then every master for itself.
-pub(crate) async fn ask(client: &MasterClient) -> Result<Report> {
+/// Fetches the status of the group, and then that of each master.
+pub(crate) async fn fetch_status(client: &MasterClient) -> Result<StatusReport> {
     let group = client.status().await?;
     let masters = members(client, &group).await;
     let mut warnings: Vec<String> = Vec::new();
     if group.leader_node == 0 {
-        warnings.push("no master leads now: nothing can be changed until a majority of them runs".into());
+        warnings.push("there is no leader; nothing can be changed until a majority of the masters is running".into());
     }
     for m in &masters {
         if let Some(e) = &m.error {
             warnings.push(format!("master {} at {} does not answer: {e}", m.node, m.addr));
         }
     }
-    // Given on the command line and not of the group under this name: worth a word only if nobody is there.
-    let strangers: Vec<String> = client.addrs().into_iter().filter(|a| masters.iter().all(|m| m.addr != *a)).collect();
-    let brief = client.with_deadline(MASTER_DEADLINE);
-    for (addr, said) in join_all(strangers.iter().map(async |a| (a, brief.status_of(a).await))).await {
-        if let Err(e) = said {
+    // An address on the command line may be an alias for a member of the group. Warn about an
+    // unlisted address only if it does not respond.
+    let unlisted: Vec<String> = client.addrs().into_iter().filter(|a| masters.iter().all(|m| m.addr != *a)).collect();
+    let brief = client.with_deadline(MASTER_TIMEOUT);
+    for (addr, reply) in join_all(unlisted.iter().map(async |a| (a, brief.status_of(a).await))).await {
+        if let Err(e) = reply {
             warnings.push(format!("{addr} was given as a master but does not answer: {e}"));
         }
     }
-    Ok(Report {
+    Ok(StatusReport {
         cluster: group.cluster,
         version: group.version,
         leader: Some(group.leader_node).filter(|n| *n != 0),
@@ -105,19 +107,19 @@ pub(crate) async fn ask(client: &MasterClient) -> Result<Report> {
     })
 }
 
-/// The masters of `group`, each asked for itself.
-pub(crate) async fn members(client: &MasterClient, group: &StatusReply) -> Vec<Master> {
-    let brief = client.with_deadline(MASTER_DEADLINE);
+/// Contacts each master in `group`, and returns their status sorted by node id.
+pub(crate) async fn members(client: &MasterClient, group: &StatusReply) -> Vec<MasterRow> {
+    let brief = client.with_deadline(MASTER_TIMEOUT);
     let mut masters = join_all(group.masters.iter().map(async |m| {
-        let said = match tokio::time::timeout(MASTER_DEADLINE, brief.status_of(&m.addr)).await {
+        let reply = match tokio::time::timeout(MASTER_TIMEOUT, brief.status_of(&m.addr)).await {
             Ok(Ok(s)) if s.node == m.node => Ok(s.applied),
-            Ok(Ok(s)) => Err(format!("node {} answers there", s.node)),
+            Ok(Ok(s)) => Err(format!("the address belongs to node {}", s.node)),
             Ok(Err(e)) => Err(e.to_string()),
-            Err(_) => Err(format!("nothing came within {} s", MASTER_DEADLINE.as_secs())),
+            Err(_) => Err(format!("no reply within {} s", MASTER_TIMEOUT.as_secs())),
         };
         let leads = m.node == group.leader_node;
         let lag = if leads { 0 } else { group.last_log.saturating_sub(m.matched) };
-        Master {
+        MasterRow {
             node: m.node,
             addr: m.addr.clone(),
             role: if leads {
@@ -127,10 +129,10 @@ pub(crate) async fn members(client: &MasterClient, group: &StatusReply) -> Vec<M
             } else {
                 "learner"
             },
-            // Only the leader knows how far the others are.
+            // Only the leader tracks the progress of the other masters.
             lag: Some(lag).filter(|_| group.leader),
-            applied: said.as_ref().ok().copied(),
-            error: said.err(),
+            applied: reply.as_ref().ok().copied(),
+            error: reply.err(),
         }
     }))
     .await;
@@ -138,9 +140,9 @@ pub(crate) async fn members(client: &MasterClient, group: &StatusReply) -> Vec<M
     masters
 }
 
-/// Masters as a table.
-pub(crate) fn masters_table(masters: &[Master]) -> String {
-    let mut t = Table::new(&["NODE", "ADDRESS", "ROLE", "LAG", "APPLIED", "ANSWERS"]);
+/// Formats the masters as a table.
+pub(crate) fn masters_table(masters: &[MasterRow]) -> String {
+    let mut t = TextTable::new(&["NODE", "ADDRESS", "ROLE", "LAG", "APPLIED", "ANSWERS"]);
     let number = |n: Option<u64>| n.map_or("-".into(), |n| n.to_string());
     for m in masters {
         let answers = if m.error.is_none() { "yes" } else { "no" };
@@ -149,7 +151,7 @@ pub(crate) fn masters_table(masters: &[Master]) -> String {
     t.to_string()
 }
 
-fn table(r: &Report) -> String {
+fn table(r: &StatusReport) -> String {
     let leader = r.leader.map_or("none".into(), |n| format!("{n} ({})", r.leader_addr));
     let head = fields(&[
         ("cluster", r.cluster.clone()),

@@ -1,7 +1,10 @@
-//! `efc token`: certificates for processes on other hosts, without copying files there.
+//! `efc token`: lets processes on other hosts fetch certificates from the masters, so that no files
+//! have to be copied.
+//!
+//! A join token is a short-lived certificate and its key, encoded as text.
 
 use crate::context::Context;
-use crate::pki::{Datasets, life};
+use crate::pki::{Datasets, parse_validity};
 use clap::Subcommand;
 use efc_common::{Error, Kind, Result};
 use efc_trust::authority::{Certificate, NewKey};
@@ -13,8 +16,8 @@ use std::time::Duration;
 const CREATE_EXAMPLE: &str = "\
 Example: efc token create --role worker --for 1h --master m1:7480 --pki admin
 
-The masters need their authority for this (`efc master --authority DIR`). Whoever has the token can get certificates of its role
-until it expires, so send it on a safe way.";
+The masters must run with `efc master --authority DIR`. Anyone who has the token can get
+certificates with its role until it expires, so send it over a secure channel.";
 
 const USE_EXAMPLE: &str = "\
 Example:
@@ -25,54 +28,54 @@ Example:
 const RENEW_EXAMPLE: &str = "\
 Example: efc token renew /etc/efc/pki/worker --master m1:7480
 
-Run it from time to time, for example once a month by a timer. Processes notice that the files have changed. The masters need
-their authority for this (`efc master --authority DIR`).";
+Run this regularly, for example from a monthly timer. Running processes reload the files when they
+change. The masters must run with `efc master --authority DIR`.";
 
-/// `efc token`.
+/// The subcommands of `efc token`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Make a token, with which others get a certificate or sign in to the dashboard
+    /// Create a token for fetching a certificate or signing in to the dashboard
     #[command(after_help = CREATE_EXAMPLE)]
     Create {
-        /// What they may do
+        /// The role, which decides what the token's users may do
         #[arg(long, value_enum)]
         role: Role,
         #[command(flatten)]
         datasets: Datasets,
-        /// What the dashboard and its events call whoever signs in with the token
+        /// The user name that the dashboard and its events show for this token
         #[arg(long, default_value = "token")]
         name: String,
         /// How long the token can be used
-        #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = life)]
+        #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = parse_validity)]
         life: Duration,
     },
     /// Get a certificate with a token
     #[command(after_help = USE_EXAMPLE)]
     Use {
-        /// What logs call the holder, such as the name of this host
+        /// The holder's name in logs, such as the name of this host
         name: String,
-        /// The token. Others can see it on a command line, so rather set the variable
+        /// The token. Prefer the environment variable, because other users can see command lines
         #[arg(long, env = "EFC_TOKEN", hide_env_values = true)]
         token: String,
-        /// Where ca.crt, tls.crt and tls.key are written
+        /// The directory for ca.crt, tls.crt and tls.key
         #[arg(long, value_name = "DIR")]
         to: PathBuf,
         /// How long the certificate is valid
-        #[arg(long = "for", value_name = "TIME", default_value = "365d", value_parser = life)]
+        #[arg(long = "for", value_name = "TIME", default_value = "365d", value_parser = parse_validity)]
         life: Duration,
     },
-    /// Replace a certificate that is still valid by one like it
+    /// Renew a certificate before it expires
     #[command(after_help = RENEW_EXAMPLE)]
     Renew {
         /// The directory with ca.crt, tls.crt and tls.key
         directory: PathBuf,
-        /// How long the new one is valid
-        #[arg(long = "for", value_name = "TIME", default_value = "365d", value_parser = life)]
+        /// How long the new certificate is valid
+        #[arg(long = "for", value_name = "TIME", default_value = "365d", value_parser = parse_validity)]
         life: Duration,
     },
 }
 
-/// JSON of `efc token create`.
+/// The JSON output of `efc token create`.
 #[derive(Debug, Serialize)]
 struct Token {
     role: &'static str,
@@ -83,38 +86,38 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<()> 
     match command {
         TokenCommand::Create { role, datasets, name, life } => {
             let key = NewKey::new()?;
-            let made =
+            let issued =
                 context.master()?.certify(Some((role, datasets.permissions())), &name, life, key.public()).await?;
-            let token = key.with(made.0, made.1).token();
+            let token = key.into_certificate(issued.0, issued.1).token();
             context.print(&Token { role: role.name(), token }, |t| t.token.clone())
         }
         TokenCommand::Use { name, token, to, life } => {
-            // It is a certificate itself, so it serves until the masters have made the other one.
-            Certificate::of_token(&token)?.write(&to)?;
-            ask_for_new(context, &to, &name, life).await?.write(&to)?;
-            println!("{} has a certificate for {name}. Give it with --pki.", to.display());
+            // The token is itself a certificate. Use it to authenticate the request for the real
+            // one.
+            Certificate::from_token(&token)?.write(&to)?;
+            request_certificate(context, &to, &name, life).await?.write(&to)?;
+            println!("{} now contains a certificate for {name}. Pass it with --pki.", to.display());
             Ok(())
         }
         TokenCommand::Renew { directory, life } => {
             let own = Trust::load(&directory)?.own().map(|own| own.name.clone()).unwrap_or_default();
-            let new = ask_for_new(context, &directory, &own, life).await?;
+            let new = request_certificate(context, &directory, &own, life).await?;
             let before = Certificate::read(&directory)?;
-            if !before.believes(&new.authority) {
-                let text = "the masters have another authority than this certificate believes, so nobody would believe \
-                            the new one: give them the present authority, and start them again";
+            if !before.trusts(&new.authority) {
+                let text = "the masters sign with another authority than this directory trusts, so the new certificate would be rejected; restart them with the current authority";
                 return Err(Error::new(Kind::Invalid, text).with("directory", directory.display()));
             }
-            // Whom the holder believes is not for a timer to change.
+            // Keep the trusted authorities. Renewal runs unattended, so it must not change them.
             Certificate { authority: before.authority, ..new }.write(&directory)?;
-            println!("{} has a new certificate for {own}.", directory.display());
+            println!("{} now contains a new certificate for {own}.", directory.display());
             Ok(())
         }
     }
 }
 
-/// Has the masters make a certificate like the one in `dir`.
-async fn ask_for_new(context: &Context, dir: &Path, name: &str, life: Duration) -> Result<Certificate> {
+/// Requests a new certificate with the same role and permissions as the one in `dir`.
+async fn request_certificate(context: &Context, dir: &Path, name: &str, validity: Duration) -> Result<Certificate> {
     let key = NewKey::new()?;
-    let (authority, certificate) = context.master_with(dir)?.certify(None, name, life, key.public()).await?;
-    Ok(key.with(authority, certificate))
+    let (authority, certificate) = context.master_with(dir)?.certify(None, name, validity, key.public()).await?;
+    Ok(key.into_certificate(authority, certificate))
 }

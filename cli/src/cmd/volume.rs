@@ -1,68 +1,71 @@
-//! `efc volume`: directories with limits of their own, as Kubernetes' volumes have them.
+//! `efc volume`: manages volumes.
+//!
+//! A volume is a directory with a quota and rate limits that all mounts enforce. The CSI driver
+//! uses the same mechanism for Kubernetes volumes.
 
 use crate::context::Context;
 use crate::output::{ago, fields, percent};
-use crate::table::Table;
+use crate::table::TextTable;
 use clap::{Args, Subcommand};
-use efc_common::amount::{Amount, Pace};
+use efc_common::amount::{Amount, IoLimits};
 use efc_common::error::Context as _;
 use efc_common::source::SourceSpec;
 use efc_common::units::{parse_bytes, show_bytes};
 use efc_common::{Error, Kind, Result};
 use efc_fuse::options::MountOptions;
-use efc_fuse::resolve::store_of;
-use efc_fuse::volumes::origin::Origin;
+use efc_fuse::resolve::resolve_single;
+use efc_fuse::volumes::origin::VolumeOrigin;
 use efc_proto::control::{UseVolumesRequest, Volume as Wire, VolumeUse};
-use efc_proto::convert::{amount, amount_wire, pace, pace_wire};
+use efc_proto::convert::{amount, amount_wire, io_limits_from_wire, io_limits_to_wire};
 use serde::Serialize;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeCommand {
-    /// Give a directory limits. All mounts of the cluster keep to them at once.
+    /// Set limits on a directory. All mounts in the cluster enforce them immediately.
     #[command(
         after_help = "Examples:\n  efc volume create team-a s3://data/team-a --size 500GiB --secret dir:/etc/efc/s3 \
 -O endpoint=https://s3.example.com\n  efc volume create home nfs://nas/export/home --size 2TiB --files 5000000"
     )]
     Create(CreateArgs),
-    /// All volumes with their use.
+    /// List all volumes and their usage.
     #[command(after_help = "Example: efc volume list -o json")]
     List,
-    /// One volume.
+    /// Show a volume.
     #[command(after_help = "Example: efc volume show team-a")]
     Show {
-        /// Its name
+        /// The name of the volume
         name: String,
     },
-    /// Change limits and pace, at once and without a new mount.
+    /// Change quotas and rate limits. Takes effect immediately, without remounting.
     #[command(
         after_help = "Examples:\n  efc volume set team-a --size 1TiB\n  efc volume set team-a --bandwidth 200MiB"
     )]
     Set(SetArgs),
-    /// Count again what is in the directory, because something else than EFC has changed it.
+    /// Recount a volume's usage after its directory was changed outside EFC.
     #[command(after_help = "Example: efc volume count team-a")]
     Count {
-        /// Its name
+        /// The name of the volume
         name: String,
         #[command(flatten)]
         secret: SecretArgs,
     },
-    /// Forget the limits; the directory stays.
+    /// Remove the limits, but keep the directory.
     #[command(after_help = "Example: efc volume delete team-a")]
     Delete {
-        /// Its name
+        /// The name of the volume
         name: String,
     },
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
-    /// Its name
+    /// The name of the volume
     name: String,
-    /// The directory, as a source of `efc mount`
+    /// The directory, in the source syntax of `efc mount`
     source: String,
     #[command(flatten)]
-    settings: Settings,
-    /// Option of the source (`efc mount --help` lists them); may be repeated
+    settings: LimitArgs,
+    /// A source option (see `efc mount --help`); may be repeated
     #[arg(short = 'O', value_name = "KEY=VALUE")]
     options: Vec<String>,
     #[command(flatten)]
@@ -71,28 +74,28 @@ pub(crate) struct CreateArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct SetArgs {
-    /// Its name
+    /// The name of the volume
     name: String,
     #[command(flatten)]
-    settings: Settings,
+    settings: LimitArgs,
 }
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
-struct Settings {
-    /// Limit for the lengths of all files together, for example 500GiB; 0: none
+struct LimitArgs {
+    /// Maximum total size of all files, for example 500GiB; 0 means unlimited
     #[arg(long, allow_negative_numbers = true)]
     size: Option<String>,
-    /// Limit for the number of files and directories; 0: none
+    /// Maximum number of files and directories; 0 means unlimited
     #[arg(long, allow_negative_numbers = true)]
     files: Option<i64>,
-    /// Bytes that each mount may read and write a second, for example 200MiB; 0: no limit
+    /// Bytes per second that each mount may read and write, for example 200MiB; 0 means unlimited
     #[arg(long)]
     bandwidth: Option<String>,
-    /// Reads and writes that each mount may do a second; 0: no limit
+    /// Reads and writes per second for each mount; 0 means unlimited
     #[arg(long)]
     request_rate: Option<String>,
-    /// How far ahead each mount reads a file, for example 64MiB; 0: as its own option says
+    /// Read-ahead size for each mount, for example 64MiB; 0 uses the mount's own option
     #[arg(long)]
     readahead: Option<String>,
 }
@@ -104,63 +107,64 @@ pub(crate) struct SecretArgs {
     secret: String,
 }
 
-impl Settings {
-    /// The limit that is given, and what is not given of it as it is.
-    fn limit(&self, now: Amount) -> Result<Amount> {
+impl LimitArgs {
+    /// Returns the `current` quota, overridden by the options that were given.
+    fn limit(&self, current: Amount) -> Result<Amount> {
         let bytes = match &self.size {
             Some(text) => i64::try_from(parse_bytes(text).context("--size")?).unwrap_or(i64::MAX),
-            None => now.bytes,
+            None => current.bytes,
         };
-        Ok(Amount { bytes, files: self.files.unwrap_or(now.files) })
+        Ok(Amount { bytes, files: self.files.unwrap_or(current.files) })
     }
 
-    /// The same for the pace.
-    fn pace(&self, mut now: Pace) -> Result<Pace> {
+    /// Returns the `current` I/O limits, overridden by the options that were given.
+    fn io_limits(&self, mut current: IoLimits) -> Result<IoLimits> {
         let given =
             [("bandwidth", &self.bandwidth), ("request_rate", &self.request_rate), ("readahead", &self.readahead)];
         for (name, value) in given {
-            value.as_ref().map_or(Ok(()), |value| now.set(name, value))?;
+            value.as_ref().map_or(Ok(()), |value| current.set(name, value))?;
         }
-        Ok(now)
+        Ok(current)
     }
 }
 
-/// JSON of `efc volume`.
+/// The JSON output of `efc volume`.
 #[derive(Debug, Serialize)]
-struct Volume {
-    /// Its name.
+struct VolumeReport {
     name: String,
     /// URL of the directory.
     source: String,
-    /// 0: none.
+    /// The quota. A value of 0 means unlimited.
     limit: Amount,
     used: Amount,
-    pace: Pace,
-    /// What becomes of the directory when Kubernetes deletes the volume: `delete`, `archive` or `keep`.
+    /// The rate limits and read-ahead size of each mount.
+    pace: IoLimits,
+    /// What happens to the directory when Kubernetes deletes the volume: `delete`, `archive` or
+    /// `keep`.
     on_delete: String,
-    /// When it was made, Unix milliseconds.
+    /// The creation time in Unix milliseconds.
     created_ms: u64,
 }
 
-/// JSON of `efc volume list`.
+/// The JSON output of `efc volume list`.
 #[derive(Debug, Serialize)]
-struct Listing {
-    volumes: Vec<Volume>,
+struct VolumeList {
+    volumes: Vec<VolumeReport>,
 }
 
 fn spec_of(wire: &Wire) -> Result<SourceSpec> {
     SourceSpec::from_record(&wire.source_json).map_err(|e| e.with("volume", &wire.name))
 }
 
-impl Volume {
-    fn new(wire: Wire) -> Result<Volume> {
+impl VolumeReport {
+    fn new(wire: Wire) -> Result<VolumeReport> {
         let url = spec_of(&wire)?.url();
         let source = [url.trim_end_matches('/'), &wire.path].join("/");
-        Ok(Volume {
+        Ok(VolumeReport {
             source: source.trim_end_matches('/').into(),
             limit: amount(wire.limit),
             used: amount(wire.used),
-            pace: pace(wire.pace),
+            pace: io_limits_from_wire(wire.io_limits),
             name: wire.name,
             on_delete: wire.on_delete,
             created_ms: wire.created_ms,
@@ -171,31 +175,34 @@ impl Volume {
 pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()> {
     let master = context.master()?;
     let shown = |wire: Wire, what: &str| {
-        context.print(&Volume::new(wire)?, |v| format!("volume {} {what}: {}", v.name, use_of(v)))
+        context.print(&VolumeReport::new(wire)?, |v| format!("volume {} {what}: {}", v.name, use_of(v)))
     };
     match command {
-        VolumeCommand::Create(a) => shown(create(context, a).await?, "is there"),
+        VolumeCommand::Create(a) => shown(create(context, a).await?, "is ready"),
         VolumeCommand::List => {
-            let volumes = master.list_volumes().await?.into_iter().map(Volume::new).collect::<Result<_>>()?;
-            context.print(&Listing { volumes }, |l| table(&l.volumes))
+            let volumes = master.list_volumes().await?.into_iter().map(VolumeReport::new).collect::<Result<_>>()?;
+            context.print(&VolumeList { volumes }, |l| table(&l.volumes))
         }
-        VolumeCommand::Show { name } => context.print(&Volume::new(master.get_volume(&name).await?)?, details),
+        VolumeCommand::Show { name } => context.print(&VolumeReport::new(master.get_volume(&name).await?)?, details),
         VolumeCommand::Set(a) => {
             let now = master.get_volume(&a.name).await?;
-            let (limit, pace) = (a.settings.limit(amount(now.limit))?, a.settings.pace(pace(now.pace))?);
-            shown(master.change_volume(&a.name, Some(limit), Some(pace)).await?, "is changed")
+            let (limit, pace) =
+                (a.settings.limit(amount(now.limit))?, a.settings.io_limits(io_limits_from_wire(now.io_limits))?);
+            shown(master.change_volume(&a.name, Some(limit), Some(pace)).await?, "was updated")
         }
         VolumeCommand::Count { name, secret } => {
             let wire = master.get_volume(&name).await?;
             let spec = SourceSpec { secret: secret.secret.parse()?, ..spec_of(&wire)? };
-            let found = Origin::connect(&spec, None).await?.count(&wire.path).await?;
+            let found = VolumeOrigin::connect(&spec, None).await?.count(&wire.path).await?;
+            // The masters track usage as changes that mounts report, so report the difference under
+            // a random mount id.
             let used = amount_wire(found - amount(wire.used));
             let correction = VolumeUse { volume: wire.id, number: 1, used, ..VolumeUse::default() };
             let mount = rand::random();
             master.use_volumes(UseVolumesRequest { mount, uses: vec![correction], ..Default::default() }).await?;
             shown(master.get_volume(&name).await?, "was counted")
         }
-        VolumeCommand::Delete { name } => shown(master.delete_volume(&name).await?, "is forgotten"),
+        VolumeCommand::Delete { name } => shown(master.delete_volume(&name).await?, "was deleted"),
     }
 }
 
@@ -204,8 +211,8 @@ async fn create(context: &Context, args: CreateArgs) -> Result<Wire> {
     texts.push(format!("secret={}", args.secret.secret));
     texts.push(format!("master={}", context.master()?.addrs().join(";")));
     let options = MountOptions::parse(&texts, (0, 0))?;
-    let spec = store_of(&args.source, &options).await?;
-    let used = Origin::connect(&spec, None).await?.count("").await?;
+    let spec = resolve_single(&args.source, &options).await?;
+    let used = VolumeOrigin::connect(&spec, None).await?.count("").await?;
     let source_json = serde_json::to_string(&spec)
         .map_err(|e| Error::new(Kind::Invalid, format!("source {}", args.source)).caused_by(e))?;
     let volume = Wire {
@@ -213,14 +220,18 @@ async fn create(context: &Context, args: CreateArgs) -> Result<Wire> {
         source_json,
         on_delete: "keep".into(),
         limit: amount_wire(args.settings.limit(Amount::ZERO)?),
-        pace: pace_wire(args.settings.pace(Pace::default())?),
+        io_limits: io_limits_to_wire(args.settings.io_limits(IoLimits::default())?),
         used: amount_wire(used),
         ..Wire::default()
     };
-    let (master, wanted) = (context.master()?, volume.pace);
-    let made = master.create_volume(volume).await?;
-    // It was there already, with the same limit.
-    if made.pace == wanted { Ok(made) } else { master.change_volume(&made.name, None, Some(pace(wanted))).await }
+    let (master, wanted) = (context.master()?, volume.io_limits);
+    let created = master.create_volume(volume).await?;
+    // If the volume already existed with the same quota, its I/O limits may still need updating.
+    if created.io_limits == wanted {
+        Ok(created)
+    } else {
+        master.change_volume(&created.name, None, Some(io_limits_from_wire(wanted))).await
+    }
 }
 
 fn show_limit(limit: i64, show: impl Fn(u64) -> String) -> String {
@@ -231,7 +242,7 @@ fn bytes(n: i64) -> String {
     show_bytes(n.max(0) as u64)
 }
 
-fn use_of(v: &Volume) -> String {
+fn use_of(v: &VolumeReport) -> String {
     let limit = show_limit(v.limit.bytes, show_bytes);
     format!(
         "{} of {limit}, {} files of {}",
@@ -244,8 +255,8 @@ fn use_of(v: &Volume) -> String {
     }
 }
 
-fn table(volumes: &[Volume]) -> String {
-    let mut t = Table::new(&["NAME", "SOURCE", "SIZE", "USED", "", "FILES", "CREATED"]);
+fn table(volumes: &[VolumeReport]) -> String {
+    let mut t = TextTable::new(&["NAME", "SOURCE", "SIZE", "USED", "", "FILES", "CREATED"]);
     for v in volumes {
         let part = percent(v.used.bytes.max(0) as u64, v.limit.bytes as u64);
         let (size, files) = (show_limit(v.limit.bytes, show_bytes), v.used.files.to_string());
@@ -254,15 +265,15 @@ fn table(volumes: &[Volume]) -> String {
     t.to_string()
 }
 
-fn details(v: &Volume) -> String {
+fn details(v: &VolumeReport) -> String {
     fields(&[
         ("name", v.name.clone()),
         ("source", v.source.clone()),
         ("size", format!("{} of {}", bytes(v.used.bytes), show_limit(v.limit.bytes, show_bytes))),
         ("files", format!("{} of {}", v.used.files, show_limit(v.limit.files, |n| n.to_string()))),
-        ("bandwidth", show_limit(v.pace.bandwidth as i64, |n| format!("{}/s of each mount", show_bytes(n)))),
-        ("request rate", show_limit(v.pace.request_rate as i64, |n| format!("{n}/s of each mount"))),
-        ("readahead", if v.pace.readahead == 0 { "of the mount".into() } else { show_bytes(v.pace.readahead) }),
+        ("bandwidth", show_limit(v.pace.bandwidth as i64, |n| format!("{}/s per mount", show_bytes(n)))),
+        ("request rate", show_limit(v.pace.request_rate as i64, |n| format!("{n}/s per mount"))),
+        ("readahead", if v.pace.readahead == 0 { "set by each mount".into() } else { show_bytes(v.pace.readahead) }),
         ("on delete", v.on_delete.clone()),
         ("created", ago(v.created_ms)),
     ])

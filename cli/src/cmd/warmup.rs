@@ -1,9 +1,14 @@
-//! `efc warmup`: fills the workers' cache with files before they are read. Nothing passes through this process: workers fetch from
-//! the origin and say how much that was. What is cached already costs the origin nothing, so the command can be repeated.
+//! `efc warmup`: loads files into the workers' cache before they are read.
+//!
+//! No file data passes through this process. The workers fetch it from the origin and report the
+//! amount. Cached data is not fetched again, so repeating the command is cheap.
+//!
+//! This process walks `dataset://` paths itself. For a local path, it delegates the warm-up to the
+//! process that serves the mount.
 
 use crate::context::Context;
-use crate::dataset::{DatasetPath, Found, each_file};
-use crate::mounts::{self, WarmLine};
+use crate::dataset::{DatasetFile, DatasetPath, each_file};
+use crate::mounts::{self, WarmupUpdate};
 use crate::progress::{Failure, Progress};
 use clap::Args;
 use efc_client::warm::track;
@@ -32,13 +37,14 @@ const EXAMPLES: &str = "Examples:\n  efc warmup dataset://images/train\n  efc wa
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct WarmupArgs {
-    /// Files or directories (with all below them): dataset://name/path, or a path inside an EFC mount.
+    /// Files or directories to load recursively: dataset://name/path, or a path in an EFC mount.
     #[arg(required_unless_present_any = ["list_from", "cancel"])]
     paths: Vec<OsString>,
-    /// Read more paths from a file, one a line (`-`: stdin); lines that begin with # are skipped.
+    /// Read more paths from a file (`-` for stdin), one per line; lines starting with # are
+    /// skipped.
     #[arg(long, value_name = "FILE")]
     list_from: Option<PathBuf>,
-    /// Blocks of 4 MiB filled at once.
+    /// Number of 4 MiB blocks to load concurrently.
     #[arg(long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=4096))]
     concurrency: u32,
     /// Only count files, bytes and the requests the origin would get.
@@ -49,36 +55,37 @@ pub(crate) struct WarmupArgs {
     cancel: Option<u64>,
 }
 
-/// JSON of `efc warmup`.
+/// The JSON output of `efc warmup`.
 #[derive(Debug, Serialize)]
-struct Report {
-    /// Nothing was fetched, only counted.
+struct WarmupReport {
+    /// Whether the files were only counted.
     dry_run: bool,
-    /// Ctrl-C ended it early.
+    /// Whether Ctrl-C interrupted the warm-up.
     cancelled: bool,
-    /// Files that are wholly in the cache now; 0 in a dry run.
+    /// Files that are now fully cached. Always 0 in a dry run.
     files: u64,
     /// Files found.
     files_total: u64,
-    /// Bytes that are in the cache now; 0 in a dry run.
+    /// Bytes that are now cached. Always 0 in a dry run.
     bytes: u64,
     /// Bytes found.
     bytes_total: u64,
-    /// Of `bytes`: fetched from the origin for this command.
+    /// The part of `bytes` that was fetched from the origin for this command.
     origin_bytes: u64,
-    /// Of `bytes`: there already.
+    /// The part of `bytes` that was already cached.
     cached_bytes: u64,
-    /// Range requests that filling an empty cache with these files takes; null when another process did the work.
+    /// The number of range requests needed to load these files into an empty cache. Null if a mount
+    /// process did any of the work.
     gets_max: Option<u64>,
-    /// How long it took.
+    /// The duration of the warm-up.
     seconds: f64,
-    /// Paths that failed.
+    /// The number of paths that failed.
     failed: u64,
-    /// The first 10,000 of them.
+    /// The first 10,000 failures.
     errors: Vec<Failure>,
 }
 
-/// What is to be warmed.
+/// The paths to warm up.
 #[derive(Debug, Default, PartialEq)]
 struct Targets {
     datasets: Vec<DatasetPath>,
@@ -96,7 +103,7 @@ pub(crate) async fn run(context: &Context, args: WarmupArgs) -> Result<()> {
     if let Some(file) = &args.list_from {
         paths.extend(read_list(file)?);
     }
-    let targets = sort(&paths)?;
+    let targets = group_paths(&paths)?;
     let progress = Progress::new();
     let cancelled = progress.drive(warm(context, &targets, args.concurrency as usize, args.dry_run, &progress)).await?;
     let report = report(&progress, args.dry_run, cancelled, targets.mounts.is_empty() || args.dry_run);
@@ -104,17 +111,22 @@ pub(crate) async fn run(context: &Context, args: WarmupArgs) -> Result<()> {
     progress.verdict(cancelled, "warmed")
 }
 
-async fn warm(context: &Context, targets: &Targets, at_once: usize, dry_run: bool, progress: &Progress) -> Result<()> {
+async fn warm(
+    context: &Context,
+    targets: &Targets,
+    concurrency: usize,
+    dry_run: bool,
+    progress: &Progress,
+) -> Result<()> {
     if !targets.datasets.is_empty() {
         let cluster = context.cluster().await?;
         if cluster.ring.is_empty() && !dry_run {
-            let what =
-                "the cluster has no live cache worker to warm; start one with `efc worker` (`efc workers` shows all)";
+            let what = "the cluster has no live cache worker to warm; start one with `efc worker` (`efc workers` lists all workers)";
             return Err(Error::new(Kind::Unavailable, what));
         }
-        let work = async |files: BoxStream<'static, Found>| match dry_run {
+        let work = async |files: BoxStream<'static, DatasetFile>| match dry_run {
             true => files.for_each(async |_| ()).await,
-            false => fill(files, at_once, progress).await,
+            false => fill(files, concurrency, progress).await,
         };
         let walk = each_file(&cluster, &targets.datasets, progress, work);
         if dry_run {
@@ -134,48 +146,49 @@ async fn warm(context: &Context, targets: &Targets, at_once: usize, dry_run: boo
     Ok(())
 }
 
-/// How the dashboard shows a warm-up of these paths. There is at least one.
+/// Describes a warm-up of `paths` for the dashboard. `paths` must not be empty.
 fn job_for(paths: &[DatasetPath]) -> Job {
     let more = if paths.len() > 1 { format!(" and {} more", paths.len() - 1) } else { String::new() };
     Job { dataset: paths[0].name.clone(), path: crate::dataset::show(&paths[0].parts) + &more, ..Job::default() }
 }
 
-/// A file whose blocks are being filled.
+/// A file whose blocks are being loaded.
 struct Filling {
-    found: Found,
+    found: DatasetFile,
     blocks_left: AtomicU64,
     failed: AtomicBool,
 }
 
-async fn fill(files: BoxStream<'static, Found>, at_once: usize, progress: &Progress) {
+async fn fill(files: BoxStream<'static, DatasetFile>, concurrency: usize, progress: &Progress) {
     let blocks = files.flat_map(|found| {
         let mut ranges: Vec<Range<u64>> = split_blocks(0..found.file.size).collect();
         if ranges.is_empty() {
-            // An empty file has one empty range, so that it is counted when its turn comes.
+            // Give an empty file one empty range, so that `fill_block` counts it as completed.
             ranges.push(0..0);
         }
         let left = AtomicU64::new(ranges.len() as u64);
         let file = Arc::new(Filling { found, blocks_left: left, failed: AtomicBool::new(false) });
         iter(ranges.into_iter().map(move |r| (file.clone(), r)))
     });
-    blocks.for_each_concurrent(at_once, async |(file, range)| fill_block(&file, range, progress).await).await;
+    blocks.for_each_concurrent(concurrency, async |(file, range)| fill_block(&file, range, progress).await).await;
 }
 
 async fn fill_block(file: &Filling, range: Range<u64>, progress: &Progress) {
     let bytes = range.end - range.start;
-    let Found { path, origin, file: version } = &file.found;
+    let DatasetFile { path, origin, file: version } = &file.found;
     if bytes > 0 && !file.failed.load(Ordering::Relaxed) {
         match origin.peers.fill(version, range).await {
             Ok(from_origin) => {
                 progress.bytes.fetch_add(bytes, Ordering::Relaxed);
                 progress.origin_bytes.fetch_add(from_origin, Ordering::Relaxed);
             }
-            // One failure a file is told.
+            // Report only the first failure of each file.
             Err(e) if !file.failed.swap(true, Ordering::Relaxed) => progress.fail(path, &explain(e)),
             Err(_) => {}
         }
     }
-    // The last one to end sees what all others did.
+    // The last block to finish completes the file. `AcqRel` makes the failures of the other blocks
+    // visible to it.
     if file.blocks_left.fetch_sub(1, Ordering::AcqRel) > 1 || file.failed.load(Ordering::Relaxed) {
         return;
     }
@@ -189,60 +202,64 @@ async fn fill_block(file: &Filling, range: Range<u64>, progress: &Progress) {
 
 fn explain(e: Error) -> Error {
     match e.kind() {
-        Kind::Stale => Error::new(Kind::Stale, "it changed since its directory was listed; run the warm-up again"),
+        Kind::Stale => {
+            Error::new(Kind::Stale, "the file changed since its directory was listed; run the warm-up again")
+        }
         _ => e,
     }
 }
 
 async fn warm_mounted(mountpoint: &Path, paths: &[String], progress: &Progress) -> Result<()> {
-    let mut told = Told::new(mountpoint, progress);
-    mounts::warm(mountpoint, paths, |line| told.add(line)).await
+    let mut tracker = WarmupTracker::new(mountpoint, progress);
+    mounts::warm(mountpoint, paths, |line| tracker.add(line)).await
 }
 
-/// Counts what a warm-up tells of itself. Each of its lines has totals.
-pub(crate) struct Told<'a> {
+/// Applies the cumulative updates of one warm-up to a [`Progress`], which may cover several.
+pub(crate) struct WarmupTracker<'a> {
     mountpoint: &'a Path,
     progress: &'a Progress,
-    before: WarmLine,
+    before: WarmupUpdate,
 }
 
-impl Told<'_> {
-    /// Of paths below `mountpoint`.
-    pub(crate) fn new<'a>(mountpoint: &'a Path, progress: &'a Progress) -> Told<'a> {
-        Told { mountpoint, progress, before: WarmLine::default() }
+impl WarmupTracker<'_> {
+    /// Creates a tracker that reports failed paths under `mountpoint`.
+    pub(crate) fn new<'a>(mountpoint: &'a Path, progress: &'a Progress) -> WarmupTracker<'a> {
+        WarmupTracker { mountpoint, progress, before: WarmupUpdate::default() }
     }
 
-    /// One line more.
-    pub(crate) fn add(&mut self, line: WarmLine) {
+    /// Adds the progress made since the previous update.
+    pub(crate) fn add(&mut self, update: WarmupUpdate) {
         let (progress, before) = (self.progress, &self.before);
         let add = |to: &AtomicU64, now: u64, then: u64| to.fetch_add(now.saturating_sub(then), Ordering::Relaxed);
-        add(&progress.files, line.files, before.files);
-        add(&progress.files_total, line.files_total, before.files_total);
-        add(&progress.bytes, line.bytes, before.bytes);
-        add(&progress.bytes_total, line.bytes_total, before.bytes_total);
-        add(&progress.origin_bytes, line.origin_bytes, before.origin_bytes);
-        let new = line.errors.iter().filter(|e| !before.errors.contains(e));
+        add(&progress.files, update.files, before.files);
+        add(&progress.files_total, update.files_total, before.files_total);
+        add(&progress.bytes, update.bytes, before.bytes);
+        add(&progress.bytes_total, update.bytes_total, before.bytes_total);
+        add(&progress.origin_bytes, update.origin_bytes, before.origin_bytes);
+        let new = update.errors.iter().filter(|e| !before.errors.contains(e));
         new.for_each(|e| progress.fail_text(failure(self.mountpoint, e)));
-        if line.done {
-            progress.fail_untold(line.failed.saturating_sub(line.errors.len() as u64));
+        if update.done {
+            progress.count_unlisted_failures(update.failed.saturating_sub(update.errors.len() as u64));
         }
-        self.before = line;
+        self.before = update;
     }
 }
 
-/// A failure as a mount process tells it.
-fn failure(mountpoint: &Path, told: &serde_json::Value) -> Failure {
-    let field = |name: &str| told.get(name).and_then(|v| v.as_str());
+/// Converts a failure reported by a mount process, which is a string or an object with `path` and
+/// `error`.
+fn failure(mountpoint: &Path, reported: &serde_json::Value) -> Failure {
+    let field = |name: &str| reported.get(name).and_then(|v| v.as_str());
     let path = field("path").map_or_else(|| mountpoint.to_path_buf(), |p| mountpoint.join(p.trim_start_matches('/')));
-    let error = told.as_str().or(field("error")).map_or_else(|| told.to_string(), str::to_string);
+    let error = reported.as_str().or(field("error")).map_or_else(|| reported.to_string(), str::to_string);
     Failure { path: path.display().to_string(), error }
 }
 
-/// Counts files as the mount shows them. Blocks the thread: a dry run has nothing else to do, and Ctrl-C ends the process.
+/// Counts files by walking the mounted file system. This blocks the thread, which is acceptable
+/// because a dry run has no other work.
 fn count_mounted(mountpoint: &Path, paths: &[String], progress: &Progress) {
     let mut todo: Vec<PathBuf> = paths.iter().map(|p| mountpoint.join(p)).collect();
     while let Some(path) = todo.pop() {
-        let looked = path.symlink_metadata().and_then(|m| {
+        let visited = path.symlink_metadata().and_then(|m| {
             if m.is_file() {
                 progress.found(m.len());
             } else if m.is_dir() {
@@ -252,13 +269,13 @@ fn count_mounted(mountpoint: &Path, paths: &[String], progress: &Progress) {
             }
             Ok(())
         });
-        if let Err(e) = looked {
+        if let Err(e) = visited {
             progress.fail(&path.display().to_string(), &Error::from(e));
         }
     }
 }
 
-/// The paths of a list file.
+/// Reads the paths in a `--list-from` file.
 fn read_list(file: &Path) -> Result<Vec<OsString>> {
     let text = if file.as_os_str() == "-" {
         let mut text = Vec::new();
@@ -271,7 +288,7 @@ fn read_list(file: &Path) -> Result<Vec<OsString>> {
     Ok(lines.filter(|l| !l.is_empty() && !l.starts_with(b"#")).map(|l| OsStr::from_bytes(l).to_os_string()).collect())
 }
 
-fn sort(paths: &[OsString]) -> Result<Targets> {
+fn group_paths(paths: &[OsString]) -> Result<Targets> {
     let mut targets = Targets::default();
     for path in paths {
         match DatasetPath::parse(path)? {
@@ -283,15 +300,15 @@ fn sort(paths: &[OsString]) -> Result<Targets> {
         }
     }
     if targets == Targets::default() {
-        return Err(Error::new(Kind::Invalid, "the list names no path; write one a line"));
+        return Err(Error::new(Kind::Invalid, "the list contains no paths; write one path per line"));
     }
     Ok(targets)
 }
 
-fn report(p: &Progress, dry_run: bool, cancelled: bool, own: bool) -> Report {
+fn report(p: &Progress, dry_run: bool, cancelled: bool, blocks_counted: bool) -> WarmupReport {
     let get = |n: &AtomicU64| n.load(Ordering::Relaxed);
     let (failed, errors) = p.failures();
-    Report {
+    WarmupReport {
         dry_run,
         cancelled,
         files: get(&p.files),
@@ -300,14 +317,14 @@ fn report(p: &Progress, dry_run: bool, cancelled: bool, own: bool) -> Report {
         bytes_total: get(&p.bytes_total),
         origin_bytes: get(&p.origin_bytes),
         cached_bytes: get(&p.bytes).saturating_sub(get(&p.origin_bytes)),
-        gets_max: own.then(|| get(&p.blocks_total)),
+        gets_max: blocks_counted.then(|| get(&p.blocks_total)),
         seconds: p.elapsed().as_secs_f64(),
         failed,
         errors,
     }
 }
 
-fn show(r: &Report) -> String {
+fn show(r: &WarmupReport) -> String {
     if r.dry_run {
         let gets = r.gets_max.unwrap_or_default();
         return format!("{} files, {}; an empty cache takes {gets} GETs", r.files_total, show_bytes(r.bytes_total));
@@ -329,24 +346,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_are_read_and_sorted() {
+    fn list_files_are_read_and_grouped() {
         let dir = tempfile::tempdir().expect("dir");
         let list = dir.path().join("list");
         std::fs::write(&list, "# all\ndataset://x/a b\r\n\ndataset://y\n").expect("write");
-        let targets = sort(&read_list(&list).expect("read")).expect("sort");
+        let targets = group_paths(&read_list(&list).expect("read")).expect("sort");
         let shown: Vec<String> = targets.datasets.iter().map(ToString::to_string).collect();
         assert_eq!(shown, ["dataset://x/a b", "dataset://y/"]);
-        assert!(sort(&[]).is_err_and(|e| e.is(Kind::Invalid)));
-        assert!(sort(&["/proc".into()]).is_err_and(|e| e.to_string().contains("EFC mount")));
+        assert!(group_paths(&[]).is_err_and(|e| e.is(Kind::Invalid)));
+        assert!(group_paths(&["/proc".into()]).is_err_and(|e| e.to_string().contains("EFC mount")));
         assert!(read_list(&dir.path().join("none")).is_err_and(|e| e.is(Kind::NotFound)));
     }
 
     #[test]
-    fn failures_of_a_mount_are_named() {
-        let told = |v| failure(Path::new("/mnt"), &v);
-        let text = told(serde_json::json!("no"));
+    fn failures_from_a_mount_get_a_full_path() {
+        let convert = |v| failure(Path::new("/mnt"), &v);
+        let text = convert(serde_json::json!("no"));
         assert_eq!((text.path.as_str(), text.error.as_str()), ("/mnt", "no"));
-        let object = told(serde_json::json!({ "path": "/a/b", "error": "gone" }));
+        let object = convert(serde_json::json!({ "path": "/a/b", "error": "gone" }));
         assert_eq!((object.path.as_str(), object.error.as_str()), ("/mnt/a/b", "gone"));
     }
 

@@ -1,9 +1,11 @@
-//! `efc why`: the page "Why?" in a terminal. A local path needs only its mount, and no master.
+//! `efc why`: explains slow reads and cache misses, like the dashboard's "Why?" page.
+//!
+//! For a local path, it queries the mount process directly and needs no master.
 
 use super::dashboard::page;
 use crate::context::Context;
 use crate::mounts;
-use crate::table::{Table, show};
+use crate::table::{TextTable, printable};
 use clap::Args;
 use efc_common::units::{show_bytes, show_micros};
 use efc_common::{Error, Kind, Result};
@@ -18,11 +20,11 @@ use std::path::Path;
     after_help = "Examples:\n  efc why /mnt\n  efc why /mnt/train/a.tar\n  efc why dataset://images/train --master m1:7480"
 )]
 pub(crate) struct WhyArgs {
-    /// A mountpoint, a path in a mount, or dataset://NAME/PATH to ask the mounts of a dataset
+    /// A mountpoint, a path in a mount, or dataset://NAME/PATH to query the mounts of a dataset
     path: String,
 }
 
-/// JSON of `efc why`.
+/// The JSON output of `efc why`.
 #[derive(Serialize)]
 struct Explanations {
     mounts: Vec<Explanation>,
@@ -33,12 +35,12 @@ pub(crate) async fn run(context: &Context, WhyArgs { path }: WhyArgs) -> Result<
         page(&context.master()?, "/why", &[("path", &path)]).await?
     } else {
         let at = mounts::locate(Path::new(&path))?;
-        vec![control::ask_for(&at.mountpoint, &Request::Why { path: at.path }).await?]
+        vec![control::query(&at.mountpoint, &Request::Why { path: at.path }).await?]
     };
     if mounts.is_empty() {
         return Err(Error::new(
             Kind::NotFound,
-            format!("no mount has {path}; `efc cache stat` shows what is cached of it"),
+            format!("no mount has {path}; `efc cache stat` shows how much of it is cached"),
         ));
     }
     context.print(&Explanations { mounts }, |all| Vec::from_iter(all.mounts.iter().map(text)).join("\n"))
@@ -63,13 +65,14 @@ fn text(why: &Explanation) -> String {
         let pod = if o.pod.is_empty() { String::new() } else { format!(" in pod {}", o.pod) };
         format!("{} (process {}{pod}) has {} open.", o.program, o.pid, o.path)
     }));
-    let summary: String = lines.iter().map(|line| show(line) + "\n").collect();
+    let summary: String = lines.iter().map(|line| printable(line) + "\n").collect();
     summary + &reads("SLOWEST READS", &why.slowest) + &reads("LATEST MISSES", &why.misses)
 }
 
 fn reads(title: &str, samples: &[ReadSample]) -> String {
     let stages = Stages::TITLES.map(str::to_uppercase);
-    let mut table = Table::new(&[&[title, "TOTAL"], &stages.each_ref().map(String::as_str)[..], &["MISS"]].concat());
+    let mut table =
+        TextTable::new(&[&[title, "TOTAL"], &stages.each_ref().map(String::as_str)[..], &["MISS"]].concat());
     for read in samples {
         let times = read.stages.unwrap_or_default().times();
         let [kernel, client, ring, memory, disk, origin, retries] =

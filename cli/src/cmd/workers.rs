@@ -1,8 +1,10 @@
-//! `efc workers`: the cache workers as the leader knows them, and what an administrator does with one.
+//! `efc workers`: lists the cache workers known to the leader, and drains, undrains or forgets one.
+//!
+//! The ring assigns cached blocks to workers. Draining a worker removes it from the ring.
 
 use crate::context::Context;
 use crate::output::{percent, span};
-use crate::table::Table;
+use crate::table::TextTable;
 use clap::{Args, Subcommand};
 use efc_common::error::Context as _;
 use efc_common::id::Incarnation;
@@ -21,81 +23,79 @@ pub(crate) struct WorkersArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Take a worker out of the ring; it goes on serving what it has.
+    /// Remove a worker from the ring; it keeps serving its cached data.
     #[command(after_help = "Example: efc workers drain w3")]
     Drain(IdArg),
     /// Put a drained worker back into the ring.
     #[command(after_help = "Example: efc workers undrain w3")]
     Undrain(IdArg),
-    /// Remove a worker that is gone for good from the list.
+    /// Remove a permanently stopped worker from the list.
     #[command(after_help = "Example: efc workers forget w3")]
     Forget(IdArg),
 }
 
 #[derive(Debug, Args)]
 struct IdArg {
-    /// Id of the worker, as `efc workers` shows it.
+    /// The worker's id, as shown by `efc workers`.
     id: String,
 }
 
-/// JSON of `efc workers`.
+/// The JSON output of `efc workers`.
 #[derive(Debug, Serialize)]
-struct Report {
+struct WorkersReport {
     /// Epoch of the ring.
     ring_epoch: u64,
-    /// All workers known, in the ring or not.
-    workers: Vec<Worker>,
+    /// All known workers, including those outside the ring.
+    workers: Vec<WorkerRow>,
 }
 
-/// One worker in the JSON of `efc workers`.
+/// One worker in the JSON output of `efc workers`.
 #[derive(Debug, Serialize)]
-struct Worker {
-    /// Id.
+struct WorkerRow {
     id: String,
-    /// `live` (in the ring), `draining` (serves, not in the ring) or `gone` (silent for too long, or left).
+    /// `live` (in the ring), `draining` (serving, but outside the ring) or `gone` (timed out or
+    /// left).
     state: &'static str,
     /// Data plane `host:port`.
     addr: String,
-    /// Its host's name.
     host: String,
     /// Failure zone, empty if none.
     zone: String,
-    /// `host:port` of its metrics, empty if none.
+    /// `host:port` of the metrics endpoint, or empty if there is none.
     metrics_addr: String,
-    /// Counts its lives.
+    /// Distinguishes the lifetimes of the worker. It increases after an expiry or restart.
     incarnation: u64,
-    /// Quota of all tiers, bytes.
+    /// The total capacity of all cache tiers.
     capacity_bytes: u64,
-    /// Of it used.
     used_bytes: u64,
     /// Segments stored.
     segments: u64,
-    /// Look-ups that found their segment.
+    /// Lookups that found their segment.
     hits: u64,
-    /// Look-ups that did not.
+    /// Lookups that did not find their segment.
     misses: u64,
-    /// hits / (hits + misses); null before the first look-up.
+    /// `hits / (hits + misses)`, or null before the first lookup.
     hit_rate: Option<f64>,
-    /// Bytes it fetched from origins.
+    /// Bytes fetched from origins.
     origin_bytes: u64,
-    /// Bytes it served.
+    /// Bytes served to clients.
     served_bytes: u64,
     /// Open data-plane connections.
     connections: u64,
-    /// Since its last heartbeat, milliseconds.
+    /// Milliseconds since the last heartbeat.
     silent_ms: u64,
 }
 
-/// JSON of `efc workers drain|undrain|forget`.
+/// The JSON output of `efc workers drain|undrain|forget`.
 #[derive(Debug, Serialize)]
-struct Changed {
-    /// The worker.
+struct ChangeReport {
+    /// The worker's id.
     id: String,
-    /// What was done: `drained`, `undrained` or `forgotten`.
+    /// `drained`, `undrained` or `forgotten`.
     done: &'static str,
-    /// Epoch of the ring after it.
+    /// The epoch of the ring after the change.
     ring_epoch: u64,
-    /// Workers in the ring after it.
+    /// The workers in the ring after the change.
     members: Vec<String>,
 }
 
@@ -108,36 +108,36 @@ pub(crate) async fn run(context: &Context, args: WorkersArgs) -> Result<()> {
 
 async fn list(context: &Context) -> Result<()> {
     let reply = context.master()?.list_workers().await?;
-    let mut workers: Vec<Worker> = reply.workers.into_iter().map(worker).collect();
+    let mut workers: Vec<WorkerRow> = reply.workers.into_iter().map(worker).collect();
     workers.sort_by(|a, b| a.id.cmp(&b.id));
-    context.print(&Report { ring_epoch: reply.epoch, workers }, table)
+    context.print(&WorkersReport { ring_epoch: reply.epoch, workers }, table)
 }
 
 async fn change(context: &Context, action: Action) -> Result<()> {
     let master = context.master()?;
-    let any_life = Incarnation(0);
+    let any_incarnation = Incarnation(0);
     let (id, done, ring) = match action {
-        Action::Drain(a) => (a.id.clone(), "drained", master.drain_worker(&a.id, any_life).await),
-        Action::Undrain(a) => (a.id.clone(), "undrained", master.undrain_worker(&a.id, any_life).await),
-        Action::Forget(a) => (a.id.clone(), "forgotten", master.leave_worker(&a.id, any_life).await),
+        Action::Drain(a) => (a.id.clone(), "drained", master.drain_worker(&a.id, any_incarnation).await),
+        Action::Undrain(a) => (a.id.clone(), "undrained", master.undrain_worker(&a.id, any_incarnation).await),
+        Action::Forget(a) => (a.id.clone(), "forgotten", master.leave_worker(&a.id, any_incarnation).await),
     };
     let ring: RingReply = match ring {
         Err(e) if e.is(Kind::NotFound) => {
             return Err(Error::new(Kind::NotFound, format!("there is no worker `{id}`; `efc workers` lists them")));
         }
         Err(e) if e.is(Kind::Busy) => {
-            return Err(e).context(format!("worker `{id}` still lives; drain it and stop it before it is forgotten"));
+            return Err(e).context(format!("worker `{id}` is still running; drain and stop it first"));
         }
         other => other?,
     };
     let live = ring.members.iter().filter(|w| w.state() == WorkerState::WorkerLive);
     let members = live.map(|w| w.id.clone()).collect();
-    context.print(&Changed { id, done, ring_epoch: ring.epoch, members }, |c| {
+    context.print(&ChangeReport { id, done, ring_epoch: ring.epoch, members }, |c| {
         format!("worker {} is {}; ring epoch {} has {} workers", c.id, c.done, c.ring_epoch, c.members.len())
     })
 }
 
-/// Name of a state.
+/// Returns the name of `state` in the output.
 pub(crate) fn state_name(state: WorkerState) -> &'static str {
     match state {
         WorkerState::WorkerLive => "live",
@@ -147,11 +147,11 @@ pub(crate) fn state_name(state: WorkerState) -> &'static str {
     }
 }
 
-fn worker(w: WorkerInfo) -> Worker {
+fn worker(w: WorkerInfo) -> WorkerRow {
     let state = state_name(w.state());
     let load = w.load.unwrap_or_default();
-    let asked = load.hits + load.misses;
-    Worker {
+    let lookups = load.hits + load.misses;
+    WorkerRow {
         id: w.id,
         state,
         addr: w.addr,
@@ -164,7 +164,7 @@ fn worker(w: WorkerInfo) -> Worker {
         segments: load.segments,
         hits: load.hits,
         misses: load.misses,
-        hit_rate: (asked > 0).then(|| load.hits as f64 / asked as f64),
+        hit_rate: (lookups > 0).then(|| load.hits as f64 / lookups as f64),
         origin_bytes: load.origin_bytes,
         served_bytes: load.served_bytes,
         connections: load.connections,
@@ -172,8 +172,8 @@ fn worker(w: WorkerInfo) -> Worker {
     }
 }
 
-fn table(r: &Report) -> String {
-    let mut t = Table::new(&["ID", "STATE", "ADDRESS", "ZONE", "CAPACITY", "USED", "USED%", "HIT RATE", "SILENT"]);
+fn table(r: &WorkersReport) -> String {
+    let mut t = TextTable::new(&["ID", "STATE", "ADDRESS", "ZONE", "CAPACITY", "USED", "USED%", "HIT RATE", "SILENT"]);
     for w in &r.workers {
         t.row([
             w.id.clone(),
@@ -184,7 +184,7 @@ fn table(r: &Report) -> String {
             show_bytes(w.used_bytes),
             percent(w.used_bytes, w.capacity_bytes),
             percent(w.hits, w.hits + w.misses),
-            // The masters do not count any further once a worker is gone.
+            // The masters stop tracking this time once a worker is gone.
             if w.state == "gone" { "-".into() } else { span(w.silent_ms) },
         ]);
     }

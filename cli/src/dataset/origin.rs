@@ -1,4 +1,8 @@
-//! One mount of a dataset, connected: its backend and the workers as its cache.
+//! Connects to one source of a dataset, and lists and looks up paths in it.
+//!
+//! A *mount* here is an entry in a dataset's definition, which attaches a source at a path. The
+//! *origin* is the storage behind the source, and a *locator* is the opaque handle by which its
+//! backend finds a file.
 
 use super::show;
 use crate::context::Cluster;
@@ -18,46 +22,48 @@ use efc_proto::convert::cache_policy;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// See the module.
-pub(crate) struct Origin {
-    /// Where in the dataset it appears.
+/// One source of a dataset, with connections to its origin and to the workers that cache it.
+pub(crate) struct ConnectedSource {
+    /// The path at which the source appears in the dataset.
     pub(crate) path: Vec<Vec<u8>>,
-    /// Identity of the store.
+    /// The id under which the workers cache this source.
     pub(crate) id: SourceId,
-    /// The origin itself.
+    /// The client for the origin.
     pub(crate) backend: DynBackend,
-    /// The workers.
+    /// The client for the workers.
     pub(crate) peers: Peers,
-    /// The dataset's policy: what is warmed is pinned.
+    /// Whether the dataset's policy requires pinning the files that a warm-up loads.
     pub(crate) pin: bool,
+    /// The maximum age of a cached listing under the dataset's consistency setting.
     max_age: Duration,
 }
 
-/// The dataset `name`.
+/// Fetches the definition of the dataset `name` from the masters.
 ///
 /// # Errors
-/// [`Kind::NotFound`] that says how to find its right name.
+/// Returns [`Kind::NotFound`], with a hint on listing datasets, if it does not exist.
 pub(crate) async fn get(master: &MasterClient, name: &str) -> Result<Dataset> {
     match master.get_dataset(name).await {
-        Err(e) if e.is(Kind::NotFound) => {
-            Err(Error::new(Kind::NotFound, format!("there is no dataset `{name}`; `efc dataset list` shows all")))
-        }
+        Err(e) if e.is(Kind::NotFound) => Err(Error::new(
+            Kind::NotFound,
+            format!("there is no dataset `{name}`; `efc dataset list` shows all datasets"),
+        )),
         other => other,
     }
 }
 
-/// The source of a dataset's mount.
+/// Parses the source of one of a dataset's mounts.
 ///
 /// # Errors
-/// As [`SourceSpec::from_record`].
+/// See [`SourceSpec::from_record`].
 pub(crate) fn source_of(dataset: &str, mount: &Mount) -> Result<SourceSpec> {
     SourceSpec::from_record(&mount.source_json).map_err(|e| e.with("dataset", dataset).with("mount", &mount.path))
 }
 
-/// Connects to a source, and to the workers as its cache.
+/// Connects to a source's origin and to the workers that cache it.
 ///
 /// # Errors
-/// What the backend has against the options or credentials.
+/// Fails if the backend rejects the options or credentials.
 pub(crate) async fn connect(
     cluster: &Cluster,
     ring: &Arc<RingWatch>,
@@ -74,23 +80,23 @@ pub(crate) async fn connect(
     Ok((connected.backend, Peers::new(ring.clone(), spec, keys, cluster.me.clone(), options)))
 }
 
-impl Origin {
+impl ConnectedSource {
     /// Connects to the origin of `mount`.
     ///
     /// # Errors
-    /// What the backend has against its options or credentials.
+    /// Fails if the backend rejects the options or credentials.
     pub(crate) async fn open(
         cluster: &Cluster,
         ring: &Arc<RingWatch>,
         dataset: &Dataset,
         mount: &Mount,
-    ) -> Result<Arc<Origin>> {
+    ) -> Result<Arc<ConnectedSource>> {
         let spec = source_of(&dataset.name, mount)?;
         let consistency: Consistency = dataset.consistency.parse()?;
         let cache = cache_policy(dataset);
         let id = spec.id();
         let (backend, peers) = connect(cluster, ring, spec, None, cache).await?;
-        Ok(Arc::new(Origin {
+        Ok(Arc::new(ConnectedSource {
             path: mount.path.split('/').filter(|p| !p.is_empty()).map(|p| p.as_bytes().to_vec()).collect(),
             id,
             backend,
@@ -100,21 +106,22 @@ impl Origin {
         }))
     }
 
-    /// Are directories listed through the workers?
+    /// Returns whether directories are listed through the workers.
     pub(crate) fn shares_listings(&self) -> bool {
-        self.backend.capabilities().shared_listing && self.peers.any()
+        self.backend.capabilities().shared_listing && self.peers.has_workers()
     }
 
-    /// All entries of directory `dir`: from the workers where they share listings, else (and when none answers) from the origin.
+    /// Returns all entries of the directory `dir`. Uses the workers if they share listings for this
+    /// source, and falls back to the origin if none responds.
     ///
     /// # Errors
-    /// What the origin says.
+    /// Returns the origin's error.
     pub(crate) async fn list(&self, dir: &Bytes) -> Result<Vec<Entry>> {
         if self.shares_listings() {
             match self.peers.list(dir, self.max_age, 0).await {
                 Ok(l) => return Ok(l.entries),
                 Err(e) if e.is(Kind::Unavailable) => {
-                    tracing::warn!(error = %e, "no worker could list a directory; asking the origin");
+                    tracing::warn!(error = %e, "no worker could list a directory; falling back to the origin");
                 }
                 Err(e) => return Err(e),
             }
@@ -131,24 +138,26 @@ impl Origin {
         }
     }
 
-    /// The node of `parts` below the origin's root.
+    /// Looks up the path `parts`, relative to the root of the source.
     ///
     /// # Errors
-    /// [`Kind::NotFound`] naming the part that is not there.
+    /// Returns [`Kind::NotFound`] with the path up to the first missing component.
     pub(crate) async fn resolve(&self, parts: &[Vec<u8>]) -> Result<Node> {
         let mut node = self.backend.root().await?;
         for (i, part) in parts.iter().enumerate() {
-            node = self.backend.lookup(&node.locator, part).await.map_err(|e| not_there(e, &parts[..=i]))?;
+            node = self.backend.lookup(&node.locator, part).await.map_err(|e| lookup_error(e, &parts[..=i]))?;
         }
         Ok(node)
     }
 }
 
-/// An error of a look-up, in words of the path.
-pub(super) fn not_there(e: Error, parts: &[Vec<u8>]) -> Error {
+/// Rewrites a lookup error so that it names the path.
+pub(super) fn lookup_error(e: Error, parts: &[Vec<u8>]) -> Error {
     match e.kind() {
         Kind::NotFound => Error::new(Kind::NotFound, format!("there is no {} at the origin", show(parts))),
-        Kind::NotADirectory => Error::new(Kind::NotADirectory, format!("{} is below a file", show(parts))),
+        Kind::NotADirectory => {
+            Error::new(Kind::NotADirectory, format!("a parent of {} is not a directory", show(parts)))
+        }
         _ => e,
     }
 }

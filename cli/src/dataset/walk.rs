@@ -1,7 +1,11 @@
-//! The walk: from dataset paths to the files they name.
+//! Walks `dataset://` paths and streams the files under them to `efc warmup` and `efc cache`.
+//!
+//! A dataset consists of *mounts*, each of which attaches a source at a path. A deeper mount hides
+//! whatever another source has at that path. A *locator* is the opaque handle by which a backend
+//! finds a file or directory.
 
-use super::origin::not_there;
-use super::{DatasetPath, LISTINGS, Origin, get, show};
+use super::origin::lookup_error;
+use super::{CONCURRENT_LISTINGS, ConnectedSource, DatasetPath, get, show};
 use crate::context::Cluster;
 use crate::progress::Progress;
 use bytes::Bytes;
@@ -17,68 +21,71 @@ use std::collections::hash_map::Entry as Slot;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// Files that may wait for the work on them.
-const QUEUE: usize = 1 << 16;
-/// Directories of a path list whose locators are remembered.
-const REMEMBERED: usize = 10_000;
+/// The maximum number of files that wait to be processed.
+const QUEUE_CAPACITY: usize = 1 << 16;
+/// The maximum number of directory locators to cache while resolving a list of paths.
+const CACHED_LOCATORS_MAX: usize = 10_000;
 
-/// A file of a dataset.
-pub(crate) struct Found {
-    /// `dataset://name/path`, for people.
+/// A file that the walk found.
+pub(crate) struct DatasetFile {
+    /// The `dataset://name/path` to show in messages.
     pub(crate) path: String,
-    /// Where it is.
-    pub(crate) origin: Arc<Origin>,
-    /// Its version.
+    /// The source that contains the file.
+    pub(crate) origin: Arc<ConnectedSource>,
+    /// The file's locator, version and size.
     pub(crate) file: FileRef,
 }
 
-/// Where a walk puts what it meets: files into the queue, failures into the progress, which counts both.
-struct Out<'a> {
-    files: mpsc::Sender<Found>,
+/// The outputs of a walk. Files go to the queue, and `progress` counts both files and failures.
+struct WalkOutput<'a> {
+    files: mpsc::Sender<DatasetFile>,
     progress: &'a Progress,
 }
 
 /// A dataset with all its mounts connected.
-pub(crate) struct Tree {
+pub(crate) struct DatasetTree {
     name: String,
-    origins: Vec<Arc<Origin>>,
-    /// Locators of directories of paths resolved before, by (mount, path below it).
-    known: HashMap<(usize, Vec<Vec<u8>>), Bytes>,
-    /// The listing used last: neighbours in a list of paths need one listing, and no request each.
-    last: Option<Listed>,
+    origins: Vec<Arc<ConnectedSource>>,
+    /// The locators of resolved directories, keyed by mount index and path within the mount.
+    locators: HashMap<(usize, Vec<Vec<u8>>), Bytes>,
+    /// The most recent listing. Consecutive paths in one directory are resolved from it without
+    /// further requests.
+    last: Option<CachedListing>,
 }
 
-/// A directory that was listed: (mount, path below it) and the nodes by name.
-struct Listed {
+/// A directory's entries by name. `key` is the mount index and the path within the mount.
+struct CachedListing {
     key: (usize, Vec<Vec<u8>>),
     nodes: HashMap<Bytes, Node>,
 }
 
 /// A directory still to be listed.
 struct Directory {
-    origin: Arc<Origin>,
+    origin: Arc<ConnectedSource>,
     /// Path in the dataset.
     parts: Vec<Vec<u8>>,
     locator: Bytes,
 }
 
-/// Walks `paths` and hands the files to `work`, which runs beside the walk and lags at most [`QUEUE`] files behind. What cannot be
-/// opened or listed is counted as a failure of its path, and the rest goes on.
+/// Walks `paths` and streams the files to `work`.
+///
+/// `work` runs concurrently with the walk, at most [`QUEUE_CAPACITY`] files behind it. If a path
+/// cannot be opened or listed, the walk records a failure in `progress` and continues.
 pub(crate) async fn each_file<F>(cluster: &Cluster, paths: &[DatasetPath], progress: &Progress, work: F)
 where
-    F: AsyncFnOnce(BoxStream<'static, Found>),
+    F: AsyncFnOnce(BoxStream<'static, DatasetFile>),
 {
     let tasks = TaskGroup::new();
     let _stop = tasks.token().drop_guard();
     let ring = cluster.watch(&tasks);
-    let (files, queue) = mpsc::channel(QUEUE);
-    let out = Out { files, progress };
+    let (files, queue) = mpsc::channel(QUEUE_CAPACITY);
+    let out = WalkOutput { files, progress };
     let walk = async move {
-        let mut trees: HashMap<&str, Tree> = HashMap::new();
+        let mut trees: HashMap<&str, DatasetTree> = HashMap::new();
         for path in paths {
             let tree = match trees.entry(path.name.as_str()) {
                 Slot::Occupied(t) => t.into_mut(),
-                Slot::Vacant(v) => match Tree::open(cluster, &ring, &path.name).await {
+                Slot::Vacant(v) => match DatasetTree::open(cluster, &ring, &path.name).await {
                     Ok(t) => v.insert(t),
                     Err(e) => {
                         progress.fail(&path.to_string(), &e);
@@ -94,28 +101,28 @@ where
     tokio::join!(walk, work(found));
 }
 
-impl Tree {
-    /// Connects the mounts of dataset `name`.
+impl DatasetTree {
+    /// Connects to every source of the dataset `name`.
     ///
     /// # Errors
-    /// [`Kind::NotFound`], or what keeps a mount from being connected.
-    pub(crate) async fn open(cluster: &Cluster, ring: &Arc<RingWatch>, name: &str) -> Result<Tree> {
+    /// Returns [`Kind::NotFound`] for an unknown dataset, or the error from connecting to a source.
+    pub(crate) async fn open(cluster: &Cluster, ring: &Arc<RingWatch>, name: &str) -> Result<DatasetTree> {
         let dataset = get(&cluster.master, name).await?;
         let mut origins = Vec::with_capacity(dataset.mounts.len());
         for mount in &dataset.mounts {
-            let opened = Origin::open(cluster, ring, &dataset, mount).await;
+            let opened = ConnectedSource::open(cluster, ring, &dataset, mount).await;
             origins.push(opened.map_err(|e| e.with("dataset", name).with("mount", &mount.path))?);
         }
-        // The deepest first: it is the one that shows at its path.
+        // Sort the deepest mounts first, so that the first match for a path is the visible one.
         origins.sort_by_key(|o| std::cmp::Reverse(o.path.len()));
-        Ok(Tree { name: name.into(), origins, known: HashMap::new(), last: None })
+        Ok(DatasetTree { name: name.into(), origins, locators: HashMap::new(), last: None })
     }
 
-    /// The node at `parts` and the mount it is of.
+    /// Returns the source that contains the path `parts`, and the node at that path.
     ///
     /// # Errors
-    /// [`Kind::NotFound`].
-    pub(crate) async fn resolve(&mut self, parts: &[Vec<u8>]) -> Result<(Arc<Origin>, Node)> {
+    /// Returns [`Kind::NotFound`] if the path does not exist.
+    pub(crate) async fn resolve(&mut self, parts: &[Vec<u8>]) -> Result<(Arc<ConnectedSource>, Node)> {
         let Some(at) = self.origins.iter().position(|o| parts.starts_with(&o.path)) else {
             let mounts: Vec<String> = self.origins.iter().map(|o| show(&o.path)).collect();
             let what =
@@ -129,56 +136,56 @@ impl Tree {
         };
         if !origin.shares_listings() {
             let dir = self.directory(at, parent).await?;
-            let node = origin.backend.lookup(&dir, name).await.map_err(|e| not_there(e, below))?;
+            let node = origin.backend.lookup(&dir, name).await.map_err(|e| lookup_error(e, below))?;
             return Ok((origin, node));
         }
         if self.last.as_ref().is_none_or(|l| l.key.0 != at || l.key.1 != parent) {
             let dir = self.directory(at, parent).await?;
-            let entries = origin.list(&dir).await.map_err(|e| not_there(e, parent))?;
+            let entries = origin.list(&dir).await.map_err(|e| lookup_error(e, parent))?;
             let nodes = entries.into_iter().map(|e| (e.name, e.node)).collect();
-            self.last = Some(Listed { key: (at, parent.to_vec()), nodes });
+            self.last = Some(CachedListing { key: (at, parent.to_vec()), nodes });
         }
         let node = self.last.as_ref().and_then(|l| l.nodes.get(name.as_slice())).cloned();
-        node.map(|n| (origin, n)).ok_or_else(|| not_there(Error::new(Kind::NotFound, ""), below))
+        node.map(|n| (origin, n)).ok_or_else(|| lookup_error(Error::new(Kind::NotFound, ""), below))
     }
 
     async fn directory(&mut self, at: usize, parts: &[Vec<u8>]) -> Result<Bytes> {
         let key = (at, parts.to_vec());
-        if let Some(locator) = self.known.get(&key) {
+        if let Some(locator) = self.locators.get(&key) {
             return Ok(locator.clone());
         }
         let node = self.origins[at].resolve(parts).await?;
-        if self.known.len() >= REMEMBERED {
-            self.known.clear();
+        if self.locators.len() >= CACHED_LOCATORS_MAX {
+            self.locators.clear();
         }
-        self.known.insert(key, node.locator.clone());
+        self.locators.insert(key, node.locator.clone());
         Ok(node.locator)
     }
 
-    /// Feeds `out` with all files at and below `path`. Ends early when nobody listens.
-    async fn walk(&mut self, path: &DatasetPath, out: &Out<'_>) {
+    /// Sends all files at or under `path` to `out`. Stops early if the receiver is dropped.
+    async fn walk(&mut self, path: &DatasetPath, out: &WalkOutput<'_>) {
         let mut todo = Vec::new();
-        // Mounts below the path show there, whatever is at the path itself.
-        let below: Vec<Arc<Origin>> = self
+        // Mounts under the path are visible even if the path itself does not exist.
+        let below: Vec<Arc<ConnectedSource>> = self
             .origins
             .iter()
             .filter(|o| o.path.len() > path.parts.len() && o.path.starts_with(&path.parts))
             .cloned()
             .collect();
         match self.resolve(&path.parts).await {
-            Ok((origin, node)) => self.take(&origin, path.parts.clone(), node, &mut todo, out).await,
+            Ok((origin, node)) => self.visit(&origin, path.parts.clone(), node, &mut todo, out).await,
             Err(e) if e.is(Kind::NotFound) && !below.is_empty() => {}
             Err(e) => out.progress.fail(&self.url(&path.parts), &e),
         }
         for origin in below {
             match origin.backend.root().await {
-                Ok(node) => self.take(&origin, origin.path.clone(), node, &mut todo, out).await,
+                Ok(node) => self.visit(&origin, origin.path.clone(), node, &mut todo, out).await,
                 Err(e) => out.progress.fail(&self.url(&origin.path), &e),
             }
         }
         let mut listings = FuturesUnordered::new();
         while !out.files.is_closed() {
-            while listings.len() < LISTINGS
+            while listings.len() < CONCURRENT_LISTINGS
                 && let Some(dir) = todo.pop()
             {
                 listings.push(async move { (dir.origin.list(&dir.locator).await, dir) });
@@ -191,32 +198,32 @@ impl Tree {
         }
     }
 
-    async fn enter(&self, dir: &Directory, entries: Vec<Entry>, todo: &mut Vec<Directory>, out: &Out<'_>) {
+    async fn enter(&self, dir: &Directory, entries: Vec<Entry>, todo: &mut Vec<Directory>, out: &WalkOutput<'_>) {
         for e in entries {
             let mut parts = dir.parts.clone();
             parts.push(e.name.to_vec());
             if self.origins.iter().any(|o| o.path == parts) {
                 continue;
             }
-            self.take(&dir.origin, parts, e.node, todo, out).await;
+            self.visit(&dir.origin, parts, e.node, todo, out).await;
         }
     }
 
-    async fn take(
+    async fn visit(
         &self,
-        origin: &Arc<Origin>,
+        origin: &Arc<ConnectedSource>,
         parts: Vec<Vec<u8>>,
         node: Node,
         todo: &mut Vec<Directory>,
-        out: &Out<'_>,
+        out: &WalkOutput<'_>,
     ) {
         match node.attr.kind {
             FileKind::Directory => todo.push(Directory { origin: origin.clone(), parts, locator: node.locator }),
             FileKind::File => {
                 let file = FileRef { locator: node.locator, version: node.version, size: node.attr.size };
-                // Nobody listens any more: the loop of `walk` sees it.
                 out.progress.found(file.size);
-                let _ = out.files.send(Found { path: self.url(&parts), origin: origin.clone(), file }).await;
+                // Sending fails if the receiver was dropped. The loop in `walk` then stops.
+                let _ = out.files.send(DatasetFile { path: self.url(&parts), origin: origin.clone(), file }).await;
             }
             _ => {}
         }

@@ -1,11 +1,11 @@
-//! What `kubectl get dataset` shows of a ThinRuntime's dataset. Fluid leaves these columns to the
-//! runtime, so its clients write them into Kubernetes' API.
+//! Updates the columns that `kubectl get dataset` shows for a Fluid ThinRuntime.
 //!
-//! One client counts for all, the one whose session with the masters is the oldest. It lists the
-//! sources and asks the workers what they have of each file, because they may cache other datasets
-//! as well.
+//! Fluid leaves these columns to the runtime, so the clients write them to the Kubernetes API. Only
+//! the client with the oldest session at the masters does the work. It lists the sources and
+//! queries the workers about each file. The workers' totals cannot be used, because they may
+//! include other datasets.
 
-use super::count::{amount, files, rest};
+use super::count::{amount, files, recount_delay};
 use super::summary::{Summary, summary, worker_stats};
 use crate::context::{Cluster, Context};
 use crate::dataset::connect;
@@ -25,33 +25,33 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tracing::warn;
 
-/// The first count begins this long after the client, which has its session by then.
-const FIRST_AFTER: Duration = Duration::from_secs(5);
-/// Files that the workers are asked about at the same time.
-const FILES_AT_ONCE: usize = 32;
+/// The delay before the first count, which gives the client time to open its session.
+const INITIAL_DELAY: Duration = Duration::from_secs(5);
+/// The number of files to query concurrently.
+const CONCURRENT_FILES: usize = 32;
 
-/// A ThinRuntime.
-pub(super) struct Columns {
-    /// Fluid's configuration.
+/// Writes the status columns for one ThinRuntime.
+pub(super) struct ColumnUpdater {
+    /// The path of Fluid's configuration file.
     pub(super) config: PathBuf,
-    /// Of the runtime and its dataset.
+    /// The Kubernetes namespace of both the runtime and its dataset.
     pub(super) namespace: String,
-    /// Of the runtime and its dataset.
+    /// The name of both the runtime and its dataset.
     pub(super) name: String,
-    /// The masters that its clients join.
+    /// The cluster that the runtime's clients join.
     pub(super) cluster: Context,
 }
 
-impl Columns {
-    /// Keeps the columns up to date from now on, in a thread of its own.
+impl ColumnUpdater {
+    /// Starts a thread that keeps the columns up to date.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] without a service account; when no thread can be had.
-    pub(super) fn keep(self) -> Result<()> {
+    /// Fails if the Pod has no service account or the thread cannot be started.
+    pub(super) fn start(self) -> Result<()> {
         let api = Api::in_cluster()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         std::thread::Builder::new().name("efc-columns".into()).spawn(move || {
-            // Signals are for the thread that serves the mount.
+            // Leave all signals to the thread that serves the mount.
             if let Err(e) = SigSet::all().thread_block() {
                 return warn!(error = %e, "`kubectl get dataset` will show no numbers");
             }
@@ -61,16 +61,16 @@ impl Columns {
     }
 
     async fn keep_writing(&self, api: &Api) {
-        let mut known = String::new();
-        tokio::time::sleep(FIRST_AFTER).await;
+        let mut last_error = String::new();
+        tokio::time::sleep(INITIAL_DELAY).await;
         loop {
             let begun = Instant::now();
             let failed = self.write(api).await.err().map(|e| e.to_string()).unwrap_or_default();
-            if !failed.is_empty() && failed != known {
+            if !failed.is_empty() && failed != last_error {
                 warn!(error = failed, "`kubectl get dataset` shows old numbers");
             }
-            known = failed;
-            tokio::time::sleep(rest(begun.elapsed())).await;
+            last_error = failed;
+            tokio::time::sleep(recount_delay(begun.elapsed())).await;
         }
     }
 
@@ -82,20 +82,22 @@ impl Columns {
         let [dataset, runtime] = ["datasets", "thinruntimes"].map(|kind| {
             format!("/apis/data.fluid.io/v1alpha1/namespaces/{}/{kind}/{}/status", self.namespace, self.name)
         });
-        // Without the right to write there is no use in counting.
+        // Check write permission with an empty patch before doing the expensive count.
         api.merge(&dataset, &json!({})).await?;
         let status = self.count(&cluster).await?.status();
-        // Fluid 1.0 copies this over what the dataset says.
+        // Update the runtime too, because Fluid 1.0 copies its cache states over the dataset's.
         api.merge(&runtime, &json!({ "status": { "cacheStates": status["cacheStates"] } })).await?;
         api.merge(&dataset, &json!({ "status": status })).await?;
         Ok(())
     }
 
-    /// Is the client on this host the one that counts? Sessions have names like
-    /// `HOST:PID:MOUNTPOINT`, and Fluid's mountpoints have the names of their runtimes.
+    /// Returns whether the client on `host` has the oldest session of this runtime.
+    ///
+    /// Sessions are named `HOST:PID:MOUNTPOINT`, and Fluid's mountpoints contain the runtime's
+    /// name.
     fn is_first(&self, sessions: &[Session], host: &str) -> bool {
-        let place = format!("/thin/{}/{}/", self.namespace, self.name);
-        let clients = sessions.iter().filter(|session| session.client.contains(&place));
+        let runtime_dir = format!("/thin/{}/{}/", self.namespace, self.name);
+        let clients = sessions.iter().filter(|session| session.client.contains(&runtime_dir));
         let first = clients.min_by_key(|session| session.session);
         first.is_some_and(|session| session.client.split(':').next() == Some(host))
     }
@@ -108,13 +110,14 @@ impl Columns {
         for mount in Config::read(&self.config)?.sources() {
             let (spec, keys) = mount.source()?;
             let (backend, peers) = connect(cluster, &ring, spec, keys.as_ref(), CachePolicy::default()).await?;
-            let ask = async |file| {
+            let stat = async |file| {
                 let found = peers.manage(&file, Action::Stat).await?;
-                // A segment may be in two workers after one of them came or went.
+                // Two workers may hold the same segment after a worker has joined or left.
                 Ok((amount(&file), found.bytes.min(file.size)))
             };
-            let mut asked = std::pin::pin!(files(&backend).await?.map_ok(ask).try_buffer_unordered(FILES_AT_ONCE));
-            while let Some((file, here)) = asked.try_next().await? {
+            let mut replies =
+                std::pin::pin!(files(&backend).await?.map_ok(stat).try_buffer_unordered(CONCURRENT_FILES));
+            while let Some((file, here)) = replies.try_next().await? {
                 total += file;
                 cached += here;
             }
@@ -129,11 +132,11 @@ mod tests {
 
     #[test]
     fn the_oldest_client_of_a_runtime_counts() {
-        let columns = |name: &str| Columns {
+        let columns = |name: &str| ColumnUpdater {
             config: PathBuf::new(),
             namespace: "ns".into(),
             name: name.into(),
-            cluster: Context::of(Vec::new()),
+            cluster: Context::for_masters(Vec::new()),
         };
         let session = |session, client: &str| Session { session, client: client.into(), ..Default::default() };
         let sessions = [

@@ -1,6 +1,8 @@
-//! How many files and bytes the sources of a dataset have. Fluid asks a CacheRuntime for that every
-//! minute and waits for the answer, so each master counts beside its other work, and `efc fluid
-//! report-summary` reads what it has counted. A ThinRuntime counts for [`super::columns`].
+//! Counts the files and bytes in the sources of a Fluid dataset.
+//!
+//! Fluid polls a CacheRuntime for these totals every minute and waits for the reply. Each master
+//! therefore counts in the background and saves the result in a file, which
+//! `efc fluid report-summary` reads. For a ThinRuntime, [`super::columns`] uses the same walk.
 
 use efc_backend::DynBackend;
 use efc_client::peers::FileRef;
@@ -8,7 +10,7 @@ use efc_common::amount::Amount;
 use efc_common::node::FileKind;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::run_dir;
-use efc_fuse::fluid::{Config, Mount};
+use efc_fuse::fluid::{Config, FluidMount};
 use futures::stream::{self, FuturesUnordered};
 use futures::{Stream, StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
@@ -16,49 +18,51 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tracing::warn;
 
-/// Directories listed at the same time.
-const LISTINGS: usize = 16;
-/// How often the configuration is looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Sources are counted again after this time, or after [`REST`] times as long as counting took.
-const AGAIN_AFTER: Duration = Duration::from_secs(60);
-const REST: u32 = 20;
+/// The maximum number of directories to list concurrently.
+const CONCURRENT_LISTINGS: usize = 16;
+/// How often the configuration is reread.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum delay between two counts of a source.
+const RECOUNT_DELAY_MIN: Duration = Duration::from_secs(60);
+/// The delay is also at least this multiple of the time that the last count took.
+const RECOUNT_DELAY_FACTOR: u32 = 20;
 
-/// How long to wait after a count that took so long.
-pub(super) fn rest(took: Duration) -> Duration {
-    AGAIN_AFTER.max(took * REST)
+/// Returns the delay before the next count, given the duration of the last one.
+pub(super) fn recount_delay(took: Duration) -> Duration {
+    RECOUNT_DELAY_MIN.max(took * RECOUNT_DELAY_FACTOR)
 }
 
-/// Files and bytes by the URL of their source.
+/// The number of files and bytes in each source, keyed by URL.
 pub(super) type Counts = BTreeMap<String, Amount>;
 
 fn file() -> PathBuf {
     run_dir().join("sources.json")
 }
 
-/// What all sources have together, as it was counted last. `None` until each has been counted once.
+/// Returns the sum of the latest counts, or `None` until every source has been counted.
 pub(super) fn total(config: &Config) -> Option<Amount> {
     let text = std::fs::read(file()).ok()?;
     sum(config, &serde_json::from_slice(&text).ok()?)
 }
 
 fn sum(config: &Config, counts: &Counts) -> Option<Amount> {
-    let count = |mount: &Mount| Some(*counts.get(&mount.source().ok()?.0.url())?);
+    let count = |mount: &FluidMount| Some(*counts.get(&mount.source().ok()?.0.url())?);
     config.sources().try_fold(Amount::ZERO, |sum, mount| Some(sum + count(mount)?))
 }
 
 fn write(counts: &Counts) -> Result<()> {
-    let text = serde_json::to_vec(counts).map_err(|e| Error::new(Kind::Invalid, "no text").caused_by(e))?;
+    let text = serde_json::to_vec(counts)
+        .map_err(|e| Error::new(Kind::Invalid, "cannot encode the counts as JSON").caused_by(e))?;
     let new = file().with_extension("new");
     std::fs::create_dir_all(run_dir())?;
     std::fs::write(&new, text)?;
     Ok(std::fs::rename(new, file())?)
 }
 
-/// Counts from now on, in a thread of its own.
+/// Starts a thread that counts the sources periodically.
 ///
 /// # Errors
-/// When no thread can be had.
+/// Fails if the thread cannot be started.
 pub(super) fn start(config: PathBuf) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::Builder::new().name("efc-count".into()).spawn(move || runtime.block_on(keep_counting(&config)))?;
@@ -83,18 +87,18 @@ async fn keep_counting(path: &Path) {
                 Ok(backend) => count(&backend).await,
                 Err(e) => Err(e),
             };
-            due.insert(url.clone(), Instant::now() + rest(begun.elapsed()));
+            due.insert(url.clone(), Instant::now() + recount_delay(begun.elapsed()));
             match counted {
                 Ok(count) => drop(counts.insert(url, count)),
-                Err(e) => warn!(source = url, error = %e, "files are not counted; the last count stays"),
+                Err(e) => warn!(source = url, error = %e, "cannot count the files; keeping the previous count"),
             }
         }
         if counts != before
             && let Err(e) = write(&counts)
         {
-            warn!(error = %e, "nobody will know how many files there are");
+            warn!(error = %e, "cannot save the file counts for Fluid");
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -106,23 +110,23 @@ pub(super) fn amount(file: &FileRef) -> Amount {
     Amount { files: 1, bytes: file.size as i64 }
 }
 
-/// All files of a source, in no order.
+/// Streams all files of a source in arbitrary order.
 ///
 /// # Errors
-/// What the source says, at once or in the stream.
+/// Fails if the root cannot be read. Later errors appear in the stream.
 pub(super) async fn files(backend: &DynBackend) -> Result<impl Stream<Item = Result<FileRef>>> {
-    // Directories, and from where on each is still to be listed.
+    // The directories left to list, each with the cursor of its next page.
     let todo = vec![(backend.root().await?.locator, None)];
     let pages = stream::try_unfold((todo, FuturesUnordered::new()), move |(mut todo, mut listings)| async move {
         loop {
-            while listings.len() < LISTINGS
+            while listings.len() < CONCURRENT_LISTINGS
                 && let Some((dir, from)) = todo.pop()
             {
                 listings.push(async move { (backend.list(&dir, from).await, dir) });
             }
             let page = match listings.next().await {
                 None => return Ok::<_, Error>(None),
-                // Somebody has just removed it.
+                // The directory was removed during the walk.
                 Some((Err(e), _)) if e.is(Kind::NotFound) => continue,
                 Some((page, dir)) => {
                     let page = page?;

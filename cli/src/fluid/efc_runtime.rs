@@ -1,14 +1,17 @@
-//! The parts of Fluid's EFCRuntime. Fluid made that for Alibaba's client, and calls `/entrypoint.sh
-//! VERB ARGUMENTS` in the image.
+//! Implements Fluid's EFCRuntime. Fluid designed this runtime for Alibaba's client, and starts each
+//! component by running `/entrypoint.sh VERB ARGUMENTS` in the image.
 //!
-//! Only the master and the clients get a file with the addresses of the workers, and nobody is told
-//! where the master is. So all meet at the workers: the master tells each of them its address, and
-//! a client asks any of them for it. That is one line of text on the port that Fluid names: `master
-//! HOST:PORT`, or `who`, which is answered by the address or an empty line. When the master has
-//! moved, a worker ends and Kubernetes starts it again, and a mount is handed to a process that has
-//! the new address.
+//! Fluid gives the workers' addresses to the master and the clients, but gives the master's address
+//! to nobody. The workers therefore act as a rendezvous. They accept one-line requests on the port
+//! that Fluid assigns:
+//!
+//! - The master announces itself to every worker with `master HOST:PORT`.
+//! - A client sends `who` to any worker. The reply is the master's address or an empty line.
+//!
+//! If the master's address changes, each worker exits and Kubernetes restarts it. Each mount is
+//! handed over to a new process that uses the new address.
 
-use super::run::{command, make_mountpoint};
+use super::run::{command, create_mountpoint};
 use efc_common::cli::set_process_name;
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result, log};
@@ -31,32 +34,32 @@ use tracing::{info, warn};
 
 /// Where Fluid writes the addresses of the workers that are ready.
 const ENDPOINTS: &str = "/etc/efc/efc-worker-endpoints.json";
-/// Fluid takes a master for alive while a process with this in its command line runs.
+/// Fluid considers the master alive while a process has this name in its command line.
 const MASTER_NAME: &str = "master.py";
-/// State of the master: an emptyDir.
+/// The directory for the master's state, an `emptyDir` volume.
 const RUN_DIR: &str = "/var/run/efc";
 /// Fluid's driver waits for this file on a node before it starts clients there.
 const SESSION_MANAGER: &str = "/var/run/efc/sessmgrd.sock";
-/// The type of a mount by which Fluid finds it, and the beginning of its source.
+/// Fluid recognises a mount by this file system subtype, which also prefixes the mount's source.
 const SUBTYPE: &str = "aliyun-alinas-efc";
 const MASTER_PORT: u16 = 7480;
-/// A verb of ours, for the process that follows the master.
+/// An internal verb that starts the process that watches for a new master address.
 const FOLLOW: &str = "follow";
-/// Fluid removes this directory of a host when the runtime goes.
+/// The cache subdirectory on a host. Fluid removes it when the runtime is deleted.
 const TIER: &str = "tier_dadi";
-/// How often the addresses are looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Longest pause after the mount could not follow the master.
+/// How often the master announces its address, and how often clients check it.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest backoff after a mount failed to switch to a new master.
 const FOLLOW_PAUSE_MAX: Duration = Duration::from_secs(300);
-/// How long a worker may take to answer.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
-/// Workers that are asked for the master at the same time.
-const ASKED_AT_ONCE: usize = 16;
+/// The time limit for connecting and for reading a line in the rendezvous protocol.
+const RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of workers to query concurrently for the master's address.
+const CONCURRENT_QUERIES: usize = 16;
 
-/// Runs a verb of Fluid's until it ends.
+/// Runs one of Fluid's verbs to completion.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for one that is not known; else as the command that it stands for.
+/// Returns [`Kind::Invalid`] for an unknown verb, or the error of the underlying command.
 pub(super) fn run(words: &[String]) -> Result<()> {
     match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["master", _, _, options] => master(words, options),
@@ -65,7 +68,8 @@ pub(super) fn run(words: &[String]) -> Result<()> {
         [FOLLOW, mountpoint] => follow(Path::new(mountpoint), None),
         [FOLLOW, mountpoint, master] => follow(Path::new(mountpoint), master.parse().ok()),
         ["sessmgr"] => {
-            // Its place in Alibaba's client; a mount of ours has a supervisor of its own.
+            // Alibaba's client needs a session manager. Our mounts have their own supervisors, so
+            // only create the socket that Fluid waits for.
             let _ = std::fs::remove_file(SESSION_MANAGER);
             let listener =
                 UnixListener::bind(SESSION_MANAGER).map_err(|e| Error::from(e).with("path", SESSION_MANAGER))?;
@@ -73,7 +77,7 @@ pub(super) fn run(words: &[String]) -> Result<()> {
             Ok(())
         }
         ["stop_sessmgr"] => {
-            // Gone already: that is what was asked for.
+            // The socket may already be gone.
             let _ = std::fs::remove_file(SESSION_MANAGER);
             Ok(())
         }
@@ -81,11 +85,11 @@ pub(super) fn run(words: &[String]) -> Result<()> {
             Err(e) if e.is(Kind::NotFound) => Ok(()),
             other => other,
         },
-        // The process itself ends in order when it is told to.
+        // There is nothing to initialise, and the master shuts down cleanly on a signal.
         ["stop_master", ..] | ["init_fuse", ..] => Ok(()),
         _ => {
             let text = format!(
-                "`{}` is no call of Fluid's EFCRuntime: there are master, worker, fuse, sessmgr, init_fuse, stop_master, stop_fuse and stop_sessmgr",
+                "`{}` is not a command of Fluid's EFCRuntime; the verbs are master, worker, fuse, sessmgr, init_fuse, stop_master, stop_fuse and stop_sessmgr",
                 words.join(" ")
             );
             Err(Error::new(Kind::Invalid, text))
@@ -93,21 +97,21 @@ pub(super) fn run(words: &[String]) -> Result<()> {
     }
 }
 
-/// This program, called `name`.
-fn itself(name: &str) -> Command {
+/// Returns a command that runs this executable with `name` as `argv[0]`.
+fn self_command(name: &str) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg0(name);
     command
 }
 
-/// The address of this Pod.
+/// Returns the IP address of this Pod.
 fn own_address() -> Result<IpAddr> {
-    // Kubernetes enters it in /etc/hosts, unless the Pod is on the network of its host.
+    // Kubernetes adds the address to /etc/hosts, unless the Pod uses the host's network.
     let name = std::env::var("HOSTNAME").unwrap_or_default();
     let by_name =
         (name.as_str(), 0).to_socket_addrs().into_iter().flatten().map(|a| a.ip()).find(|ip| !ip.is_loopback());
     let by_route = || {
-        // Nothing is sent: this only finds the way out.
+        // Connecting a UDP socket sends nothing. It only selects the outgoing interface.
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         socket.connect("192.0.2.1:9")?;
         socket.local_addr().map(|a| a.ip())
@@ -124,17 +128,18 @@ struct Endpoints {
     containerendpoints: Vec<String>,
 }
 
-/// The workers that were ready a while ago. There are none before the first is.
+/// Returns the workers that Fluid last listed as ready. The list may be stale, and is empty until
+/// the first worker is ready.
 fn workers() -> Vec<SocketAddr> {
     let text = std::fs::read(ENDPOINTS).unwrap_or_default();
     let endpoints: Endpoints = serde_json::from_slice(&text).unwrap_or_default();
     endpoints.containerendpoints.iter().filter_map(|e| e.parse().ok()).collect()
 }
 
-/// Says a line to a worker, and gives its answer.
-fn say(worker: &SocketAddr, line: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(worker, ANSWER_PATIENCE)?;
-    stream.set_read_timeout(Some(ANSWER_PATIENCE))?;
+/// Sends one line to a worker and returns its reply.
+fn request(worker: &SocketAddr, line: &str) -> std::io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(worker, RENDEZVOUS_TIMEOUT)?;
+    stream.set_read_timeout(Some(RENDEZVOUS_TIMEOUT))?;
     stream.write_all(format!("{line}\n").as_bytes())?;
     read_line(&stream)
 }
@@ -145,46 +150,46 @@ fn read_line(stream: &TcpStream) -> std::io::Result<String> {
     Ok(line.trim().into())
 }
 
-fn master(words: &[String], said: &str) -> Result<()> {
+fn master(words: &[String], raw_options: &str) -> Result<()> {
     let name = std::env::args_os().next().unwrap_or_default();
     if name != MASTER_NAME {
-        return Err(itself(MASTER_NAME).args(["fluid", "entrypoint"]).args(words).exec().into());
+        return Err(self_command(MASTER_NAME).args(["fluid", "entrypoint"]).args(words).exec().into());
     }
     let address = SocketAddr::new(own_address()?, MASTER_PORT);
     std::thread::Builder::new().name("efc-announce".into()).spawn(move || {
         loop {
-            // One that is gone stays in the file for a while.
-            workers().iter().for_each(|worker| drop(say(worker, &format!("master {address}"))));
-            std::thread::sleep(LOOK_EVERY);
+            // Ignore errors, because a worker stays in the file for a while after it has exited.
+            workers().iter().for_each(|worker| drop(request(worker, &format!("master {address}"))));
+            std::thread::sleep(POLL_INTERVAL);
         }
     })?;
     let mut args: Vec<String> = ["master", "--node-id=1", "--http=0.0.0.0:0"].map(String::from).into();
     args.extend([format!("--listen=0.0.0.0:{MASTER_PORT}"), format!("--advertise={address}")]);
     args.push(format!("--data-dir={RUN_DIR}/master"));
-    args.extend(option(said, "log-level").map(|level| format!("--log-level={level}")));
+    args.extend(option(raw_options, "log-level").map(|level| format!("--log-level={level}")));
     command(args)
 }
 
-/// An option that Fluid or the user has set.
-fn option(said: &str, name: &str) -> Option<String> {
-    split(&[said.to_string()]).into_iter().find(|(n, _)| n == name).and_then(|(_, value)| value)
+/// Returns the value of `name` in the option string that Fluid passed.
+fn option(raw_options: &str, name: &str) -> Option<String> {
+    split(&[raw_options.to_string()]).into_iter().find(|(n, _)| n == name).and_then(|(_, value)| value)
 }
 
-/// Where a worker hears of the master.
+/// A worker's side of the rendezvous. It learns the master's address and passes it on to clients.
 #[derive(Default)]
-struct Meeting {
+struct Rendezvous {
     master: Mutex<Option<SocketAddr>>,
     known: Condvar,
 }
 
-impl Meeting {
+impl Rendezvous {
     fn serve(&self, stream: &TcpStream) -> std::io::Result<()> {
-        stream.set_read_timeout(Some(ANSWER_PATIENCE))?;
+        stream.set_read_timeout(Some(RENDEZVOUS_TIMEOUT))?;
         let line = read_line(stream)?;
         let mut master = self.master.lock();
         if let Some(address) = line.strip_prefix("master ").and_then(|a| a.parse().ok()) {
             if master.replace(address).is_some_and(|before| before != address) {
-                warn!(%address, "the master has moved; this worker ends, to be started again");
+                warn!(%address, "the master has moved; exiting so that Kubernetes restarts this worker");
                 std::process::exit(0);
             }
             self.known.notify_all();
@@ -204,26 +209,28 @@ impl Meeting {
     }
 }
 
-fn worker(said: &str) -> Result<()> {
-    let needed =
-        |name: &str| option(said, name).ok_or_else(|| Error::new(Kind::Invalid, format!("no {name} in {said}")));
-    let place = format!("0.0.0.0:{}", needed("server_port")?);
-    let listener = TcpListener::bind(&place).map_err(|e| Error::from(e).with("server_port", place))?;
-    let meeting = Arc::new(Meeting::default());
-    let met = meeting.clone();
+fn worker(raw_options: &str) -> Result<()> {
+    let needed = |name: &str| {
+        option(raw_options, name).ok_or_else(|| Error::new(Kind::Invalid, format!("no {name} in {raw_options}")))
+    };
+    let address = format!("0.0.0.0:{}", needed("server_port")?);
+    let listener = TcpListener::bind(&address).map_err(|e| Error::from(e).with("server_port", address))?;
+    let rendezvous = Arc::new(Rendezvous::default());
+    let server = rendezvous.clone();
     std::thread::Builder::new().name("efc-meet".into()).spawn(move || {
-        // Who says nothing keeps others waiting for a moment only.
-        listener.incoming().flatten().for_each(|stream| drop(met.serve(&stream)));
+        // Connections are served one at a time. The read timeout limits how long an idle one blocks
+        // the others.
+        listener.incoming().flatten().for_each(|stream| drop(server.serve(&stream)));
     })?;
     let name = std::env::var("HOSTNAME").unwrap_or_else(|_| "worker".into());
     let bytes = capacity(&needed("cache_capacity_gb")?)?;
-    let tier = match option(said, "tmpfs") {
-        // Not in the tmpfs of the host: there the cache would stay when the worker moves.
+    let tier = match option(raw_options, "tmpfs") {
+        // Avoid the host's tmpfs, where the cache would remain after the worker moves away.
         Some(_) => vec![format!("--memory={bytes}")],
         // Fluid gives all workers on a host the same directory.
         None => disk(&Path::new(&needed("cache_media")?).join(TIER).join(&name), bytes)?,
     };
-    let master = meeting.wait();
+    let master = rendezvous.wait();
     let mut args: Vec<String> = ["worker", "--listen=0.0.0.0:0", "--http=0.0.0.0:0"].map(String::from).into();
     args.extend([format!("--master={master}"), format!("--advertise={}", own_address()?)]);
     args.push(format!("--id={name}"));
@@ -231,12 +238,12 @@ fn worker(said: &str) -> Result<()> {
     command(args)
 }
 
-/// The size of a cache in bytes. Fluid means GiB, whatever it calls them.
-fn capacity(said: &str) -> Result<u64> {
-    parse_bytes(&format!("{said}GiB"))
+/// Converts `cache_capacity_gb` to bytes. Despite the name, Fluid means GiB.
+fn capacity(gib: &str) -> Result<u64> {
+    parse_bytes(&format!("{gib}GiB"))
 }
 
-/// The arguments for a cache in `dir`, which belongs to this worker alone.
+/// Creates `dir`, which no other worker may use, and returns the arguments for a disk cache in it.
 fn disk(dir: &Path, bytes: u64) -> Result<Vec<String>> {
     std::fs::create_dir_all(dir).map_err(|e| {
         let error = match Error::from(e) {
@@ -251,67 +258,69 @@ fn disk(dir: &Path, bytes: u64) -> Result<Vec<String>> {
     Ok(vec!["--memory=0".into(), format!("--disk={}:{bytes}", dir.display())])
 }
 
-/// The master, if it lives and a worker knows it. Several workers are asked at once, because some
-/// may be gone while a pod waits for its mount.
+/// Returns the address of a reachable master, if any worker knows one. Queries several workers
+/// concurrently, so that dead workers do not delay a Pod that is waiting for its mount.
 fn find_master() -> Option<SocketAddr> {
-    workers().chunks(ASKED_AT_ONCE).find_map(|some| {
-        let (tell, told) = channel();
+    workers().chunks(CONCURRENT_QUERIES).find_map(|some| {
+        let (sender, receiver) = channel();
         for worker in some {
-            let (worker, tell) = (*worker, tell.clone());
+            let (worker, sender) = (*worker, sender.clone());
             std::thread::spawn(move || {
-                let said = say(&worker, "who").ok().and_then(|said| said.parse().ok());
-                // A worker names a master that is gone until it hears of the next one.
-                if let Some(master) = said.filter(|m| TcpStream::connect_timeout(m, ANSWER_PATIENCE).is_ok()) {
+                let reply = request(&worker, "who").ok().and_then(|reply| reply.parse().ok());
+                // A worker keeps reporting a dead master until the next one announces itself.
+                if let Some(master) = reply.filter(|m| TcpStream::connect_timeout(m, RENDEZVOUS_TIMEOUT).is_ok()) {
                     // Another worker may have been faster.
-                    let _ = tell.send(master);
+                    let _ = sender.send(master);
                 }
             });
         }
-        drop(tell);
-        told.recv().ok()
+        drop(sender);
+        receiver.recv().ok()
     })
 }
 
-fn fuse(source: &str, mountpoint: &Path, said: &str) -> Result<()> {
-    make_mountpoint(mountpoint)?;
+fn fuse(source: &str, mountpoint: &Path, raw_options: &str) -> Result<()> {
+    create_mountpoint(mountpoint)?;
     let master = find_master();
-    if option(said, "g_tier_EnableClusterCache").is_some() {
+    if option(raw_options, "g_tier_EnableClusterCache").is_some() {
         let known = master.map(|address| address.to_string());
-        itself("efc").args(["fluid", "entrypoint", FOLLOW]).arg(mountpoint).args(known).spawn()?;
+        self_command("efc").args(["fluid", "entrypoint", FOLLOW]).arg(mountpoint).args(known).spawn()?;
     }
-    // The processes of a mount have the arguments of this one, and further options behind them.
-    Err(itself("efc").args(mount(source, mountpoint, said, master)).exec().into())
+    // Exec, because a mount starts its processes with its own command line plus further options.
+    Err(self_command("efc").args(mount_args(source, mountpoint, raw_options, master)).exec().into())
 }
 
-/// Hands the mount to a process with the new address whenever the master has one, until the mount's
-/// supervisor ends. The first client has a cache of its own for a minute, because Kubernetes takes
-/// that long to tell the master where the workers are.
+/// Watches the master's address, and hands the mount over to a new process whenever it changes.
+/// Runs until the mount's supervisor, which is the parent process, exits.
+///
+/// The first client uses a private cache for about a minute, because Kubernetes takes that long to
+/// deliver the workers' addresses to the master.
 fn follow(mountpoint: &Path, mut current: Option<SocketAddr>) -> Result<()> {
     set_pdeathsig(Signal::SIGKILL).map_err(std::io::Error::from)?;
     set_process_name(c"efc-follow");
     log::install("info", log::Format::Text, None)?;
-    let mut pause = LOOK_EVERY;
+    let mut pause = POLL_INTERVAL;
     loop {
         std::thread::sleep(pause);
         let Some(found) = find_master().filter(|found| Some(*found) != current) else { continue };
         match replace_program(mountpoint, None, &[format!("master={found}")]) {
             Ok(_) => {
                 info!(master = %found, "the mount has followed the master");
-                (current, pause) = (Some(found), LOOK_EVERY);
+                (current, pause) = (Some(found), POLL_INTERVAL);
             }
             Err(e) => {
                 warn!(error = %e, master = %found, "the mount cannot follow the master yet");
-                // Each try holds the mount up for a moment.
+                // Back off, because each attempt briefly stalls the mount.
                 pause = FOLLOW_PAUSE_MAX.min(pause * 2);
             }
         }
     }
 }
 
-/// The arguments of the mount.
-fn mount(source: &str, mountpoint: &Path, said: &str, master: Option<SocketAddr>) -> Vec<String> {
-    // `cache_dir` and `data_dir` are for a mount without a cluster. Options that we do not know are
-    // for Alibaba's client.
+/// Builds the arguments for `efc mount`.
+fn mount_args(source: &str, mountpoint: &Path, raw_options: &str, master: Option<SocketAddr>) -> Vec<String> {
+    // Skip `cache_dir` and `data_dir`, which only apply to a mount without a cluster. Also skip
+    // unknown options, which are meant for Alibaba's client.
     let known = |name: &str| {
         let ours = options::OPTIONS.iter().map(|o| o.name).chain(efc_common::source::OPTIONS.iter().map(|o| o.name));
         ours.filter(|own| !["cache_dir", "data_dir"].contains(own)).any(|own| own == name)
@@ -319,7 +328,7 @@ fn mount(source: &str, mountpoint: &Path, said: &str, master: Option<SocketAddr>
     let source = source.replacen(":/", "/", 1);
     let mut all = vec!["rw".into(), format!("subtype={SUBTYPE}"), format!("fsname=alifuse.{SUBTYPE}:{source}")];
     all.extend(master.map(|address| format!("master={address}")));
-    let own = split(&[said.to_string()]).into_iter().filter(|(name, _)| known(name));
+    let own = split(&[raw_options.to_string()]).into_iter().filter(|(name, _)| known(name));
     all.extend(own.map(|(name, value)| match value {
         Some(value) => format!("{name}={}", options::escaped(&value)),
         None => name,
@@ -337,12 +346,12 @@ mod tests {
     use clap::Parser;
 
     #[test]
-    fn a_mount_is_found_by_fluid() {
-        let said = "g_tier_EnableClusterCache=true,assign_uuid=default-demo-fuse,readahead=64MiB";
-        let args = mount(
+    fn a_mount_has_the_type_and_source_that_fluid_expects() {
+        let raw_options = "g_tier_EnableClusterCache=true,assign_uuid=default-demo-fuse,readahead=64MiB";
+        let args = mount_args(
             "fs1-a.cn-hangzhou.nas.aliyuncs.com:/data/",
             Path::new("/efc/efc-fuse"),
-            said,
+            raw_options,
             "10.0.0.7:7480".parse().ok(),
         );
         assert_eq!(
@@ -354,27 +363,27 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_has_the_size_that_fluid_says() {
+    fn the_disk_cache_has_the_configured_size() {
         let dir = tempfile::tempdir().expect("dir");
-        let place = dir.path().join("tier_dadi/demo-worker-0");
+        let cache_dir = dir.path().join("tier_dadi/demo-worker-0");
         assert_eq!(
-            disk(&place, capacity("15").expect("size")).expect("disk")[1],
-            format!("--disk={}:16106127360", place.display())
+            disk(&cache_dir, capacity("15").expect("size")).expect("disk")[1],
+            format!("--disk={}:16106127360", cache_dir.display())
         );
-        assert!(place.is_dir());
+        assert!(cache_dir.is_dir());
     }
 
     #[test]
-    fn all_meet_at_a_worker() {
+    fn a_worker_passes_on_the_address_of_the_master() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
         let at = listener.local_addr().expect("address");
-        let meeting = Arc::new(Meeting::default());
+        let meeting = Arc::new(Rendezvous::default());
         let met = meeting.clone();
         std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| drop(met.serve(&stream))));
-        assert_eq!(say(&at, "who").expect("answer"), "");
-        assert_eq!(say(&at, "master nobody").expect("answer"), "");
-        assert_eq!(say(&at, "master 10.0.0.1:7480").expect("answer"), "10.0.0.1:7480");
-        assert_eq!(say(&at, "who").expect("answer"), "10.0.0.1:7480");
+        assert_eq!(request(&at, "who").expect("answer"), "");
+        assert_eq!(request(&at, "master nobody").expect("answer"), "");
+        assert_eq!(request(&at, "master 10.0.0.1:7480").expect("answer"), "10.0.0.1:7480");
+        assert_eq!(request(&at, "who").expect("answer"), "10.0.0.1:7480");
         assert_eq!(meeting.wait().port(), 7480);
     }
 }

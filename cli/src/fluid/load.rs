@@ -1,34 +1,36 @@
-//! A DataLoad of Fluid: workers fetch what it names. Its Pod has no secrets, so listings come from
-//! the workers too.
+//! Runs a Fluid DataLoad, which has the workers load the given paths into the cache.
+//!
+//! The DataLoad's Pod has no credentials, so it also gets directory listings from the workers.
 
 use super::cluster;
-use crate::cmd::Told;
-use crate::mounts::WarmLine;
+use crate::cmd::WarmupTracker;
+use crate::mounts::WarmupUpdate;
 use crate::progress::Progress;
 use bytes::Bytes;
 use efc_client::peers::{Peers, PeersOptions};
-use efc_client::warm::{Tree, Walk};
+use efc_client::warm::{Walk, WarmTarget};
 use efc_common::node::{Attr, Node, Time};
 use efc_common::source::SourceKind;
 use efc_common::task::TaskGroup;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::fluid::{Config, Mount};
+use efc_fuse::fluid::{Config, FluidMount};
 use efc_fuse::read::source::DataSource;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// What to load: paths in the dataset, with colons between them.
+/// The environment variable with the colon-separated dataset paths to load.
 const PATHS: &str = "FLUID_DATALOAD_DATA_PATH";
 
-/// Loads, and returns when everything is cached.
+/// Loads the paths, and returns once all their files are cached.
 ///
 /// # Errors
-/// [`Kind::NotFound`] for a path outside the dataset; what could not be cached.
+/// Returns [`Kind::NotFound`] for a path outside the dataset. Also fails if any file cannot be
+/// cached.
 pub(super) async fn load(config: &Config) -> Result<()> {
-    let said = std::env::var(PATHS).unwrap_or_default();
-    let mut paths: Vec<&str> = said.split(':').filter(|path| !path.is_empty()).collect();
+    let path_list = std::env::var(PATHS).unwrap_or_default();
+    let mut paths: Vec<&str> = path_list.split(':').filter(|path| !path.is_empty()).collect();
     if paths.is_empty() {
         paths.push("/");
     }
@@ -47,19 +49,19 @@ pub(super) async fn load(config: &Config) -> Result<()> {
             };
             let peers = Peers::new(ring.clone(), spec, keys, cluster.me.clone(), PeersOptions::default());
             let names = Arc::new(DataSource::new(backend, peers.clone(), true));
-            trees.push(Tree { names, peers, root, at: mount.seen_at(), path: below });
+            trees.push(WarmTarget { names, peers, root, at: mount.dataset_path(), path: below });
         }
         if trees.len() == before {
-            let all: Vec<String> = config.sources().map(Mount::seen_at).collect();
+            let all: Vec<String> = config.sources().map(FluidMount::dataset_path).collect();
             let text = format!("{path} is not in the dataset, which has {}", all.join(", "));
             return Err(Error::new(Kind::NotFound, text));
         }
     }
     let progress = Progress::new();
     let work = async {
-        let (walk, mut told) = (Walk::default(), Told::new(Path::new("/"), &progress));
-        walk.run_showing(&trees, |so_far| told.add(so_far.into())).await;
-        told.add(WarmLine { done: true, ..walk.progress().into() });
+        let (walk, mut tracker) = (Walk::default(), WarmupTracker::new(Path::new("/"), &progress));
+        walk.run_showing(&trees, |so_far| tracker.add(so_far.into())).await;
+        tracker.add(WarmupUpdate { done: true, ..walk.progress().into() });
         Ok(())
     };
     let cancelled = progress.drive(work).await?;

@@ -1,7 +1,10 @@
-//! The component that a Pod is for: Fluid's environment and configuration as arguments of `efc
-//! master`, `efc worker` or `efc mount`.
+//! `efc fluid run`: starts the component that a Pod of a Fluid runtime should run.
+//!
+//! It translates Fluid's environment variables and configuration file into a command line for
+//! `efc master`, `efc worker` or `efc mount`. A CacheRuntime has all three components. A
+//! ThinRuntime has only clients.
 
-use super::columns::Columns;
+use super::columns::ColumnUpdater;
 use super::{address, count, masters};
 use crate::Cli;
 use crate::context::Context;
@@ -18,36 +21,36 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Where masters keep their state; the class mounts a volume there.
+/// The masters' state directory. The CacheRuntimeClass mounts a volume there.
 const MASTER_DIR: &str = "/var/lib/efc/master";
-/// How long a file system may take to say how large it is.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The time limit for querying the size of a file system.
+const STATFS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What Fluid and Kubernetes say of this Pod.
+/// The environment variables that Fluid and Kubernetes set for this Pod.
 #[derive(Debug, Default)]
-struct Pod {
+struct PodEnv {
     /// `HOSTNAME`.
     name: String,
-    /// `FLUID_DATASET_NAMESPACE`, or `FLUID_RUNTIME_NS` of a ThinRuntime.
+    /// `FLUID_DATASET_NAMESPACE`, or `FLUID_RUNTIME_NS` in a ThinRuntime.
     namespace: String,
-    /// `FLUID_RUNTIME_NAME`, of a ThinRuntime.
+    /// `FLUID_RUNTIME_NAME`, in a ThinRuntime.
     runtime: String,
-    /// `FLUID_RUNTIME_COMPONENT_TYPE`: empty in a ThinRuntime.
+    /// `FLUID_RUNTIME_COMPONENT_TYPE`, which is empty in a ThinRuntime.
     component: String,
     /// `FLUID_RUNTIME_MOUNT_PATH` or `MOUNT_POINT`.
     target: Option<PathBuf>,
-    /// `MOUNT_OPTIONS` of a ThinRuntime.
+    /// `MOUNT_OPTIONS`, in a ThinRuntime.
     options: String,
-    /// `POD_ROLE`, which our profile of a ThinRuntime takes from a label.
+    /// `POD_ROLE`, which our ThinRuntime profile sets from a label.
     role: String,
 }
 
-impl Pod {
-    fn this() -> Pod {
+impl PodEnv {
+    fn current() -> PodEnv {
         let var = |name| std::env::var(name).unwrap_or_default();
         let target = ["FLUID_RUNTIME_MOUNT_PATH", "MOUNT_POINT"].into_iter().find_map(std::env::var_os);
         let component = var("FLUID_RUNTIME_COMPONENT_TYPE");
-        Pod {
+        PodEnv {
             name: var("HOSTNAME"),
             namespace: var(if component.is_empty() { "FLUID_RUNTIME_NS" } else { "FLUID_DATASET_NAMESPACE" }),
             runtime: var("FLUID_RUNTIME_NAME"),
@@ -58,82 +61,85 @@ impl Pod {
         }
     }
 
-    /// Does this client serve all pods of its node? A client that Fluid's webhook has put into a
-    /// pod serves only that pod, and ends with it.
-    fn is_nodes_client(&self) -> bool {
+    /// Returns whether this client serves all Pods on its node. A client that Fluid's webhook
+    /// injects into a Pod serves only that Pod, and exits with it.
+    fn serves_whole_node(&self) -> bool {
         self.component == "client" || self.role == "thin-fuse"
     }
 }
 
-/// Runs the component until it ends.
+/// Runs this Pod's component until it exits.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for a configuration without it; else as the command that it is.
+/// Returns [`Kind::Invalid`] if the configuration lacks the component, or the error of the
+/// underlying command.
 pub(super) fn run(path: &Path, config: &Config) -> Result<()> {
-    let pod = Pod::this();
-    let room = |dir: &Path| Ok(usage(dir, PATIENCE)?.map(|said| said.f_blocks * said.f_frsize));
-    let mut args = arguments(&pod, path, config, room)?;
+    let pod = PodEnv::current();
+    let fs_size = |dir: &Path| Ok(usage(dir, STATFS_TIMEOUT)?.map(|stat| stat.f_blocks * stat.f_frsize));
+    let mut args = arguments(&pod, path, config, fs_size)?;
     match pod.component.as_str() {
         "master" => count::start(path.into())?,
         "worker" => {}
         _ => {
-            // A ThinRuntime has nobody who makes the directory.
-            make_mountpoint(target(&pod, config))?;
-            // With it, the mount outlives this container.
+            // In a ThinRuntime, nothing else creates the mountpoint.
+            create_mountpoint(target(&pod, config))?;
+            // Use the node supervisor if there is one, so that the mount outlives this container.
             let service = run_dir().join("supervisor.sock");
             let is_kept = || container::is_kept(&source(path), target(&pod, config));
-            if pod.is_nodes_client() && (UnixStream::connect(&service).is_ok() || is_kept()) {
+            if pod.serves_whole_node() && (UnixStream::connect(&service).is_ok() || is_kept()) {
                 args.push(format!("--supervisor={}", service.display()));
             }
-            keep_columns(&pod, path, &args);
+            start_column_updates(&pod, path, &args);
         }
     }
     command(args)
 }
 
-/// Starts to count for Kubernetes what a ThinRuntime has, if it is in a cluster of ours.
-fn keep_columns(pod: &Pod, path: &Path, args: &[String]) {
+/// Starts updating the columns of `kubectl get dataset`, if this is a ThinRuntime that joins an EFC
+/// cluster.
+fn start_column_updates(pod: &PodEnv, path: &Path, args: &[String]) {
     let masters = args.iter().rev().find_map(|arg| arg.strip_prefix("master="));
     let Some(masters) = masters.filter(|_| pod.component.is_empty() && !pod.runtime.is_empty()) else { return };
-    let columns = Columns {
+    let columns = ColumnUpdater {
         config: path.into(),
         namespace: pod.namespace.clone(),
         name: pod.runtime.clone(),
-        cluster: Context::of(vec![masters.into()]),
+        cluster: Context::for_masters(vec![masters.into()]),
     };
-    if let Err(e) = columns.keep() {
+    if let Err(e) = columns.start() {
         warn(&format!("`kubectl get dataset` will show no numbers: {e}"));
     }
 }
 
-/// Makes the directory of a mount, unless there is a mount already. That must not be touched: this
-/// may be the process that is to serve it.
-pub(super) fn make_mountpoint(path: &Path) -> Result<()> {
+/// Creates the mountpoint, unless something is already mounted there. Accessing an existing mount
+/// could hang, because it may be waiting for this process to serve it.
+pub(super) fn create_mountpoint(path: &Path) -> Result<()> {
     if Mount::existing(path).is_ok() {
         return Ok(());
     }
     std::fs::create_dir_all(path).map_err(|e| Error::from(e).with("path", path.display()))
 }
 
-/// Runs another command of this program in this process.
+/// Runs another `efc` command in this process.
 pub(super) fn command(args: Vec<String>) -> Result<()> {
-    let invalid = |e: clap::Error| Error::new(Kind::Invalid, format!("the options of this runtime: {e}"));
+    let invalid = |e: clap::Error| Error::new(Kind::Invalid, format!("invalid options for this runtime: {e}"));
     Cli::try_parse_from(std::iter::once("efc".into()).chain(args)).map_err(invalid)?.command.run()
 }
 
-fn target<'a>(pod: &'a Pod, config: &'a Config) -> &'a Path {
+fn target<'a>(pod: &'a PodEnv, config: &'a Config) -> &'a Path {
     match config.target_path.as_os_str().is_empty() {
         true => pod.target.as_deref().unwrap_or(Path::new("")),
         false => &config.target_path,
     }
 }
 
-/// The command line of the component. `room`: bytes of the file system at a path, if it says so.
+/// Builds the component's command line. `fs_size` returns the size in bytes of the file system at a
+/// path, if it is known.
 fn arguments(
-    pod: &Pod,
+    pod: &PodEnv,
     path: &Path,
     config: &Config,
-    room: impl Fn(&Path) -> Result<Option<u64>>,
+    fs_size: impl Fn(&Path) -> Result<Option<u64>>,
 ) -> Result<Vec<String>> {
     let needed = |component: &Option<Component>| {
         let text = || format!("{} has no {}", path.display(), pod.component);
@@ -141,46 +147,46 @@ fn arguments(
     };
     match pod.component.as_str() {
         "master" => master(pod, &needed(&config.master)?),
-        "worker" => worker(pod, &needed(&config.worker)?, &masters(config), room),
+        "worker" => worker(pod, &needed(&config.worker)?, &masters(config), fs_size),
         "client" | "" => Ok(client(pod, path, config)),
         other => Err(Error::new(Kind::Invalid, format!("FLUID_RUNTIME_COMPONENT_TYPE={other} is not known"))),
     }
 }
 
-fn master(pod: &Pod, of: &Component) -> Result<Vec<String>> {
+fn master(pod: &PodEnv, component: &Component) -> Result<Vec<String>> {
     let number = pod.name.rsplit_once('-').and_then(|(_, number)| number.parse::<u32>().ok());
     let number = number.ok_or_else(|| {
-        Error::new(Kind::Invalid, format!("HOSTNAME={} must be the name of a Pod with its number", pod.name))
+        Error::new(Kind::Invalid, format!("HOSTNAME={} must be a Pod name that ends in its ordinal", pod.name))
     })?;
-    let peers: Vec<String> = (0..of.replicas).map(|i| format!("{}={}", i + 1, address(of, i))).collect();
+    let peers: Vec<String> = (0..component.replicas).map(|i| format!("{}={}", i + 1, address(component, i))).collect();
     let mut args: Vec<String> = ["master", "--listen=0.0.0.0:7480", "--http=0.0.0.0:7481"].map(String::from).into();
     args.push(format!("--node-id={}", number + 1));
     args.push(format!("--peers={}", peers.join(",")));
-    if !of.options.contains_key("data-dir") {
+    if !component.options.contains_key("data-dir") {
         args.push(format!("--data-dir={MASTER_DIR}"));
     }
-    args.extend(flags(&of.options));
+    args.extend(flags(&component.options));
     Ok(args)
 }
 
 fn worker(
-    pod: &Pod,
-    of: &Component,
+    pod: &PodEnv,
+    component: &Component,
     masters: &[String],
-    room: impl Fn(&Path) -> Result<Option<u64>>,
+    fs_size: impl Fn(&Path) -> Result<Option<u64>>,
 ) -> Result<Vec<String>> {
     let mut args: Vec<String> = ["worker", "--listen=0.0.0.0:7100", "--http=0.0.0.0:7101"].map(String::from).into();
     args.push(format!("--id={}", pod.name));
-    args.push(format!("--advertise={}.{}", pod.name, of.service.name));
+    args.push(format!("--advertise={}.{}", pod.name, component.service.name));
     args.push(format!("--master={}", masters.join(",")));
     let mut has_memory = false;
-    for level in &of.tiered_store_levels {
+    for level in &component.tiered_store_levels {
         for (dir, quota) in level.mount_paths.iter().zip(&level.quotas) {
-            // Kubernetes writes GiB as Gi and GB as G. A quota that was raised later does not reach
-            // the volume.
+            // Kubernetes writes GiB as Gi and GB as G. Raising a quota later does not resize the
+            // volume, so cap the quota at the size of the file system.
             let quota = parse_bytes(&format!("{quota}B"))?;
-            let bytes = room(dir)?.filter(|room| *room > 0).map_or(quota, |room| quota.min(room));
-            // A worker has one memory tier.
+            let bytes = fs_size(dir)?.filter(|fs_size| *fs_size > 0).map_or(quota, |fs_size| quota.min(fs_size));
+            // A worker has only one memory tier, so further MEM levels are treated as disks.
             if level.medium_type == "MEM" && !std::mem::replace(&mut has_memory, true) {
                 args.push(format!("--memory={bytes}:{}", dir.display()));
             } else {
@@ -190,14 +196,14 @@ fn worker(
             }
         }
     }
-    if !has_memory && !of.options.contains_key("memory") {
+    if !has_memory && !component.options.contains_key("memory") {
         args.push("--memory=0".into());
     }
-    args.extend(flags(&of.options));
+    args.extend(flags(&component.options));
     Ok(args)
 }
 
-/// Options of a component are those of its command, without the dashes.
+/// Converts a component's options to command-line flags of the same names.
 fn flags(options: &BTreeMap<String, String>) -> impl Iterator<Item = String> {
     options.iter().map(|(name, value)| match value.as_str() {
         "" | "true" => format!("--{name}"),
@@ -209,7 +215,7 @@ fn source(path: &Path) -> String {
     format!("fluid://{}", path.display())
 }
 
-fn client(pod: &Pod, path: &Path, config: &Config) -> Vec<String> {
+fn client(pod: &PodEnv, path: &Path, config: &Config) -> Vec<String> {
     let subtype = if pod.component.is_empty() { "efc-thin" } else { "efc-cache" };
     let writes = ["ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
     let is_writable = config.access_modes.iter().any(|mode| writes.contains(&mode.as_str()));
@@ -223,9 +229,10 @@ fn client(pod: &Pod, path: &Path, config: &Config) -> Vec<String> {
         "" | "true" => name.clone(),
         value => format!("{name}={}", value.replace(',', "\\,")),
     }));
-    // The access modes of the dataset decide who may write.
-    let said = pod.options.split(',').filter(|o| !matches!(*o, "" | "ro" | "rw"));
-    options.extend(said.map(String::from));
+    // Ignore `ro` and `rw`, because the dataset's access modes decide whether the mount is
+    // writable.
+    let extra = pod.options.split(',').filter(|o| !matches!(*o, "" | "ro" | "rw"));
+    options.extend(extra.map(String::from));
     let mut args = vec!["mount".into(), "--foreground".into(), source(path)];
     args.push(target(pod, config).display().to_string());
     args.extend(options.into_iter().flat_map(|o| ["-o".into(), o]));
@@ -244,7 +251,7 @@ mod tests {
         "client":{"enabled":true,"name":"demo-client","options":{"readahead":"64MiB","writeback":""},"service":{"name":""}}}"#;
 
     fn args(component: &str, name: &str, options: &str) -> Vec<String> {
-        let pod = Pod {
+        let pod = PodEnv {
             name: name.into(),
             namespace: "ns".into(),
             runtime: String::new(),
@@ -255,14 +262,14 @@ mod tests {
         };
         let config = Config::parse(CONFIG).expect("config");
         // The disk at /a is smaller than its quota.
-        let room = |dir: &Path| Ok((dir == Path::new("/a")).then_some(1 << 30));
-        let args = arguments(&pod, Path::new("/etc/fluid/config/runtime.json"), &config, room).expect("arguments");
+        let fs_size = |dir: &Path| Ok((dir == Path::new("/a")).then_some(1 << 30));
+        let args = arguments(&pod, Path::new("/etc/fluid/config/runtime.json"), &config, fs_size).expect("arguments");
         Cli::try_parse_from(["efc".into()].iter().chain(&args)).expect("a command");
         args
     }
 
     #[test]
-    fn a_master_has_the_number_of_its_pod() {
+    fn the_node_id_of_a_master_follows_its_pod_ordinal() {
         assert_eq!(
             args("master", "demo-master-1", "").join(" "),
             "master --listen=0.0.0.0:7480 --http=0.0.0.0:7481 --node-id=2 \
@@ -272,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_has_the_tiers_that_there_is_room_for() {
+    fn worker_tiers_are_capped_at_the_size_of_their_file_system() {
         let masters: Vec<String> = (0..3).map(|i| format!("demo-master-{i}.svc-demo-master:7480")).collect();
         assert_eq!(
             args("worker", "demo-worker-0", "").join(" "),
@@ -285,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_mounts_what_the_configuration_says() {
+    fn client_arguments_follow_the_configuration() {
         let expected = |subtype: &str, more: &str| {
             format!(
                 "mount --foreground fluid:///etc/fluid/config/runtime.json /runtime-mnt/cache/default/demo/cache-fuse \
@@ -297,15 +304,15 @@ mod tests {
         assert_eq!(args("", "demo-fuse-x", "ro,memory=2GiB").join(" "), expected("efc-thin", " -o memory=2GiB"));
     }
 
-    /// What Fluid's controllers (1.1.0-36f0467) have written for a CacheRuntime and a ThinRuntime
-    /// in a cluster.
+    /// The golden files were written by Fluid's controllers (1.1.0-36f0467) for a CacheRuntime and
+    /// a ThinRuntime in a real cluster.
     #[test]
-    fn configurations_of_fluid_are_understood() {
+    fn real_fluid_configurations_produce_the_expected_arguments() {
         let run = |text: &str, component: &str, name: &str| {
             let config = Config::parse(text).expect("config");
             let sources: Vec<_> = config.mounts.iter().map(|m| (m.name.as_str(), m.mount_point.as_str())).collect();
             assert_eq!(sources, [("train", "s3://demo"), ("labels", "nfs://10.88.0.1/srv/nas/labels")]);
-            let pod = Pod {
+            let pod = PodEnv {
                 name: name.into(),
                 namespace: "default".into(),
                 runtime: String::new(),

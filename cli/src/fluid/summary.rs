@@ -1,5 +1,7 @@
-//! Answers to Fluid's controller. It takes stdout for one JSON object, in which all numbers are
-//! text.
+//! `efc fluid mount-ufs` and `report-summary`, which report a dataset's state to Fluid's
+//! controller.
+//!
+//! The controller parses stdout as one JSON object, and expects all numbers to be strings.
 
 use super::{cluster, count};
 use crate::context::Context;
@@ -7,48 +9,47 @@ use crate::output::warn;
 use efc_common::amount::Amount;
 use efc_common::units::scaled;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::fluid::{Config, Mount};
+use efc_fuse::fluid::{Config, FluidMount};
 use efc_proto::data;
 use futures::future::join_all;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Fluid gives up after 20 s.
-const SOURCE_PATIENCE: Duration = Duration::from_secs(15);
+/// The time limit for probing a source. Fluid gives up on the command after 20 s.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Serialize)]
-struct Mounted {
-    /// Paths in the dataset.
+struct MountUfsReply {
+    /// The dataset paths of the reachable sources.
     mounted: Vec<String>,
 }
 
-/// Prints the paths of the sources that answer. Clients mount them by themselves, so this is all
-/// that there is to do.
+/// Prints the paths of the reachable sources. Nothing is mounted here, because each client mounts
+/// the sources itself.
 ///
 /// # Errors
-/// When stdout cannot be written.
-pub(super) async fn mounted(config: &Config) -> Result<()> {
-    let asked = join_all(
-        config.sources().map(async |mount| (mount, tokio::time::timeout(SOURCE_PATIENCE, answers(mount)).await)),
-    );
+/// Fails if stdout cannot be written.
+pub(super) async fn report_reachable(config: &Config) -> Result<()> {
+    let probes =
+        join_all(config.sources().map(async |mount| (mount, tokio::time::timeout(SOURCE_TIMEOUT, probe(mount)).await)));
     let mut mounted = Vec::new();
-    for (mount, said) in asked.await {
-        match said {
-            Ok(Ok(())) => mounted.push(mount.seen_at()),
-            Ok(Err(e)) => warn(&format!("{} at {}: {e}", mount.mount_point, mount.seen_at())),
-            Err(_) => warn(&format!("{} at {} does not answer", mount.mount_point, mount.seen_at())),
+    for (mount, result) in probes.await {
+        match result {
+            Ok(Ok(())) => mounted.push(mount.dataset_path()),
+            Ok(Err(e)) => warn(&format!("{} at {}: {e}", mount.mount_point, mount.dataset_path())),
+            Err(_) => warn(&format!("{} at {} does not answer", mount.mount_point, mount.dataset_path())),
         }
     }
-    print(&Mounted { mounted })
+    print(&MountUfsReply { mounted })
 }
 
-async fn answers(mount: &Mount) -> Result<()> {
+async fn probe(mount: &FluidMount) -> Result<()> {
     let (spec, keys) = mount.source()?;
     efc_backend::connect(&spec, keys.as_ref()).await?.root().await.map(drop)
 }
 
-/// What Fluid shows of a dataset. A field that is left out is shown empty.
+/// The statistics that Fluid shows for a dataset. An omitted field is shown as empty.
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Summary {
@@ -63,32 +64,32 @@ pub(super) struct Summary {
     ufs_total: Option<String>,
 }
 
-/// Prints how much the workers have cached, and how much there is.
+/// Prints the amount of cached data and the total size of the dataset.
 ///
 /// # Errors
-/// [`Kind::Unavailable`] when no master or no worker answers.
+/// Returns [`Kind::Unavailable`] if no master or no worker responds.
 pub(super) async fn report(config: &Config) -> Result<()> {
     let stats = worker_stats(&cluster(config)).await?;
-    // The workers are for this dataset alone.
+    // A CacheRuntime's workers cache only this dataset, so their totals can be used.
     print(&summary(&stats, stats.iter().map(cached).sum(), count::total(config)))
 }
 
-/// Of the workers that answer.
+/// Returns the statistics of the workers that respond.
 ///
 /// # Errors
-/// [`Kind::Unavailable`] when no master or no worker answers.
+/// Returns [`Kind::Unavailable`] if no master or no worker responds.
 pub(super) async fn worker_stats(cluster: &Context) -> Result<Vec<data::CacheStats>> {
     let all = crate::cmd::worker_stats(cluster).await?;
     let count = all.len();
     let stats: Vec<data::CacheStats> = all.into_iter().flatten().collect();
     if stats.is_empty() && count > 0 {
-        return Err(Error::new(Kind::Unavailable, "no worker answers"));
+        return Err(Error::new(Kind::Unavailable, "no worker responds"));
     }
     Ok(stats)
 }
 
 impl Summary {
-    /// The status of a Dataset that says this.
+    /// Converts the summary to the `status` field of a Dataset resource.
     pub(super) fn status(&self) -> Value {
         json!({
             "fileNum": self.file_num,
@@ -103,7 +104,7 @@ impl Summary {
     }
 }
 
-/// Of a dataset of which `cached` bytes are in these workers.
+/// Builds the summary for a dataset that has `cached` bytes in `workers`.
 pub(super) fn summary(workers: &[data::CacheStats], cached: u64, total: Option<Amount>) -> Summary {
     let tiers = || workers.iter().flat_map(|w| &w.tiers);
     let (hits, misses) = workers.iter().fold((0, 0), |(hits, misses), w| (hits + w.hits, misses + w.misses));
@@ -117,14 +118,15 @@ pub(super) fn summary(workers: &[data::CacheStats], cached: u64, total: Option<A
     }
 }
 
-/// Bytes that a worker has. What is in its memory is on its disks as well, a moment after it came.
+/// Returns the bytes that a worker has cached. Data in memory is soon copied to disk, so adding the
+/// tiers would count it twice.
 fn cached(worker: &data::CacheStats) -> u64 {
     let (memory, disks): (Vec<_>, Vec<_>) = worker.tiers.iter().partition(|tier| tier.name == "memory");
     let used = |tiers: Vec<&data::TierStats>| tiers.iter().map(|tier| tier.used).sum::<u64>();
     used(memory).max(used(disks))
 }
 
-/// As Fluid writes it.
+/// Formats a size in Fluid's style, for example `1.00MiB`.
 fn size(bytes: u64) -> String {
     let (value, unit) = scaled(bytes);
     format!("{value:.2}{unit}")
@@ -134,9 +136,10 @@ fn percent(part: u64, whole: u64) -> String {
     format!("{:.1}%", if whole == 0 { 0.0 } else { part as f64 * 100.0 / whole as f64 })
 }
 
-fn print(answer: &impl Serialize) -> Result<()> {
+fn print(reply: &impl Serialize) -> Result<()> {
     use std::io::Write;
-    let text = serde_json::to_string(answer).map_err(|e| Error::new(Kind::Invalid, "no text").caused_by(e))?;
+    let text = serde_json::to_string(reply)
+        .map_err(|e| Error::new(Kind::Invalid, "cannot encode the reply as JSON").caused_by(e))?;
     Ok(writeln!(std::io::stdout(), "{text}")?)
 }
 
@@ -145,10 +148,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_text_as_fluid_writes_it() {
+    fn numbers_are_strings_in_the_format_of_fluid() {
         let tier =
             |name: &str, used| data::TierStats { name: name.into(), used, capacity: 1 << 29, ..Default::default() };
-        // What is in memory is on the disk as well.
+        // The data in memory is also on disk.
         let tiers = |used| vec![tier("memory", used / 2), tier("disk:/a", used)];
         let worker = |used| data::CacheStats { tiers: tiers(used), hits: 7, misses: 1, ..Default::default() };
         let total = Amount { files: 7, bytes: 4 << 20 };

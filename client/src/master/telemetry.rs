@@ -1,7 +1,10 @@
-//! The calls behind the dashboard: reports, orders, jobs and pages.
+//! The [`MasterClient`] calls that support the dashboard.
+//!
+//! Mounts and workers send reports and job progress, and poll for orders, which are actions that a
+//! user requested in the dashboard. Masters request pages and history from each other.
 
-use super::{MasterClient, Who};
-use crate::channel::of_transport;
+use super::{MasterClient, Route};
+use crate::channel::error_from_status;
 use efc_common::Result;
 use efc_proto::telemetry::{
     HistoryChanges, HistoryCursor, Job, Order, OrderResult, PageReply, PageRequest, ReportReply, ReportRequest,
@@ -17,52 +20,56 @@ impl MasterClient {
     /// Sends counters and status to the leader.
     ///
     /// # Errors
-    /// [`efc_common::Kind::Unavailable`] without a leader, as for all calls here.
+    /// Returns [`efc_common::Kind::Unavailable`] if no leader replies in time.
     pub async fn report(&self, report: &ReportRequest) -> Result<ReportReply> {
-        self.call(Who::Leader, report, |mut c, r| async move { c.report(r).await }).await
+        self.call(Route::Leader, report, |mut c, r| async move { c.report(r).await }).await
     }
 
-    /// Waits for an order. After [`ORDER_POLL`] it returns one whose action is `None`.
+    /// Long-polls for the next order. If none arrives within [`ORDER_POLL`], returns an empty order
+    /// whose action is `None`.
     ///
     /// # Errors
-    /// The error of the masters.
+    /// Fails if the leader is unreachable or rejects the request.
     pub async fn next_order(&self, reporter: &Reporter) -> Result<Order> {
-        self.call_within(Who::Leader, ORDER_POLL, reporter, |mut c, r| async move { c.next_order(r).await }).await
+        self.call_within(Route::Leader, ORDER_POLL, reporter, |mut c, r| async move { c.next_order(r).await }).await
     }
 
-    /// Answers an order.
+    /// Reports the result of an order.
     ///
     /// # Errors
-    /// The error of the masters.
+    /// Fails if the leader is unreachable or rejects the result.
     pub async fn finish_order(&self, result: &OrderResult) -> Result<()> {
-        self.call(Who::Leader, result, |mut c, r| async move { c.finish_order(r).await }).await.map(drop)
+        self.call(Route::Leader, result, |mut c, r| async move { c.finish_order(r).await }).await.map(drop)
     }
 
-    /// Stores the progress of a job, and returns the job as the masters have it.
+    /// Stores a job's progress and returns the masters' updated record of the job.
     ///
     /// # Errors
-    /// [`efc_common::Kind::NotFound`] if the masters have forgotten it.
+    /// Returns [`efc_common::Kind::NotFound`] if the masters no longer know the job.
     pub async fn update_job(&self, job: &Job) -> Result<Job> {
-        self.call(Who::Leader, job, |mut c, r| async move { c.update_job(r).await }).await
+        self.call(Route::Leader, job, |mut c, r| async move { c.update_job(r).await }).await
     }
 
-    /// Has the master at `addr` render a page. It makes one attempt, since a page may be an action.
+    /// Requests a dashboard page from the master at `addr`. This is never retried, because a page
+    /// request may perform an action.
     ///
     /// # Errors
-    /// The error of that master or of the connection.
+    /// Fails if that master is unreachable or returns an error.
     pub async fn page_at(&self, addr: &str, page: PageRequest) -> Result<PageReply> {
-        Ok(self.client(addr)?.page(self.timed(page)).await.map_err(|s| of_transport(&s))?.into_inner())
+        Ok(self.client(addr)?.page(self.timed(page)).await.map_err(|s| error_from_status(&s))?.into_inner())
     }
 
-    /// The changes to the history of the master at `addr` after `cursor`. It makes one attempt.
+    /// Fetches the dashboard history changes after `cursor` from the master at `addr`, without
+    /// retrying.
     ///
     /// # Errors
-    /// The error of that master or of the connection.
+    /// Fails if that master is unreachable or returns an error.
     pub async fn history_at(&self, addr: &str, cursor: HistoryCursor) -> Result<HistoryChanges> {
-        Ok(self.client(addr)?.copy_history(self.timed(cursor)).await.map_err(|s| of_transport(&s))?.into_inner())
+        Ok(self.client(addr)?.copy_history(self.timed(cursor)).await.map_err(|s| error_from_status(&s))?.into_inner())
     }
 
-    /// Makes the next call to `addr` look the name up again. It may lead to another host by now.
+    /// Discards the connection to `addr`, so that the next call resolves the name again. The name
+    /// may now point to a different host.
     pub fn disconnect(&self, addr: &str) {
         self.shared.known.lock().channels.remove(addr);
     }

@@ -1,68 +1,75 @@
-//! The calls about volumes: directories with a limit and a pace.
+//! The [`MasterClient`] calls for volumes. A volume is a directory with a quota and rate limits
+//! that all mounts enforce together.
 
-use super::{MasterClient, Who};
+use super::{MasterClient, Route};
 use efc_common::Result;
-use efc_common::amount::{Amount, Pace};
+use efc_common::amount::{Amount, IoLimits};
 use efc_proto::control::{
     ChangeVolumeRequest, ListVolumesRequest, UseVolumesReply, UseVolumesRequest, Volume, VolumeRef,
 };
-use efc_proto::convert::{amount_wire, pace_wire};
+use efc_proto::convert::{amount_wire, io_limits_to_wire};
 
 impl MasterClient {
-    /// Makes a volume; the same one again answers the existing one.
+    /// Creates a volume, or returns the existing one if it is identical.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] naming the field. [`Kind::AlreadyExists`] if one of that name has another
-    /// source or limit, or if another one has its directory.
+    /// Returns [`Kind::Invalid`] for an invalid field. Returns [`Kind::AlreadyExists`] if a volume
+    /// of that name has a different source or quota, or if another volume uses the directory.
     pub async fn create_volume(&self, volume: Volume) -> Result<Volume> {
-        self.call(Who::Leader, &volume, |mut c, r| async move { c.create_volume(r).await }).await
+        self.call(Route::Leader, &volume, |mut c, r| async move { c.create_volume(r).await }).await
     }
 
-    /// Gives a volume another limit or pace; `None` leaves it.
+    /// Changes a volume's quota and rate limits. `None` leaves a setting unchanged.
     ///
     /// # Errors
-    /// [`Kind::NotFound`]; [`Kind::Invalid`] for a negative limit.
-    pub async fn change_volume(&self, name: &str, limit: Option<Amount>, pace: Option<Pace>) -> Result<Volume> {
+    /// Returns [`Kind::NotFound`] for an unknown volume, or [`Kind::Invalid`] for a negative quota.
+    pub async fn change_volume(
+        &self,
+        name: &str,
+        limit: Option<Amount>,
+        io_limits: Option<IoLimits>,
+    ) -> Result<Volume> {
         let request = ChangeVolumeRequest {
             name: name.into(),
             limit: limit.and_then(amount_wire),
-            pace: pace.and_then(pace_wire),
+            io_limits: io_limits.and_then(io_limits_to_wire),
         };
-        self.call(Who::Leader, &request, |mut c, r| async move { c.change_volume(r).await }).await
+        self.call(Route::Leader, &request, |mut c, r| async move { c.change_volume(r).await }).await
     }
 
-    /// A volume by name.
+    /// Returns the volume called `name`.
     ///
     /// # Errors
-    /// [`Kind::NotFound`].
+    /// Returns [`Kind::NotFound`] if it does not exist.
     pub async fn get_volume(&self, name: &str) -> Result<Volume> {
         let request = VolumeRef { name: name.into() };
-        self.call(Who::Any, &request, |mut c, r| async move { c.get_volume(r).await }).await
+        self.call(Route::Any, &request, |mut c, r| async move { c.get_volume(r).await }).await
     }
 
-    /// All volumes, in the order in which they were made.
+    /// Returns all volumes in order of creation.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`].
+    /// Returns [`Kind::Unavailable`] if no master replies in time.
     pub async fn list_volumes(&self) -> Result<Vec<Volume>> {
-        let all = self.call(Who::Any, &ListVolumesRequest {}, |mut c, r| async move { c.list_volumes(r).await });
+        let all = self.call(Route::Any, &ListVolumesRequest {}, |mut c, r| async move { c.list_volumes(r).await });
         Ok(all.await?.volumes)
     }
 
-    /// Forgets a volume and answers what it was. Its directory stays.
+    /// Deletes a volume and returns its definition. The volume's directory is not removed.
     ///
     /// # Errors
-    /// [`Kind::NotFound`].
+    /// Returns [`Kind::NotFound`] if the volume does not exist.
     pub async fn delete_volume(&self, name: &str) -> Result<Volume> {
         let request = VolumeRef { name: name.into() };
-        self.call(Who::Leader, &request, |mut c, r| async move { c.delete_volume(r).await }).await
+        self.call(Route::Leader, &request, |mut c, r| async move { c.delete_volume(r).await }).await
     }
 
-    /// Reports what a mount has used of its volumes, and asks how much more it may use.
+    /// Reports a mount's usage of its volumes and requests new allowances, the amounts that it may
+    /// use without asking again.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`].
+    /// Returns [`Kind::Unavailable`] if no leader replies in time.
     pub async fn use_volumes(&self, request: UseVolumesRequest) -> Result<UseVolumesReply> {
-        self.call(Who::Leader, &request, |mut c, r| async move { c.use_volumes(r).await }).await
+        self.call(Route::Leader, &request, |mut c, r| async move { c.use_volumes(r).await }).await
     }
 }

@@ -1,10 +1,15 @@
-//! Many small reads at once: grouped by first owner, one frame out per group. An item whose group fails is read by itself, which
-//! brings it to its second owner.
+//! Batches many small reads to save round trips.
+//!
+//! Reads are grouped by their first owner, the worker to which the ring assigns their block. Each
+//! group is sent as one request. If a group fails, its remaining items are read individually, which
+//! lets them fail over to their second owner.
 
 use super::pool::Remote;
 use super::read::verify;
-use super::{Chunk, FileRef, Inner, ReadFlags, ReadStream, answer_bytes, check_range, next_owner_may_help, wire_read};
-use crate::wire::{Answers, Connection, unexpected};
+use super::{
+    Chunk, FileRef, PeersState, ReadFlags, ReadStream, check_range, next_owner_may_help, reply_bytes, wire_read,
+};
+use crate::wire::{Connection, Replies, unexpected};
 use efc_common::block::widen;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
@@ -21,24 +26,24 @@ use tokio::time::Instant;
 /// One item of [`super::Peers::read_many`].
 #[derive(Debug, Clone)]
 pub struct ReadItem {
-    /// The file.
+    /// The file to read.
     pub file: FileRef,
-    /// What of it: within one block.
+    /// The byte range to read, which must be within one block.
     pub range: Range<u64>,
 }
 
-/// Results of many reads: (position in the list asked for, its bytes), in any order, each exactly once.
+/// The results of a batched read. Yields each item's index and data exactly once, in any order.
 pub struct ManyStream {
     groups: SelectAll<BoxStream<'static, (usize, Result<Vec<Chunk>>)>>,
 }
 
 impl ManyStream {
-    pub(super) fn new(peers: Arc<Inner>, items: Vec<ReadItem>, flags: ReadFlags) -> Self {
+    pub(super) fn new(peers: Arc<PeersState>, items: Vec<ReadItem>, flags: ReadFlags) -> Self {
         let mut groups: HashMap<usize, (Arc<Remote>, Vec<Group>)> = HashMap::new();
         let mut alone = Vec::new();
         for (at, item) in items.into_iter().enumerate() {
             let owner = match check_range(&item.file, &item.range) {
-                // `alone` answers it with the same error.
+                // The individual read will report the same error.
                 Err(_) => None,
                 Ok(()) => peers.owners(peers.block_key(&item.file, item.range.start)).into_iter().next(),
             };
@@ -70,12 +75,13 @@ impl ManyStream {
         ManyStream { groups: select_all(streams) }
     }
 
-    /// The next result; `None` after the last.
+    /// Returns the next result, or `None` after the last one.
     pub async fn next(&mut self) -> Option<(usize, Result<Vec<Chunk>>)> {
         self.groups.next().await
     }
 }
 
+/// Reads for one worker that fit in one request. `meta` is their encoded size.
 #[derive(Default)]
 struct Group {
     items: Vec<(usize, ReadItem)>,
@@ -91,7 +97,7 @@ impl Group {
     }
 }
 
-/// An item under way.
+/// An item whose reply is not complete yet.
 struct Pending {
     at: usize,
     item: ReadItem,
@@ -99,22 +105,22 @@ struct Pending {
     chunks: Vec<Chunk>,
 }
 
-/// One group and what became of it.
+/// Sends one group, collects its replies and retries failed items.
 struct Batch {
-    peers: Arc<Inner>,
+    peers: Arc<PeersState>,
     flags: ReadFlags,
     remote: Option<Arc<Remote>>,
     reads: Vec<data::Read>,
-    sent: Option<(Arc<Connection>, Answers)>,
-    /// By wire item number.
+    sent: Option<(Arc<Connection>, Replies)>,
+    /// Indexed by the item's position in the request.
     pending: Vec<Option<Pending>>,
     waiting: usize,
-    /// To be read one by one.
+    /// The items that must be read individually.
     alone: VecDeque<(usize, ReadItem)>,
 }
 
 impl Batch {
-    fn new(peers: Arc<Inner>, remote: Arc<Remote>, group: Group, flags: ReadFlags) -> Self {
+    fn new(peers: Arc<PeersState>, remote: Arc<Remote>, group: Group, flags: ReadFlags) -> Self {
         let pending: Vec<_> = group
             .items
             .into_iter()
@@ -128,7 +134,7 @@ impl Batch {
         Batch { peers, flags, remote: Some(remote), reads: group.reads, sent: None, pending, waiting, alone }
     }
 
-    fn alone(peers: Arc<Inner>, items: Vec<(usize, ReadItem)>, flags: ReadFlags) -> Self {
+    fn alone(peers: Arc<PeersState>, items: Vec<(usize, ReadItem)>, flags: ReadFlags) -> Self {
         let alone = items.into();
         Batch { peers, flags, remote: None, reads: Vec::new(), sent: None, pending: Vec::new(), waiting: 0, alone }
     }
@@ -160,33 +166,35 @@ impl Batch {
         ReadStream::new(self.peers.clone(), item.file, item.range, self.flags).collect().await
     }
 
-    /// One more frame of the group's answer: the result of an item if that ended it. An error means the rest of the group.
+    /// Processes the group's next reply frame, sending the request first if needed. Returns an
+    /// item's result if the frame completes it. An error applies to all remaining items of the
+    /// group.
     async fn next_of_group(&mut self) -> Result<Option<(usize, Result<Vec<Chunk>>)>> {
-        let (conn, answers) = match &mut self.sent {
+        let (conn, replies) = match &mut self.sent {
             Some(s) => s,
             None => {
                 let Some(remote) = &self.remote else {
                     return Err(Error::new(Kind::Unavailable, "no owner"));
                 };
-                let bulk_max = self.pending.iter().flatten().map(|p| answer_bytes(&p.item.file, &p.item.range)).sum();
+                let bulk_max = self.pending.iter().flatten().map(|p| reply_bytes(&p.item.file, &p.item.range)).sum();
                 let message = data::ReadMany { prefetch: Vec::new(), items: std::mem::take(&mut self.reads) }.into();
                 let deadline = Instant::now() + self.peers.options.deadline;
                 let sent = self.peers.send(remote, &message, deadline, bulk_max, &mut false).await?;
                 self.sent.insert(sent)
             }
         };
-        let frame = self.peers.next_frame(conn, answers).await?;
-        self.take(frame)
+        let frame = self.peers.next_frame(conn, replies).await?;
+        self.handle_frame(frame)
     }
 
-    fn take(&mut self, frame: Frame) -> Result<Option<(usize, Result<Vec<Chunk>>)>> {
+    fn handle_frame(&mut self, frame: Frame) -> Result<Option<(usize, Result<Vec<Chunk>>)>> {
         let (number, failed) = match &frame.message {
             Message::Data(d) => (d.item as usize, None),
             Message::Fail(f) => (f.item as usize, Some(from_fail(f))),
             _ => return Err(unexpected(&Some(frame.message))),
         };
         let Some(entry) = self.pending.get_mut(number).filter(|p| p.is_some()) else {
-            return Err(Error::new(Kind::Corrupt, "worker answered an item that was not asked for"));
+            return Err(Error::new(Kind::Corrupt, "worker replied to an item that was not requested"));
         };
         let Some(p) = entry else { return Ok(None) };
         let outcome = match failed {

@@ -1,7 +1,8 @@
-//! Connections to workers, and the memory of which worker is dead.
+//! Pools connections to cache workers and tracks which workers are down.
 //!
-//! One [`Remote`] per member of the ring. Its circuit opens when the worker cannot be reached or its connection breaks twice
-//! running; while it is open nobody waits for that worker, and one background task probes it until it answers or leaves the ring.
+//! Each worker in the ring has a [`Remote`] with a circuit breaker. The circuit opens if the worker
+//! is unreachable or its connection breaks twice in a row. While it is open, requests skip the
+//! worker, and a background task probes it until it responds or leaves the ring.
 
 use super::PeersOptions;
 use crate::ring::RingWatch;
@@ -21,14 +22,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The slot under which every connection knows our one source.
+/// The slot number under which every connection attaches the pool's source.
 pub(super) const SLOT: u32 = 1;
-/// First pause of the probe of an open circuit; it doubles up to [`COOL_MAX`].
-const COOL_MIN: Duration = Duration::from_millis(250);
-const COOL_MAX: Duration = Duration::from_secs(10);
+/// The initial delay between probes of an open circuit. It doubles up to [`PROBE_DELAY_MAX`].
+const PROBE_DELAY_MIN: Duration = Duration::from_millis(250);
+const PROBE_DELAY_MAX: Duration = Duration::from_secs(10);
 
-/// What is needed to connect.
-struct Settings {
+/// The settings that all connections of a pool share.
+struct PoolSettings {
     ring: Arc<RingWatch>,
     source: RwLock<(SourceSpec, Option<StaticKeys>)>,
     me: Identity,
@@ -36,16 +37,16 @@ struct Settings {
     tasks: TaskGroup,
 }
 
-impl Settings {
+impl PoolSettings {
     fn identity(&self) -> Identity {
         let cluster = self.ring.cluster().map_or_else(|| self.me.cluster.clone(), |cluster| (*cluster).clone());
         Identity { cluster, ..self.me.clone() }
     }
 }
 
-/// All workers of the ring that were ever asked.
+/// Holds a [`Remote`] for each ring member that has been used.
 pub(super) struct Pool {
-    settings: Arc<Settings>,
+    settings: Arc<PoolSettings>,
     remotes: Mutex<(RingEpoch, HashMap<WorkerId, Arc<Remote>>)>,
 }
 
@@ -58,7 +59,7 @@ impl Pool {
         options: PeersOptions,
         tasks: TaskGroup,
     ) -> Self {
-        let settings = Arc::new(Settings { ring, source: RwLock::new((source, keys)), me, options, tasks });
+        let settings = Arc::new(PoolSettings { ring, source: RwLock::new((source, keys)), me, options, tasks });
         Pool { settings, remotes: Mutex::default() }
     }
 
@@ -66,22 +67,23 @@ impl Pool {
         self.settings.identity()
     }
 
-    /// From now on workers are told of the source like this.
+    /// Replaces the source and keys that connections attach.
     pub(super) fn replace_source(&self, source: SourceSpec, keys: Option<StaticKeys>) {
         *self.settings.source.write() = (source, keys);
-        // Who is asked next gets a new connection, and with it the new ones.
+        // Discard the pooled connections, so that the next request attaches the new source.
         self.remotes.lock().1.clear();
     }
 
-    /// The worker `member` of `ring`. A member that moved to another address starts anew; those that left are forgotten.
+    /// Returns the [`Remote`] for `member`, creating a new one if the member's address has changed.
+    /// Also discards workers that have left the ring.
     pub(super) fn remote(&self, ring: &Ring, member: &Member) -> Arc<Remote> {
         let mut remotes = self.remotes.lock();
         if remotes.0 != ring.epoch() {
             remotes.0 = ring.epoch();
             let members: HashMap<&WorkerId, &Member> = ring.members().iter().map(|m| (&m.id, m)).collect();
-            remotes.1.retain(|id, r| members.get(id).is_some_and(|m| r.same_place(m)));
+            remotes.1.retain(|id, r| members.get(id).is_some_and(|m| r.same_address(m)));
         }
-        if let Some(r) = remotes.1.get(&member.id).filter(|r| r.same_place(member)) {
+        if let Some(r) = remotes.1.get(&member.id).filter(|r| r.same_address(member)) {
             return r.clone();
         }
         let r = Arc::new(Remote::new(self.settings.clone(), member.clone()));
@@ -92,91 +94,95 @@ impl Pool {
 
 type Connecting = Shared<BoxFuture<'static, std::result::Result<Arc<Connection>, Arc<Error>>>>;
 
-enum Slot {
+enum PooledConnection {
     Empty,
     Connecting(Connecting),
     Ready(Arc<Connection>),
 }
 
-/// One worker.
+/// The connections and circuit breaker for one worker.
 pub(super) struct Remote {
-    settings: Arc<Settings>,
+    settings: Arc<PoolSettings>,
     member: Member,
     unix: Option<PathBuf>,
-    slots: Vec<Mutex<Slot>>,
+    slots: Vec<Mutex<PooledConnection>>,
     turn: AtomicUsize,
-    open: AtomicBool,
+    circuit_open: AtomicBool,
 }
 
 impl Remote {
-    fn new(settings: Arc<Settings>, member: Member) -> Self {
+    fn new(settings: Arc<PoolSettings>, member: Member) -> Self {
         let here = !member.unix.is_empty() && !member.host.is_empty() && member.host == settings.options.host;
         let unix = here.then(|| PathBuf::from(&member.unix));
-        let slots = (0..settings.options.connections_per_worker.max(1)).map(|_| Mutex::new(Slot::Empty)).collect();
-        Remote { settings, member, unix, slots, turn: AtomicUsize::new(0), open: AtomicBool::new(false) }
+        let slots =
+            (0..settings.options.connections_per_worker.max(1)).map(|_| Mutex::new(PooledConnection::Empty)).collect();
+        Remote { settings, member, unix, slots, turn: AtomicUsize::new(0), circuit_open: AtomicBool::new(false) }
     }
 
-    fn same_place(&self, m: &Member) -> bool {
+    fn same_address(&self, m: &Member) -> bool {
         (&self.member.addr, &self.member.unix, &self.member.host) == (&m.addr, &m.unix, &m.host)
     }
 
-    /// Is the worker on this host?
+    /// Returns whether the worker is on this host.
     pub(super) fn local(&self) -> bool {
         !self.member.host.is_empty() && self.member.host == self.settings.options.host
     }
 
-    /// May it be asked now?
+    /// Checks that the worker can currently be used.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] while its circuit is open.
-    pub(super) fn closed_circuit(&self) -> Result<()> {
-        if self.open.load(Relaxed) {
-            return Err(Error::new(Kind::Unavailable, "worker did not answer lately").with("worker", &self.member.id));
+    /// Returns [`Kind::Unavailable`] while its circuit is open.
+    pub(super) fn check_circuit(&self) -> Result<()> {
+        if self.circuit_open.load(Relaxed) {
+            return Err(
+                Error::new(Kind::Unavailable, "worker is marked as unreachable").with("worker", &self.member.id)
+            );
         }
         Ok(())
     }
 
     /// Opens the circuit and starts the probe, unless it is open already.
     pub(super) fn trip(self: &Arc<Self>, why: &Error) {
-        if self.open.swap(true, Relaxed) {
+        if self.circuit_open.swap(true, Relaxed) {
             return;
         }
         tracing::warn!(worker = %self.member.id, addr = self.member.addr, error = %why,
-            "cache worker does not answer; its keys go to the next owner until it does");
+            "cache worker does not answer; failing over to other workers until it recovers");
         for slot in &self.slots {
-            *slot.lock() = Slot::Empty;
+            *slot.lock() = PooledConnection::Empty;
         }
         let weak = Arc::downgrade(self);
         self.settings.tasks.spawn(probe(weak));
     }
 
-    /// A connection and whether it was made for this call; with `fresh` none that was used before. A worker that cannot be
-    /// reached trips its circuit.
+    /// Returns a connection and whether it is new. If `fresh` is set, an established connection is
+    /// not reused. Opens the circuit if connecting fails.
     pub(super) async fn connection(self: &Arc<Self>, fresh: bool) -> Result<(Arc<Connection>, bool)> {
         let slot = &self.slots[self.turn.fetch_add(1, Relaxed) % self.slots.len()];
         let connecting = {
             let mut s = slot.lock();
             match &*s {
-                Slot::Ready(c) if !fresh && c.broken().is_none() => return Ok((c.clone(), false)),
-                Slot::Connecting(f) => f.clone(),
+                PooledConnection::Ready(c) if !fresh && c.broken().is_none() => return Ok((c.clone(), false)),
+                PooledConnection::Connecting(f) => f.clone(),
                 _ => {
                     let f = connect(self.settings.clone(), self.member.clone(), self.unix.clone()).boxed().shared();
-                    *s = Slot::Connecting(f.clone());
+                    *s = PooledConnection::Connecting(f.clone());
                     f
                 }
             }
         };
         let outcome = connecting.clone().await;
         let mut s = slot.lock();
-        if matches!(&*s, Slot::Connecting(f) if f.ptr_eq(&connecting)) {
-            *s = outcome.as_ref().map_or(Slot::Empty, |c| Slot::Ready(c.clone()));
+        if matches!(&*s, PooledConnection::Connecting(f) if f.ptr_eq(&connecting)) {
+            *s = outcome.as_ref().map_or(PooledConnection::Empty, |c| PooledConnection::Ready(c.clone()));
         }
         drop(s);
         match outcome {
             Ok(c) => Ok((c, true)),
             Err(e) => {
                 self.trip(&e);
-                // Whatever the reason, this worker is of no use now: the next owner or the origin is asked.
+                // Report every cause as `Unavailable`, so that the caller tries the next owner or
+                // the origin.
                 Err(Error::new(Kind::Unavailable, "worker cannot be used")
                     .with("worker", &self.member.id)
                     .caused_by(e.share()))
@@ -186,7 +192,7 @@ impl Remote {
 }
 
 async fn connect(
-    settings: Arc<Settings>,
+    settings: Arc<PoolSettings>,
     member: Member,
     unix: Option<PathBuf>,
 ) -> std::result::Result<Arc<Connection>, Arc<Error>> {
@@ -198,7 +204,7 @@ async fn connect(
             Some(path) => match Connection::open(&path, &me, limit).await {
                 Ok(c) => c,
                 Err(e) => {
-                    tracing::debug!(error = %e, "unix socket of the worker does not answer; trying TCP");
+                    tracing::debug!(error = %e, "cannot connect to the worker's unix socket; trying TCP");
                     Connection::open(&tcp, &me, limit).await?
                 }
             },
@@ -208,28 +214,28 @@ async fn connect(
         let id =
             conn.attach(SLOT, &source, keys.as_ref(), settings.options.cache, limit).await.context("attach source")?;
         if id != source.id() {
-            return Err(Error::new(Kind::Corrupt, "worker knows the source by another identity").with("worker", id));
+            return Err(Error::new(Kind::Corrupt, "worker computed a different id for the source").with("worker", id));
         }
         Ok(conn)
     };
     attempt.await.map_err(Arc::new)
 }
 
-/// Probes until the worker answers or nobody knows it any more.
+/// Retries connecting and closes the circuit on success. Stops if the [`Remote`] is dropped.
 async fn probe(remote: Weak<Remote>) {
-    let mut pause = COOL_MIN;
+    let mut pause = PROBE_DELAY_MIN;
     loop {
         tokio::time::sleep(pause).await;
         let Some(r) = remote.upgrade() else { return };
         match connect(r.settings.clone(), r.member.clone(), r.unix.clone()).await {
             Ok(c) => {
-                *r.slots[0].lock() = Slot::Ready(c);
-                r.open.store(false, Relaxed);
-                tracing::info!(worker = %r.member.id, "cache worker answers again");
+                *r.slots[0].lock() = PooledConnection::Ready(c);
+                r.circuit_open.store(false, Relaxed);
+                tracing::info!(worker = %r.member.id, "cache worker is reachable again");
                 return;
             }
-            Err(e) => tracing::debug!(worker = %r.member.id, error = %e, "cache worker still does not answer"),
+            Err(e) => tracing::debug!(worker = %r.member.id, error = %e, "cache worker is still unreachable"),
         }
-        pause = (pause * 2).min(COOL_MAX);
+        pause = (pause * 2).min(PROBE_DELAY_MAX);
     }
 }

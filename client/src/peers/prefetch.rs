@@ -1,4 +1,4 @@
-//! Asks workers to fetch small files before anybody reads them.
+//! Asks workers to load small files into the cache before they are read.
 
 use super::{FileRef, Peers, ReadFlags, wire_read};
 use efc_common::Result;
@@ -7,10 +7,12 @@ use futures::future::join_all;
 use std::collections::BTreeMap;
 
 impl Peers {
-    /// Has the first owner of each file fetch it. There may be up to 128 files of up to 1 MiB each.
+    /// Asks the worker that owns each file to fetch it. Accepts up to 128 files of up to 1 MiB
+    /// each.
     ///
     /// # Errors
-    /// [`efc_common::Kind::Busy`] if a worker has no room or rate to spare, and those of a read.
+    /// Returns [`efc_common::Kind::Busy`] if a worker lacks free space or the source is
+    /// rate-limited. Can also fail like a read.
     pub async fn prefetch(&self, files: &[FileRef]) -> Result<()> {
         let (ring, mut batches) = (self.inner.ring.current(), BTreeMap::new());
         for file in files {
@@ -20,8 +22,8 @@ impl Peers {
             batch.prefetch.push(wire_read(file, &(0..file.size), ReadFlags::default()));
         }
         let sent = batches.into_values().map(|(remote, batch)| async move {
-            remote.closed_circuit()?;
-            self.inner.ask_one(&remote, &batch.into(), 0).await.map(drop)
+            remote.check_circuit()?;
+            self.inner.request_one(&remote, &batch.into(), 0).await.map(drop)
         });
         join_all(sent).await.into_iter().collect()
     }

@@ -1,10 +1,14 @@
-//! One read: a range of one block, from its first owner or, from wherever that one stopped, from its second.
+//! Reads a range within one 4 MiB block from the cache workers, and verifies its checksums.
+//!
+//! The read starts at the block's first owner in the ring. If that worker fails, the second owner
+//! serves the rest of the range. A local worker may reply with locations in its shared memory
+//! instead of data.
 
 use super::pool::Remote;
 use super::{
-    Chunk, FileRef, Inner, ReadFlags, Tier, answer_bytes, count_error, next_owner_may_help, no_worker, wire_read,
+    Chunk, FileRef, PeersState, ReadFlags, Tier, count_error, next_owner_may_help, no_worker, reply_bytes, wire_read,
 };
-use crate::wire::{Answers, Connection, unexpected};
+use crate::wire::{Connection, Replies, unexpected};
 use bytes::Bytes;
 use efc_common::block::widen;
 use efc_common::checksum;
@@ -18,89 +22,94 @@ use std::time::Duration;
 use std::vec;
 use tokio::time::Instant;
 
-/// Bytes of one read, in order, as they arrive.
+/// Yields the data of one read in order, as it arrives.
 pub struct ReadStream {
-    peers: Arc<Inner>,
+    peers: Arc<PeersState>,
     file: FileRef,
-    /// What is still to be handed out.
+    /// The range that has not been returned yet.
     left: Range<u64>,
     flags: ReadFlags,
-    /// Set once a run that the worker named by place was evicted before we read it: where the run
-    /// ends, and the tier that the worker had found it in. From then on the worker has to send
-    /// bytes.
+    /// Set if data was evicted from shared memory before it could be read. Holds the end offset of
+    /// that data and the tier that originally served it. From then on, the stream requests data
+    /// instead of locations.
     evicted: Option<(u64, Tier)>,
     deadline: Instant,
     owners: Option<vec::IntoIter<Arc<Remote>>>,
-    current: Option<Current>,
+    current: Option<ReadAttempt>,
     last_error: Option<Error>,
     failed_at: Option<Instant>,
 }
 
-struct Current {
+/// A request in flight to one worker.
+struct ReadAttempt {
     remote: Arc<Remote>,
     conn: Arc<Connection>,
-    answers: Answers,
-    /// A connection of its own was tried already.
+    replies: Replies,
+    /// Whether the attempt uses a new connection, so that reconnecting would not help.
     fresh: bool,
-    /// What the worker has still to send.
+    /// The range that the worker has yet to send, widened to whole granules.
     wide: Range<u64>,
 }
 
 impl ReadStream {
-    pub(super) fn new(peers: Arc<Inner>, file: FileRef, range: Range<u64>, flags: ReadFlags) -> Self {
+    pub(super) fn new(peers: Arc<PeersState>, file: FileRef, range: Range<u64>, flags: ReadFlags) -> Self {
         let deadline = Instant::now() + peers.options.deadline;
         let (evicted, owners, current, last_error) = (None, None, None, None);
         ReadStream { peers, file, left: range, flags, evicted, deadline, owners, current, last_error, failed_at: None }
     }
 
-    /// The next run of bytes; `None` after the last.
+    /// Returns the next chunk, or `None` at the end of the range.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] when no worker can answer (the caller may ask the origin for what is left), [`Kind::Timeout`] at the
-    /// deadline, else what the origin says of the file.
+    /// - [`Kind::Unavailable`] if no worker is available. The caller can read the remaining range
+    ///   from the origin.
+    /// - [`Kind::Timeout`] at the deadline.
+    /// - The origin's error if the worker could not fetch the file.
     pub async fn next(&mut self) -> Result<Option<Chunk>> {
         while !self.left.is_empty() {
-            let mut at = match self.current.take() {
+            let mut attempt = match self.current.take() {
                 Some(c) => c,
-                None => self.ask_next_owner().await?,
+                None => self.try_next_owner().await?,
             };
-            let frame = self.peers.next_frame(&at.conn, &mut at.answers).await;
+            let frame = self.peers.next_frame(&attempt.conn, &mut attempt.replies).await;
             let chunk = match frame {
-                Ok(Frame { message: Message::Data(d), .. }) if d.placed > 0 => self.read_shared(&d, &mut at),
-                other => other.and_then(|f| verify(f, &mut at.wide)).map(Some),
+                Ok(Frame { message: Message::Data(d), .. }) if d.shared_len > 0 => self.read_shared(&d, &mut attempt),
+                other => other.and_then(|f| verify(f, &mut attempt.wide)).map(Some),
             };
             match chunk {
-                Ok(None) => match self.ask(at.remote, false).await {
+                Ok(None) => match self.request(attempt.remote, false).await {
                     Ok(c) => self.current = Some(c),
-                    Err(e) => self.note(e)?,
+                    Err(e) => self.record_error(e)?,
                 },
                 Ok(Some(chunk)) => {
-                    let cut = self.cut(chunk, at.remote.local());
-                    self.current = Some(at);
+                    let cut = self.cut(chunk, attempt.remote.local());
+                    self.current = Some(attempt);
                     if cut.is_some() {
                         return Ok(cut);
                     }
                 }
-                Err(e) => self.give_up_on(at, e).await?,
+                Err(e) => self.handle_failure(attempt, e).await?,
             }
         }
         Ok(None)
     }
 
-    /// When the latest attempt failed. The time before that went into retries.
+    /// Returns the time of the most recent failed attempt. All time before that counts as retry
+    /// time.
     pub fn failed_at(&self) -> Option<std::time::Instant> {
         self.failed_at.map(Instant::into_std)
     }
 
-    /// What of the range is still to come; after an error this is what the caller must get elsewhere.
+    /// Returns the range that has not been read yet. After an error, the caller must get it
+    /// elsewhere.
     pub fn remaining(&self) -> Range<u64> {
         self.left.clone()
     }
 
-    /// All that is left, in one piece of memory per frame.
+    /// Reads the rest of the range and returns one chunk per reply frame.
     ///
     /// # Errors
-    /// As [`ReadStream::next`].
+    /// See [`ReadStream::next`].
     pub async fn collect(mut self) -> Result<Vec<Chunk>> {
         let mut out = Vec::new();
         while let Some(c) = self.next().await? {
@@ -109,81 +118,83 @@ impl ReadStream {
         Ok(out)
     }
 
-    async fn ask_next_owner(&mut self) -> Result<Current> {
+    async fn try_next_owner(&mut self) -> Result<ReadAttempt> {
         loop {
             let owners = self.owners.get_or_insert_with(|| {
                 let key = self.peers.block_key(&self.file, self.left.start);
                 self.peers.owners(key).into_iter()
             });
             let Some(remote) = owners.next() else { return Err(no_worker(self.last_error.take())) };
-            match self.ask(remote, false).await {
+            match self.request(remote, false).await {
                 Ok(c) => return Ok(c),
-                Err(e) => self.note(e)?,
+                Err(e) => self.record_error(e)?,
             }
         }
     }
 
-    async fn ask(&self, remote: Arc<Remote>, mut fresh: bool) -> Result<Current> {
+    async fn request(&self, remote: Arc<Remote>, mut fresh: bool) -> Result<ReadAttempt> {
         let read = wire_read(&self.file, &self.left, self.flags);
-        let message = data::Read { by_place: self.evicted.is_none(), ..read }.into();
-        let bulk_max = answer_bytes(&self.file, &self.left);
-        let (conn, answers) = self.peers.send(&remote, &message, self.deadline, bulk_max, &mut fresh).await?;
-        Ok(Current { remote, conn, answers, fresh, wide: widen(self.left.clone(), self.file.size) })
+        let message = data::Read { by_location: self.evicted.is_none(), ..read }.into();
+        let bulk_max = reply_bytes(&self.file, &self.left);
+        let (conn, replies) = self.peers.send(&remote, &message, self.deadline, bulk_max, &mut fresh).await?;
+        Ok(ReadAttempt { remote, conn, replies, fresh, wide: widen(self.left.clone(), self.file.size) })
     }
 
-    /// After a failure: the same worker on a new connection if the pooled one was stale, else the next owner; or the error itself
-    /// if no worker would say anything else.
-    async fn give_up_on(&mut self, at: Current, e: Error) -> Result<()> {
-        if at.conn.broken().is_some() {
-            if !at.fresh {
-                match self.ask(at.remote, true).await {
+    /// Handles a failed attempt. If a pooled connection broke, retries the same worker on a new
+    /// one. Otherwise the stream moves on to the next owner, or returns the error if failing over
+    /// cannot help.
+    async fn handle_failure(&mut self, attempt: ReadAttempt, e: Error) -> Result<()> {
+        if attempt.conn.broken().is_some() {
+            if !attempt.fresh {
+                match self.request(attempt.remote, true).await {
                     Ok(c) => {
                         self.current = Some(c);
                         return Ok(());
                     }
-                    Err(e) => return self.note(e),
+                    Err(e) => return self.record_error(e),
                 }
             }
-            at.remote.trip(&e);
+            attempt.remote.trip(&e);
         }
-        self.note(e)
+        self.record_error(e)
     }
 
-    fn note(&mut self, e: Error) -> Result<()> {
+    /// Counts an error, and returns it if failing over cannot help.
+    fn record_error(&mut self, e: Error) -> Result<()> {
         count_error(&e);
         self.failed_at = Some(Instant::now());
         if !next_owner_may_help(&e) {
             return Err(e);
         }
         if e.is(Kind::Corrupt) {
-            tracing::warn!(error = %e, "bytes of a cache worker failed their checksum; asking the next owner");
+            tracing::warn!(error = %e, "data from a cache worker failed verification; trying the next owner");
         }
         self.last_error = Some(e);
         Ok(())
     }
 
-    /// Reads the places that a worker on this host named, and remembers them. `None` if one was
-    /// evicted after the answer: the rest has to be asked for again.
-    fn read_shared(&mut self, d: &data::Data, at: &mut Current) -> Result<Option<Chunk>> {
-        let end = d.offset.saturating_add(d.placed as u64);
-        check_run(d, end, &at.wide)?;
+    /// Reads the shared-memory locations in a reply and caches them. Returns `None` if a segment
+    /// was evicted after the reply was sent, in which case the rest must be requested again.
+    fn read_shared(&mut self, d: &data::Data, attempt: &mut ReadAttempt) -> Result<Option<Chunk>> {
+        let end = d.offset.saturating_add(d.shared_len as u64);
+        check_run(d, end, &attempt.wide)?;
         if self.evicted.is_some() {
-            return Err(Error::new(Kind::Corrupt, "worker named places where it was asked for bytes"));
+            return Err(Error::new(Kind::Corrupt, "worker sent memory locations instead of the requested data"));
         }
-        let read = match at.conn.shared() {
-            Some(shared) => shared.read_run(&d.places, d.offset, d.placed as usize)?,
+        let read = match attempt.conn.shared() {
+            Some(shared) => shared.read_run(&d.locations, d.offset, d.shared_len as usize)?,
             None => None,
         };
         let Some(bytes) = read else {
             self.evicted = Some((end, tier(d)));
             return Ok(None);
         };
-        self.peers.remember(&self.file, d.offset, &d.places, &at.conn);
-        at.wide.start = end;
+        self.peers.remember(&self.file, d.offset, &d.locations, &attempt.conn);
+        attempt.wide.start = end;
         Ok(Some(chunk(d, bytes)))
     }
 
-    /// Cuts a chunk to what is still wanted.
+    /// Trims a chunk to the remaining range, and advances that range.
     fn cut(&mut self, mut chunk: Chunk, local: bool) -> Option<Chunk> {
         let end = (chunk.offset + chunk.bytes.len() as u64).min(self.left.end);
         if end <= self.left.start {
@@ -193,8 +204,8 @@ impl ReadStream {
         chunk.bytes = chunk.bytes.slice(from..(end - chunk.offset) as usize);
         chunk.offset = self.left.start;
         chunk.local = local;
-        // What was fetched for this read came from the origin, even if it reaches us by way of the
-        // worker's disk.
+        // Report the tier of the first reply. Data that was fetched for this read counts as origin
+        // data, even if the retry found it on the worker's disk.
         if let Some((_, tier)) = self.evicted.filter(|(end, _)| chunk.offset < *end) {
             chunk.tier = tier;
         }
@@ -203,7 +214,7 @@ impl ReadStream {
     }
 }
 
-/// Checks one answer against what was asked for and against its checksums, and takes it off `wide`.
+/// Verifies a reply frame's range and checksums, and advances `wide` past it.
 pub(super) fn verify(frame: Frame, wide: &mut Range<u64>) -> Result<Chunk> {
     let d = match frame.message {
         Message::Data(d) => d,
@@ -217,10 +228,10 @@ pub(super) fn verify(frame: Frame, wide: &mut Range<u64>) -> Result<Chunk> {
     Ok(chunk(&d, frame.bulk))
 }
 
-/// Is the run `d.offset..end` what must come next of `wide`?
+/// Checks that `d.offset..end` is the next part of `wide`.
 fn check_run(d: &data::Data, end: u64, wide: &Range<u64>) -> Result<()> {
     if d.offset != wide.start || end == d.offset || end > wide.end || (d.last && end != wide.end) {
-        return Err(Error::new(Kind::Corrupt, "worker sent another range than it was asked for")
+        return Err(Error::new(Kind::Corrupt, "worker sent a different range than requested")
             .with("offset", d.offset)
             .with("end", end)
             .with("wanted", format!("{}..{}", wide.start, wide.end)));

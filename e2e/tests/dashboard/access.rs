@@ -1,4 +1,5 @@
-//! Who may see the pages, who may change something, and what other sites and tenants cannot do.
+//! Tests access control for the dashboard. It covers visitors' roles, cross-site requests and
+//! forged reports from tenants.
 
 use super::*;
 use efc_client::master::MasterClient;
@@ -25,7 +26,7 @@ fn expect(status: u16, url: &str, args: &[&str]) -> Result<String> {
 }
 
 #[test]
-fn other_sites_cannot_use_a_visitors_browser() -> Result<()> {
+fn cross_site_requests_are_rejected() -> Result<()> {
     let cluster = Cluster::start(1, &[worker("16MiB")])?;
     let base = format!("http://{}", cluster.masters[0].http);
     let action = format!("{base}/action");
@@ -43,7 +44,7 @@ fn other_sites_cannot_use_a_visitors_browser() -> Result<()> {
 }
 
 #[test]
-fn a_visitor_from_another_host_has_the_role_of_a_token() -> Result<()> {
+fn a_remote_visitor_gets_the_role_of_the_login_token() -> Result<()> {
     let lan = Lan::new(1)?;
     let cluster = Cluster::start_at(&lan.host(), 3, &[worker("16MiB")])?;
     let follower = &cluster.masters[(cluster.leader()? + 1) % 3].http;
@@ -54,8 +55,8 @@ fn a_visitor_from_another_host_has_the_role_of_a_token() -> Result<()> {
     }
     expect(403, &url("/metrics"), &[])?;
     let sign_in = |status, token: &str| {
-        let answer = expect(status, &url("/login"), &[SAME_ORIGIN, "--data-urlencode", &format!("token={token}")])?;
-        let cookie = answer.lines().find_map(|line| line.strip_prefix("set-cookie: ")?.split(';').next());
+        let response = expect(status, &url("/login"), &[SAME_ORIGIN, "--data-urlencode", &format!("token={token}")])?;
+        let cookie = response.lines().find_map(|line| line.strip_prefix("set-cookie: ")?.split(';').next());
         anyhow::Ok(format!("-b{}", cookie.unwrap_or_default()))
     };
     let token = |role| {
@@ -81,7 +82,7 @@ fn a_visitor_from_another_host_has_the_role_of_a_token() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reporter_speaks_only_for_itself_and_counts_once() -> Result<()> {
+async fn forged_reports_are_rejected_and_duplicates_count_once() -> Result<()> {
     let lan = Lan::new(1)?;
     let cluster = Cluster::start_at(&lan.host(), 1, &[])?;
     let (pki, addr) = (cluster.pki.as_ref().context("certificates")?, &cluster.masters[0].addr);

@@ -1,4 +1,7 @@
-"""Uses the dashboard as an operator would. browser.rs starts the cluster and describes it in argv[1]."""
+"""Uses the dashboard in a browser, as an operator would.
+
+browser.rs starts the cluster, and passes a JSON description of it in argv[1].
+"""
 
 import json
 import re
@@ -20,7 +23,7 @@ def click(page, name, role="link"):
 
 
 def column(page, title):
-    """The exact numbers in a column of the workloads, by the name of each row."""
+    """Returns the exact values in one column of the workloads table, keyed by row name."""
     place = page.locator("#workloads thead th").all_inner_texts().index(title)
     rows = page.locator("#workloads tbody tr").evaluate_all(
         "(rows, i) => rows.map((row) => [row.cells[0].firstChild.textContent, row.cells[i].firstChild.value])", place
@@ -74,7 +77,7 @@ def warm_up(page):
     page.get_by_label("Source").fill("s3://archive")
     page.get_by_label("Options").fill(f"endpoint={SETTING['endpoint']} request_rate=5")
     page.get_by_label("Credentials").fill("anonymous")
-    # The page updates itself meanwhile, and must keep what was typed.
+    # The page refreshes during this wait, and must preserve the form's input.
     expect(page.locator("#datasets tr", has_text="speech")).to_contain_text("2,201")
     expect(page.locator("form code")).to_contain_text("efc dataset create archive s3://archive --secret anonymous")
     click(page, "Create", "button")
@@ -108,7 +111,7 @@ def mount_tools(page):
     click(page, "Refresh", "button")
     expect(page.locator(".banner")).to_contain_text("has forgotten")
     click(page, "Upgrade to the installed program", "button")
-    expect(page.locator("tbody")).to_contain_text("1 in all")
+    expect(page.locator("tbody")).to_contain_text("1 in total")
     return page.url
 
 

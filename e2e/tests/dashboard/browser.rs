@@ -1,7 +1,8 @@
-//! The benchmark's workloads run through three mounts, and `browser.py` uses the pages in Chromium.
+//! Runs the benchmark workloads on three mounts, and then tests the dashboard in Chromium with
+//! `browser.py`.
 
 use super::*;
-use efc_bench::data::{Data, Plan};
+use efc_bench::data::{BenchData, DataPlan};
 use efc_bench::work;
 use efc_e2e::wait_for;
 use efc_testkit::data::make_flat;
@@ -14,9 +15,9 @@ use std::sync::Arc;
 fn the_pages_work_in_chromium() -> Result<()> {
     let dir = scratch("dashboard")?;
     let root = dir.path().join("origin");
-    let data = Arc::new(Data::make(&root, Plan::scaled(0.02))?);
+    let data = Arc::new(BenchData::generate(&root, DataPlan::scaled(0.02))?);
     make_flat(&root.join("archive"), 1000, 10_000)?;
-    // Each server is a source of its own, so the datasets share nothing in the cache.
+    // Each server is a separate source, so the datasets share nothing in the cache.
     let (images, speech) = (S3Ro::start(&root, Duration::ZERO)?, S3Ro::start(&root, Duration::from_millis(5))?);
     let with_disk = WorkerSpec { disk: "256MiB".into(), ..worker("32MiB") };
     let cluster = Cluster::start(3, &[worker("256MiB"), with_disk])?;

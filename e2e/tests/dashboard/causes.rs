@@ -1,11 +1,12 @@
-//! The overview and `efc why` name the true reason why a mount is slow.
+//! Tests that the dashboard's overview and `efc why` correctly diagnose slow mounts.
 
 use super::*;
 use efc_e2e::wait_for;
 use efc_testkit::data::make_flat;
 use efc_testkit::scratch;
 
-/// The worker dies first, so the other two mounts read its former blocks too and could blame it.
+/// The worker is killed first. The other two mounts then also read blocks that it used to own, and
+/// must not be diagnosed with its failure.
 #[test]
 fn three_slow_mounts_get_three_diagnoses() -> Result<()> {
     let dir = scratch("causes")?;

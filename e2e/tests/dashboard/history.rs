@@ -1,4 +1,4 @@
-//! The history outlives the masters that keep it.
+//! Tests that the dashboard's history survives failures of the masters that store it.
 
 use super::*;
 use efc_e2e::{Master, wait_for};
@@ -7,7 +7,7 @@ use efc_testkit::scratch;
 
 const OVERVIEW: &str = "/?format=json&period=1h";
 
-/// Reads the mount, and waits until every running master shows all that it has ever read.
+/// Reads all files, then waits until every running master shows the mount's total of bytes read.
 fn read_and_compare(cluster: &Cluster, mount: &Mount) -> Result<()> {
     read_all(mount)?;
     let counted = fetched(&mount.stats()?["tiers"]);
@@ -50,9 +50,9 @@ fn the_history_survives_a_dead_leader_a_restart_of_all_masters_and_a_lost_disk()
     ensure!(overview["timeline"]["step"] == 10 && steps.len() >= 3, "{steps:?}");
     ensure!(steps.split(|step| !step.is_null()).all(|gap| gap.len() <= 2), "a gap of more than 20 s: {steps:?}");
 
-    // In the end only the master that lost its disk runs, so it answers from its own copy.
+    // Finally, leave only the master that lost its disk running, so that it must use its own copy.
     wait_for_copies(&cluster)?;
-    cluster.masters[2].lose()?;
+    cluster.masters[2].kill_and_wipe()?;
     cluster.start_masters()?;
     wait_for_copies(&cluster)?;
     cluster.masters[..2].iter_mut().for_each(Master::kill);

@@ -1,4 +1,4 @@
-//! The dashboard over real clusters: its numbers, its diagnoses, its history, and who may use it.
+//! Tests the dashboard's statistics, diagnoses, history and access control on real clusters.
 
 mod access;
 mod browser;
@@ -21,7 +21,7 @@ fn worker(memory: &str) -> WorkerSpec {
     WorkerSpec { memory: memory.into(), ..WorkerSpec::default() }
 }
 
-/// The body of a page of the master at `http`.
+/// Fetches a page from the master at the address `http` and returns its body.
 fn get(http: &str, path: &str) -> Result<String> {
     Ok(efc_testkit::http::request("GET", &format!("http://{http}{path}"), b"")?.ok()?.text())
 }
@@ -34,7 +34,7 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// What `efc` prints.
+/// Runs `efc` and returns its standard output.
 fn efc(args: &[&str]) -> Result<String> {
     let out = Command::new(program("efc")?).args(args).output()?;
     ensure!(out.status.success(), "efc {args:?}: {}", String::from_utf8_lossy(&out.stderr));
@@ -67,7 +67,8 @@ fn read_all(mount: &Mount) -> Result<()> {
     })
 }
 
-/// The bytes that came from workers and origin, in the `tiers` of a mount or in a usage.
+/// Returns the bytes fetched from workers and the origin. Accepts the `tiers` object of a mount's
+/// statistics or the dashboard's `usage` object.
 fn fetched(tiers: &Value) -> u64 {
     ["local_worker", "remote_worker", "origin"].iter().filter_map(|tier| tiers[tier]["bytes"].as_u64()).sum()
 }

@@ -1,9 +1,15 @@
-//! Real programs go on while the processes of their mount are killed, the supervisor too, and replaced by upgrades: none of them sees an error, and no byte is wrong. A prober tells how
-//! long the mount stood still each time. `EFC_E2E_LONG=1`: 200 kills and 50 upgrades for each origin; `EFC_E2E_PREVIOUS=PROGRAM`: with which version in turn (`./run previous`); `EFC_SEED=N`:
-//! when.
+//! Runs real programs while their mount process is killed and upgraded, and its supervisor is
+//! killed too. No program may see an error or wrong data. A probe measures how long each kill
+//! stalls the mount.
+//!
+//! These environment variables control the test:
+//!
+//! - `EFC_E2E_LONG=1` runs 200 kills and 50 upgrades per origin.
+//! - `EFC_E2E_PREVIOUS=PROGRAM` alternates upgrades with that binary (see `./run previous`).
+//! - `EFC_SEED=N` seeds the timing of the kills.
 
 use crate::upgrade::{upgrade, versions};
-use crate::write::{Rig, locked, rig};
+use crate::write::{WriteFixture, locked, rig};
 use efc_e2e::load::{Load, fio, fsx, git, prober, tar};
 use efc_e2e::{sized, wait_for};
 use rand::rngs::StdRng;
@@ -13,14 +19,14 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// The longest of these programs, with all pauses in it.
-const PATIENCE: Duration = Duration::from_secs(180);
-/// For another mount process to serve.
-const REPLACED: Duration = Duration::from_secs(30);
+/// How long the slowest program may run, including all stalls.
+const TIMEOUT: Duration = Duration::from_secs(180);
+/// How long a successor may take to start serving.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn programs(r: &Rig, beside: &Path, held_up: &Arc<Mutex<Vec<(Instant, Duration)>>>) -> Load {
-    let (path, others, beside, held_up) =
-        (r.mount.path.clone(), r.other.path.clone(), beside.to_path_buf(), held_up.clone());
+fn programs(r: &WriteFixture, scratch_dir: &Path, stalls: &Arc<Mutex<Vec<(Instant, Duration)>>>) -> Load {
+    let (path, others, scratch_dir, stalls) =
+        (r.mount.path.clone(), r.other.path.clone(), scratch_dir.to_path_buf(), stalls.clone());
     let of = move |name: &str| {
         let dir = path.join(name);
         fs::create_dir(&dir).expect("mkdir");
@@ -31,9 +37,9 @@ fn programs(r: &Rig, beside: &Path, held_up: &Arc<Mutex<Vec<(Instant, Duration)>
         0 => fsx(of("fsx"), 17),
         1 => fio(of("fio")),
         2 => git(of("git")),
-        3 => tar(of("tar"), beside.clone()),
+        3 => tar(of("tar"), scratch_dir.clone()),
         4 => locked(top.clone(), others.clone()),
-        _ => prober(top.clone(), held_up.clone()),
+        _ => prober(top.clone(), stalls.clone()),
     })
 }
 
@@ -43,38 +49,38 @@ fn chaos(origin: &str) {
     let mut rng = StdRng::seed_from_u64(seed);
     let (kills, upgrades) = sized((200, 50), (6, 2));
     let r = rig(origin, &[]);
-    let beside = tempfile::tempdir().expect("dir");
-    let held_up = Arc::default();
-    let load = programs(&r, beside.path(), &held_up);
-    load.more(100);
+    let scratch_dir = tempfile::tempdir().expect("dir");
+    let stalled_writes = Arc::default();
+    let load = programs(&r, scratch_dir.path(), &stalled_writes);
+    load.advance(100);
     let mut at = Vec::new();
     let versions = versions();
     for n in 0..kills {
         let every = kills / upgrades;
         if n % every == every - 1 {
             upgrade(&r.mount, &versions[n / every % 2]);
-            load.more(20);
+            load.advance(20);
         }
         std::thread::sleep(Duration::from_millis(rng.random_range(200..2500)));
-        load.more(5);
+        load.advance(5);
         let pid = r.mount.pid();
         if n % 10 == 5 {
             r.mount.kill_supervisor().expect("another supervisor");
-            load.more(20);
+            load.advance(20);
         }
         if n % 5 == 4 {
-            r.mount.let_live().expect("alive");
+            r.mount.wait_until_stable().expect("alive");
         }
         at.push(Instant::now());
         r.mount.kill_server();
-        wait_for("another mount process", REPLACED, || Ok(r.mount.pid() != pid)).expect("replaced");
-        load.more(20);
+        wait_for("another mount process", TAKEOVER_TIMEOUT, || Ok(r.mount.pid() != pid)).expect("replaced");
+        load.advance(20);
     }
-    load.finish_within(PATIENCE);
-    let all = held_up.lock().expect("lock").clone();
-    // The call that was under way at the kill, or came right after.
+    load.finish_within(TIMEOUT);
+    let all = stalled_writes.lock().expect("lock").clone();
+    // Find the stalled write that was in flight during a kill or started right after it.
     let stall = |t: &Instant| {
-        let first = all.iter().find(|(begun, took)| *begun + *took > *t && *begun < *t + REPLACED);
+        let first = all.iter().find(|(begun, took)| *begun + *took > *t && *begun < *t + TAKEOVER_TIMEOUT);
         first.map_or(Duration::ZERO, |(_, took)| *took)
     };
     let mut stalls: Vec<Duration> = at.iter().map(stall).collect();
@@ -83,12 +89,13 @@ fn chaos(origin: &str) {
     println!(
         "{origin}: {kills} kills, {upgrades} upgrades, stood still {half:?} (half of the times), {last:?} at most"
     );
-    let mut said = vec!["the mount process is gone", "the supervisor of this mount was gone"];
+    let mut warnings = vec!["the mount process is gone", "the supervisor of this mount died"];
     if versions[0] != versions[1] {
-        // A version before d950d06 says so of one that went with its directory. What stays at the origin is looked for below, whoever says what.
-        said.push("a removed file stays");
+        // Versions before d950d06 log this for a file that was removed with its directory. The call
+        // below checks the origin for leftovers anyway.
+        warnings.push("a removed file stays");
     }
-    r.end(&said);
+    r.unmount(&warnings);
 }
 
 #[test]

@@ -1,10 +1,11 @@
-//! Mount processes that are killed or stopped: their supervisor starts another, and applications see a pause.
+//! Tests failover. When a mount process crashes, hangs or is upgraded, its supervisor starts a
+//! successor, and applications see only a pause.
 
 mod chaos;
-mod ends;
-mod grown;
+mod leaks;
 mod live;
 mod read;
+mod shutdown;
 mod table;
 mod upgrade;
 mod write;

@@ -1,6 +1,6 @@
-//! Read-only mounts.
+//! Tests failover of read-only mounts.
 
-use efc_e2e::load::{Load, PATIENCE};
+use efc_e2e::load::{Load, TIMEOUT};
 use efc_e2e::{Cluster, Mount, WorkerSpec, wait_for, within};
 use efc_testkit::oss::{OssOptions, OssServer};
 use nix::sys::signal::{Signal, kill};
@@ -18,7 +18,7 @@ fn content(i: usize) -> Vec<u8> {
     (0..LEN).map(|k| ((k * 31) ^ (i * 7)) as u8).collect()
 }
 
-/// Threads that read, list and look up; any error is a panic.
+/// Starts threads that read, list and look up files. They panic on any error.
 fn load(path: &Path) -> Load {
     let path = path.to_path_buf();
     Load::start(4, move |t| {
@@ -40,20 +40,20 @@ fn step(thread: usize, i: usize, path: &Path) {
         return;
     }
     let file = File::open(path.join(format!("d/f{i:03}"))).expect("open");
-    // Out of the page cache, so that the mount process is really asked.
+    // Evict the file from the page cache, so that the read reaches the mount process.
     let _ = nix::fcntl::posix_fadvise(&file, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED);
     let mut got = vec![0; LEN];
     file.read_exact_at(&mut got, 0).expect("read");
     assert_eq!(got, content(i), "file {i}");
 }
 
-struct Rig {
+struct ReadFixture {
     mount: Mount,
     _cluster: Cluster,
     _store: OssServer,
 }
 
-fn rig() -> Rig {
+fn rig() -> ReadFixture {
     let s = OssServer::start_with(OssOptions::s3()).expect("server");
     s.create_bucket("b");
     (0..FILES).for_each(|i| s.put("b", format!("d/f{i:03}"), content(i)));
@@ -61,22 +61,22 @@ fn rig() -> Rig {
     let cluster = Cluster::start(1, &[worker]).expect("cluster");
     let options = [&cluster.option(), &format!("endpoint={}", s.endpoint())[..], "region=us-east-1"];
     let mount = Mount::start("s3://b", &options, &s.target().env()).expect("mount");
-    Rig { mount, _cluster: cluster, _store: s }
+    ReadFixture { mount, _cluster: cluster, _store: s }
 }
 
-fn numbers(path: PathBuf) -> Vec<u64> {
-    within(PATIENCE, move || {
+fn inode_numbers(path: PathBuf) -> Vec<u64> {
+    within(TIMEOUT, move || {
         (0..FILES).map(|i| fs::metadata(path.join(format!("d/f{i:03}"))).expect("stat").ino()).collect()
     })
 }
 
 #[test]
-fn a_killed_mount_process_is_replaced_and_nobody_sees_an_error() {
+fn a_killed_mount_process_is_replaced_without_errors() {
     const KILLS: u64 = 12;
     let r = rig();
     let path = r.mount.path.clone();
-    let before = numbers(path.clone());
-    let (held, mut listing) = within(PATIENCE, {
+    let before = inode_numbers(path.clone());
+    let (held, mut listing) = within(TIMEOUT, {
         let path = path.clone();
         move || {
             let held = File::open(path.join("d/f001")).expect("open");
@@ -87,18 +87,18 @@ fn a_killed_mount_process_is_replaced_and_nobody_sees_an_error() {
     });
     let load = load(&path);
     for n in 0..KILLS {
-        load.more(10 + n * 3);
+        load.advance(10 + n * 3);
         let pid = r.mount.pid();
         r.mount.kill_server();
-        wait_for("another mount process", PATIENCE, || Ok(r.mount.pid() != pid)).expect("replaced");
-        load.more(20);
+        wait_for("another mount process", TIMEOUT, || Ok(r.mount.pid() != pid)).expect("replaced");
+        load.advance(20);
         if n % 4 == 3 {
-            r.mount.let_live().expect("alive");
+            r.mount.wait_until_stable().expect("alive");
         }
     }
     println!("{KILLS} kills, longest step {:?}", load.finish());
-    assert_eq!(numbers(path.clone()), before, "inode numbers are the same");
-    within(PATIENCE, move || {
+    assert_eq!(inode_numbers(path.clone()), before, "inode numbers are the same");
+    within(TIMEOUT, move || {
         let mut got = Vec::new();
         (&held).read_to_end(&mut got).expect("the open file goes on");
         assert_eq!(got, content(1));
@@ -112,7 +112,7 @@ fn a_killed_mount_process_is_replaced_and_nobody_sees_an_error() {
 fn a_mount_process_that_hangs_is_replaced() {
     let r = rig();
     let load = load(&r.mount.path);
-    load.more(20);
+    load.advance(20);
     let begun = load.hang(&r.mount, 20);
     println!("replaced after {:?}, longest step {:?}", begun.elapsed(), load.finish());
     assert!(begun.elapsed() < Duration::from_secs(12), "{:?}", begun.elapsed());
@@ -129,12 +129,12 @@ fn a_signal_to_either_process_unmounts() {
         kill(Pid::from_raw(pid as i32), Signal::SIGTERM).expect("signal");
         let mounted =
             || fs::read_to_string("/proc/self/mountinfo").expect("mounts").contains(&path.display().to_string());
-        wait_for("the mount to go", PATIENCE, || Ok(!mounted())).expect("unmounted");
-        r.mount.ended().expect("a good end");
+        wait_for("the mount to go", TIMEOUT, || Ok(!mounted())).expect("unmounted");
+        r.mount.wait_for_exit().expect("a good end");
     }
 }
 
-/// Processes of the cluster that a mount has to itself, in order.
+/// Returns the pids of a mount's embedded master and worker, in that order.
 pub(super) fn embedded(mount: &Mount) -> [Option<u32>; 2] {
     let dir = mount.path.parent().expect("parent").display().to_string();
     let all = fs::read_dir("/proc").expect("proc").filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
@@ -146,7 +146,8 @@ pub(super) fn embedded(mount: &Mount) -> [Option<u32>; 2] {
     })
 }
 
-/// The cluster of a mount that joins none serves on, with what it has in memory, whatever happens to the mount process.
+/// The embedded cluster keeps running and keeps its memory tier when the mount process is killed or
+/// upgraded.
 #[test]
 fn an_embedded_cluster_outlives_the_mount_process() {
     let s = OssServer::start_with(OssOptions::s3()).expect("server");
@@ -155,29 +156,29 @@ fn an_embedded_cluster_outlives_the_mount_process() {
     let options = [&format!("endpoint={}", s.endpoint())[..], "region=us-east-1", "cache_memory=128MiB"];
     let mut mount = Mount::start("s3://b", &options, &s.target().env()).expect("mount");
     let path = mount.path.clone();
-    within(PATIENCE, move || (0..FILES).for_each(|i| step(0, i, &path)));
+    within(TIMEOUT, move || (0..FILES).for_each(|i| step(0, i, &path)));
     let fetched = |mount: &Mount| mount.stats().expect("stats")["workers"][0]["origin_bytes"].as_u64().expect("bytes");
     let (cluster, bytes) = (embedded(&mount), fetched(&mount));
     assert!(cluster.iter().all(Option::is_some) && bytes >= (FILES * LEN) as u64, "{cluster:?} {bytes}");
     let load = load(&mount.path);
     for _ in 0..4 {
-        load.more(20);
+        load.advance(20);
         load.kill(&mount);
         assert_eq!(embedded(&mount), cluster);
     }
     crate::upgrade::upgrade(&mount, &efc_e2e::program("efc").expect("program"));
-    load.more(20);
+    load.advance(20);
     println!("longest step {:?}", load.finish());
     assert_eq!((embedded(&mount), fetched(&mount)), (cluster, bytes), "nothing is fetched again");
-    // Who did not start them looks after them all the same.
+    // A successor restarts the embedded processes even though it did not spawn them.
     for (n, pid) in cluster.into_iter().enumerate() {
         kill(Pid::from_raw(pid.expect("pid") as i32), Signal::SIGKILL).expect("kill");
-        wait_for("another one", PATIENCE, || Ok(embedded(&mount)[n].is_some_and(|p| Some(p) != pid))).expect("again");
+        wait_for("another one", TIMEOUT, || Ok(embedded(&mount)[n].is_some_and(|p| Some(p) != pid))).expect("again");
     }
     let path = mount.path.clone();
-    wait_for("the worker", PATIENCE, || Ok(mount.stats()?["workers"][0]["error"].is_null())).expect("serves");
-    within(PATIENCE, move || (0..FILES).for_each(|i| step(0, i, &path)));
-    // They do not outlive supervisor and mount process.
+    wait_for("the worker", TIMEOUT, || Ok(mount.stats()?["workers"][0]["error"].is_null())).expect("serves");
+    within(TIMEOUT, move || (0..FILES).for_each(|i| step(0, i, &path)));
+    // The embedded cluster exits once both the supervisor and the mount process are gone.
     mount.kill();
-    wait_for("their end", PATIENCE, || Ok(embedded(&mount) == [None, None])).expect("ended");
+    wait_for("their end", TIMEOUT, || Ok(embedded(&mount) == [None, None])).expect("ended");
 }

@@ -1,10 +1,11 @@
-//! The table of `docs/SEMANTICS.md` ("When the processes of a mount go"): every kind of state, and every way in which a process of the mount can go.
+//! Tests the failover table in docs/SEMANTICS.md. It checks each kind of state, such as open files,
+//! locks and cached pages, against each way in which a mount's processes can be lost.
 
-use crate::live::{replaced, replaced_after};
+use crate::live::{kill_and_await_successor, signal_and_await_successor};
 use crate::read::embedded;
 use crate::upgrade::{efc_fuse, upgrade};
-use crate::write::{Origin, Rig, rig};
-use efc_e2e::load::PATIENCE;
+use crate::write::{TestOrigin, WriteFixture, rig};
+use efc_e2e::load::TIMEOUT;
 use efc_e2e::{Mount, program, wait_for, within};
 use efc_testkit::scratch;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
@@ -17,44 +18,45 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// More than the C library takes at once.
+/// The number of directory entries. It exceeds what libc reads in one `getdents` call.
 const NAMES: usize = 2000;
-/// Longer than the time of a session that nobody renews.
+/// Longer than a session lasts without renewal.
 const LEASE_OVER: Duration = Duration::from_secs(15);
-/// What the log says of it.
-const SAID: [&str; 3] = ["the mount process is gone", "does not answer", "the supervisor of this mount was gone"];
+/// The warnings that these disruptions are expected to log.
+const EXPECTED_WARNINGS: [&str; 3] =
+    ["the mount process is gone", "does not answer", "the supervisor of this mount died"];
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Way {
+enum Disruption {
     Crash,
     Hang,
     Upgrade,
     Supervisor,
 }
 
-const WAYS: [Way; 4] = [Way::Crash, Way::Hang, Way::Upgrade, Way::Supervisor];
+const DISRUPTIONS: [Disruption; 4] = [Disruption::Crash, Disruption::Hang, Disruption::Upgrade, Disruption::Supervisor];
 
-fn befalls(m: &Mount, way: Way) {
+fn disrupt(m: &Mount, way: Disruption) {
     let pid = m.pid();
     match way {
-        Way::Crash => replaced(m),
-        Way::Hang => replaced_after(m, Signal::SIGSTOP),
-        Way::Upgrade => upgrade(m, &program("efc").expect("program")),
-        Way::Supervisor => m.kill_supervisor().expect("another supervisor"),
+        Disruption::Crash => kill_and_await_successor(m),
+        Disruption::Hang => signal_and_await_successor(m, Signal::SIGSTOP),
+        Disruption::Upgrade => upgrade(m, &program("efc").expect("program")),
+        Disruption::Supervisor => m.kill_supervisor().expect("another supervisor"),
     }
-    assert_eq!(m.pid() == pid, way == Way::Supervisor, "{way:?}");
+    assert_eq!(m.pid() == pid, way == Disruption::Supervisor, "{way:?}");
 }
 
-/// Pages of a file that no want of memory makes the kernel drop.
+/// The address and length of a locked file mapping. Memory pressure cannot evict its pages.
 struct Pinned(usize, usize);
 
 impl Pinned {
     fn new(file: &File, len: usize) -> Pinned {
         let (how, fd) = (libc::PROT_READ, file.as_raw_fd());
-        // SAFETY: a new mapping, into which nothing points; it is taken away when this is dropped.
+        // SAFETY: this creates a new mapping that nothing references. `drop` unmaps it.
         let at = unsafe { libc::mmap(std::ptr::null_mut(), len, how, libc::MAP_SHARED, fd, 0) };
         assert_ne!(at, libc::MAP_FAILED);
-        // SAFETY: as above.
+        // SAFETY: the range was just mapped.
         assert_eq!(unsafe { libc::mlock(at, len) }, 0);
         Pinned(at as usize, len)
     }
@@ -62,21 +64,21 @@ impl Pinned {
 
 impl Drop for Pinned {
     fn drop(&mut self) {
-        // SAFETY: as above.
+        // SAFETY: `new` mapped this range, and nothing references it.
         unsafe { libc::munmap(self.0 as *mut libc::c_void, self.1) };
     }
 }
 
-/// READ requests that the process has had.
+/// Returns the number of READ requests that the current mount process has received.
 fn reads(m: &Mount) -> u64 {
     m.stats().expect("stats")["ops"]["read"]["requests"].as_u64().unwrap_or(0)
 }
 
-/// What a program has of a mount that can be written to.
-struct Open {
-    /// Locked, changed, not closed.
+/// The files and the directory that an application has open on a read-write mount.
+struct OpenHandles {
+    /// A locked file with unsynced changes.
     held: File,
-    number: u64,
+    inode_number: u64,
     removed: File,
     page: File,
     listing: ReadDir,
@@ -87,20 +89,20 @@ fn name(entry: std::io::Result<fs::DirEntry>) -> String {
     entry.expect("the open directory goes on").file_name().into_string().expect("utf8")
 }
 
-/// Names in the directory `list`, and the file `page`.
-fn fill(origin: &Origin) {
+/// Creates the directory `list` with its entries, and the file `page`, at the origin.
+fn fill(origin: &TestOrigin) {
     let names = (0..NAMES).map(|i| format!("list/a name that is not short {i}")).chain(["page".into()]);
     match origin {
-        Origin::Dir(dir) | Origin::Nfs(dir, _) => {
+        TestOrigin::Dir(dir) | TestOrigin::Nfs(dir, _) => {
             fs::create_dir(dir.path().join("list")).expect("mkdir");
             names.for_each(|n| fs::write(dir.path().join(n), "page").expect("write"));
         }
-        Origin::Bucket(server) => names.for_each(|n| server.put("b", n, "page")),
+        TestOrigin::Bucket(server) => names.for_each(|n| server.put("b", n, "page")),
     }
 }
 
-impl Open {
-    fn new(dir: &Path) -> Open {
+impl OpenHandles {
+    fn new(dir: &Path) -> OpenHandles {
         let create = |name| {
             let mut how = OpenOptions::new();
             how.read(true).write(true).create(true).truncate(true).open(dir.join(name)).expect("create")
@@ -115,21 +117,21 @@ impl Open {
         let mut listing = fs::read_dir(dir.join("list")).expect("list");
         let listed = listing.by_ref().take(10).map(name).collect();
         let number = held.metadata().expect("stat").ino();
-        let open = Open { held, number, removed, page, listing, listed };
-        open.look();
+        let open = OpenHandles { held, inode_number: number, removed, page, listing, listed };
+        open.read_page();
         open
     }
 
-    /// The file whose pages the kernel may have.
-    fn look(&self) {
+    /// Reads the file `page`, which the kernel may have cached.
+    fn read_page(&self) {
         let mut got = [0; 4];
         self.page.read_exact_at(&mut got, 0).expect("read");
         assert_eq!(&got, b"page");
     }
 
-    /// All of it goes on; `len`: bytes that were written by now.
-    fn goes_on(&mut self, len: usize) {
-        assert_eq!(self.held.metadata().expect("stat").ino(), self.number);
+    /// Checks that the handles still work. `len` is the number of bytes written to `held` so far.
+    fn check_usable(&mut self, len: usize) {
+        assert_eq!(self.held.metadata().expect("stat").ino(), self.inode_number);
         let mut got = vec![0; len];
         self.held.read_exact_at(&mut got, 0).expect("read");
         assert!(got.starts_with(b"before") && got[6..].iter().all(|b| *b == b'+'), "{got:?}");
@@ -141,57 +143,57 @@ impl Open {
     }
 }
 
-/// Is the lock of `held` another mount's?
+/// Returns whether `held` appears locked from the mount at `other`.
 fn is_locked(other: &Path) -> bool {
     let file = OpenOptions::new().write(true).open(other.join("held")).expect("open");
     file.try_lock().is_err()
 }
 
-/// What the store has of `held`.
-fn stored(origin: &Origin) -> Option<Vec<u8>> {
+/// Returns the content of `held` at the origin.
+fn stored(origin: &TestOrigin) -> Option<Vec<u8>> {
     match origin {
-        Origin::Dir(dir) | Origin::Nfs(dir, _) => fs::read(dir.path().join("held")).ok(),
-        Origin::Bucket(server) => server.get("b", "held").map(|b| b.to_vec()),
+        TestOrigin::Dir(dir) | TestOrigin::Nfs(dir, _) => fs::read(dir.path().join("held")).ok(),
+        TestOrigin::Bucket(server) => server.get("b", "held").map(|b| b.to_vec()),
     }
 }
 
-fn opened(origin: &str) -> (Rig, Open) {
+fn opened(origin: &str) -> (WriteFixture, OpenHandles) {
     let r = rig(origin, &[]);
     fill(&r.origin);
     let at = r.mount.path.clone();
-    let open = within(PATIENCE, move || Open::new(&at));
+    let open = within(TIMEOUT, move || OpenHandles::new(&at));
     (r, open)
 }
 
-/// Mounts that can be written to, one way after the other.
-fn written(origin: &str) {
+/// Applies each disruption in turn to a read-write mount with open files.
+fn check_open_handles_survive(origin: &str) {
     let (r, mut open) = opened(origin);
-    let is_bucket = matches!(r.origin, Origin::Bucket(_));
+    let is_bucket = matches!(r.origin, TestOrigin::Bucket(_));
     let mut len = "before".len();
-    for way in WAYS {
-        // What others wrote has taken its pages away.
-        let (pinned, kept) = within(PATIENCE, move || (Pinned::new(&open.page, 4096), open));
+    for way in DISRUPTIONS {
+        // Load the page again, because the other mount's write has invalidated it.
+        let (pinned, kept) = within(TIMEOUT, move || (Pinned::new(&open.page, 4096), open));
         open = kept;
-        befalls(&r.mount, way);
-        // Nothing was closed or synced: a NAS has it all the same.
+        disrupt(&r.mount, way);
+        // An NFS server has the data even though the file was neither closed nor synced.
         if !is_bucket {
             assert_eq!(stored(&r.origin).map(|b| b.len()), Some(len), "{way:?}");
         }
-        open = within(PATIENCE, move || {
-            open.goes_on(len);
+        open = within(TIMEOUT, move || {
+            open.check_usable(len);
             open
         });
         len += 1;
-        // What was written needed a lease; pages of the time before are not believed since.
+        // The write needed a lease. A successor invalidates the old pages when it acquires one.
         let before = reads(&r.mount);
-        open = within(PATIENCE, move || {
-            open.look();
+        open = within(TIMEOUT, move || {
+            open.read_page();
             drop(pinned);
             open
         });
-        assert_eq!(reads(&r.mount) == before, way == Way::Supervisor, "{way:?}");
+        assert_eq!(reads(&r.mount) == before, way == Disruption::Supervisor, "{way:?}");
         let other = r.other.path.clone();
-        let took = within(PATIENCE, move || {
+        let took = within(TIMEOUT, move || {
             assert!(is_locked(&other), "{way:?}");
             let begun = Instant::now();
             fs::write(other.join(format!("{way:?}")), "leases pass on").expect("write");
@@ -199,40 +201,41 @@ fn written(origin: &str) {
         });
         assert!(took < LEASE_OVER, "{way:?}: {took:?}");
     }
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         open.listed.extend(open.listing.by_ref().map(name));
         assert_eq!(open.listed.len(), NAMES);
         open.held.sync_all().expect("sync");
         drop(open);
     });
-    wait_for("the end of what was removed", PATIENCE, || Ok(r.origin.own().is_empty())).expect("gone");
+    wait_for("the end of what was removed", TIMEOUT, || Ok(r.origin.internal_files().is_empty())).expect("gone");
     assert_eq!(stored(&r.origin).map(|b| b.len()), Some(len));
-    r.end(&SAID);
+    r.unmount(&EXPECTED_WARNINGS);
 }
 
 #[test]
-fn what_is_open_on_a_nas_goes_on() {
-    written("nfs");
+fn open_handles_survive_failover_over_nfs() {
+    check_open_handles_survive("nfs");
 }
 
 #[test]
-fn what_is_open_on_a_bucket_goes_on() {
-    written("s3");
+fn open_handles_survive_failover_over_s3() {
+    check_open_handles_survive("s3");
 }
 
-/// Supervisor and mount process are gone, and nobody kept what they had.
-fn lost(origin: &str) {
+/// Kills the supervisor and the mount process together, with no service manager to keep their
+/// state.
+fn check_loss_of_both_processes(origin: &str) {
     let (mut r, open) = opened(origin);
     r.mount.kill();
     let (at, other) = (r.mount.path.clone(), r.other.path.clone());
-    within(PATIENCE, move || {
-        // A call that is under way when the connection ends is told that it was given up.
-        let said = [Some(libc::ENOTCONN), Some(libc::ECONNABORTED)];
-        let gone = |e: std::io::Error| assert!(said.contains(&e.raw_os_error()), "{e}");
+    within(TIMEOUT, move || {
+        // A request that is in flight when the connection closes fails with ECONNABORTED.
+        let errnos = [Some(libc::ENOTCONN), Some(libc::ECONNABORTED)];
+        let gone = |e: std::io::Error| assert!(errnos.contains(&e.raw_os_error()), "{e}");
         gone(File::open(at.join("page")).expect_err("gone"));
         gone(open.held.write_all_at(b"+", 6).expect_err("gone"));
         gone(open.removed.write_all_at(b"+", 7).expect_err("gone"));
-        // The C library had read some of it.
+        // libc has buffered some entries, so the error comes later.
         assert!(open.listing.map(|e| e.map(drop)).any(|e| e.is_err()));
         let begun = Instant::now();
         fs::write(other.join("new"), "leases pass on").expect("write");
@@ -243,7 +246,7 @@ fn lost(origin: &str) {
         }
         assert!(took < LEASE_OVER, "{took:?}");
     });
-    let wanted = (!matches!(r.origin, Origin::Bucket(_))).then(|| b"before".to_vec());
+    let wanted = (!matches!(r.origin, TestOrigin::Bucket(_))).then(|| b"before".to_vec());
     assert_eq!(stored(&r.origin).filter(|b| !b.is_empty()), wanted);
     let out = efc_fuse(&r.mount, "umount", &["--force"]);
     assert!(out.status.success(), "{out:?}");
@@ -251,18 +254,18 @@ fn lost(origin: &str) {
 }
 
 #[test]
-fn of_both_processes_a_nas_has_what_was_written() {
-    lost("nfs");
+fn nfs_keeps_unsynced_writes_when_both_processes_die() {
+    check_loss_of_both_processes("nfs");
 }
 
 #[test]
-fn of_both_processes_a_bucket_has_what_was_synced() {
-    lost("s3");
+fn s3_loses_unsynced_writes_when_both_processes_die() {
+    check_loss_of_both_processes("s3");
 }
 
-/// A read-only mount with a cluster of its own, one way after the other.
+/// Applies each disruption in turn to a read-only mount with an embedded cluster.
 #[test]
-fn what_is_remembered_of_what_is_read_stays() {
+fn a_read_only_mount_keeps_its_caches_across_failover() {
     const LEN: usize = 1 << 20;
     let dir = scratch("table").expect("scratch");
     fs::write(dir.path().join("f"), vec![7; LEN]).expect("write");
@@ -272,7 +275,7 @@ fn what_is_remembered_of_what_is_read_stays() {
     file.lock().expect("lock");
     let read = |drop_pages: bool| {
         let file = file.try_clone().expect("clone");
-        within(PATIENCE, move || {
+        within(TIMEOUT, move || {
             if drop_pages {
                 posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).expect("fadvise");
             }
@@ -285,24 +288,24 @@ fn what_is_remembered_of_what_is_read_stays() {
     read(false);
     let (cluster, fetched) = (embedded(&m), number("/workers/0/origin_bytes"));
     assert!(cluster.iter().all(Option::is_some));
-    for (i, way) in (1..).zip(WAYS) {
+    for (i, way) in (1..).zip(DISRUPTIONS) {
         let out = efc_fuse(&m, "set", &[&format!("memory={}MiB", 512 + 64 * i)]);
         assert!(out.status.success(), "{out:?}");
         read(true);
         let page = file.try_clone().expect("clone");
-        let pinned = within(PATIENCE, move || Pinned::new(&page, LEN));
+        let pinned = within(TIMEOUT, move || Pinned::new(&page, LEN));
         let (before, budget) = (reads(&m), number("/budget/1"));
         assert!(before > 0);
-        befalls(&m, way);
+        disrupt(&m, way);
         read(false);
         drop(pinned);
-        // The kernel has its pages, so nothing is asked for; the counters of a process begin at 0.
-        assert_eq!(reads(&m), if way == Way::Supervisor { before } else { 0 }, "{way:?}");
+        // The kernel kept its pages, so it sent no READ. A successor's counters start at 0.
+        assert_eq!(reads(&m), if way == Disruption::Supervisor { before } else { 0 }, "{way:?}");
         assert_eq!(number("/budget/1"), budget, "{way:?}: what was set goes on");
         assert!(open().try_lock().is_err(), "{way:?}: the lock is the kernel's");
         read(true);
         assert_eq!((embedded(&m), number("/workers/0/origin_bytes")), (cluster, fetched), "{way:?}");
     }
     drop(file);
-    m.finish(&SAID).expect("log");
+    m.finish(&EXPECTED_WARNINGS).expect("log");
 }

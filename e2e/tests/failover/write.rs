@@ -1,7 +1,8 @@
-//! Read-write mounts: what was asked for is done once, though the process that was doing it dies.
+//! Tests failover of read-write mounts. Every operation must take effect exactly once, even if the
+//! mount process dies while handling it.
 
 use crate::upgrade::history;
-use efc_e2e::load::{Load, PATIENCE, Step};
+use efc_e2e::load::{Load, LoadStep, TIMEOUT};
 use efc_e2e::{Cluster, Mount, WorkerSpec, sized, within};
 use efc_testkit::oss::{OssOptions, OssServer};
 use efc_testkit::{Ganesha, scratch};
@@ -15,85 +16,86 @@ use std::os::unix::fs::{FileExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Length of one record of a log, bytes.
+/// The length of one log record in bytes.
 const RECORD: usize = 64;
 
-/// Of the bucket's server.
+/// The credentials for the test object store.
 pub(super) const KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "efckey"), ("AWS_SECRET_ACCESS_KEY", "efcsecret")];
 
-/// What is mounted.
-pub(super) enum Origin {
+/// The origin that a test mounts.
+pub(super) enum TestOrigin {
     Dir(tempfile::TempDir),
     Nfs(tempfile::TempDir, Ganesha),
     Bucket(Box<OssServer>),
 }
 
-pub(super) struct Rig {
+/// Two read-write mounts of one origin. Tests disrupt `mount` and observe through `other`.
+pub(super) struct WriteFixture {
     pub(super) mount: Mount,
     pub(super) other: Mount,
     pub(super) cluster: Cluster,
-    pub(super) origin: Origin,
+    pub(super) origin: TestOrigin,
 }
 
-impl Origin {
-    fn start(origin: &str) -> Origin {
+impl TestOrigin {
+    fn start(origin: &str) -> TestOrigin {
         let dir = || scratch("failover").expect("scratch");
         match origin {
-            "file" => Origin::Dir(dir()),
+            "file" => TestOrigin::Dir(dir()),
             "nfs" => {
                 let dir = dir();
                 let server = Ganesha::start(dir.path()).expect("ganesha");
-                Origin::Nfs(dir, server)
+                TestOrigin::Nfs(dir, server)
             }
             _ => {
                 let server = OssServer::start_with(OssOptions::s3()).expect("server");
                 server.create_bucket("b");
-                Origin::Bucket(Box::new(server))
+                TestOrigin::Bucket(Box::new(server))
             }
         }
     }
 
     pub(super) fn url(&self) -> String {
         match self {
-            Origin::Dir(dir) => format!("file://{}", dir.path().display()),
-            Origin::Nfs(_, server) => server.url(),
-            Origin::Bucket(_) => "s3://b".into(),
+            TestOrigin::Dir(dir) => format!("file://{}", dir.path().display()),
+            TestOrigin::Nfs(_, server) => server.url(),
+            TestOrigin::Bucket(_) => "s3://b".into(),
         }
     }
 
     pub(super) fn options(&self) -> Vec<String> {
         match self {
-            Origin::Dir(_) => vec!["umask=000".into()],
-            Origin::Nfs(_, server) => vec![format!("mount_port={}", server.mount_port())],
-            Origin::Bucket(server) => {
+            TestOrigin::Dir(_) => vec!["umask=000".into()],
+            TestOrigin::Nfs(_, server) => vec![format!("mount_port={}", server.mount_port())],
+            TestOrigin::Bucket(server) => {
                 vec![format!("endpoint={}", server.endpoint()), "region=us-east-1".into(), "umask=000".into()]
             }
         }
     }
 
     fn has_links(&self) -> bool {
-        !matches!(self, Origin::Bucket(_))
+        !matches!(self, TestOrigin::Bucket(_))
     }
 
-    /// What EFC has put there for itself.
-    pub(super) fn own(&self) -> Vec<String> {
+    /// Returns the names of EFC's internal files at the origin.
+    pub(super) fn internal_files(&self) -> Vec<String> {
         let names: Vec<String> = match self {
-            Origin::Dir(dir) | Origin::Nfs(dir, _) => {
+            TestOrigin::Dir(dir) | TestOrigin::Nfs(dir, _) => {
                 let names = fs::read_dir(dir.path()).expect("origin").map(|e| e.expect("entry").file_name());
                 names.map(|n| n.to_string_lossy().into_owned()).collect()
             }
-            Origin::Bucket(server) => {
+            TestOrigin::Bucket(server) => {
                 server.keys("b").iter().map(|k| String::from_utf8_lossy(k).into_owned()).collect()
             }
         };
-        // What a process left when it died is thrown away after a minute.
+        // Ignore leftovers of dead processes, which are only cleaned up after a minute.
         let swept = |n: &String| n.starts_with(".efc/uploads-") || n.starts_with(".efc/probe-");
         names.into_iter().filter(|n| n.contains(".efc") && !swept(n)).collect()
     }
 }
 
-pub(super) fn rig(origin: &str, more: &[&str]) -> Rig {
-    let origin = Origin::start(origin);
+pub(super) fn rig(origin: &str, more: &[&str]) -> WriteFixture {
+    let origin = TestOrigin::start(origin);
     let worker = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
     let cluster = Cluster::start(1, &[worker]).expect("cluster");
     let mut options = vec!["rw".to_string(), cluster.option()];
@@ -102,11 +104,12 @@ pub(super) fn rig(origin: &str, more: &[&str]) -> Rig {
     let options: Vec<&str> = options.iter().map(String::as_str).collect();
     let start = || Mount::start(&origin.url(), &options, &KEYS).expect("mount");
     let (mount, other) = (start(), start());
-    Rig { mount, other, cluster, origin }
+    WriteFixture { mount, other, cluster, origin }
 }
 
-/// Appends numbered records; what was appended before is there, once and whole.
-fn appends(path: PathBuf) -> Step {
+/// Returns a step that appends a numbered record. It regularly checks the file's size to detect
+/// lost or duplicated records.
+fn appends(path: PathBuf) -> LoadStep {
     let mut file = OpenOptions::new().append(true).create(true).open(path.join("log")).expect("create");
     let mut n = 0u64;
     Box::new(move || {
@@ -125,8 +128,8 @@ fn check_log(path: &Path) {
     }
 }
 
-/// Makes, moves and removes names; each call must do just what it says.
-pub(super) fn names(path: PathBuf, has_links: bool) -> Step {
+/// Returns a step that creates, renames and removes entries, and verifies the results.
+pub(super) fn names(path: PathBuf, has_links: bool) -> LoadStep {
     let mut n = 0;
     Box::new(move || {
         n += 1;
@@ -153,8 +156,9 @@ pub(super) fn names(path: PathBuf, has_links: bool) -> Step {
     })
 }
 
-/// Changes an open file here and there; it is what a vector is, and at the end also under its name.
-pub(super) fn changes(path: PathBuf) -> Step {
+/// Returns a step that writes to an open file at a random offset and compares the file with an
+/// in-memory model.
+pub(super) fn changes(path: PathBuf) -> LoadStep {
     const LEN: usize = 200_000;
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path.join("model"));
     let file = file.expect("create");
@@ -177,8 +181,8 @@ pub(super) fn changes(path: PathBuf) -> Step {
     })
 }
 
-/// Files that are removed, or replaced, while they are open.
-fn unnamed(path: PathBuf) -> Step {
+/// Returns a step that keeps using an open file after removing or replacing it.
+fn unnamed(path: PathBuf) -> LoadStep {
     let mut n = 0;
     Box::new(move || {
         n += 1;
@@ -203,8 +207,8 @@ fn unnamed(path: PathBuf) -> Step {
     })
 }
 
-/// Trees that are filled, and removed as they are listed.
-pub(super) fn trees(path: PathBuf) -> Step {
+/// Returns a step that fills a directory and then removes its entries while listing it.
+pub(super) fn trees(path: PathBuf) -> LoadStep {
     Box::new(move || {
         let at = path.join("tree");
         fs::create_dir(&at).expect("mkdir");
@@ -215,8 +219,8 @@ pub(super) fn trees(path: PathBuf) -> Step {
     })
 }
 
-/// What one file is locked by is locked for the other mount, all the time.
-pub(super) fn locked(mine: PathBuf, others: PathBuf) -> Step {
+/// Locks a file on one mount. Returns a step that checks that the other mount cannot lock it.
+pub(super) fn locked(mine: PathBuf, others: PathBuf) -> LoadStep {
     let file = File::create(mine.join("locked")).expect("create");
     let held = Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, e)| e).expect("lock");
     let theirs = OpenOptions::new().write(true).open(others.join("locked")).expect("open");
@@ -239,8 +243,8 @@ fn kills() -> u64 {
     sized(200, 12)
 }
 
-/// All kinds of writers.
-pub(super) fn writers(r: &Rig) -> Load {
+/// Starts one thread for each of the workloads above.
+pub(super) fn writers(r: &WriteFixture) -> Load {
     let (path, others, has_links) = (r.mount.path.clone(), r.other.path.clone(), r.has_links());
     Load::start(6, move |t| match t {
         0 => appends(path.clone()),
@@ -252,25 +256,27 @@ pub(super) fn writers(r: &Rig) -> Load {
     })
 }
 
-impl Rig {
-    /// The writers have ended: what they left is right, and nothing else is there.
+impl WriteFixture {
+    /// Verifies the appended log through both mounts and then unmounts. Call this after the writers
+    /// have stopped.
     pub(super) fn finish(self, expected: &[&str]) {
         for path in [self.mount.path.clone(), self.other.path.clone()] {
-            within(PATIENCE, move || check_log(&path));
+            within(TIMEOUT, move || check_log(&path));
         }
-        self.end(expected);
+        self.unmount(expected);
     }
 
-    /// Can files have several names?
+    /// Returns whether the origin supports hard links.
     pub(super) fn has_links(&self) -> bool {
         self.origin.has_links()
     }
 
-    /// Nothing of EFC's own is left at the origin.
-    pub(super) fn end(self, expected: &[&str]) {
+    /// Unmounts both mounts, checks their logs, and asserts that no internal files remain at the
+    /// origin.
+    pub(super) fn unmount(self, expected: &[&str]) {
         self.mount.finish(expected).expect("log");
         self.other.finish(&[]).expect("log");
-        assert_eq!(self.origin.own(), [""; 0]);
+        assert_eq!(self.origin.internal_files(), [""; 0]);
         drop(self.cluster);
     }
 }
@@ -279,41 +285,41 @@ fn storm(origin: &str, more: &[&str], kills: u64) {
     let r = rig(origin, more);
     let load = writers(&r);
     for n in 0..kills {
-        load.more(30 + (n * 37) % 50);
+        load.advance(30 + (n * 37) % 50);
         if n % 10 == 5 {
             r.mount.kill_supervisor().expect("another supervisor");
-            load.more(20);
+            load.advance(20);
         }
         load.kill(&r.mount);
         if n % 4 == 3 {
-            r.mount.let_live().expect("alive");
+            r.mount.wait_until_stable().expect("alive");
         }
     }
     println!("{origin}: {kills} kills, longest step {:?}", load.finish());
-    r.finish(&["the mount process is gone", "the supervisor of this mount was gone"]);
+    r.finish(&["the mount process is gone", "the supervisor of this mount died"]);
 }
 
 #[test]
-fn writers_of_a_directory_see_no_error_and_nothing_is_done_twice() {
+fn writes_to_a_directory_happen_exactly_once_across_kills() {
     storm("file", &[], kills());
 }
 
 #[test]
-fn writers_of_an_nfs_export_see_no_error_and_nothing_is_done_twice() {
+fn writes_to_an_nfs_export_happen_exactly_once_across_kills() {
     storm("nfs", &[], kills());
 }
 
 #[test]
-fn writers_of_a_bucket_see_no_error_and_nothing_is_done_twice() {
+fn writes_to_a_bucket_happen_exactly_once_across_kills() {
     storm("s3", &[], kills());
 }
 
 #[test]
-fn writers_of_a_bucket_behind_whom_it_is_committed_see_no_error() {
+fn writes_with_writeback_happen_exactly_once_across_kills() {
     storm("s3", &["writeback"], kills());
 }
 
-/// A file that is open, with pages that were changed through a mapping and not written.
+/// An open file with dirty pages in a shared mapping.
 struct Mapped {
     file: File,
     at: usize,
@@ -327,10 +333,10 @@ impl Mapped {
         fs::write(path, vec![1; Mapped::LEN]).expect("write");
         let file = OpenOptions::new().read(true).write(true).open(path).expect("open");
         let (rw, fd) = (libc::PROT_READ | libc::PROT_WRITE, file.as_raw_fd());
-        // SAFETY: a new mapping; only bytes that stay in the file are touched, and it is unmapped at the end.
+        // SAFETY: this creates a new mapping that nothing references. `close` unmaps it.
         let at = unsafe { libc::mmap(std::ptr::null_mut(), Mapped::LEN, rw, libc::MAP_SHARED, fd, 0) };
         assert_ne!(at, libc::MAP_FAILED);
-        // SAFETY: as above.
+        // SAFETY: every offset is within the mapping and the file.
         (0..Mapped::PAGES).for_each(|i| unsafe { at.cast::<u8>().add(i * 4096 + 5).write_volatile(2) });
         Mapped { file, at: at as usize }
     }
@@ -340,7 +346,8 @@ impl Mapped {
         assert_eq!(unsafe { libc::munmap(self.at as *mut libc::c_void, Mapped::LEN) }, 0);
     }
 
-    /// As it was changed, and of this length?
+    /// Asserts that the file has the length `len` and contains the changes made through the
+    /// mapping.
     fn check(path: &Path, len: usize) {
         let got = fs::read(path).expect("read");
         let mut model = vec![1; len];
@@ -349,12 +356,16 @@ impl Mapped {
     }
 }
 
-/// Before it drops pages the kernel writes those that were changed, one by one, and of a file that is being shortened it writes none: whoever waits for the one waits for the other.
+/// Checks that a takeover does not deadlock on dirty mapped pages.
+///
+/// The kernel writes dirty pages back before it invalidates them, but suspends write-back while a
+/// file is being truncated. A successor that waits for the invalidation therefore also waits for
+/// the truncation, which it has to serve itself.
 fn mapped(origin: &str) {
     let r = rig(origin, &[]);
     let (path, others) = (r.mount.path.clone(), r.other.path.clone());
     let (kept, shortened) =
-        within(PATIENCE, move || (Mapped::new(&path.join("kept")), Mapped::new(&path.join("short"))));
+        within(TIMEOUT, move || (Mapped::new(&path.join("kept")), Mapped::new(&path.join("short"))));
     kill(Pid::from_raw(r.mount.pid() as i32), Signal::SIGSTOP).expect("stop");
     let shortened = std::thread::spawn(move || {
         shortened.file.set_len(Mapped::LEN as u64 / 2).expect("truncate");
@@ -363,7 +374,7 @@ fn mapped(origin: &str) {
     std::thread::sleep(Duration::from_millis(300));
     let begun = Instant::now();
     r.mount.kill_server();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let shortened = shortened.join().expect("no error");
         assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
         kept.close();
@@ -371,11 +382,11 @@ fn mapped(origin: &str) {
         Mapped::check(&others.join("kept"), Mapped::LEN);
         Mapped::check(&others.join("short"), Mapped::LEN / 2);
     });
-    r.end(&["the mount process is gone"]);
+    r.unmount(&["the mount process is gone"]);
 }
 
 #[test]
-fn mapped_files_hold_up_no_successor() {
+fn dirty_mapped_pages_do_not_block_a_takeover() {
     ["file", "s3"].into_iter().for_each(mapped);
 }
 
@@ -383,11 +394,11 @@ fn mapped_files_hold_up_no_successor() {
 fn a_mount_process_that_hangs_is_replaced_and_its_locks_are_kept() {
     let r = rig("file", &[]);
     let load = writers(&r);
-    load.more(50);
+    load.advance(50);
     let begun = load.hang(&r.mount, 50);
     println!("replaced after {:?}, longest step {:?}", begun.elapsed(), load.finish());
     assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
-    // What it was doing can be looked at.
+    // The supervisor saved the stacks of the hung process.
     let event = history(&r.mount).pop().expect("an event");
     let text = event["text"].as_str().expect("text");
     let (_, saved) = text.split_once("its stacks are in ").expect("where");
@@ -396,16 +407,17 @@ fn a_mount_process_that_hangs_is_replaced_and_its_locks_are_kept() {
     r.finish(&["the mount process is gone", "does not answer"]);
 }
 
-/// Every process of a mount numbers its open files anew. A successor must not go by the old numbers.
+/// Each mount process assigns new numbers to its open files. A successor must not confuse them with
+/// the numbers of an earlier process.
 #[test]
-fn open_files_of_a_bucket_stay_apart_through_two_successors() {
+fn open_files_of_a_bucket_are_not_mixed_up_after_two_takeovers() {
     let r = rig("s3", &[]);
     let path = r.mount.path.clone();
     let kill = || {
         r.mount.kill_server();
-        r.mount.let_live().expect("alive");
+        r.mount.wait_until_stable().expect("alive");
     };
-    let readers = within(PATIENCE, move || {
+    let readers = within(TIMEOUT, move || {
         let names = ["kept", "removed"].map(|name| path.join(name));
         names.map(|at| {
             fs::write(&at, at.as_os_str().as_encoded_bytes()).expect("write");
@@ -414,7 +426,7 @@ fn open_files_of_a_bucket_stay_apart_through_two_successors() {
     });
     kill();
     let path = r.mount.path.clone();
-    let writers = within(PATIENCE, move || {
+    let writers = within(TIMEOUT, move || {
         fs::remove_file(path.join("removed")).expect("remove");
         let writers = (0..20).map(|n| {
             let file = File::create(path.join(format!("new{n}"))).expect("create");
@@ -424,7 +436,7 @@ fn open_files_of_a_bucket_stay_apart_through_two_successors() {
         writers.collect::<Vec<_>>()
     });
     kill();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         for (file, at) in &readers {
             let mut got = vec![0; at.as_os_str().len()];
             file.read_exact_at(&mut got, 0).expect("read");
@@ -432,5 +444,5 @@ fn open_files_of_a_bucket_stay_apart_through_two_successors() {
         }
         drop((readers, writers));
     });
-    r.end(&["the mount process is gone"]);
+    r.unmount(&["the mount process is gone"]);
 }

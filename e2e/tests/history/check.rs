@@ -1,31 +1,41 @@
-//! Is a recorded history linearizable? For each object the operations of all threads are put into one order that respects real time (what ended before another
-//! began comes first) and in which every answer is right, or it is shown that there is none.
+//! Checks whether a recorded history of operations is linearizable.
 //!
-//! The search is that of Wing and Gong ("Testing and verifying concurrent objects", 1993) over what each thread has done so far: threads are sequential, so a
-//! configuration is one index per thread and the object's state. It is done round by round: between rounds nothing runs, and the states an object can be in at the
-//! end of one are those it can begin the next in.
+//! For each object, the checker searches for a total order of all operations in which every result
+//! is correct. The order must respect real time, so an operation that returned before another one
+//! started comes first.
+//!
+//! The search follows Wing and Gong ("Testing and verifying concurrent objects", 1993). Threads are
+//! sequential, so a search node consists of one index per thread and the object's state. The
+//! history is checked in rounds, and nothing runs between them. The possible final states of one
+//! round are the initial states of the next.
 
 use std::collections::HashSet;
 use std::hash::Hash;
 
-/// An operation as it was seen: when it was called, when it had returned, and what.
+/// A completed operation with its result, and the times at which it started and returned.
 #[derive(Debug, Clone)]
-pub(crate) struct Done<O> {
+pub(crate) struct TimedOp<O> {
     pub(crate) begun: u64,
     pub(crate) ended: u64,
     pub(crate) what: O,
 }
 
-/// What an object does.
+/// The sequential specification of an object.
 pub(crate) trait Model: Clone + Eq + Hash + std::fmt::Debug {
-    type Op: Clone + std::fmt::Debug;
+    type Operation: Clone + std::fmt::Debug;
 
-    /// The state after an operation with this answer; `None`: it cannot have answered that.
-    fn apply(&self, op: &Self::Op) -> Option<Self>;
+    /// Returns the state after `op`, or `None` if the result of `op` is impossible in this state.
+    fn apply(&self, op: &Self::Operation) -> Option<Self>;
 }
 
-/// All states in which a round can have ended, from all in which it can have begun. There is none: how far an order can be found at most, and what cannot come next.
-pub(crate) fn round<M: Model>(begin: &HashSet<M>, threads: &[Vec<Done<M::Op>>]) -> Result<HashSet<M>, String> {
+/// Returns all possible final states of a round, given its possible initial states.
+///
+/// If no valid order exists, the error shows how far the search got and which operations were
+/// pending.
+pub(crate) fn round<M: Model>(
+    begin: &HashSet<M>,
+    threads: &[Vec<TimedOp<M::Operation>>],
+) -> Result<HashSet<M>, String> {
     let mut ends = HashSet::new();
     let mut furthest = (Vec::new(), None);
     let mut seen: HashSet<(Vec<usize>, M)> = HashSet::new();
@@ -38,7 +48,7 @@ pub(crate) fn round<M: Model>(begin: &HashSet<M>, threads: &[Vec<Done<M::Op>>]) 
             furthest = (at.clone(), Some(state.clone()));
         }
         let pending = |t: usize| threads[t].get(at[t]);
-        // Whatever comes next must have begun before any other that waits had ended.
+        // The next operation must have started before any other pending operation returned.
         let Some(first_end) = (0..threads.len()).filter_map(|t| pending(t).map(|o| o.ended)).min() else {
             ends.insert(state);
             continue;
@@ -56,7 +66,7 @@ pub(crate) fn round<M: Model>(begin: &HashSet<M>, threads: &[Vec<Done<M::Op>>]) 
     if ends.is_empty() {
         let shown = |t: usize| {
             let near = threads[t].iter().enumerate().skip(at[t].saturating_sub(6)).take(9);
-            let line = |(i, o): (usize, &Done<M::Op>)| {
+            let line = |(i, o): (usize, &TimedOp<M::Operation>)| {
                 let mark = if i < at[t] { "ordered" } else { "pending" };
                 format!("  thread {t} {mark} {:>12}..{:>12} {:?}", o.begun, o.ended, o.what)
             };
@@ -68,7 +78,7 @@ pub(crate) fn round<M: Model>(begin: &HashSet<M>, threads: &[Vec<Done<M::Op>>]) 
     Ok(ends)
 }
 
-/// A file that is overwritten whole.
+/// A file that is always overwritten completely.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub(crate) struct Register(pub(crate) u64);
 
@@ -76,12 +86,13 @@ pub(crate) struct Register(pub(crate) u64);
 pub(crate) enum RegisterOp {
     Write(u64),
     Read(u64),
-    /// Parts of several writes: reading and writing are not atomic to each other, so one of these must have been under way.
+    /// A read that saw parts of several writes. Reads are not atomic with respect to writes, so
+    /// this is allowed if one of those writes was in flight.
     Torn(Vec<u64>),
 }
 
 impl Model for Register {
-    type Op = RegisterOp;
+    type Operation = RegisterOp;
     fn apply(&self, op: &RegisterOp) -> Option<Self> {
         match op {
             RegisterOp::Write(v) => Some(Register(*v)),
@@ -91,21 +102,21 @@ impl Model for Register {
     }
 }
 
-/// Reads of parts of several writes during which none of these was under way.
-pub(crate) fn torn(threads: &[Vec<Done<RegisterOp>>]) -> Vec<String> {
+/// Describes every torn read that was not concurrent with any of the writes that it saw.
+pub(crate) fn torn(threads: &[Vec<TimedOp<RegisterOp>>]) -> Vec<String> {
     let all = || threads.iter().flatten();
-    let writing = |torn: &Done<RegisterOp>, parts: &[u64]| {
-        let at_once = |w: &&Done<RegisterOp>| w.begun < torn.ended && torn.begun < w.ended;
-        all().filter(at_once).any(|w| matches!(w.what, RegisterOp::Write(v) if parts.contains(&v)))
+    let writing = |torn: &TimedOp<RegisterOp>, parts: &[u64]| {
+        let overlaps = |w: &&TimedOp<RegisterOp>| w.begun < torn.ended && torn.begun < w.ended;
+        all().filter(overlaps).any(|w| matches!(w.what, RegisterOp::Write(v) if parts.contains(&v)))
     };
-    let wrong = |op: &Done<RegisterOp>| match &op.what {
+    let wrong = |op: &TimedOp<RegisterOp>| match &op.what {
         RegisterOp::Torn(parts) if !writing(op, parts) => Some(format!("torn, and nobody was writing: {op:?}")),
         _ => None,
     };
     all().filter_map(wrong).collect()
 }
 
-/// A file that is appended to: how many records it has, and a digest of them in their order.
+/// An append-only file, modelled as a record count and an order-dependent digest.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub(crate) struct Log {
     pub(crate) count: u64,
@@ -123,12 +134,12 @@ impl Log {
 pub(crate) enum LogOp {
     Append(u64),
     Read(Log),
-    /// By `stat`: only how many.
+    /// The number of records, derived from the size that `stat` returned.
     Count(u64),
 }
 
 impl Model for Log {
-    type Op = LogOp;
+    type Operation = LogOp;
     fn apply(&self, op: &LogOp) -> Option<Self> {
         match op {
             LogOp::Append(record) => Some(self.with(*record)),
@@ -138,32 +149,33 @@ impl Model for Log {
     }
 }
 
-/// Which of a few names exist, a bit for each; of two directories.
+/// A bit set of the names that exist in two directories.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
-pub(crate) struct Names(pub(crate) u32);
+pub(crate) struct NameSet(pub(crate) u32);
 
 #[derive(Debug, Clone)]
 pub(crate) enum NameOp {
-    /// `O_CREAT | O_EXCL`; true: made.
+    /// Creates a name with `O_CREAT | O_EXCL`. The flag is true if that succeeded.
     Create(u32, bool),
-    /// True: there was one.
+    /// Removes a name. The flag is true if the name existed.
     Unlink(u32, bool),
-    /// From, to; true: there was one to move.
+    /// Renames the first name to the second. The flag is true if the first name existed.
     Rename(u32, u32, bool),
     Stat(u32, bool),
-    /// All names under a mask.
+    /// Lists a directory. The fields are the mask of its possible names and the names that were
+    /// seen.
     List(u32, u32),
 }
 
-impl Model for Names {
-    type Op = NameOp;
+impl Model for NameSet {
+    type Operation = NameOp;
     fn apply(&self, op: &NameOp) -> Option<Self> {
         let has = |n: u32| self.0 >> n & 1 == 1;
         match *op {
-            NameOp::Create(n, made) => (made != has(n)).then_some(Names(self.0 | 1 << n)),
-            NameOp::Unlink(n, was) => (was == has(n)).then_some(Names(self.0 & !(1 << n))),
+            NameOp::Create(n, made) => (made != has(n)).then_some(NameSet(self.0 | 1 << n)),
+            NameOp::Unlink(n, was) => (was == has(n)).then_some(NameSet(self.0 & !(1 << n))),
             NameOp::Rename(from, to, was) if was == has(from) => {
-                Some(if was && from != to { Names(self.0 & !(1 << from) | 1 << to) } else { self.clone() })
+                Some(if was && from != to { NameSet(self.0 & !(1 << from) | 1 << to) } else { self.clone() })
             }
             NameOp::Rename(..) => None,
             NameOp::Stat(n, was) => (was == has(n)).then(|| self.clone()),
@@ -176,11 +188,11 @@ impl Model for Names {
 mod tests {
     use super::*;
 
-    fn op<O>(begun: u64, ended: u64, what: O) -> Done<O> {
-        Done { begun, ended, what }
+    fn op<O>(begun: u64, ended: u64, what: O) -> TimedOp<O> {
+        TimedOp { begun, ended, what }
     }
 
-    fn ends(threads: &[Vec<Done<RegisterOp>>]) -> usize {
+    fn ends(threads: &[Vec<TimedOp<RegisterOp>>]) -> usize {
         round(&HashSet::from([Register(0)]), threads).map_or(0, |ends| ends.len())
     }
 
@@ -190,7 +202,7 @@ mod tests {
         assert_eq!(ends(&[vec![op(0, 10, Write(1))], vec![op(11, 12, Read(1))]]), 1);
         assert_eq!(ends(&[vec![op(0, 10, Write(1))], vec![op(11, 12, Read(0))]]), 0);
         assert_eq!(ends(&[vec![op(0, 10, Write(1))], vec![op(9, 12, Read(0))]]), 1, "at the same time: either");
-        // What one reader has seen nobody may miss later.
+        // Once one reader has seen a value, no later reader may see an older one.
         let back = [vec![op(0, 100, Write(1))], vec![op(1, 2, Read(1))], vec![op(3, 4, Read(0))]];
         assert_eq!(ends(&back), 0);
         let parts = vec![op(20, 30, Torn(vec![1, 2]))];
@@ -201,11 +213,11 @@ mod tests {
     }
 
     #[test]
-    fn names_and_logs_do_what_a_file_system_does() {
-        let names = Names::default().apply(&NameOp::Create(3, true)).unwrap();
+    fn the_name_and_log_models_match_file_system_semantics() {
+        let names = NameSet::default().apply(&NameOp::Create(3, true)).unwrap();
         assert!(names.apply(&NameOp::Create(3, true)).is_none() && names.apply(&NameOp::Create(3, false)).is_some());
         let moved = names.apply(&NameOp::Rename(3, 0, true)).unwrap();
-        assert_eq!(moved, Names(1));
+        assert_eq!(moved, NameSet(1));
         assert!(moved.apply(&NameOp::List(0b1111, 0b1)).is_some() && moved.apply(&NameOp::Stat(3, true)).is_none());
         let log = Log::default().with(5).with(6);
         assert!(log.apply(&LogOp::Read(Log::default().with(6).with(5))).is_none());

@@ -1,9 +1,12 @@
-//! Two mounts in network namespaces of their own do random things to a few files and directories.
-//! Everything is recorded, and checked to be linearizable (`check`). Meanwhile masters are killed,
-//! all certificates are replaced, and mounts are cut off from the masters.
+//! Tests that two strict mounts are linearizable.
 //!
-//! `EFC_E2E_LONG=1`: a million operations, and a leader killed every 20 s.
-//! `EFC_E2E_OPERATIONS=N`: so many operations. `EFC_SEED=N`: what each thread does.
+//! Both mounts run random operations on a few files and directories (see `work`), and `check`
+//! verifies the recorded history. Meanwhile, the test kills leaders. If the mounts run in separate
+//! network namespaces, it also replaces all certificates and disconnects mounts from the masters.
+//!
+//! - `EFC_E2E_LONG=1` runs a million operations and kills a leader every 20 s.
+//! - `EFC_E2E_OPERATIONS=N` sets the number of operations.
+//! - `EFC_SEED=N` seeds each thread's choice of operations.
 
 mod check;
 mod work;
@@ -16,21 +19,22 @@ use efc_testkit::process::scratch;
 use std::time::{Duration, Instant};
 use work::Workload;
 
-/// Longer than a lease lives.
+/// How long a mount stays disconnected. This is longer than a lease lasts.
 const CUT: Duration = Duration::from_secs(14);
-/// What was cut off comes back, opens a session and waits for what others hold; nothing may take longer.
+/// The time limit for one operation. It allows a disconnected mount to reconnect, open a session
+/// and wait for other mounts' leases.
 const SLOWEST: Duration = Duration::from_secs(60);
 
-/// How a run is bounded.
+/// Returns the minimum number of operations in a run.
 fn operations(short: u64) -> u64 {
     let asked = std::env::var("EFC_E2E_OPERATIONS").ok().and_then(|n| n.parse().ok());
     asked.unwrap_or(sized(1_000_000, short))
 }
 
-/// Where the mounts run and what may happen to them.
+/// The cluster and network into which the test injects faults.
 struct Scene {
     cluster: Cluster,
-    /// Network namespaces of their own; none: all in this one.
+    /// One network namespace per mount, or `None` if the mounts use the test's own network.
     lan: Option<Lan>,
 }
 
@@ -67,7 +71,7 @@ impl Scene {
         }
     }
 
-    /// Cuts one mount off the masters for longer than its leases live.
+    /// Disconnects one mount from the masters until its leases have expired.
     fn cut_off(&self, node: usize) {
         if let Some(lan) = &self.lan {
             lan.nodes[node].cut(true).expect("cut");
@@ -87,9 +91,9 @@ fn run(mut scene: Scene, source: &str, options: &[&str], env: &[(&str, &str)], s
         if last.elapsed() < every {
             continue;
         }
-        // Whoever has to connect again needs the new ones.
+        // Every peer that reconnects after the fault must use the new certificates.
         scene.replace_certificates();
-        // The second fault, and then every tenth.
+        // Disconnect a mount after the first leader kill, and again after every ten kills.
         if scene.lan.is_some() && kills % 10 == 1 && cuts * 10 < kills {
             scene.cut_off(cuts % 2);
             cuts += 1;
@@ -97,7 +101,7 @@ fn run(mut scene: Scene, source: &str, options: &[&str], env: &[(&str, &str)], s
             kills += usize::from(scene.kill_leader());
         }
         if kills > 0 && (cuts > 0 || scene.lan.is_none()) {
-            work.may_end();
+            work.allow_stop();
         }
         last = Instant::now();
     }

@@ -1,6 +1,10 @@
-//! The operations: threads on both mounts, in rounds between which nothing runs.
+//! The workload of the linearizability test.
+//!
+//! Threads on both mounts run random operations on registers (overwritten files), logs (append-only
+//! files) and names in two directories. They work in rounds, and each round's history is checked
+//! while no operation is running.
 
-use crate::check::{Done, Log, LogOp, Model, NameOp, Names, Register, RegisterOp, round, torn};
+use crate::check::{Log, LogOp, Model, NameOp, NameSet, Register, RegisterOp, TimedOp, round, torn};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, HashSet};
@@ -14,31 +18,31 @@ use std::sync::{Arc, Barrier, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Threads on each mount.
+/// The number of threads per mount.
 const THREADS: usize = 2;
-/// Operations of a thread in a round.
+/// The number of operations per thread and round.
 const ROUND: usize = 50;
 const REGISTERS: usize = 3;
 const LOGS: usize = 2;
-/// Names are bits: the lower half lies in one directory, the upper in another.
+/// The number of names. The lower half belongs to one directory and the upper half to another.
 const NAMES: u32 = 6;
-/// Long enough that it is not one word, short enough that pages stay partial.
+/// The size of a register. It is larger than a machine word but smaller than a page.
 const VALUE_BYTES: usize = 1000;
 const RECORD_BYTES: usize = 24;
-/// Numbers of the operations on logs in [`Actor::act`], which has a hundred.
+/// [`Actor::act`] selects an operation by a number below 100. This range selects log operations.
 const LOG_OPERATIONS: Range<u32> = 38..54;
-/// A log that is longer is begun anew between two rounds.
+/// A log with more records than this is truncated between rounds.
 const LOG_RECORDS_MAX: u64 = 2000;
 
 #[derive(Debug, Clone)]
-enum Op {
+enum FileOp {
     Register(usize, RegisterOp),
     Log(usize, LogOp),
     Names(NameOp),
 }
 
-/// What came of it.
-pub(crate) struct Outcome {
+/// The result of a workload run.
+pub(crate) struct WorkloadReport {
     pub(crate) operations: u64,
     pub(crate) violations: Vec<String>,
     pub(crate) slowest: Duration,
@@ -46,7 +50,7 @@ pub(crate) struct Outcome {
     kinds: BTreeMap<&'static str, u64>,
 }
 
-impl Outcome {
+impl WorkloadReport {
     pub(crate) fn by_kind(&self) -> String {
         let kinds: Vec<String> = self.kinds.iter().map(|(k, n)| format!("{k} {n}")).collect();
         kinds.join(", ")
@@ -56,10 +60,10 @@ impl Outcome {
 pub(crate) struct Workload {
     done: Arc<AtomicBool>,
     enough: Arc<AtomicBool>,
-    main: JoinHandle<Outcome>,
+    main: JoinHandle<WorkloadReport>,
 }
 
-/// The content of a register, whole or torn.
+/// Encodes a register's value. The value is repeated so that torn reads can be detected.
 fn value(v: u64) -> Vec<u8> {
     v.to_le_bytes().iter().copied().cycle().take(VALUE_BYTES).collect()
 }
@@ -99,10 +103,10 @@ fn name(root: &Path, n: u32) -> PathBuf {
     root.join(if n < NAMES / 2 { "names0" } else { "names1" }).join(format!("n{n}"))
 }
 
-fn there(result: std::io::Result<()>, answer: ErrorKind) -> Result<bool, Error> {
+fn succeeded(result: std::io::Result<()>, tolerated: ErrorKind) -> Result<bool, Error> {
     match result {
         Ok(()) => Ok(true),
-        Err(e) if e.kind() == answer => Ok(false),
+        Err(e) if e.kind() == tolerated => Ok(false),
         Err(e) => Err(e),
     }
 }
@@ -111,7 +115,7 @@ struct Actor {
     root: PathBuf,
     rng: StdRng,
     next: u64,
-    /// Files that stay open: read through the kernel's pages, and written to.
+    /// Registers that stay open, so that reads go through the kernel's page cache.
     readers: Vec<File>,
     writers: Vec<File>,
     logs: Vec<File>,
@@ -137,123 +141,143 @@ impl Actor {
         self.next
     }
 
-    /// Does one operation, of those that `range` covers.
-    fn act(&mut self, range: Range<u32>) -> Result<Op, String> {
-        let told = |what: &str, e: Error| format!("{what}: {e}");
+    /// Runs one operation, selected by a random number from `range`.
+    fn act(&mut self, range: Range<u32>) -> Result<FileOp, String> {
+        let describe = |what: &str, e: Error| format!("{what}: {e}");
         let r = self.rng.random_range(0..REGISTERS);
         let l = self.rng.random_range(0..LOGS);
         let (n, m) = (self.rng.random_range(0..NAMES), self.rng.random_range(0..NAMES));
         Ok(match self.rng.random_range(range) {
             0..12 => {
                 let v = self.unique();
-                self.writers[r].write_all_at(&value(v), 0).map_err(|e| told("write", e))?;
-                Op::Register(r, RegisterOp::Write(v))
+                self.writers[r].write_all_at(&value(v), 0).map_err(|e| describe("write", e))?;
+                FileOp::Register(r, RegisterOp::Write(v))
             }
             12..30 => {
                 let mut bytes = vec![0; VALUE_BYTES];
-                self.readers[r].read_exact_at(&mut bytes, 0).map_err(|e| told("read", e))?;
-                Op::Register(r, parse_value(&bytes).map_err(|e| format!("register {r}: {e}"))?)
+                self.readers[r].read_exact_at(&mut bytes, 0).map_err(|e| describe("read", e))?;
+                FileOp::Register(r, parse_value(&bytes).map_err(|e| format!("register {r}: {e}"))?)
             }
             30..38 => {
-                let bytes = std::fs::read(self.root.join(format!("reg{r}"))).map_err(|e| told("open and read", e))?;
-                Op::Register(r, parse_value(&bytes).map_err(|e| format!("register {r}: {e}"))?)
+                let bytes =
+                    std::fs::read(self.root.join(format!("reg{r}"))).map_err(|e| describe("open and read", e))?;
+                FileOp::Register(r, parse_value(&bytes).map_err(|e| format!("register {r}: {e}"))?)
             }
             38..44 => {
                 let v = self.unique();
-                self.logs[l].write_all(&record(v)).map_err(|e| told("append", e))?;
-                Op::Log(l, LogOp::Append(v))
+                self.logs[l].write_all(&record(v)).map_err(|e| describe("append", e))?;
+                FileOp::Log(l, LogOp::Append(v))
             }
             44..48 => {
                 let mut bytes = Vec::new();
                 let read = File::open(self.root.join(format!("log{l}"))).and_then(|mut f| f.read_to_end(&mut bytes));
-                read.map_err(|e| told("read log", e))?;
-                Op::Log(l, LogOp::Read(parse_log(&bytes).map_err(|e| format!("log {l}: {e}"))?))
+                read.map_err(|e| describe("read log", e))?;
+                FileOp::Log(l, LogOp::Read(parse_log(&bytes).map_err(|e| format!("log {l}: {e}"))?))
             }
             48..54 => {
-                let size = std::fs::metadata(self.root.join(format!("log{l}"))).map_err(|e| told("stat log", e))?.len();
+                let size =
+                    std::fs::metadata(self.root.join(format!("log{l}"))).map_err(|e| describe("stat log", e))?.len();
                 if !size.is_multiple_of(RECORD_BYTES as u64) {
                     return Err(format!("log {l} has {size} bytes"));
                 }
-                Op::Log(l, LogOp::Count(size / RECORD_BYTES as u64))
+                FileOp::Log(l, LogOp::Count(size / RECORD_BYTES as u64))
             }
             54..64 => {
                 let made = OpenOptions::new().write(true).create_new(true).open(name(&self.root, n)).map(drop);
-                Op::Names(NameOp::Create(n, there(made, ErrorKind::AlreadyExists).map_err(|e| told("create", e))?))
+                FileOp::Names(NameOp::Create(
+                    n,
+                    succeeded(made, ErrorKind::AlreadyExists).map_err(|e| describe("create", e))?,
+                ))
             }
             64..71 => {
                 let gone = std::fs::remove_file(name(&self.root, n));
-                Op::Names(NameOp::Unlink(n, there(gone, ErrorKind::NotFound).map_err(|e| told("unlink", e))?))
+                FileOp::Names(NameOp::Unlink(
+                    n,
+                    succeeded(gone, ErrorKind::NotFound).map_err(|e| describe("unlink", e))?,
+                ))
             }
             71..78 => {
                 let moved = std::fs::rename(name(&self.root, n), name(&self.root, m));
-                Op::Names(NameOp::Rename(n, m, there(moved, ErrorKind::NotFound).map_err(|e| told("rename", e))?))
+                FileOp::Names(NameOp::Rename(
+                    n,
+                    m,
+                    succeeded(moved, ErrorKind::NotFound).map_err(|e| describe("rename", e))?,
+                ))
             }
             78..93 => {
                 let seen = std::fs::symlink_metadata(name(&self.root, n)).map(drop);
-                Op::Names(NameOp::Stat(n, there(seen, ErrorKind::NotFound).map_err(|e| told("stat", e))?))
+                FileOp::Names(NameOp::Stat(n, succeeded(seen, ErrorKind::NotFound).map_err(|e| describe("stat", e))?))
             }
             _ => {
                 let half = self.rng.random_range(0..2u32);
                 let mut seen = 0;
-                for entry in std::fs::read_dir(self.root.join(format!("names{half}"))).map_err(|e| told("list", e))? {
-                    let entry = entry.map_err(|e| told("list", e))?.file_name();
+                for entry in
+                    std::fs::read_dir(self.root.join(format!("names{half}"))).map_err(|e| describe("list", e))?
+                {
+                    let entry = entry.map_err(|e| describe("list", e))?.file_name();
                     let number = entry.to_str().and_then(|n| n.strip_prefix('n')?.parse::<u32>().ok());
                     seen |= 1 << number.ok_or_else(|| format!("a name nobody made: {}", entry.display()))?;
                 }
                 let mask = ((1 << (NAMES / 2)) - 1) << (half * (NAMES / 2));
-                Op::Names(NameOp::List(mask, seen))
+                FileOp::Names(NameOp::List(mask, seen))
             }
         })
     }
 }
 
-fn kind(op: &Op) -> &'static str {
+fn kind(op: &FileOp) -> &'static str {
     match op {
-        Op::Register(_, RegisterOp::Write(_)) => "write",
-        Op::Register(_, RegisterOp::Read(_)) => "read",
-        Op::Register(_, RegisterOp::Torn(_)) => "torn read",
-        Op::Log(_, LogOp::Append(_)) => "append",
-        Op::Log(_, LogOp::Read(_)) => "read log",
-        Op::Log(_, LogOp::Count(_)) => "size",
-        Op::Names(NameOp::Create(..)) => "create",
-        Op::Names(NameOp::Unlink(..)) => "unlink",
-        Op::Names(NameOp::Rename(..)) => "rename",
-        Op::Names(NameOp::Stat(..)) => "stat",
-        Op::Names(NameOp::List(..)) => "list",
+        FileOp::Register(_, RegisterOp::Write(_)) => "write",
+        FileOp::Register(_, RegisterOp::Read(_)) => "read",
+        FileOp::Register(_, RegisterOp::Torn(_)) => "torn read",
+        FileOp::Log(_, LogOp::Append(_)) => "append",
+        FileOp::Log(_, LogOp::Read(_)) => "read log",
+        FileOp::Log(_, LogOp::Count(_)) => "size",
+        FileOp::Names(NameOp::Create(..)) => "create",
+        FileOp::Names(NameOp::Unlink(..)) => "unlink",
+        FileOp::Names(NameOp::Rename(..)) => "rename",
+        FileOp::Names(NameOp::Stat(..)) => "stat",
+        FileOp::Names(NameOp::List(..)) => "list",
     }
 }
 
-/// States that the objects can be in.
+/// The possible states of each object after the rounds so far.
 struct States {
     registers: Vec<HashSet<Register>>,
     logs: Vec<HashSet<Log>>,
-    names: HashSet<Names>,
+    names: HashSet<NameSet>,
 }
 
 impl States {
-    fn check(&mut self, rounds: &[Vec<Done<Op>>]) -> Vec<String> {
+    fn check(&mut self, rounds: &[Vec<TimedOp<FileOp>>]) -> Vec<String> {
         let mut wrong = Vec::new();
         for r in 0..REGISTERS {
-            let of = pick(rounds, |op| if let Op::Register(i, o) = op { (*i == r).then(|| o.clone()) } else { None });
+            let of =
+                pick(rounds, |op| if let FileOp::Register(i, o) = op { (*i == r).then(|| o.clone()) } else { None });
             wrong.extend(torn(&of));
             step(&mut self.registers[r], &of, &format!("register {r}"), &mut wrong);
         }
         for l in 0..LOGS {
-            let of = pick(rounds, |op| if let Op::Log(i, o) = op { (*i == l).then(|| o.clone()) } else { None });
+            let of = pick(rounds, |op| if let FileOp::Log(i, o) = op { (*i == l).then(|| o.clone()) } else { None });
             step(&mut self.logs[l], &of, &format!("log {l}"), &mut wrong);
         }
-        let of = pick(rounds, |op| if let Op::Names(o) = op { Some(o.clone()) } else { None });
+        let of = pick(rounds, |op| if let FileOp::Names(o) = op { Some(o.clone()) } else { None });
         step(&mut self.names, &of, "names", &mut wrong);
         wrong
     }
 }
 
-fn pick<O>(threads: &[Vec<Done<Op>>], pick: impl Fn(&Op) -> Option<O>) -> Vec<Vec<Done<O>>> {
-    let of = |d: &Done<Op>| Some(Done { begun: d.begun, ended: d.ended, what: pick(&d.what)? });
+fn pick<O>(threads: &[Vec<TimedOp<FileOp>>], pick: impl Fn(&FileOp) -> Option<O>) -> Vec<Vec<TimedOp<O>>> {
+    let of = |d: &TimedOp<FileOp>| Some(TimedOp { begun: d.begun, ended: d.ended, what: pick(&d.what)? });
     threads.iter().map(|t| t.iter().filter_map(of).collect()).collect()
 }
 
-fn step<M: Model>(states: &mut HashSet<M>, threads: &[Vec<Done<M::Op>>], what: &str, wrong: &mut Vec<String>) {
+fn step<M: Model>(
+    states: &mut HashSet<M>,
+    threads: &[Vec<TimedOp<M::Operation>>],
+    what: &str,
+    wrong: &mut Vec<String>,
+) {
     match round(states, threads) {
         Ok(after) => *states = after,
         Err(e) => wrong.push(format!("{what}: {e}")),
@@ -273,8 +297,9 @@ impl Workload {
         Workload { done, enough, main }
     }
 
-    /// What was to happen meanwhile has happened: it may end when it has done its operations.
-    pub(crate) fn may_end(&self) {
+    /// Signals that enough faults were injected. The workload stops once it has also reached its
+    /// operation count.
+    pub(crate) fn allow_stop(&self) {
         self.enough.store(true, Relaxed);
     }
 
@@ -282,12 +307,12 @@ impl Workload {
         self.done.load(Relaxed) || self.main.is_finished()
     }
 
-    pub(crate) fn finish(self) -> Outcome {
+    pub(crate) fn finish(self) -> WorkloadReport {
         self.main.join().expect("the workload panicked")
     }
 }
 
-fn rounds(mounts: &[PathBuf; 2], operations: u64, limit: Duration, may_end: &AtomicBool) -> Outcome {
+fn rounds(mounts: &[PathBuf; 2], operations: u64, limit: Duration, may_end: &AtomicBool) -> WorkloadReport {
     let seed = std::env::var("EFC_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or_else(rand::random);
     let a = &mounts[0];
     for r in 0..REGISTERS {
@@ -305,17 +330,17 @@ fn rounds(mounts: &[PathBuf; 2], operations: u64, limit: Duration, may_end: &Ato
     let mut states = States {
         registers: vec![HashSet::from([Register(0)]); REGISTERS],
         logs: vec![HashSet::from([Log::default()]); LOGS],
-        names: HashSet::from([Names(0)]),
+        names: HashSet::from([NameSet(0)]),
     };
     let mut out =
-        Outcome { operations: 0, violations: Vec::new(), slowest: Duration::ZERO, seed, kinds: BTreeMap::new() };
+        WorkloadReport { operations: 0, violations: Vec::new(), slowest: Duration::ZERO, seed, kinds: BTreeMap::new() };
     let mut number = 0;
     while (out.operations < operations || !may_end.load(Relaxed)) && out.violations.is_empty() {
         let start = Barrier::new(actors.len());
         number += 1;
-        // Every fourth round all are at the logs, which grow under each other's hands.
+        // Every fourth round uses only the logs, to provoke concurrent appends.
         let range = if number % 4 == 0 { LOG_OPERATIONS } else { 0..100 };
-        let lanes: Vec<(Vec<Done<Op>>, Option<String>)> = std::thread::scope(|s| {
+        let lanes: Vec<(Vec<TimedOp<FileOp>>, Option<String>)> = std::thread::scope(|s| {
             let threads: Vec<_> = actors
                 .iter()
                 .map(|actor| {
@@ -329,7 +354,7 @@ fn rounds(mounts: &[PathBuf; 2], operations: u64, limit: Duration, may_end: &Ato
                             let what = actor.act(range.clone());
                             let ended = base.elapsed();
                             match what {
-                                Ok(what) => ops.push(Done {
+                                Ok(what) => ops.push(TimedOp {
                                     begun: begun.as_nanos() as u64,
                                     ended: ended.as_nanos() as u64,
                                     what,
@@ -361,7 +386,7 @@ fn rounds(mounts: &[PathBuf; 2], operations: u64, limit: Duration, may_end: &Ato
         out.violations.extend(states.check(&lanes));
         for (l, log) in states.logs.iter_mut().enumerate() {
             if log.iter().any(|s| s.count > LOG_RECORDS_MAX) {
-                // By a file of its own, so that nobody is in the middle of it.
+                // No operation is in flight between rounds, so truncating is safe.
                 actors[0].lock().expect("between rounds").logs[l].set_len(0).expect("empty the log");
                 *log = HashSet::from([Log::default()]);
             }

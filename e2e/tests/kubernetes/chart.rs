@@ -1,5 +1,5 @@
-//! The Helm chart, without a cluster: helm renders it, Kubernetes' own schema checks every field, and what no schema knows
-//! is checked here.
+//! Tests the Helm chart without a cluster. Helm renders it, and the Kubernetes schema validates
+//! every field. The test then checks the rules that the schema cannot express.
 
 use efc_e2e::{program, tool};
 use serde_json::Value;
@@ -25,7 +25,7 @@ fn validate(file: &Path) {
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&[out.stdout, out.stderr].concat()));
 }
 
-/// The manifests that users with these values get.
+/// Renders the chart with the given `--set` values, validates it and returns the manifests.
 pub(crate) fn rendered(values: &[&str]) -> Vec<Value> {
     let chart = chart();
     let mut args =
@@ -50,7 +50,7 @@ fn text(value: &Value) -> &str {
     value.as_str().expect("text")
 }
 
-/// Every option that a manifest gives to the program must be one.
+/// Checks that `efc` supports every option that a container passes to it.
 fn check_arguments(container: &Value) {
     let words = list(container, "command").iter().chain(list(container, "args")).map(text);
     let words: Vec<&str> =
@@ -66,7 +66,7 @@ fn check_arguments(container: &Value) {
 }
 
 #[test]
-fn the_chart_is_what_kubernetes_takes() {
+fn the_chart_renders_valid_manifests() {
     let lint = helm(&["lint", "--strict", chart().to_str().expect("utf8")]);
     assert!(lint.status.success(), "{}", String::from_utf8_lossy(&lint.stdout));
     let usual = rendered(&[]);
@@ -86,7 +86,8 @@ fn the_chart_is_what_kubernetes_takes() {
             }
             let rights = &container["securityContext"];
             assert_eq!(rights["readOnlyRootFilesystem"], true, "{container}");
-            // The API server refuses the one without the other, which no schema says.
+            // The API server allows bidirectional propagation only in privileged containers, but
+            // the schema does not enforce that.
             let passes_on = list(container, "volumeMounts").iter().any(|m| m["mountPropagation"] == "Bidirectional");
             assert_eq!(passes_on, rights["privileged"] == true, "{container}");
             for mount in list(container, "volumeMounts") {

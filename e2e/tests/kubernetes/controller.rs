@@ -1,7 +1,8 @@
-//! Volumes for claims: `efc csi controller`, called as Kubernetes' provisioner and resizer call it.
+//! Tests `efc csi controller`, which creates volumes for claims. The tests call it as the
+//! Kubernetes provisioner and resizer do.
 
 use super::{read, rig};
-use crate::kubelet::{Kubelet, PATIENCE, Volume};
+use crate::kubelet::{Kubelet, PersistentVolume, TIMEOUT};
 use anyhow::Result;
 use efc_e2e::{program, wait_for, within};
 use efc_proto::csi::controller_client::ControllerClient;
@@ -27,8 +28,8 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 const MIB: i64 = 1 << 20;
-/// Mounts hear of new limits within this time.
-const NEWS: Duration = Duration::from_secs(10);
+/// How long mounts may take to learn about new limits.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct Provisioner {
     _process: Guarded,
@@ -43,7 +44,7 @@ impl Provisioner {
         let mut command = Command::new(program("efc")?);
         command.args(["csi", "controller", "--memory-limit", "4GiB", "--master", master, "--endpoint"]).arg(&socket);
         let process = Guarded::spawn("controller", command, dir)?;
-        wait_for("the controller", PATIENCE, || Ok(std::os::unix::net::UnixStream::connect(&socket).is_ok()))?;
+        wait_for("the controller", TIMEOUT, || Ok(std::os::unix::net::UnixStream::connect(&socket).is_ok()))?;
         let channel = Endpoint::from_shared(format!("unix:{}", socket.display()))?.connect_lazy();
         Ok(Provisioner {
             _process: process,
@@ -53,20 +54,20 @@ impl Provisioner {
         })
     }
 
-    fn wanted(&self, name: &str, mib: i64) -> CreateVolumeRequest {
+    fn create_request(&self, name: &str, mib: i64) -> CreateVolumeRequest {
         CreateVolumeRequest {
             name: name.into(),
             capacity_range: Some(CapacityRange { required_bytes: mib * MIB, limit_bytes: 0 }),
-            volume_capabilities: vec![Volume::new("", "").capability()],
+            volume_capabilities: vec![PersistentVolume::new("", "").capability()],
             parameters: self.parameters.clone(),
             ..Default::default()
         }
     }
 
-    /// What the provisioner puts into the PersistentVolume.
-    async fn create(&self, wanted: CreateVolumeRequest) -> Result<Volume, Status> {
+    /// Creates a volume and returns the PersistentVolume that the provisioner would record.
+    async fn create(&self, wanted: CreateVolumeRequest) -> Result<PersistentVolume, Status> {
         let made = self.client.clone().create_volume(wanted).await?.into_inner().volume.expect("a volume");
-        Ok(Volume { id: made.volume_id, attributes: made.volume_context, ..Volume::new("", "") })
+        Ok(PersistentVolume { id: made.volume_id, attributes: made.volume_context, ..PersistentVolume::new("", "") })
     }
 
     async fn delete(&self, id: &str) -> Result<(), Status> {
@@ -86,13 +87,13 @@ impl Provisioner {
     }
 }
 
-fn code<T>(answer: Result<T, Status>) -> Code {
-    answer.err().map_or(Code::Ok, |e| e.code())
+fn code<T>(reply: Result<T, Status>) -> Code {
+    reply.err().map_or(Code::Ok, |e| e.code())
 }
 
-/// What the specification asks of the controller part, as its test suite checks it.
+/// Checks the CSI controller service in the same way as the specification's own test suite.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_controller_keeps_to_the_specification() {
+async fn the_controller_conforms_to_the_csi_specification() {
     let (cluster, data, kubelet, source) = rig().await;
     let p = Provisioner::start(kubelet.dir.path(), &cluster.master_addrs(), &[("source", &source)]).expect("start");
     let can = p.identity.clone().get_plugin_capabilities(GetPluginCapabilitiesRequest {}).await.expect("capabilities");
@@ -108,7 +109,7 @@ async fn the_controller_keeps_to_the_specification() {
     ];
     assert_eq!(can.collect::<Vec<_>>(), expected);
 
-    let good = p.wanted("v", 10);
+    let good = p.create_request("v", 10);
     let snapshot = Content::Snapshot(SnapshotSource { snapshot_id: "s".into() });
     for (wanted, expected) in [
         (CreateVolumeRequest { name: String::new(), ..good.clone() }, Code::InvalidArgument),
@@ -127,8 +128,8 @@ async fn the_controller_keeps_to_the_specification() {
         ),
         (good.clone(), Code::Ok),
         (good.clone(), Code::Ok),
-        (p.wanted("v", 20), Code::AlreadyExists),
-        (p.wanted(&"n".repeat(128), 0), Code::Ok),
+        (p.create_request("v", 20), Code::AlreadyExists),
+        (p.create_request(&"n".repeat(128), 0), Code::Ok),
     ] {
         assert_eq!(code(p.create(wanted.clone()).await), expected, "{wanted:?}");
     }
@@ -149,19 +150,19 @@ async fn the_controller_keeps_to_the_specification() {
     assert_eq!(code(p.expand("unknown", 1).await), Code::NotFound);
     assert_eq!([p.expand("v", 30).await.expect("larger"), p.expand("v", 20).await.expect("smaller")], [30, 30]);
 
-    let pace = |name: &str| HashMap::from([(name.to_string(), "1MiB".to_string())]);
+    let limits = |name: &str| HashMap::from([(name.to_string(), "1MiB".to_string())]);
     for (id, parameters, expected) in [
-        ("", pace("bandwidth"), Code::InvalidArgument),
-        ("unknown", pace("bandwidth"), Code::NotFound),
-        ("v", pace("iops"), Code::InvalidArgument),
-        ("v", pace("bandwidth"), Code::Ok),
-        ("v", pace("readahead"), Code::Ok),
+        ("", limits("bandwidth"), Code::InvalidArgument),
+        ("unknown", limits("bandwidth"), Code::NotFound),
+        ("v", limits("iops"), Code::InvalidArgument),
+        ("v", limits("bandwidth"), Code::Ok),
+        ("v", limits("readahead"), Code::Ok),
     ] {
         assert_eq!(code(p.modify(id, parameters).await), expected, "{id}");
     }
-    let pace = &cluster.efc(&["volume", "show", "v"]).expect("volume")["pace"];
-    assert_eq!(pace["bandwidth"], MIB, "what is not named stays");
-    assert_eq!(pace["readahead"], MIB);
+    let limits = &cluster.efc(&["volume", "show", "v"]).expect("volume")["pace"];
+    assert_eq!(limits["bandwidth"], MIB, "what is not named stays");
+    assert_eq!(limits["readahead"], MIB);
 
     assert_eq!(code(p.delete("").await), Code::InvalidArgument);
     for id in ["unknown \u{1f4be}", "v", "v", &"n".repeat(128)] {
@@ -173,7 +174,7 @@ async fn the_controller_keeps_to_the_specification() {
 /// Writes until the volume is full.
 fn fill(path: &Path) -> i64 {
     let path = path.to_path_buf();
-    within(PATIENCE, move || {
+    within(TIMEOUT, move || {
         let mut file = fs::File::options().create(true).append(true).open(path).expect("open");
         let mut written = 0;
         loop {
@@ -186,7 +187,7 @@ fn fill(path: &Path) -> i64 {
     })
 }
 
-/// A claim from its beginning to its end, with every call made again.
+/// Runs a claim through its whole lifecycle, repeating calls to check that they are idempotent.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_claim_gets_a_directory_with_its_size_as_limit() {
     let (cluster, data, kubelet, source) = rig().await;
@@ -199,11 +200,11 @@ async fn a_claim_gets_a_directory_with_its_size_as_limit() {
         ("csi.storage.k8s.io/pvc/namespace", "ml"),
     ];
     let p = Provisioner::start(kubelet.dir.path(), &cluster.master_addrs(), &parameters).expect("start");
-    let volume = live_claim(&p, &kubelet).await;
+    let volume = run_claim_lifecycle(&p, &kubelet).await;
     let reasons = &volume.attributes["profile"];
     assert!(reasons.contains("enough for all of the volume"), "{reasons}");
-    // The next claim of this name ends in the same way.
-    p.create(p.wanted("pvc-2", 10)).await.expect("create");
+    // A later claim with the same name is archived too.
+    p.create(p.create_request("pvc-2", 10)).await.expect("create");
     p.delete("pvc-2").await.expect("delete");
     let names = fs::read_dir(data.path().join("ml")).expect("list").map(|e| e.expect("entry").file_name());
     let mut names: Vec<_> = names.collect();
@@ -212,10 +213,10 @@ async fn a_claim_gets_a_directory_with_its_size_as_limit() {
     assert_eq!(fs::read_to_string(data.path().join("ml/archived-data/note")).expect("read"), "kept");
 }
 
-async fn live_claim(p: &Provisioner, kubelet: &Kubelet) -> Volume {
-    let mut volume = p.create(p.wanted("pvc-1", 10)).await.expect("create");
+async fn run_claim_lifecycle(p: &Provisioner, kubelet: &Kubelet) -> PersistentVolume {
+    let mut volume = p.create(p.create_request("pvc-1", 10)).await.expect("create");
     for _ in 0..3 {
-        volume = p.create(p.wanted("pvc-1", 10)).await.expect("again");
+        volume = p.create(p.create_request("pvc-1", 10)).await.expect("again");
         kubelet.stage(&volume).await.expect("stage");
     }
     let (at, other) = (
@@ -223,13 +224,13 @@ async fn live_claim(p: &Provisioner, kubelet: &Kubelet) -> Volume {
         kubelet.publish(&volume, "b", false).await.expect("publish"),
     );
     let note = at.join("note");
-    within(PATIENCE, move || fs::write(note, "kept")).expect("write");
+    within(TIMEOUT, move || fs::write(note, "kept")).expect("write");
     assert_eq!(read(&other.join("note")), "kept");
     let written = fill(&at.join("full"));
     assert!((99 * MIB / 10..=10 * MIB).contains(&written), "{written}");
     assert_eq!(p.expand("pvc-1", 15).await.expect("expand"), 15);
     let begun = Instant::now();
-    wait_for("the new limit", NEWS, || Ok(fill(&other.join("more")) > 0)).expect("without another mount");
+    wait_for("the new limit", UPDATE_TIMEOUT, || Ok(fill(&other.join("more")) > 0)).expect("without another mount");
     println!("the new limit held after {:?}", begun.elapsed());
     for pod in ["a", "b", "b"] {
         kubelet.unpublish(&volume, pod).await.expect("unpublish");
@@ -241,15 +242,15 @@ async fn live_claim(p: &Provisioner, kubelet: &Kubelet) -> Volume {
     volume
 }
 
-/// Containers mostly run as an ordinary user.
-async fn anybody_may_write(target: &S3Target) {
+/// Checks that an unprivileged user can write to a new claim, because most containers run as one.
+async fn check_unprivileged_write(target: &S3Target) {
     let (cluster, _data, kubelet, _) = rig().await;
     let options = format!("endpoint={},region={}", target.endpoint, target.region);
     let parameters = [("source", "s3://claims/dir"), ("options", options.as_str())];
     let p = Provisioner::start(kubelet.dir.path(), &cluster.master_addrs(), &parameters).expect("start");
     let secrets = HashMap::from([("akId".into(), target.key_id.clone()), ("akSecret".into(), target.secret.clone())]);
-    let wanted = CreateVolumeRequest { secrets: secrets.clone(), ..p.wanted("pvc-1", 10) };
-    let volume = Volume { secrets: secrets.clone(), ..p.create(wanted).await.expect("create") };
+    let wanted = CreateVolumeRequest { secrets: secrets.clone(), ..p.create_request("pvc-1", 10) };
+    let volume = PersistentVolume { secrets: secrets.clone(), ..p.create(wanted).await.expect("create") };
     kubelet.stage(&volume).await.expect("stage");
     let at = kubelet.publish(&volume, "a", false).await.expect("publish");
     let mut command = Command::new("timeout");
@@ -263,17 +264,17 @@ async fn anybody_may_write(target: &S3Target) {
 }
 
 #[test]
-fn anybody_may_write_to_a_claim_on_a_bucket() {
-    // It has a runtime of its own.
+fn any_user_can_write_to_a_claim_on_a_bucket() {
+    // The server has its own Tokio runtime, so it must be started outside of ours.
     let server = OssServer::start_with(OssOptions::s3()).expect("server");
     server.create_bucket("claims");
-    tokio::runtime::Runtime::new().expect("runtime").block_on(anybody_may_write(&server.target()));
+    tokio::runtime::Runtime::new().expect("runtime").block_on(check_unprivileged_write(&server.target()));
     assert!(server.keys("claims").is_empty(), "something is left");
 }
 
 #[test]
-fn anybody_may_write_to_a_claim_in_a_store_without_modes_of_directories() {
+fn any_user_can_write_to_a_claim_in_a_store_without_directory_modes() {
     let server = Weed::start().expect("server");
     server.target().create_bucket("claims").expect("bucket");
-    tokio::runtime::Runtime::new().expect("runtime").block_on(anybody_may_write(&server.target()));
+    tokio::runtime::Runtime::new().expect("runtime").block_on(check_unprivileged_write(&server.target()));
 }

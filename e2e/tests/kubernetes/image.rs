@@ -1,4 +1,4 @@
-//! The container image, run as Kubernetes runs it: by runc, as an ordinary user, with a file system that is read-only.
+//! Tests the container image under runc with a read-only root file system, as Kubernetes runs it.
 
 use efc_e2e::{program, wait_for, within};
 use efc_testkit::process::Guarded;
@@ -9,7 +9,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::kubelet::PATIENCE;
+use crate::kubelet::TIMEOUT;
 
 fn run(command: &mut Command) -> Vec<u8> {
     let out = command.output().expect("run");
@@ -40,16 +40,16 @@ fn unpack(image: &Path, dir: &Path) -> [Value; 2] {
     manifests.map(|manifest| read(&blob(&manifest["config"]))["config"].clone())
 }
 
-/// The configuration of a container that runs the program of the image with these arguments.
+/// Returns the runc configuration for a container that runs `efc` with these arguments.
 fn spec(dir: &Path, args: &[&str]) -> Value {
-    // It refuses to write over one that is there.
+    // `runc spec` refuses to overwrite an existing file.
     let _ = fs::remove_file(dir.join("config.json"));
     run(Command::new("runc").arg("spec").current_dir(dir));
     let mut spec = read(&dir.join("config.json"));
     spec["process"]["args"] = json!([&["/usr/bin/efc"], args].concat());
     spec["process"]["terminal"] = json!(false);
     assert_eq!(spec["root"]["readonly"], json!(true));
-    // That of the test: a new one has no address at all.
+    // Share the test's network namespace, because a new one would have no addresses.
     spec["linux"]["namespaces"].as_array_mut().expect("namespaces").retain(|n| n["type"] != "network");
     spec
 }
@@ -61,7 +61,8 @@ struct Container {
 }
 
 impl Container {
-    /// Starts it, and waits until it says `ready`; in the mount namespace of process `node`.
+    /// Starts a container from the mount namespace of the process `node`, and waits until its log
+    /// contains `ready`.
     fn start(dir: &Path, name: &str, spec: &Value, node: u32, ready: &str) -> Container {
         fs::write(dir.join("config.json"), spec.to_string()).expect("write");
         let (name, state) = (format!("efc-test-{name}-{}", std::process::id()), dir.join("state"));
@@ -70,12 +71,12 @@ impl Container {
         command.args(["run", "--bundle"]).arg(dir).arg(&name);
         let mut process = Guarded::spawn(&name, command, dir).expect("runc");
         let log = process.log_path().to_path_buf();
-        let says = || fs::read_to_string(&log).is_ok_and(|t| t.contains(ready));
-        process.wait_until(ready, PATIENCE, says).expect("it serves");
+        let is_ready = || fs::read_to_string(&log).is_ok_and(|t| t.contains(ready));
+        process.wait_until(ready, TIMEOUT, is_ready).expect("it serves");
         Container { process, name, state }
     }
 
-    /// Its first process, as the host numbers it.
+    /// Returns the pid of the container's first process, as seen from the host.
     fn first(&self) -> u32 {
         let out = run(Command::new("runc").arg("--root").arg(&self.state).args(["state", &self.name]));
         let state: Value = serde_json::from_slice(&out).expect("json");
@@ -87,7 +88,7 @@ impl Drop for Container {
     fn drop(&mut self) {
         let mut delete = Command::new("runc");
         delete.arg("--root").arg(&self.state).args(["delete", "--force", &self.name]);
-        // Said by the test if it matters.
+        // Cleanup is best effort.
         let _ = delete.output();
         self.process.stop();
     }
@@ -103,20 +104,21 @@ fn the_image_serves_masters_and_mounts() {
     let [config, of_root] = unpack(&path("image.tar"), dir.path());
     assert_eq!(of_root["User"], json!("0:0"));
     assert_eq!(config["Entrypoint"], json!(["/usr/bin/efc"]));
-    scripts_of_fluid_run(&path("rootfs"));
+    fluid_scripts_run(&path("rootfs"));
     a_master_runs_as_an_ordinary_user(dir.path(), &config);
-    mounts_go_on_when_the_image_is_gone(dir.path());
+    mounts_survive_deletion_of_the_image(dir.path());
 }
 
-/// Fluid puts a script into its sidecars, and calls it by bash. This one has the same constructs.
-fn scripts_of_fluid_run(root: &Path) {
+/// Fluid injects a script into its sidecars and runs it with bash. Checks that the image can run a
+/// script with the same constructs.
+fn fluid_scripts_run(root: &Path) {
     let script = root.join("check.sh");
     let text = "#!/bin/bash\nset -e\nfunction log() {\n  msg=$1\n  echo -e \">>> $(date '+%Y') $msg\"\n}\nn=0\n\
         while [[ 3 -gt $n ]]; do n=`expr $n + 1`; done\nlog \"$1 $n\"\n";
     fs::write(&script, text).expect("write");
     run(Command::new("chmod").arg("+x").arg(&script));
-    let said = run(Command::new("chroot").arg(root).args(["bash", "-c", "time /check.sh mounted"]));
-    assert!(String::from_utf8_lossy(&said).contains("mounted 3"), "{}", String::from_utf8_lossy(&said));
+    let output = run(Command::new("chroot").arg(root).args(["bash", "-c", "time /check.sh mounted"]));
+    assert!(String::from_utf8_lossy(&output).contains("mounted 3"), "{}", String::from_utf8_lossy(&output));
     fs::remove_file(script).expect("remove");
 }
 
@@ -131,25 +133,26 @@ fn a_master_runs_as_an_ordinary_user(dir: &Path, config: &Value) {
     Container::start(dir, "master", &spec, std::process::id(), "\"grpc\"");
 }
 
-/// A privileged container as the chart has it, whose files are deleted while its mounts live.
-fn mounts_go_on_when_the_image_is_gone(dir: &Path) {
+/// Runs the chart's privileged container, and deletes its image while one of its mounts is in use.
+fn mounts_survive_deletion_of_the_image(dir: &Path) {
     let shared = dir.join("shared");
     ["", "source", "mnt", "run"].into_iter().for_each(|d| fs::create_dir(shared.join(d)).expect("mkdir"));
-    let place = shared.display().to_string();
-    // What is mounted there is for this test alone.
+    let shared_dir = shared.display().to_string();
+    // Use a private mount namespace, so that other tests do not see these mounts.
     let mut node = Command::new("unshare");
-    // As container runtimes mount an image. What is removed below is then removed for nobody who has it mounted over.
+    // Mount the image as an overlay, as container runtimes do. Deleting the lower directory then
+    // leaves the mounts on top of the overlay in place.
     ["upper", "work", "merged"].into_iter().for_each(|d| fs::create_dir(dir.join(d)).expect("mkdir"));
     let at = dir.display();
     let text = format!(
         "mount -t overlay image -o lowerdir={at}/rootfs,upperdir={at}/upper,workdir={at}/work {at}/merged && \
-         mount --bind {place} {place} && mount --make-shared {place} && touch {place}/up && exec sleep infinity"
+         mount --bind {shared_dir} {shared_dir} && mount --make-shared {shared_dir} && touch {shared_dir}/up && exec sleep infinity"
     );
     node.args(["--mount", "--propagation", "private", "sh", "-c", &text]);
     let mut node = Guarded::spawn("node", node, dir).expect("node");
-    node.wait_until("its mounts", PATIENCE, || shared.join("up").exists()).expect("up");
+    node.wait_until("its mounts", TIMEOUT, || shared.join("up").exists()).expect("up");
 
-    let (socket, host) = (format!("{place}/supervisor.sock"), format!("{place}/host"));
+    let (socket, host) = (format!("{shared_dir}/supervisor.sock"), format!("{shared_dir}/host"));
     let mut spec = spec(dir, &["supervisor", "--listen", &socket, "--host-dir", &host]);
     let status = fs::read_to_string("/proc/self/status").expect("status");
     let ours = status.lines().find_map(|l| l.strip_prefix("CapEff:\t")).expect("capabilities");
@@ -158,7 +161,7 @@ fn mounts_go_on_when_the_image_is_gone(dir: &Path) {
     for set in ["bounding", "effective", "permitted"] {
         spec["process"]["capabilities"][set] = json!(all);
     }
-    spec["process"]["env"] = json!(["PATH=/usr/bin:/bin", format!("EFC_RUN_DIR={place}/run")]);
+    spec["process"]["env"] = json!(["PATH=/usr/bin:/bin", format!("EFC_RUN_DIR={shared_dir}/run")]);
     spec["root"]["path"] = json!("merged");
     spec["linux"]["namespaces"].as_array_mut().expect("namespaces").retain(|n| n["type"] != "pid");
     spec["linux"]["maskedPaths"] = json!([]);
@@ -169,15 +172,18 @@ fn mounts_go_on_when_the_image_is_gone(dir: &Path) {
     let mounts = spec["mounts"].as_array_mut().expect("mounts");
     mounts.retain(|m| m["destination"] != "/sys" && m["destination"] != "/sys/fs/cgroup");
     mounts.push(json!({"destination": "/sys", "type": "bind", "source": "/sys", "options": ["rbind"]}));
-    mounts.push(json!({"destination": place, "type": "bind", "source": place, "options": ["rbind", "rshared"]}));
+    mounts.push(
+        json!({"destination": shared_dir, "type": "bind", "source": shared_dir, "options": ["rbind", "rshared"]}),
+    );
     let container = Container::start(dir, "mounts", &spec, node.pid(), "listening");
     let first = container.first();
 
-    let (source, mnt, data) = (format!("file://{place}/source"), format!("{place}/mnt"), format!("{place}/data"));
+    let (source, mnt, data) =
+        (format!("file://{shared_dir}/source"), format!("{shared_dir}/mnt"), format!("{shared_dir}/data"));
     let mut mount = Command::new("nsenter");
     mount.args(["--mount", "--target", &first.to_string(), "/usr/bin/efc", "mount", &source, &mnt]);
     mount.args(["-o", &format!("rw,data_dir={data}"), "--supervisor", &socket]);
-    run(mount.env("EFC_RUN_DIR", format!("{place}/run")));
+    run(mount.env("EFC_RUN_DIR", format!("{shared_dir}/run")));
     let seen = PathBuf::from(format!("/proc/{}/root{mnt}/f", node.pid()));
     let mut open = fs::File::create(seen).expect("create");
     open.write_all(b"before ").expect("write");
@@ -199,7 +205,7 @@ fn mounts_go_on_when_the_image_is_gone(dir: &Path) {
     };
     let killed = server().expect("a mount process");
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(killed), nix::sys::signal::Signal::SIGKILL).expect("kill");
-    let written = within(PATIENCE, move || open.write_all(b"after").and_then(|()| open.sync_all()));
+    let written = within(TIMEOUT, move || open.write_all(b"after").and_then(|()| open.sync_all()));
     written.expect("another process serves");
     let next = server().filter(|pid| *pid != killed).expect("another process");
     let environment = fs::read(format!("/proc/{next}/environ")).expect("environment");
@@ -208,10 +214,10 @@ fn mounts_go_on_when_the_image_is_gone(dir: &Path) {
     assert!(fs::read_to_string(certificates).expect("read").contains("BEGIN CERTIFICATE"));
     assert_eq!(fs::read_to_string(shared.join("source/f")).expect("read"), "before after");
     in_node(&["umount", &mnt]);
-    wait_for("the end of the mount", PATIENCE, || Ok(server().is_none())).expect("ended");
+    wait_for("the end of the mount", TIMEOUT, || Ok(server().is_none())).expect("ended");
 }
 
-/// In the order of their numbers, capabilities(7).
+/// The capability names, indexed by their numbers. See capabilities(7).
 const CAPABILITIES: [&str; 41] = [
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",

@@ -1,7 +1,8 @@
-//! The webhook that adds sidecars to pods, with the certificate and the container of the chart.
+//! Tests the webhook that adds sidecars to pods, using the certificate and the sidecar definition
+//! from the Helm chart.
 
 use super::chart::{python, rendered};
-use crate::kubelet::PATIENCE;
+use crate::kubelet::TIMEOUT;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::get;
@@ -19,13 +20,14 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::Command;
 
-/// As the chart names its Service.
+/// The DNS name of the webhook's Service in the chart.
 const HOST: &str = "t-efc-inject.efc.svc";
 
-/// The claims `data`, whose volume is for a sidecar, and `other`, whose volume is not.
+/// Returns a fake Kubernetes API with three claims. The volume of `data` needs a sidecar, the
+/// volume of `other` does not, and `unbound` has no volume.
 fn api() -> Router {
     let object = async |headers: HeaderMap, Path(path): Path<String>| {
-        if headers.get("authorization").is_none_or(|said| said != Account::BEARER) {
+        if headers.get("authorization").is_none_or(|value| value != Account::BEARER) {
             return Err(StatusCode::UNAUTHORIZED);
         }
         let volume = |attributes| json!({"spec": {"csi": {"driver": "csi.efc.io", "volumeAttributes": attributes}}});
@@ -42,7 +44,7 @@ fn api() -> Router {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pods_with_volumes_for_a_sidecar_get_one() {
+async fn the_webhook_adds_a_sidecar_to_pods_that_need_one() {
     let manifests = rendered(&["sidecars.webhook=true"]);
     let found = |kind: &str| {
         let is_it = |m: &&Value| m["kind"] == kind && m["metadata"]["name"] == "t-efc-inject";
@@ -77,13 +79,13 @@ async fn pods_with_volumes_for_a_sidecar_get_one() {
     let authority = reqwest::Certificate::from_pem(&decoded("ca.crt")).expect("PEM");
     efc_trust::install_ring();
     let client = reqwest::Client::builder().no_proxy().resolve(HOST, addr).tls_certs_only([authority]);
-    let client = client.timeout(PATIENCE).build().expect("client");
+    let client = client.timeout(TIMEOUT).build().expect("client");
     let url = format!("https://{HOST}:{}", addr.port());
     assert!(client.get(format!("{url}/healthz")).send().await.expect("answer").status().is_success());
     let review = async |pod: Value| {
         let review = json!({"request": {"uid": "u", "namespace": "jobs", "object": pod}});
-        let answer = client.post(&url).json(&review).send().await.expect("answer");
-        let response = answer.json::<Value>().await.expect("JSON")["response"].clone();
+        let reply = client.post(&url).json(&review).send().await.expect("answer");
+        let response = reply.json::<Value>().await.expect("JSON")["response"].clone();
         assert!(response["uid"] == "u" && response["allowed"] == true, "{response}");
         response
     };
@@ -110,18 +112,18 @@ async fn pods_with_volumes_for_a_sidecar_get_one() {
         assert!(changes(&response).is_none() && response["warnings"].is_null(), "{response}");
     }
 
-    // Without the API nobody knows what a claim has. The pod is made all the same.
+    // Without the API server, the webhook cannot inspect claims. It still admits the pod.
     server.abort();
     let _ = server.await;
     let response = review(with(json!([claim("data")]))).await;
     assert!(changes(&response).is_none() && response["warnings"][0].as_str().is_some(), "{response}");
     webhook.signal(Signal::SIGTERM).expect("told to end");
-    assert!(webhook.wait_exit(PATIENCE).is_some_and(|status| status.success()), "{}", webhook.log_tail());
+    assert!(webhook.wait_exit(TIMEOUT).is_some_and(|status| status.success()), "{}", webhook.log_tail());
 }
 
-/// Users who write the container themselves have the same one.
+/// Users who copy the example must get the same sidecar that the webhook would add.
 #[test]
-fn the_example_has_the_container_of_the_chart() {
+fn the_example_sidecar_matches_the_chart() {
     let to_json = "import json, sys, yaml; print(json.dumps(list(yaml.safe_load_all(open(sys.argv[1])))))";
     let example = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../k8s/examples/sidecar.yaml");
     let json = Command::new(python("python")).args(["-c", to_json]).arg(example).output().expect("run");

@@ -1,4 +1,5 @@
-//! Plays kubelet: finds the driver by its registration, and calls it in kubelet's order, with kubelet's paths.
+//! A fake kubelet. It discovers the CSI driver through its registration socket, and calls it in the
+//! same order and with the same paths as the real one.
 
 use anyhow::{Context, Result};
 use efc_e2e::cgroup::Cgroup;
@@ -26,25 +27,25 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A volume as a PersistentVolume describes it.
 #[derive(Clone)]
-pub(crate) struct Volume {
+pub(crate) struct PersistentVolume {
     pub(crate) id: String,
     pub(crate) attributes: HashMap<String, String>,
     pub(crate) mode: Mode,
     pub(crate) flags: Vec<String>,
     pub(crate) group: String,
-    /// `nodeStageSecretRef`.
+    /// The content of the Secret that `nodeStageSecretRef` names.
     pub(crate) stage_secrets: HashMap<String, String>,
-    /// `nodePublishSecretRef`.
+    /// The content of the Secret that `nodePublishSecretRef` names.
     pub(crate) secrets: HashMap<String, String>,
 }
 
-impl Volume {
-    pub(crate) fn new(id: &str, source: &str) -> Volume {
-        Volume {
+impl PersistentVolume {
+    pub(crate) fn new(id: &str, source: &str) -> PersistentVolume {
+        PersistentVolume {
             id: id.into(),
             attributes: HashMap::from([("source".into(), source.into())]),
             mode: Mode::MultiNodeMultiWriter,
@@ -65,12 +66,12 @@ impl Volume {
     }
 }
 
-/// A node with the service that holds its mounts, the driver, and kubelet's directory.
+/// A simulated node with a node supervisor, the CSI driver and kubelet's directory.
 pub(crate) struct Kubelet {
     pub(crate) dir: tempfile::TempDir,
-    /// `efc supervisor`.
+    /// The node supervisor (`efc supervisor`).
     service: Guarded,
-    /// What its container is in, if it has one.
+    /// The cgroup of the node supervisor's container, if it runs in one.
     group: Option<Cgroup>,
     driver: Mutex<Guarded>,
     master: String,
@@ -81,17 +82,18 @@ pub(crate) struct Kubelet {
 
 impl Drop for Kubelet {
     fn drop(&mut self) {
-        // After a panic nothing may stay mounted.
+        // Detach any mounts that a panic left behind.
         let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        let places =
+        let mountpoints =
             text.lines().filter_map(|l| l.split(' ').nth(4)).filter(|p| Path::new(p).starts_with(self.dir.path()));
-        for place in places {
-            let _ = Command::new("timeout").args(["10", "umount", "-l", place]).output();
+        for mountpoint in mountpoints {
+            let _ = Command::new("timeout").args(["10", "umount", "-l", mountpoint]).output();
         }
     }
 }
 
-/// In a container it keeps the mounts beyond its end, as the chart has it.
+/// Starts the node supervisor. In a cgroup it gets `--host-dir` as in the chart, so that its mounts
+/// outlive the container.
 fn start_service(dir: &Path, program: &Path, group: Option<&Cgroup>) -> Result<Guarded> {
     let mut command = match group {
         Some(group) => {
@@ -107,7 +109,7 @@ fn start_service(dir: &Path, program: &Path, group: Option<&Cgroup>) -> Result<G
     }
     command.env("EFC_RUN_DIR", dir.join("run"));
     let mut service = Guarded::spawn("supervisor", command, dir)?;
-    service.wait_until("listening", PATIENCE, || UnixStream::connect(dir.join("supervisor.sock")).is_ok())?;
+    service.wait_until("listening", TIMEOUT, || UnixStream::connect(dir.join("supervisor.sock")).is_ok())?;
     Ok(service)
 }
 
@@ -126,8 +128,10 @@ fn start_driver(dir: &Path, program: &Path, master: &str, pki: Option<&Path>) ->
     Guarded::spawn("driver", command, dir)
 }
 
-/// As kubelet does it: whatever listens in its directory is asked who it is. Its client sends the path of the socket as
-/// the authority, percent-encoded but for the characters that have a meaning there (`encodeAuthority` of grpc-go).
+/// Registers the plugin that listens in `registry` and returns the path of its CSI socket.
+///
+/// Like kubelet, this sends the percent-encoded socket path as the HTTP/2 authority. Characters
+/// that are valid in an authority stay unencoded (see `encodeAuthority` in grpc-go).
 async fn find_driver(registry: &Path) -> Result<PathBuf> {
     let socket = fs::read_dir(registry)?.next().context("nobody listens")??.path();
     let path = socket.to_str().context("utf8")?;
@@ -141,8 +145,8 @@ async fn find_driver(registry: &Path) -> Result<PathBuf> {
 }
 
 impl Kubelet {
-    /// Starts everything, and registers the driver. `group`: of the container of the service;
-    /// `pki`: the certificate of the node.
+    /// Starts the node supervisor and the driver, and registers the driver. `group` is the cgroup
+    /// of the node supervisor's container, and `pki` is the node's certificate directory.
     pub(crate) async fn start(master: &str, group: Option<Cgroup>, pki: Option<PathBuf>) -> Result<Kubelet> {
         let dir = scratch("kubelet")?;
         fs::create_dir(dir.path().join("plugins_registry"))?;
@@ -150,28 +154,29 @@ impl Kubelet {
         let service = start_service(dir.path(), &efc, group.as_ref())?;
         let driver = Mutex::new(start_driver(dir.path(), &efc, master, pki.as_deref())?);
         let registry = dir.path().join("plugins_registry");
-        // The socket is there a moment before somebody listens.
+        // The socket file appears shortly before the driver listens on it.
         let listens = |socket: fs::DirEntry| UnixStream::connect(socket.path()).is_ok();
         let found = || Ok(fs::read_dir(&registry)?.next().transpose()?.is_some_and(listens));
-        wait_for("the driver's registration", PATIENCE, found)?;
+        wait_for("the driver's registration", TIMEOUT, found)?;
         let socket = find_driver(&registry).await?;
         let channel = Endpoint::from_shared(format!("unix:{}", socket.display()))?.connect_lazy();
         let (node, identity) = (NodeClient::new(channel.clone()), IdentityClient::new(channel));
         Ok(Kubelet { dir, service, group, driver, master: master.into(), pki, node, identity })
     }
 
-    /// Kills the container of the service with all that is in it, and starts another.
+    /// Kills every process in the node supervisor's container and starts a new one.
     pub(crate) fn replace_service(&mut self, program: &Path) -> Result<()> {
         self.group.as_ref().context("the service has no container")?.kill();
         self.service = start_service(self.dir.path(), program, self.group.as_ref())?;
         Ok(())
     }
 
-    /// Ends the driver as its uninstallation does. Kubelet forgets a driver whose sockets are gone.
-    pub(crate) fn end_driver(&self) -> Result<()> {
+    /// Stops the driver as an uninstall does. It must remove its sockets, so that kubelet
+    /// deregisters it.
+    pub(crate) fn stop_driver(&self) -> Result<()> {
         self.driver.lock().expect("lock").signal(Signal::SIGTERM)?;
         let (registry, socket) = (self.dir.path().join("plugins_registry"), self.dir.path().join("csi.sock"));
-        wait_for("its sockets to go", PATIENCE, || Ok(fs::read_dir(&registry)?.next().is_none() && !socket.exists()))
+        wait_for("its sockets to go", TIMEOUT, || Ok(fs::read_dir(&registry)?.next().is_none() && !socket.exists()))
     }
 
     /// Kills the driver, and starts another.
@@ -180,21 +185,21 @@ impl Kubelet {
         driver.kill_hard();
         *driver = start_driver(self.dir.path(), program, &self.master, self.pki.as_deref())?;
         let socket = self.dir.path().join("csi.sock");
-        wait_for("the driver", PATIENCE, || Ok(UnixStream::connect(&socket).is_ok()))
+        wait_for("the driver", TIMEOUT, || Ok(UnixStream::connect(&socket).is_ok()))
     }
 
-    fn staging(&self, volume: &Volume) -> PathBuf {
+    fn staging(&self, volume: &PersistentVolume) -> PathBuf {
         self.dir.path().join("plugins/kubernetes.io/csi/csi.efc.io").join(&volume.id).join("globalmount")
     }
 
-    /// Where a pod has the volume.
-    pub(crate) fn target(&self, volume: &Volume, pod: &str) -> PathBuf {
+    /// Returns the path at which the volume is mounted for a pod.
+    pub(crate) fn target(&self, volume: &PersistentVolume, pod: &str) -> PathBuf {
         let volumes = self.dir.path().join("pods").join(pod).join("volumes/kubernetes.io~csi");
         volumes.join(&volume.id).join("mount")
     }
 
-    /// Before the first pod of the volume.
-    pub(crate) async fn stage(&self, volume: &Volume) -> Result<(), Status> {
+    /// Stages the volume, which kubelet does before the first pod uses it.
+    pub(crate) async fn stage(&self, volume: &PersistentVolume) -> Result<(), Status> {
         let staging = self.staging(volume);
         fs::create_dir_all(&staging)?;
         let request = NodeStageVolumeRequest {
@@ -207,8 +212,13 @@ impl Kubelet {
         self.node.clone().node_stage_volume(request).await.map(drop)
     }
 
-    /// Gives the volume to a pod.
-    pub(crate) async fn publish(&self, volume: &Volume, pod: &str, readonly: bool) -> Result<PathBuf, Status> {
+    /// Mounts the volume for a pod and returns the target path.
+    pub(crate) async fn publish(
+        &self,
+        volume: &PersistentVolume,
+        pod: &str,
+        readonly: bool,
+    ) -> Result<PathBuf, Status> {
         let target = self.target(volume, pod);
         fs::create_dir_all(target.parent().expect("a parent"))?;
         let request = NodePublishVolumeRequest {
@@ -224,8 +234,9 @@ impl Kubelet {
         Ok(target)
     }
 
-    /// The pod has ended. Kubelet never finishes it while there is a directory.
-    pub(crate) async fn unpublish(&self, volume: &Volume, pod: &str) -> Result<(), Status> {
+    /// Unmounts the volume for a pod. Asserts that the target directory is gone, because kubelet
+    /// cannot finish deleting the pod otherwise.
+    pub(crate) async fn unpublish(&self, volume: &PersistentVolume, pod: &str) -> Result<(), Status> {
         let target = self.target(volume, pod);
         let target_path = target.display().to_string();
         let request = NodeUnpublishVolumeRequest { volume_id: volume.id.clone(), target_path };
@@ -234,15 +245,15 @@ impl Kubelet {
         Ok(())
     }
 
-    /// Waits until nothing of this node is mounted any more.
+    /// Waits until this node has no mounts left.
     pub(crate) fn wait_unmounted(&self) -> Result<()> {
         let dir = self.dir.path().to_str().context("utf8")?;
         let is_done = || Ok(!fs::read_to_string("/proc/self/mountinfo")?.contains(dir));
-        wait_for("the end of all mounts", PATIENCE, is_done)
+        wait_for("the end of all mounts", TIMEOUT, is_done)
     }
 
-    /// After the last pod of the volume.
-    pub(crate) async fn unstage(&self, volume: &Volume) -> Result<(), Status> {
+    /// Unstages the volume, which kubelet does after its last pod is gone.
+    pub(crate) async fn unstage(&self, volume: &PersistentVolume) -> Result<(), Status> {
         let staging = self.staging(volume);
         let staging_target_path = staging.display().to_string();
         let request = NodeUnstageVolumeRequest { volume_id: volume.id.clone(), staging_target_path };

@@ -1,12 +1,13 @@
-//! Kubernetes volumes: the driver `efc csi node`, called as kubelet calls it.
+//! Tests the Kubernetes integration. The tests in this file call the CSI node driver
+//! (`efc csi node`) through a fake kubelet.
 
 mod chart;
 mod controller;
 mod image;
 mod inject;
 mod kubelet;
+mod restarts;
 mod sidecar;
-mod upheaval;
 
 use efc_e2e::cgroup::Cgroup;
 use efc_e2e::{Cluster, WorkerSpec, program, within};
@@ -18,7 +19,7 @@ use efc_proto::csi::{
     ProbeRequest,
 };
 use efc_testkit::{OssOptions, OssServer, scratch};
-use kubelet::{Kubelet, PATIENCE, Volume};
+use kubelet::{Kubelet, PersistentVolume, TIMEOUT};
 use std::collections::HashMap;
 use std::fs;
 use std::io::Write;
@@ -26,12 +27,12 @@ use std::path::Path;
 use std::time::Instant;
 use tonic::Code;
 
-/// A node of a cluster, and a directory to be mounted.
+/// Starts a cluster and a node. Also returns a directory to mount and its source URL.
 pub(crate) async fn rig() -> (Cluster, tempfile::TempDir, Kubelet, String) {
     rig_in(None).await
 }
 
-/// The same with a container for the service that keeps the mounts.
+/// Like [`rig`], but can run the node supervisor in a container's cgroup.
 pub(crate) async fn rig_in(group: Option<Cgroup>) -> (Cluster, tempfile::TempDir, Kubelet, String) {
     let spec = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
     let cluster = Cluster::start(1, &[spec]).expect("cluster");
@@ -43,12 +44,12 @@ pub(crate) async fn rig_in(group: Option<Cgroup>) -> (Cluster, tempfile::TempDir
 
 pub(crate) fn read(path: &Path) -> String {
     let path = path.to_path_buf();
-    within(PATIENCE, move || fs::read_to_string(path)).expect("read")
+    within(TIMEOUT, move || fs::read_to_string(path)).expect("read")
 }
 
-/// What the specification asks of the node part, as its test suite checks it.
+/// Checks the CSI node service in the same way as the specification's own test suite.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_driver_keeps_to_the_specification() {
+async fn the_driver_conforms_to_the_csi_specification() {
     let (_cluster, data, kubelet, source) = rig().await;
     let (mut node, mut identity) = (kubelet.node.clone(), kubelet.identity.clone());
     let info = identity.get_plugin_info(GetPluginInfoRequest {}).await.expect("info").into_inner();
@@ -58,7 +59,7 @@ async fn the_driver_keeps_to_the_specification() {
     let can = node.node_get_capabilities(NodeGetCapabilitiesRequest {}).await.expect("capabilities").into_inner();
     assert_eq!(can.capabilities.len(), 4);
 
-    let volume = Volume::new("v", &source);
+    let volume = PersistentVolume::new("v", &source);
     let (id, path) = ("v".to_string(), data.path().display().to_string());
     let (capability, context) = (Some(volume.capability()), volume.attributes.clone());
     let stage = NodeStageVolumeRequest {
@@ -104,8 +105,8 @@ async fn the_driver_keeps_to_the_specification() {
     let nowhere = NodeGetVolumeStatsRequest { volume_id: id.clone(), volume_path: path };
     assert_eq!(node.node_get_volume_stats(nowhere).await.expect_err("not mounted").code(), Code::NotFound);
 
-    let volume = Volume { mode: Mode::SingleNodeSingleWriter, ..volume };
-    // Every call may come again.
+    let volume = PersistentVolume { mode: Mode::SingleNodeSingleWriter, ..volume };
+    // Every call must be idempotent.
     for _ in 0..3 {
         kubelet.stage(&volume).await.expect("stage");
     }
@@ -114,8 +115,8 @@ async fn the_driver_keeps_to_the_specification() {
     }
     let refused = kubelet.publish(&volume, "b", false).await.expect_err("for one pod");
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
-    // Another volume of the same source is another volume.
-    let other = Volume { id: "w".into(), ..volume.clone() };
+    // The single-writer limit applies per volume, not per source.
+    let other = PersistentVolume { id: "w".into(), ..volume.clone() };
     kubelet.stage(&other).await.expect("stage");
     kubelet.publish(&other, "b", false).await.expect("publish");
     kubelet.unpublish(&other, "b").await.expect("unpublish");
@@ -129,14 +130,14 @@ async fn the_driver_keeps_to_the_specification() {
         kubelet.unpublish(&volume, "a").await.expect("unpublish");
     }
     kubelet.unstage(&volume).await.expect("unstage");
-    kubelet.end_driver().expect("ended");
+    kubelet.stop_driver().expect("ended");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pods_share_a_volume_and_do_not_notice_the_end_of_the_driver() {
+async fn pods_share_a_volume_and_survive_a_driver_restart() {
     let (_cluster, data, kubelet, source) = rig().await;
     fs::create_dir(data.path().join("d")).expect("mkdir");
-    let mut volume = Volume::new("v", &source);
+    let mut volume = PersistentVolume::new("v", &source);
     volume.attributes.insert("subpath".into(), "d".into());
     volume.group = "4711".into();
     kubelet.stage(&volume).await.expect("stage");
@@ -155,7 +156,7 @@ async fn pods_share_a_volume_and_do_not_notice_the_end_of_the_driver() {
     let mode = std::os::unix::fs::PermissionsExt::mode(&meta.permissions());
     assert_eq!((std::os::unix::fs::MetadataExt::gid(&meta), mode & 0o060), (4711, 0o060));
 
-    // Many at once, and then all again.
+    // Publish for many pods concurrently, and then repeat every call.
     let pods: Vec<String> = (0..200).map(|i| format!("pod-{i}")).collect();
     let publish = async |pod: &String| {
         let begun = Instant::now();
@@ -178,7 +179,7 @@ async fn pods_share_a_volume_and_do_not_notice_the_end_of_the_driver() {
 
 #[test]
 fn a_bucket_is_opened_with_the_key_in_the_volumes_secret() {
-    // It has a runtime of its own.
+    // The server has its own Tokio runtime, so it must be started outside of ours.
     let server = OssServer::start_with(OssOptions::s3()).expect("server");
     server.put("there", b"f", "content");
     tokio::runtime::Runtime::new().expect("runtime").block_on(open_with_secrets(&server));
@@ -190,7 +191,7 @@ async fn open_with_secrets(server: &OssServer) {
     let key = |secret: &str| {
         HashMap::from([("akId".into(), target.key_id.clone()), ("akSecret".to_string(), secret.to_string())])
     };
-    let mut volume = Volume::new("v", "s3://there");
+    let mut volume = PersistentVolume::new("v", "s3://there");
     volume.flags = vec![format!("endpoint={}", server.endpoint())];
     for at_stage in [true, false] {
         let (good, none) = (key(&target.secret), HashMap::new());
@@ -198,8 +199,8 @@ async fn open_with_secrets(server: &OssServer) {
         kubelet.stage(&volume).await.expect("stage");
         let at = kubelet.publish(&volume, "p", false).await.expect("publish");
         assert_eq!(read(&at.join("f")), "content");
-        // Another key is another mount: nobody gets in by somebody else's.
-        let other = Volume { secrets: key("wrong"), ..volume.clone() };
+        // Each key gets its own mount, so a pod cannot benefit from another pod's key.
+        let other = PersistentVolume { secrets: key("wrong"), ..volume.clone() };
         let refused = kubelet.publish(&other, "q", false).await.expect_err("a wrong key");
         assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
         kubelet.unpublish(&volume, "p").await.expect("unpublish");
@@ -208,40 +209,40 @@ async fn open_with_secrets(server: &OssServer) {
 }
 
 #[test]
-fn every_call_is_answered_when_the_store_is_dead() {
+fn every_call_returns_when_the_store_is_down() {
     let server = OssServer::start_with(OssOptions::s3()).expect("server");
     server.put("there", b"f", "content");
-    tokio::runtime::Runtime::new().expect("runtime").block_on(outlive(server));
+    tokio::runtime::Runtime::new().expect("runtime").block_on(call_with_dead_store(server));
 }
 
-async fn outlive(mut server: OssServer) {
+async fn call_with_dead_store(mut server: OssServer) {
     let (_cluster, _data, kubelet, _) = rig().await;
     let target = server.target();
-    let mut volume = Volume::new("v", "s3://there");
+    let mut volume = PersistentVolume::new("v", "s3://there");
     volume.flags = vec![format!("endpoint={},timeout=2s,deadline=4s", server.endpoint())];
     volume.secrets = HashMap::from([("akId".into(), target.key_id), ("akSecret".into(), target.secret)]);
     kubelet.stage(&volume).await.expect("stage");
     let at = kubelet.publish(&volume, "p", false).await.expect("publish");
     assert_eq!(read(&at.join("f")), "content");
     server.kill();
-    // Whether another pod gets the volume depends on what the mount remembers. It must not wait for the store.
-    let other = tokio::time::timeout(PATIENCE, kubelet.publish(&volume, "q", false)).await.expect("an answer");
+    // Publishing may succeed or fail, depending on the mount's cache. It must not hang.
+    let other = tokio::time::timeout(TIMEOUT, kubelet.publish(&volume, "q", false)).await.expect("an answer");
     println!("another pod: {other:?}");
     let stats = NodeGetVolumeStatsRequest { volume_id: "v".into(), volume_path: at.display().to_string() };
-    let stats = tokio::time::timeout(PATIENCE, kubelet.node.clone().node_get_volume_stats(stats)).await;
+    let stats = tokio::time::timeout(TIMEOUT, kubelet.node.clone().node_get_volume_stats(stats)).await;
     println!("stats: {:?}", stats.expect("an answer"));
     for pod in ["p", "q"] {
-        let gone = tokio::time::timeout(PATIENCE, kubelet.unpublish(&volume, pod)).await.expect("an answer");
+        let gone = tokio::time::timeout(TIMEOUT, kubelet.unpublish(&volume, pod)).await.expect("an answer");
         gone.expect("pods can end");
     }
     kubelet.unstage(&volume).await.expect("unstage");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_volume_that_cannot_be_mounted_is_explained_and_leaves_nothing() {
+async fn a_failed_publish_names_the_cause_and_leaves_nothing_behind() {
     let (_cluster, _data, kubelet, source) = rig().await;
     let with = |name: &str, value: &str| {
-        let mut volume = Volume::new("v", &source);
+        let mut volume = PersistentVolume::new("v", &source);
         volume.attributes.insert(name.into(), value.into());
         volume
     };
@@ -249,8 +250,8 @@ async fn a_volume_that_cannot_be_mounted_is_explained_and_leaves_nothing() {
         (with("sorce", "x"), Code::InvalidArgument, "`sorce`"),
         (with("options", "nonsense"), Code::InvalidArgument, "nonsense"),
         (with("subpath", "none"), Code::NotFound, "subpath=none"),
-        (Volume::new("v", "file:///none"), Code::NotFound, "/none"),
-        (Volume::new("v", "nfs://127.0.0.1:9/export?"), Code::Unavailable, "127.0.0.1"),
+        (PersistentVolume::new("v", "file:///none"), Code::NotFound, "/none"),
+        (PersistentVolume::new("v", "nfs://127.0.0.1:9/export?"), Code::Unavailable, "127.0.0.1"),
     ] {
         let mut volume = volume;
         if volume.attributes["source"].starts_with("nfs") {
@@ -260,8 +261,9 @@ async fn a_volume_that_cannot_be_mounted_is_explained_and_leaves_nothing() {
         assert!(refused.code() == code && refused.message().contains(word), "{word}: {refused}");
         assert!(!kubelet.target(&volume, "p").exists(), "{word}: a directory is left");
     }
-    // What a container has written there while nothing was mounted is kept, and does not keep the pod from ending.
-    let volume = Volume::new("v", &source);
+    // Files that a container wrote to the unmounted target are preserved and do not block the pod's
+    // deletion.
+    let volume = PersistentVolume::new("v", &source);
     let target = kubelet.target(&volume, "p");
     fs::create_dir_all(&target).expect("mkdir");
     fs::write(target.join("stray"), "written").expect("write");
@@ -274,9 +276,9 @@ async fn a_volume_that_cannot_be_mounted_is_explained_and_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_dashboard_tells_the_pods_of_a_shared_mount_apart() -> anyhow::Result<()> {
+async fn the_dashboard_distinguishes_the_pods_of_a_shared_mount() -> anyhow::Result<()> {
     let (cluster, data, kubelet, source) = rig().await;
-    let (mut volume, pods) = (Volume::new("v", &source), [("small", 10_000), ("large", 90_000)]);
+    let (mut volume, pods) = (PersistentVolume::new("v", &source), [("small", 10_000), ("large", 90_000)]);
     pods.iter().try_for_each(|(pod, bytes)| fs::write(data.path().join(pod), vec![1; *bytes]))?;
     kubelet.stage(&volume).await?;
     let mut running = Vec::new();
@@ -293,7 +295,7 @@ async fn the_dashboard_tells_the_pods_of_a_shared_mount_apart() -> anyhow::Resul
         running.push((efc_testkit::process::Guarded::spawn(pod, command, cluster.dir())?, group));
     }
     for (pod, bytes) in pods {
-        efc_e2e::wait_for(&format!("the reads of {pod}"), PATIENCE, || {
+        efc_e2e::wait_for(&format!("the reads of {pod}"), TIMEOUT, || {
             let row = &cluster.efc(&["top", "--filter", &format!("team/{pod}")])?["workloads"]["rows"][0];
             let (origin, kernel) = (&row["usage"]["origin"]["bytes"], row["usage"]["page_cache"]["bytes"].as_u64());
             Ok(row["workload"]["pv"] == "v" && *origin == bytes && kernel >= Some(bytes as u64))

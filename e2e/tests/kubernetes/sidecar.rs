@@ -1,7 +1,8 @@
-//! Volumes that a sidecar of the pod serves, without privileges.
+//! Tests volumes whose mount process runs in an unprivileged sidecar container of the application's
+//! pod.
 
 use super::{read, rig};
-use crate::kubelet::{Kubelet, PATIENCE, Volume};
+use crate::kubelet::{Kubelet, PersistentVolume, TIMEOUT};
 use efc_e2e::cgroup::Cgroup;
 use efc_e2e::load::{Load, fio, fsx, git};
 use efc_e2e::net::Lan;
@@ -19,11 +20,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// So soon after the main containers the sidecar is to be over.
-const END: Duration = Duration::from_secs(5);
+/// How quickly the sidecar must exit after the pod's main containers.
+const EXIT_LIMIT: Duration = Duration::from_secs(5);
 
-/// A pod that has an emptyDir for its sidecar, and the container of that.
-struct Pod {
+/// A pod with a sidecar container and the emptyDir that the sidecar shares with the driver.
+struct SidecarPod {
     name: &'static str,
     /// `runAsUser` of the sidecar.
     user: u32,
@@ -31,16 +32,17 @@ struct Pod {
     container: Cgroup,
 }
 
-impl Pod {
-    fn new(kubelet: &Kubelet, name: &'static str, user: u32) -> Pod {
+impl SidecarPod {
+    fn new(kubelet: &Kubelet, name: &'static str, user: u32) -> SidecarPod {
         let shared = kubelet.dir.path().join("pods").join(name).join("volumes/kubernetes.io~empty-dir/efc-sidecar");
         fs::create_dir_all(&shared).expect("emptyDir");
         fs::set_permissions(&shared, fs::Permissions::from_mode(0o777)).expect("chmod");
-        Pod { name, user, shared, container: Cgroup::new() }
+        SidecarPod { name, user, shared, container: Cgroup::new() }
     }
 
-    /// A command in the container: no capability, processes and mounts of its own.
-    fn line(&self, args: &str) -> String {
+    /// Returns a shell command that runs `efc sidecar` without capabilities, in new PID and mount
+    /// namespaces.
+    fn command_line(&self, args: &str) -> String {
         let (user, shared, efc) = (self.user, self.shared.display(), program("efc").expect("program"));
         let drop = format!(
             "setpriv --reuid {user} --regid {user} --clear-groups --no-new-privs --bounding-set=-all --inh-caps=-all"
@@ -53,29 +55,31 @@ impl Pod {
         format!("( {enter} && exec unshare --pid --fork --kill-child --mount-proc sh -c '{inside}' )")
     }
 
-    /// Runs the container, and restarts it when it fails, as kubelet does. A shell does that,
-    /// because a program that this process starts would wait for the sidecar ([`kill`]).
+    /// Runs the container and restarts it when it fails, as kubelet does.
+    ///
+    /// A shell loop handles the restarts. A program spawned by this process would block on the
+    /// unserved mount (see [`kill`]).
     fn start(&self, logs: &Path) -> Guarded {
         let mut kubelet = Command::new("sh");
-        kubelet.args(["-c", &format!("until {}; do sleep 0.05; done", self.line("--log-level info"))]);
+        kubelet.args(["-c", &format!("until {}; do sleep 0.05; done", self.command_line("--log-level info"))]);
         let sidecar = Guarded::spawn("sidecar", kubelet, logs).expect("sidecar");
         self.wait_served();
         sidecar
     }
 
-    /// As the startup probe.
+    /// Waits until the sidecar's startup probe succeeds.
     fn wait_served(&self) {
-        let served = || Ok(Command::new("sh").args(["-c", &self.line("--check")]).output()?.status.success());
-        wait_for("a sidecar that serves", PATIENCE, served).expect("served");
+        let served = || Ok(Command::new("sh").args(["-c", &self.command_line("--check")]).output()?.status.success());
+        wait_for("a sidecar that serves", TIMEOUT, served).expect("served");
     }
 }
 
-/// The first process of the container is told to end.
+/// Sends SIGTERM to the container's first process and returns how long it took to exit.
 fn stop(sidecar: &mut Guarded) -> Duration {
     let begun = Instant::now();
     let first = server_of(sidecar.pid()).and_then(server_of).expect("the first process");
     kill(first, Signal::SIGTERM).expect("told to end");
-    assert!(sidecar.wait_exit(PATIENCE).is_some_and(|status| status.success()), "{}", sidecar.log_tail());
+    assert!(sidecar.wait_exit(TIMEOUT).is_some_and(|status| status.success()), "{}", sidecar.log_tail());
     begun.elapsed()
 }
 
@@ -85,20 +89,20 @@ async fn programs_do_not_notice_that_their_sidecar_is_killed() {
     let data = scratch("sidecar").expect("dir");
     fs::set_permissions(data.path(), fs::Permissions::from_mode(0o777)).expect("chmod");
     let server = Ganesha::start(data.path()).expect("ganesha");
-    let mut volume = Volume::new("v", &server.url());
+    let mut volume = PersistentVolume::new("v", &server.url());
     volume.attributes.insert("sidecar".into(), "true".into());
     volume.attributes.insert("options".into(), format!("mount_port={}", server.mount_port()));
     kubelet.stage(&volume).await.expect("stage");
     let refused = kubelet.publish(&volume, "pod", false).await.expect_err("no emptyDir yet");
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
 
-    // The NAS sees this user, and the programs are root's.
-    let pod = Pod::new(&kubelet, "pod", 0);
+    // The NFS server sees the sidecar's uid, so it must match the programs, which run as root.
+    let pod = SidecarPod::new(&kubelet, "pod", 0);
     let at = kubelet.publish(&volume, pod.name, false).await.expect("publish");
     let mut sidecar = pod.start(kubelet.dir.path());
     let dirs = ["fsx", "fio", "git"].map(|name| at.join(name));
     let made = dirs.clone();
-    within(PATIENCE, move || made.iter().for_each(|dir| fs::create_dir(dir).expect("mkdir")));
+    within(TIMEOUT, move || made.iter().for_each(|dir| fs::create_dir(dir).expect("mkdir")));
     let load = Load::start(dirs.len(), move |program| {
         let path = dirs[program].clone();
         match program {
@@ -111,14 +115,14 @@ async fn programs_do_not_notice_that_their_sidecar_is_killed() {
         std::thread::sleep(Duration::from_millis(rand::rng().random_range(200..1500)));
         pod.container.kill();
         pod.wait_served();
-        load.more(5);
+        load.advance(5);
     }
-    load.finish_within(PATIENCE * 3);
+    load.finish_within(TIMEOUT * 3);
 
     let last = at.join("last");
-    within(PATIENCE, move || fs::write(last, "written at the end").expect("write"));
+    within(TIMEOUT, move || fs::write(last, "written at the end").expect("write"));
     let took = stop(&mut sidecar);
-    assert!(took < END, "the sidecar took {took:?} to end");
+    assert!(took < EXIT_LIMIT, "the sidecar took {took:?} to end");
     assert_eq!(fs::read_to_string(data.path().join("last")).expect("at the source"), "written at the end");
     kubelet.unpublish(&volume, pod.name).await.expect("unpublish");
     kubelet.unstage(&volume).await.expect("unstage");
@@ -127,7 +131,7 @@ async fn programs_do_not_notice_that_their_sidecar_is_killed() {
 
 #[test]
 fn a_sidecar_writes_to_a_bucket_with_the_key_of_the_volume() {
-    // The server has a runtime of its own.
+    // The server has its own Tokio runtime, so it must be started outside of ours.
     let server = OssServer::start_with(OssOptions::s3()).expect("server");
     server.create_bucket("b");
     tokio::runtime::Runtime::new().expect("runtime").block_on(write_to_bucket(&server));
@@ -136,22 +140,22 @@ fn a_sidecar_writes_to_a_bucket_with_the_key_of_the_volume() {
 async fn write_to_bucket(server: &OssServer) {
     let (_cluster, _data, kubelet, _) = rig().await;
     let target = server.target();
-    let mut volume = Volume::new("v", "s3://b");
+    let mut volume = PersistentVolume::new("v", "s3://b");
     volume.attributes.insert("sidecar".into(), "true".into());
     volume.flags = vec![format!("endpoint={}", server.endpoint()), "umask=000".into(), "writeback".into()];
     volume.secrets = HashMap::from([("akId".into(), target.key_id), ("akSecret".into(), target.secret)]);
-    let pod = Pod::new(&kubelet, "job", 65534);
+    let pod = SidecarPod::new(&kubelet, "job", 65534);
     kubelet.stage(&volume).await.expect("stage");
     let at = kubelet.publish(&volume, pod.name, false).await.expect("publish");
     let mut sidecar = pod.start(kubelet.dir.path());
     let file = at.join("f");
-    within(PATIENCE, move || fs::write(file, vec![7; 3 << 20]).expect("write"));
-    // With `writeback` the store need not have it yet.
+    within(TIMEOUT, move || fs::write(file, vec![7; 3 << 20]).expect("write"));
+    // With `writeback`, the upload may still be pending when the sidecar is stopped.
     let took = stop(&mut sidecar);
-    assert!(took < END, "the sidecar took {took:?} to end");
+    assert!(took < EXIT_LIMIT, "the sidecar took {took:?} to end");
     assert_eq!(server.get("b", b"f").map(|bytes| bytes.len()), Some(3 << 20));
 
-    // The container was only restarted: the pod goes on.
+    // If the container was only restarted, the pod's mount must still work.
     let sidecar = pod.start(kubelet.dir.path());
     assert_eq!(read(&at.join("f")).len(), 3 << 20);
     drop(sidecar);
@@ -160,24 +164,25 @@ async fn write_to_bucket(server: &OssServer) {
     kubelet.wait_unmounted().expect("nothing is left");
 }
 
-/// Kubelet kills programs that do not end in time at the moment when it tells the sidecar to end.
+/// When the grace period ends, kubelet kills the remaining programs and stops the sidecar at the
+/// same time.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_program_does_not_keep_its_pod() {
+async fn a_killed_program_does_not_block_pod_termination() {
     let (_cluster, _data, kubelet, source) = rig().await;
-    let mut volume = Volume::new("v", &source);
+    let mut volume = PersistentVolume::new("v", &source);
     volume.attributes.insert("sidecar".into(), "true".into());
     kubelet.stage(&volume).await.expect("stage");
     for (name, is_late) in [("pod", false), ("late", true)] {
-        let pod = Pod::new(&kubelet, name, 0);
+        let pod = SidecarPod::new(&kubelet, name, 0);
         let at = kubelet.publish(&volume, pod.name, false).await.expect("publish");
         let mut sidecar = pod.start(kubelet.dir.path());
         let mut writer = Command::new("sh");
         writer.args(["-c", &format!("while :; do echo x > {}/f; done", at.display())]);
         let mut writer = writer.spawn().expect("writer");
         let written = at.join("f");
-        wait_for("a file", PATIENCE, || Ok(written.exists())).expect("written");
+        wait_for("a file", TIMEOUT, || Ok(written.exists())).expect("written");
         if is_late {
-            // It waits for its next request when it is killed.
+            // In this order, the writer is blocked in a FUSE request when it is killed.
             stop(&mut sidecar);
             writer.kill().expect("killed");
         } else {
@@ -185,7 +190,7 @@ async fn a_killed_program_does_not_keep_its_pod() {
             stop(&mut sidecar);
         }
         let begun = Instant::now();
-        wait_for("the end of the program", PATIENCE, || Ok(writer.try_wait()?.is_some())).expect("ended");
+        wait_for("the end of the program", TIMEOUT, || Ok(writer.try_wait()?.is_some())).expect("ended");
         println!("{name}: the program ended after {:?}", begun.elapsed());
         kubelet.unpublish(&volume, pod.name).await.expect("unpublish");
     }
@@ -193,8 +198,8 @@ async fn a_killed_program_does_not_keep_its_pod() {
     kubelet.wait_unmounted().expect("nothing is left");
 }
 
-/// A cluster that other hosts reach. The mounts of a node and its sidecars show the certificate of
-/// the node, also when it was replaced.
+/// Node mounts and sidecars both authenticate with the node's certificate, and pick up its
+/// replacement.
 #[tokio::test(flavor = "multi_thread")]
 async fn mounts_and_sidecars_have_the_certificate_of_the_node() {
     let lan = Lan::new(0).expect("network");
@@ -206,17 +211,17 @@ async fn mounts_and_sidecars_have_the_certificate_of_the_node() {
     let data = scratch("volume").expect("dir");
     let source = format!("file://{}", data.path().display());
 
-    let (by_node, mut by_sidecar) = (Volume::new("node", &source), Volume::new("sidecar", &source));
+    let (by_node, mut by_sidecar) = (PersistentVolume::new("node", &source), PersistentVolume::new("sidecar", &source));
     by_sidecar.attributes.insert("sidecar".into(), "true".into());
-    let pod = Pod::new(&kubelet, "pod", 0);
-    let mut places = Vec::new();
+    let pod = SidecarPod::new(&kubelet, "pod", 0);
+    let mut targets = Vec::new();
     for volume in [&by_node, &by_sidecar] {
         kubelet.stage(volume).await.expect("stage");
-        places.push(kubelet.publish(volume, pod.name, false).await.expect("publish"));
+        targets.push(kubelet.publish(volume, pod.name, false).await.expect("publish"));
     }
     let sidecar = pod.start(kubelet.dir.path());
 
-    // Without a certificate that workers believe, a mount reads from the source.
+    // If the worker rejected its certificate, a mount would silently read from the origin.
     let served = |cluster: &Cluster| cluster.metric("efc_cache_served_bytes_total", "").expect("metric");
     let text = "x".repeat(3 << 20);
     let reads = |cluster: &Cluster, at: &Path, name: &str| {
@@ -225,7 +230,7 @@ async fn mounts_and_sidecars_have_the_certificate_of_the_node() {
         assert!(read(&at.join(name)) == text);
         served(cluster) >= before + text.len() as f64
     };
-    for (i, at) in places.iter().enumerate() {
+    for (i, at) in targets.iter().enumerate() {
         assert!(reads(&cluster, at, &format!("first{i}")), "{} does not read from workers", at.display());
     }
 
@@ -236,13 +241,13 @@ async fn mounts_and_sidecars_have_the_certificate_of_the_node() {
             fs::copy(from, to).expect("copy");
         }
     }
-    // Every connection begins anew, with the new certificates only.
+    // Restart the worker, so that every peer has to reconnect with the new certificates.
     cluster.workers[0].kill();
     cluster.workers[0].start().expect("worker");
-    for (i, at) in places.iter().enumerate() {
+    for (i, at) in targets.iter().enumerate() {
         let mut tries = 0..;
         let follows = || Ok(reads(&cluster, at, &format!("next{i}-{:?}", tries.next())));
-        wait_for("a mount that shows the new certificate", PATIENCE, follows).expect("follows");
+        wait_for("a mount that shows the new certificate", TIMEOUT, follows).expect("follows");
     }
     drop(sidecar);
     for volume in [&by_node, &by_sidecar] {

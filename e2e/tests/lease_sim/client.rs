@@ -1,58 +1,59 @@
-//! A mount in the simulation: a keeper, what is remembered, and operations.
+//! A simulated mount. It combines the real lease table with a cache of version numbers and a set of
+//! pending operations.
 
-use crate::net::{Chance, Clock};
+use crate::net::{Clock, SimRng};
 use crate::origin::{DIRS, Unit, dir, units};
 use efc_common::id::Incarnation;
-use efc_common::lease::{Mode, Moment, Scope, Times, Want};
-use efc_fuse::lease::{Config, Keeper, OpId};
+use efc_common::lease::{LeaseSpec, LeaseTimings, Mode, Moment, Scope};
+use efc_fuse::lease::{Config, LeaseTable, OpId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What an operation does once it is admitted.
+/// The action that an operation performs once the lease table admits it.
 #[derive(Debug, Clone)]
-pub(crate) enum Doing {
+pub(crate) enum OpAction {
     Read(Unit),
     Change(Vec<Unit>),
 }
 
 #[derive(Debug)]
-pub(crate) struct Op {
-    pub(crate) doing: Doing,
+pub(crate) struct PendingOp {
+    pub(crate) action: OpAction,
     pub(crate) admitted: bool,
-    /// What a fetch found, and how often the unit had been written by then.
+    /// The version that a fetch returned, and the client's write count for the unit at that time.
     pub(crate) fetched: Option<(u64, u64)>,
     pub(crate) until: Moment,
 }
 
-/// What a mount remembers of a unit.
+/// A client's cached state for one unit.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct CachedUnit {
     pub(crate) version: Option<u64>,
-    /// Own changes that are under way; meanwhile nothing is remembered.
+    /// The number of this client's changes in flight. Nothing is cached while it is non-zero.
     pub(crate) writing: u32,
     pub(crate) writes: u64,
 }
 
-pub(crate) struct Client {
+pub(crate) struct SimClient {
     pub(crate) clock: Clock,
-    /// None: crashed.
-    pub(crate) keeper: Option<Keeper>,
-    /// Counts the processes; what belongs to an old one comes to nothing.
+    /// The lease table, or `None` after a crash.
+    pub(crate) table: Option<LeaseTable>,
+    /// The number of restarts. Events that belong to an earlier process are ignored.
     pub(crate) boot: u64,
     pub(crate) paused_until: Duration,
-    /// The master it speaks to.
+    /// The index of the master that this client considers the leader.
     pub(crate) leader: usize,
-    pub(crate) last_life: Incarnation,
-    /// A session is up in this life.
+    pub(crate) last_incarnation: Incarnation,
+    /// The incarnation of the open session, if there is one.
     pub(crate) up: Option<Incarnation>,
-    pub(crate) asked_at: Moment,
-    pub(crate) answered_at: Moment,
-    pub(crate) memory: BTreeMap<Unit, Memory>,
-    pub(crate) ops: BTreeMap<OpId, Op>,
+    pub(crate) requested_at: Moment,
+    pub(crate) replied_at: Moment,
+    pub(crate) memory: BTreeMap<Unit, CachedUnit>,
+    pub(crate) ops: BTreeMap<OpId, PendingOp>,
     pub(crate) next_op: u64,
 }
 
-pub(crate) fn config(times: Times, chance: &mut Chance) -> Config {
+pub(crate) fn config(times: LeaseTimings, chance: &mut SimRng) -> Config {
     Config {
         times,
         idle: chance.ms(500, 20_000),
@@ -62,37 +63,37 @@ pub(crate) fn config(times: Times, chance: &mut Chance) -> Config {
     }
 }
 
-impl Client {
-    pub(crate) fn new(times: Times, chance: &mut Chance) -> Self {
-        Client {
+impl SimClient {
+    pub(crate) fn new(times: LeaseTimings, chance: &mut SimRng) -> Self {
+        SimClient {
             clock: Clock::new(chance),
-            keeper: Some(Keeper::new(config(times, chance))),
+            table: Some(LeaseTable::new(config(times, chance))),
             boot: 0,
             paused_until: Duration::ZERO,
             leader: 0,
-            last_life: Incarnation(0),
+            last_incarnation: Incarnation(0),
             up: None,
-            asked_at: Moment::ZERO,
-            answered_at: Moment::ZERO,
+            requested_at: Moment::ZERO,
+            replied_at: Moment::ZERO,
             memory: BTreeMap::new(),
             ops: BTreeMap::new(),
             next_op: 0,
         }
     }
 
-    pub(crate) fn restart(&mut self, times: Times, chance: &mut Chance) {
-        self.keeper = Some(Keeper::new(config(times, chance)));
+    pub(crate) fn restart(&mut self, times: LeaseTimings, chance: &mut SimRng) {
+        self.table = Some(LeaseTable::new(config(times, chance)));
         self.boot += 1;
         self.up = None;
         self.memory.clear();
         self.ops.clear();
     }
 
-    pub(crate) fn memory(&mut self, unit: &Unit) -> &mut Memory {
+    pub(crate) fn memory(&mut self, unit: &Unit) -> &mut CachedUnit {
         self.memory.entry(unit.clone()).or_default()
     }
 
-    pub(crate) fn forget(&mut self, scope: Option<&Scope>) {
+    pub(crate) fn invalidate(&mut self, scope: Option<&Scope>) {
         for (unit, memory) in &mut self.memory {
             if scope.is_none_or(|s| unit.is_in(s)) {
                 memory.version = None;
@@ -100,53 +101,53 @@ impl Client {
         }
     }
 
-    /// Would it believe this unit now?
-    pub(crate) fn believes(&mut self, real: Duration, unit: &Unit) -> bool {
+    /// Returns whether the client holds a lease that lets it serve `unit` from its cache.
+    pub(crate) fn has_valid_lease(&mut self, real: Duration, unit: &Unit) -> bool {
         let now = self.clock.at(real);
-        let Some(keeper) = &mut self.keeper else { return false };
-        let Some(guard) = keeper.try_admit(now, &unit.read()) else { return false };
+        let Some(table) = &mut self.table else { return false };
+        let Some(guard) = table.try_admit(now, &unit.read()) else { return false };
         let mut effects = Vec::new();
-        keeper.done(now, guard, &mut effects);
+        table.done(now, guard, &mut effects);
         assert!(effects.is_empty(), "a guard on what is not recalled had effects: {effects:?}");
         true
     }
 }
 
-/// An operation, and what it needs.
-pub(crate) fn choose(chance: &mut Chance) -> (Doing, Vec<Want>) {
+/// Picks a random operation and returns it with the leases that it needs.
+pub(crate) fn choose(chance: &mut SimRng) -> (OpAction, Vec<LeaseSpec>) {
     let units = units();
-    let any = |chance: &mut Chance| units[chance.below(units.len() as u64) as usize].clone();
+    let any = |chance: &mut SimRng| units[chance.below(units.len() as u64) as usize].clone();
     let names = |d: usize| Unit { dir: dir(DIRS[d]), file: None };
-    let with_names = |want: Want, chance: &mut Chance| {
-        let names = Want { scope: Scope::Dir(want.scope.dir().clone()), mode: Mode::Shared };
+    let with_names = |want: LeaseSpec, chance: &mut SimRng| {
+        let names = LeaseSpec { scope: Scope::Dir(want.scope.dir().clone()), mode: Mode::Shared };
         if chance.percent(50) && matches!(want.scope, Scope::File(..)) { vec![want, names] } else { vec![want] }
     };
     match chance.below(100) {
         0..55 => {
             let unit = any(chance);
             let needs = with_names(unit.read(), chance);
-            (Doing::Read(unit), needs)
+            (OpAction::Read(unit), needs)
         }
         55..88 => {
             let unit = any(chance);
             let needs = with_names(unit.change(), chance);
-            (Doing::Change(vec![unit]), needs)
+            (OpAction::Change(vec![unit]), needs)
         }
         88..96 => {
             let (a, b) = (names(chance.below(4) as usize), names(chance.below(4) as usize));
             let needs = vec![b.change(), a.change()];
-            (Doing::Change(if a == b { vec![a] } else { vec![a, b] }), needs)
+            (OpAction::Change(if a == b { vec![a] } else { vec![a, b] }), needs)
         }
         _ => {
-            // Moves everything below; the parent's names change too.
+            // A directory rename changes the whole subtree and the parent's entries.
             let prefix = dir(["a/b/", "a/", "d/"][chance.below(3) as usize]);
             let mut changed: Vec<Unit> = units.iter().filter(|u| u.dir.is_in(&prefix)).cloned().collect();
-            let mut needs = vec![Want::subtree(prefix.clone())];
+            let mut needs = vec![LeaseSpec::subtree(prefix.clone())];
             if prefix == dir("a/b/") {
                 needs.push(names(0).change());
                 changed.push(names(0));
             }
-            (Doing::Change(changed), needs)
+            (OpAction::Change(changed), needs)
         }
     }
 }

@@ -1,15 +1,16 @@
-//! Chance and messages. One generator makes all choices, so that a seed is a run.
+//! Randomness, clocks and messages for the simulation. One generator makes all random choices, so a
+//! seed determines the whole run.
 
 use efc_common::id::Incarnation;
-use efc_common::lease::{Ask, Moment, Tell};
+use efc_common::lease::{LeaseNotice, LeaseRequest, Moment};
 use std::time::Duration;
 
-/// SplitMix64.
-pub(crate) struct Chance(u64);
+/// A SplitMix64 random number generator.
+pub(crate) struct SimRng(u64);
 
-impl Chance {
+impl SimRng {
     pub(crate) fn new(seed: u64) -> Self {
-        Chance(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0x5851_F42D_4C95_7F2D)
+        SimRng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0x5851_F42D_4C95_7F2D)
     }
 
     pub(crate) fn next(&mut self) -> u64 {
@@ -33,7 +34,7 @@ impl Chance {
     }
 }
 
-/// A clock that is off by up to one per cent, and began at its own time.
+/// A clock with a random offset and a drift of up to 1%.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clock {
     rate_ppm: u64,
@@ -41,7 +42,7 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    pub(crate) fn new(chance: &mut Chance) -> Self {
+    pub(crate) fn new(chance: &mut SimRng) -> Self {
         Clock { rate_ppm: 990_000 + chance.below(20_001), start: chance.ms(0, 1_000_000) }
     }
 
@@ -50,10 +51,11 @@ impl Clock {
     }
 }
 
-/// From a client to a master.
+/// A message from a client to a master.
 #[derive(Debug, Clone)]
 pub(crate) enum Up {
-    /// Opens a session after the life `after`; a compare-and-set, so that a late copy does not begin yet another life.
+    /// Opens the session incarnation that follows `after`. This is a compare-and-set, so that a
+    /// delayed duplicate cannot start yet another incarnation.
     Open {
         after: Incarnation,
         sent: Moment,
@@ -62,13 +64,13 @@ pub(crate) enum Up {
         incarnation: Incarnation,
         sent: Moment,
     },
-    Ask {
+    Request {
         incarnation: Incarnation,
-        ask: Ask,
+        request: LeaseRequest,
     },
 }
 
-/// From a master to a client.
+/// A message from a master to a client.
 #[derive(Debug, Clone)]
 pub(crate) enum Down {
     Opened {
@@ -76,7 +78,7 @@ pub(crate) enum Down {
         term: u64,
         sent: Moment,
     },
-    /// Somebody else's life is this one's last.
+    /// The open failed, because the session's latest incarnation is `last` instead of `after`.
     NotOpened {
         last: Incarnation,
     },
@@ -88,8 +90,8 @@ pub(crate) enum Down {
     Refused {
         incarnation: Incarnation,
     },
-    Tell {
+    Notice {
         incarnation: Incarnation,
-        tell: Tell,
+        notice: LeaseNotice,
     },
 }

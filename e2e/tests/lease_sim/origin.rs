@@ -1,10 +1,11 @@
-//! The origin: a number for each directory's names and each file's content, which every change increases.
+//! The simulated origin. It stores only a version number for each directory and file, and every
+//! change increments that number.
 
 use efc_common::id::SourceId;
-use efc_common::lease::{DirKey, FileKey, Scope, Want};
+use efc_common::lease::{DirKey, FileKey, LeaseSpec, Scope};
 use std::collections::BTreeMap;
 
-/// What has a version: a directory's names, or a file.
+/// A versioned item. It is a file's content, or a directory's entries if `file` is `None`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Unit {
     pub(crate) dir: DirKey,
@@ -12,17 +13,17 @@ pub(crate) struct Unit {
 }
 
 impl Unit {
-    pub(crate) fn read(&self) -> Want {
+    pub(crate) fn read(&self) -> LeaseSpec {
         match &self.file {
-            Some(f) => Want::read_file(self.dir.clone(), f.clone()),
-            None => Want::read(self.dir.clone()),
+            Some(f) => LeaseSpec::read_file(self.dir.clone(), f.clone()),
+            None => LeaseSpec::read(self.dir.clone()),
         }
     }
 
-    pub(crate) fn change(&self) -> Want {
+    pub(crate) fn change(&self) -> LeaseSpec {
         match &self.file {
-            Some(f) => Want::change_file(self.dir.clone(), f.clone()),
-            None => Want::change(self.dir.clone()),
+            Some(f) => LeaseSpec::change_file(self.dir.clone(), f.clone()),
+            None => LeaseSpec::change(self.dir.clone()),
         }
     }
 
@@ -51,11 +52,11 @@ pub(crate) fn units() -> Vec<Unit> {
 }
 
 #[derive(Default)]
-pub(crate) struct Origin {
+pub(crate) struct SimOrigin {
     versions: BTreeMap<Unit, u64>,
 }
 
-impl Origin {
+impl SimOrigin {
     pub(crate) fn version(&self, unit: &Unit) -> u64 {
         self.versions.get(unit).copied().unwrap_or(0)
     }

@@ -1,14 +1,18 @@
-//! The world: what happens when, who leads, and the check.
+//! The event loop of the simulation. It schedules messages, elections and faults, and checks the
+//! invariants.
 //!
-//! Agreement among the masters is one value here (`term` and `lives`): a proposal or a proof counts if its master's term is the newest at the
-//! moment of the decision. So a deposed master goes on for as long as it is not told, but can have nothing agreed on.
+//! Raft is modelled as shared state, the fields `term` and `sessions`. A proposal or a proof of
+//! leadership succeeds only if its master has the latest term when it is decided. A deposed master
+//! can therefore keep running, but cannot commit anything.
+//!
+//! Throughout this file, `c` is the index of a client and `m` is the index of a master.
 
-use crate::client::{Client, Doing, Op, choose};
-use crate::net::{Chance, Clock, Down, Up};
-use crate::origin::Origin;
+use crate::client::{OpAction, PendingOp, SimClient, choose};
+use crate::net::{Clock, Down, SimRng, Up};
+use crate::origin::SimOrigin;
 use efc_common::id::{Incarnation, SessionId};
-use efc_common::lease::{Tell, Times};
-use efc_fuse::lease::{Effect as Do, Event as Hear, How, OpId, RecallId, What};
+use efc_common::lease::{LeaseNotice, LeaseTimings};
+use efc_fuse::lease::{Admission, Effect as Do, Event as Hear, InvalidationTarget, OpId, RecallId};
 use efc_master::lease::{Bounds, Effect, Engine, Event};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -18,27 +22,27 @@ const CLIENTS: u64 = 4;
 const FAULTS_END: Duration = Duration::from_secs(90);
 const END: Duration = Duration::from_secs(170);
 
-/// Ways to break what must hold. Each must be noticed.
+/// A deliberate protocol bug that the checks must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Broken {
-    /// Clients believe longer than masters wait.
+pub(crate) enum InjectedBug {
+    /// Clients use their leases for longer than the masters wait.
     NegativeMargin,
-    /// A new leader waits for no claims.
+    /// A new leader does not wait for clients to reclaim their leases.
     NoClaims,
-    /// A deposed leader needs no agreement to end a silent session.
+    /// A leader fences a silent session without consensus, even after it was deposed.
     FenceAlone,
-    /// Readers are served what is remembered although its lease has gone.
-    NothingDropped,
+    /// Clients do not invalidate their caches when they lose a lease.
+    NoInvalidation,
 }
 
-impl Broken {
-    pub(crate) const ALL: [Broken; 4] =
-        [Broken::NegativeMargin, Broken::NoClaims, Broken::FenceAlone, Broken::NothingDropped];
+impl InjectedBug {
+    pub(crate) const ALL: [InjectedBug; 4] =
+        [InjectedBug::NegativeMargin, InjectedBug::NoClaims, InjectedBug::FenceAlone, InjectedBug::NoInvalidation];
 }
 
-/// How a run ended.
+/// The result and statistics of a run.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Outcome {
+pub(crate) struct SimReport {
     pub(crate) violation: Option<String>,
     pub(crate) trace: u64,
     pub(crate) events: u64,
@@ -50,8 +54,8 @@ pub(crate) struct Outcome {
     pub(crate) leaders: u64,
 }
 
-impl Outcome {
-    pub(crate) fn add(&mut self, o: &Outcome) {
+impl SimReport {
+    pub(crate) fn add(&mut self, o: &SimReport) {
         self.events += o.events;
         self.hits += o.hits;
         self.changes += o.changes;
@@ -62,13 +66,14 @@ impl Outcome {
     }
 }
 
-struct Master {
+struct SimMaster {
     term: u64,
     engine: Engine,
     clock: Clock,
     alive: bool,
 }
 
+/// A master's action that requires consensus.
 #[derive(Debug, Clone)]
 enum Decision {
     Proved,
@@ -77,20 +82,23 @@ enum Decision {
     Renewed { client: usize, incarnation: Incarnation, sent: Duration },
 }
 
+/// A stage of an admitted operation.
 #[derive(Debug, Clone, Copy)]
-enum Step {
+enum OpStage {
     Fetch,
-    /// Read past a lease on its way back; nothing is remembered.
-    Pass,
-    Remember,
+    /// A read bypasses a lease that is being recalled. Its result is not cached.
+    Bypass,
+    Cache,
     Apply,
-    Answer,
-    /// The answer was lost, and no late copy of the request can be under way any more.
+    Reply,
+    /// The reply was lost, and no delayed copy of the request can still be in flight.
     Unknown,
 }
 
+/// A scheduled event. A `usize` is a client or master index, with the client first if there are
+/// both. A `u64` is the client's restart count when the event was scheduled.
 #[derive(Debug, Clone)]
-enum Happening {
+enum SimEvent {
     Up(usize, usize, Up),
     Down(usize, usize, Down),
     Decide(usize, Decision),
@@ -100,9 +108,9 @@ enum Happening {
     ClientTick(usize, u64),
     NewOp(usize, u64),
     GiveUp(usize, u64, OpId),
-    Step(usize, u64, OpId, Step, Doing),
+    Step(usize, u64, OpId, OpStage, OpAction),
     Flushed(usize, u64, RecallId, efc_common::lease::Scope),
-    Dropped(usize, u64, RecallId, What),
+    Invalidated(usize, u64, RecallId, InvalidationTarget),
     Crash(usize),
     Restart(usize),
     Pause(usize),
@@ -110,18 +118,19 @@ enum Happening {
 }
 
 pub(crate) struct World {
-    chance: Chance,
-    broken: Option<Broken>,
+    chance: SimRng,
+    broken: Option<InjectedBug>,
     now: Duration,
-    agenda: BTreeMap<(Duration, u64), Happening>,
+    agenda: BTreeMap<(Duration, u64), SimEvent>,
     entries: u64,
     term: u64,
-    lives: BTreeMap<SessionId, (Incarnation, bool)>,
-    masters: Vec<Master>,
-    clients: Vec<Client>,
+    /// Each session's latest incarnation, and whether that incarnation is still open.
+    sessions: BTreeMap<SessionId, (Incarnation, bool)>,
+    masters: Vec<SimMaster>,
+    clients: Vec<SimClient>,
     cut: BTreeMap<(usize, usize), Duration>,
-    origin: Origin,
-    out: Outcome,
+    origin: SimOrigin,
+    out: SimReport,
     log: bool,
 }
 
@@ -130,10 +139,10 @@ fn session(client: usize) -> SessionId {
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, broken: Option<Broken>) -> Self {
-        let mut chance = Chance::new(seed);
+    pub(crate) fn new(seed: u64, broken: Option<InjectedBug>) -> Self {
+        let mut chance = SimRng::new(seed);
         let times = World::client_times(broken);
-        let clients = (0..CLIENTS).map(|_| Client::new(times, &mut chance)).collect();
+        let clients = (0..CLIENTS).map(|_| SimClient::new(times, &mut chance)).collect();
         let mut world = World {
             chance,
             broken,
@@ -141,32 +150,32 @@ impl World {
             agenda: BTreeMap::new(),
             entries: 0,
             term: 0,
-            lives: BTreeMap::new(),
+            sessions: BTreeMap::new(),
             masters: Vec::new(),
             clients,
             cut: BTreeMap::new(),
-            origin: Origin::default(),
-            out: Outcome::default(),
+            origin: SimOrigin::default(),
+            out: SimReport::default(),
             log: std::env::var_os("EFC_SIM_LOG").is_some(),
         };
-        world.after(Duration::ZERO, Happening::Elect);
+        world.after(Duration::ZERO, SimEvent::Elect);
         for c in 0..world.clients.len() {
             let at = world.chance.ms(1, 200);
-            world.after(at, Happening::ClientTick(c, 0));
-            world.after(at, Happening::NewOp(c, 0));
+            world.after(at, SimEvent::ClientTick(c, 0));
+            world.after(at, SimEvent::NewOp(c, 0));
         }
         world
     }
 
-    fn client_times(broken: Option<Broken>) -> Times {
-        let mut times = Times::default();
-        if broken == Some(Broken::NegativeMargin) {
+    fn client_times(broken: Option<InjectedBug>) -> LeaseTimings {
+        let mut times = LeaseTimings::default();
+        if broken == Some(InjectedBug::NegativeMargin) {
             times.lease += Duration::from_secs(6);
         }
         times
     }
 
-    fn after(&mut self, delay: Duration, what: Happening) {
+    fn after(&mut self, delay: Duration, what: SimEvent) {
         self.entries += 1;
         self.agenda.insert((self.now + delay, self.entries), what);
     }
@@ -180,7 +189,7 @@ impl World {
         self.out.violation.get_or_insert_with(|| format!("at {at:?}: {what}"));
     }
 
-    pub(crate) fn run(mut self) -> Outcome {
+    pub(crate) fn run(mut self) -> SimReport {
         while let Some(((at, _), what)) = self.agenda.pop_first() {
             if at > END || self.out.violation.is_some() {
                 break;
@@ -188,7 +197,7 @@ impl World {
             self.now = at;
             self.out.events += 1;
             self.note(&what);
-            self.happen(what);
+            self.dispatch(what);
         }
         let waiting: Vec<String> = (self.clients.iter().enumerate())
             .flat_map(|(c, x)| x.ops.iter().map(move |(id, op)| format!("client {c} {id:?} {op:?}")))
@@ -199,9 +208,9 @@ impl World {
         self.out
     }
 
-    /// Folds what happens into the trace.
-    fn note(&mut self, what: &Happening) {
-        if self.log && !matches!(what, Happening::MasterTick(_) | Happening::ClientTick(..)) {
+    /// Hashes an event into the trace, and prints it if logging is enabled.
+    fn note(&mut self, what: &SimEvent) {
+        if self.log && !matches!(what, SimEvent::MasterTick(_) | SimEvent::ClientTick(..)) {
             println!("{:?} {what:?}", self.now);
         }
         let mut hasher = DefaultHasher::new();
@@ -209,35 +218,37 @@ impl World {
         self.out.trace = hasher.finish();
     }
 
-    fn happen(&mut self, what: Happening) {
-        if let Some(c) = sleeper(&what)
+    fn dispatch(&mut self, what: SimEvent) {
+        if let Some(c) = handling_client(&what)
             && self.clients[c].paused_until > self.now
         {
             let delay = self.clients[c].paused_until - self.now;
             return self.after(delay, what);
         }
         match what {
-            Happening::Up(c, m, up) => self.master_hears(m, c, up),
-            Happening::Down(c, m, down) => self.client_hears(c, m, down),
-            Happening::Decide(m, decision) => self.decide(m, decision),
-            Happening::MasterTick(m) if self.masters[m].alive => {
+            SimEvent::Up(c, m, up) => self.master_receives(m, c, up),
+            SimEvent::Down(c, m, down) => self.client_receives(c, m, down),
+            SimEvent::Decide(m, decision) => self.decide(m, decision),
+            SimEvent::MasterTick(m) if self.masters[m].alive => {
                 self.master(m, Event::Tick);
-                self.after(Duration::from_millis(50), Happening::MasterTick(m));
+                self.after(Duration::from_millis(50), SimEvent::MasterTick(m));
             }
-            Happening::MasterDies(m) => self.masters[m].alive = false,
-            Happening::Elect => self.elect(),
-            Happening::ClientTick(c, boot) if self.clients[c].boot == boot => self.client_tick(c),
-            Happening::NewOp(c, boot) if self.clients[c].boot == boot => self.new_op(c),
-            Happening::GiveUp(c, boot, op) if self.clients[c].boot == boot => self.give_up(c, op),
-            Happening::Step(c, boot, op, step, doing) => self.step(c, boot, op, step, doing),
-            Happening::Flushed(c, boot, recall, scope) if self.clients[c].boot == boot => {
+            SimEvent::MasterDies(m) => self.masters[m].alive = false,
+            SimEvent::Elect => self.elect(),
+            SimEvent::ClientTick(c, boot) if self.clients[c].boot == boot => self.client_tick(c),
+            SimEvent::NewOp(c, boot) if self.clients[c].boot == boot => self.new_op(c),
+            SimEvent::GiveUp(c, boot, op) if self.clients[c].boot == boot => self.give_up(c, op),
+            SimEvent::Step(c, boot, op, step, doing) => self.step(c, boot, op, step, doing),
+            SimEvent::Flushed(c, boot, recall, scope) if self.clients[c].boot == boot => {
                 self.client(c, Hear::Flushed { recall, scope });
             }
-            Happening::Dropped(c, boot, recall, what) if self.clients[c].boot == boot => self.dropped(c, recall, what),
-            Happening::Crash(c) => self.crash(c),
-            Happening::Restart(c) => self.restart(c),
-            Happening::Pause(c) => self.clients[c].paused_until = self.now + self.chance.ms(100, 30_000),
-            Happening::Cut(c, m) => drop(self.cut.insert((c, m), self.now + self.chance.ms(500, 15_000))),
+            SimEvent::Invalidated(c, boot, recall, what) if self.clients[c].boot == boot => {
+                self.invalidated(c, recall, what)
+            }
+            SimEvent::Crash(c) => self.crash(c),
+            SimEvent::Restart(c) => self.restart(c),
+            SimEvent::Pause(c) => self.clients[c].paused_until = self.now + self.chance.ms(100, 30_000),
+            SimEvent::Cut(c, m) => drop(self.cut.insert((c, m), self.now + self.chance.ms(500, 15_000))),
             _ => {}
         }
     }
@@ -247,50 +258,51 @@ impl World {
     fn elect(&mut self) {
         self.term += 1;
         self.out.leaders += 1;
-        // The deposed one may go on for a while, cut off from the other masters but not from clients.
+        // The deposed leader may keep running for a while, reachable by clients but not by other
+        // masters.
         if let Some(m) = self.masters.len().checked_sub(1) {
             let lingers = if self.chance.percent(60) { self.chance.ms(0, 25_000) } else { Duration::ZERO };
-            self.after(lingers, Happening::MasterDies(m));
+            self.after(lingers, SimEvent::MasterDies(m));
         }
         let clock = Clock::new(&mut self.chance);
-        let engine = Engine::new(Times::default(), Bounds::default());
-        self.masters.push(Master { term: self.term, engine, clock, alive: true });
+        let engine = Engine::new(LeaseTimings::default(), Bounds::default());
+        self.masters.push(SimMaster { term: self.term, engine, clock, alive: true });
         let m = self.masters.len() - 1;
-        let living = self.lives.iter().filter(|(_, l)| l.1).map(|(&s, l)| (s, l.0)).collect::<Vec<_>>();
+        let living = self.sessions.iter().filter(|(_, l)| l.1).map(|(&s, l)| (s, l.0)).collect::<Vec<_>>();
         let term = self.term;
         match self.broken {
-            Some(Broken::NoClaims) => {
-                self.master(m, Event::Office { term, sessions: Vec::new() });
+            Some(InjectedBug::NoClaims) => {
+                self.master(m, Event::EpochStarted { term, sessions: Vec::new() });
                 living
                     .into_iter()
                     .for_each(|(session, incarnation)| self.master(m, Event::SessionUp { session, incarnation }));
             }
-            _ => self.master(m, Event::Office { term, sessions: living }),
+            _ => self.master(m, Event::EpochStarted { term, sessions: living }),
         }
-        self.after(Duration::from_millis(50), Happening::MasterTick(m));
+        self.after(Duration::from_millis(50), SimEvent::MasterTick(m));
         let next = if self.chance.percent(40) { self.chance.ms(500, 9_000) } else { self.chance.ms(9_000, 60_000) };
         if self.now + next < FAULTS_END {
-            self.after(next, Happening::Elect);
+            self.after(next, SimEvent::Elect);
         }
-        self.trouble();
+        self.schedule_faults();
     }
 
-    /// Some of what goes wrong until the next election.
-    fn trouble(&mut self) {
+    /// Schedules random client crashes, pauses and partitions.
+    fn schedule_faults(&mut self) {
         for c in 0..self.clients.len() {
             let at = self.chance.ms(0, 20_000);
             if self.now + at >= FAULTS_END {
                 continue;
             }
             match self.chance.below(6) {
-                0 => self.after(at, Happening::Crash(c)),
-                1 | 2 => self.after(at, Happening::Pause(c)),
+                0 => self.after(at, SimEvent::Crash(c)),
+                1 | 2 => self.after(at, SimEvent::Pause(c)),
                 _ => {}
             }
             for m in self.masters.len().saturating_sub(2)..self.masters.len() {
                 if self.chance.percent(40) {
                     let at = self.chance.ms(0, 15_000);
-                    self.after(at, Happening::Cut(c, m));
+                    self.after(at, SimEvent::Cut(c, m));
                 }
             }
         }
@@ -304,24 +316,24 @@ impl World {
         let now = self.masters[m].clock.at(self.now);
         self.masters[m].engine.on(now, event, &mut effects);
         for effect in effects {
-            self.master_does(m, effect);
+            self.run_master_effect(m, effect);
         }
     }
 
-    fn master_does(&mut self, m: usize, effect: Effect) {
-        let (alone, delay) = (self.broken == Some(Broken::FenceAlone), self.chance.ms(1, 60));
+    fn run_master_effect(&mut self, m: usize, effect: Effect) {
+        let (alone, delay) = (self.broken == Some(InjectedBug::FenceAlone), self.chance.ms(1, 60));
         match effect {
-            Effect::Tell { session, incarnation, tell } => {
-                self.out.recalls += u64::from(matches!(tell, Tell::Recall { .. }));
-                self.send_down(session.0 as usize - 1, m, Down::Tell { incarnation, tell });
+            Effect::Notify { session, incarnation, notice: tell } => {
+                self.out.recalls += u64::from(matches!(tell, LeaseNotice::Recall { .. }));
+                self.send_down(session.0 as usize - 1, m, Down::Notice { incarnation, notice: tell });
             }
             Effect::Fence { session, incarnation } if alone => {
                 self.master(m, Event::SessionEnded { session, incarnation })
             }
             Effect::Fence { session, incarnation } => {
-                self.after(delay, Happening::Decide(m, Decision::Ended(session, incarnation)));
+                self.after(delay, SimEvent::Decide(m, Decision::Ended(session, incarnation)));
             }
-            Effect::Prove { .. } => self.after(delay, Happening::Decide(m, Decision::Proved)),
+            Effect::Prove { .. } => self.after(delay, SimEvent::Decide(m, Decision::Proved)),
             Effect::RefuseRenewal { session, incarnation, .. } => {
                 self.send_down(session.0 as usize - 1, m, Down::Refused { incarnation });
             }
@@ -329,18 +341,20 @@ impl World {
         }
     }
 
-    fn master_hears(&mut self, m: usize, c: usize, up: Up) {
+    fn master_receives(&mut self, m: usize, c: usize, up: Up) {
         let delay = self.chance.ms(1, 60);
         match up {
             Up::Open { after, sent } => {
-                self.after(delay, Happening::Decide(m, Decision::Opened { client: c, after, sent }));
+                self.after(delay, SimEvent::Decide(m, Decision::Opened { client: c, after, sent }));
             }
             Up::Renew { incarnation, sent } => {
                 self.master(m, Event::Renewed { session: session(c), incarnation });
                 let decision = Decision::Renewed { client: c, incarnation, sent };
-                self.after(delay, Happening::Decide(m, decision));
+                self.after(delay, SimEvent::Decide(m, decision));
             }
-            Up::Ask { incarnation, ask } => self.master(m, Event::Said { session: session(c), incarnation, ask }),
+            Up::Request { incarnation, request: ask } => {
+                self.master(m, Event::Received { session: session(c), incarnation, message: ask })
+            }
         }
     }
 
@@ -352,25 +366,25 @@ impl World {
         match decision {
             Decision::Proved => self.master(m, Event::Proved { term }),
             Decision::Ended(session, incarnation) => {
-                if let Some(life) = self.lives.get_mut(&session).filter(|l| l.0 == incarnation) {
-                    life.1 = false;
+                if let Some(entry) = self.sessions.get_mut(&session).filter(|l| l.0 == incarnation) {
+                    entry.1 = false;
                     self.master(m, Event::SessionEnded { session, incarnation });
                 }
             }
             Decision::Opened { client, after, sent } => {
-                let life = self.lives.entry(session(client)).or_insert((Incarnation(0), false));
-                let last = life.0;
+                let entry = self.sessions.entry(session(client)).or_insert((Incarnation(0), false));
+                let last = entry.0;
                 if last != after {
                     return self.send_down(client, m, Down::NotOpened { last });
                 }
-                *life = (Incarnation(last.0 + 1), true);
-                let incarnation = life.0;
+                *entry = (Incarnation(last.0 + 1), true);
+                let incarnation = entry.0;
                 self.master(m, Event::SessionUp { session: session(client), incarnation });
                 self.send_down(client, m, Down::Opened { incarnation, term, sent });
             }
             Decision::Renewed { client, incarnation, sent } => {
-                // A refusal was sent already.
-                if self.lives.get(&session(client)) == Some(&(incarnation, true)) {
+                // If the incarnation has ended, the engine has already sent a refusal.
+                if self.sessions.get(&session(client)) == Some(&(incarnation, true)) {
                     self.send_down(client, m, Down::Renewed { incarnation, term, sent });
                 }
             }
@@ -385,7 +399,7 @@ impl World {
             return Vec::new();
         }
         let copies = if self.faulty() && self.chance.percent(4) { 2 } else { 1 };
-        let delay = |chance: &mut Chance, faulty| match chance.below(100) {
+        let delay = |chance: &mut SimRng, faulty| match chance.below(100) {
             0..5 if faulty => chance.ms(50, 4_000),
             _ => chance.ms(0, 20),
         };
@@ -396,13 +410,13 @@ impl World {
     fn send_up(&mut self, c: usize, up: Up) {
         let m = self.clients[c].leader;
         for delay in self.deliveries(c, m) {
-            self.after(delay, Happening::Up(c, m, up.clone()));
+            self.after(delay, SimEvent::Up(c, m, up.clone()));
         }
     }
 
     fn send_down(&mut self, c: usize, m: usize, down: Down) {
         for delay in self.deliveries(c, m) {
-            self.after(delay, Happening::Down(c, m, down.clone()));
+            self.after(delay, SimEvent::Down(c, m, down.clone()));
         }
     }
 
@@ -411,33 +425,33 @@ impl World {
     fn client(&mut self, c: usize, event: Hear) {
         let now = self.clients[c].clock.at(self.now);
         let mut effects = Vec::new();
-        let Some(keeper) = &mut self.clients[c].keeper else { return };
-        keeper.on(now, event, &mut effects);
+        let Some(table) = &mut self.clients[c].table else { return };
+        table.on(now, event, &mut effects);
         for effect in effects {
             if self.log {
                 println!("   c{c}: {effect:?}");
             }
-            self.client_does(c, effect);
+            self.run_client_effect(c, effect);
         }
     }
 
-    fn client_does(&mut self, c: usize, effect: Do) {
+    fn run_client_effect(&mut self, c: usize, effect: Do) {
         let boot = self.clients[c].boot;
         match effect {
             Do::Send(ask) => {
                 if let Some(incarnation) = self.clients[c].up {
-                    self.send_up(c, Up::Ask { incarnation, ask });
+                    self.send_up(c, Up::Request { incarnation, request: ask });
                 }
             }
             Do::Admit { op, how } => self.admitted(c, op, how),
             Do::Fail { op, .. } => drop(self.clients[c].ops.remove(&op)),
             Do::Flush { recall, scope } => {
                 let delay = if self.chance.percent(5) { self.chance.ms(300, 5_000) } else { self.chance.ms(0, 100) };
-                self.after(delay, Happening::Flushed(c, boot, recall, scope));
+                self.after(delay, SimEvent::Flushed(c, boot, recall, scope));
             }
-            Do::Drop { recall, what } => {
+            Do::Invalidate { recall, target: what } => {
                 let delay = self.chance.ms(0, 50);
-                self.after(delay, Happening::Dropped(c, boot, recall, what));
+                self.after(delay, SimEvent::Invalidated(c, boot, recall, what));
             }
             Do::SessionLost { .. } => {
                 self.out.lost += 1;
@@ -446,43 +460,43 @@ impl World {
         }
     }
 
-    fn dropped(&mut self, c: usize, recall: RecallId, what: What) {
+    fn invalidated(&mut self, c: usize, recall: RecallId, what: InvalidationTarget) {
         let scope = match &what {
-            What::Scope(scope) => Some(scope),
-            What::All => None,
+            InvalidationTarget::Scope(scope) => Some(scope),
+            InvalidationTarget::All => None,
         };
-        if self.broken != Some(Broken::NothingDropped) {
-            self.clients[c].forget(scope);
+        if self.broken != Some(InjectedBug::NoInvalidation) {
+            self.clients[c].invalidate(scope);
         }
-        self.client(c, Hear::Dropped { recall, what });
+        self.client(c, Hear::Invalidated { recall, target: what });
     }
 
-    fn client_hears(&mut self, c: usize, m: usize, down: Down) {
-        if self.clients[c].keeper.is_none() {
+    fn client_receives(&mut self, c: usize, m: usize, down: Down) {
+        if self.clients[c].table.is_none() {
             return;
         }
         let now = self.clients[c].clock.at(self.now);
         match down {
             Down::Opened { incarnation, term, sent } => {
                 let x = &mut self.clients[c];
-                if x.up.is_none() && incarnation > x.last_life {
-                    (x.up, x.last_life, x.leader) = (Some(incarnation), incarnation, m);
-                    (x.answered_at, x.asked_at) = (now, now);
+                if x.up.is_none() && incarnation > x.last_incarnation {
+                    (x.up, x.last_incarnation, x.leader) = (Some(incarnation), incarnation, m);
+                    (x.replied_at, x.requested_at) = (now, now);
                     self.client(c, Hear::SessionUp { incarnation, term, sent });
                 }
             }
             Down::NotOpened { last } => {
                 let x = &mut self.clients[c];
                 if x.up.is_none() {
-                    x.last_life = x.last_life.max(last);
+                    x.last_incarnation = x.last_incarnation.max(last);
                 }
             }
             Down::Renewed { incarnation, term, sent } => {
-                self.clients[c].answered_at = now;
+                self.clients[c].replied_at = now;
                 self.client(c, Hear::Renewed { incarnation, term, sent });
             }
             Down::Refused { incarnation } => self.client(c, Hear::SessionRefused { incarnation }),
-            Down::Tell { incarnation, tell } => self.client(c, Hear::Told { incarnation, tell }),
+            Down::Notice { incarnation, notice: tell } => self.client(c, Hear::Notice { incarnation, notice: tell }),
         }
     }
 
@@ -490,26 +504,26 @@ impl World {
         self.client(c, Hear::Tick);
         let (boot, now) = (self.clients[c].boot, self.clients[c].clock.at(self.now));
         let delay = self.chance.ms(50, 150);
-        self.after(delay, Happening::ClientTick(c, boot));
+        self.after(delay, SimEvent::ClientTick(c, boot));
         let x = &self.clients[c];
-        let answered = x.answered_at >= x.asked_at;
-        let due = if answered { Times::default().renew() } else { Duration::from_millis(700) };
-        if x.keeper.is_none() || now < x.asked_at + due {
+        let answered = x.replied_at >= x.requested_at;
+        let due = if answered { LeaseTimings::default().renew() } else { Duration::from_millis(700) };
+        if x.table.is_none() || now < x.requested_at + due {
             return;
         }
         if !answered || x.up.is_none() {
             self.look_for_leader(c);
         }
         let x = &mut self.clients[c];
-        x.asked_at = now;
+        x.requested_at = now;
         let up = match x.up {
             Some(incarnation) => Up::Renew { incarnation, sent: now },
-            None => Up::Open { after: x.last_life, sent: now },
+            None => Up::Open { after: x.last_incarnation, sent: now },
         };
         self.send_up(c, up);
     }
 
-    /// Usually finds the newest, sometimes one who only thinks so.
+    /// Points the client at the newest leader, or occasionally at the deposed one.
     fn look_for_leader(&mut self, c: usize) {
         let newest = self.masters.len() - 1;
         let back = if self.chance.percent(25) { self.chance.below(2) as usize } else { 0 };
@@ -517,11 +531,12 @@ impl World {
     }
 
     fn crash(&mut self, c: usize) {
-        if self.clients[c].keeper.take().is_some() {
+        if self.clients[c].table.take().is_some() {
             self.clients[c].ops.clear();
-            // What the dead process sent to the origin may arrive for a while; its successor waits that long.
+            // The dead process's requests may still reach the origin, so its successor waits for
+            // them.
             let delay = self.chance.ms(2_200, 20_000);
-            self.after(delay, Happening::Restart(c));
+            self.after(delay, SimEvent::Restart(c));
         }
     }
 
@@ -530,29 +545,29 @@ impl World {
         let World { clients, chance, .. } = self;
         clients[c].restart(times, chance);
         let boot = clients[c].boot;
-        self.after(Duration::from_millis(1), Happening::ClientTick(c, boot));
-        self.after(Duration::from_millis(2), Happening::NewOp(c, boot));
+        self.after(Duration::from_millis(1), SimEvent::ClientTick(c, boot));
+        self.after(Duration::from_millis(2), SimEvent::NewOp(c, boot));
     }
 
     // Operations.
 
     fn new_op(&mut self, c: usize) {
         let boot = self.clients[c].boot;
-        if !self.faulty() || self.clients[c].keeper.is_none() {
+        if !self.faulty() || self.clients[c].table.is_none() {
             return;
         }
         let delay = self.chance.ms(1, 300);
-        self.after(delay, Happening::NewOp(c, boot));
+        self.after(delay, SimEvent::NewOp(c, boot));
         let (doing, needs) = choose(&mut self.chance);
         let x = &mut self.clients[c];
         x.next_op += 1;
         let op = OpId(x.next_op);
-        x.ops.insert(op, Op { doing, admitted: false, fetched: None, until: Duration::ZERO });
+        x.ops.insert(op, PendingOp { action: doing, admitted: false, fetched: None, until: Duration::ZERO });
         if self.chance.percent(5) {
             let delay = self.chance.ms(1, 3_000);
-            self.after(delay, Happening::GiveUp(c, boot, op));
+            self.after(delay, SimEvent::GiveUp(c, boot, op));
         }
-        self.client(c, Hear::Want { op, needs });
+        self.client(c, Hear::Acquire { op, needs });
     }
 
     fn give_up(&mut self, c: usize, op: OpId) {
@@ -562,7 +577,7 @@ impl World {
         }
     }
 
-    fn admitted(&mut self, c: usize, id: OpId, how: How) {
+    fn admitted(&mut self, c: usize, id: OpId, how: Admission) {
         let boot = self.clients[c].boot;
         let Some(op) = self.clients[c].ops.get_mut(&id) else {
             return self.fail(format!("client {c}: {id:?} was admitted and is not waiting"));
@@ -570,19 +585,19 @@ impl World {
         if std::mem::replace(&mut op.admitted, true) {
             return self.fail(format!("client {c}: {id:?} was admitted twice"));
         }
-        let doing = op.doing.clone();
-        let How::Believed { until } = how else {
+        let doing = op.action.clone();
+        let Admission::Leased { until } = how else {
             self.out.uncached += 1;
-            if matches!(doing, Doing::Change(_)) {
+            if matches!(doing, OpAction::Change(_)) {
                 self.fail(format!("client {c}: a change without a lease"));
             }
             let delay = self.chance.ms(0, 60);
-            self.after(delay, Happening::Step(c, boot, id, Step::Pass, doing));
+            self.after(delay, SimEvent::Step(c, boot, id, OpStage::Bypass, doing));
             return;
         };
         op.until = until;
         match &doing {
-            Doing::Read(unit) => {
+            OpAction::Read(unit) => {
                 let (memory, newest) = (self.clients[c].memory(unit), self.origin.version(unit));
                 match memory.version {
                     Some(version) if memory.writing == 0 => {
@@ -594,19 +609,20 @@ impl World {
                     }
                     _ => {
                         let delay = self.chance.ms(0, 30);
-                        self.after(delay, Happening::Step(c, boot, id, Step::Fetch, doing));
+                        self.after(delay, SimEvent::Step(c, boot, id, OpStage::Fetch, doing));
                     }
                 }
             }
-            Doing::Change(units) => {
+            OpAction::Change(units) => {
                 for unit in units {
                     let memory = self.clients[c].memory(unit);
                     memory.version = None;
                     (memory.writing, memory.writes) = (memory.writing + 1, memory.writes + 1);
                 }
-                // A process may be stopped between being admitted and sending; it looks at the clock when it sends.
+                // A process may stall between admission and sending. It checks the clock when it
+                // sends.
                 let delay = if self.chance.percent(5) { self.chance.ms(0, 1_000) } else { self.chance.ms(0, 30) };
-                self.after(delay, Happening::Step(c, boot, id, Step::Apply, doing));
+                self.after(delay, SimEvent::Step(c, boot, id, OpStage::Apply, doing));
             }
         }
     }
@@ -616,21 +632,21 @@ impl World {
         self.client(c, Hear::Done { op: id });
     }
 
-    fn step(&mut self, c: usize, boot: u64, id: OpId, step: Step, doing: Doing) {
-        let lives = self.clients[c].boot == boot && self.clients[c].ops.contains_key(&id);
+    fn step(&mut self, c: usize, boot: u64, id: OpId, step: OpStage, doing: OpAction) {
+        let is_alive = self.clients[c].boot == boot && self.clients[c].ops.contains_key(&id);
         let delay = self.chance.ms(0, 30);
         match (step, &doing) {
-            (Step::Fetch, Doing::Read(unit)) if lives => {
+            (OpStage::Fetch, OpAction::Read(unit)) if is_alive => {
                 let (version, memory) = (self.origin.version(unit), self.clients[c].memory(unit));
-                // What is found while our own change is under way may be from before it.
+                // A fetch that overlaps our own change may return the old version.
                 let fetched = (memory.writing == 0).then_some((version, memory.writes));
                 if let Some(op) = self.clients[c].ops.get_mut(&id) {
                     op.fetched = fetched;
                 }
-                self.after(delay, Happening::Step(c, boot, id, Step::Remember, doing));
+                self.after(delay, SimEvent::Step(c, boot, id, OpStage::Cache, doing));
             }
-            (Step::Pass, _) if lives => self.done(c, id),
-            (Step::Remember, Doing::Read(unit)) if lives => {
+            (OpStage::Bypass, _) if is_alive => self.done(c, id),
+            (OpStage::Cache, OpAction::Read(unit)) if is_alive => {
                 let fetched = self.clients[c].ops.get(&id).and_then(|o| o.fetched);
                 let memory = self.clients[c].memory(unit);
                 if let Some((version, writes)) = fetched
@@ -641,24 +657,24 @@ impl World {
                 }
                 self.done(c, id);
             }
-            // What was sent is applied also when the sender has died since.
-            (Step::Apply, Doing::Change(units)) => {
+            // The origin applies a request even if its sender has since crashed.
+            (OpStage::Apply, OpAction::Change(units)) => {
                 self.apply(c, units);
-                if !lives {
+                if !is_alive {
                     return;
                 }
                 if self.chance.percent(4) {
-                    self.after(Duration::from_millis(2_100), Happening::Step(c, boot, id, Step::Unknown, doing));
+                    self.after(Duration::from_millis(2_100), SimEvent::Step(c, boot, id, OpStage::Unknown, doing));
                 } else {
-                    self.after(delay, Happening::Step(c, boot, id, Step::Answer, doing));
+                    self.after(delay, SimEvent::Step(c, boot, id, OpStage::Reply, doing));
                 }
             }
-            (Step::Answer | Step::Unknown, Doing::Change(units)) if lives => {
+            (OpStage::Reply | OpStage::Unknown, OpAction::Change(units)) if is_alive => {
                 for unit in units {
                     let newest = self.origin.version(unit);
                     let memory = self.clients[c].memory(unit);
                     memory.writing -= 1;
-                    if matches!(step, Step::Answer) && memory.writing == 0 {
+                    if matches!(step, OpStage::Reply) && memory.writing == 0 {
                         memory.version = Some(newest);
                     }
                 }
@@ -674,7 +690,7 @@ impl World {
             self.origin.change(unit);
             for other in (0..self.clients.len()).filter(|o| *o != c) {
                 let now = self.now;
-                if self.clients[other].believes(now, unit) {
+                if self.clients[other].has_valid_lease(now, unit) {
                     self.fail(format!("client {c} changes {unit:?} while client {other} believes it"));
                 }
             }
@@ -682,18 +698,18 @@ impl World {
     }
 }
 
-/// The client that must be awake for this.
-fn sleeper(what: &Happening) -> Option<usize> {
+/// Returns the client that handles this event. The event is postponed while that client is paused.
+fn handling_client(what: &SimEvent) -> Option<usize> {
     match what {
-        Happening::Step(_, _, _, Step::Fetch | Step::Apply, _) => None,
-        Happening::Down(c, ..)
-        | Happening::ClientTick(c, _)
-        | Happening::NewOp(c, _)
-        | Happening::GiveUp(c, ..)
-        | Happening::Step(c, ..)
-        | Happening::Flushed(c, ..)
-        | Happening::Dropped(c, ..)
-        | Happening::Crash(c) => Some(*c),
+        SimEvent::Step(_, _, _, OpStage::Fetch | OpStage::Apply, _) => None,
+        SimEvent::Down(c, ..)
+        | SimEvent::ClientTick(c, _)
+        | SimEvent::NewOp(c, _)
+        | SimEvent::GiveUp(c, ..)
+        | SimEvent::Step(c, ..)
+        | SimEvent::Flushed(c, ..)
+        | SimEvent::Invalidated(c, ..)
+        | SimEvent::Crash(c) => Some(*c),
         _ => None,
     }
 }

@@ -1,6 +1,6 @@
-//! The master group from outside: real processes that are killed, wiped, added and removed.
+//! Tests the masters' Raft group with real processes that are killed, wiped, added and removed.
 
-use crate::harness::{Group, PATIENCE, Proc, client, dataset, eventually, free_port, worker};
+use crate::harness::{Group, Proc, TIMEOUT, client, dataset, eventually, free_port, worker};
 use efc_common::Kind;
 use efc_common::id::Incarnation;
 use efc_common::task::TaskGroup;
@@ -21,14 +21,14 @@ async fn names(c: &efc_client::master::MasterClient) -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_knows_one_follower_does_all() {
+async fn a_client_needs_only_the_address_of_one_follower() {
     let g = Group::start(3, &[]).await;
     let follower = &g.nodes[g.follower().await];
     let c = follower.client();
     let made = c.create_dataset(dataset("a")).await.expect("create");
     assert_eq!((made.id, made.name.as_str()), (1, "a"));
     assert!(made.created_ms > 0);
-    // Again the same is the same; something else is refused.
+    // Repeating the same definition succeeds, but a different one under the same name fails.
     assert_eq!(c.create_dataset(dataset("a")).await.expect("again"), made);
     let mut other = dataset("a");
     other.consistency = "ttl=5".into();
@@ -36,7 +36,7 @@ async fn a_client_that_knows_one_follower_does_all() {
     assert!(c.create_dataset(dataset("A")).await.is_err_and(|e| e.is(Kind::Invalid) && e.message().contains("name")));
     assert!(c.get_dataset("b").await.is_err_and(|e| e.is(Kind::NotFound)));
     assert_eq!(c.addrs().len(), 3, "all masters were learnt from one: {:?}", c.addrs());
-    // Each node leads to what is acknowledged.
+    // An acknowledged write is visible through every master.
     for n in &g.nodes {
         assert_eq!(n.client().get_dataset("a").await.expect("get"), made);
     }
@@ -53,7 +53,7 @@ async fn a_client_that_knows_one_follower_does_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_for_somebody_else_and_garbage_are_refused() {
+async fn misaddressed_and_malformed_raft_messages_are_rejected() {
     let root = tempfile::tempdir().expect("dir");
     let mut p = Proc::new(root.path(), 1, &["--listen".into(), "127.0.0.1:0".into()]);
     p.start().await;
@@ -66,8 +66,8 @@ async fn messages_for_somebody_else_and_garbage_are_refused() {
         for payload in [&b""[..], b"\x01{", b"\x02{}", b"garbage"] {
             let m = RaftMessage { payload: payload.into(), to_node, to_store, data: Default::default() };
             let all = [raft.append(m.clone()).await, raft.vote(m.clone()).await, raft.snapshot(m).await];
-            for answer in all {
-                assert_eq!(from_status(&answer.expect_err("refused")).kind(), want);
+            for response in all {
+                assert_eq!(from_status(&response.expect_err("refused")).kind(), want);
             }
         }
     }
@@ -77,7 +77,7 @@ async fn messages_for_somebody_else_and_garbage_are_refused() {
     assert_eq!(names(&p.client()).await.len(), 1);
 }
 
-/// Writes datasets until told to stop; counts and keeps what was acknowledged.
+/// Creates datasets until it is stopped, and records the names that were acknowledged.
 struct Writer {
     acked: watch::Receiver<Vec<String>>,
     tasks: TaskGroup,
@@ -98,52 +98,52 @@ impl Writer {
     }
 
     /// Waits for `n` more acknowledgements.
-    async fn more(&mut self, n: usize) {
+    async fn advance(&mut self, n: usize) {
         let goal = self.acked.borrow().len() + n;
         let wait = self.acked.wait_for(|v| v.len() >= goal);
-        tokio::time::timeout(PATIENCE, wait).await.expect("writes go on").expect("writer lives");
+        tokio::time::timeout(TIMEOUT, wait).await.expect("writes go on").expect("writer lives");
     }
 
     async fn stop(self) -> BTreeSet<String> {
-        self.tasks.shutdown(PATIENCE).await;
+        self.tasks.shutdown(TIMEOUT).await;
         self.acked.borrow().iter().cloned().collect()
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_acknowledged_is_lost_whoever_is_killed() {
+async fn acknowledged_writes_survive_master_crashes() {
     let mut g = Group::start(3, &["--worker-expire", "3s", "--snapshot-logs", "200"]).await;
     let mut writer = Writer::start(g.client());
     let c = g.client();
     let request = RegisterWorkerRequest { worker: Some(worker("w")) };
-    let life = c.register_worker(request).await.expect("register");
+    let registration = c.register_worker(request).await.expect("register");
     let beats = TaskGroup::new();
     let (beat_failed, failures) = watch::channel(None);
     beats.spawn(async move {
         loop {
-            if let Err(e) = c.heartbeat("w", Incarnation(life.incarnation), WorkerLoad::default()).await {
+            if let Err(e) = c.heartbeat("w", Incarnation(registration.incarnation), WorkerLoad::default()).await {
                 beat_failed.send_replace(Some(e.to_string()));
             }
-            tokio::time::sleep(Duration::from_millis(life.heartbeat_ms / 4)).await;
+            tokio::time::sleep(Duration::from_millis(registration.heartbeat_ms / 4)).await;
         }
     });
     for _ in 0..5 {
-        writer.more(10).await;
+        writer.advance(10).await;
         let leader = g.leader().await;
         g.nodes[leader].kill().await;
-        writer.more(10).await;
+        writer.advance(10).await;
         g.start_all().await;
     }
-    writer.more(10).await;
-    // A worker that beats through five changes of the leader is never expired.
+    writer.advance(10).await;
+    // A worker that keeps sending heartbeats does not expire during five leader changes.
     assert_eq!(*failures.borrow(), None);
-    assert!(beats.shutdown(PATIENCE).await);
+    assert!(beats.shutdown(TIMEOUT).await);
     let acked = writer.stop().await;
     let cluster = g.client().status().await.expect("status").cluster;
     for n in &mut g.nodes {
         n.kill().await;
     }
-    // One of three cannot lead, but it shows what it has.
+    // One master out of three cannot lead, but it still serves reads from its own state.
     let out = g.nodes[0].spawn();
     let alone = g.nodes[0].client();
     let shown = names(&alone).await;
@@ -159,11 +159,11 @@ async fn nothing_acknowledged_is_lost_whoever_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wiped_voter_comes_back_and_votes() {
+async fn a_wiped_master_rejoins_as_a_voter() {
     let mut g = Group::start(3, &[]).await;
     let cluster = g.client().status().await.expect("status").cluster;
     g.client().create_dataset(dataset("before")).await.expect("create");
-    // Node 1 is the one that forms groups: wiped, it must not form a second one.
+    // Node 1 bootstraps the group. After a wipe, it must not bootstrap a second one.
     g.nodes[0].kill().await;
     std::fs::remove_dir_all(&g.nodes[0].dir).expect("wipe");
     g.client().create_dataset(dataset("meanwhile")).await.expect("create");
@@ -177,7 +177,7 @@ async fn a_wiped_voter_comes_back_and_votes() {
     .await
     .expect("status");
     assert_eq!(voters.cluster, cluster);
-    // Its vote counts: with another follower dead it makes the majority.
+    // Kill another follower, so that the majority depends on the wiped master's vote.
     let leader = g.leader().await;
     let dead = (1..3).find(|i| *i != leader).expect("another");
     g.nodes[dead].kill().await;
@@ -206,7 +206,7 @@ async fn masters_are_added_and_removed() {
     three.start().await;
     let voters = |s: &efc_proto::control::StatusReply| s.masters.iter().filter(|m| m.voter).count();
     eventually("three voters", || c.status(), |s| s.as_ref().is_ok_and(|s| voters(s) == 3)).await.expect("status");
-    // A second node with an id in use is refused, and says so.
+    // A node whose id is already in use is rejected and logs the reason.
     let again = tempfile::tempdir().expect("dir");
     let mut args = any().to_vec();
     args.extend(["--join".into(), one.grpc.clone()]);
@@ -215,12 +215,12 @@ async fn masters_are_added_and_removed() {
     let mut rest = String::new();
     tokio::io::AsyncReadExt::read_to_string(&mut { out }, &mut rest).await.expect("ends");
     assert!(rest.is_empty() && twin.log().contains("in use"), "{rest} {}", twin.log());
-    // With one of three dead, removing a living one would leave no majority.
+    // With one of three masters dead, removing a live one would lose the majority.
     three.kill().await;
     assert!(c.remove_master(2).await.is_err_and(|e| e.is(Kind::Busy)));
     c.remove_master(3).await.expect("remove the dead");
     assert!(c.remove_master(3).await.is_err_and(|e| e.is(Kind::NotFound)));
-    // The leader itself can be removed; the other goes on.
+    // The leader itself can be removed, and the remaining master takes over.
     let leader = c.status().await.expect("status").leader_node;
     let left = if leader == 1 { &two } else { &one };
     c.remove_master(leader).await.expect("remove the leader");
@@ -244,8 +244,8 @@ async fn a_node_that_lags_behind_the_log_gets_a_snapshot() {
     let want = c.status().await.expect("status").last_log;
     let node = &g.nodes[lagging];
     eventually("it catches up", || node.status(), |s| s.applied >= want && s.datasets == 90).await;
-    assert!(node.log().contains("took over a snapshot"), "{}", node.log());
-    // And again from its own disk alone.
+    assert!(node.log().contains("installed a snapshot"), "{}", node.log());
+    // After another restart, it loads the snapshot from its own disk.
     g.nodes[lagging].kill().await;
     g.start_all().await;
     let node = &g.nodes[lagging];
@@ -290,12 +290,12 @@ async fn an_embedded_master_reports_on_its_descriptor_and_dies_with_its_parent()
     let mut out = tokio::io::BufReader::new(shell.stdout.take().expect("stdout"));
     let mut text = String::new();
     let read = tokio::io::AsyncBufReadExt::read_line(&mut out, &mut text);
-    tokio::time::timeout(PATIENCE, read).await.expect("ready").expect("read");
+    tokio::time::timeout(TIMEOUT, read).await.expect("ready").expect("read");
     assert!(text.starts_with("{\"grpc\":\"127.0.0.1:") && text.ends_with("}\n"), "{text}");
     shell.kill().await.expect("kill");
-    // Its end closes the pipe.
+    // The pipe closes when the master exits.
     let end = tokio::io::AsyncReadExt::read_to_string(&mut out, &mut text);
-    tokio::time::timeout(PATIENCE, end).await.expect("ends with its parent").expect("read");
+    tokio::time::timeout(TIMEOUT, end).await.expect("ends with its parent").expect("read");
 }
 
 #[tokio::test]
@@ -320,23 +320,23 @@ async fn bad_flags_are_refused_in_one_sentence() {
         }
         args.extend(&more);
         let run = tokio::process::Command::new(program("efc").expect("efc")).arg("master").args(&args).output();
-        let out = tokio::time::timeout(PATIENCE, run).await.expect("ends").expect("runs");
+        let out = tokio::time::timeout(TIMEOUT, run).await.expect("ends").expect("runs");
         let text = String::from_utf8_lossy(&out.stderr).to_string();
         assert!(!out.status.success() && text.contains(want), "{more:?}: {text}");
     }
 }
 
-/// Names of masters, each of which can be made to lead to another one. Connections that exist go
-/// on, as with DNS.
-struct Names {
+/// TCP proxies that simulate the masters' DNS names. Each one can be pointed at another master. As
+/// with DNS, that does not affect existing connections.
+struct FakeDns {
     addrs: Vec<String>,
-    /// The port of each, and the one that the last connection went to.
+    /// For each name, the current target port and the port that its last connection used.
     ports: Vec<Arc<(AtomicU16, AtomicU16)>>,
 }
 
-impl Names {
-    async fn new(ports: &[u16]) -> Names {
-        let mut names = Names { addrs: Vec::new(), ports: Vec::new() };
+impl FakeDns {
+    async fn new(ports: &[u16]) -> FakeDns {
+        let mut names = FakeDns { addrs: Vec::new(), ports: Vec::new() };
         for port in ports {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
             let port = Arc::new((AtomicU16::new(*port), AtomicU16::new(0)));
@@ -348,7 +348,7 @@ impl Names {
                     let port = now.load(Relaxed);
                     last.store(port, Relaxed);
                     tokio::spawn(async move {
-                        // It ends with either side.
+                        // The proxy stops when either side closes.
                         if let Ok(mut far) = TcpStream::connect(("127.0.0.1", port)).await {
                             let _ = copy_bidirectional(&mut near, &mut far).await;
                         }
@@ -359,18 +359,17 @@ impl Names {
         names
     }
 
-    fn lead(&self, name: usize, port: u16) {
+    fn point_to(&self, name: usize, port: u16) {
         self.ports[name].0.store(port, Relaxed);
     }
 }
 
-/// When a Kubernetes node is restarted, its pods may get each other's addresses, and DNS takes a
-/// while to say so.
+/// After a Kubernetes node restarts, its pods may swap addresses, and DNS stays stale for a while.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_led_to_another_master_is_looked_up_again() {
+async fn a_name_that_resolved_to_the_wrong_master_is_resolved_again() {
     let root = tempfile::tempdir().expect("dir");
     let ports = [free_port(), free_port(), free_port()];
-    let names = Names::new(&ports).await;
+    let names = FakeDns::new(&ports).await;
     let list: Vec<String> = names.addrs.iter().enumerate().map(|(i, addr)| format!("{}={addr}", i + 1)).collect();
     let node = |(i, port): (usize, &u16)| {
         let args = ["--peers", &list.join(","), "--listen", &format!("127.0.0.1:{port}")].map(String::from);
@@ -380,19 +379,19 @@ async fn a_name_that_led_to_another_master_is_looked_up_again() {
     let leader = group.leader().await;
     let (other, last) = ((leader + 1) % 3, (leader + 2) % 3);
 
-    names.lead(leader, ports[other]);
+    names.point_to(leader, ports[other]);
     let client = client(&[&names.addrs[leader]]);
     let back = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        names.lead(leader, ports[leader]);
+        names.point_to(leader, ports[leader]);
     };
     let (made, ()) = tokio::join!(client.create_dataset(dataset("a")), back);
     made.expect("the leader is found");
 
     group.nodes[last].kill().await;
-    names.lead(last, ports[other]);
+    names.point_to(last, ports[other]);
     let reached = async || names.ports[last].1.load(Relaxed);
     eventually("another master is reached", reached, |port| *port == ports[other]).await;
-    names.lead(last, ports[last]);
+    names.point_to(last, ports[last]);
     group.nodes[last].start().await;
 }

@@ -1,4 +1,5 @@
-//! Real `efc master` processes for the tests. They die with the test process, and with the guard that holds them.
+//! Runs real `efc master` processes for these tests. A process is killed when its handle is dropped
+//! or the test process exits.
 
 use efc_client::master::MasterClient;
 use efc_common::source::{SecretRef, SourceSpec};
@@ -15,10 +16,10 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-/// Anything in these tests that takes longer has failed.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for every step of these tests.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A port that is free now, below the range the kernel hands out itself, so that it stays free over a restart.
+/// Returns a free port below the kernel's ephemeral range, so that it stays free during a restart.
 pub(crate) fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let base = 10_000 + (std::process::id() % 2000) as u16 * 10;
@@ -40,7 +41,7 @@ pub(crate) struct Proc {
 }
 
 impl Proc {
-    /// Flags of node `id` with its data and log below `root`, tuned for quick tests.
+    /// Configures master `id` with short timeouts, and with its data and log under `root`.
     pub(crate) fn new(root: &Path, id: u64, more: &[String]) -> Proc {
         let dir = root.join(format!("m{id}"));
         let log = root.join(format!("m{id}.log"));
@@ -63,7 +64,7 @@ impl Proc {
         Proc { child: None, args, dir, grpc: String::new(), http: String::new() }
     }
 
-    /// Starts it without waiting.
+    /// Starts the process without waiting for it to become ready.
     pub(crate) fn spawn(&mut self) -> tokio::process::ChildStdout {
         let mut child = Command::new(program("efc").expect("efc"))
             .arg("master")
@@ -78,11 +79,11 @@ impl Proc {
         out
     }
 
-    /// Takes the ready line.
+    /// Waits for the ready line and records the addresses in it.
     pub(crate) async fn ready(&mut self, out: tokio::process::ChildStdout) {
         let mut line = String::new();
         let mut out = BufReader::new(out);
-        timeout(PATIENCE, out.read_line(&mut line)).await.expect("ready in time").expect("read");
+        timeout(TIMEOUT, out.read_line(&mut line)).await.expect("ready in time").expect("read");
         let v: serde_json::Value = serde_json::from_str(&line)
             .unwrap_or_else(|e| panic!("ready line {line:?}: {e}; args {:?}; log {}", self.args, self.log()));
         self.grpc = v["grpc"].as_str().expect("grpc").into();
@@ -94,19 +95,19 @@ impl Proc {
         self.ready(out).await;
     }
 
-    /// SIGKILL, and waits until the process is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) async fn kill(&mut self) {
         if let Some(mut c) = self.child.take() {
             c.kill().await.expect("kill");
         }
     }
 
-    /// SIGTERM, and waits; true if it exited with success.
+    /// Sends SIGTERM and returns whether the process exited successfully.
     pub(crate) async fn terminate(&mut self) -> bool {
         let mut c = self.child.take().expect("runs");
         let pid = nix::unistd::Pid::from_raw(c.id().expect("pid") as i32);
         nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM).expect("signal");
-        timeout(PATIENCE, c.wait()).await.expect("stops").expect("wait").success()
+        timeout(TIMEOUT, c.wait()).await.expect("stops").expect("wait").success()
     }
 
     pub(crate) fn log(&self) -> String {
@@ -121,29 +122,29 @@ impl Proc {
         self.client().status_of(&self.grpc).await.expect("status")
     }
 
-    /// Body of a GET, with the status code in front.
+    /// Sends a GET request and returns the status code followed by the body.
     pub(crate) async fn http_get(&self, path: &str) -> String {
         let mut s = tokio::net::TcpStream::connect(&self.http).await.expect("connect");
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         s.write_all(request.as_bytes()).await.expect("write");
         let mut text = String::new();
-        timeout(PATIENCE, s.read_to_string(&mut text)).await.expect("in time").expect("read");
+        timeout(TIMEOUT, s.read_to_string(&mut text)).await.expect("in time").expect("read");
         let (head, body) = text.split_once("\r\n\r\n").expect("response");
         format!("{} {body}", head.split(' ').nth(1).expect("code"))
     }
 }
 
-/// A client that is patient over an election.
+/// Returns a client whose timeout is long enough to outlast an election.
 pub(crate) fn client(addrs: &[&str]) -> MasterClient {
     MasterClient::new(addrs.iter().map(|a| a.to_string()).collect(), &Trust::default())
         .expect("client")
-        .with_deadline(PATIENCE)
+        .with_deadline(TIMEOUT)
 }
 
-/// A group formed by a static list, all ready. `nodes[0]` is node 1.
+/// A running group of masters with a static peer list. `nodes[0]` has the node id 1.
 pub(crate) struct Group {
     pub(crate) nodes: Vec<Proc>,
-    /// After the processes: they are killed before their data goes.
+    /// Declared last, so that the processes are killed before their data is deleted.
     _root: tempfile::TempDir,
 }
 
@@ -161,14 +162,14 @@ impl Group {
         Group::of(nodes, root).await
     }
 
-    /// Of these nodes, whose data is below `root`.
+    /// Starts a group from the given nodes, whose data is under `root`.
     pub(crate) async fn of(nodes: Vec<Proc>, root: tempfile::TempDir) -> Group {
         let mut g = Group { nodes, _root: root };
         g.start_all().await;
         g
     }
 
-    /// Starts those that do not run, together.
+    /// Starts all stopped masters concurrently.
     pub(crate) async fn start_all(&mut self) {
         let outs: Vec<_> = self.nodes.iter_mut().map(|n| n.child.is_none().then(|| n.spawn())).collect();
         for (n, out) in self.nodes.iter_mut().zip(outs) {
@@ -182,16 +183,16 @@ impl Group {
         client(&self.nodes.iter().map(|n| n.grpc.as_str()).collect::<Vec<_>>())
     }
 
-    /// Position of the leader in `nodes`, once one leads.
+    /// Waits for a leader and returns its index in `nodes`.
     pub(crate) async fn leader(&self) -> usize {
         let c = self.client();
-        // Only a leader answers this.
+        // Only the leader serves this request.
         c.list_workers().await.expect("a leader");
         let addr = c.leader().expect("known");
         self.nodes.iter().position(|n| n.grpc == addr).expect("one of ours")
     }
 
-    /// Position of a follower.
+    /// Returns the index of a follower.
     pub(crate) async fn follower(&self) -> usize {
         (self.leader().await + 1) % self.nodes.len()
     }
@@ -221,15 +222,16 @@ pub(crate) fn worker(id: &str) -> WorkerInfo {
     }
 }
 
-/// Asks again until `good`, or fails the test. For facts that have no event to wait for from outside.
+/// Calls `poll` until `good` accepts its result, and panics on timeout. Use this for conditions
+/// that have no event to wait for.
 pub(crate) async fn eventually<T, F: Future<Output = T>>(
     what: &str,
-    mut ask: impl FnMut() -> F,
+    mut poll: impl FnMut() -> F,
     good: impl Fn(&T) -> bool,
 ) -> T {
-    let end = tokio::time::Instant::now() + PATIENCE;
+    let end = tokio::time::Instant::now() + TIMEOUT;
     loop {
-        let got = ask().await;
+        let got = poll().await;
         if good(&got) {
             return got;
         }

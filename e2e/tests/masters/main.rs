@@ -1,4 +1,5 @@
-//! The master from outside: real processes that are killed, wiped, added, removed and asked.
+//! Black-box tests of real master processes. They cover the Raft group, leases, workers and
+//! sessions.
 
 mod group;
 mod harness;

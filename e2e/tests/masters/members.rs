@@ -1,6 +1,6 @@
-//! Workers, their ring, and client sessions, seen from outside.
+//! Tests how a real master tracks workers, the ring and client sessions.
 
-use crate::harness::{PATIENCE, Proc, dataset, worker};
+use crate::harness::{Proc, TIMEOUT, dataset, worker};
 use efc_client::master::MasterClient;
 use efc_client::ring::RingWatch;
 use efc_common::Kind;
@@ -28,21 +28,21 @@ fn ids(ring: &efc_common::ring::Ring) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_life_of_a_worker() {
+async fn a_worker_registers_expires_drains_and_leaves() {
     let (_root, p) = single(&["--worker-expire", "1s"]).await;
     let c = p.client();
     let tasks = TaskGroup::new();
     let watch = RingWatch::start(c.clone(), &tasks, None);
     let next = |known: RingEpoch| {
         let w = watch.clone();
-        async move { tokio::time::timeout(PATIENCE, w.changed_since(known)).await.expect("a new ring") }
+        async move { tokio::time::timeout(TIMEOUT, w.changed_since(known)).await.expect("a new ring") }
     };
     let a = register(&c, "a").await;
     assert_eq!((a.expire_ms, a.ring.as_ref().map(|r| r.epoch)), (1000, Some(1)));
     let ring = next(RingEpoch(0)).await;
     assert_eq!((ring.epoch(), ids(&ring), ring.members()[0].weight), (RingEpoch(1), vec!["a".to_string()], 64));
 
-    // Silent: out of the ring, with a new epoch; its old life is fenced.
+    // A silent worker leaves the ring, the epoch increases, and its incarnation is fenced.
     let ring = next(ring.epoch()).await;
     assert_eq!((ring.epoch(), ring.is_empty()), (RingEpoch(2), true));
     let beat = |i: u64| c.heartbeat("a", Incarnation(i), WorkerLoad { segments: 7, ..Default::default() });
@@ -50,7 +50,7 @@ async fn the_life_of_a_worker() {
     let gone = c.list_workers().await.expect("list");
     assert_eq!(gone.workers[0].state(), WorkerState::WorkerGone);
 
-    // Back by registering, in a new life.
+    // Registering again starts a new incarnation.
     let a2 = register(&c, "a").await;
     assert!(a2.incarnation > a.incarnation);
     let ring = next(ring.epoch()).await;
@@ -60,7 +60,7 @@ async fn the_life_of_a_worker() {
     assert!(beat(a.incarnation).await.is_err_and(|e| e.is(Kind::Stale)));
     assert_eq!(c.list_workers().await.expect("list").workers[0].load.map(|l| l.segments), Some(7));
 
-    // Drain: registered and served, not in the ring.
+    // A draining worker stays registered but is not in the ring.
     let drained = c.drain_worker("a", Incarnation(0)).await.expect("drain");
     assert_eq!((drained.epoch, drained.members.len()), (4, 0));
     let ring = next(ring.epoch()).await;
@@ -70,17 +70,17 @@ async fn the_life_of_a_worker() {
     assert_eq!(c.undrain_worker("a", Incarnation(0)).await.expect("undrain").epoch, 5);
     assert_eq!(ids(&*next(ring.epoch()).await), ["a"]);
 
-    // Leave and be forgotten.
+    // A worker must leave before it can be forgotten.
     assert!(c.leave_worker("a", Incarnation(0)).await.is_err_and(|e| e.is(Kind::Busy)));
     assert_eq!(c.leave_worker("a", Incarnation(a2.incarnation)).await.expect("leave").epoch, 6);
     c.leave_worker("a", Incarnation(0)).await.expect("forget");
     assert!(c.list_workers().await.expect("list").workers.is_empty());
     assert!(c.drain_worker("a", Incarnation(0)).await.is_err_and(|e| e.is(Kind::NotFound)));
-    assert!(tasks.shutdown(PATIENCE).await);
+    assert!(tasks.shutdown(TIMEOUT).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_without_sense_is_refused() {
+async fn an_invalid_worker_registration_is_rejected() {
     let (_root, p) = single(&[]).await;
     let c = p.client();
     let mut w = worker("a");
@@ -94,9 +94,9 @@ async fn a_worker_without_sense_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_ring_stays_when_the_masters_are_gone() {
+async fn clients_keep_the_last_ring_while_the_masters_are_down() {
     let (_root, mut p) = single(&[]).await;
-    // The same port after the restart.
+    // Reuse the port after the restart.
     let at = p.args.iter().position(|a| a == "--listen").expect("flag") + 1;
     p.args[at] = p.grpc.clone();
     let tasks = TaskGroup::new();
@@ -108,10 +108,10 @@ async fn the_last_ring_stays_when_the_masters_are_gone() {
     assert_eq!(watch.current(), ring);
     p.start().await;
     register(&c, "b").await;
-    let after = tokio::time::timeout(PATIENCE, watch.changed_since(ring.epoch())).await.expect("new ring");
+    let after = tokio::time::timeout(TIMEOUT, watch.changed_since(ring.epoch())).await.expect("new ring");
     assert_eq!(ids(&after), ["a", "b"]);
     assert!(after.epoch() > ring.epoch());
-    assert!(tasks.shutdown(PATIENCE).await);
+    assert!(tasks.shutdown(TIMEOUT).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -122,7 +122,7 @@ async fn sessions_are_kept_resumed_and_expire() {
     let s = c.open_session("host:1:/mnt", "d", None, false).await.expect("open");
     assert_eq!((s.session, s.expire_ms), (1, 1000));
     assert!(c.delete_dataset("d").await.is_err_and(|e| e.is(Kind::Busy)));
-    // A restarted client takes its session over; the old life is fenced.
+    // A restarted client resumes its session, which fences the old incarnation.
     let known = |i: u64| Some((SessionId(s.session), Incarnation(i)));
     let again = c.open_session("host:2:/mnt", "d", known(s.incarnation), false).await.expect("resume");
     let late = c.open_session("host:1:/mnt", "d", known(s.incarnation), false).await;
@@ -132,7 +132,7 @@ async fn sessions_are_kept_resumed_and_expire() {
     assert!(keep(s.incarnation).await.is_err_and(|e| e.is(Kind::Stale)));
     keep(again.incarnation).await.expect("keep");
     assert_eq!(c.list_sessions().await.expect("list")[0].client, "host:2:/mnt");
-    // Silent, it ends: the dataset can be deleted, and there is nothing to resume.
+    // A silent session expires. It cannot be resumed and no longer blocks deleting the dataset.
     crate::harness::eventually("expiry", || c.list_sessions(), |l| l.as_ref().is_ok_and(Vec::is_empty))
         .await
         .expect("list");
@@ -152,13 +152,14 @@ async fn a_ring_poll_waits_for_a_change() {
     register(&c, "a").await;
     let cluster = c.status().await.expect("status").cluster;
     let began = tokio::time::Instant::now();
-    // Nothing new: the whole wait. Ahead of this master: the same, never an older ring at once.
+    // The poll waits for its full timeout if the client's epoch is current or ahead of the
+    // master's.
     for known in [1, 99] {
         let r = c.get_ring(RingEpoch(known), &cluster, Duration::from_millis(150)).await.expect("ring");
         assert_eq!(r.epoch, 1);
     }
     assert!(began.elapsed() >= Duration::from_millis(300));
-    // Of another cluster: at once, whatever the number.
+    // A client from another cluster gets the ring immediately, whatever its epoch.
     let r = c.get_ring(RingEpoch(99), "other", Duration::from_secs(20)).await.expect("ring");
     assert_eq!((r.epoch, r.cluster), (1, cluster.clone()));
     let (r, _) = tokio::join!(c.get_ring(RingEpoch(1), &cluster, Duration::from_secs(20)), register(&c, "b"));

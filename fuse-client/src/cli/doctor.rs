@@ -1,4 +1,6 @@
-//! `efc doctor`: what this machine can do, which guarantees follow, and whether caching a source will help.
+//! `efc doctor`, which reports the kernel's FUSE features and what they mean for a mount.
+//!
+//! Given a source, it also measures the origin to estimate whether caching will help.
 
 use super::DoctorArgs;
 use crate::kernel::KernelFeatures;
@@ -15,22 +17,22 @@ use futures::StreamExt;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
-/// Most bytes read for the bandwidth.
+/// The maximum number of bytes to read when measuring bandwidth.
 const SAMPLE_BYTES: u64 = 64 << 20;
-/// Longest a measurement may take.
+/// The time limit for the bandwidth measurement.
 const SAMPLE_TIME: Duration = Duration::from_secs(5);
-/// Look-ups timed for the latency.
+/// The number of listings to time when measuring latency.
 const LATENCY_SAMPLES: usize = 10;
-/// What a worker on the same network gives, for comparison: latency in milliseconds and bytes a second.
-const WORKER: (f64, f64) = (0.5, 1e9);
+/// The latency (ms) and bandwidth (bytes/s) of a typical worker on the local network.
+const TYPICAL_WORKER: (f64, f64) = (0.5, 1e9);
 
-/// What was found.
+/// The output of `efc doctor`.
 #[derive(Debug, Serialize)]
-struct Report {
+struct DoctorReport {
     kernel: Option<KernelFeatures>,
     kernel_error: Option<String>,
     findings: Vec<Finding>,
-    origin: Option<Origin>,
+    origin: Option<OriginMeasurement>,
 }
 
 #[derive(Debug, Serialize)]
@@ -40,21 +42,21 @@ struct Finding {
 }
 
 #[derive(Debug, Serialize)]
-struct Origin {
+struct OriginMeasurement {
     source: String,
-    /// Median time of a listing of the root, milliseconds.
+    /// The median time to list the root directory.
     latency_ms: f64,
-    /// One stream, bytes a second; 0 when no file was found to read.
+    /// The throughput of one stream in bytes/s, or 0 if no file was found to read.
     bandwidth: f64,
     sampled_bytes: u64,
     caching_helps: bool,
     advice: String,
 }
 
-/// Probes and prints.
+/// Probes the kernel and the optional source, and prints the results.
 pub fn doctor(args: &DoctorArgs) -> Result<()> {
     let probe = KernelFeatures::probe();
-    let mut report = Report { findings: findings(&probe), kernel: None, kernel_error: None, origin: None };
+    let mut report = DoctorReport { findings: findings(&probe), kernel: None, kernel_error: None, origin: None };
     match probe {
         Ok(k) => report.kernel = Some(k),
         Err(e) => report.kernel_error = Some(e.to_string()),
@@ -78,48 +80,52 @@ pub fn doctor(args: &DoctorArgs) -> Result<()> {
 
 fn findings(probe: &Result<KernelFeatures>) -> Vec<Finding> {
     let Ok(k) = probe else { return Vec::new() };
-    let say = |ok: bool, yes: &str, no: &str| Finding { ok, text: if ok { yes } else { no }.to_string() };
+    let finding = |ok: bool, yes: &str, no: &str| Finding { ok, text: if ok { yes } else { no }.to_string() };
     vec![
-        say(
+        finding(
             k.resend,
             "a mount process that dies or is upgraded loses no request (RESEND)",
-            "no RESEND (Linux 6.9): requests under way at a crash of the mount process end with EINTR, or EIO if they may have been done",
+            "no RESEND (Linux 6.9): if the mount process crashes, requests in flight fail with EINTR, or with EIO if they may have taken effect",
         ),
-        say(
+        finding(
             k.no_open,
             "warm open+read+close of a read-only file costs no request (NO_OPEN)",
             "no NO_OPEN: each open and close of a file costs a request",
         ),
-        say(
+        finding(
             k.readdirplus,
-            "attributes come with directory pages (readdirplus)",
+            "directory listings include attributes (readdirplus)",
             "no readdirplus: each stat after a listing costs a request",
         ),
-        say(
+        finding(
             k.expire_only,
             "a name that others have changed is looked up again at its next use (EXPIRE_ONLY)",
             "no EXPIRE_ONLY (Linux 6.2): each use of a name costs a request on strict mounts",
         ),
-        say(
+        finding(
             k.prune,
-            "the kernel forgets unused files when `memory` has no room for their names (PRUNE)",
-            "no PRUNE (Linux 6.18): names can take more than `memory`, until the machine needs it",
+            "the kernel evicts unused inodes when they exceed the `memory` budget (PRUNE)",
+            "no PRUNE (Linux 6.18): inodes can exceed the `memory` budget until the host runs low on memory",
         ),
-        say(
+        finding(
             k.idmap,
             "containers may have their own users (idmapped mounts)",
             "no idmapped mounts (Linux 6.12): pods with `hostUsers: false` do not start",
         ),
-        say(k.passthrough, "passthrough to local files is there", "no passthrough (Linux 6.9)"),
-        say(k.io_uring, "FUSE over io_uring is there", "no FUSE over io_uring (Linux 6.14 and fuse.enable_uring=Y)"),
+        finding(k.passthrough, "passthrough to local files is available", "no passthrough (Linux 6.9)"),
+        finding(
+            k.io_uring,
+            "FUSE over io_uring is available",
+            "no FUSE over io_uring (Linux 6.14 and fuse.enable_uring=Y)",
+        ),
     ]
 }
 
-async fn measure(source: &str, texts: &[String]) -> Result<Origin> {
+async fn measure(source: &str, texts: &[String]) -> Result<OriginMeasurement> {
     let mut options = MountOptions::parse(texts, (0, 0))?;
     options.source.extend(options_from_env(source, &options.source)?);
     let SourceArg::Store(spec) = parse_source(source, &options)? else {
-        return Err(Error::new(Kind::Unsupported, "doctor measures a store: give its own URL instead of dataset://"));
+        return Err(Error::new(Kind::Unsupported, "doctor measures an origin; pass its URL instead of dataset://"));
     };
     let backend = efc_backend::connect(&spec, options.keys.as_ref()).await?;
     let root = backend.root().await?;
@@ -135,16 +141,23 @@ async fn measure(source: &str, texts: &[String]) -> Result<Origin> {
         Some(file) => read_sample(&backend, &file).await?,
         None => (0, 0.0),
     };
-    let caching_helps = latency_ms > 2.0 * WORKER.0 || (bandwidth > 0.0 && bandwidth < 0.8 * WORKER.1);
+    let caching_helps = latency_ms > 2.0 * TYPICAL_WORKER.0 || (bandwidth > 0.0 && bandwidth < 0.8 * TYPICAL_WORKER.1);
     let advice = if caching_helps {
-        "the origin is slower than a worker would be: files that are read more than once, or by more than one node, gain from the cache"
+        "the origin is slower than a worker would be: files that are read more than once, or by more than one node, benefit from the cache"
     } else {
-        "the origin answers as fast as a worker would: the cache will save it requests, and readers little time"
+        "the origin is as fast as a worker: the cache will reduce its load, but reads will not be much faster"
     };
-    Ok(Origin { source: spec.url(), latency_ms, bandwidth, sampled_bytes, caching_helps, advice: advice.into() })
+    Ok(OriginMeasurement {
+        source: spec.url(),
+        latency_ms,
+        bandwidth,
+        sampled_bytes,
+        caching_helps,
+        advice: advice.into(),
+    })
 }
 
-/// The largest file of the first page of the root or of its first directories.
+/// Returns the largest file found in the first listing page of up to eight directories.
 async fn largest_file(backend: &DynBackend, root: &Bytes) -> Result<Option<Node>> {
     let mut best: Option<Node> = None;
     let mut dirs = vec![root.clone()];
@@ -161,6 +174,7 @@ async fn largest_file(backend: &DynBackend, root: &Bytes) -> Result<Option<Node>
     Ok(best.filter(|b| b.attr.size > 0))
 }
 
+/// Reads the start of `file`, and returns the number of bytes read and the rate in bytes/s.
 async fn read_sample(backend: &DynBackend, file: &Node) -> Result<(u64, f64)> {
     let t = Instant::now();
     let end = file.attr.size.min(SAMPLE_BYTES);
@@ -175,7 +189,7 @@ async fn read_sample(backend: &DynBackend, file: &Node) -> Result<(u64, f64)> {
     Ok((bytes, bytes as f64 / t.elapsed().as_secs_f64()))
 }
 
-fn print(r: &Report) {
+fn print(r: &DoctorReport) {
     match &r.kernel {
         Some(k) => println!(
             "FUSE protocol {}.{}, largest request {} pages",

@@ -1,4 +1,4 @@
-//! The commands around a mount: their arguments, and the call that runs each of them.
+//! Defines and dispatches the `efc` subcommands that create and manage mounts.
 
 pub mod dirty;
 pub mod doctor;
@@ -17,36 +17,34 @@ use efc_common::{Result, source};
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-/// The commands around a mount.
+/// The subcommands that create and manage mounts.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum MountCommand {
     /// Mount a bucket, an NFS export or a dataset
     Mount(MountArgs),
-    /// Unmount, and wait until everything written is at the source
+    /// Unmount, and wait until all writes have reached the source
     #[command(
-        after_help = "Examples:\n  efc umount /mnt\n  efc umount /mnt --lazy     while files are open\n  efc umount /mnt --force    a mount that does not answer"
+        after_help = "Examples:\n  efc umount /mnt\n  efc umount /mnt --lazy     even if files are open\n  efc umount /mnt --force    if the mount hangs"
     )]
     Umount(UmountArgs),
-    /// Show what a mount does: requests, cache hits by tier, requests to the source
+    /// Show a mount's requests, cache hits by tier and origin traffic
     #[command(after_help = "Examples:\n  efc stats /mnt\n  efc stats /mnt --watch 2\n  efc stats /mnt -o json")]
     Stats(StatsArgs),
-    /// Show which files have changes that are not at the source yet, and why
+    /// List files whose changes have not reached the source yet
     #[command(
-        after_help = "A file is listed while it is being written. On a mount with `writeback`, and when the store has refused a file, it stays listed \
-after its close. Refused files are tried again. `--discard` gives up the changes of one file: it goes back to what the store has.\n\n\
-Examples:\n  efc dirty /mnt\n  efc dirty /mnt --discard results/broken.bin"
+        after_help = "A file is listed while it is being written. It stays listed after it is closed if the mount uses `writeback` or the upload failed. Failed uploads are retried. `--discard` reverts one file to the version in the store.\n\nExamples:\n  efc dirty /mnt\n  efc dirty /mnt --discard results/broken.bin"
     )]
     Dirty(DirtyArgs),
-    /// Forget cached names and attributes below a path, so that the next look asks the source
+    /// Invalidate cached names and attributes below a path
     #[command(after_help = "Examples:\n  efc refresh /mnt\n  efc refresh /mnt/images/new")]
     Refresh(RefreshArgs),
-    /// Change options of a mount while it serves, without a pause
+    /// Change the options of a running mount without pausing it
     #[command(after_help = set_help())]
     Set(SetArgs),
-    /// Replace the program behind a mount without unmounting: applications see a short pause
+    /// Replace a mount's executable without unmounting (applications see a short pause)
     #[command(
-        after_help = "The new program is tried first: it must reach the source and the masters, and support everything the mount was started with. Then the \
-old one finishes its requests and leaves. If the new one does not serve within 4 s, the old one continues and this command fails.\n\nExamples:\n  \
+        after_help = "The new program is checked first: it must reach the source and the masters, and support everything the mount was started with. Then the \
+old one finishes its requests and exits. If the new one is not ready within 4 s, the old one continues and this command fails.\n\nExamples:\n  \
 efc upgrade /mnt                              the same path, after its file was replaced\n  efc upgrade /mnt --binary /opt/efc-1.2/efc\n  \
 efc upgrade /mnt --option threads=8           the same program with another option"
     )]
@@ -54,10 +52,10 @@ efc upgrade /mnt --option threads=8           the same program with another opti
     /// Show crashes, hangs and upgrades of a mount, and how long each pause was
     #[command(after_help = "Examples:\n  efc history /mnt\n  efc history /mnt -o json")]
     History(HistoryArgs),
-    /// Print the end of the log of the process that serves a mount
+    /// Print the most recent log lines of a mount
     #[command(after_help = "Example: efc logs /mnt")]
     Logs {
-        /// Where it is mounted
+        /// The mountpoint
         mountpoint: PathBuf,
     },
     /// Print everything that a bug report needs, as JSON
@@ -65,55 +63,53 @@ efc upgrade /mnt --option threads=8           the same program with another opti
         after_help = "The bundle has file names, but no keys and no file contents.\n\nExample: efc bundle /mnt > bundle.json"
     )]
     Bundle {
-        /// Where it is mounted
+        /// The mountpoint
         mountpoint: PathBuf,
     },
-    /// Keep the mounts of a node alive in one service, for `efc mount --supervisor`
+    /// Run the service that keeps a host's mounts alive (see `efc mount --supervisor`)
     #[command(
-        after_help = "Each mount has a supervisor: a small process that replaces the mount process when it dies or hangs. This service keeps what a supervisor \
-needs, so a mount survives even when both are killed: applications see a pause. Mounts also outlive the service, unless its container or unit ends \
-their processes with it; --host-dir prevents that for containers.\n\nExamples:\n  efc supervisor --listen /run/efc/supervisor.sock\n  efc mount s3://bucket /mnt --supervisor /run/efc/supervisor.sock"
+        after_help = "Each mount has a supervisor: a small process that replaces the mount process when it dies or hangs. This service stores the state of each supervisor, so applications only see a pause even if both processes are killed. Mounts also outlive this service, unless its container or systemd unit kills their processes too. --host-dir prevents that for containers.\n\nExamples:\n  efc supervisor --listen /run/efc/supervisor.sock\n  efc mount s3://bucket /mnt --supervisor /run/efc/supervisor.sock"
     )]
     Supervisor(SupervisorArgs),
-    /// Serve the volumes of this pod, in a container without privileges
+    /// Serve this pod's volumes from an unprivileged container
     #[command(
-        after_help = "The node's driver mounts a volume that has the attribute sidecar: \"true\", and leaves it to this command to serve it. Both see the \
+        after_help = "If a volume has the attribute sidecar: \"true\", the CSI driver mounts it and this command serves it. They communicate through the \
 pod's emptyDir `efc-sidecar`. docs/KUBERNETES.md has an example.\n\nExamples:\n  efc sidecar\n  \
 efc sidecar --check     exit code 0 when all volumes are served, for a startup probe"
     )]
     Sidecar(SidecarArgs),
-    /// Check this machine, and with a SOURCE also how fast it answers
+    /// Check this host's FUSE support, and optionally measure the speed of a SOURCE
     #[command(after_help = "Examples:\n  efc doctor\n  efc doctor s3://bucket -o endpoint=http://10.0.0.5:9000")]
     Doctor(DoctorArgs),
 }
 
-impl Command {
+impl MountCommand {
     /// Runs the command.
     ///
     /// # Errors
-    /// What the command could not do.
+    /// Returns the error of the subcommand.
     pub fn run(self) -> Result<()> {
         match self {
-            Command::Mount(a) => mount::mount(a),
-            Command::Umount(a) => mount::umount(&a.mountpoint, a.lazy, a.force),
-            Command::Stats(a) => stats::stats(&a),
-            Command::Dirty(a) => dirty::dirty(&a),
-            Command::Refresh(a) => refresh::refresh(&a),
-            Command::Set(a) => set::set(&a),
-            Command::Upgrade(a) => upgrade::upgrade(&a),
-            Command::History(a) => upgrade::history(&a),
-            Command::Logs { mountpoint } => stats::print(&mountpoint, &Request::Logs),
-            Command::Bundle { mountpoint } => stats::print(&mountpoint, &Request::Bundle),
-            Command::Supervisor(a) => {
+            MountCommand::Mount(a) => mount::mount(a),
+            MountCommand::Umount(a) => mount::umount(&a.mountpoint, a.lazy, a.force),
+            MountCommand::Stats(a) => stats::stats(&a),
+            MountCommand::Dirty(a) => dirty::dirty(&a),
+            MountCommand::Refresh(a) => refresh::refresh(&a),
+            MountCommand::Set(a) => set::set(&a),
+            MountCommand::Upgrade(a) => upgrade::upgrade(&a),
+            MountCommand::History(a) => upgrade::history(&a),
+            MountCommand::Logs { mountpoint } => stats::print(&mountpoint, &Request::Logs),
+            MountCommand::Bundle { mountpoint } => stats::print(&mountpoint, &Request::Bundle),
+            MountCommand::Supervisor(a) => {
                 a.log.install()?;
                 node::listen(&a.listen, a.host_dir.as_deref())
             }
-            Command::Sidecar(a) if a.check => sidecar::check(&a.dir),
-            Command::Sidecar(a) => {
+            MountCommand::Sidecar(a) if a.check => sidecar::check(&a.dir),
+            MountCommand::Sidecar(a) => {
                 a.log.install()?;
                 sidecar::run(&a.dir, &a.log, || true)
             }
-            Command::Doctor(a) => doctor::doctor(&a),
+            MountCommand::Doctor(a) => doctor::doctor(&a),
         }
     }
 }
@@ -121,9 +117,9 @@ impl Command {
 /// Arguments of `efc mount`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    long_about = "Mount SOURCE at MOUNTPOINT, read-only or with -o rw read-write.\n\nSOURCE is s3://bucket/prefix, oss://bucket/prefix, \
+    long_about = "Mount SOURCE at MOUNTPOINT, read-only by default or read-write with -o rw.\n\nSOURCE is s3://bucket/prefix, oss://bucket/prefix, \
 nfs://host[:port]/export/path, file:///dir or, with -o master=, dataset://name.\n\nWithout -o master= the mount starts a master and a \
-cache worker of its own. The command returns 0 only when the mount answers.",
+cache worker of its own. The command returns 0 only when the mount is ready.",
     after_help = "Examples:\n  efc mount s3://bucket/prefix /mnt -o endpoint=http://10.0.0.5:9000\n  efc mount nfs://nas/export/data /mnt -o rw\n  \
 efc mount dataset://images /mnt -o master=m1:7480\n\n`efc mount --help` lists all mount options.",
     after_long_help = mount_options_help()
@@ -140,17 +136,19 @@ pub struct MountArgs {
     /// Stay in the foreground; SIGTERM or SIGINT unmounts
     #[arg(short, long)]
     pub foreground: bool,
-    /// Let the service that listens on this socket keep the mount alive (`efc supervisor`). With
-    /// --foreground this process serves it, and the mount waits for the next one when it ends
+    /// Let the `efc supervisor` service at this socket keep the mount alive
+    ///
+    /// With --foreground, this process serves the mount. When it exits, the mount waits for another
+    /// process to take over.
     #[arg(long, value_name = "SOCKET")]
     pub supervisor: Option<PathBuf>,
-    /// Memory that all processes of this mount may have together, for example 4GiB; needs --supervisor
+    /// Memory limit for all processes of this mount combined, such as 4GiB; requires --supervisor
     #[arg(long, value_name = "SIZE", requires = "supervisor", conflicts_with = "foreground")]
     pub memory_limit: Option<String>,
     /// Serve Prometheus metrics on this address, for example 127.0.0.1:9568
     #[arg(long, value_name = "ADDR")]
     pub http: Option<String>,
-    /// Without --log-file a mount in the background logs to mount.log in its data directory
+    /// Without --log-file, a background mount logs to mount.log in its data directory
     #[command(flatten)]
     pub log: LogArgs,
     /// Ignored, for mount(8)
@@ -173,11 +171,12 @@ pub struct MountArgs {
 /// Arguments of `efc supervisor`.
 #[derive(Debug, Args)]
 pub struct SupervisorArgs {
-    /// Unix socket to listen on, for root and the user of this service
+    /// Unix socket to listen on; only root and this service's user may connect
     #[arg(long, value_name = "SOCKET")]
     listen: PathBuf,
-    /// For a service in a container: let its mounts outlive it, with their program and logs in this directory of the
-    /// host. The container has to be privileged and to see the host's processes (hostPID)
+    /// Host directory for executables and logs, so that mounts outlive this service's container
+    ///
+    /// The container must be privileged and share the host's process namespace (hostPID).
     #[arg(long, value_name = "DIR")]
     host_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -190,7 +189,7 @@ pub struct SidecarArgs {
     /// Directory that this container shares with the volumes
     #[arg(long, value_name = "DIR", env = "EFC_RUN_DIR", default_value = "/run/efc")]
     dir: PathBuf,
-    /// Only say whether all volumes are served
+    /// Only check whether all volumes are being served
     #[arg(long)]
     check: bool,
     #[command(flatten)]
@@ -202,10 +201,10 @@ pub struct SidecarArgs {
 pub struct UmountArgs {
     /// The mountpoint
     mountpoint: PathBuf,
-    /// Detach now, even if files are open; the process ends when the last one is closed
+    /// Detach now, even if files are open; the process exits when the last one is closed
     #[arg(short, long)]
     lazy: bool,
-    /// Abort the connection of a mount that does not answer: applications get errors
+    /// Abort the FUSE connection of a hung mount; applications get errors
     #[arg(short, long)]
     force: bool,
 }
@@ -215,10 +214,10 @@ pub struct UmountArgs {
 pub struct StatsArgs {
     /// The mountpoint
     pub mountpoint: PathBuf,
-    /// Format of the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Output,
-    /// Show it again every so many seconds, until Ctrl-C
+    /// Refresh the output at this interval until Ctrl-C
     #[arg(short, long, value_name = "SECONDS")]
     pub watch: Option<u64>,
 }
@@ -228,13 +227,13 @@ pub struct StatsArgs {
 pub struct UpgradeArgs {
     /// The mountpoint
     pub mountpoint: PathBuf,
-    /// The program that takes over [default: the one that serves now]
+    /// The new executable [default: the path of the current one]
     #[arg(long, value_name = "PATH")]
     pub binary: Option<PathBuf>,
-    /// A mount option that replaces the mount's own; may be repeated
+    /// A mount option to override; may be repeated
     #[arg(long = "option", value_name = "NAME=VALUE")]
     pub options: Vec<String>,
-    /// Format of the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Output,
 }
@@ -244,10 +243,10 @@ pub struct UpgradeArgs {
 pub struct SetArgs {
     /// The mountpoint
     pub mountpoint: PathBuf,
-    /// What to change
+    /// The options to change
     #[arg(value_name = "NAME=VALUE", required = true)]
     pub options: Vec<String>,
-    /// Format of the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Output,
 }
@@ -257,7 +256,7 @@ pub struct SetArgs {
 pub struct HistoryArgs {
     /// The mountpoint
     pub mountpoint: PathBuf,
-    /// Format of the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Output,
 }
@@ -267,7 +266,7 @@ pub struct HistoryArgs {
 pub struct RefreshArgs {
     /// A mountpoint, or a file or directory in a mount
     pub path: PathBuf,
-    /// Format of the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Output,
 }
@@ -277,10 +276,10 @@ pub struct RefreshArgs {
 pub struct DirtyArgs {
     /// The mountpoint
     pub mountpoint: PathBuf,
-    /// Give up the changes of this file; its path below the mountpoint
+    /// Discard the changes to this file (path relative to the mountpoint)
     #[arg(long, value_name = "PATH")]
     pub discard: Option<String>,
-    /// Format of the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Output,
 }
@@ -288,20 +287,20 @@ pub struct DirtyArgs {
 /// Arguments of `efc doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
-    /// A source to measure: its latency and bandwidth
+    /// A source whose latency and bandwidth should be measured
     pub source: Option<String>,
     /// Options of the source, as for `efc mount`
     #[arg(short = 'o', value_name = "OPTIONS")]
     pub options: Vec<String>,
-    /// Format of the answer
+    /// Output format
     #[arg(long = "output", value_enum, default_value = "table")]
     pub output: Output,
 }
 
 fn set_help() -> String {
     format!(
-        "These options can be set: {}. `efc mount --help` explains them. Credentials are tried at the store first. Other options need \
-`efc upgrade MOUNTPOINT --option`, which is a short pause.\n\nExamples:\n  efc set /mnt readahead=128MiB\n  \
+        "These options can be set: {}. `efc mount --help` explains them. Credentials are tested at the store first. Other options need \
+`efc upgrade MOUNTPOINT --option`, which briefly pauses the mount.\n\nExamples:\n  efc set /mnt readahead=128MiB\n  \
 efc set /mnt log_level=info,efc_fuse=debug\n  efc set /mnt cache_memory=8GiB memory=2GiB\n  efc set /mnt passwd_file=/etc/efc/new-keys\n  \
 efc set /mnt bandwidth=200MiB",
         options::all_live().join(", ")

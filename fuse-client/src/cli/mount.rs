@@ -1,15 +1,19 @@
-//! `efc mount` and `umount`: the part that runs in the caller's terminal.
+//! The entry points of `efc mount` and `efc umount`.
 //!
-//! A daemon is this program started again in the background with a pipe as its stdout; it writes one JSON line when the mount answers or
-//! when it failed, so the command returns 0 only for a mount that works.
+//! To mount in the background, the command starts this executable again as a daemon with a pipe as
+//! its stdout. The daemon writes one line of JSON when the mount is ready or has failed, so the
+//! command only exits with 0 if the mount works.
+//!
+//! The daemon normally becomes the supervisor, which starts and restarts the mount process. All of
+//! these processes run `efc mount`, and [`mount`] selects the role.
 
 use super::MountArgs;
 use crate::control::{self, Request};
 use crate::embedded::default_data_dir;
 use crate::kernel::{self, Mount};
 use crate::options::{MountOptions, all_but, escaped, with_absolute_paths};
-use crate::shared::Place;
-use crate::supervisor::{self, Held, node};
+use crate::shared::SharedMountDir;
+use crate::supervisor::{self, SupervisorLink, node};
 use crate::upgrade;
 use crate::{process, program, resolve};
 use efc_backend::object::options_from_env;
@@ -31,41 +35,44 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
-/// A mount that is in use for longer is in use by others than its supervisor.
-const OWN_USE: Duration = Duration::from_millis(1500);
-/// How long the process of a mount may take to say who it is.
-const STATUS_PATIENCE: Duration = Duration::from_secs(1);
-/// The end of a mount process that takes longer is told of.
-const SILENCE: Duration = Duration::from_secs(2);
-/// How long it may take to bring what was written to a store that refuses it, and to end.
-const END_PATIENCE: Duration = Duration::from_secs(150);
+/// How long `efc umount` retries a busy mount. The supervisor's health check never keeps a mount
+/// busy for this long.
+const BUSY_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long to wait for a status reply from the mount process.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long `efc umount` waits before it prints what it is waiting for.
+const PROGRESS_DELAY: Duration = Duration::from_secs(2);
+/// How long the mount process may take to exit, including retries of failed uploads.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// What a daemon says to the command that started it.
+/// The result that a daemon reports to the command that started it.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Report {
-    /// The mount answers.
+pub enum StartupReport {
+    /// The mount is serving requests.
     Ready {
-        /// Its supervisor.
+        /// The pid of the mount's supervisor.
         pid: u32,
     },
-    /// It does not, and is not there.
+    /// Startup failed, and nothing is mounted.
     Failed {
-        /// As of [`Kind::exit_code`].
+        /// The exit code, as returned by [`Kind::exit_code`].
         code: u8,
-        /// Why.
+        /// The error message.
         message: String,
     },
 }
 
-impl Report {
-    /// Of an error.
-    pub fn failed(e: &Error) -> Report {
-        Report::Failed { code: e.kind().exit_code(), message: e.to_string() }
+impl StartupReport {
+    /// Creates the report for an error.
+    pub fn failed(e: &Error) -> StartupReport {
+        StartupReport::Failed { code: e.kind().exit_code(), message: e.to_string() }
     }
 }
 
-/// The absolute path of a directory, symbolic links resolved in its parent only: a dead mount itself is never touched.
+/// Makes `path` absolute and resolves symbolic links in its parent.
+///
+/// The last component is never accessed, because it may be a dead mount.
 pub fn absolute(path: &Path) -> Result<PathBuf> {
     let path = std::path::absolute(path)?;
     match (path.parent(), path.file_name()) {
@@ -80,9 +87,9 @@ pub fn absolute(path: &Path) -> Result<PathBuf> {
     }
 }
 
-/// The arguments with everything that later processes of the mount could not find out any more. What can be refused at
-/// once is refused here, before anything is started.
-fn complete(mut args: MountArgs) -> Result<(MountArgs, MountOptions)> {
+/// Validates the arguments and makes them independent of the working directory and environment,
+/// which later processes of the mount do not share.
+fn normalize_args(mut args: MountArgs) -> Result<(MountArgs, MountOptions)> {
     args.mountpoint = absolute(&args.mountpoint)?;
     args.options = with_absolute_paths(&args.options)?;
     args.log.log_file = args.log.log_file.map(std::path::absolute).transpose()?;
@@ -95,7 +102,7 @@ fn complete(mut args: MountArgs) -> Result<(MountArgs, MountOptions)> {
         args.options.push(format!("master={}", masters.replace(',', ";")));
         options = MountOptions::parse(&args.options, who)?;
     }
-    // Later processes of the mount may have another environment.
+    // Later processes of the mount may have a different environment.
     if !options.masters.is_empty() {
         let option = match &options.trust {
             TrustArgs { pki: Some(dir), .. } => Some(format!("pki={}", escaped(&dir.display().to_string()))),
@@ -112,37 +119,37 @@ fn complete(mut args: MountArgs) -> Result<(MountArgs, MountOptions)> {
     Ok((args, options))
 }
 
-/// Where the mount is that this one would share (`subpath=`).
+/// Returns the location of the shared mount that a `subpath=` mount with `args` would use.
 ///
 /// # Errors
-/// What is wrong with the arguments.
-pub fn shared_place(args: MountArgs) -> Result<Place> {
-    let (args, _) = complete(args)?;
-    Ok(Place::of(&args.source, &all_but(&args.options, "subpath")))
+/// Fails if the arguments are invalid.
+pub fn shared_location(args: MountArgs) -> Result<SharedMountDir> {
+    let (args, _) = normalize_args(args)?;
+    Ok(SharedMountDir::for_source(&args.source, &all_but(&args.options, "subpath")))
 }
 
-/// `efc mount`. Returns when the mount answers.
+/// Runs `efc mount`. For a background mount, this returns as soon as the mount is ready.
 ///
 /// # Errors
-/// Why it does not; nothing is left mounted then.
+/// Fails if the mount cannot be started. Nothing is left mounted in that case.
 pub fn mount(args: MountArgs) -> Result<()> {
-    let (args, options) = complete(args)?;
+    let (args, options) = normalize_args(args)?;
     if std::env::var_os(upgrade::PREFLIGHT).is_some() {
         return process::preflight(&args, &options);
     }
-    if let Some(done) = supervisor::run_again(&args) {
+    if let Some(done) = supervisor::run_replacement(&args) {
         return done;
     }
     if let (true, Some(service)) = (args.foreground, &args.supervisor) {
         args.log.install()?;
         return supervisor::container::run(&args, &options, service, || println!("mounted"));
     }
-    let held = Held::inherited()?;
-    if held.is_none() && !supervisor::gave_a_mount() {
+    let link = SupervisorLink::inherited()?;
+    if link.is_none() && !supervisor::has_inherited_mount() {
         kernel::check(&args.mountpoint)?;
     }
-    if let Some(held) = held {
-        return serve_held(&args, options, held);
+    if let Some(link) = link {
+        return serve_supervised(&args, options, link);
     }
     if let Some(sub) = &options.subpath {
         return bind(&args, &options, sub);
@@ -153,22 +160,19 @@ pub fn mount(args: MountArgs) -> Result<()> {
     start(&args, &options)
 }
 
-/// Has a mount stay when this process ends, by the node's service if there is to be one.
+/// Starts a mount that outlives this process, either as a daemon or through `--supervisor`.
 fn start(args: &MountArgs, options: &MountOptions) -> Result<()> {
     let Some(socket) = &args.supervisor else { return daemon(args, options) };
     if !options.failover {
-        return Err(Error::new(
-            Kind::Invalid,
-            "no_failover is a mount without a supervisor: leave it out, or --supervisor",
-        ));
+        return Err(Error::new(Kind::Invalid, "no_failover cannot be combined with --supervisor; remove one of them"));
     }
     match node::mount(socket, args)? {
-        Report::Ready { .. } => Ok(()),
-        Report::Failed { code, message } => Err(supervisor::said(code, Some(message))),
+        StartupReport::Ready { .. } => Ok(()),
+        StartupReport::Failed { code, message } => Err(supervisor::error_from_exit(code, Some(message))),
     }
 }
 
-/// The arguments of another process for the same mount.
+/// Returns the command line for another process of the same mount.
 pub fn child_args(args: &MountArgs) -> Vec<OsString> {
     let mut all: Vec<OsString> = vec!["mount".into(), args.source.clone().into(), args.mountpoint.clone().into()];
     let mut with = |name: &str, value: OsString| all.extend([name.into(), value]);
@@ -180,15 +184,14 @@ pub fn child_args(args: &MountArgs) -> Vec<OsString> {
     all
 }
 
-/// A directory of a mount that others share, which is started if it is not there.
+/// Bind-mounts the directory `sub` of a shared mount, and starts that mount first if necessary.
 fn bind(args: &MountArgs, options: &MountOptions, sub: &str) -> Result<()> {
     if args.foreground {
-        let text =
-            "a mount with subpath= has no process of its own that could stay in the foreground: leave one of them out";
+        let text = "a mount with subpath= has no process of its own, so it cannot run in the foreground; remove subpath= or --foreground";
         return Err(Error::new(Kind::Invalid, text));
     }
     let of_source = MountArgs { options: all_but(&args.options, "subpath"), ..args.clone() };
-    Place::of(&args.source, &of_source.options).bind(sub, &args.mountpoint, |mountpoint| {
+    SharedMountDir::for_source(&args.source, &of_source.options).bind(sub, &args.mountpoint, |mountpoint| {
         start(&MountArgs { mountpoint: mountpoint.into(), ..of_source }, options)
     })
 }
@@ -197,7 +200,7 @@ fn foreground(args: &MountArgs, options: MountOptions) -> Result<()> {
     let child = args.daemon_child;
     let ready = move || {
         if child {
-            say(&Report::Ready { pid: std::process::id() });
+            send_report(&StartupReport::Ready { pid: std::process::id() });
         } else {
             println!("mounted");
         }
@@ -212,34 +215,34 @@ fn foreground(args: &MountArgs, options: MountOptions) -> Result<()> {
         process::run(args, options, None, ready)
     };
     if let (true, Err(e)) = (child, &done) {
-        say(&Report::failed(e));
+        send_report(&StartupReport::failed(e));
     }
     done
 }
 
-/// The mount process of a supervisor, which tells others how it went.
-fn serve_held(args: &MountArgs, options: MountOptions, held: Held) -> Result<()> {
-    let held = Arc::new(held);
-    held.guard(&args.mountpoint)?;
-    let ready = || held.ready();
-    let done = process::run(args, options, Some(held.clone()), ready);
+/// Runs as a supervised mount process, and reports readiness and the exit status to the supervisor.
+fn serve_supervised(args: &MountArgs, options: MountOptions, link: SupervisorLink) -> Result<()> {
+    let link = Arc::new(link);
+    link.spawn_monitor(&args.mountpoint)?;
+    let ready = || link.ready();
+    let done = process::run(args, options, Some(link.clone()), ready);
     let (code, text) = match &done {
         Ok(()) => (0, None),
         Err(e) => (e.kind().exit_code(), Some(e.to_string())),
     };
-    if let Some(text) = text.as_ref().filter(|_| held.is_sidecar()) {
-        // Whoever hears it is outside of the pod.
+    if let Some(text) = text.as_ref().filter(|_| link.is_sidecar()) {
+        // The supervisor is outside the pod, so also write the error to the container's log.
         eprintln!("efc: {text}");
     }
-    held.bye(code, text);
+    link.report_exit(code, text);
     std::process::exit(i32::from(code));
 }
 
-/// Writes the report to stdout, which is the pipe; later writes go nowhere once the parent has left.
-fn say(report: &Report) {
+/// Sends `report` to the parent process through stdout.
+fn send_report(report: &StartupReport) {
     if let Ok(line) = serde_json::to_string(report) {
         let mut out = std::io::stdout();
-        // The parent may be gone; the mount stays.
+        // The mount keeps running even if the parent has exited.
         let _ = writeln!(out, "{line}").and_then(|()| out.flush());
     }
 }
@@ -262,12 +265,13 @@ fn daemon(args: &MountArgs, options: &MountOptions) -> Result<()> {
     let mut child = args.clone();
     child.log.log_file = Some(log.clone());
     command.args(child_args(&child)).arg("--daemon-child");
-    // What may be said to a service manager of the command is not said of the daemon.
-    for name in supervisor::OF_MANAGER {
+    // The service manager's variables apply to this command, not to the daemon.
+    for name in supervisor::MANAGER_ENV_VARS {
         command.env_remove(name);
     }
     command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
-    // SAFETY: setsid is async-signal-safe and touches no memory; it fails only for a group leader, which a fresh child is not.
+    // SAFETY: `setsid` is async-signal-safe and accesses no memory. It only fails for a process
+    // group leader, which a new child never is.
     unsafe {
         command.pre_exec(|| rustix::process::setsid().map(|_| ()).map_err(Into::into));
     }
@@ -276,17 +280,17 @@ fn daemon(args: &MountArgs, options: &MountOptions) -> Result<()> {
     let mut line = String::new();
     BufReader::new(stdout).read_line(&mut line)?;
     match serde_json::from_str(&line) {
-        Ok(Report::Ready { .. }) => Ok(()),
-        Ok(Report::Failed { code, message }) => {
+        Ok(StartupReport::Ready { .. }) => Ok(()),
+        Ok(StartupReport::Failed { code, message }) => {
             let _ = child.wait();
-            Err(supervisor::said(code, Some(message)))
+            Err(supervisor::error_from_exit(code, Some(message)))
         }
         Err(_) => {
             let status = child.wait()?;
             let text = std::fs::read_to_string(&log).unwrap_or_default();
             let last = text.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("nothing");
             eprintln!(
-                "efc: the mount process ended before the mount answered ({status}); {} says: {last}",
+                "efc: the mount process exited before the mount was ready ({status}); last line of {}: {last}",
                 log.display()
             );
             std::process::exit(status.code().filter(|code| *code != 0).unwrap_or(1));
@@ -294,56 +298,62 @@ fn daemon(args: &MountArgs, options: &MountOptions) -> Result<()> {
     }
 }
 
-/// A process that serves a mount.
+/// A handle for waiting until a mount process exits.
 struct Server {
     pid: u64,
-    /// Can be read when it has ended.
+    /// A pidfd, which becomes readable when the process exits.
     process: OwnedFd,
     runtime: Runtime,
 }
 
 impl Server {
-    /// That of a mount, if it answers.
+    /// Finds the process that serves `mountpoint`. Returns `None` if it does not reply.
     fn of(mountpoint: &Path) -> Option<Server> {
         let mut pid = None;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().ok()?;
-        let asked = async { control::ask(mountpoint, &Request::Status, |said| pid = said["pid"].as_u64()).await };
-        runtime.block_on(async { tokio::time::timeout(STATUS_PATIENCE, asked).await }).ok()?.ok()?;
+        let request =
+            async { control::send_request(mountpoint, &Request::Status, |reply| pid = reply["pid"].as_u64()).await };
+        runtime.block_on(async { tokio::time::timeout(STATUS_TIMEOUT, request).await }).ok()?.ok()?;
         let process = rustix::process::Pid::from_raw(i32::try_from(pid?).ok()?)?;
         let process = rustix::process::pidfd_open(process, rustix::process::PidfdFlags::empty()).ok()?;
         Some(Server { pid: pid?, process, runtime })
     }
 
-    /// Waits for its end after an unmount.
+    /// Waits for the process to exit after an unmount.
     ///
     /// # Errors
-    /// When what was written is not at the source; [`Kind::Timeout`] when it does not end.
+    /// Fails if some writes did not reach the origin, or with [`Kind::Timeout`] if the process does
+    /// not exit.
     fn wait(self, mountpoint: &Path) -> Result<()> {
         let (begun, shown, pid) = (Instant::now(), mountpoint.display(), self.pid);
         let at = mountpoint.to_path_buf();
-        let said = self.runtime.spawn(async move {
+        let flush_error = self.runtime.spawn(async move {
             let mut missing = None;
-            // One that had nothing to bring there may be faster than the question, and one of an earlier version does not know it.
-            let _ = control::ask(&at, &Request::End, |said| missing = said["missing"].as_str().map(String::from)).await;
+            // Ignore errors. A process with nothing to flush may have exited already, and older
+            // versions do not support this request.
+            let _ = control::send_request(&at, &Request::End, |flush_error| {
+                missing = flush_error["missing"].as_str().map(String::from)
+            })
+            .await;
             missing
         });
-        let mut told = false;
-        while !has_ended(&self.process)? {
-            if !told && begun.elapsed() > SILENCE {
-                told = true;
+        let mut printed = false;
+        while !has_exited(&self.process)? {
+            if !printed && begun.elapsed() > PROGRESS_DELAY {
+                printed = true;
                 eprintln!(
-                    "efc: unmounted; waiting for its process ({pid}) to bring what was written to the source (efc dirty {shown} shows what that is)"
+                    "efc: unmounted; waiting for its process ({pid}) to flush pending writes (list them with efc dirty {shown})"
                 );
             }
-            if begun.elapsed() > END_PATIENCE {
-                let text = format!("{shown} is unmounted, but its process ({pid}) has not ended: its log says why");
+            if begun.elapsed() > EXIT_TIMEOUT {
+                let text = format!("{shown} is unmounted, but its process ({pid}) has not exited; see its log");
                 return Err(Error::new(Kind::Timeout, text));
             }
         }
-        // At once, unless it was asked of another mount that has taken the place.
-        match self.runtime.block_on(async { tokio::time::timeout(STATUS_PATIENCE, said).await }) {
+        // The reply is ready by now, unless the request reached a new mount at the same path.
+        match self.runtime.block_on(async { tokio::time::timeout(STATUS_TIMEOUT, flush_error).await }) {
             Ok(Ok(Some(why))) => {
-                let text = format!("{shown} is unmounted, and not all that was written is at the source: {why}");
+                let text = format!("{shown} is unmounted, but some writes did not reach the source: {why}");
                 Err(Error::new(Kind::Io, text))
             }
             _ => Ok(()),
@@ -351,8 +361,8 @@ impl Server {
     }
 }
 
-/// Waits for up to 100 ms.
-fn has_ended(process: &OwnedFd) -> Result<bool> {
+/// Returns whether the process has exited, waiting for up to 100 ms.
+fn has_exited(process: &OwnedFd) -> Result<bool> {
     let mut fds = [PollFd::new(process.as_fd(), PollFlags::POLLIN)];
     match poll(&mut fds, PollTimeout::from(100u8)) {
         Ok(ready) => Ok(ready > 0),
@@ -361,19 +371,20 @@ fn has_ended(process: &OwnedFd) -> Result<bool> {
     }
 }
 
-/// `efc umount`.
+/// Runs `efc umount`. Unless `lazy` is set, this waits for the mount process to flush and exit.
 pub fn umount(mountpoint: &Path, lazy: bool, force: bool) -> Result<()> {
     let mountpoint = absolute(mountpoint)?;
     let mount = Mount::existing(&mountpoint)?;
     if force {
         mount.abort()?;
     }
-    // Others that are bound to a shared mount go on with its process.
+    // A bind mount has no control socket. Do not wait for its process, which other users share.
     let server = (!lazy && control::socket_path(&mountpoint).exists()).then(|| Server::of(&mountpoint)).flatten();
     let begun = Instant::now();
-    // Its supervisor looks at it once a second, and has it in use for that moment; the first time for up to a second, if the origin is slow to tell of its space.
+    // The supervisor's health check calls statfs every second, which briefly makes the mount busy.
+    // The first check can take up to a second if the origin is slow.
     while let Err(e) = mount.unmount(lazy || force) {
-        if !e.is(Kind::Busy) || begun.elapsed() > OWN_USE {
+        if !e.is(Kind::Busy) || begun.elapsed() > BUSY_TIMEOUT {
             return Err(e);
         }
         std::thread::sleep(Duration::from_millis(5));

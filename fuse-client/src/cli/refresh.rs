@@ -1,4 +1,4 @@
-//! `efc refresh`.
+//! `efc refresh`, which makes a mount see changes at the origin immediately.
 
 use super::RefreshArgs;
 use crate::control::{self, Request};
@@ -6,28 +6,29 @@ use efc_common::cli::Output;
 use efc_common::{Error, Kind, Result};
 use std::path::{Path, PathBuf};
 
-/// Has the mount that `path` lies in forget what it remembers there.
+/// Asks the mount that contains the path to invalidate its cached metadata at and below that path.
 pub fn refresh(args: &RefreshArgs) -> Result<()> {
     let path = std::path::absolute(&args.path)?;
     let (mountpoint, below) = mount_of(&path)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut answer = None;
     let request = Request::Refresh { path: below };
-    runtime.block_on(control::ask(&mountpoint, &request, |v| answer = Some(v)))?;
-    let answer = answer.ok_or_else(|| Error::new(Kind::Corrupt, "the mount process gave no answer"))?;
+    runtime.block_on(control::send_request(&mountpoint, &request, |v| answer = Some(v)))?;
+    let answer = answer.ok_or_else(|| Error::new(Kind::Corrupt, "the mount process sent no reply"))?;
     if args.output == Output::Json {
         println!("{answer}");
     } else {
-        println!("{}: {} files and directories will be looked up anew", path.display(), answer["forgotten"]);
+        println!("{}: {} files and directories will be looked up again", path.display(), answer["forgotten"]);
     }
     Ok(())
 }
 
-/// The EFC mount that `path` lies in, and the path below it. Only texts are compared: a mount that does not answer is not touched.
+/// Returns the EFC mountpoint that contains `path`, and `path` relative to it. This only compares
+/// paths, so it does not block on a hung mount.
 fn mount_of(path: &Path) -> Result<(PathBuf, String)> {
     let found = path.ancestors().find(|p| control::is_mount(p));
     let mountpoint = found
-        .ok_or_else(|| Error::new(Kind::NotFound, format!("{} is in no EFC mount of this machine", path.display())))?;
+        .ok_or_else(|| Error::new(Kind::NotFound, format!("no EFC mount on this host contains {}", path.display())))?;
     let below = path.strip_prefix(mountpoint).unwrap_or(Path::new(""));
     let below =
         below.to_str().ok_or_else(|| Error::new(Kind::Invalid, "the path is not UTF-8; refresh its directory"))?;

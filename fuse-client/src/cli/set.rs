@@ -1,4 +1,4 @@
-//! `efc set`.
+//! `efc set`, which changes the options of a running mount.
 
 use super::SetArgs;
 use super::mount::absolute;
@@ -7,17 +7,17 @@ use crate::options::{self, MountOptions};
 use efc_common::Result;
 use efc_common::cli::Output;
 
-/// Has a mount take options over while it serves.
+/// Validates the options and sends them to the mount process.
 pub fn set(args: &SetArgs) -> Result<()> {
     let mountpoint = absolute(&args.mountpoint)?;
-    // Each argument is one option, commas and all.
+    // Each argument is a single option, even if it contains commas.
     let options: Vec<String> = args.options.iter().map(|o| options::escaped(o)).collect();
     let options = options::with_absolute_paths(&options)?;
-    // Told here, where an exit code can say what is wrong.
+    // Validate locally, so that the exit code reflects the kind of error.
     MountOptions::parse(&options, (0, 0))?;
     options::check_live(&options)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(control::ask(&mountpoint, &Request::Set { options }, |_| {}))?;
+    runtime.block_on(control::send_request(&mountpoint, &Request::Set { options }, |_| {}))?;
     if args.output == Output::Json {
         println!("{}", serde_json::json!({ "mountpoint": mountpoint, "set": args.options }));
     } else {

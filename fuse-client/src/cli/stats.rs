@@ -9,12 +9,12 @@ use std::io::{ErrorKind, Write};
 use std::path::Path;
 use std::time::Duration;
 
-/// Shows the statistics of a mount once, or again and again with `--watch`.
+/// Prints the statistics of a mount, repeatedly if `--watch` is given.
 pub fn stats(args: &StatsArgs) -> Result<()> {
     let mountpoint = super::mount::absolute(&args.mountpoint)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     loop {
-        let stats: Stats = runtime.block_on(control::ask_for(&mountpoint, &Request::Stats))?;
+        let stats: Stats = runtime.block_on(control::query(&mountpoint, &Request::Stats))?;
         let text = if args.output == Output::Json {
             serde_json::to_string_pretty(&stats).map_err(|e| Error::new(Kind::Io, "write json").caused_by(e))?
         } else {
@@ -26,7 +26,7 @@ pub fn stats(args: &StatsArgs) -> Result<()> {
                 return Ok(());
             }
             Some(seconds) => {
-                // Clears the screen and goes home.
+                // Clear the screen and move the cursor to the top left.
                 print!("\x1b[2J\x1b[H{text}");
                 std::thread::sleep(Duration::from_secs(seconds.max(1)));
             }
@@ -34,10 +34,10 @@ pub fn stats(args: &StatsArgs) -> Result<()> {
     }
 }
 
-/// Prints the text that a mount answers to `request`.
+/// Sends `request` to a mount and prints the text of the reply.
 pub fn print(mountpoint: &Path, request: &Request) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let text: String = runtime.block_on(control::ask_for(&super::mount::absolute(mountpoint)?, request))?;
+    let text: String = runtime.block_on(control::query(&super::mount::absolute(mountpoint)?, request))?;
     match writeln!(std::io::stdout(), "{}", text.trim_end()) {
         Err(e) if e.kind() != ErrorKind::BrokenPipe => Err(e.into()),
         _ => Ok(()),

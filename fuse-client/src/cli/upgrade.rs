@@ -1,30 +1,33 @@
-//! `efc upgrade` and `efc history`.
+//! `efc upgrade`, which replaces the process of a running mount, and `efc history`, which lists
+//! past replacements.
 
 use super::mount::absolute;
 use super::{HistoryArgs, UpgradeArgs};
 use crate::control::{self, Request};
 use crate::options::with_absolute_paths;
-use crate::supervisor::line::Event;
+use crate::supervisor::channel::Event;
 use efc_common::cli::Output;
 use efc_common::{Error, Kind, Result};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-/// For the outcome to be in the history: the new program may take some seconds, and then the old one starts again.
-const DEADLINE: Duration = Duration::from_secs(40);
-const PAUSE: Duration = Duration::from_millis(20);
+/// How long to wait for an upgrade's result to appear in the history. This allows for a new
+/// executable that fails after several seconds, followed by a restart of the old one.
+const RESULT_TIMEOUT: Duration = Duration::from_secs(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Has another program serve a mount (`None`: the file that its process was started from). Returns what the history
-/// says of that.
+/// Upgrades a mount to `program` and returns the resulting history event.
+///
+/// `program` defaults to the path from which the current mount process was started.
 ///
 /// # Errors
-/// Why the old one goes on.
+/// Fails if the upgrade was rejected or rolled back, or if its result is not known in time.
 pub fn replace_program(mountpoint: &Path, program: Option<PathBuf>, options: &[String]) -> Result<Event> {
     let id: u64 = rand::random_range(1..=u64::from(u32::MAX));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let request = Request::Upgrade { id, program, options: options.to_vec() };
-    match runtime.block_on(control::ask(mountpoint, &request, |_| {})) {
-        // The new program may serve before the old one has answered: the history tells.
+    match runtime.block_on(control::send_request(mountpoint, &request, |_| {})) {
+        // The old process may exit before it replies. The history has the result either way.
         Err(e) if !e.is(Kind::Unavailable) => return Err(e),
         _ => {}
     }
@@ -33,21 +36,21 @@ pub fn replace_program(mountpoint: &Path, program: Option<PathBuf>, options: &[S
         let found = events(&runtime, mountpoint).ok().and_then(|all| all.into_iter().find(|e| e.upgrade == id));
         match found {
             Some(event) => break event,
-            None if begun.elapsed() > DEADLINE => {
-                let text = "it is not known how the upgrade ended: see `efc history` and the mount's log";
+            None if begun.elapsed() > RESULT_TIMEOUT => {
+                let text = "the result of the upgrade is unknown; see `efc history` and the mount's log";
                 return Err(Error::new(Kind::Timeout, text));
             }
-            None => std::thread::sleep(PAUSE),
+            None => std::thread::sleep(POLL_INTERVAL),
         }
     };
     if event.what != "upgrade" {
-        let text = format!("the new program did not serve, the old one goes on: {}", event.text);
+        let text = format!("the new program failed to start, so the old one keeps serving: {}", event.text);
         return Err(Error::new(Kind::Unsupported, text));
     }
     Ok(event)
 }
 
-/// `efc upgrade`.
+/// Runs `efc upgrade`.
 pub fn upgrade(args: &UpgradeArgs) -> Result<()> {
     let mountpoint = absolute(&args.mountpoint)?;
     let program = args.binary.as_ref().map(std::path::absolute).transpose()?;
@@ -66,7 +69,7 @@ pub fn upgrade(args: &UpgradeArgs) -> Result<()> {
     Ok(())
 }
 
-/// What happened to the processes of the mount.
+/// Prints the crashes, hangs and upgrades of a mount.
 pub fn history(args: &HistoryArgs) -> Result<()> {
     let mountpoint = absolute(&args.mountpoint)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -76,10 +79,10 @@ pub fn history(args: &HistoryArgs) -> Result<()> {
         return Ok(());
     }
     if all.is_empty() {
-        println!("{}: its first process serves", mountpoint.display());
+        println!("{}: the mount process has never been replaced", mountpoint.display());
     }
     for e in all {
-        let pid = if e.pid == 0 { String::new() } else { format!(", process {} since", e.pid) };
+        let pid = if e.pid == 0 { String::new() } else { format!(", new process {}", e.pid) };
         let at = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(e.at));
         println!("{at}  {:<14} pause {} ms{pid}  {}", e.what, e.pause_ms, e.text);
     }
@@ -88,11 +91,11 @@ pub fn history(args: &HistoryArgs) -> Result<()> {
 
 fn events(runtime: &tokio::runtime::Runtime, mountpoint: &Path) -> Result<Vec<Event>> {
     let mut answer = None;
-    runtime.block_on(control::ask(mountpoint, &Request::History, |v| answer = Some(v)))?;
+    runtime.block_on(control::send_request(mountpoint, &Request::History, |v| answer = Some(v)))?;
     let events = answer.and_then(|v| serde_json::from_value(v["events"].clone()).ok());
-    events.ok_or_else(|| Error::new(Kind::Corrupt, "the mount process gave no history"))
+    events.ok_or_else(|| Error::new(Kind::Corrupt, "the mount process sent no history"))
 }
 
 fn json(event: &Event) -> Result<String> {
-    serde_json::to_string(event).map_err(|e| Error::new(Kind::Io, "not shown").caused_by(e))
+    serde_json::to_string(event).map_err(|e| Error::new(Kind::Io, "cannot serialize the event").caused_by(e))
 }

@@ -1,40 +1,44 @@
-//! Attributes as applications see them: the origin's where it has them, the mount's options where it has not.
+//! Computes the owner, mode and block count that applications see.
+//!
+//! Mount options override the origin's values. Defaults apply when neither provides a value.
 
 use efc_common::node::{Attr, FileKind};
 
 /// Owner and mode options of a mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ownership {
-    /// `uid=`: owner of everything. `None`: the origin's, else the mounting user.
+    /// `uid=`: the owner of all files. Defaults to the origin's value, then to `mount_uid`.
     pub uid: Option<u32>,
-    /// `gid=`: group of everything. `None`: the origin's, else the mounting group.
+    /// `gid=`: the group of all files. Defaults to `fs_group`, the origin's value or `mount_gid`,
+    /// in that order.
     pub gid: Option<u32>,
-    /// `fs_group=`: group of everything, with the rights of the owner.
+    /// `fs_group=`: the group of all files, which also gets the owner's permissions.
     pub fs_group: Option<u32>,
-    /// `file_mode=`: permission bits of files. `None`: the origin's, else 0644.
+    /// `file_mode=`: the permission bits of files. Defaults to the origin's value, then to 0644.
     pub file_mode: Option<u32>,
-    /// `dir_mode=`: permission bits of directories. `None`: the origin's, else 0755.
+    /// `dir_mode=`: the permission bits of directories. Defaults to the origin's value, then
+    /// to 0755.
     pub dir_mode: Option<u32>,
-    /// `umask=`: bits taken away from every mode.
+    /// `umask=`: the bits to clear in every mode.
     pub umask: u32,
-    /// Who mounted.
+    /// The user who created the mount.
     pub mount_uid: u32,
-    /// Group of who mounted.
+    /// The group of the user who created the mount.
     pub mount_gid: u32,
 }
 
 impl Ownership {
-    /// Owner of `attr`.
+    /// Returns the owner to report for `attr`.
     pub fn uid(&self, attr: &Attr) -> u32 {
         self.uid.or(attr.uid).unwrap_or(self.mount_uid)
     }
 
-    /// Group of `attr`.
+    /// Returns the group to report for `attr`.
     pub fn gid(&self, attr: &Attr) -> u32 {
         self.gid.or(self.fs_group).or(attr.gid).unwrap_or(self.mount_gid)
     }
 
-    /// Permission bits of `attr`, without the type.
+    /// Returns the permission bits to report for `attr`, without the type bits.
     pub fn permissions(&self, attr: &Attr) -> u32 {
         let bits = match attr.kind {
             FileKind::Directory => self.dir_mode.or(attr.mode).unwrap_or(0o755),
@@ -46,7 +50,7 @@ impl Ownership {
     }
 }
 
-/// `st_mode` type bits.
+/// Returns the `st_mode` type bits for `kind`.
 pub fn type_bits(kind: FileKind) -> u32 {
     match kind {
         FileKind::File => libc::S_IFREG,
@@ -59,7 +63,8 @@ pub fn type_bits(kind: FileKind) -> u32 {
     }
 }
 
-/// `st_blocks`: 512-byte units, the origin's count or the size rounded up.
+/// Returns `st_blocks` in 512-byte units. Uses the file size if the origin does not report the
+/// allocated space.
 pub fn blocks(attr: &Attr) -> u64 {
     attr.used.unwrap_or(attr.size).div_ceil(512)
 }

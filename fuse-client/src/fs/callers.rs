@@ -1,23 +1,27 @@
-//! What `/proc` tells of the threads that requests come from. One in another pid namespace cannot be seen: its number is 0.
+//! Inspects the threads that send FUSE requests, using `/proc`.
 //!
-//! fuser does not deliver INTERRUPT, so who waits is looked at from outside: a thread that has a signal to take does not wait any longer.
+//! Lock and close handling need facts that requests do not carry. For example, fuser does not
+//! deliver INTERRUPT, so a blocked lock request polls its thread for pending signals instead.
+//!
+//! A thread in another pid namespace has id 0 and cannot be inspected.
 
 use crate::lock::Descriptor;
 use std::time::Duration;
 
-/// How often a waiting thread is looked at.
-const LOOK: Duration = Duration::from_millis(50);
-/// So often it is looked whether a thread that has asked for something sleeps already.
-const FALLS_ASLEEP_LOOKS: usize = 100;
+/// How often a waiting thread is checked for signals.
+const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How many times to check whether a thread has blocked after sending its request.
+const BLOCKED_POLLS_MAX: usize = 100;
 
-/// Returns when a thread has had a signal to take for two looks, or has gone. Never for one that cannot be seen (another pid namespace).
+/// Waits until two consecutive polls find that `thread` has a pending signal or has exited. Never
+/// returns for a thread that cannot be inspected.
 pub(super) async fn interrupted(thread: u32) {
     if thread == 0 || std::fs::metadata(format!("/proc/{thread}")).is_err() {
         return std::future::pending().await;
     }
     let mut seen = false;
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(SIGNAL_POLL_INTERVAL).await;
         let now = has_signal(thread);
         if seen && now {
             return;
@@ -26,23 +30,23 @@ pub(super) async fn interrupted(thread: u32) {
     }
 }
 
-/// How a thread has asked for a lock. FUSE gives the three kinds in one form.
+/// The kind of lock that a thread requested. FUSE delivers all three kinds in the same form.
 #[derive(Debug, PartialEq)]
 pub(super) enum Locking {
-    /// `fcntl`, for its process, which loses the lock when it closes the file.
+    /// A POSIX `fcntl` lock, which the process loses when it closes the file.
     Process(Descriptor),
-    /// `fcntl`, for the open file.
+    /// An `fcntl` lock that belongs to the open file description (OFD).
     OpenFile,
-    /// `flock`
+    /// A `flock` lock.
     Flock,
 }
 
-/// Reads it from the system call that the thread is in. `None` if it cannot be seen.
+/// Determines the kind of lock from the thread's current system call. Returns `None` if that fails.
 pub(super) async fn locking(thread: u32) -> Option<Locking> {
     let path = format!("/proc/{thread}/syscall");
     let mut call = std::fs::read_to_string(&path).ok()?;
-    // The thread has sent its request and is about to fall asleep.
-    for _ in 0..FALLS_ASLEEP_LOOKS {
+    // The thread has sent its request, but may not have blocked yet.
+    for _ in 0..BLOCKED_POLLS_MAX {
         if !call.starts_with("running") {
             break;
         }
@@ -65,15 +69,16 @@ fn has_signal(thread: u32) -> bool {
     signals(thread).is_none_or(|mask| mask != 0)
 }
 
-/// The signals that a thread has to take: bit 0 is signal 1. `None` when it has gone.
+/// Returns the mask of a thread's pending, unblocked signals, or `None` if it has exited. Bit 0 is
+/// signal 1.
 pub(crate) fn signals(thread: u32) -> Option<u64> {
     let status = status_of(thread)?;
     let mask = |name| field(&status, name).and_then(|mask| u64::from_str_radix(mask, 16).ok()).unwrap_or(0);
     Some((mask("SigPnd:") | mask("ShdPnd:")) & !mask("SigBlk:"))
 }
 
-/// Do both threads live, and belong to different processes?
-pub(super) fn are_strangers(one: u32, other: u32) -> bool {
+/// Returns whether both threads are alive and belong to different processes.
+pub(super) fn in_different_processes(one: u32, other: u32) -> bool {
     one != other && matches!((process_of(one), process_of(other)), (Some(a), Some(b)) if a != b)
 }
 
@@ -94,7 +99,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_signal_ends_waiting() {
+    async fn a_signal_interrupts_the_wait() {
         let mut child = std::process::Command::new("sleep").arg("100").spawn().expect("sleep");
         let pid = child.id();
         let quiet = tokio::time::timeout(Duration::from_millis(300), interrupted(pid)).await;
@@ -105,7 +110,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_way_a_lock_is_asked_for_is_seen() {
+    async fn flock_is_detected_from_the_system_call() {
         let file = tempfile::NamedTempFile::new().expect("file");
         let held = std::fs::File::open(file.path()).expect("open");
         held.lock().expect("flock");
@@ -123,10 +128,10 @@ mod tests {
     }
 
     #[test]
-    fn threads_of_a_process_are_no_strangers() {
+    fn threads_are_compared_by_their_process() {
         let me = std::process::id();
         let thread = std::thread::spawn(|| nix::unistd::gettid().as_raw() as u32);
-        assert!(!are_strangers(me, 0) && !are_strangers(me, me));
+        assert!(!in_different_processes(me, 0) && !in_different_processes(me, me));
         let (tell, told) = std::sync::mpsc::channel::<()>();
         let (tx, rx) = std::sync::mpsc::channel();
         let living = std::thread::spawn(move || {
@@ -134,13 +139,13 @@ mod tests {
             let _ = told.recv();
         });
         let tid = rx.recv().expect("tid");
-        assert!(tid != me && !are_strangers(me, tid));
+        assert!(tid != me && !in_different_processes(me, tid));
         drop(tell);
         living.join().expect("thread");
         let gone = thread.join().expect("thread");
-        assert!(!are_strangers(me, gone), "nothing is known of who is gone");
+        assert!(!in_different_processes(me, gone), "nothing is known of who is gone");
         let mut child = std::process::Command::new("sleep").arg("100").spawn().expect("sleep");
-        assert!(are_strangers(me, child.id()));
+        assert!(in_different_processes(me, child.id()));
         child.kill().expect("kill");
         child.wait().expect("wait");
     }

@@ -1,19 +1,26 @@
-//! Operations that change names and attributes, on read-write mounts. Each goes to the origin first; what the origin says is then entered into the namespace,
-//! and listings of the directories concerned are distrusted.
+//! Implements the operations that change names and attributes on read-write mounts.
+//!
+//! Each operation acquires its lease guards and applies the change at the origin. It then records
+//! the result in the namespace and invalidates the affected listings. It returns the guards, so
+//! that the caller can hold them until the reply is written.
+//!
+//! The kernel resends unanswered requests after a takeover. A [`TrackedRequest`] is *in doubt* if
+//! the previous mount process may already have applied it. Such a request skips the checks that its
+//! own first attempt would cause to fail.
 
-use super::Shared;
-use super::belief::{Beliefs, Permit};
-use super::failover::Once;
+use super::FsCore;
+use super::failover::TrackedRequest;
+use super::freshness::{LeaseContext, RequestGuards};
 use super::open::Opening;
-use super::removed::remove_parked;
-use super::room::ONE;
+use super::quota::ONE_FILE;
+use super::removed::remove_silly_renamed;
 use crate::kernel::{AttrOut, CreateOut, EntryOut, Owner, SetAttr, SetTime};
 use crate::namespace::{Inode, ROOT_ID};
 use crate::write::split;
 use bytes::Bytes;
-use efc_backend::tree::{Change, DynTree, New, NewNode, RenameMode, SetTime as OriginTime};
+use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode, SetTime as OriginTime};
 use efc_common::amount::Amount;
-use efc_common::lease::Want;
+use efc_common::lease::LeaseSpec;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::attempt;
@@ -21,30 +28,30 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-/// How long the kernel may take to look at a name again before somebody else may change it. If it
-/// finds another change, the application gets ESTALE.
-const AGAIN_PATIENCE: Duration = Duration::from_millis(20);
+/// How long to hold the leases while the kernel repeats a lookup. If another mount changes the name
+/// again before that lookup, the application gets ESTALE.
+const RELOOKUP_GRACE: Duration = Duration::from_millis(20);
 
 /// A name in a directory.
-pub(super) struct At {
+pub(super) struct NameInDir {
     pub(super) dir: Arc<Inode>,
     pub(super) name: Bytes,
 }
 
-impl Shared {
-    /// Enters a node that was just made or found under a name.
-    fn enter(&self, permit: &Permit, at: &At, node: &Node) -> (Arc<Inode>, EntryOut) {
-        self.entry(permit, &at.dir, (&at.name, node), permit.belief.seen())
+impl FsCore {
+    /// Adds a newly created or found node to the namespace and builds its entry for the kernel.
+    fn add_entry(&self, guards: &RequestGuards, at: &NameInDir, node: &Node) -> (Arc<Inode>, EntryOut) {
+        self.entry(guards, &at.dir, (&at.name, node), guards.freshness.seen())
     }
 
-    /// To make a name.
-    async fn to_make(&self, at: &At) -> Result<Permit> {
-        self.permit(&[], &|b| Ok(vec![self.change_names(b, &at.dir)?])).await
+    /// Acquires the guards for adding a name.
+    async fn guard_new_name(&self, at: &NameInDir) -> Result<RequestGuards> {
+        self.acquire(&[], &|b| Ok(vec![self.names_lease(b, &at.dir)?])).await
     }
 
-    /// We changed names of `dir`, and with them its times and link count. After an error nobody
-    /// knows which names it has now.
-    fn touched<T>(&self, dir: &Inode, outcome: &Result<T>) {
+    /// Invalidates a directory's listing and attributes after an attempt to change its names. An
+    /// error leaves the outcome unknown, so it also invalidates the individually cached names.
+    fn dir_changed<T>(&self, dir: &Inode, outcome: &Result<T>) {
         self.parts.directories.changed(dir);
         if let (Err(_), Some(state)) = (outcome, &dir.dir) {
             state.forget_names();
@@ -52,31 +59,38 @@ impl Shared {
         dir.expire();
     }
 
-    /// MKNOD, MKDIR, SYMLINK.
-    pub(super) async fn make(&self, at: At, new: NewNode, once: Once) -> Result<(EntryOut, Permit)> {
-        self.make_root(&at.dir).await?;
-        let permit = self.to_make(&at).await?;
-        if !once.is_in_doubt() && self.asks_first() && self.is_taken(&at, &permit).await? {
-            return Err(taken());
+    /// Handles MKNOD, MKDIR and SYMLINK.
+    pub(super) async fn create_node(
+        &self,
+        at: NameInDir,
+        new: NewNode,
+        request: TrackedRequest,
+    ) -> Result<(EntryOut, RequestGuards)> {
+        self.ensure_root(&at.dir).await?;
+        let guards = self.guard_new_name(&at).await?;
+        if !request.is_in_doubt() && self.needs_lookup_first() && self.is_taken(&at, &guards).await? {
+            return Err(already_exists());
         }
-        let room = self.room_for_one(&at.dir).await?;
-        let tree = once.begin(self, None)?;
-        let made = permit.within(tree.create(&at.dir.locator(), &at.name, &new)).await;
-        self.touched(&at.dir, &made);
+        let reservation = self.reserve_entry(&at.dir).await?;
+        let tree = request.begin(self, None)?;
+        let made = guards.while_valid(tree.create(&at.dir.locator(), &at.name, &new)).await;
+        self.dir_changed(&at.dir, &made);
         let mut node = made?;
-        room.settle(ONE);
-        if new.what == New::File && tree.drafts() {
-            // Nobody has it open, so nobody would close it.
+        reservation.commit(ONE_FILE);
+        if new.kind == NewKind::File && tree.stages_changes() {
+            // A new object is normally uploaded on close, but MKNOD does not open the file.
             let file = tree.open(&node.locator, true).await?;
-            node = permit.within(file.sync(false)).await?;
+            node = guards.while_valid(file.sync(false)).await?;
         }
-        Ok((self.enter(&permit, &at, &node).1, permit))
+        Ok((self.add_entry(&guards, &at, &node).1, guards))
     }
 
-    /// Makes the directory of a bucket that is mounted, if it is not there yet. It comes into being
-    /// with its first file, and mounts of the directories above have to see that as any new name.
-    async fn make_root(&self, dir: &Inode) -> Result<()> {
-        let Some(beliefs) = self.beliefs.as_ref().filter(|_| dir.id == ROOT_ID && self.has_drafts()) else {
+    /// Creates the mounted directory of a bucket if it does not exist yet.
+    ///
+    /// The first file would create the directory implicitly. It is created under leases on its
+    /// ancestors instead, so that mounts of those ancestors see the new name.
+    async fn ensure_root(&self, dir: &Inode) -> Result<()> {
+        let Some(leasing) = self.leasing.as_ref().filter(|_| dir.id == ROOT_ID && self.stages_writes()) else {
             return Ok(());
         };
         let make = async || {
@@ -85,8 +99,8 @@ impl Shared {
             while !below.is_empty() {
                 let (above, name) = split(&below);
                 match self.parts.source.lookup(&above, &name).await {
-                    Err(e) if e.is(Kind::NotFound) => wants.push(Want::change(beliefs.key_of(&above)?)),
-                    // An access key may be for this directory alone.
+                    Err(e) if e.is(Kind::NotFound) => wants.push(LeaseSpec::change(leasing.key_of(&above)?)),
+                    // The access key may be restricted to the mounted directory.
                     Err(e) if !e.is(Kind::PermissionDenied) => return Err(e),
                     _ => break,
                 }
@@ -95,28 +109,33 @@ impl Shared {
             if wants.is_empty() {
                 return Ok(());
             }
-            self.wait(beliefs, wants).await?.within(self.tree()?.keep_root()).await
+            self.wait_for_leases(leasing, wants).await?.while_valid(self.tree()?.keep_root()).await
         };
-        self.root_is_there.get_or_try_init(make).await.copied()
+        self.root_exists.get_or_try_init(make).await.copied()
     }
 
-    /// An object store learns of a new file when it is closed, and does not tell whether what is
-    /// removed was there. So the name is looked up first. Only a lease makes the answer last.
-    fn asks_first(&self) -> bool {
-        self.beliefs.is_some() && self.has_drafts()
+    /// Returns whether a name must be looked up before it is created or removed.
+    ///
+    /// An object store sees a new file only on close, and does not report whether a deleted object
+    /// existed. The result of the lookup stays valid only under a lease.
+    fn needs_lookup_first(&self) -> bool {
+        self.leasing.is_some() && self.stages_writes()
     }
 
-    async fn is_taken(&self, at: &At, permit: &Permit) -> Result<bool> {
-        Ok(self.parts.directories.find(&at.dir, &at.name, permit.belief).await?.node.is_some())
+    async fn is_taken(&self, at: &NameInDir, guards: &RequestGuards) -> Result<bool> {
+        Ok(self.parts.directories.find(&at.dir, &at.name, guards.freshness).await?.node.is_some())
     }
 
-    /// Does the origin have a file that would be created? Without leases, what is remembered here may
-    /// be as old as the `ttl`, and somebody else's file must not be taken for a new one.
-    async fn is_there(&self, at: &At, permit: &Permit) -> Result<bool> {
-        if self.asks_first() {
-            return self.is_taken(at, permit).await;
+    /// Returns whether an object store already has the file that is about to be created. Other
+    /// origins detect the conflict themselves.
+    ///
+    /// Without leases, this bypasses the cache, which may be as old as the `ttl`. Another client's
+    /// file must not be mistaken for a new one.
+    async fn object_exists(&self, at: &NameInDir, guards: &RequestGuards) -> Result<bool> {
+        if self.needs_lookup_first() {
+            return self.is_taken(at, guards).await;
         }
-        if !self.has_drafts() {
+        if !self.stages_writes() {
             return Ok(false);
         }
         match self.parts.source.lookup(&at.dir.locator(), &at.name).await {
@@ -125,51 +144,58 @@ impl Shared {
         }
     }
 
-    /// CREATE: makes the file and opens it.
+    /// Handles CREATE, which creates a file and opens it.
     ///
-    /// The kernel asks for this when it believes that there is no such name, and checks no permission
-    /// on the file that comes back. So a file that turns out to exist is never opened here: ESTALE makes
-    /// the kernel look the name up, check, and open it as any other file.
-    pub(super) async fn create(&self, at: At, new: NewNode, how: Opening, once: Once) -> Result<(CreateOut, Permit)> {
-        self.make_root(&at.dir).await?;
-        let permit = self.to_create(&at).await?;
+    /// The kernel sends CREATE when it assumes that the name is free, and does not check the
+    /// permissions of the returned file. An existing file must therefore not be opened here.
+    /// Returning ESTALE makes the kernel look the name up, check permissions and open the file
+    /// normally.
+    pub(super) async fn create(
+        &self,
+        at: NameInDir,
+        new: NewNode,
+        how: Opening,
+        request: TrackedRequest,
+    ) -> Result<(CreateOut, RequestGuards)> {
+        self.ensure_root(&at.dir).await?;
+        let guards = self.guard_create(&at).await?;
         let must_be_new = how.flags & libc::O_EXCL != 0;
-        let sure = !(once.is_in_doubt() && must_be_new);
-        let is_taken = sure && self.is_there(&at, &permit).await?;
-        let room = self.room_for_one(&at.dir).await?;
-        let tree = once.begin(self, None)?;
+        let sure = !(request.is_in_doubt() && must_be_new);
+        let is_taken = sure && self.object_exists(&at, &guards).await?;
+        let reservation = self.reserve_entry(&at.dir).await?;
+        let tree = request.begin(self, None)?;
         let made = match is_taken {
-            true => Err(taken()),
-            false => permit.within(tree.create(&at.dir.locator(), &at.name, &new)).await,
+            true => Err(already_exists()),
+            false => guards.while_valid(tree.create(&at.dir.locator(), &at.name, &new)).await,
         };
-        self.touched(&at.dir, &made);
+        self.dir_changed(&at.dir, &made);
         if made.is_ok() {
-            room.settle(ONE);
+            reservation.commit(ONE_FILE);
         }
         let mut node = match made {
             Err(e) if e.is(Kind::AlreadyExists) && !must_be_new => {
-                let there = match once.is_in_doubt() {
+                let there = match request.is_in_doubt() {
                     true => Some(self.parts.source.lookup(&at.dir.locator(), &at.name).await?),
                     false => None,
                 };
-                match there.filter(|node| may_be_made_as(node, &new)) {
+                match there.filter(|node| matches_new_file(node, &new)) {
                     Some(node) => node,
-                    None => return Err(self.begin_again(&at.dir, permit)),
+                    None => return Err(self.retry_lookup(&at.dir, guards)),
                 }
             }
             other => other?,
         };
         if node.attr.kind != FileKind::File {
-            return Err(taken());
+            return Err(already_exists());
         }
-        // The mode of a new file may forbid what its creator may do: it is opened by us.
+        // The creator gets the requested access even if the new file's mode forbids it.
         let write = how.writes();
         let file = tree.open(&node.locator, write).await?;
         if !write && let Some(made) = file.close().await? {
-            // Closing a handle that cannot write says nothing to a draft.
+            // Closing a read-only handle does not flush, so the new file was flushed here.
             node = made;
         }
-        let (inode, mut entry) = self.enter(&permit, &at, &node);
+        let (inode, mut entry) = self.add_entry(&guards, &at, &node);
         let how = Opening { direct: self.is_direct(&inode, how), ..how };
         if how.reads_directly() {
             entry.attr_ttl = Duration::ZERO;
@@ -178,195 +204,210 @@ impl Shared {
             Some(shared) => shared,
             None => file,
         };
-        Ok((CreateOut { entry, open: self.opened(&inode, how, file) }, permit))
+        Ok((CreateOut { entry, open: self.register_handle(&inode, how, file) }, guards))
     }
 
-    /// The kernel decided by what is no longer so. The error makes it look again and decide anew, once;
-    /// until then nobody else gets to change the names of `dir`.
-    fn begin_again(&self, dir: &Inode, permit: Permit) -> Error {
+    /// Returns an ESTALE error, which makes the kernel repeat its lookup and retry once. `guards`
+    /// are held briefly, so that no other mount changes `dir` before the retry.
+    fn retry_lookup(&self, dir: &Inode, guards: RequestGuards) -> Error {
         self.parts.directories.forget(dir);
         self.parts.tasks.spawn(async move {
-            tokio::time::sleep(AGAIN_PATIENCE).await;
-            drop(permit);
+            tokio::time::sleep(RELOOKUP_GRACE).await;
+            drop(guards);
         });
-        Error::new(Kind::Stale, "it has changed at the origin since it was looked up")
+        Error::new(Kind::Stale, "the file has changed at the origin since it was looked up")
     }
 
-    /// Checks that the kernel has decided by what `inode` is now: its name may lead elsewhere, and its
-    /// owner and mode may be others. What is changed past EFC, or without leases, is known here only
-    /// from as long ago as the `ttl`.
+    /// Verifies that the kernel based its permission check on the current name, owner and mode of
+    /// `inode`. Changes made outside EFC or without leases can otherwise go unnoticed for the
+    /// `ttl`.
     ///
     /// # Errors
-    /// [`Kind::Stale`] if something has changed, which makes the kernel look again and decide anew.
-    pub(super) async fn check_permissions(&self, inode: &Arc<Inode>, permit: &Permit) -> Result<()> {
+    /// Returns [`Kind::Stale`] if any of them has changed, which makes the kernel check again.
+    pub(super) async fn check_permissions(&self, inode: &Arc<Inode>, guards: &RequestGuards) -> Result<()> {
         let permissions = || {
             let attr = inode.attr();
             (attr.mode, attr.uid, attr.gid)
         };
         let before = permissions();
-        if self.is_in_its_place(inode, permit.belief).await? && permissions() == before {
+        if self.revalidate(inode, guards.freshness).await? && permissions() == before {
             return Ok(());
         }
         let dir = inode.dentry().map_or_else(|| inode.clone(), |d| d.parent);
-        Err(self.begin_again(&dir, Permit::none()))
+        Err(self.retry_lookup(&dir, RequestGuards::none()))
     }
 
-    /// As [`Shared::check_permissions`], for what is removed or replaced: in a sticky directory that
-    /// depends on the owners of both.
-    async fn check_sticky(&self, at: &At, permit: &Permit) -> Result<()> {
-        if self.beliefs.is_some() || at.dir.attr().mode.is_none_or(|mode| mode & libc::S_ISVTX == 0) {
+    /// Runs [`FsCore::check_permissions`] on a sticky directory and its entry, if the mount has no
+    /// leases. The right to remove or replace the entry depends on the owners of both.
+    async fn check_sticky(&self, at: &NameInDir, guards: &RequestGuards) -> Result<()> {
+        if self.leasing.is_some() || at.dir.attr().mode.is_none_or(|mode| mode & libc::S_ISVTX == 0) {
             return Ok(());
         }
-        self.check_permissions(&at.dir, permit).await?;
+        self.check_permissions(&at.dir, guards).await?;
         match self.parts.namespace.child(&at.dir, &at.name) {
-            Some(inode) => self.check_permissions(&inode, permit).await,
+            Some(inode) => self.check_permissions(&inode, guards).await,
             None => Ok(()),
         }
     }
 
-    /// LINK.
-    pub(super) async fn link(&self, inode: &Arc<Inode>, at: At, once: Once) -> Result<(EntryOut, Permit)> {
-        let needs = |b: &Beliefs| {
-            let mut wants = self.change_node(b, inode)?;
-            wants.push(self.change_names(b, &at.dir)?);
+    /// Handles LINK.
+    pub(super) async fn link(
+        &self,
+        inode: &Arc<Inode>,
+        at: NameInDir,
+        request: TrackedRequest,
+    ) -> Result<(EntryOut, RequestGuards)> {
+        let needs = |b: &LeaseContext| {
+            let mut wants = self.inode_leases(b, inode)?;
+            wants.push(self.names_lease(b, &at.dir)?);
             Ok(wants)
         };
         self.check_same_volume(inode, &at.dir)?;
-        let permit = self.permit(std::slice::from_ref(inode), &needs).await?;
-        let change = inode.begin();
+        let guards = self.acquire(std::slice::from_ref(inode), &needs).await?;
+        let change = inode.begin_change();
         let (file, dir) = (inode.locator(), at.dir.locator());
-        let linked = permit.within(once.begin(self, None)?.link(&file, &dir, &at.name)).await;
-        self.touched(&at.dir, &linked);
+        let linked = guards.while_valid(request.begin(self, None)?.link(&file, &dir, &at.name)).await;
+        self.dir_changed(&at.dir, &linked);
         let node = linked?;
-        change.finish(node.clone(), permit.belief.ttl);
+        change.finish(node.clone(), guards.freshness.ttl);
         self.parts.namespace.note_links(inode, &node.attr);
-        let entry = self.enter(&permit, &at, &node).1;
-        if self.beliefs.is_some() {
-            // With its second name it is leased by itself.
-            inode.doubt();
+        let entry = self.add_entry(&guards, &at, &node).1;
+        if self.leasing.is_some() {
+            // A hard-linked file has its own lease key, so the old lease no longer covers it.
+            inode.invalidate();
         }
-        Ok((entry, permit))
+        Ok((entry, guards))
     }
 
-    /// To change what has a name, and the name.
-    fn change_at(&self, b: &Beliefs, at: &At) -> Result<Vec<Want>> {
-        let mut wants = self.change_named(b, &at.dir, &at.name)?;
-        wants.push(self.change_names(b, &at.dir)?);
+    /// Returns the leases needed to change both a name and the node that it refers to.
+    fn entry_leases(&self, b: &LeaseContext, at: &NameInDir) -> Result<Vec<LeaseSpec>> {
+        let mut wants = self.child_leases(b, &at.dir, &at.name)?;
+        wants.push(self.names_lease(b, &at.dir)?);
         Ok(wants)
     }
 
-    async fn to_change_name(&self, at: &At) -> Result<Permit> {
-        self.permit(&self.file_at(&at.dir, &at.name), &|b| self.change_at(b, at)).await
+    async fn guard_name_change(&self, at: &NameInDir) -> Result<RequestGuards> {
+        self.acquire(&self.file_at(&at.dir, &at.name), &|b| self.entry_leases(b, at)).await
     }
 
-    /// To make a file of this name, or find one, and open it.
-    async fn to_create(&self, at: &At) -> Result<Permit> {
-        let needs = |b: &Beliefs| {
-            let mut wants = self.change_at(b, at)?;
-            wants.extend(b.to_open_at(&self.parts.namespace, &at.dir, &at.name));
+    /// Acquires the guards for creating and opening a file.
+    async fn guard_create(&self, at: &NameInDir) -> Result<RequestGuards> {
+        let needs = |b: &LeaseContext| {
+            let mut wants = self.entry_leases(b, at)?;
+            wants.extend(b.open_lease_at(&self.parts.namespace, &at.dir, &at.name));
             Ok(wants)
         };
-        self.permit(&self.file_at(&at.dir, &at.name), &needs).await
+        self.acquire(&self.file_at(&at.dir, &at.name), &needs).await
     }
 
-    /// To remove a file, also one that others have open.
-    async fn to_remove_file(&self, at: &At) -> Result<Permit> {
-        let needs = |b: &Beliefs| {
-            let mut wants = self.change_at(b, at)?;
-            wants.extend(b.to_take_name(&self.parts.namespace, &at.dir, &at.name));
+    /// Acquires the guards for removing a file, which other mounts may have open.
+    async fn guard_unlink(&self, at: &NameInDir) -> Result<RequestGuards> {
+        let needs = |b: &LeaseContext| {
+            let mut wants = self.entry_leases(b, at)?;
+            wants.extend(b.unlink_lease(&self.parts.namespace, &at.dir, &at.name));
             Ok(wants)
         };
-        self.permit(&self.file_at(&at.dir, &at.name), &needs).await
+        self.acquire(&self.file_at(&at.dir, &at.name), &needs).await
     }
 
-    /// To rename.
-    async fn to_rename(&self, from: &At, to: &At) -> Result<Permit> {
-        let needs = |b: &Beliefs| {
+    async fn guard_rename(&self, from: &NameInDir, to: &NameInDir) -> Result<RequestGuards> {
+        let needs = |b: &LeaseContext| {
             let mut wants = Vec::new();
             for at in [from, to] {
-                wants.push(self.change_names(b, &at.dir)?);
-                wants.extend(self.change_named(b, &at.dir, &at.name)?);
-                wants.extend(self.change_below(b, &at.dir, &at.name)?);
+                wants.push(self.names_lease(b, &at.dir)?);
+                wants.extend(self.child_leases(b, &at.dir, &at.name)?);
+                wants.extend(self.subtree_leases(b, &at.dir, &at.name)?);
             }
-            wants.extend(b.to_take_name(&self.parts.namespace, &to.dir, &to.name));
+            wants.extend(b.unlink_lease(&self.parts.namespace, &to.dir, &to.name));
             Ok(wants)
         };
         let mut files = self.file_at(&from.dir, &from.name);
         files.extend(self.file_at(&to.dir, &to.name));
-        self.permit(&files, &needs).await
+        self.acquire(&files, &needs).await
     }
 
-    /// UNLINK and RMDIR.
-    pub(super) async fn remove(&self, at: At, directory: bool, once: Once) -> Result<((), Permit)> {
-        let permit = if directory { self.to_change_name(&at).await? } else { self.to_remove_file(&at).await? };
-        if !once.is_in_doubt() && self.asks_first() && !self.is_taken(&at, &permit).await? {
-            return Err(Error::new(Kind::NotFound, "there is nothing of this name any more"));
+    /// Handles UNLINK and RMDIR.
+    pub(super) async fn remove(
+        &self,
+        at: NameInDir,
+        directory: bool,
+        request: TrackedRequest,
+    ) -> Result<((), RequestGuards)> {
+        let guards = if directory { self.guard_name_change(&at).await? } else { self.guard_unlink(&at).await? };
+        if !request.is_in_doubt() && self.needs_lookup_first() && !self.is_taken(&at, &guards).await? {
+            return Err(Error::new(Kind::NotFound, "the name no longer exists"));
         }
-        if !once.is_in_doubt() {
-            self.check_sticky(&at, &permit).await?;
+        if !request.is_in_doubt() {
+            self.check_sticky(&at, &guards).await?;
         }
         if directory {
             self.check_no_volume(&at)?;
         }
-        let weight = self.weight_at(&at);
+        let freed = self.freed_usage_at(&at);
         let known = self.parts.namespace.child(&at.dir, &at.name);
         let open = known.as_ref().filter(|i| !directory && self.files.is_open(i.id));
         if let Some(inode) = open {
             self.keep_file(inode.id);
         }
-        let tree = once.begin(self, None)?;
+        let tree = request.begin(self, None)?;
         let removed = match open {
             Some(inode) if !tree.keeps_removed() && inode.attr().nlink < 2 => {
-                self.park(&tree, &permit, &at, inode).await
+                self.silly_rename(&tree, &guards, &at, inode).await
             }
-            _ => permit.within(tree.remove(&at.dir.locator(), &at.name, directory)).await,
+            _ => guards.while_valid(tree.remove(&at.dir.locator(), &at.name, directory)).await,
         };
         let removed = match removed {
-            Err(e) if directory && e.is(Kind::NotEmpty) && self.forgets_removed() => {
+            Err(e) if directory && e.is(Kind::NotEmpty) && self.needs_silly_rename() => {
                 match self.clear_hidden(&tree, &at).await {
-                    Ok(true) => permit.within(tree.remove(&at.dir.locator(), &at.name, directory)).await,
+                    Ok(true) => guards.while_valid(tree.remove(&at.dir.locator(), &at.name, directory)).await,
                     _ => Err(e),
                 }
             }
             other => other,
         };
-        self.touched(&at.dir, &removed);
+        self.dir_changed(&at.dir, &removed);
         match removed {
-            // Put aside by the predecessor.
-            Err(e) if e.is(Kind::NotFound) && once.is_in_doubt() => {}
+            // The previous mount process already silly-renamed the file.
+            Err(e) if e.is(Kind::NotFound) && request.is_in_doubt() => {}
             Err(e) if e.is(Kind::Stale) && self.parts.directories.is_removed(&at.dir).await => {
-                return Err(Error::new(Kind::NotFound, "others have removed the directory").caused_by(e));
+                return Err(Error::new(Kind::NotFound, "another client has removed the directory").caused_by(e));
             }
             other => other?,
         }
-        self.removed_from(&at.dir, weight);
+        self.credit_removal(&at.dir, freed);
         let gone = self.parts.namespace.removed(&at.dir, &at.name, |dir, name| tree.child(dir, name));
         if let Some(inode) = gone {
-            // Its link count and change time are others now, and so may be what it is leased by.
-            inode.doubt();
+            // The link count and ctime have changed, and the lease key may have changed too.
+            inode.invalidate();
         }
-        Ok(((), permit))
+        Ok(((), guards))
     }
 
-    /// RENAME.
-    pub(super) async fn rename(&self, from: At, to: At, flags: u32, once: Once) -> Result<((), Permit)> {
+    /// Handles RENAME.
+    pub(super) async fn rename(
+        &self,
+        from: NameInDir,
+        to: NameInDir,
+        flags: u32,
+        request: TrackedRequest,
+    ) -> Result<((), RequestGuards)> {
         let mode = match flags {
             0 => RenameMode::Replace,
             libc::RENAME_NOREPLACE => RenameMode::NoReplace,
             libc::RENAME_EXCHANGE => RenameMode::Exchange,
-            _ => return Err(Error::new(Kind::Invalid, "this way of renaming is not offered")),
+            _ => return Err(Error::new(Kind::Invalid, "unsupported rename flags")),
         };
-        let permit = self.to_rename(&from, &to).await?;
-        if self.was_renamed(&once) {
-            self.touched(&from.dir, &Ok(()));
-            self.touched(&to.dir, &Ok(()));
-            return Ok(((), permit));
+        let guards = self.guard_rename(&from, &to).await?;
+        if self.was_renamed(&request) {
+            self.dir_changed(&from.dir, &Ok(()));
+            self.dir_changed(&to.dir, &Ok(()));
+            return Ok(((), guards));
         }
         self.check_one_volume(&from, &to)?;
-        let replaced = if mode == RenameMode::Replace { self.weight_at(&to) } else { Amount::ZERO };
-        if !once.is_in_doubt() {
-            self.check_sticky(&from, &permit).await?;
-            self.check_sticky(&to, &permit).await?;
+        let replaced = if mode == RenameMode::Replace { self.freed_usage_at(&to) } else { Amount::ZERO };
+        if !request.is_in_doubt() {
+            self.check_sticky(&from, &guards).await?;
+            self.check_sticky(&to, &guards).await?;
         }
         let (from_dir, to_dir) = (from.dir.locator(), to.dir.locator());
         let target = self.parts.namespace.child(&to.dir, &to.name);
@@ -374,10 +415,10 @@ impl Shared {
             self.keep_file(t.id);
         }
         let moved = self.parts.namespace.child(&from.dir, &from.name).filter(|i| i.dir.is_some()).map(|i| i.locator());
-        let tree = self.begin_rename(&once, (&from, &to), mode)?;
+        let tree = self.begin_rename(&request, (&from, &to), mode)?;
         let kept = match &target {
             Some(t) if mode == RenameMode::Replace && !tree.keeps_removed() && self.files.is_open(t.id) => {
-                self.keep_replaced(&tree, &permit, t, &to_dir).await?
+                self.keep_replaced(&tree, &guards, t, &to_dir).await?
             }
             _ => None,
         };
@@ -387,41 +428,50 @@ impl Shared {
             }
         };
         let renamed = tree.rename_then((&from_dir, &from.name), (&to_dir, &to.name), mode, &enter);
-        let renamed = permit.within(renamed).await;
-        self.touched(&from.dir, &renamed);
-        self.touched(&to.dir, &renamed);
+        let renamed = guards.while_valid(renamed).await;
+        self.dir_changed(&from.dir, &renamed);
+        self.dir_changed(&to.dir, &renamed);
         let node = match (renamed, kept, &target) {
-            (Ok(node), Some(parked), Some(t)) => {
-                self.parked(&tree, t, &parked, true).await?;
+            (Ok(node), Some(hidden), Some(t)) => {
+                self.finish_silly_rename(&tree, t, &hidden, true).await?;
                 node
             }
-            (Err(e), Some(parked), Some(t)) => {
-                // The second name is not needed; that it may stay until the file is closed is the lesser evil.
-                let _ = remove_parked(&tree, &parked).await;
-                let _ = self.parked(&tree, t, &parked, false).await;
+            (Err(e), Some(hidden), Some(t)) => {
+                // The hidden link is no longer needed. If removing it fails, it stays until the
+                // file is closed.
+                let _ = remove_silly_renamed(&tree, &hidden).await;
+                let _ = self.finish_silly_rename(&tree, t, &hidden, false).await;
                 return Err(e);
             }
             (outcome, ..) => outcome?,
         };
-        self.removed_from(&to.dir, replaced);
+        self.credit_removal(&to.dir, replaced);
         if mode == RenameMode::Exchange {
             let back = self.parts.source.lookup(&from_dir, &from.name).await?;
             self.parts.namespace.exchanged((&from.dir, &from.name, back.locator), (&to.dir, &to.name, node.locator));
         } else if let Some(moved) = moved {
-            self.tell_renamed(moved, node.locator, (&to.dir, &to.name)).await;
+            self.announce_rename(moved, node.locator, (&to.dir, &to.name)).await;
         }
         if let Some(t) = target {
-            t.doubt();
+            t.invalidate();
         }
         if let Some(moved) = self.parts.namespace.child(&to.dir, &to.name) {
-            // Renaming changes the change time, hence the version.
-            moved.doubt();
+            // A rename updates the ctime, and therefore the version.
+            moved.invalidate();
         }
-        Ok(((), permit))
+        Ok(((), guards))
     }
 
-    /// A rename is about to be made. The predecessor's attempt was not made when this process began ([`Shared::was_renamed`]), but may have been since.
-    fn begin_rename(&self, once: &Once, (from, to): (&At, &At), mode: RenameMode) -> Result<DynTree> {
+    /// Records a rename attempt for failover and returns the tree to run it on.
+    ///
+    /// An attempt by the previous process had not taken effect at takeover (see
+    /// [`FsCore::was_renamed`]), but may have reached the origin since.
+    fn begin_rename(
+        &self,
+        request: &TrackedRequest,
+        (from, to): (&NameInDir, &NameInDir),
+        mode: RenameMode,
+    ) -> Result<DynTree> {
         let moved = self.parts.namespace.child(&from.dir, &from.name);
         let what = attempt::Rename {
             from: from.dir.id,
@@ -431,11 +481,16 @@ impl Shared {
             fileid: moved.map_or(0, |i| i.attr().fileid),
             exchange: mode == RenameMode::Exchange,
         };
-        once.begin(self, Some(attempt::What::Rename(what)))
+        request.begin(self, Some(attempt::What::Rename(what)))
     }
 
-    /// SETATTR.
-    pub(super) async fn set_attr(&self, inode: &Arc<Inode>, set: SetAttr, once: Once) -> Result<(AttrOut, Permit)> {
+    /// Handles SETATTR.
+    pub(super) async fn set_attr(
+        &self,
+        inode: &Arc<Inode>,
+        set: SetAttr,
+        request: TrackedRequest,
+    ) -> Result<(AttrOut, RequestGuards)> {
         let change = Change {
             mode: set.mode.map(|m| m & 0o7777),
             uid: set.uid,
@@ -447,44 +502,46 @@ impl Shared {
         if change == Change::default() {
             return self.getattr(inode).await;
         }
-        self.make_root(inode).await?;
-        let (used, waits) = (inode.used(), usize::from(change.size.is_some()));
-        used.waiting_lengths.fetch_add(waits, SeqCst);
-        self.crossed.notify_waiters();
-        let permit = self.to_change(inode).await;
-        used.waiting_lengths.fetch_sub(waits, SeqCst);
-        let permit = permit?;
-        let _alone = if change.size.is_some() { self.alone(inode).await } else { None };
-        let room = match change.size {
-            Some(size) => Some(self.room_to_grow(inode, inode.size(), size).await?),
+        self.ensure_root(inode).await?;
+        let (active, waits) = (inode.active(), usize::from(change.size.is_some()));
+        active.waiting_resizes.fetch_add(waits, SeqCst);
+        self.page_activity.notify_waiters();
+        let guards = self.guard_change(inode).await;
+        active.waiting_resizes.fetch_sub(waits, SeqCst);
+        let guards = guards?;
+        let _content_lock = if change.size.is_some() { self.lock_content(inode).await } else { None };
+        let reservation = match change.size {
+            Some(size) => Some(self.reserve_growth(inode, inode.size(), size).await?),
             None => None,
         };
-        let tree = once.begin(self, None)?;
-        let guard = inode.begin();
+        let tree = request.begin(self, None)?;
+        let guard = inode.begin_change();
         let node = match self.files.direct(inode) {
-            Some(file) if file_can(&change) || inode.is_nameless() => permit.within(file.set_attr(&change)).await?,
-            _ => permit.within(tree.set_attr(&inode.locator(), &change)).await?,
+            Some(file) if needs_open_file(&change) || inode.is_nameless() => {
+                guards.while_valid(file.set_attr(&change)).await?
+            }
+            _ => guards.while_valid(tree.set_attr(&inode.locator(), &change)).await?,
         };
-        if let Some(room) = room {
-            room.settle(&node);
+        if let Some(reservation) = reservation {
+            reservation.commit(&node);
         }
-        guard.finish(node, permit.belief.ttl);
-        Ok((self.attr_out(inode, &permit), permit))
+        guard.finish(node, guards.freshness.ttl);
+        Ok((self.attr_out(inode, &guards), guards))
     }
 }
 
-/// Can `node` be what a predecessor made by this very request?
-fn may_be_made_as(node: &Node, new: &NewNode) -> bool {
+/// Returns whether the previous mount process could have created `node` for the request `new`.
+fn matches_new_file(node: &Node, new: &NewNode) -> bool {
     let (attr, mode) = (&node.attr, node.attr.mode.map(|mode| mode & 0o777));
     attr.kind == FileKind::File && attr.size == 0 && attr.uid == Some(new.uid) && mode == Some(new.mode & 0o777)
 }
 
-fn taken() -> Error {
-    Error::new(Kind::AlreadyExists, "there is something of this name")
+fn already_exists() -> Error {
+    Error::new(Kind::AlreadyExists, "the name already exists")
 }
 
-/// Changes of the content go through the open file, so that they keep their order with its writes.
-fn file_can(change: &Change) -> bool {
+/// Returns whether a change must go through the open file to stay ordered with its writes.
+fn needs_open_file(change: &Change) -> bool {
     change.size.is_some() || change.mtime.is_some()
 }
 
@@ -495,18 +552,18 @@ fn origin_time(t: SetTime) -> OriginTime {
     }
 }
 
-/// What MKNOD asks for.
+/// Converts the arguments of MKNOD to a description of the new node.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for a type that is none.
+/// Returns [`Kind::Invalid`] if `mode` has a file type that MKNOD cannot create.
 pub(super) fn new_special(mode: u32, rdev: u32, owner: Owner) -> Result<NewNode> {
     let what = match mode & libc::S_IFMT {
-        0 | libc::S_IFREG => New::File,
-        libc::S_IFIFO => New::Fifo,
-        libc::S_IFSOCK => New::Socket,
-        libc::S_IFCHR => New::CharDevice(rdev),
-        libc::S_IFBLK => New::BlockDevice(rdev),
-        _ => return Err(Error::new(Kind::Invalid, "no such type of file")),
+        0 | libc::S_IFREG => NewKind::File,
+        libc::S_IFIFO => NewKind::Fifo,
+        libc::S_IFSOCK => NewKind::Socket,
+        libc::S_IFCHR => NewKind::CharDevice(rdev),
+        libc::S_IFBLK => NewKind::BlockDevice(rdev),
+        _ => return Err(Error::new(Kind::Invalid, "invalid file type")),
     };
-    Ok(NewNode { what, mode: mode & 0o7777, uid: owner.uid, gid: owner.gid })
+    Ok(NewNode { kind: what, mode: mode & 0o7777, uid: owner.uid, gid: owner.gid })
 }

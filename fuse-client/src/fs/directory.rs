@@ -1,14 +1,20 @@
-//! Names in directories: from a fresh snapshot if there is one, else from the workers' shared listings (object stores) or the origin
-//! (NAS, `file`).
+//! Caches directory listings and resolves names for LOOKUP and READDIR.
 //!
-//! On a read-write mount of an object store a listing is never thrown away for a change of our own: the tree's overlay corrects it, however old it is. And what a listing
-//! does not tell (modes, owners, symbolic links) is asked for when a name is looked up, not for all names of a directory.
-//! For read-only mounts, the workers have already asked for most of it.
+//! A listing is an immutable snapshot of a directory. On a cache miss, listings of object stores
+//! come from the workers, which share them between mounts. Other listings (NAS, `file`) come from
+//! the origin.
+//!
+//! A read-write mount of an object store keeps a listing after its own changes. The tree records
+//! those changes in an *overlay*, which corrects a listing of any age.
+//!
+//! Object listings can lack modes, owners and symbolic link types. These are fetched for one name
+//! at a time, when it is looked up. For read-only mounts, the workers have already fetched most of
+//! them.
 
 use crate::namespace::listing::Listing;
-use crate::namespace::{Belief, DirState, Inode, ROOT_ID, Seen};
+use crate::namespace::{DirState, Freshness, Inode, ROOT_ID, Seen};
 use crate::read::source::DataSource;
-use crate::write::OWN_PREFIX;
+use crate::write::RESERVED_PREFIX;
 use bytes::Bytes;
 use efc_backend::tree::DynTree;
 use efc_common::node::{Entry, FileKind, Node};
@@ -19,33 +25,34 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// After a file turned out stale its directory is listed anew, but not more often than this.
+/// The minimum interval at which stale files cause their directory to be listed again.
 const RELIST_PAUSE: Duration = Duration::from_secs(1);
-/// Refreshed directories that are remembered one by one.
+/// The maximum number of refreshed directories that are tracked individually.
 const REFRESHED_MAX: usize = 1024;
 
-/// A name's answer and how long it may be believed.
-pub struct Found {
-    /// The node, `None`: there is no such name.
+/// The result of a lookup.
+pub struct LookupResult {
+    /// The node, or `None` if the name does not exist.
     pub node: Option<Node>,
-    /// What the answer is worth.
+    /// When the result was fetched and how long it is valid.
     pub seen: Seen,
 }
 
-/// Listings of the directories in use.
+/// The cache of directory listings.
 pub struct Directories {
     source: Arc<DataSource>,
     tree: Option<DynTree>,
-    /// Swapped for another when its size changes; whoever uses it holds the lock, so that nothing is dropped from the one and found in the other.
-    cache: RwLock<Cache<u64, Kept>>,
+    /// Listings by inode id. A resize replaces the whole cache. Every access holds the lock, so an
+    /// invalidation cannot go to one cache while lookups use the other.
+    cache: RwLock<Cache<u64, CachedListing>>,
     ttl: Duration,
     refreshed: Mutex<Vec<Refreshed>>,
 }
 
-/// A directory that was refreshed.
+/// Marks the listings of a directory that were fetched before `at` as stale.
 struct Refreshed {
     locator: Bytes,
-    /// Where locators are paths: and everything below.
+    /// Whether descendants are included. This works only if locators are paths.
     below: bool,
     at: Instant,
 }
@@ -56,30 +63,31 @@ impl Refreshed {
     }
 }
 
-/// A listing and the locator it is of: a directory that was renamed has another one.
-type Kept = (Bytes, Arc<Listing>);
+/// A listing and the locator that it was fetched from. A rename can change a directory's locator.
+type CachedListing = (Bytes, Arc<Listing>);
 
-fn cache(bytes: u64) -> Cache<u64, Kept> {
-    let weigh = |_: &u64, (_, l): &Kept| u32::try_from(l.bytes() + 256).unwrap_or(u32::MAX);
+fn cache(bytes: u64) -> Cache<u64, CachedListing> {
+    let weigh = |_: &u64, (_, l): &CachedListing| u32::try_from(l.bytes() + 256).unwrap_or(u32::MAX);
     Cache::builder().weigher(weigh).max_capacity(bytes).build()
 }
 
 impl Directories {
-    /// A cache of at most `bytes` of listings, each believed for `ttl` after the origin was asked. `tree`: what changes the names, if the mount may.
+    /// Creates a cache for up to `bytes` of listings, each valid for `ttl` after it was fetched.
+    /// `tree` is `None` on a read-only mount.
     pub fn new(source: Arc<DataSource>, tree: Option<DynTree>, bytes: u64, ttl: Duration) -> Self {
-        // Workers may have older listings, made for other mounts. A new mount does not use them.
+        // A new mount must not use older listings that workers fetched for other mounts.
         let begun = Refreshed { locator: Bytes::new(), below: true, at: Instant::now() };
         // Only a tree that keeps changes in this process has anything to add to listings.
         Directories {
             source,
-            tree: tree.filter(|t| t.drafts()),
+            tree: tree.filter(|t| t.stages_changes()),
             cache: RwLock::new(cache(bytes)),
             ttl,
             refreshed: Mutex::new(vec![begun]),
         }
     }
 
-    /// From now on at most `bytes` of listings: those there are now are asked for again.
+    /// Sets the capacity in bytes. Changing it discards all cached listings.
     pub fn resize(&self, bytes: u64) {
         let mut current = self.cache.write();
         if current.policy().max_capacity() != Some(bytes) {
@@ -87,56 +95,57 @@ impl Directories {
         }
     }
 
-    /// What listings leave over, bytes.
+    /// Returns the unused capacity in bytes.
     pub fn free_bytes(&self) -> u64 {
         let cache = self.cache.read();
         cache.policy().max_capacity().unwrap_or_default().saturating_sub(cache.weighted_size())
     }
 
-    /// A snapshot that may still be believed; of a tree with drafts to be corrected by [`Directories::corrected`].
+    /// Returns the cached listing if it is still valid, without applying the overlay.
     fn cached(&self, dir: &Inode) -> Option<Arc<Listing>> {
         let (locator, listing) = self.cache.read().get(&dir.id)?;
         let current = dir.locator();
         let replaced = self.tree.as_ref().and_then(|t| t.replaced(&current));
-        let asked = listing.seen().asked;
-        let believed = !listing.freshness().is_zero()
+        let asked = listing.seen().requested_at;
+        let valid = !listing.freshness().is_zero()
             && locator == current
             && replaced.is_none_or(|at| asked > at)
             && self.refreshed(&current).is_none_or(|at| asked >= at)
             && dir.dir.as_ref().is_some_and(|d| d.is_newer_than_changes(asked));
-        believed.then_some(listing)
+        valid.then_some(listing)
     }
 
-    /// The latest listing of a directory, however old it is.
+    /// Returns the cached listing of a directory, even if it is stale.
     pub fn latest(&self, dir: &Inode) -> Option<Arc<Listing>> {
         self.cache.read().get(&dir.id).map(|(_, listing)| listing)
     }
 
-    /// Is the name one of EFC's own, which are not shown?
-    fn is_own(&self, dir: &Inode, name: &[u8]) -> bool {
-        dir.id == ROOT_ID && name.starts_with(OWN_PREFIX) && self.source.shared_listing()
+    /// Returns whether `name` is internal to EFC and must be hidden.
+    fn is_internal(&self, dir: &Inode, name: &[u8]) -> bool {
+        dir.id == ROOT_ID && name.starts_with(RESERVED_PREFIX) && self.source.shared_listing()
     }
 
-    /// A listing with this mount's own changes.
-    fn corrected(&self, dir: &Inode, listing: Arc<Listing>) -> Arc<Listing> {
-        let asked = listing.seen().asked;
+    /// Applies this mount's own changes to a listing and removes internal names.
+    fn with_overlay(&self, dir: &Inode, listing: Arc<Listing>) -> Arc<Listing> {
+        let asked = listing.seen().requested_at;
         let changes = self.tree.as_ref().map_or(Vec::new(), |t| t.overlay(&dir.locator(), asked));
-        let has_own = dir.id == ROOT_ID && listing.names().any(|name| self.is_own(dir, &name));
+        let has_own = dir.id == ROOT_ID && listing.names().any(|name| self.is_internal(dir, &name));
         if changes.is_empty() && !has_own {
             return listing;
         }
         let changes: BTreeMap<Bytes, Option<Node>> = changes.into_iter().collect();
-        let kept = |e: &Entry| !changes.contains_key(&e.name) && !self.is_own(dir, &e.name);
+        let kept = |e: &Entry| !changes.contains_key(&e.name) && !self.is_internal(dir, &e.name);
         let mut entries: Vec<Entry> = listing.entries().filter(kept).collect();
         entries.extend(changes.into_iter().filter_map(|(name, node)| Some(Entry { name, node: node? })));
         Arc::new(Listing::new(entries, listing.version, listing.seen()))
     }
 
-    /// The answer for a name from our own changes, or from `listing`.
-    fn find_in(&self, dir: &Inode, name: &[u8], listing: &Listing) -> Found {
+    /// Looks up a name in the overlay, falling back to `listing`.
+    fn find_in(&self, dir: &Inode, name: &[u8], listing: &Listing) -> LookupResult {
         let (seen, listed) = (listing.seen(), listing.find(name).map(|e| e.node));
-        let node = match self.tree.as_ref().and_then(|t| t.find_overlay(&dir.locator(), name, seen.asked)) {
-            // The file goes by another name where a directory has its own.
+        let node = match self.tree.as_ref().and_then(|t| t.find_overlay(&dir.locator(), name, seen.requested_at)) {
+            // If a file and a directory share a name, the directory keeps it and the file appears
+            // under another name.
             Some(Some(ours)) if ours.attr.kind != FileKind::Directory => match listed {
                 Some(listed) if listed.attr.kind == FileKind::Directory => Some(listed),
                 _ => Some(ours),
@@ -144,30 +153,32 @@ impl Directories {
             Some(ours) => ours,
             None => listed,
         };
-        Found { node: node.filter(|_| !self.is_own(dir, name)), seen }
+        LookupResult { node: node.filter(|_| !self.is_internal(dir, name)), seen }
     }
 
-    /// The answer for a name if a fresh snapshot has it, and all its attributes are known.
-    pub fn find_cached(&self, dir: &Inode, name: &[u8]) -> Option<Found> {
+    /// Looks up a name without I/O. Returns `None` if there is no valid listing or attributes are
+    /// missing.
+    pub fn find_cached(&self, dir: &Inode, name: &[u8]) -> Option<LookupResult> {
         let found = self.find_in(dir, name, &*self.cached(dir)?);
         let node = match found.node {
             Some(node) => Some(self.complete_now(node)?),
             None => None,
         };
-        Some(Found { node, seen: found.seen })
+        Some(LookupResult { node, seen: found.seen })
     }
 
-    /// A snapshot with our own changes, if it may still be believed.
+    /// Returns the cached listing with the overlay applied, if it is still valid.
     pub fn snapshot(&self, dir: &Inode) -> Option<Arc<Listing>> {
-        Some(self.corrected(dir, self.cached(dir)?))
+        Some(self.with_overlay(dir, self.cached(dir)?))
     }
 
-    /// Does a directory that is open since `asked` show what is there now?
+    /// Returns whether a listing requested at `asked` includes all known changes. Always false if
+    /// there is an overlay.
     pub fn is_current(&self, dir: &Inode, asked: Instant) -> bool {
         self.tree.is_none() && dir.dir.as_ref().is_some_and(|d| d.is_newer_than_changes(asked))
     }
 
-    /// The node with all attributes if they are known; `None`: the kernel has to look it up to see them.
+    /// Returns the node with all its attributes, or `None` if they have to be fetched by a lookup.
     pub fn complete_now(&self, node: Node) -> Option<Node> {
         match &self.tree {
             Some(tree) => tree.complete_now(&node),
@@ -175,7 +186,7 @@ impl Directories {
         }
     }
 
-    async fn complete(&self, found: Found) -> Result<Found> {
+    async fn complete(&self, found: LookupResult) -> Result<LookupResult> {
         let Some(node) = found.node else { return Ok(found) };
         let whole = match &self.tree {
             Some(tree) => tree.complete(node).await,
@@ -186,23 +197,24 @@ impl Directories {
             Err(e) if e.is(Kind::NotFound) => None,
             Err(e) => return Err(e),
         };
-        Ok(Found { node, seen: found.seen })
+        Ok(LookupResult { node, seen: found.seen })
     }
 
-    /// A fresh snapshot, fetched by one task however many ask.
+    /// Returns a fresh listing with the overlay applied. Concurrent callers share one fetch.
     ///
     /// # Errors
-    /// What workers and origin said; [`Kind::Exhausted`] for a directory too large to list.
-    pub async fn list(&self, dir: &Inode, belief: Belief) -> Result<Arc<Listing>> {
-        let listing = self.listed(dir, belief).await?;
-        Ok(self.corrected(dir, listing))
+    /// Returns the error of the worker or origin, or [`Kind::Exhausted`] if the directory is too
+    /// large to list.
+    pub async fn list(&self, dir: &Inode, freshness: Freshness) -> Result<Arc<Listing>> {
+        let listing = self.get_or_fetch(dir, freshness).await?;
+        Ok(self.with_overlay(dir, listing))
     }
 
-    async fn listed(&self, dir: &Inode, belief: Belief) -> Result<Arc<Listing>> {
+    async fn get_or_fetch(&self, dir: &Inode, freshness: Freshness) -> Result<Arc<Listing>> {
         let Some(state) = &dir.dir else {
             return Err(Error::new(Kind::NotADirectory, "not a directory").with("path", dir.path()));
         };
-        let cached = || self.cached(dir).filter(|_| !belief.ttl.is_zero());
+        let cached = || self.cached(dir).filter(|_| !freshness.ttl.is_zero());
         if let Some(l) = cached() {
             return Ok(l);
         }
@@ -212,62 +224,65 @@ impl Directories {
         }
         let locator = dir.locator();
         let known = self.cache.read().get(&dir.id).filter(|(l, _)| *l == locator).map(|(_, listing)| listing);
-        let mut max_age = state.max_age(belief.max_age);
+        let mut max_age = state.max_age(freshness.max_age);
         if let Some(at) = self.tree.as_ref().and_then(|t| t.replaced(&locator)) {
             max_age = max_age.min(at.elapsed());
         }
         if let Some(at) = self.refreshed(&locator) {
             max_age = max_age.min(at.elapsed());
         }
-        let listing = match self.source.list(&locator, belief, max_age, known.as_deref()).await {
+        let listing = match self.source.list(&locator, freshness, max_age, known.as_deref()).await {
             Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => {
-                return Err(Error::new(Kind::NotFound, "others have removed the directory").caused_by(e));
+                return Err(Error::new(Kind::NotFound, "another client has removed the directory").caused_by(e));
             }
             listing => Arc::new(listing?),
         };
-        if !belief.ttl.is_zero() {
+        if !freshness.ttl.is_zero() {
             self.cache.read().insert(dir.id, (locator, listing.clone()));
         }
         Ok(listing)
     }
 
-    /// The node of a name.
+    /// Looks up a name, using a listing if possible.
     ///
     /// # Errors
-    /// As [`Directories::list`]; that there is no such name is not an error.
-    pub async fn find(&self, dir: &Inode, name: &[u8], belief: Belief) -> Result<Found> {
-        if !belief.ttl.is_zero()
+    /// Fails like [`Directories::list`]. A missing name is not an error.
+    pub async fn find(&self, dir: &Inode, name: &[u8], freshness: Freshness) -> Result<LookupResult> {
+        if !freshness.ttl.is_zero()
             && let Some(found) = self.find_cached(dir, name)
         {
             return Ok(found);
         }
-        if self.source.shared_listing() && !belief.ttl.is_zero() {
-            match self.listed(dir, belief).await {
+        if self.source.shared_listing() && !freshness.ttl.is_zero() {
+            match self.get_or_fetch(dir, freshness).await {
                 Ok(l) => return self.complete(self.find_in(dir, name, &l)).await,
-                // Too large to hold: ask for the one name.
+                // The directory is too large to list, so look up only this name.
                 Err(e) if e.is(Kind::Exhausted) => {}
                 Err(e) => return Err(e),
             }
         }
-        self.find_anew(dir, name, belief).await
+        self.find_at_origin(dir, name, freshness).await
     }
 
-    /// The node of a name, asked of the origin.
+    /// Looks up a name at the origin, bypassing the cache.
     ///
     /// # Errors
-    /// What the origin said; that there is no such name is not an error.
-    pub async fn find_anew(&self, dir: &Inode, name: &[u8], belief: Belief) -> Result<Found> {
-        let seen = belief.seen();
+    /// Returns the origin's error. A missing name is not an error.
+    pub async fn find_at_origin(&self, dir: &Inode, name: &[u8], freshness: Freshness) -> Result<LookupResult> {
+        let seen = freshness.seen();
         match self.source.lookup(&dir.locator(), name).await {
-            Ok(node) => Ok(Found { node: Some(node), seen }),
-            Err(e) if e.is(Kind::NotFound) => Ok(Found { node: None, seen }),
-            Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => Ok(Found { node: None, seen }),
+            Ok(node) => Ok(LookupResult { node: Some(node), seen }),
+            Err(e) if e.is(Kind::NotFound) => Ok(LookupResult { node: None, seen }),
+            Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => Ok(LookupResult { node: None, seen }),
             Err(e) => Err(e),
         }
     }
 
-    /// Have others removed this directory, which the origin calls stale? Then nothing is in it. If
-    /// something else has its name, ESTALE is right: it makes the kernel look the name up again.
+    /// Returns whether a directory that the origin reports as stale was removed, as opposed to
+    /// replaced.
+    ///
+    /// A removed directory has no entries. For a replaced one, callers return ESTALE, which makes
+    /// the kernel look the name up again.
     pub async fn is_removed(&self, dir: &Inode) -> bool {
         let mut at = dir.dentry();
         while let Some(d) = at {
@@ -279,14 +294,16 @@ impl Directories {
         false
     }
 
-    /// Listings of `dir` (and of what is `below`, where locators are paths) are not believed if they were made before this moment, also when the kernel forgets
-    /// the nodes and they come back as others.
+    /// Marks all existing listings of `dir` as stale. `below` includes its descendants if locators
+    /// are paths.
+    ///
+    /// The mark is stored by locator, so it still applies if the directory later gets a new inode.
     pub fn refresh(&self, dir: &Inode, below: bool) {
         let new = Refreshed { locator: dir.locator(), below, at: Instant::now() };
         let mut all = self.refreshed.lock();
         all.retain(|old| old.at.elapsed() < self.ttl && !(new.covers(&old.locator) && new.below >= old.below));
         if all.len() >= REFRESHED_MAX {
-            // Forgetting too much is right as well, only slower.
+            // Invalidating everything is slower, but still correct.
             all.clear();
             all.push(Refreshed { locator: Bytes::new(), below: true, ..new });
         } else {
@@ -294,13 +311,14 @@ impl Directories {
         }
     }
 
-    /// When listings of this directory were last said to be old.
+    /// Returns when the listings of this directory were last marked as stale.
     fn refreshed(&self, locator: &[u8]) -> Option<Instant> {
         let all = self.refreshed.lock();
         all.iter().filter(|r| r.covers(locator)).map(|r| r.at).max()
     }
 
-    /// We changed names of `dir`: listings made before this moment are wrong, unless the tree corrects them.
+    /// Invalidates the listing of `dir` after this mount changed it, unless the overlay covers the
+    /// change.
     pub fn changed(&self, dir: &Inode) {
         if self.tree.is_none()
             && let Some(state) = &dir.dir
@@ -309,7 +327,7 @@ impl Directories {
         }
     }
 
-    /// What is remembered of `dir` is not to be used any more.
+    /// Invalidates the listing and the individually cached names of `dir`.
     pub fn forget(&self, dir: &Inode) {
         if let Some(state) = &dir.dir {
             state.forget_names();
@@ -322,10 +340,11 @@ impl Directories {
         self.cache.read().invalidate(&dir.id);
     }
 
-    /// A file of `dir` is no longer the version that was listed: the next look asks the origin.
-    pub fn distrust(&self, dir: &Inode) {
+    /// Invalidates `dir` because one of its files no longer has the listed version. This takes
+    /// effect at most once per [`RELIST_PAUSE`].
+    pub fn invalidate_throttled(&self, dir: &Inode) {
         if let Some(state) = &dir.dir
-            && state.distrust(RELIST_PAUSE)
+            && state.invalidate_throttled(RELIST_PAUSE)
         {
             state.forget_names();
             self.cache.read().invalidate(&dir.id);

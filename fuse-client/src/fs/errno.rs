@@ -1,20 +1,20 @@
-//! The one table from error kinds to errno. What an application sees is decided here and nowhere else.
+//! Maps error kinds to the errno values that applications see. This is the only such mapping.
 
 use efc_common::Kind;
 
-/// The errno of an error kind.
+/// Returns the errno for an error kind.
 pub fn errno(kind: Kind) -> i32 {
     match kind {
         Kind::NotFound => libc::ENOENT,
         Kind::AlreadyExists => libc::EEXIST,
         Kind::NotADirectory => libc::ENOTDIR,
         Kind::IsADirectory => libc::EISDIR,
-        // The origin refuses the *mount's* credentials: for the application it is a permission problem.
+        // The origin rejected the mount's credentials. The application sees a permission error.
         Kind::PermissionDenied => libc::EACCES,
         Kind::Stale => libc::ESTALE,
         Kind::Invalid => libc::EINVAL,
         Kind::Unsupported => libc::EOPNOTSUPP,
-        // Waited for long enough: applications understand EIO, few understand ETIMEDOUT from read(2).
+        // Applications handle EIO, but few expect ETIMEDOUT from read(2).
         Kind::Timeout | Kind::Unavailable | Kind::Exhausted | Kind::NotLeader | Kind::Corrupt | Kind::Io => libc::EIO,
         Kind::Cancelled => libc::EINTR,
         Kind::NoSpace => libc::ENOSPC,
@@ -27,37 +27,38 @@ pub fn errno(kind: Kind) -> i32 {
         Kind::TooManyLinks => libc::EMLINK,
         Kind::CrossDevice => libc::EXDEV,
         Kind::NoQuota => libc::EDQUOT,
-        // Nothing was overwritten and nothing is lost, but what was written is not at its place.
+        // No data was overwritten or lost, but the written data is not stored under the file's
+        // name.
         Kind::Conflict => libc::ESTALE,
         Kind::Deadlock => libc::EDEADLK,
-        // The mount was cut off for longer than its lease.
+        // The mount was disconnected for longer than its lease lasted.
         Kind::Fenced => libc::EIO,
         Kind::OutOfRange => libc::ERANGE,
-        // `Kind` is non-exhaustive for other crates; a kind without a line here is an I/O error.
+        // `Kind` is non-exhaustive. Any kind that is not listed above becomes an I/O error.
         _ => libc::EIO,
     }
 }
 
-/// Why an advisory lock is not had, which is no error of anybody's.
+/// The reason why an advisory lock was not granted. These outcomes are not logged as failures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NoLock {
-    /// Somebody else has it.
+pub enum LockRefusal {
+    /// Another owner holds a conflicting lock.
     Held,
-    /// To wait would be to wait for oneself.
+    /// Waiting would cause a deadlock.
     Deadlock,
-    /// Who waited has a signal to take.
+    /// The waiting thread received a signal.
     Interrupted,
-    /// The masters cannot be asked, or there are too many.
-    NotNow,
+    /// The masters are unreachable, or there are too many locks.
+    Unavailable,
 }
 
-/// The errno of a lock that is not had.
-pub fn no_lock(why: NoLock) -> i32 {
+/// Returns the errno for a refused lock.
+pub fn lock_errno(why: LockRefusal) -> i32 {
     match why {
-        NoLock::Held => libc::EAGAIN,
-        NoLock::Deadlock => libc::EDEADLK,
-        NoLock::Interrupted => libc::EINTR,
-        NoLock::NotNow => libc::ENOLCK,
+        LockRefusal::Held => libc::EAGAIN,
+        LockRefusal::Deadlock => libc::EDEADLK,
+        LockRefusal::Interrupted => libc::EINTR,
+        LockRefusal::Unavailable => libc::ENOLCK,
     }
 }
 
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_turns_into_success_or_into_a_lie_about_existence() {
+    fn failures_never_map_to_success_or_enoent() {
         let kinds = [
             Kind::PermissionDenied,
             Kind::Stale,

@@ -1,19 +1,24 @@
-//! What makes a mount outlive its process (decision 0011): requests that must not be done twice, and what a successor finds of its predecessor's open files.
+//! Lets a new mount process (the successor) resume the requests and open files of the previous one
+//! (the predecessor). See `docs/design/failover.md`.
 //!
-//! A request is done once though it may come twice: before the origin is asked for a change that cannot be repeated, that is written down ([`Once::begin`]), and so is its answer
-//! before it is sent. A successor that gets it again gives that answer, or does it again *in doubt*: a refusal that the first attempt would explain is looked into
-//! ([`efc_backend::tree::Tree::in_doubt`]).
+//! The kernel resends unanswered requests after a takeover, but some changes must not run twice.
+//! [`TrackedRequest::begin`] therefore records each such attempt before it goes to the origin. The
+//! reply is also recorded before it is sent.
+//!
+//! If the successor finds a recorded reply, it sends that reply again. If it finds only an attempt,
+//! the request is *in doubt*. The successor repeats it and checks whether the first attempt
+//! explains any resulting error (see [`efc_backend::tree::Tree::in_doubt`]).
 
-use super::open::Parked;
-use super::removed::remove_parked;
-use super::{EfcFs, Shared};
+use super::open::SillyRenamed;
+use super::removed::remove_silly_renamed;
+use super::{EfcFs, FsCore};
 use crate::journal::{Journal, Snapshot};
-use crate::kernel::{Caller, Outcomes, Resent};
+use crate::kernel::{Caller, DuplicateRequestCache, ResendCounters};
 use crate::lease::Succession;
-use crate::lock::LocksLeft;
+use crate::lock::InheritedLocks;
 use crate::namespace::Inode;
-use crate::supervisor::Keeper;
-use crate::supervisor::line::Part;
+use crate::supervisor::SourceLink;
+use crate::supervisor::channel::SourceItem;
 use crate::write::ObjectTree;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -35,79 +40,83 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tracing::{debug, error, info, warn};
 
-/// Files of a predecessor that are opened at once.
-const OPENS_AT_ONCE: usize = 64;
-/// An append waits so long for one that the predecessor had begun on the same file: its caller may be gone.
-const APPEND_PATIENCE: Duration = Duration::from_secs(2);
-/// What a server has taken of a process that died it has done after this time, or nearly always: only then is it looked at, and done again.
-const LATE: Duration = Duration::from_millis(100);
-/// After which what came again is told: the kernel sends it at once.
-const RESENT_SOON: Duration = Duration::from_secs(1);
-/// What has not come again after this does not come.
-const RESEND_PATIENCE: Duration = Duration::from_secs(60);
+/// The number of inherited files that are reopened concurrently.
+const CONCURRENT_OPENS: usize = 64;
+/// How long an append waits for the predecessor's unfinished append to the same file. That request
+/// is never resent if its caller has exited.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to let the origin finish the predecessor's in-flight requests before checking or
+/// repeating them. This is nearly always enough.
+const ORIGIN_DRAIN_DELAY: Duration = Duration::from_millis(100);
+/// The delay before reporting the number of resent requests. The kernel resends them immediately.
+const RESEND_REPORT_DELAY: Duration = Duration::from_secs(1);
+/// How long to keep the predecessor's request records. No resend is expected after this time.
+const RESEND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What makes the mount outlive this process.
+/// The state that lets the mount outlive this process.
 pub struct Failover {
-    /// Nodes, open files and locks.
+    /// Records inodes, open files and locks.
     pub journal: Arc<Journal>,
-    /// Requests that must not be done twice.
-    pub outcomes: Arc<Outcomes>,
-    /// Files that the object store does not have yet.
-    pub drafts: Option<ObjectTree>,
-    /// Has the supervisor keep all that.
-    pub keeper: Keeper,
+    /// Records the requests that must not run twice.
+    pub duplicates: Arc<DuplicateRequestCache>,
+    /// The tree that holds the dirty files, if the origin is an object store.
+    pub object_tree: Option<ObjectTree>,
+    /// Passes state and descriptors to the supervisor, which keeps them for a successor.
+    pub supervisor: SourceLink,
 }
 
-/// What a predecessor left of its open files.
+/// The state that a successor inherits from its predecessor.
 pub struct Inherited {
-    /// What it had written down.
+    /// The state recovered from the journal.
     pub state: state::Checkpoint,
-    /// Files that are open without a name, by node.
+    /// The descriptors of open files that were unlinked, by node id.
     pub files: HashMap<u64, OwnedFd>,
 }
 
-/// What is known of requests that a predecessor had begun.
+/// Tracks the work that the predecessor left unfinished.
 #[derive(Default)]
-pub(super) struct Begun {
-    /// Renames that were made.
+pub(super) struct Recovery {
+    /// The ids of rename requests that already took effect.
     renamed: Mutex<HashSet<u64>>,
-    /// Nodes that it was appending to, by request.
+    /// The node id of each unfinished append, by request id.
     appends: Mutex<BTreeMap<u64, u64>>,
     appended: Notify,
-    /// Its nodes, with their look-ups.
+    /// The id and lookup count of each inherited inode.
     nodes: Mutex<Vec<(u64, u64)>>,
 }
 
-/// A request that is to be done once.
-pub(super) struct Once {
+/// A request that must take effect only once, even if the kernel resends it.
+pub(super) struct TrackedRequest {
+    /// The kernel's id for the request.
     unique: u64,
-    /// What the predecessor was about to do for it.
-    before: Option<state::Attempt>,
+    /// The attempt that the predecessor recorded for this request.
+    prior_attempt: Option<state::Attempt>,
 }
 
-impl Once {
-    /// May it have been done already?
+impl TrackedRequest {
+    /// Returns whether the predecessor may already have applied the request.
     pub(super) fn is_in_doubt(&self) -> bool {
-        self.before.is_some()
+        self.prior_attempt.is_some()
     }
 
-    /// Where the predecessor was going to append.
+    /// Returns the offset at which the predecessor was going to append.
     pub(super) fn appended_at(&self) -> Option<u64> {
-        match self.before.as_ref()?.what.as_ref()? {
+        match self.prior_attempt.as_ref()?.what.as_ref()? {
             attempt::What::Append(a) => Some(a.offset),
             attempt::What::Rename(_) => None,
         }
     }
 
-    /// Now it is done: everything that it waits for is there. The tree to do it by.
+    /// Records the attempt and returns the tree to run it on. Call this after all waiting is over,
+    /// just before the change.
     ///
     /// # Errors
-    /// EROFS without one, and want of memory.
-    pub(super) fn begin(&self, shared: &Shared, what: Option<attempt::What>) -> Result<DynTree> {
+    /// Fails if the mount is read-only or there is no memory for the record.
+    pub(super) fn begin(&self, shared: &FsCore, what: Option<attempt::What>) -> Result<DynTree> {
         let tree = shared.tree()?;
         if let Some(failover) = &shared.parts.failover {
             let attempt = state::Attempt { what, source: shared.parts.space.0.into() };
-            failover.outcomes.begin(self.unique, &attempt.encode_to_vec())?;
+            failover.duplicates.begin(self.unique, &attempt.encode_to_vec())?;
         }
         let doubtful = if self.is_in_doubt() { tree.in_doubt() } else { None };
         Ok(doubtful.unwrap_or_else(|| tree.clone()))
@@ -115,105 +124,111 @@ impl Once {
 }
 
 impl Failover {
-    /// What the leases of a mount go on with.
-    pub(super) fn succession(&self, last: Option<(SessionId, Incarnation)>, locks: Vec<LocksLeft>) -> Succession {
-        let keeper = self.keeper.clone();
-        let keep = move |session: SessionId, life: Incarnation| {
-            if let Err(e) = keeper.keep(Part::Session, &session_text(session, life), None) {
-                warn!(error = %e, "a successor of this process would begin with another session");
+    /// Returns the state and callback that carry the lease session across takeovers.
+    pub(super) fn succession(&self, last: Option<(SessionId, Incarnation)>, locks: Vec<InheritedLocks>) -> Succession {
+        let supervisor = self.supervisor.clone();
+        let keep = move |session: SessionId, incarnation: Incarnation| {
+            if let Err(e) = supervisor.keep(SourceItem::Session, &session_text(session, incarnation), None) {
+                warn!(error = %e, "cannot save the session in the supervisor; a successor would have to open a new one");
             }
         };
         Succession { last, keep: Box::new(keep), journal: self.journal.clone(), locks }
     }
 }
 
-/// A session's life as it is kept.
-fn session_text(session: SessionId, life: Incarnation) -> String {
-    format!("{} {}", session.0, life.0)
+/// Encodes a session and its incarnation for the supervisor.
+fn session_text(session: SessionId, incarnation: Incarnation) -> String {
+    format!("{} {}", session.0, incarnation.0)
 }
 
-/// The life of a session that was kept.
+/// Parses the session and incarnation that the supervisor has kept.
 ///
 /// # Errors
-/// [`Kind::Corrupt`] for other text.
+/// Returns [`Kind::Corrupt`] if the text is malformed.
 pub fn session_from(text: &str) -> Result<(SessionId, Incarnation)> {
     let numbers = text.split_once(' ').and_then(|(s, i)| Some((s.parse().ok()?, i.parse().ok()?)));
-    let (session, life) =
-        numbers.ok_or_else(|| Error::new(Kind::Corrupt, "the session of the predecessor is not understood"))?;
-    Ok((SessionId(session), Incarnation(life)))
+    let (session, incarnation) =
+        numbers.ok_or_else(|| Error::new(Kind::Corrupt, "cannot parse the session of the previous mount process"))?;
+    Ok((SessionId(session), Incarnation(incarnation)))
 }
 
 impl EfcFs {
-    /// The request of `ctx`, to be done once.
-    pub(super) fn once(&self, ctx: &Caller) -> Once {
+    /// Starts tracking the request of `ctx`. For a resent request, loads the predecessor's attempt.
+    pub(super) fn track(&self, ctx: &Caller) -> TrackedRequest {
         let failover = self.shared.parts.failover.as_ref().filter(|_| ctx.resent);
-        let before = failover.and_then(|f| f.outcomes.begun_before(ctx.unique));
-        Once { unique: ctx.unique, before: before.map(|text| state::Attempt::decode(text).unwrap_or_default()) }
+        let before = failover.and_then(|f| f.duplicates.begun_before(ctx.unique));
+        TrackedRequest {
+            unique: ctx.unique,
+            prior_attempt: before.map(|text| state::Attempt::decode(text).unwrap_or_default()),
+        }
     }
 
-    /// Everything that is known now is there for a successor. Nothing is answered any more.
-    pub fn write_down(&self) {
-        self.shared.write_down();
+    /// Commits the journal for a successor, after this process has stopped answering requests.
+    pub fn commit_journal(&self) {
+        self.shared.commit_journal();
     }
 
-    /// Takes up what the predecessor was doing and had open. To be called before the kernel's requests are read.
+    /// Recovers the predecessor's unfinished requests and open files. Call this before reading
+    /// requests from the kernel.
     ///
     /// # Errors
-    /// When the origin does not answer.
+    /// Fails if the origin does not respond.
     pub async fn restore(&self, inherited: Inherited) -> Result<()> {
         let shared = &self.shared;
         let Some(failover) = &shared.parts.failover else { return Ok(()) };
         let space = shared.parts.space;
-        // A node that is in an answer still to be given is not held yet.
-        let to_give = failover.outcomes.first_words();
+        // Skip the inodes in recorded replies, which the kernel may not have received yet.
+        let to_give = failover.duplicates.first_words();
         let held = inherited.state.inodes.iter().filter(|i| !to_give.contains(&space.node(i.id)));
         let nodes = held.map(|i| (i.id, i.lookups));
-        *shared.begun.nodes.lock() = nodes.collect();
-        let is_remote = failover.drafts.is_some() || shared.tree().is_ok_and(|t| !t.keeps_removed());
-        let begun = failover.outcomes.left_open().map(|(unique, text)| (unique, state::Attempt::decode(text)));
+        *shared.recovery.nodes.lock() = nodes.collect();
+        let is_remote = failover.object_tree.is_some() || shared.tree().is_ok_and(|t| !t.keeps_removed());
+        let begun = failover.duplicates.unfinished().map(|(unique, text)| (unique, state::Attempt::decode(text)));
         let begun = begun.filter_map(|(unique, attempt)| Some((unique, attempt.ok()?)));
         let begun: Vec<_> = begun.filter(|(_, attempt)| attempt.source == u32::from(space.0)).collect();
         if is_remote && !begun.is_empty() {
-            tokio::time::sleep(LATE).await;
+            tokio::time::sleep(ORIGIN_DRAIN_DELAY).await;
         }
         let begun: Vec<_> = begun.into_iter().filter_map(|(unique, attempt)| Some((unique, attempt.what?))).collect();
         if begun.iter().any(|(_, what)| matches!(what, attempt::What::Rename(_)))
-            && let Some(drafts) = &failover.drafts
+            && let Some(object_tree) = &failover.object_tree
         {
-            drafts.recover_own_renames().await?;
+            object_tree.recover_own_renames().await?;
         }
         for (unique, what) in begun {
             match what {
-                attempt::What::Rename(r) => shared.look_for_rename(unique, &r).await?,
-                attempt::What::Append(a) => drop(shared.begun.appends.lock().insert(unique, a.node)),
+                attempt::What::Rename(r) => shared.recover_rename(unique, &r).await?,
+                attempt::What::Append(a) => drop(shared.recovery.appends.lock().insert(unique, a.node)),
             }
         }
         shared.restore_files(inherited).await;
-        if let Some(drafts) = &failover.drafts {
-            drafts.resumed(shared.beliefs.is_some()).await;
+        if let Some(object_tree) = &failover.object_tree {
+            object_tree.finish_resume(shared.leasing.is_some()).await;
         }
-        let outcomes = failover.outcomes.clone();
+        let duplicates = failover.duplicates.clone();
         shared.parts.tasks.spawn(async move {
-            tokio::time::sleep(RESENT_SOON).await;
-            let Resent { taken, answered, in_doubt } = outcomes.resent();
+            tokio::time::sleep(RESEND_REPORT_DELAY).await;
+            let ResendCounters { taken, answered, in_doubt } = duplicates.resent();
             let (taken, answered, in_doubt) = (taken.load(Relaxed), answered.load(Relaxed), in_doubt.load(Relaxed));
-            info!(taken, answered, in_doubt, "requests came a second time");
+            info!(taken, answered, in_doubt, "the kernel resent requests after the takeover");
             for (how, count) in [("taken", taken), ("answered", answered), ("in_doubt", in_doubt)] {
                 counter!("efc_failover_resent_total", "how" => how).absolute(count);
             }
-            tokio::time::sleep(RESEND_PATIENCE).await;
-            outcomes.forget_left();
+            tokio::time::sleep(RESEND_TIMEOUT).await;
+            duplicates.discard_inherited();
         });
         Ok(())
     }
 }
 
-impl Shared {
-    /// Forgets inherited nodes that the kernel does not hold: a FORGET that the predecessor had taken and not written down does not come again.
+impl FsCore {
+    /// Removes the inherited inodes that the kernel no longer holds. The kernel does not resend a
+    /// FORGET that the predecessor read but did not journal.
     ///
-    /// Exact: of answers that are still to be given the nodes were left out, and one that is given since is counted, and stays.
+    /// This never removes a live inode. Inodes in pending replies were excluded, and an inode stays
+    /// if its lookup count has changed since the takeover.
     pub(super) fn forget_lost_nodes(self: &Arc<Self>) {
-        let nodes = std::mem::take(&mut *self.begun.nodes.lock());
+        let nodes = std::mem::take(&mut *self.recovery.nodes.lock());
         if nodes.is_empty() {
             return;
         }
@@ -226,21 +241,21 @@ impl Shared {
                 match notifier.holds(id) {
                     Ok(true) => {}
                     Ok(false) => forgotten += usize::from(this.parts.namespace.forget_all(id, lookups)),
-                    Err(e) => return debug!(error = %e, "the kernel does not say which nodes it holds"),
+                    Err(e) => return debug!(error = %e, "cannot query which inodes the kernel holds"),
                 }
             }
-            info!(nodes = count, forgotten, "nodes that the kernel does not hold are forgotten");
+            info!(nodes = count, forgotten, "removed inherited inodes that the kernel no longer holds");
         };
         drop(self.runtime.spawn_blocking(look));
     }
 
-    /// Everything that is written down.
+    /// Returns a snapshot of all journaled state.
     pub(super) fn snapshot(&self) -> Snapshot {
-        let (handles, parked) = self.files.checkpoint();
-        let locks = self.beliefs.as_ref().map(|b| b.leases.locks().checkpoint()).unwrap_or_default();
-        let tree = self.parts.failover.as_ref().and_then(|f| f.drafts.as_ref());
+        let (handles, hidden) = self.files.checkpoint();
+        let locks = self.leasing.as_ref().map(|b| b.leases.locks().checkpoint()).unwrap_or_default();
+        let tree = self.parts.failover.as_ref().and_then(|f| f.object_tree.as_ref());
         let Snapshot { whole, nodes } = self.parts.namespace.snapshot();
-        let whole = state::Checkpoint { handles, parked, locks, ..whole };
+        let whole = state::Checkpoint { handles, silly_renamed: hidden, locks, ..whole };
         let whole = match tree {
             Some(tree) => tree.checkpoint(whole),
             None => whole,
@@ -248,32 +263,37 @@ impl Shared {
         Snapshot { whole, nodes }
     }
 
-    /// What the kernel is about to be told is kept for a successor.
-    pub(super) fn write_down(&self) {
+    /// Commits the journal, and compacts it if necessary. Call this before a reply, so that a
+    /// successor knows everything that the kernel knows.
+    pub(super) fn commit_journal(&self) {
         let Some(failover) = &self.parts.failover else { return };
         let written = match failover.journal.commit() {
             Ok(true) => failover.journal.renew(|| self.snapshot()),
             other => other.map(drop),
         };
         if let Err(e) = written {
-            error!(error = %e, "the journal cannot be written; after a crash of this process the mount would not go on");
+            error!(error = %e, "cannot write the journal; the mount would not survive a crash of this process");
         }
     }
 
-    /// A rename that was begun: if it was made, names and paths are those of after it.
-    async fn look_for_rename(&self, unique: u64, r: &attempt::Rename) -> Result<()> {
+    /// Checks whether an unfinished rename took effect at the origin, and updates the namespace if
+    /// so.
+    async fn recover_rename(&self, unique: u64, r: &attempt::Rename) -> Result<()> {
         let namespace = &self.parts.namespace;
         let (Some(from), Some(to)) = (namespace.get(r.from), namespace.get(r.to)) else { return Ok(()) };
-        // Objects have no numbers: one was renamed if it is found by its new name only.
-        let is_it = |n: &Node| n.attr.fileid == r.fileid && (r.fileid != 0 || self.has_drafts());
-        let at_target = self.found_there(&to, &r.new_name).await?;
+        // Objects have no file ids. An object counts as renamed if only its new name exists.
+        let is_it = |n: &Node| n.attr.fileid == r.fileid && (r.fileid != 0 || self.stages_writes());
+        let at_target = self.lookup_if_exists(&to, &r.new_name).await?;
         let Some(moved) = at_target.filter(is_it) else { return Ok(()) };
-        let at_source = self.found_there(&from, &r.name).await?;
+        let at_source = self.lookup_if_exists(&from, &r.name).await?;
         if at_source.as_ref().is_some_and(is_it) {
             return Ok(());
         }
-        info!(path = format!("{}/{}", to.path(), r.new_name.escape_ascii()), "a rename of the former process was made");
-        self.begun.renamed.lock().insert(unique);
+        info!(
+            path = format!("{}/{}", to.path(), r.new_name.escape_ascii()),
+            "a rename by the previous mount process had already taken effect"
+        );
+        self.recovery.renamed.lock().insert(unique);
         let is_known = namespace.child(&from, &r.name).is_some_and(|i| i.attr().fileid == moved.attr.fileid);
         match at_source {
             _ if !is_known => {}
@@ -285,7 +305,7 @@ impl Shared {
         Ok(())
     }
 
-    async fn found_there(&self, dir: &Inode, name: &Bytes) -> Result<Option<Node>> {
+    async fn lookup_if_exists(&self, dir: &Inode, name: &Bytes) -> Result<Option<Node>> {
         match self.parts.source.lookup(&dir.locator(), name).await {
             Ok(node) => Ok(Some(node)),
             Err(e) if matches!(e.kind(), Kind::NotFound | Kind::NotADirectory | Kind::Stale) => Ok(None),
@@ -293,51 +313,52 @@ impl Shared {
         }
     }
 
-    /// Has this rename been made by the predecessor?
-    pub(super) fn was_renamed(&self, once: &Once) -> bool {
-        once.is_in_doubt() && self.begun.renamed.lock().remove(&once.unique)
+    /// Returns whether the predecessor completed this rename, and clears that record.
+    pub(super) fn was_renamed(&self, request: &TrackedRequest) -> bool {
+        request.is_in_doubt() && self.recovery.renamed.lock().remove(&request.unique)
     }
 
-    /// Waits for what the predecessor was appending to this node, unless that is this request.
-    pub(super) async fn appends_in_turn(&self, once: &Once, node: u64) {
-        let others = || self.begun.appends.lock().iter().any(|(unique, n)| *n == node && *unique != once.unique);
+    /// Waits for the predecessor's unfinished appends to `node`, other than this request itself.
+    pub(super) async fn wait_for_inherited_appends(&self, request: &TrackedRequest, node: u64) {
+        let others = || self.recovery.appends.lock().iter().any(|(unique, n)| *n == node && *unique != request.unique);
         let ended = async {
             loop {
-                let appended = self.begun.appended.notified();
+                let appended = self.recovery.appended.notified();
                 if !others() {
                     return;
                 }
                 appended.await;
             }
         };
-        if tokio::time::timeout(APPEND_PATIENCE, ended).await.is_err() {
-            // Nobody waits for it any more.
-            self.begun.appends.lock().retain(|unique, n| *n != node || *unique == once.unique);
+        if tokio::time::timeout(APPEND_TIMEOUT, ended).await.is_err() {
+            // The requests were not resent in time, so later appends should not wait for them.
+            self.recovery.appends.lock().retain(|unique, n| *n != node || *unique == request.unique);
         }
     }
 
-    /// An append that the predecessor had begun is over.
-    pub(super) fn appended(&self, once: &Once) {
-        if once.is_in_doubt() && self.begun.appends.lock().remove(&once.unique).is_some() {
-            self.begun.appended.notify_waiters();
+    /// Marks an inherited append as finished and wakes the appends that wait for it.
+    pub(super) fn appended(&self, request: &TrackedRequest) {
+        if request.is_in_doubt() && self.recovery.appends.lock().remove(&request.unique).is_some() {
+            self.recovery.appended.notify_waiters();
         }
     }
 
-    /// An open file is about to lose its name: where nothing else leads to it, its descriptor is held for a successor.
+    /// Passes the descriptor of an open file to the supervisor before the file is unlinked. A
+    /// successor could not reopen the file by name.
     pub(super) fn keep_file(&self, node: u64) {
         let (Some(failover), Some(file)) = (&self.parts.failover, self.files.any(node)) else { return };
         if let Some(fd) = file.descriptor()
             && self.files.keep(node)
-            && let Err(e) = failover.keeper.keep(Part::File(node), "", Some(fd))
+            && let Err(e) = failover.supervisor.keep(SourceItem::File(node), "", Some(fd))
         {
-            warn!(node, error = %e, "a removed file that is open would not survive this process");
+            warn!(node, error = %e, "cannot pass an unlinked open file to the supervisor; it would not survive a takeover");
         }
     }
 
-    /// It is closed.
+    /// Asks the supervisor to close the descriptor that [`FsCore::keep_file`] passed to it.
     pub(super) fn drop_file(&self, node: u64) {
         if let Some(failover) = &self.parts.failover
-            && let Err(e) = failover.keeper.drop_part(Part::File(node))
+            && let Err(e) = failover.supervisor.drop_part(SourceItem::File(node))
         {
             warn!(node, error = %e, "a removed file stays open in the supervisor");
         }
@@ -355,20 +376,20 @@ impl Shared {
             let inode = self.parts.namespace.get(node)?;
             let write = handles.iter().any(|h| h.flags & libc::O_ACCMODE != libc::O_RDONLY);
             let kept = fd.is_some();
-            let file = match handles.iter().find_map(|h| self.resumed_draft(h.draft)) {
+            let file = match handles.iter().find_map(|h| self.resume_dirty_file(h.dirty_file)) {
                 Some(file) => Ok(file),
                 None => self.open_again(&inode, fd, write).await,
             };
             Some((inode, handles, file, kept))
         });
-        let mut opened = opened.buffer_unordered(OPENS_AT_ONCE);
+        let mut opened = opened.buffer_unordered(CONCURRENT_OPENS);
         while let Some(one) = opened.next().await {
-            // A handle of a node that the kernel has forgotten is closed, or about to be.
+            // If the kernel has forgotten the inode, its handles are closed or about to be closed.
             let Some((inode, handles, file, kept)) = one else { continue };
             let file = file.unwrap_or_else(|e| {
                 lost += 1;
-                warn!(path = inode.path(), error = %e, "a file that was open is gone");
-                Arc::new(Gone)
+                warn!(path = inode.path(), error = %e, "cannot reopen a file after the takeover");
+                Arc::new(LostFile)
             });
             handles.iter().for_each(|h| self.files.restore(h, inode.clone(), file.clone()));
             if kept {
@@ -377,26 +398,26 @@ impl Shared {
         }
         drop(opened);
         if count > 0 {
-            info!(files = count, lost, "open files of the former process are open again");
+            info!(files = count, lost, "reopened the files of the previous mount process");
         }
-        for parked in &state.parked {
-            if self.files.is_open(parked.node) {
-                self.files.restore_parked(parked);
+        for hidden in &state.silly_renamed {
+            if self.files.is_open(hidden.node) {
+                self.files.restore_silly_renamed(hidden);
             } else if let Ok(tree) = self.tree()
-                && let Err(e) = remove_parked(tree, &Parked::from(parked)).await
+                && let Err(e) = remove_silly_renamed(tree, &SillyRenamed::from(hidden)).await
             {
-                warn!(name = %parked.name.escape_ascii(), error = %e, "a removed file stays");
+                warn!(name = %hidden.name.escape_ascii(), error = %e, "a removed file stays at the origin because its hidden name cannot be deleted");
             }
         }
         files.into_keys().for_each(|node| self.drop_file(node));
     }
 
-    /// A file that had changes.
-    fn resumed_draft(&self, number: u64) -> Option<Arc<dyn OpenFile>> {
-        self.parts.failover.as_ref()?.drafts.as_ref()?.resume(number)
+    /// Resumes the dirty file that the predecessor journaled under `number`.
+    fn resume_dirty_file(&self, number: u64) -> Option<Arc<dyn OpenFile>> {
+        self.parts.failover.as_ref()?.object_tree.as_ref()?.resume(number)
     }
 
-    /// What a predecessor had open.
+    /// Reopens an inherited file, using the descriptor from the supervisor if there is one.
     async fn open_again(&self, inode: &Arc<Inode>, fd: Option<OwnedFd>, write: bool) -> Result<Arc<dyn OpenFile>> {
         let tree = self.tree()?;
         if let Some(file) = fd.and_then(|fd| tree.reopen(fd, &inode.locator())) {
@@ -404,8 +425,8 @@ impl Shared {
         }
         let file = tree.open(&inode.locator(), write).await?;
         let node = file.attr().await?;
-        if inode.attr().fileid != 0 && !inode.has_number(&node) {
-            return Err(Error::new(Kind::Stale, "another file has taken its place"));
+        if inode.attr().fileid != 0 && !inode.has_same_fileid(&node) {
+            return Err(Error::new(Kind::Stale, "the file has been replaced by another file"));
         }
         if write {
             file.resumed();
@@ -414,15 +435,15 @@ impl Shared {
     }
 }
 
-/// An open file that there is no way to any more.
-struct Gone;
+/// Stands in for a file that could not be reopened. I/O on it fails with ESTALE.
+struct LostFile;
 
 fn gone<T>() -> Result<T> {
-    Err(Error::new(Kind::Stale, "the file was removed while the process that had it open was replaced"))
+    Err(Error::new(Kind::Stale, "the file was removed while the mount process was being replaced"))
 }
 
 #[async_trait]
-impl OpenFile for Gone {
+impl OpenFile for LostFile {
     async fn read(&self, _range: Range<u64>) -> Result<Bytes> {
         gone()
     }

@@ -1,17 +1,26 @@
-//! Operations on open files of a read-write mount: open, read, write, sync and what else works on a handle.
+//! Implements open, read, write, sync and the other operations on file handles.
+//!
+//! Most of this code serves read-write mounts, where an inode *follows* its file from one version
+//! to the next. Reads normally use the caches, which are keyed by version. A file that is being
+//! written is read through its open file instead. An object store's files are staged locally until
+//! they are flushed.
+//!
+//! The kernel locks pages while it waits for a READ or WRITE, and a lease recall must invalidate
+//! those pages. A request that holds pages must therefore not wait for the recall. This is the
+//! reason for direct I/O and for the short timeouts in this file.
 
-use super::belief::Permit;
-use super::callers::are_strangers;
-use super::failover::Once;
-use super::removed::remove_parked;
-use super::{Shared, errno_of, log};
+use super::callers::in_different_processes;
+use super::failover::TrackedRequest;
+use super::freshness::RequestGuards;
+use super::removed::remove_silly_renamed;
+use super::{FsCore, errno_of, log};
 use crate::fs::open::{Handle, Opening};
 use crate::kernel::{Errno, Notification, OpenOut, open_flags};
 use crate::namespace::change::Update;
-use crate::namespace::{Belief, Inode};
-use crate::read::stream::Plan;
+use crate::namespace::{Freshness, Inode};
+use crate::read::stream::ReadPlan;
 use crate::telemetry::activity::{FetchTrace, ReadCall};
-use crate::write::is_draft;
+use crate::write::is_dirty_version;
 use bytes::Bytes;
 use efc_backend::tree::{Allocate, DynTree, OpenFile};
 use efc_common::lease::Mode;
@@ -25,40 +34,44 @@ use std::time::{Duration, Instant};
 use tokio::sync::OwnedRwLockWriteGuard;
 use tracing::{debug, warn};
 
-/// Longer than the tick of any file system's clock that we know (NFS servers on Linux: 1 to 10 ms), with room for scheduling.
+/// An upper bound on the timestamp granularity of an origin, with a margin for scheduling delays.
+/// Linux NFS servers tick every 1 to 10 ms.
 const CLOCK_TICK: Duration = Duration::from_secs(1);
 
-/// So many versions of a file are tried to be read before it is read as it is at the moment.
+/// The maximum number of attempts to read or refresh a file whose version keeps changing.
 const VERSIONS_MAX: usize = 8;
-/// How long pages that were changed through a mapping wait for a lease.
-const WRITE_BACK_PATIENCE: Duration = Duration::from_secs(1);
-/// For the kernel to drop pages that were read past a lease; what holds it up longer are readers that wait for the lease's return.
-const PASSING_DEADLINE: Duration = Duration::from_millis(300);
+/// How long the kernel's write-back of memory-mapped pages waits for a lease.
+const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for the kernel to invalidate pages that were read while bypassing a lease. Only
+/// readers that wait for the lease can delay it further.
+const BYPASS_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// For the kernel to forget a length, which takes no lock.
-const LENGTH_DEADLINE: Duration = Duration::from_secs(2);
+/// How long to wait for the kernel to invalidate a file's size, which takes no lock.
+const SIZE_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What an application is told.
-type Answered<T> = std::result::Result<T, Errno>;
+/// A result whose error goes to the application unchanged.
+type ErrnoResult<T> = std::result::Result<T, Errno>;
 
-/// Largest piece of a copy inside the origin that one request asks for, bytes: others are to get their turn.
+/// The most bytes that one request copies within the origin, so that other requests are not
+/// starved.
 const COPY_BYTES_MAX: u64 = 64 << 20;
 
-impl Shared {
-    /// The tree to change; none on a read-only mount.
+impl FsCore {
+    /// Returns the writable tree, or an error on a read-only mount.
     pub(super) fn tree(&self) -> Result<&DynTree> {
         self.parts.tree.as_ref().ok_or_else(|| Error::new(Kind::Unsupported, "the mount is read-only"))
     }
 
-    /// Fresh attributes of a following node from the origin. Pages of an older version are dropped.
-    pub(super) async fn refresh(&self, inode: &Arc<Inode>, belief: Belief) -> Result<()> {
+    /// Fetches an inode's attributes from the origin, and invalidates its pages if the version has
+    /// changed.
+    pub(super) async fn refresh(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<()> {
         for _ in 0..VERSIONS_MAX {
-            match self.refresh_once(inode, belief).await? {
-                // Asked before a change of our own ended.
-                Update::Refused if inode.now().fresh_until <= Instant::now() => {}
-                Update::Refused | Update::Kept => return Ok(()),
-                Update::Moved => {
-                    self.pages_are_old(inode);
+            match self.refresh_once(inode, freshness).await? {
+                // The fetch raced with a local change, so try again.
+                Update::Ignored if inode.current().fresh_until <= Instant::now() => {}
+                Update::Ignored | Update::SameVersion => return Ok(()),
+                Update::NewVersion => {
+                    self.mark_pages_stale(inode);
                     return Ok(());
                 }
             }
@@ -66,19 +79,19 @@ impl Shared {
         Ok(())
     }
 
-    async fn refresh_once(&self, inode: &Arc<Inode>, belief: Belief) -> Result<Update> {
-        let seen = belief.seen();
-        let placed = if self.is_unplaced(inode) { self.place(inode, belief).await? } else { None };
+    async fn refresh_once(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<Update> {
+        let seen = freshness.seen();
+        let placed = if self.needs_name_check(inode) { self.verify_name(inode, freshness).await? } else { None };
         let node = match (placed, self.files.direct(inode)) {
             (_, Some(file)) => file.attr().await?,
             (Some(node), None) => node,
             (None, None) => match self.parts.source.getattr(&inode.locator()).await {
-                Ok(node) if !inode.is_file(&node) => match self.files.any(inode.id) {
+                Ok(node) if !inode.is_same_file(&node) => match self.files.any(inode.id) {
                     Some(file) => file.attr().await?,
-                    None => return Err(Error::new(Kind::Stale, "another file has taken its place")),
+                    None => return Err(Error::new(Kind::Stale, "the file has been replaced by another file")),
                 },
                 Err(e) if e.is(Kind::NotFound) || e.is(Kind::Stale) => match self.files.any(inode.id) {
-                    // Removed elsewhere, but open here.
+                    // Another client removed the file, but it is still open here.
                     Some(file) => file.attr().await?,
                     None => return Err(e),
                 },
@@ -88,13 +101,14 @@ impl Shared {
         Ok(self.parts.namespace.refresh(inode, &node, seen))
     }
 
-    /// Looks a file up by its name, because its lease is that of the name: others may have moved it since it was seen last. `None`: it is not there any more.
-    async fn place(&self, inode: &Arc<Inode>, belief: Belief) -> Result<Option<Node>> {
+    /// Looks up a file by its known name, and returns `None` if it is no longer there. The file's
+    /// lease depends on that name, and another client may have moved it.
+    async fn verify_name(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<Option<Node>> {
         let Some(d) = inode.dentry() else { return Ok(None) };
         let found = match self.parts.source.lookup(&d.parent.locator(), &d.name).await {
-            Ok(node) if inode.is_file(&node) => Some(node),
-            Ok(node) if self.parts.source.path_locators() && inode.has_number(&node) => {
-                // Known by the path of another of its names, which is gone.
+            Ok(node) if inode.is_same_file(&node) => Some(node),
+            Ok(node) if self.parts.source.path_locators() && inode.has_same_fileid(&node) => {
+                // The stored locator is the path of another hard link, which has been removed.
                 self.parts.namespace.relocate(inode, node.locator.clone());
                 Some(node)
             }
@@ -103,137 +117,147 @@ impl Shared {
             Err(e) => return Err(e),
         };
         match &found {
-            Some(_) => inode.placed.store(!belief.ttl.is_zero(), Ordering::Release),
-            // Made here, and not at the origin yet.
-            None if self.files.direct(inode).is_some_and(|f| !f.is_clean()) && self.has_drafts() => {}
-            None => self.parts.namespace.lose(inode),
+            Some(_) => inode.name_verified.store(!freshness.ttl.is_zero(), Ordering::Release),
+            // The file was created here and has not been flushed yet.
+            None if self.files.direct(inode).is_some_and(|f| !f.is_clean()) && self.stages_writes() => {}
+            None => self.parts.namespace.detach_name(inode),
         }
         Ok(found)
     }
 
-    /// Asks the origin what a node is now. False: its name leads elsewhere, by others' doing.
-    pub(super) async fn is_in_its_place(&self, inode: &Arc<Inode>, belief: Belief) -> Result<bool> {
-        if inode.dentry().is_none() || self.has_drafts() {
-            self.refresh(inode, belief).await?;
+    /// Refreshes an inode from the origin. Returns false if its name no longer refers to it.
+    pub(super) async fn revalidate(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<bool> {
+        if inode.dentry().is_none() || self.stages_writes() {
+            self.refresh(inode, freshness).await?;
             return Ok(true);
         }
-        let seen = belief.seen();
-        let Some(node) = self.place(inode, belief).await? else { return Ok(false) };
-        if self.parts.namespace.refresh(inode, &node, seen) == Update::Moved {
-            self.pages_are_old(inode);
+        let seen = freshness.seen();
+        let Some(node) = self.verify_name(inode, freshness).await? else { return Ok(false) };
+        if self.parts.namespace.refresh(inode, &node, seen) == Update::NewVersion {
+            self.mark_pages_stale(inode);
         }
         Ok(true)
     }
 
-    pub(super) fn has_drafts(&self) -> bool {
-        self.tree().is_ok_and(|t| t.drafts())
+    /// Returns whether writes are staged locally until a flush, as they are for object stores.
+    pub(super) fn stages_writes(&self) -> bool {
+        self.tree().is_ok_and(|t| t.stages_changes())
     }
 
-    /// To change a node, which is known to be where it was.
-    pub(super) async fn to_change(&self, inode: &Arc<Inode>) -> Result<Permit> {
-        self.node(inode, Mode::Exclusive).await
+    /// Acquires the guards for changing an inode, and verifies its name if necessary.
+    pub(super) async fn guard_change(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
+        self.guard_inode(inode, Mode::Exclusive).await
     }
 
-    /// To write back what was changed through a mapping. A drop of the pages may wait for it, page by page, so then it does not wait, and never long: if the lease is on its
-    /// way to somebody else, it is written all the same.
-    pub(super) async fn written_back(&self, inode: &Arc<Inode>) -> Result<Permit> {
-        let used = inode.used();
+    /// Acquires the guards for the kernel's write-back of memory-mapped pages.
+    ///
+    /// A recall's page invalidation may be waiting for this write. To avoid a deadlock, the write
+    /// proceeds without a lease during an invalidation, or after a short timeout.
+    pub(super) async fn guard_page_writeback(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
+        let active = inode.active();
         tokio::select! {
             biased;
-            permit = self.to_change(inode) => permit,
-            () = self.until(|| used.dropping.load(Ordering::SeqCst) > 0) => Ok(Permit::none()),
-            () = tokio::time::sleep(WRITE_BACK_PATIENCE) => Ok(Permit::none()),
+            guards = self.guard_change(inode) => guards,
+            () = self.wait_until(|| active.invalidating.load(Ordering::SeqCst) > 0) => Ok(RequestGuards::none()),
+            () = tokio::time::sleep(WRITE_BACK_TIMEOUT) => Ok(RequestGuards::none()),
         }
     }
 
-    /// The kernel drops pages that it read past a lease on its way back. Where a reader waits for the lease's return they are gone already, and the drop would wait for
-    /// that reader.
-    pub(super) async fn drop_pages(&self, inode: &Inode, range: Range<u64>) {
-        if inode.used().waiting_reads.lock().iter().any(|r| r.start < range.end && range.start < r.end) {
+    /// Invalidates the pages that the kernel read while bypassing a recalled lease.
+    ///
+    /// Does nothing if an overlapping read waits for the lease. The old pages are then already
+    /// gone, and the invalidation would block on that read.
+    pub(super) async fn invalidate_bypassed_pages(&self, inode: &Inode, range: Range<u64>) {
+        if inode.active().waiting_reads.lock().iter().any(|r| r.start < range.end && range.start < r.end) {
             return;
         }
         let Some(notifier) = self.notifier() else { return };
         let length = (range.end - range.start) as i64;
         let pages = Notification::InvalidateInode { node: inode.id, offset: range.start as i64, length };
-        match notifier.tell(pages, PASSING_DEADLINE).await {
-            // Somebody reads them anew: what was there is gone.
+        match notifier.notify(pages, BYPASS_INVALIDATION_TIMEOUT).await {
+            // Another read is refilling the pages, so their old content is gone.
             Err(e) if e.is(Kind::Timeout) => debug!(path = inode.path(), "pages are held by another reader"),
-            Err(e) => warn!(path = inode.path(), error = %e, "the kernel keeps pages that may be old"),
+            Err(e) => warn!(path = inode.path(), error = %e, "cannot invalidate the kernel's pages; they may be stale"),
             Ok(_) => {}
         }
     }
 
-    /// The kernel's pages of a node are of an older version: it drops them now, and at the latest at the next open.
-    pub(super) fn pages_are_old(&self, inode: &Inode) {
-        inode.pages_old.store(true, Ordering::Release);
-        self.tell(Notification::InvalidateInode { node: inode.id, offset: 0, length: 0 });
+    /// Asks the kernel to invalidate an inode's pages. The next open invalidates them too, in case
+    /// the notification is late or lost.
+    pub(super) fn mark_pages_stale(&self, inode: &Inode) {
+        inode.pages_stale.store(true, Ordering::Release);
+        self.notify_kernel(Notification::InvalidateInode { node: inode.id, offset: 0, length: 0 });
     }
 
-    /// OPEN of an existing file.
-    pub(super) async fn open(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, Permit)> {
+    /// Handles OPEN.
+    pub(super) async fn open(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
         let write = how.writes();
-        let permit = self.node_to_open(inode).await?;
-        if write && (self.beliefs.is_none() || !self.has_drafts()) {
-            self.check_permissions(inode, &permit).await?;
-        } else if self.beliefs.is_none() && inode.now().fresh_until <= Instant::now() {
-            self.refresh(inode, permit.belief).await?;
+        let guards = self.guard_open(inode).await?;
+        if write && (self.leasing.is_none() || !self.stages_writes()) {
+            self.check_permissions(inode, &guards).await?;
+        } else if self.leasing.is_none() && inode.current().fresh_until <= Instant::now() {
+            self.refresh(inode, guards.freshness).await?;
         }
         let file = match self.files.share(inode.id, write) {
             Some(file) => file,
             None => self.tree()?.open(&inode.locator(), write).await?,
         };
-        let how = Opening { direct: permit.passing || self.is_direct(inode, how), ..how };
-        // Of a contended file the kernel believes no length anyway.
+        let how = Opening { direct: guards.bypassing || self.is_direct(inode, how), ..how };
+        // The kernel never caches the size of a contended file.
         if how.reads_directly()
-            && !permit.passing
+            && !guards.bypassing
             && !self.is_contended(inode)
             && !self.files.is_read_directly(inode.id)
         {
-            self.drop_length(inode).await;
+            self.invalidate_size(inode).await;
         }
-        Ok((self.opened(inode, how, file), permit))
+        Ok((self.register_handle(inode, how, file), guards))
     }
 
-    /// Is the kernel to keep no pages of what goes through this descriptor? Of what is written, because a write that waits for its lease would hold pages that a recall
-    /// waits for. Of what is read while several mounts want the file, because the kernel does not take over the length that an answer tells if an invalidation has come between, and
-    /// then gives its reader the old length.
+    /// Returns whether a handle must bypass the kernel's page cache. This applies only with leases.
+    ///
+    /// Writers bypass it because a write that waits for a lease would lock pages that a recall must
+    /// invalidate. Readers bypass it if several mounts contend for the file. The kernel ignores the
+    /// size in a reply that races with an invalidation, so it would use the old size.
     pub(super) fn is_direct(&self, inode: &Inode, how: Opening) -> bool {
-        self.beliefs.is_some() && (how.writes() || self.is_contended(inode))
+        self.leasing.is_some() && (how.writes() || self.is_contended(inode))
     }
 
-    /// The kernel asks for the length of a file anew.
-    async fn drop_length(&self, inode: &Inode) {
+    /// Invalidates the kernel's cached attributes, so that it requests the file size again.
+    async fn invalidate_size(&self, inode: &Inode) {
         let Some(notifier) = self.notifier() else { return };
         let attributes = Notification::InvalidateInode { node: inode.id, offset: -1, length: 0 };
-        if let Err(e) = notifier.tell(attributes, LENGTH_DEADLINE).await {
-            warn!(path = inode.path(), error = %e, "the kernel keeps a length that may be old");
+        if let Err(e) = notifier.notify(attributes, SIZE_INVALIDATION_TIMEOUT).await {
+            warn!(path = inode.path(), error = %e, "cannot invalidate the kernel's cached file size; it may be stale");
         }
     }
 
-    /// Enters an open file and says how the kernel is to treat it.
-    pub(super) fn opened(&self, inode: &Arc<Inode>, how: Opening, file: Arc<dyn OpenFile>) -> OpenOut {
+    /// Registers a handle and returns it with its flags for the kernel. A resent request gets the
+    /// handle that the previous mount process created for it.
+    pub(super) fn register_handle(&self, inode: &Arc<Inode>, how: Opening, file: Arc<dyn OpenFile>) -> OpenOut {
         let (fh, how) = match self.files.opened_by(how.unique) {
             Some(handle) if handle.inode.id == inode.id => (handle.fh, handle.opening),
             _ => {
                 let fh = self.next_handle.fetch_add(1, Ordering::Relaxed);
-                self.files.enter(fh, inode.clone(), how, file);
+                self.files.insert(fh, inode.clone(), how, file);
                 (fh, how)
             }
         };
         let mut out = 0;
-        let pages_old = inode.pages_old.swap(false, Ordering::AcqRel);
+        let pages_old = inode.pages_stale.swap(false, Ordering::AcqRel);
         if how.direct {
             out |= open_flags::DIRECT_IO;
         } else if !pages_old {
             out |= open_flags::KEEP_CACHE;
         }
-        if !how.tells_closes() {
+        if !how.needs_flush() {
             out |= open_flags::NOFLUSH;
         }
         OpenOut { fh, flags: out }
     }
 
-    /// READ of a following node: from its open file while it is being written, else through the caches, in the version it has now.
+    /// Handles READ for an inode that follows its file. `for_cache` means that the kernel has
+    /// locked pages for this read.
     pub(super) async fn read_following(
         &self,
         call: ReadCall,
@@ -241,23 +265,23 @@ impl Shared {
         fh: u64,
         range: Range<u64>,
         for_cache: bool,
-    ) -> Result<(Vec<Bytes>, Permit)> {
-        let used = inode.used();
+    ) -> Result<(Vec<Bytes>, RequestGuards)> {
+        let active = inode.active();
         if for_cache {
-            used.waiting_reads.lock().push(range.clone());
+            active.waiting_reads.lock().push(range.clone());
         }
-        let permit = self.node(inode, Mode::Shared).await;
+        let guards = self.guard_inode(inode, Mode::Shared).await;
         if for_cache {
-            let mut waiting = used.waiting_reads.lock();
+            let mut waiting = active.waiting_reads.lock();
             if let Some(at) = waiting.iter().position(|r| *r == range) {
                 waiting.swap_remove(at);
             }
         }
-        let permit = permit?;
+        let guards = guards?;
         let direct = self.files.get(fh).is_ok_and(|h| h.opening.direct);
-        let _whole = if direct { Some(used.content.read().await) } else { None };
-        let pieces = self.read_now(call, inode, fh, range, permit.belief).await?;
-        Ok((pieces, permit))
+        let _whole = if direct { Some(active.content.read().await) } else { None };
+        let pieces = self.read_now(call, inode, fh, range, guards.freshness).await?;
+        Ok((pieces, guards))
     }
 
     async fn read_now(
@@ -266,15 +290,16 @@ impl Shared {
         inode: &Arc<Inode>,
         fh: u64,
         range: Range<u64>,
-        belief: Belief,
+        freshness: Freshness,
     ) -> Result<Vec<Bytes>> {
         if let Some(file) = self.uncached(inode) {
             return Ok(vec![file.read(range).await?]);
         }
         for _ in 0..VERSIONS_MAX {
-            if self.has_drafts() && is_draft(&inode.now().version) {
-                // It was committed since, behind its writer or by a predecessor: that version only this mount knew.
-                self.refresh(inode, belief).await?;
+            if self.stages_writes() && is_dirty_version(&inode.current().version) {
+                // The cached version is a local placeholder for a dirty file. Write-back or a
+                // previous mount process has flushed the file since.
+                self.refresh(inode, freshness).await?;
             }
             let end = range.end.min(inode.size());
             if range.start >= end {
@@ -286,19 +311,20 @@ impl Shared {
                 None => self.fetch(call, inode, range.start..end, plan).await,
             };
             match outcome {
-                Err(e) if e.is(Kind::Stale) => self.refresh(inode, belief).await?,
+                Err(e) if e.is(Kind::Stale) => self.refresh(inode, freshness).await?,
                 other => return other,
             }
         }
-        // It changes faster than it can be read by version: as it is now.
+        // The file changes too fast to read a fixed version, so read it without the caches.
         let handle = self.files.get(fh)?;
         Ok(vec![handle.file.read(range).await?])
     }
 
-    /// The open file to read from when nothing cached may be used: the node is being written, or was a moment ago.
+    /// Returns the open file to read from if the caches cannot be used because of current or recent
+    /// writes.
     fn uncached(&self, inode: &Inode) -> Option<Arc<dyn OpenFile>> {
-        if self.has_drafts() {
-            // Versions of objects are exact.
+        if self.stages_writes() {
+            // Object versions do not depend on a clock, so only dirty files bypass the caches.
             let any = || self.files.any(inode.id);
             return self.files.direct(inode).or_else(any).filter(|f| !f.is_clean());
         }
@@ -306,19 +332,20 @@ impl Shared {
         self.files.direct(inode).or_else(racy)
     }
 
-    /// [`crate::read::Reader::try_read`], as far ahead as the file's volume wants it.
-    pub(super) fn try_read(&self, call: ReadCall, inode: &Inode, range: Range<u64>) -> (Option<Vec<Bytes>>, Plan) {
-        let readahead = self.paced(inode).and_then(|volume| volume.readahead());
+    /// Calls [`crate::read::Reader::try_read`] with the read-ahead size of the file's volume.
+    pub(super) fn try_read(&self, call: ReadCall, inode: &Inode, range: Range<u64>) -> (Option<Vec<Bytes>>, ReadPlan) {
+        let readahead = self.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
         self.parts.reader.try_read(call, inode, range, readahead)
     }
 
-    /// [`crate::read::Reader::read`], which tells the prefetcher of each file that was not cached.
+    /// Calls [`crate::read::Reader::read`], and notifies the prefetcher of a cache miss at the
+    /// start of the file.
     pub(super) async fn fetch(
         &self,
         call: ReadCall,
         inode: &Inode,
         range: Range<u64>,
-        plan: Plan,
+        plan: ReadPlan,
     ) -> Result<Vec<Bytes>> {
         let is_start = range.start == 0;
         let on_miss = |fetch: &FetchTrace| {
@@ -329,7 +356,7 @@ impl Shared {
         self.parts.reader.read(call, inode, range, plan, on_miss).await
     }
 
-    /// Can the read be answered at once? Only from memory, and never while the node is being written.
+    /// Returns the data if it is already in memory and the file is not being written.
     pub(super) fn read_ready(&self, call: ReadCall, inode: &Inode, range: Range<u64>) -> Option<Vec<Bytes>> {
         if self.uncached(inode).is_some() {
             return None;
@@ -339,25 +366,27 @@ impl Shared {
             return None;
         }
         match self.try_read(call, inode, range.start..end) {
-            (Some(pieces), Plan::Random | Plan::Sequential { .. }) => Some(pieces),
+            (Some(pieces), ReadPlan::Random | ReadPlan::Sequential { .. }) => Some(pieces),
             (None, _) => None,
         }
     }
 
-    /// Taken by who changes content, for as long as the origin may have the change and the node not yet its new attributes: who reads past the kernel's pages, also by a
-    /// descriptor opened in the middle, sees both or none.
-    pub(super) async fn alone(&self, inode: &Inode) -> Option<OwnedRwLockWriteGuard<()>> {
-        if self.beliefs.is_some() { Some(inode.used().content.clone().write_owned().await) } else { None }
+    /// Locks out direct readers during a content change, on mounts with leases.
+    ///
+    /// Hold the guard until the inode has its new attributes. Direct readers then see data and
+    /// attributes change together, even if they open the file during the change.
+    pub(super) async fn lock_content(&self, inode: &Inode) -> Option<OwnedRwLockWriteGuard<()>> {
+        if self.leasing.is_some() { Some(inode.active().content.clone().write_owned().await) } else { None }
     }
 
-    /// WRITE. Bytes written: all of them.
+    /// Handles WRITE and returns the number of bytes written. Writes are never partial.
     pub(super) async fn write(
         &self,
         handle: &Handle,
         offset: u64,
         data: Bytes,
-        belief: Belief,
-        once: &Once,
+        freshness: Freshness,
+        request: &TrackedRequest,
     ) -> Result<u32> {
         if !handle.writes() {
             return Err(Error::new(Kind::Invalid, "the file is not open for writing"));
@@ -365,113 +394,130 @@ impl Shared {
         let len = data.len() as u32;
         let inode = &handle.inode;
         if handle.appends() {
-            self.appends_in_turn(once, inode.id).await;
+            self.wait_for_inherited_appends(request, inode.id).await;
         }
         let _only_one = if handle.appends() { Some(handle.append.lock().await) } else { None };
-        let _alone = self.alone(inode).await;
+        let _content_lock = self.lock_content(inode).await;
         if !handle.appends() {
-            let room = self.room_to_grow(inode, inode.size(), offset + u64::from(len)).await?;
-            let change = inode.begin();
+            let reservation = self.reserve_growth(inode, inode.size(), offset + u64::from(len)).await?;
+            let change = inode.begin_change();
             let node = handle.file.write(offset, data).await?;
-            room.settle(&node);
-            change.finish(node, belief.ttl);
+            reservation.commit(&node);
+            change.finish(node, freshness.ttl);
             return Ok(len);
         }
         let mut end = handle.file.attr().await?.attr.size;
-        let room = self.room_to_grow(inode, end, end + u64::from(len)).await?;
-        let change = inode.begin();
-        if let Some(at) = once.appended_at()
-            && is_ours(&*handle.file, at, &data, end).await?
+        let reservation = self.reserve_growth(inode, end, end + u64::from(len)).await?;
+        let change = inode.begin_change();
+        if let Some(at) = request.appended_at()
+            && can_repeat_append(&*handle.file, at, &data, end).await?
         {
             end = at;
         }
-        once.begin(
+        request.begin(
             self,
             Some(attempt::What::Append(attempt::Append { node: inode.id, offset: end, length: len.into() })),
         )?;
         let node = handle.file.write(end, data).await?;
-        room.settle(&node);
-        change.finish(node, belief.ttl);
-        self.appended(once);
+        reservation.commit(&node);
+        change.finish(node, freshness.ttl);
+        self.appended(request);
         if end != offset {
-            // The kernel took the bytes for those of another place.
-            self.tell(Notification::InvalidateInode { node: inode.id, offset: offset.min(end) as i64, length: 0 });
+            // The data was appended at a different offset than the kernel assumed.
+            self.notify_kernel(Notification::InvalidateInode {
+                node: inode.id,
+                offset: offset.min(end) as i64,
+                length: 0,
+            });
         }
         Ok(len)
     }
 
-    /// FSYNC.
-    pub(super) async fn sync(&self, handle: &Handle, data_only: bool) -> Result<((), Permit)> {
-        let permit = self.to_commit(handle).await?;
-        let change = handle.inode.begin();
-        change.finish(handle.file.sync(data_only).await?, permit.belief.ttl);
-        Ok(((), permit))
+    /// Handles FSYNC.
+    pub(super) async fn sync(&self, handle: &Handle, data_only: bool) -> Result<((), RequestGuards)> {
+        let guards = self.guard_flush(handle).await?;
+        let change = handle.inode.begin_change();
+        change.finish(handle.file.sync(data_only).await?, guards.freshness.ttl);
+        Ok(((), guards))
     }
 
-    /// To bring what was written to the origin: of drafts that is a change like any other. It needs no end with its lease ([`Permit::within`]): it is conditional on the
-    /// version it was made of. Else it needs no lease; but only under one what it shows may be believed.
-    async fn to_commit(&self, handle: &Handle) -> Result<Permit> {
+    /// Acquires the guards for a flush.
+    ///
+    /// Flushing staged data changes the origin, so it needs an exclusive lease. It does not need
+    /// [`RequestGuards::while_valid`], because the upload is conditional on the base version. Other
+    /// flushes need no lease, but their resulting attributes are cached only if one is held.
+    async fn guard_flush(&self, handle: &Handle) -> Result<RequestGuards> {
         let inode = &handle.inode;
-        if self.has_drafts() && !handle.file.is_clean() {
-            return self.to_change(inode).await;
+        if self.stages_writes() && !handle.file.is_clean() {
+            return self.guard_change(inode).await;
         }
-        Ok(self.held(inode).unwrap_or_else(Permit::none))
+        Ok(self.guard_if_held(inode).unwrap_or_else(RequestGuards::none))
     }
 
-    /// FLUSH: thread `by` closed a descriptor. Of a file that becomes an object when it is closed, a copy of the descriptor in another process than the opener's does not count as long as
-    /// the opener lives: each program that a process starts closes such copies, in the middle of the writing. The last close of all is told by RELEASE.
-    pub(super) async fn closed_by(&self, handle: &Handle, by: u32) -> Result<((), Permit)> {
-        if self.has_drafts() && !handle.file.is_clean() && are_strangers(handle.opening.by, by) {
-            return Ok(((), Permit::none()));
+    /// Handles FLUSH, which reports that thread `by` closed a descriptor.
+    ///
+    /// Closing a staged file uploads it. Child processes close inherited descriptors while their
+    /// parent is still writing, so closes by other processes are ignored while the opener is alive.
+    /// RELEASE reports the final close.
+    pub(super) async fn closed_by(&self, handle: &Handle, by: u32) -> Result<((), RequestGuards)> {
+        if self.stages_writes() && !handle.file.is_clean() && in_different_processes(handle.opening.by, by) {
+            return Ok(((), RequestGuards::none()));
         }
         self.close(handle).await
     }
 
-    async fn close(&self, handle: &Handle) -> Result<((), Permit)> {
+    async fn close(&self, handle: &Handle) -> Result<((), RequestGuards)> {
         if !handle.writes() {
-            return Ok(((), Permit::none()));
+            return Ok(((), RequestGuards::none()));
         }
-        let permit = self.to_commit(handle).await?;
-        let change = handle.inode.begin();
+        let guards = self.guard_flush(handle).await?;
+        let change = handle.inode.begin_change();
         match handle.file.close().await? {
-            Some(node) => change.finish(node, permit.belief.ttl),
-            None => change.nothing(),
+            Some(node) => change.finish(node, guards.freshness.ttl),
+            None => change.finish_unchanged(),
         }
-        Ok(((), permit))
+        Ok(((), guards))
     }
 
-    /// RELEASE: what was removed while it was open goes now.
+    /// Handles RELEASE. The last handle of an unlinked file also removes its hidden names.
     pub(super) async fn release(&self, fh: u64) {
-        if self.has_drafts()
+        if self.stages_writes()
             && let Ok(handle) = self.files.get(fh)
             && let Err(e) = self.close(&handle).await
         {
-            // Written through a mapping after the last close: there is nobody left to tell.
+            // The data was written through a mapping after the last close, so no caller can receive
+            // the error.
             log("release", &handle.inode, &e);
         }
-        let (handle, left) = self.files.leave(fh);
+        let (handle, left) = self.files.remove(fh);
         let (Some(handle), Ok(tree)) = (handle, self.tree()) else { return };
-        if !left.parked.is_empty() || left.kept.is_some() {
-            // The journal must say that the file is closed before its bytes go. A successor would
-            // otherwise report an open file as lost.
-            self.write_down();
+        if !left.hidden.is_empty() || left.kept.is_some() {
+            // Journal the close before deleting the file. A successor would otherwise report an
+            // open file as lost.
+            self.commit_journal();
         }
-        for parked in &left.parked {
-            if let Err(e) = remove_parked(tree, parked).await {
+        for hidden in &left.hidden {
+            if let Err(e) = remove_silly_renamed(tree, hidden).await {
                 log("release", &handle.inode, &e);
             }
         }
-        if !left.parked.is_empty() {
+        if !left.hidden.is_empty() {
             self.files.cleared(handle.inode.id);
         }
         if let Some(node) = left.kept {
             self.drop_file(node);
         }
-        self.write_down();
+        self.commit_journal();
     }
 
-    /// FALLOCATE.
-    pub(super) async fn allocate(&self, handle: &Handle, range: Range<u64>, mode: i32, belief: Belief) -> Result<()> {
+    /// Handles FALLOCATE.
+    pub(super) async fn allocate(
+        &self,
+        handle: &Handle,
+        range: Range<u64>,
+        mode: i32,
+        freshness: Freshness,
+    ) -> Result<()> {
         const KEEP: i32 = libc::FALLOC_FL_KEEP_SIZE;
         const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | KEEP;
         const ZERO: i32 = libc::FALLOC_FL_ZERO_RANGE;
@@ -482,39 +528,40 @@ impl Shared {
             PUNCH => Allocate::PunchHole,
             ZERO => Allocate::Zero { keep_size: false },
             ZERO_KEEP => Allocate::Zero { keep_size: true },
-            _ => return Err(Error::new(Kind::Unsupported, "this way of changing a range is not offered")),
+            _ => return Err(Error::new(Kind::Unsupported, "unsupported fallocate mode")),
         };
-        let _alone = self.alone(&handle.inode).await;
+        let _content_lock = self.lock_content(&handle.inode).await;
         let grows = matches!(how, Allocate::Reserve { keep_size: false } | Allocate::Zero { keep_size: false });
-        let room = self.room_to_grow(&handle.inode, handle.inode.size(), if grows { range.end } else { 0 }).await?;
-        let change = handle.inode.begin();
+        let reservation =
+            self.reserve_growth(&handle.inode, handle.inode.size(), if grows { range.end } else { 0 }).await?;
+        let change = handle.inode.begin_change();
         let node = handle.file.allocate(range, how).await?;
-        room.settle(&node);
-        change.finish(node, belief.ttl);
+        reservation.commit(&node);
+        change.finish(node, freshness.ttl);
         Ok(())
     }
 
-    /// COPY_FILE_RANGE inside the origin.
+    /// Handles COPY_FILE_RANGE by copying within the origin.
     pub(super) async fn copy(
         &self,
         from: (&Handle, u64),
         to: (&Handle, u64),
         length: u64,
-        belief: Belief,
+        freshness: Freshness,
     ) -> Result<u32> {
         let length = length.min(COPY_BYTES_MAX);
-        let _alone = self.alone(&to.0.inode).await;
+        let _content_lock = self.lock_content(&to.0.inode).await;
         let range = from.1..from.1 + length.min(from.0.inode.size().saturating_sub(from.1));
-        let room = self.room_to_grow(&to.0.inode, to.0.inode.size(), to.1 + (range.end - range.start)).await?;
-        let change = to.0.inode.begin();
+        let reservation = self.reserve_growth(&to.0.inode, to.0.inode.size(), to.1 + (range.end - range.start)).await?;
+        let change = to.0.inode.begin_change();
         let (copied, node) = to.0.file.copy(&*from.0.file, from.1..from.1 + length, to.1).await?;
-        room.settle(&node);
-        change.finish(node, belief.ttl);
+        reservation.commit(&node);
+        change.finish(node, freshness.ttl);
         Ok(copied as u32)
     }
 
-    /// LSEEK for data or a hole.
-    pub(super) async fn seek(&self, handle: &Handle, offset: u64, hole: bool) -> Answered<u64> {
+    /// Handles LSEEK with SEEK_DATA or SEEK_HOLE.
+    pub(super) async fn seek(&self, handle: &Handle, offset: u64, hole: bool) -> ErrnoResult<u64> {
         match handle.file.seek(offset, hole).await {
             Ok(at) => Ok(at),
             Err(e) if e.is(Kind::NotFound) => Err(Errno::ENXIO),
@@ -524,8 +571,12 @@ impl Shared {
     }
 }
 
-/// Is what a file of `end` bytes has from `at` on nothing, or the beginning of `data`? Then who was appending there, and died, did so or did not; nobody else did.
-async fn is_ours(file: &dyn OpenFile, at: u64, data: &Bytes, end: u64) -> Result<bool> {
+/// Returns whether an append that a crash interrupted can be repeated at offset `at`. `end` is the
+/// file size.
+///
+/// That is safe if the file ends at `at` or continues with a prefix of `data`. Any other content
+/// was appended by another writer.
+async fn can_repeat_append(file: &dyn OpenFile, at: u64, data: &Bytes, end: u64) -> Result<bool> {
     if end <= at {
         return Ok(end == at);
     }
@@ -533,8 +584,8 @@ async fn is_ours(file: &dyn OpenFile, at: u64, data: &Bytes, end: u64) -> Result
     Ok(data.starts_with(&there))
 }
 
-/// SEEK_DATA and SEEK_HOLE of a file that is one run of data.
-pub(super) fn seek_by_size(size: u64, offset: u64, hole: bool) -> Answered<u64> {
+/// Implements SEEK_DATA and SEEK_HOLE for a file without holes.
+pub(super) fn seek_by_size(size: u64, offset: u64, hole: bool) -> ErrnoResult<u64> {
     match (offset < size, hole) {
         (true, false) => Ok(offset),
         (true, true) => Ok(size),
@@ -542,8 +593,8 @@ pub(super) fn seek_by_size(size: u64, offset: u64, hole: bool) -> Answered<u64> 
     }
 }
 
-/// A file whose bytes can be read.
-pub(super) fn regular(inode: Arc<Inode>) -> Answered<Arc<Inode>> {
+/// Returns the inode if it is a regular file, and otherwise the errno for reading it.
+pub(super) fn regular(inode: Arc<Inode>) -> ErrnoResult<Arc<Inode>> {
     match inode.kind {
         FileKind::File => Ok(inode),
         FileKind::Directory => Err(Errno::EISDIR),

@@ -1,22 +1,27 @@
-//! Advisory locks: GETLK, SETLK and SETLKW, which are asked of the masters ([`crate::lock`]).
+//! Handles GETLK, SETLK and SETLKW by forwarding them to the masters through [`crate::lock`].
 //!
-//! `flock` arrives as a lock on the whole file whose owner is the open file. POSIX locks of a process end when it closes any descriptor of the file, of which the kernel tells by FLUSH;
-//! others end with the open file, by RELEASE. Files that are only read are closed without a FLUSH ([`Opening::tells_closes`](super::open::Opening::tells_closes)), because most are never
-//! locked. For a lock on such a one the book looks after the descriptor.
+//! A `flock` arrives as a whole-file lock whose owner is the open file. Locks owned by an open file
+//! end on RELEASE. The POSIX locks of a process end when it closes any descriptor of the file,
+//! which the kernel reports with FLUSH.
+//!
+//! Read-only handles skip FLUSH, because most are never locked (see
+//! [`Opening::needs_flush`](super::open::Opening::needs_flush)). If a process does lock one, the
+//! lock tracker polls its descriptor to detect the close.
 
-use super::Shared;
+use super::FsCore;
 use super::callers::{Locking, interrupted, locking};
-use super::errno::NoLock;
+use super::errno::LockRefusal;
 use crate::kernel::{Caller, LockOut, LockRange};
-use crate::lock::Asker;
+use crate::lock::Requester;
 use crate::namespace::Inode;
 use efc_common::Result;
-use efc_common::lock::{Lock, LockFile, LockOwner, Patience, Verdict};
+use efc_common::lock::{Lock, LockFile, LockOwner, Verdict, WaitMode};
 
-impl Shared {
-    /// The file as locks name it: by its number where the origin has one, which stays when it is renamed.
+impl FsCore {
+    /// Returns the identity of a file for locking. The origin's file id is preferred, because it
+    /// survives renames.
     fn lock_file(&self, inode: &Inode) -> Result<LockFile> {
-        let now = inode.now();
+        let now = inode.current();
         let source = self.parts.source.id();
         match now.attr.fileid {
             0 => LockFile::new(source, &now.locator),
@@ -24,19 +29,31 @@ impl Shared {
         }
     }
 
-    fn asker(&self, inode: &Inode, owner: u64, handle: u64, pid: u32) -> Result<Asker> {
-        Ok(Asker { file: self.lock_file(inode)?, owner: LockOwner(owner), handle, pid, closes: None, anew: false })
+    fn requester(&self, inode: &Inode, owner: u64, handle: u64, pid: u32) -> Result<Requester> {
+        Ok(Requester {
+            file: self.lock_file(inode)?,
+            owner: LockOwner(owner),
+            handle,
+            pid,
+            watched: None,
+            release_first: false,
+        })
     }
 
-    /// GETLK: the lock that stands against `range`, if any.
-    pub(super) async fn test_lock(&self, inode: &Inode, fh: u64, owner: u64, range: LockRange) -> Result<Had<LockOut>> {
-        let Some(beliefs) = self.beliefs.as_ref() else { return Ok(Err(NoLock::NotNow)) };
-        let lock = wanted(range);
-        let by = self.asker(inode, owner, fh, range.pid)?;
-        let asked =
-            tokio::time::timeout(beliefs.deadline, beliefs.leases.locks().lock(&by, lock, Patience::Test)).await;
+    /// Handles GETLK. Returns a lock that conflicts with `range`, or F_UNLCK if there is none.
+    pub(super) async fn test_lock(
+        &self,
+        inode: &Inode,
+        fh: u64,
+        owner: u64,
+        range: LockRange,
+    ) -> Result<LockResult<LockOut>> {
+        let Some(leasing) = self.leasing.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
+        let lock = lock_from_range(range);
+        let by = self.requester(inode, owner, fh, range.pid)?;
+        let asked = tokio::time::timeout(leasing.timeout, leasing.leases.locks().lock(&by, lock, WaitMode::Test)).await;
         Ok(match asked {
-            Err(_) | Ok(Ok(Verdict::TooMany | Verdict::Deadlock)) => Err(NoLock::NotNow),
+            Err(_) | Ok(Ok(Verdict::TooMany | Verdict::Deadlock)) => Err(LockRefusal::Unavailable),
             Ok(Err(e)) => return Err(e),
             Ok(Ok(Verdict::Granted)) => Ok(LockOut { kind: libc::F_UNLCK, ..range }),
             Ok(Ok(Verdict::Denied { by, pid })) => {
@@ -46,7 +63,7 @@ impl Shared {
         })
     }
 
-    /// SETLK and SETLKW.
+    /// Handles SETLK and SETLKW.
     pub(super) async fn set_lock(
         &self,
         caller: Caller,
@@ -55,59 +72,59 @@ impl Shared {
         owner: u64,
         range: LockRange,
         wait: bool,
-    ) -> Result<Had<()>> {
-        let Some(beliefs) = self.beliefs.as_ref() else { return Ok(Err(NoLock::NotNow)) };
-        let mut by = self.asker(inode, owner, fh, range.pid)?;
+    ) -> Result<LockResult<()>> {
+        let Some(leasing) = self.leasing.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
+        let mut by = self.requester(inode, owner, fh, range.pid)?;
         if range.kind == libc::F_UNLCK {
-            beliefs.leases.locks().unlock(&by.file, by.owner, range.start, range.end).await;
+            leasing.leases.locks().unlock(&by.file, by.owner, range.start, range.end).await;
             return Ok(Ok(()));
         }
-        let lock = wanted(range);
-        // Only for these it matters how the lock was asked for, which takes a look into `/proc`.
-        let unheard = self.files.get(fh).is_ok_and(|handle| !handle.opening.tells_closes());
-        if unheard || beliefs.leases.locks().is_upgrade(&by, &lock) {
+        let lock = lock_from_range(range);
+        // Finding the kind of lock requires reading `/proc`, so do it only when it matters.
+        let skips_flush = self.files.get(fh).is_ok_and(|handle| !handle.opening.needs_flush());
+        if skips_flush || leasing.leases.locks().is_upgrade(&by, &lock) {
             match locking(caller.pid).await {
-                Some(Locking::Process(descriptor)) => by.closes = Some(descriptor).filter(|_| unheard),
-                Some(Locking::Flock) => by.anew = beliefs.leases.locks().is_upgrade(&by, &lock),
+                Some(Locking::Process(descriptor)) => by.watched = Some(descriptor).filter(|_| skips_flush),
+                Some(Locking::Flock) => by.release_first = leasing.leases.locks().is_upgrade(&by, &lock),
                 Some(Locking::OpenFile) | None => {}
             }
         }
-        let patience = if wait { Patience::Wait } else { Patience::Try };
+        let wait_mode = if wait { WaitMode::Wait } else { WaitMode::Try };
         let verdict = tokio::select! {
-            verdict = beliefs.leases.locks().lock(&by, lock, patience) => verdict?,
-            () = interrupted(caller.pid), if wait => return Ok(Err(NoLock::Interrupted)),
-            () = tokio::time::sleep(beliefs.deadline), if !wait => return Ok(Err(NoLock::NotNow)),
+            verdict = leasing.leases.locks().lock(&by, lock, wait_mode) => verdict?,
+            () = interrupted(caller.pid), if wait => return Ok(Err(LockRefusal::Interrupted)),
+            () = tokio::time::sleep(leasing.timeout), if !wait => return Ok(Err(LockRefusal::Unavailable)),
         };
         Ok(match verdict {
             Verdict::Granted => Ok(()),
-            Verdict::Denied { .. } => Err(NoLock::Held),
-            Verdict::Deadlock => Err(NoLock::Deadlock),
-            Verdict::TooMany => Err(NoLock::NotNow),
+            Verdict::Denied { .. } => Err(LockRefusal::Held),
+            Verdict::Deadlock => Err(LockRefusal::Deadlock),
+            Verdict::TooMany => Err(LockRefusal::Unavailable),
         })
     }
 
-    /// FLUSH: a process closed a descriptor of the file, which ends its POSIX locks there.
+    /// Releases a process's POSIX locks on a file when FLUSH reports a close.
     pub(super) async fn unlock_owner(&self, inode: &Inode, owner: u64) {
-        let Some(beliefs) = self.beliefs.as_ref().filter(|b| !b.leases.locks().is_empty()) else { return };
+        let Some(leasing) = self.leasing.as_ref().filter(|b| !b.leases.locks().is_empty()) else { return };
         if let Ok(file) = self.lock_file(inode) {
-            beliefs.leases.locks().unlock(&file, LockOwner(owner), 0, u64::MAX).await;
+            leasing.leases.locks().unlock(&file, LockOwner(owner), 0, u64::MAX).await;
         }
     }
 
-    /// RELEASE: the open file is closed for good.
+    /// Releases the locks tied to a handle when RELEASE reports its final close.
     pub(super) async fn unlock_handle(&self, fh: u64) {
-        let Some(beliefs) = self.beliefs.as_ref().filter(|b| !b.leases.locks().is_empty()) else { return };
+        let Some(leasing) = self.leasing.as_ref().filter(|b| !b.leases.locks().is_empty()) else { return };
         if let Ok(handle) = self.files.get(fh)
             && let Ok(file) = self.lock_file(&handle.inode)
         {
-            beliefs.leases.locks().close(&file, fh).await;
+            leasing.leases.locks().close(&file, fh).await;
         }
     }
 }
 
-fn wanted(range: LockRange) -> Lock {
+fn lock_from_range(range: LockRange) -> Lock {
     Lock { start: range.start, end: range.end, exclusive: range.kind == libc::F_WRLCK }
 }
 
-/// Or why not.
-pub(super) type Had<T> = std::result::Result<T, NoLock>;
+/// The result of a lock request, or the reason why it was refused.
+pub(super) type LockResult<T> = std::result::Result<T, LockRefusal>;

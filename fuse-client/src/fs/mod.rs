@@ -1,27 +1,37 @@
-//! One function per FUSE operation: policy only. Answers that need no waiting are given on the kernel's thread; the others by a task that
-//! keeps the reply.
+//! Implements the FUSE operations for one source of a mount.
 //!
-//! A read-only mount has no tree to change ([`Parts::tree`]): what would write is answered EROFS, and files need not be opened. Here are the operations that look; [`io`] has those on open files,
-//! [`change`] those that change names and attributes.
+//! The kernel session calls [`EfcFs`] through [`requests`]. A request that needs no waiting is
+//! answered on the session's thread. Any other request moves to a task, together with its reply.
+//! This file holds the shared state and builds the replies for lookups, attributes and listings.
+//! [`io`] handles open files, and [`change`] modifies names and attributes.
+//!
+//! Two settings affect most operations:
+//!
+//! - A read-only mount has no [`FsParts::tree`]. It rejects changes with EROFS and needs no OPEN
+//!   requests. Its inodes normally stand for one version of a file, whereas the inodes of a
+//!   read-write mount *follow* a file across versions (see [`crate::namespace`]).
+//! - With leases, cached metadata is valid only while the masters grant the right to cache it. Each
+//!   request holds [`RequestGuards`] until its reply is written, which delays a recall of those
+//!   leases. Without leases, only the `ttl` limits caching.
 
-mod answer;
 pub mod attr;
-mod belief;
 mod callers;
 pub mod change;
 pub mod directory;
+mod dispatch;
 pub mod errno;
 pub mod failover;
+mod freshness;
 mod io;
 mod locks;
 mod names;
 pub mod open;
+mod quota;
 mod recall;
 pub mod refresh;
 mod removed;
 mod renamed;
 pub(crate) mod requests;
-mod room;
 
 pub(crate) use callers::signals;
 
@@ -29,32 +39,32 @@ use crate::kernel::{
     AttrOut, DirReply, EntryOut, NodeAttr, NodeSpace, Notification, OpenOut, Reply, Session, SourceNotifier,
 };
 use crate::lease::{self, Leases};
-use crate::lock::LocksLeft;
+use crate::lock::InheritedLocks;
 use crate::namespace::listing::Listing;
 use crate::namespace::{Inode, Namespace, ROOT_ID, Seen};
 use crate::read::Reader;
 use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
 use crate::volumes::Volumes;
-use answer::{errno_of, log};
 use attr::Ownership;
-use belief::{Beliefs, Permit};
 use bytes::Bytes;
-use directory::{Directories, Found};
+use directory::{Directories, LookupResult};
+use dispatch::{errno_of, log};
 use efc_backend::tree::DynTree;
-use efc_client::lease::Who;
+use efc_client::lease::SessionIdentity;
 use efc_client::master::MasterClient;
 use efc_common::id::{Incarnation, SessionId};
 use efc_common::lease::Mode;
 use efc_common::node::{Attr, FileKind, Node};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
-use failover::{Begun, Failover};
+use failover::{Failover, Recovery};
+use freshness::{LeaseContext, RequestGuards};
 use open::OpenFiles;
 use parking_lot::Mutex;
-use recall::FsHolder;
-use removed::{HIDDEN_PREFIX, Refuge};
-use renamed::Others;
+use recall::RecallHandler;
+use removed::{HIDDEN_PREFIX, SillyDirs};
+use renamed::RenameChannel;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -63,111 +73,115 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::sync::{Notify, OnceCell};
 use tracing::warn;
 
-/// The attributes of a node that names one version of a NAS file never change, so the kernel may
-/// keep them for long.
+/// The attribute TTL for an inode that stands for one version of a NAS file. It can be long,
+/// because those attributes never change.
 const FILE_ATTR_TTL: Duration = Duration::from_secs(30 * 86400);
-/// How long the end of a mount waits for an origin that does not take what was written, and how often it is tried.
-const LAST_PATIENCE: Duration = Duration::from_secs(120);
-const LAST_PAUSE: Duration = Duration::from_secs(2);
-/// How long the kernel may believe a name if it cannot be told to look it up again (before Linux 6.2).
-const UNTOLD_TTL: Duration = Duration::from_secs(1);
-/// Preferred I/O size told to applications, bytes.
+/// How long shutdown keeps retrying to flush dirty files to the origin.
+const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
+const FINAL_FLUSH_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How long the kernel may cache a name if it cannot expire entries on request (before Linux 6.2).
+const FALLBACK_NAME_TTL: Duration = Duration::from_secs(1);
+/// The preferred I/O size reported to applications, in bytes.
 const IO_BYTES: u32 = 1 << 20;
-/// Positions of a directory: `.`, `..`, then the entries ([`Listing::after`]).
+/// The number of directory offsets that `.` and `..` occupy before the entries (see
+/// [`Listing::after`]).
 const DOTS: u64 = 2;
 
-/// What a source of a mount is made of.
-pub struct Parts {
-    /// Where the kernel's numbers of its nodes are.
+/// The components and settings from which an [`EfcFs`] is built.
+pub struct FsParts {
+    /// The range of kernel node ids that belongs to this source.
     pub space: NodeSpace,
-    /// Nodes, new or restored from a predecessor.
+    /// The inodes, either new or restored from the previous mount process.
     pub namespace: Arc<Namespace>,
-    /// Names and bytes.
+    /// Fetches metadata and file data.
     pub source: Arc<DataSource>,
-    /// Listings.
+    /// Caches directory listings.
     pub directories: Directories,
-    /// Reads.
+    /// Serves file reads.
     pub reader: Reader,
     /// Fetches small files before they are read.
     pub prefetcher: Prefetcher,
-    /// Directories with limits; `None`: the cluster is the mount's own, which has none.
+    /// Enforces volume limits. `None` with an embedded cluster, which has no volumes.
     pub volumes: Option<Arc<Volumes>>,
-    /// What changes names and files; `None`: a read-only mount.
+    /// Applies changes to the origin. `None` on a read-only mount.
     pub tree: Option<DynTree>,
     /// Owner and mode options.
     pub ownership: Ownership,
-    /// How long names may be believed.
+    /// How long metadata may be cached.
     pub ttl: Duration,
-    /// Memory that names have for themselves, bytes.
+    /// The memory reserved for names, in bytes.
     pub names_bytes: u64,
-    /// Owner of the tasks that answer requests.
+    /// Owns the tasks that answer requests.
     pub tasks: TaskGroup,
-    /// Leases decide what is believed, by these masters; `None`: the `ttl` alone does.
-    pub strict: Option<Strict>,
-    /// Another process goes on with the mount if this one dies; `None`: nobody does.
+    /// The lease settings. If `None`, only the `ttl` limits caching.
+    pub strict: Option<LeaseSetup>,
+    /// Lets another process take over if this one dies. `None` disables failover.
     pub failover: Option<Failover>,
 }
 
-/// What leases need.
-pub struct Strict {
-    /// The masters.
+/// The settings of a mount that uses leases.
+pub struct LeaseSetup {
+    /// The client for the masters.
     pub master: MasterClient,
-    /// Whose session it is.
-    pub who: Who,
-    /// The bucket that is mounted, if it is one.
+    /// Identifies this mount when it opens a session.
+    pub who: SessionIdentity,
+    /// The name of the bucket, if the source is an object store.
     pub bucket: Option<String>,
     /// How long an operation waits for a lease before it fails.
-    pub deadline: Duration,
-    /// The last life of the predecessor's session.
+    pub timeout: Duration,
+    /// The session and last incarnation of the previous mount process.
     pub last: Option<(SessionId, Incarnation)>,
-    /// Locks that it had.
-    pub locks: Vec<LocksLeft>,
+    /// The advisory locks that the previous mount process held.
+    pub locks: Vec<InheritedLocks>,
     /// The mount point.
     pub mountpoint: PathBuf,
 }
 
-/// The file system of one mount.
+/// The file system for one source of a mount.
 pub struct EfcFs {
-    shared: Arc<Shared>,
+    shared: Arc<FsCore>,
 }
 
-struct Shared {
-    parts: Parts,
+/// The state that [`EfcFs`] shares with its tasks. Submodules implement the operations on it.
+struct FsCore {
+    parts: FsParts,
     runtime: tokio::runtime::Handle,
-    /// Weak: the session owns the file system.
+    /// The kernel session. The reference is weak, because the session owns the file system.
     session: OnceLock<Weak<Session>>,
     open_dirs: Mutex<HashMap<u64, Arc<Listing>>>,
     files: OpenFiles,
     next_handle: AtomicU64,
-    begun: Begun,
-    /// Told when the kernel is to drop pages, and when somebody waits who holds that up.
-    crossed: Notify,
+    recovery: Recovery,
+    /// Signalled when a page invalidation starts, or when a size change that can block one starts
+    /// waiting. See [`FsCore::wait_until`].
+    page_activity: Notify,
     names_bytes: AtomicU64,
-    beliefs: Option<Beliefs>,
-    refuge: Refuge,
-    /// The mounted directory of a bucket was seen, or was made.
-    root_is_there: OnceCell<()>,
+    /// `None` if the mount does not use leases.
+    leasing: Option<LeaseContext>,
+    silly_dirs: SillyDirs,
+    /// Set once the mounted directory of a bucket has been found or created.
+    root_exists: OnceCell<()>,
 }
 
 impl EfcFs {
-    /// The file system; its waiting answers run on `runtime`.
-    pub fn new(mut parts: Parts, runtime: tokio::runtime::Handle) -> Self {
+    /// Creates the file system. Requests that have to wait run on `runtime`.
+    pub fn new(mut parts: FsParts, runtime: tokio::runtime::Handle) -> Self {
         let (strict, names_bytes) = (parts.strict.take(), parts.names_bytes);
-        let shared = Arc::new_cyclic(|shared| Shared {
-            beliefs: strict.map(|s| {
+        let shared = Arc::new_cyclic(|shared| FsCore {
+            leasing: strict.map(|s| {
                 let _entered = runtime.enter();
-                let holder = Arc::new(FsHolder::new(shared.clone()));
+                let holder = Arc::new(RecallHandler::new(shared.clone()));
                 let succession = parts.failover.as_ref().map(|f| f.succession(s.last, s.locks));
-                let others = Others::new(s.master.clone(), s.mountpoint);
+                let others = RenameChannel::new(s.master.clone(), s.mountpoint);
                 let leases = Leases::start(s.master, s.who, lease::Config::default(), holder, &parts.tasks, succession);
-                let opens = parts.tree.as_ref().is_some_and(|t| t.drafts() || !t.keeps_removed());
-                Beliefs::new(
+                let opens = parts.tree.as_ref().is_some_and(|t| t.stages_changes() || !t.keeps_removed());
+                LeaseContext::new(
                     leases,
                     parts.source.id(),
                     s.bucket,
                     parts.source.path_locators(),
                     opens,
-                    s.deadline,
+                    s.timeout,
                     others,
                 )
             }),
@@ -176,97 +190,103 @@ impl EfcFs {
             runtime,
             session: OnceLock::new(),
             open_dirs: Mutex::default(),
-            begun: Begun::default(),
-            crossed: Notify::new(),
-            refuge: Refuge::default(),
-            root_is_there: OnceCell::new(),
+            recovery: Recovery::default(),
+            page_activity: Notify::new(),
+            silly_dirs: SillyDirs::default(),
+            root_exists: OnceCell::new(),
             names_bytes: AtomicU64::new(names_bytes),
             next_handle: AtomicU64::new(first_handle()),
         });
         EfcFs { shared }
     }
 
-    /// The mount ends and its kernel session is over: what is not at the origin yet is brought there, then leases go back.
+    /// Flushes all dirty files and then releases the leases. Call this after the kernel session has
+    /// ended. `timeout` limits the wait for operations that still use a lease.
     ///
     /// # Errors
-    /// What keeps changes from the origin after [`LAST_PATIENCE`]; they are lost.
-    pub async fn end(&self, patience: Duration) -> Result<()> {
+    /// Returns the flush error if it persists for [`FINAL_FLUSH_TIMEOUT`]. The unflushed changes
+    /// are then lost.
+    pub async fn shut_down(&self, timeout: Duration) -> Result<()> {
         let begun = Instant::now();
-        let mut settled = Ok(());
+        let mut flushed = Ok(());
         if let Some(tree) = &self.shared.parts.tree {
-            settled = tree.settle_all().await;
-            while let Err(e) = &settled
-                && begun.elapsed() < LAST_PATIENCE
+            flushed = tree.flush_all().await;
+            while let Err(e) = &flushed
+                && begun.elapsed() < FINAL_FLUSH_TIMEOUT
             {
-                warn!(error = %e, "files are not at the origin yet; they are tried again before the mount's process ends");
-                tokio::time::sleep(LAST_PAUSE).await;
-                settled = tree.settle_all().await;
+                warn!(error = %e, "cannot flush all dirty files to the origin; retrying before the mount process exits");
+                tokio::time::sleep(FINAL_FLUSH_RETRY_DELAY).await;
+                flushed = tree.flush_all().await;
             }
         }
-        if let Some(tree) = self.shared.parts.tree.as_ref().filter(|_| self.shared.forgets_removed()) {
-            self.shared.remove_empty(tree).await;
+        if let Some(tree) = self.shared.parts.tree.as_ref().filter(|_| self.shared.needs_silly_rename()) {
+            self.shared.remove_empty_silly_dirs(tree).await;
         }
-        if let Some(beliefs) = &self.shared.beliefs {
-            beliefs.leases.close(patience).await;
+        if let Some(leasing) = &self.shared.leasing {
+            leasing.leases.close(timeout).await;
         }
-        settled
+        flushed
     }
 
-    /// Does the kernel hold a file open? A read-only mount is not told.
+    /// Returns whether any file is open. Always false on a read-only mount, which does not see
+    /// opens.
     pub(crate) fn has_open_files(&self) -> bool {
         !self.shared.files.inodes().is_empty()
     }
 
-    /// Leases that are held and operations that wait or run, on mounts that have leases.
+    /// Returns the lease statistics, or `None` if the mount does not use leases.
     pub fn leases(&self) -> Option<lease::Counts> {
-        self.shared.beliefs.as_ref().map(|b| b.leases.counts())
+        self.shared.leasing.as_ref().map(|b| b.leases.counts())
     }
 
-    /// Gives the file system the way to tell the kernel that something changed. To be called once, when the session runs.
+    /// Attaches the kernel session, which carries notifications, and starts the background tasks.
+    /// Call this once, when the session is running.
     pub fn set_session(&self, session: &Arc<Session>) {
         if self.shared.session.set(Arc::downgrade(session)).is_err() {
-            warn!("a second session was offered and not taken");
+            warn!("ignoring a second kernel session");
         }
         self.shared.forget_lost_nodes();
         let _entered = self.shared.runtime.enter();
         self.shared.parts.tasks.spawn(names::keep_within_budget(Arc::downgrade(&self.shared)));
-        if let Some(beliefs) = &self.shared.beliefs {
-            beliefs.leases.begin();
+        if let Some(leasing) = &self.shared.leasing {
+            leasing.leases.begin();
         }
         if !self.read_only() {
-            self.shared.parts.tasks.spawn(Shared::tend_removed(Arc::downgrade(&self.shared)));
+            self.shared.parts.tasks.spawn(FsCore::maintain_open_files(Arc::downgrade(&self.shared)));
         }
     }
 
-    /// Answers a look-up of the root itself, which is a directory of a mount with several sources. The name may be believed for `ttl`.
+    /// Answers a lookup of this source's root, which is a subdirectory in a multi-source mount. The
+    /// kernel may cache the name for `ttl`.
     pub(crate) fn lookup_root(&self, ttl: Duration, reply: Reply<EntryOut>) {
-        self.answer("lookup", ROOT_ID, reply, move |s, root| async move {
-            let (AttrOut { attr, ttl: attr_ttl }, permit) = match s.quick_node(&root).filter(|_| s.attr_is_known(&root))
-            {
-                Some(permit) => (s.attr_out(&root, &permit), permit),
-                None => s.getattr(&root).await?,
-            };
-            Ok((EntryOut { node: ROOT_ID, generation: 0, attr, entry_ttl: ttl, attr_ttl }, permit))
+        self.dispatch("lookup", ROOT_ID, reply, move |s, root| async move {
+            let (AttrOut { attr, ttl: attr_ttl }, guards) =
+                match s.try_guard_inode(&root).filter(|_| s.attr_is_known(&root)) {
+                    Some(guards) => (s.attr_out(&root, &guards), guards),
+                    None => s.getattr(&root).await?,
+                };
+            Ok((EntryOut { node: ROOT_ID, generation: 0, attr, entry_ttl: ttl, attr_ttl }, guards))
         });
     }
 
-    /// Has nobody anything open here or a working directory, and does the kernel remember nothing?
+    /// Returns whether no file is open and the kernel has forgotten the root. No process can then
+    /// have its working directory in this source.
     pub(crate) fn is_unused(&self) -> bool {
         let is_held = self.shared.notifier().map(|notifier| notifier.holds(ROOT_ID));
         self.shared.files.is_empty() && is_held.is_some_and(|held| held.is_ok_and(|held| !held))
     }
 
-    /// From now on names have this memory for themselves.
+    /// Sets the memory reserved for names.
     pub fn resize_names(&self, bytes: u64) {
         self.shared.names_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Names.
+    /// Returns the cache of directory listings.
     pub fn directories(&self) -> &Directories {
         &self.shared.parts.directories
     }
 
-    /// Serves reads.
+    /// Returns the reader that serves file data.
     pub fn reader(&self) -> &Reader {
         &self.shared.parts.reader
     }
@@ -280,15 +300,15 @@ impl EfcFs {
     }
 }
 
-impl Shared {
-    /// Tells the kernel what it should know. `None` as long as the kernel session is not there, and after its end.
+impl FsCore {
+    /// Returns the sender for kernel notifications, or `None` if the kernel session is not running.
     fn notifier(&self) -> Option<SourceNotifier> {
         let session = self.session.get().and_then(Weak::upgrade)?;
         Some(SourceNotifier::new(session, self.parts.space))
     }
 
     fn inode(&self, id: u64) -> Result<Arc<Inode>> {
-        self.parts.namespace.in_use(id).ok_or_else(|| Error::new(Kind::Stale, "node is not known").with("node", id))
+        self.parts.namespace.in_use(id).ok_or_else(|| Error::new(Kind::Stale, "unknown node id").with("node", id))
     }
 
     fn node_attr(&self, id: u64, attr: &Attr) -> NodeAttr {
@@ -311,167 +331,170 @@ impl Shared {
         }
     }
 
-    /// Interns an entry that is being sent to the kernel.
+    /// Builds a directory entry for the kernel and counts one lookup of its inode.
     fn entry(
         &self,
-        permit: &Permit,
+        guards: &RequestGuards,
         dir: &Arc<Inode>,
         (name, node): (&Bytes, &Node),
         seen: Seen,
     ) -> (Arc<Inode>, EntryOut) {
-        let believed = self.believes_entry(permit, dir, (name, node), seen.since);
-        let of_attr = if believed { seen } else { seen.doubted() };
+        let cacheable = self.guard_entry(guards, dir, (name, node), seen.since);
+        let of_attr = if cacheable { seen } else { seen.expired() };
         let (inode, moved) = self.parts.namespace.intern(dir, name, node, of_attr);
         if moved {
-            self.pages_are_old(&inode);
+            self.mark_pages_stale(&inode);
         }
-        if let Some(beliefs) = self.beliefs.as_ref().filter(|_| believed) {
-            inode.placed.store(true, Ordering::Release);
-            // So that a directory which is leased already is found by its key.
-            drop(beliefs.own(&self.parts.namespace, &inode));
+        if let Some(leasing) = self.leasing.as_ref().filter(|_| cacheable) {
+            inode.name_verified.store(true, Ordering::Release);
+            // Register the lease key, so that a recall finds a directory that is already leased.
+            drop(leasing.target(&self.parts.namespace, &inode));
         }
-        // Where a node is one version, the name holds only as long as nobody writes to the file.
-        let holds = believed || inode.dir.is_some() || self.parts.namespace.follows();
+        // If an inode stands for one version, any write makes the name refer to a new inode. The
+        // name can then be cached only under a lease on the file.
+        let holds = cacheable || inode.dir.is_some() || self.parts.namespace.follows();
         if holds
-            && !permit.is_doubtful()
+            && !guards.is_uncached()
             && self.remembers_names()
             && let Some(state) = &dir.dir
         {
-            state.saw(&inode, seen.asked, self.parts.ttl);
+            state.cache_present(&inode, seen.requested_at, self.parts.ttl);
         }
-        let mut entry = self.entry_out(&inode, believed || self.is_believed(permit, &inode), seen.fresh_until);
+        let mut entry = self.entry_out(&inode, cacheable || self.guard_cached_attr(guards, &inode), seen.fresh_until);
         if !holds {
             entry.entry_ttl = Duration::ZERO;
         }
         (inode, entry)
     }
 
-    /// Are the attributes of a node believed by an earlier answer? Then the permission is kept.
-    fn is_believed(&self, permit: &Permit, inode: &Inode) -> bool {
-        if permit.is_doubtful() || inode.now().fresh_until <= Instant::now() {
+    /// Returns whether the inode's cached attributes are still valid. If so, adds the guard of its
+    /// lease to `guards`.
+    fn guard_cached_attr(&self, guards: &RequestGuards, inode: &Inode) -> bool {
+        if guards.is_uncached() || inode.current().fresh_until <= Instant::now() {
             return false;
         }
-        self.held(inode).map(|own| permit.keep_with(own)).is_some()
+        self.guard_if_held(inode).map(|own| guards.keep_with(own)).is_some()
     }
 
-    fn entry_out(&self, inode: &Inode, believed: bool, fresh_until: Instant) -> EntryOut {
-        let (attr, attr_ttl) = self.attr_and_ttl(inode, left(fresh_until));
-        let attr_ttl = if believed { attr_ttl } else { Duration::ZERO };
+    fn entry_out(&self, inode: &Inode, cacheable: bool, fresh_until: Instant) -> EntryOut {
+        let (attr, attr_ttl) = self.attr_and_ttl(inode, time_left(fresh_until));
+        let attr_ttl = if cacheable { attr_ttl } else { Duration::ZERO };
         EntryOut { node: inode.id, generation: 0, attr, entry_ttl: self.name_ttl(fresh_until), attr_ttl }
     }
 
-    /// How long the kernel may believe a name. See `namespace/known.rs`.
+    /// Returns how long the kernel may cache a name. `namespace/known.rs` explains the cases.
     fn name_ttl(&self, fresh_until: Instant) -> Duration {
-        match (&self.beliefs, self.can_expire_names()) {
-            (_, true) => left(fresh_until),
+        match (&self.leasing, self.can_expire_names()) {
+            (_, true) => time_left(fresh_until),
             (Some(_), false) => Duration::ZERO,
-            (None, false) => left(fresh_until).min(UNTOLD_TTL),
+            (None, false) => time_left(fresh_until).min(FALLBACK_NAME_TTL),
         }
     }
 
-    /// Can the kernel be told to look a name up again, without waiting for ourselves?
+    /// Returns whether the kernel can be asked to expire a name without risking a deadlock.
     fn can_expire_names(&self) -> bool {
-        (self.beliefs.is_none() || self.parts.tree.is_none()) && self.notifier().is_some_and(|n| n.has_expire_only())
+        (self.leasing.is_none() || self.parts.tree.is_none()) && self.notifier().is_some_and(|n| n.has_expire_only())
     }
 
-    /// Are look-ups answered by the names that are known one by one? Where listings are shared between
-    /// mounts, those answer.
+    /// Returns whether lookups use individually cached names. Sources whose listings are shared
+    /// between mounts use the listings instead.
     fn remembers_names(&self) -> bool {
-        self.beliefs.is_some() && !self.parts.source.shared_listing()
+        self.leasing.is_some() && !self.parts.source.shared_listing()
     }
 
-    /// The answer for a name that is known under the lease on `dir`. The guards are to be kept until
-    /// it is written.
-    fn known(&self, dir: &Inode, name: &[u8]) -> Option<(EntryOut, Option<Permit>)> {
+    /// Answers a lookup from the names cached under the lease on `dir`. The caller must hold the
+    /// returned guards until the reply is written.
+    fn lookup_cached(&self, dir: &Inode, name: &[u8]) -> Option<(EntryOut, Option<RequestGuards>)> {
         if !self.remembers_names() {
             return None;
         }
         let ttl = self.parts.ttl;
         if let Some(inode) = self.parts.namespace.find_known(dir, name, ttl) {
-            let permit = self.held(&inode);
-            return Some((self.entry_out(&inode, permit.is_some(), inode.now().fresh_until), permit));
+            let guards = self.guard_if_held(&inode);
+            return Some((self.entry_out(&inode, guards.is_some(), inode.current().fresh_until), guards));
         }
         dir.dir.as_ref()?.is_absent(name, ttl).then(|| (EntryOut::default(), None))
     }
 
-    /// Attributes for the kernel and how long it may believe them. On a read-only mount, `dir_ttl`
-    /// is used for directories and for everything in an object store.
+    /// Returns the attributes for the kernel and how long it may cache them. On a read-only mount,
+    /// `dir_ttl` applies to directories and to everything in an object store.
     fn attr_and_ttl(&self, inode: &Inode, dir_ttl: Duration) -> (NodeAttr, Duration) {
-        let now = inode.now();
+        let now = inode.current();
         let ttl = match (self.parts.namespace.follows(), inode.kind) {
-            // Who reads directly sees a length that the kernel does not know of.
+            // A direct reader can see a newer size than the one that the kernel has cached.
             (true, FileKind::File) if self.files.is_read_directly(inode.id) || self.is_contended(inode) => {
                 Duration::ZERO
             }
-            (true, _) => left(now.fresh_until),
-            // The attributes of an object can change without its version.
+            (true, _) => time_left(now.fresh_until),
+            // An object's attributes can change while its version stays the same.
             (false, kind) if kind == FileKind::Directory || self.parts.source.shared_listing() => dir_ttl,
             (false, _) => FILE_ATTR_TTL,
         };
         (self.node_attr(inode.id, &now.attr), ttl)
     }
 
-    /// The answer for a name; to be written down before it is sent.
-    fn found(&self, permit: &Permit, dir: &Arc<Inode>, name: &Bytes, found: Found) -> EntryOut {
+    /// Builds the reply to a lookup. The caller must commit the journal before sending it.
+    fn lookup_reply(&self, guards: &RequestGuards, dir: &Arc<Inode>, name: &Bytes, found: LookupResult) -> EntryOut {
         match found.node {
-            Some(node) => self.entry(permit, dir, (name, &node), found.seen).1,
+            Some(node) => self.entry(guards, dir, (name, &node), found.seen).1,
             None => {
-                let remembered = !permit.is_doubtful()
-                    && dir.dir.as_ref().is_some_and(|d| d.saw_none(name, found.seen.asked, self.parts.ttl));
+                let remembered = !guards.is_uncached()
+                    && dir.dir.as_ref().is_some_and(|d| d.cache_absent(name, found.seen.requested_at, self.parts.ttl));
                 let entry_ttl = if remembered { self.name_ttl(found.seen.fresh_until) } else { Duration::ZERO };
                 EntryOut { entry_ttl, ..EntryOut::default() }
             }
         }
     }
 
-    /// Can GETATTR be answered without asking the origin?
+    /// Returns whether GETATTR can be answered without a request to the origin.
     fn attr_is_known(&self, inode: &Inode) -> bool {
         if self.parts.namespace.follows() {
-            return inode.now().fresh_until > Instant::now();
+            return inode.current().fresh_until > Instant::now();
         }
-        // In an object store, look-ups return all attributes, but the root is never looked up. The
-        // attributes of a NAS directory change without its name.
-        inode.kind != FileKind::Directory || self.parts.source.shared_listing() && !inode.now().attr.partial
+        // In an object store, lookups return all attributes, but the root is never looked up. The
+        // attributes of a NAS directory can change while its name stays valid.
+        inode.kind != FileKind::Directory || self.parts.source.shared_listing() && !inode.current().attr.partial
     }
 
-    async fn getattr(&self, inode: &Arc<Inode>) -> Result<(AttrOut, Permit)> {
-        let permit = match self.node(inode, Mode::Shared).await {
-            // It was there when its name was looked up, and others have removed it since: as any file system tells of what has no name any more.
+    async fn getattr(&self, inode: &Arc<Inode>) -> Result<(AttrOut, RequestGuards)> {
+        let guards = match self.guard_inode(inode, Mode::Shared).await {
+            // Another client removed the file after the lookup. Report a link count of zero, as
+            // other file systems do for an unlinked file.
             Err(e)
                 if matches!(e.kind(), Kind::NotFound | Kind::Stale)
-                    && self.beliefs.is_some()
+                    && self.leasing.is_some()
                     && inode.id != ROOT_ID =>
             {
                 let attr = Attr { nlink: 0, ..inode.attr() };
                 let gone = AttrOut { attr: self.node_attr(inode.id, &attr), ttl: Duration::ZERO };
-                return Ok((gone, Permit::none()));
+                return Ok((gone, RequestGuards::none()));
             }
-            permit => permit?,
+            guards => guards?,
         };
         if !self.parts.namespace.follows() {
             let fresh = self.parts.source.getattr(&inode.locator()).await?;
             if fresh.attr.kind == FileKind::Directory {
-                inode.set_attr(fresh.attr, permit.belief.seen().fresh_until);
+                inode.set_attr(fresh.attr, guards.freshness.seen().fresh_until);
             }
-        } else if self.beliefs.is_none() {
-            self.refresh(inode, permit.belief).await?;
+        } else if self.leasing.is_none() {
+            self.refresh(inode, guards.freshness).await?;
         }
-        Ok((self.attr_out(inode, &permit), permit))
+        Ok((self.attr_out(inode, &guards), guards))
     }
 
-    fn attr_out(&self, inode: &Inode, permit: &Permit) -> AttrOut {
+    fn attr_out(&self, inode: &Inode, guards: &RequestGuards) -> AttrOut {
         let (attr, ttl) = self.attr_and_ttl(inode, self.parts.ttl);
-        AttrOut { attr, ttl: if permit.is_doubtful() { Duration::ZERO } else { ttl } }
+        AttrOut { attr, ttl: if guards.is_uncached() { Duration::ZERO } else { ttl } }
     }
 
-    /// Tells the kernel without waiting.
-    fn tell(&self, what: Notification) {
+    /// Sends a notification to the kernel without waiting for it.
+    fn notify_kernel(&self, what: Notification) {
         if let Some(notifier) = self.notifier()
-            && let Err(e) = notifier.try_tell(what)
-            // Kernels that cannot be told are given short times instead.
+            && let Err(e) = notifier.try_notify(what)
+            // Kernels that lack this notification get short TTLs instead.
             && !e.is(Kind::Unsupported)
         {
-            warn!(error = %e, "the kernel keeps something old until its time is over");
+            warn!(error = %e, "cannot invalidate the kernel's cache; it may be stale until its TTL expires");
         }
     }
 
@@ -481,12 +504,14 @@ impl Shared {
         OpenOut { fh, flags: 0 }
     }
 
-    /// Fills a page of a directory. What is still true of its listing goes out with attributes.
-    fn fill(&self, dir: &Arc<Inode>, listing: &Listing, offset: u64, mut reply: DirReply) {
-        let permit = self.is_continuous(dir, listing.seen().since);
+    /// Fills and sends one READDIR reply. Entries include attributes only if the listing is still
+    /// valid.
+    fn fill_dir_reply(&self, dir: &Arc<Inode>, listing: &Listing, offset: u64, mut reply: DirReply) {
+        let guards = self.try_guard_names_since(dir, listing.seen().since);
         let parent = dir.dentry().map_or(dir.id, |d| d.parent.id);
         let seen = listing.seen();
-        // `.` and `..` give a number and a type only: node 0 tells the kernel that they are no look-ups.
+        // `.` and `..` carry only an inode number and a type. Node id 0 keeps the kernel from
+        // counting them as lookups.
         let dot = |ino| EntryOut {
             attr: NodeAttr { ino, mode: libc::S_IFDIR, ..NodeAttr::default() },
             ..EntryOut::default()
@@ -497,23 +522,24 @@ impl Shared {
                 return reply.finish();
             }
         }
-        // Without attributes the number is a hint; the look-up that follows gives the node.
+        // An entry without attributes has a placeholder inode number. A later lookup returns the
+        // real one.
         let hint =
             |mode| EntryOut { attr: NodeAttr { ino: u64::MAX, mode, ..NodeAttr::default() }, ..EntryOut::default() };
         let mut name = Vec::new();
-        for (next, place) in listing.after(offset.saturating_sub(DOTS), self.parts.namespace.follows()) {
-            let (kind, size, partial) = listing.peek(place, &mut name);
+        for (next, index) in listing.after(offset.saturating_sub(DOTS), self.parts.namespace.follows()) {
+            let (kind, size, partial) = listing.peek(index, &mut name);
             if name.starts_with(HIDDEN_PREFIX) {
                 continue;
             }
-            // A look-up is counted only for what really goes out.
+            // Check for space first, because a lookup must be counted only if the entry is sent.
             if !reply.fits(&name) {
                 break;
             }
             let entry = if reply.plus() || self.parts.tree.is_some() {
-                let e = listing.get(place);
-                match (self.parts.directories.complete_now(e.node), &permit) {
-                    (Some(node), Some(permit)) if reply.plus() => self.entry(permit, dir, (&e.name, &node), seen).1,
+                let e = listing.get(index);
+                match (self.parts.directories.complete_now(e.node), &guards) {
+                    (Some(node), Some(guards)) if reply.plus() => self.entry(guards, dir, (&e.name, &node), seen).1,
                     (whole, _) => hint(type_hint((kind, size), whole.map(|node| node.attr.kind))),
                 }
             } else {
@@ -521,32 +547,35 @@ impl Shared {
             };
             reply.add(&name, next + DOTS, &entry);
         }
-        self.write_down();
+        self.commit_journal();
         reply.finish();
     }
 
-    /// Others have put something else in the place of a node. The kernel asks for the names on the
-    /// way to it once more before it reports ESTALE, so they must not be answered from memory.
-    fn forget_way_to(&self, inode: &Inode) {
+    /// Invalidates the names cached in `inode` and in its parent after another client replaced it.
+    /// The kernel retries the path lookup before it reports ESTALE, and that retry must not hit the
+    /// cache.
+    fn invalidate_path(&self, inode: &Inode) {
         self.parts.directories.forget(inode);
         if let Some(d) = inode.dentry() {
             self.parts.directories.forget(&d.parent);
         }
     }
 
-    /// The file is no longer what its node says. The kernel looks the name up again, so that the next open finds the new version.
-    fn gone_stale(&self, inode: &Arc<Inode>) {
+    /// Marks an inode whose version no longer exists at the origin. The kernel's entry is expired,
+    /// so that the next open finds the new version.
+    fn expire_stale_inode(&self, inode: &Arc<Inode>) {
         if !self.parts.namespace.mark_stale(inode) {
             return;
         }
         if let Some(d) = inode.dentry() {
-            self.parts.directories.distrust(&d.parent);
-            self.tell(Notification::ExpireEntry { parent: d.parent.id, name: d.name });
+            self.parts.directories.invalidate_throttled(&d.parent);
+            self.notify_kernel(Notification::ExpireEntry { parent: d.parent.id, name: d.name });
         }
     }
 }
 
-/// The type to show of an entry whose attributes are not sent: 0, unknown, for what may turn out to be a symbolic link.
+/// Returns the type bits for an entry that is sent without attributes. `whole` is the confirmed
+/// type, if known. Without it, a small file may be a symbolic link and gets type 0 (unknown).
 fn type_hint((kind, size): (FileKind, u64), whole: Option<FileKind>) -> u32 {
     match whole {
         Some(kind) => attr::type_bits(kind),
@@ -555,14 +584,17 @@ fn type_hint((kind, size): (FileKind, u64), whole: Option<FileKind>) -> u32 {
     }
 }
 
-/// Handles of a predecessor are not given again, also those that were closed: their RELEASE may still come. Nobody opens a million files a second, so what counts from the time in
-/// microseconds is ahead of what was counted from an earlier one.
+/// Returns the first handle number, which is the current time in microseconds.
+///
+/// The handles of a previous mount process must not be reused, because the kernel may still send
+/// RELEASE even for closed ones. A mount opens fewer than a million files per second, so the clock
+/// is ahead of every earlier counter.
 fn first_handle() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or(1)
 }
 
-/// How long until then.
-fn left(until: Instant) -> Duration {
+/// Returns the time that remains before `until`.
+fn time_left(until: Instant) -> Duration {
     until.saturating_duration_since(Instant::now())
 }

@@ -1,7 +1,11 @@
-//! Names are part of the budget of the process (`memory`). They may take what reads and listings leave over, and have a share of their own.
-//! When there are more, the kernel is asked to forget those that nobody uses, and looks them up again when somebody does.
+//! Keeps cached names and their inodes within the memory budget (the `memory` option).
+//!
+//! Names have their own share of the budget, and may also use any memory that reads and listings
+//! leave free. An inode can be freed only after the kernel forgets it. When there are too many, a
+//! background task therefore asks the kernel to forget unused ones. The kernel looks them up again
+//! on demand.
 
-use super::Shared;
+use super::FsCore;
 use crate::kernel::Notification;
 use crate::namespace::ROOT_ID;
 use efc_common::Kind;
@@ -10,18 +14,18 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tracing::{info, warn};
 
-/// What a name takes, bytes. `efc-bench names` measures it.
+/// The memory used per name, in bytes, as measured by `efc-bench names`.
 const NAME_BYTES: u64 = 300;
 /// How often the names are counted.
-const LOOK: Duration = Duration::from_millis(100);
-/// When all were asked for and there are still too many, they are in use. It is tried again after this time.
-const PAUSE: Duration = Duration::from_secs(10);
-/// So many ids are looked through for one notification.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The delay after a full pass over all inodes. Any that remain are probably in use.
+const FULL_PASS_DELAY: Duration = Duration::from_secs(10);
+/// The number of node ids scanned for each notification.
 const BATCH: u64 = 4096;
-const KERNEL_DEADLINE: Duration = Duration::from_secs(10);
+const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Shared {
-    /// How many names there are too many.
+impl FsCore {
+    /// Returns the number of names that exceed the budget.
     fn surplus(&self) -> u64 {
         let (reads, directories) = (self.parts.reader.budget(), &self.parts.directories);
         let free = reads.total().saturating_sub(reads.used()) + directories.free_bytes();
@@ -30,30 +34,30 @@ impl Shared {
     }
 }
 
-/// Keeps the names within the budget until the session ends. The oldest go first.
-pub(super) async fn keep_within_budget(shared: Weak<Shared>) {
+/// Keeps the names within the budget until the kernel session ends. The oldest are pruned first.
+pub(super) async fn keep_within_budget(shared: Weak<FsCore>) {
     let first = ROOT_ID + 1;
-    let (mut next, mut pause) = (first, LOOK);
+    let (mut next, mut pause) = (first, CHECK_INTERVAL);
     loop {
-        tokio::time::sleep(std::mem::replace(&mut pause, LOOK)).await;
+        tokio::time::sleep(std::mem::replace(&mut pause, CHECK_INTERVAL)).await;
         let Some(s) = shared.upgrade() else { return };
         let Some(notifier) = s.notifier() else { return };
         let mut surplus = s.surplus();
         while surplus > 0 {
             let (nodes, after) = s.parts.namespace.ids_from(next, BATCH);
             if after == next {
-                (next, pause) = (first, PAUSE);
+                (next, pause) = (first, FULL_PASS_DELAY);
                 break;
             }
             next = after;
             surplus = surplus.saturating_sub(nodes.len() as u64);
-            match notifier.tell(Notification::Prune { nodes }, KERNEL_DEADLINE).await {
+            match notifier.notify(Notification::Prune { nodes }, KERNEL_TIMEOUT).await {
                 Ok(_) => {}
                 Err(e) if e.is(Kind::Unsupported) => {
-                    return info!(error = %e, "there are more names than `memory` has room for, until the kernel needs memory");
+                    return info!(error = %e, "cached names exceed the `memory` budget; this kernel frees them only under memory pressure");
                 }
                 Err(e) if e.is(Kind::Unavailable) => return,
-                Err(e) => warn!(error = %e, "the kernel was asked to forget names"),
+                Err(e) => warn!(error = %e, "cannot ask the kernel to forget unused names"),
             }
         }
     }

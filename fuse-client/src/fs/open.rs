@@ -1,7 +1,12 @@
-//! Open files of a read-write mount: handles, and per node the one open file at the origin that they share.
+//! Tracks the open file handles of a read-write mount.
 //!
-//! A handle number is known to the kernel until RELEASE. A node with a writing handle is read past the caches, straight from the origin's open file, because
-//! each write makes a new version and nothing cached under it would be used twice.
+//! The kernel uses a handle from OPEN or CREATE until RELEASE. The handles of an inode share one
+//! open file at the origin. While an inode has a writer, reads go directly to that file, because
+//! every write creates a new version and cached data would never be reused.
+//!
+//! The table also tracks *silly-renamed* files, which were unlinked while open and keep a hidden
+//! name until their last close. Handles and hidden names are journaled, so that a successor process
+//! can restore them.
 
 use crate::journal::Journal;
 use crate::namespace::Inode;
@@ -18,28 +23,29 @@ use std::sync::Arc;
 pub struct Opening {
     /// `open(2)` flags.
     pub flags: i32,
-    /// The thread that opens it, as the kernel names it.
+    /// The id of the opening thread, or 0 if it is in another pid namespace.
     pub by: u32,
-    /// The kernel keeps no pages of what is read and written through it.
+    /// Whether I/O bypasses the kernel's page cache.
     pub direct: bool,
-    /// Number of the request.
+    /// The kernel's id for the request that opened the file.
     pub unique: u64,
 }
 
 impl Opening {
-    /// Is it for writing?
+    /// Returns whether the file is opened for writing.
     pub fn writes(self) -> bool {
         self.flags & libc::O_ACCMODE != libc::O_RDONLY
     }
 
-    /// Does the kernel tell each time that a process closes it (FLUSH)? If it is only read, that would
-    /// be of use only to those who lock it, and these are watched instead. It is necessary for a process
-    /// in another pid namespace, which cannot be seen.
-    pub fn tells_closes(self) -> bool {
+    /// Returns whether the kernel should send FLUSH on every close.
+    ///
+    /// A read-only handle would need FLUSH only to release locks, so its descriptor is polled in
+    /// `/proc` instead. That is impossible for a process in another pid namespace.
+    pub fn needs_flush(self) -> bool {
         self.writes() || self.by == 0
     }
 
-    /// Does it read past the kernel's pages, and its idea of the length?
+    /// Returns whether reads bypass the kernel's cached pages and file size.
     pub fn reads_directly(self) -> bool {
         self.direct && self.flags & libc::O_ACCMODE != libc::O_WRONLY
     }
@@ -47,39 +53,42 @@ impl Opening {
 
 /// A handle the kernel holds.
 pub struct Handle {
-    /// Its number.
+    /// The handle number.
     pub fh: u64,
-    /// The node it was opened by.
+    /// The inode that was opened.
     pub inode: Arc<Inode>,
-    /// How and by whom.
+    /// How the file was opened, and by whom.
     pub opening: Opening,
-    /// The open file of its node.
+    /// The open file at the origin.
     pub file: Arc<dyn OpenFile>,
-    /// Held while appending: the end must not move between finding and writing it.
+    /// Serializes appends to the inode, so that its size cannot change between the query and the
+    /// write.
     pub append: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Handle {
-    /// May it write?
+    /// Returns whether the handle is open for writing.
     pub fn writes(&self) -> bool {
         self.opening.writes()
     }
 
-    /// Does it append?
+    /// Returns whether the handle was opened with `O_APPEND`.
     pub fn appends(&self) -> bool {
         self.opening.flags & libc::O_APPEND != 0
     }
 }
 
-/// Where a removed file lies that is still open, because its origin forgets files without a name.
+/// The hidden location of a file that was unlinked while open. Without a name, the origin would
+/// delete the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Parked {
-    /// Locator of the directory.
+pub struct SillyRenamed {
+    /// The locator of the directory.
     pub dir: Bytes,
-    /// Its name there.
+    /// The hidden name in that directory.
     pub name: Bytes,
 }
 
+/// The state that all handles of one inode share.
 struct OpenNode {
     handles: u32,
     writers: u32,
@@ -87,10 +96,10 @@ struct OpenNode {
     file: Arc<dyn OpenFile>,
     writable: bool,
     append: Arc<tokio::sync::Mutex<()>>,
-    parked: Vec<Parked>,
-    /// Where it may lie as well: an attempt to put it there ended unclear.
-    perhaps: Vec<Parked>,
-    /// A descriptor of it is held for a successor.
+    hidden: Vec<SillyRenamed>,
+    /// Hidden names that may exist, because the attempt to create them had an unknown outcome.
+    maybe_hidden: Vec<SillyRenamed>,
+    /// Whether the supervisor holds a descriptor of the file for a successor.
     kept: bool,
 }
 
@@ -98,14 +107,15 @@ struct OpenNode {
 struct Tables {
     handles: HashMap<u64, Arc<Handle>>,
     nodes: HashMap<u64, OpenNode>,
-    /// Handles of a predecessor by the requests that opened them: those may come again.
+    /// Maps request ids to inherited handles, because the kernel may resend those open requests.
     opened_by: HashMap<u64, u64>,
-    /// Files that are being put aside, by node. Until that is over they are for who does it, whether they are open or not.
-    moving: Vec<(u64, Parked)>,
+    /// The silly renames in flight, with their node ids. The renaming task is responsible for
+    /// cleanup, even if the file is closed in the meantime.
+    moving: Vec<(u64, SillyRenamed)>,
 }
 
 impl Tables {
-    fn enter(&mut self, handle: Handle) {
+    fn insert(&mut self, handle: Handle) {
         let write = handle.writes();
         let file = &handle.file;
         let node = self.nodes.entry(handle.inode.id).or_insert_with(|| OpenNode {
@@ -115,8 +125,8 @@ impl Tables {
             file: file.clone(),
             writable: write,
             append: handle.append.clone(),
-            parked: Vec::new(),
-            perhaps: Vec::new(),
+            hidden: Vec::new(),
+            maybe_hidden: Vec::new(),
             kept: false,
         });
         node.handles += 1;
@@ -130,12 +140,12 @@ impl Tables {
     }
 }
 
-/// What a handle left that was the last of its node.
+/// The cleanup that is due after the last handle of an inode was closed.
 #[derive(Debug, Default)]
 pub struct Leftover {
-    /// To be removed.
-    pub parked: Vec<Parked>,
-    /// The node of a descriptor that is held for a successor.
+    /// The hidden names to remove.
+    pub hidden: Vec<SillyRenamed>,
+    /// The node id, if the supervisor holds a descriptor that must be closed.
     pub kept: Option<u64>,
 }
 
@@ -147,104 +157,108 @@ pub struct OpenFiles {
 }
 
 impl OpenFiles {
-    /// None is open. What is opened is written down in `journal`.
+    /// Creates an empty table that records its changes in `journal`.
     pub fn new(journal: Option<Arc<Journal>>) -> OpenFiles {
         OpenFiles { tables: Mutex::default(), journal }
     }
 
-    /// Enters what a predecessor had open. It is written down again, because `file` has another number
-    /// here: by the old one, the next successor would take it for another file.
+    /// Restores a handle of the previous mount process.
+    ///
+    /// The handle is journaled again, because `file` has a different number in this process. The
+    /// next successor would resolve the old number to the wrong file.
     pub fn restore(&self, handle: &state::Handle, inode: Arc<Inode>, file: Arc<dyn OpenFile>) {
         let state::Handle { fh, flags, by, direct, unique, .. } = *handle;
-        self.enter(fh, inode, Opening { flags, by, direct, unique }, file);
+        self.insert(fh, inode, Opening { flags, by, direct, unique }, file);
         self.tables.lock().opened_by.insert(unique, fh);
     }
 
-    /// A file that a predecessor put aside, or was about to.
-    pub fn restore_parked(&self, parked: &state::Parked) {
-        if let Some(node) = self.tables.lock().nodes.get_mut(&parked.node) {
-            node.parked.push(parked.into());
+    /// Restores a hidden name that the previous mount process created or was about to create.
+    pub fn restore_silly_renamed(&self, hidden: &state::SillyRenamed) {
+        if let Some(node) = self.tables.lock().nodes.get_mut(&hidden.node) {
+            node.hidden.push(hidden.into());
         }
     }
 
-    /// The handle that this request has opened already, in a process that died.
+    /// Returns the handle that the previous mount process opened for request `unique`.
     pub fn opened_by(&self, unique: u64) -> Option<Arc<Handle>> {
         let t = self.tables.lock();
         t.handles.get(t.opened_by.get(&unique)?).cloned()
     }
 
-    /// Everything that is written down.
-    pub fn checkpoint(&self) -> (Vec<state::Handle>, Vec<state::Parked>) {
+    /// Returns the journal records for all handles and hidden names.
+    pub fn checkpoint(&self) -> (Vec<state::Handle>, Vec<state::SillyRenamed>) {
         let t = self.tables.lock();
         let handles = t.handles.values().map(|h| wire(h)).collect();
-        let parked = t.nodes.iter().flat_map(|(node, n)| n.parked.iter().chain(&n.perhaps).map(|p| p.wire(*node)));
-        (handles, parked.chain(t.moving.iter().map(|(node, p)| p.wire(*node))).collect())
+        let hidden = t.nodes.iter().flat_map(|(node, n)| n.hidden.iter().chain(&n.maybe_hidden).map(|p| p.wire(*node)));
+        (handles, hidden.chain(t.moving.iter().map(|(node, p)| p.wire(*node))).collect())
     }
 
-    /// The open file of a node that a further handle may share, if there is one that can do what it needs.
+    /// Returns the inode's open file for use by a new handle, if it allows the required access.
     pub fn share(&self, node: u64, write: bool) -> Option<Arc<dyn OpenFile>> {
         let t = self.tables.lock();
         t.nodes.get(&node).filter(|n| n.writable || !write).map(|n| n.file.clone())
     }
 
-    /// Enters a handle. `file` serves the whole node from now on if it can do more than the one there is.
-    pub fn enter(&self, fh: u64, inode: Arc<Inode>, opening: Opening, file: Arc<dyn OpenFile>) {
+    /// Adds a handle. If it is the inode's first writer, `file` becomes the inode's shared file.
+    pub fn insert(&self, fh: u64, inode: Arc<Inode>, opening: Opening, file: Arc<dyn OpenFile>) {
         let handle = Handle { fh, inode, opening, file, append: Arc::default() };
         self.change(|t, journal| {
             if let Some(journal) = journal {
                 journal.opened(&wire(&handle));
             }
-            t.enter(handle);
+            t.insert(handle);
         });
     }
 
-    /// Changes something that is written down.
+    /// Runs a journaled change with the tables locked.
     fn change<T>(&self, change: impl FnOnce(&mut MutexGuard<'_, Tables>, Option<&Journal>) -> T) -> T {
         let _changing = self.journal.as_ref().map(|j| j.changing());
         change(&mut self.tables.lock(), self.journal.as_deref())
     }
 
-    /// The handle of a number.
+    /// Returns the handle with number `fh`.
     ///
     /// # Errors
-    /// [`Kind::Stale`] for one that is not open (a predecessor's).
+    /// Returns [`Kind::Stale`] if the handle is not open, for example after a takeover.
     pub fn get(&self, fh: u64) -> Result<Arc<Handle>> {
         let t = self.tables.lock();
-        t.handles.get(&fh).cloned().ok_or_else(|| Error::new(Kind::Stale, "no open file of this number"))
+        t.handles.get(&fh).cloned().ok_or_else(|| Error::new(Kind::Stale, "unknown file handle"))
     }
 
-    /// The open file of a node through which changes go: one with a writing handle, or of a node without a name.
+    /// Returns the open file if operations must go through it, because the inode has a writer or
+    /// was unlinked.
     pub fn direct(&self, inode: &Inode) -> Option<Arc<dyn OpenFile>> {
         let t = self.tables.lock();
         let node = t.nodes.get(&inode.id)?;
-        (node.writers > 0 || !node.parked.is_empty() || inode.is_nameless()).then(|| node.file.clone())
+        (node.writers > 0 || !node.hidden.is_empty() || inode.is_nameless()).then(|| node.file.clone())
     }
 
-    /// The names by which it is kept until it is closed, and which nobody is to see.
+    /// Returns the number of hidden names of an inode, which its reported link count must exclude.
     pub fn hidden_names(&self, node: u64) -> u32 {
-        self.tables.lock().nodes.get(&node).map_or(0, |n| n.parked.len() as u32)
+        self.tables.lock().nodes.get(&node).map_or(0, |n| n.hidden.len() as u32)
     }
 
-    /// The refuges in which removed files lie, or may lie.
-    pub fn refuges(&self) -> BTreeSet<Bytes> {
+    /// Returns the locators of the silly-rename directories that may contain this mount's open
+    /// files.
+    pub fn silly_dirs(&self) -> BTreeSet<Bytes> {
         let t = self.tables.lock();
-        let parked = t.nodes.values().flat_map(|n| n.parked.iter().chain(&n.perhaps));
-        parked.chain(t.moving.iter().map(|(_, p)| p)).filter(|p| p.is_in_refuge()).map(|p| p.dir.clone()).collect()
+        let hidden = t.nodes.values().flat_map(|n| n.hidden.iter().chain(&n.maybe_hidden));
+        hidden.chain(t.moving.iter().map(|(_, p)| p)).filter(|p| p.is_in_silly_dir()).map(|p| p.dir.clone()).collect()
     }
 
-    /// The nodes that are open.
+    /// Returns all open inodes.
     pub fn inodes(&self) -> Vec<Arc<Inode>> {
         let t = self.tables.lock();
         let mut seen = HashSet::new();
         t.handles.values().filter(|h| seen.insert(h.inode.id)).map(|h| h.inode.clone()).collect()
     }
 
-    /// Any open file of a node.
+    /// Returns the inode's open file, regardless of its access mode.
     pub fn any(&self, node: u64) -> Option<Arc<dyn OpenFile>> {
         self.tables.lock().nodes.get(&node).map(|n| n.file.clone())
     }
 
-    /// Nodes that may be written to, with the open files that do it.
+    /// Returns the inodes that are open for writing, with their open files.
     pub fn writers(&self) -> Vec<(Arc<Inode>, Arc<dyn OpenFile>)> {
         let t = self.tables.lock();
         let mut seen = HashSet::new();
@@ -252,43 +266,47 @@ impl OpenFiles {
         writers.filter_map(|h| Some((h.inode.clone(), t.nodes.get(&h.inode.id)?.file.clone()))).collect()
     }
 
-    /// Is it read past the kernel's pages?
+    /// Returns whether any handle reads the inode with direct I/O.
     pub fn is_read_directly(&self, node: u64) -> bool {
         self.tables.lock().nodes.get(&node).is_some_and(|n| n.direct_readers > 0)
     }
 
-    /// Is it open?
+    /// Returns whether the inode has an open handle.
     pub fn is_open(&self, node: u64) -> bool {
         self.tables.lock().nodes.contains_key(&node)
     }
 
-    /// A file that is open is about to be put there; [`OpenFiles::park`] ends it.
-    pub fn will_park(&self, node: u64, parked: &Parked) {
+    /// Records a hidden name before it is created. [`OpenFiles::finish_silly_rename`] must follow.
+    pub fn begin_silly_rename(&self, node: u64, hidden: &SillyRenamed) {
         self.change(|t, journal| {
-            t.moving.push((node, parked.clone()));
+            t.moving.push((node, hidden.clone()));
             if let Some(journal) = journal {
-                journal.parked(&parked.wire(node));
+                journal.silly_renamed(&hidden.wire(node));
             }
         });
     }
 
-    /// A removed file lies there now, or (`!is_there`) may do so. False if it was closed meanwhile: it is the caller's to remove.
-    pub fn park(&self, node: u64, parked: &Parked, is_there: bool) -> bool {
+    /// Records that a hidden name exists, or that it may exist if `is_there` is false.
+    ///
+    /// Returns false if the file was closed in the meantime. The caller must then remove the name.
+    pub fn finish_silly_rename(&self, node: u64, hidden: &SillyRenamed, is_there: bool) -> bool {
         let mut t = self.tables.lock();
-        t.moving.retain(|(_, p)| p != parked);
+        t.moving.retain(|(_, p)| p != hidden);
         let Some(n) = t.nodes.get_mut(&node) else { return false };
-        let places = if is_there { &mut n.parked } else { &mut n.perhaps };
-        places.push(parked.clone());
+        let places = if is_there { &mut n.hidden } else { &mut n.maybe_hidden };
+        places.push(hidden.clone());
         true
     }
 
-    /// A descriptor of the node is about to be held for a successor. False if it is not open, or one is held already.
+    /// Records that the supervisor is about to get a descriptor of the inode. Returns false if it
+    /// already has one or the inode is not open.
     pub fn keep(&self, node: u64) -> bool {
         self.tables.lock().nodes.get_mut(&node).is_some_and(|n| !std::mem::replace(&mut n.kept, true))
     }
 
-    /// Ends a handle. What its node left, if this was its last handle.
-    pub fn leave(&self, fh: u64) -> (Option<Arc<Handle>>, Leftover) {
+    /// Removes and returns a handle. The [`Leftover`] is empty unless it was the inode's last
+    /// handle.
+    pub fn remove(&self, fh: u64) -> (Option<Arc<Handle>>, Leftover) {
         self.change(|t, journal| {
             let Some(handle) = t.handles.remove(&fh) else { return (None, Leftover::default()) };
             t.opened_by.remove(&handle.opening.unique);
@@ -301,8 +319,8 @@ impl OpenFiles {
                 if node.handles == 0
                     && let Some(mut node) = t.nodes.remove(&id)
                 {
-                    node.parked.append(&mut node.perhaps);
-                    left = Leftover { parked: node.parked, kept: node.kept.then_some(id) };
+                    node.hidden.append(&mut node.maybe_hidden);
+                    left = Leftover { hidden: node.hidden, kept: node.kept.then_some(id) };
                 }
             }
             if let Some(journal) = journal {
@@ -312,38 +330,38 @@ impl OpenFiles {
         })
     }
 
-    /// What a node left is gone.
+    /// Journals that the hidden names of an inode have been removed.
     pub fn cleared(&self, node: u64) {
         if let Some(journal) = &self.journal {
             journal.unused(node);
         }
     }
 
-    /// Number of open handles.
+    /// Returns the number of open handles.
     pub fn len(&self) -> usize {
         self.tables.lock().handles.len()
     }
 
-    /// Is nothing open?
+    /// Returns whether no handle is open.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-impl From<&state::Parked> for Parked {
-    fn from(parked: &state::Parked) -> Parked {
-        Parked { dir: parked.dir.clone(), name: parked.name.clone() }
+impl From<&state::SillyRenamed> for SillyRenamed {
+    fn from(hidden: &state::SillyRenamed) -> SillyRenamed {
+        SillyRenamed { dir: hidden.dir.clone(), name: hidden.name.clone() }
     }
 }
 
-impl Parked {
-    fn wire(&self, node: u64) -> state::Parked {
-        state::Parked { node, dir: self.dir.clone(), name: self.name.clone() }
+impl SillyRenamed {
+    fn wire(&self, node: u64) -> state::SillyRenamed {
+        state::SillyRenamed { node, dir: self.dir.clone(), name: self.name.clone() }
     }
 }
 
 fn wire(handle: &Handle) -> state::Handle {
     let Opening { flags, by, direct, unique } = handle.opening;
     let draft = handle.file.number();
-    state::Handle { fh: handle.fh, node: handle.inode.id, flags, by, direct, unique, draft }
+    state::Handle { fh: handle.fh, node: handle.inode.id, flags, by, direct, unique, dirty_file: draft }
 }

@@ -1,14 +1,17 @@
-//! Leases on their way back: what is open for writing is brought to the origin, and what is
-//! remembered is dropped, here and in the kernel.
+//! Flushes and invalidates the data that a lease covers before the lease is released.
 //!
-//! Names, attributes and the pages of open files are dropped one by one. A file that is not open keeps
-//! its pages until the next open has compared the version. On a read-write mount the kernel has no
-//! names to drop (`namespace/known.rs`).
+//! The lease driver calls [`RecallHandler`] when a lease is recalled or the session is lost. The
+//! handler flushes pending writes to the origin, and invalidates the caches of both this process
+//! and the kernel. A lease's *scope* is the directory, file or subtree that it covers.
+//!
+//! Names, attributes and the pages of open files are invalidated individually. A closed file keeps
+//! its pages until the next open compares versions. On a read-write mount, the kernel caches no
+//! names (see `namespace/known.rs`).
 
-use super::belief::{Beliefs, Own};
-use super::{FileKind, Shared};
+use super::freshness::{LeaseContext, LeaseTarget};
+use super::{FileKind, FsCore};
 use crate::kernel::{Notification, SourceNotifier};
-use crate::lease::Holder;
+use crate::lease::LeasedCache;
 use crate::namespace::Inode;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -21,293 +24,299 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tracing::warn;
 
-/// For the kernel to drop one thing.
-const KERNEL_DEADLINE: Duration = Duration::from_secs(10);
-/// The kernel drops pages within this time, if it has none to write.
-const LENGTH_PAUSE: Duration = Duration::from_millis(50);
-/// How long a flush is repeated while the origin does not answer. The masters end the session of a
-/// mount that does not give a lease back for 30 s.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(20);
+/// How long to wait for the kernel to process one invalidation.
+const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time within which the kernel invalidates a file's pages if none of them is dirty.
+const CLEAN_INVALIDATION_TIME: Duration = Duration::from_millis(50);
+/// How long to retry a flush while the origin does not respond. The masters fence a mount that does
+/// not release a recalled lease within 30 s.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 const FLUSH_PAUSE: Duration = Duration::from_millis(500);
-/// Longer than the tick of a server's clock, so that the next writer's change gets another time,
-/// and hence another version, than ours.
+/// A delay longer than one tick of a server's clock. It ensures that the next writer's change gets
+/// a different timestamp, and therefore a different version.
 const CLOCK_TICK: Duration = Duration::from_millis(12);
-const UNFLUSHED: &str = "changes could not be brought to the origin; others go on without them";
+const UNFLUSHED: &str = "cannot flush changes to the origin; other mounts will continue without them";
 
-/// The file system as the holder of what is leased.
-pub(super) struct FsHolder {
-    /// Weak: the file system owns the leases.
-    shared: Weak<Shared>,
+/// Connects the lease driver to the file system's caches.
+pub(super) struct RecallHandler {
+    /// The reference is weak, because the file system owns the leases.
+    shared: Weak<FsCore>,
 }
 
-impl FsHolder {
-    pub(super) fn new(shared: Weak<Shared>) -> FsHolder {
-        FsHolder { shared }
+impl RecallHandler {
+    pub(super) fn new(shared: Weak<FsCore>) -> RecallHandler {
+        RecallHandler { shared }
     }
 }
 
 #[async_trait]
-impl Holder for FsHolder {
+impl LeasedCache for RecallHandler {
     async fn flush(&self, scope: &Scope) {
         let Some(shared) = self.shared.upgrade() else { return };
-        if let Some(beliefs) = shared.beliefs.as_ref().filter(|b| !b.is_about_open_files(scope)) {
-            shared.flush(beliefs, scope).await;
+        if let Some(leasing) = shared.leasing.as_ref().filter(|b| !b.is_open_lease(scope)) {
+            shared.flush(leasing, scope).await;
         }
     }
 
-    async fn drop_cached(&self, scope: &Scope) {
+    async fn invalidate(&self, scope: &Scope) {
         let Some(shared) = self.shared.upgrade() else { return };
-        let Some(beliefs) = &shared.beliefs else { return };
-        if beliefs.is_about_open_files(scope) {
-            shared.let_names_go(beliefs, scope).await;
+        let Some(leasing) = &shared.leasing else { return };
+        if leasing.is_open_lease(scope) {
+            shared.preserve_open_files(leasing, scope).await;
         } else {
-            shared.drop_scope(beliefs, scope).await;
+            shared.invalidate_scope(leasing, scope).await;
         }
     }
 
-    async fn hinted(&self, hints: Vec<Hint>) {
+    async fn apply_hints(&self, hints: Vec<Hint>) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.hinted(hints).await;
+            shared.apply_hints(hints).await;
         }
     }
 
     fn renamed(&self, renamed: &Renamed) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.heard_renamed(renamed);
+            shared.apply_remote_rename(renamed);
         }
     }
 
-    async fn drop_all(&self) {
+    async fn invalidate_all(&self) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.drop_everything().await;
+            shared.invalidate_everything().await;
         }
     }
 }
 
-/// What the kernel is to drop.
+/// A batch of invalidations to send to the kernel.
 #[derive(Default)]
-struct Drops {
-    /// Each with its directory.
+struct Invalidations {
+    /// Pairs of a parent's node id and a name.
     names: Vec<(u64, Bytes)>,
     attributes: Vec<Arc<Inode>>,
     pages: Vec<Arc<Inode>>,
 }
 
-impl Shared {
-    async fn flush(&self, beliefs: &Beliefs, scope: &Scope) {
+impl FsCore {
+    async fn flush(&self, leasing: &LeaseContext, scope: &Scope) {
         let begun = Instant::now();
         let mut changed = false;
         for (inode, file) in self.files.writers() {
-            if !self.is_in(beliefs, &inode, scope) {
+            if !self.is_in(leasing, &inode, scope) {
                 continue;
             }
             changed |= inode.is_racy(CLOCK_TICK);
-            while let Err(e) = self.bring_home(&inode, &*file).await {
+            while let Err(e) = self.flush_file(&inode, &*file).await {
                 if !self.files.is_open(inode.id) {
-                    // Whoever closed it was told what became of it, and a removed file is gone.
+                    // The close has already reported the outcome, and a removed file needs no
+                    // flush.
                     break;
                 }
-                if e.retry() != Retry::Later || begun.elapsed() > FLUSH_PATIENCE {
-                    // What was written stays with the open file. The next fsync or close reports the
-                    // error.
+                if e.retry() != Retry::Later || begun.elapsed() > FLUSH_TIMEOUT {
+                    // The data stays with the open file. The next fsync or close reports the error.
                     warn!(path = inode.path(), error = %e, "{UNFLUSHED}");
                     break;
                 }
                 tokio::time::sleep(FLUSH_PAUSE).await;
             }
         }
-        for (dir, name) in self.places(beliefs, scope) {
+        for (dir, name) in self.locations(leasing, scope) {
             if let Ok(tree) = self.tree()
-                && let Err(e) = tree.settle(&dir, name.as_deref()).await
+                && let Err(e) = tree.flush(&dir, name.as_deref()).await
             {
                 warn!(error = %e, "{UNFLUSHED}");
             }
         }
         if !changed {
-            changed = self.nodes_in(beliefs, scope).iter().any(|i| i.is_racy(CLOCK_TICK));
+            changed = self.nodes_in(leasing, scope).iter().any(|i| i.is_racy(CLOCK_TICK));
         }
-        if changed && !self.has_drafts() {
+        if changed && !self.stages_writes() {
             tokio::time::sleep(CLOCK_TICK).await;
         }
     }
 
-    async fn bring_home(&self, inode: &Arc<Inode>, file: &dyn OpenFile) -> Result<()> {
-        if self.has_drafts() && file.is_clean() {
+    async fn flush_file(&self, inode: &Arc<Inode>, file: &dyn OpenFile) -> Result<()> {
+        if self.stages_writes() && file.is_clean() {
             return Ok(());
         }
-        let change = inode.begin();
-        // Not to be believed: another lease of it may be gone by now.
+        let change = inode.begin_change();
+        // Do not cache the attributes, because another lease on the file may be gone by now.
         change.finish(file.sync(true).await?, Duration::ZERO);
         Ok(())
     }
 
-    /// Is a node leased in this scope?
-    fn is_in(&self, beliefs: &Beliefs, inode: &Inode, scope: &Scope) -> bool {
-        let Ok(own) = beliefs.own(&self.parts.namespace, inode) else { return false };
+    /// Returns whether an inode is within `scope`.
+    fn is_in(&self, leasing: &LeaseContext, inode: &Inode, scope: &Scope) -> bool {
+        let Ok(own) = leasing.target(&self.parts.namespace, inode) else { return false };
         match (own, scope) {
-            (Own::In(dir, file), Scope::File(in_dir, in_file)) => dir == *in_dir && file == *in_file,
-            (Own::In(dir, _) | Own::Key(dir), Scope::Dir(key)) => dir == *key,
-            (Own::In(dir, _) | Own::Key(dir), Scope::Subtree(prefix)) => dir.is_in(prefix),
+            (LeaseTarget::InDir(dir, file), Scope::File(in_dir, in_file)) => dir == *in_dir && file == *in_file,
+            (LeaseTarget::InDir(dir, _) | LeaseTarget::Key(dir), Scope::Dir(key)) => dir == *key,
+            (LeaseTarget::InDir(dir, _) | LeaseTarget::Key(dir), Scope::Subtree(prefix)) => dir.is_in(prefix),
             _ => false,
         }
     }
 
-    /// The same, and not by a lease of its own.
-    fn is_covered(&self, beliefs: &Beliefs, inode: &Inode, scope: &Scope) -> bool {
-        let own = match beliefs.own(&self.parts.namespace, inode) {
-            Ok(Own::In(dir, file)) => Scope::File(dir, file),
+    /// Returns whether a file is covered by the directory lease `scope` and has no separate lease.
+    fn is_covered(&self, leasing: &LeaseContext, inode: &Inode, scope: &Scope) -> bool {
+        let own = match leasing.target(&self.parts.namespace, inode) {
+            Ok(LeaseTarget::InDir(dir, file)) => Scope::File(dir, file),
             _ => return false,
         };
-        own.dir() == scope.dir() && !beliefs.leases.has(&own)
+        own.dir() == scope.dir() && !leasing.leases.has(&own)
     }
 
-    /// Directories at the origin, and the one name in them, that a scope is about.
-    fn places(&self, beliefs: &Beliefs, scope: &Scope) -> Vec<(Bytes, Option<Bytes>)> {
+    /// Returns the directory locators of a scope, each with the file name if it is a file scope.
+    fn locations(&self, leasing: &LeaseContext, scope: &Scope) -> Vec<(Bytes, Option<Bytes>)> {
         let name = match scope {
             Scope::File(_, file) => Some(file.as_bytes().clone()),
             Scope::Dir(_) => None,
             Scope::Subtree(_) => return Vec::new(),
         };
-        let dirs = beliefs.nodes(&self.parts.namespace, scope.dir());
+        let dirs = leasing.nodes(&self.parts.namespace, scope.dir());
         dirs.into_iter().filter(|d| d.dir.is_some()).map(|d| (d.locator(), name.clone())).collect()
     }
 
-    /// The nodes whose attributes a scope covers.
-    fn nodes_in(&self, beliefs: &Beliefs, scope: &Scope) -> Vec<Arc<Inode>> {
+    /// Returns the inodes whose attributes a scope covers.
+    fn nodes_in(&self, leasing: &LeaseContext, scope: &Scope) -> Vec<Arc<Inode>> {
         let namespace = &self.parts.namespace;
-        let of_key = beliefs.nodes(namespace, scope.dir());
+        let of_key = leasing.nodes(namespace, scope.dir());
         match scope {
             Scope::File(_, file) => of_key.iter().filter_map(|d| namespace.child(d, file.as_bytes())).collect(),
             Scope::Dir(_) => {
                 let below = of_key.iter().flat_map(|d| namespace.children(d)).filter(|c| c.dir.is_none());
-                let below: Vec<_> = below.filter(|c| self.is_covered(beliefs, c, scope)).collect();
+                let below: Vec<_> = below.filter(|c| self.is_covered(leasing, c, scope)).collect();
                 of_key.into_iter().chain(below).collect()
             }
-            // Whoever moves what is below believes nothing by that.
+            // A subtree lease only permits a move. Nothing is cached under it.
             Scope::Subtree(_) => Vec::new(),
         }
     }
 
-    async fn drop_scope(&self, beliefs: &Beliefs, scope: &Scope) {
-        let mut drops = Drops::default();
-        for dir in beliefs.nodes(&self.parts.namespace, scope.dir()) {
+    async fn invalidate_scope(&self, leasing: &LeaseContext, scope: &Scope) {
+        let mut invalidations = Invalidations::default();
+        for dir in leasing.nodes(&self.parts.namespace, scope.dir()) {
             match scope {
-                Scope::File(_, file) => drops.names.push((dir.id, file.as_bytes().clone())),
-                _ => self.forget_names(&dir, &mut drops),
+                Scope::File(_, file) => invalidations.names.push((dir.id, file.as_bytes().clone())),
+                _ => self.forget_names(&dir, &mut invalidations),
             }
         }
-        for inode in self.nodes_in(beliefs, scope) {
-            let was_believed = inode.placed.load(Ordering::Acquire) || inode.now().fresh_until > Instant::now();
-            self.doubt(inode, was_believed, &mut drops);
+        for inode in self.nodes_in(leasing, scope) {
+            let was_valid = inode.name_verified.load(Ordering::Acquire) || inode.current().fresh_until > Instant::now();
+            self.invalidate_inode(inode, was_valid, &mut invalidations);
         }
         if let Ok(tree) = self.tree() {
-            for (dir, name) in self.places(beliefs, scope) {
+            for (dir, name) in self.locations(leasing, scope) {
                 tree.forget(&dir, name.as_deref()).await;
             }
         }
-        self.drop_in_kernel(drops).await;
+        self.invalidate_in_kernel(invalidations).await;
     }
 
-    fn forget_names(&self, dir: &Inode, drops: &mut Drops) {
+    fn forget_names(&self, dir: &Inode, invalidations: &mut Invalidations) {
         if self.can_expire_names() {
-            drops.names.extend(self.parts.namespace.names(dir).into_iter().map(|name| (dir.id, name)));
+            invalidations.names.extend(self.parts.namespace.names(dir).into_iter().map(|name| (dir.id, name)));
         }
         self.parts.directories.forget(dir);
     }
 
-    /// Nothing of a node is believed any more.
-    fn doubt(&self, inode: Arc<Inode>, was_believed: bool, drops: &mut Drops) {
-        inode.doubt();
+    /// Invalidates an inode. If it was valid, also queues the invalidation of the kernel's copy.
+    fn invalidate_inode(&self, inode: Arc<Inode>, was_valid: bool, invalidations: &mut Invalidations) {
+        inode.invalidate();
         if !self.parts.namespace.follows() && inode.dir.is_none() {
-            // It is one version, of which everything stays true.
+            // The inode stands for one immutable version, so the kernel's copy stays valid.
             return;
         }
-        // Without OPEN nobody knows what is open, only what was read.
+        // A read-only mount gets no OPEN requests, so any file that was read may be open.
         let may_be_open = match self.parts.tree {
             Some(_) => self.files.is_open(inode.id),
             None => inode.was_read(),
         };
         match inode.kind {
-            _ if !was_believed => {}
-            FileKind::File if may_be_open => drops.pages.push(inode),
-            _ => drops.attributes.push(inode),
+            _ if !was_valid => {}
+            FileKind::File if may_be_open => invalidations.pages.push(inode),
+            _ => invalidations.attributes.push(inode),
         }
     }
 
-    async fn drop_everything(&self) {
-        let mut drops = Drops::default();
+    async fn invalidate_everything(&self) {
+        let mut invalidations = Invalidations::default();
         for inode in self.parts.namespace.all() {
-            self.forget_names(&inode, &mut drops);
-            // Also what an operation of the lost session has answered since it was doubted the first time.
-            self.doubt(inode, true, &mut drops);
+            self.forget_names(&inode, &mut invalidations);
+            // Always notify the kernel. An operation of the lost session may have replied since the
+            // first invalidation.
+            self.invalidate_inode(inode, true, &mut invalidations);
         }
         if let Ok(tree) = self.tree() {
             tree.forget(&self.parts.namespace.root().locator(), None).await;
         }
-        self.drop_in_kernel(drops).await;
+        self.invalidate_in_kernel(invalidations).await;
     }
 
-    async fn drop_in_kernel(&self, drops: Drops) {
+    async fn invalidate_in_kernel(&self, invalidations: Invalidations) {
         let Some(notifier) = self.notifier() else { return };
         if self.can_expire_names() {
-            for (parent, name) in drops.names {
+            for (parent, name) in invalidations.names {
                 let name = Notification::ExpireEntry { parent, name };
-                if is_over(notifier.tell(name, KERNEL_DEADLINE).await.map(drop)) {
+                if is_unmounted(notifier.notify(name, KERNEL_TIMEOUT).await.map(drop)) {
                     return;
                 }
             }
         }
-        for inode in &drops.attributes {
+        for inode in &invalidations.attributes {
             let attributes = Notification::InvalidateInode { node: inode.id, offset: -1, length: 0 };
-            if is_over(notifier.tell(attributes, KERNEL_DEADLINE).await.map(drop)) {
+            if is_unmounted(notifier.notify(attributes, KERNEL_TIMEOUT).await.map(drop)) {
                 return;
             }
         }
-        for inode in &drops.pages {
-            if is_over(self.drop_all_pages(&notifier, inode).await) {
+        for inode in &invalidations.pages {
+            if is_unmounted(self.invalidate_all_pages(&notifier, inode).await) {
                 return;
             }
         }
     }
 
-    /// The kernel drops the pages of a file. First it writes those that were changed through a mapping, which waits for no lease meanwhile. It writes none as long as somebody waits
-    /// to change the length, perhaps for a lease: then it drops them when that is answered, and is not waited for.
-    async fn drop_all_pages(&self, notifier: &SourceNotifier, inode: &Inode) -> Result<()> {
+    /// Invalidates all of the kernel's pages of a file.
+    ///
+    /// The kernel first writes back dirty mapped pages, so those writes stop waiting for a lease
+    /// during this call. A pending size change blocks that write-back, and may itself be waiting
+    /// for a lease. In that case this function returns early, and the kernel finishes the
+    /// invalidation after the size change.
+    async fn invalidate_all_pages(&self, notifier: &SourceNotifier, inode: &Inode) -> Result<()> {
         let pages = Notification::InvalidateInode { node: inode.id, offset: 0, length: 0 };
-        let used = inode.used();
-        used.dropping.fetch_add(1, Ordering::SeqCst);
-        self.crossed.notify_waiters();
+        let active = inode.active();
+        active.invalidating.fetch_add(1, Ordering::SeqCst);
+        self.page_activity.notify_waiters();
         let held_up = async {
-            tokio::time::sleep(LENGTH_PAUSE).await;
-            self.until(|| used.waiting_lengths.load(Ordering::SeqCst) > 0).await;
+            tokio::time::sleep(CLEAN_INVALIDATION_TIME).await;
+            self.wait_until(|| active.waiting_resizes.load(Ordering::SeqCst) > 0).await;
         };
-        let told = tokio::select! {
+        let result = tokio::select! {
             biased;
-            told = notifier.tell(pages, KERNEL_DEADLINE) => told.map(drop),
+            result = notifier.notify(pages, KERNEL_TIMEOUT) => result.map(drop),
             () = held_up => Ok(()),
         };
-        used.dropping.fetch_sub(1, Ordering::SeqCst);
-        told
+        active.invalidating.fetch_sub(1, Ordering::SeqCst);
+        result
     }
 
-    /// Returns when this is so, which [`Shared::crossed`] tells.
-    pub(super) async fn until(&self, is: impl Fn() -> bool) {
+    /// Waits until `condition` holds, checking it whenever [`FsCore::page_activity`] is signalled.
+    pub(super) async fn wait_until(&self, condition: impl Fn() -> bool) {
         loop {
-            let told = self.crossed.notified();
-            if is() {
+            let notified = self.page_activity.notified();
+            if condition() {
                 return;
             }
-            told.await;
+            notified.await;
         }
     }
 }
 
-/// Has the mount ended, and all that the kernel knew of it?
-fn is_over(told: Result<()>) -> bool {
-    match told {
+/// Returns whether a notification failed because the kernel session has ended. Logs any other
+/// failure.
+fn is_unmounted(result: Result<()>) -> bool {
+    match result {
         Err(e) if e.is(Kind::Unavailable) => true,
         Err(e) => {
-            warn!(error = %e, "the kernel keeps something old until its time is over");
+            warn!(error = %e, "cannot invalidate the kernel's cache; it may be stale until its TTL expires");
             false
         }
         Ok(()) => false,

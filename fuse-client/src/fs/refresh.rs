@@ -1,6 +1,10 @@
-//! What people ask of a mount itself. `efc dirty`: which files wait for the store. `efc refresh PATH`: what is remembered below a path is forgotten, so that the next look sees what others changed at the origin, without waiting for the ttl.
+//! Implements `efc refresh` and `efc dirty`, and applies change hints from object stores.
+//!
+//! `efc refresh PATH` invalidates the cached metadata at and below a path. Changes at the origin
+//! then become visible before the `ttl` expires. A hint does the same for the keys that it names.
+//! `efc dirty` lists the files with unflushed changes.
 
-use super::{EfcFs, Shared, UNTOLD_TTL};
+use super::{EfcFs, FALLBACK_NAME_TTL, FsCore};
 use crate::kernel::Notification;
 use crate::namespace::Inode;
 use efc_backend::tree::Pending;
@@ -12,31 +16,35 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::{debug, info};
 
-/// How long the kernel may take to drop its copies.
-const KERNEL_DEADLINE: Duration = Duration::from_secs(10);
+/// How long to wait for the kernel to process one invalidation.
+const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl EfcFs {
-    /// Forgets what is remembered of `path` (relative to the mount's root) and below. The number of nodes that were.
+    /// Invalidates the metadata at and below `path`, which is relative to the mount's root. Returns
+    /// the number of affected inodes.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for a path with `.` or `..`, [`Kind::Timeout`] when the kernel does not drop its copies.
+    /// Returns [`Kind::Invalid`] if the path contains `.` or `..`, and [`Kind::Timeout`] if the
+    /// kernel does not invalidate its cache in time.
     pub async fn forget_below(&self, path: &[u8]) -> Result<usize> {
         if let Some(volumes) = &self.shared.parts.volumes {
-            // Limits hold from the first byte for who mounts a new volume through a shared mount.
-            volumes.learn().await;
+            // A new volume may be about to be bound from this shared mount. Its limits must apply
+            // from the first byte.
+            volumes.refresh().await;
         }
         self.shared.forget_below(path).await
     }
 
-    /// The number of dirty files.
+    /// Returns the number of dirty files.
     pub fn dirty_count(&self) -> usize {
         self.shared.tree().map_or(0, |tree| tree.pending().len())
     }
 
-    /// Files with changes that the origin has not, after the changes of `discard` were given up.
+    /// Lists the dirty files. If `discard` names a file, its changes are discarded first.
     ///
     /// # Errors
-    /// [`Kind::NotFound`]: that file has none; [`Kind::Unsupported`] on a read-only mount.
+    /// Returns [`Kind::NotFound`] if that file is not dirty, and [`Kind::Unsupported`] on a
+    /// read-only mount.
     pub async fn dirty(&self, discard: Option<&str>) -> Result<Vec<Dirty>> {
         let tree = self.shared.tree()?;
         if let Some(path) = discard {
@@ -51,50 +59,51 @@ impl EfcFs {
     }
 }
 
-/// A file with changes that the origin has not.
+/// A file with changes that the origin does not have yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dirty {
-    /// Path below the mountpoint.
+    /// The path relative to the mount point.
     pub path: String,
-    /// Length, bytes.
+    /// The file size in bytes.
     pub bytes: u64,
-    /// Why it could not be brought there.
+    /// The reason why flushing failed, if it did.
     pub error: Option<String>,
 }
 
-impl Shared {
-    /// What a store says was changed: as if it was refreshed, all of it at once.
-    pub(super) async fn hinted(&self, hints: Vec<Hint>) {
-        let Some(bucket) = self.beliefs.as_ref().and_then(|b| b.bucket.as_deref()) else { return };
+impl FsCore {
+    /// Invalidates, in one batch, the paths that an object store reports as changed.
+    pub(super) async fn apply_hints(&self, hints: Vec<Hint>) {
+        let Some(bucket) = self.leasing.as_ref().and_then(|b| b.bucket.as_deref()) else { return };
         let root = self.parts.namespace.root().locator();
         let ours = hints.iter().filter(|h| h.bucket == bucket).flat_map(|h| &h.keys);
         let mut nodes = HashMap::new();
         for path in ours.filter_map(|key| key.strip_prefix(&root[..])) {
-            let found = self.look_again(path);
+            let found = self.mark_listings_stale(path);
             nodes.extend(found.into_iter().flatten().map(|node| (node.id, node)));
         }
-        debug!(nodes = nodes.len(), "the store says that others changed something");
+        debug!(nodes = nodes.len(), "the object store reported external changes");
         if !nodes.is_empty()
-            && let Err(e) = self.forget(nodes.into_values().collect()).await
+            && let Err(e) = self.invalidate_inodes(nodes.into_values().collect()).await
         {
-            info!(error = %e, "the kernel keeps something old until its time is over");
+            info!(error = %e, "cannot invalidate the kernel's cache; it may be stale until its TTL expires");
         }
     }
 
     async fn forget_below(&self, path: &[u8]) -> Result<usize> {
-        self.forget(self.look_again(path)?).await
+        self.invalidate_inodes(self.mark_listings_stale(path)?).await
     }
 
-    /// Has what is at a path and below looked at anew, and says which nodes that are.
-    fn look_again(&self, path: &[u8]) -> Result<Vec<Arc<Inode>>> {
+    /// Marks the listings at and below `path`, and of its parent, as stale. Returns the affected
+    /// inodes.
+    fn mark_listings_stale(&self, path: &[u8]) -> Result<Vec<Arc<Inode>>> {
         let mut at = self.parts.namespace.root();
         for name in path.split(|b| *b == b'/').filter(|n| !n.is_empty()) {
             if matches!(name, b"." | b"..") {
-                return Err(Error::new(Kind::Invalid, "a path to refresh is given without `.` and `..`"));
+                return Err(Error::new(Kind::Invalid, "the path to refresh must not contain `.` or `..`"));
             }
             match self.parts.namespace.child(&at, name) {
                 Some(child) => at = child,
-                // Nobody has looked there: only the directory above may remember something, of the name itself.
+                // The name has no inode, so only its parent can have cached anything about it.
                 None => {
                     self.parts.directories.refresh(&at, true);
                     return Ok(vec![at]);
@@ -110,7 +119,7 @@ impl Shared {
         Ok(all)
     }
 
-    async fn forget(&self, nodes: Vec<Arc<Inode>>) -> Result<usize> {
+    async fn invalidate_inodes(&self, nodes: Vec<Arc<Inode>>) -> Result<usize> {
         let mut names = Vec::new();
         for node in &nodes {
             names.extend(node.dentry().map(|d| (d.parent.id, d.name)));
@@ -126,15 +135,15 @@ impl Shared {
         if let Some(notifier) = self.notifier() {
             if self.can_expire_names() {
                 for (parent, name) in names {
-                    notifier.tell(Notification::ExpireEntry { parent, name }, KERNEL_DEADLINE).await?;
+                    notifier.notify(Notification::ExpireEntry { parent, name }, KERNEL_TIMEOUT).await?;
                 }
-            } else if self.beliefs.is_none() {
-                tokio::time::sleep(UNTOLD_TTL).await;
+            } else if self.leasing.is_none() {
+                tokio::time::sleep(FALLBACK_NAME_TTL).await;
             }
             for node in &nodes {
-                // Attributes only: pages go when the version turns out to have moved.
+                // Invalidate only the attributes. The pages follow if the version has changed.
                 let attributes = Notification::InvalidateInode { node: node.id, offset: -1, length: 0 };
-                notifier.tell(attributes, KERNEL_DEADLINE).await?;
+                notifier.notify(attributes, KERNEL_TIMEOUT).await?;
             }
         }
         Ok(nodes.len())

@@ -1,22 +1,24 @@
-//! Files that are open while they lose their last name.
+//! Keeps open files usable after their last name is removed.
 //!
-//! An NFSv3 server forgets such a file, and its readers get ESTALE. So the file gets a hidden name
-//! until its last close. The hidden names of a mount lie together in its *refuge*, a directory below
-//! [`REFUGES`] at the mounted root, and not beside the file, whose directory can then be removed at
-//! once. Each mount touches its refuge all the time; one that nobody touches belonged to a mount that
-//! is dead, and any other mount removes it.
+//! An NFSv3 server deletes such a file, and its readers get ESTALE. The file is therefore
+//! *silly-renamed*: it gets a hidden name until its last close. Each mount keeps these names in its
+//! own silly-rename directory, under [`SILLY_ROOT`] in the mounted root. The file's original
+//! directory can then be removed immediately.
 //!
-//! The name may also be taken by another mount. Whoever opens a file therefore holds a shared lease on
-//! its being open, and whoever removes or replaces a file needs the exclusive one. The recall reaches
-//! the mount that has the file open, and it brings the file to safety before it lets go.
+//! A mount touches its silly-rename directory regularly as a heartbeat. If the heartbeat stops, any
+//! other mount removes the directory.
+//!
+//! Another mount may also remove the name. Opening a file therefore takes a shared *open lease*,
+//! and removing or replacing a file takes the exclusive one. The resulting recall lets each mount
+//! preserve its open file before it releases the lease.
 
-use super::Shared;
-use super::belief::{Beliefs, Permit};
-use super::change::At;
-use super::open::Parked;
-use crate::namespace::{Belief, Inode};
+use super::FsCore;
+use super::change::NameInDir;
+use super::freshness::{LeaseContext, RequestGuards};
+use super::open::SillyRenamed;
+use crate::namespace::{Freshness, Inode};
 use bytes::Bytes;
-use efc_backend::tree::{Change, DynTree, New, NewNode, RenameMode, SetTime};
+use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode, SetTime};
 use efc_common::lease::Scope;
 use efc_common::node::{FileKind, Time};
 use efc_common::{Error, Kind, Result};
@@ -27,204 +29,219 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tracing::{debug, info, warn};
 
-/// Begins all hidden names; they are never listed.
+/// The prefix of hidden names, which never appear in listings.
 pub(super) const HIDDEN_PREFIX: &[u8] = b".efc-removed-";
-/// The directory of all refuges.
-const REFUGES: &[u8] = b".efc-removed-open";
-/// How often a mount shows that it lives, and that it has files open.
-const BEAT: Duration = Duration::from_secs(10);
-/// How long nobody has touched the refuge of a dead mount.
+/// The parent of the silly-rename directories of all mounts.
+const SILLY_ROOT: &[u8] = b".efc-removed-open";
+/// How often a mount touches its silly-rename directories and uses its open leases.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a silly-rename directory must be untouched before its mount is considered dead.
 const DEAD_AFTER: Duration = Duration::from_secs(60);
-/// So many other places are tried for a file: another refuge, and beside where it was.
-const PLACES_MAX: usize = 2;
-/// How long a lease on an open file is waited for when it was lost.
-const LEASE_PATIENCE: Duration = Duration::from_secs(5);
+/// The number of fallback locations: a new silly-rename directory, then the file's own directory.
+const FALLBACKS_MAX: usize = 2;
+/// How long to wait when reacquiring a lost open lease.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where this mount keeps removed files.
-pub(super) struct Refuge {
-    /// Its name, and its locator once it is there.
+/// Tracks the silly-rename directories of this mount and of other mounts.
+pub(super) struct SillyDirs {
+    /// The name and locator of this mount's directory, once it has been created.
     own: Mutex<Option<(Bytes, Bytes)>>,
-    /// Refuges of others: when each was last touched, by the server's clock, and since when that is
-    /// known here.
+    /// For each directory of another mount, its mtime and the local time when that mtime was first
+    /// seen.
     others: parking_lot::Mutex<HashMap<Bytes, (Time, Instant)>>,
-    /// An empty one of this mount may be there: made by this process, or by a former one.
-    is_left: AtomicBool,
+    /// Whether this process or a predecessor may have left an empty directory behind.
+    needs_cleanup: AtomicBool,
 }
 
-impl Default for Refuge {
-    fn default() -> Refuge {
-        Refuge { own: Mutex::default(), others: Default::default(), is_left: AtomicBool::new(true) }
+impl Default for SillyDirs {
+    fn default() -> SillyDirs {
+        SillyDirs { own: Mutex::default(), others: Default::default(), needs_cleanup: AtomicBool::new(true) }
     }
 }
 
 fn directory() -> NewNode {
-    NewNode { what: New::Directory, mode: 0o700, uid: 0, gid: 0 }
+    NewNode { kind: NewKind::Directory, mode: 0o700, uid: 0, gid: 0 }
 }
 
-/// Makes a directory unless it is there; its locator.
-async fn make_directory(tree: &DynTree, shared: &Shared, dir: &Bytes, name: &[u8]) -> Result<Bytes> {
+/// Creates a directory unless it exists, and returns its locator.
+async fn ensure_directory(tree: &DynTree, shared: &FsCore, dir: &Bytes, name: &[u8]) -> Result<Bytes> {
     match tree.create(dir, name, &directory()).await {
         Err(e) if e.is(Kind::AlreadyExists) => Ok(shared.parts.source.lookup(dir, name).await?.locator),
         made => Ok(made?.locator),
     }
 }
 
-/// Removes what was put aside. Whoever closes the file at that moment may have done so already, or a
-/// predecessor, after which even the directory could go.
-pub(super) async fn remove_parked(tree: &DynTree, parked: &Parked) -> Result<()> {
-    match tree.remove(&parked.dir, &parked.name, false).await {
+/// Removes a hidden name. A concurrent close or a previous mount process may already have removed
+/// the name and its directory, which is not an error.
+pub(super) async fn remove_silly_renamed(tree: &DynTree, hidden: &SillyRenamed) -> Result<()> {
+    match tree.remove(&hidden.dir, &hidden.name, false).await {
         Err(e) if e.is(Kind::NotFound) || e.is(Kind::Stale) => Ok(()),
         other => other,
     }
 }
 
-impl Parked {
-    /// Does it lie in a refuge, and not beside where the file was?
-    pub(super) fn is_in_refuge(&self) -> bool {
+impl SillyRenamed {
+    /// Returns whether the name is in a silly-rename directory, as opposed to the file's original
+    /// directory.
+    pub(super) fn is_in_silly_dir(&self) -> bool {
         !self.name.starts_with(HIDDEN_PREFIX)
     }
 }
 
-impl Shared {
-    /// Does the origin forget a file with its last name, though it may be open?
-    pub(super) fn forgets_removed(&self) -> bool {
+impl FsCore {
+    /// Returns whether the origin deletes an open file when its last name is removed.
+    pub(super) fn needs_silly_rename(&self) -> bool {
         self.tree().is_ok_and(|tree| !tree.keeps_removed())
     }
 
-    /// Where removed files go; `None` where no refuge can be made, so that they stay in their directory.
-    async fn refuge(&self, tree: &DynTree) -> Option<Bytes> {
-        let mut own = self.refuge.own.lock().await;
+    /// Returns this mount's silly-rename directory, creating it if necessary. Returns `None` if
+    /// that fails, in which case files are hidden in their own directories.
+    async fn silly_dir(&self, tree: &DynTree) -> Option<Bytes> {
+        let mut own = self.silly_dirs.own.lock().await;
         if let Some((_, locator)) = &*own {
             return Some(locator.clone());
         }
         let name = Bytes::from(format!("{:016x}", rand::random::<u64>()));
         let made = async {
-            let all = make_directory(tree, self, &self.parts.namespace.root().locator(), REFUGES).await?;
-            make_directory(tree, self, &all, &name).await
+            let all = ensure_directory(tree, self, &self.parts.namespace.root().locator(), SILLY_ROOT).await?;
+            ensure_directory(tree, self, &all, &name).await
         };
-        self.refuge.is_left.store(true, Relaxed);
+        self.silly_dirs.needs_cleanup.store(true, Relaxed);
         match made.await {
             Ok(locator) => {
                 *own = Some((name, locator.clone()));
                 Some(locator)
             }
             Err(e) => {
-                info!(error = %e, "removed files that are open stay in their directories until they are closed");
+                info!(error = %e, "cannot create a silly-rename directory; unlinked open files stay in their directories until they are closed");
                 None
             }
         }
     }
 
-    /// Removes a file that is open by giving it a hidden name, which goes with the last handle.
-    pub(super) async fn park(&self, tree: &DynTree, permit: &Permit, at: &At, inode: &Arc<Inode>) -> Result<()> {
-        let mut refuge = self.refuge(tree).await;
-        let mut outcome = self.park_in(tree, permit, at, inode, refuge.as_ref()).await;
-        for _ in 0..PLACES_MAX {
-            if refuge.is_none() || !outcome.as_ref().is_err_and(is_about_the_place) {
+    /// Unlinks an open file by moving it to a hidden name, which is removed on the last close.
+    pub(super) async fn silly_rename(
+        &self,
+        tree: &DynTree,
+        guards: &RequestGuards,
+        at: &NameInDir,
+        inode: &Arc<Inode>,
+    ) -> Result<()> {
+        let mut silly_dir = self.silly_dir(tree).await;
+        let mut outcome = self.silly_rename_into(tree, guards, at, inode, silly_dir.as_ref()).await;
+        for _ in 0..FALLBACKS_MAX {
+            if silly_dir.is_none() || !outcome.as_ref().is_err_and(is_destination_error) {
                 break;
             }
-            refuge = self.another_refuge(tree, refuge).await;
-            outcome = self.park_in(tree, permit, at, inode, refuge.as_ref()).await;
+            silly_dir = self.replace_silly_dir(tree, silly_dir).await;
+            outcome = self.silly_rename_into(tree, guards, at, inode, silly_dir.as_ref()).await;
         }
         outcome
     }
 
-    /// Where removed files go when `old` could not take one: somebody has removed that, or another file
-    /// system begins on the way there.
-    async fn another_refuge(&self, tree: &DynTree, old: Option<Bytes>) -> Option<Bytes> {
+    /// Chooses a fallback after a file could not be moved to `old`. Creates a new directory if
+    /// `old` was removed. Otherwise returns `None`, for example if `old` is on another file system.
+    async fn replace_silly_dir(&self, tree: &DynTree, old: Option<Bytes>) -> Option<Bytes> {
         let gone = self.parts.source.getattr(&old?).await.is_err();
-        self.refuge.own.lock().await.take_if(|_| gone)?;
-        self.refuge(tree).await
+        self.silly_dirs.own.lock().await.take_if(|_| gone)?;
+        self.silly_dir(tree).await
     }
 
-    async fn park_in(
+    async fn silly_rename_into(
         &self,
         tree: &DynTree,
-        permit: &Permit,
-        at: &At,
+        guards: &RequestGuards,
+        at: &NameInDir,
         inode: &Arc<Inode>,
-        refuge: Option<&Bytes>,
+        silly_dir: Option<&Bytes>,
     ) -> Result<()> {
         let dir = at.dir.locator();
-        let parked = self.will_park(inode, refuge, &dir);
-        let moved = tree.rename((&dir, &at.name), (&parked.dir, &parked.name), RenameMode::NoReplace);
-        let moved = permit.within(moved).await;
-        let removed = self.parked(tree, inode, &parked, moved.is_ok()).await;
-        inode.begin().finish(moved?, self.parts.ttl);
+        let hidden = self.begin_silly_rename(inode, silly_dir, &dir);
+        let moved = tree.rename((&dir, &at.name), (&hidden.dir, &hidden.name), RenameMode::NoReplace);
+        let moved = guards.while_valid(moved).await;
+        let removed = self.finish_silly_rename(tree, inode, &hidden, moved.is_ok()).await;
+        inode.begin_change().finish(moved?, self.parts.ttl);
         removed
     }
 
-    /// An open file is about to be put aside; [`Shared::parked`] ends it.
-    fn will_park(&self, inode: &Inode, refuge: Option<&Bytes>, dir: &Bytes) -> Parked {
+    /// Chooses a hidden name and journals it. [`FsCore::finish_silly_rename`] must follow.
+    fn begin_silly_rename(&self, inode: &Inode, silly_dir: Option<&Bytes>, dir: &Bytes) -> SillyRenamed {
         let name = format!("{:x}-{:016x}", inode.id, rand::random::<u64>());
-        let parked = match refuge {
-            Some(refuge) => Parked { dir: refuge.clone(), name: name.into() },
-            None => Parked { dir: dir.clone(), name: [HIDDEN_PREFIX, name.as_bytes()].concat().into() },
+        let hidden = match silly_dir {
+            Some(silly_dir) => SillyRenamed { dir: silly_dir.clone(), name: name.into() },
+            None => SillyRenamed { dir: dir.clone(), name: [HIDDEN_PREFIX, name.as_bytes()].concat().into() },
         };
-        self.files.will_park(inode.id, &parked);
-        self.write_down();
-        parked
+        self.files.begin_silly_rename(inode.id, &hidden);
+        self.commit_journal();
+        hidden
     }
 
-    /// It lies there, or may. If it was closed meanwhile it is removed at once.
-    pub(super) async fn parked(&self, tree: &DynTree, inode: &Inode, parked: &Parked, is_there: bool) -> Result<()> {
-        if self.files.park(inode.id, parked, is_there) {
+    /// Records that a hidden name exists, or that it may exist if `is_there` is false. Removes the
+    /// name if the file was closed in the meantime.
+    pub(super) async fn finish_silly_rename(
+        &self,
+        tree: &DynTree,
+        inode: &Inode,
+        parked: &SillyRenamed,
+        is_there: bool,
+    ) -> Result<()> {
+        if self.files.finish_silly_rename(inode.id, parked, is_there) {
             return Ok(());
         }
-        let removed = remove_parked(tree, parked).await;
+        let removed = remove_silly_renamed(tree, parked).await;
         self.files.cleared(inode.id);
         removed
     }
 
-    /// Gives an open file that is going to be replaced a second, hidden name. `dir`: where it is.
+    /// Adds a hidden hard link to an open file in `dir` that is about to be replaced.
     pub(super) async fn keep_replaced(
         &self,
         tree: &DynTree,
-        permit: &Permit,
+        guards: &RequestGuards,
         target: &Arc<Inode>,
         dir: &Bytes,
-    ) -> Result<Option<Parked>> {
-        let mut refuge = self.refuge(tree).await;
-        let mut parked = self.will_park(target, refuge.as_ref(), dir);
-        let mut linked = permit.within(tree.link(&target.locator(), &parked.dir, &parked.name)).await;
-        for _ in 0..PLACES_MAX {
-            if refuge.is_none() || !linked.as_ref().is_err_and(is_about_the_place) {
+    ) -> Result<Option<SillyRenamed>> {
+        let mut silly_dir = self.silly_dir(tree).await;
+        let mut hidden = self.begin_silly_rename(target, silly_dir.as_ref(), dir);
+        let mut linked = guards.while_valid(tree.link(&target.locator(), &hidden.dir, &hidden.name)).await;
+        for _ in 0..FALLBACKS_MAX {
+            if silly_dir.is_none() || !linked.as_ref().is_err_and(is_destination_error) {
                 break;
             }
-            let _ = self.parked(tree, target, &parked, false).await;
-            refuge = self.another_refuge(tree, refuge).await;
-            parked = self.will_park(target, refuge.as_ref(), dir);
-            linked = permit.within(tree.link(&target.locator(), &parked.dir, &parked.name)).await;
+            let _ = self.finish_silly_rename(tree, target, &hidden, false).await;
+            silly_dir = self.replace_silly_dir(tree, silly_dir).await;
+            hidden = self.begin_silly_rename(target, silly_dir.as_ref(), dir);
+            linked = guards.while_valid(tree.link(&target.locator(), &hidden.dir, &hidden.name)).await;
         }
-        let Err(e) = linked else { return Ok(Some(parked)) };
-        // In case it was made nevertheless.
-        let _ = self.parked(tree, target, &parked, false).await;
+        let Err(e) = linked else { return Ok(Some(hidden)) };
+        // The link may have been created despite the error.
+        let _ = self.finish_silly_rename(tree, target, &hidden, false).await;
         match e.kind() {
-            // Directories have no second name, and what was removed elsewhere needs none.
+            // Directories cannot be hard-linked, and a file that is already gone needs no link.
             Kind::NotPermitted | Kind::IsADirectory | Kind::NotFound | Kind::Unsupported => Ok(None),
             _ => Err(e),
         }
     }
 
-    /// Another mount is going to remove or replace what `scope` is about: what is open of it goes on
-    /// with the bytes that it has.
-    pub(super) async fn let_names_go(&self, beliefs: &Beliefs, scope: &Scope) {
+    /// Preserves the content of the open files in `scope`, which another mount is about to remove
+    /// or replace.
+    pub(super) async fn preserve_open_files(&self, leasing: &LeaseContext, scope: &Scope) {
         let Ok(tree) = self.tree() else { return };
-        for dir in beliefs.nodes(&self.parts.namespace, &beliefs.names_of(scope.dir())) {
+        for dir in leasing.nodes(&self.parts.namespace, &leasing.regular_key(scope.dir())) {
             let open = match scope {
-                Scope::File(_, file) => self.open_as(&dir, file.as_bytes()).await.into_iter().collect(),
+                Scope::File(_, file) => self.find_open_file(&dir, file.as_bytes()).await.into_iter().collect(),
                 _ => self.parts.namespace.children(&dir),
             };
             for inode in open.into_iter().filter(|i| i.kind == FileKind::File && self.files.is_open(i.id)) {
-                if let Err(e) = self.let_name_go(tree, &dir, &inode).await {
-                    warn!(path = inode.path(), error = %e, "another mount removes an open file, which may be lost to its readers");
+                if let Err(e) = self.preserve_open_file(tree, &dir, &inode).await {
+                    warn!(path = inode.path(), error = %e, "cannot preserve an open file that another mount is removing; its readers may lose access");
                 }
             }
         }
     }
 
-    /// The open file that `name` in `dir` leads to.
-    async fn open_as(&self, dir: &Inode, name: &[u8]) -> Option<Arc<Inode>> {
+    /// Returns the open file that `name` in `dir` refers to.
+    async fn find_open_file(&self, dir: &Inode, name: &[u8]) -> Option<Arc<Inode>> {
         let known = self.parts.namespace.child(dir, name);
         if known.as_ref().is_some_and(|i| self.files.is_open(i.id)) {
             return known;
@@ -235,138 +252,138 @@ impl Shared {
             return None;
         }
         let node = self.parts.source.lookup(&dir.locator(), name).await.ok()?;
-        lost.into_iter().find(|i| i.is_file(&node))
+        lost.into_iter().find(|i| i.is_same_file(&node))
     }
 
-    async fn let_name_go(&self, tree: &DynTree, dir: &Arc<Inode>, inode: &Arc<Inode>) -> Result<()> {
+    async fn preserve_open_file(&self, tree: &DynTree, dir: &Arc<Inode>, inode: &Arc<Inode>) -> Result<()> {
         let Some(name) = inode.dentry().map(|d| d.name) else { return Ok(()) };
-        if self.has_drafts() {
-            tree.let_go(&dir.locator(), &name).await?;
+        if self.stages_writes() {
+            tree.detach_file(&dir.locator(), &name).await?;
             self.parts.namespace.removed(dir, &name, |_, _| None);
             return Ok(());
         }
         if self.files.hidden_names(inode.id) > 0 {
             return Ok(());
         }
-        if let Some(parked) = self.keep_replaced(tree, &Permit::none(), inode, &dir.locator()).await? {
-            self.parked(tree, inode, &parked, true).await?;
+        if let Some(hidden) = self.keep_replaced(tree, &RequestGuards::none(), inode, &dir.locator()).await? {
+            self.finish_silly_rename(tree, inode, &hidden, true).await?;
         }
-        inode.doubt();
+        inode.invalidate();
         Ok(())
     }
 
-    /// A directory could not be removed because it is not empty. If all it has are files without a name
-    /// that are open somewhere, they are moved away. True: it is worth another try.
-    pub(super) async fn clear_hidden(&self, tree: &DynTree, at: &At) -> Result<bool> {
+    /// Empties a directory that contains only hidden names by moving them elsewhere. Returns true
+    /// if a failed RMDIR should be retried.
+    pub(super) async fn clear_hidden(&self, tree: &DynTree, at: &NameInDir) -> Result<bool> {
         let dir = self.parts.source.lookup(&at.dir.locator(), &at.name).await?.locator;
         let names = self.names_in(&dir).await?;
         if names.is_empty() || !names.iter().all(|name| name.starts_with(HIDDEN_PREFIX)) {
             return Ok(false);
         }
-        let all = make_directory(tree, self, &self.parts.namespace.root().locator(), REFUGES).await?;
+        let all = ensure_directory(tree, self, &self.parts.namespace.root().locator(), SILLY_ROOT).await?;
         for name in names {
-            // Whoever has a file open finds it by its handle, wherever it is moved.
-            if name == REFUGES {
+            // Moving is safe, because open files are accessed by their NFS file handles.
+            if name == SILLY_ROOT {
                 let inner = self.parts.source.lookup(&dir, &name).await?.locator;
-                for refuge in self.names_in(&inner).await? {
-                    move_aside(tree, (&inner, &refuge), (&all, &refuge)).await?;
+                for silly_dir in self.names_in(&inner).await? {
+                    move_aside(tree, (&inner, &silly_dir), (&all, &silly_dir)).await?;
                 }
                 tree.remove(&dir, &name, true).await?;
             } else {
-                // Nobody touches this refuge, so the file stays for a minute or two.
-                let refuge = Bytes::from(format!("{:016x}", rand::random::<u64>()));
-                let refuge = make_directory(tree, self, &all, &refuge).await?;
-                move_aside(tree, (&dir, &name), (&refuge, &name)).await?;
+                // This directory gets no heartbeat, so the file is removed after a minute or two.
+                let silly_dir = Bytes::from(format!("{:016x}", rand::random::<u64>()));
+                let silly_dir = ensure_directory(tree, self, &all, &silly_dir).await?;
+                move_aside(tree, (&dir, &name), (&silly_dir, &name)).await?;
             }
         }
         Ok(true)
     }
 
     async fn names_in(&self, dir: &Bytes) -> Result<Vec<Bytes>> {
-        let listing = self.parts.source.list(dir, Belief::NONE, Duration::ZERO, None).await?;
+        let listing = self.parts.source.list(dir, Freshness::NONE, Duration::ZERO, None).await?;
         Ok(listing.names().collect())
     }
 
-    /// Keeps what is open safe, and removes what dead mounts have left, until the mount ends.
-    pub(super) async fn tend_removed(this: Weak<Shared>) {
-        let mut ticks = tokio::time::interval(BEAT);
+    /// Maintains the open leases, sends heartbeats and cleans up after dead mounts until shutdown.
+    pub(super) async fn maintain_open_files(this: Weak<FsCore>) {
+        let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             let Some(shared) = this.upgrade() else { return };
             shared.hold_open_leases().await;
-            if shared.forgets_removed()
-                && let Err(e) = shared.beat().await
+            if shared.needs_silly_rename()
+                && let Err(e) = shared.heartbeat().await
             {
-                debug!(error = %e, "refuges of removed files could not be looked after");
+                debug!(error = %e, "cannot maintain the silly-rename directories");
             }
         }
     }
 
-    /// The leases on open files stay in use, and are asked for again where they were lost.
+    /// Uses each open lease so that it is not released as idle, and reacquires lost ones.
     async fn hold_open_leases(&self) {
-        let Some(beliefs) = &self.beliefs else { return };
+        let Some(leasing) = &self.leasing else { return };
         for inode in self.files.inodes() {
-            let Some(want) = beliefs.to_open(&self.parts.namespace, &inode) else { continue };
-            if beliefs.leases.try_guard(&want).is_none()
-                && tokio::time::timeout(LEASE_PATIENCE, beliefs.leases.guard(vec![want])).await.is_err()
+            let Some(want) = leasing.open_lease(&self.parts.namespace, &inode) else { continue };
+            if leasing.leases.try_guard(&want).is_none()
+                && tokio::time::timeout(LEASE_TIMEOUT, leasing.leases.guard(vec![want])).await.is_err()
             {
-                // The masters do not answer: the next beat tries again.
+                // The masters are not responding. The next heartbeat tries again.
                 return;
             }
         }
     }
 
-    async fn beat(&self) -> Result<()> {
+    async fn heartbeat(&self) -> Result<()> {
         let tree = self.tree()?;
         let now = Change { mtime: Some(SetTime::Now), ..Change::default() };
-        for refuge in self.files.refuges() {
-            tree.set_attr(&refuge, &now).await?;
+        for silly_dir in self.files.silly_dirs() {
+            tree.set_attr(&silly_dir, &now).await?;
         }
-        self.leave_refuge(tree).await;
-        self.remove_dead(tree).await
+        self.remove_own_silly_dir(tree).await;
+        self.remove_dead_silly_dirs(tree).await
     }
 
-    /// Removes the refuge once nothing is in it.
-    async fn leave_refuge(&self, tree: &DynTree) {
-        let mut own = self.refuge.own.lock().await;
-        if self.files.refuges().is_empty() && self.refuge.is_left.swap(false, Relaxed) {
+    /// Removes this mount's silly-rename directory once it is empty.
+    async fn remove_own_silly_dir(&self, tree: &DynTree) {
+        let mut own = self.silly_dirs.own.lock().await;
+        if self.files.silly_dirs().is_empty() && self.silly_dirs.needs_cleanup.swap(false, Relaxed) {
             *own = None;
-            self.remove_empty(tree).await;
+            self.remove_empty_silly_dirs(tree).await;
         }
     }
 
-    /// Removes refuges in which nothing is, also those of former processes of this mount. Who still
-    /// wants one makes another.
-    pub(super) async fn remove_empty(&self, tree: &DynTree) {
+    /// Removes all empty silly-rename directories, including those of previous mount processes. A
+    /// mount that still needs one creates a new one.
+    pub(super) async fn remove_empty_silly_dirs(&self, tree: &DynTree) {
         let root = self.parts.namespace.root().locator();
         let removed = async {
-            let all = self.parts.source.lookup(&root, REFUGES).await?.locator;
+            let all = self.parts.source.lookup(&root, SILLY_ROOT).await?.locator;
             for name in self.names_in(&all).await? {
                 match tree.remove(&all, &name, true).await {
                     Err(e) if !matches!(e.kind(), Kind::NotEmpty | Kind::NotFound) => return Err(e),
                     _ => {}
                 }
             }
-            tree.remove(&root, REFUGES, true).await
+            tree.remove(&root, SILLY_ROOT, true).await
         };
         if let Err(e) = removed.await
             && !matches!(e.kind(), Kind::NotEmpty | Kind::NotFound | Kind::Stale)
         {
-            debug!(error = %e, "an empty refuge stays");
+            debug!(error = %e, "cannot remove an empty silly-rename directory");
         }
     }
 
-    async fn remove_dead(&self, tree: &DynTree) -> Result<()> {
-        let all = match self.parts.source.lookup(&self.parts.namespace.root().locator(), REFUGES).await {
+    async fn remove_dead_silly_dirs(&self, tree: &DynTree) -> Result<()> {
+        let all = match self.parts.source.lookup(&self.parts.namespace.root().locator(), SILLY_ROOT).await {
             Err(e) if e.is(Kind::NotFound) => return Ok(()),
             found => found?.locator,
         };
-        let listing = self.parts.source.list(&all, Belief::NONE, Duration::ZERO, None).await?;
-        let mine = self.files.refuges();
+        let listing = self.parts.source.list(&all, Freshness::NONE, Duration::ZERO, None).await?;
+        let mine = self.files.silly_dirs();
         let mut dead = Vec::new();
         {
-            let mut known = self.refuge.others.lock();
+            let mut known = self.silly_dirs.others.lock();
             known.retain(|name, _| listing.find(name).is_some());
             for entry in listing.entries().filter(|e| !mine.contains(&e.node.locator)) {
                 let touched = entry.node.attr.mtime;
@@ -380,24 +397,24 @@ impl Shared {
         }
         let is_last = dead.len() == listing.names().count();
         for name in dead {
-            info!(refuge = %name.escape_ascii(), "removes what a dead mount had open");
-            match self.remove_refuge(tree, &all, &name).await {
-                // Another mount was faster.
+            info!(refuge = %name.escape_ascii(), "removing the silly-renamed files of a dead mount");
+            match self.remove_silly_dir(tree, &all, &name).await {
+                // Another mount may have removed it first.
                 Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
                 _ => {}
             }
         }
         if is_last {
-            // Somebody may be making a refuge just now.
-            let _ = tree.remove(&self.parts.namespace.root().locator(), REFUGES, true).await;
+            // This fails harmlessly if another mount has just created its directory.
+            let _ = tree.remove(&self.parts.namespace.root().locator(), SILLY_ROOT, true).await;
         }
         Ok(())
     }
 
-    async fn remove_refuge(&self, tree: &DynTree, all: &Bytes, name: &Bytes) -> Result<()> {
-        let refuge = self.parts.source.lookup(all, name).await?.locator;
-        for file in self.names_in(&refuge).await? {
-            remove_parked(tree, &Parked { dir: refuge.clone(), name: file }).await?;
+    async fn remove_silly_dir(&self, tree: &DynTree, all: &Bytes, name: &Bytes) -> Result<()> {
+        let silly_dir = self.parts.source.lookup(all, name).await?.locator;
+        for file in self.names_in(&silly_dir).await? {
+            remove_silly_renamed(tree, &SillyRenamed { dir: silly_dir.clone(), name: file }).await?;
         }
         tree.remove(all, name, true).await
     }
@@ -405,13 +422,13 @@ impl Shared {
 
 async fn move_aside(tree: &DynTree, from: (&Bytes, &Bytes), to: (&Bytes, &Bytes)) -> Result<()> {
     match tree.rename((from.0, from.1), (to.0, to.1), RenameMode::NoReplace).await {
-        // It was closed just now.
+        // The file has just been closed and removed.
         Err(e) if e.is(Kind::NotFound) => Ok(()),
         moved => moved.map(drop),
     }
 }
 
-/// Does it concern where a file was to be put, and not the file?
-fn is_about_the_place(e: &Error) -> bool {
+/// Returns whether the destination may have caused the error, so that another location could work.
+fn is_destination_error(e: &Error) -> bool {
     matches!(e.kind(), Kind::CrossDevice | Kind::Stale | Kind::NotFound | Kind::PermissionDenied | Kind::NotPermitted)
 }

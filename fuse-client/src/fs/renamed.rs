@@ -1,14 +1,13 @@
-//! Directories that other mounts rename. A process that works in such a directory can go on there,
-//! and `getcwd` gives the new name.
+//! Propagates directory renames between mounts. A process whose working directory is renamed by
+//! another mount can keep using it, and `getcwd` returns the new name.
 //!
-//! Where locators are paths (`file`, object stores), a rename on another mount makes all locators
-//! below the directory invalid here. So a mount that renames a directory tells the others through
-//! the masters before it gives its leases back. Masters send their messages in order, so the
-//! others know the new place before they can use it. A mount that misses the message finds the
-//! directory gone.
+//! If locators are paths (`file`, object stores), a rename invalidates every locator below the
+//! directory. The renaming mount therefore notifies the others through the masters before it
+//! releases its leases. The masters deliver messages in order, so the others learn the new location
+//! before they can use it. To a mount that misses the message, the directory appears to be removed.
 
-use super::Shared;
-use crate::kernel::own_no_files;
+use super::FsCore;
+use crate::kernel::drop_thread_fds;
 use crate::namespace::{Inode, Namespace, ROOT_ID};
 use bytes::Bytes;
 use efc_client::master::MasterClient;
@@ -22,63 +21,63 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::{debug, warn};
 
-/// How long a rename waits for the masters to pass the message on.
-const TELL_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a rename waits for the masters to forward the message.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is needed to exchange messages with the other mounts of a source.
-pub(super) struct Others {
+/// The state for exchanging rename messages with the other mounts of a source.
+pub(super) struct RenameChannel {
     master: MasterClient,
-    /// Distinguishes the messages of this mount, which come back to it.
+    /// A random id with which this mount recognizes its own messages.
     me: u64,
     mountpoint: PathBuf,
 }
 
-impl Others {
-    pub(super) fn new(master: MasterClient, mountpoint: PathBuf) -> Others {
-        Others { master, me: rand::random(), mountpoint }
+impl RenameChannel {
+    pub(super) fn new(master: MasterClient, mountpoint: PathBuf) -> RenameChannel {
+        RenameChannel { master, me: rand::random(), mountpoint }
     }
 }
 
-impl Shared {
-    /// Tells other mounts that this one has renamed the directory at `from`. It is now `name` in
-    /// `dir`, and its locator is `to`.
-    pub(super) async fn tell_renamed(&self, from: Bytes, to: Bytes, (dir, name): (&Inode, &Bytes)) {
-        let Some(beliefs) = &self.beliefs else { return };
-        let (source, by) = (self.parts.source.id(), beliefs.others.me);
+impl FsCore {
+    /// Notifies other mounts that the directory with locator `from` is now `name` in `dir`, with
+    /// locator `to`.
+    pub(super) async fn announce_rename(&self, from: Bytes, to: Bytes, (dir, name): (&Inode, &Bytes)) {
+        let Some(leasing) = &self.leasing else { return };
+        let (source, by) = (self.parts.source.id(), leasing.others.me);
         let renamed = Renamed { source, by, from, to, dir: dir.locator(), name: name.clone() };
         let hints = [Hint { renamed: Some(renamed), ..Hint::default() }];
-        match tokio::time::timeout(TELL_PATIENCE, beliefs.others.master.hint(&hints)).await {
-            Ok(Ok(sessions)) => debug!(sessions, "others were told of a renamed directory"),
-            Ok(Err(e)) => debug!(error = %e, "others are not told of a renamed directory"),
-            Err(_) => debug!("the masters are too slow to tell others of a renamed directory"),
+        match tokio::time::timeout(ANNOUNCE_TIMEOUT, leasing.others.master.hint(&hints)).await {
+            Ok(Ok(sessions)) => debug!(sessions, "notified other mounts of a directory rename"),
+            Ok(Err(e)) => debug!(error = %e, "cannot notify other mounts of a directory rename"),
+            Err(_) => debug!("timed out notifying other mounts of a directory rename"),
         }
     }
 
-    /// Another mount has renamed a directory. From now on, it is used at its new place.
-    pub(super) fn heard_renamed(&self, renamed: &Renamed) {
-        let Some(beliefs) = &self.beliefs else { return };
-        if renamed.source != self.parts.source.id() || renamed.by == beliefs.others.me {
+    /// Applies a directory rename that another mount has announced.
+    pub(super) fn apply_remote_rename(&self, renamed: &Renamed) {
+        let Some(leasing) = &self.leasing else { return };
+        if renamed.source != self.parts.source.id() || renamed.by == leasing.others.me {
             return;
         }
         if let Ok(tree) = self.tree() {
             tree.renamed_elsewhere(&renamed.from, &renamed.to);
         }
         let namespace = &self.parts.namespace;
-        let moved = beliefs.dir_at(namespace, &renamed.from).filter(|dir| dir.id != ROOT_ID);
+        let moved = leasing.dir_at(namespace, &renamed.from).filter(|dir| dir.id != ROOT_ID);
         let Some(moved) = moved else { return };
         namespace.moved_away(&moved, renamed.to.clone());
         if let Some(above) = self.path_of(&renamed.dir) {
-            let above = beliefs.others.mountpoint.join(above);
+            let above = leasing.others.mountpoint.join(above);
             let (namespace, renamed) = (namespace.clone(), renamed.clone());
             // This needs a separate thread, because the process itself answers the look-up.
             let look = move || look_up(&namespace, &moved, &above, &renamed);
             if let Err(e) = std::thread::Builder::new().name("efc-look".into()).spawn(look) {
-                warn!(error = %e, "a renamed directory is not looked up");
+                warn!(error = %e, "cannot start a thread to look up a renamed directory");
             }
         }
     }
 
-    /// Path of the directory at a locator, relative to the mount point.
+    /// Returns the path of the directory at `locator`, relative to the mount point.
     fn path_of(&self, locator: &Bytes) -> Option<PathBuf> {
         if let Some(known) = self.parts.namespace.dir_at(locator) {
             return Some(known.names_from_root().iter().map(|name| OsStr::from_bytes(name)).collect());
@@ -89,11 +88,11 @@ impl Shared {
     }
 }
 
-/// Looks the new name up through the mount. The kernel then moves its entry for the directory
-/// there. Until somebody does this, `getcwd` gives the old name.
+/// Looks up the new name through the mount, which makes the kernel move its dentry. Until then,
+/// `getcwd` returns the old name.
 fn look_up(namespace: &Namespace, moved: &Arc<Inode>, above: &Path, renamed: &Renamed) -> std::io::Result<()> {
-    own_no_files()?;
-    // The kernel does not forget the node of an open directory.
+    drop_thread_fds()?;
+    // Keep the new parent open, so that the kernel cannot forget its inode.
     let _open = File::options().read(true).custom_flags(libc::O_PATH | libc::O_DIRECTORY).open(above)?;
     if let (Some(old), Some(parent)) = (moved.dentry(), namespace.dir_at(&renamed.dir)) {
         namespace.renamed((&old.parent, &old.name), (&parent, &renamed.name), renamed.to.clone());

@@ -1,20 +1,27 @@
-//! The kernel's requests: which function answers each, on which thread. What needs no waiting is answered at once.
+//! The FUSE entry points of [`EfcFs`], which route each kernel request to its handler.
+//!
+//! These methods run on the kernel session's threads and must not block. They answer from the cache
+//! if the required lease is already held. Otherwise they use the helpers in `dispatch.rs`, which
+//! move a waiting request to a task.
+//!
+//! Lease guards must stay alive until the reply is written, so that a recall cannot overtake it. A
+//! reply that gives the kernel an inode or file handle must be journaled first.
 
-use super::belief::Permit;
-use super::change::{self, At};
+use super::change::{self, NameInDir};
+use super::freshness::RequestGuards;
 use super::io::{regular, seek_by_size};
 use super::open::Opening;
 use super::{EfcFs, errno_of, log};
 use crate::kernel::{
-    AttrOut, Caller, CreateOut, DirReply, EntryOut, Errno, FileSystem, LockOut, LockRange, LseekOut, Negotiated,
-    OpenOut, Outcomes, Owner, ReadAt, ReadReply, Reply, SetAttr, StatfsOut, WriteAt, WriteOut, XattrReply,
+    AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, LockOut, LockRange,
+    LseekOut, Negotiated, OpenOut, Owner, ReadAt, ReadReply, Reply, SetAttr, StatfsOut, WriteAt, WriteOut, XattrReply,
 };
 use crate::namespace::Inode;
 use crate::namespace::listing::Listing;
 use crate::telemetry::activity::ReadCall;
 use bytes::Bytes;
 use efc_backend::FsStats;
-use efc_backend::tree::{New, NewNode};
+use efc_backend::tree::{NewKind, NewNode};
 use efc_common::amount::Amount;
 use efc_common::lease::Mode;
 use efc_common::node::FileKind;
@@ -24,8 +31,8 @@ use std::sync::Arc;
 use tracing::{info, trace};
 
 impl FileSystem for EfcFs {
-    fn outcomes(&self) -> Option<Arc<Outcomes>> {
-        self.shared.parts.failover.as_ref().map(|f| f.outcomes.clone())
+    fn duplicates(&self) -> Option<Arc<DuplicateRequestCache>> {
+        self.shared.parts.failover.as_ref().map(|f| f.duplicates.clone())
     }
 
     fn init(&self, negotiated: &Negotiated) {
@@ -39,26 +46,26 @@ impl FileSystem for EfcFs {
             Err(e) => return reply.error(errno_of(&e)),
         };
         let name = Bytes::copy_from_slice(name);
-        if let Some(permit) = self.shared.quick_name(&dir, &name) {
-            if let Some((entry, _permit)) = self.shared.known(&dir, &name) {
-                self.shared.write_down();
+        if let Some(guards) = self.shared.try_guard_lookup(&dir, &name) {
+            if let Some((entry, _guards)) = self.shared.lookup_cached(&dir, &name) {
+                self.shared.commit_journal();
                 return reply.ok(entry);
             }
             if let Some(found) = self.shared.parts.directories.find_cached(&dir, &name)
                 && self.shared.is_newest(&dir, &name, found.seen.since)
             {
-                let entry = self.shared.found(&permit, &dir, &name, found);
-                self.shared.write_down();
+                let entry = self.shared.lookup_reply(&guards, &dir, &name, found);
+                self.shared.commit_journal();
                 return reply.ok(entry);
             }
         }
-        self.answer("lookup", parent, reply, |s, dir| async move {
-            let permit = s.name(&dir, &name).await?;
-            let mut found = s.parts.directories.find(&dir, &name, permit.belief).await?;
-            if !permit.is_doubtful() && !s.is_newest(&dir, &name, found.seen.since) {
-                found = s.parts.directories.find_anew(&dir, &name, permit.belief).await?;
+        self.dispatch("lookup", parent, reply, |s, dir| async move {
+            let guards = s.guard_lookup(&dir, &name).await?;
+            let mut found = s.parts.directories.find(&dir, &name, guards.freshness).await?;
+            if !guards.is_uncached() && !s.is_newest(&dir, &name, found.seen.since) {
+                found = s.parts.directories.find_at_origin(&dir, &name, guards.freshness).await?;
             }
-            Ok((s.found(&permit, &dir, &name, found), permit))
+            Ok((s.lookup_reply(&guards, &dir, &name, found), guards))
         });
     }
 
@@ -72,26 +79,26 @@ impl FileSystem for EfcFs {
             Err(e) => return reply.error(errno_of(&e)),
         };
         if self.shared.attr_is_known(&inode)
-            && let Some(permit) = self.shared.quick_node(&inode)
+            && let Some(guards) = self.shared.try_guard_inode(&inode)
         {
-            return reply.ok(self.shared.attr_out(&inode, &permit));
+            return reply.ok(self.shared.attr_out(&inode, &guards));
         }
-        self.answer("getattr", node, reply, |s, inode| async move { s.getattr(&inode).await });
+        self.dispatch("getattr", node, reply, |s, inode| async move { s.getattr(&inode).await });
     }
 
     fn setattr(&self, ctx: &Caller, node: u64, set: &SetAttr, reply: Reply<AttrOut>) {
         let set = *set;
-        self.change_once(ctx, "setattr", node, reply, move |s, inode, once| async move {
-            s.set_attr(&inode, set, once).await
+        self.change_once(ctx, "setattr", node, reply, move |s, inode, request| async move {
+            s.set_attr(&inode, set, request).await
         });
     }
 
     fn readlink(&self, _ctx: &Caller, node: u64, reply: Reply<Bytes>) {
         match self.inode(node) {
             Ok(i) if i.kind != FileKind::Symlink => reply.error(Errno::EINVAL),
-            _ => self.answer("readlink", node, reply, |s, inode| async move {
-                let permit = s.node(&inode, Mode::Shared).await?;
-                Ok((s.parts.source.readlink(&inode.locator()).await?, permit))
+            _ => self.dispatch("readlink", node, reply, |s, inode| async move {
+                let guards = s.guard_inode(&inode, Mode::Shared).await?;
+                Ok((s.parts.source.readlink(&inode.locator()).await?, guards))
             }),
         }
     }
@@ -107,39 +114,39 @@ impl FileSystem for EfcFs {
         reply: Reply<EntryOut>,
     ) {
         let name = Bytes::copy_from_slice(name);
-        self.change_once(ctx, "mknod", parent, reply, move |s, dir, once| async move {
-            s.make(At { dir, name }, change::new_special(mode, rdev, owner)?, once).await
+        self.change_once(ctx, "mknod", parent, reply, move |s, dir, request| async move {
+            s.create_node(NameInDir { dir, name }, change::new_special(mode, rdev, owner)?, request).await
         });
     }
 
     fn mkdir(&self, ctx: &Caller, parent: u64, name: &[u8], mode: u32, owner: Owner, reply: Reply<EntryOut>) {
         let name = Bytes::copy_from_slice(name);
-        let new = NewNode { what: New::Directory, mode: mode & 0o7777, uid: owner.uid, gid: owner.gid };
-        self.change_once(ctx, "mkdir", parent, reply, |s, dir, once| async move {
-            s.make(At { dir, name }, new, once).await
+        let new = NewNode { kind: NewKind::Directory, mode: mode & 0o7777, uid: owner.uid, gid: owner.gid };
+        self.change_once(ctx, "mkdir", parent, reply, |s, dir, request| async move {
+            s.create_node(NameInDir { dir, name }, new, request).await
         });
     }
 
     fn symlink(&self, ctx: &Caller, parent: u64, name: &[u8], target: &[u8], owner: Owner, reply: Reply<EntryOut>) {
         let name = Bytes::copy_from_slice(name);
-        let what = New::Symlink(Bytes::copy_from_slice(target));
-        let new = NewNode { what, mode: 0o777, uid: owner.uid, gid: owner.gid };
-        self.change_once(ctx, "symlink", parent, reply, |s, dir, once| async move {
-            s.make(At { dir, name }, new, once).await
+        let what = NewKind::Symlink(Bytes::copy_from_slice(target));
+        let new = NewNode { kind: what, mode: 0o777, uid: owner.uid, gid: owner.gid };
+        self.change_once(ctx, "symlink", parent, reply, |s, dir, request| async move {
+            s.create_node(NameInDir { dir, name }, new, request).await
         });
     }
 
     fn unlink(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<()>) {
         let name = Bytes::copy_from_slice(name);
-        self.change_once(ctx, "unlink", parent, reply, |s, dir, once| async move {
-            s.remove(At { dir, name }, false, once).await
+        self.change_once(ctx, "unlink", parent, reply, |s, dir, request| async move {
+            s.remove(NameInDir { dir, name }, false, request).await
         });
     }
 
     fn rmdir(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<()>) {
         let name = Bytes::copy_from_slice(name);
-        self.change_once(ctx, "rmdir", parent, reply, |s, dir, once| async move {
-            s.remove(At { dir, name }, true, once).await
+        self.change_once(ctx, "rmdir", parent, reply, |s, dir, request| async move {
+            s.remove(NameInDir { dir, name }, true, request).await
         });
     }
 
@@ -154,17 +161,17 @@ impl FileSystem for EfcFs {
         reply: Reply<()>,
     ) {
         let (name, new_name) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(new_name));
-        self.change_once(ctx, "rename", parent, reply, move |s, dir, once| async move {
-            let to = At { dir: s.inode(new_parent)?, name: new_name };
-            s.rename(At { dir, name }, to, flags, once).await
+        self.change_once(ctx, "rename", parent, reply, move |s, dir, request| async move {
+            let to = NameInDir { dir: s.inode(new_parent)?, name: new_name };
+            s.rename(NameInDir { dir, name }, to, flags, request).await
         });
     }
 
     fn link(&self, ctx: &Caller, node: u64, new_parent: u64, new_name: &[u8], reply: Reply<EntryOut>) {
         let name = Bytes::copy_from_slice(new_name);
-        self.change_once(ctx, "link", node, reply, move |s, inode, once| async move {
-            let at = At { dir: s.inode(new_parent)?, name };
-            s.link(&inode, at, once).await
+        self.change_once(ctx, "link", node, reply, move |s, inode, request| async move {
+            let at = NameInDir { dir: s.inode(new_parent)?, name };
+            s.link(&inode, at, request).await
         });
     }
 
@@ -179,20 +186,20 @@ impl FileSystem for EfcFs {
         reply: Reply<CreateOut>,
     ) {
         let name = Bytes::copy_from_slice(name);
-        let new = NewNode { what: New::File, mode: mode & 0o7777, uid: owner.uid, gid: owner.gid };
+        let new = NewNode { kind: NewKind::File, mode: mode & 0o7777, uid: owner.uid, gid: owner.gid };
         let how = Opening { flags, by: ctx.pid, direct: false, unique: ctx.unique };
-        self.change_once(ctx, "create", parent, reply, move |s, dir, once| async move {
-            s.create(At { dir, name }, new, how, once).await
+        self.change_once(ctx, "create", parent, reply, move |s, dir, request| async move {
+            s.create(NameInDir { dir, name }, new, how, request).await
         });
     }
 
     fn open(&self, ctx: &Caller, node: u64, flags: i32, reply: Reply<OpenOut>) {
         if self.read_only() {
-            // The kernel never asks again, and keeps the pages of a file between opens.
+            // After ENOSYS, the kernel stops sending OPEN and keeps a file's pages between opens.
             return reply.error(Errno::ENOSYS);
         }
         let how = Opening { flags, by: ctx.pid, direct: false, unique: ctx.unique };
-        self.answer("open", node, reply, move |s, inode| async move { s.open(&inode, how).await });
+        self.dispatch("open", node, reply, move |s, inode| async move { s.open(&inode, how).await });
     }
 
     fn read(&self, ctx: &Caller, node: u64, fh: u64, at: ReadAt, reply: ReadReply) {
@@ -201,23 +208,26 @@ impl FileSystem for EfcFs {
             Ok(i) => i,
             Err(errno) => return reply.error(errno),
         };
-        let Some(volume) = self.shared.paced(&inode) else { return self.read_node(call, inode, fh, at, reply) };
+        let Some(volume) = self.shared.volume_with_io_limits(&inode) else {
+            return self.read_node(call, inode, fh, at, reply);
+        };
         self.spawn(|shared| async move {
-            volume.wait_turn(inode.size().saturating_sub(at.offset).min(at.size.into())).await;
+            volume.throttle(inode.size().saturating_sub(at.offset).min(at.size.into())).await;
             EfcFs { shared }.read_node(call, inode, fh, at, reply);
         });
     }
 
     fn write(&self, ctx: &Caller, node: u64, fh: u64, at: WriteAt, data: &[u8], reply: Reply<WriteOut>) {
         let data = Bytes::copy_from_slice(data);
-        self.change_once(ctx, "write", node, reply, move |s, inode, once| async move {
-            if let Some(volume) = s.paced(&inode) {
-                volume.wait_turn(data.len() as u64).await;
+        self.change_once(ctx, "write", node, reply, move |s, inode, request| async move {
+            if let Some(volume) = s.volume_with_io_limits(&inode) {
+                volume.throttle(data.len() as u64).await;
             }
-            let permit = if at.from_cache { s.written_back(&inode).await? } else { s.to_change(&inode).await? };
+            let guards =
+                if at.from_cache { s.guard_page_writeback(&inode).await? } else { s.guard_change(&inode).await? };
             let handle = s.files.get(fh)?;
-            let written = permit.within(s.write(&handle, at.offset, data, permit.belief, &once)).await?;
-            Ok((WriteOut(written), permit))
+            let written = guards.while_valid(s.write(&handle, at.offset, data, guards.freshness, &request)).await?;
+            Ok((WriteOut(written), guards))
         });
     }
 
@@ -226,7 +236,7 @@ impl FileSystem for EfcFs {
             return reply.error(Errno::ENOSYS);
         }
         let by = ctx.pid;
-        self.answer("close", node, reply, move |s, inode| async move {
+        self.dispatch("close", node, reply, move |s, inode| async move {
             let closed = s.closed_by(&*s.files.get(fh)?, by).await;
             s.unlock_owner(&inode, lock_owner).await;
             closed
@@ -248,7 +258,7 @@ impl FileSystem for EfcFs {
         if self.read_only() {
             return reply.error(Errno::ENOSYS);
         }
-        self.answer("fsync", node, reply, move |s, _| async move { s.sync(&*s.files.get(fh)?, datasync).await });
+        self.dispatch("fsync", node, reply, move |s, _| async move { s.sync(&*s.files.get(fh)?, datasync).await });
     }
 
     fn release(&self, _ctx: &Caller, _node: u64, fh: u64, _flags: i32, reply: Reply<()>) {
@@ -262,9 +272,9 @@ impl FileSystem for EfcFs {
     fn fallocate(&self, _ctx: &Caller, node: u64, fh: u64, offset: u64, length: u64, mode: i32, reply: Reply<()>) {
         self.change("fallocate", node, reply, move |s, _| async move {
             let handle = s.files.get(fh)?;
-            let permit = s.to_change(&handle.inode).await?;
-            permit.within(s.allocate(&handle, offset..offset + length, mode, permit.belief)).await?;
-            Ok(((), permit))
+            let guards = s.guard_change(&handle.inode).await?;
+            guards.while_valid(s.allocate(&handle, offset..offset + length, mode, guards.freshness)).await?;
+            Ok(((), guards))
         });
     }
 
@@ -278,12 +288,12 @@ impl FileSystem for EfcFs {
     ) {
         self.change("copy_file_range", to.0, reply, move |s, _| async move {
             let (source, target) = (s.files.get(from.1)?, s.files.get(to.1)?);
-            // What others have of the source that is not at the origin yet comes there now.
-            drop(s.node(&source.inode, Mode::Shared).await?);
-            let permit = s.to_change(&target.inode).await?;
-            let copying = s.copy((&*source, from.2), (&*target, to.2), length, permit.belief);
-            let copied = permit.within(copying).await?;
-            Ok((WriteOut(copied), permit))
+            // Taking the lease makes other mounts flush their changes to the source file.
+            drop(s.guard_inode(&source.inode, Mode::Shared).await?);
+            let guards = s.guard_change(&target.inode).await?;
+            let copying = s.copy((&*source, from.2), (&*target, to.2), length, guards.freshness);
+            let copied = guards.while_valid(copying).await?;
+            Ok((WriteOut(copied), guards))
         });
     }
 
@@ -292,15 +302,15 @@ impl FileSystem for EfcFs {
             Ok(i) => i,
             Err(e) => return reply.error(errno_of(&e)),
         };
-        if let Some(_permit) = self.shared.quick_names(&dir)
+        if let Some(_guards) = self.shared.try_guard_names(&dir)
             && let Some(listing) = self.shared.parts.directories.snapshot(&dir)
         {
             return reply.ok(self.shared.open_dir(listing));
         }
-        self.answer("opendir", node, reply, |s, dir| async move {
-            let permit = s.names(&dir).await?;
-            let listing = s.parts.directories.list(&dir, permit.belief).await?;
-            Ok((s.open_dir(listing), permit))
+        self.dispatch("opendir", node, reply, |s, dir| async move {
+            let guards = s.guard_names(&dir).await?;
+            let listing = s.parts.directories.list(&dir, guards.freshness).await?;
+            Ok((s.open_dir(listing), guards))
         });
     }
 
@@ -310,26 +320,26 @@ impl FileSystem for EfcFs {
             Err(e) => return reply.error(errno_of(&e)),
         };
         let listing = self.shared.open_dirs.lock().get(&fh).cloned();
-        // From the start again (rewinddir) shows what has changed since.
+        // Reading from offset 0 again (rewinddir) must show the changes since the last listing.
         let current = |l: &Arc<Listing>| {
             let seen = l.seen();
             offset > 0
-                || self.shared.parts.directories.is_current(&dir, seen.asked)
-                    && self.shared.is_continuous(&dir, seen.since).is_some()
+                || self.shared.parts.directories.is_current(&dir, seen.requested_at)
+                    && self.shared.try_guard_names_since(&dir, seen.since).is_some()
         };
         if let Some(listing) = listing.filter(current) {
-            return self.shared.fill(&dir, &listing, offset, reply);
+            return self.shared.fill_dir_reply(&dir, &listing, offset, reply);
         }
-        // Or a directory that a predecessor process opened: its snapshot is gone, today's takes its place.
+        // The listing is outdated or was lost in a takeover, so fetch a new one.
         self.spawn(|s| async move {
             let listed = async {
-                let permit = s.names(&dir).await?;
-                Ok((s.parts.directories.list(&dir, permit.belief).await?, permit))
+                let guards = s.guard_names(&dir).await?;
+                Ok((s.parts.directories.list(&dir, guards.freshness).await?, guards))
             };
             match listed.await {
-                Ok((listing, _permit)) => {
+                Ok((listing, _guards)) => {
                     s.open_dirs.lock().insert(fh, listing.clone());
-                    s.fill(&dir, &listing, offset, reply);
+                    s.fill_dir_reply(&dir, &listing, offset, reply);
                 }
                 Err(e) => {
                     log("readdir", &dir, &e);
@@ -345,34 +355,35 @@ impl FileSystem for EfcFs {
     }
 
     fn statfs(&self, _ctx: &Caller, node: u64, reply: Reply<StatfsOut>) {
-        self.answer("statfs", node, reply, |s, inode| async move {
-            // The longest name an object key can give, or a file system of Linux.
+        self.dispatch("statfs", node, reply, |s, inode| async move {
+            // Object keys can have 1024 bytes, and Linux file names 255.
             let name_max = if s.parts.source.shared_listing() { 1024 } else { 255 };
             let mut stats = s.parts.source.statfs().await?;
             if let Some(usage) = s.volume_usage(&inode) {
-                stats = within(stats, usage);
+                stats = apply_quota(stats, usage);
             }
-            Ok((statfs_out(&stats, name_max), Permit::none()))
+            Ok((statfs_out(&stats, name_max), RequestGuards::none()))
         });
     }
 
     fn setxattr(&self, ctx: &Caller, node: u64, name: &[u8], value: &[u8], flags: i32, reply: Reply<()>) {
         let (name, value) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(value));
-        self.change_once(ctx, "setxattr", node, reply, move |s, inode, once| async move {
-            let permit = s.to_change(&inode).await?;
-            let set = permit.within(once.begin(&s, None)?.set_xattr(&inode.locator(), &name, &value, flags)).await;
+        self.change_once(ctx, "setxattr", node, reply, move |s, inode, request| async move {
+            let guards = s.guard_change(&inode).await?;
+            let set =
+                guards.while_valid(request.begin(&s, None)?.set_xattr(&inode.locator(), &name, &value, flags)).await;
             inode.expire();
-            set.map(|()| ((), permit))
+            set.map(|()| ((), guards))
         });
     }
 
     fn removexattr(&self, ctx: &Caller, node: u64, name: &[u8], reply: Reply<()>) {
         let name = Bytes::copy_from_slice(name);
-        self.change_once(ctx, "removexattr", node, reply, move |s, inode, once| async move {
-            let permit = s.to_change(&inode).await?;
-            let removed = permit.within(once.begin(&s, None)?.remove_xattr(&inode.locator(), &name)).await;
+        self.change_once(ctx, "removexattr", node, reply, move |s, inode, request| async move {
+            let guards = s.guard_change(&inode).await?;
+            let removed = guards.while_valid(request.begin(&s, None)?.remove_xattr(&inode.locator(), &name)).await;
             inode.expire();
-            removed.map(|()| ((), permit))
+            removed.map(|()| ((), guards))
         });
     }
 
@@ -417,15 +428,15 @@ impl EfcFs {
         if !self.shared.parts.namespace.follows() {
             return self.read_version(call, inode, range, reply);
         }
-        if let Some(permit) = self.shared.quick_node(&inode)
+        if let Some(guards) = self.shared.try_guard_inode(&inode)
             && let Some(pieces) = self.shared.read_ready(call, &inode, range.clone())
         {
             reply.slices(&pieces);
-            return drop(permit);
+            return drop(guards);
         }
         self.spawn(|s| async move {
             match s.read_following(call, &inode, fh, range.clone(), at.for_cache).await {
-                Ok((pieces, permit)) => {
+                Ok((pieces, guards)) => {
                     trace!(
                         path = inode.path(),
                         ?range,
@@ -434,20 +445,21 @@ impl EfcFs {
                         "read"
                     );
                     reply.slices(&pieces);
-                    if permit.passing {
-                        // The kernel may have it as a page now (also of a mapping of a direct descriptor); it is told before what was passed by is given back.
-                        s.drop_pages(&inode, range).await;
+                    if guards.bypassing {
+                        // The kernel may have cached this data, even for a direct handle if it is
+                        // mapped. Invalidate it before the bypassed lease is released.
+                        s.invalidate_bypassed_pages(&inode, range).await;
                     }
                 }
                 Err(e) => {
-                    s.failed("read", call.thread, &inode, &e);
+                    s.report_failure("read", call.thread, &inode, &e);
                     reply.error(errno_of(&e));
                 }
             }
         });
     }
 
-    /// READ of a node that names one version.
+    /// Handles READ for an inode that stands for one immutable version of a file.
     fn read_version(&self, call: ReadCall, inode: Arc<Inode>, range: Range<u64>, reply: ReadReply) {
         let range = range.start..range.end.min(inode.size());
         if range.is_empty() {
@@ -461,9 +473,9 @@ impl EfcFs {
             match s.fetch(call, &inode, range, plan).await {
                 Ok(pieces) => reply.slices(&pieces),
                 Err(e) => {
-                    s.failed("read", call.thread, &inode, &e);
+                    s.report_failure("read", call.thread, &inode, &e);
                     if e.is(Kind::Stale) {
-                        s.gone_stale(&inode);
+                        s.expire_stale_inode(&inode);
                     }
                     reply.error(errno_of(&e));
                 }
@@ -478,7 +490,7 @@ impl EfcFs {
         pick: impl FnOnce(Vec<(Bytes, Bytes)>) -> Result<Bytes> + Send + 'static,
     ) {
         if !self.shared.parts.source.has_xattrs() {
-            // The kernel never asks again.
+            // After ENOSYS, the kernel stops sending this request.
             return reply.error(Errno::ENOSYS);
         }
         let inode = match self.inode(node) {
@@ -497,8 +509,9 @@ impl EfcFs {
     }
 }
 
-/// The statistics of a directory with limits: it is as large as the limit says, and has no more room than the origin.
-fn within(origin: FsStats, (limit, used): (Amount, Amount)) -> FsStats {
+/// Applies a volume's quota to the origin's statistics. The available space never exceeds that of
+/// the origin.
+fn apply_quota(origin: FsStats, (limit, used): (Amount, Amount)) -> FsStats {
     let left = |limit: i64, used: i64| (limit - used).max(0) as u64;
     let mut stats = origin;
     if limit.bytes > 0 {

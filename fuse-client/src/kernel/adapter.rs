@@ -1,8 +1,11 @@
-//! Between `fuser` and [`FileSystem`]: decoded requests in, plain types out. No decision about files is made here.
+//! Translates the callbacks of `fuser` into calls to [`FileSystem`]. This module contains no file
+//! system logic.
 //!
-//! Each callback first forgets `fuser`'s reply object: answers are written by [`super::reply`], and `fuser` would send EIO for an object that
-//! is dropped. What that leaks is one count of the reference to its fd, and nothing else: these objects own no heap memory before they are
-//! used. [`super::readers`] therefore takes the connection away from under that fd when the session ends.
+//! [`super::reply`] writes the replies, and `fuser` would send EIO if its own reply object were
+//! dropped. Each callback therefore passes that object to `mem::forget`. An unused reply object
+//! owns no heap memory, so this leaks only a reference to `fuser`'s descriptor. Because that
+//! descriptor is then never closed, [`super::readers`] detaches the connection from it when the
+//! session ends.
 
 use std::ffi::OsStr;
 use std::io;
@@ -19,43 +22,50 @@ use parking_lot::Mutex;
 use super::FileSystem;
 use super::conn::Conn;
 use super::init::{InitRecord, InitRequest};
-use super::metrics::Op;
-use super::reply::{DirReply, RESENT, ReadReply, Reply, Slot, XattrReply};
+use super::metrics::FuseOp;
+use super::reply::{DirReply, PendingRequest, RESENT, ReadReply, Reply, XattrReply};
 use super::types::{Caller, LockRange, Owner, ReadAt, SetAttr, SetTime, WriteAt};
 
-/// What `fuser` calls.
+/// Implements `fuser::Filesystem` on top of a [`FileSystem`].
 pub(super) struct Adapter {
     pub(super) fs: Arc<dyn FileSystem>,
     pub(super) conn: Arc<Conn>,
     pub(super) want: InitRequest,
-    /// What the handshake agreed on; read by the session right after it.
+    /// The result of the INIT handshake, which the session reads once the handshake is complete.
     pub(super) agreed: Arc<Mutex<Option<InitRecord>>>,
-    /// Callers can be looked up in `/proc`.
+    /// Whether the pids in requests can be looked up in this process's `/proc`.
     pub(super) sees_callers: bool,
 }
 
 impl Adapter {
-    /// The number of a process here, 0 for one that cannot be looked up.
-    fn seen(&self, pid: u32) -> u32 {
+    /// Returns `pid`, or 0 if this process cannot look up callers.
+    fn visible_pid(&self, pid: u32) -> u32 {
         if self.sees_callers { pid } else { 0 }
     }
 
-    /// Takes a request over from `fuser`, unless the session drains: then nobody answers it here.
-    fn take<R>(&self, req: &fuser::Request, op: Op, reply: R) -> Option<(Caller, Slot)> {
+    /// Takes responsibility for a request from `fuser`. Returns `None` if the request must not run,
+    /// because the session is draining or a predecessor's recorded reply was sent instead.
+    fn take<R>(&self, req: &fuser::Request, op: FuseOp, reply: R) -> Option<(Caller, PendingRequest)> {
         std::mem::forget(reply);
         if !self.conn.serving() {
             return None;
         }
         let raw = req.unique().0;
-        let caller = Caller { pid: self.seen(req.pid()), unique: raw & !RESENT, resent: raw & RESENT != 0 };
-        let slot = Slot::new(self.conn.clone(), raw, op);
-        let slot = if caller.resent { slot.answered_before()? } else { slot };
+        let caller = Caller { pid: self.visible_pid(req.pid()), unique: raw & !RESENT, resent: raw & RESENT != 0 };
+        let slot = PendingRequest::new(self.conn.clone(), raw, op);
+        let slot = if caller.resent { slot.replay_recorded_reply()? } else { slot };
         Some((caller, slot))
     }
 
-    /// Runs one operation. A panic of the file system costs the one request (its reply answers EIO when it unwinds), not the thread: threads
-    /// are what the mount lives on.
-    fn run<R>(&self, req: &fuser::Request, op: Op, reply: R, call: impl FnOnce(&dyn FileSystem, &Caller, Slot)) {
+    /// Runs one operation. Panics are caught so that the mount does not lose a request thread. Only
+    /// the current request fails, because its reply sends EIO when dropped.
+    fn run<R>(
+        &self,
+        req: &fuser::Request,
+        op: FuseOp,
+        reply: R,
+        call: impl FnOnce(&dyn FileSystem, &Caller, PendingRequest),
+    ) {
         let Some((caller, slot)) = self.take(req, op, reply) else { return };
         if catch_unwind(AssertUnwindSafe(|| call(&*self.fs, &caller, slot))).is_err() {
             tracing::error!(op = op.name(), "the file system panicked on a request");
@@ -92,19 +102,19 @@ impl fuser::Filesystem for Adapter {
     }
 
     fn lookup(&self, req: &fuser::Request, parent: INodeNo, name: &OsStr, reply: fuser::ReplyEntry) {
-        self.run(req, Op::Lookup, reply, |fs, c, s| fs.lookup(c, parent.0, name.as_bytes(), Reply::new(s)));
+        self.run(req, FuseOp::Lookup, reply, |fs, c, s| fs.lookup(c, parent.0, name.as_bytes(), Reply::new(s)));
     }
 
     fn forget(&self, _req: &fuser::Request, ino: INodeNo, nlookup: u64) {
-        // Taken in every phase: a FORGET that was read is never sent again.
+        // Handle FORGET even while draining, because the kernel never resends it.
         self.conn.metrics.forgotten(1);
         if catch_unwind(AssertUnwindSafe(|| self.fs.forget(ino.0, nlookup))).is_err() {
-            tracing::error!(op = Op::Forget.name(), "the file system panicked on a request");
+            tracing::error!(op = FuseOp::Forget.name(), "the file system panicked on a request");
         }
     }
 
     fn getattr(&self, req: &fuser::Request, ino: INodeNo, _fh: Option<FileHandle>, reply: fuser::ReplyAttr) {
-        self.run(req, Op::Getattr, reply, |fs, c, s| fs.getattr(c, ino.0, Reply::new(s)));
+        self.run(req, FuseOp::Getattr, reply, |fs, c, s| fs.getattr(c, ino.0, Reply::new(s)));
     }
 
     fn setattr(
@@ -136,11 +146,11 @@ impl fuser::Filesystem for Adapter {
             ctime: ctime.map(time),
             fh: fh.map(|f| f.0),
         };
-        self.run(req, Op::Setattr, reply, |fs, c, s| fs.setattr(c, ino.0, &set, Reply::new(s)));
+        self.run(req, FuseOp::Setattr, reply, |fs, c, s| fs.setattr(c, ino.0, &set, Reply::new(s)));
     }
 
     fn readlink(&self, req: &fuser::Request, ino: INodeNo, reply: fuser::ReplyData) {
-        self.run(req, Op::Readlink, reply, |fs, c, s| fs.readlink(c, ino.0, Reply::new(s)));
+        self.run(req, FuseOp::Readlink, reply, |fs, c, s| fs.readlink(c, ino.0, Reply::new(s)));
     }
 
     fn mknod(
@@ -154,7 +164,7 @@ impl fuser::Filesystem for Adapter {
         by: fuser::Owner,
         reply: fuser::ReplyEntry,
     ) {
-        self.run(req, Op::Mknod, reply, |fs, c, s| {
+        self.run(req, FuseOp::Mknod, reply, |fs, c, s| {
             fs.mknod(c, parent.0, name.as_bytes(), mode, owner(by), rdev, Reply::new(s))
         });
     }
@@ -169,17 +179,17 @@ impl fuser::Filesystem for Adapter {
         by: fuser::Owner,
         reply: fuser::ReplyEntry,
     ) {
-        self.run(req, Op::Mkdir, reply, |fs, c, s| {
+        self.run(req, FuseOp::Mkdir, reply, |fs, c, s| {
             fs.mkdir(c, parent.0, name.as_bytes(), mode, owner(by), Reply::new(s))
         });
     }
 
     fn unlink(&self, req: &fuser::Request, parent: INodeNo, name: &OsStr, reply: fuser::ReplyEmpty) {
-        self.run(req, Op::Unlink, reply, |fs, c, s| fs.unlink(c, parent.0, name.as_bytes(), Reply::new(s)));
+        self.run(req, FuseOp::Unlink, reply, |fs, c, s| fs.unlink(c, parent.0, name.as_bytes(), Reply::new(s)));
     }
 
     fn rmdir(&self, req: &fuser::Request, parent: INodeNo, name: &OsStr, reply: fuser::ReplyEmpty) {
-        self.run(req, Op::Rmdir, reply, |fs, c, s| fs.rmdir(c, parent.0, name.as_bytes(), Reply::new(s)));
+        self.run(req, FuseOp::Rmdir, reply, |fs, c, s| fs.rmdir(c, parent.0, name.as_bytes(), Reply::new(s)));
     }
 
     fn symlink(
@@ -191,7 +201,7 @@ impl fuser::Filesystem for Adapter {
         by: fuser::Owner,
         reply: fuser::ReplyEntry,
     ) {
-        self.run(req, Op::Symlink, reply, |fs, c, s| {
+        self.run(req, FuseOp::Symlink, reply, |fs, c, s| {
             fs.symlink(c, parent.0, link_name.as_bytes(), target.as_os_str().as_bytes(), owner(by), Reply::new(s))
         });
     }
@@ -207,13 +217,15 @@ impl fuser::Filesystem for Adapter {
         _owner: Option<fuser::Owner>,
         reply: fuser::ReplyEmpty,
     ) {
-        self.run(req, Op::Rename, reply, |fs, c, s| {
+        self.run(req, FuseOp::Rename, reply, |fs, c, s| {
             fs.rename(c, parent.0, name.as_bytes(), newparent.0, newname.as_bytes(), flags.bits(), Reply::new(s))
         });
     }
 
     fn link(&self, req: &fuser::Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: fuser::ReplyEntry) {
-        self.run(req, Op::Link, reply, |fs, c, s| fs.link(c, ino.0, newparent.0, newname.as_bytes(), Reply::new(s)));
+        self.run(req, FuseOp::Link, reply, |fs, c, s| {
+            fs.link(c, ino.0, newparent.0, newname.as_bytes(), Reply::new(s))
+        });
     }
 
     fn open(
@@ -224,7 +236,7 @@ impl fuser::Filesystem for Adapter {
         _kill_suid_gid: bool,
         reply: fuser::ReplyOpen,
     ) {
-        self.run(req, Op::Open, reply, |fs, c, s| fs.open(c, ino.0, flags.0, Reply::new(s)));
+        self.run(req, FuseOp::Open, reply, |fs, c, s| fs.open(c, ino.0, flags.0, Reply::new(s)));
     }
 
     fn read(
@@ -239,7 +251,7 @@ impl fuser::Filesystem for Adapter {
         reply: fuser::ReplyData,
     ) {
         let at = ReadAt { offset, size, for_cache: lock_owner.is_none() };
-        self.run(req, Op::Read, reply, |fs, c, s| fs.read(c, ino.0, fh.0, at, ReadReply::new(s, size)));
+        self.run(req, FuseOp::Read, reply, |fs, c, s| fs.read(c, ino.0, fh.0, at, ReadReply::new(s, size)));
     }
 
     fn write(
@@ -255,7 +267,7 @@ impl fuser::Filesystem for Adapter {
         reply: fuser::ReplyWrite,
     ) {
         let at = WriteAt { offset, from_cache: write_flags.contains(fuser::WriteFlags::FUSE_WRITE_CACHE) };
-        self.run(req, Op::Write, reply, |fs, c, s| fs.write(c, ino.0, fh.0, at, data, Reply::new(s)));
+        self.run(req, FuseOp::Write, reply, |fs, c, s| fs.write(c, ino.0, fh.0, at, data, Reply::new(s)));
     }
 
     fn flush(
@@ -266,7 +278,7 @@ impl fuser::Filesystem for Adapter {
         lock_owner: LockOwner,
         reply: fuser::ReplyEmpty,
     ) {
-        self.run(req, Op::Flush, reply, |fs, c, s| fs.flush(c, ino.0, fh.0, lock_owner.0, Reply::new(s)));
+        self.run(req, FuseOp::Flush, reply, |fs, c, s| fs.flush(c, ino.0, fh.0, lock_owner.0, Reply::new(s)));
     }
 
     fn release(
@@ -279,7 +291,7 @@ impl fuser::Filesystem for Adapter {
         _flush: bool,
         reply: fuser::ReplyEmpty,
     ) {
-        self.run(req, Op::Release, reply, |fs, c, s| fs.release(c, ino.0, fh.0, flags.0, Reply::new(s)));
+        self.run(req, FuseOp::Release, reply, |fs, c, s| fs.release(c, ino.0, fh.0, flags.0, Reply::new(s)));
     }
 
     fn getlk(
@@ -294,8 +306,8 @@ impl fuser::Filesystem for Adapter {
         pid: u32,
         reply: fuser::ReplyLock,
     ) {
-        let range = LockRange { start, end, kind: typ, pid: self.seen(pid) };
-        self.run(req, Op::Getlk, reply, |fs, c, s| fs.getlk(c, ino.0, fh.0, lock_owner.0, range, Reply::new(s)));
+        let range = LockRange { start, end, kind: typ, pid: self.visible_pid(pid) };
+        self.run(req, FuseOp::Getlk, reply, |fs, c, s| fs.getlk(c, ino.0, fh.0, lock_owner.0, range, Reply::new(s)));
     }
 
     fn setlk(
@@ -311,21 +323,25 @@ impl fuser::Filesystem for Adapter {
         sleep: bool,
         reply: fuser::ReplyEmpty,
     ) {
-        let range = LockRange { start, end, kind: typ, pid: self.seen(pid) };
-        self.run(req, Op::Setlk, reply, |fs, c, s| fs.setlk(c, ino.0, fh.0, lock_owner.0, range, sleep, Reply::new(s)));
+        let range = LockRange { start, end, kind: typ, pid: self.visible_pid(pid) };
+        self.run(req, FuseOp::Setlk, reply, |fs, c, s| {
+            fs.setlk(c, ino.0, fh.0, lock_owner.0, range, sleep, Reply::new(s))
+        });
     }
 
     fn fsync(&self, req: &fuser::Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: fuser::ReplyEmpty) {
-        self.run(req, Op::Fsync, reply, |fs, c, s| fs.fsync(c, ino.0, fh.0, datasync, Reply::new(s)));
+        self.run(req, FuseOp::Fsync, reply, |fs, c, s| fs.fsync(c, ino.0, fh.0, datasync, Reply::new(s)));
     }
 
     fn opendir(&self, req: &fuser::Request, ino: INodeNo, flags: OpenFlags, reply: fuser::ReplyOpen) {
-        self.run(req, Op::Opendir, reply, |fs, c, s| fs.opendir(c, ino.0, flags.0, Reply::new(s)));
+        self.run(req, FuseOp::Opendir, reply, |fs, c, s| fs.opendir(c, ino.0, flags.0, Reply::new(s)));
     }
 
     fn readdir(&self, req: &fuser::Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: fuser::ReplyDirectory) {
         let size = reply.remaining_capacity();
-        self.run(req, Op::Readdir, reply, |fs, c, s| fs.readdir(c, ino.0, fh.0, offset, DirReply::new(s, size, false)));
+        self.run(req, FuseOp::Readdir, reply, |fs, c, s| {
+            fs.readdir(c, ino.0, fh.0, offset, DirReply::new(s, size, false))
+        });
     }
 
     fn readdirplus(
@@ -337,7 +353,7 @@ impl fuser::Filesystem for Adapter {
         reply: fuser::ReplyDirectoryPlus,
     ) {
         let size = reply.remaining_capacity();
-        self.run(req, Op::Readdirplus, reply, |fs, c, s| {
+        self.run(req, FuseOp::Readdirplus, reply, |fs, c, s| {
             fs.readdir(c, ino.0, fh.0, offset, DirReply::new(s, size, true))
         });
     }
@@ -350,15 +366,15 @@ impl fuser::Filesystem for Adapter {
         _flags: OpenFlags,
         reply: fuser::ReplyEmpty,
     ) {
-        self.run(req, Op::Releasedir, reply, |fs, c, s| fs.releasedir(c, ino.0, fh.0, Reply::new(s)));
+        self.run(req, FuseOp::Releasedir, reply, |fs, c, s| fs.releasedir(c, ino.0, fh.0, Reply::new(s)));
     }
 
     fn fsyncdir(&self, req: &fuser::Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: fuser::ReplyEmpty) {
-        self.run(req, Op::Fsyncdir, reply, |fs, c, s| fs.fsyncdir(c, ino.0, fh.0, datasync, Reply::new(s)));
+        self.run(req, FuseOp::Fsyncdir, reply, |fs, c, s| fs.fsyncdir(c, ino.0, fh.0, datasync, Reply::new(s)));
     }
 
     fn statfs(&self, req: &fuser::Request, ino: INodeNo, reply: fuser::ReplyStatfs) {
-        self.run(req, Op::Statfs, reply, |fs, c, s| fs.statfs(c, ino.0, Reply::new(s)));
+        self.run(req, FuseOp::Statfs, reply, |fs, c, s| fs.statfs(c, ino.0, Reply::new(s)));
     }
 
     fn setxattr(
@@ -371,25 +387,27 @@ impl fuser::Filesystem for Adapter {
         _position: u32,
         reply: fuser::ReplyEmpty,
     ) {
-        self.run(req, Op::Setxattr, reply, |fs, c, s| {
+        self.run(req, FuseOp::Setxattr, reply, |fs, c, s| {
             fs.setxattr(c, ino.0, name.as_bytes(), value, flags, Reply::new(s))
         });
     }
 
     fn getxattr(&self, req: &fuser::Request, ino: INodeNo, name: &OsStr, size: u32, reply: fuser::ReplyXattr) {
-        self.run(req, Op::Getxattr, reply, |fs, c, s| fs.getxattr(c, ino.0, name.as_bytes(), XattrReply::new(s, size)));
+        self.run(req, FuseOp::Getxattr, reply, |fs, c, s| {
+            fs.getxattr(c, ino.0, name.as_bytes(), XattrReply::new(s, size))
+        });
     }
 
     fn listxattr(&self, req: &fuser::Request, ino: INodeNo, size: u32, reply: fuser::ReplyXattr) {
-        self.run(req, Op::Listxattr, reply, |fs, c, s| fs.listxattr(c, ino.0, XattrReply::new(s, size)));
+        self.run(req, FuseOp::Listxattr, reply, |fs, c, s| fs.listxattr(c, ino.0, XattrReply::new(s, size)));
     }
 
     fn removexattr(&self, req: &fuser::Request, ino: INodeNo, name: &OsStr, reply: fuser::ReplyEmpty) {
-        self.run(req, Op::Removexattr, reply, |fs, c, s| fs.removexattr(c, ino.0, name.as_bytes(), Reply::new(s)));
+        self.run(req, FuseOp::Removexattr, reply, |fs, c, s| fs.removexattr(c, ino.0, name.as_bytes(), Reply::new(s)));
     }
 
     fn access(&self, req: &fuser::Request, ino: INodeNo, mask: fuser::AccessFlags, reply: fuser::ReplyEmpty) {
-        self.run(req, Op::Access, reply, |fs, c, s| fs.access(c, ino.0, mask.bits(), Reply::new(s)));
+        self.run(req, FuseOp::Access, reply, |fs, c, s| fs.access(c, ino.0, mask.bits(), Reply::new(s)));
     }
 
     fn create(
@@ -404,7 +422,7 @@ impl fuser::Filesystem for Adapter {
         by: fuser::Owner,
         reply: fuser::ReplyCreate,
     ) {
-        self.run(req, Op::Create, reply, |fs, c, s| {
+        self.run(req, FuseOp::Create, reply, |fs, c, s| {
             fs.create(c, parent.0, name.as_bytes(), mode, owner(by), flags, Reply::new(s))
         });
     }
@@ -420,7 +438,7 @@ impl fuser::Filesystem for Adapter {
         _out_size: u32,
         reply: fuser::ReplyIoctl,
     ) {
-        self.run(req, Op::Ioctl, reply, |fs, c, s| fs.ioctl(c, ino.0, fh.0, cmd, Reply::new(s)));
+        self.run(req, FuseOp::Ioctl, reply, |fs, c, s| fs.ioctl(c, ino.0, fh.0, cmd, Reply::new(s)));
     }
 
     fn poll(
@@ -433,7 +451,7 @@ impl fuser::Filesystem for Adapter {
         _flags: fuser::PollFlags,
         reply: fuser::ReplyPoll,
     ) {
-        self.run(req, Op::Poll, reply, |fs, c, s| fs.poll(c, ino.0, fh.0, events.bits(), Reply::new(s)));
+        self.run(req, FuseOp::Poll, reply, |fs, c, s| fs.poll(c, ino.0, fh.0, events.bits(), Reply::new(s)));
     }
 
     fn fallocate(
@@ -446,7 +464,7 @@ impl fuser::Filesystem for Adapter {
         mode: i32,
         reply: fuser::ReplyEmpty,
     ) {
-        self.run(req, Op::Fallocate, reply, |fs, c, s| {
+        self.run(req, FuseOp::Fallocate, reply, |fs, c, s| {
             fs.fallocate(c, ino.0, fh.0, offset, length, mode, Reply::new(s))
         });
     }
@@ -460,7 +478,7 @@ impl fuser::Filesystem for Adapter {
         whence: i32,
         reply: fuser::ReplyLseek,
     ) {
-        self.run(req, Op::Lseek, reply, |fs, c, s| fs.lseek(c, ino.0, fh.0, offset, whence, Reply::new(s)));
+        self.run(req, FuseOp::Lseek, reply, |fs, c, s| fs.lseek(c, ino.0, fh.0, offset, whence, Reply::new(s)));
     }
 
     fn copy_file_range(
@@ -477,11 +495,11 @@ impl fuser::Filesystem for Adapter {
         reply: fuser::ReplyWrite,
     ) {
         let (from, to) = ((ino_in.0, fh_in.0, offset_in), (ino_out.0, fh_out.0, offset_out));
-        self.run(req, Op::CopyFileRange, reply, |fs, c, s| fs.copy_file_range(c, from, to, len, Reply::new(s)));
+        self.run(req, FuseOp::CopyFileRange, reply, |fs, c, s| fs.copy_file_range(c, from, to, len, Reply::new(s)));
     }
 
-    // ENOSYS makes the kernel use GETATTR instead of STATX, refuse O_TMPFILE, and not ask again. `fuser` logs a warning of its
-    // own unless these are here.
+    // ENOSYS makes the kernel stop sending the following requests. It falls back from STATX to
+    // GETATTR and refuses O_TMPFILE. The default methods of `fuser` would also log a warning.
 
     fn statx(
         &self,
@@ -520,7 +538,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn times_before_the_epoch_keep_their_nanoseconds_forward() {
+    fn times_before_the_epoch_have_non_negative_nanoseconds() {
         assert_eq!(time(UNIX_EPOCH - Duration::new(1, 200_000_000)), Time { secs: -2, nanos: 800_000_000 });
         assert_eq!(time(UNIX_EPOCH - Duration::new(3, 0)), Time { secs: -3, nanos: 0 });
         assert_eq!(time(UNIX_EPOCH + Duration::new(3, 5)), Time { secs: 3, nanos: 5 });

@@ -1,56 +1,62 @@
-//! The memory that requests are read into is there from the start.
+//! A global allocator that pre-faults the buffers into which FUSE requests are read.
 //!
-//! The kernel copies a request into the pages of the thread that reads it. When a page is not there at once, because it was never written or is shared with a child of fork(2), it is made; but not for a process that has just been
-//! killed: then the kernel ends the request with EIO instead of keeping it for a successor (Linux 6.18, fs/fuse/dev.c `fuse_dev_do_read`, mm/gup.c `fatal_signal_pending`). Pages that are there are found without that.
+//! The kernel copies each request into the reading thread's buffer. That causes a page fault if a
+//! page was never written or is shared with a forked child. If the process has just been killed,
+//! the fault fails, and the kernel fails the request with EIO instead of keeping it for the process
+//! that takes over. Pages that are already present avoid this. See `fuse_dev_do_read` in
+//! fs/fuse/dev.c and `fatal_signal_pending` in mm/gup.c (Linux 6.18).
 //!
-//! `fuser` allocates a buffer for each of its threads and touches nothing of it, so this allocator, which is the system's but for that, writes to what a request can fill.
+//! `fuser` allocates one buffer per thread and does not touch it. This allocator recognizes those
+//! buffers by their size and writes to every page that a request can fill. Otherwise it behaves
+//! like the system allocator.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// Length of the buffers of `fuser` 0.19, bytes.
+/// The size of a request buffer in `fuser` 0.19.
 const BUFFER_BYTES: usize = (16 << 20) + 4096;
-/// Longest request: 1 MiB to write, with its head.
+/// The size of the largest request, a 1 MiB write with its headers.
 const REQUEST_BYTES_MAX: usize = (1 << 20) + 8192;
 const PAGE_BYTES: usize = 4096;
 
-/// The system's allocator, by which buffers for requests are in memory when they are had.
+/// Wraps the system allocator and pre-faults request buffers.
 #[derive(Debug)]
-pub struct Buffers;
+pub struct PrefaultAllocator;
 
-static MADE: AtomicUsize = AtomicUsize::new(0);
+static PREFAULTED: AtomicUsize = AtomicUsize::new(0);
 
-/// How many there were so far.
-pub fn made() -> usize {
-    MADE.load(Relaxed)
+/// Returns the number of request buffers that have been pre-faulted.
+pub fn prefaulted() -> usize {
+    PREFAULTED.load(Relaxed)
 }
 
-// SAFETY: every call is passed on to the system's allocator as it is.
-unsafe impl GlobalAlloc for Buffers {
+// SAFETY: Every call is forwarded unchanged to the system allocator.
+unsafe impl GlobalAlloc for PrefaultAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: by the caller's contract.
+        // SAFETY: The caller upholds the contract of `GlobalAlloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        // SAFETY: by the caller's contract; it came from there.
+        // SAFETY: The caller upholds the contract, and the block came from `System`.
         unsafe { System.dealloc(at, layout) }
     }
 
     unsafe fn realloc(&self, at: *mut u8, layout: Layout, length: usize) -> *mut u8 {
-        // SAFETY: by the caller's contract; it came from there.
+        // SAFETY: The caller upholds the contract, and the block came from `System`.
         unsafe { System.realloc(at, layout, length) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: by the caller's contract.
+        // SAFETY: The caller upholds the contract of `GlobalAlloc`.
         let at = unsafe { System.alloc_zeroed(layout) };
         if layout.size() == BUFFER_BYTES && !at.is_null() {
             for offset in (0..REQUEST_BYTES_MAX).step_by(PAGE_BYTES) {
-                // SAFETY: inside the block, which is longer and nobody else's yet. It is zero there before and after.
+                // SAFETY: The offset is inside the block, which is not shared yet. Writing zero
+                // keeps the block zeroed.
                 unsafe { at.add(offset).write_volatile(0) };
             }
-            MADE.fetch_add(1, Relaxed);
+            PREFAULTED.fetch_add(1, Relaxed);
         }
         at
     }
@@ -60,7 +66,7 @@ unsafe impl GlobalAlloc for Buffers {
 mod tests {
     use super::*;
 
-    /// Kilobytes of a mapping that are in memory, of the one that holds this address.
+    /// Returns the resident size in KiB of the mapping that contains `address`.
     fn present(address: usize) -> usize {
         let maps = std::fs::read_to_string("/proc/self/smaps").expect("smaps");
         let mut inside = false;
@@ -77,10 +83,10 @@ mod tests {
     }
 
     #[test]
-    fn a_buffer_is_in_memory_when_it_is_had() {
-        let before = made();
+    fn a_request_buffer_is_resident_after_allocation() {
+        let before = prefaulted();
         let buffer = vec![0u8; BUFFER_BYTES];
-        assert_eq!(made(), before + 1);
+        assert_eq!(prefaulted(), before + 1);
         let there = present(buffer.as_ptr() as usize);
         assert!(there >= REQUEST_BYTES_MAX / 1024, "{there} kB");
     }

@@ -1,8 +1,14 @@
-//! One FUSE connection as this process holds it: the fd, the phase it is in, and how many requests are taken and not yet answered.
+//! A FUSE connection: its descriptor, its phase and the number of requests in flight. Replies and
+//! notifications reach the kernel through this module.
 //!
-//! Phases: *serving* → *draining* (taken requests are still answered, new ones are left in peace) → *closed* (nothing is written any more; a
-//! successor has the mount, or nobody has); back to serving only when the threads could not be stopped. A request that is neither answered nor refused stays in the kernel's
-//! processing list, which is exactly what RESEND hands to the next process.
+//! A connection passes through three phases:
+//!
+//! - *Serving*: requests are executed and answered.
+//! - *Draining*: in-flight requests are still answered, but new ones are ignored.
+//! - *Closed*: nothing is written, because the mount is gone or belongs to the next process.
+//!
+//! It returns to serving only if the request threads could not be stopped. Ignored requests are not
+//! lost. They stay in the kernel's processing list, and RESEND delivers them to the next process.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,47 +21,48 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
+use super::duplicates::DuplicateRequestCache;
 use super::metrics::Metrics;
-use super::outcomes::Outcomes;
-use super::outside::Outside;
+use super::relay::NotifyRelay;
 
 const SERVING: u8 = 0;
 const DRAINING: u8 = 1;
 const CLOSED: u8 = 2;
 
-/// Size of `fuse_out_header`, bytes.
+/// The size of `fuse_out_header`.
 const HEADER_BYTES: usize = 16;
 
-/// Slices handed to one `writev` without an allocation; a 1 MiB read of 256 KiB segments needs five.
+/// The number of slices that can be written without allocating. A 1 MiB read of 256 KiB segments
+/// needs five.
 const SLICES_INLINE: usize = 18;
 
 pub(super) struct Conn {
     fd: OwnedFd,
     phase: AtomicU8,
     in_flight: AtomicU64,
-    /// Requests taken since the session began.
-    taken: AtomicU64,
+    /// The number of requests accepted since the session started.
+    total_requests: AtomicU64,
     idle_lock: Mutex<()>,
     idle: Condvar,
     pub(super) metrics: Metrics,
-    /// Where the file system writes down what must not be done twice.
-    pub(super) outcomes: Option<Arc<Outcomes>>,
-    /// Who sends notifications, if not this process.
-    outside: Option<Outside>,
+    /// The record of requests that must not run twice after a takeover.
+    pub(super) duplicates: Option<Arc<DuplicateRequestCache>>,
+    /// If set, another process sends notifications on behalf of this one.
+    relay: Option<NotifyRelay>,
 }
 
 impl Conn {
-    pub(super) fn new(fd: OwnedFd, outcomes: Option<Arc<Outcomes>>, outside: Option<Outside>) -> Conn {
+    pub(super) fn new(fd: OwnedFd, duplicates: Option<Arc<DuplicateRequestCache>>, relay: Option<NotifyRelay>) -> Conn {
         Conn {
             fd,
             phase: AtomicU8::new(SERVING),
             in_flight: AtomicU64::new(0),
-            taken: AtomicU64::new(0),
+            total_requests: AtomicU64::new(0),
             idle_lock: Mutex::new(()),
             idle: Condvar::new(),
             metrics: Metrics::new(),
-            outcomes,
-            outside,
+            duplicates,
+            relay,
         }
     }
 
@@ -63,27 +70,27 @@ impl Conn {
         &self.fd
     }
 
-    /// May a request that was just read be executed?
+    /// Returns whether new requests may be executed.
     pub(super) fn serving(&self) -> bool {
         self.phase.load(SeqCst) == SERVING
     }
 
-    /// Is nothing answered any more?
+    /// Returns whether the connection has stopped sending replies.
     pub(super) fn is_closed(&self) -> bool {
         self.phase.load(SeqCst) == CLOSED
     }
 
-    /// From now on new requests are not executed.
+    /// Stops executing new requests.
     pub(super) fn start_draining(&self) {
         self.phase.fetch_max(DRAINING, SeqCst);
     }
 
-    /// From now on nothing is answered.
+    /// Stops sending replies and notifications.
     pub(super) fn close(&self) {
         self.phase.fetch_max(CLOSED, SeqCst);
     }
 
-    /// The threads could not be stopped.
+    /// Returns to the serving phase after a failed attempt to stop the request threads.
     pub(super) fn serve_again(&self) {
         self.phase.store(SERVING, SeqCst);
     }
@@ -92,26 +99,28 @@ impl Conn {
         self.in_flight.load(SeqCst)
     }
 
-    pub(super) fn all_taken(&self) -> u64 {
-        self.taken.load(Relaxed)
+    pub(super) fn total_requests(&self) -> u64 {
+        self.total_requests.load(Relaxed)
     }
 
-    pub(super) fn taken(&self) {
-        self.taken.fetch_add(1, Relaxed);
+    pub(super) fn request_started(&self) {
+        self.total_requests.fetch_add(1, Relaxed);
         self.in_flight.fetch_add(1, SeqCst);
     }
 
-    pub(super) fn done(&self) {
-        // Ordered against `start_draining`: either this sees the new phase and wakes the waiter, or the waiter sees the new count.
+    pub(super) fn request_finished(&self) {
+        // `SeqCst` orders this with `start_draining`. Either this thread sees the new phase and
+        // wakes the waiter, or the waiter sees the new count.
         if self.in_flight.fetch_sub(1, SeqCst) == 1 && !self.serving() {
             let _guard = self.idle_lock.lock();
             self.idle.notify_all();
         }
     }
 
-    /// Waits until no taken request is unanswered; false when `patience` ran out first. Call after [`Conn::start_draining`].
-    pub(super) fn wait_idle(&self, patience: Duration) -> bool {
-        let deadline = Instant::now() + patience;
+    /// Waits until no request is in flight, and returns `false` on timeout. Call this after
+    /// [`Conn::start_draining`].
+    pub(super) fn wait_idle(&self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         let mut guard = self.idle_lock.lock();
         while self.in_flight() != 0 {
             if self.idle.wait_until(&mut guard, deadline).timed_out() {
@@ -121,12 +130,13 @@ impl Conn {
         true
     }
 
-    /// Answers request `unique`: `errno` (0 = success) and the payload. Does nothing once closed.
+    /// Replies to the request `unique` with `errno` (0 for success) and `payload`. Does nothing if
+    /// the connection is closed.
     ///
     /// # Errors
-    /// Those of writev(2) that a file system can do something about. A request or connection that is gone (interrupted, aborted, unmounted)
-    /// is success: there is nobody left to tell.
-    pub(super) fn answer(&self, unique: u64, errno: i32, payload: &[IoSlice<'_>]) -> io::Result<()> {
+    /// Returns the error of writev(2). It is not an error if the request or the connection is gone
+    /// after an interrupt, abort or unmount, because no caller is waiting for the reply.
+    pub(super) fn reply(&self, unique: u64, errno: i32, payload: &[IoSlice<'_>]) -> io::Result<()> {
         if self.is_closed() {
             return Ok(());
         }
@@ -136,10 +146,11 @@ impl Conn {
         }
     }
 
-    /// Sends a notification: `code` is a `fuse_notify_code`.
+    /// Sends a notification with the given `fuse_notify_code`.
     ///
     /// # Errors
-    /// Those of writev(2); ENOENT when the kernel does not know the node; ENOTCONN once closed.
+    /// Returns ENOENT if the kernel does not know the node, ENOTCONN if the connection is closed,
+    /// or another error of writev(2).
     pub(super) fn notify(&self, code: i32, payload: &[IoSlice<'_>]) -> io::Result<()> {
         if self.is_closed() {
             return Err(io::Error::from_raw_os_error(libc::ENOTCONN));
@@ -147,7 +158,8 @@ impl Conn {
         self.write_message(code, 0, payload)
     }
 
-    /// One message to the kernel: `fuse_out_header { len, error, unique }` and the payload, in one atomic write.
+    /// Writes `fuse_out_header { len, error, unique }` and the payload in one atomic write.
+    /// Notifications have a `unique` of 0.
     fn write_message(&self, error: i32, unique: u64, payload: &[IoSlice<'_>]) -> io::Result<()> {
         let len = HEADER_BYTES + payload.iter().map(|s| s.len()).sum::<usize>();
         let len = u32::try_from(len).map_err(|_| io::Error::from_raw_os_error(libc::E2BIG))?;
@@ -155,8 +167,8 @@ impl Conn {
         header[..4].copy_from_slice(&len.to_ne_bytes());
         header[4..8].copy_from_slice(&error.to_ne_bytes());
         header[8..].copy_from_slice(&unique.to_ne_bytes());
-        if let Some(outside) = self.outside.as_ref().filter(|_| unique == 0) {
-            return outside.write(&[&[IoSlice::new(&header)], payload].concat());
+        if let Some(relay) = self.relay.as_ref().filter(|_| unique == 0) {
+            return relay.write(&[&[IoSlice::new(&header)], payload].concat());
         }
         if payload.len() < SLICES_INLINE {
             let mut slices = [IoSlice::new(&[]); SLICES_INLINE];
@@ -169,7 +181,7 @@ impl Conn {
             slices.extend_from_slice(payload);
             writev(&self.fd, &slices)
         } else {
-            // More pieces than one writev takes; only a caller that cuts its data finer than 1 KiB gets here.
+            // There are too many slices for one writev. This happens only with slices under 1 KiB.
             let mut whole = header.to_vec();
             payload.iter().for_each(|s| whole.extend_from_slice(s));
             writev(&self.fd, &[IoSlice::new(&whole)])
@@ -178,11 +190,11 @@ impl Conn {
 }
 
 fn writev(fd: impl AsFd, slices: &[IoSlice<'_>]) -> io::Result<()> {
-    // The device takes a message whole or not at all.
+    // The device never accepts a partial message, so the byte count can be ignored.
     Ok(nix::sys::uio::writev(fd, slices).map(|_| ())?)
 }
 
-/// The request (ENOENT) or the whole connection is no more.
+/// Returns whether `e` means that the request (ENOENT) or the whole connection no longer exists.
 pub(super) fn is_gone(e: &io::Error) -> bool {
     matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ENODEV | libc::ENOTCONN | libc::ECONNABORTED | libc::EPERM))
 }

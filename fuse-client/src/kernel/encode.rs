@@ -1,4 +1,8 @@
-//! Answers as bytes: the `fuse_*_out` structures of the kernel's `include/uapi/linux/fuse.h`, native byte order.
+//! Encodes replies as the `fuse_*_out` structures of the kernel's `include/uapi/linux/fuse.h`, in
+//! native byte order.
+//!
+//! Each source of a mount numbers its nodes independently. The [`NodeSpace`] argument converts
+//! those numbers to the mount-wide node ids that the kernel sees.
 
 use std::time::Duration;
 
@@ -8,12 +12,12 @@ use super::types::{
     AttrOut, CreateOut, EntryOut, LockOut, LseekOut, NodeAttr, NodeSpace, OpenOut, PollOut, StatfsOut, WriteOut,
 };
 
-/// Size of `fuse_entry_out`, bytes.
+/// The size of `fuse_entry_out`.
 pub(super) const ENTRY_BYTES: usize = 128;
-/// Size of `fuse_dirent` without the name, bytes.
+/// The size of `fuse_dirent` without the name.
 pub(super) const DIRENT_BYTES: usize = 24;
 
-/// Where structures are put together: on the stack for answers, a page for directories.
+/// An output buffer. Fixed-size replies use the stack, and directory pages use a `Vec`.
 pub(super) trait Sink {
     fn put(&mut self, bytes: &[u8]);
 
@@ -32,15 +36,15 @@ impl Sink for Vec<u8> {
     }
 }
 
-/// An answer of fixed size; the largest (CREATE) has 144 bytes.
-pub(super) struct Fixed {
+/// A stack buffer for a fixed-size reply. The largest one (CREATE) has 144 bytes.
+pub(super) struct StackBuf {
     bytes: [u8; 144],
     len: usize,
 }
 
-impl Fixed {
-    pub(super) fn new() -> Fixed {
-        Fixed { bytes: [0; 144], len: 0 }
+impl StackBuf {
+    pub(super) fn new() -> StackBuf {
+        StackBuf { bytes: [0; 144], len: 0 }
     }
 
     pub(super) fn as_slice(&self) -> &[u8] {
@@ -48,14 +52,14 @@ impl Fixed {
     }
 }
 
-impl Sink for Fixed {
+impl Sink for StackBuf {
     fn put(&mut self, bytes: &[u8]) {
         self.bytes[self.len..self.len + bytes.len()].copy_from_slice(bytes);
         self.len += bytes.len();
     }
 }
 
-/// `fuse_attr`, 88 bytes.
+/// Encodes `fuse_attr` (88 bytes).
 pub(super) fn attr(out: &mut impl Sink, a: &NodeAttr, space: NodeSpace) {
     for v in [space.node(a.ino), a.size, a.blocks] {
         out.u64(v);
@@ -63,18 +67,18 @@ pub(super) fn attr(out: &mut impl Sink, a: &NodeAttr, space: NodeSpace) {
     let times = [a.atime, a.mtime, a.ctime];
     times.iter().for_each(|t: &Time| out.put(&t.secs.to_ne_bytes()));
     times.iter().for_each(|t| out.u32(t.nanos));
-    // The last word is `flags`: no submounts, no DAX.
+    // The last word is `flags`. It is zero because EFC uses neither submounts nor DAX.
     for v in [a.mode, a.nlink, a.uid, a.gid, a.rdev, a.blksize, 0] {
         out.u32(v);
     }
 }
 
-/// Lifetimes travel as seconds and nanoseconds; the kernel clamps what is too far ahead.
+/// Splits a time to live into seconds and nanoseconds. The kernel clamps very large values.
 fn ttl(d: Duration) -> (u64, u32) {
     (d.as_secs(), d.subsec_nanos())
 }
 
-/// `fuse_entry_out`.
+/// Encodes `fuse_entry_out`.
 pub(super) fn entry(out: &mut impl Sink, e: &EntryOut, space: NodeSpace) {
     let ((entry_secs, entry_nanos), (attr_secs, attr_nanos)) = (ttl(e.entry_ttl), ttl(e.attr_ttl));
     for v in [space.node(e.node), e.generation, entry_secs, attr_secs] {
@@ -85,7 +89,7 @@ pub(super) fn entry(out: &mut impl Sink, e: &EntryOut, space: NodeSpace) {
     attr(out, &e.attr, space);
 }
 
-/// `fuse_attr_out`.
+/// Encodes `fuse_attr_out`.
 pub(super) fn attr_out(out: &mut impl Sink, a: &AttrOut, space: NodeSpace) {
     let (secs, nanos) = ttl(a.ttl);
     out.u64(secs);
@@ -94,20 +98,20 @@ pub(super) fn attr_out(out: &mut impl Sink, a: &AttrOut, space: NodeSpace) {
     attr(out, &a.attr, space);
 }
 
-/// `fuse_open_out`.
+/// Encodes `fuse_open_out`.
 pub(super) fn open(out: &mut impl Sink, o: &OpenOut) {
     out.u64(o.fh);
     out.u32(o.flags);
     out.u32(0);
 }
 
-/// `fuse_create_out`.
+/// Encodes the reply to CREATE: `fuse_entry_out` followed by `fuse_open_out`.
 pub(super) fn create(out: &mut impl Sink, c: &CreateOut, space: NodeSpace) {
     entry(out, &c.entry, space);
     open(out, &c.open);
 }
 
-/// `fuse_statfs_out`.
+/// Encodes `fuse_statfs_out`.
 pub(super) fn statfs(out: &mut impl Sink, s: &StatfsOut) {
     for v in [s.blocks, s.blocks_free, s.blocks_available, s.files, s.files_free] {
         out.u64(v);
@@ -117,12 +121,12 @@ pub(super) fn statfs(out: &mut impl Sink, s: &StatfsOut) {
     }
 }
 
-/// `fuse_lseek_out`.
+/// Encodes `fuse_lseek_out`.
 pub(super) fn lseek(out: &mut impl Sink, l: LseekOut) {
     out.u64(l.0);
 }
 
-/// `fuse_lk_out`.
+/// Encodes `fuse_lk_out`.
 pub(super) fn lock(out: &mut impl Sink, l: &LockOut) {
     out.u64(l.start);
     out.u64(l.end);
@@ -130,25 +134,25 @@ pub(super) fn lock(out: &mut impl Sink, l: &LockOut) {
     out.u32(l.pid);
 }
 
-/// `fuse_poll_out`.
+/// Encodes `fuse_poll_out`.
 pub(super) fn poll(out: &mut impl Sink, p: PollOut) {
     out.u32(p.0);
     out.u32(0);
 }
 
-/// `fuse_write_out`.
+/// Encodes `fuse_write_out`.
 pub(super) fn write(out: &mut impl Sink, w: WriteOut) {
     out.u32(w.0);
     out.u32(0);
 }
 
-/// `fuse_getxattr_out`: how much room a value needs.
+/// Encodes `fuse_getxattr_out`, which reports the size of a value.
 pub(super) fn xattr_size(out: &mut impl Sink, bytes: u32) {
     out.u32(bytes);
     out.u32(0);
 }
 
-/// `fuse_dirent` and the name, padded to 8 bytes.
+/// Encodes `fuse_dirent` and the name, padded to a multiple of 8 bytes.
 pub(super) fn dirent(out: &mut Vec<u8>, ino: u64, next_offset: u64, mode: u32, name: &[u8]) {
     out.u64(ino);
     out.u64(next_offset);
@@ -163,14 +167,14 @@ pub(super) fn dirent(out: &mut Vec<u8>, ino: u64, next_offset: u64, mode: u32, n
 mod tests {
     use super::*;
 
-    fn len(f: impl FnOnce(&mut Fixed)) -> usize {
-        let mut out = Fixed::new();
+    fn len(f: impl FnOnce(&mut StackBuf)) -> usize {
+        let mut out = StackBuf::new();
         f(&mut out);
         out.as_slice().len()
     }
 
     #[test]
-    fn sizes_are_those_of_the_kernel_header() {
+    fn encoded_sizes_match_the_kernel_header() {
         let space = NodeSpace::default();
         assert_eq!(len(|o| attr(o, &NodeAttr::default(), space)), 88);
         assert_eq!(len(|o| entry(o, &EntryOut::default(), space)), ENTRY_BYTES);
@@ -183,8 +187,8 @@ mod tests {
 
     #[test]
     fn nodes_are_numbered_by_source() {
-        let word = |f: &dyn Fn(&mut Fixed), at: usize| {
-            let mut out = Fixed::new();
+        let word = |f: &dyn Fn(&mut StackBuf), at: usize| {
+            let mut out = StackBuf::new();
             f(&mut out);
             u64::from_ne_bytes(out.as_slice()[at..at + 8].try_into().expect("a word"))
         };

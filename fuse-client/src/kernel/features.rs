@@ -1,5 +1,8 @@
-//! What the kernel of this machine can do for EFC, for `efc doctor`. The INIT request says most of it: a FUSE superblock is made without
-//! mounting it anywhere (`fsopen`, Linux 5.2), the INIT that the kernel sends is read, and both are thrown away.
+//! Detects the FUSE features of the running kernel for `efc doctor`.
+//!
+//! The kernel announces most features in its INIT request. To obtain one, the probe creates a FUSE
+//! superblock without mounting it (`fsopen`, Linux 5.2), reads the request, and discards the
+//! superblock.
 
 use std::fs;
 use std::os::fd::AsFd;
@@ -14,36 +17,40 @@ use super::init::InitRecord;
 use super::mount::{max_pages_limit, open_device};
 use super::notify::PRUNE_ABI_MINOR;
 
-/// The answer of a probe.
+/// The FUSE features that the kernel supports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct KernelFeatures {
-    /// Protocol version, (7, minor).
+    /// The protocol version as `(major, minor)`.
     pub abi: (u32, u32),
-    /// A crash of the mount process costs a pause and no error: requests it took are sent to its successor (Linux 6.9).
+    /// The kernel can resend unanswered requests to a new mount process, so a crash causes a pause
+    /// instead of errors (Linux 6.9).
     pub resend: bool,
-    /// The kernel can be asked to forget files that nobody uses (Linux 6.18).
+    /// The kernel can be asked to forget unused inodes (Linux 6.18).
     pub prune: bool,
-    /// Names can be made to expire without taking away what is open below them (Linux 6.2).
+    /// A dentry can be expired without affecting open files below it (Linux 6.2).
     pub expire_only: bool,
-    /// Warm open, read and close of a read-only file cost no request.
+    /// A cached read-only file can be opened, read and closed without any request.
     pub no_open: bool,
-    /// Attributes come with directory pages.
+    /// Directory listings can include attributes.
     pub readdirplus: bool,
-    /// Containers with their own users see the owners that they know (Linux 6.12).
+    /// Idmapped mounts work, so containers with a user namespace see the right owners (Linux 6.12).
     pub idmap: bool,
     /// Reads of node-local files can bypass the mount process (Linux 6.9).
     pub passthrough: bool,
-    /// The kernel can take requests over io_uring, and the module parameter `enable_uring` is on.
+    /// The kernel can deliver requests over io_uring, and the module parameter `enable_uring` is
+    /// on.
     pub io_uring: bool,
-    /// `fs.fuse.max_pages_limit`: the largest request, pages; `None` where it is fixed at 256.
+    /// The maximum request size in pages (`fs.fuse.max_pages_limit`), or `None` if it is fixed
+    /// at 256.
     pub max_pages_limit: Option<u32>,
 }
 
 impl KernelFeatures {
-    /// Asks the kernel. Needs the right to mount, leaves nothing behind.
+    /// Probes the kernel. This requires permission to mount and has no lasting effect.
     ///
     /// # Errors
-    /// [`Kind::Unsupported`] without /dev/fuse, FUSE, or on kernels before 5.2; [`Kind::PermissionDenied`] without CAP_SYS_ADMIN.
+    /// Returns [`Kind::Unsupported`] if /dev/fuse or FUSE is missing or the kernel is older than
+    /// 5.2. Returns [`Kind::PermissionDenied`] without CAP_SYS_ADMIN.
     pub fn probe() -> Result<KernelFeatures> {
         let device = open_device()?;
         let failed = |e: rustix::io::Errno| {
@@ -51,7 +58,7 @@ impl KernelFeatures {
                 rustix::io::Errno::PERM | rustix::io::Errno::ACCESS => Kind::PermissionDenied,
                 _ => Kind::Unsupported,
             };
-            Error::new(kind, "no FUSE superblock can be made; probing needs root and Linux 5.2")
+            Error::new(kind, "cannot create a FUSE superblock; probing needs root and Linux 5.2")
                 .caused_by(std::io::Error::from(e))
         };
         let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC).map_err(failed)?;
@@ -64,14 +71,14 @@ impl KernelFeatures {
         if poll(&mut ready, 5_000u16).map_err(std::io::Error::from)? == 0 {
             return Err(Error::new(Kind::Timeout, "the kernel sent no INIT request"));
         }
-        // The kernel wants room for its largest header even for INIT.
+        // Even for INIT, the kernel requires a buffer that fits its largest header.
         let mut request = vec![0u8; 64 << 10];
         let len = nix::unistd::read(&device, &mut request).map_err(std::io::Error::from)?;
         let (abi, offered) = InitRecord::offered_by(&request[..len])?;
         Ok(Self::from_offer(abi, offered))
     }
 
-    /// The features behind the flags of an INIT request.
+    /// Derives the features from the version and flags of an INIT request.
     pub fn from_offer(abi: (u32, u32), offered: u64) -> KernelFeatures {
         let has = |flag: InitFlags| offered & flag.bits() != 0;
         KernelFeatures {

@@ -1,6 +1,8 @@
-//! The INIT agreement: what we ask for, what came of it ([`InitRecord`]), and the same record turned back into an INIT request for a process
-//! that adopts a running mount. The kernel sends INIT once in the life of a connection; the record is how a successor learns what
-//! was agreed, and it travels with the fd.
+//! The FUSE INIT handshake, in which a session and the kernel negotiate features and limits.
+//!
+//! The kernel sends INIT only once per connection. The result is therefore saved as an
+//! [`InitRecord`] and passed along with the connection's descriptor. A process that adopts the
+//! running mount turns the record back into an INIT request and replays it to `fuser`.
 
 use efc_common::{Error, Kind, Result};
 use fuser::InitFlags;
@@ -10,55 +12,57 @@ use super::mount::max_pages_limit;
 use super::session::SessionConfig;
 use super::types::Negotiated;
 
-/// Version of the record's format; a record of another version is refused.
+/// The format version of [`InitRecord`]. Records with any other version are rejected.
 pub const INIT_RECORD_FORMAT: u32 = 1;
 
-/// Size of an INIT request: `fuse_in_header` (40) and `fuse_init_in` (64), bytes.
+/// The size of an INIT request: `fuse_in_header` (40 bytes) plus `fuse_init_in` (64 bytes).
 pub(super) const INIT_REQUEST_BYTES: usize = 104;
 const OPCODE_INIT: u32 = 26;
 
-/// Pages of the largest request on kernels without a setting for it.
+/// The maximum request size in pages on kernels where it is not configurable.
 const PAGES_MAX: u32 = 256;
 
-/// What was agreed at INIT. Plain data, meant to be stored and handed over (as JSON).
+/// The result of the INIT handshake. It is stored as JSON for the next mount process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitRecord {
-    /// [`INIT_RECORD_FORMAT`].
+    /// The format version, [`INIT_RECORD_FORMAT`].
     pub format: u32,
-    /// Protocol major version of the kernel.
+    /// The kernel's major protocol version.
     pub abi_major: u32,
-    /// Protocol minor version of the kernel.
+    /// The kernel's minor protocol version.
     pub abi_minor: u32,
-    /// Everything the kernel offered (INIT flags, `flags2` in the upper half).
+    /// The INIT flags that the kernel offered, with `flags2` in the upper 32 bits.
     pub offered: u64,
-    /// What was switched on.
+    /// The INIT flags that were enabled.
     pub granted: u64,
-    /// Read-ahead the kernel offered, bytes.
+    /// The read-ahead size that the kernel offered, in bytes.
     pub max_readahead_offered: u32,
-    /// Read-ahead agreed, bytes.
+    /// The negotiated read-ahead size in bytes.
     pub max_readahead: u32,
-    /// Largest READ or WRITE, bytes, after the system's limit.
+    /// The maximum size of a READ or WRITE, capped by the system's limit.
     pub max_request_bytes: u32,
-    /// Background requests.
+    /// The maximum number of background requests in flight.
     pub max_background: u16,
-    /// Device number of what is mounted (major, minor), for who adopts it. None: an earlier version wrote the record.
+    /// The mount's device number `(major, minor)`, by which the next process identifies the mount.
+    /// Records saved by earlier versions do not have it.
     #[serde(default)]
     pub device: Option<(u32, u32)>,
 }
 
 impl InitRecord {
-    /// The record as bytes.
+    /// Serializes the record as JSON.
     ///
     /// # Errors
-    /// Never for a record made by this process; the signature is the serialiser's.
+    /// Propagates serializer errors, which do not occur in practice.
     pub fn to_bytes(&self) -> Result<Vec<u8>> {
-        serde_json::to_vec(self).map_err(|e| Error::new(Kind::Invalid, "INIT record cannot be written").caused_by(e))
+        serde_json::to_vec(self).map_err(|e| Error::new(Kind::Invalid, "cannot encode the INIT record").caused_by(e))
     }
 
-    /// Reads what [`InitRecord::to_bytes`] wrote.
+    /// Parses the output of [`InitRecord::to_bytes`].
     ///
     /// # Errors
-    /// [`Kind::Corrupt`] for bytes that are no record, [`Kind::Unsupported`] for another format or protocol version.
+    /// Returns [`Kind::Corrupt`] if the bytes are not a record, or [`Kind::Unsupported`] if its
+    /// format or protocol version is not supported.
     pub fn from_bytes(bytes: &[u8]) -> Result<InitRecord> {
         let record: InitRecord = serde_json::from_slice(bytes)
             .map_err(|e| Error::new(Kind::Corrupt, "saved INIT record is not readable").caused_by(e))?;
@@ -66,25 +70,25 @@ impl InitRecord {
         Ok(record)
     }
 
-    /// Does this kernel send requests again?
+    /// Returns whether the kernel can resend unanswered requests.
     pub(super) fn has_resend(&self) -> bool {
         self.granted & InitFlags::FUSE_HAS_RESEND.bits() != 0
     }
 
-    /// Refuses a record this process cannot serve.
+    /// Checks that this process supports the record's format and protocol version.
     pub(super) fn check(&self) -> Result<()> {
         if self.format != INIT_RECORD_FORMAT {
             let text = format!("saved INIT record has format {}, this version reads {INIT_RECORD_FORMAT}", self.format);
             return Err(Error::new(Kind::Unsupported, text));
         }
         if self.abi_major != 7 || self.abi_minor < 6 {
-            let text = format!("saved INIT record speaks FUSE {}.{}, not 7.x", self.abi_major, self.abi_minor);
+            let text = format!("saved INIT record is for FUSE {}.{}, not 7.x", self.abi_major, self.abi_minor);
             return Err(Error::new(Kind::Unsupported, text));
         }
         Ok(())
     }
 
-    /// The same facts for the file system.
+    /// Converts the record to the form that the file system receives.
     pub(super) fn negotiated(&self, adopted: bool) -> Negotiated {
         Negotiated {
             abi: (self.abi_major, self.abi_minor),
@@ -97,7 +101,7 @@ impl InitRecord {
         }
     }
 
-    /// The INIT request the kernel sent, as far as anybody looks at it.
+    /// Rebuilds the kernel's INIT request. Fields that `fuser` does not need are zero.
     pub(super) fn replay(&self) -> [u8; INIT_REQUEST_BYTES] {
         let high = (self.offered >> 32) as u32;
         let mut low = self.offered as u32;
@@ -117,7 +121,7 @@ impl InitRecord {
         out
     }
 
-    /// Reads an INIT request as the kernel sends it; only what a feature probe wants to know.
+    /// Extracts the protocol version and the offered flags from a raw INIT request.
     pub(super) fn offered_by(request: &[u8]) -> Result<((u32, u32), u64)> {
         let word = |at: usize| -> Result<u32> {
             let bytes = request.get(at..at + 4).and_then(|b| b.try_into().ok());
@@ -135,11 +139,11 @@ impl InitRecord {
 }
 
 fn page_bytes() -> u32 {
-    // SAFETY: plain query of a constant.
+    // SAFETY: `sysconf` only reads a system constant.
     u32::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4096)
 }
 
-/// What a session wants from INIT.
+/// The features and limits that a session requests in the handshake.
 #[derive(Debug, Clone)]
 pub(super) struct InitRequest {
     flags: InitFlags,
@@ -150,8 +154,13 @@ pub(super) struct InitRequest {
 }
 
 impl InitRequest {
-    /// Never asked for: POSIX_ACL (modes are the whole truth here), READDIRPLUS_AUTO (after the first page it stops sending attributes with
-    /// names, and then each file costs a LOOKUP), and EXPORT_SUPPORT (the kernel would ask for inodes by number that it has long forgotten).
+    /// Derives the request from `config`. Three flags are deliberately never requested:
+    ///
+    /// - POSIX_ACL, because EFC's permissions consist of mode bits only.
+    /// - READDIRPLUS_AUTO, because the kernel would stop requesting attributes after the first
+    ///   page, and each further file would cost a LOOKUP.
+    /// - EXPORT_SUPPORT, because the kernel would request inodes by number long after it has
+    ///   forgotten them.
     pub(super) fn new(config: &SessionConfig) -> InitRequest {
         let mut flags = InitFlags::FUSE_ASYNC_READ
             | InitFlags::FUSE_BIG_WRITES
@@ -164,7 +173,8 @@ impl InitRequest {
         flags.set(InitFlags::FUSE_DO_READDIRPLUS, config.readdirplus);
         flags.set(InitFlags::FUSE_NO_OPEN_SUPPORT, config.no_open);
         flags.set(InitFlags::FUSE_NO_OPENDIR_SUPPORT, config.no_opendir);
-        // The kernel gives idmapped mounts (pods with `hostUsers: false`) only to who leaves permissions to it.
+        // The kernel allows idmapped mounts (pods with `hostUsers: false`) only if it checks
+        // permissions itself.
         flags.set(InitFlags::FUSE_ALLOW_IDMAP, config.default_permissions);
         flags.set(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS, config.locks);
         let max_background = config.max_background.max(1);
@@ -180,14 +190,16 @@ impl InitRequest {
         }
     }
 
-    /// Settles with the kernel: asks only for what it offers, so nothing here can be refused.
+    /// Negotiates with the kernel. This cannot fail, because it requests only features that the
+    /// kernel offers.
     pub(super) fn negotiate(&self, kernel: &mut fuser::KernelConfig) -> InitRecord {
         let offered = kernel.capabilities();
         let granted = self.flags & offered;
-        // `fuser` refuses HAS_RESEND, because it cannot send that notification. We can, and the kernel obeys it without the flag.
-        let asked = granted - InitFlags::FUSE_HAS_RESEND;
-        let mut result = kernel.add_capabilities(asked).map_err(|bits| bits.bits());
-        // The setters answer the nearest value they would take.
+        // `fuser` rejects HAS_RESEND because it cannot send that notification. EFC sends it
+        // directly, and the kernel accepts it without the flag.
+        let requested = granted - InitFlags::FUSE_HAS_RESEND;
+        let mut result = kernel.add_capabilities(requested).map_err(|bits| bits.bits());
+        // A setter that fails returns the nearest value that it would accept.
         let max_readahead_offered = match kernel.set_max_readahead(u32::MAX) {
             Ok(_) => u32::MAX,
             Err(most) => most,
@@ -203,7 +215,7 @@ impl InitRequest {
         result = result.and(kernel.set_max_background(self.max_background).map(drop).map_err(u64::from));
         result = result.and(kernel.set_congestion_threshold(self.congestion_threshold).map(drop).map_err(u64::from));
         if let Err(refused) = result {
-            tracing::warn!(refused, "a value of the INIT answer was refused; its default is used");
+            tracing::warn!(refused, "a value in the INIT reply was rejected; using its default");
         }
         let system_bytes = max_pages_limit().unwrap_or(PAGES_MAX).saturating_mul(page_bytes());
         let abi = kernel.kernel_abi();
@@ -249,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn strange_records_are_refused_with_a_reason() {
+    fn malformed_and_unsupported_records_are_rejected() {
         let err = |bytes: &[u8]| InitRecord::from_bytes(bytes).expect_err("refused").kind();
         assert_eq!(err(b"{}"), Kind::Corrupt);
         let later = InitRecord { format: 2, ..record() };

@@ -1,4 +1,7 @@
-//! Operations and their counters. Handles are made once per session, because a look-up by name costs more than a warm request.
+//! The list of FUSE operations and the metrics for each of them.
+//!
+//! Metric handles are created once per session, because looking one up by name costs more than
+//! serving a request from the cache.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -10,16 +13,16 @@ use super::types::Errno;
 
 macro_rules! ops {
     ($($variant:ident $name:literal),+ $(,)?) => {
-        /// One FUSE operation, as a metric label.
+        /// A FUSE operation.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-        pub(super) enum Op { $($variant),+ }
+        pub(super) enum FuseOp { $($variant),+ }
 
-        impl Op {
-            const ALL: &'static [Op] = &[$(Op::$variant),+];
+        impl FuseOp {
+            const ALL: &'static [FuseOp] = &[$(FuseOp::$variant),+];
 
-            /// Label value.
+            /// Returns the value of the `op` metric label.
             pub(super) fn name(self) -> &'static str {
-                match self { $(Op::$variant => $name),+ }
+                match self { $(FuseOp::$variant => $name),+ }
             }
         }
     };
@@ -34,10 +37,10 @@ ops! {
     CopyFileRange "copy_file_range", Getlk "getlk", Setlk "setlk",
 }
 
-impl Op {
-    /// Can it be of a kind that must not be done twice?
-    pub(super) fn may_be_once(self) -> bool {
-        use Op::*;
+impl FuseOp {
+    /// Returns whether a request of this kind may be unsafe to execute twice.
+    pub(super) fn may_be_non_idempotent(self) -> bool {
+        use FuseOp::*;
         matches!(
             self,
             Setattr
@@ -56,16 +59,16 @@ impl Op {
     }
 }
 
-/// Counters of one session.
+/// The metrics of one session.
 pub(super) struct Metrics {
     per_op: Vec<(Counter, Histogram)>,
-    errors: Mutex<HashMap<(Op, i32), Counter>>,
+    errors: Mutex<HashMap<(FuseOp, i32), Counter>>,
     read_bytes: Counter,
 }
 
 impl Metrics {
     pub(super) fn new() -> Metrics {
-        let per_op = Op::ALL
+        let per_op = FuseOp::ALL
             .iter()
             .map(|op| {
                 (
@@ -77,8 +80,8 @@ impl Metrics {
         Metrics { per_op, errors: Mutex::new(HashMap::new()), read_bytes: counter!("efc_fuse_read_bytes_total") }
     }
 
-    /// A request was answered.
-    pub(super) fn answered(&self, op: Op, since: Instant, error: Option<Errno>) {
+    /// Records a reply to a request that arrived at `since`.
+    pub(super) fn record_reply(&self, op: FuseOp, since: Instant, error: Option<Errno>) {
         let (requests, seconds) = &self.per_op[op as usize];
         requests.increment(1);
         seconds.record(since.elapsed().as_secs_f64());
@@ -87,19 +90,20 @@ impl Metrics {
         }
     }
 
-    /// `count` FORGETs were taken; they have no answer and no latency.
+    /// Counts FORGET requests. They have no reply, so no latency is recorded.
     pub(super) fn forgotten(&self, count: u64) {
-        self.per_op[Op::Forget as usize].0.increment(count);
+        self.per_op[FuseOp::Forget as usize].0.increment(count);
     }
 
-    /// Bytes handed to the kernel.
+    /// Counts the bytes returned by a READ.
     pub(super) fn read_bytes(&self, bytes: usize) {
         self.read_bytes.increment(bytes as u64);
     }
 
-    fn failed(&self, op: Op, errno: Errno) {
-        // A name that is not there is an answer, and ENOSYS is how the kernel is told not to ask again.
-        if errno == Errno::ENOSYS || (op == Op::Lookup && errno == Errno::ENOENT) {
+    fn failed(&self, op: FuseOp, errno: Errno) {
+        // These are not failures. A missing name is a normal lookup result, and ENOSYS only makes
+        // the kernel stop sending an operation.
+        if errno == Errno::ENOSYS || (op == FuseOp::Lookup && errno == Errno::ENOENT) {
             return;
         }
         let mut errors = self.errors.lock();

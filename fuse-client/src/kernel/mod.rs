@@ -1,15 +1,25 @@
-//! The only room that knows the FUSE protocol and the `fuser` crate: mounting, the session and its threads, adopting a running mount,
-//! kernel notifications. Everything above sees [`FileSystem`] and the plain types of [`types`].
+//! The interface to the kernel's FUSE driver, and the only module that uses the `fuser` crate.
 //!
-//! Who reads and who writes. `fuser` does the INIT handshake, reads requests and decodes them. Answers are written by
-//! [`reply`] straight to the fd, because that gives what `fuser` 0.18 has no call for: a READ answered from several slices without a copy,
-//! separate name and attribute lifetimes in READDIRPLUS, times before 1970, and above all *not answering*: when another process goes on, a request that
-//! was taken and not answered is what the kernel resends to the successor.
+//! It mounts, runs the session's threads, adopts a running mount from an earlier process, and sends
+//! notifications to the kernel. The rest of the crate implements [`FileSystem`] and sees only the
+//! plain types in [`types`].
+//!
+//! `fuser` performs the INIT handshake and reads and decodes requests. [`reply`] writes the replies
+//! directly to the descriptor, because `fuser` 0.18 has no way to:
+//!
+//! - reply to a READ from several slices without copying,
+//! - give names and attributes separate lifetimes in READDIRPLUS,
+//! - encode times before 1970, or
+//! - leave a request *unanswered*.
+//!
+//! The last point matters most. When another process takes the mount over, the kernel resends it
+//! exactly those requests that were read but not answered.
 
 mod adapter;
 mod adopt;
 pub mod buffers;
 mod conn;
+mod duplicates;
 mod encode;
 mod features;
 mod init;
@@ -17,153 +27,162 @@ mod metrics;
 mod mount;
 mod mountinfo;
 mod notify;
-mod outcomes;
-mod outside;
 mod readers;
+mod relay;
 mod reply;
 mod session;
 pub mod types;
 
 pub use adopt::adopt;
+pub use duplicates::{DuplicateRequestCache, ResendCounters};
 pub use features::KernelFeatures;
 pub use init::{INIT_RECORD_FORMAT, InitRecord};
 pub use mount::{
-    Mount, MountConfig, SIDECAR_SUBTYPE, Unmounted, abort_connection, check, detach_all, is_efc, own_no_files, serve,
-    usage,
+    Mount, MountConfig, SIDECAR_SUBTYPE, Unmounted, abort_connection, check, detach_all, drop_thread_fds, is_efc,
+    serve, usage,
 };
-pub(crate) use mount::{efc_mounts, place_on_host};
+pub(crate) use mount::{efc_mounts, location_on_host};
 pub(crate) use mountinfo::{mounted_at, mounts_of};
-pub use notify::{Notification, Notifier, SourceNotifier, Told};
-pub use outcomes::{Outcomes, Resent};
-pub use outside::Outside;
-pub use reply::{Answer, DirReply, ReadReply, Reply, Within, XattrReply};
+pub use notify::{Notification, Notifier, NotifyOutcome, SourceNotifier};
+pub use relay::NotifyRelay;
+pub use reply::{DirReply, ReadReply, Reply, ReplyPayload, RoutableReply, XattrReply};
 pub use session::{Drained, Ended, Session, SessionConfig};
 pub use types::*;
 
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// A file system as the kernel sees it. Methods are called on the session's request threads and must not block for long: keep `reply`
-/// and answer it from any thread, exactly once. A reply that is dropped unanswered is answered EIO and logged as an error, except
-/// while the session drains for a hand-over: then it is left to the successor.
+/// A file system as the kernel sees it.
 ///
-/// Default methods are those of a read-only mount: what changes something is refused with EROFS, and what a file system need not implement is
-/// answered so that the kernel stops asking.
-#[allow(clippy::too_many_arguments)] // The protocol's argument lists; a struct per operation would only rename them.
+/// Methods run on the session's request threads and must not block for long. A method may keep
+/// `reply` and complete it later from any thread. Dropping a reply without completing it sends EIO
+/// and logs an error. The exception is a session that is draining for a handover, which leaves the
+/// request to the next process.
+///
+/// The default methods implement a read-only mount. They refuse changes with EROFS and answer most
+/// optional operations with ENOSYS, after which the kernel stops sending that operation.
+#[allow(clippy::too_many_arguments)] // The arguments mirror the FUSE protocol.
 pub trait FileSystem: Send + Sync + 'static {
-    /// Called once, before any other method, also in a process that adopts a running mount.
+    /// Receives the result of the INIT handshake. This is called once before any other method, even
+    /// in a process that adopts a running mount.
     fn init(&self, negotiated: &Negotiated) {
         let _ = negotiated;
     }
 
-    /// Where it writes down requests that must not be done twice ([`Outcomes::begin`]). Their answers are written there too, and those of a predecessor given.
-    fn outcomes(&self) -> Option<Arc<Outcomes>> {
+    /// Returns the cache in which the file system records requests that must not run twice. The
+    /// session stores their replies there and replays the replies of a predecessor.
+    fn duplicates(&self) -> Option<Arc<DuplicateRequestCache>> {
         None
     }
 
-    /// Finds `name` in directory `parent`. A negative answer is either ENOENT (asked again each time) or an entry with node 0.
+    /// Looks up `name` in the directory `parent`. For a missing name, reply with ENOENT, which the
+    /// kernel does not cache, or with an entry for node 0, which it does.
     fn lookup(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<EntryOut>);
 
-    /// The kernel drops `count` look-ups of `node`. Never answered, never sent twice.
+    /// Subtracts `count` from the lookup count of `node`. This request has no reply and is never
+    /// resent.
     fn forget(&self, node: u64, count: u64);
 
-    /// Attributes of a node.
+    /// Gets the attributes of a node.
     fn getattr(&self, ctx: &Caller, node: u64, reply: Reply<AttrOut>);
 
-    /// Target of a symbolic link.
+    /// Reads the target of a symbolic link.
     fn readlink(&self, ctx: &Caller, node: u64, reply: Reply<Bytes>);
 
-    /// Opens a file. ENOSYS: the kernel never asks again, on this mount, and sends no RELEASE either; files are then read with handle 0 and
-    /// their pages are kept.
+    /// Opens a file. After ENOSYS, the kernel stops sending OPEN and RELEASE for this mount. It
+    /// then reads files with handle 0 and keeps their cached pages.
     fn open(&self, ctx: &Caller, node: u64, flags: i32, reply: Reply<OpenOut>);
 
-    /// Reads `size` bytes at `offset`; a shorter answer is the end of the file.
+    /// Reads the range `at`. A short reply indicates the end of the file.
     fn read(&self, ctx: &Caller, node: u64, fh: u64, at: ReadAt, reply: ReadReply);
 
-    /// Last close of a handle. Its error reaches nobody.
+    /// Releases a handle after its last close. Errors do not reach the application.
     fn release(&self, ctx: &Caller, node: u64, fh: u64, flags: i32, reply: Reply<()>) {
         let _ = (ctx, node, fh, flags);
         reply.ok(());
     }
 
-    /// Some process closed a descriptor of the handle. ENOSYS: never asked again.
+    /// Handles the close of one descriptor that refers to `fh`.
     fn flush(&self, ctx: &Caller, node: u64, fh: u64, lock_owner: u64, reply: Reply<()>) {
         let _ = (ctx, node, fh, lock_owner);
         reply.error(Errno::ENOSYS);
     }
 
-    /// Which lock of another owner stands against this one.
+    /// Finds another owner's lock that conflicts with `range`.
     fn getlk(&self, ctx: &Caller, node: u64, fh: u64, owner: u64, range: LockRange, reply: Reply<LockOut>) {
         let _ = (ctx, node, fh, owner, range);
         reply.error(Errno::ENOSYS);
     }
 
-    /// Locks or unlocks a range for `owner`, and with `wait` waits for others.
-    #[allow(clippy::too_many_arguments, reason = "what the kernel says")]
+    /// Locks or unlocks a range for `owner`. If `wait` is set, waits for conflicting locks.
+    #[allow(clippy::too_many_arguments, reason = "the arguments mirror the FUSE protocol")]
     fn setlk(&self, ctx: &Caller, node: u64, fh: u64, owner: u64, range: LockRange, wait: bool, reply: Reply<()>) {
         let _ = (ctx, node, fh, owner, range, wait);
         reply.error(Errno::ENOSYS);
     }
 
-    /// Opens a directory. ENOSYS: never asked again, and the kernel keeps its names until they are invalidated.
+    /// Opens a directory. After ENOSYS, the kernel stops sending OPENDIR and caches directory
+    /// entries until they are invalidated.
     fn opendir(&self, ctx: &Caller, node: u64, flags: i32, reply: Reply<OpenOut>);
 
-    /// Fills a page with the names of a directory from position `offset` on (0 is the start, else the `next_offset` of an entry sent
-    /// before). An empty page is the end. With [`DirReply::plus`] each entry but `.` and `..` counts as a look-up.
+    /// Fills a page with directory entries, starting at `offset`. The offset is 0 or the
+    /// `next_offset` of an earlier entry. An empty page marks the end. With [`DirReply::plus`],
+    /// each entry except `.` and `..` counts as a lookup.
     fn readdir(&self, ctx: &Caller, node: u64, fh: u64, offset: u64, reply: DirReply);
 
-    /// Last close of a directory handle.
+    /// Releases a directory handle after its last close.
     fn releasedir(&self, ctx: &Caller, node: u64, fh: u64, reply: Reply<()>) {
         let _ = (ctx, node, fh);
         reply.ok(());
     }
 
-    /// Flushes a directory to stable storage. ENOSYS counts as success, and the kernel stops asking.
+    /// Flushes a directory to stable storage. The kernel treats ENOSYS as success.
     fn fsyncdir(&self, ctx: &Caller, node: u64, fh: u64, datasync: bool, reply: Reply<()>) {
         let _ = (ctx, node, fh, datasync);
         reply.error(Errno::ENOSYS);
     }
 
-    /// Size and usage of the file system.
+    /// Gets the size and usage of the file system.
     fn statfs(&self, ctx: &Caller, node: u64, reply: Reply<StatfsOut>);
 
-    /// Value of an extended attribute. ENOSYS: never asked again (applications see EOPNOTSUPP).
+    /// Gets the value of an extended attribute. Applications see ENOSYS as EOPNOTSUPP.
     fn getxattr(&self, ctx: &Caller, node: u64, name: &[u8], reply: XattrReply) {
         let _ = (ctx, node, name);
         reply.error(Errno::ENOSYS);
     }
 
-    /// Names of the extended attributes, each ended by NUL. ENOSYS: never asked again.
+    /// Lists the names of the extended attributes, each terminated by NUL.
     fn listxattr(&self, ctx: &Caller, node: u64, reply: XattrReply) {
         let _ = (ctx, node);
         reply.error(Errno::ENOSYS);
     }
 
-    /// `access(2)`, on mounts without `default_permissions`. ENOSYS: never asked again, everything is permitted.
+    /// Handles `access(2)` on mounts without `default_permissions`. After ENOSYS, every such check
+    /// succeeds.
     fn access(&self, ctx: &Caller, node: u64, mask: i32, reply: Reply<()>) {
         let _ = (ctx, node, mask);
         reply.error(Errno::ENOSYS);
     }
 
-    /// SEEK_DATA and SEEK_HOLE. ENOSYS: never asked again, files count as all data.
+    /// Handles SEEK_DATA and SEEK_HOLE. After ENOSYS, the kernel assumes that files have no holes.
     fn lseek(&self, ctx: &Caller, node: u64, fh: u64, offset: i64, whence: i32, reply: Reply<LseekOut>) {
         let _ = (ctx, node, fh, offset, whence);
         reply.error(Errno::ENOSYS);
     }
 
-    /// `poll(2)`. ENOSYS: never asked again, always ready.
+    /// Handles `poll(2)`. After ENOSYS, the kernel reports files as always ready.
     fn poll(&self, ctx: &Caller, node: u64, fh: u64, events: u32, reply: Reply<PollOut>) {
         let _ = (ctx, node, fh, events);
         reply.error(Errno::ENOSYS);
     }
 
-    /// `ioctl(2)`: none is known, so there is nothing but an error to answer with.
+    /// Handles `ioctl(2)`. No commands are supported, so the reply must be an error.
     fn ioctl(&self, ctx: &Caller, node: u64, fh: u64, command: u32, reply: Reply<()>) {
         let _ = (ctx, node, fh, command);
         reply.error(Errno::ENOTTY);
     }
 
-    /// Flushes a file to stable storage. ENOSYS counts as success, and the kernel stops asking.
+    /// Flushes a file to stable storage. The kernel treats ENOSYS as success.
     fn fsync(&self, ctx: &Caller, node: u64, fh: u64, datasync: bool, reply: Reply<()>) {
         let _ = (ctx, node, fh, datasync);
         reply.error(Errno::ENOSYS);
@@ -175,7 +194,7 @@ pub trait FileSystem: Send + Sync + 'static {
         reply.error(Errno::EROFS);
     }
 
-    /// Makes a special or plain file.
+    /// Creates a regular or special file.
     fn mknod(
         &self,
         ctx: &Caller,
@@ -190,7 +209,7 @@ pub trait FileSystem: Send + Sync + 'static {
         reply.error(Errno::EROFS);
     }
 
-    /// Makes a directory.
+    /// Creates a directory.
     fn mkdir(&self, ctx: &Caller, parent: u64, name: &[u8], mode: u32, owner: Owner, reply: Reply<EntryOut>) {
         let _ = (ctx, parent, name, mode, owner);
         reply.error(Errno::EROFS);
@@ -208,13 +227,13 @@ pub trait FileSystem: Send + Sync + 'static {
         reply.error(Errno::EROFS);
     }
 
-    /// Makes a symbolic link `name` to `target`.
+    /// Creates a symbolic link `name` that points to `target`.
     fn symlink(&self, ctx: &Caller, parent: u64, name: &[u8], target: &[u8], owner: Owner, reply: Reply<EntryOut>) {
         let _ = (ctx, parent, name, target, owner);
         reply.error(Errno::EROFS);
     }
 
-    /// Renames; `flags` are those of `renameat2(2)`.
+    /// Renames an entry. `flags` has the same meaning as in `renameat2(2)`.
     fn rename(
         &self,
         ctx: &Caller,
@@ -229,13 +248,13 @@ pub trait FileSystem: Send + Sync + 'static {
         reply.error(Errno::EROFS);
     }
 
-    /// Makes a hard link to `node`.
+    /// Creates a hard link to `node`.
     fn link(&self, ctx: &Caller, node: u64, new_parent: u64, new_name: &[u8], reply: Reply<EntryOut>) {
         let _ = (ctx, node, new_parent, new_name);
         reply.error(Errno::EROFS);
     }
 
-    /// Makes and opens a file.
+    /// Creates and opens a file.
     fn create(
         &self,
         ctx: &Caller,
@@ -250,13 +269,14 @@ pub trait FileSystem: Send + Sync + 'static {
         reply.error(Errno::EROFS);
     }
 
-    /// Writes `data` at `offset`. `data` lives in the thread's request buffer: copy it to answer later.
+    /// Writes `data` at `at.offset`. `data` borrows the thread's request buffer, so copy it to
+    /// reply later.
     fn write(&self, ctx: &Caller, node: u64, fh: u64, at: WriteAt, data: &[u8], reply: Reply<WriteOut>) {
         let _ = (ctx, node, fh, at, data);
         reply.error(Errno::EROFS);
     }
 
-    /// Sets an extended attribute; `flags` are those of `setxattr(2)`.
+    /// Sets an extended attribute. `flags` has the same meaning as in `setxattr(2)`.
     fn setxattr(&self, ctx: &Caller, node: u64, name: &[u8], value: &[u8], flags: i32, reply: Reply<()>) {
         let _ = (ctx, node, name, value, flags);
         reply.error(Errno::EROFS);
@@ -268,13 +288,13 @@ pub trait FileSystem: Send + Sync + 'static {
         reply.error(Errno::EROFS);
     }
 
-    /// Reserves or frees space; `mode` is that of `fallocate(2)`.
+    /// Reserves or frees space. `mode` has the same meaning as in `fallocate(2)`.
     fn fallocate(&self, ctx: &Caller, node: u64, fh: u64, offset: u64, length: u64, mode: i32, reply: Reply<()>) {
         let _ = (ctx, node, fh, offset, length, mode);
         reply.error(Errno::EROFS);
     }
 
-    /// Copies between two open files, (node, handle, offset) each.
+    /// Copies data between two open files. `from` and `to` are `(node, handle, offset)`.
     fn copy_file_range(
         &self,
         ctx: &Caller,

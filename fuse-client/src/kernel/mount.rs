@@ -1,8 +1,11 @@
-//! Mounting and unmounting by ourselves: /dev/fuse, mount(2), umount2(2), and the connection directory of the kernel for mounts that hang.
+//! Mounts and unmounts FUSE file systems with /dev/fuse, mount(2) and umount2(2), and aborts the
+//! connections of mounts that hang.
 //!
-//! Nothing here touches a file *on* a FUSE mount, because that would hang where the daemon does: what is mounted where is read from
-//! `/proc/self/mountinfo`, and paths are resolved up to the mountpoint's parent only. [`Mount`] does not unmount when it is dropped: after a
-//! hand-over the mount belongs to the successor.
+//! Any access to a FUSE mount hangs if its daemon hangs. This module therefore finds mounts in
+//! `/proc/self/mountinfo` and resolves paths only up to the mount point's parent. The few calls
+//! that must access a mount run on a separate thread with a timeout.
+//!
+//! Dropping a [`Mount`] does not unmount it, because another process may have taken it over.
 
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -23,33 +26,34 @@ use super::session::{Session, SessionConfig};
 const DEVICE: &str = "/dev/fuse";
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 const MAX_PAGES_LIMIT: &str = "/proc/sys/fs/fuse/max_pages_limit";
-/// The kernel says at once that a connection has ended.
-const DEATH_PATIENCE: Duration = Duration::from_secs(1);
+/// How long to wait when probing a mount. A closed connection fails immediately, so this can be
+/// short.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What to mount, where and how.
+/// The parameters of a new mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountConfig {
-    /// Directory to mount on.
+    /// The directory to mount on.
     pub mountpoint: PathBuf,
-    /// First column of `mount` and `df`: names the source for people.
+    /// The name shown in the first column of `mount` and `df`.
     pub source: String,
-    /// What `mount` shows as the type, behind `fuse.` ([`is_efc`]).
+    /// The part of the file system type after `fuse.` (see [`is_efc`]).
     pub subtype: String,
-    /// No writes.
+    /// Whether the mount is read-only.
     pub read_only: bool,
-    /// Users other than the mounting one may enter.
+    /// Whether users other than the mounting user may access the mount.
     pub allow_other: bool,
-    /// The kernel checks modes and owners.
+    /// Whether the kernel checks permissions against modes and owners.
     pub default_permissions: bool,
-    /// Largest READ, bytes. `None`: what the session's request size allows.
+    /// The maximum size of a READ. With `None`, only the session's request size limits it.
     pub max_read_bytes: Option<u32>,
-    /// Raise `fs.fuse.max_pages_limit` (of the whole machine) to this many pages first, if it is lower.
+    /// If set, raises the host-wide `fs.fuse.max_pages_limit` to this many pages before mounting.
     pub raise_max_pages_limit: Option<u32>,
-    /// No program on it can be started.
+    /// Whether executing programs from the mount is forbidden.
     pub no_exec: bool,
 }
 
-/// Is this the type of an EFC mount, as `mount` shows it?
+/// Returns whether `fs_type`, as shown by `mount`, is the type of an EFC mount.
 pub fn is_efc(fs_type: &str) -> bool {
     fs_type.strip_prefix("fuse.").is_some_and(|subtype| subtype.contains("efc"))
 }
@@ -57,7 +61,7 @@ pub fn is_efc(fs_type: &str) -> bool {
 /// The subtype of a mount that a sidecar serves.
 pub const SIDECAR_SUBTYPE: &str = "efc-sidecar";
 
-/// A mount of ours in this mount namespace.
+/// Identifies a FUSE mount in this mount namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
     mountpoint: PathBuf,
@@ -65,21 +69,24 @@ pub struct Mount {
     by_sidecar: bool,
 }
 
-/// How an unmount went.
+/// The result of an unmount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unmounted {
-    /// Gone.
+    /// The mount is gone.
     Clean,
-    /// Out of the tree, but something is still open on it; it ends with the last user.
+    /// The mount was detached from the directory tree. It exists until its last open file is
+    /// closed.
     Detached,
-    /// It was not mounted any more.
+    /// The mount had already been unmounted.
     NotMounted,
 }
 
-/// Mounts and serves. On failure nothing is left mounted. `keep` gets the connection before anything is mounted with it.
+/// Mounts `fs` and starts serving it. `keep` receives the connection before mount(2) is called, so
+/// that it can pass a copy to the supervisor.
 ///
 /// # Errors
-/// Those of [`Mount::new`], `keep` and [`Session::start`].
+/// Returns the errors of [`Mount::new`], `keep` and [`Session::start`]. Nothing stays mounted after
+/// a failure.
 pub fn serve(
     fs: Arc<dyn FileSystem>,
     mount: &MountConfig,
@@ -94,20 +101,22 @@ pub fn serve(
         }
         Err(e) => {
             if let Err(left) = mounted.unmount(true) {
-                tracing::error!(mountpoint = %mounted.mountpoint.display(), error = %left, "a mount that never worked is left");
+                tracing::error!(mountpoint = %mounted.mountpoint.display(), error = %left, "cannot unmount after the session failed to start");
             }
             Err(e)
         }
     }
 }
 
-/// Makes sure that something can be mounted there, and gives the mountpoint's absolute path. The device is
-/// looked at too, so that a command can refuse at once. Mounts of EFC that nobody serves any more are
-/// detached: they would only stand in the way until somebody does that by hand. An empty directory may be
-/// mounted on again, because Kubernetes gives containers their mountpoints as bind mounts.
+/// Checks that `mountpoint` can be mounted on and returns its absolute path. Also checks /dev/fuse,
+/// so that a command can fail early.
+///
+/// Dead EFC mounts at that path are detached, which the user would otherwise have to do by hand. An
+/// existing non-FUSE mount is accepted if it is empty, because Kubernetes provides mount points to
+/// containers as bind mounts.
 ///
 /// # Errors
-/// As [`Mount::new`].
+/// See [`Mount::new`].
 pub fn check(mountpoint: &Path) -> Result<PathBuf> {
     let mountpoint = resolve(mountpoint)?;
     let shown = mountpoint.display();
@@ -121,7 +130,7 @@ pub fn check(mountpoint: &Path) -> Result<PathBuf> {
                 format!("{shown} is already a mount point ({} from {}); unmount it first", there.fs_type, there.source);
             return Err(Error::new(Kind::Busy, text));
         }
-        tracing::warn!(mountpoint = %shown, "nobody served the mount that was here; it is detached");
+        tracing::warn!(mountpoint = %shown, "detaching a dead mount at the mount point");
         umount2(&mountpoint, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)
             .map_err(|e| mount_error(e, &mountpoint))?;
     }
@@ -137,14 +146,15 @@ pub fn check(mountpoint: &Path) -> Result<PathBuf> {
     Ok(mountpoint)
 }
 
-/// Takes everything that is mounted there out of the tree, without waiting for anybody who uses it.
+/// Detaches every mount at `mountpoint` without waiting for its users.
 ///
 /// # Errors
-/// [`Kind::NotFound`] when there is no such place; [`Kind::PermissionDenied`] without the right to unmount.
+/// Returns [`Kind::NotFound`] if the path cannot be resolved, or [`Kind::PermissionDenied`] if the
+/// caller may not unmount.
 pub fn detach_all(mountpoint: &Path) -> Result<()> {
     let mountpoint = resolve(mountpoint)?;
     while let Some(there) = find(&mountpoint)? {
-        // A request that its sidecar has not answered would hold the unmount up.
+        // A request that the sidecar has not answered would block the unmount.
         if there.mount().is_served_by_sidecar() {
             abort_connection(there.device.1)?;
         }
@@ -154,29 +164,34 @@ pub fn detach_all(mountpoint: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Space and files of the file system at `path`, as statfs(2) has them. `None` when it does not answer within
-/// `patience`.
+/// Returns the statfs(2) data of the file system at `path`, or `None` if it does not respond within
+/// `timeout`.
 ///
 /// # Errors
-/// What it said.
-pub fn usage(path: &Path, patience: Duration) -> Result<Option<StatVfs>> {
+/// Returns the error of the system call.
+pub fn usage(path: &Path, timeout: Duration) -> Result<Option<StatVfs>> {
     let path = path.to_path_buf();
-    let said = ask(patience, move || statvfs(&path).map_err(std::io::Error::from))?;
-    Ok(said.transpose()?)
+    let result = run_with_timeout(timeout, move || statvfs(&path).map_err(std::io::Error::from))?;
+    Ok(result.transpose()?)
 }
 
 impl Mount {
-    /// Mounts, when `keep` has got the connection. Requests queue in the returned fd until a session serves it; dropping the fd kills the mount but leaves it in the tree.
+    /// Opens a connection, passes it to `keep`, and mounts it.
+    ///
+    /// Requests queue up on the returned descriptor until a session serves it. Closing all copies
+    /// of the descriptor leaves a dead mount in the directory tree.
     ///
     /// # Errors
-    /// [`Kind::NotFound`], [`Kind::NotADirectory`] for the mountpoint; [`Kind::Busy`] when something is mounted on it;
-    /// [`Kind::Unsupported`] without /dev/fuse or FUSE in the kernel; [`Kind::PermissionDenied`] without the right to mount;
-    /// [`Kind::Invalid`] for a name the kernel cannot take.
+    /// - [`Kind::NotFound`] or [`Kind::NotADirectory`] if the mount point is not a directory.
+    /// - [`Kind::Busy`] if something is already mounted there.
+    /// - [`Kind::Unsupported`] if /dev/fuse or the kernel's FUSE support is missing.
+    /// - [`Kind::PermissionDenied`] if the caller may not mount.
+    /// - [`Kind::Invalid`] if the source name is invalid.
     pub fn new(config: &MountConfig, keep: impl FnOnce(BorrowedFd<'_>) -> Result<()>) -> Result<(Mount, OwnedFd)> {
         let mountpoint = check(&config.mountpoint)?;
         let shown = mountpoint.display();
         if config.source.is_empty() || config.source.contains('\0') {
-            return Err(Error::new(Kind::Invalid, "the source name of a mount must be neither empty nor contain NUL"));
+            return Err(Error::new(Kind::Invalid, "the source name of a mount must not be empty or contain NUL"));
         }
         if let Some(pages) = config.raise_max_pages_limit {
             raise_max_pages_limit(pages);
@@ -192,14 +207,14 @@ impl Mount {
             .map_err(|e| mount_error(e, &mountpoint))?;
         match find(&mountpoint)? {
             Some(there) => Ok((there.mount(), fd)),
-            None => Err(Error::new(Kind::Io, format!("{shown} was mounted and is not in /proc/self/mountinfo"))),
+            None => Err(Error::new(Kind::Io, format!("{shown} was mounted but is not in /proc/self/mountinfo"))),
         }
     }
 
-    /// The FUSE mount at `mountpoint`, for a process that adopts it.
+    /// Returns the FUSE mount that is currently at `mountpoint`.
     ///
     /// # Errors
-    /// [`Kind::NotFound`] when no FUSE file system is mounted there.
+    /// Returns [`Kind::NotFound`] if no FUSE file system is mounted there.
     pub fn existing(mountpoint: &Path) -> Result<Mount> {
         let mountpoint = resolve(mountpoint)?;
         match find(&mountpoint)? {
@@ -208,74 +223,79 @@ impl Mount {
         }
     }
 
-    /// The mount that was made at `mountpoint` with this device number ([`Mount::device`]). It may be out of the tree, with files open on it, and another in its place.
+    /// Identifies a mount by its original mount point and its [`Mount::device`]. The mount may
+    /// since have been detached with files still open, and another mount may have replaced it.
     ///
     /// # Errors
-    /// When the mountpoint cannot be resolved.
-    pub fn made(mountpoint: &Path, device: (u32, u32)) -> Result<Mount> {
+    /// Fails if the mount point cannot be resolved.
+    pub fn with_device(mountpoint: &Path, device: (u32, u32)) -> Result<Mount> {
         Ok(Mount { mountpoint: resolve(mountpoint)?, device, by_sidecar: false })
     }
 
-    /// Does its root answer? Asked by a thread of its own ([`own_no_files`]).
+    /// Checks that the mount responds, by requesting its root's attributes from a separate thread.
     ///
     /// # Errors
-    /// What it said; [`Kind::Timeout`] when it said nothing within `patience`.
-    pub fn answers(&self, patience: Duration) -> Result<()> {
-        match ask_root(&self.mountpoint, patience)? {
-            Some(said) => said.map_err(|e| Error::from(e).with("mountpoint", self.mountpoint.display())),
+    /// Returns the mount's error, or [`Kind::Timeout`] if it does not respond within `timeout`.
+    pub fn probe(&self, timeout: Duration) -> Result<()> {
+        match stat_root(&self.mountpoint, timeout)? {
+            Some(result) => result.map_err(|e| Error::from(e).with("mountpoint", self.mountpoint.display())),
             None => Err(Error::new(Kind::Timeout, format!("{} did not answer", self.mountpoint.display()))),
         }
     }
 
-    /// Has its connection ended, so that nobody can ever serve it again? A mount that says nothing is alive.
+    /// Returns whether the connection has closed, so that the mount can never be served again. A
+    /// mount that merely hangs counts as alive.
     pub fn is_dead(&self) -> bool {
-        self.answers(DEATH_PATIENCE).is_err_and(|e| e.is(Kind::Unavailable))
+        self.probe(PROBE_TIMEOUT).is_err_and(|e| e.is(Kind::Unavailable))
     }
 
-    /// Does the sidecar of a pod serve it? That is not trusted to answer, and who asks may wait for
-    /// ever, even after SIGKILL.
+    /// Returns whether a pod's sidecar serves the mount. Sidecars are not trusted to reply, so a
+    /// process that accesses such a mount may block forever, even after SIGKILL.
     pub fn is_served_by_sidecar(&self) -> bool {
         self.by_sidecar
     }
 
-    /// Its device number (`st_dev`: major, minor).
+    /// Returns the device number (`st_dev`) as `(major, minor)`.
     pub fn device(&self) -> (u32, u32) {
         self.device
     }
 
-    /// Where it is, absolute.
+    /// Returns the absolute path of the mount point.
     pub fn mountpoint(&self) -> &Path {
         &self.mountpoint
     }
 
-    /// Number of its directory under `/sys/fs/fuse/connections`: the minor number of `st_dev`.
+    /// Returns the mount's number in `/sys/fs/fuse/connections`, which is its minor device number.
     pub fn connection(&self) -> u32 {
         self.device.1
     }
 
-    /// Is it still mounted at its place?
+    /// Returns whether this mount is still at its mount point.
     ///
     /// # Errors
-    /// When `/proc/self/mountinfo` cannot be read.
+    /// Fails if `/proc/self/mountinfo` cannot be read.
     pub fn is_mounted(&self) -> Result<bool> {
         Ok(find(&self.mountpoint)?.is_some_and(|m| m.device == self.device))
     }
 
-    /// All places of this mount namespace where its file system is mounted, bind mounts included: each with the directory of it that is to be seen there.
+    /// Lists all mounts of this file system in this mount namespace, including bind mounts. Each
+    /// pair holds a mount point and the directory of the file system that is visible there.
     ///
     /// # Errors
-    /// When `/proc/self/mountinfo` cannot be read.
-    pub fn places(&self) -> Result<Vec<(PathBuf, PathBuf)>> {
+    /// Fails if `/proc/self/mountinfo` cannot be read.
+    pub fn mountpoints(&self) -> Result<Vec<(PathBuf, PathBuf)>> {
         let all = mount_infos()?.into_iter().filter(|m| m.device == self.device);
         Ok(all.map(|m| (m.mountpoint, m.root)).collect())
     }
 
-    /// Unmounts. With files open on it: refused, or, when `detach`, taken out of the tree at once and ended with the last user.
+    /// Unmounts the file system. If it is in use and `detach` is set, it is detached immediately
+    /// and exists until its last open file is closed.
     ///
     /// # Errors
-    /// [`Kind::Busy`] when in use and not to be detached; [`Kind::PermissionDenied`] without the right to unmount.
+    /// Returns [`Kind::Busy`] if the mount is in use and `detach` is not set, or
+    /// [`Kind::PermissionDenied`] if the caller may not unmount.
     pub fn unmount(&self, detach: bool) -> Result<Unmounted> {
-        // Never somebody else's mount that came in our place.
+        // Never unmount a different mount that has replaced this one.
         if !self.is_mounted()? {
             return Ok(Unmounted::NotMounted);
         }
@@ -287,7 +307,7 @@ impl Mount {
                 return Err(Error::new(
                     Kind::Busy,
                     format!(
-                        "{shown} is in use; close what is open on it (`fuser -vm {shown}` shows by whom), or detach it: efc umount --lazy {shown}"
+                        "{shown} is in use; close its open files (`fuser -vm {shown}` lists the processes), or detach it: efc umount --lazy {shown}"
                     ),
                 ));
             }
@@ -301,16 +321,16 @@ impl Mount {
         }
     }
 
-    /// Kills the connection: every request, waiting or to come, fails, also where no daemon is left to answer. The mount stays in the tree
-    /// until it is unmounted.
+    /// Aborts the connection, which fails all pending and future requests even if no daemon is
+    /// running. The mount stays in the directory tree until it is unmounted.
     ///
     /// # Errors
-    /// When the connection directory cannot be reached or written.
+    /// Fails if the connection's control directory cannot be accessed.
     pub fn abort(&self) -> Result<()> {
         abort_connection(self.connection())
     }
 
-    /// Raises the mount's read-ahead to what `session` asks for; see [`raise_read_ahead`].
+    /// Raises the kernel's read-ahead for this mount to the value configured in `session`, if any.
     pub fn apply_read_ahead(&self, session: &SessionConfig) {
         if let Some(kib) = session.bdi_read_ahead_kb {
             raise_read_ahead(self.device, kib);
@@ -318,54 +338,61 @@ impl Mount {
     }
 }
 
-/// Is there nothing in this directory? One that does not answer may have something.
+/// Returns whether the directory is empty. A directory that cannot be read in time counts as not
+/// empty.
 fn is_empty(directory: &Path) -> Result<bool> {
     let path = directory.to_path_buf();
-    let said = ask(DEATH_PATIENCE, move || Ok(fs::read_dir(path)?.next().is_none()))?;
-    Ok(said.is_some_and(|said| said.unwrap_or(false)))
+    let result = run_with_timeout(PROBE_TIMEOUT, move || Ok(fs::read_dir(path)?.next().is_none()))?;
+    Ok(result.is_some_and(|result| result.unwrap_or(false)))
 }
 
-/// What a mount says of its root. `None` when there was no answer within `patience`.
-fn ask_root(mountpoint: &Path, patience: Duration) -> Result<Option<std::io::Result<()>>> {
+/// Requests the attributes of a mount's root. Returns `None` on timeout.
+fn stat_root(mountpoint: &Path, timeout: Duration) -> Result<Option<std::io::Result<()>>> {
     let path = mountpoint.to_path_buf();
-    // Not answered from the kernel's memory: that knows the attributes of a dead mount, too.
-    let look = move || statx(CWD, &path, AtFlags::STATX_FORCE_SYNC, StatxFlags::TYPE).map(drop);
-    ask(patience, move || look().map_err(std::io::Error::from))
+    // Bypass the kernel's attribute cache, which would also answer for a dead mount.
+    let stat = move || statx(CWD, &path, AtFlags::STATX_FORCE_SYNC, StatxFlags::TYPE).map(drop);
+    run_with_timeout(timeout, move || stat().map_err(std::io::Error::from))
 }
 
-/// Has a thread of its own ([`own_no_files`]) ask something that a mount may never answer. `None` when there was no
-/// answer within `patience`.
-fn ask<T: Send + 'static>(
-    patience: Duration,
-    question: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+/// Runs an operation that may hang on a separate thread (see [`drop_thread_fds`]). Returns `None`
+/// on timeout.
+fn run_with_timeout<T: Send + 'static>(
+    timeout: Duration,
+    operation: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<Option<std::io::Result<T>>> {
-    let (answer, answered) = std::sync::mpsc::channel();
-    let ask = move || {
-        // Nobody may wait for it any more.
-        let _ = answer.send(own_no_files().and_then(|()| question()));
+    let (tx, rx) = std::sync::mpsc::channel();
+    let run = move || {
+        // The caller may have timed out already.
+        let _ = tx.send(drop_thread_fds().and_then(|()| operation()));
     };
-    std::thread::Builder::new().name("efc-check".into()).spawn(ask)?;
-    Ok(answered.recv_timeout(patience).ok())
+    std::thread::Builder::new().name("efc-check".into()).spawn(run)?;
+    Ok(rx.recv_timeout(timeout).ok())
 }
 
-/// Gives the calling thread a table of descriptors of its own, and nothing in it: for one that asks a mount something. It waits in the kernel for the answer, also when its process was killed,
-/// and may not keep the connection open by that, which ends with the last who has it.
+/// Gives the calling thread its own, empty descriptor table. Call this in a thread that is about to
+/// access a mount.
+///
+/// Such a thread waits in the kernel for the reply even after its process is killed. A FUSE
+/// connection closes only with its last descriptor, so the thread must not keep one open.
 ///
 /// # Errors
-/// What the system said.
-pub fn own_no_files() -> std::io::Result<()> {
+/// Returns the error of unshare(2) or close_range(2).
+pub fn drop_thread_fds() -> std::io::Result<()> {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_FILES)?;
-    // SAFETY: of the thread's own table; whatever the process has open stays so for its other threads, and this one uses no descriptor from here on.
+    // SAFETY: This affects only the thread's private table. The descriptors stay open for all other
+    // threads, and this thread does not use them again.
     match unsafe { libc::close_range(0, libc::c_uint::MAX, 0) } {
         0 => Ok(()),
         _ => Err(std::io::Error::last_os_error()),
     }
 }
 
-/// Aborts a connection by its number; mounts the control file system for it if nobody has.
+/// Aborts the connection with the given number. Mounts the `fusectl` file system first if
+/// necessary.
 ///
 /// # Errors
-/// When the connection directory cannot be reached or written. A connection that is gone already is success.
+/// Fails if the connection's control directory cannot be accessed. It is not an error if the
+/// connection is already gone.
 pub fn abort_connection(connection: u32) -> Result<()> {
     let base = Path::new(CONNECTIONS);
     if find(base)?.is_none() {
@@ -393,7 +420,7 @@ fn options(config: &MountConfig, fd: i32) -> String {
     text
 }
 
-/// Opens the FUSE device, close-on-exec.
+/// Opens the FUSE device with close-on-exec set.
 pub(super) fn open_device() -> Result<OwnedFd> {
     match fs::OpenOptions::new().read(true).write(true).open(DEVICE) {
         Ok(file) => Ok(file.into()),
@@ -402,7 +429,7 @@ pub(super) fn open_device() -> Result<OwnedFd> {
             Err(Error::new(Kind::Unsupported, text).caused_by(e))
         }
         Err(e) if e.kind() == std::io::ErrorKind::PermissionDenied => {
-            let text = "/dev/fuse may not be opened: in a container, allow the device (char 10:229)";
+            let text = "no permission to open /dev/fuse: in a container, allow the device (char 10:229)";
             Err(Error::new(Kind::PermissionDenied, text).caused_by(e))
         }
         Err(e) => Err(Error::from(e).with("path", DEVICE)),
@@ -424,7 +451,8 @@ fn mount_error(e: Errno, mountpoint: &Path) -> Error {
     Error::new(kind, text).caused_by(std::io::Error::from(e))
 }
 
-/// Absolute path with no symbolic link in it, without touching the last component when that is a directory: it may be a mount that hangs.
+/// Returns the absolute path with all symbolic links resolved. If the last component is a
+/// directory, it is not accessed, because it may be a mount that hangs.
 fn resolve(path: &Path) -> Result<PathBuf> {
     let missing = |e: std::io::Error| match e.kind() {
         std::io::ErrorKind::NotFound => {
@@ -437,7 +465,7 @@ fn resolve(path: &Path) -> Result<PathBuf> {
         return Err(Error::new(Kind::Invalid, "the root directory cannot be a mountpoint"));
     };
     let direct = fs::canonicalize(parent).map_err(missing)?.join(name);
-    // `readlink` does not ask the file system below a mountpoint: a directory inode has no link to read.
+    // `readlink` on a directory fails in the kernel without a request to the mounted file system.
     match fs::read_link(&direct) {
         Ok(_) => fs::canonicalize(&direct).map_err(missing),
         Err(_) => Ok(direct),
@@ -451,29 +479,33 @@ impl MountInfo {
     }
 }
 
-/// All mounts of EFC that this process sees.
+/// Returns all EFC mounts that are visible to this process.
 ///
 /// # Errors
-/// When `/proc/self/mountinfo` cannot be read.
+/// Fails if `/proc/self/mountinfo` cannot be read.
 pub(crate) fn efc_mounts() -> Result<Vec<Mount>> {
     Ok(mount_infos()?.iter().filter(|m| is_efc(&m.fs_type)).map(MountInfo::mount).collect())
 }
 
-/// Names the directory at `path` as all containers of a node would: by its file system, and its
-/// path there. A FUSE mount on it does not count.
+/// Returns a name for the directory at `path` that is the same in all containers on the host. The
+/// name consists of the device number and the path within that file system. FUSE mounts are
+/// ignored.
 ///
 /// # Errors
-/// When `/proc/self/mountinfo` cannot be read.
-pub(crate) fn place_on_host(path: &Path) -> Result<String> {
+/// Fails if `/proc/self/mountinfo` cannot be read.
+pub(crate) fn location_on_host(path: &Path) -> Result<String> {
     let path = resolve(path)?;
     let above = |m: &MountInfo| path.starts_with(&m.mountpoint) && !m.fs_type.starts_with("fuse");
     let below = mount_infos()?.into_iter().filter(above).max_by_key(|m| m.mountpoint.components().count());
-    let below = below.ok_or_else(|| Error::new(Kind::NotFound, format!("{} is in no file system", path.display())))?;
+    let below = below.ok_or_else(|| {
+        Error::new(Kind::NotFound, format!("cannot find the file system that contains {}", path.display()))
+    })?;
     let inside = path.strip_prefix(&below.mountpoint).unwrap_or(Path::new(""));
     Ok(format!("{}:{} {}", below.device.0, below.device.1, below.root.join(inside).display()))
 }
 
-/// Raises the kernel's read-ahead of a device to `kib`; never lowers it. Not being allowed to is logged: reads work, large ones slower.
+/// Raises the kernel's read-ahead for a device to at least `kib`. A failure is only logged, because
+/// it just makes large reads slower.
 fn raise_read_ahead(device: (u32, u32), kib: u32) {
     raise(Path::new(&format!("/sys/class/bdi/{}:{}/read_ahead_kb", device.0, device.1)), kib);
 }
@@ -483,7 +515,7 @@ fn raise_max_pages_limit(pages: u32) {
     raise(Path::new(MAX_PAGES_LIMIT), pages.min(65_535));
 }
 
-/// The system setting that bounds request sizes, pages; `None` on kernels without it (fixed at 256).
+/// Returns the system's maximum request size in pages, or `None` if the kernel fixes it at 256.
 pub(super) fn max_pages_limit() -> Option<u32> {
     read_number(Path::new(MAX_PAGES_LIMIT))
 }
@@ -497,9 +529,9 @@ fn raise(path: &Path, value: u32) {
     match read_number(path) {
         Some(now) if now >= value => {}
         Some(now) => match fs::write(path, value.to_string()) {
-            Ok(()) => tracing::info!(setting = path_bytes, from = now, to = value, "raised"),
+            Ok(()) => tracing::info!(setting = path_bytes, from = now, to = value, "raised a kernel setting"),
             Err(e) => {
-                tracing::info!(setting = path_bytes, now, wanted = value, error = %e, "may not be raised; large reads are slower")
+                tracing::info!(setting = path_bytes, now, wanted = value, error = %e, "cannot raise a kernel setting; large reads will be slower")
             }
         },
         None => tracing::info!(setting = path_bytes, wanted = value, "this system has no such setting"),

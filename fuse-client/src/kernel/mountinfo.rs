@@ -1,5 +1,5 @@
-//! What is mounted where, read from `/proc/PID/mountinfo`: the only way to ask that touches no
-//! mount. See proc(5).
+//! Reads the mount table from `/proc/PID/mountinfo` (see proc(5)). Nothing here sends a request to
+//! a mounted file system, so it is safe to use on a mount that hangs.
 
 use efc_common::{Error, Result};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
@@ -12,75 +12,75 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MountInfo {
     pub(crate) device: (u32, u32),
-    /// The directory of the file system that is mounted.
+    /// The directory within the file system that is visible at the mount point.
     pub(crate) root: PathBuf,
     pub(crate) mountpoint: PathBuf,
     pub(crate) fs_type: String,
     pub(super) source: String,
-    /// Options of the file system, comma separated.
+    /// The file system's options, separated by commas.
     pub(crate) options: String,
 }
 
-/// The topmost mount at exactly this path.
+/// Returns the topmost mount at exactly this path.
 pub(super) fn find(mountpoint: &Path) -> Result<Option<MountInfo>> {
-    if ask_kernel(mountpoint) == Some(None) {
+    if mounted_at_by_statx(mountpoint) == Some(None) {
         return Ok(None);
     }
     let text = fs::read("/proc/self/mountinfo")?;
     let is_there = |line: &&[u8]| {
-        let place = line.split(|b| *b == b' ').nth(4);
-        place.is_some_and(|place| unescape(place) == mountpoint.as_os_str().as_bytes())
+        let field = line.split(|b| *b == b' ').nth(4);
+        field.is_some_and(|field| unescape(field) == mountpoint.as_os_str().as_bytes())
     };
-    // Later lines cover earlier ones.
+    // Later mounts hide earlier ones, so search from the end.
     Ok(text.split(|b| *b == b'\n').rev().find(is_there).and_then(parse_line))
 }
 
-/// Device number of what is mounted at exactly this path, if anything is.
+/// Returns the device number of the mount at exactly this path, if there is one.
 ///
 /// # Errors
-/// When `/proc/self/mountinfo` is needed for it and cannot be read.
+/// Fails if `/proc/self/mountinfo` is needed and cannot be read.
 pub(crate) fn mounted_at(path: &Path) -> Result<Option<(u32, u32)>> {
-    match ask_kernel(path) {
-        Some(said) => Ok(said),
+    match mounted_at_by_statx(path) {
+        Some(device) => Ok(device),
         None => Ok(find(path)?.map(|there| there.device)),
     }
 }
 
-/// The same without the list of mounts: nodes have hundreds, and reading them all takes long. The
-/// kernel knows what is at a path without asking a file system. `None`: Linux before 5.8 does not
-/// say.
-fn ask_kernel(path: &Path) -> Option<Option<(u32, u32)>> {
+/// The fast path of [`mounted_at`]. Hosts can have hundreds of mounts, which makes the mount table
+/// slow to read. statx(2) identifies a mount point without a request to the file system. Returns
+/// `None` if statx cannot decide, as on Linux before 5.8.
+fn mounted_at_by_statx(path: &Path) -> Option<Option<(u32, u32)>> {
     let flags = AtFlags::STATX_DONT_SYNC | AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
     match statx(CWD, path, flags, StatxFlags::empty()) {
-        Ok(said) if said.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT) => {
-            let is_root = said.stx_attributes.contains(StatxAttributes::MOUNT_ROOT);
-            Some(is_root.then_some((said.stx_dev_major, said.stx_dev_minor)))
+        Ok(stat) if stat.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT) => {
+            let is_root = stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT);
+            Some(is_root.then_some((stat.stx_dev_major, stat.stx_dev_minor)))
         }
         Err(rustix::io::Errno::NOENT) => Some(None),
         _ => None,
     }
 }
 
-/// All mounts that this process sees.
+/// Returns all mounts that are visible to this process.
 ///
 /// # Errors
-/// When they cannot be read.
+/// Fails if the mount table cannot be read.
 pub(super) fn mount_infos() -> Result<Vec<MountInfo>> {
     mounts_of("/proc/self")
 }
 
-/// All mounts that a process sees, `process` being its directory in `/proc`.
+/// Returns all mounts that are visible to the process whose `/proc` directory is `process`.
 ///
 /// # Errors
-/// When they cannot be read.
+/// Fails if the mount table cannot be read.
 pub(crate) fn mounts_of(process: &str) -> Result<Vec<MountInfo>> {
     let path = format!("{process}/mountinfo");
     let text = fs::read(&path).map_err(|e| Error::from(e).with("path", path))?;
     Ok(text.split(|b| *b == b'\n').filter_map(parse_line).collect())
 }
 
-/// `36 35 98:0 /root /mount/point rw,noatime master:1 - ext3 /dev/root rw,errors=continue`, see
-/// proc_pid_mountinfo(5).
+/// Parses one line in the format of proc_pid_mountinfo(5), for example:
+/// `36 35 98:0 /root /mount/point rw,noatime master:1 - ext3 /dev/root rw,errors=continue`
 fn parse_line(line: &[u8]) -> Option<MountInfo> {
     let mut fields = line.split(|b| *b == b' ');
     let device = std::str::from_utf8(fields.nth(2)?).ok()?;
@@ -98,7 +98,7 @@ fn parse_line(line: &[u8]) -> Option<MountInfo> {
     })
 }
 
-/// Blanks, tabs, newlines and backslashes stand there as three octal digits.
+/// Decodes the three-digit octal escapes that stand for spaces, tabs, newlines and backslashes.
 fn unescape(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;

@@ -1,8 +1,12 @@
-//! Notifications to the kernel: dropping and filling its caches. They leave from threads of their own, because each may wait for a lock
-//! (of a page, of a directory) that a request holds which is being answered; sent from a request thread they would wait for themselves.
-//! One thread sends them in order. When it is held up, another takes over the queue. The queue is bounded; a full one refuses instead of blocking.
+//! Sends the notifications with which the file system invalidates or fills the kernel's caches.
 //!
-//! Layouts: `include/uapi/linux/fuse.h`, `enum fuse_notify_code` and `struct fuse_notify_*_out`.
+//! A notification may wait for a page or directory lock that an in-flight request holds, so sending
+//! it from a request thread could deadlock. Notifications therefore go through a bounded queue to a
+//! dedicated thread, which sends them in order. If that thread blocks while a caller is waiting,
+//! another thread takes over the queue.
+//!
+//! For the layouts, see `enum fuse_notify_code` and `struct fuse_notify_*_out` in
+//! `include/uapi/linux/fuse.h`.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -17,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::conn::{Conn, is_gone};
-use super::encode::{Fixed, Sink};
+use super::encode::{Sink, StackBuf};
 use super::init::InitRecord;
 use super::session::Session;
 use super::types::NodeSpace;
@@ -30,55 +34,57 @@ const PRUNE: i32 = 9;
 /// `FUSE_EXPIRE_ONLY`, a flag of INVAL_ENTRY.
 const EXPIRE_ONLY: u32 = 1;
 
-/// Minor protocol version with PRUNE.
+/// The first minor protocol version that supports PRUNE.
 pub(super) const PRUNE_ABI_MINOR: u32 = 45;
 
-/// Threads at most: all but one are held up.
+/// The maximum number of sender threads. Additional threads exist only while others are blocked.
 const THREADS_MAX: usize = 32;
-/// A notification that is not sent after this time has another thread started, if all are held up.
-const HELD_UP_AFTER: Duration = Duration::from_millis(50);
-/// How long a dropped notifier waits for the notification it is sending.
-const STOP_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a caller waits before it starts another thread, if all threads are blocked.
+const BLOCKED_AFTER: Duration = Duration::from_millis(50);
+/// How long dropping a notifier waits for its threads to finish.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Something the kernel should know.
+/// A message that updates the kernel's caches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Notification {
-    /// Attributes of a node are old, and its pages from `offset` on, `length` bytes (0: to the end; negative `offset`: attributes only).
+    /// Invalidates a node's attributes and, optionally, a range of its cached pages.
     InvalidateInode {
-        /// Node.
+        /// The node id.
         node: u64,
-        /// First byte; negative leaves the pages alone.
+        /// The start of the range. A negative value invalidates only the attributes.
         offset: i64,
-        /// Bytes; 0 is "to the end".
+        /// The length of the range in bytes. Zero means up to the end of the file.
         length: i64,
     },
-    /// A name is to be looked up again at its next use. What is open or mounted below it stays. The kernel takes the lock of the directory, so this
-    /// waits for every change under way there. Needs [`Notifier::has_expire_only`].
+    /// Makes the kernel look a name up again on its next use. Open files and mounts below the name
+    /// are unaffected. The kernel locks the directory, so this waits for all in-flight changes in
+    /// it. Requires [`Notifier::has_expire_only`].
     ExpireEntry {
-        /// Directory.
+        /// The node id of the directory.
         parent: u64,
-        /// Name in it.
+        /// The name in that directory.
         name: Bytes,
     },
-    /// Bytes for the page cache of a node, before anybody reads them. The end of the file must come with the last bytes.
+    /// Puts data into a node's page cache before it is read. A final partial page must extend to
+    /// the end of the file.
     Store {
-        /// Node.
+        /// The node id.
         node: u64,
-        /// Where in the file; whole pages.
+        /// The page-aligned offset in the file.
         offset: u64,
-        /// The bytes.
+        /// The data to cache.
         data: Bytes,
     },
-    /// The kernel forgets these nodes if nobody uses them. What is open or mounted on stays, and so do directories with names below them that are used.
-    /// Needs Linux 6.18.
+    /// Makes the kernel forget the nodes that are unused. It keeps open files, mount points, and
+    /// directories with entries in use. Requires Linux 6.18.
     Prune {
-        /// Nodes.
+        /// The node ids.
         nodes: Vec<u64>,
     },
 }
 
 impl Notification {
-    /// The same, by the kernel's numbers, of nodes that were named by those of their source.
+    /// Converts the node numbers of one source to the mount-wide ids that the kernel uses.
     fn within(self, space: NodeSpace) -> Notification {
         match self {
             Notification::InvalidateInode { node, offset, length } => {
@@ -95,34 +101,34 @@ impl Notification {
     }
 }
 
-/// What the kernel made of it.
+/// The kernel's response to a notification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Told {
-    /// Done.
+pub enum NotifyOutcome {
+    /// The kernel applied the notification.
     Done,
-    /// It does not hold that node or name (any more): nothing to do.
+    /// The kernel does not have the node or name cached, so there was nothing to do.
     Unknown,
 }
 
 struct Job {
     notification: Notification,
-    done: Option<oneshot::Sender<Result<Told>>>,
+    done: Option<oneshot::Sender<Result<NotifyOutcome>>>,
 }
 
-/// What the threads share.
-struct Sending {
+/// The state shared by the sender threads.
+struct SenderPool {
     conn: Arc<Conn>,
     queue: Mutex<mpsc::Receiver<Job>>,
     threads: AtomicUsize,
-    /// Threads that wait for something to send.
-    free: AtomicUsize,
+    /// The number of threads that are waiting for a job.
+    idle: AtomicUsize,
 }
 
-/// Sends notifications of one mount. Cheap to use from anywhere; see the module's text for why it never runs inline.
+/// Sends the notifications of one mount from background threads. It can be called from any thread.
 pub struct Notifier {
     queue: Option<mpsc::Sender<Job>>,
-    sending: Arc<Sending>,
-    /// Each thread has a copy.
+    sending: Arc<SenderPool>,
+    /// Each thread owns a clone, so `stopped` disconnects when the last thread exits.
     running: Option<std::sync::mpsc::Sender<()>>,
     stopped: Mutex<std::sync::mpsc::Receiver<()>>,
     expire_only: bool,
@@ -130,13 +136,13 @@ pub struct Notifier {
 }
 
 impl Notifier {
-    /// Starts the thread.
+    /// Creates a notifier that queues up to `queue` notifications, and starts its first thread.
     pub(super) fn start(conn: Arc<Conn>, record: &InitRecord, queue: usize) -> Result<Notifier> {
         let (tx, rx) = mpsc::channel(queue.max(1));
         let (running, stopped) = std::sync::mpsc::channel();
         let notifier = Notifier {
             queue: Some(tx),
-            sending: Arc::new(Sending { conn, queue: Mutex::new(rx), threads: 0.into(), free: 0.into() }),
+            sending: Arc::new(SenderPool { conn, queue: Mutex::new(rx), threads: 0.into(), idle: 0.into() }),
             running: Some(running),
             stopped: Mutex::new(stopped),
             expire_only: record.granted & fuser::InitFlags::FUSE_HAS_EXPIRE_ONLY.bits() != 0,
@@ -160,69 +166,75 @@ impl Notifier {
         })
     }
 
-    /// Somebody waits: has the queue a thread that is not held up?
-    fn relieve(&self) {
-        if self.sending.free.load(SeqCst) == 0
+    /// Starts another thread if all existing threads are busy.
+    fn add_thread_if_blocked(&self) {
+        if self.sending.idle.load(SeqCst) == 0
             && self.sending.threads.load(Relaxed) < THREADS_MAX
             && let Err(e) = self.start_thread()
         {
-            tracing::warn!(error = %e, "notifications to the kernel wait for one that is held up");
+            tracing::warn!(error = %e, "cannot start another thread; kernel notifications are queued behind a blocked one");
         }
     }
 
-    /// Does this kernel know [`Notification::ExpireEntry`] (Linux 6.2)?
+    /// Returns whether the kernel supports [`Notification::ExpireEntry`] (Linux 6.2).
     pub fn has_expire_only(&self) -> bool {
         self.expire_only
     }
 
-    /// Does the kernel hold this node? Asked by a STORE of no bytes, which waits for nothing and changes nothing: it finds the node, or says ENOENT (Linux
-    /// `fs/fuse/dev.c`, `fuse_notify_store`). Newer kernels refuse it with EINVAL for a node that is no regular file, after having found it.
+    /// Returns whether the kernel has this node in its inode cache.
+    ///
+    /// This sends an empty STORE, which never blocks, changes nothing, and fails with ENOENT for an
+    /// unknown node (see `fuse_notify_store` in `fs/fuse/dev.c`). Newer kernels return EINVAL if
+    /// they find the node but it is not a regular file.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] when the connection is gone, else what the kernel said.
+    /// Returns [`Kind::Unavailable`] if the connection is gone, or any other error from the kernel.
     pub fn holds(&self, node: u64) -> Result<bool> {
         let nothing = Notification::Store { node, offset: 0, data: Bytes::new() };
         match send(&self.sending.conn, &nothing) {
             Err(e) if e.raw_os_error() == Some(libc::EINVAL) => Ok(true),
-            sent => Ok(told(&nothing, sent)? == Told::Done),
+            sent => Ok(to_outcome(&nothing, sent)? == NotifyOutcome::Done),
         }
     }
 
-    /// Queues a notification and does not wait. A failure later on is logged.
+    /// Queues a notification without waiting. If sending fails later, the error is logged.
     ///
     /// # Errors
-    /// [`Kind::Exhausted`] when the queue is full, [`Kind::Unsupported`] when this kernel does not know it.
-    pub fn try_tell(&self, notification: Notification) -> Result<()> {
+    /// Returns [`Kind::Exhausted`] if the queue is full, or [`Kind::Unsupported`] if the kernel
+    /// does not support the notification.
+    pub fn try_notify(&self, notification: Notification) -> Result<()> {
         self.check(&notification)?;
         let full = |_| Error::new(Kind::Exhausted, "the queue of kernel notifications is full");
         self.queue()?.try_send(Job { notification, done: None }).map_err(full)
     }
 
-    /// Queues a notification and waits until the kernel has acted on it, at most `deadline` in all.
+    /// Queues a notification and waits up to `timeout` for the kernel to apply it.
     ///
     /// # Errors
-    /// [`Kind::Timeout`], [`Kind::Unsupported`] when this kernel does not know it, [`Kind::Unavailable`] when the connection is gone, else what
-    /// the kernel said.
-    pub async fn tell(&self, notification: Notification, deadline: Duration) -> Result<Told> {
+    /// - [`Kind::Timeout`] if the time runs out.
+    /// - [`Kind::Unsupported`] if the kernel does not support the notification.
+    /// - [`Kind::Unavailable`] if the connection is gone.
+    /// - Any other error from the kernel.
+    pub async fn notify(&self, notification: Notification, timeout: Duration) -> Result<NotifyOutcome> {
         self.check(&notification)?;
         let (done, outcome) = oneshot::channel();
         let queue = self.queue()?;
-        let told = async {
+        let sent = async {
             let gone = || Error::new(Kind::Unavailable, "the kernel notifier has stopped");
             queue.send(Job { notification, done: Some(done) }).await.map_err(|_| gone())?;
             outcome.await.map_err(|_| gone())?
         };
         let late = |_| Error::new(Kind::Timeout, "the kernel did not act on a notification in time");
         let relieved = async {
-            let mut told = std::pin::pin!(told);
+            let mut sent = std::pin::pin!(sent);
             loop {
-                match tokio::time::timeout(HELD_UP_AFTER, &mut told).await {
-                    Ok(told) => return told,
-                    Err(_) => self.relieve(),
+                match tokio::time::timeout(BLOCKED_AFTER, &mut sent).await {
+                    Ok(sent) => return sent,
+                    Err(_) => self.add_thread_if_blocked(),
                 }
             }
         };
-        tokio::time::timeout(deadline, relieved).await.map_err(late)?
+        tokio::time::timeout(timeout, relieved).await.map_err(late)?
     }
 
     fn queue(&self) -> Result<&mpsc::Sender<Job>> {
@@ -239,79 +251,80 @@ impl Notifier {
     }
 }
 
-/// The [`Notifier`] of a mount, for one of its sources: nodes are named by their numbers there.
+/// A mount's [`Notifier`] as seen by one of its sources. It accepts that source's own node numbers.
 pub struct SourceNotifier {
     session: Arc<Session>,
     space: NodeSpace,
 }
 
 impl SourceNotifier {
-    /// That of the source whose nodes have this space.
+    /// Creates a notifier for the source whose nodes are in `space`.
     pub fn new(session: Arc<Session>, space: NodeSpace) -> SourceNotifier {
         SourceNotifier { session, space }
     }
 
-    /// As [`Notifier::has_expire_only`].
+    /// See [`Notifier::has_expire_only`].
     pub fn has_expire_only(&self) -> bool {
         self.session.notifier().has_expire_only()
     }
 
-    /// As [`Notifier::holds`].
+    /// Returns whether the kernel has this node in its inode cache.
     ///
     /// # Errors
-    /// Those of [`Notifier::holds`].
+    /// See [`Notifier::holds`].
     pub fn holds(&self, node: u64) -> Result<bool> {
         self.session.notifier().holds(self.space.node(node))
     }
 
-    /// As [`Notifier::try_tell`].
+    /// Queues a notification without waiting.
     ///
     /// # Errors
-    /// Those of [`Notifier::try_tell`].
-    pub fn try_tell(&self, notification: Notification) -> Result<()> {
-        self.session.notifier().try_tell(notification.within(self.space))
+    /// See [`Notifier::try_notify`].
+    pub fn try_notify(&self, notification: Notification) -> Result<()> {
+        self.session.notifier().try_notify(notification.within(self.space))
     }
 
-    /// As [`Notifier::tell`].
+    /// Queues a notification and waits for the kernel to apply it.
     ///
     /// # Errors
-    /// Those of [`Notifier::tell`].
-    pub async fn tell(&self, notification: Notification, deadline: Duration) -> Result<Told> {
-        self.session.notifier().tell(notification.within(self.space), deadline).await
+    /// See [`Notifier::notify`].
+    pub async fn notify(&self, notification: Notification, timeout: Duration) -> Result<NotifyOutcome> {
+        self.session.notifier().notify(notification.within(self.space), timeout).await
     }
 }
 
 impl Drop for Notifier {
     fn drop(&mut self) {
         (self.queue, self.running) = (None, None);
-        // Nobody sends anything: it ends with the last thread.
-        if self.stopped.lock().recv_timeout(STOP_PATIENCE) == Err(RecvTimeoutError::Timeout) {
-            tracing::warn!("a kernel notification still waits for a lock while its session is closed");
+        // Nothing is ever sent on this channel. It disconnects when the last thread exits.
+        if self.stopped.lock().recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+            tracing::warn!("a kernel notification is still waiting for a lock while its session closes");
         }
     }
 }
 
-impl Sending {
-    /// Sends what is asked for, until nothing is any more, or another thread has taken over while this one was held up.
+impl SenderPool {
+    /// Sends queued notifications. Returns when the queue is closed, or when another thread took
+    /// over while this one was blocked.
     fn run(&self) {
         loop {
-            self.free.fetch_add(1, SeqCst);
+            self.idle.fetch_add(1, SeqCst);
             let job = self.queue.lock().blocking_recv();
-            self.free.fetch_sub(1, SeqCst);
+            self.idle.fetch_sub(1, SeqCst);
             let Some(job) = job else { return };
-            self.carry_out(job);
-            if self.free.load(SeqCst) > 0 {
+            self.execute(job);
+            if self.idle.load(SeqCst) > 0 {
                 return;
             }
         }
     }
 
-    fn carry_out(&self, job: Job) {
-        let told = told(&job.notification, send(&self.conn, &job.notification));
+    fn execute(&self, job: Job) {
+        let result = to_outcome(&job.notification, send(&self.conn, &job.notification));
         match job.done {
-            // A waiter that gave up has reported its timeout itself.
-            Some(done) => drop(done.send(told)),
-            None => match told {
+            // If the caller has stopped waiting, it has already reported a timeout.
+            Some(done) => drop(done.send(result)),
+            None => match result {
                 Err(e) if !e.is(Kind::Unavailable) => tracing::error!(error = %e, "the kernel refused a notification"),
                 _ => {}
             },
@@ -319,10 +332,10 @@ impl Sending {
     }
 }
 
-fn told(n: &Notification, sent: io::Result<()>) -> Result<Told> {
+fn to_outcome(n: &Notification, sent: io::Result<()>) -> Result<NotifyOutcome> {
     match sent {
-        Ok(()) => Ok(Told::Done),
-        Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(Told::Unknown),
+        Ok(()) => Ok(NotifyOutcome::Done),
+        Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(NotifyOutcome::Unknown),
         Err(e) if is_gone(&e) => Err(Error::new(Kind::Unavailable, "the FUSE connection is gone").caused_by(e)),
         Err(e) => Err(Error::from(e).with("notification", kind_name(n))),
     }
@@ -338,7 +351,7 @@ fn kind_name(n: &Notification) -> &'static str {
 }
 
 fn send(conn: &Conn, n: &Notification) -> io::Result<()> {
-    let mut head = Fixed::new();
+    let mut head = StackBuf::new();
     let ids: Vec<u8>;
     let length = |b: &Bytes| u32::try_from(b.len()).map_err(|_| io::Error::from_raw_os_error(libc::E2BIG));
     let (code, tail): (i32, &[IoSlice<'_>]) = match n {

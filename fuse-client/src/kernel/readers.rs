@@ -1,10 +1,14 @@
-//! The threads that read requests: starting `fuser`'s loop, and stopping it at a request boundary, which `fuser` has no call for.
+//! Starts the `fuser` threads that read a session's requests, and stops them between two requests,
+//! which `fuser` itself cannot do.
 //!
-//! How to stop. The loop reads from an fd number that `fuser` owns. We put another file under that number with `dup3`: one that cannot be
-//! read. From then on a thread that comes back for the next request gets EBADF and ends; a thread that is blocked in `read` on the
-//! old file is woken by a signal, gets EINTR, reads again, and ends as well. No request is lost on the way: a read that was interrupted took
-//! none, and one that took a request executes it (or leaves it alone, when the session drains). Answers do not go through this
-//! fd, so requests under way are not disturbed.
+//! The threads read from a descriptor that `fuser` owns. To stop them, `dup3` replaces the file
+//! behind that descriptor with a write-only one. A thread that then reads its next request gets
+//! EBADF and exits. A thread that is still blocked on the old file is woken by a signal, retries
+//! the read, and exits in the same way.
+//!
+//! No request is lost. An interrupted read consumes nothing, and a request that was already read is
+//! either executed or, if the session is draining, left for the kernel to resend. Replies use a
+//! different descriptor, so in-flight requests are unaffected.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
@@ -17,27 +21,28 @@ use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction
 
 use super::adapter::Adapter;
 
-/// Ignored by default and used by nobody else here, so a stray one does no harm.
+/// The signal that wakes blocked threads. It is ignored by default and otherwise unused, so a stray
+/// one is harmless.
 const WAKE: Signal = Signal::SIGURG;
 
-/// First part of the names `fuser` gives its threads.
+/// The prefix of the names of `fuser`'s threads.
 const THREAD_NAME: &[u8] = b"fuser-";
 
-/// A running loop.
+/// The running request threads of a session.
 pub(super) struct Readers {
-    /// The number `fuser` reads from.
+    /// The descriptor from which `fuser` reads.
     number: RawFd,
-    /// Keeps `fuser` from closing that number, so that it cannot come to mean another file while we may still replace it.
+    /// Keeps that descriptor open, so that its number is not reused before `stop` replaces it.
     _keep: fuser::Notifier,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Readers {
-    /// Starts the threads of a session whose handshake is done. `ended` is called on the session's thread with `fuser`'s verdict, also after a
-    /// stop.
+    /// Starts the threads of a session that has completed its handshake. When they exit for any
+    /// reason, `ended` is called on the session's thread with `fuser`'s result.
     ///
     /// # Errors
-    /// When a thread cannot be made.
+    /// Fails if the thread cannot be spawned or the signal handler cannot be installed.
     pub(super) fn start(
         session: fuser::Session<Adapter>,
         ended: impl FnOnce(io::Result<()>) + Send + 'static,
@@ -51,25 +56,26 @@ impl Readers {
         Ok(Readers { number, _keep: keep, thread: Some(thread) })
     }
 
-    /// Lets no thread take another request, and waits until all have ended; false when `patience` ran out, because some operation blocks
-    /// its thread. Such a thread ends after that operation.
+    /// Stops the threads from reading further requests and waits for them to exit. Returns `false`
+    /// if an operation still blocks a thread after `timeout`. That thread exits when the operation
+    /// returns.
     ///
     /// # Errors
-    /// When the fd cannot be replaced; then nothing has changed.
-    pub(super) fn stop(&mut self, patience: Duration) -> Result<bool> {
+    /// Fails if the descriptor cannot be replaced. The threads then keep running.
+    pub(super) fn stop(&mut self, timeout: Duration) -> Result<bool> {
         let Some(thread) = self.thread.take() else { return Ok(true) };
-        if let Err(e) = put_under(&unreadable()?, self.number) {
+        if let Err(e) = replace_fd(&unreadable()?, self.number) {
             self.thread = Some(thread);
             return Err(e);
         }
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let mut pause = Duration::from_micros(100);
         while !thread.is_finished() {
             if Instant::now() >= deadline {
                 return Ok(false);
             }
             wake_threads();
-            // Waiting for threads that are on their way out; `JoinHandle` has no timed join.
+            // Poll, because `JoinHandle` cannot join with a timeout.
             std::thread::sleep(pause);
             pause = (pause * 2).min(Duration::from_millis(5));
         }
@@ -81,42 +87,46 @@ impl Readers {
     }
 }
 
-/// A file that can be written (what is written vanishes) and not read.
+/// Opens a file that discards writes and fails reads.
 fn unreadable() -> Result<OwnedFd> {
     let null = std::fs::OpenOptions::new().write(true).open("/dev/null");
     null.map(OwnedFd::from).map_err(|e| Error::from(e).with("path", "/dev/null"))
 }
 
-/// Puts `file` under the fd number `number`.
-pub(super) fn put_under(file: &OwnedFd, number: RawFd) -> Result<()> {
-    // SAFETY: both are open fds; the one that is replaced belongs to a `fuser` session that we keep alive, and all its users
-    // expect the file under it to change (see the module's text).
+/// Makes the descriptor `number` refer to `file`.
+pub(super) fn replace_fd(file: &OwnedFd, number: RawFd) -> Result<()> {
+    // SAFETY: Both descriptors are open. The replaced one belongs to a `fuser` session that the
+    // caller keeps alive, and all its users tolerate the change (see the module docs).
     if unsafe { libc::dup3(file.as_raw_fd(), number, libc::O_CLOEXEC) } < 0 {
         return Err(Error::new(Kind::Io, "the session's fd cannot be replaced").caused_by(io::Error::last_os_error()));
     }
     Ok(())
 }
 
-/// A handler that does nothing: only a signal with a handler interrupts a blocked read.
+/// Installs an empty handler, because an ignored signal does not interrupt a blocked read.
 fn install_wake_handler() -> Result<()> {
     extern "C" fn nothing(_: libc::c_int) {}
     static INSTALLED: OnceLock<std::result::Result<(), nix::Error>> = OnceLock::new();
     let installed = INSTALLED.get_or_init(|| {
         let action = SigAction::new(SigHandler::Handler(nothing), SaFlags::empty(), SigSet::empty());
-        // SAFETY: the handler touches nothing, so it may run at any point of any thread.
+        // SAFETY: The handler does nothing, so it is async-signal-safe.
         unsafe { sigaction(WAKE, &action) }.map(drop)
     });
-    installed.map_err(|e| Error::new(Kind::Io, "no signal handler for waking threads").caused_by(io::Error::from(e)))
+    installed.map_err(|e| {
+        Error::new(Kind::Io, "cannot install the signal handler that wakes request threads")
+            .caused_by(io::Error::from(e))
+    })
 }
 
-/// Signals every request thread of this process; those of other sessions read again and notice nothing.
+/// Signals every request thread in this process. Threads of other sessions simply retry their read.
 fn wake_threads() {
     let Ok(tasks) = std::fs::read_dir("/proc/self/task") else { return };
     for task in tasks.flatten() {
         let is_reader = std::fs::read(task.path().join("comm")).is_ok_and(|name| name.starts_with(THREAD_NAME));
         let tid = task.file_name().to_str().and_then(|t| t.parse::<libc::pid_t>().ok());
         if let (true, Some(tid)) = (is_reader, tid) {
-            // SAFETY: plain system call with integers; a thread that is gone is an error we do not need.
+            // SAFETY: The system call takes only integers. It fails harmlessly if the thread has
+            // exited.
             unsafe { libc::syscall(libc::SYS_tgkill, std::process::id() as libc::pid_t, tid, WAKE as libc::c_int) };
         }
     }

@@ -1,5 +1,9 @@
-//! Answers. Each is given exactly once, from any thread. Dropping one unanswered is a bug of the file system: the application gets EIO and
-//! the log an ERROR line; while the session drains it is no bug but the way to leave the request to the successor.
+//! The objects through which the file system replies to FUSE requests. Each is used exactly once,
+//! from any thread.
+//!
+//! Dropping a reply without using it is normally a bug, so it logs an error and sends EIO. The
+//! exception is a session that is draining before a new mount process (the successor) takes over.
+//! The request then stays unanswered, and the kernel resends it to the successor.
 
 use std::io::IoSlice;
 use std::marker::PhantomData;
@@ -10,73 +14,77 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::conn::Conn;
-use super::encode::{self, DIRENT_BYTES, ENTRY_BYTES, Fixed};
-use super::metrics::Op;
-use super::outcomes::Done;
+use super::duplicates::RecordedReply;
+use super::encode::{self, DIRENT_BYTES, ENTRY_BYTES, StackBuf};
+use super::metrics::FuseOp;
 use super::types::{
     AttrOut, CreateOut, EntryOut, Errno, LockOut, LseekOut, NodeSpace, OpenOut, PollOut, StatfsOut, WriteOut,
 };
 
-/// The kernel's mark on a request that it sends a second time.
+/// The bit that the kernel sets in the id of a resent request.
 pub(super) const RESENT: u64 = 1 << 63;
 
-/// One taken request, not yet answered.
-pub(super) struct Slot {
+/// A request that has been read but not answered yet. Every reply type wraps one.
+pub(super) struct PendingRequest {
     conn: Arc<Conn>,
     unique: u64,
-    op: Op,
-    /// Of the nodes in the answer.
+    op: FuseOp,
+    /// The source to which the node numbers in the reply belong.
     space: NodeSpace,
     taken_at: Instant,
     answered: bool,
 }
 
-impl Slot {
-    /// Takes responsibility for request `unique` (as the kernel sent it, with the resend mark).
-    pub(super) fn new(conn: Arc<Conn>, unique: u64, op: Op) -> Slot {
-        conn.taken();
-        if let Some(outcomes) = &conn.outcomes {
-            outcomes.taken(unique & !RESENT);
+impl PendingRequest {
+    /// Takes responsibility for a request. `unique` is its raw id, including the `RESENT` bit.
+    pub(super) fn new(conn: Arc<Conn>, unique: u64, op: FuseOp) -> PendingRequest {
+        conn.request_started();
+        if let Some(duplicates) = &conn.duplicates {
+            duplicates.record_received(unique & !RESENT);
         }
-        Slot { conn, unique, op, space: NodeSpace::default(), taken_at: Instant::now(), answered: false }
+        PendingRequest { conn, unique, op, space: NodeSpace::default(), taken_at: Instant::now(), answered: false }
     }
 
     fn send(&mut self, error: Option<Errno>, payload: &[IoSlice<'_>]) {
         self.answered = true;
-        // A non-positive errno would be read as success or be refused, and then the caller would wait forever.
+        // The kernel would treat an out-of-range errno as success, or reject it and leave the
+        // caller waiting forever.
         let errno = error.map(|e| if (1..=511).contains(&e.0) { e } else { Errno::EIO });
-        let written_down = self.conn.outcomes.as_ref().filter(|_| self.op.may_be_once());
-        if let Some(outcomes) = written_down {
-            outcomes.finish(self.unique & !RESENT, errno.map_or(0, |e| e.0), payload);
+        let cache = self.conn.duplicates.as_ref().filter(|_| self.op.may_be_non_idempotent());
+        if let Some(duplicates) = cache {
+            duplicates.finish(self.unique & !RESENT, errno.map_or(0, |e| e.0), payload);
         }
-        let sent = self.conn.answer(self.unique, errno.map_or(0, |e| e.0), payload);
+        let sent = self.conn.reply(self.unique, errno.map_or(0, |e| e.0), payload);
         if let Err(e) = sent {
-            tracing::error!(op = self.op.name(), error = %e, "the kernel refused an answer; the caller gets EIO");
-            if let Err(e) = self.conn.answer(self.unique, libc::EIO, &[]) {
+            tracing::error!(op = self.op.name(), error = %e, "the kernel refused a reply; the caller gets EIO");
+            if let Err(e) = self.conn.reply(self.unique, libc::EIO, &[]) {
                 tracing::error!(op = self.op.name(), error = %e, "the kernel refused EIO as well; the caller hangs");
             }
         }
-        // Nobody was told once the connection is left to a successor: that finds it.
-        if let Some(outcomes) = self.conn.outcomes.as_ref().filter(|o| !self.conn.is_closed() && o.knows(self.op)) {
-            outcomes.answered(self.unique & !RESENT);
+        // A closed connection has not sent the reply, so keep its record for the successor.
+        if let Some(duplicates) =
+            self.conn.duplicates.as_ref().filter(|o| !self.conn.is_closed() && o.may_track(self.op))
+        {
+            duplicates.release(self.unique & !RESENT);
         }
-        self.conn.metrics.answered(self.op, self.taken_at, errno);
+        self.conn.metrics.record_reply(self.op, self.taken_at, errno);
     }
 
-    /// If the predecessor had an answer, gives it.
-    pub(super) fn answered_before(self) -> Option<Slot> {
-        let Some(outcomes) = &self.conn.outcomes else { return Some(self) };
-        outcomes.resent().taken.fetch_add(1, Relaxed);
-        match outcomes.take(self.unique & !RESENT) {
-            Some(Done { errno: 0, payload }) => self.bytes(&payload),
-            Some(Done { errno, .. }) => self.error(Errno(errno)),
+    /// Sends the reply that the previous process recorded for this resent request. If there is
+    /// none, returns the request so that it can be executed.
+    pub(super) fn replay_recorded_reply(self) -> Option<PendingRequest> {
+        let Some(duplicates) = &self.conn.duplicates else { return Some(self) };
+        duplicates.resent().taken.fetch_add(1, Relaxed);
+        match duplicates.take(self.unique & !RESENT) {
+            Some(RecordedReply { errno: 0, payload }) => self.bytes(&payload),
+            Some(RecordedReply { errno, .. }) => self.error(Errno(errno)),
             None => return Some(self),
         }
         None
     }
 
-    fn fixed(mut self, fill: impl FnOnce(&mut Fixed)) {
-        let mut out = Fixed::new();
+    fn fixed(mut self, fill: impl FnOnce(&mut StackBuf)) {
+        let mut out = StackBuf::new();
         fill(&mut out);
         self.send(None, &[IoSlice::new(out.as_slice())]);
     }
@@ -90,19 +98,19 @@ impl Slot {
     }
 }
 
-/// A reply that can be handed to one of several sources.
-pub trait Within: Sized {
-    /// The same reply. The answer names nodes by their numbers in `space`.
+/// A reply that a mount with several sources can route to one of them.
+pub trait RoutableReply: Sized {
+    /// Makes the reply interpret node numbers as belonging to `space`.
     #[must_use]
     fn within(self, space: NodeSpace) -> Self;
 
-    /// Refuses.
+    /// Replies with an error.
     fn refuse(self, errno: Errno);
 }
 
 macro_rules! within {
     ($([$($of:tt)*] $reply:ty;)+) => {$(
-        impl$($of)* Within for $reply {
+        impl$($of)* RoutableReply for $reply {
             fn within(mut self, space: NodeSpace) -> Self {
                 self.slot.space = space;
                 self
@@ -122,58 +130,58 @@ within! {
     [] DirReply;
 }
 
-impl Drop for Slot {
+impl Drop for PendingRequest {
     fn drop(&mut self) {
         if !self.answered && self.conn.serving() {
             tracing::error!(
                 op = self.op.name(),
                 unique = self.unique,
-                "request dropped without an answer; the caller gets EIO"
+                "request dropped without a reply; the caller gets EIO"
             );
             self.send(Some(Errno::EIO), &[]);
         }
-        self.conn.done();
+        self.conn.request_finished();
     }
 }
 
-/// The answer to a request whose success is a `T`.
+/// The reply to a request that returns a `T` on success.
 pub struct Reply<T> {
-    slot: Slot,
-    answer: PhantomData<fn(T)>,
+    slot: PendingRequest,
+    payload: PhantomData<fn(T)>,
 }
 
 impl<T> Reply<T> {
-    pub(super) fn new(slot: Slot) -> Reply<T> {
-        Reply { slot, answer: PhantomData }
+    pub(super) fn new(slot: PendingRequest) -> Reply<T> {
+        Reply { slot, payload: PhantomData }
     }
 
-    /// Refuses.
+    /// Replies with an error.
     pub fn error(self, errno: Errno) {
         self.slot.error(errno);
     }
 }
 
-/// What a [`Reply`] can succeed with.
-pub trait Answer: sealed::Send + Sized {}
+/// A value that a [`Reply`] can carry.
+pub trait ReplyPayload: sealed::Send + Sized {}
 
 mod sealed {
-    use super::Slot;
+    use super::PendingRequest;
 
-    /// Only this room knows how an answer is written.
+    /// Encodes and sends a payload. The trait is sealed to keep the wire format private.
     pub trait Send {
         #[doc(hidden)]
         #[allow(private_interfaces)]
-        fn send(self, slot: Slot);
+        fn send(self, slot: PendingRequest);
     }
 }
 
-impl<T: Answer> Reply<T> {
-    /// Succeeds.
+impl<T: ReplyPayload> Reply<T> {
+    /// Replies with `value`.
     pub fn ok(self, value: T) {
         value.send(self.slot);
     }
 
-    /// Succeeds or refuses.
+    /// Replies with the value or the error in `outcome`.
     pub fn end(self, outcome: Result<T, Errno>) {
         match outcome {
             Ok(value) => self.ok(value),
@@ -184,10 +192,10 @@ impl<T: Answer> Reply<T> {
 
 macro_rules! fixed_answers {
     ($($type:ty => |$out:ident, $value:ident, $space:pat_param| $encode:expr;)+) => {$(
-        impl Answer for $type {}
+        impl ReplyPayload for $type {}
         #[allow(private_interfaces)]
         impl sealed::Send for $type {
-            fn send(self, slot: Slot) {
+            fn send(self, slot: PendingRequest) {
                 let ($value, $space) = (self, slot.space);
                 slot.fixed(|$out| $encode);
             }
@@ -207,40 +215,41 @@ fixed_answers! {
     WriteOut => |out, v, _| encode::write(out, v);
 }
 
-impl Answer for () {}
+impl ReplyPayload for () {}
 #[allow(private_interfaces)]
 impl sealed::Send for () {
-    fn send(self, mut slot: Slot) {
+    fn send(self, mut slot: PendingRequest) {
         slot.send(None, &[]);
     }
 }
 
-impl Answer for Bytes {}
+impl ReplyPayload for Bytes {}
 #[allow(private_interfaces)]
 impl sealed::Send for Bytes {
-    fn send(self, slot: Slot) {
+    fn send(self, slot: PendingRequest) {
         slot.bytes(&self);
     }
 }
 
-/// The answer to READ.
+/// The reply to READ.
 pub struct ReadReply {
-    slot: Slot,
+    slot: PendingRequest,
     size: usize,
 }
 
 impl ReadReply {
-    pub(super) fn new(slot: Slot, size: u32) -> ReadReply {
+    pub(super) fn new(slot: PendingRequest, size: u32) -> ReadReply {
         ReadReply { slot, size: size as usize }
     }
 
-    /// Succeeds with one piece; what is longer than asked for is cut off, shorter means end of file.
+    /// Replies with `data`, truncated to the requested size. A shorter reply indicates the end of
+    /// the file.
     pub fn bytes(self, data: &[u8]) {
         self.slot.conn.metrics.read_bytes(data.len().min(self.size));
         self.slot.bytes(&data[..data.len().min(self.size)]);
     }
 
-    /// Succeeds with several pieces in order: they go to the kernel in one `writev`, without a copy here. Cut off like [`ReadReply::bytes`].
+    /// Like [`ReadReply::bytes`], but sends several slices in one `writev` without copying them.
     pub fn slices(mut self, data: &[Bytes]) {
         let mut left = self.size;
         let mut payload = Vec::with_capacity(data.len());
@@ -256,24 +265,25 @@ impl ReadReply {
         self.slot.send(None, &payload);
     }
 
-    /// Refuses.
+    /// Replies with an error.
     pub fn error(self, errno: Errno) {
         self.slot.error(errno);
     }
 }
 
-/// The answer to GETXATTR and LISTXATTR.
+/// The reply to GETXATTR and LISTXATTR.
 pub struct XattrReply {
-    slot: Slot,
+    slot: PendingRequest,
     size: u32,
 }
 
 impl XattrReply {
-    pub(super) fn new(slot: Slot, size: u32) -> XattrReply {
+    pub(super) fn new(slot: PendingRequest, size: u32) -> XattrReply {
         XattrReply { slot, size }
     }
 
-    /// Succeeds: the value, or its length when the caller only asked how much room it needs, or ERANGE when it gave too little.
+    /// Replies with `value`. Sends only its length if the caller queried the size, and ERANGE if
+    /// the caller's buffer is too small.
     pub fn value(self, value: &[u8]) {
         match u32::try_from(value.len()) {
             Ok(len) if self.size == 0 => self.slot.fixed(|out| encode::xattr_size(out, len)),
@@ -282,41 +292,44 @@ impl XattrReply {
         }
     }
 
-    /// Refuses.
+    /// Replies with an error.
     pub fn error(self, errno: Errno) {
-        // After ENOSYS the kernel would not ask the other sources of the mount either.
+        // ENOSYS would disable the operation for all other sources of the mount as well.
         let is_one_of_several = self.slot.space != NodeSpace::default();
         self.slot.error(if errno == Errno::ENOSYS && is_one_of_several { Errno::EOPNOTSUPP } else { errno });
     }
 }
 
-/// The answer to READDIR and READDIRPLUS: a page that takes entries until it is full.
+/// The reply to READDIR and READDIRPLUS. It collects one page of entries.
 pub struct DirReply {
-    slot: Slot,
+    slot: PendingRequest,
     page: Vec<u8>,
     size: usize,
     plus: bool,
 }
 
 impl DirReply {
-    pub(super) fn new(slot: Slot, size: usize, plus: bool) -> DirReply {
+    pub(super) fn new(slot: PendingRequest, size: usize, plus: bool) -> DirReply {
         DirReply { slot, page: Vec::with_capacity(size.min(64 << 10)), size, plus }
     }
 
-    /// Do entries carry attributes and count as look-ups?
+    /// Returns whether this is READDIRPLUS, whose entries carry attributes and count as lookups.
     pub fn plus(&self) -> bool {
         self.plus
     }
 
-    /// Is there room for an entry with this name? Ask before counting a look-up.
+    /// Returns whether an entry with this name fits in the page. Check this before counting a
+    /// lookup.
     pub fn fits(&self, name: &[u8]) -> bool {
         let head = if self.plus { ENTRY_BYTES + DIRENT_BYTES } else { DIRENT_BYTES };
         self.page.len() + (head + name.len()).next_multiple_of(8) <= self.size
     }
 
-    /// Adds an entry; false (and nothing added) when the page is full. `next_offset` is where the next page starts if this is the last
-    /// entry of this one. Without [`DirReply::plus`] only the number and the type of `entry.attr` are used. `.` and `..` are sent
-    /// without a node, as the kernel wants it, so they never count as look-ups.
+    /// Adds an entry, or returns `false` if the page is full. `next_offset` is the offset at which
+    /// a listing resumes after this entry.
+    ///
+    /// Without [`DirReply::plus`], only the inode number and file type in `entry.attr` are used.
+    /// The kernel expects `.` and `..` without a node id, so they never count as lookups.
     pub fn add(&mut self, name: &[u8], next_offset: u64, entry: &EntryOut) -> bool {
         if !self.fits(name) {
             return false;
@@ -329,12 +342,12 @@ impl DirReply {
         true
     }
 
-    /// Sends the page; an empty one is the end of the directory.
+    /// Sends the page. An empty page marks the end of the directory.
     pub fn finish(self) {
         self.slot.bytes(&self.page);
     }
 
-    /// Refuses; entries added so far are not sent.
+    /// Replies with an error and discards the entries added so far.
     pub fn error(self, errno: Errno) {
         self.slot.error(errno);
     }

@@ -1,8 +1,13 @@
-//! A FUSE session: one connection, a set of threads that read its requests, one file system that answers them.
+//! A FUSE session, which ties together a connection, the threads that read its requests, and the
+//! file system that answers them.
 //!
-//! All threads share one fd and it is never cloned: requests taken through a cloned fd that dies with its process fail, those taken through
-//! one that somebody else still holds are resent. Life of a session: [`Session::start`] (new mount) or [`super::adopt`] (running mount) →
-//! serving → [`Session::drain`] → the successor serves.
+//! The mount process creates a session with [`Session::start`] for a new mount, or with
+//! [`super::adopt`] for a running one. It calls [`Session::drain`] before it hands the mount over
+//! to another process (the successor).
+//!
+//! All threads share one open /dev/fuse file, which must never be cloned with `FUSE_DEV_IOC_CLONE`.
+//! A clone would close when the process dies, which fails the requests read through it. The
+//! supervisor keeps the original open, so its requests can be resent.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -20,45 +25,51 @@ use super::adapter::Adapter;
 use super::conn::Conn;
 use super::init::{InitRecord, InitRequest};
 use super::notify::Notifier;
-use super::outside::Outside;
 use super::readers::Readers;
+use super::relay::NotifyRelay;
 use super::types::Negotiated;
 
-/// How long the kernel may take to send INIT after the mount, milliseconds.
-const INIT_DEADLINE_MS: u16 = 10_000;
+/// How long the kernel may take to send INIT after mounting.
+const INIT_TIMEOUT_MS: u16 = 10_000;
 
-/// How a session talks to the kernel.
+/// The settings of a FUSE session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionConfig {
-    /// Threads that take requests; they hand work on and do not wait for it, so a few are enough.
+    /// The number of threads that read requests. A few are enough, because they only dispatch work.
     pub threads: usize,
-    /// Largest READ and WRITE, bytes; the kernel caps it at `fs.fuse.max_pages_limit` pages (1 MiB by default).
+    /// The maximum size of a READ or WRITE. The kernel caps it at `fs.fuse.max_pages_limit` pages
+    /// (1 MiB by default).
     pub max_request_bytes: u32,
-    /// Read-ahead asked for at INIT, bytes; the kernel offers 128 KiB. More goes through [`SessionConfig::bdi_read_ahead_kb`].
+    /// The read-ahead size to request at INIT. The kernel offers only 128 KiB, so use
+    /// [`SessionConfig::bdi_read_ahead_kb`] for more.
     pub max_readahead_bytes: u32,
-    /// Read-ahead of the mount, KiB, set through `/sys/class/bdi` after the mount. `None` leaves it alone; it is never lowered.
+    /// If set, the mount's read-ahead is raised to this many KiB through `/sys/class/bdi` after
+    /// mounting. It is never lowered.
     pub bdi_read_ahead_kb: Option<u32>,
-    /// Background requests (read-ahead) in flight.
+    /// The maximum number of background requests, such as read-ahead, in flight.
     pub max_background: u16,
-    /// From how many on the kernel calls the mount congested; `None`: three quarters of `max_background`.
+    /// The number of background requests at which the kernel considers the mount congested.
+    /// Defaults to three quarters of `max_background`.
     pub congestion_threshold: Option<u16>,
-    /// Attributes come with the names of every directory page.
+    /// Whether every directory page includes the attributes of its entries.
     pub readdirplus: bool,
-    /// The file system answers OPEN with ENOSYS (read-only mounts).
+    /// Whether the file system answers OPEN with ENOSYS, as read-only mounts do.
     pub no_open: bool,
-    /// The file system answers OPENDIR with ENOSYS.
+    /// Whether the file system answers OPENDIR with ENOSYS.
     pub no_opendir: bool,
-    /// The file system answers for advisory locks; else the kernel does, for the processes of this node.
+    /// Whether the file system handles advisory locks. If not, the kernel enforces them on this
+    /// host only.
     pub locks: bool,
-    /// The mount has `default_permissions`: the kernel checks modes and owners, and may then map owners for containers.
+    /// Whether the mount has `default_permissions`. The kernel then checks permissions itself and
+    /// allows idmapped mounts for containers.
     pub default_permissions: bool,
-    /// Set when the mount was made outside of this container. The processes that use it cannot be
-    /// looked up in `/proc` then: the kernel gives their numbers in the pid namespace of that
-    /// process.
-    pub outside: Option<Outside>,
-    /// RESEND is asked for. Without it, as on kernels before Linux 6.9, a successor ends what was taken and not answered.
+    /// The relay for notifications, if a process outside this container created the mount. Requests
+    /// then carry pids from that process's namespace, so callers cannot be looked up in `/proc`.
+    pub relay: Option<NotifyRelay>,
+    /// Whether to use RESEND. Without it, as before Linux 6.9, a successor fails the unfinished
+    /// requests instead of repeating them.
     pub resend: bool,
-    /// Notifications waiting for the kernel before new ones are refused.
+    /// The capacity of the notification queue.
     pub notify_queue: usize,
 }
 
@@ -76,32 +87,34 @@ impl Default for SessionConfig {
             no_opendir: false,
             locks: false,
             default_permissions: false,
-            outside: None,
+            relay: None,
             resend: true,
             notify_queue: 1024,
         }
     }
 }
 
-/// Why a session ended by itself.
+/// The reason why a session ended without being drained or dropped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ended {
-    /// The mount is gone: unmounted or aborted, here or by somebody else.
+    /// The mount was unmounted or aborted, by this process or another.
     Unmounted,
     /// The request threads failed.
     Failed(String),
 }
 
-/// What [`Session::drain`] left behind.
+/// The result of [`Session::drain`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Drained {
-    /// Requests that were taken and not answered in time; the successor gets them by RESEND.
+    /// The number of requests that were not answered in time. The kernel resends them to the
+    /// successor.
     pub left: u64,
-    /// How long it took.
+    /// How long the drain took.
     pub took: Duration,
 }
 
-/// A served connection. Dropping it stops its threads and closes its fd: if nobody else holds the connection, the kernel aborts it.
+/// A running FUSE session. Dropping it stops its threads and closes its descriptor. The kernel then
+/// aborts the connection unless another process has it open.
 pub struct Session {
     conn: Arc<Conn>,
     record: InitRecord,
@@ -113,19 +126,20 @@ pub struct Session {
 }
 
 impl Session {
-    /// Serves a new mount: `fd` is the /dev/fuse fd it was mounted with. Waits for INIT.
+    /// Waits for INIT and starts serving a new mount. `fd` is the mount's /dev/fuse descriptor.
     ///
     /// # Errors
-    /// [`Kind::Timeout`] when no INIT comes, [`Kind::Unsupported`] for a protocol nobody speaks, else what the system said.
+    /// Returns [`Kind::Timeout`] if INIT does not arrive, [`Kind::Unsupported`] if the handshake
+    /// fails, or the error of a failed system call.
     pub fn start(fs: Arc<dyn FileSystem>, fd: OwnedFd, config: &SessionConfig) -> Result<Session> {
         wait_readable(fd.as_fd())?;
         let for_fuser = fd.try_clone().map_err(Error::from)?;
-        let conn = Arc::new(Conn::new(fd, fs.outcomes(), config.outside.clone()));
+        let conn = Arc::new(Conn::new(fd, fs.duplicates(), config.relay.clone()));
         let (session, record) = handshake(&fs, &conn, config, for_fuser)?;
         Self::serve(fs, conn, config, record, false, session)
     }
 
-    /// The common end of starting and adopting: `fuser` has had its handshake.
+    /// Starts serving a new or adopted connection once `fuser` has completed its handshake.
     pub(super) fn serve(
         fs: Arc<dyn FileSystem>,
         conn: Arc<Conn>,
@@ -134,8 +148,8 @@ impl Session {
         adopted: bool,
         session: fuser::Session<Adapter>,
     ) -> Result<Session> {
-        if let Some(outcomes) = conn.outcomes.as_ref().filter(|_| !record.has_resend()) {
-            outcomes.note_all();
+        if let Some(duplicates) = conn.duplicates.as_ref().filter(|_| !record.has_resend()) {
+            duplicates.record_all();
         }
         let notifier = Notifier::start(conn.clone(), &record, config.notify_queue)?;
         fs.init(&record.negotiated(adopted));
@@ -169,66 +183,71 @@ impl Session {
         Ok(())
     }
 
-    /// What kernel and session agreed on.
+    /// Returns the features and limits negotiated with the kernel.
     pub fn negotiated(&self) -> Negotiated {
         self.record.negotiated(self.adopted)
     }
 
-    /// The agreement as a successor needs it.
+    /// Returns the result of the handshake in the form that a successor needs.
     pub fn init_record(&self) -> &InitRecord {
         &self.record
     }
 
-    /// The connection, to be passed to a successor or a supervisor. Keep it close-on-exec.
+    /// Returns the connection's descriptor for a successor or supervisor. Copies must be
+    /// close-on-exec.
     pub fn fd(&self) -> BorrowedFd<'_> {
         self.conn.fd().as_fd()
     }
 
-    /// Requests taken and not yet answered.
+    /// Returns the number of requests that have been read but not answered.
     pub fn in_flight(&self) -> u64 {
         self.conn.in_flight()
     }
 
-    /// Requests taken since the session began. As long as it grows, somebody uses the mount.
-    pub fn taken(&self) -> u64 {
-        self.conn.all_taken()
+    /// Returns the number of requests accepted so far. A growing count shows that the mount is in
+    /// use.
+    pub fn total_requests(&self) -> u64 {
+        self.conn.total_requests()
     }
 
-    /// Kernel notifications of this mount.
+    /// Returns the sender of this mount's kernel notifications.
     pub fn notifier(&self) -> &Notifier {
         &self.notifier
     }
 
-    /// Turns to `Some` when the session ends by itself (unmounted, aborted, failed), never by a drain or a drop.
+    /// Returns a channel that becomes `Some` when the mount is unmounted or aborted, or the session
+    /// fails. Draining or dropping the session does not set it.
     pub fn ended(&self) -> watch::Receiver<Option<Ended>> {
         self.ended.subscribe()
     }
 
-    /// Stops at a request boundary: no request is begun any more, those under way are answered. Waits at most `patience` for both, then
-    /// silences what is left. Afterwards nothing of this process answers the kernel, so that state can be saved and a successor may begin.
-    /// Blocks the calling thread.
+    /// Stops accepting requests and blocks for up to `timeout` until the in-flight ones are
+    /// answered.
+    ///
+    /// Afterwards, this process sends nothing more to the kernel, and late replies are discarded.
+    /// It is then safe to save state and start a successor.
     ///
     /// # Errors
-    /// When the threads cannot be stopped at all; then the session serves on.
-    pub fn drain(&self, patience: Duration) -> Result<Drained> {
+    /// Fails if the threads cannot be stopped. The session then keeps serving.
+    pub fn drain(&self, timeout: Duration) -> Result<Drained> {
         let begun = Instant::now();
         self.conn.start_draining();
-        if let Err(e) = self.stop_readers(patience) {
+        if let Err(e) = self.stop_readers(timeout) {
             self.conn.serve_again();
             self.stopping.store(false, SeqCst);
             return Err(e);
         }
-        let rest = patience.saturating_sub(begun.elapsed());
+        let rest = timeout.saturating_sub(begun.elapsed());
         self.conn.wait_idle(rest);
         self.conn.close();
         Ok(Drained { left: self.conn.in_flight(), took: begun.elapsed() })
     }
 
-    fn stop_readers(&self, patience: Duration) -> Result<bool> {
+    fn stop_readers(&self, timeout: Duration) -> Result<bool> {
         self.stopping.store(true, SeqCst);
         let mut slot = self.readers.lock();
         let Some(mut readers) = slot.take() else { return Ok(true) };
-        match readers.stop(patience) {
+        match readers.stop(timeout) {
             Ok(all) => Ok(all),
             Err(e) => {
                 *slot = Some(readers);
@@ -250,7 +269,7 @@ impl Drop for Session {
     }
 }
 
-/// Lets `fuser` answer the INIT request that waits on `fd`.
+/// Has `fuser` reply to the INIT request that is pending on `fd`.
 pub(super) fn handshake(
     fs: &Arc<dyn FileSystem>,
     conn: &Arc<Conn>,
@@ -263,10 +282,11 @@ pub(super) fn handshake(
         conn: conn.clone(),
         want: InitRequest::new(config),
         agreed: agreed.clone(),
-        sees_callers: config.outside.is_none(),
+        sees_callers: config.relay.is_none(),
     };
     let mut threads = fuser::Config::default();
-    // Never `clone_fd`, see the module's text. Who may enter is the kernel's decision (`allow_other`), not ours a second time.
+    // Never set `clone_fd` (see the module docs). The kernel already restricts access according to
+    // `allow_other`, so `fuser` need not check again.
     threads.n_threads = Some(config.threads.max(1));
     threads.acl = fuser::SessionACL::All;
     if config.default_permissions {
@@ -275,15 +295,15 @@ pub(super) fn handshake(
     let session = fuser::Session::from_fd(adapter, fd, threads.acl, threads)
         .map_err(|e| Error::new(Kind::Unsupported, "the FUSE handshake failed").caused_by(e))?;
     let record = agreed.lock().take();
-    let record = record.ok_or_else(|| Error::new(Kind::Io, "the FUSE handshake ended without an agreement"))?;
+    let record = record.ok_or_else(|| Error::new(Kind::Io, "the FUSE handshake finished without a result"))?;
     Ok((session, record))
 }
 
-/// `fuser` reads INIT without a deadline, so this waits for it first.
+/// Waits for INIT to arrive, because `fuser` would read it without a timeout.
 fn wait_readable(fd: BorrowedFd<'_>) -> Result<()> {
     let mut fds = [PollFd::new(fd, PollFlags::POLLIN)];
     loop {
-        match poll(&mut fds, PollTimeout::from(INIT_DEADLINE_MS)) {
+        match poll(&mut fds, PollTimeout::from(INIT_TIMEOUT_MS)) {
             Ok(0) => return Err(Error::new(Kind::Timeout, "the kernel sent no INIT request on the FUSE fd")),
             Ok(_) => return Ok(()),
             Err(nix::errno::Errno::EINTR) => {}

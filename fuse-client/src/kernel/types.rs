@@ -1,5 +1,5 @@
-//! Plain types of the file-system trait: what the kernel asks and what it may be told. No type of the FUSE crate appears here, so
-//! that the wire layer below can be replaced without touching a file system.
+//! The request and reply types of the [`super::FileSystem`] trait. They do not depend on `fuser`,
+//! so the protocol layer can be replaced without changing any file system.
 
 use std::time::Duration;
 
@@ -8,18 +8,18 @@ use efc_common::node::Time;
 /// The node id of the root of every mount.
 pub const ROOT_NODE: u64 = 1;
 
-/// An error number as applications see it; always positive.
+/// An error number as applications see it. It is always positive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Errno(pub i32);
 
 impl Errno {
-    /// Permission denied by the owner of the object.
+    /// Operation not permitted.
     pub const EPERM: Errno = Errno(libc::EPERM);
-    /// No such name.
+    /// No such file or directory.
     pub const ENOENT: Errno = Errno(libc::ENOENT);
     /// Input/output error.
     pub const EIO: Errno = Errno(libc::EIO);
-    /// Access refused.
+    /// Permission denied.
     pub const EACCES: Errno = Errno(libc::EACCES);
     /// Not a directory.
     pub const ENOTDIR: Errno = Errno(libc::ENOTDIR);
@@ -27,26 +27,26 @@ impl Errno {
     pub const EISDIR: Errno = Errno(libc::EISDIR);
     /// Invalid argument.
     pub const EINVAL: Errno = Errno(libc::EINVAL);
-    /// Not a terminal: an ioctl nobody implements.
+    /// Unsupported ioctl.
     pub const ENOTTY: Errno = Errno(libc::ENOTTY);
     /// Read-only file system.
     pub const EROFS: Errno = Errno(libc::EROFS);
     /// The buffer is too small.
     pub const ERANGE: Errno = Errno(libc::ERANGE);
-    /// Not implemented. For many operations the kernel remembers it and stops asking.
+    /// Not implemented. For many operations, this makes the kernel stop sending them.
     pub const ENOSYS: Errno = Errno(libc::ENOSYS);
     /// No such attribute.
     pub const ENODATA: Errno = Errno(libc::ENODATA);
     /// Not supported by this object.
     pub const EOPNOTSUPP: Errno = Errno(libc::EOPNOTSUPP);
-    /// The handle names something that is gone.
+    /// The handle refers to a file that no longer exists.
     pub const ESTALE: Errno = Errno(libc::ESTALE);
     /// Not on the same file system.
     pub const EXDEV: Errno = Errno(libc::EXDEV);
-    /// No such device or address: nothing beyond this offset.
+    /// No such device or address. For LSEEK, there is no data beyond the offset.
     pub const ENXIO: Errno = Errno(libc::ENXIO);
 
-    /// Symbolic name (`ENOENT`), for logs and metric labels.
+    /// Returns the symbolic name, such as `ENOENT`, for logs and metric labels.
     pub fn name(self) -> String {
         match nix::errno::Errno::from_raw(self.0) {
             nix::errno::Errno::UnknownErrno => format!("E{}", self.0),
@@ -55,142 +55,146 @@ impl Errno {
     }
 }
 
-/// Who asks, and which request it is.
+/// Identifies a request and the process that made it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Caller {
-    /// Process, 0 when the kernel itself asks or the caller lives in another pid namespace.
+    /// The caller's pid, or 0 if the caller is the kernel or is in another pid namespace.
     pub pid: u32,
-    /// Number of the request on this connection, without the resend mark: the same before and after a take-over.
+    /// The request id without the resend bit. It stays the same when a new process takes over.
     pub unique: u64,
-    /// The kernel sends it a second time, because a former process took it and did not answer. It may have been executed.
+    /// Whether the kernel is resending a request that an earlier mount process did not answer. That
+    /// process may have executed it.
     pub resent: bool,
 }
 
-/// Whom a new file belongs to. On an idmapped mount these are not the ids of the calling process but what the mount makes
-/// of them, and the kernel tells them for new files only.
+/// The owner of a new file. On an idmapped mount, these are the mapped ids rather than the caller's
+/// own, and the kernel sends them only when a file is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Owner {
-    /// User.
+    /// The user id.
     pub uid: u32,
-    /// Group.
+    /// The group id.
     pub gid: u32,
 }
 
-/// Which of a mount's sources a node belongs to.
+/// Identifies the source to which a node belongs, since one mount can have several sources.
 ///
-/// Each source numbers its own nodes, from 1. The kernel knows them by numbers whose upper 16 bits say which source it is.
-/// Space 0 leaves the numbers as they are: it is that of a mount's only source, or of the directories above several.
+/// Each source numbers its own nodes from 1. In the ids that the kernel sees, the upper 16 bits
+/// hold the space. Space 0 leaves numbers unchanged. It is used for a mount's only source, or for
+/// the parent directories of several sources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct NodeSpace(pub u16);
 
 impl NodeSpace {
     const SHIFT: u32 = 48;
 
-    /// The space of a node that the kernel names, and the node's own number in it.
+    /// Splits a kernel node id into its space and the node's number within that space.
     pub fn split(node: u64) -> (NodeSpace, u64) {
         (NodeSpace((node >> Self::SHIFT) as u16), node & ((1 << Self::SHIFT) - 1))
     }
 
-    /// The kernel's number of a node. 0 is no node in any space.
+    /// Converts a number in this space to a kernel node id. Zero means "no node" and stays zero.
     pub fn node(self, id: u64) -> u64 {
         if id == 0 { 0 } else { (u64::from(self.0) << Self::SHIFT) | id }
     }
 }
 
-/// What kernel and session agreed on at INIT. Survives take-overs: a successor inherits it and cannot change it.
+/// The features and limits negotiated at INIT. A process that takes the mount over inherits them
+/// and cannot change them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Negotiated {
-    /// Protocol version of the kernel, (7, minor).
+    /// The kernel's protocol version as `(major, minor)`.
     pub abi: (u32, u32),
-    /// Everything the kernel offers (INIT flag bits, `flags2` in the upper half).
+    /// The INIT flags that the kernel offered, with `flags2` in the upper 32 bits.
     pub offered: u64,
-    /// What was switched on, same bits.
+    /// The INIT flags that were enabled.
     pub granted: u64,
-    /// Largest READ or WRITE that arrives, bytes.
+    /// The maximum size of a READ or WRITE.
     pub max_request_bytes: u32,
-    /// Kernel read-ahead agreed at INIT, bytes (the bdi setting may be raised beyond it later).
+    /// The negotiated read-ahead size in bytes. It may be raised later through `/sys/class/bdi`.
     pub max_readahead: u32,
-    /// Background requests (read-ahead) the kernel keeps in flight.
+    /// The maximum number of background requests, such as read-ahead, in flight.
     pub max_background: u16,
-    /// True in a process that adopted a running mount.
+    /// Whether this process adopted a running mount.
     pub adopted: bool,
 }
 
 /// Attributes of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NodeAttr {
-    /// `st_ino`.
+    /// The inode number (`st_ino`).
     pub ino: u64,
-    /// Length, bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// `st_blocks`: 512-byte units.
+    /// The allocated size in 512-byte units (`st_blocks`).
     pub blocks: u64,
-    /// Last access.
+    /// The time of the last access.
     pub atime: Time,
-    /// Last change of the content.
+    /// The time of the last content change.
     pub mtime: Time,
-    /// Last change of the attributes.
+    /// The time of the last attribute change.
     pub ctime: Time,
     /// Type and permission bits (`st_mode`).
     pub mode: u32,
-    /// Hard links.
+    /// The number of hard links.
     pub nlink: u32,
-    /// Owner.
+    /// The owner's user id.
     pub uid: u32,
-    /// Group.
+    /// The group id.
     pub gid: u32,
-    /// Device number of device nodes.
+    /// The device number, if this is a device file.
     pub rdev: u32,
-    /// `st_blksize`: preferred I/O size, bytes.
+    /// The preferred I/O size in bytes (`st_blksize`).
     pub blksize: u32,
 }
 
-/// An advisory lock, as the kernel names it.
+/// An advisory lock on a range of bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LockRange {
-    /// First byte.
+    /// The offset of the first byte.
     pub start: u64,
-    /// Last byte.
+    /// The offset of the last byte (inclusive).
     pub end: u64,
     /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
     pub kind: i32,
-    /// Process that has it; 0 if unknown.
+    /// The pid of the lock's holder, or 0 if it is unknown.
     pub pid: u32,
 }
 
-/// The lock that stands against another; `F_UNLCK`: none does.
+/// The reply to GETLK: the conflicting lock, or `F_UNLCK` if there is none.
 pub type LockOut = LockRange;
 
-/// Answer to a look-up. Each one sent counts as one look-up of `node`, to be returned by FORGET.
+/// The reply to a lookup. Each reply increments the lookup count of `node`, and FORGET decrements
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct EntryOut {
-    /// Node id, at least 1. 0 is a *negative* entry: "no such name", believed for `entry_ttl`.
+    /// The node id. Zero marks a *negative* entry, which caches "no such name" for `entry_ttl`.
     pub node: u64,
-    /// Tells two lives of one node id apart; 0 if ids are never used again.
+    /// Distinguishes files that reuse a node id. It can be 0 if ids are never reused.
     pub generation: u64,
-    /// Attributes; not looked at for a negative entry.
+    /// The node's attributes. They are ignored in a negative entry.
     pub attr: NodeAttr,
-    /// How long the kernel may believe the name.
+    /// How long the kernel may cache the name.
     pub entry_ttl: Duration,
-    /// How long the kernel may believe the attributes.
+    /// How long the kernel may cache the attributes.
     pub attr_ttl: Duration,
 }
 
-/// Answer to GETATTR and SETATTR.
+/// The reply to GETATTR and SETATTR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AttrOut {
-    /// Attributes.
+    /// The node's attributes.
     pub attr: NodeAttr,
-    /// How long the kernel may believe them.
+    /// How long the kernel may cache the attributes.
     pub ttl: Duration,
 }
 
-/// Answer to OPEN and OPENDIR.
+/// The reply to OPEN and OPENDIR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct OpenOut {
-    /// Handle, given back in every later request on this open file.
+    /// The handle that the kernel passes in all later requests for this open file.
     pub fh: u64,
-    /// How the kernel treats the open file: `open_flags` bits.
+    /// A combination of [`open_flags`] that controls how the kernel treats the open file.
     pub flags: u32,
 }
 
@@ -198,107 +202,109 @@ pub struct OpenOut {
 pub mod open_flags {
     /// Bypass the page cache.
     pub const DIRECT_IO: u32 = 1 << 0;
-    /// Keep the pages of earlier opens.
+    /// Keep the pages cached by earlier opens.
     pub const KEEP_CACHE: u32 = 1 << 1;
-    /// Not seekable.
+    /// Disallow seeking.
     pub const NONSEEKABLE: u32 = 1 << 2;
-    /// The kernel may keep the names of this directory.
+    /// Let the kernel cache this directory's entries.
     pub const CACHE_DIR: u32 = 1 << 3;
-    /// No FLUSH at close.
+    /// Do not send FLUSH on close.
     pub const NOFLUSH: u32 = 1 << 5;
-    /// Direct writes to one file may run side by side.
+    /// Allow concurrent direct writes to the file.
     pub const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
 }
 
-/// What a READ asks for.
+/// The parameters of a READ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadAt {
-    /// First byte.
+    /// The offset of the first byte.
     pub offset: u64,
-    /// Bytes.
+    /// The number of bytes to read.
     pub size: u32,
-    /// For pages of the kernel, which are locked until it is answered. Told by the caller's lock owner, which the kernel adds (`FUSE_READ_LOCKOWNER`) to what goes past
-    /// its pages only: `fuse_send_read` in fs/fuse/file.c.
+    /// Whether the read fills the page cache, in which case the pages stay locked until the reply.
+    /// Such reads have no lock owner, because the kernel sets `FUSE_READ_LOCKOWNER` only on direct
+    /// reads (see `fuse_send_read` in fs/fuse/file.c).
     pub for_cache: bool,
 }
 
-/// Where a WRITE goes, and what it is.
+/// The parameters of a WRITE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteAt {
-    /// First byte.
+    /// The offset of the first byte.
     pub offset: u64,
-    /// Pages that were changed through a mapping; the kernel holds them until they are written.
+    /// Whether the kernel is writing back pages that were changed through a memory mapping. It
+    /// holds those pages until the write completes.
     pub from_cache: bool,
 }
 
-/// Answer to CREATE.
+/// The reply to CREATE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CreateOut {
-    /// The new name.
+    /// The new directory entry.
     pub entry: EntryOut,
     /// The open file.
     pub open: OpenOut,
 }
 
-/// Answer to STATFS.
+/// The reply to STATFS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StatfsOut {
-    /// Size, in units of `fragment_size`.
+    /// The total size in units of `fragment_size`.
     pub blocks: u64,
-    /// Free.
+    /// The number of free blocks.
     pub blocks_free: u64,
-    /// Free for ordinary users.
+    /// The number of blocks available to unprivileged users.
     pub blocks_available: u64,
-    /// Inodes.
+    /// The total number of inodes.
     pub files: u64,
-    /// Free inodes.
+    /// The number of free inodes.
     pub files_free: u64,
-    /// Preferred I/O size, bytes.
+    /// The preferred I/O size in bytes.
     pub block_size: u32,
-    /// Unit of the block counts, bytes.
+    /// The unit of the block counts in bytes.
     pub fragment_size: u32,
-    /// Longest name, bytes.
+    /// The maximum length of a name in bytes.
     pub name_max: u32,
 }
 
-/// Answer to LSEEK: the offset found, bytes.
+/// The reply to LSEEK: the resulting byte offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LseekOut(pub u64);
 
-/// Answer to POLL: ready events (`poll(2)` bits).
+/// The reply to POLL: the ready events as `poll(2)` bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PollOut(pub u32);
 
-/// Answer to WRITE and COPY_FILE_RANGE: bytes taken.
+/// The reply to WRITE and COPY_FILE_RANGE: the number of bytes written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteOut(pub u32);
 
-/// What SETATTR wants changed; `None` leaves a field alone.
+/// The changes that SETATTR requests. A field that is `None` stays unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SetAttr {
-    /// Permission bits.
+    /// The new permission bits.
     pub mode: Option<u32>,
-    /// Owner.
+    /// The new owner's user id.
     pub uid: Option<u32>,
-    /// Group.
+    /// The new group id.
     pub gid: Option<u32>,
-    /// New length, bytes (truncate or extend).
+    /// The size in bytes to which the file is truncated or extended.
     pub size: Option<u64>,
-    /// Access time.
+    /// The new access time.
     pub atime: Option<SetTime>,
-    /// Modification time.
+    /// The new modification time.
     pub mtime: Option<SetTime>,
-    /// Change time, sent only by kernels with a write-back cache.
+    /// The new change time. The kernel sends it only if its write-back cache is enabled.
     pub ctime: Option<Time>,
-    /// Open file on which it was asked (ftruncate, fchmod).
+    /// The handle, if the call was made on an open file (ftruncate, fchmod).
     pub fh: Option<u64>,
 }
 
 /// A time to set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetTime {
-    /// This time.
+    /// A specific time.
     At(Time),
-    /// The file server's "now".
+    /// The file server's current time.
     Now,
 }

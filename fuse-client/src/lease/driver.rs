@@ -1,18 +1,23 @@
-//! [`Leases`]: the one owner of the [`Keeper`]. A short mutex around it, taken by operations, by the task that hears the masters and the clock,
-//! and by the tasks that flush and drop. All effects of a call are carried out under that mutex, in order; none of them waits.
+//! Drives the [`LeaseTable`] state machine and performs its I/O.
 //!
-//! Flushes and drops run as tasks of their own, a bounded number at a time; there is at most one for each lease that is on its way back.
+//! File operations get a [`LeaseGuard`] from [`Leases`] before they use cached data or change the
+//! origin. When the masters recall a lease, the table waits for its guards. The driver then flushes
+//! and invalidates the lease's data through [`LeasedCache`].
+//!
+//! One mutex protects the table. The effects of each event are applied in order under that mutex,
+//! and none of them blocks. Flushes and invalidations run as separate tasks, with at most one for
+//! each recalled lease and a limit on overall concurrency.
 
-use super::event::{Effect, Event, GrantCount, How, OpId, RecallId, What, Why};
-use super::keeper::{Config, Counts, Guard, Keeper};
+use super::event::{Admission, AdmissionFailure, Effect, Event, GrantCount, InvalidationTarget, OpId, RecallId};
+use super::table::{Config, Counts, LeaseTable, LeaseUse};
 use crate::journal::Journal;
-use crate::lock::{LockBook, LocksLeft};
+use crate::lock::{InheritedLocks, LockTracker};
 use async_trait::async_trait;
-use efc_client::lease::{LeaseLink, News, Who};
+use efc_client::lease::{LeaseLink, LinkEvent, SessionIdentity};
 use efc_client::master::MasterClient;
 use efc_common::hint::{Hint, Renamed};
 use efc_common::id::{Incarnation, SessionId};
-use efc_common::lease::{Ask, Moment, RequestId, Scope, Want};
+use efc_common::lease::{LeaseRequest, LeaseSpec, Moment, RequestId, Scope};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
@@ -23,120 +28,126 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior};
 
 const TICK: Duration = Duration::from_millis(100);
-/// Hints that wait to be taken; more are lost.
-const HINTS: usize = 1024;
-/// Hints are taken so much later, together.
-const HINTS_PAUSE: Duration = Duration::from_millis(100);
-/// Flushes and drops at a time.
-const WORKERS: usize = 64;
+/// The capacity of the queue of change hints. Further hints are discarded.
+const HINT_QUEUE_LEN: usize = 1024;
+/// How long hints are collected into one batch.
+const HINT_BATCH_DELAY: Duration = Duration::from_millis(100);
+/// The maximum number of concurrent flushes and invalidations.
+const CONCURRENT_RECALLS: usize = 64;
 
-/// Who holds what is believed and changed: caches, the kernel's too, and changes that are not at the origin yet.
+/// The data that leases protect: the caches of this process and the kernel, and unflushed changes.
 #[async_trait]
-pub trait Holder: Send + Sync + 'static {
-    /// Brings all changes in this scope to the origin, or gives them up: no change of it may reach the origin after this has returned.
+pub trait LeasedCache: Send + Sync + 'static {
+    /// Flushes all changes in `scope`, or gives up on them. None may reach the origin after this
+    /// returns.
     async fn flush(&self, scope: &Scope);
-    /// Drops names, attributes and pages of this scope.
-    async fn drop_cached(&self, scope: &Scope);
-    /// Others changed this, says the store: what is remembered of it is looked at again.
-    async fn hinted(&self, hints: Vec<Hint>) {
+    /// Invalidates the names, attributes and pages in `scope`.
+    async fn invalidate(&self, scope: &Scope);
+    /// Invalidates the paths that an object store reports as changed.
+    async fn apply_hints(&self, hints: Vec<Hint>) {
         drop(hints);
     }
-    /// Another mount has renamed a directory. This is called before later messages are handled.
+    /// Applies a directory rename by another mount. This runs before later messages are handled.
     fn renamed(&self, renamed: &Renamed) {
         let _ = renamed;
     }
-    /// Drops everything: the session is over. Called again if operations of the old life were still running the first time.
-    async fn drop_all(&self);
+    /// Invalidates everything, because the session has ended. This is called a second time if
+    /// operations of that session were still running.
+    async fn invalidate_all(&self);
 }
 
-/// How an operation may run.
+/// Whether an operation may use the caches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Under {
-    /// Under leases, until the guard is dropped. Changes are sent to the origin only with a deadline before this.
-    Believed {
-        /// When belief ends, if no renewal prolongs it; [`Leases::believed_until`] says what it is now.
+pub enum CacheAccess {
+    /// The operation runs under leases until its guard is dropped. Its changes must finish before
+    /// the leases expire.
+    Leased {
+        /// When the leases expire unless they are renewed. [`Leases::valid_until`] returns the
+        /// current value.
         until: Instant,
     },
-    /// Past everything that is remembered, to the origin; nothing of it may be remembered.
+    /// The operation must read from the origin and must not cache the result.
     Uncached,
 }
 
-struct Inner {
-    keeper: Keeper,
-    /// They hear how they may run.
-    waiters: HashMap<OpId, oneshot::Sender<Result<Admitted>>>,
+struct DriverState {
+    table: LeaseTable,
+    /// The reply channels of the operations that wait for admission.
+    waiters: HashMap<OpId, oneshot::Sender<Result<GuardState>>>,
     ops: u64,
-    /// The life that the link speaks in.
-    life: Option<Incarnation>,
+    /// The session incarnation for outgoing messages, if there is a session.
+    incarnation: Option<Incarnation>,
     closed: bool,
 }
 
-/// What goes on when the process of a mount is replaced.
+/// Carries the session and its locks from one mount process to the next.
 pub struct Succession {
-    /// The last life of the predecessor's session, if there was a predecessor.
+    /// The session and last incarnation of the previous process, if there was one.
     pub last: Option<(SessionId, Incarnation)>,
-    /// Keeps the life that a successor is to go on with.
+    /// Saves the current session and incarnation for a successor.
     pub keep: Box<dyn Fn(SessionId, Incarnation) + Send + Sync>,
-    /// Where advisory locks are written down.
+    /// The journal for advisory locks.
     pub journal: Arc<Journal>,
-    /// Those that the predecessor had.
-    pub locks: Vec<LocksLeft>,
+    /// The locks that the previous process held.
+    pub locks: Vec<InheritedLocks>,
 }
 
-struct Shared {
-    /// Moments count from here.
+struct LeaseDriver {
+    /// The instant from which every [`Moment`] is measured.
     base: Instant,
-    inner: Mutex<Inner>,
+    inner: Mutex<DriverState>,
     link: Arc<LeaseLink>,
-    locks: LockBook,
+    locks: LockTracker,
     last: Option<(SessionId, Incarnation)>,
     keep: Option<Box<dyn Fn(SessionId, Incarnation) + Send + Sync>>,
-    holder: Arc<dyn Holder>,
+    cache: Arc<dyn LeasedCache>,
     hints: mpsc::Sender<Hint>,
     tasks: TaskGroup,
-    /// Guards are given back on threads of the kernel session too.
+    /// Needed to spawn tasks when a guard is dropped on a thread of the kernel session.
     runtime: tokio::runtime::Handle,
-    workers: Semaphore,
-    /// A guard was given back while the mount ends.
+    recall_slots: Semaphore,
+    /// Signalled when a guard is dropped during shutdown.
     idle: Notify,
 }
 
-/// The leases of a mount; clones share them.
+/// A cloneable handle to the leases of a mount.
 #[derive(Clone)]
 pub struct Leases {
-    shared: Arc<Shared>,
+    shared: Arc<LeaseDriver>,
 }
 
-enum Permit {
-    Quick(Option<Guard>),
+/// Whether a guard came from the fast path or from a queued operation.
+enum GuardKind {
+    Quick(Option<LeaseUse>),
     Op(OpId),
 }
 
-/// What an operation hears that may run.
-struct Admitted {
-    how: How,
-    life: u64,
+/// The state that a waiting operation receives when it is admitted.
+struct GuardState {
+    how: Admission,
+    generation: u64,
     grants: GrantCount,
 }
 
-/// Permission of an operation to run. Recalls wait until it is dropped.
-#[must_use = "the operation runs under it"]
+/// An operation's permission to run. Recalls wait until the guard is dropped.
+#[must_use = "the lease can be released as soon as the guard is dropped"]
 pub struct LeaseGuard {
-    shared: Arc<Shared>,
-    permit: Permit,
-    how: How,
-    /// In which it was given.
-    life: u64,
+    shared: Arc<LeaseDriver>,
+    kind: GuardKind,
+    how: Admission,
+    /// The value of [`LeaseTable::generation`] when the guard was issued.
+    generation: u64,
     grants: GrantCount,
 }
 
 impl Leases {
-    /// Will keep a session with the masters, in tasks of `tasks` on the runtime it is called in. Operations wait until there is one.
+    /// Spawns the tasks that maintain the session on the current runtime. Operations wait until
+    /// [`Leases::begin`] has opened the session.
     pub fn start(
         master: MasterClient,
-        who: Who,
+        who: SessionIdentity,
         config: Config,
-        holder: Arc<dyn Holder>,
+        cache: Arc<dyn LeasedCache>,
         tasks: &TaskGroup,
         succession: Option<Succession>,
     ) -> Leases {
@@ -146,30 +157,32 @@ impl Leases {
         };
         let (link, news) = LeaseLink::start(master, who, last, tasks);
         let link = Arc::new(link);
-        let keeper = Keeper::new(config);
-        let inner = Inner { keeper, waiters: HashMap::new(), ops: 0, life: None, closed: false };
-        let (hints, hinted) = mpsc::channel(HINTS);
-        let shared = Arc::new(Shared {
+        let table = LeaseTable::new(config);
+        let inner = DriverState { table, waiters: HashMap::new(), ops: 0, incarnation: None, closed: false };
+        let (hints, hinted) = mpsc::channel(HINT_QUEUE_LEN);
+        let shared = Arc::new(LeaseDriver {
             base: Instant::now(),
             inner: Mutex::new(inner),
-            locks: LockBook::new(link.clone(), journal, locks),
+            locks: LockTracker::new(link.clone(), journal, locks),
             link,
             last,
             keep,
-            holder,
+            cache,
             hints,
             tasks: tasks.clone(),
             runtime: tokio::runtime::Handle::current(),
-            workers: Semaphore::new(WORKERS),
+            recall_slots: Semaphore::new(CONCURRENT_RECALLS),
             idle: Notify::new(),
         });
         tasks.spawn(listen(shared.clone(), news));
-        tasks.spawn(take_hints(shared.holder.clone(), hinted));
+        tasks.spawn(process_hints(shared.cache.clone(), hinted));
         Leases { shared }
     }
 
-    /// Opens the session, now that the kernel can be told what to drop. After a predecessor everything is dropped first: what the kernel was told in its life may be
-    /// changed by others once that is over.
+    /// Opens the session. Call this once invalidations can be sent to the kernel.
+    ///
+    /// After a takeover, all caches are invalidated first. The kernel still has data from the
+    /// previous incarnation, which other mounts may change once that incarnation ends.
     pub fn begin(&self) {
         match self.shared.last {
             None => self.shared.link.open(),
@@ -180,12 +193,15 @@ impl Leases {
         }
     }
 
-    /// Permission to run with all these needs. May wait for other sessions to give something back, or for a session with the masters: callers
-    /// that cannot wait for ever put a time-out around it; dropping the future gives everything back.
+    /// Acquires one guard for all of `needs`.
+    ///
+    /// This can wait indefinitely for a session or for other mounts, so callers should add a
+    /// timeout. Dropping the future cancels the request.
     ///
     /// # Errors
-    /// [`Kind::Exhausted`] when too many wait; [`Kind::Cancelled`] when the mount ends.
-    pub async fn guard(&self, needs: Vec<Want>) -> Result<LeaseGuard> {
+    /// Returns [`Kind::Exhausted`] if too many operations are waiting, and [`Kind::Cancelled`] if
+    /// the mount shuts down.
+    pub async fn guard(&self, needs: Vec<LeaseSpec>) -> Result<LeaseGuard> {
         if let [need] = &needs[..]
             && let Some(guard) = self.try_guard(need)
         {
@@ -200,60 +216,65 @@ impl Leases {
             let op = OpId(inner.ops);
             let (tx, rx) = oneshot::channel();
             inner.waiters.insert(op, tx);
-            let wait = Wait { shared: self.shared.clone(), op, answer: rx, over: false };
-            self.shared.feed(&mut inner, Event::Want { op, needs });
+            let wait = LeaseWaiter { shared: self.shared.clone(), op, reply: rx, finished: false };
+            self.shared.feed(&mut inner, Event::Acquire { op, needs });
             wait
         };
-        let answer = (&mut wait.answer).await;
-        wait.over = true;
-        let Admitted { how, life, grants } = answer.map_err(|_| closed())??;
-        Ok(LeaseGuard { shared: self.shared.clone(), permit: Permit::Op(wait.op), how, life, grants })
+        let answer = (&mut wait.reply).await;
+        wait.finished = true;
+        let GuardState { how, generation: life, grants } = answer.map_err(|_| closed())??;
+        Ok(LeaseGuard { shared: self.shared.clone(), kind: GuardKind::Op(wait.op), how, generation: life, grants })
     }
 
-    /// Permission for one need, if it is held already: no waiting, no message.
-    pub fn try_guard(&self, need: &Want) -> Option<LeaseGuard> {
+    /// Returns a guard if the lease is already held. Never waits or sends a request.
+    pub fn try_guard(&self, need: &LeaseSpec) -> Option<LeaseGuard> {
         self.try_guard_since(need, None)
     }
 
-    /// Permission for one need, if it has been held without a gap since so many grants were believed.
-    /// What was known then is still true.
-    pub fn try_guard_since(&self, need: &Want, since: Option<GrantCount>) -> Option<LeaseGuard> {
+    /// Like [`Leases::try_guard`], but the lease must have been held continuously since grant count
+    /// `since`. Data cached at that point is then still valid.
+    pub fn try_guard_since(&self, need: &LeaseSpec, since: Option<GrantCount>) -> Option<LeaseGuard> {
         let mut inner = self.shared.inner.lock();
         if inner.closed {
             return None;
         }
-        let guard = inner.keeper.try_admit(self.shared.now(), need)?;
+        let guard = inner.table.try_admit(self.shared.now(), need)?;
         let (how, known) =
-            (How::Believed { until: inner.keeper.believed_until() }, since.is_none_or(|n| guard.since() <= n));
-        let (life, grants) = (inner.keeper.lives(), inner.keeper.grants());
+            (Admission::Leased { until: inner.table.valid_until() }, since.is_none_or(|n| guard.since() <= n));
+        let (generation, grants) = (inner.table.generation(), inner.table.grants());
         drop(inner);
-        let guard = LeaseGuard { shared: self.shared.clone(), permit: Permit::Quick(Some(guard)), how, life, grants };
+        let guard =
+            LeaseGuard { shared: self.shared.clone(), kind: GuardKind::Quick(Some(guard)), how, generation, grants };
         known.then_some(guard)
     }
 
-    /// Until when what is held may be believed; in the past: not at all.
-    pub fn believed_until(&self) -> Instant {
-        self.shared.base + self.shared.inner.lock().keeper.believed_until()
+    /// Returns when the held leases expire. A time in the past means that none is valid.
+    pub fn valid_until(&self) -> Instant {
+        self.shared.base + self.shared.inner.lock().table.valid_until()
     }
 
-    /// Is just this scope leased (a file: apart from its directory)?
+    /// Returns whether exactly this scope is leased. For a file, its directory's lease does not
+    /// count.
     pub fn has(&self, scope: &Scope) -> bool {
-        self.shared.inner.lock().keeper.has(scope)
+        self.shared.inner.lock().table.has(scope)
     }
 
-    /// The advisory locks.
-    pub(crate) fn locks(&self) -> &LockBook {
+    /// Returns the tracker of advisory locks.
+    pub(crate) fn locks(&self) -> &LockTracker {
         &self.shared.locks
     }
 
-    /// How much there is.
+    /// Returns the numbers of leases and operations.
     pub fn counts(&self) -> Counts {
-        self.shared.inner.lock().keeper.counts()
+        self.shared.inner.lock().table.counts()
     }
 
-    /// The mount ends. Its changes are at the origin already. Nobody is admitted any more; when those that run have ended, everything is dropped
-    /// and the masters are told, so that the leases pass on at once. If some still run after `patience`, the masters are left to notice.
-    pub async fn close(&self, patience: Duration) {
+    /// Closes the session at shutdown. All changes must already be flushed.
+    ///
+    /// Rejects new operations, waits for running ones and invalidates the caches. It then notifies
+    /// the masters, so that they can reassign the leases immediately. If operations are still
+    /// running after `timeout`, the session is left to expire instead.
+    pub async fn close(&self, timeout: Duration) {
         {
             let mut inner = self.shared.inner.lock();
             inner.closed = true;
@@ -264,41 +285,41 @@ impl Leases {
                 self.shared.idle.notified().await;
             }
         };
-        if tokio::time::timeout(patience, ended).await.is_ok() {
-            self.shared.holder.drop_all().await;
+        if tokio::time::timeout(timeout, ended).await.is_ok() {
+            self.shared.cache.invalidate_all().await;
             self.shared.link.close().await;
         }
     }
 }
 
 fn closed() -> Error {
-    Error::new(Kind::Cancelled, "the mount ends")
+    Error::new(Kind::Cancelled, "the mount is shutting down")
 }
 
-/// An operation that waits; dropped before its answer came, it gives up.
-struct Wait {
-    shared: Arc<Shared>,
+/// Cancels a waiting operation if its future is dropped before the reply arrives.
+struct LeaseWaiter {
+    shared: Arc<LeaseDriver>,
     op: OpId,
-    answer: oneshot::Receiver<Result<Admitted>>,
-    over: bool,
+    reply: oneshot::Receiver<Result<GuardState>>,
+    finished: bool,
 }
 
-impl Drop for Wait {
+impl Drop for LeaseWaiter {
     fn drop(&mut self) {
-        if self.over {
+        if self.finished {
             return;
         }
         let mut inner = self.shared.inner.lock();
         let event = match inner.waiters.remove(&self.op) {
             Some(_) => Event::GiveUp { op: self.op },
-            // It was answered just now; to give back what needs no giving back does no harm.
+            // The reply raced with the cancellation. `Done` is harmless if the operation failed.
             None => Event::Done { op: self.op },
         };
         self.shared.feed(&mut inner, event);
     }
 }
 
-impl Shared {
+impl LeaseDriver {
     fn now(&self) -> Moment {
         self.base.elapsed()
     }
@@ -307,42 +328,44 @@ impl Shared {
         at.saturating_duration_since(self.base)
     }
 
-    fn feed(self: &Arc<Self>, inner: &mut Inner, event: Event) {
+    fn feed(self: &Arc<Self>, inner: &mut DriverState, event: Event) {
         let mut effects = Vec::new();
-        inner.keeper.on(self.now(), event, &mut effects);
-        self.carry_out(inner, effects);
+        inner.table.on(self.now(), event, &mut effects);
+        self.apply_effects(inner, effects);
     }
 
-    fn carry_out(self: &Arc<Self>, inner: &mut Inner, effects: Vec<Effect>) {
+    fn apply_effects(self: &Arc<Self>, inner: &mut DriverState, effects: Vec<Effect>) {
         let _entered = self.runtime.enter();
         for effect in effects {
             match effect {
-                Effect::Send(ask) => {
-                    if let Some(life) = inner.life {
-                        // What is lost is said again.
-                        match ask {
-                            Ask::Reclaim { .. } => self.locks.say_with_locks(life, ask),
-                            _ => drop(self.link.say(life, ask)),
+                Effect::Send(message) => {
+                    if let Some(life) = inner.incarnation {
+                        // Send failures are ignored, because the protocol repeats lost messages.
+                        match message {
+                            LeaseRequest::Reclaim { .. } => self.locks.send_with_locks(life, message),
+                            _ => drop(self.link.send(life, message)),
                         }
                     }
                 }
-                // An answer that nobody takes is given back by the one who waited, see `Wait`.
+                // If the waiter was cancelled, `LeaseWaiter::drop` finishes the operation.
                 Effect::Admit { op, how } => {
-                    let (life, grants) = (inner.keeper.lives(), inner.keeper.grants());
-                    drop(inner.waiters.remove(&op).map(|w| w.send(Ok(Admitted { how, life, grants }))));
+                    let (life, grants) = (inner.table.generation(), inner.table.grants());
+                    drop(inner.waiters.remove(&op).map(|w| w.send(Ok(GuardState { how, generation: life, grants }))));
                 }
                 Effect::Fail { op, why } => {
                     let error = match why {
-                        Why::TooMany => Error::new(Kind::Exhausted, "too many operations wait for leases"),
-                        Why::Closed => closed(),
+                        AdmissionFailure::TooMany => {
+                            Error::new(Kind::Exhausted, "too many operations are waiting for leases")
+                        }
+                        AdmissionFailure::Closed => closed(),
                     };
                     drop(inner.waiters.remove(&op).map(|w| w.send(Err(error))));
                 }
                 Effect::Flush { recall, scope } => self.tasks.spawn(self.clone().flush(recall, scope)),
-                Effect::Drop { recall, what } => self.tasks.spawn(self.clone().drop_what(recall, what)),
+                Effect::Invalidate { recall, target: what } => self.tasks.spawn(self.clone().invalidate(recall, what)),
                 Effect::SessionLost { incarnation } => {
-                    if inner.life.take().is_some() {
-                        tracing::warn!(%incarnation, "the session with the masters was lost; what was remembered is dropped");
+                    if inner.incarnation.take().is_some() {
+                        tracing::warn!(%incarnation, "the session with the masters was lost; all cached data was invalidated");
                         self.locks.lost();
                     }
                     if !inner.closed {
@@ -354,34 +377,34 @@ impl Shared {
     }
 
     async fn flush(self: Arc<Self>, recall: RecallId, scope: Scope) {
-        // Never closed.
-        let _turn = self.workers.acquire().await;
-        self.holder.flush(&scope).await;
+        // The semaphore is never closed.
+        let _turn = self.recall_slots.acquire().await;
+        self.cache.flush(&scope).await;
         let mut inner = self.inner.lock();
         self.feed(&mut inner, Event::Flushed { recall, scope });
     }
 
-    async fn drop_what(self: Arc<Self>, recall: RecallId, what: What) {
-        match &what {
-            What::Scope(scope) => {
-                let _turn = self.workers.acquire().await;
-                self.holder.drop_cached(scope).await;
+    async fn invalidate(self: Arc<Self>, recall: RecallId, target: InvalidationTarget) {
+        match &target {
+            InvalidationTarget::Scope(scope) => {
+                let _turn = self.recall_slots.acquire().await;
+                self.cache.invalidate(scope).await;
             }
-            // Does not wait behind others: belief has ended already.
-            What::All => self.holder.drop_all().await,
+            // Skip the queue, because the leases have already expired.
+            InvalidationTarget::All => self.cache.invalidate_all().await,
         }
         let mut inner = self.inner.lock();
-        self.feed(&mut inner, Event::Dropped { recall, what });
+        self.feed(&mut inner, Event::Invalidated { recall, target });
     }
 
-    fn hear(self: &Arc<Self>, news: News) {
-        if let News::Hint(Hint { renamed: Some(renamed), .. }) = &news {
-            return self.holder.renamed(renamed);
+    fn on_message(self: &Arc<Self>, news: LinkEvent) {
+        if let LinkEvent::Hint(Hint { renamed: Some(renamed), .. }) = &news {
+            return self.cache.renamed(renamed);
         }
         let mut inner = self.inner.lock();
         let event = match news {
-            News::Opened { session, incarnation, welcome, sent, resumed } => {
-                inner.life = Some(incarnation);
+            LinkEvent::Opened { session, incarnation, welcome, sent, resumed } => {
+                inner.incarnation = Some(incarnation);
                 if let Some(keep) = &self.keep {
                     keep(session, incarnation);
                 }
@@ -390,47 +413,51 @@ impl Shared {
                 }
                 self.locks.opened(incarnation);
                 if resumed {
-                    // A leader that is new waits until it has heard all that goes on.
+                    // A new leader waits for a reclaim from every surviving session.
                     let (request, term) = (RequestId(0), welcome.term);
-                    let ask = Ask::Reclaim { request, term, claims: vec![], part: 0, parts: 1, locks: vec![] };
-                    self.locks.say_with_locks(incarnation, ask);
+                    let message =
+                        LeaseRequest::Reclaim { request, term, claims: vec![], part: 0, parts: 1, locks: vec![] };
+                    self.locks.send_with_locks(incarnation, message);
                 }
-                inner.keeper.agree(welcome.times());
+                inner.table.set_timings(welcome.times());
                 Event::SessionUp { incarnation, term: welcome.term, sent: self.moment(sent) }
             }
-            News::Renewed { incarnation, term, sent } => Event::Renewed { incarnation, term, sent: self.moment(sent) },
-            News::Refused { incarnation } => Event::SessionRefused { incarnation },
-            News::Told { incarnation, tell } => Event::Told { incarnation, tell },
-            News::Lock { incarnation, tell } => return self.locks.hear(incarnation, tell),
-            // One too many is lost: what it was about is found out later.
-            News::Hint(hint) => return drop(self.hints.try_send(hint)),
+            LinkEvent::Renewed { incarnation, term, sent } => {
+                Event::Renewed { incarnation, term, sent: self.moment(sent) }
+            }
+            LinkEvent::Refused { incarnation } => Event::SessionRefused { incarnation },
+            LinkEvent::Lease { incarnation, notice: tell } => Event::Notice { incarnation, notice: tell },
+            LinkEvent::Lock { incarnation, notice: tell } => return self.locks.on_notice(incarnation, tell),
+            // If the queue is full, the hint is lost and the change is noticed later.
+            LinkEvent::Hint(hint) => return drop(self.hints.try_send(hint)),
         };
         self.feed(&mut inner, event);
     }
 }
 
-/// Takes hints together: each batch costs the kernel all names it knows.
-async fn take_hints(holder: Arc<dyn Holder>, mut hinted: mpsc::Receiver<Hint>) {
+/// Applies hints in batches, because each batch can invalidate many of the kernel's cached names.
+async fn process_hints(cache: Arc<dyn LeasedCache>, mut hinted: mpsc::Receiver<Hint>) {
     while let Some(first) = hinted.recv().await {
-        tokio::time::sleep(HINTS_PAUSE).await;
+        tokio::time::sleep(HINT_BATCH_DELAY).await;
         let mut all = vec![first];
         while let Ok(more) = hinted.try_recv() {
             all.push(more);
         }
-        holder.hinted(all).await;
+        cache.apply_hints(all).await;
     }
 }
 
-/// Hears the masters and the clock until the link ends.
-async fn listen(shared: Arc<Shared>, mut news: mpsc::Receiver<News>) {
+/// Feeds messages from the masters and timer ticks to the table until the link closes.
+async fn listen(shared: Arc<LeaseDriver>, mut news: mpsc::Receiver<LinkEvent>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            // News first: an answer to a renewal that has come prolongs what the clock would end.
+            // Handle messages first, so that a tick cannot expire a session whose renewal has
+            // arrived.
             biased;
-            heard = news.recv() => match heard {
-                Some(heard) => shared.hear(heard),
+            message = news.recv() => match message {
+                Some(message) => shared.on_message(message),
                 None => return,
             },
             _ = ticks.tick() => {
@@ -443,23 +470,24 @@ async fn listen(shared: Arc<Shared>, mut news: mpsc::Receiver<News>) {
 }
 
 impl LeaseGuard {
-    /// How the operation may run.
-    pub fn how(&self) -> Under {
+    /// Returns whether the operation may use the caches.
+    pub fn access(&self) -> CacheAccess {
         match self.how {
-            How::Uncached => Under::Uncached,
-            How::Believed { until } => Under::Believed { until: self.shared.base + until },
+            Admission::Uncached => CacheAccess::Uncached,
+            Admission::Leased { until } => CacheAccess::Leased { until: self.shared.base + until },
         }
     }
 
-    /// Returns when what it permits may no longer be done: belief has ended and was not prolonged in time. Never for what runs uncached.
-    pub async fn ended(&self) {
-        if self.how == How::Uncached {
+    /// Waits until the guard's leases expire or the session is lost. Never returns for an uncached
+    /// operation.
+    pub async fn expired(&self) {
+        if self.how == Admission::Uncached {
             return std::future::pending().await;
         }
         loop {
             let until = {
                 let inner = self.shared.inner.lock();
-                if inner.keeper.lives() == self.life { inner.keeper.believed_until() } else { Moment::ZERO }
+                if inner.table.generation() == self.generation { inner.table.valid_until() } else { Moment::ZERO }
             };
             if until <= self.shared.now() {
                 return;
@@ -468,34 +496,34 @@ impl LeaseGuard {
         }
     }
 
-    /// How many grants the mount had believed when it was given.
+    /// Returns the mount's grant count at the time when the guard was issued.
     pub fn grants(&self) -> GrantCount {
         self.grants
     }
 
-    /// May what was read under it be remembered? False when belief has ended meanwhile. To be asked before it is dropped, and remembered
-    /// before that too.
+    /// Returns whether the guard's leases are still valid, so that data read under them may be
+    /// cached. Cache the data before dropping the guard.
     pub fn holds(&self) -> bool {
-        if self.how == How::Uncached {
+        if self.how == Admission::Uncached {
             return false;
         }
         let inner = self.shared.inner.lock();
-        inner.keeper.lives() == self.life && self.shared.now() < inner.keeper.believed_until()
+        inner.table.generation() == self.generation && self.shared.now() < inner.table.valid_until()
     }
 }
 
 impl Drop for LeaseGuard {
     fn drop(&mut self) {
         let mut inner = self.shared.inner.lock();
-        match &mut self.permit {
-            Permit::Quick(guard) => {
+        match &mut self.kind {
+            GuardKind::Quick(guard) => {
                 let mut effects = Vec::new();
                 if let Some(guard) = guard.take() {
-                    inner.keeper.done(self.shared.now(), guard, &mut effects);
+                    inner.table.done(self.shared.now(), guard, &mut effects);
                 }
-                self.shared.carry_out(&mut inner, effects);
+                self.shared.apply_effects(&mut inner, effects);
             }
-            Permit::Op(op) => self.shared.feed(&mut inner, Event::Done { op: *op }),
+            GuardKind::Op(op) => self.shared.feed(&mut inner, Event::Done { op: *op }),
         }
         if inner.closed {
             self.shared.idle.notify_one();

@@ -1,165 +1,173 @@
-//! What the [`super::Keeper`] is told, and what is to be done for it.
+//! The inputs ([`Event`]) and outputs ([`Effect`]) of the [`super::LeaseTable`] state machine.
+//!
+//! The table does no I/O. Its driver performs each effect and reports the result as another event.
+//! Events from the masters name an *incarnation*, which is one lifetime of the mount's session, so
+//! that the table can ignore outdated ones.
 
 use efc_common::id::Incarnation;
-use efc_common::lease::{Ask, Moment, Scope, Tell, Want};
+use efc_common::lease::{LeaseNotice, LeaseRequest, LeaseSpec, Moment, Scope};
 
-/// An operation, numbered by the caller.
+/// Identifies an operation. The caller assigns the number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
-/// How many grants a mount has believed so far, over all its sessions. What it has learnt under a
-/// lease is still true if the lease was held without a gap since the count was this.
+/// The number of grants that a mount has accepted across all its sessions.
 ///
-/// The masters' own numbers would not do: they begin anew when the masters have lost their state.
+/// It serves as a logical clock. Data cached at some count is still valid if its lease has been
+/// held continuously since that count. The masters' grant numbers cannot be used, because they
+/// restart if the masters lose their state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct GrantCount(pub u64);
 
-/// A recall or drop that the caller works on.
+/// Matches a flush or invalidation with the event that reports its completion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RecallId(pub u64);
 
-/// What the keeper is told.
+/// An input to the lease table.
 #[derive(Debug, Clone)]
 pub enum Event {
     /// A session was opened.
     SessionUp {
-        /// Its life.
+        /// The new incarnation.
         incarnation: Incarnation,
         /// The term of the leader that answered.
         term: u64,
-        /// When the question was sent.
+        /// When the request was sent.
         sent: Moment,
     },
-    /// There is a session of a process that is gone: what the kernel was told in it is dropped before its next life is opened. Before anything else.
+    /// This process took over a session. The kernel's caches must be invalidated before the next
+    /// incarnation opens. This event must precede all others.
     Inherited {
-        /// Its life.
+        /// The incarnation of the previous process.
         incarnation: Incarnation,
     },
-    /// A renewal was answered.
+    /// The leader renewed the session.
     Renewed {
-        /// Of this life.
+        /// The renewed incarnation.
         incarnation: Incarnation,
         /// The term of the leader that answered.
         term: u64,
-        /// When the question was sent.
+        /// When the request was sent.
         sent: Moment,
     },
-    /// A renewal was refused: this life is over.
+    /// The leader refused a renewal, which ends the incarnation.
     SessionRefused {
-        /// Which.
+        /// The refused incarnation.
         incarnation: Incarnation,
     },
-    /// A master speaks of leases.
-    Told {
-        /// To this life.
+    /// A master sent a grant, recall or refusal.
+    Notice {
+        /// The incarnation that the notice is addressed to.
         incarnation: Incarnation,
-        /// What.
-        tell: Tell,
+        /// The message.
+        notice: LeaseNotice,
     },
-    /// An operation that [`Keeper::try_admit`] could not admit.
-    Want {
-        /// Which.
+    /// An operation needs leases that [`super::LeaseTable::try_admit`] could not provide.
+    Acquire {
+        /// The new operation.
         op: OpId,
-        /// Everything it needs, at once.
-        needs: Vec<Want>,
+        /// All leases that the operation must hold together.
+        needs: Vec<LeaseSpec>,
     },
-    /// An operation that was admitted has ended.
+    /// An admitted operation has finished.
     Done {
-        /// Which.
+        /// The finished operation.
         op: OpId,
     },
-    /// An operation that is not admitted no longer waits.
+    /// An operation stopped waiting before it was admitted.
     GiveUp {
-        /// Which.
+        /// The cancelled operation.
         op: OpId,
     },
-    /// [`Effect::Flush`] is done, well or badly.
+    /// An [`Effect::Flush`] has finished, successfully or not.
     Flushed {
-        /// Of this recall.
+        /// The id from the effect.
         recall: RecallId,
-        /// Its scope.
+        /// The flushed scope.
         scope: Scope,
     },
-    /// [`Effect::Drop`] is done.
-    Dropped {
-        /// Of this recall.
+    /// An [`Effect::Invalidate`] has finished.
+    Invalidated {
+        /// The id from the effect.
         recall: RecallId,
-        /// What was dropped.
-        what: What,
+        /// The invalidated data.
+        target: InvalidationTarget,
     },
-    /// The mount ends: nobody waits any more.
+    /// The mount is shutting down, so all waiting operations must fail.
     Close,
     /// Time has passed.
     Tick,
 }
 
-/// How an operation may run.
+/// The terms on which an operation is admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum How {
-    /// Under leases, until [`Event::Done`]. Changes are sent to the origin only with a deadline before this.
-    Believed {
-        /// When belief ends, if no renewal prolongs it.
+pub enum Admission {
+    /// The operation runs under leases until [`Event::Done`]. Its changes must finish before the
+    /// leases expire.
+    Leased {
+        /// When the leases expire unless they are renewed.
         until: Moment,
     },
-    /// Past everything that is remembered, to the origin; nothing of it may be remembered after [`Event::Done`]. What it passes by is not
-    /// released before.
+    /// The operation must read from the origin and leave nothing cached after [`Event::Done`]. The
+    /// leases that it bypasses are not released until then.
     Uncached,
 }
 
-/// What is to be dropped.
+/// The cached data to invalidate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum What {
-    /// What is remembered under this scope.
+pub enum InvalidationTarget {
+    /// The data in one scope.
     Scope(Scope),
-    /// Everything.
+    /// All cached data.
     All,
 }
 
-/// Why an operation is not admitted.
+/// The reason why an operation was not admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Why {
-    /// Too many wait already.
+pub enum AdmissionFailure {
+    /// Too many operations are already waiting.
     TooMany,
-    /// The mount ends.
+    /// The mount is shutting down.
     Closed,
 }
 
-/// What is to be done for the keeper.
+/// An action that the driver must perform for the lease table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Say this to the leader.
-    Send(Ask),
+    /// Send this request to the leader.
+    Send(LeaseRequest),
     /// Let the operation run.
     Admit {
-        /// Which.
+        /// The admitted operation.
         op: OpId,
-        /// How.
-        how: How,
+        /// Whether the operation runs under leases or uncached.
+        how: Admission,
     },
-    /// Let the operation fail.
+    /// Fail the operation.
     Fail {
-        /// Which.
+        /// The rejected operation.
         op: OpId,
-        /// Why.
-        why: Why,
+        /// The reason for the failure.
+        why: AdmissionFailure,
     },
-    /// Bring all changes in this scope to the origin, then tell [`Event::Flushed`].
+    /// Flush all changes in a scope to the origin, then report [`Event::Flushed`].
     Flush {
-        /// For the answer.
+        /// The id to pass back in the event.
         recall: RecallId,
-        /// What.
+        /// The scope to flush.
         scope: Scope,
     },
-    /// Drop names, attributes and pages, the kernel's too, then tell [`Event::Dropped`].
-    Drop {
-        /// For the answer.
+    /// Invalidate names, attributes and pages, including the kernel's, then report
+    /// [`Event::Invalidated`].
+    Invalidate {
+        /// The id to pass back in the event.
         recall: RecallId,
-        /// What.
-        what: What,
+        /// The data to invalidate.
+        target: InvalidationTarget,
     },
-    /// Nothing is believed any more and no operation of the old life runs: open a session with a new life.
+    /// Open a new incarnation. The old one has no cached data or running operations left.
     SessionLost {
-        /// The life that is over.
+        /// The incarnation that has ended.
         incarnation: Incarnation,
     },
 }

@@ -1,33 +1,47 @@
-//! Leases as a mount sees them: the [`Keeper`], a pure engine that knows what may be believed. It does no I/O and reads no clock; its caller
-//! carries its effects out and tells it what came of them.
+//! The mount's side of the lease protocol. See `docs/design/leases.md`.
 //!
-//! Rooms: `event` (what is said to it and by it), `keeper` (the door: operations and their guards), `room` (what is known of one directory), `told` (grants and recalls), `pass` (readers that go past a recall), `session` (the
-//! session's life, new leaders, what time does). Not pure: `driver` ([`Leases`]) is that caller, between operations, the link to the masters and
-//! the one who holds the copies.
+//! A lease is the right to cache (shared) or change (exclusive) a *scope*: a directory, file or
+//! subtree. The masters grant leases to the mount's session, and recall them when another mount
+//! needs them.
 //!
-//! How it is meant to be driven: one owner task holds the keeper's mutex only for the length of a call. An operation calls
-//! [`Keeper::try_admit`] and, when it has ended, [`Keeper::done`]; both are a few table look-ups. Only what is not covered goes the long way of
-//! [`Event::Want`]. [`Event::Tick`] comes ten times a second.
+//! [`LeaseTable`] is a state machine that does no I/O and reads no clock. It takes [`Event`]s and
+//! returns [`Effect`]s. [`Leases`] drives it and connects it to file operations, the masters and
+//! the caches.
 //!
-//! What must stay true:
-//! - Nothing is believed past [`Keeper::believed_until`], and no answer of a master that came too late revives what was dropped.
-//! - A scope is released only after its guards are gone, its changes are at the origin and its copies are dropped, here and in the kernel.
-//! - One leader is listened to: that of the highest term by which a renewal of this session was
-//!   answered. What it has not confirmed ends when it would have ended without it. A new session may
-//!   begin with a lower term, that of another cluster.
-//! - No change begins when belief is about to end: it would be given up half-way.
+//! - `driver` contains [`Leases`] and all I/O.
+//! - `event` defines the table's inputs and outputs.
+//! - `table` admits operations and requests missing leases.
+//! - `directory` holds the state of one directory.
+//! - `recall` handles grants and recalls.
+//! - `bypass` lets readers run uncached during a recall.
+//! - `session` handles renewals, leader changes and timers.
+//!
+//! The driver locks the table for one call at a time. On the fast path, an operation calls
+//! [`LeaseTable::try_admit`] and later [`LeaseTable::done`], which cost a few map lookups. Other
+//! operations go through [`Event::Acquire`]. [`Event::Tick`] arrives ten times per second.
+//!
+//! # Invariants
+//!
+//! - No lease is used after [`LeaseTable::valid_until`], and a late reply never revives invalidated
+//!   data.
+//! - A scope is released only after its guards are gone, its changes are flushed, and its cached
+//!   data is invalidated here and in the kernel.
+//! - The table follows the leader with the highest term that has renewed this session. Leases that
+//!   this leader has not confirmed keep their old expiry time. A new session may start with a lower
+//!   term, because it may belong to a different cluster.
+//! - No change starts shortly before the leases expire, because it could be cancelled halfway.
 
+mod bypass;
+mod directory;
 mod driver;
 mod event;
-mod keeper;
-mod pass;
-mod room;
+mod recall;
 mod session;
-mod told;
+mod table;
 
-pub use driver::{Holder, LeaseGuard, Leases, Succession, Under};
-pub use event::{Effect, Event, GrantCount, How, OpId, RecallId, What, Why};
-pub use keeper::{Config, Counts, Guard, Keeper};
+pub use driver::{CacheAccess, LeaseGuard, LeasedCache, Leases, Succession};
+pub use event::{Admission, AdmissionFailure, Effect, Event, GrantCount, InvalidationTarget, OpId, RecallId};
+pub use table::{Config, Counts, LeaseTable, LeaseUse};
 
 #[cfg(test)]
 mod tests;

@@ -1,27 +1,34 @@
-//! The session's life: when belief ends, what a new leader is told, how a lost session is cleared away, and all that is done because time has
-//! passed (asking again, idle leases, pins).
+//! The part of the lease table that handles session renewal, session loss, leader changes and
+//! timers.
 //!
-//! Renewals count from when they were *sent*. A leader of a new term knows nothing of us: what we hold is claimed from it, and until it has
-//! confirmed all of that, all belief ends when it would have ended under the old leader.
+//! Leases are valid only while the mount's session with the masters is renewed. A renewal counts
+//! from when its request was *sent*, so the mount's leases expire before the leader reassigns them.
+//!
+//! A new leader does not know which leases the mount holds, so the mount reclaims them. Until the
+//! leader has confirmed every claim, all leases keep the expiry time that they had under the old
+//! leader.
+//!
+//! Timers resend requests, release idle leases and limit how long a waiting operation keeps (pins)
+//! its guards.
 
-use super::event::{Effect, RecallId, What};
-use super::keeper::{Keeper, Life};
-use super::room::RoomKey;
+use super::directory::DirLeasesKey;
+use super::event::{Effect, InvalidationTarget, RecallId};
+use super::table::{LeaseTable, SessionPhase};
 use efc_common::id::Incarnation;
-use efc_common::lease::{Ask, Claim, Moment, RequestId, Scope};
+use efc_common::lease::{Claim, LeaseRequest, Moment, RequestId, Scope};
 
-/// Of so many of the longest unused directories one is looked for that can go back.
-const LOOKS_MAX: usize = 8;
+/// How many of the least recently used directories to check for one that can be released.
+const EVICTION_ATTEMPTS: usize = 8;
 
-impl Keeper {
+impl LeaseTable {
     pub(super) fn session_up(&mut self, incarnation: Incarnation, term: u64, sent: Moment) {
-        if self.life != Life::None {
+        if self.phase != SessionPhase::None {
             return;
         }
-        self.life = Life::Up(incarnation);
-        // It is lower than before when the masters have lost their state, or are others.
+        self.phase = SessionPhase::Up(incarnation);
+        // The term can decrease if the masters have lost their state or were replaced.
         self.term = term;
-        self.until = sent + self.config.times.believe();
+        self.until = sent + self.config.times.validity();
     }
 
     pub(super) fn renewed(
@@ -32,39 +39,40 @@ impl Keeper {
         sent: Moment,
         out: &mut Vec<Effect>,
     ) {
-        if self.life != Life::Up(incarnation) || term < self.term {
+        if self.phase != SessionPhase::Up(incarnation) || term < self.term {
             return;
         }
-        let until = sent + self.config.times.believe();
+        let until = sent + self.config.times.validity();
         if term == self.term {
             self.until = self.until.max(until);
             return;
         }
-        if now >= self.believed_until() {
+        if now >= self.valid_until() {
             return;
         }
-        self.bound = Some(self.believed_until());
+        self.unconfirmed_until = Some(self.valid_until());
         (self.term, self.until) = (term, until);
-        self.unconfirmed = self.rooms.iter().flat_map(|(key, room)| room.held(key)).map(|(scope, _)| scope).collect();
+        self.unconfirmed =
+            self.dirs.iter().flat_map(|(key, dir_leases)| dir_leases.held(key)).map(|(scope, _)| scope).collect();
         self.claim(now, out);
         self.confirm();
-        self.ask_all_again(now);
+        self.schedule_resends(now);
     }
 
-    /// Tells the leader what is believed and not confirmed.
+    /// Reports all unconfirmed leases to the leader.
     fn claim(&mut self, now: Moment, out: &mut Vec<Effect>) {
         self.requests += 1;
-        self.claim_next = now + self.config.times.again;
+        self.claim_next = now + self.config.times.resend_interval;
         let (request, term) = (RequestId(self.requests), self.term);
         let claims: Vec<Claim> = self.unconfirmed.iter().filter_map(|scope| self.claim_of(scope)).collect();
         let mut chunks: Vec<&[Claim]> = claims.chunks(self.config.claims_max.max(1)).collect();
         if chunks.is_empty() {
-            // It also matters to know that nothing is believed.
+            // The leader also needs to know that the mount holds no leases.
             chunks.push(&[]);
         }
         let parts = chunks.len();
         for (part, chunk) in chunks.into_iter().enumerate() {
-            out.push(Effect::Send(Ask::Reclaim {
+            out.push(Effect::Send(LeaseRequest::Reclaim {
                 request,
                 term,
                 claims: chunk.to_vec(),
@@ -75,105 +83,110 @@ impl Keeper {
         }
     }
 
-    /// What is on its way back is still believed, so it is claimed too.
+    /// Builds the claim for a held lease. A lease that is being recalled is still held, so it is
+    /// claimed too.
     fn claim_of(&self, scope: &Scope) -> Option<Claim> {
-        let room = self.rooms.get(&RoomKey::of(scope))?;
-        let held = room.lease(scope)?.held?;
+        let dir_leases = self.dirs.get(&DirLeasesKey::of(scope))?;
+        let held = dir_leases.lease(scope)?.held?;
         let exceptions = match scope {
-            Scope::Dir(_) => room.without.keys().cloned().collect(),
+            Scope::Dir(_) => dir_leases.excluded.keys().cloned().collect(),
             Scope::File(..) | Scope::Subtree(_) => Vec::new(),
         };
         Some(Claim { scope: scope.clone(), mode: held.mode, number: held.number, exceptions })
     }
 
-    /// Once all is confirmed or given back, renewals count again.
+    /// Lifts the old leader's expiry time once every lease has been confirmed or released.
     pub(super) fn confirm(&mut self) {
         if self.unconfirmed.is_empty() {
-            self.bound = None;
+            self.unconfirmed_until = None;
         }
     }
 
-    fn ask_all_again(&mut self, now: Moment) {
-        for (_, want) in std::mem::take(&mut self.questions_due) {
-            if let Some(q) = self.rooms.get_mut(&RoomKey::of(&want.scope)).and_then(|r| r.questions.get_mut(&want)) {
+    fn schedule_resends(&mut self, now: Moment) {
+        for (_, want) in std::mem::take(&mut self.resends_due) {
+            if let Some(q) = self.dirs.get_mut(&DirLeasesKey::of(&want.scope)).and_then(|r| r.pending.get_mut(&want)) {
                 q.next = now;
-                self.questions_due.insert((now, want));
+                self.resends_due.insert((now, want));
             }
         }
     }
 
     pub(super) fn expire(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        if matches!(self.life, Life::Up(_)) && now >= self.believed_until() {
-            self.lose(out);
+        if matches!(self.phase, SessionPhase::Up(_)) && now >= self.valid_until() {
+            self.lose_session(out);
         }
     }
 
-    /// The session is over: nothing is believed from now on. What is remembered is dropped at once, for the kernel's sake, and again if
-    /// operations that still run may have remembered more.
-    pub(super) fn lose(&mut self, out: &mut Vec<Effect>) {
-        let Life::Up(incarnation) = self.life else { return };
-        self.lives += 1;
+    /// Ends the session and discards all leases.
+    ///
+    /// Caches are invalidated immediately, so that the kernel stops serving them. Running
+    /// operations may cache more data, so a second invalidation follows when they have finished.
+    pub(super) fn lose_session(&mut self, out: &mut Vec<Effect>) {
+        let SessionPhase::Up(incarnation) = self.phase else { return };
+        self.generation += 1;
         self.running_old += std::mem::take(&mut self.running);
-        self.rooms.clear();
-        self.questions_due.clear();
+        self.dirs.clear();
+        self.resends_due.clear();
         self.pins_due.clear();
         self.by_use.clear();
         self.unconfirmed.clear();
         self.leases = 0;
-        self.bound = None;
-        self.strand();
+        self.unconfirmed_until = None;
+        self.reset_waiters();
         let old = self.running_old > 0;
-        for passed in self.passing.values_mut() {
-            self.running_old += usize::from(passed.take().is_some());
+        for bypassed in self.bypassing.values_mut() {
+            self.running_old += usize::from(bypassed.take().is_some());
         }
-        let drop = self.drop_all(out);
-        self.life = Life::Ending { incarnation, drop: Some(drop), again: old };
-        self.pass_homeless(out);
+        let drop = self.invalidate_all(out);
+        self.phase = SessionPhase::Ending { incarnation, invalidation: Some(drop), again: old };
+        self.bypass_without_session(out);
     }
 
-    /// The session of a process that is gone: what the kernel was told in it is dropped first.
+    /// Invalidates the data that the kernel cached under the previous mount process, before a new
+    /// incarnation opens.
     pub(super) fn inherited(&mut self, incarnation: Incarnation, out: &mut Vec<Effect>) {
-        if self.life == Life::None {
-            let drop = self.drop_all(out);
-            self.life = Life::Ending { incarnation, drop: Some(drop), again: false };
-            self.pass_homeless(out);
+        if self.phase == SessionPhase::None {
+            let drop = self.invalidate_all(out);
+            self.phase = SessionPhase::Ending { incarnation, invalidation: Some(drop), again: false };
+            self.bypass_without_session(out);
         }
     }
 
-    fn drop_all(&mut self, out: &mut Vec<Effect>) -> RecallId {
+    fn invalidate_all(&mut self, out: &mut Vec<Effect>) -> RecallId {
         self.recalls += 1;
-        out.push(Effect::Drop { recall: RecallId(self.recalls), what: What::All });
+        out.push(Effect::Invalidate { recall: RecallId(self.recalls), target: InvalidationTarget::All });
         RecallId(self.recalls)
     }
 
-    pub(super) fn dropped_all(&mut self, id: RecallId, out: &mut Vec<Effect>) {
-        if let Life::Ending { drop, .. } = &mut self.life
+    pub(super) fn on_all_invalidated(&mut self, id: RecallId, out: &mut Vec<Effect>) {
+        if let SessionPhase::Ending { invalidation: drop, .. } = &mut self.phase
             && *drop == Some(id)
         {
             *drop = None;
-            self.old_guard_gone(out);
+            self.advance_cleanup(out);
         }
     }
 
-    pub(super) fn old_guard_gone(&mut self, out: &mut Vec<Effect>) {
-        let Life::Ending { incarnation, drop: None, again } = self.life else { return };
+    /// Continues the cleanup of a lost session once its invalidation and operations have finished.
+    pub(super) fn advance_cleanup(&mut self, out: &mut Vec<Effect>) {
+        let SessionPhase::Ending { incarnation, invalidation: None, again } = self.phase else { return };
         if self.running_old > 0 {
             return;
         }
         if again {
-            let drop = Some(self.drop_all(out));
-            self.life = Life::Ending { incarnation, drop, again: false };
-            self.pass_homeless(out);
+            let drop = Some(self.invalidate_all(out));
+            self.phase = SessionPhase::Ending { incarnation, invalidation: drop, again: false };
+            self.bypass_without_session(out);
             return;
         }
-        self.life = Life::None;
+        self.phase = SessionPhase::None;
         out.push(Effect::SessionLost { incarnation });
     }
 
     pub(super) fn tick(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        while let Some((at, want)) = self.questions_due.first().cloned().filter(|(at, _)| *at <= now) {
-            self.questions_due.pop_first();
-            self.question_due(now, at, want, out);
+        while let Some((at, want)) = self.resends_due.first().cloned().filter(|(at, _)| *at <= now) {
+            self.resends_due.pop_first();
+            self.resend_request(now, at, want, out);
         }
         while let Some((_, op)) = self.pins_due.first().copied().filter(|(at, _)| *at <= now) {
             self.pins_due.pop_first();
@@ -185,49 +198,50 @@ impl Keeper {
         if !self.unconfirmed.is_empty() && now >= self.claim_next {
             self.claim(now, out);
         }
-        self.give_idle_back(now, out);
+        self.release_idle(now, out);
     }
 
-    /// Gives a room its place in the order of use.
-    pub(super) fn list(&mut self, at: Moment, key: &RoomKey) {
-        if let Some(room) = self.rooms.get_mut(key)
-            && room.listed.is_none()
+    /// Adds a directory to the LRU order unless it is already in it.
+    pub(super) fn add_to_lru(&mut self, at: Moment, key: &DirLeasesKey) {
+        if let Some(dir_leases) = self.dirs.get_mut(key)
+            && dir_leases.lru_time.is_none()
         {
-            room.listed = Some(at);
+            dir_leases.lru_time = Some(at);
             self.by_use.insert((at, key.clone()));
         }
     }
 
-    fn give_idle_back(&mut self, now: Moment, out: &mut Vec<Effect>) {
+    fn release_idle(&mut self, now: Moment, out: &mut Vec<Effect>) {
         let idle = self.config.idle;
         while self.by_use.first().is_some_and(|(at, _)| *at + idle <= now) {
-            self.look_at_oldest(now, out);
+            self.try_release_oldest(now, out);
         }
     }
 
-    /// One lease more than there should be is one back.
-    pub(super) fn keep_to_bound(&mut self, now: Moment, out: &mut Vec<Effect>) {
+    /// Tries to release the leases of one directory if the table exceeds `leases_max`.
+    pub(super) fn enforce_lease_limit(&mut self, now: Moment, out: &mut Vec<Effect>) {
         if self.leases > self.config.leases_max {
-            let mut looks = 0..LOOKS_MAX;
-            while looks.next().is_some() && !self.look_at_oldest(now, out) {}
+            let mut looks = 0..EVICTION_ATTEMPTS;
+            while looks.next().is_some() && !self.try_release_oldest(now, out) {}
         }
     }
 
-    /// Gives the room first in the order of use back, or, if it was used since it was listed, its right place. True: given back.
-    fn look_at_oldest(&mut self, now: Moment, out: &mut Vec<Effect>) -> bool {
+    /// Starts releasing the leases of the least recently used directory. Returns false and requeues
+    /// the directory if it is busy or has been used since it was queued.
+    fn try_release_oldest(&mut self, now: Moment, out: &mut Vec<Effect>) -> bool {
         let Some((at, key)) = self.by_use.pop_first() else { return true };
-        let Some(room) = self.rooms.get_mut(&key) else { return false };
-        room.listed = None;
-        if room.used > at {
-            let used = room.used;
-            self.list(used, &key);
+        let Some(dir_leases) = self.dirs.get_mut(&key) else { return false };
+        dir_leases.lru_time = None;
+        if dir_leases.used > at {
+            let used = dir_leases.used;
+            self.add_to_lru(used, &key);
             return false;
         }
-        if room.is_busy() {
-            self.list(now, &key);
+        if dir_leases.is_busy() {
+            self.add_to_lru(now, &key);
             return false;
         }
-        self.give_up_room(now, &key, out);
+        self.release_directory(now, &key, out);
         true
     }
 }

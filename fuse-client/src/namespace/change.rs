@@ -1,10 +1,14 @@
-//! Changes of a namespace whose nodes follow their files: what our own operations did, and what the origin shows.
+//! Updates the namespace after local changes and after replies from the origin.
 //!
-//! Answers of the origin overlap: an older one may come in later and must not undo what a newer one said. A change of ours therefore
-//! begins and ends ([`Inode::begin`]); what the origin was asked *before* a change ended is not taken over afterwards, and changes of one node that overlapped
-//! leave its attributes to be asked for anew.
+//! This mainly serves read-write mounts, where an inode follows its file across versions and
+//! renames.
+//!
+//! Replies from the origin can arrive out of order, and an older reply must not undo a newer
+//! change. Each local change is therefore bracketed by [`Inode::begin_change`] and
+//! [`ChangeGuard::finish`]. Once a change has finished, replies to earlier requests are ignored. If
+//! changes to one inode overlap, its attributes expire and must be fetched again.
 
-use super::{Children, Dentry, Inode, LOST, Namespace, Nodes, Seen};
+use super::{Children, Dentry, Inode, InodeMode, LOST, Namespace, Seen};
 use bytes::{BufMut, Bytes, BytesMut};
 use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, MutexGuard};
@@ -12,55 +16,57 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// No answer of the origin is waited for so long.
-const ANSWERS_LATE: Duration = Duration::from_secs(600);
+/// An upper bound on how long a reply from the origin can take.
+const REPLY_DELAY_MAX: Duration = Duration::from_secs(600);
 
-/// Changes of a node that are under way.
+/// Tracks the local changes to one inode.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     running: u32,
     overlapped: bool,
-    /// When the last one ended.
+    /// When the last change ended.
     ended: Option<Instant>,
 }
 
 impl Changes {
-    /// Can they be forgotten? Answers that the origin gave before the last one ended may still be on their way.
-    pub(super) fn are_over(&self) -> bool {
-        self.running == 0 && self.ended.is_none_or(|t| t.elapsed() > ANSWERS_LATE)
+    /// Returns whether this record can be discarded. It is needed while replies from before the
+    /// last change may still arrive.
+    pub(super) fn can_discard(&self) -> bool {
+        self.running == 0 && self.ended.is_none_or(|t| t.elapsed() > REPLY_DELAY_MAX)
     }
 }
 
-/// What became of an answer of the origin.
+/// The result of applying a reply from the origin to an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Update {
-    /// A change of our own may be newer.
-    Refused,
-    /// It is the version that was known.
-    Kept,
-    /// The version moved: pages of the file are old.
-    Moved,
+    /// The reply was ignored, because the cached state may be newer.
+    Ignored,
+    /// The version is unchanged.
+    SameVersion,
+    /// The version has changed, so the kernel's pages are stale.
+    NewVersion,
 }
 
-/// A change of a node that is under way; dropping it unfinished (the change failed) leaves the attributes to be asked for anew.
+/// Marks a local change as in flight. Dropping the guard unfinished expires the inode's attributes,
+/// because a failed change may still have taken effect.
 #[derive(Debug)]
-pub struct Change {
+pub struct ChangeGuard {
     inode: Arc<Inode>,
     finished: bool,
 }
 
-impl Change {
-    /// The change was made, and the origin says what the node is now; believed for `ttl`.
+impl ChangeGuard {
+    /// Completes the change with the node that the origin returned, which is valid for `ttl`.
     pub fn finish(mut self, node: Node, ttl: Duration) {
         self.finished = true;
         self.end(Some((node, ttl)));
     }
 
-    /// There was nothing to change after all.
-    pub fn nothing(mut self) {
+    /// Ends a change that turned out to modify nothing.
+    pub fn finish_unchanged(mut self) {
         self.finished = true;
-        let used = self.inode.used();
-        let mut changes = used.changes.lock();
+        let active = self.inode.active();
+        let mut changes = active.changes.lock();
         changes.running -= 1;
         if changes.running == 0 {
             changes.overlapped = false;
@@ -69,8 +75,8 @@ impl Change {
 
     fn end(&self, outcome: Option<(Node, Duration)>) {
         let mut state = self.inode.state.write();
-        let used = state.used();
-        let mut changes = used.changes.lock();
+        let active = state.active();
+        let mut changes = active.changes.lock();
         let now = Instant::now();
         changes.running -= 1;
         changes.ended = Some(now);
@@ -84,7 +90,7 @@ impl Change {
                 if !alone && node.attr.ctime < before.attr.ctime {
                     node = before.node();
                 }
-                // A rename may have moved the node meanwhile; where it is now is known better here.
+                // Keep the inode's locator, because a concurrent rename may have updated it.
                 node.locator = before.locator.clone();
                 state.set(node, if alone { now + ttl } else { now });
             }
@@ -93,7 +99,7 @@ impl Change {
     }
 }
 
-impl Drop for Change {
+impl Drop for ChangeGuard {
     fn drop(&mut self) {
         if !self.finished {
             self.end(None);
@@ -101,23 +107,24 @@ impl Drop for Change {
     }
 }
 
-/// The children of two directories, which may be one, locked in the order of their ids.
-struct Both<'a> {
+/// Locks the children of two directories in id order. `first` is `None` if they are the same
+/// directory.
+struct LockedPair<'a> {
     first: Option<MutexGuard<'a, Children>>,
     second: MutexGuard<'a, Children>,
 }
 
-impl<'a> Both<'a> {
-    fn lock(first: (u64, &'a Mutex<Children>), second: (u64, &'a Mutex<Children>)) -> Both<'a> {
+impl<'a> LockedPair<'a> {
+    fn lock(first: (u64, &'a Mutex<Children>), second: (u64, &'a Mutex<Children>)) -> LockedPair<'a> {
         if first.0 == second.0 {
-            return Both { first: None, second: second.1.lock() };
+            return LockedPair { first: None, second: second.1.lock() };
         }
         if first.0 < second.0 {
             let low = first.1.lock();
-            return Both { first: Some(low), second: second.1.lock() };
+            return LockedPair { first: Some(low), second: second.1.lock() };
         }
         let low = second.1.lock();
-        Both { first: Some(first.1.lock()), second: low }
+        LockedPair { first: Some(first.1.lock()), second: low }
     }
 
     fn first(&mut self) -> &mut Children {
@@ -130,98 +137,101 @@ impl<'a> Both<'a> {
 }
 
 impl Inode {
-    /// Begins a change of this node.
-    pub fn begin(self: &Arc<Self>) -> Change {
-        let used = self.used();
-        let mut changes = used.changes.lock();
+    /// Starts a local change to this inode.
+    pub fn begin_change(self: &Arc<Self>) -> ChangeGuard {
+        let active = self.active();
+        let mut changes = active.changes.lock();
         changes.running += 1;
         changes.overlapped |= changes.running > 1;
         drop(changes);
-        Change { inode: self.clone(), finished: false }
+        ChangeGuard { inode: self.clone(), finished: false }
     }
 
-    /// Takes over what the origin says, unless a change of our own may be newer.
+    /// Applies a reply from the origin, unless a local change may be newer.
     pub(super) fn update(&self, node: &Node, seen: Seen) -> Update {
         let mut state = self.state.write();
-        let used = state.used.clone();
-        let changes = used.as_ref().map(|u| u.changes.lock());
+        let active = state.active.clone();
+        let changes = active.as_ref().map(|u| u.changes.lock());
         let (running, ended) = changes.as_ref().map_or((0, None), |c| (c.running, c.ended));
-        if ended.is_some_and(|t| seen.asked <= t) {
-            return Update::Refused;
+        if ended.is_some_and(|t| seen.requested_at <= t) {
+            return Update::Ignored;
         }
         let now = state.content();
         let is_known = now.fresh_until > Instant::now();
-        // While a change runs it may be in this answer or not. Like an answer that may not be believed, it
-        // is good enough where nothing better is known.
-        if is_known && (running > 0 || seen.fresh_until <= seen.asked) {
-            return Update::Refused;
+        // A reply may or may not include a running change. Such a reply, like an uncacheable one,
+        // is used only if the cached attributes have expired.
+        if is_known && (running > 0 || seen.fresh_until <= seen.requested_at) {
+            return Update::Ignored;
         }
-        let fresh_until = if running > 0 { seen.asked } else { seen.fresh_until };
+        let fresh_until = if running > 0 { seen.requested_at } else { seen.fresh_until };
         let moved = now.version != node.version;
         let same = !moved && now.attr == node.attr && now.locator == node.locator;
         if !same || fresh_until > now.fresh_until {
             state.set(Node { locator: now.locator.clone(), ..node.clone() }, fresh_until);
         }
-        if moved { Update::Moved } else { Update::Kept }
+        if moved { Update::NewVersion } else { Update::SameVersion }
     }
 
-    /// Was it changed here less than `pause` ago? Clocks of file systems are coarse: two changes within one tick can give one version, so content is kept under a
-    /// version only when the last change is longer ago.
+    /// Returns whether this mount changed the inode less than `pause` ago.
+    ///
+    /// File system clocks are coarse, so two changes within one tick can produce the same version.
+    /// Content must not be cached by version until the tick has passed.
     pub fn is_racy(&self, pause: Duration) -> bool {
         let state = self.state.read();
-        state.used.as_ref().is_some_and(|u| u.changes.lock().ended.is_some_and(|t| t.elapsed() < pause))
+        state.active.as_ref().is_some_and(|u| u.changes.lock().ended.is_some_and(|t| t.elapsed() < pause))
     }
 
-    /// Has it the number that the origin gives to what `node` says?
-    pub fn has_number(&self, node: &Node) -> bool {
-        let fileid = self.now().attr.fileid;
+    /// Returns whether the inode has the same type and nonzero file id as `node`.
+    pub fn has_same_fileid(&self, node: &Node) -> bool {
+        let fileid = self.current().attr.fileid;
         fileid != 0 && fileid == node.attr.fileid && self.kind == node.attr.kind
     }
 
-    /// It is found there from now on.
+    /// Replaces the locator.
     fn relocate(&self, locator: Bytes) {
         let mut state = self.state.write();
         let now = state.content();
         state.set(Node { locator, ..now.node() }, now.fresh_until);
     }
 
-    /// Has no name any more.
+    /// Returns whether the inode has no name left. Always false for the root.
     pub fn is_nameless(&self) -> bool {
         self.id != super::ROOT_ID && !self.state.read().has_name()
     }
 
-    /// Its attributes are to be asked for at their next use.
+    /// Expires the attributes, so that their next use fetches them again.
     pub fn expire(&self) {
         let mut state = self.state.write();
         let now = state.content();
         state.set(now.node(), Instant::now());
     }
 
-    /// Its lease goes: nothing of it may be believed any more.
-    pub fn doubt(&self) {
-        self.placed.store(false, Ordering::Release);
-        self.named.store(0, Ordering::Release);
+    /// Invalidates both the attributes and the cached name, for example when the lease is recalled.
+    pub fn invalidate(&self) {
+        self.name_verified.store(false, Ordering::Release);
+        self.name_generation.store(0, Ordering::Release);
         self.expire();
     }
 }
 
 impl Namespace {
-    /// Takes over what the origin says of a following node.
+    /// Applies a reply from the origin to an inode that follows its file.
     pub fn refresh(&self, inode: &Arc<Inode>, node: &Node, seen: Seen) -> Update {
         let update = inode.update(node, seen);
         self.note_links(inode, &node.attr);
         update
     }
 
-    /// A node is found there from now on.
+    /// Replaces an inode's locator and journals the change.
     pub fn relocate(&self, inode: &Inode, locator: Bytes) {
         let _changing = self.changing();
         inode.relocate(locator);
-        self.note(inode);
+        self.record(inode);
     }
 
-    /// The name by which a node was known leads elsewhere now, by others' doing. It is found again when its file is looked up by its new name.
-    pub fn lose(&self, inode: &Arc<Inode>) {
+    /// Removes an inode's primary name after another client moved or replaced the file. If no name
+    /// remains, the inode is marked as lost until a lookup finds it under its new name.
+    pub fn detach_name(&self, inode: &Arc<Inode>) {
         let _changing = self.changing();
         let Some(d) = inode.dentry() else { return };
         inode.state.write().remove_name(&d.parent, &d.name);
@@ -235,13 +245,15 @@ impl Namespace {
                 self.linked.lock().insert(fileid, inode.id);
             }
         }
-        self.note(inode);
+        self.record(inode);
     }
 
-    /// The node that has another name of the file `node`, or had one that was lost. Origins give the number of a removed file to the next one: the locator tells them
-    /// apart, where it is not a path.
-    pub(super) fn other_name(&self, node: &Node) -> Option<Arc<Inode>> {
-        let Nodes::Follow { paths } = self.nodes else { return None };
+    /// Returns the existing inode of `node` if it is known under another hard link or was lost.
+    ///
+    /// Origins reuse the file ids of removed files, so the locators must also match unless they are
+    /// paths.
+    pub(super) fn find_by_fileid(&self, node: &Node) -> Option<Arc<Inode>> {
+        let InodeMode::Follow { paths } = self.mode else { return None };
         if node.attr.kind == FileKind::Directory || node.attr.fileid == 0 {
             return None;
         }
@@ -250,17 +262,18 @@ impl Namespace {
         self.get(id).filter(may).filter(|i| paths || i.locator() == node.locator)
     }
 
-    /// Remembers a file that has several names.
+    /// Indexes a file by its file id if it has several hard links.
     pub fn note_links(&self, inode: &Inode, attr: &Attr) {
         if self.follows() && attr.nlink > 1 && attr.kind != FileKind::Directory && attr.fileid != 0 {
             let before = self.linked.lock().insert(attr.fileid, inode.id);
             if before != Some(inode.id) {
-                self.note(inode);
+                self.record(inode);
             }
         }
     }
 
-    /// A name was removed. The node it stood for, if the kernel knows it. `locate` gives the locator of another of its names, where locators are paths.
+    /// Removes a name and returns its inode, if the kernel knows it. If locators are paths,
+    /// `locate` computes the locator of a remaining hard link.
     pub fn removed(
         &self,
         dir: &Inode,
@@ -280,15 +293,16 @@ impl Namespace {
         {
             inode.relocate(locator);
         }
-        self.note(&inode);
+        self.record(&inode);
         Some(inode)
     }
 
-    /// A name was moved, replacing what stood at its target. Nodes below a directory whose locators are paths move along.
+    /// Applies a rename, replacing any entry at the target. If locators are paths, those of all
+    /// descendants are updated too.
     pub fn renamed(&self, from: (&Arc<Inode>, &[u8]), to: (&Arc<Inode>, &Bytes), locator: Bytes) {
         let _changing = self.changing();
         let (Some(from_dir), Some(to_dir)) = (&from.0.dir, &to.0.dir) else { return };
-        let mut both = Both::lock((from.0.id, &from_dir.children), (to.0.id, &to_dir.children));
+        let mut both = LockedPair::lock((from.0.id, &from_dir.children), (to.0.id, &to_dir.children));
         let moved = both.first().remove(from.1);
         let replaced = match moved {
             Some(id) => both.second().insert(to.1, id),
@@ -297,7 +311,7 @@ impl Namespace {
         drop(both);
         if let Some(old) = replaced.filter(|id| Some(*id) != moved).and_then(|id| self.get(id)) {
             old.state.write().remove_name(to.0, to.1);
-            self.note(&old);
+            self.record(&old);
         }
         if let Some(inode) = moved.and_then(|id| self.get(id)) {
             {
@@ -306,15 +320,16 @@ impl Namespace {
                 state.add_name(Dentry { parent: to.0.clone(), name: to.1.clone() });
             }
             self.move_tree(&inode, locator);
-            self.note(&inode);
+            self.record(&inode);
         }
     }
 
-    /// Two names were swapped; the locators are those of the nodes that are now at `a` and at `b`.
+    /// Swaps two names. Each tuple holds a directory, a name and the locator of the node that now
+    /// has this name.
     pub fn exchanged(&self, a: (&Arc<Inode>, &Bytes, Bytes), b: (&Arc<Inode>, &Bytes, Bytes)) {
         let _changing = self.changing();
         let (Some(a_dir), Some(b_dir)) = (&a.0.dir, &b.0.dir) else { return };
-        let mut both = Both::lock((a.0.id, &a_dir.children), (b.0.id, &b_dir.children));
+        let mut both = LockedPair::lock((a.0.id, &a_dir.children), (b.0.id, &b_dir.children));
         let was_a = both.first().remove(a.1);
         let was_b = both.second().remove(b.1);
         if let Some(id) = was_a {
@@ -332,20 +347,20 @@ impl Namespace {
                     state.add_name(Dentry { parent: to.0.clone(), name: to.1.clone() });
                 }
                 self.move_tree(&inode, to.2.clone());
-                self.note(&inode);
+                self.record(&inode);
             }
         }
     }
 
-    /// Others have moved a directory. Only locators change here; [`Namespace::renamed`] changes
-    /// names.
+    /// Updates the locators after another mount moved a directory. [`Namespace::renamed`] updates
+    /// the names.
     pub fn moved_away(&self, inode: &Arc<Inode>, locator: Bytes) {
         let _changing = self.changing();
         self.move_tree(inode, locator);
-        self.note(inode);
+        self.record(inode);
     }
 
-    /// Gives a node its new locator, and those below it theirs where locators are paths.
+    /// Replaces an inode's locator, and those of its descendants if locators are paths.
     fn move_tree(&self, inode: &Arc<Inode>, locator: Bytes) {
         let old = inode.locator();
         if old == locator {
@@ -356,14 +371,15 @@ impl Namespace {
         let below = state.children.lock().ids();
         for child in below.into_iter().filter_map(|id| self.get(id)) {
             let at = child.locator();
-            // A path that begins with the same letters is not yet below it: the child may be known by another name.
+            // Match whole path components, because the child's locator may be that of a hard link
+            // elsewhere.
             let below = |rest: &&[u8]| old.ends_with(b"/") || rest.starts_with(b"/");
             if let Some(rest) = at.strip_prefix(&old[..]).filter(below) {
                 let mut moved = BytesMut::with_capacity(locator.len() + rest.len());
                 moved.put_slice(&locator);
                 moved.put_slice(rest);
                 self.move_tree(&child, moved.freeze());
-                self.note(&child);
+                self.record(&child);
             }
         }
     }
@@ -372,7 +388,7 @@ impl Namespace {
 #[cfg(test)]
 mod tests {
     use super::super::tests::{dir, file, seen};
-    use super::super::{Nodes, Seen};
+    use super::super::{InodeMode, Seen};
     use super::*;
     use efc_common::node::Time;
 
@@ -381,7 +397,7 @@ mod tests {
     }
 
     fn following() -> Namespace {
-        Namespace::new(dir("/o"), Nodes::Follow { paths: true })
+        Namespace::new(dir("/o"), InodeMode::Follow { paths: true })
     }
 
     fn numbered(locator: &str, version: &str, fileid: u64, nlink: u32) -> Node {
@@ -393,34 +409,34 @@ mod tests {
     const TTL: Duration = Duration::from_secs(60);
 
     #[test]
-    fn a_node_follows_its_file_and_says_when_the_version_moved() {
+    fn an_inode_follows_its_file_and_reports_version_changes() {
         let ns = following();
         let root = ns.root();
         let (a, moved) = ns.intern(&root, &name("f"), &numbered("/o/f", "1", 7, 1), seen());
         assert!(!moved);
         let (b, moved) = ns.intern(&root, &name("f"), &numbered("/o/f", "2", 7, 1), seen());
-        assert!(moved && b.id == a.id && a.now().version == "2");
-        // Another file under the name is another node.
+        assert!(moved && b.id == a.id && a.current().version == "2");
+        // A different file with the same name gets a new inode.
         let (c, _) = ns.intern(&root, &name("f"), &numbered("/o/f", "3", 8, 1), seen());
         assert!(c.id != a.id && a.is_nameless() && !c.is_nameless());
     }
 
     #[test]
-    fn what_the_origin_was_asked_before_a_change_ended_does_not_undo_it() {
+    fn a_reply_requested_before_a_change_does_not_undo_it() {
         let ns = following();
         let root = ns.root();
         let (f, _) = ns.intern(&root, &name("f"), &file("/o/f", "1"), seen());
         let asked_before = seen();
-        let change = f.begin();
+        let change = f.begin_change();
         assert!(!ns.intern(&root, &name("f"), &file("/o/f", "old"), seen()).1, "while it runs");
         change.finish(file("/o/f", "2"), TTL);
         assert!(!ns.intern(&root, &name("f"), &file("/o/f", "1"), asked_before).1);
-        assert_eq!(f.now().version, "2");
+        assert_eq!(f.current().version, "2");
         assert!(ns.intern(&root, &name("f"), &file("/o/f", "3"), Seen::at(Instant::now() + TTL, TTL)).1);
     }
 
     #[test]
-    fn changes_that_overlap_leave_the_newest_and_no_trust() {
+    fn overlapping_changes_keep_the_newest_version_and_expire_it() {
         let ns = following();
         let (f, _) = ns.intern(&ns.root(), &name("f"), &file("/o/f", "1"), seen());
         let at = |version: &str, secs| {
@@ -428,20 +444,20 @@ mod tests {
             node.attr.ctime = Time { secs, nanos: 0 };
             node
         };
-        let (a, b) = (f.begin(), f.begin());
+        let (a, b) = (f.begin_change(), f.begin_change());
         b.finish(at("b", 20), TTL);
         a.finish(at("a", 10), TTL);
-        assert_eq!(f.now().version, "b");
-        assert!(f.now().fresh_until <= Instant::now());
-        f.begin().finish(at("c", 30), TTL);
-        assert!(f.now().fresh_until > Instant::now());
-        drop(f.begin());
-        assert!(f.now().fresh_until <= Instant::now(), "a change that failed may have happened");
+        assert_eq!(f.current().version, "b");
+        assert!(f.current().fresh_until <= Instant::now());
+        f.begin_change().finish(at("c", 30), TTL);
+        assert!(f.current().fresh_until > Instant::now());
+        drop(f.begin_change());
+        assert!(f.current().fresh_until <= Instant::now(), "a change that failed may have happened");
         assert!(f.is_racy(TTL) && !f.is_racy(Duration::ZERO));
     }
 
     #[test]
-    fn all_names_of_a_file_are_one_node() {
+    fn hard_links_share_one_inode() {
         let ns = following();
         let root = ns.root();
         let (d, _) = ns.intern(&root, &name("d"), &dir("/o/d"), seen());
@@ -460,23 +476,23 @@ mod tests {
     }
 
     #[test]
-    fn a_new_file_with_the_number_of_a_removed_one_is_another_node() {
-        let ns = Namespace::new(dir("root"), Nodes::Follow { paths: false });
+    fn a_reused_file_id_gets_a_new_inode() {
+        let ns = Namespace::new(dir("root"), InodeMode::Follow { paths: false });
         let root = ns.root();
         let (old, _) = ns.intern(&root, &name("a"), &numbered("handle 7.1", "1", 7, 1), seen());
-        ns.lose(&old);
+        ns.detach_name(&old);
         let (new, _) = ns.intern(&root, &name("b"), &numbered("handle 7.2", "1", 7, 1), seen());
         assert!(new.id != old.id && new.locator() == name("handle 7.2"));
-        // Moved by others, it is found by its new name.
-        ns.lose(&new);
+        // A file that another client moved is recognized under its new name.
+        ns.detach_name(&new);
         assert_eq!(ns.intern(&root, &name("c"), &numbered("handle 7.2", "1", 7, 1), seen()).0.id, new.id);
-        // So are its further names, and not those of a file that came after it.
+        // Its hard links share the inode, but a later file with the same file id does not.
         assert_eq!(ns.intern(&root, &name("d"), &numbered("handle 7.2", "1", 7, 2), seen()).0.id, new.id);
         assert_ne!(ns.intern(&root, &name("e"), &numbered("handle 7.3", "1", 7, 2), seen()).0.id, new.id);
     }
 
     #[test]
-    fn a_directory_moves_with_what_is_below() {
+    fn renaming_a_directory_updates_its_descendants() {
         let ns = following();
         let root = ns.root();
         let (d, _) = ns.intern(&root, &name("d"), &dir("/o/d"), seen());
@@ -487,7 +503,7 @@ mod tests {
         assert_eq!((f.locator(), f.path()), (name("/o/x/e/f"), "/x/e/f".into()));
         assert!(old.is_nameless() && ns.child(&root, b"d").is_none());
         assert_eq!(ns.child(&root, b"x").map(|i| i.id), Some(d.id));
-        // Between directories, and a swap.
+        // Rename across directories, then exchange two names.
         ns.renamed((&e, b"f"), (&root, &name("g")), name("/o/g"));
         ns.exchanged((&root, &name("g"), name("/o/g")), (&root, &name("x"), name("/o/x")));
         assert_eq!((f.path(), e.path(), e.locator()), ("/x".into(), "/g/e".into(), name("/o/g/e")));

@@ -1,7 +1,9 @@
-//! The namespace as it is written down for a successor process: node ids must mean the same to it, because the kernel goes on using them.
-//! Layout: `proto/efc/state.proto`.
+//! Saves and restores the namespace for a takeover by a new mount process.
+//!
+//! The kernel keeps using its node ids, so each id must refer to the same file in the new process.
+//! `proto/efc/state.proto` defines the format.
 
-use super::{Dentry, Inode, LOST, Namespace, Nodes, ROOT_ID, STALE};
+use super::{Dentry, Inode, InodeMode, LOST, Namespace, ROOT_ID, STALE};
 use crate::journal::Snapshot;
 use bytes::Bytes;
 use efc_common::node::Node;
@@ -13,10 +15,10 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 const FORMAT: u32 = 2;
-/// So many look-ups can be written down one by one.
+/// The highest lookup count for which a snapshot records each lookup individually.
 const LOOKUPS_FEW: u64 = 4;
 
-/// A node as it is written down.
+/// Returns the journal record of an inode.
 pub(super) fn wire(inode: &Inode) -> state::Inode {
     let (now, dir, links) = {
         let state = inode.state.read();
@@ -34,23 +36,24 @@ pub(super) fn wire(inode: &Inode) -> state::Inode {
     }
 }
 
-/// The same of one that is new.
+/// Returns the journal record of a newly created inode.
 pub(super) fn wire_new(id: u64, parent: u64, name: &Bytes, node: &Node) -> state::Inode {
     let (name, node) = (name.clone(), Some(convert::node_to_wire(node)));
     state::Inode { id, parent, name, node, lookups: 1, ..state::Inode::default() }
 }
 
-fn bad(what: &'static str) -> Error {
-    Error::new(Kind::Corrupt, format!("checkpoint of the predecessor: {what}"))
+fn corrupt(what: &'static str) -> Error {
+    Error::new(Kind::Corrupt, format!("invalid checkpoint from the previous mount process: {what}"))
 }
 
 impl Namespace {
-    /// Everything the kernel may still name. Nothing may change it meanwhile.
+    /// Returns a checkpoint of all inodes. The namespace must not change during the call.
     pub fn checkpoint(&self) -> state::Checkpoint {
         self.checkpoint_of(&self.all())
     }
 
-    /// The same in two parts, of which only the first is in memory as a whole: what was looked up often, and the others.
+    /// Like [`Namespace::checkpoint`], but uses less memory. Only inodes with a high lookup count
+    /// are encoded immediately, and the rest come from an iterator.
     pub fn snapshot(&self) -> Snapshot {
         let often = |i: &Arc<Inode>| i.lookups.load(Ordering::Acquire) > LOOKUPS_FEW;
         let (often, seldom): (Vec<_>, Vec<_>) = self.all().into_iter().partition(often);
@@ -66,22 +69,22 @@ impl Namespace {
         }
     }
 
-    /// The namespace that a checkpoint says.
+    /// Rebuilds a namespace from a checkpoint.
     ///
     /// # Errors
-    /// [`Kind::Corrupt`] for one of another format, for ids used twice and for what cannot be.
-    pub fn restore(c: &state::Checkpoint, nodes: Nodes) -> Result<Self> {
+    /// Returns [`Kind::Corrupt`] for an unknown format, duplicate ids or an inconsistent tree.
+    pub fn restore(c: &state::Checkpoint, nodes: InodeMode) -> Result<Self> {
         if c.format != FORMAT {
-            return Err(bad("unknown format").with("format", c.format));
+            return Err(corrupt("unknown format").with("format", c.format));
         }
         let mut known: HashMap<u64, Arc<Inode>> = HashMap::with_capacity(c.inodes.len());
         let mut last = 0;
         for saved in &c.inodes {
             if saved.id <= last || saved.id >= c.next_id {
-                return Err(bad("node id used twice, or out of order"));
+                return Err(corrupt("node id used twice, or out of order"));
             }
             last = saved.id;
-            let node = convert::node_from_wire(saved.node.clone().ok_or_else(|| bad("node without content"))?)?;
+            let node = convert::node_from_wire(saved.node.clone().ok_or_else(|| corrupt("node without content"))?)?;
             let inode = Inode::new(saved.id, None, node, Instant::now(), saved.lookups);
             for (_, flag) in [(saved.stale, STALE), (saved.lost, LOST)].into_iter().filter(|(is, _)| *is) {
                 inode.set(flag);
@@ -89,33 +92,33 @@ impl Namespace {
             known.insert(saved.id, Arc::new(inode));
         }
         if !known.contains_key(&ROOT_ID) {
-            return Err(bad("no root"));
+            return Err(corrupt("no root"));
         }
         let ns = Namespace::empty(c.next_id, nodes);
-        // In the order of ids: of several versions of one name the newest is the one to be found again.
+        // Restore in id order, so that a name with several versions resolves to the newest one.
         for saved in &c.inodes {
             let Some(inode) = known.get(&saved.id) else { continue };
             if inode.id != ROOT_ID {
-                ns.place(&known, inode, saved)?;
+                ns.restore_names(&known, inode, saved)?;
             }
             ns.note_links(inode, &inode.attr());
             ns.insert(inode.clone());
         }
-        check_depth(&known)?;
+        check_no_cycles(&known)?;
         Ok(ns)
     }
 
-    /// Gives a node the names it had.
-    fn place(&self, known: &HashMap<u64, Arc<Inode>>, inode: &Arc<Inode>, saved: &state::Inode) -> Result<()> {
+    /// Links an inode into its parent directories under its saved names.
+    fn restore_names(&self, known: &HashMap<u64, Arc<Inode>>, inode: &Arc<Inode>, saved: &state::Inode) -> Result<()> {
         let first = Some((saved.parent, &saved.name)).filter(|(parent, _)| *parent != 0);
         let mut lost = false;
         for (parent, name) in first.into_iter().chain(saved.more.iter().map(|n| (n.parent, &n.name))) {
-            // The kernel may have forgotten the directory of what it still knows: that is not found by its name again.
+            // The kernel can forget a directory but keep its child. That name cannot be restored.
             let Some(parent) = known.get(&parent) else {
                 lost = true;
                 continue;
             };
-            let Some(dir) = &parent.dir else { return Err(bad("impossible node")) };
+            let Some(dir) = &parent.dir else { return Err(corrupt("a node's parent is not a directory")) };
             dir.children.lock().insert(name, inode.id);
             inode.state.write().add_name(Dentry { parent: parent.clone(), name: name.clone() });
         }
@@ -131,15 +134,15 @@ impl Namespace {
     }
 }
 
-/// No directory may be below itself.
-fn check_depth(known: &HashMap<u64, Arc<Inode>>) -> Result<()> {
+/// Checks that no directory is its own ancestor.
+fn check_no_cycles(known: &HashMap<u64, Arc<Inode>>) -> Result<()> {
     let dirs = known.values().filter(|i| i.dir.is_some());
     for dir in dirs {
         let (mut at, mut steps) = (dir.dentry(), 0);
         while let Some(d) = at {
             steps += 1;
             if steps > known.len() {
-                return Err(bad("a directory is below itself"));
+                return Err(corrupt("a directory is its own ancestor"));
             }
             at = d.parent.dentry();
         }
@@ -154,16 +157,19 @@ mod tests {
 
     #[test]
     fn a_successor_finds_the_same_nodes_under_the_same_ids() {
-        let ns = Namespace::new(dir("p/"), Nodes::Versions);
+        let ns = Namespace::new(dir("p/"), InodeMode::Versions);
         let name = |n: &'static str| Bytes::from_static(n.as_bytes());
         let d = ns.intern(&ns.root(), &name("d"), &dir("p/d/"), seen()).0;
         let old = ns.intern(&d, &name("f"), &file("p/d/f", "1"), seen()).0;
         let new = ns.intern(&d, &name("f"), &file("p/d/f", "2"), seen()).0;
-        let back = Namespace::restore(&ns.checkpoint(), Nodes::Versions).expect("restore");
+        let back = Namespace::restore(&ns.checkpoint(), InodeMode::Versions).expect("restore");
         assert_eq!(back.len(), ns.len());
         for i in [&d, &old, &new] {
             let j = back.get(i.id).expect("known");
-            assert_eq!((j.path(), &j.now().locator, &j.now().version), (i.path(), &i.now().locator, &i.now().version));
+            assert_eq!(
+                (j.path(), &j.current().locator, &j.current().version),
+                (i.path(), &i.current().locator, &i.current().version)
+            );
         }
         let d2 = back.get(d.id).expect("dir");
         assert_eq!(back.intern(&d2, &name("f"), &file("p/d/f", "2"), seen()).0.id, new.id);
@@ -174,13 +180,13 @@ mod tests {
 
     #[test]
     fn broken_checkpoints_are_refused() {
-        let ns = Namespace::new(dir(""), Nodes::Versions);
+        let ns = Namespace::new(dir(""), InodeMode::Versions);
         ns.intern(&ns.root(), &Bytes::from_static(b"f"), &file("f", "1"), seen());
         let good = ns.checkpoint();
         let refuse = |change: &dyn Fn(&mut state::Checkpoint)| {
             let mut c = good.clone();
             change(&mut c);
-            assert!(Namespace::restore(&c, Nodes::Versions).is_err_and(|e| e.is(Kind::Corrupt)));
+            assert!(Namespace::restore(&c, InodeMode::Versions).is_err_and(|e| e.is(Kind::Corrupt)));
         };
         refuse(&|c| c.format = 9);
         refuse(&|c| c.inodes.reverse());

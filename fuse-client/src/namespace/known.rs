@@ -1,14 +1,16 @@
-//! Names that a mount has looked up, as long as nothing says that they have changed.
+//! Caches the results of lookups in a directory, for both existing and absent names.
 //!
-//! A name in the kernel must be taken back with care. An epoch and an invalidated entry also detach
-//! what is mounted on or below the name. An entry that expires leaves all that alone, but waits for
-//! the directory's lock, and on a read-write mount its holder may be waiting for the very lease that
-//! is going. So there the kernel believes no name under leases and asks at every use, and the answer
-//! must not cost a trip to the origin. Everywhere else names expire one by one, for which absent ones
-//! have to be remembered too.
+//! This cache exists because the kernel's dentries are hard to revoke. Invalidating an entry or
+//! advancing the FUSE epoch also detaches any mount at or below the name. Expiring an entry avoids
+//! that, but needs the directory's lock. On a read-write mount, the holder of that lock may be
+//! waiting for the lease that is being recalled, which would deadlock.
 //!
-//! What is known belongs to a generation of its directory. A recall ends the generation, and so does
-//! time, because others may change names past EFC.
+//! A read-write mount with leases therefore lets the kernel cache no names. This cache answers the
+//! resulting lookups without a request to the origin. Other mounts expire the kernel's entries
+//! individually, so they need to know which absent names it has cached.
+//!
+//! Each result belongs to a *generation* of its directory. A lease recall ends the generation. So
+//! does the `ttl`, because names can also change outside EFC.
 
 use super::Inode;
 use bytes::Bytes;
@@ -16,54 +18,56 @@ use std::collections::HashSet;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// Absent names remembered for one directory.
+/// The maximum number of absent names cached for one directory.
 const ABSENT_MAX: usize = 4096;
 
-/// Numbers generations across all directories, so that a node which moves to another directory is
-/// not taken for known there. Zero means that nothing is known.
+/// The next generation number. It is global, so that an inode that moves to another directory
+/// cannot match the generation there. Zero means that nothing is cached.
 static NEXT_GENERATION: AtomicU32 = AtomicU32::new(1);
 
-/// What is known of the names in one directory.
+/// The name cache of one directory. An existing name is cached by storing the generation in its
+/// inode.
 #[derive(Debug, Default)]
-pub(super) struct Known {
+pub(super) struct KnownNames {
     generation: u32,
     since: Option<Instant>,
     absent: HashSet<Bytes>,
 }
 
-impl Known {
-    /// The generation that something seen now belongs to. Each lives for `ttl`.
+impl KnownNames {
+    /// Returns the current generation, starting a new one if it is older than `ttl`.
     fn current(&mut self, ttl: Duration) -> u32 {
         if self.since.is_none_or(|since| since.elapsed() >= ttl) {
             let generation = NEXT_GENERATION.fetch_add(1, Ordering::Relaxed).max(1);
-            *self = Known { generation, since: Some(Instant::now()), absent: HashSet::new() };
+            *self = KnownNames { generation, since: Some(Instant::now()), absent: HashSet::new() };
         }
         self.generation
     }
 }
 
 impl super::DirState {
-    /// This mount has made a name, or may have.
+    /// Clears the absent names, because one of them may have been created.
     pub(super) fn forget_absent(&self) {
         self.known.lock().absent.clear();
     }
 
-    /// Nothing is known of the names any more.
+    /// Invalidates all cached names by ending the generation.
     pub fn forget_names(&self) {
-        *self.known.lock() = Known::default();
+        *self.known.lock() = KnownNames::default();
     }
 
-    /// The origin had a name of this directory for `inode` when it was asked at `asked`, under a lease
-    /// on the names.
-    pub fn saw(&self, inode: &Inode, asked: Instant, ttl: Duration) {
+    /// Caches the name of `inode`, unless the directory has changed since the lookup was sent at
+    /// `asked`. The caller must hold the directory's lease.
+    pub fn cache_present(&self, inode: &Inode, asked: Instant, ttl: Duration) {
         let mut known = self.known.lock();
         if self.is_newer_than_changes(asked) {
-            inode.named.store(known.current(ttl), Ordering::Release);
+            inode.name_generation.store(known.current(ttl), Ordering::Release);
         }
     }
 
-    /// The origin had no `name` when it was asked at `asked`. False: that is not remembered.
-    pub fn saw_none(&self, name: &Bytes, asked: Instant, ttl: Duration) -> bool {
+    /// Caches that `name` did not exist at `asked`. Returns false if the directory has changed
+    /// since then or the cache is full.
+    pub fn cache_absent(&self, name: &Bytes, asked: Instant, ttl: Duration) -> bool {
         let mut known = self.known.lock();
         known.current(ttl);
         let remembers = self.is_newer_than_changes(asked) && known.absent.len() < ABSENT_MAX;
@@ -73,20 +77,20 @@ impl super::DirState {
         remembers
     }
 
-    /// The names that are remembered as absent.
+    /// Returns the names that are cached as absent.
     pub fn absent(&self) -> Vec<Bytes> {
         self.known.lock().absent.iter().cloned().collect()
     }
 
-    /// Is it known that there is no such name?
+    /// Returns whether `name` is cached as absent.
     pub fn is_absent(&self, name: &[u8], ttl: Duration) -> bool {
         let mut known = self.known.lock();
         known.current(ttl);
         known.absent.contains(name)
     }
 
-    /// Is `inode` known to have its name in this directory?
+    /// Returns whether the name of `inode` was cached in this directory's current generation.
     pub fn is_known(&self, inode: &Inode, ttl: Duration) -> bool {
-        inode.named.load(Ordering::Acquire) == self.known.lock().current(ttl)
+        inode.name_generation.load(Ordering::Acquire) == self.known.lock().current(ttl)
     }
 }

@@ -1,6 +1,11 @@
-//! A directory's entries as an immutable snapshot: sorted by name, with the time until which it may be believed.
-//! Every open directory reads the snapshot it began with, so offsets are stable whatever changes meanwhile. Where names change under us, offsets are made of the names
-//! themselves: so they also lead on in another snapshot, which a successor process has.
+//! An immutable, compact snapshot of a directory's entries, sorted by name.
+//!
+//! An open directory keeps reading the snapshot that it started with, so concurrent changes do not
+//! affect its offsets.
+//!
+//! An entry's *index* is its rank in name order, and its *position* is its READDIR offset. On
+//! read-write mounts, positions are hashes of the names. A reader can then resume in a different
+//! snapshot, for example after a new mount process takes over.
 
 use super::Seen;
 use bytes::Bytes;
@@ -13,27 +18,30 @@ use std::time::{Duration, Instant};
 #[derive(Debug)]
 pub struct Listing {
     entries: Arc<Entries>,
-    /// Version given by the worker; 0 when the origin was asked directly.
+    /// The version that the worker assigned, or 0 if the listing came directly from the origin.
     pub version: u64,
     seen: Seen,
 }
 
-/// Entries by name, in few bytes ([`efc_common::packed`]).
+/// The entries in name order, encoded with [`efc_common::packed`].
 #[derive(Debug)]
 struct Entries {
-    /// What all names begin and end with; each has only the rest.
+    /// The common prefix of all names. Entries store only the part between `head` and `tail`.
     head: Bytes,
+    /// The common suffix of all names.
     tail: Bytes,
+    /// The prefix against which locators are packed.
     base: Bytes,
     packed: Box<[u8]>,
-    /// Where each begins. A listing has two million names at most, and less than 2 KiB for each.
+    /// The offset of each entry in `packed`. `u32` is enough for two million entries of under 2 KiB
+    /// each, which is the maximum.
     starts: Box<[u32]>,
-    /// Their places in the order of positions that are made of names; made when it is needed.
+    /// The entry indexes sorted by name hash. Built on first use.
     by_position: OnceLock<Box<[u32]>>,
 }
 
 impl Entries {
-    /// What the entry that begins here has of its name, and its node.
+    /// Splits the entry at offset `start` into the stored part of its name and its packed node.
     fn rest(&self, start: u32) -> (&[u8], &[u8]) {
         let mut from = &self.packed[start as usize..];
         (take_bytes(&mut from), from)
@@ -50,11 +58,11 @@ impl Entries {
 }
 
 impl Listing {
-    /// A snapshot of `entries` (any order, unique names) as the origin was seen.
+    /// Creates a listing. The entries may be in any order, but their names must be unique.
     pub fn new(mut entries: Vec<Entry>, version: u64, seen: Seen) -> Self {
         entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         let base = entries.first().map_or(&[][..], |e| base_of(&e.node.locator, &e.name));
-        let (head, tail) = common(&entries);
+        let (head, tail) = common_affixes(&entries);
         let (mut packed, mut starts) = (Vec::new(), Vec::with_capacity(entries.len()));
         for e in &entries {
             starts.push(packed.len() as u32);
@@ -72,56 +80,59 @@ impl Listing {
         Listing { entries: Arc::new(entries), version, seen }
     }
 
-    /// The same entries, confirmed by the origin.
+    /// Returns the same entries with a new validity period, after the origin has confirmed them.
     pub fn renewed(&self, seen: Seen) -> Self {
         Listing { entries: self.entries.clone(), version: self.version, seen }
     }
 
-    /// The entry of a name.
+    /// Returns the entry with the given name.
     pub fn find(&self, wanted: &[u8]) -> Option<Entry> {
-        self.place_of(wanted).map(|place| self.get(place))
+        self.index_of(wanted).map(|index| self.get(index))
     }
 
-    /// The number of entries.
+    /// Returns the number of entries.
     pub fn count(&self) -> usize {
         self.entries.starts.len()
     }
 
-    /// The place of a name in the order of names.
-    pub fn place_of(&self, wanted: &[u8]) -> Option<usize> {
+    /// Returns the index of the entry with the given name.
+    pub fn index_of(&self, wanted: &[u8]) -> Option<usize> {
         let Entries { head, tail, starts, .. } = &*self.entries;
         let wanted = wanted.strip_prefix(&head[..])?.strip_suffix(&tail[..])?;
         let order = |start: &u32| self.entries.rest(*start).0.iter().chain(tail).cmp(wanted.iter().chain(tail));
         starts.binary_search_by(order).ok()
     }
 
-    /// All names, in order.
+    /// Returns all names in sorted order.
     pub fn names(&self) -> impl Iterator<Item = Bytes> {
         self.entries.starts.iter().map(|start| self.entries.name(*start))
     }
 
-    /// All entries, by name.
+    /// Returns all entries in name order.
     pub fn entries(&self) -> impl Iterator<Item = Entry> {
         (0..self.entries.starts.len()).map(|i| self.entries.get(i))
     }
 
-    /// An entry by its place in the order of names.
-    pub fn get(&self, place: usize) -> Entry {
-        self.entries.get(place)
+    /// Returns the entry at `index`.
+    pub fn get(&self, index: usize) -> Entry {
+        self.entries.get(index)
     }
 
-    /// Kind, length and [`efc_common::node::Attr::partial`] of an entry. This takes a fraction of the time
-    /// of [`Listing::get`]. `name` gets its name.
-    pub fn peek(&self, place: usize, name: &mut Vec<u8>) -> (FileKind, u64, bool) {
+    /// Returns an entry's kind, size and [`efc_common::node::Attr::partial`] flag, and writes its
+    /// name to `name`. This is much faster than [`Listing::get`].
+    pub fn peek(&self, index: usize, name: &mut Vec<u8>) -> (FileKind, u64, bool) {
         let Entries { head, tail, starts, .. } = &*self.entries;
-        let (middle, node) = self.entries.rest(starts[place]);
+        let (middle, node) = self.entries.rest(starts[index]);
         name.clear();
         [head, middle, tail].into_iter().for_each(|part| name.extend(part));
         peek(node)
     }
 
-    /// The places of the entries after a position, each with its own position; the first are those after 0. `by_name`: positions are made of names and are the same in all
-    /// snapshots of a directory, else they count.
+    /// Returns the position and index of each entry after `position`. Pass 0 to start at the
+    /// beginning.
+    ///
+    /// With `by_name`, positions are name hashes, which are the same in every snapshot. Otherwise
+    /// they count up from 1.
     pub fn after(&self, position: u64, by_name: bool) -> Box<dyn Iterator<Item = (u64, usize)> + '_> {
         let entries = &*self.entries;
         if !by_name {
@@ -138,36 +149,39 @@ impl Listing {
         Box::new(order[first..].iter().map(move |i| (position_at(i), *i as usize)))
     }
 
-    /// What the origin's word is worth.
+    /// Returns when the listing was fetched and when it expires.
     pub fn seen(&self) -> Seen {
         self.seen
     }
 
-    /// How much longer it may be believed; zero when it is too old.
+    /// Returns the time until the listing expires, or zero if it has expired.
     pub fn freshness(&self) -> Duration {
         self.seen.fresh_until.saturating_duration_since(Instant::now())
     }
 
-    /// Approximate heap bytes.
+    /// Returns the approximate heap usage in bytes.
     pub fn bytes(&self) -> u64 {
         (self.entries.packed.len() + 2 * size_of_val(&*self.entries.starts)) as u64
     }
 }
 
-/// What all names begin and end with. They are in order.
-fn common(entries: &[Entry]) -> (Bytes, Bytes) {
+/// Returns the common prefix and suffix of all names. `entries` must be sorted.
+fn common_affixes(entries: &[Entry]) -> (Bytes, Bytes) {
     let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Default::default() };
     let alike = |a: &mut dyn Iterator<Item = (&u8, &u8)>| a.take_while(|(a, b)| a == b).count();
     let head = alike(&mut first.name.iter().zip(&last.name));
     let shortest = entries.iter().map(|e| e.name.len()).min().unwrap_or_default();
     let same = |e: &Entry| alike(&mut first.name.iter().rev().zip(e.name.iter().rev()));
     let tail = entries.iter().map(same).min().unwrap_or_default().min(shortest - head);
-    // Copies: the names may be parts of a long answer.
+    // Copy the bytes, because a slice could keep a large reply buffer alive.
     (Bytes::copy_from_slice(&first.name[..head]), Bytes::copy_from_slice(&first.name[first.name.len() - tail..]))
 }
 
-/// From 1 to 2^62: a file offset with room for what comes before the entries. Two names of one directory share it once in 4 billion directories of 2^15 names; of those one may be
-/// passed over where a page ends between them.
+/// Hashes a name to a position from 1 to 2^62, which leaves space to add the offsets of `.` and
+/// `..`.
+///
+/// About one in 4 billion directories of 2^15 names has a collision. One of the two names is then
+/// skipped if a READDIR reply ends between them.
 fn position_of(name: &[u8]) -> u64 {
     (xxhash_rust::xxh3::xxh3_64(name) >> 2) + 1
 }
@@ -177,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_by_name_and_ages() {
+    fn a_listing_finds_entries_by_name_and_expires() {
         let entry =
             |n: &'static str| Entry { name: Bytes::from_static(n.as_bytes()), node: super::super::tests::file(n, "1") };
         let l = Listing::new(
@@ -197,13 +211,13 @@ mod tests {
     }
 
     #[test]
-    fn positions_of_names_lead_on_in_another_snapshot() {
+    fn hashed_positions_resume_in_another_snapshot() {
         let entry = |n: usize| Entry { name: format!("f{n}").into(), node: super::super::tests::file("f", "1") };
         let seen = Seen::at(Instant::now(), Duration::ZERO);
         let all = Listing::new((0..100).map(entry).collect(), 1, seen);
         let mut first: Vec<_> = all.after(0, true).take(40).map(|(p, i)| (p, all.get(i).name)).collect();
         let (position, _) = first.last().cloned().expect("forty");
-        // Those that were read are removed meanwhile.
+        // The entries that were already read are removed before the second snapshot.
         let rest = (0..100).map(entry).filter(|e| !first.iter().any(|(_, n)| *n == e.name));
         let rest = Listing::new(rest.collect(), 2, seen);
         first.extend(rest.after(position, true).map(|(p, i)| (p, rest.get(i).name)));

@@ -1,18 +1,23 @@
-//! Inode numbers and what they name.
+//! Maps the kernel's node ids to the files and directories of the origin.
 //!
-//! On a read-only mount a file's node names one *version* of it, for good: a file that changed at the origin is a new node, as after an
-//! editor's rename-over. So the kernel's pages of one node always belong to one version, an open file reads its old bytes to the end (or
-//! gets ESTALE), and nothing has to be invalidated. On a read-write mount ([`Nodes::Follow`]) a node names the *file*, under all its names, and its
-//! version moves: by our own changes, and when the origin shows another one. A directory's node names its path.
+//! On a read-only mount ([`InodeMode::Versions`]), an inode stands for one *version* of a file. A
+//! file that changes at the origin gets a new inode, as if it had been replaced by a rename. The
+//! kernel's pages therefore never mix versions and need no invalidation. An open file keeps reading
+//! its old content or gets ESTALE.
 //!
-//! Life of a node: [`Namespace::intern`] hands it to the kernel and counts; FORGET counts down; at zero it is dead and goes. The kernel
-//! looks only at ids it holds, so an unknown id is a bug or a late request and is answered ESTALE.
+//! On a read-write mount ([`InodeMode::Follow`]), an inode *follows* the file across all its names
+//! and versions. In both modes, a directory's inode stands for its path.
 //!
-//! Lock order: a directory's `children`, then a shard of the table, then what is inside a node. Of two directories the lower id first. No lock is
-//! held across an await.
+//! The file system calls [`Namespace::intern`] for each entry that it sends to the kernel, which
+//! increments the inode's lookup count. FORGET decrements the count, and the inode is removed at
+//! zero. An unknown id indicates a bug or a late request, and gets ESTALE.
 //!
-//! Most nodes were listed once and are not used, so they are kept in few bytes ([`State`]). Requests open the nodes that they are about
-//! ([`Namespace::in_use`]); the last [`IN_USE`] of those stay open.
+//! Most inodes are listed once and never used, so they are stored packed (see [`InodeState`]).
+//! [`Namespace::in_use`] unpacks the inode of each request, and the last [`UNPACKED_MAX`] stay
+//! unpacked.
+//!
+//! The lock order is a directory's `children`, then a shard of the table, then the state of an
+//! inode. Two directories are locked in id order. No lock is held across an await.
 
 pub mod change;
 pub mod checkpoint;
@@ -29,41 +34,42 @@ use checkpoint::{wire, wire_new};
 use efc_common::lease::DirKey;
 use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-pub use seen::{Belief, Seen};
-pub use state::{Content, Used};
-use state::{Place, State};
+pub use seen::{Freshness, Seen};
+pub use state::{ActiveState, Content};
+use state::{InodeState, ParentDir};
 use std::collections::hash_map::RandomState;
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
-use table::Table;
+use table::InodeTable;
 
-/// Node id of the mount's root (the FUSE protocol fixes it).
+/// The node id of the mount's root, as defined by the FUSE protocol.
 pub const ROOT_ID: u64 = 1;
 const SHARDS: u64 = 32;
-/// Nodes that are kept as requests need them.
-const IN_USE: usize = 1024;
+/// The maximum number of inodes that stay unpacked.
+const UNPACKED_MAX: usize = 1024;
 
-/// What the node of a file stands for.
+/// Selects what the inode of a file stands for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Nodes {
-    /// One version of it (read-only mounts).
+pub enum InodeMode {
+    /// One version of the file (read-only mounts).
     Versions,
-    /// The file itself, whose version moves (read-write mounts).
+    /// The file itself, across all its versions (read-write mounts).
     Follow {
-        /// Are locators paths? Then a file has as many as names; else it has one, which no other file ever gets.
+        /// Whether locators are paths, so that a file has one for each name. Otherwise, a file has
+        /// a single locator that is never reused.
         paths: bool,
     },
 }
 
-/// A name of a node in a directory.
+/// A name of an inode in a directory.
 #[derive(Debug, Clone)]
 pub struct Dentry {
-    /// The directory.
+    /// The parent directory.
     pub parent: Arc<Inode>,
-    /// The name in it.
+    /// The name within the parent.
     pub name: Bytes,
 }
 
@@ -73,36 +79,40 @@ impl Dentry {
     }
 }
 
-/// What a node id names.
+/// A file or directory that the kernel knows by a node id.
 #[derive(Debug)]
 pub struct Inode {
-    /// Node id; applications see it as the inode number.
+    /// The node id, which applications see as the inode number.
     pub id: u64,
-    /// Type.
+    /// The file type.
     pub kind: FileKind,
-    state: RwLock<State>,
+    state: RwLock<InodeState>,
     lookups: AtomicU64,
-    /// [`STALE`], [`LOST`] and [`READ`].
+    /// A combination of [`STALE`], [`LOST`] and [`READ`].
     flags: AtomicU8,
-    /// The kernel may hold pages of an older version: the next open does not keep them.
-    pub pages_old: AtomicBool,
-    /// Under leases: it was found under its name, or known by its number, since its lease is held.
-    pub placed: AtomicBool,
-    /// Under leases: the generation of names in its directory in which it was seen there.
-    named: AtomicU32,
-    /// Of a directory.
+    /// Whether the kernel may hold pages of an older version, which the next open must invalidate.
+    pub pages_stale: AtomicBool,
+    /// Whether the file's name or file id has been confirmed since its lease was acquired.
+    pub name_verified: AtomicBool,
+    /// The generation of the parent's name cache in which this inode was last seen (see
+    /// `known.rs`).
+    name_generation: AtomicU32,
+    /// The directory state, or `None` if the inode is not a directory.
     pub dir: Option<Box<DirState>>,
 }
 
-/// The origin has no longer this version of it.
+/// The origin no longer has this version of the file.
 const STALE: u8 = 1;
-/// Under leases: others moved it away, and it is not known where to.
+/// Another client has moved the file to an unknown location.
 const LOST: u8 = 2;
-/// The kernel may hold pages of it.
+/// The file has been read, so the kernel may hold its pages.
 const READ: u8 = 4;
 
-/// The nodes of a directory by hashes of their names, which the nodes have themselves. The hashes are keyed and have 64 bits: that two
-/// names share one need not be reckoned with, and would only give one of them a new node at each look.
+/// Maps name hashes to the node ids of a directory's children. The inodes store the names
+/// themselves.
+///
+/// The hashes are keyed and have 64 bits, so collisions are negligible. A collision would only give
+/// one of the names a new inode on each lookup.
 #[derive(Debug, Default)]
 struct Children(HashMap<u64, u64>);
 
@@ -124,7 +134,7 @@ impl Children {
         self.0.remove(&Children::key(name))
     }
 
-    /// Removes a name if it is still that of this node.
+    /// Removes a name if it still refers to inode `id`.
     fn remove_node(&mut self, name: &[u8], id: u64) {
         if self.get(name) == Some(id) {
             self.remove(name);
@@ -136,25 +146,26 @@ impl Children {
     }
 }
 
-/// What a directory's node has beside.
+/// The additional state of a directory's inode.
 #[derive(Debug, Default)]
 pub struct DirState {
     children: Mutex<Children>,
-    /// What its nodes share.
-    place: Mutex<Weak<Place>>,
-    /// Held by the one task that fetches the listing; the others wait for it and look again.
+    /// The parent reference and locator prefix that the children share.
+    shared_parent: Mutex<Weak<ParentDir>>,
+    /// Held by the task that fetches the listing. Other tasks wait and then check the cache again.
     pub refresh: tokio::sync::Mutex<()>,
-    /// Listings made before this moment are known to be wrong.
-    distrusted: Mutex<Option<Instant>>,
-    known: Mutex<known::Known>,
-    /// What it is leased by, and the locator that this was made of.
+    /// Listings requested before this time are stale.
+    invalidated_at: Mutex<Option<Instant>>,
+    known: Mutex<known::KnownNames>,
+    /// The directory's lease key, with the locator from which it was derived.
     pub lease_key: Mutex<Option<(Bytes, DirKey)>>,
 }
 
 impl DirState {
-    /// Listings made before now are wrong. False, and nothing changes, when that was said less than `pause` ago.
-    pub fn distrust(&self, pause: Duration) -> bool {
-        let mut at = self.distrusted.lock();
+    /// Marks all existing listings as stale. Returns false and does nothing if that was already
+    /// done less than `pause` ago.
+    pub fn invalidate_throttled(&self, pause: Duration) -> bool {
+        let mut at = self.invalidated_at.lock();
         if at.is_some_and(|t| t.elapsed() < pause) {
             return false;
         }
@@ -162,20 +173,21 @@ impl DirState {
         true
     }
 
-    /// Names were changed by ourselves: listings made before now are wrong.
+    /// Marks all existing listings as stale and clears the cache of absent names.
     pub fn changed(&self) {
-        *self.distrusted.lock() = Some(Instant::now());
+        *self.invalidated_at.lock() = Some(Instant::now());
         self.forget_absent();
     }
 
-    /// Was the origin asked at `asked` after everything known to have changed?
+    /// Returns whether a request sent to the origin at `asked` is newer than all known changes.
     pub fn is_newer_than_changes(&self, asked: Instant) -> bool {
-        self.distrusted.lock().is_none_or(|t| asked > t)
+        self.invalidated_at.lock().is_none_or(|t| asked > t)
     }
 
-    /// How old a listing may be to be accepted: `ttl`, or less when older ones are distrusted.
+    /// Returns the maximum acceptable age of a listing: `ttl`, or the time since the last
+    /// invalidation if that is shorter.
     pub fn max_age(&self, ttl: Duration) -> Duration {
-        self.distrusted.lock().map_or(ttl, |t| ttl.min(t.elapsed()))
+        self.invalidated_at.lock().map_or(ttl, |t| ttl.min(t.elapsed()))
     }
 }
 
@@ -185,49 +197,49 @@ impl Inode {
         Inode {
             id,
             kind,
-            state: RwLock::new(State::new(name, node, fresh_until)),
+            state: RwLock::new(InodeState::new(name, node, fresh_until)),
             lookups: AtomicU64::new(lookups),
             flags: AtomicU8::new(0),
-            pages_old: AtomicBool::new(false),
-            placed: AtomicBool::new(false),
-            named: AtomicU32::new(0),
+            pages_stale: AtomicBool::new(false),
+            name_verified: AtomicBool::new(false),
+            name_generation: AtomicU32::new(0),
             dir: (kind == FileKind::Directory).then(Box::default),
         }
     }
 
-    /// What it is at the moment.
-    pub fn now(&self) -> Arc<Content> {
+    /// Returns a snapshot of the current locator, version and attributes.
+    pub fn current(&self) -> Arc<Content> {
         self.state.read().content()
     }
 
-    /// Attributes.
+    /// Returns the cached attributes.
     pub fn attr(&self) -> Attr {
-        self.now().attr.clone()
+        self.current().attr.clone()
     }
 
-    /// Size in bytes.
+    /// Returns the size in bytes.
     pub fn size(&self) -> u64 {
-        self.now().attr.size
+        self.current().attr.size
     }
 
-    /// How the backend finds it.
+    /// Returns the locator with which the backend finds the file.
     pub fn locator(&self) -> Bytes {
-        self.now().locator.clone()
+        self.current().locator.clone()
     }
 
-    /// The directory it is known to be in and its name there; `None` for the root and for what has no name any more.
+    /// Returns the inode's primary name and parent, or `None` for the root and for unlinked inodes.
     pub fn dentry(&self) -> Option<Dentry> {
         self.state.read().first()
     }
 
-    /// Replaces the attributes of a directory, which may be believed until then.
+    /// Replaces the attributes and marks them as valid until `fresh_until`.
     pub fn set_attr(&self, attr: Attr, fresh_until: Instant) {
         let mut state = self.state.write();
         let node = Node { attr, ..state.content().node() };
         state.set(node, fresh_until);
     }
 
-    /// The names on the way from the mount point to this node.
+    /// Returns the path components from the mount point to this inode.
     pub fn names_from_root(&self) -> Vec<Bytes> {
         let mut names = Vec::new();
         let mut at = self.dentry();
@@ -239,7 +251,7 @@ impl Inode {
         names
     }
 
-    /// Path below the mount point, for messages; bytes that are not UTF-8 are shown as U+FFFD.
+    /// Returns the path within the mount, for use in messages. Invalid UTF-8 becomes U+FFFD.
     pub fn path(&self) -> String {
         let names = self.names_from_root();
         if names.is_empty() && self.id != ROOT_ID {
@@ -249,15 +261,16 @@ impl Inode {
         format!("/{}", names.join("/"))
     }
 
-    /// What who works with it needs beside.
-    pub fn used(&self) -> Arc<Used> {
-        if let Some(used) = &self.state.read().used {
-            return used.clone();
+    /// Returns the state for I/O on this inode, allocating it on first use.
+    pub fn active(&self) -> Arc<ActiveState> {
+        if let Some(active) = &self.state.read().active {
+            return active.clone();
         }
-        self.state.write().used()
+        self.state.write().active()
     }
 
-    /// Is it, being `now`, still the version that `node` says?
+    /// Returns whether this inode, whose content is `now`, is the same version as `node` and not
+    /// stale.
     fn is_version(&self, now: &Content, node: &Node) -> bool {
         self.kind == node.attr.kind && now.locator == node.locator && now.version == node.version && !self.has(STALE)
     }
@@ -266,44 +279,45 @@ impl Inode {
         self.flags.load(Ordering::Acquire) & flag != 0
     }
 
-    /// True if that is new.
+    /// Sets a flag and returns true if it was not set before.
     fn set(&self, flag: u8) -> bool {
         self.flags.fetch_or(flag, Ordering::AcqRel) & flag == 0
     }
 
-    /// The kernel asks for its bytes.
+    /// Records that the kernel has read from the file.
     pub fn note_read(&self) {
         self.set(READ);
     }
 
-    /// May the kernel hold pages of it?
+    /// Returns whether the kernel may hold pages of the file.
     pub fn was_read(&self) -> bool {
         self.has(READ)
     }
 
-    /// Was it moved away by others, nobody knows where to?
+    /// Returns whether another client has moved the file to an unknown location.
     pub fn is_lost(&self) -> bool {
         self.has(LOST)
     }
 
-    /// Is it the file that `node` says, in whatever version?
-    pub fn is_file(&self, node: &Node) -> bool {
-        let now = self.now();
+    /// Returns whether `node` is the same file as this inode, in any version.
+    pub fn is_same_file(&self, node: &Node) -> bool {
+        let now = self.current();
         self.kind == node.attr.kind && now.locator == node.locator && now.attr.fileid == node.attr.fileid
     }
 
-    /// Counts one look-up more, unless the node is dead already.
-    fn revive(&self) -> bool {
+    /// Increments the lookup count. Returns false if the count has already reached zero.
+    fn try_add_lookup(&self) -> bool {
         self.lookups.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n > 0).then_some(n + 1)).is_ok()
     }
 }
 
-/// All nodes the kernel may name.
+/// All inodes that the kernel may refer to.
 #[derive(Debug)]
 pub struct Namespace {
-    nodes: Nodes,
-    shards: Vec<RwLock<Table>>,
-    /// Files known to have several names, by the origin's number, so that each of their names leads to the one node (following nodes only).
+    mode: InodeMode,
+    shards: Vec<RwLock<InodeTable>>,
+    /// Maps the origin's file ids to the node ids of hard-linked and lost files, so that all names
+    /// of a file share one inode. Used only when inodes follow files.
     linked: Mutex<HashMap<u64, u64>>,
     in_use: Mutex<VecDeque<Arc<Inode>>>,
     next_id: AtomicU64,
@@ -312,18 +326,18 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// A namespace that holds the root.
-    pub fn new(root: Node, nodes: Nodes) -> Self {
+    /// Creates a namespace that contains only the root.
+    pub fn new(root: Node, nodes: InodeMode) -> Self {
         let ns = Namespace::empty(ROOT_ID + 1, nodes);
         // The kernel never forgets the root.
         ns.insert(Arc::new(Inode::new(ROOT_ID, None, root, Instant::now(), 1)));
         ns
     }
 
-    fn empty(next_id: u64, nodes: Nodes) -> Self {
+    fn empty(next_id: u64, nodes: InodeMode) -> Self {
         let shards = (0..SHARDS).map(|_| RwLock::default()).collect();
         Namespace {
-            nodes,
+            mode: nodes,
             shards,
             linked: Mutex::default(),
             in_use: Mutex::default(),
@@ -333,25 +347,25 @@ impl Namespace {
         }
     }
 
-    /// From now on everything is written down there.
-    pub fn write_down(&mut self, journal: Arc<Journal>) {
+    /// Records all future changes in `journal`.
+    pub fn set_journal(&mut self, journal: Arc<Journal>) {
         self.journal = Some(journal);
     }
 
-    /// To be held while something is changed and written down.
+    /// Returns the guard to hold while changing and journaling state.
     fn changing(&self) -> Option<RwLockReadGuard<'_, ()>> {
         self.journal.as_ref().map(|j| j.changing())
     }
 
-    /// What is written down of a node is no longer so.
-    fn note(&self, inode: &Inode) {
+    /// Journals the current state of a changed inode.
+    fn record(&self, inode: &Inode) {
         if let Some(journal) = &self.journal {
             journal.moved(&wire(inode));
         }
     }
 
-    /// Where the node of an id is, and its number there.
-    fn shard(&self, id: u64) -> (&RwLock<Table>, u64) {
+    /// Returns the shard for a node id, and the id's index in that shard.
+    fn shard(&self, id: u64) -> (&RwLock<InodeTable>, u64) {
         (&self.shards[(id % SHARDS) as usize], id / SHARDS)
     }
 
@@ -361,29 +375,30 @@ impl Namespace {
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The node of an id.
+    /// Returns the inode with this id.
     pub fn get(&self, id: u64) -> Option<Arc<Inode>> {
         let (shard, number) = self.shard(id);
         shard.read().get(number).cloned()
     }
 
-    /// The node of an id that a request is about.
+    /// Returns the inode for a request and unpacks it. This may pack the oldest unpacked inode.
     pub fn in_use(&self, id: u64) -> Option<Arc<Inode>> {
         let inode = self.get(id)?;
-        let is_open = inode.state.read().is_open();
-        if !is_open && inode.state.write().open() {
+        let is_open = inode.state.read().is_unpacked();
+        if !is_open && inode.state.write().unpack() {
             let mut in_use = self.in_use.lock();
             in_use.push_back(inode.clone());
-            let last = if in_use.len() > IN_USE { in_use.pop_front() } else { None };
+            let last = if in_use.len() > UNPACKED_MAX { in_use.pop_front() } else { None };
             drop(in_use);
             if let Some(last) = last {
-                last.state.write().close();
+                last.state.write().pack();
             }
         }
         Some(inode)
     }
 
-    /// Those of the next `count` ids from `first` on that are nodes, and the id after these.
+    /// Scans up to `count` ids, starting at `first`. Returns the ids that exist and the next id to
+    /// scan.
     pub fn ids_from(&self, first: u64, count: u64) -> (Vec<u64>, u64) {
         let end = first.saturating_add(count).min(self.next_id.load(Ordering::Relaxed));
         let is_node = |id: &u64| {
@@ -393,7 +408,7 @@ impl Namespace {
         ((first..end).filter(is_node).collect(), end)
     }
 
-    /// The root.
+    /// Returns the root inode.
     pub fn root(&self) -> Arc<Inode> {
         match self.get(ROOT_ID) {
             Some(root) => root,
@@ -401,23 +416,26 @@ impl Namespace {
         }
     }
 
-    /// Number of nodes.
+    /// Returns the number of inodes.
     pub fn len(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Never: it holds at least the root.
+    /// Always returns false, because the root is never removed.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Do nodes follow their files?
+    /// Returns whether inodes follow their files across versions.
     pub fn follows(&self) -> bool {
-        matches!(self.nodes, Nodes::Follow { .. })
+        matches!(self.mode, InodeMode::Follow { .. })
     }
 
-    /// The node for `name` in `dir`, which is `node` at the origin: the one the kernel knows when it still names the same thing, else a new one.
-    /// Counts one look-up: to be called once for each entry that is sent to the kernel. True: the node is known in another version than the kernel may have pages of.
+    /// Returns the inode for `name` in `dir`, which the origin describes as `node`. An existing
+    /// inode is reused if it still matches.
+    ///
+    /// This increments the lookup count, so call it once for each entry sent to the kernel. The
+    /// returned flag is true if the version has changed, which makes the kernel's pages stale.
     pub fn intern(&self, dir: &Arc<Inode>, name: &Bytes, node: &Node, seen: Seen) -> (Arc<Inode>, bool) {
         let Some(state) = &dir.dir else {
             unreachable!("names are interned in directories only");
@@ -426,15 +444,15 @@ impl Namespace {
         let mut children = state.children.lock();
         let known = children.get(name).and_then(|id| self.get(id));
         if let Some(known) = known {
-            let now = known.now();
-            let same = if self.follows() { known.is_file(node) } else { known.is_version(&now, node) };
-            if same && known.revive() {
+            let now = known.current();
+            let same = if self.follows() { known.is_same_file(node) } else { known.is_version(&now, node) };
+            if same && known.try_add_lookup() {
                 if let Some(journal) = &self.journal {
                     journal.seen(known.id);
                 }
-                let moved = match self.nodes {
-                    Nodes::Follow { .. } => self.refresh(&known, node, seen) == Update::Moved,
-                    Nodes::Versions => {
+                let moved = match self.mode {
+                    InodeMode::Follow { .. } => self.refresh(&known, node, seen) == Update::NewVersion,
+                    InodeMode::Versions => {
                         if known.dir.is_some() || now.attr != node.attr {
                             known.set_attr(node.attr.clone(), seen.fresh_until);
                         }
@@ -443,23 +461,23 @@ impl Namespace {
                 };
                 return (known, moved);
             }
-            // The node of an old version is still open under this name.
+            // An inode that stands for an old version keeps its name, because it may still be open.
             if self.follows() {
                 known.state.write().remove_name(dir, name);
-                self.note(&known);
+                self.record(&known);
             }
         }
-        if let Some(other) = self.other_name(node)
-            && other.revive()
+        if let Some(other) = self.find_by_fileid(node)
+            && other.try_add_lookup()
         {
             other.state.write().add_name(Dentry { parent: dir.clone(), name: name.clone() });
             other.flags.fetch_and(!LOST, Ordering::AcqRel);
             children.insert(name, other.id);
-            let moved = self.refresh(&other, node, seen) == Update::Moved;
+            let moved = self.refresh(&other, node, seen) == Update::NewVersion;
             if let Some(journal) = &self.journal {
                 journal.seen(other.id);
             }
-            self.note(&other);
+            self.record(&other);
             return (other, moved);
         }
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
@@ -475,14 +493,14 @@ impl Namespace {
         (inode, false)
     }
 
-    /// The node of a name that is known without asking the origin. Counts one look-up, as
-    /// [`Namespace::intern`] does.
+    /// Returns the inode of a name if the name cache is still valid for it. Increments the lookup
+    /// count, like [`Namespace::intern`].
     pub fn find_known(&self, dir: &Inode, name: &[u8], ttl: Duration) -> Option<Arc<Inode>> {
         let state = dir.dir.as_ref()?;
         let _changing = self.changing();
         let children = state.children.lock();
         let inode = self.get(children.get(name)?)?;
-        if inode.has(STALE) || !state.is_known(&inode, ttl) || !inode.revive() {
+        if inode.has(STALE) || !state.is_known(&inode, ttl) || !inode.try_add_lookup() {
             return None;
         }
         if let Some(journal) = &self.journal {
@@ -491,13 +509,13 @@ impl Namespace {
         Some(inode)
     }
 
-    /// The node of a name, if the kernel knows it.
+    /// Returns the inode of a name, if the kernel knows it.
     pub fn child(&self, dir: &Inode, name: &[u8]) -> Option<Arc<Inode>> {
         let id = dir.dir.as_ref()?.children.lock().get(name)?;
         self.get(id)
     }
 
-    /// The names that the kernel knows in a directory, and those that it may know to be absent.
+    /// Returns all names that the kernel may have cached for a directory, including absent ones.
     pub fn names(&self, dir: &Inode) -> Vec<Bytes> {
         let mut names = dir.dir.as_ref().map_or_else(Vec::new, |state| state.absent());
         for child in self.children(dir) {
@@ -506,20 +524,20 @@ impl Namespace {
         names
     }
 
-    /// The directory at a locator, if the kernel knows it. This searches all nodes.
+    /// Returns the directory at `locator`, if the kernel knows it. This scans all inodes.
     pub fn dir_at(&self, locator: &Bytes) -> Option<Arc<Inode>> {
         let is_it = |inode: &&Arc<Inode>| inode.dir.is_some() && inode.locator() == *locator;
         self.shards.iter().find_map(|shard| shard.read().iter().find(is_it).cloned())
     }
 
-    /// The nodes that the kernel knows in a directory.
+    /// Returns the children of a directory that the kernel knows.
     pub fn children(&self, dir: &Inode) -> Vec<Arc<Inode>> {
         let Some(state) = &dir.dir else { return Vec::new() };
         let ids = state.children.lock().ids();
         ids.into_iter().filter_map(|id| self.get(id)).collect()
     }
 
-    /// A node and everything the kernel knows below it.
+    /// Returns `top` and all its descendants that the kernel knows.
     pub fn below(&self, top: &Arc<Inode>) -> Vec<Arc<Inode>> {
         let mut all = vec![top.clone()];
         let mut next = 0;
@@ -530,7 +548,7 @@ impl Namespace {
         all
     }
 
-    /// The kernel forgets `count` look-ups of a node.
+    /// Handles FORGET by subtracting `count` from the inode's lookup count.
     pub fn forget(&self, id: u64, count: u64) {
         self.forget_some(id, count, |known| {
             debug_assert!(known >= count, "kernel forgot {count} of {known} look-ups of node {id}");
@@ -538,7 +556,8 @@ impl Namespace {
         });
     }
 
-    /// The kernel does not hold a node that was counted `count` times: nobody will forget it. True if no look-up came in between, and it is gone.
+    /// Removes an inode that the kernel no longer holds and will not send FORGET for. Returns false
+    /// and keeps the inode if its lookup count is no longer `count`.
     pub fn forget_all(&self, id: u64, count: u64) -> bool {
         self.forget_some(id, count, |known| known == count)
     }
@@ -557,7 +576,7 @@ impl Namespace {
         if before > count {
             return true;
         }
-        // Dead: `revive` refuses it from now on, so nobody can hand it out while it is taken apart.
+        // The count is zero, so `try_add_lookup` cannot hand the inode out during its removal.
         let names: Vec<Dentry> = inode.state.read().names().collect();
         for d in names {
             if let Some(dir) = &d.parent.dir {
@@ -565,7 +584,7 @@ impl Namespace {
             }
         }
         if !self.linked.lock().is_empty() {
-            let fileid = inode.now().attr.fileid;
+            let fileid = inode.current().attr.fileid;
             let mut linked = self.linked.lock();
             if linked.get(&fileid) == Some(&id) {
                 linked.remove(&fileid);
@@ -578,7 +597,8 @@ impl Namespace {
         true
     }
 
-    /// The origin no longer has this version of a node: the next look-up makes a new one even if the listing looks the same. True the first time.
+    /// Records that the origin no longer has this version. The next lookup creates a new inode,
+    /// even if the listing is unchanged. Returns true on the first call.
     pub fn mark_stale(&self, inode: &Inode) -> bool {
         let first = inode.set(STALE);
         if first && let Some(journal) = &self.journal {
@@ -587,7 +607,7 @@ impl Namespace {
         first
     }
 
-    /// All of them, parents before their children.
+    /// Returns all inodes, sorted by id.
     pub fn all(&self) -> Vec<Arc<Inode>> {
         let mut all: Vec<_> = self.shards.iter().flat_map(|s| s.read().iter().cloned().collect::<Vec<_>>()).collect();
         all.sort_by_key(|i| i.id);
@@ -623,14 +643,15 @@ pub(crate) mod tests {
 
     #[test]
     fn the_same_version_keeps_its_node_and_a_new_one_gets_another() {
-        let ns = Namespace::new(dir(""), Nodes::Versions);
+        let ns = Namespace::new(dir(""), InodeMode::Versions);
         let root = ns.root();
         let name = Bytes::from_static(b"f");
         let a = ns.intern(&root, &name, &file("f", "1"), seen()).0;
         assert_eq!(ns.intern(&root, &name, &file("f", "1"), seen()).0.id, a.id);
         let b = ns.intern(&root, &name, &file("f", "2"), seen()).0;
         assert_ne!(a.id, b.id);
-        // The old node lives as long as the kernel holds it, and does not take the new one's name along.
+        // The old inode lives until the kernel forgets it. Its removal must not affect the new
+        // inode's name.
         assert!(ns.get(a.id).is_some());
         ns.forget(a.id, 2);
         assert!(ns.get(a.id).is_none());
@@ -639,7 +660,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_stale_node_is_replaced_even_if_the_listing_is_old() {
-        let ns = Namespace::new(dir(""), Nodes::Versions);
+        let ns = Namespace::new(dir(""), InodeMode::Versions);
         let name = Bytes::from_static(b"f");
         let a = ns.intern(&ns.root(), &name, &file("f", "1"), seen()).0;
         assert!(ns.mark_stale(&a) && !ns.mark_stale(&a));
@@ -647,35 +668,35 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn paths() {
-        let ns = Namespace::new(dir(""), Nodes::Versions);
+    fn paths_start_at_the_mount_root() {
+        let ns = Namespace::new(dir(""), InodeMode::Versions);
         let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
         let f = ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), seen()).0;
         assert_eq!((ns.root().path(), f.path()), ("/".into(), "/d/f".into()));
     }
 
     #[test]
-    fn only_what_is_in_use_takes_room() {
-        // Counters and the allocator add 24 bytes to this, and a name of usual length takes 100 more.
+    fn only_recently_used_inodes_stay_unpacked() {
+        // Reference counts and the allocator add 24 bytes, and a typical name adds another 100.
         assert!(size_of::<Inode>() <= 72);
-        let ns = Namespace::new(dir(""), Nodes::Follow { paths: true });
+        let ns = Namespace::new(dir(""), InodeMode::Follow { paths: true });
         let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
         let name = |n: usize| Bytes::from(format!("f{n}"));
         let node = |n: usize| file(&format!("d/f{n}"), &n.to_string());
-        let all: Vec<_> = (0..2 * IN_USE).map(|n| ns.intern(&d, &name(n), &node(n), seen()).0).collect();
-        let change = all[0].begin();
-        let whole = all[1].used().content.clone();
+        let all: Vec<_> = (0..2 * UNPACKED_MAX).map(|n| ns.intern(&d, &name(n), &node(n), seen()).0).collect();
+        let change = all[0].begin_change();
+        let whole = all[1].active().content.clone();
         let _held = whole.try_write().expect("free");
         for inode in all.iter().chain(&all) {
             assert!(Arc::ptr_eq(&ns.in_use(inode.id).expect("known"), inode));
         }
-        assert_eq!(all.iter().filter(|i| i.state.read().is_open()).count(), IN_USE);
-        assert_eq!(all.iter().filter(|i| i.state.read().used.is_some()).count(), 2);
-        assert!(all[1].used().content.try_read().is_err(), "what somebody holds is not made anew");
+        assert_eq!(all.iter().filter(|i| i.state.read().is_unpacked()).count(), UNPACKED_MAX);
+        assert_eq!(all.iter().filter(|i| i.state.read().active.is_some()).count(), 2);
+        assert!(all[1].active().content.try_read().is_err(), "what somebody holds is not made anew");
         change.finish(file("d/f0", "new"), Duration::from_secs(60));
-        assert_eq!((all[0].now().version.clone(), all[0].now().locator.clone()), ("new".into(), "d/f0".into()));
+        assert_eq!((all[0].current().version.clone(), all[0].current().locator.clone()), ("new".into(), "d/f0".into()));
         for (n, inode) in all.iter().enumerate().skip(1) {
-            let now = inode.now();
+            let now = inode.current();
             assert_eq!((now.node(), inode.dentry().map(|d| d.name)), (node(n), Some(name(n))));
         }
     }
@@ -684,7 +705,7 @@ pub(crate) mod tests {
         /// Random look-ups and forgets leave exactly the nodes with a positive count.
         #[test]
         fn counts_balance(ops in proptest::collection::vec((0u8..6, 0u8..3, any::<bool>()), 0..200)) {
-            let ns = Namespace::new(dir(""), Nodes::Versions);
+            let ns = Namespace::new(dir(""), InodeMode::Versions);
             let root = ns.root();
             let mut held: HashMap<u64, u64> = HashMap::new();
             for (n, version, forget) in ops {

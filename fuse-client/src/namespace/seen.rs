@@ -1,53 +1,56 @@
-//! How long the word of an origin may be believed.
+//! Describes how long metadata from the origin may be cached.
+//!
+//! [`Freshness`] is the caching rule for a request that is about to be sent. [`Seen`] is the
+//! resulting timestamp, which is stored with the reply.
 
 use crate::lease::GrantCount;
 use std::time::{Duration, Instant};
 
-/// What the origin said of a node, and how long it may be believed.
+/// Records when metadata was requested from the origin and how long it is valid.
 #[derive(Debug, Clone, Copy)]
 pub struct Seen {
-    /// When the origin was asked: changes of our own that ended later are newer.
-    pub asked: Instant,
-    /// Until when its word holds.
+    /// When the request was sent. Local changes that finished later take precedence.
+    pub requested_at: Instant,
+    /// When the metadata expires.
     pub fresh_until: Instant,
-    /// How many grants the mount had believed at that time. What is leased without a gap since then is
-    /// still so.
+    /// The mount's grant count at the time of the request. With leases, the metadata is valid only
+    /// if its lease has been held continuously since then.
     pub since: GrantCount,
 }
 
 impl Seen {
-    /// Asked at `asked`, believed for `ttl` from then on.
+    /// Creates a record for a request sent at `asked`, valid for `ttl` from that time.
     pub fn at(asked: Instant, ttl: Duration) -> Seen {
-        Seen { asked, fresh_until: asked + ttl, since: GrantCount::default() }
+        Seen { requested_at: asked, fresh_until: asked + ttl, since: GrantCount::default() }
     }
 
-    /// The same word, not to be believed any longer.
-    pub fn doubted(self) -> Seen {
-        Seen { fresh_until: self.asked, ..self }
+    /// Returns a copy that has already expired.
+    pub fn expired(self) -> Seen {
+        Seen { fresh_until: self.requested_at, ..self }
     }
 }
 
-/// How an answer of the origin may be used that is about to be asked for.
+/// The caching rule for one metadata request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Belief {
-    /// How long it may be believed; zero: it is not remembered, and nothing remembered is used.
+pub struct Freshness {
+    /// How long the reply may be cached. Zero means that the cache is neither read nor filled.
     pub ttl: Duration,
-    /// How old it may be already, if others asked.
+    /// The maximum age of a reply that a worker has already fetched for another mount.
     pub max_age: Duration,
-    /// How many grants the mount has believed, on mounts with leases.
+    /// The mount's current grant count, or zero without leases.
     pub since: GrantCount,
 }
 
-impl Belief {
-    /// Of a mount without leases.
-    pub fn for_time(ttl: Duration) -> Belief {
-        Belief { ttl, max_age: ttl, since: GrantCount::default() }
+impl Freshness {
+    /// Returns the rule for a mount without leases.
+    pub fn from_ttl(ttl: Duration) -> Freshness {
+        Freshness { ttl, max_age: ttl, since: GrantCount::default() }
     }
 
-    /// Nothing is remembered.
-    pub const NONE: Belief = Belief { ttl: Duration::ZERO, max_age: Duration::ZERO, since: GrantCount(0) };
+    /// The rule that disables caching.
+    pub const NONE: Freshness = Freshness { ttl: Duration::ZERO, max_age: Duration::ZERO, since: GrantCount(0) };
 
-    /// What is asked for now.
+    /// Returns the record for a request that is sent now.
     pub fn seen(self) -> Seen {
         Seen { since: self.since, ..Seen::at(Instant::now(), self.ttl) }
     }

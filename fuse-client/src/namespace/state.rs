@@ -1,4 +1,8 @@
-//! What a node is at the moment. It is kept in few bytes ([`efc_common::packed`]), except for the nodes that requests ask for now.
+//! Stores the mutable state of an inode: its names, locator, version and attributes.
+//!
+//! A mount can have millions of inodes, so the state is normally packed (see
+//! [`efc_common::packed`]). The namespace unpacks the inodes that requests are using. State that
+//! only I/O or hard links need is allocated on demand, in [`ActiveState`].
 
 use super::change::Changes;
 use super::{Dentry, Inode};
@@ -13,21 +17,21 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
-/// Times are counted from here.
-static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
+/// The instant from which packed times are measured.
+static TIME_BASE: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// What a node is at the moment: an immutable snapshot, replaced whole.
+/// An immutable snapshot of an inode's metadata. An update replaces the whole snapshot.
 #[derive(Debug)]
 pub struct Content {
-    /// How the backend finds it.
+    /// The locator with which the backend finds the file.
     pub locator: Bytes,
-    /// Which content; empty for directories.
+    /// The version of the file's content. Empty for directories.
     pub version: Bytes,
-    /// Attributes.
+    /// The file's attributes.
     pub attr: Attr,
-    /// Until when a following node's attributes may be believed without asking.
+    /// When the attributes expire, if the inode follows its file across versions.
     pub fresh_until: Instant,
-    /// Its first name; empty: it has none.
+    /// The primary name, which is empty if the inode has no name.
     pub(super) name: Bytes,
     id: OnceLock<ContentId>,
 }
@@ -38,184 +42,188 @@ impl Content {
         Arc::new(Content { locator, version, attr, fresh_until, name, id: OnceLock::new() })
     }
 
-    /// Its identity in the cache, computed once.
+    /// Returns the id of this content in the cache, computing it on first use.
     pub fn id(&self, source: SourceId) -> ContentId {
         *self.id.get_or_init(|| ContentId::new(source, &self.locator, &self.version))
     }
 
-    /// As the origin has it.
+    /// Converts the snapshot to the origin's representation.
     pub(super) fn node(&self) -> Node {
         Node { locator: self.locator.clone(), version: self.version.clone(), attr: self.attr.clone() }
     }
 }
 
-/// A directory, and what the locators of those in it begin with. They share it.
+/// A parent directory and the locator prefix of its children. Siblings share it to save memory.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct ParentDir {
     dir: Arc<Inode>,
     base: Bytes,
 }
 
-impl Place {
-    fn of(d: &Dentry, locator: &[u8]) -> Arc<Place> {
+impl ParentDir {
+    fn of(d: &Dentry, locator: &[u8]) -> Arc<ParentDir> {
         let base = base_of(locator, &d.name);
-        let new = || Arc::new(Place { dir: d.parent.clone(), base: Bytes::copy_from_slice(base) });
+        let new = || Arc::new(ParentDir { dir: d.parent.clone(), base: Bytes::copy_from_slice(base) });
         let Some(state) = &d.parent.dir else { return new() };
-        let mut last = state.place.lock();
-        if let Some(place) = last.upgrade().filter(|p| p.base == base) {
-            return place;
+        let mut last = state.shared_parent.lock();
+        if let Some(parent) = last.upgrade().filter(|p| p.base == base) {
+            return parent;
         }
-        let place = new();
-        *last = Arc::downgrade(&place);
-        place
+        let parent = new();
+        *last = Arc::downgrade(&parent);
+        parent
     }
 }
 
 #[derive(Debug)]
 enum Form {
-    /// Milliseconds for which it is fresh since [`BEGAN`], then name and node.
+    /// The expiry time in milliseconds since [`TIME_BASE`], followed by the name and the node.
     Packed(Box<[u8]>),
-    Open(Arc<Content>),
+    Unpacked(Arc<Content>),
 }
 
-/// What a node is, and what it is called.
+/// The metadata and names of an inode.
 #[derive(Debug)]
-pub(super) struct State {
-    /// Of its first name; `None`: it has none.
-    place: Option<Arc<Place>>,
+pub(super) struct InodeState {
+    /// The parent of the primary name, or `None` if the inode has no name.
+    parent: Option<Arc<ParentDir>>,
     form: Form,
-    pub(super) used: Option<Arc<Used>>,
+    pub(super) active: Option<Arc<ActiveState>>,
 }
 
-/// What a node has as long as somebody works with it.
+/// The state that an inode needs only while it is in use or has several names.
 #[derive(Debug, Default)]
-pub struct Used {
-    /// Sequential streams over a file.
+pub struct ActiveState {
+    /// The sequential read streams of the file.
     pub streams: Mutex<Streams>,
-    /// Reads that wait for a lease: the kernel holds pages for them, which are empty until they are answered.
+    /// The ranges of reads that wait for a lease. The kernel keeps empty pages locked for them.
     pub waiting_reads: Mutex<Vec<Range<u64>>>,
-    /// Held by whoever changes content under leases; shared by those who read past the kernel's pages: they see whole changes, and only such as the attributes tell of.
+    /// With leases, writers lock this exclusively and direct readers share it. Readers thus see
+    /// only complete changes that the attributes already reflect.
     pub content: Arc<tokio::sync::RwLock<()>>,
     pub(super) changes: Mutex<Changes>,
-    /// Changes of the length that wait for a lease: the kernel writes no page until they are answered, and drops none that it has to write.
-    pub waiting_lengths: AtomicUsize,
-    /// Drops of its pages that the kernel is at: it writes first what was changed through a mapping, and waits for that.
-    pub dropping: AtomicUsize,
-    /// Its further names.
+    /// The number of size changes that wait for a lease. Until they finish, the kernel can neither
+    /// write back nor invalidate dirty pages.
+    pub waiting_resizes: AtomicUsize,
+    /// The number of page invalidations in flight. Each one waits for the kernel to write back
+    /// dirty mapped pages.
+    pub invalidating: AtomicUsize,
+    /// The inode's names other than the primary one.
     links: Mutex<Vec<Dentry>>,
 }
 
-impl Used {
-    /// Would a new one say the same? Nobody else may get hold of it meanwhile.
-    fn is_over(self: &Arc<Self>, size: u64) -> bool {
+impl ActiveState {
+    /// Returns whether this state can be discarded without losing anything. The caller must prevent
+    /// new references to it.
+    fn can_discard(self: &Arc<Self>, size: u64) -> bool {
         Arc::strong_count(self) == 1
             && Arc::strong_count(&self.content) == 1
             && self.waiting_reads.lock().is_empty()
-            && self.changes.lock().are_over()
+            && self.changes.lock().can_discard()
             && self.links.lock().is_empty()
-            && self.streams.lock().are_over(size)
+            && self.streams.lock().are_finished(size)
     }
 }
 
-impl State {
-    pub(super) fn new(first: Option<Dentry>, node: Node, fresh_until: Instant) -> State {
-        let mut state = State { place: None, form: Form::Packed(Box::default()), used: None };
+impl InodeState {
+    pub(super) fn new(first: Option<Dentry>, node: Node, fresh_until: Instant) -> InodeState {
+        let mut state = InodeState { parent: None, form: Form::Packed(Box::default()), active: None };
         state.put(first, node, fresh_until);
         state
     }
 
     pub(super) fn content(&self) -> Arc<Content> {
         match &self.form {
-            Form::Open(content) => content.clone(),
+            Form::Unpacked(content) => content.clone(),
             Form::Packed(packed) => {
                 let mut from = &packed[..];
-                let fresh_until = *BEGAN + Duration::from_millis(take(&mut from));
+                let fresh_until = *TIME_BASE + Duration::from_millis(take(&mut from));
                 let name = take_bytes(&mut from);
-                let base = self.place.as_ref().map_or(&[][..], |p| &p.base[..]);
+                let base = self.parent.as_ref().map_or(&[][..], |p| &p.base[..]);
                 let Entry { name, node } = unpack(&mut from, base, &[name]);
                 Content::new(name, node, fresh_until)
             }
         }
     }
 
-    /// It is this now, under the names it has.
+    /// Replaces the metadata and keeps the names.
     pub(super) fn set(&mut self, node: Node, fresh_until: Instant) {
         self.put(self.first(), node, fresh_until);
     }
 
     fn put(&mut self, first: Option<Dentry>, node: Node, fresh_until: Instant) {
-        self.place = first.as_ref().map(|d| Place::of(d, &node.locator));
+        self.parent = first.as_ref().map(|d| ParentDir::of(d, &node.locator));
         let name = first.map_or_else(Bytes::new, |d| d.name);
         self.form = match self.form {
-            Form::Open(_) => Form::Open(Content::new(name, node, fresh_until)),
+            Form::Unpacked(_) => Form::Unpacked(Content::new(name, node, fresh_until)),
             Form::Packed(_) => Form::Packed(self.packed(&name, &node, fresh_until)),
         };
     }
 
     fn packed(&self, name: &[u8], node: &Node, fresh_until: Instant) -> Box<[u8]> {
-        // Copied at its length: what a larger piece of memory leaves over would be of use to nobody.
+        // Copy the result into an exact allocation. Shrinking the buffer would fragment the heap.
         let mut out = Vec::with_capacity(512);
-        put(&mut out, fresh_until.saturating_duration_since(*BEGAN).as_millis() as u64);
-        let base = self.place.as_ref().map_or(&[][..], |p| &p.base[..]);
+        put(&mut out, fresh_until.saturating_duration_since(*TIME_BASE).as_millis() as u64);
+        let base = self.parent.as_ref().map_or(&[][..], |p| &p.base[..]);
         put_bytes(&mut out, name);
         pack(&mut out, base, name, node);
         Box::from(&out[..])
     }
 
-    /// Makes it quick to look at. False: it was.
-    pub(super) fn open(&mut self) -> bool {
+    /// Unpacks the state for fast access. Returns false if it was already unpacked.
+    pub(super) fn unpack(&mut self) -> bool {
         let is_packed = matches!(self.form, Form::Packed(_));
         if is_packed {
-            self.form = Form::Open(self.content());
+            self.form = Form::Unpacked(self.content());
         }
         is_packed
     }
 
-    pub(super) fn is_open(&self) -> bool {
-        matches!(self.form, Form::Open(_))
+    pub(super) fn is_unpacked(&self) -> bool {
+        matches!(self.form, Form::Unpacked(_))
     }
 
-    /// Keeps it in few bytes from now on.
-    pub(super) fn close(&mut self) {
+    /// Packs the state, and frees the [`ActiveState`] if it is no longer needed.
+    pub(super) fn pack(&mut self) {
         let content = self.content();
         self.form = Form::Packed(self.packed(&content.name, &content.node(), content.fresh_until));
-        if self.used.as_ref().is_some_and(|u| u.is_over(content.attr.size)) {
-            self.used = None;
+        if self.active.as_ref().is_some_and(|u| u.can_discard(content.attr.size)) {
+            self.active = None;
         }
     }
 
-    pub(super) fn used(&mut self) -> Arc<Used> {
-        self.used.get_or_insert_default().clone()
+    pub(super) fn active(&mut self) -> Arc<ActiveState> {
+        self.active.get_or_insert_default().clone()
     }
 
-    /// Its first name.
+    /// Returns the primary name.
     pub(super) fn first(&self) -> Option<Dentry> {
-        let place = self.place.as_ref()?;
+        let parent = self.parent.as_ref()?;
         let name = match &self.form {
-            Form::Open(content) => content.name.clone(),
+            Form::Unpacked(content) => content.name.clone(),
             Form::Packed(packed) => {
                 let mut from = &packed[..];
                 take(&mut from);
                 Bytes::copy_from_slice(take_bytes(&mut from))
             }
         };
-        Some(Dentry { parent: place.dir.clone(), name })
+        Some(Dentry { parent: parent.dir.clone(), name })
     }
 
     pub(super) fn has_name(&self) -> bool {
-        self.place.is_some()
+        self.parent.is_some()
     }
 
-    /// The directory of its first name.
+    /// Returns the node id of the primary name's parent.
     pub(super) fn dir(&self) -> Option<u64> {
-        self.place.as_ref().map(|p| p.dir.id)
+        self.parent.as_ref().map(|p| p.dir.id)
     }
 
     pub(super) fn links(&self) -> Vec<Dentry> {
-        self.used.as_ref().map_or_else(Vec::new, |u| u.links.lock().clone())
+        self.active.as_ref().map_or_else(Vec::new, |u| u.links.lock().clone())
     }
 
-    /// All its names.
+    /// Returns all names, starting with the primary one.
     pub(super) fn names(&self) -> impl Iterator<Item = Dentry> {
         self.first().into_iter().chain(self.links())
     }
@@ -225,18 +233,18 @@ impl State {
             return;
         }
         if self.has_name() {
-            self.used().links.lock().push(new);
+            self.active().links.lock().push(new);
         } else {
             self.set_first(Some(new));
         }
     }
 
     pub(super) fn remove_name(&mut self, dir: &Inode, name: &[u8]) {
-        if let Some(used) = &self.used {
-            used.links.lock().retain(|d| !d.is(dir, name));
+        if let Some(active) = &self.active {
+            active.links.lock().retain(|d| !d.is(dir, name));
         }
         if self.first().is_some_and(|d| d.is(dir, name)) {
-            let next = self.used.as_ref().and_then(|u| u.links.lock().pop());
+            let next = self.active.as_ref().and_then(|u| u.links.lock().pop());
             self.set_first(next);
         }
     }

@@ -1,42 +1,44 @@
-//! Nodes by their ids. Ids are given out in order, so they lie in pages of slots: that takes half the
-//! room of a hash table, and growing moves nothing.
+//! A paged array that stores one shard of the namespace's inodes.
+//!
+//! Node ids are assigned sequentially, so pages of slots are densely filled. They need half the
+//! memory of a hash table, and growing never moves an entry.
 
 use super::Inode;
 use foldhash::fast::FixedState;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Slots of a page.
-const PAGE: u64 = 64;
+/// The number of slots in a page.
+const PAGE_SLOTS: u64 = 64;
 
 #[derive(Debug)]
-struct Page {
+struct InodePage {
     used: u32,
-    slots: [Option<Arc<Inode>>; PAGE as usize],
+    slots: [Option<Arc<Inode>>; PAGE_SLOTS as usize],
 }
 
-/// Some of the nodes, by numbers that are close together.
+/// Maps an index within a shard to its inode. Empty pages are freed.
 #[derive(Debug, Default)]
-pub(super) struct Table(HashMap<u64, Box<Page>, FixedState>);
+pub(super) struct InodeTable(HashMap<u64, Box<InodePage>, FixedState>);
 
-impl Table {
+impl InodeTable {
     pub(super) fn get(&self, number: u64) -> Option<&Arc<Inode>> {
-        self.0.get(&(number / PAGE))?.slots[(number % PAGE) as usize].as_ref()
+        self.0.get(&(number / PAGE_SLOTS))?.slots[(number % PAGE_SLOTS) as usize].as_ref()
     }
 
     pub(super) fn insert(&mut self, number: u64, inode: Arc<Inode>) {
-        let new = || Box::new(Page { used: 0, slots: [const { None }; PAGE as usize] });
-        let page = self.0.entry(number / PAGE).or_insert_with(new);
-        page.used += u32::from(page.slots[(number % PAGE) as usize].replace(inode).is_none());
+        let new = || Box::new(InodePage { used: 0, slots: [const { None }; PAGE_SLOTS as usize] });
+        let page = self.0.entry(number / PAGE_SLOTS).or_insert_with(new);
+        page.used += u32::from(page.slots[(number % PAGE_SLOTS) as usize].replace(inode).is_none());
     }
 
-    /// False: there is no such node.
+    /// Removes an inode and returns whether it was present.
     pub(super) fn remove(&mut self, number: u64) -> bool {
-        let Some(page) = self.0.get_mut(&(number / PAGE)) else { return false };
-        let was_there = page.slots[(number % PAGE) as usize].take().is_some();
+        let Some(page) = self.0.get_mut(&(number / PAGE_SLOTS)) else { return false };
+        let was_there = page.slots[(number % PAGE_SLOTS) as usize].take().is_some();
         page.used -= u32::from(was_there);
         if page.used == 0 {
-            self.0.remove(&(number / PAGE));
+            self.0.remove(&(number / PAGE_SLOTS));
         }
         was_there
     }

@@ -1,5 +1,7 @@
-//! What an origin says of its space. It is told from memory where that is possible: the supervisor asks every second whether the mount answers, which is no question to a slow or dead origin, and
-//! the mount is in use for as long as a question is under way.
+//! Caches the origin's `statfs` result.
+//!
+//! The supervisor calls `statfs` every second as a health check, and the mount is busy while that
+//! call is in flight. The reply must therefore not depend on a slow or dead origin.
 
 use efc_backend::{DynBackend, FsStats};
 use efc_common::Result;
@@ -7,60 +9,65 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long the last answer is good.
-const FRESH: Duration = Duration::from_secs(2);
-/// An answer of this age is told while the origin is asked again; an older one if it has not said anything in time.
-const OLD: Duration = Duration::from_secs(10);
-/// How long an origin may take to tell of its space: it is no reason for `df` to wait.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// Object stores have no capacity: 1 PiB.
-const ENDLESS: u64 = 1 << 50;
+/// A result younger than this is returned without contacting the origin.
+const FRESH_AGE: Duration = Duration::from_secs(2);
+/// A result younger than this is returned while it is refreshed in the background. An older result
+/// is only returned if the refresh times out or is already in flight.
+const STALE_AGE: Duration = Duration::from_secs(10);
+/// How long to wait for the origin. This is short so that `df` does not hang.
+const STATFS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The capacity reported for object stores, which have no limit (1 PiB).
+const UNLIMITED_BYTES: u64 = 1 << 50;
 
 pub(super) struct Capacity {
     backend: DynBackend,
     last: Arc<Mutex<Option<(Instant, FsStats)>>>,
-    /// Held by the question that is under way.
-    asking: Arc<tokio::sync::Mutex<()>>,
+    /// Locked while a request to the origin is in flight.
+    refreshing: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Capacity {
     pub(super) fn of(backend: DynBackend) -> Capacity {
-        Capacity { backend, last: Arc::default(), asking: Arc::default() }
+        Capacity { backend, last: Arc::default(), refreshing: Arc::default() }
     }
 
-    /// What it is, or was a moment ago. Of an origin that has never answered: nothing.
+    /// Returns recent statistics, or all zeros if the origin has not replied yet.
     pub(super) async fn get(&self) -> Result<FsStats> {
         if !self.backend.capabilities().statfs {
-            let space =
-                FsStats { total_bytes: ENDLESS, free_bytes: ENDLESS, available_bytes: ENDLESS, ..FsStats::default() };
+            let space = FsStats {
+                total_bytes: UNLIMITED_BYTES,
+                free_bytes: UNLIMITED_BYTES,
+                available_bytes: UNLIMITED_BYTES,
+                ..FsStats::default()
+            };
             return Ok(space);
         }
         let known = *self.last.lock();
-        if let Some((_, stats)) = known.filter(|(at, _)| at.elapsed() < FRESH) {
+        if let Some((_, stats)) = known.filter(|(at, _)| at.elapsed() < FRESH_AGE) {
             return Ok(stats);
         }
-        let Ok(asks) = self.asking.clone().try_lock_owned() else {
+        let Ok(guard) = self.refreshing.clone().try_lock_owned() else {
             if known.is_none() {
-                // The first to ask is answered for all.
-                let _ = tokio::time::timeout(PATIENCE, self.asking.lock()).await;
+                // Wait for the request in flight and share its result.
+                let _ = tokio::time::timeout(STATFS_TIMEOUT, self.refreshing.lock()).await;
             }
             return Ok(self.last.lock().unwrap_or((Instant::now(), FsStats::default())).1);
         };
         let (backend, last) = (self.backend.clone(), self.last.clone());
-        let asked = tokio::spawn(async move {
-            let said = backend.statfs().await;
-            if let Ok(stats) = &said {
+        let refresh = tokio::spawn(async move {
+            let result = backend.statfs().await;
+            if let Ok(stats) = &result {
                 *last.lock() = Some((Instant::now(), *stats));
             }
-            drop(asks);
-            said
+            drop(guard);
+            result
         });
-        if let Some((_, stats)) = known.filter(|(at, _)| at.elapsed() < OLD) {
+        if let Some((_, stats)) = known.filter(|(at, _)| at.elapsed() < STALE_AGE) {
             return Ok(stats);
         }
-        match tokio::time::timeout(PATIENCE, asked).await {
-            Ok(Ok(said)) => said,
-            // It has not said anything yet.
+        match tokio::time::timeout(STATFS_TIMEOUT, refresh).await {
+            Ok(Ok(result)) => result,
+            // The origin has not replied in time.
             Ok(Err(_)) | Err(_) => Ok(known.map(|(_, stats)| stats).unwrap_or_default()),
         }
     }
@@ -73,7 +80,7 @@ mod tests {
     use efc_common::source::{SecretRef, SourceSpec};
 
     #[tokio::test]
-    async fn who_asks_again_does_not_wait_for_the_origin() {
+    async fn cached_result_is_returned_during_a_refresh() {
         let dir = tempfile::tempdir().expect("dir");
         let options = [("fault".to_string(), "latency=400ms".to_string())].into();
         let url = format!("file://{}", dir.path().display());
@@ -83,11 +90,11 @@ mod tests {
         let (one, other) = (one.expect("space"), other.expect("space"));
         assert!(one.total_bytes > 0);
         assert_eq!(one.total_bytes, other.total_bytes, "asked once, told to both");
-        tokio::time::sleep(FRESH).await;
+        tokio::time::sleep(FRESH_AGE).await;
         let begun = Instant::now();
         assert_eq!(capacity.get().await.expect("space").total_bytes, one.total_bytes);
         assert!(begun.elapsed() < Duration::from_millis(400), "{:?}", begun.elapsed());
-        drop(capacity.asking.lock().await);
+        drop(capacity.refreshing.lock().await);
         let (at, _) = capacity.last.lock().expect("answered");
         assert!(at > begun, "and the origin was asked");
     }

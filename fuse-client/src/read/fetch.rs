@@ -1,7 +1,7 @@
-//! One fetch of a range: from the ring's owners first, and from the origin if they cannot answer.
+//! Fetches one range of a file from the workers that own its block, and falls back to the origin.
 //!
-//! An error ends a fetch only if it is about the content itself, such as a version that is gone.
-//! Each fetch is traced, so that `efc why` can say where its time went.
+//! A worker's error only fails the fetch if the file's version no longer exists or `workers_only`
+//! is set. Each fetch is traced, so that `efc why` can show where the time went.
 
 use super::source::{DataSource, File};
 use crate::telemetry::activity::{FetchTrace, Miss};
@@ -15,53 +15,53 @@ use futures::StreamExt;
 use std::ops::Range;
 use std::time::Instant;
 
-/// Whom a fetch asks at the moment.
-enum Step {
+/// Where a fetch is currently reading from.
+enum FetchPhase {
     Start,
     Workers(Box<ReadStream>),
     Origin(Option<ByteStream>),
 }
 
-/// The bytes of a range within one block, in order.
+/// Streams a range that is within one block, in order.
 pub(super) struct Fetch<'a> {
     source: &'a DataSource,
     file: &'a File,
-    left: Range<u64>,
+    remaining: Range<u64>,
     thread: u32,
-    step: Step,
-    /// The time up to here is in a stage of `trace`.
+    step: FetchPhase,
+    /// Time up to this instant has been attributed to a stage of `trace`.
     traced_until: Instant,
     pub(super) trace: FetchTrace,
 }
 
 impl<'a> Fetch<'a> {
-    /// A fetch that is counted for `thread`.
+    /// Creates a fetch. Telemetry attributes its bytes to the application thread `thread`.
     pub(super) fn new(source: &'a DataSource, file: &'a File, range: Range<u64>, thread: u32) -> Fetch<'a> {
         let trace = FetchTrace::new(RingKey::block(file.content, range.start));
         source.activity.fetch_begins(trace.begun);
-        Fetch { source, file, left: range, thread, step: Step::Start, traced_until: trace.begun, trace }
+        Fetch { source, file, remaining: range, thread, step: FetchPhase::Start, traced_until: trace.begun, trace }
     }
 
-    /// The next piece, or `None` after the last.
+    /// Returns the next chunk, or `None` at the end of the range.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>> {
         let file = &self.file.reference;
-        while !self.left.is_empty() {
+        while !self.remaining.is_empty() {
             match &mut self.step {
-                Step::Start => {
-                    let chunks = self.source.peers().read(file, self.left.clone(), ReadFlags::default())?;
-                    self.step = Step::Workers(Box::new(chunks));
+                FetchPhase::Start => {
+                    let chunks = self.source.peers().read(file, self.remaining.clone(), ReadFlags::default())?;
+                    self.step = FetchPhase::Workers(Box::new(chunks));
                 }
-                Step::Workers(chunks) => match (chunks.next().await, chunks.failed_at()) {
+                FetchPhase::Workers(chunks) => match (chunks.next().await, chunks.failed_at()) {
                     (Ok(Some(chunk)), failed_at) => return Ok(Some(self.take_chunk(chunk, failed_at))),
-                    (Ok(None), _) => self.bypass(Error::new(Kind::Unavailable, "workers ended early"))?,
+                    (Ok(None), _) => self.bypass(Error::new(Kind::Unavailable, "the workers' reply ended early"))?,
                     (Err(e), _) => self.bypass(e)?,
                 },
-                Step::Origin(stream @ None) => {
-                    let bytes = self.source.backend.read(&file.locator, &file.version, self.left.clone()).await;
+                FetchPhase::Origin(stream @ None) => {
+                    let bytes = self.source.backend.read(&file.locator, &file.version, self.remaining.clone()).await;
                     *stream = Some(bytes.map_err(gone_is_stale)?);
                 }
-                Step::Origin(Some(bytes)) => {
-                    let short = || Error::new(Kind::Io, "origin gave fewer bytes than asked for");
+                FetchPhase::Origin(Some(bytes)) => {
+                    let short = || Error::new(Kind::Io, "the origin returned fewer bytes than requested");
                     let piece = bytes.next().await.ok_or_else(short)?.map_err(gone_is_stale)?;
                     self.trace.stages.origin_us += self.lap(Instant::now());
                     return Ok(Some(self.deliver(ReadTier::Origin, piece)));
@@ -71,7 +71,7 @@ impl<'a> Fetch<'a> {
         Ok(None)
     }
 
-    /// The microseconds up to `until` that are in no stage yet.
+    /// Advances `traced_until` to `until` and returns the difference in microseconds.
     fn lap(&mut self, until: Instant) -> u64 {
         let lap = until.saturating_duration_since(self.traced_until);
         self.traced_until += lap;
@@ -79,7 +79,7 @@ impl<'a> Fetch<'a> {
     }
 
     fn take_chunk(&mut self, chunk: Chunk, failed_at: Option<Instant>) -> Bytes {
-        self.source.workers_answer();
+        self.source.note_worker_reply();
         self.trace.stages.retries_us += failed_at.map_or(0, |at| self.lap(at));
         let lap = self.lap(Instant::now());
         let (stages, at_worker) = (&mut self.trace.stages, lap.min(chunk.spent.as_micros() as u64));
@@ -113,19 +113,20 @@ impl<'a> Fetch<'a> {
             self.trace.latency = self.traced_until - self.trace.begun;
         }
         self.trace.tier = self.trace.tier.max(tier);
-        self.left.start += bytes.len() as u64;
+        self.remaining.start += bytes.len() as u64;
         self.source.activity.delivered(self.thread, tier, bytes.len() as u64);
-        if self.left.is_empty() {
+        if self.remaining.is_empty() {
             self.source.activity.fetched(self.trace.clone());
         }
         bytes
     }
 
+    /// Switches to the origin after the workers failed with `e`, if that is allowed.
     fn bypass(&mut self, e: Error) -> Result<()> {
         self.source.bypass_workers(gone_is_stale(e))?;
         self.trace.stages.retries_us += self.lap(Instant::now());
         self.missed(Miss::Bypassed);
-        self.step = Step::Origin(None);
+        self.step = FetchPhase::Origin(None);
         Ok(())
     }
 }
@@ -136,7 +137,7 @@ impl Drop for Fetch<'_> {
     }
 }
 
-/// A version that was listed and is no longer there is stale.
+/// Maps `NotFound` to `Stale`, because the file did exist when it was looked up.
 fn gone_is_stale(e: Error) -> Error {
     if e.is(Kind::NotFound) { Error::new(Kind::Stale, "file is gone from the origin").caused_by(e) } else { e }
 }

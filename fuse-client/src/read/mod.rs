@@ -1,7 +1,12 @@
-//! Bytes for READ: from what was read ahead, else through the pool of workers, else from the origin.
+//! Serves READ requests from read-ahead memory, the cache workers or the origin, in that order.
 //!
-//! Budget: everything this room holds (parts, bytes on their way to the kernel) comes out of one [`ByteBudget`]; over it loaded parts give
-//! way, then reads wait and read-ahead stops. Nothing is copied: pieces are slices of the buffers the data plane received into, or read from a neighbour's memory into.
+//! The file system first calls [`Reader::try_read`], which never waits, and falls back to
+//! [`Reader::read`]. Random reads fetch exactly the requested range. Sequential reads load whole
+//! *parts*, the 1 MiB units of read-ahead.
+//!
+//! Parts and data on its way to the kernel share one [`ByteBudget`]. When it runs out, loaded parts
+//! are evicted. If that is not enough, reads wait and read-ahead stops. Results are slices of the
+//! buffers that first received the data, so this module makes no further copies.
 
 mod capacity;
 mod fetch;
@@ -21,27 +26,27 @@ use efc_common::usage::ReadTier;
 use efc_common::{Error, Kind, Result};
 use fetch::Fetch;
 use parking_lot::Mutex;
-use parts::{PART_BYTES, Part, Parts};
+use parts::{PART_BYTES, Parts, ReadAheadPart};
 use source::{DataSource, File};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use stream::Plan;
+use stream::ReadPlan;
 use tokio::runtime::Handle;
 
-/// Part of the deadline that the kernel's second try of a failed read gets.
-const SECOND_TRY_PART: u32 = 10;
+/// When the kernel retries a failed read, the retry gets 1/N of the read timeout.
+const RETRY_TIMEOUT_DIVISOR: u32 = 10;
 
-/// How the reader behaves.
+/// The settings of a [`Reader`].
 #[derive(Debug, Clone, Copy)]
 pub struct ReadConfig {
-    /// A stream goes at most this far ahead, bytes; 0 = no read-ahead.
+    /// The maximum read-ahead of a stream. Zero disables read-ahead.
     pub readahead_bytes: u64,
-    /// A read ends after this, whatever happens; the kernel's second try of one that failed after a tenth of it.
+    /// The timeout for a read. The kernel's retry of a failed read gets a tenth of it.
     pub deadline: Duration,
 }
 
-/// Serves reads of one mount.
+/// Serves the reads of one source.
 pub struct Reader {
     source: Arc<DataSource>,
     parts: Arc<Parts>,
@@ -52,36 +57,41 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// A reader over `source` that holds at most `budget`. To be made inside the runtime that its loads shall run on.
+    /// Creates a reader whose buffers are limited by `budget`. Call this inside the runtime on
+    /// which read-ahead should run.
     pub fn new(source: Arc<DataSource>, budget: ByteBudget, tasks: TaskGroup, config: ReadConfig) -> Self {
         let parts = Arc::new(Parts::new(budget.clone()));
         Reader { source, parts, budget, tasks, runtime: Handle::current(), config: Mutex::new(config) }
     }
 
-    /// Behaves like this from now on.
+    /// Changes the settings for subsequent reads.
     pub fn configure(&self, change: impl FnOnce(&mut ReadConfig)) {
         change(&mut self.config.lock());
     }
 
-    /// The budget it draws on.
+    /// Returns the memory budget for reads.
     pub fn budget(&self) -> &ByteBudget {
         &self.budget
     }
 
-    /// The bytes at `range` of a file if they were read ahead or lie in memory of this host, without waiting. Moves the stream on.
-    /// (What lies there is copied for the length of one reply, outside of the budget: one request per kernel thread at a time.)
-    /// The second value is the plan that [`Reader::read`] goes on with. `readahead`: bytes, instead of what is configured.
+    /// Returns the data at `range` if it is in read-ahead memory or a local worker's shared memory.
+    ///
+    /// This never waits, and it always advances the stream detection. On a miss, pass the returned
+    /// plan to [`Reader::read`]. `readahead` overrides the configured limit, in bytes.
+    ///
+    /// Copies from shared memory are not charged to the budget. They only last for one reply, and
+    /// each kernel thread handles one request at a time.
     pub fn try_read(
         &self,
         call: ReadCall,
         inode: &Inode,
         range: Range<u64>,
         readahead: Option<u64>,
-    ) -> (Option<Vec<Bytes>>, Plan) {
+    ) -> (Option<Vec<Bytes>>, ReadPlan) {
         let size = inode.size();
         let plan = {
             inode.note_read();
-            let used = inode.used();
+            let used = inode.active();
             let readahead = readahead.unwrap_or_else(|| self.config.lock().readahead_bytes);
             used.streams.lock().plan(range.clone(), size, readahead)
         };
@@ -91,9 +101,9 @@ impl Reader {
             self.source.activity.delivered(call.thread, tier, bytes);
             self.source.activity.answered(call, tier, bytes);
         };
-        if plan == Plan::Random {
+        if plan == ReadPlan::Random {
             return (
-                self.source.peers().read_here(file.content, &range).inspect(|_| count(ReadTier::LocalWorker)),
+                self.source.peers().read_shared(file.content, &range).inspect(|_| count(ReadTier::LocalWorker)),
                 plan,
             );
         }
@@ -109,41 +119,41 @@ impl Reader {
                 None => return (None, plan),
             }
         }
-        parts.iter().for_each(|(p, _)| self.parts.settle(p));
-        if let Plan::Sequential { ahead } = &plan {
+        parts.iter().for_each(|(p, _)| self.parts.remove_if_done(p));
+        if let ReadPlan::Sequential { ahead } = &plan {
             self.load(&file, ahead.clone(), call.thread);
         }
         count(ReadTier::Client);
         (Some(pieces), plan)
     }
 
-    /// The bytes at `range` (inside the file). It calls `on_miss` if they came from the origin.
+    /// Reads `range`, which must be within the file. Calls `on_miss` if data came from the origin.
     ///
     /// # Errors
-    /// [`Kind::Stale`] when the file is no longer this version, [`Kind::Timeout`] after the read deadline, else what workers and
-    /// origin said.
+    /// Returns [`Kind::Stale`] if the file has changed at the origin, [`Kind::Timeout`] if the read
+    /// times out, or the error from the workers or the origin.
     pub async fn read(
         &self,
         call: ReadCall,
         inode: &Inode,
         range: Range<u64>,
-        plan: Plan,
+        plan: ReadPlan,
         on_miss: impl FnOnce(&FetchTrace),
     ) -> Result<Vec<Bytes>> {
         let file = self.source.file(inode);
-        let mut read = Gathered { thread: call.thread, pieces: Vec::with_capacity(1), slowest: None };
+        let mut read = PartialRead { thread: call.thread, pieces: Vec::with_capacity(1), slowest: None };
         let work = async {
             match plan {
-                Plan::Random => self.exact(&file, range.clone(), &mut read).await,
-                Plan::Sequential { ahead } => self.streamed(&file, range.clone(), ahead, &mut read).await,
+                ReadPlan::Random => self.read_exact(&file, range.clone(), &mut read).await,
+                ReadPlan::Sequential { ahead } => self.read_sequential(&file, range.clone(), ahead, &mut read).await,
             }
         };
-        let used = inode.used();
-        let second = used.streams.lock().is_second_try();
+        let used = inode.active();
+        let second = used.streams.lock().is_retry();
         let whole = self.config.lock().deadline;
-        let deadline = if second { whole / SECOND_TRY_PART } else { whole };
+        let deadline = if second { whole / RETRY_TIMEOUT_DIVISOR } else { whole };
         let outcome = tokio::time::timeout(deadline, work).await.unwrap_or_else(|_| {
-            let e = Error::new(Kind::Timeout, "read did not end within its deadline");
+            let e = Error::new(Kind::Timeout, "read timed out");
             Err(e.with("seconds", deadline.as_secs_f32()))
         });
         if outcome.is_err() && !second {
@@ -163,8 +173,8 @@ impl Reader {
         outcome.map(|()| read.pieces)
     }
 
-    async fn exact(&self, file: &File, range: Range<u64>, read: &mut Gathered) -> Result<()> {
-        let _hold = self.parts.hold(range.end - range.start).await;
+    async fn read_exact(&self, file: &File, range: Range<u64>, read: &mut PartialRead) -> Result<()> {
+        let _reservation = self.parts.reserve(range.end - range.start).await;
         for piece in split_blocks(range) {
             let mut fetch = Fetch::new(&self.source, file, piece, read.thread);
             while let Some(chunk) = fetch.next().await? {
@@ -175,28 +185,35 @@ impl Reader {
         Ok(())
     }
 
-    async fn streamed(&self, file: &File, range: Range<u64>, ahead: Range<u64>, read: &mut Gathered) -> Result<()> {
-        // The part that holds the end of the read is needed next, so the read's own parts are loaded whole.
+    async fn read_sequential(
+        &self,
+        file: &File,
+        range: Range<u64>,
+        ahead: Range<u64>,
+        read: &mut PartialRead,
+    ) -> Result<()> {
+        // Load whole parts, because the next read will need the rest of the last one.
         self.load(file, range.start..range.end.max(ahead.end), read.thread);
         for (index, inside) in split_parts(range) {
             match self.parts.get(&(file.content, index)) {
                 Some(part) => {
                     let bytes = part.read(inside).await;
-                    self.parts.settle(&part);
+                    self.parts.remove_if_done(&part);
                     read.pieces.extend(bytes?);
                     part.trace.get().inspect(|trace| read.waited_for(trace));
                 }
-                // No budget for a part, or it was used up by another reader: exactly these bytes.
+                // The part did not fit in the budget, or another reader consumed it. Fetch only the
+                // requested bytes.
                 None => {
                     let start = index as u64 * PART_BYTES;
-                    self.exact(file, start + inside.start..start + inside.end, read).await?;
+                    self.read_exact(file, start + inside.start..start + inside.end, read).await?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Starts loading the parts of `range` that are not there, one request per run inside a block.
+    /// Starts loading the missing parts of `range`. Consecutive parts in a block share a request.
     fn load(&self, file: &File, range: Range<u64>, thread: u32) {
         let range = range.start..range.end.min(file.size);
         // Rounded down, an empty range at the end of the file would load the last part again.
@@ -204,10 +221,10 @@ impl Reader {
             return;
         }
         for block in split_blocks(range.start / PART_BYTES * PART_BYTES..range.end.next_multiple_of(PART_BYTES)) {
-            let mut run: Vec<Arc<Part>> = Vec::new();
+            let mut run: Vec<Arc<ReadAheadPart>> = Vec::new();
             for (index, _) in split_parts(block) {
                 let len = (file.size - (index as u64 * PART_BYTES).min(file.size)).min(PART_BYTES);
-                match (len > 0).then(|| self.parts.enter((file.content, index), len)).flatten() {
+                match (len > 0).then(|| self.parts.try_insert((file.content, index), len)).flatten() {
                     Some(part) => run.push(part),
                     None => self.start(file, std::mem::take(&mut run), thread),
                 }
@@ -216,27 +233,27 @@ impl Reader {
         }
     }
 
-    fn start(&self, file: &File, run: Vec<Arc<Part>>, thread: u32) {
+    fn start(&self, file: &File, run: Vec<Arc<ReadAheadPart>>, thread: u32) {
         if run.is_empty() {
             return;
         }
         let (source, parts, file) = (self.source.clone(), self.parts.clone(), file.clone());
         let guard = LoadGuard { run, done: 0, parts };
-        // Also called on the kernel's threads, which belong to no runtime.
+        // This also runs on kernel request threads, which are outside the runtime.
         let _entered = self.runtime.enter();
         self.tasks.spawn(load_run(source, file, guard, thread));
     }
 }
 
-/// What one read has received so far.
-struct Gathered {
+/// The data that one read has received so far.
+struct PartialRead {
     thread: u32,
     pieces: Vec<Bytes>,
-    /// The fetch from the slowest tier that it waited for.
+    /// The trace of the fetch from the slowest tier that this read waited for.
     slowest: Option<FetchTrace>,
 }
 
-impl Gathered {
+impl PartialRead {
     fn waited_for(&mut self, trace: &FetchTrace) {
         if self.slowest.as_ref().is_none_or(|slowest| slowest.tier <= trace.tier) {
             self.slowest = Some(trace.clone());
@@ -244,9 +261,10 @@ impl Gathered {
     }
 }
 
-/// Parts being loaded by one task; what is not complete when the task ends (also when it is cancelled) fails.
+/// The parts that one task is loading. Dropping the guard fails all incomplete parts, so that
+/// readers wake up even if the task is cancelled.
 struct LoadGuard {
-    run: Vec<Arc<Part>>,
+    run: Vec<Arc<ReadAheadPart>>,
     done: usize,
     parts: Arc<Parts>,
 }
@@ -269,6 +287,7 @@ impl Drop for LoadGuard {
     }
 }
 
+/// Fetches consecutive parts with one request, and completes each part as its data arrives.
 async fn load_run(source: Arc<DataSource>, file: File, mut guard: LoadGuard, thread: u32) {
     let start = guard.run[0].key().1 as u64 * PART_BYTES;
     let len: u64 = guard.run.iter().map(|p| p.len()).sum();
@@ -288,7 +307,7 @@ async fn load_run(source: Arc<DataSource>, file: File, mut guard: LoadGuard, thr
             if have_len == guard.run[guard.done].len() {
                 guard.run[guard.done].trace.get_or_init(|| fetch.trace.clone());
                 guard.run[guard.done].complete(std::mem::take(&mut have));
-                guard.parts.loaded();
+                guard.parts.notify_loaded();
                 guard.done += 1;
                 have_len = 0;
             }
@@ -296,7 +315,7 @@ async fn load_run(source: Arc<DataSource>, file: File, mut guard: LoadGuard, thr
     }
 }
 
-/// Cuts a range at part boundaries: part index and the range inside that part.
+/// Splits a range at part boundaries. Yields each part's index and the range within that part.
 fn split_parts(range: Range<u64>) -> impl Iterator<Item = (u32, Range<u64>)> {
     let mut at = range.start;
     std::iter::from_fn(move || {

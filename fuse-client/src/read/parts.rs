@@ -1,12 +1,13 @@
-//! Read-ahead memory: 1 MiB parts of files being streamed, loaded once and shared by every read that needs them.
+//! Read-ahead memory, organized in 1 MiB *parts* of files.
 //!
-//! A part holds its bytes from the process budget. When the last byte of a part was served it is dropped at once: the kernel has it in
-//! its page cache by then. Parts that nobody came for are dropped oldest first when the budget is needed.
+//! Each part is loaded once, shared by all reads that need it, and charged to the read budget. A
+//! part is removed as soon as all its bytes have been served, because the kernel's page cache has
+//! them by then. Unread parts are evicted, oldest first, when the budget runs out.
 
 use crate::telemetry::activity::FetchTrace;
 use bytes::Bytes;
 use efc_common::id::ContentId;
-use efc_common::limit::{ByteBudget, Hold};
+use efc_common::limit::{ByteBudget, Reservation};
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
@@ -15,51 +16,50 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Notify, watch};
 
-/// Bytes of a full part.
+/// The size of a part. Only the last part of a file is shorter.
 pub const PART_BYTES: u64 = 1 << 20;
 
-/// Which part of which content.
+/// Identifies a part by the file version and the part's index in the file.
 pub type PartKey = (ContentId, u32);
 
-/// State of a part's bytes.
 #[derive(Debug, Clone)]
-enum State {
+enum PartState {
     Loading,
     Ready(Arc<Vec<Bytes>>),
     Failed(Kind, String),
 }
 
-/// One part, loading or loaded.
+/// A part of a file that is loading or loaded.
 #[derive(Debug)]
-pub struct Part {
+pub struct ReadAheadPart {
     key: PartKey,
     len: u64,
-    state: watch::Sender<State>,
+    state: watch::Sender<PartState>,
     served: AtomicU64,
-    /// How its load went.
+    /// The trace of the fetch that loaded this part.
     pub(super) trace: OnceLock<FetchTrace>,
-    _hold: Hold,
+    _reservation: Reservation,
 }
 
-impl Part {
-    /// The part's bytes `range` (relative to its start), once they are there.
+impl ReadAheadPart {
+    /// Waits for the part to load and returns `range`, which is relative to the part's start.
     ///
     /// # Errors
-    /// The error its load ended with.
+    /// Returns the error with which the load failed.
     pub async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>> {
         let mut rx = self.state.subscribe();
-        let state = rx.wait_for(|s| !matches!(s, State::Loading)).await;
+        let state = rx.wait_for(|s| !matches!(s, PartState::Loading)).await;
         match state.map(|s| s.clone()) {
-            Ok(State::Ready(pieces)) => Ok(self.slice(&pieces, range)),
-            Ok(State::Failed(kind, message)) => Err(Error::new(kind, message)),
+            Ok(PartState::Ready(pieces)) => Ok(self.slice(&pieces, range)),
+            Ok(PartState::Failed(kind, message)) => Err(Error::new(kind, message)),
             _ => Err(Error::new(Kind::Cancelled, "read-ahead was abandoned")),
         }
     }
 
-    /// The bytes if they are there already.
+    /// Returns `range` if the part has been loaded.
     pub fn try_read(&self, range: Range<u64>) -> Option<Vec<Bytes>> {
         match &*self.state.borrow() {
-            State::Ready(pieces) => Some(self.slice(pieces, range)),
+            PartState::Ready(pieces) => Some(self.slice(pieces, range)),
             _ => None,
         }
     }
@@ -79,154 +79,165 @@ impl Part {
         out
     }
 
-    /// The load is done: bytes in order, exactly the part's length.
+    /// Stores the loaded data and wakes the readers. `pieces` must be in order and cover the part
+    /// exactly.
     pub fn complete(&self, pieces: Vec<Bytes>) {
         debug_assert_eq!(pieces.iter().map(|p| p.len() as u64).sum::<u64>(), self.len);
-        self.state.send_replace(State::Ready(Arc::new(pieces)));
+        self.state.send_replace(PartState::Ready(Arc::new(pieces)));
     }
 
-    /// The load failed; readers get the error, the next read starts anew.
+    /// Marks the load as failed and passes the error to the waiting readers.
     pub fn fail(&self, e: &Error) {
-        self.state.send_replace(State::Failed(e.kind(), e.to_string()));
+        self.state.send_replace(PartState::Failed(e.kind(), e.to_string()));
     }
 
-    /// Was every byte handed out?
+    /// Returns whether as many bytes have been served as the part contains.
     fn used_up(&self) -> bool {
         self.served.load(Relaxed) >= self.len
     }
 
-    /// Which part it is.
+    /// Returns the part's key.
     pub fn key(&self) -> PartKey {
         self.key
     }
 
-    /// Its length in bytes.
+    /// Returns the part's length in bytes.
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Never: a part holds at least one byte.
+    /// Always returns false, because a part holds at least one byte.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 }
 
 #[derive(Debug, Default)]
-struct Table {
-    map: HashMap<PartKey, Arc<Part>>,
+struct PartTable {
+    map: HashMap<PartKey, Arc<ReadAheadPart>>,
     order: VecDeque<PartKey>,
 }
 
-/// The parts of the process.
+/// All read-ahead parts of one source.
 #[derive(Debug)]
 pub struct Parts {
-    table: Mutex<Table>,
+    table: Mutex<PartTable>,
     budget: ByteBudget,
-    /// Told when a part was loaded: from then on it can give way.
+    /// Notified when a part finishes loading, which makes it evictable.
     loaded: Notify,
 }
 
 impl Parts {
-    /// An empty table that draws on `budget`.
+    /// Creates an empty table that reserves its memory from `budget`.
     pub fn new(budget: ByteBudget) -> Self {
         Parts { table: Mutex::default(), budget, loaded: Notify::new() }
     }
 
-    /// A part that is loading or loaded.
-    pub fn get(&self, key: &PartKey) -> Option<Arc<Part>> {
+    /// Returns the part with this key, which may still be loading.
+    pub fn get(&self, key: &PartKey) -> Option<Arc<ReadAheadPart>> {
         self.table.lock().map.get(key).cloned()
     }
 
-    /// Enters a new part that the caller now has to load (and `complete` or `fail`). `None`: somebody else entered it, or there is no
-    /// budget for it even after old parts were dropped.
-    pub fn enter(&self, key: PartKey, len: u64) -> Option<Arc<Part>> {
+    /// Inserts a new part. The caller must load it and then call `complete` or `fail`.
+    ///
+    /// Returns `None` if the part already exists, or if eviction cannot free enough of the budget.
+    pub fn try_insert(&self, key: PartKey, len: u64) -> Option<Arc<ReadAheadPart>> {
         let mut table = self.table.lock();
         if table.map.contains_key(&key) {
             return None;
         }
         let hold = loop {
-            match self.budget.try_hold(len) {
+            match self.budget.try_reserve(len) {
                 Some(hold) => break hold,
                 None => {
-                    if !table.drop_oldest() {
+                    if !table.evict_oldest() {
                         return None;
                     }
                 }
             }
         };
-        let state = watch::Sender::new(State::Loading);
-        let part = Arc::new(Part { key, len, state, served: AtomicU64::new(0), trace: OnceLock::new(), _hold: hold });
+        let state = watch::Sender::new(PartState::Loading);
+        let part = Arc::new(ReadAheadPart {
+            key,
+            len,
+            state,
+            served: AtomicU64::new(0),
+            trace: OnceLock::new(),
+            _reservation: hold,
+        });
         table.map.insert(key, part.clone());
         table.order.push_back(key);
         Some(part)
     }
 
-    /// Budget for bytes that belong to no part. Loaded parts give way, oldest first: a reader waits only while all that is held is in
-    /// use or on its way.
-    pub async fn hold(&self, len: u64) -> Hold {
+    /// Reserves `len` bytes of the budget for a read that does not use parts.
+    ///
+    /// This evicts loaded parts, oldest first, so it only waits if all memory is in use or loading.
+    pub async fn reserve(&self, len: u64) -> Reservation {
         loop {
-            // Registered before the look, so that no part that is loaded in between is missed.
+            // Register before checking the budget, so that no notification is missed.
             let mut loaded = std::pin::pin!(self.loaded.notified());
             loaded.as_mut().enable();
             loop {
-                if let Some(hold) = self.budget.try_hold(len) {
+                if let Some(hold) = self.budget.try_reserve(len) {
                     return hold;
                 }
-                if !self.table.lock().drop_oldest() {
+                if !self.table.lock().evict_oldest() {
                     break;
                 }
             }
             tokio::select! {
-                hold = self.budget.hold(len) => return hold,
+                hold = self.budget.reserve(len) => return hold,
                 () = loaded => {}
             }
         }
     }
 
-    /// To be called after a part was completed.
-    pub fn loaded(&self) {
+    /// Wakes the readers that wait for memory. Call this after completing a part.
+    pub fn notify_loaded(&self) {
         self.loaded.notify_waiters();
     }
 
-    /// To be called after bytes of a part were handed out: drops it when all were, or when its load failed.
-    pub fn settle(&self, part: &Arc<Part>) {
-        let failed = matches!(*part.state.borrow(), State::Failed(..));
+    /// Removes `part` if it has been fully served or failed to load. Call this after each read.
+    pub fn remove_if_done(&self, part: &Arc<ReadAheadPart>) {
+        let failed = matches!(*part.state.borrow(), PartState::Failed(..));
         if failed || part.used_up() {
             self.forget(part);
         }
     }
 
-    /// Drops a part.
-    pub fn forget(&self, part: &Arc<Part>) {
+    /// Removes `part` from the table.
+    pub fn forget(&self, part: &Arc<ReadAheadPart>) {
         let mut table = self.table.lock();
         if table.map.get(&part.key).is_some_and(|p| Arc::ptr_eq(p, part)) {
             table.map.remove(&part.key);
         }
-        // Keys of dropped parts are swept when they come to the front, or here when they pile up.
+        // Eviction skips the keys of removed parts. Purge them here if too many accumulate.
         if table.order.len() > 64 + 2 * table.map.len() {
-            let Table { map, order } = &mut *table;
+            let PartTable { map, order } = &mut *table;
             order.retain(|k| map.contains_key(k));
         }
     }
 
-    /// Number of parts.
+    /// Returns the number of parts.
     pub fn len(&self) -> usize {
         self.table.lock().map.len()
     }
 
-    /// No parts?
+    /// Returns whether the table is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-impl Table {
-    /// Drops the oldest loaded part; false if there is none. Parts being loaded stay: somebody waits for them.
-    fn drop_oldest(&mut self) -> bool {
+impl PartTable {
+    /// Evicts the oldest loaded part, and returns false if there is none. Parts that are still
+    /// loading stay, because readers may be waiting for them.
+    fn evict_oldest(&mut self) -> bool {
         for _ in 0..self.order.len() {
             let Some(key) = self.order.pop_front() else { return false };
             match self.map.get(&key) {
-                Some(p) if matches!(*p.state.borrow(), State::Loading) => self.order.push_back(key),
+                Some(p) if matches!(*p.state.borrow(), PartState::Loading) => self.order.push_back(key),
                 Some(_) => {
                     self.map.remove(&key);
                     return true;
@@ -247,10 +258,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiters_get_the_bytes_and_a_served_part_goes() {
+    async fn waiters_get_the_data_and_a_fully_served_part_is_removed() {
         let parts = Arc::new(Parts::new(ByteBudget::new(4 << 20)));
-        let part = parts.enter(key(0), PART_BYTES).expect("room");
-        assert!(parts.enter(key(0), PART_BYTES).is_none(), "loaded once");
+        let part = parts.try_insert(key(0), PART_BYTES).expect("room");
+        assert!(parts.try_insert(key(0), PART_BYTES).is_none(), "loaded once");
         let waiter = tokio::spawn({
             let part = part.clone();
             async move { part.read(100..200).await }
@@ -258,58 +269,58 @@ mod tests {
         part.complete(vec![Bytes::from(vec![1u8; 150]), Bytes::from(vec![2u8; PART_BYTES as usize - 150])]);
         let got = waiter.await.expect("task").expect("bytes");
         assert_eq!(got.iter().map(|b| b.len()).collect::<Vec<_>>(), [50, 50]);
-        parts.settle(&part);
+        parts.remove_if_done(&part);
         assert_eq!(parts.len(), 1);
         part.try_read(0..PART_BYTES).expect("ready");
-        parts.settle(&part);
+        parts.remove_if_done(&part);
         assert_eq!(parts.len(), 0);
     }
 
     #[tokio::test]
     async fn a_failed_load_reaches_the_reader_and_is_not_kept() {
         let parts = Parts::new(ByteBudget::new(4 << 20));
-        let part = parts.enter(key(0), 10).expect("room");
+        let part = parts.try_insert(key(0), 10).expect("room");
         part.fail(&Error::new(Kind::Stale, "gone"));
         assert!(part.read(0..1).await.is_err_and(|e| e.is(Kind::Stale)));
-        parts.settle(&part);
-        assert!(parts.enter(key(0), 10).is_some());
+        parts.remove_if_done(&part);
+        assert!(parts.try_insert(key(0), 10).is_some());
     }
 
     #[test]
-    fn budget_drops_the_oldest_loaded_part_but_none_that_is_loading() {
+    fn eviction_takes_the_oldest_loaded_part_and_skips_loading_parts() {
         let parts = Parts::new(ByteBudget::new(2 << 20));
-        let a = parts.enter(key(0), PART_BYTES).expect("first");
-        let _b = parts.enter(key(1), PART_BYTES).expect("second");
+        let a = parts.try_insert(key(0), PART_BYTES).expect("first");
+        let _b = parts.try_insert(key(1), PART_BYTES).expect("second");
         drop(a.clone());
-        assert!(parts.enter(key(2), PART_BYTES).is_none(), "both are loading");
+        assert!(parts.try_insert(key(2), PART_BYTES).is_none(), "both are loading");
         a.complete(vec![Bytes::from(vec![0u8; PART_BYTES as usize])]);
         drop(a);
-        assert!(parts.enter(key(2), PART_BYTES).is_some());
+        assert!(parts.try_insert(key(2), PART_BYTES).is_some());
         assert!(parts.get(&key(0)).is_none() && parts.get(&key(1)).is_some());
     }
 
     #[tokio::test]
-    async fn a_read_without_a_part_gets_room_from_parts_that_nobody_came_for() {
+    async fn reserve_evicts_unread_parts() {
         let parts = Arc::new(Parts::new(ByteBudget::new(2 << 20)));
-        let first = parts.enter(key(0), PART_BYTES).expect("first");
-        let second = parts.enter(key(1), PART_BYTES).expect("second");
+        let first = parts.try_insert(key(0), PART_BYTES).expect("first");
+        let second = parts.try_insert(key(1), PART_BYTES).expect("second");
         first.complete(vec![Bytes::from(vec![0u8; PART_BYTES as usize])]);
         drop(first);
-        let patience = std::time::Duration::from_secs(10);
-        let hold = tokio::time::timeout(patience, parts.hold(PART_BYTES)).await.expect("the loaded part gives way");
+        let timeout = std::time::Duration::from_secs(10);
+        let hold = tokio::time::timeout(timeout, parts.reserve(PART_BYTES)).await.expect("the loaded part gives way");
         assert!(parts.get(&key(0)).is_none() && parts.get(&key(1)).is_some());
 
-        // Nothing can give way now, until the other part is loaded.
+        // Nothing can be evicted until the second part has loaded.
         let waiter = tokio::spawn({
             let parts = parts.clone();
-            async move { parts.hold(4096).await.bytes() }
+            async move { parts.reserve(4096).await.bytes() }
         });
         tokio::task::yield_now().await;
         assert!(!waiter.is_finished());
         second.complete(vec![Bytes::from(vec![0u8; PART_BYTES as usize])]);
         drop(second);
-        parts.loaded();
-        assert_eq!(tokio::time::timeout(patience, waiter).await.expect("room").expect("task"), 4096);
+        parts.notify_loaded();
+        assert_eq!(tokio::time::timeout(timeout, waiter).await.expect("room").expect("task"), 4096);
         drop(hold);
     }
 }

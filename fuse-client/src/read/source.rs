@@ -1,13 +1,16 @@
-//! Where metadata and bytes come from: the pool of workers first, the origin itself when no worker can answer.
+//! Routes the read-only requests of one source to the cache workers or the origin.
+//!
+//! File data and object store listings come from the workers, with the origin as a fallback. All
+//! other metadata comes directly from the origin.
 
 use super::capacity::Capacity;
 use crate::namespace::listing::Listing;
-use crate::namespace::{Belief, Inode, Seen};
+use crate::namespace::{Freshness, Inode, Seen};
 use crate::telemetry::activity::Activity;
 use bytes::Bytes;
 use efc_backend::{DynBackend, FsStats, ListPage};
 use efc_client::peers::{FileRef, Peers};
-use efc_client::warm::Names;
+use efc_client::warm::DirReader;
 use efc_common::id::{ContentId, SourceId};
 use efc_common::metrics::counter;
 use efc_common::node::{Entry, Node};
@@ -16,36 +19,37 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tracing::{info, warn};
 
-/// Largest directory this process lists by itself, entries.
+/// The maximum number of entries in a directory that is listed directly at the origin.
 const ENTRIES_MAX: usize = 2_000_000;
-/// Hidden names of one listing that are logged; the rest is only counted.
+/// How many hidden names are logged per listing. The rest are only counted.
 const HIDDEN_LOGGED_MAX: usize = 10;
 
-/// A version of a file, ready to be asked for.
+/// Identifies one version of a file for read requests.
 #[derive(Debug, Clone)]
 pub struct File {
-    /// Its identity in the cache.
+    /// The cache key of this version.
     pub content: ContentId,
-    /// How backend and workers find it.
+    /// The reference with which backends and workers find this version.
     pub reference: FileRef,
-    /// Length of this version, bytes.
+    /// The size of this version in bytes.
     pub size: u64,
 }
 
-/// Names and bytes of one mounted source.
+/// Provides the metadata and file data of one source.
 pub struct DataSource {
     pub(super) backend: DynBackend,
     peers: Peers,
     workers_only: bool,
-    /// What its reads did lately.
+    /// Telemetry about recent reads.
     pub activity: Activity,
-    /// Reads go past the workers at the moment: said once, not once a read.
+    /// Whether reads currently bypass the workers. Used to log only when this changes.
     degraded: AtomicBool,
     capacity: Capacity,
 }
 
 impl DataSource {
-    /// A source read through `peers`; with `workers_only` never past them.
+    /// Creates a source that reads through `peers`. `workers_only` disables the fallback to the
+    /// origin.
     pub fn new(backend: DynBackend, peers: Peers, workers_only: bool) -> Self {
         DataSource {
             capacity: Capacity::of(backend.clone()),
@@ -57,24 +61,24 @@ impl DataSource {
         }
     }
 
-    /// The workers.
+    /// Returns the client for the workers.
     pub fn peers(&self) -> &Peers {
         &self.peers
     }
 
-    /// Do listings carry all attributes, so that workers share them?
+    /// Returns whether listings include all attributes and are therefore cached by the workers.
     pub fn shared_listing(&self) -> bool {
         self.backend.capabilities().shared_listing
     }
 
-    /// Has the origin extended attributes?
+    /// Returns whether the origin supports extended attributes.
     pub fn has_xattrs(&self) -> bool {
         self.backend.capabilities().xattr
     }
 
-    /// The version that a file's node names at the moment.
+    /// Returns the file version to which `inode` currently refers.
     pub fn file(&self, inode: &Inode) -> File {
-        let now = inode.now();
+        let now = inode.current();
         let size = now.attr.size;
         File {
             content: now.id(self.backend.source_id()),
@@ -86,55 +90,61 @@ impl DataSource {
     /// Decides whether a read goes to the origin after the workers failed with `e`.
     ///
     /// # Errors
-    /// `e`, if the origin would say the same or must not be asked.
+    /// Returns `e` if the file is stale, which the origin cannot fix, or if `workers_only` is set.
     pub(super) fn bypass_workers(&self, e: Error) -> Result<()> {
         if e.is(Kind::Stale) || self.workers_only {
             return Err(e);
         }
         if !self.degraded.swap(true, Relaxed) {
-            warn!(error = %e, "reads go past the workers to the origin");
+            warn!(error = %e, "reads bypass the workers and go to the origin");
         }
         Ok(())
     }
 
-    pub(super) fn workers_answer(&self) {
+    pub(super) fn note_worker_reply(&self) {
         if self.degraded.load(Relaxed) && self.degraded.swap(false, Relaxed) {
-            info!("workers answer again");
+            info!("the workers are reachable again");
         }
     }
 
-    /// Are locators paths?
+    /// Returns whether this backend's locators are paths.
     pub fn path_locators(&self) -> bool {
         self.backend.capabilities().path_locators
     }
 
-    /// The store's identity.
+    /// Returns the id of the origin.
     pub fn id(&self) -> SourceId {
         self.backend.source_id()
     }
 
-    /// A directory, believed for as long from the moment the origin was asked as `belief` says, but which must not be longer ago than `max_age`.
+    /// Lists a directory.
+    ///
+    /// A worker may return a cached listing that is up to `max_age` old. The TTL in `freshness`
+    /// counts from the time when the origin was queried. `known` is the caller's previous listing,
+    /// which is reused if the directory has not changed.
     ///
     /// # Errors
-    /// [`Kind::Exhausted`] for a directory too large to hold; else what workers and origin said.
+    /// Returns [`Kind::Exhausted`] if the directory is too large, or the error from the workers or
+    /// the origin.
     pub async fn list(
         &self,
         dir: &Bytes,
-        belief: Belief,
+        freshness: Freshness,
         max_age: Duration,
         known: Option<&Listing>,
     ) -> Result<Listing> {
-        let seen = belief.seen();
+        let seen = freshness.seen();
         if self.shared_listing() {
             match self.peers.list(dir, max_age, known.map_or(0, |k| k.version)).await {
-                Ok(answer) => {
-                    // A listing that is older than `max_age` was begun after this request.
-                    let asked = seen.asked.checked_sub(answer.age.min(max_age)).unwrap_or(seen.asked);
-                    let seen = Seen { asked, fresh_until: asked + belief.ttl, ..seen };
-                    report_hidden(&answer.hidden);
+                Ok(reply) => {
+                    // A listing can only be older than `max_age` if it started after this request
+                    // was sent, so it is safe to cap the age.
+                    let asked = seen.requested_at.checked_sub(reply.age.min(max_age)).unwrap_or(seen.requested_at);
+                    let seen = Seen { requested_at: asked, fresh_until: asked + freshness.ttl, ..seen };
+                    report_hidden(&reply.hidden);
                     return Ok(match known {
-                        Some(known) if answer.unchanged => known.renewed(seen),
-                        _ => Listing::new(answer.entries, answer.version, seen),
+                        Some(known) if reply.unchanged => known.renewed(seen),
+                        _ => Listing::new(reply.entries, reply.version, seen),
                     });
                 }
                 Err(e)
@@ -143,10 +153,10 @@ impl DataSource {
                 {
                     return Err(e);
                 }
-                Err(e) => info!(error = %e, "listing goes past the workers to the origin"),
+                Err(e) => info!(error = %e, "bypassing the workers to list at the origin"),
             }
         }
-        let seen = belief.seen();
+        let seen = freshness.seen();
         Ok(Listing::new(self.list_origin(dir).await?, 0, seen))
     }
 
@@ -169,59 +179,60 @@ impl DataSource {
         }
     }
 
-    /// One name, asked of the origin.
+    /// Looks up one name at the origin.
     ///
     /// # Errors
-    /// [`Kind::NotFound`] when there is none; else what the origin said.
+    /// Returns [`Kind::NotFound`] if the name does not exist, or the origin's error.
     pub async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
         self.complete(self.backend.lookup(dir, name).await?).await
     }
 
-    /// A node with all attributes.
+    /// Fetches the missing attributes of `node`, if it only has some.
     ///
     /// # Errors
-    /// As [`DataSource::getattr`].
+    /// Returns the origin's error.
     pub async fn complete(&self, node: Node) -> Result<Node> {
         if !node.attr.partial {
             return Ok(node);
         }
-        let told = self.getattr(&node.locator).await?;
-        Ok(node.with_attributes(told))
+        let fetched = self.getattr(&node.locator).await?;
+        Ok(node.with_attributes(fetched))
     }
 
-    /// Fresh attributes from the origin.
+    /// Fetches the current attributes from the origin.
     ///
     /// # Errors
-    /// What the origin said.
+    /// Returns the origin's error.
     pub async fn getattr(&self, locator: &Bytes) -> Result<Node> {
         self.backend.getattr(locator).await
     }
 
-    /// Target of a symbolic link.
+    /// Returns the target of a symbolic link.
     ///
     /// # Errors
-    /// What the origin said.
+    /// Returns the origin's error.
     pub async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
         self.backend.readlink(locator).await
     }
 
-    /// Extended attributes.
+    /// Returns all extended attributes as names and values.
     ///
     /// # Errors
-    /// What the origin said.
+    /// Returns the origin's error.
     pub async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
         self.backend.xattrs(locator).await
     }
 
-    /// Space of the origin, of a moment ago; an object store, which has no capacity, is shown as 1 PiB free.
+    /// Returns the origin's recent space usage. Object stores have no limit and report 1 PiB free.
     ///
     /// # Errors
-    /// What the origin said.
+    /// Returns the origin's error.
     pub async fn statfs(&self) -> Result<FsStats> {
         self.capacity.get().await
     }
 }
 
+/// Counts and logs names that exist at the origin but cannot be shown as directory entries.
 fn report_hidden(hidden: &[(Bytes, impl AsRef<str>)]) {
     for (i, (name, reason)) in hidden.iter().enumerate() {
         counter!("efc_fuse_hidden_names_total", "reason" => reason.as_ref().to_string()).increment(1);
@@ -231,18 +242,18 @@ fn report_hidden(hidden: &[(Bytes, impl AsRef<str>)]) {
     }
 }
 
-/// A warm-up sees the current entries, because its files may just have been written.
+/// A warm-up never uses cached listings, because its files may have just been written.
 #[async_trait::async_trait]
-impl Names for DataSource {
+impl DirReader for DataSource {
     async fn entries(&self, dir: &Bytes) -> Result<Vec<Entry>> {
-        Ok(self.list(dir, Belief::NONE, Duration::ZERO, None).await?.entries().collect())
+        Ok(self.list(dir, Freshness::NONE, Duration::ZERO, None).await?.entries().collect())
     }
 
     async fn child(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
         if !self.shared_listing() {
             return self.lookup(dir, name).await;
         }
-        let found = self.list(dir, Belief::NONE, Duration::ZERO, None).await?.find(name);
+        let found = self.list(dir, Freshness::NONE, Duration::ZERO, None).await?.find(name);
         found.map(|e| e.node).ok_or_else(|| Error::new(Kind::NotFound, "no such file or directory"))
     }
 }

@@ -1,28 +1,29 @@
-//! `efc mount --foreground --supervisor SOCKET`: serves a mount that outlives this process and its
-//! container.
+//! Implements `efc mount --foreground --supervisor SOCKET`, which serves a mount that outlives this
+//! process and its container.
 //!
-//! A container that mounts for others, as a client of Fluid does, may be killed for its memory or
-//! replaced at any time, and whoever uses the mount would get errors. So the node's service mounts
-//! at a place of EFC's own that both see ([`Place`]), and keeps the mount as it does for a sidecar
-//! ([`super::pod`]). This process binds it to the mountpoint and serves it. The next one goes on
-//! from there.
+//! A container that provides a mount to others, such as a Fluid client, can be OOM-killed or
+//! replaced at any time. To shield the mount's users from errors, the node supervisor
+//! (`efc supervisor`) creates the mount in a private directory that both can see
+//! ([`SharedMountDir`]). It keeps the mount alive as it does for a sidecar ([`super::pod`]). This
+//! process serves the mount and bind-mounts it at the requested mount point. The next container
+//! resumes where this one stopped.
 //!
-//! When this process is told to end, pods may be ending as well, and some write what matters most
-//! just then. So it serves on while pods use the mount, until it is killed. When nobody uses the
-//! mount any more, the service unmounts it.
+//! When this process gets a stop signal, pods may be stopping too, and some write their most
+//! important data just then. It therefore keeps serving while any pod uses the mount, or until it
+//! is killed. The supervisor unmounts the mount once it is unused.
 
 use super::sidecar::{self, VOLUME};
-use super::{block, node, said, signals};
+use super::{block, error_from_exit, node, signals};
 use crate::cli::MountArgs;
-use crate::cli::mount::Report;
+use crate::cli::mount::StartupReport;
 use crate::control::run_dir;
 use crate::embedded::default_data_dir;
 use crate::kernel::{self, Mount};
 use crate::options::{MountOptions, all_but, escaped};
-use crate::shared::Place;
+use crate::shared::SharedMountDir;
 use efc_common::cli::LogArgs;
 use efc_common::{Error, Kind, Result};
-use efc_trust::authority::Followed;
+use efc_trust::authority::CertificateWatcher;
 use nix::mount::{MsFlags, mount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
@@ -34,37 +35,39 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::{info, warn};
 
-/// A connection that has ended says so at once. One that lives may have nobody to answer yet.
-const DEATH_PATIENCE: Duration = Duration::from_millis(100);
-/// For the mount to answer for the first time.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
-/// How often it is looked what is mounted, and after how many looks whether the mount lives.
+/// How long to wait when checking for a dead mount. A closed connection fails immediately, whereas
+/// a live one may have no process to answer yet.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long the mount may take to answer its first request.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval between checks of the mount table.
 const TICK_MS: u16 = 250;
-const LOOKS: u32 = 20;
-/// Where files wait that are being written, unless an option names another place. By default a
-/// sidecar has them beside its socket, which is in memory here.
+/// The number of ticks between checks of the connection and the certificate.
+const TICKS_PER_PROBE: u32 = 20;
+/// The default directory for written data that has not been flushed yet. A sidecar would use the
+/// directory of its socket, but here that directory is in memory.
 const STAGING: &str = "/var/tmp/efc";
 
-/// Where the process that serves the shared mount at `mountpoint` meets the one that keeps it.
+/// Returns the socket on which the supervisor of the shared mount at `mountpoint` listens.
 pub(super) fn socket(mountpoint: &Path) -> PathBuf {
     mountpoint.with_extension(VOLUME)
 }
 
-fn place_of(source: &str, target: &Path) -> Result<Place> {
-    Ok(Place::of(source, &[kernel::place_on_host(target)?]))
+fn shared_dir(source: &str, target: &Path) -> Result<SharedMountDir> {
+    Ok(SharedMountDir::for_source(source, &[kernel::location_on_host(target)?]))
 }
 
-/// Does the node keep a mount of `source` for whoever serves it at `target` next?
+/// Returns whether the host keeps a mount of `source` for the next process that serves `target`.
 pub fn is_kept(source: &str, target: &Path) -> bool {
-    place_of(source, target).is_ok_and(|place| Mount::existing(&place.mountpoint()).is_ok())
+    shared_dir(source, target).is_ok_and(|shared| Mount::existing(&shared.mountpoint()).is_ok())
 }
 
-/// Serves until it is told to end and nobody uses the mount. `ready` is called when the mount
-/// answers.
+/// Serves the mount until a stop signal has arrived and the mount is unused. Calls `ready` when the
+/// mount first responds.
 ///
 /// # Errors
-/// [`Kind::Unavailable`] without a service; [`Kind::Busy`] when something else is mounted there;
-/// why it cannot be served.
+/// Returns [`Kind::Unavailable`] if no node supervisor listens at `service`, [`Kind::Busy`] if
+/// something else is mounted at the mount point, or the reason why serving failed.
 pub(crate) fn run(
     args: &MountArgs,
     options: &MountOptions,
@@ -72,84 +75,86 @@ pub(crate) fn run(
     ready: impl FnOnce() + Send + 'static,
 ) -> Result<()> {
     if args.http.is_some() {
-        let text = "--http is not possible with both --foreground and --supervisor: leave one of them out";
+        let text = "--http cannot be combined with both --foreground and --supervisor: remove one of them";
         return Err(Error::new(Kind::Invalid, text));
     }
-    let place = place_of(&args.source, &args.mountpoint)?;
-    // Two that served one connection would give out the same inode numbers. It also keeps others
-    // from ending the mount.
-    let _alone = match place.take()? {
+    let shared = shared_dir(&args.source, &args.mountpoint)?;
+    // Two processes that served one connection would assign conflicting inode numbers. The lock
+    // also keeps the supervisor from unmounting.
+    let _alone = match shared.try_acquire()? {
         Some(alone) => alone,
         None => {
-            info!("the mount is still served by another process, or is being ended; waiting");
-            place.wait()?
+            info!("the mount is still served by another process, or is being unmounted; waiting");
+            shared.acquire()?
         }
     };
-    let certificate = Copied::of(options, &place)?;
-    if !is_alive(&place) {
-        start(args, options, &place, service, certificate.as_ref()).inspect_err(|_| {
-            // Nobody would clear it away.
-            let _ = std::fs::remove_dir_all(place.certificate());
+    let certificate = CertificateCopy::create(options, &shared)?;
+    if !is_alive(&shared) {
+        start(args, options, &shared, service, certificate.as_ref()).inspect_err(|_| {
+            // There is no supervisor that would remove the copy.
+            let _ = std::fs::remove_dir_all(shared.certificate());
         })?;
     }
-    // Before there is another thread: it would get them.
+    // Block the signals before spawning a thread, which would otherwise receive them.
     block(&[Signal::SIGTERM, Signal::SIGINT])?;
     let binding =
-        Arc::new(Binding { target: args.mountpoint.clone(), kept: place.mountpoint(), ends: Mutex::default() });
+        Arc::new(Binding { target: args.mountpoint.clone(), kept: shared.mountpoint(), stopped: Mutex::default() });
     let bound = binding.clone();
     std::thread::Builder::new().name("efc-bind".into()).spawn(move || {
-        if let Err(e) = bound.keep(ready, certificate) {
-            // The container is started again, and its log is where people look.
+        if let Err(e) = bound.maintain(ready, certificate) {
+            // Exit so that the container restarts, and print the error to its log.
             eprintln!("efc: {e}");
             std::process::exit(e.kind().exit_code().into());
         }
     })?;
-    sidecar::run(place.dir(), &args.log, || {
-        binding.end();
-        !place.is_used()
+    sidecar::run(shared.dir(), &args.log, || {
+        binding.stop();
+        !shared.is_used()
     })
 }
 
-fn is_alive(place: &Place) -> bool {
-    let asked = Mount::existing(&place.mountpoint()).map(|kept| kept.answers(DEATH_PATIENCE));
-    asked.is_ok_and(|said| !said.is_err_and(|e| e.is(Kind::Unavailable)))
+fn is_alive(shared: &SharedMountDir) -> bool {
+    let probed = Mount::existing(&shared.mountpoint()).map(|kept| kept.probe(PROBE_TIMEOUT));
+    probed.is_ok_and(|result| !result.is_err_and(|e| e.is(Kind::Unavailable)))
 }
 
-/// The certificate of this container, where the service finds it as well.
-struct Copied {
-    own: Followed,
+/// A copy of this container's certificate in a directory that the supervisor can also read.
+struct CertificateCopy {
+    own: CertificateWatcher,
     to: PathBuf,
 }
 
-impl Copied {
-    /// None if there is no certificate, or the service sees it where it is.
-    fn of(options: &MountOptions, place: &Place) -> Result<Option<Copied>> {
+impl CertificateCopy {
+    /// Copies the certificate. Returns `None` if there is none or the supervisor can already read
+    /// it.
+    fn create(options: &MountOptions, shared: &SharedMountDir) -> Result<Option<CertificateCopy>> {
         let Some(dir) = options.trust.pki.as_ref().filter(|dir| !dir.starts_with(run_dir())) else { return Ok(None) };
-        let copied = Copied { own: Followed::new(dir)?, to: place.certificate() };
+        let copied = CertificateCopy { own: CertificateWatcher::new(dir)?, to: shared.certificate() };
         copied.own.last().write(&copied.to)?;
         Ok(Some(copied))
     }
 
     fn renew(&mut self) {
         let to = &self.to;
-        if let Err(e) = self.own.follow(|new| new.write(to)) {
-            warn!(error = %e, "the mount keeps its certificate");
+        if let Err(e) = self.own.copy_if_changed(|new| new.write(to)) {
+            warn!(error = %e, "cannot renew the mount's certificate; keeping the old one");
         }
     }
 }
 
+/// Requests a new mount from the node supervisor at `service`.
 fn start(
     args: &MountArgs,
     options: &MountOptions,
-    place: &Place,
+    shared: &SharedMountDir,
     service: &Path,
-    certificate: Option<&Copied>,
+    certificate: Option<&CertificateCopy>,
 ) -> Result<()> {
-    let mountpoint = place.mountpoint();
+    let mountpoint = shared.mountpoint();
     if Mount::existing(&mountpoint).is_err() {
         std::fs::create_dir_all(&mountpoint).map_err(|e| Error::from(e).with("path", mountpoint.display()))?;
     }
-    // Options of the user come later, and count.
+    // The user's options come after these defaults and override them.
     let mut all = vec![format!("staging={STAGING}")];
     if options.masters.is_empty() {
         all.push(format!("data_dir={}", escaped(&default_data_dir(&args.mountpoint).to_string_lossy())));
@@ -166,30 +171,31 @@ fn start(
     let log = LogArgs { log_file: None, ..args.log.clone() };
     let args = MountArgs { mountpoint, options: all, foreground: false, memory_limit: None, log, ..args.clone() };
     match node::mount(service, &args)? {
-        Report::Ready { .. } => Ok(()),
-        Report::Failed { code, message } => Err(said(code, Some(message))),
+        StartupReport::Ready { .. } => Ok(()),
+        StartupReport::Failed { code, message } => Err(error_from_exit(code, Some(message))),
     }
 }
 
-/// Shows at its mountpoint what the node keeps at a place of its own.
+/// The bind mount of the supervisor's private mount (`kept`) at the requested mount point
+/// (`target`).
 struct Binding {
     target: PathBuf,
     kept: PathBuf,
-    ends: Mutex<bool>,
+    stopped: Mutex<bool>,
 }
 
 impl Binding {
-    /// Binds it as soon as it answers, and again when somebody has unmounted it, until
-    /// [`Binding::end`].
-    fn keep(&self, ready: impl FnOnce(), mut certificate: Option<Copied>) -> Result<()> {
-        Mount::existing(&self.kept)?.answers(ANSWER_DEADLINE)?;
+    /// Creates the bind mount once the mount responds, and recreates it whenever it is unmounted,
+    /// until [`Binding::stop`] is called.
+    fn maintain(&self, ready: impl FnOnce(), mut certificate: Option<CertificateCopy>) -> Result<()> {
+        Mount::existing(&self.kept)?.probe(READY_TIMEOUT)?;
         let mut ready = Some(ready);
-        for look in 1_u32.. {
-            let none = || Error::new(Kind::Unavailable, "the node does not keep the mount any more");
+        for tick in 1_u32.. {
+            let none = || Error::new(Kind::Unavailable, "the node supervisor no longer keeps the mount");
             let kept = kernel::mounted_at(&self.kept)?.ok_or_else(none)?;
             {
-                let ends = self.ends.lock();
-                if *ends {
+                let stopped = self.stopped.lock();
+                if *stopped {
                     break;
                 }
                 if kernel::mounted_at(&self.target)? != Some(kept) {
@@ -201,9 +207,9 @@ impl Binding {
             if let Some(ready) = ready.take() {
                 ready();
             }
-            if look % LOOKS == 0 {
-                certificate.iter_mut().for_each(Copied::renew);
-                if let Err(e) = Mount::existing(&self.kept)?.answers(DEATH_PATIENCE)
+            if tick % TICKS_PER_PROBE == 0 {
+                certificate.iter_mut().for_each(CertificateCopy::renew);
+                if let Err(e) = Mount::existing(&self.kept)?.probe(PROBE_TIMEOUT)
                     && e.is(Kind::Unavailable)
                 {
                     return Err(e);
@@ -214,54 +220,57 @@ impl Binding {
         Ok(())
     }
 
-    /// Unmounts it for those who come. Pods that have it keep it.
-    fn end(&self) {
-        let mut ends = self.ends.lock();
-        *ends = true;
+    /// Removes the bind mount so that no new pod can use it. Running pods are unaffected.
+    fn stop(&self) {
+        let mut stopped = self.stopped.lock();
+        *stopped = true;
         let [at, kept] = [&self.target, &self.kept].map(|path| kernel::mounted_at(path).unwrap_or(None));
         if kept.is_some()
             && at == kept
             && let Err(e) = Mount::existing(&self.target).and_then(|there| there.unmount(true))
         {
-            // Fluid unmounts it as well.
-            info!(error = %e, "not unmounted");
+            // Fluid also unmounts the target and may have done so first.
+            info!(error = %e, "cannot remove the bind mount");
         }
     }
 }
 
-/// Unmounts below `top` what the containers of dead clients have left, until SIGTERM or SIGINT.
+/// Unmounts the mounts that dead client containers leave below `top`, until SIGTERM or SIGINT.
 ///
-/// Fluid gives the client of a CacheRuntime its mountpoint as a volume. No container runtime starts
-/// a container with a volume that does not answer, so the next client could not come while the
-/// mount of the last one is there. Pods that have the mount keep it.
+/// Fluid passes the mount point to a CacheRuntime's client as a volume. Container runtimes cannot
+/// start a container whose volume does not respond, so the old mount would block the next client.
+/// Pods that already use the mount are unaffected.
 ///
 /// # Errors
-/// When the mounts cannot be read.
+/// Fails if the mount table cannot be read.
 pub fn clear_mounts(top: &Path) -> Result<()> {
     let end = signals(&[Signal::SIGTERM, Signal::SIGINT])?;
     let watched: Arc<Mutex<BTreeSet<PathBuf>>> = Arc::default();
     loop {
         let all = kernel::efc_mounts()?;
-        for mount in left_below(top, &all) {
-            let place = all.iter().filter(|m| m.device() == mount.device()).find_map(|m| Place::at(m.mountpoint()));
-            let Some(place) = place else {
-                if mount.answers(DEATH_PATIENCE).is_err_and(|e| e.is(Kind::Unavailable)) {
+        for mount in client_mounts_below(top, &all) {
+            let shared = all
+                .iter()
+                .filter(|m| m.device() == mount.device())
+                .find_map(|m| SharedMountDir::from_mountpoint(m.mountpoint()));
+            let Some(shared) = shared else {
+                if mount.probe(PROBE_TIMEOUT).is_err_and(|e| e.is(Kind::Unavailable)) {
                     clear(mount);
                 }
                 continue;
             };
-            if !watched.lock().insert(place.dir().into()) {
+            if !watched.lock().insert(shared.dir().into()) {
                 continue;
             }
             let (top, device, watched) = (top.to_path_buf(), mount.device(), watched.clone());
-            // It wakes at the moment in which the client dies. The next container may be started
-            // right after that.
+            // This thread gets the lock as soon as the client dies. Polling would be too slow,
+            // because the next container may start immediately.
             std::thread::Builder::new().name("efc-wait".into()).spawn(move || {
-                if let Ok(Some(_alone)) = place.wait_for_end() {
+                if let Ok(Some(_alone)) = shared.acquire_if_exists() {
                     let all = kernel::efc_mounts().unwrap_or_default();
-                    left_below(&top, &all).filter(|m| m.device() == device).for_each(clear);
+                    client_mounts_below(&top, &all).filter(|m| m.device() == device).for_each(clear);
                 }
-                watched.lock().remove(place.dir());
+                watched.lock().remove(shared.dir());
             })?;
         }
         let mut fds = [PollFd::new(end.as_fd(), PollFlags::POLLIN)];
@@ -271,13 +280,14 @@ pub fn clear_mounts(top: &Path) -> Result<()> {
     }
 }
 
-fn left_below<'a>(top: &'a Path, all: &'a [Mount]) -> impl Iterator<Item = &'a Mount> {
-    all.iter().filter(move |m| m.mountpoint().starts_with(top) && Place::at(m.mountpoint()).is_none())
+fn client_mounts_below<'a>(top: &'a Path, all: &'a [Mount]) -> impl Iterator<Item = &'a Mount> {
+    all.iter()
+        .filter(move |m| m.mountpoint().starts_with(top) && SharedMountDir::from_mountpoint(m.mountpoint()).is_none())
 }
 
 fn clear(mount: &Mount) {
     match mount.unmount(true) {
-        Ok(_) => info!(mountpoint = %mount.mountpoint().display(), "its client is gone; unmounted"),
-        Err(e) => warn!(error = %e, "what a dead client has left cannot be unmounted"),
+        Ok(_) => info!(mountpoint = %mount.mountpoint().display(), "unmounted the mount of a dead client"),
+        Err(e) => warn!(error = %e, "cannot unmount the mount of a dead client"),
     }
 }

@@ -1,9 +1,13 @@
-//! What mounts need of the host to outlive the container of their service: a cgroup, a program and a log outside.
+//! Lets mounts outlive the container of the node supervisor (`efc supervisor`), by giving them a
+//! cgroup, an executable and a log on the host.
 //!
-//! A container runtime ends a container by killing every process in its cgroup, and the kernel may do the same when
-//! the container runs out of memory. So the service names a cgroup of the host to each supervisor that it starts, and
-//! that enters it before it starts anything ([`enter`]). See cgroups(7). The files of the container go as well, but
-//! what is open stays: the C library, which all processes of the mounts have in use. Program and certificates are copied.
+//! A container runtime stops a container by killing every process in its cgroup, and the kernel may
+//! do the same when the container runs out of memory. The node supervisor therefore assigns a host
+//! cgroup to each mount. The mount's own supervisor joins it before it starts any process (see
+//! [`enter`] and cgroups(7)).
+//!
+//! The container's files also disappear, so the executable and the CA certificates are copied to
+//! the host. The C library needs no copy, because all processes of the mounts keep it open.
 
 use super::container;
 use crate::cli::upgrade::replace_program;
@@ -17,38 +21,40 @@ use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
 use tracing::{info, warn};
 
-/// The files by which a supervisor enters its cgroup, with colons between them.
+/// The environment variable that lists the `cgroup.procs` files for a supervisor to join, separated
+/// by colons.
 pub(super) const CGROUP: &str = "EFC_CGROUP";
-/// Directories in that of the host.
+/// Subdirectories of the host directory.
 const PROGRAMS: &str = "bin";
 const LOGS: &str = "log";
-/// Where programs find certificate authorities on Debian, and so in our image.
+/// The CA bundle on Debian, on which EFC's image is based.
 const CERTIFICATES: &str = "/etc/ssl/certs/ca-certificates.crt";
-/// Names another place, as for OpenSSL.
+/// The environment variable that overrides the path of the CA bundle, as in OpenSSL.
 const CERTIFICATES_VARIABLE: &str = "SSL_CERT_FILE";
-/// A mount that is started begins a new log after this.
+/// A log larger than this is rotated when its mount starts.
 const LOG_BYTES: u64 = 16 << 20;
-/// The cgroup above those of the mounts.
+/// The parent cgroup of all mounts.
 const PARENT: &str = "efc";
 
-/// The host of a container.
+/// The resources that the node supervisor uses outside its container.
 #[derive(Debug)]
 pub(super) struct Host {
-    /// A directory of the host.
+    /// The directory on the host (`--host-dir`).
     dir: PathBuf,
-    /// This program, there.
+    /// The copy of this program in `dir`.
     pub(super) program: PathBuf,
-    /// Certificate authorities, there.
+    /// The copy of the CA bundle in `dir`.
     certificates: Option<PathBuf>,
     cgroups: Cgroups,
 }
 
 impl Host {
-    /// Of the container that this process runs in, which has `dir` of the host at the same place as the containers
-    /// before and after it.
+    /// Finds the host's cgroups and copies the files to `dir`. Every node supervisor container must
+    /// have this host directory mounted at the same path.
     ///
     /// # Errors
-    /// [`Kind::Unsupported`] as [`Cgroups::of_container`]; what the system said of the directory.
+    /// Returns the errors of [`Cgroups::of_container`]. Also fails if `dir` is not writable or does
+    /// not allow execution.
     pub(super) fn new(dir: &Path) -> Result<Host> {
         let dir = std::path::absolute(dir)?;
         let cgroups = Cgroups::of_container()?;
@@ -67,43 +73,43 @@ impl Host {
         Ok(Host { dir, program, certificates, cgroups })
     }
 
-    /// Makes the cgroup of a mount, with at most so much memory for all in it. Gives what its supervisor is told in its
-    /// environment.
+    /// Creates a mount's cgroup with an optional memory limit, and returns the environment
+    /// variables for its supervisor.
     ///
     /// # Errors
-    /// What the system said.
+    /// Fails if the cgroup cannot be created or configured.
     pub(super) fn environment(&self, mount: &str, memory_bytes: Option<u64>) -> Result<Vec<(&'static str, String)>> {
-        let cgroup = self.cgroups.make(mount, memory_bytes)?;
+        let cgroup = self.cgroups.create(mount, memory_bytes)?;
         let certificates = self.certificates.iter().map(|path| (CERTIFICATES_VARIABLE, path.display().to_string()));
         Ok([(CGROUP, cgroup)].into_iter().chain(certificates).collect())
     }
 
-    /// The log of a mount that has none of its own. What is in a long one is kept once.
+    /// Returns the default log file of a mount. A large log is rotated first, keeping one old copy.
     pub(super) fn log(&self, mount: &str) -> PathBuf {
         let path = self.dir.join(LOGS).join(mount).with_extension("log");
         if fs::metadata(&path).is_ok_and(|m| m.len() > LOG_BYTES) {
-            // It goes on growing otherwise.
+            // If the rename fails, the log just keeps growing.
             let _ = fs::rename(&path, path.with_extension("log.old"));
         }
         path
     }
 
-    /// A mount has ended.
-    pub(super) fn ended(&self, mount: &str) {
-        // If somebody is left in it, the next service does this.
+    /// Removes the cgroup of a mount that has stopped.
+    pub(super) fn remove_cgroup(&self, mount: &str) {
+        // This fails if a process remains in the cgroup. The next node supervisor then removes it.
         let _ = fs::remove_dir(self.cgroups.memory.join(PARENT).join(mount));
     }
 
-    /// Has mounts of former services served by this program, one after the other. What they were served by is removed
-    /// if all agree.
+    /// Upgrades the mounts of earlier node supervisors to this program, one at a time. If all
+    /// upgrades succeed, the old executables are deleted.
     pub(super) fn upgrade_mounts(&self) {
-        let mut agree = true;
+        let mut all_upgraded = true;
         for mount in control::mounts() {
             let Some(mount) = mount else {
-                agree = false;
+                all_upgraded = false;
                 continue;
             };
-            // Who serves it has a program of its own.
+            // A container serves this mount with its own executable.
             if container::socket(&mount.mountpoint).exists() {
                 continue;
             }
@@ -113,24 +119,25 @@ impl Host {
             }
             let mountpoint = mount.mountpoint.display().to_string();
             match replace_program(&mount.mountpoint, Some(self.program.clone()), &[]) {
-                Ok(event) => info!(mountpoint, pause_ms = event.pause_ms, "served by the program of this service"),
+                Ok(event) => info!(mountpoint, pause_ms = event.pause_ms, "upgraded the mount to this program"),
                 Err(e) => {
-                    agree = false;
-                    warn!(mountpoint, error = %e, "goes on with the program of before");
+                    all_upgraded = false;
+                    warn!(mountpoint, error = %e, "cannot upgrade the mount; it keeps running the old program");
                 }
             }
         }
         let all = fs::read_dir(self.dir.join(PROGRAMS)).into_iter().flatten().flatten().map(|e| e.path());
-        for old in all.filter(|path| agree && *path != self.program) {
-            // What runs goes on, also without its file.
+        for old in all.filter(|path| all_upgraded && *path != self.program) {
+            // Deleting an executable does not affect the processes that run it.
             if let Err(e) = fs::remove_file(&old) {
-                warn!(program = %old.display(), error = %e, "an old program stays");
+                warn!(program = %old.display(), error = %e, "cannot remove an old program");
             }
         }
     }
 }
 
-/// Copies a file to `dir`, unless it is there. Its name there tells its content.
+/// Copies a file into `dir` under a name that includes a hash of its content, unless that copy
+/// exists.
 fn install(file: &Path, dir: &Path, name: &str) -> std::io::Result<PathBuf> {
     let bytes = fs::read(file)?;
     let path = dir.join(format!("{name}-{}", hex(&ContentId::of(&[&bytes]).0[..8])));
@@ -146,39 +153,42 @@ fn install(file: &Path, dir: &Path, name: &str) -> std::io::Result<PathBuf> {
 /// The cgroup hierarchies of the host.
 #[derive(Debug)]
 struct Cgroups {
-    /// That which counts memory. With cgroup v2 there is no other.
+    /// The hierarchy with the memory controller. With cgroup v2, it is the only one.
     memory: PathBuf,
-    /// The others of cgroup v1.
+    /// The remaining hierarchies, with cgroup v1.
     others: Vec<PathBuf>,
 }
 
 impl Cgroups {
-    /// Of the container that this process runs in.
+    /// Finds the host's hierarchies from inside this container and creates the parent cgroup.
     ///
     /// # Errors
-    /// [`Kind::Unsupported`] when the end of the container would be the end of all its processes, whatever their
-    /// cgroup, or when the host's cgroups cannot be reached.
+    /// Returns [`Kind::Unsupported`] if stopping the container would kill its processes regardless
+    /// of their cgroup, or if the host's cgroups are not accessible.
     fn of_container() -> Result<Cgroups> {
         let ours = fs::read_to_string("/proc/self/cgroup")?;
-        // What the first process starts is in its cgroup or below; another container's never is.
+        // If pid 1 is in this cgroup, the container has its own pid namespace, and all its
+        // processes die with pid 1.
         if ours == fs::read_to_string("/proc/1/cgroup")? {
-            let text = "mounts end with this container: run it with hostPID: true (docker: --pid=host)";
+            let text = "mounts would stop with this container: run it with hostPID: true (docker: --pid=host)";
             return Err(Error::new(Kind::Unsupported, text));
         }
-        // In a cgroup namespace of its own a container is at the top of what it sees, and all that is below ends with it.
+        // In a private cgroup namespace, the container's cgroup appears as the root. Every cgroup
+        // below it is destroyed with the container.
         let sees_host = ours.lines().filter_map(|l| l.split_once(':')?.1.split_once(':')).any(|(controllers, path)| {
             path != "/" && (controllers.is_empty() || controllers.split(',').any(|c| c == "memory"))
         });
-        // With cgroup v2 nobody may move a process out of a namespace.
+        // cgroup v2 does not allow moving a process out of its cgroup namespace.
         if !sees_host && ours.trim() == "0::/" {
-            let text = "mounts end with this container: it needs the host's cgroups (docker: --cgroupns=host)";
+            let text = "mounts would stop with this container: it needs the host's cgroups (docker: --cgroupns=host)";
             return Err(Error::new(Kind::Unsupported, text));
         }
         let seen = if sees_host { Cgroups::seen_by("/proc/self")? } else { None };
         let cgroups = match seen {
             Some(seen) => seen,
-            None => Cgroups::seen_by("/proc/1")?
-                .ok_or_else(|| Error::new(Kind::Unsupported, "the host has no cgroup hierarchy that counts memory"))?,
+            None => Cgroups::seen_by("/proc/1")?.ok_or_else(|| {
+                Error::new(Kind::Unsupported, "the host has no cgroup hierarchy with a memory controller")
+            })?,
         };
         cgroups.prepare().map_err(|e| {
             let text = "the host's cgroups cannot be changed: run the container privileged";
@@ -187,16 +197,16 @@ impl Cgroups {
         Ok(cgroups)
     }
 
-    /// Those that are mounted where `process` is, from their top on.
+    /// Returns the hierarchies whose root is mounted in the mount namespace of `process`.
     fn seen_by(process: &str) -> Result<Option<Cgroups>> {
         let (mut memory, mut others) = (None, Vec::new());
         for mount in mounts_of(process)? {
-            // Seen from a cgroup namespace, the host's top is somewhere above.
+            // From inside a cgroup namespace, the host's root appears as a path such as `/../..`.
             if !mount.root.components().all(|c| matches!(c, Component::RootDir | Component::ParentDir)) {
                 continue;
             }
-            let place = mount.mountpoint.strip_prefix("/").unwrap_or(&mount.mountpoint);
-            let root = Path::new(process).join("root").join(place);
+            let relative = mount.mountpoint.strip_prefix("/").unwrap_or(&mount.mountpoint);
+            let root = Path::new(process).join("root").join(relative);
             let counts_memory = match mount.fs_type.as_str() {
                 "cgroup2" => {
                     fs::read_to_string(root.join("cgroup.controllers"))?.split_whitespace().any(|c| c == "memory")
@@ -213,18 +223,21 @@ impl Cgroups {
         let parent = self.memory.join(PARENT);
         fs::create_dir_all(&parent)?;
         for above in [&self.memory, &parent] {
-            // Only cgroup v2 has it, and a host that runs containers has it on at the top.
+            // This file exists only in cgroup v2. Container hosts already enable the memory
+            // controller at the root.
             let control = above.join("cgroup.subtree_control");
             if control.exists() && !fs::read_to_string(&control)?.split_whitespace().any(|c| c == "memory") {
                 fs::write(control, "+memory")?;
             }
         }
-        // Of mounts that have ended. Those that have not are in use.
+        // Remove the cgroups of stopped mounts. The kernel refuses to remove cgroups that are in
+        // use.
         fs::read_dir(parent)?.flatten().for_each(|e| drop(fs::remove_dir(e.path())));
         Ok(())
     }
 
-    fn make(&self, name: &str, memory_bytes: Option<u64>) -> Result<String> {
+    /// Creates a mount's cgroup and returns the value for the [`CGROUP`] variable.
+    fn create(&self, name: &str, memory_bytes: Option<u64>) -> Result<String> {
         let dir = self.memory.join(PARENT).join(name);
         let with = |e: std::io::Error| Error::from(e).with("cgroup", dir.display());
         fs::create_dir_all(&dir).map_err(with)?;
@@ -238,15 +251,15 @@ impl Cgroups {
     }
 }
 
-/// Moves this process to the cgroup that its service has named, if it has. What it starts from here on is there as
-/// well.
+/// Moves this process into the cgroup that the node supervisor assigned, if any. Processes that it
+/// starts later inherit the cgroup.
 ///
 /// # Errors
-/// What the system said: the mount would end with the container.
+/// Fails if the cgroup cannot be joined, because the mount would then die with the container.
 pub(super) fn enter() -> Result<()> {
     let files = std::env::var(CGROUP).unwrap_or_default();
     for file in files.split(':').filter(|f| !f.is_empty()) {
-        // 0 is the writer.
+        // Pid 0 stands for the writing process.
         fs::write(file, "0").map_err(|e| Error::from(e).with("cgroup", file))?;
     }
     Ok(())

@@ -1,40 +1,41 @@
-//! Processes that were killed and cannot end, because a mount owes them an answer.
+//! Detects killed processes that cannot exit because they are waiting for a reply from a mount.
 //!
-//! A program that closes a file waits for the flush, also when it was killed (`fuse_flush` in
-//! fs/fuse/file.c of Linux). If its pod is being deleted, no sidecar will come to answer, and
-//! kubelet waits for the program.
+//! Closing a file waits for the FLUSH reply even if the process was killed (see `fuse_flush` in
+//! Linux's fs/fuse/file.c). If the pod is being deleted, no sidecar will start and reply, so
+//! kubelet would wait forever. [`super::pod`] uses this detector to abort such a mount.
 
 use crate::fs::signals;
 use crate::kernel::mounts_of;
 use std::time::{Duration, Instant};
 
-/// How often processes are looked at.
-const LOOK: Duration = Duration::from_secs(2);
-/// From linux/sched.h: the thread ends.
+/// The interval between scans of `/proc`.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// The flag of an exiting thread, from linux/sched.h.
 const PF_EXITING: u64 = 4;
 const SIGKILL_MASK: u64 = 1 << (libc::SIGKILL - 1);
 
-/// Watches for them while nobody serves a mount.
+/// Watches for killed but stuck processes while no sidecar serves a mount.
 #[derive(Default)]
-pub(super) struct Killed {
-    looked: Option<Instant>,
-    /// Since when there is one.
+pub(super) struct StuckProcessDetector {
+    last_scan: Option<Instant>,
+    /// The time since which every scan has found a stuck process.
     since: Option<Instant>,
 }
 
-impl Killed {
-    /// For how long a killed process has been waiting for the mount with this device number. To be
-    /// called again and again.
-    pub(super) fn wait(&mut self, device: (u32, u32)) -> Duration {
-        if self.looked.is_none_or(|at| at.elapsed() > LOOK) {
-            self.looked = Some(Instant::now());
-            self.since = waits(device).then(|| self.since.unwrap_or_else(Instant::now));
+impl StuckProcessDetector {
+    /// Returns how long a killed process has been stuck on the mount with this device number. Call
+    /// this periodically.
+    pub(super) fn stuck_for(&mut self, device: (u32, u32)) -> Duration {
+        if self.last_scan.is_none_or(|at| at.elapsed() > SCAN_INTERVAL) {
+            self.last_scan = Some(Instant::now());
+            self.since = has_stuck_process(device).then(|| self.since.unwrap_or_else(Instant::now));
         }
         self.since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
 
-fn waits(device: (u32, u32)) -> bool {
+/// Returns whether any process that can see the mount has a killed but stuck thread.
+fn has_stuck_process(device: (u32, u32)) -> bool {
     let numbers = |dir: &str| {
         let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
         entries.filter_map(|e| e.file_name().to_str()?.parse::<u32>().ok()).collect::<Vec<_>>()
@@ -46,10 +47,10 @@ fn waits(device: (u32, u32)) -> bool {
     })
 }
 
-/// Was this thread killed, and sleeps in the kernel nevertheless?
+/// Returns whether the thread was killed but is still in uninterruptible sleep.
 fn is_killed(thread: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{thread}/stat")).unwrap_or_default();
-    // Behind the name, which may have spaces.
+    // Skip the command name, which may contain spaces.
     let fields: Vec<&str> =
         stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace().collect()).unwrap_or_default();
     let ["D", _, _, _, _, _, flags, ..] = fields[..] else { return false };

@@ -1,11 +1,15 @@
-//! The service manager above a supervisor, systemd or `efc supervisor` ([`super::node`]): it keeps what the supervisor keeps, so that another supervisor goes on when the supervisor and the mount process
-//! are gone.
+//! A supervisor's client for its service manager, which is systemd or `efc supervisor`
+//! ([`super::node`]).
 //!
-//! The protocol is sd_notify(3) with its descriptor store (`FDSTORE=1`), and sd_listen_fds(3) for who comes after. A descriptor is stored as `efc-COUNT-ITEM`; of two of one item the
-//! greater count is the valid one: the new one is stored before the old one is removed. What is text is in a file in memory.
+//! The manager stores a copy of every [`Item`] that the supervisor keeps for a takeover. A new
+//! supervisor can therefore resume the mount even if both the supervisor and the mount process die.
+//!
+//! Items are stored through sd_notify(3) with `FDSTORE=1` and returned through sd_listen_fds(3).
+//! Text items are wrapped in a memfd. Each descriptor is named `efc-COUNT-ITEM`. A new value is
+//! stored before the old one is removed, so if an item appears twice, the higher COUNT wins.
 
-use super::Kept;
-use super::line::{Item, Part, Past};
+use super::KeptItems;
+use super::channel::{FailoverHistory, Item, SourceItem};
 use efc_common::{Error, Kind, Result};
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -19,45 +23,49 @@ use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use tracing::{debug, warn};
 
-/// Where the manager hears.
+/// The environment variable with the address of the manager's socket.
 pub(super) const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
-/// How many descriptors the manager gives back, from [`FIRST_FD`] on, and their names, with colons between them.
+/// The environment variable with the number of returned descriptors, which start at [`FIRST_FD`].
 pub(super) const LISTEN_FDS: &str = "LISTEN_FDS";
+/// The environment variable with the names of those descriptors, separated by colons.
 pub(super) const LISTEN_FDNAMES: &str = "LISTEN_FDNAMES";
 const LISTEN_PID: &str = "LISTEN_PID";
-/// How many descriptors the manager stores at most; set by those that do (systemd from version 254 on).
+/// The environment variable with the capacity of the descriptor store. systemd sets it since
+/// version 254.
 pub(super) const FDSTORE: &str = "FDSTORE";
-/// What a manager says to its own service, and to nobody whom that starts besides.
-pub const OF_MANAGER: [&str; 5] = [NOTIFY_SOCKET, LISTEN_FDS, LISTEN_FDNAMES, LISTEN_PID, FDSTORE];
-/// Where they begin.
+/// The variables that a manager sets for its own service. Unrelated children must not inherit them.
+pub const MANAGER_ENV_VARS: [&str; 5] = [NOTIFY_SOCKET, LISTEN_FDS, LISTEN_FDNAMES, LISTEN_PID, FDSTORE];
+/// The first descriptor that a manager passes to its service.
 pub(super) const FIRST_FD: RawFd = 3;
-/// Says which process serves the mount: our own addition, which systemd leaves out.
+/// The key that reports the pid of the mount process. It is an EFC extension that systemd ignores.
 pub(super) const SERVER: &str = "X_EFC_SERVER";
-/// Longest text that is kept, bytes: it came in one message.
+/// The maximum length of a text item. Valid items are shorter, because each arrived in one message.
 const TEXT_BYTES_MAX: u64 = 1 << 20;
 
-/// What the supervisor itself has to remember.
+/// The supervisor's own state, which it saves with the manager.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Memory {
-    /// What serves the mount, if not the program that was started.
+pub(super) struct SupervisorState {
+    /// The program that serves the mount. `None` means the program that the manager starts.
     pub(super) program: Option<String>,
-    /// Options that came after the mount's own.
+    /// Options that were set after mounting and override the original ones.
     pub(super) options: Vec<String>,
-    pub(super) past: Past,
+    pub(super) past: FailoverHistory,
 }
 
 struct Stored {
     name: String,
-    /// Device and inode number: the manager stores no file twice.
+    /// The file's device and inode number. They detect repeats, because the manager never stores a
+    /// file twice.
     file: (u64, u64),
 }
 
-/// A service manager.
+/// A connection to the service manager.
 pub(super) struct Manager {
     address: UnixAddr,
     socket: UnixDatagram,
-    /// Does it keep anything? One that says nothing of that is only told how the mount is: a mount process whose supervisor dies could not tell whether it will be started again.
+    /// Whether the manager announces a descriptor store. If not, it receives only status updates,
+    /// because a mount process that lost its supervisor could not know whether to expect a restart.
     stores: bool,
     stored: BTreeMap<Item, Stored>,
     count: u64,
@@ -69,35 +77,36 @@ fn address() -> Option<UnixAddr> {
         [b'@', name @ ..] => UnixAddr::new_abstract(name),
         _ => UnixAddr::new(Path::new(&path)),
     };
-    address.inspect_err(|e| warn!(error = %e, "{NOTIFY_SOCKET} is no address")).ok()
+    address.inspect_err(|e| warn!(error = %e, "{NOTIFY_SOCKET} is not a valid address")).ok()
 }
 
-/// Names and descriptors that a manager gave to this process.
-fn given() -> Vec<(String, OwnedFd)> {
+/// Takes the named descriptors that the manager passed to this process.
+fn take_passed_fds() -> Vec<(String, OwnedFd)> {
     let var = |name| std::env::var(name).ok();
-    // Without it, it is said by who knows that nobody else inherits it.
+    // A manager may omit LISTEN_PID if it knows that no other process inherits the variables.
     let is_ours = var(LISTEN_PID).is_none_or(|pid| pid == std::process::id().to_string());
     let count = var(LISTEN_FDS).and_then(|n| n.parse::<RawFd>().ok()).filter(|_| is_ours).unwrap_or(0);
     let names = var(LISTEN_FDNAMES).unwrap_or_default();
     let numbers = FIRST_FD..FIRST_FD.saturating_add(count);
     let named = numbers.zip(names.split(':')).filter(|(_, name)| name.starts_with("efc-"));
-    // SAFETY: the manager left these descriptors open for us alone; they are taken once, by the only caller, before there are threads.
+    // SAFETY: The manager opened these descriptors for this process only. They are taken once,
+    // before any threads exist.
     named.map(|(fd, name)| (name.to_string(), unsafe { OwnedFd::from_raw_fd(fd) })).collect()
 }
 
-/// Did a manager give this process a mount that somebody else held?
-pub fn gave_a_mount() -> bool {
+/// Returns whether the manager passed this process the connection of an existing mount.
+pub fn has_inherited_mount() -> bool {
     let names = std::env::var(LISTEN_FDNAMES).unwrap_or_default();
     names.split(':').any(|n| item_of(n).is_some_and(|(_, item)| item == Item::Connection))
 }
 
-/// Will a manager that lives start this mount again when its processes are gone?
-pub(super) fn starts_again() -> bool {
-    let hears = || -> Option<()> {
+/// Returns whether a running manager will restart this mount after its processes die.
+pub(super) fn will_restart() -> bool {
+    let connect = || -> Option<()> {
         let socket = UnixDatagram::unbound().ok()?;
         nix::sys::socket::connect(socket.as_raw_fd(), &address()?).ok()
     };
-    stores() && hears().is_some()
+    stores() && connect().is_some()
 }
 
 fn stores() -> bool {
@@ -111,12 +120,12 @@ fn name_of(count: u64, item: Item) -> String {
         Item::Outcomes => "outcomes".into(),
         Item::Sources => "sources".into(),
         Item::Of(source, part) => match part {
-            Part::Nodes => format!("nodes-{source}"),
-            Part::Session => format!("session-{source}"),
-            Part::File(node) => format!("file-{source}-{node}"),
-            Part::Staging => format!("staging-{source}"),
-            Part::Staged(number) => format!("staged-{source}-{number}"),
-            Part::Volumes => format!("volumes-{source}"),
+            SourceItem::Nodes => format!("nodes-{source}"),
+            SourceItem::Session => format!("session-{source}"),
+            SourceItem::File(node) => format!("file-{source}-{node}"),
+            SourceItem::Staging => format!("staging-{source}"),
+            SourceItem::Staged(number) => format!("staged-{source}-{number}"),
+            SourceItem::Volumes => format!("volumes-{source}"),
         },
         Item::Lifeline => "lifeline".into(),
         Item::DataDir => "data_dir".into(),
@@ -132,12 +141,12 @@ pub(super) fn item_of(name: &str) -> Option<(u64, Item)> {
         Some((part, of)) => {
             let (source, number) = of.split_once('-').map_or((of, None), |(source, number)| (source, Some(number)));
             let part = match (part, number) {
-                ("nodes", None) => Part::Nodes,
-                ("session", None) => Part::Session,
-                ("file", Some(node)) => Part::File(node.parse().ok()?),
-                ("staging", None) => Part::Staging,
-                ("staged", Some(number)) => Part::Staged(number.parse().ok()?),
-                ("volumes", None) => Part::Volumes,
+                ("nodes", None) => SourceItem::Nodes,
+                ("session", None) => SourceItem::Session,
+                ("file", Some(node)) => SourceItem::File(node.parse().ok()?),
+                ("staging", None) => SourceItem::Staging,
+                ("staged", Some(number)) => SourceItem::Staged(number.parse().ok()?),
+                ("volumes", None) => SourceItem::Volumes,
                 _ => return None,
             };
             Item::Of(source.parse().ok()?, part)
@@ -158,10 +167,10 @@ pub(super) fn item_of(name: &str) -> Option<(u64, Item)> {
 }
 
 fn is_text(item: Item) -> bool {
-    matches!(item, Item::Init | Item::Sources | Item::Of(_, Part::Session) | Item::Cluster | Item::Memory)
+    matches!(item, Item::Init | Item::Sources | Item::Of(_, SourceItem::Session) | Item::Cluster | Item::Memory)
 }
 
-/// A file in memory with this text.
+/// Creates a memfd that contains `text`.
 pub(super) fn in_memory(text: &str) -> Result<OwnedFd> {
     let fd = memfd_create("efc-kept", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?;
     let file = File::from(fd);
@@ -173,12 +182,12 @@ fn text_of(fd: OwnedFd) -> Result<String> {
     let file = File::from(fd);
     let length = file.metadata()?.len();
     if length > TEXT_BYTES_MAX {
-        return Err(Error::new(Kind::Corrupt, "what the service manager kept is too long"));
+        return Err(Error::new(Kind::Corrupt, "a text stored by the service manager is too long"));
     }
     let mut bytes = vec![0; length as usize];
     file.read_exact_at(&mut bytes, 0)?;
     String::from_utf8(bytes)
-        .map_err(|e| Error::new(Kind::Corrupt, "what the service manager kept is no text").caused_by(e))
+        .map_err(|e| Error::new(Kind::Corrupt, "a text stored by the service manager is not valid UTF-8").caused_by(e))
 }
 
 fn file_of(fd: BorrowedFd<'_>) -> Result<(u64, u64)> {
@@ -187,16 +196,17 @@ fn file_of(fd: BorrowedFd<'_>) -> Result<(u64, u64)> {
 }
 
 impl Manager {
-    /// The one that started this process, if one did, with what it kept. To be asked once, before there are threads.
+    /// Returns the manager that started this process, if any, and the items that it stored. Call
+    /// this only once, before any threads exist.
     ///
     /// # Errors
-    /// [`Kind::Corrupt`] when what it kept is not understood.
-    pub(super) fn of_this_process() -> Result<Option<(Manager, Kept)>> {
+    /// Returns [`Kind::Corrupt`] if a stored item is invalid.
+    pub(super) fn of_this_process() -> Result<Option<(Manager, KeptItems)>> {
         let Some(address) = address() else { return Ok(None) };
         let socket = UnixDatagram::unbound()?;
         let mut manager = Manager { address, socket, stores: stores(), stored: BTreeMap::new(), count: 0 };
         let mut newest: BTreeMap<Item, (u64, String, OwnedFd)> = BTreeMap::new();
-        for (name, fd) in given() {
+        for (name, fd) in take_passed_fds() {
             rustix::io::fcntl_setfd(&fd, rustix::io::FdFlags::CLOEXEC).map_err(std::io::Error::from)?;
             let Some((count, item)) = item_of(&name) else { continue };
             manager.count = manager.count.max(count);
@@ -208,7 +218,7 @@ impl Manager {
                 manager.remove(&old);
             }
         }
-        let mut kept = Kept::new();
+        let mut kept = KeptItems::new();
         for (item, (_, name, fd)) in newest {
             manager.stored.insert(item, Stored { name, file: file_of(fd.as_fd())? });
             let entry = if is_text(item) { (text_of(fd)?, None) } else { (String::new(), Some(fd)) };
@@ -217,12 +227,12 @@ impl Manager {
         Ok(Some((manager, kept)))
     }
 
-    /// It keeps this in place of what the item was before.
+    /// Stores an item with the manager, replacing its previous value.
     pub(super) fn keep(&mut self, item: Item, text: &str, fd: Option<BorrowedFd<'_>>) {
         if self.stores
             && let Err(e) = self.store(item, text, fd)
         {
-            warn!(error = %e, ?item, "the service manager does not keep this; if both processes of the mount die, it is lost");
+            warn!(error = %e, ?item, "cannot store an item with the service manager; it will be lost if both processes of the mount die");
         }
     }
 
@@ -235,14 +245,14 @@ impl Manager {
         }
         self.count += 1;
         let name = name_of(self.count, item);
-        self.say(&format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}"), Some(fd));
+        self.notify(&format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}"), Some(fd));
         if let Some(old) = self.stored.insert(item, Stored { name, file }) {
             self.remove(&old.name);
         }
         Ok(())
     }
 
-    /// It need not keep this any more.
+    /// Removes an item from the manager's store.
     pub(super) fn drop_item(&mut self, item: Item) {
         if let Some(old) = self.stored.remove(&item) {
             self.remove(&old.name);
@@ -250,30 +260,30 @@ impl Manager {
     }
 
     fn remove(&self, name: &str) {
-        self.say(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), None);
+        self.notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), None);
     }
 
-    /// The mount answers.
+    /// Reports that the mount is ready.
     pub(super) fn ready(&self) {
-        self.say("READY=1\nSTATUS=serves", None);
+        self.notify("READY=1\nSTATUS=serves", None);
     }
 
-    /// This process serves the mount.
+    /// Reports the pid of the mount process.
     pub(super) fn served_by(&self, pid: u32) {
-        self.say(&format!("{SERVER}={pid}"), None);
+        self.notify(&format!("{SERVER}={pid}"), None);
     }
 
-    /// The mount ends with this error.
+    /// Reports the error with which the mount failed.
     pub(super) fn failed(&self, e: &Error) {
-        self.say(&format!("STATUS={}", e.to_string().replace('\n', " ")), None);
+        self.notify(&format!("STATUS={}", e.to_string().replace('\n', " ")), None);
     }
 
-    fn say(&self, text: &str, fd: Option<BorrowedFd<'_>>) {
+    fn notify(&self, text: &str, fd: Option<BorrowedFd<'_>>) {
         let raw: Vec<RawFd> = fd.iter().map(AsRawFd::as_raw_fd).collect();
         let control: &[ControlMessage<'_>] = if raw.is_empty() { &[] } else { &[ControlMessage::ScmRights(&raw)] };
         let parts = [IoSlice::new(text.as_bytes())];
         if let Err(e) = sendmsg(self.socket.as_raw_fd(), &parts, control, MsgFlags::MSG_NOSIGNAL, Some(&self.address)) {
-            debug!(error = %e, text, "the service manager does not hear");
+            debug!(error = %e, text, "cannot notify the service manager");
         }
     }
 }
@@ -283,25 +293,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_tell_their_items() {
+    fn items_round_trip_through_their_names() {
         for item in [
             Item::Connection,
             Item::Init,
             Item::Outcomes,
             Item::Sources,
-            Item::Of(0, Part::Nodes),
-            Item::Of(1, Part::Session),
-            Item::Of(2, Part::File(7)),
-            Item::Of(3, Part::Staging),
-            Item::Of(4, Part::Volumes),
-            Item::Of(5, Part::Staged(8)),
+            Item::Of(0, SourceItem::Nodes),
+            Item::Of(1, SourceItem::Session),
+            Item::Of(2, SourceItem::File(7)),
+            Item::Of(3, SourceItem::Staging),
+            Item::Of(4, SourceItem::Volumes),
+            Item::Of(5, SourceItem::Staged(8)),
             Item::Lifeline,
             Item::DataDir,
             Item::Cluster,
             Item::Memory,
         ] {
             let name = name_of(3, item);
-            // As systemd takes them.
+            // These are systemd's rules for descriptor names.
             assert!(name.len() < 256 && name.bytes().all(|b| b.is_ascii_graphic() && b != b':'), "{name}");
             assert_eq!(item_of(&name), Some((3, item)));
         }

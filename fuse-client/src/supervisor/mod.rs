@@ -1,13 +1,20 @@
-//! The supervisor of a mount: a small process that keeps what a mount process needs to be replaced, and replaces it when it dies or hangs (decision 0011).
+//! The supervisor: a small process that keeps a mount alive by replacing its mount process after a
+//! crash or hang, or for an upgrade (see docs/design/failover.md).
 //!
-//! It has one thread that waits (for messages, for the end of the mount process, for signals) and one that asks the mount something every second. It never opens a file on the mount,
-//! speaks to no network and starts no runtime: what can go wrong in it is little. Above it there may be a service manager ([`manager`]), for the case that both are gone.
+//! The mount process sends the supervisor every [`Item`] that a replacement (the successor) would
+//! need, such as the /dev/fuse descriptor and the journal. The supervisor keeps these items and
+//! passes them to each process that it starts.
+//!
+//! The supervisor is deliberately simple, so that it rarely fails. One thread waits for messages,
+//! signals and the exit of the mount process. Another probes the mount every second. It never opens
+//! a file on the mount, uses the network or starts an async runtime. A service manager
+//! ([`manager`]) can keep a second copy of the items in case both processes die.
 
+pub mod channel;
 pub mod container;
-mod held;
 mod host;
 mod killed;
-pub mod line;
+mod link;
 mod manager;
 pub mod node;
 pub(crate) mod pod;
@@ -15,90 +22,98 @@ pub mod sidecar;
 mod spawn;
 mod watch;
 
-pub use held::{Held, Keeper, Left, LeftOfSource, Wish};
-pub use manager::{OF_MANAGER, gave_a_mount};
+pub use link::{InheritedSource, InheritedState, SourceLink, SupervisorLink, SupervisorRequest};
+pub use manager::{MANAGER_ENV_VARS, has_inherited_mount};
 
 use crate::cli::MountArgs;
 use crate::control;
 use crate::kernel::Mount;
 use crate::options;
 use crate::program;
-use crate::shared::Users;
+use crate::shared::UsageMonitor;
+use channel::{Channel, Event, FailoverHistory, Item, Message, Upgrade};
 use efc_common::cli::set_process_name;
 use efc_common::{Error, Kind, Result};
-use line::{Event, Item, Line, Message, Past, Upgrade};
-use manager::{Manager, Memory};
+use manager::{Manager, SupervisorState};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
-use spawn::{Spawned, clear_orphans_away, spawn};
+use spawn::{Spawned, spawn, start_orphan_reaper};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tracing::{debug, error, info, warn};
-use watch::Watch;
+use watch::Watchdog;
 
-/// A mount process that is to leave may take so long; then it is killed, which is as good.
-const LEAVE_DEADLINE: Duration = Duration::from_secs(4);
-/// Another program may take so long to serve; then the one of before goes on. Less than the time of a lease: advisory locks are kept no longer.
-const TRIAL_DEADLINE: Duration = Duration::from_secs(4);
-/// Tells a supervisor which mount process it is to hold, that has lost its supervisor.
-const HELD_PID: &str = "EFC_HELD_PID";
-/// Tells a process the number of its end of the line.
-const LINE_FD: &str = "EFC_SUPERVISOR_FD";
-/// It is always this one.
-const LINE_NUMBER: RawFd = 3;
-/// How often the mount is looked at, milliseconds.
+/// How long a mount process may take to hand over. After that it is killed, which is equally safe.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a new program may take to become ready before the upgrade is rolled back. This must be
+/// shorter than a lease, or the mount's advisory locks would expire.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(4);
+/// The environment variable that gives a replacement supervisor the pid of the running mount
+/// process.
+const ADOPT_PID_VAR: &str = "EFC_HELD_PID";
+/// The environment variable that gives a child the descriptor of its end of the channel.
+const CHANNEL_FD_VAR: &str = "EFC_SUPERVISOR_FD";
+/// The descriptor at which a child receives its end of the channel.
+const CHANNEL_FD: RawFd = 3;
+/// The interval between periodic checks.
 const TICK_MS: u16 = 200;
-/// A mount that owes an answer for so long hangs. Its session ends 10 s after a renewal, and one comes every few seconds: another process is to go on with it before.
+/// A mount counts as hung if a probe takes this long. Its session with the masters is renewed every
+/// few seconds and expires 10 s after a renewal, so a successor must resume it before then.
 const HANG_AFTER: Duration = Duration::from_secs(4);
-/// A mount process may take so long to take the mount over; then it is replaced in its turn.
-const TAKEOVER_DEADLINE: Duration = Duration::from_secs(30);
-/// A mount process that ends sooner has not lived: perhaps what it died of is waiting for the next one.
-const LIFE_MIN: Duration = Duration::from_secs(2);
-/// So many in a row that have not lived, and the mount is given up: an error is better than a mount that waits for ever.
-const DEATHS_MAX: u32 = 10;
-/// Pause after the second of them; doubles, up to the maximum.
+/// How long a successor may take to become ready before it is replaced as well.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// A process that exits sooner than this may be in a crash loop.
+const UPTIME_MIN: Duration = Duration::from_secs(2);
+/// The number of consecutive early exits after which the mount is aborted. Errors are better than a
+/// mount that blocks forever.
+const EARLY_EXITS_MAX: u32 = 10;
+/// The delay after the second early exit. It doubles each time, up to `PAUSE_MAX`.
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// How the life of a mount process ended.
-enum End {
-    /// It said why.
-    Bye(u8, Option<String>),
-    /// It left the mount to another program.
-    Left,
+/// The way in which a mount process exited.
+enum ProcessExit {
+    /// The process reported its exit code and, on failure, an error message.
+    Reported(u8, Option<String>),
+    /// The process handed the mount over for an upgrade.
+    HandedOver,
+    /// The process crashed or was killed. The string describes its exit status.
     Died(String),
 }
 
-/// Holds a mount: starts its process, and another when it dies. `ready` is called once, when the mount answers.
+/// Runs a supervisor, which starts the mount process and replaces it whenever it dies. Calls
+/// `ready` when the mount first responds.
 ///
 /// # Errors
-/// What the mount process said when it could not come up; or that it cannot be kept alive.
+/// Returns the error that the mount process reported, or an error if it keeps crashing.
 pub fn run(args: &MountArgs, ready: impl FnOnce()) -> Result<()> {
-    Supervisor::new(args, None)?.hold(ready)
+    Supervisor::new(args, None)?.supervise(ready)
 }
 
-/// Goes on holding the mount of a process whose supervisor is gone, if this process was started for that.
+/// Runs a replacement supervisor for a mount process whose supervisor has died. Returns `None` if
+/// this process was not started for that purpose.
 ///
 /// # Errors
-/// As [`run`].
-pub fn run_again(args: &MountArgs) -> Option<Result<()>> {
-    let pid = std::env::var(HELD_PID).ok()?.parse().ok()?;
+/// See [`run`].
+pub fn run_replacement(args: &MountArgs) -> Option<Result<()>> {
+    let pid = std::env::var(ADOPT_PID_VAR).ok()?.parse().ok()?;
     let again = || {
         args.log.install()?;
-        let line = inherited_line()?
-            .ok_or_else(|| Error::new(Kind::Invalid, "a supervisor without a line to its mount process"))?;
-        Supervisor::new(args, Some((pid, line)))?.hold(|| {})
+        let channel = inherited_channel()?.ok_or_else(|| {
+            Error::new(Kind::Invalid, "the replacement supervisor has no channel to its mount process")
+        })?;
+        Supervisor::new(args, Some((pid, channel)))?.supervise(|| {})
     };
     Some(again())
 }
 
-/// The error of another process, by its exit code.
-pub(crate) fn said(code: u8, text: Option<String>) -> Error {
+/// Reconstructs another process's error from its exit code and message.
+pub(crate) fn error_from_exit(code: u8, text: Option<String>) -> Error {
     let kind = match code {
         2 => Kind::Invalid,
         3 => Kind::NotFound,
@@ -108,19 +123,19 @@ pub(crate) fn said(code: u8, text: Option<String>) -> Error {
         7 => Kind::Unsupported,
         _ => Kind::Io,
     };
-    Error::new(kind, text.unwrap_or_else(|| "the mount process ended with an error".into()))
+    Error::new(kind, text.unwrap_or_else(|| "the mount process exited with an error".into()))
 }
 
-/// Processes in a row that have not lived.
+/// Counts consecutive early exits to slow down, and eventually stop, a crash loop.
 #[derive(Default)]
-struct Deaths(u32);
+struct RestartBackoff(u32);
 
-impl Deaths {
-    /// Another one has ended, after this time. Waits longer each time, and says whether to start
-    /// the next.
-    fn another(&mut self, lived: Duration) -> bool {
-        self.0 = if lived > LIFE_MIN { 0 } else { self.0 + 1 };
-        if self.0 >= DEATHS_MAX {
+impl RestartBackoff {
+    /// Records that a process exited after `uptime`, and sleeps for the backoff delay. Returns
+    /// `false` if the caller should give up instead of restarting it.
+    fn wait_before_restart(&mut self, uptime: Duration) -> bool {
+        self.0 = if uptime > UPTIME_MIN { 0 } else { self.0 + 1 };
+        if self.0 >= EARLY_EXITS_MAX {
             return false;
         }
         if self.0 > 1 {
@@ -130,109 +145,110 @@ impl Deaths {
     }
 }
 
-/// What is kept: its text, and its fd if it has one.
-type Kept = BTreeMap<Item, (String, Option<OwnedFd>)>;
+/// The items kept for a successor, each with its text and optional descriptor.
+type KeptItems = BTreeMap<Item, (String, Option<OwnedFd>)>;
 
 struct Supervisor {
     mountpoint: PathBuf,
-    /// A mount process that is there already.
-    found: Option<(u32, Line)>,
-    /// Where the program is that serves the mount. Another version may have replaced the file
-    /// since.
+    /// The running mount process that a replacement supervisor adopts.
+    adopted: Option<(u32, Channel)>,
+    /// The path of the program that serves the mount. Another version may have replaced the file.
     program: PathBuf,
-    /// The program itself. After a crash it is started again, because another version may write
-    /// down the state of a mount in another way.
+    /// The open executable of the mount process. This exact version is restarted after a crash,
+    /// because another version may record the mount's state differently.
     running: Option<File>,
-    /// Options that came after the mount's own.
+    /// Options that were set after mounting and override the original ones.
     options: Vec<String>,
-    /// What is to be tried next, or is being tried.
+    /// The upgrade in progress, until the new program is ready or has failed.
     trial: Option<Upgrade>,
-    past: Past,
-    /// Since when nobody serves.
+    history: FailoverHistory,
+    /// The time since which no process has served the mount.
     idle_since: Option<Instant>,
-    /// The process that lives now has said that it serves.
+    /// Whether the current mount process has reported that it is ready.
     is_ready: bool,
-    kept: Kept,
-    /// Who keeps that as well.
+    kept: KeptItems,
+    /// The service manager, which gets a copy of `kept`.
     manager: Option<Manager>,
     signals: SignalFd,
-    deaths: Deaths,
-    /// How and why one was lost, and the number of the upgrade if it was for that, until another serves.
-    lost: Option<(String, String, u64)>,
-    watch: Option<Watch>,
-    /// It was killed because it did not answer.
+    backoff: RestartBackoff,
+    /// The reason, details and upgrade id (or 0) of the failure that is being recovered from. They
+    /// become an [`Event`] once a successor is ready.
+    failure: Option<(String, String, u64)>,
+    watch: Option<Watchdog>,
+    /// Set if the process was killed for not responding. The text says where its stacks were saved.
     hung: Option<String>,
-    /// A signal said that the mount is to end.
+    /// Whether a signal has requested an unmount.
     stopping: bool,
-    /// Who uses it, where that decides how long it lives.
-    users: Option<Users>,
+    /// The monitor that unmounts a shared mount once it is unused.
+    users: Option<UsageMonitor>,
 }
 
 impl Supervisor {
-    fn new(args: &MountArgs, found: Option<(u32, Line)>) -> Result<Supervisor> {
+    fn new(args: &MountArgs, adopted: Option<(u32, Channel)>) -> Result<Supervisor> {
         set_process_name(c"efc-supervisor");
         host::enter()?;
         let signals = signals(&[Signal::SIGTERM, Signal::SIGINT, Signal::SIGUSR2])?;
         if std::process::id() == 1 {
-            clear_orphans_away()?;
+            start_orphan_reaper()?;
         }
         let program = program::to_start();
         let (manager, kept) = Manager::of_this_process()?.unzip();
         let mut supervisor = Supervisor {
             mountpoint: args.mountpoint.clone(),
-            found,
+            adopted,
             program,
             running: None,
             options: Vec::new(),
             trial: None,
-            past: Past::default(),
+            history: FailoverHistory::default(),
             idle_since: None,
             is_ready: false,
             kept: kept.unwrap_or_default(),
             manager,
             signals,
-            deaths: Deaths::default(),
-            lost: None,
+            backoff: RestartBackoff::default(),
+            failure: None,
             watch: None,
             hung: None,
             stopping: false,
-            users: Users::of(&args.mountpoint)?,
+            users: UsageMonitor::for_mountpoint(&args.mountpoint)?,
         };
-        supervisor.recollect()?;
+        supervisor.restore()?;
         Ok(supervisor)
     }
 
-    /// Goes on from what a service manager kept of a supervisor that is gone with its mount process.
-    fn recollect(&mut self) -> Result<()> {
+    /// Restores the state that the service manager kept from a previous supervisor.
+    fn restore(&mut self) -> Result<()> {
         if let Some((text, _)) = self.kept.remove(&Item::Memory) {
-            let memory: Memory = serde_json::from_str(&text)
-                .map_err(|e| Error::new(Kind::Corrupt, "what the supervisor of before remembered").caused_by(e))?;
+            let memory: SupervisorState = serde_json::from_str(&text).map_err(|e| {
+                Error::new(Kind::Corrupt, "the saved state of the previous supervisor is invalid").caused_by(e)
+            })?;
             self.program = memory.program.map_or_else(|| self.program.clone(), PathBuf::from);
-            (self.options, self.past) = (memory.options, memory.past);
+            (self.options, self.history) = (memory.options, memory.past);
         }
-        if self.can_go_on() {
+        if self.can_resume() {
             warn!(
-                "the supervisor of before and its mount process are gone; the service manager has kept what they left"
+                "the previous supervisor and its mount process died; resuming from the state that the service manager kept"
             );
             self.idle_since = Some(Instant::now());
-            self.past.count("restart");
-            self.lost = Some(("restart".into(), "supervisor and mount process were gone".into(), 0));
+            self.history.count("restart");
+            self.failure = Some(("restart".into(), "both the supervisor and the mount process died".into(), 0));
         }
         Ok(())
     }
 
-    /// Tells the service manager what this supervisor has to remember.
-    fn memorize(&mut self) {
+    /// Saves the supervisor's own state with the service manager.
+    fn save(&mut self) {
         let Some(manager) = &mut self.manager else { return };
         let program = self.program.to_str().map(String::from).filter(|p| p != program::RUNNING);
-        let memory = Memory { program, options: self.options.clone(), past: self.past.clone() };
+        let memory = SupervisorState { program, options: self.options.clone(), past: self.history.clone() };
         match serde_json::to_string(&memory) {
             Ok(text) => manager.keep(Item::Memory, &text, None),
-            Err(e) => warn!(error = %e, "the service manager does not know what happened to the mount"),
+            Err(e) => warn!(error = %e, "cannot save the supervisor's state with the service manager"),
         }
     }
 
-    fn hold(mut self, ready: impl FnOnce()) -> Result<()> {
+    fn supervise(mut self, ready: impl FnOnce()) -> Result<()> {
         let done = self.run(ready);
         if let (Some(manager), Err(e)) = (&self.manager, &done) {
             manager.failed(e);
@@ -244,109 +260,114 @@ impl Supervisor {
         let mut ready = Some(ready);
         loop {
             let begun = Instant::now();
-            let end = self.live(&mut || {
-                if let Some(tell) = ready.take() {
-                    tell();
+            let end = self.run_process(&mut || {
+                if let Some(notify) = ready.take() {
+                    notify();
                 }
             })?;
             let (reason, text) = match end {
-                End::Bye(0, _) => return Ok(()),
-                // It was told to end, and had nothing yet that another would have to bring to an end.
-                _ if self.stopping && !self.can_go_on() => {
+                ProcessExit::Reported(0, _) => return Ok(()),
+                // A stop was requested before the process had any state for a successor to flush.
+                _ if self.stopping && !self.can_resume() => {
                     if let Ok(mount) = Mount::existing(&self.mountpoint) {
                         mount.unmount(true)?;
                     }
                     return Ok(());
                 }
-                End::Left => ("upgrade", String::new()),
-                // It has not served; the one before had left everything.
-                End::Bye(_, text) if self.trial.is_some() => ("upgrade_failed", text.unwrap_or_default()),
-                End::Died(_) if self.trial.is_some() && self.hung.take().is_some() => {
-                    ("upgrade_failed", format!("it did not serve within {} s", TRIAL_DEADLINE.as_secs()))
+                ProcessExit::HandedOver => ("upgrade", String::new()),
+                // The new program never served, so the previous process's state is intact.
+                ProcessExit::Reported(_, text) if self.trial.is_some() => ("upgrade_failed", text.unwrap_or_default()),
+                ProcessExit::Died(_) if self.trial.is_some() && self.hung.take().is_some() => {
+                    ("upgrade_failed", format!("it did not serve within {} s", TRIAL_TIMEOUT.as_secs()))
                 }
-                End::Died(status) if self.trial.is_some() => ("upgrade_failed", status),
-                // A successor may find the rest of its predecessor in its way.
-                End::Bye(code, text) if self.is_ready || !self.can_go_on() => return Err(said(code, text)),
-                End::Bye(_, text) => ("failed", text.unwrap_or_default()),
-                End::Died(status) if !self.can_go_on() => {
+                ProcessExit::Died(status) if self.trial.is_some() => ("upgrade_failed", status),
+                // A successor that fails to start is retried, because remnants of its predecessor
+                // may have been in its way.
+                ProcessExit::Reported(code, text) if self.is_ready || !self.can_resume() => {
+                    return Err(error_from_exit(code, text));
+                }
+                ProcessExit::Reported(_, text) => ("failed", text.unwrap_or_default()),
+                ProcessExit::Died(status) if !self.can_resume() => {
                     let text =
-                        format!("the mount process is gone, and left nothing that another could go on with ({status})");
+                        format!("the mount process is gone and did not save enough state for a takeover ({status})");
                     return Err(Error::new(Kind::Io, text));
                 }
-                End::Died(status) => match self.hung.take() {
+                ProcessExit::Died(status) => match self.hung.take() {
                     Some(saved) => ("hang", format!("{status}; {saved}")),
                     None => ("crash", status),
                 },
             };
-            self.over(reason, &text, begun.elapsed())?;
+            self.handle_exit(reason, &text, begun.elapsed())?;
         }
     }
 
-    /// Has it what a successor needs?
-    fn can_go_on(&self) -> bool {
-        can_go_on(&self.kept)
+    /// Returns whether the kept items are sufficient for a takeover.
+    fn can_resume(&self) -> bool {
+        can_resume(&self.kept)
     }
 
-    /// A mount process is over, and another is to go on.
-    fn over(&mut self, reason: &str, text: &str, lived: Duration) -> Result<()> {
+    /// Records the exit of a mount process and waits until a successor may start. Aborts the mount
+    /// after too many early exits.
+    fn handle_exit(&mut self, reason: &str, text: &str, lived: Duration) -> Result<()> {
         self.idle_since.get_or_insert_with(Instant::now);
         let lived_s = lived.as_secs();
         match reason {
-            "upgrade" => info!(lived_s, "the mount process has left the mount to another program"),
+            "upgrade" => info!(lived_s, "the mount process handed over for an upgrade"),
             "upgrade_failed" => {
-                error!(text, "another program could not take the mount over; the one of before goes on");
+                error!(text, "the new program could not take the mount over; rolling back");
             }
             "failed" => warn!(text, "a mount process could not take over"),
-            _ => error!(status = text, reason, lived_s, "the mount process is gone; another takes over"),
+            _ => error!(status = text, reason, lived_s, "the mount process is gone; starting a successor"),
         }
         if reason == "upgrade" {
             return Ok(());
         }
-        self.past.count(reason);
+        self.history.count(reason);
         let id = self.trial.take().map_or(0, |t| t.id);
-        // What comes before another serves comes of that.
-        self.lost.get_or_insert_with(|| (reason.into(), text.into(), id));
-        if !self.deaths.another(lived) {
-            error!(mountpoint = %self.mountpoint.display(), "no mount process lives; the mount is given up");
-            // One that is out of the tree ends with this process.
+        // Keep the first failure, because later ones during the same outage are its consequences.
+        self.failure.get_or_insert_with(|| (reason.into(), text.into(), id));
+        if !self.backoff.wait_before_restart(lived) {
+            error!(mountpoint = %self.mountpoint.display(), "the mount process keeps failing; aborting the mount");
+            // A detached mount cannot be found by path. Its connection closes when this process
+            // exits.
             if let Ok(mount) = Mount::existing(&self.mountpoint) {
                 mount.abort()?;
             }
-            let text = format!("{DEATHS_MAX} mount processes in a row ended at once; the log says why");
+            let text = format!("{EARLY_EXITS_MAX} mount processes in a row exited immediately; see the log");
             return Err(Error::new(Kind::Io, text));
         }
         Ok(())
     }
 
-    /// Process `pid` serves. What is to be remembered of that.
-    fn serves(&mut self, pid: u32) -> Option<Event> {
-        // If it has ended already, the file it was started from has to do.
+    /// Records that the process `pid` is ready. Returns the new event if this completes a takeover.
+    fn handle_ready(&mut self, pid: u32) -> Option<Event> {
+        // If the process has already exited, keep the executable that was known before.
         self.running = File::open(format!("/proc/{pid}/exe")).ok().or(self.running.take());
         let pause = self.idle_since.take().map_or(Duration::ZERO, |t| t.elapsed());
-        let (what, text, upgrade) = match (self.trial.take(), self.lost.take()) {
+        let (what, text, upgrade) = match (self.trial.take(), self.failure.take()) {
             (Some(trial), _) => {
-                info!(program = trial.program, pid, "another program serves the mount");
+                info!(program = trial.program, pid, "the new program is serving the mount");
                 self.program = PathBuf::from(&trial.program);
                 options::replace(&mut self.options, &trial.options);
-                self.past.count("upgrade");
+                self.history.count("upgrade");
                 ("upgrade".into(), trial.program, trial.id)
             }
             (None, Some(lost)) => lost,
             (None, None) => return None,
         };
         let event = Event::new(&what, pid, pause, &text, upgrade);
-        self.past.remember(event.clone());
+        self.history.remember(event.clone());
         Some(event)
     }
 
-    /// One mount process, from its start to its end.
-    fn live(&mut self, ready: &mut dyn FnMut()) -> Result<End> {
+    /// Starts or adopts one mount process and supervises it until it exits.
+    fn run_process(&mut self, ready: &mut dyn FnMut()) -> Result<ProcessExit> {
         self.is_ready = false;
-        let (pid, mut child, line) = match self.found.take() {
-            Some((pid, line)) => (pid, None, line),
+        let (pid, mut child, channel) = match self.adopted.take() {
+            Some((pid, channel)) => (pid, None, channel),
             None => match self.start() {
-                Ok((child, line)) => (child.pid, Some(child), line),
-                Err(e) if self.can_go_on() => return Ok(End::Bye(1, Some(e.to_string()))),
+                Ok((child, channel)) => (child.pid, Some(child), channel),
+                Err(e) if self.can_resume() => return Ok(ProcessExit::Reported(1, Some(e.to_string()))),
                 Err(e) => return Err(e),
             },
         };
@@ -355,16 +376,16 @@ impl Supervisor {
         }
         let begun = Instant::now();
         let mut bye = None;
-        let mut left = false;
+        let mut handed_over = false;
         let mut killed = false;
-        let mut heard_all = false;
+        let mut at_eof = false;
         let process = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw);
-        let process = process.ok_or_else(|| Error::new(Kind::Invalid, "impossible process"))?;
+        let process = process.ok_or_else(|| Error::new(Kind::Invalid, "invalid pid"))?;
         let ended = rustix::process::pidfd_open(process, rustix::process::PidfdFlags::empty());
         let ended = ended.map_err(std::io::Error::from)?;
         loop {
             let mut fds = [
-                PollFd::new(line.socket().as_fd(), PollFlags::POLLIN),
+                PollFd::new(channel.socket().as_fd(), PollFlags::POLLIN),
                 PollFd::new(ended.as_fd(), PollFlags::POLLIN),
                 PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
             ];
@@ -372,14 +393,14 @@ impl Supervisor {
                 Ok(_) | Err(nix::errno::Errno::EINTR) => {}
                 Err(e) => return Err(std::io::Error::from(e).into()),
             }
-            let [said, over, signalled] = fds.map(|f| f.any().unwrap_or(false));
+            let [readable, exited, signalled] = fds.map(|f| f.any().unwrap_or(false));
             if let Some(users) = self.users.as_mut().filter(|_| self.is_ready) {
-                users.look();
+                users.check();
             }
-            // What it said last is still to be heard when it is over.
-            if said {
-                let message = line.receive();
-                heard_all = matches!(message, Ok(None));
+            // Handle messages first, so that the last ones are not lost when the process exits.
+            if readable {
+                let message = channel.receive();
+                at_eof = matches!(message, Ok(None));
                 match message {
                     Ok(Some((Message::Keep { item, text }, fd))) => {
                         if let Some(manager) = &mut self.manager {
@@ -395,51 +416,52 @@ impl Supervisor {
                     }
                     Ok(Some((Message::Ready, _))) => {
                         self.is_ready = true;
-                        self.watch.get_or_insert_with(|| Watch::start(&self.mountpoint));
-                        if let Some(event) = self.serves(pid) {
-                            tell(&line, &Message::Event(event));
+                        self.watch.get_or_insert_with(|| Watchdog::start(&self.mountpoint));
+                        if let Some(event) = self.handle_ready(pid) {
+                            send_or_log(&channel, &Message::Event(event));
                         }
-                        self.memorize();
+                        self.save();
                         if let Some(manager) = &self.manager {
                             manager.ready();
                         }
                         ready();
-                        // Its predecessor was told to, and died before it had.
+                        // The predecessor received the stop signal but died before it finished
+                        // unmounting.
                         if self.stopping {
-                            end_in_order(process);
+                            terminate(process);
                         }
                     }
                     Ok(Some((Message::Upgrade(upgrade), _))) => {
-                        info!(program = upgrade.program, "another program is asked for");
+                        info!(program = upgrade.program, "upgrade requested");
                         self.idle_since = Some(Instant::now());
                         self.trial = Some(upgrade);
-                        tell(&line, &Message::Leave);
+                        send_or_log(&channel, &Message::Leave);
                     }
                     Ok(Some((Message::Options(options), _))) => {
                         options::replace(&mut self.options, &options);
-                        self.memorize();
+                        self.save();
                     }
-                    Ok(Some((Message::Left, _))) => left = true,
+                    Ok(Some((Message::Left, _))) => handed_over = true,
                     Ok(Some((Message::Bye { code, text }, _))) => bye = Some((code, text)),
-                    // From a process whose supervisor is gone: what that knew.
-                    Ok(Some((Message::Kept { past, .. }, _))) => self.past = past,
+                    // An adopted process passes on the history of its previous supervisor.
+                    Ok(Some((Message::Kept { past, .. }, _))) => self.history = past,
                     Ok(
                         Some((Message::Event(_) | Message::Leave | Message::Certificate | Message::Serve { .. }, _))
                         | None,
                     ) => {}
-                    Err(e) => warn!(error = %e, "a message of the mount process was not understood"),
+                    Err(e) => warn!(error = %e, "cannot read a message from the mount process"),
                 }
-                if !heard_all {
+                if !at_eof {
                     continue;
                 }
             }
-            if over || watch::is_dying(pid) {
-                // What it said just before its end may have come after the look at the line.
-                if !heard_all && line.has_more()? {
+            if exited || watch::is_dying(pid) {
+                // A final message may have arrived after the channel was polled.
+                if !at_eof && channel.has_more()? {
                     continue;
                 }
                 let status = match child.take() {
-                    Some(child) if over => spawn::show(&child.wait()?),
+                    Some(child) if exited => spawn::describe_exit(&child.wait()?),
                     Some(child) => {
                         reap_later(child)?;
                         "killed, not yet gone".into()
@@ -447,48 +469,48 @@ impl Supervisor {
                     None => "it was not started by this supervisor".into(),
                 };
                 return Ok(match bye {
-                    Some((code, text)) => End::Bye(code, text),
-                    // One that dies on its way out is as good.
-                    None if left || self.is_ready && self.trial.is_some() => End::Left,
-                    None => End::Died(status),
+                    Some((code, text)) => ProcessExit::Reported(code, text),
+                    // Dying during a handover is equivalent to completing it.
+                    None if handed_over || self.is_ready && self.trial.is_some() => ProcessExit::HandedOver,
+                    None => ProcessExit::Died(status),
                 });
             }
             if signalled {
                 while let Ok(Some(signal)) = self.signals.read_signal() {
                     if signal.ssi_signo == Signal::SIGUSR2 as u32 {
                         let program = self.program.display().to_string();
-                        tell(&line, &Message::Upgrade(Upgrade { id: 0, program, options: Vec::new() }));
+                        send_or_log(&channel, &Message::Upgrade(Upgrade { id: 0, program, options: Vec::new() }));
                         continue;
                     }
-                    info!(signal = signal.ssi_signo, "passed on to the mount process");
+                    info!(signal = signal.ssi_signo, "forwarding a stop signal to the mount process");
                     self.stopping = true;
-                    end_in_order(process);
+                    terminate(process);
                 }
             }
-            let leaves = self.is_ready && self.trial.is_some();
+            let handing_over = self.is_ready && self.trial.is_some();
             let late = match &self.watch {
-                _ if leaves => self.idle_since.is_some_and(|t| t.elapsed() > LEAVE_DEADLINE),
-                Some(watch) if self.is_ready => watch.waits() > HANG_AFTER,
-                _ if self.trial.is_some() => begun.elapsed() > TRIAL_DEADLINE,
-                _ => !self.is_ready && begun.elapsed() > TAKEOVER_DEADLINE,
+                _ if handing_over => self.idle_since.is_some_and(|t| t.elapsed() > HANDOVER_TIMEOUT),
+                Some(watch) if self.is_ready => watch.pending_for() > HANG_AFTER,
+                _ if self.trial.is_some() => begun.elapsed() > TRIAL_TIMEOUT,
+                _ => !self.is_ready && begun.elapsed() > TAKEOVER_TIMEOUT,
             };
-            if late && !killed && self.can_go_on() && bye.is_none() {
+            if late && !killed && self.can_resume() && bye.is_none() {
                 killed = true;
                 let saved = watch::save_stacks(pid, &control::socket_path(&self.mountpoint).with_extension("hang"));
-                error!(pid, saved, "the mount does not answer; its process is killed");
-                self.hung = (!leaves).then_some(saved);
+                error!(pid, saved, "the mount does not answer; killing its process");
+                self.hung = (!handing_over).then_some(saved);
                 if let Some(watch) = &self.watch {
-                    watch.begin_anew();
+                    watch.reset();
                 }
-                // It may have ended this moment.
+                // The process may have just exited.
                 let _ = rustix::process::kill_process(process, rustix::process::Signal::KILL);
-                self.is_ready &= leaves;
+                self.is_ready &= handing_over;
             }
         }
     }
 
-    /// Starts a mount process and gives it everything that is kept.
-    fn start(&self) -> Result<(Spawned, Line)> {
+    /// Starts a mount process and sends it all kept items.
+    fn start(&self) -> Result<(Spawned, Channel)> {
         let trial = self.trial.as_ref();
         let running = self.running.as_ref().map(|f| format!("/proc/{}/fd/{}", std::process::id(), f.as_raw_fd()));
         let program = match (trial, &running) {
@@ -497,86 +519,99 @@ impl Supervisor {
             (None, None) => &self.program,
         };
         let options = self.options.iter().chain(trial.iter().flat_map(|t| &t.options));
-        let (child, line) = start(program, options, None)?;
-        if let Err(e) = tell_all(&line, &self.kept, &self.past, None) {
-            warn!(error = %e, "the mount process was not told what is kept for it");
+        let (child, channel) = start(program, options, None)?;
+        if let Err(e) = send_state(&channel, &self.kept, &self.history, None) {
+            warn!(error = %e, "the mount process did not receive the state kept for it");
         }
-        Ok((child, line))
+        Ok((child, channel))
     }
 }
 
-/// Blocks signals in this thread and in those that it starts.
+/// Blocks signals in this thread and in the threads that it spawns later.
 fn block(all: &[Signal]) -> Result<SigSet> {
     let set: SigSet = all.iter().copied().collect();
     set.thread_block().map_err(std::io::Error::from)?;
     Ok(set)
 }
 
-/// Takes these signals from here on, in place of their effect.
+/// Blocks these signals and returns a descriptor from which they can be read.
 fn signals(all: &[Signal]) -> Result<SignalFd> {
     let fd = SignalFd::with_flags(&block(all)?, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK);
     Ok(fd.map_err(std::io::Error::from)?)
 }
 
-/// Waits for the end of a process in a thread of its own: of one that is dying a thread may be in the kernel until a successor answers what it waits for.
+/// Reaps a child on a separate thread. A killed process may have a thread stuck in the kernel until
+/// a successor answers a request, so waiting inline could deadlock.
 fn reap_later(child: Spawned) -> Result<()> {
     std::thread::Builder::new().name("efc-reap".into()).spawn(move || {
         if let Err(e) = child.wait() {
-            warn!(error = %e, "a process that ended is not cleared away");
+            warn!(error = %e, "cannot reap a child process");
         }
     })?;
     Ok(())
 }
 
-/// Tells a mount process, which may have ended this moment, to end.
-fn end_in_order(process: rustix::process::Pid) {
+/// Sends SIGTERM to a mount process. Errors are ignored, because it may have just exited.
+fn terminate(process: rustix::process::Pid) {
     let _ = rustix::process::kill_process(process, rustix::process::Signal::TERM);
 }
 
-/// Is this what a successor needs?
-fn can_go_on(kept: &Kept) -> bool {
+/// Returns whether `kept` is sufficient for a takeover.
+fn can_resume(kept: &KeptItems) -> bool {
     Item::are_enough(|item| kept.contains_key(&item))
 }
 
-/// Gives everything that is kept and known to the other end of a new line.
-/// `outside`: what only a sidecar gets.
-fn tell_all(line: &Line, kept: &Kept, past: &Past, outside: Option<BorrowedFd<'_>>) -> Result<()> {
-    line.send(&Message::Kept { items: kept.len(), past: past.clone() }, outside)?;
+/// Sends the history and all kept items over a new channel. `relay` is the socket for kernel
+/// notifications, which only a sidecar gets.
+fn send_state(
+    channel: &Channel,
+    kept: &KeptItems,
+    past: &FailoverHistory,
+    relay: Option<BorrowedFd<'_>>,
+) -> Result<()> {
+    channel.send(&Message::Kept { items: kept.len(), past: past.clone() }, relay)?;
     for (item, (text, fd)) in kept {
-        line.send(&Message::Keep { item: *item, text: text.clone() }, fd.as_ref().map(AsFd::as_fd))?;
+        channel.send(&Message::Keep { item: *item, text: text.clone() }, fd.as_ref().map(AsFd::as_fd))?;
     }
     Ok(())
 }
 
-/// Says something to a mount process, which may be gone.
-fn tell(line: &Line, message: &Message) {
-    if let Err(e) = line.send(message, None) {
-        debug!(error = %e, "the mount process does not hear");
+/// Sends a message to a mount process that may have exited. Failures are only logged.
+fn send_or_log(channel: &Channel, message: &Message) {
+    if let Err(e) = channel.send(message, None) {
+        debug!(error = %e, "cannot send a message to the mount process");
     }
 }
 
-/// This process's end of the line to whoever started it.
-fn inherited_line() -> Result<Option<Line>> {
-    let Some(fd) = std::env::var(LINE_FD).ok().and_then(|n| n.parse::<RawFd>().ok()) else { return Ok(None) };
-    // SAFETY: whoever started us left this fd open for us alone and told its number; it is taken once, before there are threads.
+/// Takes the channel that this process inherited from its parent, if there is one.
+fn inherited_channel() -> Result<Option<Channel>> {
+    let Some(fd) = std::env::var(CHANNEL_FD_VAR).ok().and_then(|n| n.parse::<RawFd>().ok()) else { return Ok(None) };
+    // SAFETY: The parent opened this descriptor for this purpose only. It is taken once, before any
+    // threads exist.
     let socket = unsafe { OwnedFd::from_raw_fd(fd) };
     nix::fcntl::fcntl(&socket, nix::fcntl::FcntlArg::F_SETFD(nix::fcntl::FdFlag::FD_CLOEXEC))
         .map_err(std::io::Error::from)?;
-    Ok(Some(Line::new(socket)))
+    Ok(Some(Channel::new(socket)))
 }
 
-/// Starts a program with the arguments of this one, further mount options, and a line to it; `held`: to hold this process.
-fn start<'a>(program: &Path, options: impl Iterator<Item = &'a String>, held: Option<u32>) -> Result<(Spawned, Line)> {
+/// Starts `program` with this process's arguments plus `options`, and returns a channel to it. With
+/// `adopt_pid`, the child becomes the supervisor of that process.
+fn start<'a>(
+    program: &Path,
+    options: impl Iterator<Item = &'a String>,
+    adopt_pid: Option<u32>,
+) -> Result<(Spawned, Channel)> {
     let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
     let (ours, theirs) = pair.map_err(std::io::Error::from)?;
     let options = options.flat_map(|o| ["-o".into(), o.into()]);
-    // The manager hears of what is started here from the supervisor.
-    let own = [HELD_PID, LINE_FD, manager::LISTEN_FDS, manager::LISTEN_FDNAMES, host::CGROUP];
+    // The child must not inherit these variables. The supervisor reports to the service manager on
+    // its behalf.
+    let own = [ADOPT_PID_VAR, CHANNEL_FD_VAR, manager::LISTEN_FDS, manager::LISTEN_FDNAMES, host::CGROUP];
     let env = std::env::vars_os().filter(|(name, _)| own.iter().all(|o| name != o));
-    let line = (LINE_FD.into(), LINE_NUMBER.to_string().into());
-    let held = held.map(|pid| (HELD_PID.into(), pid.to_string().into()));
+    let channel = (CHANNEL_FD_VAR.into(), CHANNEL_FD.to_string().into());
+    let adopt_pid = adopt_pid.map(|pid| (ADOPT_PID_VAR.into(), pid.to_string().into()));
     let program = if program.exists() { program } else { Path::new(program::RUNNING) };
     let args = std::env::args_os().chain(options);
-    let child = spawn(program, args, env.chain([line]).chain(held), &[&theirs], LINE_NUMBER, None, false)?;
-    Ok((child, Line::new(ours)))
+    let child = spawn(program, args, env.chain([channel]).chain(adopt_pid), &[&theirs], CHANNEL_FD, None, false)?;
+    Ok((child, Channel::new(ours)))
 }

@@ -1,13 +1,14 @@
-//! `efc sidecar`: serves the volumes of its pod, without any privilege.
+//! Implements `efc sidecar`, which serves a pod's volumes from an unprivileged container.
 //!
-//! Whoever mounted them listens at `NAME.volume` in a directory that both see ([`super::pod`]), and
-//! sends the connection with everything that the last sidecar left. This process starts a mount
-//! process for each volume, and another one when it dies. When it is told to end, the mount
-//! processes bring what was written to the source before they do.
+//! A supervisor on the host ([`super::pod`]) mounts each volume and listens on the socket
+//! `NAME.volume` in a shared directory. Over that socket, it sends the FUSE connection and the
+//! state of the previous mount process. The sidecar starts a mount process for each volume and
+//! restarts it if it dies. On shutdown, the mount processes flush written data to the origin before
+//! they exit.
 
-use super::line::{Line, Message};
-use super::spawn::{Spawned, clear_orphans_away, show, spawn};
-use super::{Deaths, LINE_FD, LINE_NUMBER, block, said};
+use super::channel::{Channel, Message};
+use super::spawn::{Spawned, describe_exit, spawn, start_orphan_reaper};
+use super::{CHANNEL_FD, CHANNEL_FD_VAR, RestartBackoff, block, error_from_exit};
 use crate::control;
 use crate::options::{escaped, split};
 use crate::program;
@@ -28,21 +29,23 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
-/// Ending of the sockets of volumes.
+/// The file extension of the volumes' sockets.
 pub const VOLUME: &str = "volume";
-/// Somebody should know when nobody keeps a volume for so long.
-const SILENCE: Duration = Duration::from_secs(5);
-/// Pause between two looks for whoever keeps a volume.
+/// A warning is logged if a volume's supervisor is unreachable for this long.
+const WARN_AFTER: Duration = Duration::from_secs(5);
+/// The polling interval, for example while waiting for a supervisor.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Serves the volumes in `dir` until SIGTERM or SIGINT, and from then on until `may_end` says so.
+/// Serves the volumes in `dir`. After SIGTERM or SIGINT, it stops as soon as `may_stop` returns
+/// `true`.
 ///
 /// # Errors
-/// [`Kind::NotFound`] when there are none; that one cannot be served.
-pub fn run(dir: &Path, log: &LogArgs, may_end: impl Fn() -> bool) -> Result<()> {
+/// Returns [`Kind::NotFound`] if `dir` has no volumes. Also fails if a volume cannot be served or
+/// flushed.
+pub fn run(dir: &Path, log: &LogArgs, may_stop: impl Fn() -> bool) -> Result<()> {
     let volumes = volumes(dir)?;
     let end = block(&[Signal::SIGTERM, Signal::SIGINT])?;
-    clear_orphans_away()?;
+    start_orphan_reaper()?;
     efc_common::cli::raise_descriptor_limit()?;
     let sidecar = Arc::new(Sidecar { level: log.log_level.clone(), children: Mutex::new(Some(BTreeMap::new())) });
     let serve = |volume: PathBuf| {
@@ -50,9 +53,9 @@ pub fn run(dir: &Path, log: &LogArgs, may_end: impl Fn() -> bool) -> Result<()> 
         std::thread::Builder::new().name("efc-volume".into()).spawn(move || {
             let served = sidecar.keep_serving(&volume);
             if let Err(e) = &served
-                && !sidecar.ends()
+                && !sidecar.is_stopping()
             {
-                // The container is started again, and its log is where people look.
+                // Exit so that the container restarts, and print the error to its log.
                 eprintln!("efc: volume {}: {e}", name_of(&volume));
                 std::process::exit(e.kind().exit_code().into());
             }
@@ -61,22 +64,23 @@ pub fn run(dir: &Path, log: &LogArgs, may_end: impl Fn() -> bool) -> Result<()> 
     };
     let threads = volumes.into_iter().map(serve).collect::<std::io::Result<Vec<_>>>()?;
     let signal = end.wait().map_err(std::io::Error::from)?;
-    info!(?signal, "told to end");
-    while !may_end() {
+    info!(?signal, "received a stop signal");
+    while !may_stop() {
         std::thread::sleep(PAUSE);
     }
-    info!("what was written is brought to the source");
-    sidecar.end();
+    info!("flushing written data to the origin");
+    sidecar.stop();
     let failed = || Error::new(Kind::Io, "a thread of the sidecar failed");
     let served: Vec<Result<()>> =
         threads.into_iter().map(|thread| thread.join().unwrap_or_else(|_| Err(failed()))).collect();
     served.into_iter().collect()
 }
 
-/// Are all volumes in `dir` served? For the startup probe of the sidecar.
+/// Checks that all volumes in `dir` are served. This is the sidecar's startup probe.
 ///
 /// # Errors
-/// [`Kind::NotFound`] when there are no volumes; [`Kind::Unavailable`] when one is not served yet.
+/// Returns [`Kind::NotFound`] if there are no volumes, or [`Kind::Unavailable`] if one is not
+/// served yet.
 pub fn check(dir: &Path) -> Result<()> {
     let (volumes, served) = (volumes(dir)?.len(), control::mounts().into_iter().flatten().count());
     if served < volumes {
@@ -85,14 +89,14 @@ pub fn check(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The sockets of the volumes in `dir`.
+/// Lists the volume sockets in `dir`.
 fn volumes(dir: &Path) -> Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(dir).map_err(Error::from).context(format!("{} cannot be read", dir.display()))?;
     let paths = entries.map(|e| Ok(e?.path())).collect::<std::io::Result<Vec<_>>>()?;
     let volumes: Vec<_> = paths.into_iter().filter(|p| p.extension().is_some_and(|e| e == VOLUME)).collect();
     if volumes.is_empty() {
         let text = format!(
-            "no volume of this pod waits in {} for a sidecar: a volume of csi.efc.io needs the attribute sidecar: \"true\", and the pod an emptyDir called efc-sidecar, mounted there",
+            "no volume of this pod waits in {} for a sidecar: a volume of csi.efc.io needs the attribute sidecar: \"true\", and the pod needs an emptyDir called efc-sidecar mounted there",
             dir.display()
         );
         return Err(Error::new(Kind::NotFound, text));
@@ -104,22 +108,22 @@ fn name_of(volume: &Path) -> String {
     volume.file_stem().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Who keeps a volume, as a mount process sees it.
-pub(super) struct Volume {
+/// The socket of a volume's supervisor. A mount process watches it to detect a new supervisor.
+pub(super) struct VolumeSocket {
     socket: PathBuf,
     stamp: Option<(u64, i64, i64)>,
 }
 
-impl Volume {
-    /// That of a mount process with this mountpoint.
-    pub(super) fn new(mountpoint: &Path) -> Volume {
+impl VolumeSocket {
+    /// Records the identity of the current socket of the volume at `mountpoint`.
+    pub(super) fn new(mountpoint: &Path) -> VolumeSocket {
         let mut socket = mountpoint.as_os_str().to_os_string();
         socket.push(format!(".{VOLUME}"));
         let socket = PathBuf::from(socket);
-        Volume { stamp: stamp(&socket), socket }
+        VolumeSocket { stamp: stamp(&socket), socket }
     }
 
-    /// Waits until somebody else has begun to listen.
+    /// Waits until a new supervisor has replaced the socket.
     pub(super) fn wait_for_another(&self) {
         while stamp(&self.socket).is_none_or(|now| Some(now) == self.stamp) {
             std::thread::sleep(PAUSE);
@@ -127,125 +131,129 @@ impl Volume {
     }
 }
 
-/// What tells a socket from the one before.
+/// Returns the inode number and ctime, which distinguish a socket from an earlier one at the same
+/// path.
 pub(super) fn stamp(socket: &Path) -> Option<(u64, i64, i64)> {
     std::fs::symlink_metadata(socket).ok().map(|m| (m.ino(), m.ctime(), m.ctime_nsec()))
 }
 
 struct Sidecar {
-    /// What the mount processes log.
+    /// The log level of the mount processes.
     level: String,
-    /// The mount processes that run, by number (pidfd). `None` when no more are to start.
+    /// The pidfds of the running mount processes, keyed by pid. It is `None` once shutdown has
+    /// begun.
     children: Mutex<Option<BTreeMap<u32, OwnedFd>>>,
 }
 
 impl Sidecar {
-    /// Tells all mount processes to end.
-    fn end(&self) {
+    /// Sends SIGTERM to all mount processes and prevents new ones from starting.
+    fn stop(&self) {
         for child in self.children.lock().take().unwrap_or_default().values() {
-            // One that has ended needs no signal.
+            // The process may have exited already.
             let _ = pidfd_send_signal(child, rustix::process::Signal::TERM);
         }
     }
 
-    fn ends(&self) -> bool {
+    fn is_stopping(&self) -> bool {
         self.children.lock().is_none()
     }
 
-    /// Has a volume served until the sidecar ends.
+    /// Runs and restarts the mount process of a volume until the sidecar stops.
     fn keep_serving(&self, volume: &Path) -> Result<()> {
-        let mut deaths = Deaths::default();
-        while let Some(line) = self.reach(volume)? {
+        let mut backoff = RestartBackoff::default();
+        while let Some(channel) = self.connect_to_supervisor(volume)? {
             let begun = Instant::now();
-            // Whoever keeps the volume may be replaced at this moment.
-            let mut first = line.receive()?;
+            // If the supervisor is being replaced right now, no `Serve` arrives and the loop
+            // reconnects.
+            let mut first = channel.receive()?;
             let certificate = first.take_if(|(message, _)| *message == Message::Certificate).and_then(|(_, file)| file);
             if certificate.is_some() {
-                first = line.receive()?;
+                first = channel.receive()?;
             }
             let Some((Message::Serve { source, options }, key)) = first else { continue };
             let files = [("passwd_file", key), ("pki", certificate)];
-            let Some(child) = self.start(volume, &source, options, line, files)? else { return Ok(()) };
+            let Some(child) = self.start(volume, &source, options, channel, files)? else { return Ok(()) };
             let status = child.wait()?;
             if let Some(children) = &mut *self.children.lock() {
                 children.remove(&child.pid);
             }
             match status {
-                WaitStatus::Exited(_, 0) if self.ends() => return Ok(()),
-                _ if self.ends() => {
-                    let text = format!("volume {}: not everything is at the source", name_of(volume));
+                WaitStatus::Exited(_, 0) if self.is_stopping() => return Ok(()),
+                _ if self.is_stopping() => {
+                    let text = format!("volume {}: some written data was not flushed to the origin", name_of(volume));
                     return Err(Error::new(Kind::Io, text));
                 }
                 WaitStatus::Exited(_, 0) => info!(volume = name_of(volume), "unmounted"),
                 _ => warn!(
                     volume = name_of(volume),
-                    status = show(&status),
-                    "the mount process is gone; another takes over"
+                    status = describe_exit(&status),
+                    "the mount process is gone; starting a successor"
                 ),
             }
-            if !deaths.another(begun.elapsed()) {
+            if !backoff.wait_before_restart(begun.elapsed()) {
                 let code = if let WaitStatus::Exited(_, code) = status { code as u8 } else { 1 };
-                return Err(said(
+                return Err(error_from_exit(
                     code,
-                    Some("its mount process ends at once, each time; the lines above say why".into()),
+                    Some("its mount process keeps exiting immediately; see the messages above".into()),
                 ));
             }
         }
         Ok(())
     }
 
-    /// Connects to whoever keeps the volume. `None` when the sidecar ends before.
-    fn reach(&self, volume: &Path) -> Result<Option<Line>> {
+    /// Connects to the volume's supervisor, retrying as needed. Returns `None` if the sidecar stops
+    /// first.
+    fn connect_to_supervisor(&self, volume: &Path) -> Result<Option<Channel>> {
         let address = UnixAddr::new(volume).map_err(std::io::Error::from)?;
-        let (begun, mut told) = (Instant::now(), false);
-        while !self.ends() {
-            if !told && begun.elapsed() > SILENCE {
-                told = true;
-                warn!(volume = name_of(volume), "nobody on the node keeps this volume; waiting");
+        let (begun, mut warned) = (Instant::now(), false);
+        while !self.is_stopping() {
+            if !warned && begun.elapsed() > WARN_AFTER {
+                warned = true;
+                warn!(volume = name_of(volume), "this volume has no supervisor on the node; waiting");
             }
             let fd = socket(AddressFamily::Unix, SockType::SeqPacket, SockFlag::SOCK_CLOEXEC, None);
             let fd = fd.map_err(std::io::Error::from)?;
             if connect(fd.as_raw_fd(), &address).is_ok() {
-                return Ok(Some(Line::new(fd)));
+                return Ok(Some(Channel::new(fd)));
             }
             std::thread::sleep(PAUSE);
         }
         Ok(None)
     }
 
-    /// Starts the mount process of a volume, with the options `given` that name open files. `None`
-    /// when the sidecar ends.
+    /// Starts the mount process of a volume. Each entry of `given` passes an open file as the value
+    /// of a mount option. Returns `None` if the sidecar is stopping.
     fn start(
         &self,
         volume: &Path,
         source: &str,
         mut options: Vec<String>,
-        line: Line,
+        channel: Channel,
         given: [(&str, Option<OwnedFd>); 2],
     ) -> Result<Option<Spawned>> {
-        let place = volume.with_extension("");
+        let mountpoint = volume.with_extension("");
         let is_set: Vec<String> = split(&options).into_iter().map(|(name, _)| name).collect();
-        // All that a sidecar may write to is the directory that it shares with the volumes.
+        // The shared directory is the only one that a sidecar can write to.
         for (name, others) in [("staging", &[][..]), ("data_dir", &["master"])] {
             if !is_set.iter().any(|n| n == name || others.contains(&n.as_str())) {
-                options.push(format!("{name}={}.{name}", escaped(&place.to_string_lossy())));
+                options.push(format!("{name}={}.{name}", escaped(&mountpoint.to_string_lossy())));
             }
         }
-        let mut files = vec![line.socket()];
+        let mut files = vec![channel.socket()];
         for (option, file) in &given {
             if let Some(file) = file {
-                options.push(format!("{option}=/proc/self/fd/{}", LINE_NUMBER + files.len() as i32));
+                options.push(format!("{option}=/proc/self/fd/{}", CHANNEL_FD + files.len() as i32));
                 files.push(file);
             }
         }
         let mut args: Vec<OsString> = ["efc", "mount", source].map(Into::into).into();
-        args.extend([place.into(), "--log-level".into(), self.level.clone().into()]);
+        args.extend([mountpoint.into(), "--log-level".into(), self.level.clone().into()]);
         args.extend(options.into_iter().flat_map(|o| ["-o".into(), o.into()]));
-        let env = std::env::vars_os().chain([(LINE_FD.into(), LINE_NUMBER.to_string().into())]);
+        let env = std::env::vars_os().chain([(CHANNEL_FD_VAR.into(), CHANNEL_FD.to_string().into())]);
         let mut children = self.children.lock();
         let Some(running) = &mut *children else { return Ok(None) };
-        let child = spawn(&program::to_start(), args, env, &files, LINE_NUMBER, None, false)?;
-        running.insert(child.pid, child.ended.try_clone()?);
+        let child = spawn(&program::to_start(), args, env, &files, CHANNEL_FD, None, false)?;
+        running.insert(child.pid, child.pidfd.try_clone()?);
         Ok(Some(child))
     }
 }

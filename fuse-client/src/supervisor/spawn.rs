@@ -1,7 +1,8 @@
-//! Starting another process without a copy of this one.
+//! Starts and reaps child processes without using fork(2).
 //!
-//! fork(2) shares all pages of a process with its child until they are written again, also those into which requests are read; what comes of that for one that is killed in that moment is said
-//! in [`crate::kernel::buffers`]. posix_spawn(3) shares nothing.
+//! fork(2) makes all pages copy-on-write, including the buffers into which FUSE requests are read.
+//! If the process is then killed during a read, that request fails instead of being resent (see
+//! [`crate::kernel::buffers`]). posix_spawn(3) leaves the pages alone.
 
 use efc_common::{Error, Kind, Result};
 use nix::spawn::{PosixSpawnAttr, PosixSpawnFileActions, PosixSpawnFlags, posix_spawn};
@@ -17,16 +18,16 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// What this process has started and not cleared away yet.
+/// The pids of the children that [`spawn`] started and that have not been reaped yet.
 static STARTED: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
-/// How often orphans are looked for.
+/// The interval between checks for orphans to reap.
 const ORPHANS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A process that was started by this one.
+/// A child process.
 pub(super) struct Spawned {
     pub(super) pid: u32,
-    /// Readable when it has ended (pidfd).
-    pub(super) ended: OwnedFd,
+    /// A pidfd that becomes readable when the child exits.
+    pub(super) pidfd: OwnedFd,
 }
 
 fn system(e: nix::errno::Errno) -> Error {
@@ -34,11 +35,14 @@ fn system(e: nix::errno::Errno) -> Error {
 }
 
 fn text(text: OsString) -> Result<CString> {
-    CString::new(text.into_vec()).map_err(|e| Error::new(Kind::Invalid, "an argument has a zero byte").caused_by(e))
+    CString::new(text.into_vec()).map_err(|e| Error::new(Kind::Invalid, "an argument contains a NUL byte").caused_by(e))
 }
 
-/// Starts `program` with `args`, of which the first is its name, and exactly `env`; with nothing to read, no signal blocked, and `files` from number `first` on.
-/// It writes to `output`, or to where this process does.
+/// Starts `program` with `args` (including `argv[0]`) and exactly the environment `env`.
+///
+/// The child gets `files` as consecutive descriptors starting at `first`. Its stdin is /dev/null,
+/// and no signals are blocked. Its stdout and stderr go to `output`, or are inherited. With
+/// `own_group`, it runs in a new process group.
 pub(super) fn spawn(
     program: &Path,
     args: impl IntoIterator<Item = OsString>,
@@ -48,7 +52,7 @@ pub(super) fn spawn(
     output: Option<&File>,
     own_group: bool,
 ) -> Result<Spawned> {
-    // Out of the way of where they are to be.
+    // Move the descriptors above the target range, so that dup2 does not overwrite any of them.
     let above = first + files.len() as RawFd;
     let move_up = |fd: &OwnedFd| rustix::io::fcntl_dupfd_cloexec(fd, above).map_err(|e| std::io::Error::from(e).into());
     let moved = files.iter().map(|fd| move_up(fd)).collect::<Result<Vec<OwnedFd>>>()?;
@@ -76,36 +80,37 @@ pub(super) fn spawn(
         text(name)
     });
     let env = env.collect::<Result<Vec<_>>>()?;
-    // Whoever clears away orphans must know it before it can end.
+    // Hold the lock while spawning, so that the reaper cannot mistake the child for an orphan.
     let mut started = STARTED.lock();
     let pid = posix_spawn(program, &actions, &attributes, &args, &env)
         .map_err(|e| system(e).with("program", program.display()))?;
     started.insert(pid.as_raw() as u32);
     drop(started);
-    let process = Pid::from_raw(pid.as_raw()).ok_or_else(|| Error::new(Kind::Invalid, "impossible process"))?;
+    let process = Pid::from_raw(pid.as_raw()).ok_or_else(|| Error::new(Kind::Invalid, "invalid pid"))?;
     let ended = pidfd_open(process, PidfdFlags::empty()).map_err(std::io::Error::from)?;
-    Ok(Spawned { pid: pid.as_raw() as u32, ended })
+    Ok(Spawned { pid: pid.as_raw() as u32, pidfd: ended })
 }
 
 impl Spawned {
-    /// Waits for its end.
+    /// Waits for the child to exit and reaps it.
     pub(super) fn wait(&self) -> Result<WaitStatus> {
-        let status = waitid(Id::PIDFd(self.ended.as_fd()), WaitPidFlag::WEXITED).map_err(system);
+        let status = waitid(Id::PIDFd(self.pidfd.as_fd()), WaitPidFlag::WEXITED).map_err(system);
         STARTED.lock().remove(&self.pid);
         status
     }
 }
 
-/// Clears away processes that this one has not started, for as long as it lives. The first process of a
-/// container, and a subreaper, gets those whose parents have ended.
+/// Spawns a thread that reaps orphans for the lifetime of this process. A subreaper or a
+/// container's pid 1 inherits the processes whose parents have exited.
 ///
 /// # Errors
-/// When no thread can be had.
-pub(super) fn clear_orphans_away() -> Result<()> {
-    let look = || {
+/// Fails if the thread cannot be spawned.
+pub(super) fn start_orphan_reaper() -> Result<()> {
+    let reap = || {
         loop {
             std::thread::sleep(ORPHANS_INTERVAL);
-            // The kernel names the same one until it is cleared away: one of ours is somebody else's to wait for.
+            // Stop at a child from `spawn`. Its owner reaps it, and `waitid` keeps returning it
+            // until then.
             while let Ok(Some(pid)) =
                 waitid(Id::All, WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT).map(|s| s.pid())
                 && !STARTED.lock().contains(&(pid.as_raw() as u32))
@@ -113,12 +118,12 @@ pub(super) fn clear_orphans_away() -> Result<()> {
             {}
         }
     };
-    std::thread::Builder::new().name("efc-orphans".into()).spawn(look)?;
+    std::thread::Builder::new().name("efc-orphans".into()).spawn(reap)?;
     Ok(())
 }
 
-/// How a process ended, for people.
-pub(super) fn show(status: &WaitStatus) -> String {
+/// Formats an exit status for logs and error messages.
+pub(super) fn describe_exit(status: &WaitStatus) -> String {
     match status {
         WaitStatus::Exited(_, code) => format!("exit status: {code}"),
         WaitStatus::Signaled(_, signal, _) => format!("signal: {} ({signal})", *signal as i32),
@@ -132,7 +137,7 @@ mod tests {
     use std::io::{Read, Write};
 
     #[test]
-    fn files_are_where_they_are_to_be() {
+    fn the_child_gets_its_files_at_the_requested_descriptors() {
         let (read, write) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).expect("pipe");
         let dir = tempfile::tempdir().expect("dir");
         let path = dir.path().join("f");
@@ -143,10 +148,10 @@ mod tests {
         let child = spawn(Path::new("/bin/sh"), args, [("A".into(), "b".into())], &[&write, &file], 7, None, true)
             .expect("spawn");
         drop(write);
-        let mut said = String::new();
-        File::from(read).read_to_string(&mut said).expect("read");
-        assert_eq!(said, "kept b\n");
-        assert_eq!(show(&child.wait().expect("wait")), "exit status: 3");
+        let mut output = String::new();
+        File::from(read).read_to_string(&mut output).expect("read");
+        assert_eq!(output, "kept b\n");
+        assert_eq!(describe_exit(&child.wait().expect("wait")), "exit status: 3");
         assert!(spawn(Path::new("/no/such"), args_of("x"), [], &[], 3, None, false).is_err());
         assert!(
             spawn(Path::new("/bin/sh"), args_of("a\0b"), [], &[], 3, None, false).is_err_and(|e| e.is(Kind::Invalid))

@@ -1,58 +1,62 @@
-//! Does a mount answer? A thread asks it for its statistics every second, which the mount process has at hand ([`crate::read::source::DataSource::statfs`]); a file system that hangs lets it
-//! wait. It waits as long as it must: whoever takes the mount over answers it.
+//! The watchdog with which a supervisor detects that its mount hangs.
+//!
+//! A thread calls statfs on the mount every second. The mount process answers from memory (see
+//! [`crate::read::source::DataSource::statfs`]), so a slow reply means that it hangs. The probe
+//! needs no timeout, because the process that takes the mount over answers it.
 
-use crate::kernel::own_no_files;
+use crate::kernel::drop_thread_fds;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// Pause between two questions.
+/// The delay between two probes.
 const PAUSE: Duration = Duration::from_secs(1);
 
-pub(super) struct Watch {
+pub(super) struct Watchdog {
     base: Instant,
-    /// When the question was asked that is not answered yet, milliseconds after `base`; 0: none.
-    asked: Arc<AtomicU64>,
+    /// The start of the pending probe in milliseconds after `base`, or 0 if no probe is pending.
+    probe_start: Arc<AtomicU64>,
 }
 
-impl Watch {
-    /// Begins to ask. The thread lives as long as the process.
-    pub(super) fn start(mountpoint: &Path) -> Watch {
-        let watch = Watch { base: Instant::now(), asked: Arc::default() };
-        let (base, asked, path): (_, _, PathBuf) = (watch.base, watch.asked.clone(), mountpoint.into());
-        let ask = move || {
-            // A question that nobody answers keeps this thread in the kernel, also when the process has been killed. It may not keep the process's files open by that: the connection
-            // ends with the last who has it.
-            if let Err(e) = own_no_files() {
-                tracing::warn!(error = %e, "if supervisor and mount process are killed, the mount may hang instead of ending");
+impl Watchdog {
+    /// Starts probing. The thread runs until the process exits.
+    pub(super) fn start(mountpoint: &Path) -> Watchdog {
+        let watch = Watchdog { base: Instant::now(), probe_start: Arc::default() };
+        let (base, probe_start, path): (_, _, PathBuf) = (watch.base, watch.probe_start.clone(), mountpoint.into());
+        let probe = move || {
+            // An unanswered probe blocks this thread in the kernel even after the process is
+            // killed. The thread must not hold any descriptors then, or the FUSE connection would
+            // never close.
+            if let Err(e) = drop_thread_fds() {
+                tracing::warn!(error = %e, "cannot isolate the watchdog thread; the mount may hang if both of its processes are killed");
             }
             loop {
-                asked.store(millis(base), SeqCst);
-                // Any answer is one: also that the mount is gone.
+                probe_start.store(millis(base), SeqCst);
+                // Any reply shows that the mount does not hang, even an error.
                 let _ = rustix::fs::statvfs(&path);
-                asked.store(0, SeqCst);
+                probe_start.store(0, SeqCst);
                 std::thread::sleep(PAUSE);
             }
         };
-        if let Err(e) = std::thread::Builder::new().name("efc-watch".into()).spawn(ask) {
-            tracing::error!(error = %e, "nobody notices when this mount hangs");
+        if let Err(e) = std::thread::Builder::new().name("efc-watch".into()).spawn(probe) {
+            tracing::error!(error = %e, "cannot start the watchdog; hangs of this mount will go undetected");
         }
         watch
     }
 
-    /// How long an answer has been owed.
-    pub(super) fn waits(&self) -> Duration {
-        match self.asked.load(SeqCst) {
+    /// Returns how long the current probe has been pending.
+    pub(super) fn pending_for(&self) -> Duration {
+        match self.probe_start.load(SeqCst) {
             0 => Duration::ZERO,
-            asked => Duration::from_millis(millis(self.base).saturating_sub(asked)),
+            start => Duration::from_millis(millis(self.base).saturating_sub(start)),
         }
     }
 
-    /// The question waits for another process from now on.
-    pub(super) fn begin_anew(&self) {
-        // Answered this moment: then there is none.
-        let _ = self.asked.fetch_update(SeqCst, SeqCst, |asked| (asked > 0).then(|| millis(self.base)));
+    /// Restarts the timer of the pending probe, which now waits for a new mount process.
+    pub(super) fn reset(&self) {
+        // The update does nothing if the probe has just been answered.
+        let _ = self.probe_start.fetch_update(SeqCst, SeqCst, |start| (start > 0).then(|| millis(self.base)));
     }
 }
 
@@ -60,7 +64,8 @@ fn millis(base: Instant) -> u64 {
     base.elapsed().as_millis() as u64 + 1
 }
 
-/// Saves what the threads of a process wait for in the kernel, and says where that is.
+/// Saves the kernel stacks of a process to `path`, and returns a description of the result for the
+/// log.
 pub(super) fn save_stacks(pid: u32, path: &Path) -> String {
     match std::fs::write(path, stacks(pid)) {
         Ok(()) => format!("its stacks are in {}", path.display()),
@@ -68,11 +73,11 @@ pub(super) fn save_stacks(pid: u32, path: &Path) -> String {
     }
 }
 
-/// What the threads of a process wait for in the kernel.
+/// Returns the state and kernel stack of each thread of a process.
 fn stacks(pid: u32) -> String {
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let threads = tasks.map(|task| {
-        // A thread that ends meanwhile has nothing to show.
+        // A thread may exit in the meantime, so read errors are ignored.
         let read = |name: &str| std::fs::read_to_string(task.path().join(name)).unwrap_or_default();
         let (stack, status) = (read("stack"), read("status"));
         let state = status.lines().find_map(|l| l.strip_prefix("State:")).unwrap_or("").trim();
@@ -82,11 +87,13 @@ fn stacks(pid: u32) -> String {
     format!("process {pid}, its threads in the kernel:\n{}", threads.collect::<Vec<_>>().join("\n"))
 }
 
-/// Is a process over but for threads that are still in the kernel? They never come back from there to do anything: one that tells the kernel to drop a page may wait for the reader of that page,
-/// whom only a successor can answer.
+/// Returns whether a process is dead except for threads that are stuck in the kernel.
+///
+/// Such threads never run user code again, and waiting for them could deadlock. For example, a
+/// thread that invalidates a page may wait for a read that only the next mount process can answer.
 pub(super) fn is_dying(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The name may contain anything; what follows its last parenthesis is the state.
+    // The command name may contain any character, so the state follows the last parenthesis.
     stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with('Z'))
 }
 
@@ -95,20 +102,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_answers_is_not_waited_for() {
-        let watch = Watch::start(Path::new("/"));
+    fn a_responsive_file_system_does_not_count_as_hung() {
+        let watch = Watchdog::start(Path::new("/"));
         std::thread::sleep(Duration::from_millis(200));
-        assert!(watch.waits() < Duration::from_millis(150), "{:?}", watch.waits());
+        assert!(watch.pending_for() < Duration::from_millis(150), "{:?}", watch.pending_for());
     }
 
     #[test]
     fn stacks_are_saved() {
-        let _watch = Watch::start(Path::new("/"));
+        let _watch = Watchdog::start(Path::new("/"));
         std::thread::sleep(Duration::from_millis(200));
         let dir = tempfile::tempdir().expect("dir");
         let path = dir.path().join("hang");
-        let said = save_stacks(std::process::id(), &path);
-        assert_eq!(said, format!("its stacks are in {}", path.display()));
+        let message = save_stacks(std::process::id(), &path);
+        assert_eq!(message, format!("its stacks are in {}", path.display()));
         let text = std::fs::read_to_string(&path).expect("saved");
         let lines: Vec<&str> = text.lines().skip_while(|l| !l.starts_with("efc-watch ")).collect();
         assert!(lines.len() > 1 && lines[1].starts_with("[<0>] "), "{text}");

@@ -1,7 +1,7 @@
-//! What the reads of one source did lately: counters by thread, the latest fetches, and the reads
-//! that were slowest or missed the cache.
+//! Records the recent reads of one source for the dashboard and `efc why`. This includes per-thread
+//! counters, the latest fetches, and samples of slow reads and cache misses.
 //!
-//! The read path writes here, so each call takes one short lock and all memory is bounded.
+//! This code runs on the read path, so it holds its lock only briefly and uses bounded memory.
 
 use crate::namespace::Inode;
 use efc_common::Kind;
@@ -17,82 +17,83 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// Fetches and slow reads older than this say nothing about the present.
+/// Fetches and slow reads are forgotten after this time.
 const RECENT: Duration = Duration::from_secs(300);
 const FETCHES_MAX: usize = 256;
 const SAMPLES_MAX: usize = 32;
-/// Further threads are counted as thread 0, which belongs to no pod.
+/// The maximum number of tracked threads. Any others count as thread 0, which belongs to no pod.
 pub(super) const THREADS_MAX: usize = 4096;
 
-/// One READ request of the kernel.
+/// One READ request from the kernel.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadCall {
     /// The thread that reads, or 0 if it is in another pid namespace.
     pub thread: u32,
     /// When this process received the request.
     pub begun: Instant,
-    /// The request waited in the kernel for a takeover.
+    /// Whether the kernel resent the request after a takeover.
     pub resent: bool,
 }
 
 /// Why bytes came from the origin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Miss {
-    /// The worker had never fetched them.
+    /// The worker had never fetched the data before.
     First,
-    /// A prefetch had brought them in time, so the read did not wait for the origin.
+    /// The data was prefetched in time, so the read did not wait for the origin.
     Prefetched,
-    /// The worker had fetched them before and has not kept them.
+    /// The worker had fetched the data before, but no longer had it.
     Evicted,
-    /// The worker that owns them does not answer, or has left the ring.
+    /// The worker that owns the data is unreachable or has left the ring.
     OwnerDown(WorkerId),
-    /// No worker could serve the read, so the mount asked the origin itself.
+    /// No worker could serve the read, so the mount read directly from the origin.
     Bypassed,
     /// The read failed.
     Failed(Kind),
 }
 
-/// How one fetch went.
+/// The timing and outcome of one fetch.
 #[derive(Debug, Clone)]
 pub struct FetchTrace {
-    /// When it began.
+    /// When the fetch started.
     pub begun: Instant,
     /// The block's position on the ring.
     pub key: RingKey,
-    /// The slowest tier that delivered a part of it.
+    /// The slowest tier that delivered any of the data.
     pub tier: ReadTier,
-    /// The time until its first bytes arrived.
+    /// The time until the first bytes arrived.
     pub latency: Duration,
-    /// Where its time went.
+    /// The time spent in each stage.
     pub stages: Stages,
-    /// Why it missed the cache, if it did.
+    /// The reason for the cache miss, if there was one.
     pub miss: Option<Miss>,
 }
 
 impl FetchTrace {
-    /// The trace of a fetch that begins now.
+    /// Starts the trace of a new fetch.
     pub fn new(key: RingKey) -> FetchTrace {
         let (tier, latency, stages, miss) = Default::default();
         FetchTrace { begun: Instant::now(), key, tier, latency, stages, miss }
     }
 }
 
-/// A read that is remembered.
+/// A read that was sampled because it was slow or missed the cache.
 #[derive(Debug, Clone)]
 pub(super) struct RememberedRead {
     pub(super) call: ReadCall,
     pub(super) fetch: Option<FetchTrace>,
-    /// Its stages and its reason for a miss are filled in when somebody asks.
+    /// The stages and the miss reason are only filled in when the sample is shown.
     pub(super) sample: ReadSample,
 }
 
-/// What one thread did since the counters were last taken.
+/// The counters of one thread since the last call to `take_threads`.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct ThreadUsage {
     pub(super) usage: Usage,
-    /// Bytes that went to the kernel for it.
+    /// The bytes returned to the kernel for this thread.
     pub(super) served_bytes: u64,
-    /// The kernel sends several reads of a thread at once, and their common wait counts once.
+    /// The end of the last counted wait. The kernel sends a thread's reads concurrently, and
+    /// overlapping waits must only count once.
     waited_until: Option<Instant>,
 }
 
@@ -100,11 +101,11 @@ pub(super) struct ThreadUsage {
 struct Recent {
     threads: HashMap<u32, ThreadUsage>,
     fetches: VecDeque<FetchTrace>,
-    /// Fetches under way.
+    /// The number of fetches in flight.
     running: usize,
     /// When a fetch last ended, or when the first of the running ones began.
     progress: Option<Instant>,
-    /// Slowest first.
+    /// The slowest reads, in descending order of duration.
     slowest: Vec<RememberedRead>,
     misses: VecDeque<RememberedRead>,
 }
@@ -167,7 +168,7 @@ impl Activity {
         recent.progress = (recent.running > 0).then(Instant::now);
     }
 
-    /// For how long fetches have been running without any of them ending.
+    /// Returns how long fetches have been in flight without any of them finishing.
     pub(super) fn stalled_for(&self) -> Duration {
         self.recent.lock().progress.map_or(Duration::ZERO, |at| at.elapsed())
     }
@@ -212,8 +213,8 @@ impl Activity {
         let read = RememberedRead { call, fetch, sample };
         let mut recent = self.recent.lock();
         if is_slow {
-            let place = recent.slowest.partition_point(|r| r.sample.total_us >= total_us);
-            recent.slowest.insert(place, read.clone());
+            let index = recent.slowest.partition_point(|r| r.sample.total_us >= total_us);
+            recent.slowest.insert(index, read.clone());
             recent.slowest.truncate(SAMPLES_MAX);
         }
         if is_miss {
@@ -222,7 +223,7 @@ impl Activity {
         }
     }
 
-    /// Takes the counters of all threads, and forgets what is no longer recent.
+    /// Returns and resets the counters of all threads, and expires old fetches and slow reads.
     pub(super) fn take_threads(&self) -> Vec<(u32, ThreadUsage)> {
         let mut recent = self.recent.lock();
         recent.fetches.retain(|f| f.begun.elapsed() < RECENT);
@@ -234,12 +235,12 @@ impl Activity {
         recent.threads.iter_mut().map(|(id, thread)| (*id, take(thread))).collect()
     }
 
-    /// The latest fetches, newest first.
+    /// Returns the latest fetches, newest first.
     pub(super) fn fetches(&self) -> Vec<FetchTrace> {
         self.recent.lock().fetches.iter().cloned().collect()
     }
 
-    /// The slowest reads and the latest misses.
+    /// Returns the slowest reads and the latest misses.
     pub(super) fn samples(&self) -> [Vec<RememberedRead>; 2] {
         let recent = self.recent.lock();
         [recent.slowest.clone(), recent.misses.iter().cloned().collect()]

@@ -1,7 +1,7 @@
-//! Names the reason why a source is slow, from its latest fetches. It does no I/O.
+//! Determines from a source's latest fetches why its reads are slow. This module does no I/O.
 //!
-//! A slow origin, a small cache and a dead worker all look alike from outside: reads wait for the
-//! origin. They differ in why each fetch missed, so the rules count those reasons.
+//! A slow origin, a small cache and a dead worker have the same symptom: reads wait for the origin.
+//! They differ in why each fetch missed the cache, so the rules count those reasons.
 
 use super::activity::{FetchTrace, Miss};
 use efc_client::ring::member_of;
@@ -13,22 +13,22 @@ use efc_proto::telemetry::{DepartedWorker, Diagnosis, Stages};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// Fewer fetches than this prove nothing.
+/// The minimum number of fetches that counts as evidence.
 const EVIDENCE_MIN: usize = 4;
-/// Object stores usually answer within 5 to 30 ms.
+/// The latency at which an origin counts as slow. Object stores usually reply in 5 to 30 ms.
 const SLOW: Duration = Duration::from_millis(50);
-/// A silent worker is given up sooner than this, so only the origin can hold reads up so long.
+/// Requests to a worker time out sooner than this, so a longer stall must be caused by the origin.
 const STALLED: Duration = Duration::from_secs(10);
 
-/// The ring as it would be if no worker had left it lately.
+/// The ring as it would be if no worker had left recently.
 pub(super) struct FormerRing {
     ring: Ring,
     departed: Vec<(WorkerId, Option<Instant>)>,
 }
 
 impl FormerRing {
-    /// `departed` is what the masters said at `heard`.
-    pub(super) fn new(current: &Ring, departed: &[DepartedWorker], heard: Instant) -> FormerRing {
+    /// Adds the `departed` workers back to the ring. Their list arrived at `received_at`.
+    pub(super) fn new(current: &Ring, departed: &[DepartedWorker], received_at: Instant) -> FormerRing {
         let is_back = |w: &DepartedWorker| current.members().iter().any(|m| m.id.0 == w.id);
         let away = || departed.iter().filter(|w| !is_back(w));
         let info = |w: &DepartedWorker| WorkerInfo {
@@ -37,11 +37,13 @@ impl FormerRing {
             ..Default::default()
         };
         let members = current.members().iter().cloned().chain(away().map(|w| member_of(&info(w))));
-        let departed = away().map(|w| (WorkerId(w.id.clone()), heard.checked_sub(Duration::from_millis(w.ago_ms))));
+        let departed =
+            away().map(|w| (WorkerId(w.id.clone()), received_at.checked_sub(Duration::from_millis(w.ago_ms))));
         FormerRing { ring: Ring::new(current.epoch(), members.collect()), departed: departed.collect() }
     }
 
-    /// Why a fetch missed. The heir of a departed worker takes its blocks for new ones.
+    /// Returns why a fetch missed. A worker that inherits blocks from a departed worker reports
+    /// them as first reads, so those misses are attributed to the departed worker instead.
     pub(super) fn reason(&self, fetch: &FetchTrace) -> Option<Miss> {
         let lost_with = || {
             let owner = &self.ring.owners(fetch.key, 1).pop()?.id;
@@ -55,7 +57,7 @@ impl FormerRing {
     }
 }
 
-/// A reason for a miss, for people.
+/// Returns a human-readable description of a miss.
 pub(super) fn describe(miss: Miss) -> String {
     match miss {
         Miss::First => "first read".into(),
@@ -67,7 +69,8 @@ pub(super) fn describe(miss: Miss) -> String {
     }
 }
 
-/// The main reason why these fetches were slow, or `None` if they were not. The newest comes first.
+/// Returns the main reason why reads are slow, or `None` if they are not. `fetches` must be ordered
+/// newest first.
 pub(super) fn diagnose(
     dataset: &str,
     fetches: &[FetchTrace],
@@ -90,7 +93,7 @@ pub(super) fn diagnose(
     Some(Diagnosis { dataset: dataset.into(), cause: cause.into(), text, cure: cure.into() })
 }
 
-/// A cause, the sentence that states it, and its cure.
+/// The id of a cause, its description, and the recommended fix.
 type Finding = (&'static str, String, &'static str);
 
 fn failing(fetches: &[FetchTrace], stalled_for: Duration) -> Option<Finding> {
@@ -105,8 +108,8 @@ fn failing(fetches: &[FetchTrace], stalled_for: Duration) -> Option<Finding> {
     })
 }
 
-/// A reader of new data also meets the blocks of a dead worker, but only at that worker's share of
-/// the ring. The worker is to blame if nearly all misses since its death are on its blocks.
+/// Blames a dead worker if nearly all misses since its failure were on its blocks. Reads of new
+/// data also miss on those blocks, but only in proportion to the worker's share of the ring.
 fn worker_down(misses: &[(&FetchTrace, Miss)]) -> Option<Finding> {
     let is_down = |(_, miss): &(&FetchTrace, Miss)| matches!(miss, Miss::OwnerDown(_) | Miss::Bypassed);
     let since = &misses[..=misses.iter().rposition(is_down)?];
@@ -137,7 +140,8 @@ fn cache_too_small(misses: &[(&FetchTrace, Miss)]) -> Option<Finding> {
     let evicted = misses.iter().filter(|(_, miss)| *miss == Miss::Evicted).count();
     let percent = 100 * evicted / misses.len();
     let text = format!("The data does not fit in the cache: {percent}% of the latest misses had been fetched before.");
-    let cure = "Add workers, or give them more `--memory` or `--disk`. If they have room, check the dataset's `--ttl`.";
+    let cure =
+        "Add workers, or give them more `--memory` or `--disk`. If they have free space, check the dataset's `--ttl`.";
     (evicted >= EVIDENCE_MIN && percent >= 20).then_some(("cache-too-small", text, cure))
 }
 
@@ -165,7 +169,7 @@ fn slow_hits(fetches: &[FetchTrace]) -> Option<Finding> {
         ),
         false => (
             "slow-ring",
-            format!("The way to the workers is slow: a hit takes {shown}."),
+            format!("The connection to the workers is slow: a hit takes {shown}."),
             "Check the network, and the CPU limits of the mount and the workers.",
         ),
     })
@@ -183,7 +187,8 @@ mod tests {
     use efc_common::id::RingEpoch;
     use efc_common::ring::RingKey;
 
-    /// The cause for 100 fetches after w2 left w1 alone. `miss` learns whether w2 owned the block.
+    /// Diagnoses 100 fetches made after w2 left the ring and only w1 remains. The argument of
+    /// `miss` is whether w2 owned the block.
     fn cause(miss_ms: u64, miss: impl Fn(bool) -> Option<Miss>) -> Option<String> {
         let w1 = member_of(&WorkerInfo { id: "w1".into(), ..Default::default() });
         let w2 = DepartedWorker { id: "w2".into(), ..Default::default() };

@@ -1,12 +1,13 @@
-//! Answers `efc why` and `efc bundle`. Both work without the masters.
+//! Builds the replies to `efc why`, which explains slow reads, and `efc bundle`, which collects
+//! diagnostics. Both work even if the masters are down.
 
 use super::activity::RememberedRead;
 use super::diagnose::{FormerRing, describe, diagnose};
 use super::threads::openers;
+use crate::control_handler::ControlHandler;
 use crate::source::Source;
-use crate::tell::Teller;
 use efc_client::peers::FileRef;
-use efc_client::warm::Tree;
+use efc_client::warm::WarmTarget;
 use efc_common::node::FileKind;
 use efc_common::{Error, Kind, Result, log};
 use efc_proto::data::manage::Action;
@@ -17,14 +18,14 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// People ask when something hangs, so no single step may hold up the answer.
+/// These commands are used when something hangs, so every step has a short timeout.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 const SAMPLES_SHOWN: usize = 10;
 
-impl Teller {
+impl ControlHandler {
     fn former_ring(&self, source: &Source) -> FormerRing {
-        let (departed, heard) = &*self.telemetry.departed.lock();
-        FormerRing::new(&source.cluster.ring.current(), departed, *heard)
+        let (departed, received_at) = &*self.telemetry.departed.lock();
+        FormerRing::new(&source.cluster.ring.current(), departed, *received_at)
     }
 
     pub(super) fn diagnosis(&self, source: &Source) -> Option<Diagnosis> {
@@ -34,7 +35,7 @@ impl Teller {
 
     /// Explains the reads of a file or a directory. `path` is relative to the root of the mount.
     pub(crate) async fn explain(&self, path: &str) -> Explanation {
-        // The answer to a report says which workers have left.
+        // The masters' reply to a report updates the list of departed workers.
         self.telemetry.flush(false).await;
         let (reporter, path) = (self.telemetry.reporter.clone(), format!("/{}", path.trim_matches('/')));
         let mut why = Explanation {
@@ -43,8 +44,8 @@ impl Teller {
             path: path.clone(),
             ..Default::default()
         };
-        let pause_us = self.held.as_ref().and_then(|held| held.takeovers().1).map_or(0, |e| e.pause_ms * 1000);
-        for (at, source, _) in self.at(&path) {
+        let pause_us = self.supervisor.as_ref().and_then(|held| held.takeovers().1).map_or(0, |e| e.pause_ms * 1000);
+        for (at, source, _) in self.sources_at(&path) {
             why.diagnoses.extend(self.diagnosis(&source));
             let ring = self.former_ring(&source);
             for (shown, reads) in [&mut why.slowest, &mut why.misses].into_iter().zip(source.data.activity.samples()) {
@@ -70,7 +71,8 @@ impl Teller {
         why
     }
 
-    /// Everything that a bug report needs. It has file names, and no keys or file contents.
+    /// Collects the diagnostics for a bug report. They include file names, but no keys or file
+    /// contents.
     pub(crate) async fn bundle(&self) -> Value {
         let (stats, why) = tokio::join!(self.stats(), self.explain(""));
         json!({
@@ -79,7 +81,7 @@ impl Teller {
             "options": self.telemetry.options(),
             "stats": stats,
             "why": why,
-            "history": self.held.as_ref().map(|held| held.events()),
+            "history": self.supervisor.as_ref().map(|held| held.events()),
             "metrics": self.metrics().lines().filter(|line| line.starts_with("efc_")).collect::<Vec<_>>(),
             "log": log::tail().lines().collect::<Vec<_>>(),
         })
@@ -87,15 +89,15 @@ impl Teller {
 }
 
 /// Asks each worker how much of a file it has.
-async fn locate(tree: &Tree, why: &mut Explanation) -> Result<()> {
+async fn locate(tree: &WarmTarget, why: &mut Explanation) -> Result<()> {
     let node = tree.resolve().await?;
     if node.attr.kind != FileKind::File {
         return Ok(());
     }
     why.size = Some(node.attr.size);
-    for (worker, answer) in tree.peers.manage_each(&FileRef::from(node), Action::Stat).await {
-        let error = answer.as_ref().err().map(ToString::to_string).unwrap_or_default();
-        let has = answer.unwrap_or_default();
+    for (worker, reply) in tree.peers.manage_each(&FileRef::from(node), Action::Stat).await {
+        let error = reply.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        let has = reply.unwrap_or_default();
         if has.bytes > 0 || !error.is_empty() {
             why.placements.push(Placement {
                 worker: worker.0,
@@ -108,9 +110,11 @@ async fn locate(tree: &Tree, why: &mut Explanation) -> Result<()> {
     Ok(())
 }
 
-/// Splits the time of a read into stages. A read-ahead begins before the read that waits for it,
-/// so its stages are scaled down to the wait. FUSE requests carry no time stamp, so the time in the
-/// kernel's queue is known only for those that waited for a takeover.
+/// Splits the duration of a read into stages.
+///
+/// Read-ahead starts before the read that waits for it, so its stages are scaled down to the actual
+/// wait. FUSE requests have no timestamp, so the time in the kernel's queue is only known for
+/// requests that waited for a takeover.
 fn sample(
     RememberedRead { call, fetch, sample }: RememberedRead,
     at: &str,

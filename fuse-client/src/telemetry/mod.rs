@@ -1,8 +1,9 @@
-//! What a mount does for the dashboard (decision 0018).
+//! Reports a mount's activity to the masters for the dashboard (decision 0018).
 //!
-//! The read path records into [`activity`]. Once a second, `threads` attributes those counters to
-//! workloads with the help of [`pods`]. This module reports them and carries out orders. `diagnose`
-//! and `explain` say why reads are slow.
+//! The read path records per-thread counters in [`activity`]. Once a second, `threads` attributes
+//! them to workloads with the help of [`pods`]. This module sends the results and executes
+//! *orders*, which are commands from the dashboard. `diagnose` and `explain` determine why reads
+//! are slow.
 
 pub mod activity;
 mod diagnose;
@@ -11,15 +12,15 @@ pub mod pods;
 mod threads;
 
 use crate::cli::MountArgs;
-use crate::cluster::seen_at;
+use crate::cluster::visible_path;
+use crate::control_handler::ControlHandler;
 use crate::options::{self, MountOptions};
-use crate::supervisor::line::Event;
-use crate::tell::Teller;
+use crate::supervisor::channel::Event;
 use async_trait::async_trait;
 use efc_client::agent::{Agent, Subject};
 use efc_client::master::MasterClient;
 use efc_client::peers::host_name;
-use efc_client::warm::Tree;
+use efc_client::warm::WarmTarget;
 use efc_common::events::{self, EventKind};
 use efc_common::source::RATES;
 use efc_common::task::TaskGroup;
@@ -35,7 +36,8 @@ use std::time::{Duration, Instant};
 use threads::Attribution;
 use tokio::task::spawn_blocking;
 
-/// A thread's pod can be found only while the thread lives, so this happens often.
+/// How often counters are attributed to pods. This is frequent because a thread's pod can only be
+/// found while the thread is alive.
 const ATTRIBUTE_EVERY: Duration = Duration::from_secs(1);
 /// An unmount or an upgrade waits this long for its last report.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
@@ -48,7 +50,7 @@ pub(crate) struct Telemetry {
     device: (u32, u32),
     options: Mutex<Vec<String>>,
     attribution: Arc<Mutex<Attribution>>,
-    /// The workers that have left the ring lately, and when the masters said so.
+    /// The workers that recently left the ring, and when that list was received.
     departed: Mutex<(Vec<DepartedWorker>, Instant)>,
     /// The latest takeover that this process or a predecessor has reported.
     takeover: Mutex<Option<Event>>,
@@ -56,14 +58,15 @@ pub(crate) struct Telemetry {
 }
 
 impl Telemetry {
-    /// The state for the mount of `device`. `takeover` is the latest one before this process.
+    /// Creates the state for the mount whose device number is `device`. `takeover` is the last
+    /// takeover before the one that started this process.
     pub(crate) fn new(
         args: &MountArgs,
         options: &MountOptions,
         device: (u32, u32),
         takeover: Option<Event>,
     ) -> Telemetry {
-        let (node, mountpoint) = (host_name(), seen_at(&args.mountpoint, options).display().to_string());
+        let (node, mountpoint) = (host_name(), visible_path(&args.mountpoint, options).display().to_string());
         let PodLabels { namespace, pod, pv } = options.labels.clone();
         let workload =
             Workload { dataset: String::new(), node: node.clone(), mountpoint: mountpoint.clone(), namespace, pod, pv };
@@ -79,12 +82,12 @@ impl Telemetry {
         }
     }
 
-    /// Notes options that the mount has taken over.
+    /// Records options that were changed on the running mount.
     pub(crate) fn set_options(&self, texts: &[String]) {
         options::replace(&mut self.options.lock(), texts);
     }
 
-    /// The mount's options, without values that might hold a password.
+    /// Returns the mount's options, hiding values that might contain a password.
     fn options(&self) -> Vec<String> {
         let shown = |(name, value): (String, Option<String>)| match value {
             Some(value) if value.contains('@') || value.starts_with("process:") => format!("{name}=(hidden)"),
@@ -94,25 +97,26 @@ impl Telemetry {
         options::split(&self.options.lock()).into_iter().map(shown).collect()
     }
 
-    /// Reports at once if the masters answer quickly. `last` announces an unmount.
+    /// Sends a report immediately and waits briefly for the reply. `last` announces an unmount.
     pub(crate) async fn flush(&self, last: bool) {
         if let Some(agent) = self.agent.get().and_then(Weak::upgrade) {
-            // In a task of its own, so that the timeout cannot drop counters that were taken.
+            // Use a separate task, so that the timeout cannot cancel the report and lose its
+            // counters.
             let _ = tokio::time::timeout(FLUSH_TIMEOUT, tokio::spawn(async move { agent.report(last).await })).await;
         }
     }
 }
 
-impl Teller {
+impl ControlHandler {
     /// Reports to the masters until `tasks` stop.
     pub(crate) fn start_reporting(self: &Arc<Self>, master: MasterClient, tasks: &TaskGroup) {
         let start = || Arc::downgrade(&Agent::start(master, self.telemetry.reporter.clone(), self.clone(), tasks));
         self.telemetry.agent.get_or_init(start);
-        let teller = self.clone();
+        let handler = self.clone();
         tasks.spawn(async move {
             loop {
                 tokio::time::sleep(ATTRIBUTE_EVERY).await;
-                teller.attribute().await;
+                handler.attribute().await;
             }
         });
     }
@@ -123,15 +127,16 @@ impl Teller {
             threads.extend(self.new_takeover().map(|counted| (0, counted)));
             if !threads.is_empty() {
                 let attribution = self.telemetry.attribution.clone();
-                // This fails only when the process ends.
+                // This only fails when the process is exiting.
                 let _ = spawn_blocking(move || attribution.lock().add(&source.cluster.who.dataset, threads)).await;
             }
         }
     }
 
-    /// The takeover by which this process came, once its supervisor has told it.
+    /// Returns the counters for the takeover that started this process. They are returned only
+    /// once, after the supervisor has reported the takeover.
     fn new_takeover(&self) -> Option<activity::ThreadUsage> {
-        let last = self.held.as_ref()?.takeovers().1;
+        let last = self.supervisor.as_ref()?.takeovers().1;
         let last = last.filter(|last| self.telemetry.takeover.lock().replace(last.clone()).as_ref() != Some(last))?;
         let text = format!("The mount process was replaced ({}) after a pause of {} ms.", last.what, last.pause_ms);
         events::record(EventKind::Failover, text);
@@ -142,7 +147,7 @@ impl Teller {
 
     fn status(&self) -> MountStatus {
         let sources = self.sources.all();
-        let (failovers, last) = self.held.as_ref().map(|held| held.takeovers()).unwrap_or_default();
+        let (failovers, last) = self.supervisor.as_ref().map(|held| held.takeovers()).unwrap_or_default();
         let mut datasets: Vec<String> = sources.iter().map(|(_, source)| source.cluster.who.dataset.clone()).collect();
         datasets.dedup();
         MountStatus {
@@ -159,7 +164,8 @@ impl Teller {
         }
     }
 
-    /// Other live options can name programs and files, which the masters must not choose.
+    /// Applies rate limits from the dashboard. All other live options are rejected, because they
+    /// can name programs and files, which the masters must not control.
     async fn limit(&self, rates: &str) -> Result<String> {
         let texts: Vec<String> = rates.split(',').map(Into::into).collect();
         if options::split(&texts).iter().any(|(name, _)| !RATES.contains(&name.as_str())) {
@@ -175,7 +181,7 @@ impl Teller {
 }
 
 #[async_trait]
-impl Subject for Teller {
+impl Subject for ControlHandler {
     async fn report(&self) -> ReportRequest {
         self.attribute().await;
         let attribution = self.telemetry.attribution.clone();
@@ -187,7 +193,7 @@ impl Subject for Teller {
         *self.telemetry.departed.lock() = (reply.departed, Instant::now());
     }
 
-    async fn obey(&self, action: Action, argument: &str) -> Result<String> {
+    async fn execute(&self, action: Action, argument: &str) -> Result<String> {
         Ok(match action {
             Action::Stats => self.stats().await.table(),
             Action::Logs => log::tail(),
@@ -205,12 +211,12 @@ impl Subject for Teller {
         })
     }
 
-    async fn trees(&self, job: &Job, _: &TaskGroup) -> Result<Vec<Tree>> {
+    async fn trees(&self, job: &Job, _: &TaskGroup) -> Result<Vec<WarmTarget>> {
         if self.source.starts_with("dataset://") {
             return Ok(self.trees_at(&job.path));
         }
         // The job names one source by its URL, and its path is relative to that source.
-        let source = self.at("").into_iter().find(|(_, source, _)| source.cluster.who.dataset == job.dataset);
+        let source = self.sources_at("").into_iter().find(|(_, source, _)| source.cluster.who.dataset == job.dataset);
         Ok(source.map(|(at, ..)| self.trees_at(&format!("{at}{}", job.path))).unwrap_or_default())
     }
 }

@@ -1,7 +1,8 @@
-//! Which pod a thread belongs to.
+//! Determines which Kubernetes pod a reading thread belongs to.
 //!
-//! The pods of a node share one mount, so mount options cannot name them. Instead the CSI driver
-//! leaves a note for each volume that it publishes, and a thread's cgroup tells which note is its.
+//! Several pods on a node can share one mount, so mount options cannot identify them. Instead, the
+//! CSI driver writes a [`PodNote`] file for each volume that it publishes. A thread is matched to a
+//! note by the pod UID in its cgroup path.
 
 use crate::control::run_dir;
 use efc_common::id::{ContentId, hex};
@@ -22,7 +23,8 @@ pub struct PodLabels {
 }
 
 impl PodLabels {
-    /// What Fluid's environment says. Fluid names a dataset's volume `NAMESPACE-NAME`.
+    /// Reads the labels from Fluid's environment variables. Fluid names a dataset's volume
+    /// `NAMESPACE-NAME`.
     pub(crate) fn of_environment() -> PodLabels {
         let first = |names: [&str; 2]| names.into_iter().find_map(|name| std::env::var(name).ok());
         let namespace = first(["FLUID_DATASET_NAMESPACE", "FLUID_RUNTIME_NS"]).unwrap_or_default();
@@ -30,7 +32,7 @@ impl PodLabels {
         PodLabels { namespace, pod: String::new(), pv: pv.unwrap_or_default() }
     }
 
-    /// Takes the value of the mount option `label`.
+    /// Sets one label from the value of the `label` mount option.
     pub(crate) fn set(&mut self, label: &str) -> Result<()> {
         match label.split_once('=') {
             Some(("namespace", value)) => self.namespace = value.into(),
@@ -41,21 +43,21 @@ impl PodLabels {
         Ok(())
     }
 
-    /// The mount options that set these labels.
+    /// Returns the mount options that set these labels.
     pub fn options(&self) -> [String; 3] {
         let labels = [("namespace", &self.namespace), ("pod", &self.pod), ("pv", &self.pv)];
         labels.map(|(name, value)| format!("label={name}={}", crate::options::escaped(value)))
     }
 }
 
-/// Says that a pod uses a shared mount.
+/// A record that a pod uses a shared mount.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PodNote {
     /// The UID of the pod, which is part of the names of its cgroups.
     pub uid: String,
     /// The shared mount.
     pub mountpoint: PathBuf,
-    /// What the dashboard shows.
+    /// The labels that the dashboard shows for this pod.
     pub labels: PodLabels,
 }
 
@@ -68,10 +70,10 @@ fn note_path(target: &Path) -> PathBuf {
 }
 
 impl PodNote {
-    /// Leaves the note for the volume that is published at `target`.
+    /// Writes the note for the volume that is published at `target`.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// Fails if the file cannot be written.
     pub fn write(&self, target: &Path) -> std::io::Result<()> {
         std::fs::create_dir_all(notes_dir())?;
         std::fs::write(note_path(target), serde_json::to_vec(self)?)
@@ -82,7 +84,7 @@ impl PodNote {
         let _ = std::fs::remove_file(note_path(target));
     }
 
-    /// The notes about one mount.
+    /// Reads all notes for one mount.
     pub(super) fn all_of(mountpoint: &Path) -> Vec<PodNote> {
         let files = std::fs::read_dir(notes_dir()).into_iter().flatten().flatten();
         let notes = files.filter_map(|file| serde_json::from_slice::<PodNote>(&std::fs::read(file.path()).ok()?).ok());
@@ -90,11 +92,12 @@ impl PodNote {
     }
 }
 
-/// The pod of a thread. A thread that has ended is known only if a single pod uses the mount.
+/// Returns the pod of a thread. If the thread has exited, this only succeeds when a single pod uses
+/// the mount.
 pub(super) fn pod_of(thread: u32, notes: &[PodNote]) -> Option<&PodLabels> {
     let note = match (std::fs::read_to_string(format!("/proc/{thread}/cgroup")), notes) {
         (Ok(cgroups), _) => {
-            // The systemd driver of kubelet writes a UID with underscores.
+            // Kubelet's systemd cgroup driver replaces the dashes in a UID with underscores.
             let cgroups = cgroups.replace('_', "-");
             notes.iter().find(|note| cgroups.contains(&format!("pod{}", note.uid)))
         }

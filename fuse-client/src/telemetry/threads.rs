@@ -1,6 +1,7 @@
-//! Turns counters by thread into counters by workload, and estimates what the page cache served.
+//! Aggregates per-thread read counters by workload (such as a pod), and estimates page cache hits.
+//! This module also finds the processes that have a file open.
 //!
-//! Everything here reads `/proc`, which can block, so it never runs on the read path.
+//! All of this reads `/proc`, which can block, so it never runs on the read path.
 
 use super::activity::{THREADS_MAX, ThreadUsage};
 use super::pods::{PodLabels, PodNote, pod_of};
@@ -17,10 +18,10 @@ const OPENERS_MAX: usize = 50;
 
 /// A thread that has read from the mount.
 struct KnownThread {
-    /// Its dataset is the one that it read last.
+    /// The thread's workload, labelled with the dataset that it read most recently.
     workload: Workload,
-    /// How many of the bytes that the thread has read are explained by now.
-    explained_bytes: u64,
+    /// How many of the bytes that the thread has read are already accounted for.
+    accounted_bytes: u64,
 }
 
 /// The counters of a mount since its last report.
@@ -32,7 +33,8 @@ pub(super) struct Attribution {
     sums: UsageSums,
 }
 
-/// The bytes that a thread has read from any file (proc_pid_io(5)). `None` once it has ended.
+/// Returns the total bytes that a thread has read from all files (see proc_pid_io(5)), or `None` if
+/// it has exited.
 fn bytes_read_by(thread: u32) -> Option<u64> {
     let text = fs::read_to_string(format!("/proc/{thread}/task/{thread}/io")).ok()?;
     text.lines().find_map(|line| line.strip_prefix("rchar: "))?.parse().ok()
@@ -43,17 +45,17 @@ impl Attribution {
         Attribution { default, mountpoint, threads: HashMap::new(), sums: UsageSums::default() }
     }
 
-    /// Adds what threads did with a dataset.
+    /// Adds the counters of `threads`, which read from `dataset`, to their workloads.
     pub(super) fn add(&mut self, dataset: &str, threads: Vec<(u32, ThreadUsage)>) {
         let notes = LazyCell::new(|| PodNote::all_of(&self.mountpoint));
         for (id, counted) in threads {
-            let known = self.threads.entry(id).and_modify(|known| known.explained_bytes += counted.served_bytes);
+            let known = self.threads.entry(id).and_modify(|known| known.accounted_bytes += counted.served_bytes);
             let known = known.or_insert_with(|| {
                 let workload = match pod_of(id, &notes).cloned() {
                     Some(PodLabels { namespace, pod, pv }) => Workload { namespace, pod, pv, ..self.default.clone() },
                     None => self.default.clone(),
                 };
-                KnownThread { workload, explained_bytes: bytes_read_by(id).unwrap_or(0).max(counted.served_bytes) }
+                KnownThread { workload, accounted_bytes: bytes_read_by(id).unwrap_or(0).max(counted.served_bytes) }
             });
             dataset.clone_into(&mut known.workload.dataset);
             self.sums.add(known.workload.map(String::as_str), counted.usage);
@@ -63,14 +65,17 @@ impl Attribution {
         }
     }
 
-    /// Takes all counters. Whatever a known thread has read beyond what the mount served it counts
-    /// as a page cache hit. That includes its other files and pipes, and leaves out `mmap`.
+    /// Returns and resets all counters.
+    ///
+    /// Any bytes that a known thread has read beyond those served by the mount count as page cache
+    /// hits. This is an estimate, which includes the thread's other files and pipes and misses
+    /// `mmap`.
     pub(super) fn take(&mut self) -> UsageSums {
         self.threads.retain(|id, known| {
             let Some(read) = bytes_read_by(*id) else { return false };
-            if read > known.explained_bytes {
+            if read > known.accounted_bytes {
                 let mut usage = Usage::default();
-                usage[ReadTier::PageCache].bytes = read - std::mem::replace(&mut known.explained_bytes, read);
+                usage[ReadTier::PageCache].bytes = read - std::mem::replace(&mut known.accounted_bytes, read);
                 self.sums.add(known.workload.map(String::as_str), usage);
             }
             true
@@ -79,17 +84,17 @@ impl Attribution {
     }
 }
 
-/// The processes that have `path` of a mount open, or anything below it.
+/// Returns the processes that have `path`, or anything below it, open on this mount.
 ///
-/// A read-only mount is never told of an open, so this searches `/proc`. It only reads links and
-/// mount tables, and so touches no file system that might hang.
+/// The kernel does not report opens to a read-only mount, so this searches `/proc`. It only reads
+/// links and mount tables, so it cannot block on a hung file system.
 pub(super) fn openers(mountpoint: &Path, device: (u32, u32), path: &Path) -> Vec<Opener> {
     let notes = PodNote::all_of(mountpoint);
     let (mut found, mut namespaces) = (Vec::new(), HashMap::new());
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     for pid in processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()) {
         let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().peekable();
-        // A kernel thread has no files, and its empty mount table must not stand for the host's.
+        // Skip kernel threads. Their empty mount table must not be cached as that of the host.
         if descriptors.peek().is_none() {
             continue;
         }

@@ -1,29 +1,36 @@
-//! Volumes: directories of the source that have limits, and a pace of their own. The masters know the limits and what all mounts have used
-//! (`master/src/rooms.rs` explains how they share what is left); here is what this mount has used, and how much more it
-//! may use without asking.
+//! Enforces the quotas and rate limits of volumes within one mount.
 //!
-//! An operation takes what it is about to add ([`Volumes::take`]), and says afterwards what it has added
-//! ([`Taken::settle`]). What is removed is given back ([`Volume::give`]). A task reports once a second what was used.
+//! A volume is a directory with limits. The masters track the usage of all mounts, and give each
+//! mount an *allowance* that it may use without asking (see `master/src/allowances.rs`). While the
+//! masters are unreachable, writes continue and are reported later.
+//!
+//! An operation calls [`Volumes::reserve`] before it adds data, and [`QuotaReservation::commit`]
+//! afterwards. [`Volumes::credit`] records removals. A task reports the usage once per second.
+//!
+//! Unacknowledged usage is stored in the *tally*, a memfd that outlives this process. It consists
+//! of 64-byte slots of little-endian 64-bit integers:
 //!
 //! ```text
-//! tally    slots of 64 bytes, in memory (memfd) that outlives this process. The first: 0, number of the mount. Others:
-//!          volume, number of the last report, what that said (bytes, files), what was used since (bytes, files)
+//! first slot:   0, mount id
+//! other slots:  volume id, number of the last report,
+//!               usage in that report (bytes, files), usage since then (bytes, files)
 //! ```
-//! So a successor repeats a report that was not answered under its old number, and counts on. Integers are
-//! little-endian. One `pwrite` inside a page is whole or not there, whenever the process is killed.
+//!
+//! A successor process resends an unacknowledged report under its old number and continues
+//! counting. A `pwrite` within one page is atomic, even if the process is killed.
 
 pub mod origin;
 
 use bytes::Bytes;
 use efc_client::master::MasterClient;
-use efc_common::amount::{Amount, Pace};
+use efc_common::amount::{Amount, IoLimits};
 use efc_common::limit::RateLimit;
 use efc_common::source::SourceSpec;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
-use efc_proto::control::volume_room::Verdict;
-use efc_proto::control::{self, UseVolumesRequest, VolumeRoom, VolumeUse};
-use efc_proto::convert::{amount, amount_wire, pace};
+use efc_proto::control::volume_allowance::Verdict;
+use efc_proto::control::{self, UseVolumesRequest, VolumeAllowance, VolumeUse};
+use efc_proto::convert::{amount, amount_wire, io_limits_from_wire};
 use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
 use std::fs::File;
@@ -35,92 +42,94 @@ use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 use tracing::{info, warn};
 
-/// How often use is reported.
+/// How often usage is reported.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// How often new limits are asked for, beside the reports.
-const LEARN_EVERY: Duration = Duration::from_secs(2);
-/// How long a writer waits for room that other mounts have and may not need.
-const PATIENCE: Duration = Duration::from_secs(3);
-const PAUSE: Duration = Duration::from_millis(50);
-/// After this time without masters writers go on: a limit is no reason to stop a job. What they add is counted later.
-const MASTER_DEADLINE: Duration = Duration::from_secs(3);
-/// Room that a mount asks for beyond its needs, at least.
-const AHEAD: Amount = Amount { bytes: 4 << 20, files: 64 };
+/// How often to fetch the limits when there is no usage to report.
+const REFRESH_EVERY: Duration = Duration::from_secs(2);
+/// How long a writer waits for other mounts to return their unused allowances.
+const ALLOWANCE_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long to wait for the masters. Writers then continue, because a quota check should not stop a
+/// job.
+const MASTER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The minimum allowance that a writing mount requests in advance.
+const AHEAD_MIN: Amount = Amount { bytes: 4 << 20, files: 64 };
 const SLOT_BYTES: u64 = 64;
 const SLOTS_MAX: u64 = 100_000;
 
-/// The volumes of the mounted source, as far as they can be reached through the mount.
+/// The volumes that are reachable through this mount.
 pub struct Volumes {
     master: MasterClient,
     spec: SourceSpec,
-    /// Of the mount, through all its processes: by it the masters tell repeated reports.
+    /// The mount's id, which survives takeovers. The masters use it to detect repeated reports.
     mount: u64,
-    table: RwLock<Table>,
-    /// So that a mount without volumes pays nothing.
-    has_some: AtomicBool,
-    /// Likewise, with volumes that have no pace.
-    has_pace: AtomicBool,
+    table: RwLock<VolumeIndex>,
+    /// Whether any volume exists. This lets a mount without volumes skip all lookups.
+    has_volumes: AtomicBool,
+    /// Whether any volume sets rate limits or a read-ahead size.
+    has_io_limits: AtomicBool,
     tally: File,
     without_masters: AtomicBool,
 }
 
 #[derive(Default)]
-struct Table {
+struct VolumeIndex {
+    /// The version of the masters' volume list that this index reflects.
     change: u64,
-    /// By path below the mountpoint, without slashes at its ends.
-    by_path: HashMap<Vec<u8>, Arc<Volume>>,
-    /// Slots of the tally that were given out.
+    /// The volumes by path relative to the mount point, without leading or trailing slashes.
+    by_path: HashMap<Vec<u8>, Arc<VolumeAccount>>,
+    /// The number of tally slots in use.
     slots: u64,
-    /// What a predecessor has counted, by volume, with its slot.
-    left: HashMap<u64, (u64, Count)>,
+    /// The slot and counters that the previous mount process left for each volume id.
+    inherited: HashMap<u64, (u64, UsageCounters)>,
 }
 
-/// A directory with limits.
-pub struct Volume {
+/// The limits of one volume, and this mount's usage of it.
+pub struct VolumeAccount {
     id: u64,
-    /// Its name at the masters.
+    /// The name under which the volume is registered with the masters.
     pub name: String,
     slot: u64,
-    count: Mutex<Count>,
-    /// Held by who reports.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    count: Mutex<UsageCounters>,
+    /// Held during a report, so that only one is in flight.
+    report_lock: Arc<tokio::sync::Mutex<()>>,
     limit: Mutex<Amount>,
-    /// By all mounts, as the masters said last.
+    /// The usage of all mounts, as last reported by the masters.
     used: Mutex<Amount>,
-    /// Its use was asked for lately.
+    /// Whether the usage was queried recently, so that the next report should update it.
     is_watched: AtomicBool,
     bandwidth: RateLimit,
     request_rate: RateLimit,
-    /// Bytes; 0: as elsewhere.
+    /// The read-ahead size in bytes, or 0 for the mount's default.
     readahead: AtomicU64,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Count {
-    /// Number of the last report.
+struct UsageCounters {
+    /// The sequence number of the last report.
     number: u64,
-    /// What that said, until it is answered.
-    told: Amount,
-    /// Used since.
+    /// The usage in that report, until the masters acknowledge it.
+    unacked: Amount,
+    /// The usage since that report.
     used: Amount,
-    /// May be used without asking.
-    room: Amount,
-    /// Room of operations that are under way.
-    taken: Amount,
-    /// Room to ask for beyond what is needed.
+    /// The amount that may be used without asking the masters.
+    allowance: Amount,
+    /// The amount reserved by operations in flight.
+    reserved: Amount,
+    /// The allowance to request in advance.
     ahead: Amount,
 }
 
-/// Room for what an operation is about to add. Given back unless it is settled.
+/// The quota reserved for one operation. Dropping it uncommitted returns it to the allowance.
 #[must_use]
-pub struct Taken(Option<(Arc<Volumes>, Arc<Volume>, Amount)>);
+pub struct QuotaReservation(Option<(Arc<Volumes>, Arc<VolumeAccount>, Amount)>);
 
-impl Taken {
-    /// For a directory without limits.
-    pub const NOTHING: Taken = Taken(None);
+impl QuotaReservation {
+    /// An empty reservation, for a directory without limits.
+    pub const NOTHING: QuotaReservation = QuotaReservation(None);
 
-    /// The operation has added this.
-    pub fn settle(mut self, added: Amount) {
+    /// Charges the amount that the operation actually added, and releases the rest.
+    pub fn commit(mut self, added: Amount) {
         self.end(added);
     }
 
@@ -128,59 +137,60 @@ impl Taken {
         if let Some((volumes, volume, taken)) = self.0.take() {
             let limited = volume.limited(added);
             let mut count = volume.count.lock();
-            count.taken -= taken;
-            count.room += taken - limited;
+            count.reserved -= taken;
+            count.allowance += taken - limited;
             if added != Amount::ZERO {
                 count.used += added;
-                volumes.write_down(&volume, &count);
+                volumes.write_tally(&volume, &count);
             }
         }
     }
 }
 
-impl Drop for Taken {
+impl Drop for QuotaReservation {
     fn drop(&mut self) {
         self.end(Amount::ZERO);
     }
 }
 
 impl Volumes {
-    /// Of the source `spec`, after the masters have said which there are. `left`: the tally of a predecessor.
+    /// Fetches the volumes of the source `spec` from the masters. `left` is the tally of the
+    /// previous mount process, if any.
     ///
     /// # Errors
-    /// When there is no memory for the tally, or that of the predecessor is not understood.
+    /// Fails if a new tally cannot be allocated or the inherited one is corrupt.
     pub async fn new(master: &MasterClient, spec: &SourceSpec, left: Option<File>) -> Result<Arc<Volumes>> {
         let tally = match left {
             Some(left) => left,
             None => new_tally()?,
         };
-        let Left { mount, slots, counts } = Left::read(&tally)?;
+        let SavedTally { mount, slots, counts } = SavedTally::read(&tally)?;
         let volumes = Arc::new(Volumes {
-            master: master.with_deadline(MASTER_DEADLINE),
+            master: master.with_deadline(MASTER_TIMEOUT),
             spec: spec.clone(),
             mount,
-            table: RwLock::new(Table { slots, left: counts, ..Table::default() }),
-            has_some: AtomicBool::new(false),
-            has_pace: AtomicBool::new(false),
+            table: RwLock::new(VolumeIndex { slots, inherited: counts, ..VolumeIndex::default() }),
+            has_volumes: AtomicBool::new(false),
+            has_io_limits: AtomicBool::new(false),
             tally,
             without_masters: AtomicBool::new(false),
         });
-        volumes.learn().await;
+        volumes.refresh().await;
         Ok(volumes)
     }
 
-    /// The memory that a successor needs.
+    /// Returns the memfd that a successor process needs to continue counting.
     pub fn tally(&self) -> BorrowedFd<'_> {
         self.tally.as_fd()
     }
 
-    /// Reports what is used until the mount ends, and once more then.
-    pub async fn tend(self: Arc<Self>, tasks: TaskGroup) {
+    /// Reports usage periodically, and a final time when the mount shuts down.
+    pub async fn run_reports(self: Arc<Self>, tasks: TaskGroup) {
         let mut learnt = Instant::now();
         loop {
             let ends = tokio::time::timeout(REPORT_EVERY, tasks.stopped()).await.is_ok();
             let active = self.active();
-            if !active.is_empty() || learnt.elapsed() >= LEARN_EVERY || ends {
+            if !active.is_empty() || learnt.elapsed() >= REFRESH_EVERY || ends {
                 learnt = Instant::now();
                 self.report(active, Amount::ZERO).await;
             }
@@ -190,14 +200,15 @@ impl Volumes {
         }
     }
 
-    /// Asks the masters which volumes there are now.
-    pub async fn learn(&self) {
+    /// Fetches the current list of volumes from the masters.
+    pub async fn refresh(&self) {
         self.report(Vec::new(), Amount::ZERO).await;
     }
 
-    /// The volume that a directory is in; `names` are those on the way to it from the mountpoint.
-    pub fn at(&self, names: impl FnOnce() -> Vec<Bytes>) -> Option<Arc<Volume>> {
-        if !self.has_some.load(Relaxed) {
+    /// Returns the volume that contains a path. `names` returns the path's components, starting at
+    /// the mount point.
+    pub fn at(&self, names: impl FnOnce() -> Vec<Bytes>) -> Option<Arc<VolumeAccount>> {
+        if !self.has_volumes.load(Relaxed) {
             return None;
         }
         let names = names();
@@ -217,14 +228,14 @@ impl Volumes {
         found.cloned()
     }
 
-    /// The same, if it has a pace.
-    pub fn paced_at(&self, names: impl FnOnce() -> Vec<Bytes>) -> Option<Arc<Volume>> {
-        self.has_pace.load(Relaxed).then(|| self.at(names))?.filter(|volume| volume.has_pace())
+    /// Like [`Volumes::at`], but only returns a volume that sets rate limits or a read-ahead size.
+    pub fn with_io_limits_at(&self, names: impl FnOnce() -> Vec<Bytes>) -> Option<Arc<VolumeAccount>> {
+        self.has_io_limits.load(Relaxed).then(|| self.at(names))?.filter(|volume| volume.has_io_limits())
     }
 
-    /// A volume that is at `path` or below it.
-    pub fn below(&self, path: &[Bytes]) -> Option<Arc<Volume>> {
-        if !self.has_some.load(Relaxed) {
+    /// Returns any volume at or below `path`.
+    pub fn below(&self, path: &[Bytes]) -> Option<Arc<VolumeAccount>> {
+        if !self.has_volumes.load(Relaxed) {
             return None;
         }
         let path = path.join(&b'/');
@@ -232,36 +243,36 @@ impl Volumes {
         self.table.read().by_path.iter().find(|(at, _)| is_below(at)).map(|(_, volume)| volume.clone())
     }
 
-    /// Takes room for what is about to be added.
+    /// Reserves `amount`, and requests a larger allowance from the masters if necessary.
     ///
     /// # Errors
-    /// [`Kind::NoQuota`] when the volume has no room for it.
-    pub async fn take(self: &Arc<Self>, volume: Arc<Volume>, amount: Amount) -> Result<Taken> {
-        let taken = |wants| Ok(Taken(Some((self.clone(), volume.clone(), wants))));
+    /// Returns [`Kind::NoQuota`] if the volume has too little quota left.
+    pub async fn reserve(self: &Arc<Self>, volume: Arc<VolumeAccount>, amount: Amount) -> Result<QuotaReservation> {
+        let taken = |wants| Ok(QuotaReservation(Some((self.clone(), volume.clone(), wants))));
         let wants = volume.limited(amount);
-        if volume.try_take(wants) {
+        if volume.try_reserve(wants) {
             return taken(wants);
         }
         let begun = Instant::now();
         loop {
-            let turn = volume.turn.clone().lock_owned().await;
-            // Whoever asked before may have got more than it needed, and the limit may be another.
+            let turn = volume.report_lock.clone().lock_owned().await;
+            // The previous report may have raised the allowance or changed the limit.
             let wants = volume.limited(amount);
-            if volume.try_take(wants) {
+            if volume.try_reserve(wants) {
                 return taken(wants);
             }
-            // While masters are away, one writer has waited for all.
+            // Once one request to the masters has failed, other writers do not wait for them.
             let verdict = match self.without_masters.load(Relaxed) {
                 true => None,
                 false => self.report(vec![(volume.clone(), turn)], wants).await,
             };
             match verdict {
-                _ if volume.try_take(wants) => return taken(wants),
-                Some(Verdict::Later) if begun.elapsed() < PATIENCE => tokio::time::sleep(PAUSE).await,
-                // Others were quicker.
-                Some(Verdict::Enough) if begun.elapsed() < PATIENCE => {}
+                _ if volume.try_reserve(wants) => return taken(wants),
+                Some(Verdict::Later) if begun.elapsed() < ALLOWANCE_TIMEOUT => tokio::time::sleep(RETRY_DELAY).await,
+                // Other writers used the new allowance first.
+                Some(Verdict::Enough) if begun.elapsed() < ALLOWANCE_TIMEOUT => {}
                 None => {
-                    volume.force_take(wants);
+                    volume.force_reserve(wants);
                     return taken(wants);
                 }
                 _ => {
@@ -272,30 +283,31 @@ impl Volumes {
         }
     }
 
-    /// So much was removed. The masters have to hear of it before it can be used again.
-    pub fn give(&self, volume: &Volume, removed: Amount) {
+    /// Records a removal. The freed quota becomes available after it is reported to the masters.
+    pub fn credit(&self, volume: &VolumeAccount, removed: Amount) {
         let mut count = volume.count.lock();
         count.used -= removed;
-        self.write_down(volume, &count);
+        self.write_tally(volume, &count);
     }
 
-    /// Volumes that the masters are to hear of, which nobody else is reporting.
-    fn active(&self) -> Vec<(Arc<Volume>, OwnedMutexGuard<()>)> {
-        if !self.has_some.load(Relaxed) {
+    /// Locks and returns the volumes that need a report, skipping any with a report in flight.
+    fn active(&self) -> Vec<(Arc<VolumeAccount>, OwnedMutexGuard<()>)> {
+        if !self.has_volumes.load(Relaxed) {
             return Vec::new();
         }
         let table = self.table.read();
-        let is_active = |volume: &&Arc<Volume>| {
-            let Count { told, used, room, .. } = *volume.count.lock();
+        let is_active = |volume: &&Arc<VolumeAccount>| {
+            let UsageCounters { unacked: told, used, allowance: room, .. } = *volume.count.lock();
             volume.is_watched.load(Relaxed) || [told, used, room].iter().any(|amount| *amount != Amount::ZERO)
         };
-        let in_turn = |volume: &Arc<Volume>| Some((volume.clone(), volume.turn.clone().try_lock_owned().ok()?));
+        let in_turn =
+            |volume: &Arc<VolumeAccount>| Some((volume.clone(), volume.report_lock.clone().try_lock_owned().ok()?));
         table.by_path.values().filter(is_active).filter_map(in_turn).collect()
     }
 
-    /// Reports the use of these volumes and takes over what the masters say. The verdict about the first; `None`: no
-    /// master answers, or the volume is gone.
-    async fn report(&self, about: Vec<(Arc<Volume>, OwnedMutexGuard<()>)>, needs: Amount) -> Option<Verdict> {
+    /// Reports the usage of the given volumes and applies the reply. Returns the verdict for the
+    /// first volume, or `None` if no master responds or the volume no longer exists.
+    async fn report(&self, about: Vec<(Arc<VolumeAccount>, OwnedMutexGuard<()>)>, needs: Amount) -> Option<Verdict> {
         let uses = about.iter().map(|(volume, _)| self.next_report(volume, needs)).collect();
         let known = self.table.read().change;
         let source = Bytes::copy_from_slice(&self.spec.id().0);
@@ -303,107 +315,111 @@ impl Volumes {
         let reply = match self.master.use_volumes(request).await {
             Ok(reply) => reply,
             Err(e) => {
-                if !self.without_masters.swap(true, Relaxed) && self.has_some.load(Relaxed) {
-                    warn!(error = %e, "masters do not answer: limits of volumes do not hold until they do");
+                if !self.without_masters.swap(true, Relaxed) && self.has_volumes.load(Relaxed) {
+                    warn!(error = %e, "the masters do not answer; volume limits are not enforced until they do");
                 }
                 return None;
             }
         };
-        if self.without_masters.swap(false, Relaxed) && self.has_some.load(Relaxed) {
-            info!("masters answer again, and count what was used of volumes meanwhile");
+        if self.without_masters.swap(false, Relaxed) && self.has_volumes.load(Relaxed) {
+            info!("the masters are responding again; volume usage from the outage is being counted");
         }
         for (volume, _) in &about {
-            if let Some(room) = reply.rooms.iter().find(|room| room.volume == volume.id) {
-                self.answered(volume, room);
+            if let Some(allowance) = reply.allowances.iter().find(|allowance| allowance.volume == volume.id) {
+                self.apply_allowance(volume, allowance);
             }
         }
         if reply.change != known {
             self.replace(known, reply.change, reply.volumes);
         }
         let first = about.first()?.0.id;
-        reply.rooms.iter().find(|room| room.volume == first).map(VolumeRoom::verdict)
+        reply.allowances.iter().find(|allowance| allowance.volume == first).map(VolumeAllowance::verdict)
     }
 
-    fn next_report(&self, volume: &Volume, needs: Amount) -> VolumeUse {
+    fn next_report(&self, volume: &VolumeAccount, needs: Amount) -> VolumeUse {
         volume.is_watched.store(false, Relaxed);
         let mut count = volume.count.lock();
-        if count.told == Amount::ZERO {
+        if count.unacked == Amount::ZERO {
             count.number += 1;
-            count.told = std::mem::take(&mut count.used);
+            count.unacked = std::mem::take(&mut count.used);
         }
-        // Whoever has to ask in the middle of its work gets more each time. Who does not write needs no room, and others
-        // may.
-        let pace = if needs == Amount::ZERO { count.told } else { count.ahead.zip(needs, i64::max) };
-        count.ahead = pace.zip(AHEAD, |pace, least| if pace > 0 { pace.saturating_mul(2).max(least) } else { 0 });
+        // Double the request each time a writer runs out. An idle mount returns its allowance,
+        // because other mounts may need it.
+        let pace = if needs == Amount::ZERO { count.unacked } else { count.ahead.zip(needs, i64::max) };
+        count.ahead = pace.zip(AHEAD_MIN, |pace, least| if pace > 0 { pace.saturating_mul(2).max(least) } else { 0 });
         let likes = count.ahead;
-        count.room = count.room.zip(likes, i64::min);
-        self.write_down(volume, &count);
-        let missing = |wanted| volume.limited(wanted - count.room).zip(Amount::ZERO, i64::max);
+        count.allowance = count.allowance.zip(likes, i64::min);
+        self.write_tally(volume, &count);
+        let missing = |wanted| volume.limited(wanted - count.allowance).zip(Amount::ZERO, i64::max);
         VolumeUse {
             volume: volume.id,
             number: count.number,
-            used: amount_wire(count.told),
-            keeps: amount_wire(count.room + count.taken),
+            used: amount_wire(count.unacked),
+            keeps: amount_wire(count.allowance + count.reserved),
             needs: amount_wire(missing(needs)),
-            likes: amount_wire(missing(likes)),
+            desired: amount_wire(missing(likes)),
         }
     }
 
-    fn answered(&self, volume: &Volume, said: &VolumeRoom) {
-        *volume.used.lock() = amount(said.used);
+    fn apply_allowance(&self, volume: &VolumeAccount, reported: &VolumeAllowance) {
+        *volume.used.lock() = amount(reported.used);
         let mut count = volume.count.lock();
-        count.told = Amount::ZERO;
-        count.room += amount(said.more);
-        self.write_down(volume, &count);
+        count.unacked = Amount::ZERO;
+        count.allowance += amount(reported.more);
+        self.write_tally(volume, &count);
     }
 
-    /// Takes over which volumes there are, as a master answered who knew `known`.
+    /// Replaces version `known` of the volume list with version `change`.
     fn replace(&self, known: u64, change: u64, volumes: Vec<control::Volume>) {
         let mut table = self.table.write();
         if table.change != known {
-            // Another answer was quicker, and may be newer. The next report asks again.
+            // Another reply arrived first and may be newer. The next report checks again.
             return;
         }
-        let mut known: HashMap<u64, Arc<Volume>> =
+        let mut known: HashMap<u64, Arc<VolumeAccount>> =
             std::mem::take(&mut table.by_path).into_values().map(|volume| (volume.id, volume)).collect();
-        let mut has_pace = false;
-        for said in volumes {
-            let Some(path) = self.path_of(&said) else { continue };
-            let volume = known.remove(&said.id).or_else(|| Some(Arc::new(table.enter(&said)?)));
+        let mut has_io_limits = false;
+        for reported in volumes {
+            let Some(path) = self.path_of(&reported) else { continue };
+            let volume = known.remove(&reported.id).or_else(|| Some(Arc::new(table.create_account(&reported)?)));
             let Some(volume) = volume else {
-                warn!(volume = said.name, "there are too many volumes: the limits of this one do not hold here");
+                warn!(
+                    volume = reported.name,
+                    "too many volumes; this mount does not enforce the limits of this volume"
+                );
                 continue;
             };
-            (*volume.limit.lock(), *volume.used.lock()) = (amount(said.limit), amount(said.used));
-            has_pace |= volume.set_pace(pace(said.pace));
+            (*volume.limit.lock(), *volume.used.lock()) = (amount(reported.limit), amount(reported.used));
+            has_io_limits |= volume.set_io_limits(io_limits_from_wire(reported.io_limits));
             table.by_path.insert(path, volume);
         }
         table.change = change;
-        self.has_some.store(!table.by_path.is_empty(), Relaxed);
-        self.has_pace.store(has_pace, Relaxed);
+        self.has_volumes.store(!table.by_path.is_empty(), Relaxed);
+        self.has_io_limits.store(has_io_limits, Relaxed);
     }
 
-    /// Where a volume is below the mountpoint; empty for one that the whole mount is in, `None` for one elsewhere.
-    fn path_of(&self, said: &control::Volume) -> Option<Vec<u8>> {
-        let spec: SourceSpec = serde_json::from_str(&said.source_json).ok()?;
+    /// Returns a volume's path relative to the mount point. The path is empty if the volume
+    /// contains the whole mount, and `None` if the volume is outside the mount.
+    fn path_of(&self, reported: &control::Volume) -> Option<Vec<u8>> {
+        let spec: SourceSpec = serde_json::from_str(&reported.source_json).ok()?;
         let names =
             |path: &'_ str| path.split('/').filter(|name| !name.is_empty()).map(String::from).collect::<Vec<_>>();
-        let (ours, theirs) = (names(&self.spec.path), names(&format!("{}/{}", spec.path, said.path)));
+        let (ours, theirs) = (names(&self.spec.path), names(&format!("{}/{}", spec.path, reported.path)));
         match theirs.strip_prefix(&ours[..]) {
             Some(below) => Some(below.join("/").into_bytes()),
             None => ours.starts_with(&theirs).then(Vec::new),
         }
     }
 
-    fn write_down(&self, volume: &Volume, count: &Count) {
-        let (told, used) = (count.told, count.used);
+    fn write_tally(&self, volume: &VolumeAccount, count: &UsageCounters) {
+        let (unacked, used) = (count.unacked, count.used);
         let mut slot = [0; SLOT_BYTES as usize];
-        let words = [volume.id as i64, count.number as i64, told.bytes, told.files, used.bytes, used.files];
+        let words = [volume.id as i64, count.number as i64, unacked.bytes, unacked.files, used.bytes, used.files];
         for (at, word) in slot.chunks_exact_mut(8).zip(words) {
             at.copy_from_slice(&word.to_le_bytes());
         }
         if let Err(e) = self.tally.write_all_at(&slot, volume.slot * SLOT_BYTES) {
-            warn!(volume = volume.name, error = %e, "use cannot be written down; after a crash it is not known");
+            warn!(volume = volume.name, error = %e, "cannot record volume usage; unreported usage would be lost in a crash");
         }
     }
 }
@@ -416,51 +432,55 @@ fn new_tally() -> Result<File> {
     Ok(tally)
 }
 
-/// What a predecessor has counted.
-struct Left {
-    /// Number of the mount.
+/// The decoded content of a tally.
+struct SavedTally {
+    /// The mount's id.
     mount: u64,
     slots: u64,
-    /// By volume, with its slot.
-    counts: HashMap<u64, (u64, Count)>,
+    /// The slot and counters of each volume, by volume id.
+    counts: HashMap<u64, (u64, UsageCounters)>,
 }
 
-impl Left {
-    fn read(tally: &File) -> Result<Left> {
+impl SavedTally {
+    fn read(tally: &File) -> Result<SavedTally> {
         let slots = tally.metadata()?.len() / SLOT_BYTES;
         if slots > SLOTS_MAX {
-            return Err(Error::new(Kind::Corrupt, "the predecessor has counted impossibly many volumes"));
+            return Err(Error::new(Kind::Corrupt, "the volume tally of the previous mount process has too many slots"));
         }
         let mut bytes = vec![0; (slots * SLOT_BYTES) as usize];
         tally.read_exact_at(&mut bytes, 0)?;
         let count = |(at, slot): (u64, &[u8])| {
             let word = |i: usize| i64::from_le_bytes(slot[8 * i..8 * i + 8].try_into().unwrap_or_default());
-            let (told, used) = (Amount { bytes: word(2), files: word(3) }, Amount { bytes: word(4), files: word(5) });
-            (word(0) as u64, (at, Count { number: word(1) as u64, told, used, ..Count::default() }))
+            let (unacked, used) =
+                (Amount { bytes: word(2), files: word(3) }, Amount { bytes: word(4), files: word(5) });
+            (word(0) as u64, (at, UsageCounters { number: word(1) as u64, unacked, used, ..UsageCounters::default() }))
         };
         let mut counts: HashMap<_, _> = (0..).zip(bytes.chunks_exact(SLOT_BYTES as usize)).map(count).collect();
-        let (_, head) = counts.remove(&0).ok_or_else(|| Error::new(Kind::Corrupt, "the predecessor has no tally"))?;
-        Ok(Left { mount: head.number, slots, counts })
+        let (_, head) = counts
+            .remove(&0)
+            .ok_or_else(|| Error::new(Kind::Corrupt, "the volume tally of the previous mount process has no header"))?;
+        Ok(SavedTally { mount: head.number, slots, counts })
     }
 }
 
-impl Table {
-    /// A volume that was not known before. `None`: there are too many.
-    fn enter(&mut self, said: &control::Volume) -> Option<Volume> {
-        let (slot, count) = match self.left.remove(&said.id) {
+impl VolumeIndex {
+    /// Creates the account for a new volume, using inherited counters if there are any. Returns
+    /// `None` if the tally is full.
+    fn create_account(&mut self, reported: &control::Volume) -> Option<VolumeAccount> {
+        let (slot, count) = match self.inherited.remove(&reported.id) {
             Some(left) => left,
             None if self.slots >= SLOTS_MAX => return None,
             None => {
                 self.slots += 1;
-                (self.slots - 1, Count::default())
+                (self.slots - 1, UsageCounters::default())
             }
         };
-        Some(Volume {
-            id: said.id,
-            name: said.name.clone(),
+        Some(VolumeAccount {
+            id: reported.id,
+            name: reported.name.clone(),
             slot,
             count: Mutex::new(count),
-            turn: Arc::default(),
+            report_lock: Arc::default(),
             limit: Mutex::default(),
             used: Mutex::default(),
             is_watched: AtomicBool::new(false),
@@ -471,56 +491,57 @@ impl Table {
     }
 }
 
-impl Volume {
-    /// The part of an amount that a limit applies to.
+impl VolumeAccount {
+    /// Returns `amount` with each component that has no limit set to zero.
     fn limited(&self, amount: Amount) -> Amount {
         self.limit.lock().zip(amount, |limit, amount| if limit == 0 { 0 } else { amount })
     }
 
-    /// Takes a pace over, also for who waits at this moment. Is it one?
-    fn set_pace(&self, pace: Pace) -> bool {
-        self.bandwidth.set(pace.bandwidth);
-        self.request_rate.set(pace.request_rate);
-        self.readahead.store(pace.readahead, Relaxed);
-        self.has_pace()
+    /// Applies new I/O limits, which also affect waiting requests. Returns whether any limit is
+    /// set.
+    fn set_io_limits(&self, limits: IoLimits) -> bool {
+        self.bandwidth.set(limits.bandwidth);
+        self.request_rate.set(limits.request_rate);
+        self.readahead.store(limits.readahead, Relaxed);
+        self.has_io_limits()
     }
 
-    fn has_pace(&self) -> bool {
+    fn has_io_limits(&self) -> bool {
         self.readahead().is_some() || self.bandwidth.rate() != 0 || self.request_rate.rate() != 0
     }
 
-    /// How far ahead its files are read, bytes, if the volume says so.
+    /// Returns the read-ahead size in bytes, if the volume sets one.
     pub fn readahead(&self) -> Option<u64> {
         Some(self.readahead.load(Relaxed)).filter(|bytes| *bytes != 0)
     }
 
     /// Waits until `bytes` may be read or written.
-    pub async fn wait_turn(&self, bytes: u64) {
+    pub async fn throttle(&self, bytes: u64) {
         self.request_rate.take(1).await;
         self.bandwidth.take(bytes).await;
     }
 
-    fn try_take(&self, wants: Amount) -> bool {
+    fn try_reserve(&self, wants: Amount) -> bool {
         let mut count = self.count.lock();
-        let has = count.room.holds(wants);
+        let has = count.allowance.holds(wants);
         if has {
-            count.room -= wants;
-            count.taken += wants;
+            count.allowance -= wants;
+            count.reserved += wants;
         }
         has
     }
 
-    /// Takes room that is not there.
-    fn force_take(&self, wants: Amount) {
+    /// Reserves an amount even if it exceeds the allowance.
+    fn force_reserve(&self, wants: Amount) {
         let mut count = self.count.lock();
-        count.room -= wants;
-        count.taken += wants;
+        count.allowance -= wants;
+        count.reserved += wants;
     }
 
-    /// The limits, 0 for none, and what all mounts have used.
+    /// Returns the limits (0 means unlimited) and the usage of all mounts.
     pub fn usage(&self) -> (Amount, Amount) {
         self.is_watched.store(true, Relaxed);
-        let Count { told, used, .. } = *self.count.lock();
+        let UsageCounters { unacked: told, used, .. } = *self.count.lock();
         (*self.limit.lock(), *self.used.lock() + told + used)
     }
 }

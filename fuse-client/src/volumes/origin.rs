@@ -1,12 +1,14 @@
-//! Directories of volumes at their origin. Whoever manages volumes makes, counts and removes them without a mount, and
-//! so without leases: nobody has a volume mounted that is being made or removed. Mounts of the directory above see the
+//! Creates, measures, archives and removes the directories of volumes directly at the origin.
+//!
+//! Volume management uses this without a mount, and therefore without leases. That is safe because
+//! a volume is not mounted while it is created or removed. Mounts of the parent directory see the
 //! change after their `ttl`, or when a pod binds the volume.
 
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::connect::connect_counted;
 use efc_backend::objects::{Condition, DynObjects, Metadata, marker_of};
-use efc_backend::tree::{DynTree, New, NewNode, RenameMode};
+use efc_backend::tree::{DynTree, NewKind, NewNode, RenameMode};
 use efc_common::amount::Amount;
 use efc_common::node::{FileKind, Node};
 use efc_common::source::{SourceSpec, StaticKeys};
@@ -15,30 +17,30 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::HashSet;
 
-/// Files removed at the same time.
-const REMOVALS_AT_ONCE: usize = 32;
+/// The number of entries that are removed concurrently in each directory.
+const CONCURRENT_REMOVALS: usize = 32;
 
-/// What volumes are directories of.
-pub struct Origin {
+/// A connection to the origin that stores the directories of volumes.
+pub struct VolumeOrigin {
     backend: DynBackend,
-    how: How,
-    shown: String,
+    writer: OriginWriter,
+    url: String,
 }
 
-/// How it is changed.
-enum How {
+/// The interface for changing the origin, which is either a file system or an object store.
+enum OriginWriter {
     Tree(DynTree),
     Objects(DynObjects),
 }
 
-/// The names in a path, which leads down only.
+/// Splits a path into its components.
 ///
 /// # Errors
-/// [`Kind::Invalid`] for a path with `.` or `..`, or without names.
+/// Returns [`Kind::Invalid`] if the path has no components, or contains `.` or `..`.
 fn names_in(path: &str) -> Result<Vec<&str>> {
     let names: Vec<&str> = path.split('/').filter(|name| !name.is_empty()).collect();
     match names.is_empty() || names.iter().any(|name| matches!(*name, "." | "..")) {
-        true => Err(Error::new(Kind::Invalid, format!("`{path}` is no path of a directory below the source"))),
+        true => Err(Error::new(Kind::Invalid, format!("`{path}` is not a valid directory path below the source"))),
         false => Ok(names),
     }
 }
@@ -50,70 +52,72 @@ fn absent_is_none<T>(found: Result<T>) -> Result<Option<T>> {
     }
 }
 
-impl Origin {
-    /// Of a source.
+impl VolumeOrigin {
+    /// Connects to the origin of a source.
     ///
     /// # Errors
-    /// What is wrong with the source or its credentials.
-    pub async fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Origin> {
+    /// Fails if the source or its credentials are invalid, or if the source cannot be written to.
+    pub async fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<VolumeOrigin> {
         let origin = connect_counted(spec, keys).await?;
         let how = match (origin.tree, origin.objects) {
-            (Some(tree), _) => How::Tree(tree),
-            (None, Some(objects)) => How::Objects(objects),
+            (Some(tree), _) => OriginWriter::Tree(tree),
+            (None, Some(objects)) => OriginWriter::Objects(objects),
             (None, None) => return Err(Error::new(Kind::Unsupported, "sources of this kind cannot be written to")),
         };
-        Ok(Origin { backend: origin.backend, how, shown: spec.url() })
+        Ok(VolumeOrigin { backend: origin.backend, writer: how, url: spec.url() })
     }
 
-    /// Makes a directory with permission bits `mode`, and those on the way to it. One that is there stays as it is.
-    /// True if it is new.
+    /// Creates a directory with permission bits `mode`, and any missing parents. Returns false and
+    /// changes nothing if the directory exists.
     ///
     /// # Errors
-    /// What the origin says.
-    pub async fn make(&self, path: &str, mode: u32) -> Result<bool> {
+    /// Fails if the path is invalid, a component is a file, or the origin returns an error.
+    pub async fn create(&self, path: &str, mode: u32) -> Result<bool> {
         let mut is_new = false;
-        let mut dir = self.backend.root().await.map_err(|e| e.with("source", &self.shown))?;
+        let mut dir = self.backend.root().await.map_err(|e| e.with("source", &self.url))?;
         let names = names_in(path)?;
         for (i, name) in names.iter().enumerate() {
             let mode = if i + 1 == names.len() { mode } else { 0o755 };
             dir = match absent_is_none(self.backend.lookup(&dir.locator, name.as_bytes()).await)? {
                 Some(there) if there.attr.kind == FileKind::Directory => there,
-                Some(_) => return Err(Error::new(Kind::NotADirectory, format!("`{name}` of {path} is a file"))),
+                Some(_) => {
+                    return Err(Error::new(Kind::NotADirectory, format!("component `{name}` of {path} is a file")));
+                }
                 None => {
                     is_new = true;
-                    self.make_one(&dir.locator, name, mode).await?
+                    self.create_one(&dir.locator, name, mode).await?
                 }
             };
         }
         Ok(is_new)
     }
 
-    /// Does the origin know the mode of a directory? A bucket may have directories without one, and some stores, like
-    /// SeaweedFS, keep none.
+    /// Returns false if the directory exists but has no stored mode. A bucket can have such
+    /// directories, and some stores, such as SeaweedFS, never keep a directory's mode.
     ///
     /// # Errors
-    /// What the origin says.
+    /// Fails if the path is invalid or the origin returns an error.
     pub async fn has_mode(&self, path: &str) -> Result<bool> {
-        let How::Objects(objects) = &self.how else { return Ok(true) };
+        let OriginWriter::Objects(objects) = &self.writer else { return Ok(true) };
         let Some((_, _, dir)) = self.find(path).await? else { return Ok(true) };
         let marker = absent_is_none(objects.head(&marker_of(&dir.locator)).await)?;
         Ok(marker.is_some_and(|(_, metadata)| metadata.mode.is_some()))
     }
 
-    async fn make_one(&self, dir: &Bytes, name: &str, mode: u32) -> Result<Node> {
-        let made = match &self.how {
-            How::Tree(tree) => {
-                let new = NewNode { what: New::Directory, mode, uid: 0, gid: 0 };
+    async fn create_one(&self, dir: &Bytes, name: &str, mode: u32) -> Result<Node> {
+        let made = match &self.writer {
+            OriginWriter::Tree(tree) => {
+                let new = NewNode { kind: NewKind::Directory, mode, uid: 0, gid: 0 };
                 tree.create(dir, name.as_bytes(), &new).await
             }
-            How::Objects(objects) => {
+            OriginWriter::Objects(objects) => {
                 let metadata = Metadata { mode: Some(libc::S_IFDIR | mode), ..Metadata::default() };
                 let marker = objects.child(dir, name.as_bytes(), true)?;
                 objects.put(&marker, Vec::new(), &metadata, &Condition::Absent).await
             }
         };
         match made {
-            // Somebody else was quicker.
+            // Another client created the directory first.
             Err(e) if e.is(Kind::AlreadyExists) || e.is(Kind::Conflict) => {
                 self.backend.lookup(dir, name.as_bytes()).await
             }
@@ -122,7 +126,7 @@ impl Origin {
         }
     }
 
-    /// The directory above `path`, its name there, and itself; `None` if it does not exist.
+    /// Resolves `path` to its parent, name and node. Returns `None` if it does not exist.
     async fn find<'p>(&self, path: &'p str) -> Result<Option<(Node, &'p str, Node)>> {
         let names = names_in(path)?;
         let (mut above, mut found) = (self.backend.root().await?, None);
@@ -138,22 +142,23 @@ impl Origin {
         Ok(found.map(|(name, dir)| (above, name, dir)))
     }
 
-    /// What is in a directory; without a path, in the source itself. Nothing if it does not exist.
+    /// Counts the bytes and files below `path`, or in the whole source if `path` is empty. A
+    /// missing directory counts as zero.
     ///
     /// # Errors
-    /// What the origin says.
+    /// Fails if the path is invalid or the origin returns an error.
     pub async fn count(&self, path: &str) -> Result<Amount> {
         let dir = match path {
-            "" => self.backend.root().await.map_err(|e| e.with("source", &self.shown))?,
+            "" => self.backend.root().await.map_err(|e| e.with("source", &self.url))?,
             path => match self.find(path).await? {
                 Some((_, _, dir)) => dir,
                 None => return Ok(Amount::ZERO),
             },
         };
-        match &self.how {
-            How::Tree(_) => self.count_below(dir.locator).await,
-            How::Objects(objects) => {
-                // The marker of the directory itself.
+        match &self.writer {
+            OriginWriter::Tree(_) => self.count_below(dir.locator).await,
+            OriginWriter::Objects(objects) => {
+                // Start at -1 to exclude the directory's own marker object.
                 let mut sum = Amount { bytes: 0, files: -1 };
                 let mut from = None;
                 loop {
@@ -198,18 +203,19 @@ impl Origin {
         Ok(sum)
     }
 
-    /// Removes a directory with all that is in it. One that does not exist is no error.
+    /// Removes a directory recursively. A missing directory is not an error.
     ///
     /// # Errors
-    /// What the origin says. Part of it may be gone then, and the next call goes on.
+    /// Returns the origin's error. The directory may then be partly removed, and another call
+    /// continues the removal.
     pub async fn remove(&self, path: &str) -> Result<()> {
         let Some((above, name, dir)) = self.find(path).await? else { return Ok(()) };
-        match &self.how {
-            How::Tree(tree) => {
+        match &self.writer {
+            OriginWriter::Tree(tree) => {
                 self.remove_below(tree, dir.locator).await?;
                 absent_is_none(tree.remove(&above.locator, name.as_bytes(), true).await).map(drop)
             }
-            How::Objects(objects) => loop {
+            OriginWriter::Objects(objects) => loop {
                 let page = objects.keys_below(&dir.locator, None).await?;
                 let keys: Vec<Bytes> = page.entries.into_iter().map(|entry| entry.node.locator).collect();
                 if let Some((_, e)) = objects.delete(&keys).await?.pop() {
@@ -237,31 +243,34 @@ impl Origin {
                         absent_is_none(tree.remove(dir, &entry.name, is_directory).await)
                     }
                 });
-                let removed: Vec<_> = stream::iter(removals).buffer_unordered(REMOVALS_AT_ONCE).try_collect().await?;
+                let removed: Vec<_> =
+                    stream::iter(removals).buffer_unordered(CONCURRENT_REMOVALS).try_collect().await?;
                 from = page.next;
                 if from.is_none() {
                     return Ok(());
                 }
                 if removed.iter().any(Option::is_some) {
-                    // Positions in a directory that was changed may skip names.
+                    // Restart the listing, because a cursor can skip names after a removal.
                     from = None;
                 }
             }
         })
     }
 
-    /// Puts a directory aside, as `archived-NAME` or `archived-NAME-2` and so on beside it. One that does not exist is no error.
+    /// Renames a directory to `archived-NAME`, adding `-2`, `-3` and so on if that name is taken. A
+    /// missing directory is not an error.
     ///
     /// # Errors
-    /// [`Kind::Unsupported`] for an object store, which would have to copy everything; what the origin says.
+    /// Returns the origin's error, or [`Kind::Unsupported`] for an object store, where a rename
+    /// would copy every object.
     pub async fn archive(&self, path: &str) -> Result<()> {
-        let How::Tree(tree) = &self.how else { return Err(no_archive()) };
+        let OriginWriter::Tree(tree) = &self.writer else { return Err(no_archive()) };
         let Some((above, name, _)) = self.find(path).await? else { return Ok(()) };
         let mut aside = format!("archived-{name}");
         for n in 2.. {
             let (from, to) = ((&above.locator, name.as_bytes()), (&above.locator, aside.as_bytes()));
             match tree.rename(from, to, RenameMode::NoReplace).await {
-                // An earlier volume of this name.
+                // An earlier volume with the same name was already archived.
                 Err(e) if e.is(Kind::AlreadyExists) => aside = format!("archived-{name}-{n}"),
                 done => return done.map(drop),
             }
@@ -270,9 +279,9 @@ impl Origin {
     }
 }
 
-/// Why volumes of object stores cannot be archived.
+/// Returns the error for an attempt to archive a volume in an object store.
 pub fn no_archive() -> Error {
     let text =
-        "a bucket cannot put a directory aside without copying it: use keep, or delete in a bucket with versions";
+        "cannot archive a directory in a bucket without copying it; use keep, or use delete with a versioned bucket";
     Error::new(Kind::Unsupported, text)
 }

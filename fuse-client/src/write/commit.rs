@@ -1,87 +1,99 @@
-//! A draft becomes an object.
+//! Commits a dirty file, which turns its local changes into an object at the store.
 //!
-//! Up to 16 MiB by one PUT; beyond by an upload whose unchanged parts the store copies from the base version (where it makes sure of that version). Only
-//! metadata changed: a copy of the object onto itself. Each is conditional on the version the draft was made of. Who lost the race is put beside,
-//! as `NAME.efc-conflict-HOST-SECONDS`, and told [`Kind::Conflict`]; its descriptors go on with that file. Any other failure leaves everything
-//! as it was, for the next attempt.
+//! A file of up to 16 MiB takes one PUT. A larger file takes a multipart upload. Its unchanged
+//! parts are copied on the server from the *base* (the object version that the changes apply to),
+//! if the store can check that version. If only metadata changed, the object is copied onto itself.
+//!
+//! Every commit is conditional on the base version. If another writer replaced the object first,
+//! the local content is saved as `NAME.efc-conflict-HOST-SECONDS` and the caller gets
+//! [`Kind::Conflict`]. Open descriptors then refer to that conflict copy. Any other failure leaves
+//! the file dirty for the next attempt.
+//!
+//! Each attempt puts a unique *mark* in the object's metadata. If a reply is lost, the mark
+//! distinguishes this mount's own object from a real conflict.
 
-use super::file::{Base, Inner, Open};
-use super::stream::{PUT_BYTES_MAX, Stream, parts};
+use super::file::{Base, FileInner, ObjectHandle};
+use super::stream::{PUT_BYTES_MAX, StreamingUpload, parts};
 use super::{Core, absent_is_none, meta};
 use bytes::Bytes;
-use efc_backend::objects::{Condition, Metadata, Part};
+use efc_backend::objects::{Condition, Metadata, UploadedPart};
 use efc_common::events::{self, EventKind};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 
-/// Parts under way at once.
-const PARTS_AT_ONCE: usize = 8;
+/// The number of parts that one commit uploads concurrently.
+const CONCURRENT_PARTS: usize = 8;
 
-impl Open {
-    /// Brings everything to the store. Nothing to do is success.
-    pub(super) async fn commit(&self, inner: &mut Inner) -> Result<()> {
+impl ObjectHandle {
+    /// Uploads all changes to the store. Does nothing if the file is clean.
+    pub(super) async fn commit(&self, inner: &mut FileInner) -> Result<()> {
         if !inner.is_dirty() {
             return Ok(());
         }
-        self.core.known.touch_dir(&inner.dir);
+        self.core.metadata_cache.touch_dir(&inner.dir);
         let earlier = inner.attempts.clone();
         let mut stored = self.core.store(inner).await;
-        if stored.as_ref().is_err_and(|e| e.is(Kind::Conflict)) && self.core.was_made(inner, &earlier).await? {
+        if stored.as_ref().is_err_and(|e| e.is(Kind::Conflict)) && self.core.adopt_attempt(inner, &earlier).await? {
             stored = self.core.store(inner).await;
         }
         *self.state.failed.lock() = stored.as_ref().err().map(ToString::to_string);
         match stored {
             Ok(node) => {
                 self.committed(inner, &node);
-                self.state.show(&self.core, inner);
+                self.state.publish(&self.core, inner);
                 Ok(())
             }
-            Err(e) if e.is(Kind::Conflict) && !inner.data_dirty => Err(self.give_way(inner, e).await),
-            Err(e) if e.is(Kind::Conflict) => Err(self.put_beside(inner, e).await),
+            Err(e) if e.is(Kind::Conflict) && !inner.data_dirty => Err(self.discard_on_conflict(inner, e).await),
+            Err(e) if e.is(Kind::Conflict) => Err(self.save_conflict_copy(inner, e).await),
             Err(e) => Err(e),
         }
     }
 
-    /// The store has it, as `node`.
-    pub(super) fn committed(&self, inner: &mut Inner, node: &Node) {
+    /// Marks the file as clean after it has been stored as `node`.
+    pub(super) fn committed(&self, inner: &mut FileInner, node: &Node) {
         let metadata = inner.metadata.clone();
-        self.core.known.learn(node, &metadata, true);
-        inner.settle(node, metadata);
+        self.core.metadata_cache.insert(node, &metadata, true);
+        inner.reset_to(node, metadata);
     }
 
-    /// Somebody else has replaced a file of which only the attributes were changed here: there is nothing to
-    /// keep. The error to tell.
-    async fn give_way(&self, inner: &mut Inner, e: Error) -> Error {
+    /// Resolves a conflict on a file whose only local changes are attributes, by discarding those
+    /// changes. Returns the error to report.
+    async fn discard_on_conflict(&self, inner: &mut FileInner, e: Error) -> Error {
         match self.load(inner).await {
             Err(gone) if gone.is(Kind::NotFound) => {
                 inner.removed = true;
-                self.state.show(&self.core, inner);
-                self.core.names.gone(&inner.dir, &inner.name);
+                self.state.publish(&self.core, inner);
+                self.core.names.set_removed(&inner.dir, &inner.name);
             }
             Err(other) => return other,
             Ok(()) => {}
         }
-        Error::new(Kind::Conflict, "somebody else replaced the file meanwhile: its attributes are theirs").caused_by(e)
+        Error::new(
+            Kind::Conflict,
+            "another writer replaced the file, so the local changes to its attributes were discarded",
+        )
+        .caused_by(e)
     }
 
-    /// Somebody else was first: the content goes to a file beside. The error to tell.
-    async fn put_beside(&self, inner: &mut Inner, e: Error) -> Error {
+    /// Resolves a conflict by saving the local content under a new name. Returns the error to
+    /// report.
+    async fn save_conflict_copy(&self, inner: &mut FileInner, e: Error) -> Error {
         let name = conflict_name(&inner.name);
         let before = (inner.locator.clone(), inner.name.clone(), inner.base.clone());
         let stored = async {
             inner.locator = self.core.objects.child(&inner.dir, &name, false)?;
             let theirs = absent_is_none(self.core.head(&before.0).await)?;
             if inner.copied.is_some() {
-                // The conflict is about the target. What is copied has not changed.
-            } else if inner.draft.needs_base() {
-                // Its own base may be gone: what is not changed is taken from what is there now.
+                // The base is the source of a pending copy, which this conflict does not affect.
+            } else if inner.extents.needs_base() {
+                // The base may no longer exist, so take unchanged ranges from the current object.
                 let now = theirs.as_ref().map(|(node, _)| node.clone());
-                inner.draft.rebase(now.as_ref().map_or(0, |n| n.attr.size));
+                inner.extents.rebase(now.as_ref().map_or(0, |n| n.attr.size));
                 inner.base = now.map(|n| Base { locator: n.locator, version: n.version, mtime: n.attr.mtime });
             } else {
-                inner.draft.rebase(0);
+                inner.extents.rebase(0);
                 inner.base = None;
             }
             inner.data_dirty = true;
@@ -91,15 +103,13 @@ impl Open {
             Ok((node, theirs)) => {
                 inner.name = name.clone();
                 self.committed(inner, &node);
-                self.core.moved(&before.0, &self.state, inner);
+                self.core.rekey(&before.0, &self.state, inner);
                 match theirs {
-                    Some((node, m)) => self.core.names.there(&inner.dir, &before.1, meta::apply(node, &m)),
-                    None => self.core.names.gone(&inner.dir, &before.1),
+                    Some((node, m)) => self.core.names.set_present(&inner.dir, &before.1, meta::apply(node, &m)),
+                    None => self.core.names.set_removed(&inner.dir, &before.1),
                 }
-                let text = format!(
-                    "somebody else changed the file meanwhile: what was written here is in {}",
-                    name.escape_ascii()
-                );
+                let text =
+                    format!("another writer changed the file; the local content was saved as {}", name.escape_ascii());
                 events::record(
                     EventKind::Conflict,
                     "Two writers changed the same file. Both versions were kept, and the log names them.",
@@ -109,7 +119,7 @@ impl Open {
             }
             Err(other) => {
                 (inner.locator, inner.name, inner.base) = before;
-                tracing::warn!(error = %other, "a file that lost a race could not be put beside");
+                tracing::warn!(error = %other, "cannot save the conflict copy of a file");
                 other
             }
         }
@@ -125,24 +135,27 @@ fn conflict_name(name: &Bytes) -> Bytes {
 }
 
 impl Core {
-    /// Looks what became of attempts to bring a file to the store that nobody knows the end of: the object of one is what the draft was made of.
-    pub(super) async fn look_for_attempts(&self, inner: &mut Inner) -> Result<()> {
+    /// Checks whether an earlier commit whose result is unknown succeeded. If so, its object
+    /// becomes the file's base.
+    pub(super) async fn resolve_attempts(&self, inner: &mut FileInner) -> Result<()> {
         let attempts = inner.attempts.clone();
-        self.was_made(inner, &attempts).await.map(drop)
+        self.adopt_attempt(inner, &attempts).await.map(drop)
     }
 
-    async fn was_made(&self, inner: &mut Inner, attempts: &[String]) -> Result<bool> {
+    /// Makes the current object the base if it has the mark of one of `attempts`, and returns
+    /// whether it did.
+    async fn adopt_attempt(&self, inner: &mut FileInner, attempts: &[String]) -> Result<bool> {
         if attempts.is_empty() {
             return Ok(false);
         }
         let Some((node, _)) = self.objects.made_by(&inner.locator, attempts).await? else { return Ok(false) };
-        tracing::info!(key = %inner.locator.escape_ascii(), "an earlier attempt had brought a file to the store");
+        tracing::info!(key = %inner.locator.escape_ascii(), "an earlier commit of this file had succeeded");
         inner.base = Some(Base { locator: node.locator, version: node.version, mtime: node.attr.mtime });
         inner.copied = None;
         Ok(true)
     }
 
-    async fn store(&self, inner: &mut Inner) -> Result<Node> {
+    async fn store(&self, inner: &mut FileInner) -> Result<Node> {
         let condition = match &inner.base {
             Some(base) if inner.copied.is_none() => Condition::Version(base.version.clone()),
             _ => inner.condition.clone(),
@@ -150,15 +163,16 @@ impl Core {
         self.store_at(inner, &condition).await
     }
 
-    /// One attempt. [`Kind::Conflict`]: the condition did not hold, or the base version is gone.
-    async fn store_at(&self, inner: &mut Inner, condition: &Condition) -> Result<Node> {
+    /// Makes one commit attempt. Returns [`Kind::Conflict`] if `condition` does not hold or the
+    /// base version no longer exists.
+    async fn store_at(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
         let outcome = match inner.base.clone() {
             Some(base) if !inner.data_dirty || inner.is_copy() => {
                 let metadata = self.mark(inner);
                 self.objects.copy((&base.locator, &base.version), &inner.locator, Some(&metadata), condition).await
             }
-            _ if inner.draft.size() <= PUT_BYTES_MAX => {
-                self.drop_stream(inner).await;
+            _ if inner.extents.size() <= PUT_BYTES_MAX => {
+                self.abort_upload(inner).await;
                 let metadata = self.mark(inner);
                 self.put(inner, &metadata, condition).await
             }
@@ -168,31 +182,32 @@ impl Core {
         outcome.map_err(|e| if gone(&e) { Error::new(Kind::Conflict, "the file was changed").caused_by(e) } else { e })
     }
 
-    /// Metadata for an attempt, of which a successor will know.
-    fn mark(&self, inner: &mut Inner) -> Metadata {
-        let metadata = inner.marked();
-        self.note_now(inner);
+    /// Returns the metadata for a new attempt, and journals its mark in case this process crashes.
+    fn mark(&self, inner: &mut FileInner) -> Metadata {
+        let metadata = inner.begin_attempt();
+        self.record_now(inner);
         metadata
     }
 
-    async fn put(&self, inner: &Inner, metadata: &Metadata, condition: &Condition) -> Result<Node> {
-        let size = inner.draft.size();
-        let _room = self.room(size).await?;
+    async fn put(&self, inner: &FileInner, metadata: &Metadata, condition: &Condition) -> Result<Node> {
+        let size = inner.extents.size();
+        let _permit = self.upload_permit(size).await?;
         let body = if size > 0 { inner.content(self, 0..size).await? } else { Vec::new() };
         self.objects.put(&inner.locator, body, metadata, condition).await
     }
 
-    async fn upload(&self, inner: &mut Inner, condition: &Condition) -> Result<Node> {
+    async fn upload(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
         let mut outcome = self.upload_once(inner, condition).await;
         if outcome.as_ref().is_err_and(|e| e.context("code") == Some("NoSuchUpload")) {
-            // Somebody took this mount for dead and swept it.
+            // Another mount assumed that this one had died and aborted the upload.
             outcome = self.upload_once(inner, condition).await;
         }
         let (node, given) = outcome?;
         let wanted = inner.metadata.clone();
         let late = Metadata { mtime: wanted.mtime, ..given.clone() };
         if given.mtime.is_none() && wanted.mtime == inner.changed && late == wanted {
-            // Only the time of the last write came after the beginning: the store's own is as good.
+            // Metadata is fixed when an upload starts, and only the time of the last write has
+            // changed since. The store's own timestamp is close enough, which saves a copy.
             inner.metadata.mtime = None;
         } else if given != wanted {
             let ours = Condition::Version(node.version.clone());
@@ -202,30 +217,30 @@ impl Core {
         Ok(node)
     }
 
-    async fn upload_once(&self, inner: &mut Inner, condition: &Condition) -> Result<(Node, Metadata)> {
+    async fn upload_once(&self, inner: &mut FileInner, condition: &Condition) -> Result<(Node, Metadata)> {
         if inner.stream.is_none() {
-            let metadata = inner.marked();
-            let upload = self.begin(&inner.locator, &metadata).await?;
-            inner.stream = Some(Stream::new(upload, inner.metadata.clone()));
+            let metadata = inner.begin_attempt();
+            let upload = self.begin_upload(&inner.locator, &metadata).await?;
+            inner.stream = Some(StreamingUpload::new(upload, inner.metadata.clone()));
         }
-        self.note_now(inner);
+        self.record_now(inner);
         let outcome = self.upload_parts(inner, condition).await;
         match &outcome {
-            Ok(_) => drop(inner.stream.take().map(|s| self.ended(&s.upload))),
-            Err(_) => self.drop_stream(inner).await,
+            Ok(_) => drop(inner.stream.take().map(|s| self.forget_upload(&s.upload))),
+            Err(_) => self.abort_upload(inner).await,
         }
         outcome
     }
 
-    async fn upload_parts(&self, inner: &mut Inner, condition: &Condition) -> Result<(Node, Metadata)> {
+    async fn upload_parts(&self, inner: &mut FileInner, condition: &Condition) -> Result<(Node, Metadata)> {
         let limits = self.limits().await?;
         let Some(mut upload) = inner.stream.take() else {
-            return Err(Error::new(Kind::Io, "no upload was begun"));
+            return Err(Error::new(Kind::Io, "no upload is in progress"));
         };
         let mut done = Vec::new();
         let mut open = Vec::new();
         let mut failed = None;
-        for (number, range) in parts(inner.draft.size()) {
+        for (number, range) in parts(inner.extents.size()) {
             match upload.part(number).await {
                 Ok(Some(part)) => done.push(part),
                 Ok(None) => open.push((number, range)),
@@ -239,14 +254,14 @@ impl Core {
             return Err(e);
         }
         let shared = &*inner;
-        let zeros = self.zeros_at_store(&shared.draft, &open).await?;
+        let zeros = self.upload_zero_object(&shared.extents, &open).await?;
         let sent = open.into_iter().map(|(number, range)| {
             let compose = limits.compose && (range.end - range.start >= limits.part_bytes_min);
             self.part(shared, &id, number, range, compose, zeros.as_ref())
         });
-        let sent: Result<Vec<Part>> = stream::iter(sent).buffered(PARTS_AT_ONCE).try_collect().await;
+        let sent: Result<Vec<UploadedPart>> = stream::iter(sent).buffered(CONCURRENT_PARTS).try_collect().await;
         if let Some(zeros) = zeros {
-            Core::deleted(self.objects.delete(&[zeros.locator]).await?)?;
+            Core::check_deleted(self.objects.delete(&[zeros.locator]).await?)?;
         }
         done.extend(sent?);
         done.sort_by_key(|part| part.number);
@@ -256,25 +271,25 @@ impl Core {
 
     async fn part(
         &self,
-        inner: &Inner,
+        inner: &FileInner,
         upload: &efc_backend::objects::UploadId,
         number: u32,
         range: Range<u64>,
         compose: bool,
         zeros: Option<&Node>,
-    ) -> Result<Part> {
-        if let Some(base) = inner.base.as_ref().filter(|_| compose && inner.draft.is_base(&range)) {
+    ) -> Result<UploadedPart> {
+        if let Some(base) = inner.base.as_ref().filter(|_| compose && inner.extents.is_base(&range)) {
             let from = (&base.locator, &base.version);
             return self.objects.part_copy(&inner.locator, upload, number, from, range).await;
         }
         let len = range.end - range.start;
-        let is_hole = inner.draft.is_hole(&range);
+        let is_hole = inner.extents.is_hole(&range);
         if let Some(zeros) = zeros.filter(|_| is_hole)
             && let Some(part) = self.part_of_zeros((&inner.locator, upload, number), zeros, len).await?
         {
             return Ok(part);
         }
-        let _room = if is_hole { None } else { Some(self.room(len).await?) };
+        let _permit = if is_hole { None } else { Some(self.upload_permit(len).await?) };
         let body = inner.content(self, range).await?;
         self.objects.part(&inner.locator, upload, number, body).await
     }

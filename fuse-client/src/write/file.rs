@@ -1,10 +1,17 @@
-//! A file that is open or has changes: one state for all its descriptors, whatever becomes of its name.
+//! The state and operations of an object store file that is open or dirty.
+//!
+//! All descriptors of a file share one [`FileState`], which survives renames and unlinks. A file's
+//! content is its *base* (an object at the store) overlaid with locally *staged* writes. A *commit*
+//! uploads the result, which becomes the new base.
+//!
+//! Operations hold the async lock on [`FileInner`], often across requests to the store. After a
+//! change they must call [`FileState::publish`], so that lookups and the failover journal see it.
 
-use super::draft::{Draft, Piece};
+use super::extents::{ContentRange, DirtyExtents};
 use super::holes::zeros;
 use super::meta::{self, now};
-use super::staging::{Place, Staging};
-use super::stream::Stream;
+use super::staging::{StagedLocation, Staging};
+use super::stream::StreamingUpload;
 use super::{Core, split};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -20,15 +27,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 
-/// Longest file, bytes: what 1,000 parts of 8 MiB and 9,000 of 64 MiB hold.
+/// The maximum file size, which is 1,000 upload parts of 8 MiB plus 9,000 of 64 MiB.
 pub(super) const FILE_BYTES_MAX: u64 = (1000 * 8 + 9000 * 64) << 20;
-/// An open file that is removed keeps its bytes up to this length; reading a longer one then ends with ESTALE.
-const HOLD_BYTES_MAX: u64 = 64 << 20;
+/// An open file up to this size is copied to staging when it is unlinked. Reading a larger unlinked
+/// file fails with ESTALE.
+const PRESERVE_BYTES_MAX: u64 = 64 << 20;
 
-/// So many attempts to bring a file to the store are remembered whose ends are not known.
+/// How many commit attempts with an unknown result are remembered.
 const ATTEMPTS_MAX: usize = 8;
 
-/// The object a draft changes.
+/// The object version to which a file's local changes apply.
 #[derive(Debug, Clone)]
 pub(super) struct Base {
     pub(super) locator: Bytes,
@@ -36,189 +44,204 @@ pub(super) struct Base {
     pub(super) mtime: Time,
 }
 
-/// What is locked together.
-pub(super) struct Inner {
-    /// Of the file, in all processes of the mount.
+/// The mutable state of a file, protected by its async lock.
+pub(super) struct FileInner {
+    /// The file's id in the journal, which stays the same across takeovers.
     pub(super) number: u64,
     pub(super) locator: Bytes,
     pub(super) dir: Bytes,
     pub(super) name: Bytes,
-    /// What the rest says was asked of the store, or is known because the file was made here.
+    /// Whether the base, size and metadata are valid, because they were fetched from the store or
+    /// the file was created locally.
     pub(super) loaded: bool,
     pub(super) base: Option<Base>,
-    /// For the first object of a new file.
+    /// The precondition for the commit if the file is new or a pending copy.
     pub(super) condition: Condition,
-    /// The base belongs to another file, and this file was an exact copy of it in this edition.
+    /// For a pending copy, whose base is another file's object, the edition at which this file was
+    /// identical to that object.
     pub(super) copied: Option<u64>,
     pub(super) metadata: Metadata,
     pub(super) changed: Option<Time>,
-    pub(super) draft: Draft,
+    pub(super) extents: DirtyExtents,
     pub(super) staging: Staging,
     pub(super) data_dirty: bool,
     pub(super) meta_dirty: bool,
-    pub(super) stream: Option<Stream>,
-    /// Marks of what was begun to bring it to the store, as long as the end is not known.
+    pub(super) stream: Option<StreamingUpload>,
+    /// The unique marks of the commit attempts whose result is unknown.
     pub(super) attempts: Vec<String>,
     pub(super) removed: bool,
-    /// It counts as removed because another mount was about to take its name, and that may have failed.
-    pub(super) let_go: bool,
-    /// Counts changes of the content, over all files.
+    /// Whether `removed` was only set because another mount was about to remove or replace the
+    /// file. That operation may have failed.
+    pub(super) presumed_removed: bool,
+    /// A number that changes with every change to the content. It is unique across all files.
     pub(super) edition: u64,
 }
 
-/// What others may see without waiting.
-struct Shown {
+/// A snapshot of a file's state that can be read without waiting for the async lock.
+struct FileSnapshot {
     node: Node,
     dirty: bool,
-    let_go: bool,
-    /// Locator of the object that is still to be copied.
+    presumed_removed: bool,
+    /// The locator of the source object, if the file is a pending copy.
     source: Option<Bytes>,
 }
 
 /// The state of one file.
 pub(super) struct FileState {
     number: u64,
-    pub(super) inner: tokio::sync::Mutex<Inner>,
-    shown: Mutex<Shown>,
-    /// Changed under the lock of the table of files.
+    pub(super) inner: tokio::sync::Mutex<FileInner>,
+    snapshot: Mutex<FileSnapshot>,
+    /// The number of handles. Only changed while `Core::files` is locked.
     opens: AtomicUsize,
-    /// It waits to be committed behind its writer.
+    /// Whether a background task will commit this file.
     pub(super) queued: AtomicBool,
-    /// How often it was taken down for that.
+    /// How many times a background commit has been requested.
     pub(super) closes: AtomicUsize,
-    /// Why it could not be committed the last time.
+    /// The error of the last commit, if it failed.
     pub(super) failed: Mutex<Option<String>>,
-    /// That somebody else had changed it, when another writer sent it for want of room.
-    pub(super) untold: Mutex<Option<Error>>,
-    /// Bytes that are staged of it.
+    /// A conflict that occurred when another writer committed this file to free staging space. The
+    /// next `fsync` or `close` reports it.
+    pub(super) deferred_error: Mutex<Option<Error>>,
+    /// The staging space that this file uses, in bytes.
     pub(super) staged: Arc<AtomicU64>,
 }
 
 impl FileState {
-    /// Of a key of which nothing is known yet.
+    /// Creates the state for an existing object, whose metadata is loaded on first use.
     pub(super) fn existing(core: &Core, locator: &Bytes) -> Arc<FileState> {
         let (dir, name) = split(locator);
         FileState::new(core, locator, (&dir, &name), None)
     }
 
-    /// Of a file that is being made: it has no object.
-    pub(super) fn made(core: &Core, locator: &Bytes, at: (&Bytes, &Bytes), metadata: Metadata) -> Arc<FileState> {
+    /// Creates the state for a new file, which has no object yet.
+    pub(super) fn created(core: &Core, locator: &Bytes, at: (&Bytes, &Bytes), metadata: Metadata) -> Arc<FileState> {
         FileState::new(core, locator, at, Some(metadata))
     }
 
     fn new(core: &Core, locator: &Bytes, (dir, name): (&Bytes, &Bytes), new: Option<Metadata>) -> Arc<FileState> {
-        let made = new.is_some();
+        let is_new = new.is_some();
         let number = core.next_number.fetch_add(1, Relaxed);
-        let inner = Inner {
+        let inner = FileInner {
             number,
             locator: locator.clone(),
             dir: dir.clone(),
             name: name.clone(),
-            loaded: made,
+            loaded: is_new,
             base: None,
             condition: Condition::Absent,
             copied: None,
             metadata: new.unwrap_or_default(),
-            changed: made.then(now),
-            draft: Draft::new(0),
+            changed: is_new.then(now),
+            extents: DirtyExtents::new(0),
             staging: Staging::new(core.space.clone(), number),
-            data_dirty: made,
-            meta_dirty: made,
+            data_dirty: is_new,
+            meta_dirty: is_new,
             stream: None,
             attempts: Vec::new(),
             removed: false,
-            let_go: false,
+            presumed_removed: false,
             edition: meta::edition(),
         };
-        if made {
-            core.note(&inner);
+        if is_new {
+            core.record(&inner);
         }
         FileState::of(core, inner)
     }
 
-    /// As a predecessor wrote it down; `place`: where it has staged it.
+    /// Restores a file from the previous mount process's journal. `location` holds its staged data.
     ///
     /// # Errors
-    /// As [`Inner::inherited`].
-    pub(super) fn inherited(core: &Core, draft: &state::Draft, place: Option<Place>) -> Result<Arc<FileState>> {
-        Ok(FileState::of(core, Inner::inherited(core, draft, place)?))
+    /// See [`FileInner::inherited`].
+    pub(super) fn inherited(
+        core: &Core,
+        record: &state::DirtyFile,
+        location: Option<StagedLocation>,
+    ) -> Result<Arc<FileState>> {
+        Ok(FileState::of(core, FileInner::inherited(core, record, location)?))
     }
 
-    fn of(core: &Core, inner: Inner) -> Arc<FileState> {
-        let shown =
-            Shown { node: inner.node(core), dirty: inner.is_dirty(), let_go: inner.let_go, source: inner.source() };
+    fn of(core: &Core, inner: FileInner) -> Arc<FileState> {
+        let shown = FileSnapshot {
+            node: inner.node(core),
+            dirty: inner.is_dirty(),
+            presumed_removed: inner.presumed_removed,
+            source: inner.source(),
+        };
         core.copies.fetch_add(usize::from(shown.source.is_some()), Relaxed);
         Arc::new(FileState {
             number: inner.number,
-            staged: inner.staging.held().clone(),
+            staged: inner.staging.used().clone(),
             inner: tokio::sync::Mutex::new(inner),
-            shown: Mutex::new(shown),
+            snapshot: Mutex::new(shown),
             opens: AtomicUsize::new(0),
             queued: AtomicBool::new(false),
             closes: AtomicUsize::new(0),
             failed: Mutex::default(),
-            untold: Mutex::default(),
+            deferred_error: Mutex::default(),
         })
     }
 
-    /// Others may change its object: it is asked for at the next use, unless there are changes of it here, which are committed on what they were made of.
-    pub(super) async fn doubt(&self) {
+    /// Makes the next operation reload the file from the store, because other mounts may change it.
+    /// A dirty file keeps its base, since its commit is conditional on that version.
+    pub(super) async fn invalidate(&self) {
         let mut inner = self.inner.lock().await;
         if !inner.is_dirty() && !inner.removed {
             inner.loaded = false;
         }
     }
 
-    /// Its node as of the last change.
+    /// Returns the node as of the last published change.
     pub(super) fn node(&self) -> Node {
-        self.shown.lock().node.clone()
+        self.snapshot.lock().node.clone()
     }
 
-    /// Has it changes that the store has not?
+    /// Returns whether the file has uncommitted changes.
     pub(super) fn is_dirty(&self) -> bool {
-        self.shown.lock().dirty
+        self.snapshot.lock().dirty
     }
 
-    /// Was its content not changed since the store got it? No, if it is in use.
+    /// Returns whether the content is clean, so that at most attributes are dirty. Returns false if
+    /// the file is locked.
     pub(super) fn has_only_attributes(&self) -> bool {
         self.inner.try_lock().is_ok_and(|inner| !inner.data_dirty)
     }
 
-    /// Is it still to be copied from the object at `locator`, or from one below that directory?
-    pub(super) fn needs(&self, locator: &Bytes) -> bool {
-        let shown = self.shown.lock();
+    /// Returns whether this file is a pending copy of `locator`, or of an object below that
+    /// directory.
+    pub(super) fn is_copy_of(&self, locator: &Bytes) -> bool {
+        let shown = self.snapshot.lock();
         shown.source.as_ref().is_some_and(|s| s == locator || locator.ends_with(b"/") && s.starts_with(locator))
     }
 
-    /// Is it open?
     pub(super) fn is_open(&self) -> bool {
         self.opens.load(Relaxed) > 0
     }
 
-    /// Is it open by more than one descriptor (or caller)?
+    /// Returns whether the file has more than one handle.
     pub(super) fn is_shared(&self) -> bool {
         self.opens.load(Relaxed) > 1
     }
 
-    /// Tells others what it is now, a successor too.
-    pub(super) fn show(self: &Arc<Self>, core: &Core, inner: &Inner) -> Node {
-        core.note(inner);
-        self.shown_now(core, inner)
+    /// Publishes the current state to the journal, the snapshot and the name overlay. Returns the
+    /// file's node.
+    pub(super) fn publish(self: &Arc<Self>, core: &Core, inner: &FileInner) -> Node {
+        core.record(inner);
+        self.update_snapshot(core, inner)
     }
 
-    /// The same after nothing but this was written.
-    fn show_written(self: &Arc<Self>, core: &Core, inner: &Inner, range: &Range<u64>) -> Node {
-        if !core.space.kept().is_some_and(|kept| kept.wrote(inner, range)) {
-            core.note(inner);
+    /// Like `publish`, but with a smaller journal record if the only change is a write to `range`.
+    fn publish_write(self: &Arc<Self>, core: &Core, inner: &FileInner, range: &Range<u64>) -> Node {
+        if !core.space.journal().is_some_and(|journal| journal.record_write(inner, range)) {
+            core.record(inner);
         }
-        self.shown_now(core, inner)
+        self.update_snapshot(core, inner)
     }
 
-    fn shown_now(self: &Arc<Self>, core: &Core, inner: &Inner) -> Node {
+    fn update_snapshot(self: &Arc<Self>, core: &Core, inner: &FileInner) -> Node {
         let node = inner.node(core);
         let was = {
-            let mut shown = self.shown.lock();
-            (shown.node, shown.let_go) = (node.clone(), inner.let_go);
+            let mut shown = self.snapshot.lock();
+            (shown.node, shown.presumed_removed) = (node.clone(), inner.presumed_removed);
             let source = std::mem::replace(&mut shown.source, inner.source());
             match (source.is_some(), shown.source.is_some()) {
                 (false, true) => core.copies.fetch_add(1, Relaxed),
@@ -231,46 +254,47 @@ impl FileState {
             return node;
         }
         match (inner.is_dirty(), was) {
-            (true, _) => core.names.draft(&inner.dir, &inner.name, self.clone()),
-            (false, true) => core.names.there(&inner.dir, &inner.name, node.clone()),
+            (true, _) => core.names.set_dirty(&inner.dir, &inner.name, self.clone()),
+            (false, true) => core.names.set_present(&inner.dir, &inner.name, node.clone()),
             (false, false) => {}
         }
         node
     }
 }
 
-impl Inner {
+impl FileInner {
     pub(super) fn is_dirty(&self) -> bool {
         !self.removed && (self.data_dirty || self.meta_dirty)
     }
 
-    /// Its node; a file with changes has a version of its own at each.
+    /// Returns the file's node. While the content is dirty, each edition has its own version.
     pub(super) fn node(&self, core: &Core) -> Node {
         let version = match &self.base {
             Some(base) if !self.data_dirty => base.version.clone(),
-            _ => core.draft_version(self.edition),
+            _ => core.dirty_version(self.edition),
         };
         let mtime = self.base.as_ref().map(|b| b.mtime).unwrap_or_default();
-        let mut attr = Attr::object(self.draft.size(), mtime);
+        let mut attr = Attr::object(self.extents.size(), mtime);
         attr.ctime = self.changed.unwrap_or(mtime);
         attr.nlink = u32::from(!self.removed);
         meta::apply(Node { locator: self.locator.clone(), version, attr }, &self.metadata)
     }
 
-    /// The store has this version of it, and nothing is changed.
-    pub(super) fn settle(&mut self, node: &Node, metadata: Metadata) {
+    /// Discards all staged data and makes `node` the base of a clean file.
+    pub(super) fn reset_to(&mut self, node: &Node, metadata: Metadata) {
         self.base = Some(Base { locator: node.locator.clone(), version: node.version.clone(), mtime: node.attr.mtime });
-        self.draft = Draft::new(node.attr.size);
+        self.extents = DirtyExtents::new(node.attr.size);
         self.staging.clear();
         self.attempts.clear();
         self.copied = None;
         (self.metadata, self.loaded, self.data_dirty, self.meta_dirty) = (metadata, true, false, false);
     }
 
-    /// Its metadata with the mark of another attempt to bring it to the store.
-    pub(super) fn marked(&mut self) -> Metadata {
+    /// Starts a commit attempt. Returns the file's metadata with a unique mark, which later shows
+    /// whether this attempt created the object.
+    pub(super) fn begin_attempt(&mut self) -> Metadata {
         if self.data_dirty {
-            self.metadata.forget_content(!self.draft.needs_base());
+            self.metadata.forget_content(!self.extents.needs_base());
         }
         let mark = new_mark();
         let mut metadata = self.metadata.clone();
@@ -282,62 +306,64 @@ impl Inner {
         metadata
     }
 
-    /// It was changed now.
+    /// Sets the modification and change times to now.
     fn stamp(&mut self) {
         let time = now();
         (self.metadata.mtime, self.metadata.ctime, self.changed) = (Some(time), None, Some(time));
     }
 
-    /// Content was changed.
+    /// Marks the content as changed.
     pub(super) fn touch(&mut self) {
         self.stamp();
         self.data_dirty = true;
         self.edition = meta::edition();
     }
 
-    /// The bytes `range`, which lies inside the file.
+    /// Reads `range`, which must be within the file, from staging and the base.
     pub(super) async fn content(&self, core: &Core, range: Range<u64>) -> Result<Vec<Bytes>> {
         let mut out = Vec::new();
-        for piece in self.draft.pieces(range) {
+        for piece in self.extents.pieces(range) {
             match piece {
-                Piece::Staged(r) => out.extend(self.staging.pieces(r).await?),
-                Piece::Zero(r) => out.extend(zeros(r.end - r.start)),
-                Piece::Base(r) => {
-                    let Some(base) = &self.base else { return Err(Error::new(Kind::Stale, "its object is gone")) };
+                ContentRange::Staged(r) => out.extend(self.staging.pieces(r).await?),
+                ContentRange::Zero(r) => out.extend(zeros(r.end - r.start)),
+                ContentRange::Base(r) => {
+                    let Some(base) = &self.base else {
+                        return Err(Error::new(Kind::Stale, "the base object of the file is gone"));
+                    };
                     let stream = core.backend.read(&base.locator, &base.version, r).await;
-                    out.extend(stream.map_err(gone)?.try_collect::<Vec<_>>().await.map_err(gone)?);
+                    out.extend(stream.map_err(gone_is_stale)?.try_collect::<Vec<_>>().await.map_err(gone_is_stale)?);
                 }
             }
         }
         Ok(out)
     }
 
-    /// Stages `data` at the start of `range`, or zeros without `data`, and enters them.
+    /// Stages `data` in `range`, or zeros if `data` is `None`, and records the extent.
     pub(super) async fn stage(&mut self, range: Range<u64>, data: Option<Bytes>) -> Result<()> {
-        let grown = self.draft.growth(&range);
+        let grown = self.extents.growth(&range);
         match data {
             Some(data) => self.staging.write(range.start, data, grown).await?,
             None => self.staging.zero(range.clone(), grown).await?,
         }
         if let Some(stream) = &mut self.stream {
-            stream.changed(&range);
+            stream.invalidate(&range);
         }
-        self.draft.write(range);
+        self.extents.write(range);
         Ok(())
     }
 
     fn resize(&mut self, size: u64) {
-        let old = self.draft.size();
-        let freed = self.draft.truncate(size);
+        let old = self.extents.size();
+        let freed = self.extents.truncate(size);
         self.staging.free(freed);
         if let Some(stream) = &mut self.stream {
-            stream.changed(&(old.min(size)..u64::MAX));
+            stream.invalidate(&(old.min(size)..u64::MAX));
         }
         self.touch();
     }
 }
 
-fn gone(e: Error) -> Error {
+fn gone_is_stale(e: Error) -> Error {
     if e.is(Kind::NotFound) { Error::new(Kind::Stale, "the object is gone").caused_by(e) } else { e }
 }
 
@@ -348,27 +374,27 @@ pub(super) fn join(pieces: Vec<Bytes>) -> Bytes {
     }
 }
 
-/// A file in use: by descriptors, or for the time of an operation.
-pub(super) struct Open {
+/// A handle that keeps a file in the file table, for a descriptor or for a single operation.
+pub(super) struct ObjectHandle {
     pub(super) core: Arc<Core>,
     pub(super) state: Arc<FileState>,
 }
 
-impl Open {
-    /// To be made under the lock of the table of files.
-    pub(super) fn new(core: Arc<Core>, state: Arc<FileState>) -> Open {
+impl ObjectHandle {
+    /// Creates a handle. The caller must hold the lock on `Core::files`.
+    pub(super) fn new(core: Arc<Core>, state: Arc<FileState>) -> ObjectHandle {
         state.opens.fetch_add(1, Relaxed);
-        Open { core, state }
+        ObjectHandle { core, state }
     }
 
-    /// Knows its object.
-    pub(super) async fn loaded(&self) -> Result<()> {
+    /// Loads the file's metadata from the store, unless it is already loaded.
+    pub(super) async fn ensure_loaded(&self) -> Result<()> {
         let mut inner = self.state.inner.lock().await;
         if inner.loaded { Ok(()) } else { self.load(&mut inner).await }
     }
 
-    /// Knows its object as it is now, unless it has changes.
-    pub(super) async fn fresh(&self) -> Result<Node> {
+    /// Reloads the file's metadata unless the file is dirty or removed, and returns its node.
+    pub(super) async fn refresh(&self) -> Result<Node> {
         let mut inner = self.state.inner.lock().await;
         if !inner.removed && !inner.is_dirty() {
             self.load(&mut inner).await?;
@@ -376,54 +402,59 @@ impl Open {
         Ok(inner.node(&self.core))
     }
 
-    /// Gives all changes up: it is again what the store has. True: that is nothing.
+    /// Discards all local changes. Returns true if the file had no object and therefore no longer
+    /// exists.
     pub(super) async fn discard(&self) -> Result<bool> {
         let mut inner = self.state.inner.lock().await;
-        self.core.drop_stream(&mut inner).await;
-        tracing::warn!(key = %inner.locator.escape_ascii(), "changes of a file are discarded");
+        self.core.abort_upload(&mut inner).await;
+        tracing::warn!(key = %inner.locator.escape_ascii(), "discarding the changes of a file");
         if inner.base.is_some() {
             self.load(&mut inner).await?;
             return Ok(false);
         }
         inner.staging.clear();
         inner.removed = true;
-        self.state.show(&self.core, &inner);
+        self.state.publish(&self.core, &inner);
         Ok(true)
     }
 
-    /// Asks the store.
-    pub(super) async fn load(&self, inner: &mut Inner) -> Result<()> {
+    /// Resets the file to the store's current object, which discards any local changes.
+    pub(super) async fn load(&self, inner: &mut FileInner) -> Result<()> {
         let (node, metadata) = self.core.head(&inner.locator).await?;
         let same = inner.base.as_ref().is_some_and(|b| b.version == node.version);
         if !same || inner.metadata != metadata {
             inner.changed = None;
         }
-        inner.settle(&node, metadata);
-        self.state.show(&self.core, inner);
+        inner.reset_to(&node, metadata);
+        self.state.publish(&self.core, inner);
         Ok(())
     }
 
-    pub(super) async fn known(&self) -> Result<tokio::sync::MutexGuard<'_, Inner>> {
+    /// Locks the file, and loads its metadata if necessary.
+    pub(super) async fn lock_loaded(&self) -> Result<tokio::sync::MutexGuard<'_, FileInner>> {
         let mut inner = self.state.inner.lock().await;
         if !inner.loaded {
             if inner.removed {
                 return Err(Error::new(Kind::Stale, "the file is removed"));
             }
-            self.load(&mut inner).await.map_err(gone)?;
+            self.load(&mut inner).await.map_err(gone_is_stale)?;
         }
         Ok(inner)
     }
 
-    /// Changes attributes. `alone`: nobody is going to close the file, so what is changed is committed at once.
-    pub(super) async fn change(&self, change: &Change, alone: bool) -> Result<Node> {
-        let mut inner = self.known().await?;
-        let waits = inner.is_dirty() || (!alone && change.size.is_some());
-        let may_follow = meta::is_of_times(change) && !inner.data_dirty && self.core.has_written(&inner);
+    /// Changes attributes.
+    ///
+    /// `by_path` means that the caller has no descriptor. No `close` will follow, so the change is
+    /// committed or queued now, unless the file was already dirty and is open elsewhere.
+    pub(super) async fn change(&self, change: &Change, by_path: bool) -> Result<Node> {
+        let mut inner = self.lock_loaded().await?;
+        let defer_to_close = inner.is_dirty() || (!by_path && change.size.is_some());
+        let may_delay = meta::sets_only_times(change) && !inner.data_dirty && self.core.has_written(&inner);
         if let Some(size) = change.size {
             if size > FILE_BYTES_MAX {
                 return Err(too_large());
             }
-            if size != inner.draft.size() || size == 0 && inner.base.is_none() {
+            if size != inner.extents.size() || size == 0 && inner.base.is_none() {
                 inner.resize(size);
             } else {
                 // Build tools rely on the new time even when the length stays the same.
@@ -431,41 +462,42 @@ impl Open {
                 inner.meta_dirty = true;
             }
         }
-        if meta::is_to_be_told(change) {
+        if meta::sets_custom_attributes(change) {
             self.core.mark_dir(&inner.dir).await?;
         }
         if meta::change(&mut inner.metadata, libc::S_IFREG, change) {
             (inner.meta_dirty, inner.changed) = (true, Some(now()));
         }
-        self.state.show(&self.core, &inner);
-        let is_taken =
-            || self.core.commit_later(&self.state) || may_follow && self.core.commit_times_later(&self.state);
-        if inner.is_dirty() && (!waits || alone && !self.state.is_shared()) && !(alone && is_taken()) {
+        self.state.publish(&self.core, &inner);
+        let try_queue =
+            || self.core.commit_later(&self.state) || may_delay && self.core.commit_times_later(&self.state);
+        if inner.is_dirty() && (!defer_to_close || by_path && !self.state.is_shared()) && !(by_path && try_queue()) {
             self.commit(&mut inner).await?;
         }
-        let node = self.state.show(&self.core, &inner);
+        let node = self.state.publish(&self.core, &inner);
         if !inner.is_dirty() {
-            self.core.known.learn(&node, &inner.metadata, true);
+            self.core.metadata_cache.insert(&node, &inner.metadata, true);
         }
         Ok(node)
     }
 
-    /// Takes the bytes that still come from the base along, because it is going to be removed.
-    pub(super) async fn hold(&self, inner: &mut Inner) -> Result<()> {
-        let range = 0..inner.draft.base_len();
-        if range.end > HOLD_BYTES_MAX {
-            tracing::info!(key = %inner.locator.escape_ascii(), "an open file is removed that is too long to be kept");
+    /// Copies the ranges that still come from the base into staging, so that the file stays
+    /// readable after its object is deleted.
+    pub(super) async fn preserve_content(&self, inner: &mut FileInner) -> Result<()> {
+        let range = 0..inner.extents.base_len();
+        if range.end > PRESERVE_BYTES_MAX {
+            tracing::info!(key = %inner.locator.escape_ascii(), "an unlinked open file is too large to keep a local copy");
             return Ok(());
         }
-        for piece in inner.draft.pieces(range) {
-            let Piece::Base(r) = piece else { continue };
+        for piece in inner.extents.pieces(range) {
+            let ContentRange::Base(r) = piece else { continue };
             let data = join(inner.content(&self.core, r.clone()).await?);
             while let Err(e) = inner.stage(r.clone(), Some(data.clone())).await {
                 if !e.is(Kind::NoSpace) {
                     return Err(e);
                 }
-                if !self.core.send_longest(&self.state).await {
-                    tracing::warn!(key = %inner.locator.escape_ascii(), error = %e, "an open file is removed, and its bytes cannot be kept");
+                if !self.core.commit_largest(&self.state).await {
+                    tracing::warn!(key = %inner.locator.escape_ascii(), error = %e, "no staging space to keep a local copy of an unlinked open file");
                     return Ok(());
                 }
             }
@@ -474,7 +506,7 @@ impl Open {
     }
 }
 
-impl Drop for Open {
+impl Drop for ObjectHandle {
     fn drop(&mut self) {
         let mut files = self.core.files.lock();
         if self.state.opens.fetch_sub(1, Relaxed) > 1 || self.state.is_dirty() {
@@ -492,10 +524,10 @@ pub(super) fn too_large() -> Error {
 }
 
 #[async_trait]
-impl OpenFile for Open {
+impl OpenFile for ObjectHandle {
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
-        let inner = self.known().await?;
-        let range = range.start..range.end.min(inner.draft.size());
+        let inner = self.lock_loaded().await?;
+        let range = range.start..range.end.min(inner.extents.size());
         if range.is_empty() {
             return Ok(Bytes::new());
         }
@@ -503,50 +535,50 @@ impl OpenFile for Open {
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<Node> {
-        let mut inner = self.known().await?;
+        let mut inner = self.lock_loaded().await?;
         match offset.checked_add(data.len() as u64) {
             Some(end) if end <= FILE_BYTES_MAX => {}
             _ => return Err(too_large()),
         }
         let range = offset..offset + data.len() as u64;
-        self.fill(&mut inner, range.clone(), Some(data)).await?;
+        self.stage_or_wait(&mut inner, range.clone(), Some(data)).await?;
         inner.touch();
         self.advance(&mut inner).await;
-        Ok(self.state.show_written(&self.core, &inner, &range))
+        Ok(self.state.publish_write(&self.core, &inner, &range))
     }
 
     async fn sync(&self, _data_only: bool) -> Result<Node> {
-        self.told()?;
-        let mut inner = self.known().await?;
-        self.take_back(&mut inner).await?;
+        self.take_deferred_error()?;
+        let mut inner = self.lock_loaded().await?;
+        self.try_reattach(&mut inner).await?;
         self.commit(&mut inner).await?;
-        Ok(self.state.show(&self.core, &inner))
+        Ok(self.state.publish(&self.core, &inner))
     }
 
     async fn close(&self) -> Result<Option<Node>> {
-        self.told()?;
+        self.take_deferred_error()?;
         let is_done = !self.state.is_dirty() || self.core.commit_later(&self.state);
-        if is_done && !self.state.shown.lock().let_go {
+        if is_done && !self.state.snapshot.lock().presumed_removed {
             return Ok(None);
         }
         self.sync(false).await.map(Some)
     }
 
     fn is_clean(&self) -> bool {
-        let shown = self.state.shown.lock();
+        let shown = self.state.snapshot.lock();
         !shown.dirty && shown.node.attr.nlink > 0
     }
 
     async fn attr(&self) -> Result<Node> {
-        match self.fresh().await {
-            // Removed by others: it is what it was.
+        match self.refresh().await {
+            // Another client deleted the object. Keep reporting the last known attributes.
             Err(e) if e.is(Kind::NotFound) => {
                 let mut inner = self.state.inner.lock().await;
                 if !inner.loaded {
                     return Err(e);
                 }
                 inner.removed = true;
-                Ok(self.state.show(&self.core, &inner))
+                Ok(self.state.publish(&self.core, &inner))
             }
             other => other,
         }
@@ -560,26 +592,26 @@ impl OpenFile for Open {
         if range.end > FILE_BYTES_MAX {
             return Err(too_large());
         }
-        let mut inner = self.known().await?;
-        let size = inner.draft.size();
+        let mut inner = self.lock_loaded().await?;
+        let size = inner.extents.size();
         let (zeros, new_size) = match how {
-            Allocate::Reserve { keep_size: true } => return Ok(self.state.show(&self.core, &inner)),
+            Allocate::Reserve { keep_size: true } => return Ok(self.state.publish(&self.core, &inner)),
             Allocate::Reserve { keep_size: false } => (0..0, size.max(range.end)),
             Allocate::PunchHole | Allocate::Zero { keep_size: true } => (range.start..range.end.min(size), size),
             Allocate::Zero { keep_size: false } => (range.start..range.end.min(size), size.max(range.end)),
         };
         if zeros.start < zeros.end && zeros.end == size {
-            // What is cut off and extended again is zeros that need no room.
+            // Truncating and extending creates a hole, which needs no staging space.
             inner.resize(zeros.start);
             inner.resize(size);
         } else if zeros.start < zeros.end {
-            self.fill(&mut inner, zeros, None).await?;
+            self.stage_or_wait(&mut inner, zeros, None).await?;
         }
         if new_size != size {
             inner.resize(new_size);
         }
         inner.touch();
-        Ok(self.state.show(&self.core, &inner))
+        Ok(self.state.publish(&self.core, &inner))
     }
 
     async fn copy(&self, source: &dyn OpenFile, from: Range<u64>, offset: u64) -> Result<(u64, Node)> {
@@ -587,7 +619,7 @@ impl OpenFile for Open {
     }
 
     async fn seek(&self, _offset: u64, _hole: bool) -> Result<u64> {
-        Err(Error::new(Kind::Unsupported, "the store knows no holes"))
+        Err(Error::new(Kind::Unsupported, "object stores do not track holes"))
     }
 
     fn number(&self) -> u64 {

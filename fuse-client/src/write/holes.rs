@@ -1,55 +1,59 @@
-//! Holes of long files: `truncate -s 30G` makes 30 GiB of zeros, and nobody has written any.
+//! Uploads the holes of large sparse files, such as the result of `truncate -s 30G`.
 //!
-//! One part of zeros is sent, as an object of EFC's own, and the store makes the other parts of it.
-//! Where it refuses to, each part is sent, from the same few bytes of memory.
+//! One part of zeros is uploaded as a temporary object, and the store copies it into every part
+//! that is a hole. If the store refuses, each part is uploaded from a small static buffer.
 
 use super::Core;
-use super::draft::Draft;
+use super::extents::DirtyExtents;
 use bytes::Bytes;
-use efc_backend::objects::{Condition, Metadata, Part, UploadId};
+use efc_backend::objects::{Condition, Metadata, UploadId, UploadedPart};
 use efc_common::node::Node;
 use efc_common::{Result, Retry};
 use std::ops::Range;
 
-/// As many parts of zeros are sent one by one.
+/// Up to this many parts of zeros are uploaded directly, without a temporary object.
 const SENT_MAX: usize = 2;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// So many zeros, which take no memory.
+/// Returns `len` zero bytes without allocating memory for them.
 pub(super) fn zeros(len: u64) -> impl Iterator<Item = Bytes> {
     let piece = ZEROS.len() as u64;
     (0..len).step_by(ZEROS.len()).map(move |at| Bytes::from_static(&ZEROS[..piece.min(len - at) as usize]))
 }
 
 impl Core {
-    /// An object of zeros at the store, as long as the longest of the `parts` that are holes. None
-    /// where it would save nothing.
-    pub(super) async fn zeros_at_store(&self, draft: &Draft, parts: &[(u32, Range<u64>)]) -> Result<Option<Node>> {
-        let holes = parts.iter().filter(|(_, range)| draft.is_hole(range)).map(|(_, range)| range.end - range.start);
+    /// Uploads a temporary object of zeros that is as large as the largest hole among `parts`.
+    /// Returns `None` if there are too few holes to benefit.
+    pub(super) async fn upload_zero_object(
+        &self,
+        extents: &DirtyExtents,
+        parts: &[(u32, Range<u64>)],
+    ) -> Result<Option<Node>> {
+        let holes = parts.iter().filter(|(_, range)| extents.is_hole(range)).map(|(_, range)| range.end - range.start);
         let (count, longest) = holes.fold((0, 0), |(count, longest), len| (count + 1, len.max(longest)));
         if count <= SENT_MAX {
             return Ok(None);
         }
-        // If this mount dies, the sweep of probes removes it.
+        // If this mount dies, `sweep_probes` deletes objects with this prefix.
         let locator = self.new_journal("probe-");
         let body = zeros(longest).collect();
         self.objects.put(&locator, body, &Metadata::default(), &Condition::Any).await.map(Some)
     }
 
-    /// A part of zeros, made by the store. None where it does not do so.
+    /// Creates a part by copying from `zeros` on the server. Returns `None` if the store refuses.
     pub(super) async fn part_of_zeros(
         &self,
         (locator, upload, number): (&Bytes, &UploadId, u32),
         zeros: &Node,
         len: u64,
-    ) -> Result<Option<Part>> {
+    ) -> Result<Option<UploadedPart>> {
         let from = (&zeros.locator, &zeros.version);
         match self.objects.part_copy(locator, upload, number, from, 0..len).await {
             Ok(part) => Ok(Some(part)),
             Err(e) if e.retry() == Retry::Later => Err(e),
             Err(e) => {
-                tracing::debug!(error = %e, "a part of zeros is sent");
+                tracing::debug!(error = %e, "the store cannot copy a part of zeros; uploading it instead");
                 Ok(None)
             }
         }

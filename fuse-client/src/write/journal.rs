@@ -1,9 +1,14 @@
-//! Journals: objects of EFC's own under `.efc/` at the root of a mount, which say what it is about, so that who comes after a crash can end it.
+//! Recovery journals, which are stored as objects under `.efc/` in the mount's root.
 //!
-//! An owner rewrites its journal every few seconds on condition of its version. One that was not rewritten for a while has no owner any more; who ends it takes it over by
-//! rewriting it in the same way first.
+//! A journal describes work in progress, such as a directory rename or open uploads, so that any
+//! mount can finish or undo it after a crash. These journals are unrelated to the local failover
+//! journal in [`crate::journal`].
+//!
+//! The owner rewrites its journal every few seconds as a heartbeat, conditional on the previous
+//! version. A journal without a recent heartbeat is abandoned. A recovering mount first claims it
+//! with the same conditional write, which makes the old owner's next write fail.
 
-use super::{Core, OWN_PREFIX, absent_is_none, meta};
+use super::{Core, RESERVED_PREFIX, absent_is_none, meta};
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata};
 use efc_common::node::Node;
@@ -12,46 +17,47 @@ use futures::TryStreamExt;
 use serde::Serialize;
 use std::time::Duration;
 
-/// What is found of a journal.
-pub(super) enum Found {
-    /// It is done with.
+/// The status of a journal at the store.
+pub(super) enum JournalStatus {
+    /// The journal has been deleted.
     Gone,
-    /// Its owner seems to live.
+    /// The journal has a recent heartbeat.
     Alive,
-    /// It has no owner any more.
+    /// The journal has been abandoned.
     Dead {
-        /// To be taken over.
+        /// The version to use as the condition when claiming the journal.
         version: Bytes,
-        /// When it was written last, seconds since the epoch.
+        /// The time of the last write, in Unix seconds.
         written: i64,
-        /// What it says.
+        /// The JSON content.
         text: Vec<u8>,
     },
 }
 
-/// Seconds since the epoch before which who was heard of last is dead.
+/// Returns the Unix time up to which a heartbeat counts as expired.
 pub(super) fn dead_before(dead_after: Duration) -> i64 {
     meta::now().secs.saturating_sub(i64::try_from(dead_after.as_secs()).unwrap_or(i64::MAX))
 }
 
 impl Core {
-    /// Where journals lie whose names begin so.
+    /// Returns the key prefix of all journals of this kind.
     pub(super) fn journals(&self, kind: &str) -> Bytes {
-        [&self.root[..], OWN_PREFIX, b"/", kind.as_bytes()].concat().into()
+        [&self.root[..], RESERVED_PREFIX, b"/", kind.as_bytes()].concat().into()
     }
 
-    /// A name that no journal has. It begins with this mount's [`Core::own_journals`].
+    /// Returns a unique key that starts with [`Core::own_journals`].
     pub(super) fn new_journal(&self, kind: &str) -> Bytes {
         let own = self.own_journals(kind);
         [&own[..], format!("{:016x}", rand::random::<u64>()).as_bytes()].concat().into()
     }
 
-    /// Where journals of this mount lie, through all its processes.
+    /// Returns the key prefix of this mount's journals, which stays the same across takeovers.
     pub(super) fn own_journals(&self, kind: &str) -> Bytes {
         self.journals(&format!("{kind}{:016x}-", self.owner))
     }
 
-    /// Writes a journal. Its new version; [`Kind::Conflict`] when somebody has taken it over.
+    /// Writes a journal and returns its new version. Fails with [`Kind::Conflict`] if another mount
+    /// has claimed it.
     pub(super) async fn put_journal(
         &self,
         locator: &Bytes,
@@ -63,18 +69,19 @@ impl Core {
         Ok(self.objects.put(locator, vec![text.into()], &Metadata::default(), condition).await?.version)
     }
 
-    /// Looks at a journal. Its owner is dead if it has not been heard of for so long.
-    pub(super) async fn find_journal(&self, locator: &Bytes, dead_after: Duration) -> Result<Found> {
-        let Some((node, _)) = absent_is_none(self.objects.head(locator).await)? else { return Ok(Found::Gone) };
+    /// Returns the status of a journal. It counts as abandoned if it has not been written for
+    /// `dead_after`.
+    pub(super) async fn find_journal(&self, locator: &Bytes, dead_after: Duration) -> Result<JournalStatus> {
+        let Some((node, _)) = absent_is_none(self.objects.head(locator).await)? else { return Ok(JournalStatus::Gone) };
         if node.attr.mtime.secs > dead_before(dead_after) {
-            return Ok(Found::Alive);
+            return Ok(JournalStatus::Alive);
         }
         let read = self.backend.read(locator, &node.version, 0..node.attr.size).await?;
         let text = read.try_collect::<Vec<_>>().await?.concat();
-        Ok(Found::Dead { version: node.version, written: node.attr.mtime.secs, text })
+        Ok(JournalStatus::Dead { version: node.version, written: node.attr.mtime.secs, text })
     }
 
-    /// Everything below a directory, at any depth.
+    /// Lists all objects below a directory, recursively.
     pub(super) async fn nodes_below(&self, dir: &Bytes) -> Result<Vec<Node>> {
         let (mut all, mut from) = (Vec::new(), None);
         loop {

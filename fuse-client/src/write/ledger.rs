@@ -1,11 +1,16 @@
-//! The uploads that a mount has open, written down at the store itself, so that those of a mount that died are found and thrown away: their parts cost
-//! money and no listing shows them.
+//! Records a mount's open multipart uploads at the store, so that they can be aborted if the mount
+//! dies. Abandoned parts cost money and do not appear in listings.
 //!
-//! The ledger is an object `.efc/uploads-ID` at the root of the mount. A key is entered before its upload is begun, the upload's id with the next writing. As long as there are
-//! any it is rewritten every few seconds, on condition of its version; one that was not for a while is taken over in the same way by who finds it, and its uploads are aborted.
-//! A mount that was only asleep then loses uploads, never bytes: what they were made of is staged until the file is committed, and is sent again.
+//! The *ledger* is the object `.efc/uploads-ID` in the mount's root. A key is added before its
+//! upload starts, and the upload id follows with the next write. While uploads are open, the ledger
+//! is rewritten every few seconds as a heartbeat, conditional on its previous version. If the
+//! heartbeat stops, another mount claims the ledger with the same conditional write and aborts its
+//! uploads.
+//!
+//! A mount that was only suspended loses its uploads this way, but no data. The data stays staged
+//! until the file is committed, and is uploaded again.
 
-use super::journal::{Found, dead_before};
+use super::journal::{JournalStatus, dead_before};
 use super::{Core, ObjectTree};
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata, UploadId};
@@ -16,47 +21,48 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Names of ledgers begin so.
+/// The name prefix of ledgers.
 const KIND: &str = "uploads-";
-/// How often it is rewritten, and how long an empty one stays.
-const BEAT: Duration = Duration::from_secs(15);
+/// How often the ledger is rewritten, or deleted if it is empty.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Entry {
+struct LedgerEntry {
     key: Vec<u8>,
     upload: Option<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Record {
-    uploads: Vec<Entry>,
-    /// Differs from each time to the next, so that the version does.
+struct LedgerRecord {
+    uploads: Vec<LedgerEntry>,
+    /// A random value, so that every write produces a new object version.
     beat: u64,
 }
 
 #[derive(Default)]
-struct Open {
-    /// By ticket.
-    entries: BTreeMap<u64, Entry>,
+struct OpenUploads {
+    /// The uploads by ticket, which is a local sequence number.
+    entries: BTreeMap<u64, LedgerEntry>,
     tickets: u64,
 }
 
-/// The object as it was written last.
+/// The state of the last write of the ledger object.
 #[derive(Default)]
-struct Written {
+struct StoredLedger {
+    /// The locator and version of the object, if it exists.
     at: Option<(Bytes, Bytes)>,
-    /// Tickets up to this one were given out when it was written.
+    /// The highest ticket that the write covered.
     tickets: u64,
 }
 
 /// The ledger of this mount.
 #[derive(Default)]
 pub(super) struct Ledger {
-    open: Mutex<Open>,
-    written: tokio::sync::Mutex<Written>,
+    open: Mutex<OpenUploads>,
+    written: tokio::sync::Mutex<StoredLedger>,
 }
 
-/// An upload that was begun and is in the ledger.
+/// An open multipart upload that is recorded in the ledger.
 #[derive(Debug, Clone)]
 pub(super) struct Upload {
     pub(super) id: UploadId,
@@ -64,18 +70,18 @@ pub(super) struct Upload {
 }
 
 impl Core {
-    /// Begins an upload, which the ledger knows of.
-    pub(super) async fn begin(&self, locator: &Bytes, metadata: &Metadata) -> Result<Upload> {
+    /// Records `locator` in the ledger, then starts a multipart upload.
+    pub(super) async fn begin_upload(&self, locator: &Bytes, metadata: &Metadata) -> Result<Upload> {
         let ticket = {
             let mut open = self.ledger.open.lock();
             open.tickets += 1;
             let ticket = open.tickets;
-            open.entries.insert(ticket, Entry { key: locator.to_vec(), upload: None });
+            open.entries.insert(ticket, LedgerEntry { key: locator.to_vec(), upload: None });
             ticket
         };
         let begun = async {
             let mut written = self.ledger.written.lock().await;
-            // Who waited behind another writer finds itself written.
+            // Another task may have written this entry while this one waited for the lock.
             if written.tickets < ticket {
                 self.write_ledger(&mut written).await?;
             }
@@ -90,7 +96,8 @@ impl Core {
                 Ok(Upload { id, ticket })
             }
             Err(e) => {
-                // Where it may have been begun all the same it stays, and who comes after this mount looks.
+                // If the upload may have started despite the error, keep the entry so that a later
+                // mount cleans it up.
                 let unclear = matches!(e.kind(), Kind::Timeout | Kind::Unavailable | Kind::Io | Kind::Cancelled);
                 if !unclear {
                     self.ledger.open.lock().entries.remove(&ticket);
@@ -100,52 +107,53 @@ impl Core {
         }
     }
 
-    /// An upload was completed or aborted.
-    pub(super) fn ended(&self, upload: &Upload) {
+    /// Removes a completed or aborted upload from the ledger.
+    pub(super) fn forget_upload(&self, upload: &Upload) {
         self.ledger.open.lock().entries.remove(&upload.ticket);
     }
 
-    async fn write_ledger(&self, written: &mut Written) -> Result<()> {
+    async fn write_ledger(&self, written: &mut StoredLedger) -> Result<()> {
         let (uploads, tickets) = {
             let open = self.ledger.open.lock();
             (open.entries.values().cloned().collect(), open.tickets)
         };
-        let record = Record { uploads, beat: rand::random() };
+        let record = LedgerRecord { uploads, beat: rand::random() };
         let fresh = || (self.new_journal(KIND), Condition::Absent);
         let ours = written.at.clone().map(|(locator, version)| (locator, Condition::Version(version)));
         let (mut locator, condition) = ours.unwrap_or_else(fresh);
         let version = match self.put_journal(&locator, &record, &condition).await {
             Err(e) if e.is(Kind::Conflict) => {
-                tracing::warn!(error = %e, "another mount took this one for dead; uploads under way are sent again");
+                tracing::warn!(error = %e, "another mount assumed that this one had died; uploads in flight will be sent again");
                 let condition;
                 (locator, condition) = fresh();
                 self.put_journal(&locator, &record, &condition).await?
             }
             other => other?,
         };
-        *written = Written { at: Some((locator, version)), tickets };
+        *written = StoredLedger { at: Some((locator, version)), tickets };
         Ok(())
     }
 
-    /// Says that the mount lives, or takes an empty ledger away.
+    /// Rewrites the ledger as a heartbeat, or deletes it if it is empty.
     pub(super) async fn beat_ledger(&self) -> Result<()> {
         let mut written = self.ledger.written.lock().await;
         if !self.ledger.open.lock().entries.is_empty() {
             return self.write_ledger(&mut written).await;
         }
         match written.at.take() {
-            Some((locator, _)) => Core::deleted(self.objects.delete(&[locator]).await?),
+            Some((locator, _)) => Core::check_deleted(self.objects.delete(&[locator]).await?),
             None => Ok(()),
         }
     }
 
-    /// Deletes what mounts left that died while they found out what the store can do; `own` is all there is below `.efc/`.
+    /// Deletes the temporary objects and uploads that dead mounts left behind, for example while
+    /// probing the store's features. `own` lists all objects below `.efc/`.
     async fn sweep_probes(&self, own: &[Node], dead_after: Duration) -> Result<()> {
         let (prefix, before) = (self.journals("probe-"), dead_before(dead_after));
         let probes = own.iter().filter(|n| n.locator.starts_with(&prefix) && n.attr.mtime.secs <= before);
         let probes: Vec<Bytes> = probes.map(|n| n.locator.clone()).collect();
         if !probes.is_empty() {
-            Core::deleted(self.objects.delete(&probes).await?)?;
+            Core::check_deleted(self.objects.delete(&probes).await?)?;
         }
         let open = match self.objects.open_uploads().await {
             Err(e) if e.is(Kind::PermissionDenied) || e.is(Kind::Unsupported) => {
@@ -160,34 +168,37 @@ impl Core {
         Ok(())
     }
 
-    /// Aborts what is in the ledger of a mount that died. True if it is done with, false if its owner seems to live.
+    /// Aborts the uploads in an abandoned ledger and deletes it. Returns false if another mount
+    /// still appears to own it.
     async fn sweep(&self, locator: &Bytes, dead_after: Duration) -> Result<bool> {
         let (version, written, text) = match self.find_journal(locator, dead_after).await? {
-            Found::Gone => return Ok(true),
-            Found::Alive => return Ok(false),
-            Found::Dead { version, written, text } => (version, written, text),
+            JournalStatus::Gone => return Ok(true),
+            JournalStatus::Alive => return Ok(false),
+            JournalStatus::Dead { version, written, text } => (version, written, text),
         };
-        let mut record: Record = serde_json::from_slice(&text)
-            .map_err(|e| Error::new(Kind::Corrupt, "a ledger of uploads is not understood").caused_by(e))?;
+        let mut record: LedgerRecord = serde_json::from_slice(&text)
+            .map_err(|e| Error::new(Kind::Corrupt, "cannot parse an upload ledger").caused_by(e))?;
         if !record.uploads.iter().all(|u| u.key.starts_with(&self.root)) {
-            return Err(Error::new(Kind::Corrupt, "a ledger names places outside the mount"));
+            return Err(Error::new(Kind::Corrupt, "a ledger names keys outside the mount"));
         }
         record.beat = rand::random();
         match self.put_journal(locator, &record, &Condition::Version(version)).await {
-            // Another mount was faster, or its owner lives.
+            // Another mount claimed the ledger first, or its owner is alive.
             Err(e) if e.is(Kind::Conflict) => return Ok(false),
             taken => drop(taken?),
         }
         let mut aborted = 0;
-        let (known, unknown): (Vec<Entry>, Vec<Entry>) = record.uploads.into_iter().partition(|u| u.upload.is_some());
+        let (known, unknown): (Vec<LedgerEntry>, Vec<LedgerEntry>) =
+            record.uploads.into_iter().partition(|u| u.upload.is_some());
         for entry in known {
             let id = UploadId(entry.upload.unwrap_or_default());
             self.objects.abort(&entry.key.into(), &id).await?;
             aborted += 1;
         }
         if !unknown.is_empty() {
-            // Begun, if at all, after the ledger was written last, or while it was.
-            let from = written - BEAT.as_secs() as i64;
+            // An upload without a recorded id can only have started during or after the last write
+            // of the ledger.
+            let from = written - HEARTBEAT_INTERVAL.as_secs() as i64;
             let keys: BTreeSet<Vec<u8>> = unknown.into_iter().map(|u| u.key).collect();
             for open in self.objects.open_uploads().await? {
                 if keys.contains(&open.locator[..]) && open.begun.secs >= from {
@@ -197,18 +208,19 @@ impl Core {
             }
         }
         if aborted > 0 {
-            tracing::info!(aborted, "uploads of a mount that died are thrown away");
+            tracing::info!(aborted, "aborted the uploads of a dead mount");
         }
-        Core::deleted(self.objects.delete(std::slice::from_ref(locator)).await?)?;
+        Core::check_deleted(self.objects.delete(std::slice::from_ref(locator)).await?)?;
         Ok(true)
     }
 }
 
 impl ObjectTree {
-    /// Aborts the uploads that mounts left open which have not been heard of for `dead_after`. How many ledgers are left because their mounts may live.
+    /// Aborts the uploads of mounts that have sent no heartbeat for `dead_after`. Returns the
+    /// number of ledgers that were skipped because their owners may be alive.
     ///
     /// # Errors
-    /// What the store said.
+    /// Returns the store's error, or [`Kind::Corrupt`] for an invalid ledger.
     pub async fn sweep_uploads(&self, dead_after: Duration) -> Result<usize> {
         let core = &self.core;
         let ours = core.ledger.written.lock().await.at.as_ref().map(|(locator, _)| locator.clone());
@@ -221,9 +233,9 @@ impl ObjectTree {
         Ok(left)
     }
 
-    pub(super) async fn keep_ledger(self) {
+    pub(super) async fn run_ledger_heartbeat(self) {
         loop {
-            tokio::time::sleep(BEAT).await;
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             if let Err(e) = self.core.beat_ledger().await {
                 tracing::warn!(error = %e, "the ledger of open uploads cannot be written");
             }
@@ -231,11 +243,11 @@ impl ObjectTree {
     }
 }
 
-/// What a mount leaves that dies with an upload open.
+/// Simulates a mount that dies with an open upload.
 #[cfg(test)]
 pub(super) async fn leave_open(core: &Core, key: &Bytes, begun: bool) {
-    core.begin(key, &Metadata::default()).await.expect("begin");
-    // Before the next beat the ledger has the key only.
+    core.begin_upload(key, &Metadata::default()).await.expect("begin");
+    // Until the next heartbeat, the ledger has the key but not the upload id.
     if begun {
         core.beat_ledger().await.expect("beat");
     }

@@ -1,7 +1,8 @@
-//! Metadata of objects as attributes of nodes, and a bounded cache of what was learnt of them.
+//! Caches object metadata (mode, owner and times) and applies attribute changes to it.
 //!
-//! Known are files this mount wrote or asked for, by locator and version, and directories by locator (their marker's metadata, or that they have none). Others may change
-//! metadata without changing the version, so what is known is forgotten after the mount's `ttl`, as names are.
+//! Files are cached by locator and version. Directories are cached by locator, with the metadata of
+//! their marker object or the fact that they have none. Other clients can change metadata without
+//! changing the version, so entries expire after the mount's `ttl`.
 
 use bytes::Bytes;
 use efc_backend::objects::Metadata;
@@ -12,108 +13,112 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Share of the process budget that this cache may take at most, bytes.
-const KNOWN_BYTES_MAX: u64 = 32 << 20;
+/// The memory limit of the cache.
+const CACHE_BYTES_MAX: u64 = 32 << 20;
 
-/// What is known of an object.
+/// The cache entry for one file or directory.
 #[derive(Debug, Clone)]
-pub(super) struct Known {
-    /// Metadata; empty for a directory without a marker.
+pub(super) struct CachedMetadata {
+    /// Empty for a directory without a marker.
     pub(super) metadata: Metadata,
-    /// There is an object of this name (for a directory: its marker).
-    pub(super) there: bool,
+    /// Whether the object exists. For a directory, this refers to its marker.
+    pub(super) exists: bool,
 }
 
-/// The cache.
-pub(super) struct Knowledge {
-    cache: Cache<(Bytes, Bytes), Arc<Known>>,
+/// A bounded cache keyed by locator and version. Directories have an empty version.
+pub(super) struct MetadataCache {
+    cache: Cache<(Bytes, Bytes), Arc<CachedMetadata>>,
 }
 
-impl Knowledge {
-    pub(super) fn new(ttl: Duration) -> Knowledge {
-        let weigh = |(locator, version): &(Bytes, Bytes), known: &Arc<Known>| {
+impl MetadataCache {
+    pub(super) fn new(ttl: Duration) -> MetadataCache {
+        let weigh = |(locator, version): &(Bytes, Bytes), known: &Arc<CachedMetadata>| {
             let m = &known.metadata;
             let texts: usize = m.other.iter().chain(&m.headers).map(|(k, v)| k.len() + v.len() + 64).sum();
             u32::try_from(locator.len() + version.len() + texts + 400).unwrap_or(u32::MAX)
         };
-        let builder = Cache::builder().weigher(weigh).max_capacity(KNOWN_BYTES_MAX);
-        Knowledge {
+        let builder = Cache::builder().weigher(weigh).max_capacity(CACHE_BYTES_MAX);
+        MetadataCache {
             cache: builder.time_to_live(ttl.max(Duration::from_secs(1))).support_invalidation_closures().build(),
         }
     }
 
-    pub(super) fn get(&self, locator: &Bytes, version: &Bytes) -> Option<Arc<Known>> {
+    pub(super) fn get(&self, locator: &Bytes, version: &Bytes) -> Option<Arc<CachedMetadata>> {
         self.cache.get(&(locator.clone(), version.clone()))
     }
 
-    /// Of a directory.
-    pub(super) fn dir(&self, locator: &Bytes) -> Option<Arc<Known>> {
+    /// Returns the entry for a directory.
+    pub(super) fn dir(&self, locator: &Bytes) -> Option<Arc<CachedMetadata>> {
         self.get(locator, &Bytes::new())
     }
 
-    pub(super) fn learn(&self, node: &Node, metadata: &Metadata, there: bool) {
-        let known = Known { metadata: metadata.clone(), there };
+    pub(super) fn insert(&self, node: &Node, metadata: &Metadata, exists: bool) {
+        let known = CachedMetadata { metadata: metadata.clone(), exists };
         self.cache.insert((node.locator.clone(), node.version.clone()), Arc::new(known));
     }
 
-    /// What is known of `only`, or of everything below `dir`, is asked for again.
-    pub(super) fn forget(&self, dir: &Bytes, only: Option<Bytes>) {
+    /// Invalidates the locator `only` if it is given, and otherwise everything below `dir`.
+    pub(super) fn invalidate(&self, dir: &Bytes, only: Option<Bytes>) {
         let dir = dir.clone();
-        let of = move |(key, _): &(Bytes, Bytes), _: &Arc<Known>| match &only {
+        let of = move |(key, _): &(Bytes, Bytes), _: &Arc<CachedMetadata>| match &only {
             Some(only) => key == only,
             None => key.starts_with(&dir),
         };
         if let Err(e) = self.cache.invalidate_entries_if(of) {
-            // It was built to be able to.
-            tracing::error!(error = %e, "metadata is not forgotten");
+            // This should not happen, because the cache is built with invalidation closures
+            // enabled.
+            tracing::error!(error = %e, "selective invalidation failed; clearing the metadata cache");
             self.cache.invalidate_all();
         }
     }
 
-    pub(super) fn forget_dir(&self, locator: &Bytes) {
+    pub(super) fn invalidate_dir(&self, locator: &Bytes) {
         self.cache.invalidate(&(locator.clone(), Bytes::new()));
     }
 
-    /// Names of a directory were changed by us: its time is now.
+    /// Sets a directory's cached modification time to now, after this mount changed its entries.
     pub(super) fn touch_dir(&self, locator: &Bytes) {
         if let Some(known) = self.dir(locator) {
-            let mut known = Known::clone(&known);
+            let mut known = CachedMetadata::clone(&known);
             known.metadata.mtime = Some(now());
             self.cache.insert((locator.clone(), Bytes::new()), Arc::new(known));
         }
     }
 }
 
-/// A number never given before in this process.
+/// Returns a new number that is unique in this process, to identify one state of a file's content.
 pub(super) fn edition() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Relaxed)
 }
 
-/// The time.
 pub(super) fn now() -> Time {
     Time::now()
 }
 
-/// `node` with what its metadata says.
+/// Returns `node` with the attributes from `m`.
 pub(super) fn apply(node: Node, m: &Metadata) -> Node {
     m.apply(node)
 }
 
-/// Does a change set attributes that readers do not assume anyway? The time of a write is almost
-/// the store's own, so it does not count.
-pub(super) fn is_to_be_told(change: &Change) -> bool {
+/// Returns whether `change` sets attributes that readers cannot derive from a listing. The
+/// directory must then be marked so that they fetch the metadata.
+///
+/// Setting the modification time to now does not count, because the store's own timestamp is almost
+/// the same.
+pub(super) fn sets_custom_attributes(change: &Change) -> bool {
     let has_owner = change.uid.or(change.gid).is_some();
     change.mode.is_some() || has_owner || matches!(change.mtime, Some(SetTime::At(_)))
 }
 
-/// Does it change nothing but times?
-pub(super) fn is_of_times(change: &Change) -> bool {
+/// Returns whether `change` sets nothing but timestamps.
+pub(super) fn sets_only_times(change: &Change) -> bool {
     let Change { mode, uid, gid, size, atime: _, mtime: _ } = change;
     mode.or(*uid).or(*gid).is_none() && size.is_none()
 }
 
-/// Enters a change, but for the size. True if anything is another than before that the store has to know: an access time alone is not worth a copy of the object.
+/// Applies everything in `change` except the size, and returns whether the store must be updated. A
+/// new access time alone does not justify copying the object.
 pub(super) fn change(m: &mut Metadata, kind: u32, change: &Change) -> bool {
     let time = |t: SetTime| match t {
         SetTime::At(t) => t,

@@ -1,63 +1,69 @@
-//! Files on an object store as a tree that can be changed ([`ObjectTree`], decision 0007): what read-write mounts of `s3://` and `oss://` change, and the view
-//! of the store that they look at.
+//! The write path for object stores (see docs/design/leases.md).
 //!
-//! - A file that is being written is a *draft*. `draft` says which bytes, `staging` is where they
-//!   wait, `room` what happens when that is full, and `file` has its operations.
-//! - It becomes an object at `close` or `fsync` (`commit`), with write-back soon after `close`
-//!   (`later`). Long sequential writes are uploaded behind the writer (`stream`). The store makes
-//!   the holes of long files itself (`holes`). `ledger` has the uploads that are open.
-//! - `copies` are files that the store copies when they are closed.
-//! - `names` are the names this mount has changed and listings do not show yet; `meta` is what is known of modes, owners and times.
-//! - `kept`: what a successor of this process has to know of drafts.
-//! - `paths` makes, removes and renames. `rename` moves directories, with a `journal` at the store,
-//!   and `places` keeps others out meanwhile. `view` is the store as read through all this.
+//! An object store can only replace whole objects. [`ObjectTree`] builds a writable directory tree
+//! on top of that for read-write mounts of `s3://` and `oss://`. Writes are *staged* in local
+//! memory or on local disk, and the file is *dirty* until a *commit* turns it into an object. A
+//! directory is a key prefix, and its attributes are stored in an optional empty *marker* object.
 //!
-//! Locators are keys. A draft's version token is the mount's own and means nothing to others; an object's is the store's.
-//! Lock order: `places`, then the `inner` of files (several in the order of their keys), then the
-//! table of files, then `names`. Only the first two are held across an await.
+//! - `file` implements the operations on a file, and `extents` tracks which bytes have changed.
+//! - `staging` stores those bytes, and `pressure` frees staging space when it runs out.
+//! - `commit` uploads a file on `close` or `fsync`. `writeback` does so in the background.
+//! - `stream` uploads large files while they are written, and `ledger` records open uploads.
+//! - `holes` and `copies` use server-side copies for sparse files and for whole-file copies.
+//! - `names` tracks local changes that listings may not show yet, and `meta` caches modes, owners
+//!   and times. `view` combines both with the contents of the store.
+//! - `paths` creates, removes and renames entries. `rename` moves directories, using a `journal` at
+//!   the store for crash recovery, while `rename_gate` blocks conflicting operations.
+//! - `dirty_journal` records dirty files, so that the next mount process (the successor) can resume
+//!   them after a crash or an upgrade.
+//!
+//! Locators are object keys. A dirty file has a version that is only meaningful to this mount,
+//! while a clean file has the store's version.
+//!
+//! The lock order is `rename_gate`, then each file's `inner` in key order, then `files`, then
+//! `names`. Only the first two may be held across an await.
 
 mod commit;
 mod copies;
-mod draft;
+mod dirty_journal;
+mod extents;
 mod file;
 mod holes;
 mod journal;
-mod kept;
-mod later;
 mod ledger;
 mod meta;
 mod names;
 mod paths;
-mod places;
+mod pressure;
 mod rename;
-mod room;
+mod rename_gate;
 mod staged_file;
 mod staging;
 mod stream;
 #[cfg(test)]
 mod tests;
 mod view;
+mod writeback;
 
-pub use kept::Kept;
-pub use staging::Space;
+pub use dirty_journal::DirtyJournal;
+pub use staging::StagingSpace;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::objects::{Condition, DynObjects, Metadata, ObjectLimits};
-use efc_backend::tree::{Change, DynTree, New, NewNode, OpenFile, Pending, RenameMode, Tree};
+use efc_backend::tree::{Change, DynTree, NewKind, NewNode, OpenFile, Pending, RenameMode, Tree};
 use efc_backend::{Backend as _, DynBackend};
 use efc_common::node::{FileKind, Node};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state;
-use file::{FileState, Inner, Open};
-use later::Later;
+use file::{FileInner, FileState, ObjectHandle};
 use ledger::Ledger;
-use meta::Knowledge;
+use meta::MetadataCache;
 use names::Overlay;
 use parking_lot::Mutex;
-use places::Places;
-use staging::Place;
+use rename_gate::RenameGate;
+use staging::StagedLocation;
 use std::collections::HashMap;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -65,66 +71,72 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::{OnceCell, Semaphore};
 use tracing::warn;
+use writeback::WritebackQueue;
 
-/// Names at the mount's root that begin so are EFC's own; never shown.
-pub const OWN_PREFIX: &[u8] = b".efc";
-/// For the ledger of open uploads to be taken away when the mount ends.
-const GOODBYE: Duration = Duration::from_secs(2);
-/// For what a predecessor has written to be brought to the store: its leases end 10 s after their last renewal.
-const RESUME_PATIENCE: Duration = Duration::from_secs(4);
-/// Unit of what may be on its way to the store at once, bytes.
+/// Names with this prefix in the mount's root are reserved for EFC and hidden from listings.
+pub const RESERVED_PREFIX: &[u8] = b".efc";
+/// How long an unmount waits for the upload ledger to be deleted.
+const LEDGER_CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a takeover waits for inherited dirty files to be committed. The predecessor's leases
+/// protect them, but expire 10 s after their last renewal.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(4);
+/// The number of bytes in flight that one permit of `Core::uploads` allows.
 const UPLOAD_UNIT: u64 = 1 << 20;
-/// So many of these: 64 MiB.
+/// The number of upload permits, which allows 64 MiB in flight.
 const UPLOAD_UNITS: usize = 64;
-/// Version tokens of drafts begin so, which no store's do.
-const DRAFT_VERSION: &[u8] = b"\xffdraft-";
+/// The prefix of a dirty file's version. No store produces versions that start with it.
+const DIRTY_VERSION_PREFIX: &[u8] = b"\xffdraft-";
 
-/// Is it the version of a file that its store does not have yet?
-pub fn is_draft(version: &Bytes) -> bool {
-    version.starts_with(DRAFT_VERSION)
+/// Returns whether `version` identifies local content that the store does not have yet.
+pub fn is_dirty_version(version: &Bytes) -> bool {
+    version.starts_with(DIRTY_VERSION_PREFIX)
 }
 
-/// What the files and directories of one mount share.
+/// The state shared by all files and directories of an [`ObjectTree`].
 pub(crate) struct Core {
     objects: DynObjects,
     backend: DynBackend,
     root: Bytes,
     names: Overlay,
-    known: Knowledge,
+    metadata_cache: MetadataCache,
+    /// The files that are open or dirty, by key.
     files: Mutex<HashMap<Bytes, Arc<FileState>>>,
-    places: Places,
-    space: Arc<Space>,
+    rename_gate: RenameGate,
+    space: Arc<StagingSpace>,
     uploads: Arc<Semaphore>,
-    later: Later,
-    /// Number of files that are still to be copied.
+    writeback: WritebackQueue,
+    /// The number of files with a pending server-side copy.
     copies: AtomicUsize,
     limits: OnceCell<ObjectLimits>,
     ledger: Ledger,
-    /// Of this process.
+    /// A random id of this process, which makes dirty versions unique.
     instance: u64,
-    /// Of all processes of the mount, one after the other.
+    /// A random id of the mount, which is preserved across takeovers.
     owner: u64,
     next_number: AtomicU64,
-    /// Files of a predecessor, by number, until its handles are opened again.
+    /// The predecessor's files by number, kept until its handles have been reopened.
     inherited: Mutex<HashMap<u64, Arc<FileState>>>,
 }
 
-/// The tree of an object store, and its view.
+/// A writable directory tree on an object store. Reads through it include local changes.
 #[derive(Clone)]
 pub struct ObjectTree {
     core: Arc<Core>,
-    /// What it is asked to do may have been done already by a process that died.
+    /// Whether operations may already have been applied by a mount process that died.
     is_in_doubt: bool,
 }
 
 impl ObjectTree {
-    /// A tree over `objects`, which `backend` reads; `root` is the mounted directory. Names and metadata
-    /// are believed for `ttl`. `tasks` owns what commits behind callers; with `writes_back` that is every
-    /// closed file. `owner` is the number of the mount, through all its processes.
+    /// Creates a tree for the directory `root`, which writes through `objects` and reads through
+    /// `backend`.
+    ///
+    /// Names and metadata are cached for `ttl`. Background commits run in `tasks`, and
+    /// `writes_back` enables them for every closed file. `owner` identifies the mount across
+    /// takeovers.
     pub fn new(
         (objects, backend): (DynObjects, DynBackend),
         root: Bytes,
-        space: Arc<Space>,
+        space: Arc<StagingSpace>,
         ttl: Duration,
         tasks: &TaskGroup,
         writes_back: bool,
@@ -135,12 +147,12 @@ impl ObjectTree {
             backend,
             root,
             names: Overlay::new(ttl),
-            known: Knowledge::new(ttl),
+            metadata_cache: MetadataCache::new(ttl),
             files: Mutex::default(),
-            places: Places::default(),
+            rename_gate: RenameGate::default(),
             space,
             uploads: Arc::new(Semaphore::new(UPLOAD_UNITS)),
-            later: Later::new(tasks.clone(), writes_back),
+            writeback: WritebackQueue::new(tasks.clone(), writes_back),
             copies: AtomicUsize::new(0),
             limits: OnceCell::new(),
             ledger: Ledger::default(),
@@ -152,53 +164,64 @@ impl ObjectTree {
         ObjectTree { core: Arc::new(core), is_in_doubt: false }
     }
 
-    /// From now on `kept` is told of drafts. `before` is what a predecessor wrote down, and `files` has
-    /// those of its drafts that are staged in files. Call this before anything is changed, then
-    /// [`ObjectTree::resume`] for each open file of the predecessor, and [`ObjectTree::resumed`] at the end.
-    pub fn keep(&self, kept: Arc<Kept>, before: &state::Checkpoint, mut files: HashMap<u64, OwnedFd>) {
+    /// Starts recording dirty files in `journal`, and restores those of the predecessor.
+    ///
+    /// `before` is the predecessor's checkpoint, and `files` holds its staging files by file
+    /// number. Call this before making any change. Then call [`ObjectTree::resume`] for each
+    /// inherited handle, and finally [`ObjectTree::finish_resume`].
+    pub fn start_journal(
+        &self,
+        journal: Arc<DirtyJournal>,
+        before: &state::Checkpoint,
+        mut files: HashMap<u64, OwnedFd>,
+    ) {
         let core = &self.core;
-        core.space.tell(kept.clone());
-        // Until its handles are written down again, they go by the numbers that the predecessor gave.
-        let last = before.handles.iter().map(|h| h.draft).max().unwrap_or(0);
+        core.space.set_journal(journal.clone());
+        // Journaled handles still refer to the predecessor's file numbers, so do not reuse them.
+        let last = before.handles.iter().map(|h| h.dirty_file).max().unwrap_or(0);
         core.next_number.fetch_max(last.saturating_add(1), Relaxed);
-        let drafts = &before.drafts;
-        if !drafts.is_empty() {
-            // Listings that were made before the predecessor's last changes are not to be believed.
-            core.names.replaced(&core.root);
+        let records = &before.dirty_files;
+        if !records.is_empty() {
+            // Cached listings may predate the predecessor's last changes, so invalidate them.
+            core.names.invalidate_subtree(&core.root);
         }
-        for draft in drafts {
-            core.next_number.fetch_max(draft.number + 1, Relaxed);
-            let file = files.remove(&draft.number).map(Place::File);
-            match FileState::inherited(core, draft, draft.slot.map(Place::Slot).or(file)) {
+        for record in records {
+            core.next_number.fetch_max(record.number + 1, Relaxed);
+            let file = files.remove(&record.number).map(StagedLocation::File);
+            match FileState::inherited(core, record, record.slot.map(StagedLocation::Slot).or(file)) {
                 Ok(file) => {
                     if file.is_dirty() {
-                        core.files.lock().insert(draft.locator.clone(), file.clone());
-                        core.names.draft(&draft.dir, &draft.name, file.clone());
+                        core.files.lock().insert(record.locator.clone(), file.clone());
+                        core.names.set_dirty(&record.dir, &record.name, file.clone());
                     }
-                    core.inherited.lock().insert(draft.number, file);
+                    core.inherited.lock().insert(record.number, file);
                 }
                 Err(e) => {
-                    tracing::error!(key = %draft.locator.escape_ascii(), error = %e, "what was written to a file is lost");
-                    kept.lost(draft.number);
+                    tracing::error!(key = %record.locator.escape_ascii(), error = %e, "cannot restore a dirty file; its changes are lost");
+                    journal.remove_lost(record.number);
                 }
             }
         }
-        files.into_keys().for_each(|number| kept.lost(number));
+        files.into_keys().for_each(|number| journal.remove_lost(number));
     }
 
-    /// The open file that a predecessor knew by this number, if it had changes.
+    /// Reopens the inherited file with this number. Returns `None` if the journal did not have it.
     pub fn resume(&self, number: u64) -> Option<Arc<dyn OpenFile>> {
         let file = self.core.inherited.lock().get(&number).cloned()?;
         Some(Arc::new(self.core.open_again(&file)))
     }
 
-    /// The predecessor's handles are open again. Files that nobody has open go to the store; with `all` the others too, as long as the leases of the predecessor protect them: its
-    /// successor begins without.
-    pub async fn resumed(&self, all: bool) {
+    /// Finishes a takeover after all inherited handles have been reopened.
+    ///
+    /// If `all` is set, every dirty file is committed now, while the predecessor's leases still
+    /// protect it. This process starts without leases. Otherwise only closed files are queued for a
+    /// background commit.
+    pub async fn finish_resume(&self, all: bool) {
         let inherited = std::mem::take(&mut *self.core.inherited.lock());
         let (now, later): (Vec<_>, Vec<_>) = inherited.into_values().filter(|f| f.is_dirty()).partition(|_| all);
         for file in later.iter().filter(|f| !f.is_open()) {
-            // Without write-back, content waits for whoever opens the file, as it did before.
+            // Without write-back, dirty content stays staged until the file is opened again, as it
+            // would have without the takeover.
             if !self.core.commit_later(file) && file.has_only_attributes() {
                 self.core.commit_times_later(file);
             }
@@ -207,56 +230,58 @@ impl ObjectTree {
             return;
         }
         let files = now.len();
-        match tokio::time::timeout(RESUME_PATIENCE, self.core.commit_all(now)).await {
-            Ok(Ok(())) => tracing::info!(files, "files that were being written are at the store"),
-            Ok(Err(e)) => tracing::warn!(error = %e, "a file that was being written is not at the store yet"),
+        match tokio::time::timeout(RESUME_TIMEOUT, self.core.commit_all(now)).await {
+            Ok(Ok(())) => tracing::info!(files, "committed the inherited dirty files"),
+            Ok(Err(e)) => tracing::warn!(error = %e, "an inherited dirty file is not at the store yet"),
             Err(_) => tracing::warn!(
                 files,
-                "files that were being written are long: others may change them before they are at the store"
+                "files that were being written are slow to upload; other mounts may change them before they are committed"
             ),
         }
     }
 
-    /// Adds to `state` what a successor has to know of this tree.
+    /// Adds the state that a successor needs for this tree to a checkpoint.
     pub fn checkpoint(&self, state: state::Checkpoint) -> state::Checkpoint {
         let space = &self.core.space;
         state::Checkpoint {
-            drafts: space.kept().map(|kept| kept.checkpoint()).unwrap_or_default(),
+            dirty_files: space.journal().map(|journal| journal.checkpoint()).unwrap_or_default(),
             owner: self.core.owner,
             staging_secret: Bytes::copy_from_slice(space.secret().bytes()),
             ..state
         }
     }
 
-    /// Directories that this mount has changed at the store since the last call, except those that
-    /// changed within the last `quiet`. True means that everything below changed too.
+    /// Returns the directories that this mount has changed and not yet reported. Those changed
+    /// within the last `quiet` are left for a later call. The flag is true if the whole subtree
+    /// changed.
     pub fn take_changed(&self, quiet: Duration) -> Vec<(Bytes, bool)> {
-        self.core.names.take_untold(quiet)
+        self.core.names.take_unreported(quiet)
     }
 
-    /// Where files are staged.
-    pub fn space(&self) -> &Space {
+    /// Returns the staging space.
+    pub fn space(&self) -> &StagingSpace {
         &self.core.space
     }
 
-    /// The memory in which files are staged, for a successor.
+    /// Returns the memfd that holds the staged data of small files, for the supervisor to keep.
     pub fn staging(&self) -> BorrowedFd<'_> {
         self.core.space.fd()
     }
 }
 
 impl Core {
-    /// Writes down what a file is now.
-    fn note(&self, inner: &Inner) {
-        let Some(kept) = self.space.kept() else { return };
-        if inner.is_dirty() || inner.removed { kept.note(inner) } else { kept.settled(inner.number) }
+    /// Records a file's current state in the journal, or removes its record if it is clean.
+    fn record(&self, inner: &FileInner) {
+        let Some(journal) = self.space.journal() else { return };
+        if inner.is_dirty() || inner.removed { journal.record(inner) } else { journal.remove(inner.number) }
     }
 
-    /// The same before something is done that a successor has to know of.
-    fn note_now(&self, inner: &Inner) {
-        self.note(inner);
-        if let Some(kept) = self.space.kept() {
-            kept.commit();
+    /// Like `record`, but also commits the journal. Call this before a step that a successor must
+    /// know about.
+    fn record_now(&self, inner: &FileInner) {
+        self.record(inner);
+        if let Some(journal) = self.space.journal() {
+            journal.commit();
         }
     }
 
@@ -264,51 +289,52 @@ impl Core {
         self.limits.get_or_try_init(|| self.objects.limits()).await.copied()
     }
 
-    /// The version token of an edition of a draft.
-    fn draft_version(&self, edition: u64) -> Bytes {
+    /// Returns the version of a dirty file whose content is at `edition`.
+    fn dirty_version(&self, edition: u64) -> Bytes {
         let text = format!("{:016x}-{edition}", self.instance);
-        [DRAFT_VERSION, text.as_bytes()].concat().into()
+        [DIRTY_VERSION_PREFIX, text.as_bytes()].concat().into()
     }
 
-    /// The object as it is now, with its metadata remembered.
+    /// Fetches an object's current node and metadata, and caches the metadata.
     async fn head(&self, locator: &Bytes) -> Result<(Node, Metadata)> {
         let (node, mut metadata) = self.objects.head(locator).await?;
-        if let Some(known) = self.known.get(&node.locator, &node.version) {
-            // The store does not hear of an access time that is set alone.
+        if let Some(known) = self.metadata_cache.get(&node.locator, &node.version) {
+            // A change to only the access time is never uploaded, so preserve the cached value.
             let with_ours = Metadata { atime: known.metadata.atime, ..metadata.clone() };
             metadata = if with_ours == known.metadata { with_ours } else { metadata };
         }
-        self.known.learn(&node, &metadata, true);
+        self.metadata_cache.insert(&node, &metadata, true);
         Ok((node, metadata))
     }
 
-    /// A directory's marker; `None` where it has none.
+    /// Returns the metadata of a directory's marker, or `None` if it has no marker.
     async fn marker(&self, dir: &Bytes) -> Result<Option<Metadata>> {
-        if let Some(known) = self.known.dir(dir) {
-            return Ok(known.there.then(|| known.metadata.clone()));
+        if let Some(known) = self.metadata_cache.dir(dir) {
+            return Ok(known.exists.then(|| known.metadata.clone()));
         }
         let found = if dir.is_empty() { None } else { absent_is_none(self.objects.head(dir).await)? };
         let (metadata, there) = found.map_or((Metadata::default(), false), |(_, m)| (m, true));
-        self.known.learn(&directory(dir), &metadata, there);
+        self.metadata_cache.insert(&directory(dir), &metadata, there);
         Ok(there.then_some(metadata))
     }
 
-    /// Makes sure that a directory does not vanish with its last name: one PUT for each that had no marker.
+    /// Ensures that a directory below the root has a marker, so that it does not vanish when its
+    /// last entry is deleted.
     async fn keep_dir(&self, dir: &Bytes) -> Result<()> {
-        if dir.len() <= self.root.len() { Ok(()) } else { self.make_marker(dir).await }
+        if dir.len() <= self.root.len() { Ok(()) } else { self.ensure_marker(dir).await }
     }
 
-    /// Makes the marker of a directory, without attributes, unless it has one.
-    async fn make_marker(&self, dir: &Bytes) -> Result<()> {
-        if self.known.dir(dir).is_some_and(|k| k.there) {
+    /// Creates a marker without attributes for `dir`, unless one exists.
+    async fn ensure_marker(&self, dir: &Bytes) -> Result<()> {
+        if self.metadata_cache.dir(dir).is_some_and(|k| k.exists) {
             return Ok(());
         }
         let metadata = Metadata::default();
         let absent = Condition::Absent;
         match self.objects.put(dir, Vec::new(), &metadata, &absent).await {
-            Ok(_) => self.known.learn(&directory(dir), &metadata, true),
+            Ok(_) => self.metadata_cache.insert(&directory(dir), &metadata, true),
             Err(e) if e.is(Kind::Conflict) => {
-                self.known.forget_dir(dir);
+                self.metadata_cache.invalidate_dir(dir);
                 self.marker(dir).await?;
             }
             Err(e) => return Err(e),
@@ -316,19 +342,20 @@ impl Core {
         Ok(())
     }
 
-    /// The file of a key, opened.
-    fn enter(self: &Arc<Self>, locator: &Bytes) -> Open {
+    /// Returns a handle to the file at `locator`, and adds the file to the table if necessary.
+    fn open_handle(self: &Arc<Self>, locator: &Bytes) -> ObjectHandle {
         let mut files = self.files.lock();
         let state = files.entry(locator.clone()).or_insert_with(|| FileState::existing(self, locator)).clone();
-        Open::new(self.clone(), state)
+        ObjectHandle::new(self.clone(), state)
     }
 
-    /// The file of a key, if it is open or has changes.
+    /// Returns the state of the file at `locator`, if it is open or dirty.
     fn file(&self, locator: &Bytes) -> Option<Arc<FileState>> {
         self.files.lock().get(locator).cloned()
     }
 
-    fn deleted(mut failures: Vec<(usize, Error)>) -> Result<()> {
+    /// Turns the per-key failures of a batch delete into a single result.
+    fn check_deleted(mut failures: Vec<(usize, Error)>) -> Result<()> {
         match failures.pop() {
             Some((_, e)) => Err(e),
             None => Ok(()),
@@ -336,13 +363,13 @@ impl Core {
     }
 }
 
-/// A directory of which nothing but its key is known.
+/// Returns a directory node with default attributes.
 fn directory(locator: &Bytes) -> Node {
     let attr = efc_common::node::Attr::prefix(Default::default());
     Node { locator: locator.clone(), version: Bytes::new(), attr }
 }
 
-/// The directory a key is in and its name there.
+/// Splits a locator into its parent directory and its name.
 pub(crate) fn split(locator: &Bytes) -> (Bytes, Bytes) {
     let key = locator.strip_suffix(b"\0").or(locator.strip_suffix(b"/")).unwrap_or(locator);
     let at = key.iter().rposition(|b| *b == b'/').map_or(0, |at| at + 1);
@@ -356,12 +383,12 @@ impl ObjectTree {
         Ok(absent_is_none(self.core.head(&locator).await)?.is_some())
     }
 
-    /// Is a node what making this gives?
-    async fn is_made(&self, node: &Node, new: &NewNode) -> Result<bool> {
-        let kind = match &new.what {
-            New::File => FileKind::File,
-            New::Directory => FileKind::Directory,
-            New::Symlink(target) if node.attr.kind == FileKind::Symlink => {
+    /// Returns whether `node` looks like the result of creating `new`.
+    async fn matches_new_node(&self, node: &Node, new: &NewNode) -> Result<bool> {
+        let kind = match &new.kind {
+            NewKind::File => FileKind::File,
+            NewKind::Directory => FileKind::Directory,
+            NewKind::Symlink(target) if node.attr.kind == FileKind::Symlink => {
                 return Ok(self.readlink(&node.locator).await? == *target);
             }
             _ => return Ok(false),
@@ -372,15 +399,15 @@ impl ObjectTree {
     }
 }
 
-fn absent_is_none<T>(answer: Result<T>) -> Result<Option<T>> {
-    match answer {
+fn absent_is_none<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
         Ok(found) => Ok(Some(found)),
         Err(e) if e.is(Kind::NotFound) => Ok(None),
         Err(e) => Err(e),
     }
 }
 
-fn has_none(what: &str) -> Error {
+fn not_supported(what: &str) -> Error {
     Error::new(Kind::NotPermitted, format!("object stores have no {what}"))
 }
 
@@ -394,22 +421,22 @@ impl Tree for ObjectTree {
         self.core.objects.child(dir, name, false).ok()
     }
 
-    fn drafts(&self) -> bool {
+    fn stages_changes(&self) -> bool {
         true
     }
 
     async fn keep_root(&self) -> Result<()> {
         let (core, root) = (&self.core, &self.core.root);
-        match core.make_marker(root).await {
+        match core.ensure_marker(root).await {
             Ok(()) => {
                 let (above, name) = split(root);
-                core.names.there(&above, &name, directory(root));
+                core.names.set_present(&above, &name, directory(root));
                 Ok(())
             }
             // Credentials may be limited to other keys. Writing those must still work.
             Err(e) if e.is(Kind::PermissionDenied) => {
                 let key = root.escape_ascii();
-                warn!(%key, error = %e, "this key may not be written: mounts of the directories above see this one late");
+                warn!(%key, error = %e, "this key may not be written, so mounts of parent directories will see this directory late");
                 Ok(())
             }
             Err(e) => Err(e),
@@ -420,12 +447,12 @@ impl Tree for ObjectTree {
         Some(Arc::new(ObjectTree { core: self.core.clone(), is_in_doubt: true }))
     }
 
-    fn overlay(&self, dir: &Bytes, asked: Instant) -> Vec<(Bytes, Option<Node>)> {
-        self.core.names.all(dir, asked)
+    fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)> {
+        self.core.names.all(dir, requested_at)
     }
 
-    fn find_overlay(&self, dir: &Bytes, name: &[u8], asked: Instant) -> Option<Option<Node>> {
-        self.core.names.find(dir, name, asked)
+    fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
+        self.core.names.find(dir, name, requested_at)
     }
 
     fn replaced(&self, dir: &Bytes) -> Option<Instant> {
@@ -433,10 +460,10 @@ impl Tree for ObjectTree {
     }
 
     fn complete_now(&self, node: &Node) -> Option<Node> {
-        if is_draft(&node.version) {
+        if is_dirty_version(&node.version) {
             return Some(node.clone());
         }
-        let known = self.core.known.get(&node.locator, &node.version)?;
+        let known = self.core.metadata_cache.get(&node.locator, &node.version)?;
         Some(meta::apply(node.clone(), &known.metadata))
     }
 
@@ -452,8 +479,8 @@ impl Tree for ObjectTree {
         Ok(meta::apply(node, &metadata))
     }
 
-    async fn settle(&self, dir: &Bytes, name: Option<&[u8]>) -> Result<()> {
-        self.core.commit_all(self.core.names.drafts_in(dir, name)).await
+    async fn flush(&self, dir: &Bytes, name: Option<&[u8]>) -> Result<()> {
+        self.core.commit_all(self.core.names.dirty_files_in(dir, name)).await
     }
 
     fn pending(&self) -> Vec<Pending> {
@@ -463,84 +490,85 @@ impl Tree for ObjectTree {
             let error = file.failed.lock().clone();
             Pending { path: Bytes::copy_from_slice(path), bytes: node.attr.size, error }
         };
-        self.core.names.drafts_below(b"").into_iter().map(pending).collect()
+        self.core.names.dirty_files_below(b"").into_iter().map(pending).collect()
     }
 
     async fn discard(&self, path: &[u8]) -> Result<()> {
         let key = [&self.core.root[..], path].concat();
-        let file = self.core.names.drafts_below(b"").into_iter().find(|f| f.node().locator == key);
-        let file = file.ok_or_else(|| Error::new(Kind::NotFound, "no file of this name has changes that wait"))?;
+        let file = self.core.names.dirty_files_below(b"").into_iter().find(|f| f.node().locator == key);
+        let file = file.ok_or_else(|| Error::new(Kind::NotFound, "no file of this name has pending changes"))?;
         let (dir, name) = split(&file.node().locator);
         if self.core.open_again(&file).discard().await? {
             self.core.files.lock().remove(&key[..]);
-            self.core.names.gone(&dir, &name);
+            self.core.names.set_removed(&dir, &name);
         }
         Ok(())
     }
 
-    async fn settle_all(&self) -> Result<()> {
-        self.core.commit_all(self.core.names.drafts_below(b"")).await?;
-        // One that stays behind is found by the next mount.
-        let _ = tokio::time::timeout(GOODBYE, self.core.beat_ledger()).await;
+    async fn flush_all(&self) -> Result<()> {
+        self.core.commit_all(self.core.names.dirty_files_below(b"")).await?;
+        // If the ledger cannot be deleted now, the next mount cleans it up.
+        let _ = tokio::time::timeout(LEDGER_CLEANUP_TIMEOUT, self.core.beat_ledger()).await;
         Ok(())
     }
 
-    async fn let_go(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
-        self.core.let_go(&self.core.objects.child(dir, name, false)?).await
+    async fn detach_file(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
+        self.core.detach_file(&self.core.objects.child(dir, name, false)?).await
     }
 
     async fn forget(&self, dir: &Bytes, name: Option<&[u8]>) {
         let only = name.and_then(|name| self.child(dir, name));
-        self.core.known.forget(dir, only.clone());
+        self.core.metadata_cache.invalidate(dir, only.clone());
         if name.is_none() {
             self.core.names.forget(dir);
         }
         let files: Vec<_> = self.core.files.lock().iter().map(|(key, file)| (key.clone(), file.clone())).collect();
         for (_, file) in files.iter().filter(|(key, _)| only.as_ref().map_or(key.starts_with(dir), |o| o == key)) {
-            file.doubt().await;
+            file.invalidate().await;
         }
     }
 
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
-        if *dir == self.core.root && name.starts_with(OWN_PREFIX) {
+        if *dir == self.core.root && name.starts_with(RESERVED_PREFIX) {
             return Err(Error::new(
                 Kind::NotPermitted,
-                "names that begin with .efc are EFC's own at the root of a mount",
+                "names that begin with .efc are reserved at the root of a mount",
             ));
         }
-        let ([dir], inside) = self.core.places.enter([dir.clone()]).await;
+        let ([dir], guard) = self.core.rename_gate.enter([dir.clone()]).await;
         let dir = &dir;
-        let new = &paths::grouped(new, self.core.marker(dir).await?);
-        if !paths::is_usual(new) {
+        let new = &paths::inherit_group(new, self.core.marker(dir).await?);
+        if !paths::has_default_attributes(new) {
             self.core.mark_dir(dir).await?;
         }
-        let made = match &new.what {
-            // Where its maker died it was brought to the store since, and nobody has written to it.
-            New::File if self.is_in_doubt && self.is_at_store(dir, name).await? => Err(paths::exists()),
-            New::File => self.core.create_file(dir, name, new).await,
-            New::Directory => self.core.create_directory(dir, name, new).await,
-            New::Symlink(target) => self.core.create_link(dir, name, target, new).await,
-            New::Fifo => Err(has_none("FIFOs")),
-            New::Socket => Err(has_none("sockets")),
-            New::CharDevice(_) | New::BlockDevice(_) => Err(has_none("device nodes")),
+        let created = match &new.kind {
+            // If the predecessor created this file before it died, the takeover has committed it as
+            // an empty object.
+            NewKind::File if self.is_in_doubt && self.is_at_store(dir, name).await? => Err(paths::exists()),
+            NewKind::File => self.core.create_file(dir, name, new).await,
+            NewKind::Directory => self.core.create_directory(dir, name, new).await,
+            NewKind::Symlink(target) => self.core.create_link(dir, name, target, new).await,
+            NewKind::Fifo => Err(not_supported("FIFOs")),
+            NewKind::Socket => Err(not_supported("sockets")),
+            NewKind::CharDevice(_) | NewKind::BlockDevice(_) => Err(not_supported("device nodes")),
         };
-        drop(inside);
-        match made {
+        drop(guard);
+        match created {
             Err(e) if self.is_in_doubt && e.is(Kind::AlreadyExists) => {
                 let node = self.lookup(dir, name).await?;
-                if self.is_made(&node, new).await? { Ok(node) } else { Err(e) }
+                if self.matches_new_node(&node, new).await? { Ok(node) } else { Err(e) }
             }
             other => other,
         }
     }
 
     async fn link(&self, _file: &Bytes, _dir: &Bytes, _name: &[u8]) -> Result<Node> {
-        Err(has_none("hard links"))
+        Err(not_supported("hard links"))
     }
 
     async fn remove(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<()> {
-        self.core.settle_copies(dir, name).await?;
-        let ([dir], _inside) = self.core.places.enter([dir.clone()]).await;
+        self.core.flush_copies(dir, name).await?;
+        let ([dir], _guard) = self.core.rename_gate.enter([dir.clone()]).await;
         if directory { self.core.remove_directory(&dir, name).await } else { self.core.remove_file(&dir, name).await }
     }
 
@@ -558,21 +586,21 @@ impl Tree for ObjectTree {
         if mode == RenameMode::Exchange {
             return Err(Error::new(Kind::Unsupported, "object stores cannot swap two names"));
         }
-        if *to.0 == self.core.root && to.1.starts_with(OWN_PREFIX) {
+        if *to.0 == self.core.root && to.1.starts_with(RESERVED_PREFIX) {
             return Err(Error::new(
                 Kind::NotPermitted,
-                "names that begin with .efc are EFC's own at the root of a mount",
+                "names that begin with .efc are reserved at the root of a mount",
             ));
         }
-        self.core.settle_copies(from.0, from.1).await?;
-        self.core.settle_copies(to.0, to.1).await?;
-        let ([from_dir, to_dir], inside) = self.core.places.enter([from.0.clone(), to.0.clone()]).await;
+        self.core.flush_copies(from.0, from.1).await?;
+        self.core.flush_copies(to.0, to.1).await?;
+        let ([from_dir, to_dir], guard) = self.core.rename_gate.enter([from.0.clone(), to.0.clone()]).await;
         let (from, to) = ((&from_dir, from.1), (&to_dir, to.1));
         if from_dir != to_dir {
             self.core.mark_dir(&to_dir).await?;
         }
         let renamed = self.core.rename(from, to, mode == RenameMode::NoReplace, self.is_in_doubt).await;
-        drop(inside);
+        drop(guard);
         let (node, _closed) = match renamed {
             Err(e) if self.is_in_doubt && e.is(Kind::NotFound) => (self.lookup(to.0, to.1).await.map_err(|_| e)?, None),
             other => other?,
@@ -586,17 +614,17 @@ impl Tree for ObjectTree {
     }
 
     async fn set_attr(&self, locator: &Bytes, change: &Change) -> Result<Node> {
-        let ([locator], _inside) = self.core.places.enter([locator.clone()]).await;
+        let ([locator], _guard) = self.core.rename_gate.enter([locator.clone()]).await;
         let locator = &locator;
         if locator.is_empty() || locator.ends_with(b"/") {
             return self.core.set_directory(locator, change).await;
         }
         if change.size.is_some() {
             let (dir, name) = split(locator);
-            self.core.settle_copies(&dir, &name).await?;
+            self.core.flush_copies(&dir, &name).await?;
         }
-        let open = self.core.enter(locator);
-        open.loaded().await?;
+        let open = self.core.open_handle(locator);
+        open.ensure_loaded().await?;
         open.change(change, true).await
     }
 
@@ -611,12 +639,12 @@ impl Tree for ObjectTree {
     async fn open(&self, locator: &Bytes, write: bool) -> Result<Arc<dyn OpenFile>> {
         if write {
             let (dir, name) = split(locator);
-            self.core.settle_copies(&dir, &name).await?;
+            self.core.flush_copies(&dir, &name).await?;
         }
-        let ([locator], _inside) = self.core.places.enter([locator.clone()]).await;
-        let open = self.core.enter(&locator);
+        let ([locator], _guard) = self.core.rename_gate.enter([locator.clone()]).await;
+        let open = self.core.open_handle(&locator);
         if write {
-            open.fresh().await?;
+            open.refresh().await?;
         }
         Ok(Arc::new(open))
     }

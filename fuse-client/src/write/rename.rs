@@ -1,17 +1,22 @@
-//! Renaming a directory: each key below is copied, then each is deleted. A journal beside the tree says how far that is, so that a crash leaves the old tree or the
-//! new one and not a mixture.
+//! Renames directories on an object store by copying every key and then deleting the originals.
 //!
-//! The journal is an object `.efc/rename-ID` at the root of the mount: source, target, phase. In phase `copying` the source is whole: who finds it removes the
-//! copies. In phase `copied` the target is whole: who finds it removes what is left of the source. It is rewritten every few seconds, each time on condition of its version: who
-//! recovers a journal that has not been rewritten for a while takes it over in the same way, and so the former owner, should it still live, ends with
-//! an error before it deletes anything. Where the store decides no conditions (OSS) that is looked at right before.
+//! A journal object, `.efc/rename-ID` in the mount's root, records the source, target and phase.
+//! Recovery after a crash therefore leaves either the old tree or the new one:
 //!
-//! Keys that others make below the source meanwhile stay where they are.
+//! - In phase `copying` the source is complete, so recovery deletes the copies.
+//! - In phase `copied` the target is complete, so recovery deletes the rest of the source.
+//!
+//! The owner rewrites the journal every few seconds as a heartbeat, conditional on its version.
+//! Recovery claims an abandoned journal with the same conditional write. If the old owner is still
+//! alive, it then fails before it deletes any source key. On a store without conditional writes
+//! (OSS), the version is checked just before the write instead.
+//!
+//! Keys that other clients create below the source during the rename are not moved.
 
-use super::file::{FileState, Inner, Open};
-use super::journal::Found;
+use super::file::{FileInner, FileState, ObjectHandle};
+use super::journal::JournalStatus;
 use super::paths::exists;
-use super::places::Closed;
+use super::rename_gate::RenameGuard;
 use super::{Core, ObjectTree, absent_is_none, directory, meta};
 use bytes::Bytes;
 use efc_backend::objects::Condition;
@@ -25,15 +30,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// Names of journals begin so.
+/// The name prefix of rename journals.
 const KIND: &str = "rename-";
-/// Copies under way at once.
-const COPIES_AT_ONCE: usize = 32;
-/// A journal is rewritten after this time.
-const BEAT: Duration = Duration::from_secs(10);
-/// One that was not for so long has no owner any more.
+const CONCURRENT_COPIES: usize = 32;
+/// How often the owner rewrites its journal.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// A journal without a heartbeat for this long is abandoned.
 pub(super) const DEAD_AFTER: Duration = Duration::from_secs(60);
-/// Keys deleted at once.
+/// The number of keys per delete request.
 const BATCH: usize = 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,26 +48,26 @@ enum Phase {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Record {
+struct RenameRecord {
     source: Vec<u8>,
     target: Vec<u8>,
     phase: Phase,
-    /// Differs from each time to the next, so that the version does.
+    /// A random value, so that every write produces a new object version.
     beat: u64,
 }
 
-/// A journal that is ours.
+/// A rename journal that this mount owns.
 struct Journal {
     locator: Bytes,
     version: Bytes,
-    record: Record,
+    record: RenameRecord,
     written: Instant,
 }
 
 impl Journal {
     async fn begin(core: &Core, source: &Bytes, target: &Bytes) -> Result<Journal> {
         let locator = core.new_journal(KIND);
-        let record = Record { source: source.to_vec(), target: target.to_vec(), phase: Phase::Copying, beat: 0 };
+        let record = RenameRecord { source: source.to_vec(), target: target.to_vec(), phase: Phase::Copying, beat: 0 };
         let mut journal = Journal { locator, version: Bytes::new(), record, written: Instant::now() };
         journal.write(core, &Condition::Absent).await?;
         Ok(journal)
@@ -76,9 +80,10 @@ impl Journal {
         Ok(())
     }
 
-    /// Says that the owner lives; [`Kind::Conflict`] when somebody has taken the journal over.
+    /// Rewrites the journal if a heartbeat is due. Fails with [`Kind::Conflict`] if another mount
+    /// has claimed it.
     async fn beat(&mut self, core: &Core) -> Result<()> {
-        if self.written.elapsed() < BEAT {
+        if self.written.elapsed() < HEARTBEAT_INTERVAL {
             return Ok(());
         }
         let ours = Condition::Version(self.version.clone());
@@ -92,26 +97,27 @@ impl Journal {
     }
 
     async fn end(self, core: &Core) -> Result<()> {
-        Core::deleted(core.objects.delete(&[self.locator]).await?)
+        Core::check_deleted(core.objects.delete(&[self.locator]).await?)
     }
 }
 
 /// The keys that were copied, with their versions.
 type Copied = HashMap<Bytes, Bytes>;
 
-/// `key` below `from` as it is called below `to`.
+/// Replaces the prefix `from` of `key` with `to`.
 fn moved_key(key: &Bytes, from: &[u8], to: &[u8]) -> Bytes {
     [to, key.strip_prefix(from).unwrap_or(key)].concat().into()
 }
 
 impl Core {
-    /// The renamed directory, which stays closed until its caller knows the new place.
+    /// Renames a directory. Returns its new node and a guard that blocks operations below it. Drop
+    /// the guard once the new location has been recorded.
     pub(super) async fn rename_directory(
         self: &Arc<Self>,
         from: (&Bytes, &[u8]),
         to: (&Bytes, &[u8]),
         no_replace: bool,
-    ) -> Result<(Node, Option<Closed<'_>>)> {
+    ) -> Result<(Node, Option<RenameGuard<'_>>)> {
         let (source, target) = (self.objects.child(from.0, from.1, true)?, self.objects.child(to.0, to.1, true)?);
         if source == target {
             return Ok((directory(&source), None));
@@ -126,26 +132,26 @@ impl Core {
         if !self.is_empty(&target).await? {
             return Err(Error::new(Kind::NotEmpty, "the target is a directory that is not empty"));
         }
-        self.commit_all(self.names.drafts_below(&source)).await?;
+        self.commit_all(self.names.dirty_files_below(&source)).await?;
         self.keep_dir(from.0).await?;
         let closed = self.move_keys(&source, &target).await?;
-        self.known.touch_dir(from.0);
-        self.known.touch_dir(to.0);
+        self.metadata_cache.touch_dir(from.0);
+        self.metadata_cache.touch_dir(to.0);
         let marker = self.marker(&target).await?.unwrap_or_default();
         let node = meta::apply(directory(&target), &marker);
-        self.names.gone(from.0, &Bytes::copy_from_slice(from.1));
-        self.names.there(to.0, &Bytes::copy_from_slice(to.1), node.clone());
+        self.names.set_removed(from.0, &Bytes::copy_from_slice(from.1));
+        self.names.set_present(to.0, &Bytes::copy_from_slice(to.1), node.clone());
         Ok((node, Some(closed)))
     }
 
-    async fn move_keys(self: &Arc<Self>, source: &Bytes, target: &Bytes) -> Result<Closed<'_>> {
+    async fn move_keys(self: &Arc<Self>, source: &Bytes, target: &Bytes) -> Result<RenameGuard<'_>> {
         let mut journal = Journal::begin(self, source, target).await?;
         let mut copied = Copied::new();
         let mut closed = match self.copy_and_follow(&mut journal, source, target, &mut copied).await {
             Ok(closed) => closed,
             Err(e) if journal.record.phase == Phase::Copying => {
-                // Back to where it was, as recovery would.
-                let undone = self.remove_doubles(target, source).await;
+                // Roll back, as recovery would.
+                let undone = self.remove_duplicates(target, source).await;
                 if undone.is_ok() && !e.is(Kind::Conflict) {
                     journal.end(self).await?;
                 }
@@ -154,7 +160,7 @@ impl Core {
             Err(e) => return Err(e),
         };
         for batch in copied.into_keys().collect::<Vec<_>>().chunks(BATCH) {
-            Core::deleted(self.objects.delete(batch).await?)?;
+            Core::check_deleted(self.objects.delete(batch).await?)?;
             journal.beat(self).await?;
         }
         journal.end(self).await?;
@@ -162,25 +168,26 @@ impl Core {
         Ok(closed)
     }
 
-    /// Copies everything below `source`. At the end all open files are those of the copies.
+    /// Copies everything below `source`, and points all open files at the copies.
     ///
-    /// A large directory takes long, so files can be written and made in it meanwhile. Only then it
-    /// is closed, and what changed since the beginning is copied again.
+    /// Copying a large directory is slow, so the first pass allows concurrent changes. The
+    /// directory is then blocked, and a second pass copies the keys that changed in the meantime.
     async fn copy_and_follow(
         self: &Arc<Self>,
         journal: &mut Journal,
         source: &Bytes,
         target: &Bytes,
         copied: &mut Copied,
-    ) -> Result<Closed<'_>> {
+    ) -> Result<RenameGuard<'_>> {
         let begun = Instant::now();
         let mut is_whole = self.copy_below(journal, source, target, copied).await?;
-        let closed = self.places.close(source, target).await;
+        let closed = self.rename_gate.close(source, target).await;
         let files = self.files_below(source);
         let mut locked = Vec::with_capacity(files.len());
         for file in &files {
             let mut inner = file.state.inner.lock().await;
-            // Before the next is locked: its writer may wait for the room that this one takes.
+            // Commit before locking the next file, whose writer may be waiting for this file's
+            // staging space.
             file.commit(&mut inner).await?;
             journal.beat(self).await?;
             locked.push(inner);
@@ -194,8 +201,8 @@ impl Core {
         }
         journal.advance(self, Phase::Copied).await?;
         for dir in [source, target] {
-            self.known.forget_dir(dir);
-            self.names.replaced(dir);
+            self.metadata_cache.invalidate_dir(dir);
+            self.names.invalidate_subtree(dir);
         }
         for (file, mut inner) in files.iter().zip(locked) {
             self.follow(&file.state, &mut inner, source, target);
@@ -203,8 +210,8 @@ impl Core {
         Ok(closed)
     }
 
-    /// A file goes on in the renamed directory.
-    fn follow(&self, file: &Arc<FileState>, inner: &mut Inner, source: &Bytes, target: &Bytes) {
+    /// Updates the keys of an open or dirty file after its directory was renamed.
+    fn follow(&self, file: &Arc<FileState>, inner: &mut FileInner, source: &Bytes, target: &Bytes) {
         if inner.removed || !inner.locator.starts_with(source) {
             return;
         }
@@ -213,16 +220,16 @@ impl Core {
         inner.dir = moved_key(&inner.dir, source, target);
         let now = inner.locator.clone();
         inner.base.iter_mut().for_each(|base| base.locator = now.clone());
-        // The copy is looked at when it is needed.
+        // A clean file reloads the copy's metadata on its next use.
         inner.loaded = inner.is_dirty();
-        self.moved(&was, file, inner);
+        self.rekey(&was, file, inner);
     }
 
-    /// Another mount has renamed a directory.
+    /// Updates caches and open files after another mount renamed a directory.
     pub(super) fn renamed_elsewhere(self: &Arc<Self>, source: &Bytes, target: &Bytes) {
         for dir in [source, target] {
-            self.known.forget(dir, None);
-            self.names.replaced(dir);
+            self.metadata_cache.invalidate(dir, None);
+            self.names.invalidate_subtree(dir);
         }
         for file in self.files_below(source) {
             if let Ok(mut inner) = file.state.inner.try_lock() {
@@ -237,17 +244,18 @@ impl Core {
         }
     }
 
-    /// Files below a directory that are open or have changes, in the order of their keys.
-    fn files_below(self: &Arc<Self>, dir: &Bytes) -> Vec<Open> {
+    /// Returns handles to the open or dirty files below `dir`, in key order.
+    fn files_below(self: &Arc<Self>, dir: &Bytes) -> Vec<ObjectHandle> {
         let files = self.files.lock();
         let mut below: Vec<_> = files.iter().filter(|(key, _)| key.starts_with(dir)).collect();
         below.sort_by_key(|(key, _)| *key);
-        below.into_iter().map(|(_, file)| Open::new(self.clone(), file.clone())).collect()
+        below.into_iter().map(|(_, file)| ObjectHandle::new(self.clone(), file.clone())).collect()
     }
 
-    /// Copies the keys below `source`, but for the versions in `copied`, where all are afterwards.
-    /// Copies of keys that are gone are removed. False if a file is missing, because it was changed
-    /// meanwhile.
+    /// Copies the keys below `source`, skipping the versions in `copied`, and updates `copied`.
+    ///
+    /// Earlier copies of keys that no longer exist are deleted. Returns false if a file was missed
+    /// because it changed concurrently.
     async fn copy_below(
         &self,
         journal: &mut Journal,
@@ -261,7 +269,7 @@ impl Core {
         loop {
             let page = self.objects.keys_below(source, from).await?;
             if let Some((key, why)) = page.hidden.first() {
-                let text = format!("a key below cannot be moved: {}: {why}", key.escape_ascii());
+                let text = format!("a key in the directory cannot be moved: {}: {why}", key.escape_ascii());
                 return Err(Error::new(Kind::Unsupported, text));
             }
             let has_failed = &AtomicBool::new(false);
@@ -285,10 +293,10 @@ impl Core {
                     }
                 }
             });
-            let mut copies = stream::iter(copies).buffer_unordered(COPIES_AT_ONCE);
+            let mut copies = stream::iter(copies).buffer_unordered(CONCURRENT_COPIES);
             let mut failed = None;
-            // After a failure, wait for the copies under way. The caller removes what was copied, and
-            // would miss a copy that arrives later.
+            // After a failure, wait for the copies in flight. The caller's rollback would miss a
+            // copy that completes later.
             while let Some(done) = copies.next().await {
                 match done {
                     Ok(key) => copied.extend(key),
@@ -309,7 +317,7 @@ impl Core {
         }
         let gone: Vec<Bytes> = before.into_keys().map(|key| moved_key(&key, source, target)).collect();
         for batch in gone.chunks(BATCH) {
-            Core::deleted(self.objects.delete(batch).await?)?;
+            Core::check_deleted(self.objects.delete(batch).await?)?;
         }
         Ok(is_whole.into_inner())
     }
@@ -330,41 +338,42 @@ impl Core {
         Ok(self.nodes_below(dir).await?.into_iter().map(|n| n.locator).collect())
     }
 
-    /// Deletes the keys below `of` that are below `keep` as well.
-    async fn remove_doubles(&self, of: &Bytes, keep: &Bytes) -> Result<()> {
+    /// Deletes each key below `of` that also exists, with the same relative path, below `keep`.
+    async fn remove_duplicates(&self, of: &Bytes, keep: &Bytes) -> Result<()> {
         let kept: HashSet<Bytes> = self.all_below(keep).await?.iter().map(|k| moved_key(k, keep, of)).collect();
         let doubles: Vec<Bytes> = self.all_below(of).await?.into_iter().filter(|k| kept.contains(k)).collect();
         for batch in doubles.chunks(BATCH) {
-            Core::deleted(self.objects.delete(batch).await?)?;
+            Core::check_deleted(self.objects.delete(batch).await?)?;
         }
         Ok(())
     }
 
-    /// True if it is done with, false if its owner seems to live.
+    /// Completes or rolls back the rename in an abandoned journal. Returns false if its owner
+    /// appears to be alive.
     async fn recover(&self, locator: &Bytes, dead_after: Duration) -> Result<bool> {
         let (version, text) = match self.find_journal(locator, dead_after).await? {
-            Found::Gone => return Ok(true),
-            Found::Alive => return Ok(false),
-            Found::Dead { version, text, .. } => (version, text),
+            JournalStatus::Gone => return Ok(true),
+            JournalStatus::Alive => return Ok(false),
+            JournalStatus::Dead { version, text, .. } => (version, text),
         };
-        let record: Record = serde_json::from_slice(&text)
-            .map_err(|e| Error::new(Kind::Corrupt, "a journal of renaming is not understood").caused_by(e))?;
+        let record: RenameRecord = serde_json::from_slice(&text)
+            .map_err(|e| Error::new(Kind::Corrupt, "cannot parse a rename journal").caused_by(e))?;
         let (source, target) = (Bytes::from(record.source.clone()), Bytes::from(record.target.clone()));
         if !source.starts_with(&self.root) || !target.starts_with(&self.root) || source == target {
-            return Err(Error::new(Kind::Corrupt, "a journal names places outside the mount"));
+            return Err(Error::new(Kind::Corrupt, "a journal names keys outside the mount"));
         }
         let mut journal = Journal { locator: locator.clone(), version, record, written: Instant::now() };
         let phase = journal.record.phase;
         journal.advance(self, phase).await?;
         let finished = phase == Phase::Copied;
-        tracing::info!(source = %source.escape_ascii(), target = %target.escape_ascii(), finished, "a rename that was cut short is ended");
+        tracing::info!(source = %source.escape_ascii(), target = %target.escape_ascii(), finished, "recovering an interrupted rename");
         match phase {
-            Phase::Copying => self.remove_doubles(&target, &source).await?,
-            Phase::Copied => self.remove_doubles(&source, &target).await?,
+            Phase::Copying => self.remove_duplicates(&target, &source).await?,
+            Phase::Copied => self.remove_duplicates(&source, &target).await?,
         }
         for dir in [&source, &target] {
-            self.known.forget_dir(dir);
-            self.names.replaced(dir);
+            self.metadata_cache.invalidate_dir(dir);
+            self.names.invalidate_subtree(dir);
         }
         journal.end(self).await?;
         Ok(true)
@@ -372,10 +381,10 @@ impl Core {
 }
 
 impl ObjectTree {
-    /// Ends renames of directories that a predecessor of this process has begun.
+    /// Recovers the directory renames that a previous process of this mount left unfinished.
     ///
     /// # Errors
-    /// What the store said.
+    /// Returns the store's error, or [`Kind::Corrupt`] for an invalid journal.
     pub async fn recover_own_renames(&self) -> Result<()> {
         let core = &self.core;
         let own = core.own_journals(KIND);
@@ -385,10 +394,11 @@ impl ObjectTree {
         Ok(())
     }
 
-    /// Ends renames of directories that were cut short and whose mounts have not been heard of for `dead_after`. How many are left because they may be under way.
+    /// Recovers the directory renames that have had no heartbeat for `dead_after`. Returns the
+    /// number of renames that were skipped because they may still be running.
     ///
     /// # Errors
-    /// What the store said.
+    /// Returns the store's error, or [`Kind::Corrupt`] for an invalid journal.
     pub async fn recover_renames(&self, dead_after: Duration) -> Result<usize> {
         let core = &self.core;
         let prefix = core.journals(KIND);
@@ -399,37 +409,37 @@ impl ObjectTree {
         Ok(left)
     }
 
-    /// The same and the sweep of uploads when a mount begins, and again as long as there are some that may be under way.
+    /// Recovers abandoned renames and uploads at mount time, and starts the upload ledger's
+    /// heartbeat. Recovery repeats in the background until no journals of other mounts remain.
     pub async fn recover(&self, tasks: &TaskGroup) {
-        tasks.spawn(self.clone().keep_ledger());
-        if self.recover_and_say().await {
+        tasks.spawn(self.clone().run_ledger_heartbeat());
+        if self.recover_once().await {
             return;
         }
         let tree = self.clone();
         tasks.spawn(async move {
             loop {
                 tokio::time::sleep(DEAD_AFTER).await;
-                if tree.recover_and_say().await {
+                if tree.recover_once().await {
                     return;
                 }
             }
         });
     }
 
-    async fn recover_and_say(&self) -> bool {
+    /// Runs one round of recovery and logs failures. Returns true if nothing is left to recover.
+    async fn recover_once(&self) -> bool {
         let renamed = self.recover_renames(DEAD_AFTER).await;
-        let renamed =
-            renamed.inspect_err(|e| tracing::warn!(error = %e, "a rename that was cut short could not be ended"));
+        let renamed = renamed.inspect_err(|e| tracing::warn!(error = %e, "cannot recover an interrupted rename"));
         let swept = self.sweep_uploads(DEAD_AFTER).await;
-        let swept =
-            swept.inspect_err(|e| tracing::warn!(error = %e, "uploads of mounts that died could not be thrown away"));
+        let swept = swept.inspect_err(|e| tracing::warn!(error = %e, "cannot abort the uploads of dead mounts"));
         matches!((renamed, swept), (Ok(0), Ok(0)))
     }
 }
 
-/// What a rename leaves that was cut short before it deleted anything.
+/// Simulates a rename that was interrupted before it deleted anything.
 #[cfg(test)]
-pub(super) async fn cut_short(core: &Core, source: &Bytes, target: &Bytes, copied: bool) {
+pub(super) async fn interrupt_rename(core: &Core, source: &Bytes, target: &Bytes, copied: bool) {
     let mut journal = Journal::begin(core, source, target).await.expect("journal");
     core.copy_below(&mut journal, source, target, &mut Copied::new()).await.expect("copies");
     if copied {

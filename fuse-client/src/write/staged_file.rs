@@ -1,10 +1,11 @@
-//! The file in which a long file is staged. It has no name, and its blocks stay on the disk after
-//! it was closed. So it is encrypted, with a secret that only the processes of this mount have ever
-//! had.
+//! The encrypted local file that holds the unflushed data of a large file.
+//!
+//! The file is unlinked, but its blocks remain on the disk after it is closed. It is therefore
+//! encrypted with a secret that only the processes of this mount know.
 
 use bytes::Bytes;
 use efc_trust::at_rest::Secret;
-use efc_trust::blocks::{BLOCK_BYTES, Blocks};
+use efc_trust::blocks::{BLOCK_BYTES, XtsCipher};
 use parking_lot::RwLock;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::File;
@@ -15,25 +16,26 @@ use std::os::unix::fs::FileExt;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// See the module. All calls block.
+/// A sparse file that is encrypted in fixed-size blocks. All methods do blocking I/O.
 pub(super) struct StagedFile {
     file: File,
-    blocks: Blocks,
-    /// A write that covers a part of a block reads the rest and writes it again. Another one must
-    /// not change it meanwhile. A cancelled request may still be writing when the next one comes.
+    blocks: XtsCipher,
+    /// Serializes writes, because writing part of a block is a read-modify-write. The caller's lock
+    /// is not enough, since a cancelled request may still be writing when the next one starts.
     changing: RwLock<()>,
 }
 
 impl StagedFile {
-    /// The key is derived from `secret` and `number`, which no other live staged file has.
+    /// Wraps `file` with a key derived from `secret` and `number`. `number` must be unique among
+    /// the live staging files.
     pub(super) fn new(file: File, secret: &Secret, number: u64) -> StagedFile {
-        StagedFile { file, blocks: Blocks::new(secret, number), changing: RwLock::new(()) }
+        StagedFile { file, blocks: XtsCipher::new(secret, number), changing: RwLock::new(()) }
     }
 
     pub(super) fn write(&self, data: &[u8], offset: u64) -> Result<()> {
         let end = offset + data.len() as u64;
         let first = offset / BLOCK;
-        // What the first block has before the data, and how much of the last one is data.
+        // The offsets at which the data starts in the first block and ends in the last block.
         let (before, used) = ((offset % BLOCK) as usize, (end % BLOCK) as usize);
         let _alone = self.changing.write();
         let mut sealed = Vec::with_capacity(data.len() + 2 * BLOCK_BYTES);
@@ -48,7 +50,7 @@ impl StagedFile {
         self.file.write_all_at(&sealed, first * BLOCK)
     }
 
-    /// All of a range. Where nothing was written are zeros.
+    /// Reads and decrypts `range`. Unwritten bytes read as zeros.
     pub(super) fn read(&self, range: Range<u64>) -> Result<Bytes> {
         let first = range.start / BLOCK;
         let from = (range.start - first * BLOCK) as usize;
@@ -73,12 +75,12 @@ impl StagedFile {
         zero_file(&self.file, inner)
     }
 
-    /// Gives back the room that it takes.
+    /// Truncates the file to release its space.
     pub(super) fn clear(&self) -> Result<()> {
         self.file.set_len(0)
     }
 
-    /// A block as it is now.
+    /// Reads and decrypts one block.
     fn block(&self, number: u64) -> Result<Vec<u8>> {
         let mut block = read_whole(&self.file, number * BLOCK..(number + 1) * BLOCK)?;
         self.blocks.decrypt(number, &mut block);
@@ -92,7 +94,7 @@ impl AsFd for StagedFile {
     }
 }
 
-/// All of a range; what is behind the end of a sparse file are zeros.
+/// Reads all of `range`, padding with zeros beyond the end of the file.
 pub(super) fn read_whole(file: &File, range: Range<u64>) -> Result<Vec<u8>> {
     let mut data = vec![0; (range.end - range.start) as usize];
     let mut at = 0;
@@ -105,7 +107,7 @@ pub(super) fn read_whole(file: &File, range: Range<u64>) -> Result<Vec<u8>> {
     Ok(data)
 }
 
-/// Makes zeros of a range.
+/// Zeroes `range` by punching a hole, or by writing zeros if that fails.
 pub(super) fn zero_file(file: &File, range: Range<u64>) -> Result<()> {
     let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     if fallocate(file, punch, range.start, range.end - range.start).is_ok() {
@@ -128,7 +130,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_reads_as_it_was_written(
+        fn reads_return_the_written_data_and_the_file_is_encrypted(
             changes in proptest::collection::vec((0u64..9000, 0usize..9000, any::<bool>()), 1..20)
         ) {
             let file = tempfile::tempfile().expect("file");
@@ -149,11 +151,11 @@ mod tests {
                 prop_assert_eq!(&staged.read(offset..offset + len as u64).expect("read")[..],
                     &model[offset as usize..offset as usize + len]);
             }
-            // A successor has the file and the secret.
+            // The next mount process reopens the file with the same secret.
             let next = StagedFile::new(raw.try_clone().expect("clone"), &secret, 7);
             prop_assert_eq!(&next.read(0..20_000).expect("read")[..], &model[..]);
-            let lies_there = read_whole(&raw, 0..20_000).expect("raw");
-            let shown = model.windows(16).step_by(16).zip(lies_there.windows(16).step_by(16));
+            let on_disk = read_whole(&raw, 0..20_000).expect("raw");
+            let shown = model.windows(16).step_by(16).zip(on_disk.windows(16).step_by(16));
             prop_assert!(shown.into_iter().all(|(a, b)| a != b || a == [0; 16]));
         }
     }

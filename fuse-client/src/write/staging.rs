@@ -1,17 +1,21 @@
-//! Where bytes wait that the store does not have yet: small files in memory, larger ones in an unlinked sparse file of the staging directory.
+//! Staging, the local storage for written data that the object store does not have yet.
 //!
-//! Both are bounded for the whole mount. When the memory is spent, a file goes to disk. When the
-//! disk is spent, files go to the store before their time (`room`). When others have filled the
-//! disk, files wait in memory.
+//! A small file is staged in a 1 MiB *slot* of one sparse memfd. The memfd is accessed with system
+//! calls rather than mapped, because the data has to be copied either way. A larger file is staged
+//! in its own unlinked sparse file in the staging directory.
 //!
-//! What is staged outlives the process where somebody holds it (`kept`), and never the node: a file
-//! is at the store when `close(2)` or `fsync(2)` has said so.
+//! All files share a memory quota and a disk quota. When the memory quota is exhausted, files move
+//! to disk. When the disk quota is exhausted, `pressure` commits files early. If the disk itself is
+//! full, files are staged in memory.
 //!
-//! The memory is one sparse file in memory (memfd) of slots of 1 MiB, a file of the mount in each. It is read and written by system calls: a copy is made in any case.
+//! Staged data survives a crash of the mount process if a supervisor holds the descriptors (see
+//! `dirty_journal`). It never survives a host crash, so data is only durable once `close(2)` or
+//! `fsync(2)` has committed it.
 //!
-//! What was written last, in order, is also kept as it came, as long as memory is not scarce: who uploads behind the writer sends these very bytes.
+//! While memory is plentiful, the buffers of the latest sequential writes are also retained, so
+//! that a streaming upload does not have to read them back from disk.
 
-use super::kept::Kept;
+use super::dirty_journal::DirtyJournal;
 use super::staged_file::{StagedFile, read_whole, zero_file};
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result};
@@ -30,30 +34,30 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// Files up to this length may stay in memory, bytes.
+/// The size of a slot. Larger files get their own staging file.
 const MEMORY_FILE_MAX: u64 = 1 << 20;
-/// Of a file on disk at most so many bytes are kept as they came: two parts of an upload.
+/// The limit on retained write buffers per file, which equals two upload parts.
 const RECENT_BYTES_MAX: u64 = 16 << 20;
 /// A disk that was full is tried again after this time.
 const FULL_PAUSE: Duration = Duration::from_secs(1);
 
-/// Room for all staged bytes of a mount.
+/// The memory and disk space that all dirty files of a source share.
 #[derive(Debug)]
-pub struct Space {
+pub struct StagingSpace {
     dir: PathBuf,
-    /// Encrypts what is in files, through all processes of the mount.
+    /// The secret that encrypts staging files. It is preserved across takeovers.
     secret: Secret,
     memory: Quota,
     disk: Quota,
     slots: Slots,
-    /// When the disk itself was found full.
+    /// When a write last failed because the disk itself was full.
     full: Mutex<Option<Instant>>,
     freed: watch::Sender<()>,
-    /// Who is told of what is staged.
-    kept: OnceLock<Arc<Kept>>,
+    /// The journal of dirty files, if failover is enabled.
+    journal: OnceLock<Arc<DirtyJournal>>,
 }
 
-/// The memory.
+/// The memfd for small files, and its slot allocator.
 #[derive(Debug)]
 struct Slots {
     file: File,
@@ -62,23 +66,23 @@ struct Slots {
 
 #[derive(Debug, Default)]
 struct FreeSlots {
-    /// From here on none was ever used.
+    /// The first slot that has never been used.
     next: u32,
     free: Vec<u32>,
 }
 
 impl Slots {
     fn new() -> Result<Slots> {
-        let file = memfd_create("efc-drafts", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?;
+        let file = memfd_create("efc-staging", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?;
         Ok(Slots { file: file.into(), free: Mutex::default() })
     }
 
-    /// Those of a predecessor, of which some are in use.
+    /// Adopts the previous mount process's memfd, and frees all slots that are not in `used`.
     fn inherited(file: File, used: &HashSet<u32>) -> Result<Slots> {
         let next = used.iter().max().map_or(0, |last| last + 1);
-        file.set_len(at(next))?;
+        file.set_len(slot_offset(next))?;
         let slots = Slots { file, free: Mutex::new(FreeSlots { next, free: Vec::new() }) };
-        (0..next).filter(|n| !used.contains(n)).for_each(|n| slots.give(n));
+        (0..next).filter(|n| !used.contains(n)).for_each(|n| slots.release(n));
         Ok(slots)
     }
 
@@ -90,19 +94,22 @@ impl Slots {
         })
     }
 
-    fn give(&self, slot: u32) {
-        // What is left there costs memory, and is never read.
-        if let Err(e) =
-            fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at(slot), MEMORY_FILE_MAX)
-        {
-            tracing::debug!(error = %e, "memory of a draft is not given back");
+    fn release(&self, slot: u32) {
+        // A failure only wastes memory, because the old contents are never read.
+        if let Err(e) = fallocate(
+            &self.file,
+            FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+            slot_offset(slot),
+            MEMORY_FILE_MAX,
+        ) {
+            tracing::debug!(error = %e, "cannot release the memory of a staging slot");
         }
         self.free.lock().free.push(slot);
     }
 }
 
-/// Where a slot lies.
-fn at(slot: u32) -> u64 {
+/// Returns the offset of a slot in the memfd.
+fn slot_offset(slot: u32) -> u64 {
     u64::from(slot) * MEMORY_FILE_MAX
 }
 
@@ -118,39 +125,40 @@ impl Quota {
         self.used.fetch_update(Relaxed, Relaxed, fits).is_ok()
     }
 
-    fn give(&self, bytes: u64) {
+    fn release(&self, bytes: u64) {
         self.used.fetch_sub(bytes, Relaxed);
     }
 }
 
-impl Space {
-    /// At most `memory` bytes in memory and `disk` bytes in `dir`, which is made when it is needed.
+impl StagingSpace {
+    /// Creates a space of `memory` bytes in memory and `disk` bytes in `dir`. The directory is
+    /// created on first use.
     ///
     /// # Errors
-    /// Want of memory or descriptors.
-    pub fn new(dir: PathBuf, memory: u64, disk: u64) -> Result<Arc<Space>> {
-        Ok(Arc::new(Space::with(dir, memory, disk, Slots::new()?, Secret::random())))
+    /// Fails if the memfd cannot be created.
+    pub fn new(dir: PathBuf, memory: u64, disk: u64) -> Result<Arc<StagingSpace>> {
+        Ok(Arc::new(StagingSpace::with(dir, memory, disk, Slots::new()?, Secret::random())))
     }
 
-    /// The same, with the memory of a predecessor, and with what it wrote down.
+    /// Like [`Self::new`], but resumes from the previous mount process's memfd and checkpoint.
     ///
     /// # Errors
-    /// When it is none.
+    /// Fails if the checkpoint's secret is invalid or the memfd cannot be resized.
     pub fn inherited(
         dir: PathBuf,
         memory: u64,
         disk: u64,
         file: File,
         state: &state::Checkpoint,
-    ) -> Result<Arc<Space>> {
-        let used = state.drafts.iter().filter_map(|d| d.slot).collect();
+    ) -> Result<Arc<StagingSpace>> {
+        let used = state.dirty_files.iter().filter_map(|d| d.slot).collect();
         let secret = Secret::from_bytes(&state.staging_secret)?;
-        Ok(Arc::new(Space::with(dir, memory, disk, Slots::inherited(file, &used)?, secret)))
+        Ok(Arc::new(StagingSpace::with(dir, memory, disk, Slots::inherited(file, &used)?, secret)))
     }
 
-    fn with(dir: PathBuf, memory: u64, disk: u64, slots: Slots, secret: Secret) -> Space {
+    fn with(dir: PathBuf, memory: u64, disk: u64, slots: Slots, secret: Secret) -> StagingSpace {
         let quota = |total| Quota { used: AtomicU64::new(0), total: AtomicU64::new(total) };
-        Space {
+        StagingSpace {
             dir,
             secret,
             memory: quota(memory),
@@ -158,75 +166,75 @@ impl Space {
             slots,
             full: Mutex::default(),
             freed: watch::Sender::new(()),
-            kept: OnceLock::new(),
+            journal: OnceLock::new(),
         }
     }
 
-    /// From now on at most `memory` bytes in memory and `disk` bytes on disk. What is there already stays as long as it must.
+    /// Changes the quotas, in bytes. Data that is already staged stays until it is committed.
     pub fn resize(&self, memory: u64, disk: u64) {
         self.memory.total.store(memory, Relaxed);
         self.disk.total.store(disk, Relaxed);
         self.freed.send_replace(());
     }
 
-    /// Changes when there is more room than before.
+    /// Returns a receiver that is notified when space becomes available.
     pub(super) fn freed(&self) -> watch::Receiver<()> {
         self.freed.subscribe()
     }
 
-    /// What a successor needs to read the files.
+    /// Returns the secret that the next mount process needs to decrypt the staging files.
     pub fn secret(&self) -> &Secret {
         &self.secret
     }
 
-    /// The memory, for a successor.
+    /// Returns the memfd, for the supervisor to keep.
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
         self.slots.file.as_fd()
     }
 
-    /// From now on `kept` is told of what is staged.
-    pub(super) fn tell(&self, kept: Arc<Kept>) {
-        // Once, when the mount begins.
-        let _ = self.kept.set(kept);
+    /// Starts recording staging changes in `journal`.
+    pub(super) fn set_journal(&self, journal: Arc<DirtyJournal>) {
+        // This is only called once, at mount time.
+        let _ = self.journal.set(journal);
     }
 
-    /// Who is told of what is staged.
-    pub(super) fn kept(&self) -> Option<&Arc<Kept>> {
-        self.kept.get()
+    /// Returns the journal of dirty files, if failover is enabled.
+    pub(super) fn journal(&self) -> Option<&Arc<DirtyJournal>> {
+        self.journal.get()
     }
 
-    /// Is half of the memory taken?
+    /// Returns whether more than half of the memory quota is used.
     pub(super) fn is_scarce(&self) -> bool {
         self.memory.used.load(Relaxed) > self.memory.total.load(Relaxed) / 2
     }
 
-    /// Is the disk full, whatever the mount itself may use of it?
+    /// Returns whether the disk itself was recently full, regardless of the quota.
     fn is_disk_full(&self) -> bool {
         self.full.lock().is_some_and(|at| at.elapsed() < FULL_PAUSE)
     }
 
-    /// A file without a name, to stage the file of this number.
+    /// Creates an anonymous staging file for the dirty file `number`.
     fn file(&self, in_memory: bool, number: u64) -> Result<StagedFile> {
         let encrypted = |file| StagedFile::new(file, &self.secret, number);
         if in_memory {
-            let file = memfd_create("efc-draft", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?;
+            let file = memfd_create("efc-dirty", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?;
             return Ok(encrypted(file.into()));
         }
-        let make = || {
+        let create = || {
             std::fs::create_dir_all(&self.dir)?;
             let path = self.dir.join(format!("draft-{:016x}", rand::random::<u64>()));
             let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
             std::fs::remove_file(&path)?;
             Ok::<_, std::io::Error>(file)
         };
-        make().map(encrypted).map_err(|e| Error::from(e).with("staging", self.dir.display()))
+        create().map(encrypted).map_err(|e| Error::from(e).with("staging", self.dir.display()))
     }
 }
 
-enum Store {
+enum Backing {
     /// Nothing is staged.
     None,
-    /// In this slot, up to there.
+    /// The slot number, and the number of bytes used in that slot.
     Memory(u32, u64),
     File {
         file: Arc<StagedFile>,
@@ -234,17 +242,17 @@ enum Store {
     },
 }
 
-impl Store {
-    /// What it counts to.
-    fn quota<'a>(&self, space: &'a Space) -> &'a Quota {
+impl Backing {
+    /// Returns the quota to which this storage is charged.
+    fn quota<'a>(&self, space: &'a StagingSpace) -> &'a Quota {
         match self {
-            Store::File { in_memory: false, .. } => &space.disk,
+            Backing::File { in_memory: false, .. } => &space.disk,
             _ => &space.memory,
         }
     }
 }
 
-/// What was written last, without a gap: a copy of what is in the file.
+/// The buffers of the latest contiguous writes. The same data is also in the staging file.
 #[derive(Default)]
 struct Recent {
     start: u64,
@@ -253,13 +261,13 @@ struct Recent {
 }
 
 impl Recent {
-    fn forget(&mut self, space: &Space) {
-        space.memory.give(self.end - self.start);
+    fn forget(&mut self, space: &StagingSpace) {
+        space.memory.release(self.end - self.start);
         *self = Recent::default();
     }
 
     /// Keeps `data`, which was written at `offset`.
-    fn add(&mut self, space: &Space, offset: u64, data: Bytes) {
+    fn add(&mut self, space: &StagingSpace, offset: u64, data: Bytes) {
         let len = data.len() as u64;
         if offset != self.end {
             self.forget(space);
@@ -275,13 +283,13 @@ impl Recent {
         self.pieces.push_back(data);
     }
 
-    fn forget_first(&mut self, space: &Space) {
+    fn forget_first(&mut self, space: &StagingSpace) {
         let len = self.pieces.pop_front().map_or(0, |p| p.len() as u64);
         self.start += len;
-        space.memory.give(len);
+        space.memory.release(len);
     }
 
-    /// The bytes of `range`, if all of them are here.
+    /// Returns `range` if the buffers cover all of it.
     fn get(&self, range: &Range<u64>) -> Option<Vec<Bytes>> {
         if range.start < self.start || range.end > self.end {
             return None;
@@ -299,65 +307,71 @@ impl Recent {
     }
 }
 
-/// The staged bytes of one file, each at its place.
+/// The staged data of one file, stored at its file offsets.
 pub(super) struct Staging {
-    space: Arc<Space>,
-    /// The file's number.
+    space: Arc<StagingSpace>,
+    /// The file's id in the journal.
     number: u64,
-    store: Store,
-    /// What it takes, bytes.
-    held: Arc<AtomicU64>,
+    store: Backing,
+    /// The number of bytes charged to the quota.
+    used: Arc<AtomicU64>,
     recent: Recent,
 }
 
 impl Staging {
-    /// Nothing is staged.
-    pub(super) fn new(space: Arc<Space>, number: u64) -> Staging {
-        Staging { space, number, store: Store::None, held: Arc::default(), recent: Recent::default() }
+    pub(super) fn new(space: Arc<StagingSpace>, number: u64) -> Staging {
+        Staging { space, number, store: Backing::None, used: Arc::default(), recent: Recent::default() }
     }
 
-    /// What a predecessor has staged: `bytes`, up to `end`.
-    pub(super) fn inherited(space: Arc<Space>, number: u64, place: Place, bytes: u64, end: u64) -> Staging {
-        let (quota, store, held) = match place {
-            Place::Slot(slot) => (&space.memory, Store::Memory(slot, end), end),
-            Place::File(file) => {
+    /// Adopts data that the previous mount process staged. `bytes` is its total size, and `end` is
+    /// its highest offset.
+    pub(super) fn inherited(
+        space: Arc<StagingSpace>,
+        number: u64,
+        location: StagedLocation,
+        bytes: u64,
+        end: u64,
+    ) -> Staging {
+        let (quota, store, held) = match location {
+            StagedLocation::Slot(slot) => (&space.memory, Backing::Memory(slot, end), end),
+            StagedLocation::File(file) => {
                 let file = Arc::new(StagedFile::new(file.into(), &space.secret, number));
-                (&space.disk, Store::File { file, in_memory: false }, bytes)
+                (&space.disk, Backing::File { file, in_memory: false }, bytes)
             }
         };
-        // It is there, whatever was granted.
+        // The data already exists, so charge it even if it exceeds the quota.
         quota.used.fetch_add(held, Relaxed);
-        Staging { space, number, store, held: Arc::new(held.into()), recent: Recent::default() }
+        Staging { space, number, store, used: Arc::new(held.into()), recent: Recent::default() }
     }
 
-    /// How much it takes, for others to see.
-    pub(super) fn held(&self) -> &Arc<AtomicU64> {
-        &self.held
+    /// Returns the usage counter, which other writers read without locking this file.
+    pub(super) fn used(&self) -> &Arc<AtomicU64> {
+        &self.used
     }
 
-    /// Where in memory it is.
+    /// Returns the slot that holds the data, if any.
     pub(super) fn slot(&self) -> Option<u32> {
-        if let Store::Memory(slot, _) = self.store { Some(slot) } else { None }
+        if let Backing::Memory(slot, _) = self.store { Some(slot) } else { None }
     }
 
-    /// Is it in a file?
+    /// Returns whether the data is in its own staging file.
     pub(super) fn has_file(&self) -> bool {
-        matches!(self.store, Store::File { .. })
+        matches!(self.store, Backing::File { .. })
     }
 
-    /// Stages `data` at `offset`; `grown` bytes of it were not staged before.
+    /// Stages `data` at `offset`. `grown` is the number of those bytes that were not staged before.
     pub(super) async fn write(&mut self, offset: u64, data: Bytes, grown: u64) -> Result<()> {
-        self.room(offset + data.len() as u64, grown).await?;
+        self.reserve(offset + data.len() as u64, grown).await?;
         match &self.store {
-            Store::None => Ok(()),
-            Store::Memory(slot, _) => Ok(self.space.slots.file.write_all_at(&data, at(*slot) + offset)?),
-            Store::File { file, in_memory } => {
+            Backing::None => Ok(()),
+            Backing::Memory(slot, _) => Ok(self.space.slots.file.write_all_at(&data, slot_offset(*slot) + offset)?),
+            Backing::File { file, in_memory } => {
                 if offset != self.recent.end {
                     self.recent.forget(&self.space);
                 }
                 let (file, copy, in_memory) = (file.clone(), data.clone(), *in_memory);
                 let written = blocking(move || file.write(&copy, offset)).await;
-                self.written(written, grown)?;
+                self.finish_write(written, grown)?;
                 if !in_memory {
                     self.recent.add(&self.space, offset, data);
                 }
@@ -368,51 +382,53 @@ impl Staging {
 
     /// Stages zeros.
     pub(super) async fn zero(&mut self, range: Range<u64>, grown: u64) -> Result<()> {
-        self.room(range.end, grown).await?;
+        self.reserve(range.end, grown).await?;
         self.recent.forget(&self.space);
         match &self.store {
-            Store::None => Ok(()),
-            Store::Memory(slot, _) => {
-                Ok(zero_file(&self.space.slots.file, at(*slot) + range.start..at(*slot) + range.end)?)
+            Backing::None => Ok(()),
+            Backing::Memory(slot, _) => {
+                Ok(zero_file(&self.space.slots.file, slot_offset(*slot) + range.start..slot_offset(*slot) + range.end)?)
             }
-            Store::File { file, .. } => {
+            Backing::File { file, .. } => {
                 let file = file.clone();
                 let written = blocking(move || file.zero(range)).await;
-                self.written(written, grown)
+                self.finish_write(written, grown)
             }
         }
     }
 
-    /// What became of writing to the file; `grown` bytes more were taken for it.
-    fn written(&mut self, written: Result<()>, grown: u64) -> Result<()> {
+    /// Handles the result of a write to the staging file. On failure, this releases the `grown`
+    /// bytes that were reserved for it.
+    fn finish_write(&mut self, written: Result<()>, grown: u64) -> Result<()> {
         let Err(e) = written else { return Ok(()) };
         self.recent.forget(&self.space);
-        self.store.quota(&self.space).give(grown);
+        self.store.quota(&self.space).release(grown);
         if e.is(Kind::NoSpace) {
             *self.space.full.lock() = Some(Instant::now());
         }
-        if self.held.fetch_sub(grown, Relaxed) == grown {
-            // Nothing else is in it, so the next attempt may find another place.
-            self.leave();
+        if self.used.fetch_sub(grown, Relaxed) == grown {
+            // The staging file is empty. Release it, so that the next attempt can use memory
+            // instead.
+            self.release_backing();
         }
         Err(e.with("staging", self.space.dir.display()))
     }
 
-    /// Gives the room back that it is in.
-    fn leave(&mut self) {
-        match std::mem::replace(&mut self.store, Store::None) {
-            Store::None => {}
-            Store::Memory(slot, _) => self.space.slots.give(slot),
-            // Who holds the file for a successor may do so for a moment longer.
-            Store::File { file, .. } => {
+    /// Releases the slot or staging file, without updating the quota.
+    fn release_backing(&mut self) {
+        match std::mem::replace(&mut self.store, Backing::None) {
+            Backing::None => {}
+            Backing::Memory(slot, _) => self.space.slots.release(slot),
+            // Truncate the file, because the supervisor may keep it open a little longer.
+            Backing::File { file, .. } => {
                 if let Err(e) = file.clear() {
-                    tracing::debug!(error = %e, "the room of a staged file is not given back yet");
+                    tracing::debug!(error = %e, "cannot truncate a staging file; its space is released when it is closed");
                 }
             }
         }
     }
 
-    /// Staged bytes, in as many pieces as they are at hand in.
+    /// Reads staged data, from the retained write buffers if possible.
     pub(super) async fn pieces(&self, range: Range<u64>) -> Result<Vec<Bytes>> {
         match self.recent.get(&range) {
             Some(pieces) => Ok(pieces),
@@ -422,62 +438,66 @@ impl Staging {
 
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
         match &self.store {
-            Store::Memory(slot, end) if range.end <= *end => {
-                Ok(read_whole(&self.space.slots.file, at(*slot) + range.start..at(*slot) + range.end)?.into())
-            }
-            Store::None | Store::Memory(..) => Err(Error::new(Kind::Corrupt, "not staged")),
-            Store::File { file, .. } => {
+            Backing::Memory(slot, end) if range.end <= *end => Ok(read_whole(
+                &self.space.slots.file,
+                slot_offset(*slot) + range.start..slot_offset(*slot) + range.end,
+            )?
+            .into()),
+            Backing::None | Backing::Memory(..) => Err(Error::new(Kind::Corrupt, "not staged")),
+            Backing::File { file, .. } => {
                 let file = file.clone();
                 blocking(move || file.read(range)).await
             }
         }
     }
 
-    /// `freed` bytes are no longer staged.
+    /// Updates the quota after a truncation removed `freed` staged bytes.
     pub(super) fn free(&mut self, freed: u64) {
         self.recent.forget(&self.space);
         if self.has_file() {
-            let freed = freed.min(self.held.load(Relaxed));
-            self.store.quota(&self.space).give(freed);
-            self.held.fetch_sub(freed, Relaxed);
+            let freed = freed.min(self.used.load(Relaxed));
+            self.store.quota(&self.space).release(freed);
+            self.used.fetch_sub(freed, Relaxed);
         }
     }
 
-    /// Forgets everything.
+    /// Discards all staged data, along with the file's journal record.
     pub(super) fn clear(&mut self) {
         self.recent.forget(&self.space);
-        if let Some(kept) = self.space.kept() {
-            kept.settled(self.number);
+        if let Some(journal) = self.space.journal() {
+            journal.remove(self.number);
         }
-        let (space, held) = (self.space.clone(), self.held.swap(0, Relaxed));
+        let (space, held) = (self.space.clone(), self.used.swap(0, Relaxed));
         let quota = self.store.quota(&space);
-        self.leave();
-        quota.give(held);
+        self.release_backing();
+        quota.release(held);
         if held > 0 {
             self.space.freed.send_replace(());
         }
     }
 
-    async fn room(&mut self, end: u64, grown: u64) -> Result<()> {
+    /// Reserves space for a write that ends at offset `end` and adds `grown` bytes.
+    async fn reserve(&mut self, end: u64, grown: u64) -> Result<()> {
         if !self.has_file() {
-            let have = if let Store::Memory(_, end) = self.store { end } else { 0 };
+            let have = if let Backing::Memory(_, end) = self.store { end } else { 0 };
             let more = end.saturating_sub(have);
             if end <= MEMORY_FILE_MAX && self.space.memory.take(more) {
                 let slot = self.slot().unwrap_or_else(|| self.space.slots.take());
-                self.store = Store::Memory(slot, have + more);
-                self.held.fetch_add(more, Relaxed);
+                self.store = Backing::Memory(slot, have + more);
+                self.used.fetch_add(more, Relaxed);
                 return Ok(());
             }
             self.move_to_file().await?;
         }
         if !self.store.quota(&self.space).take(grown) {
-            return Err(no_room());
+            return Err(staging_full());
         }
-        self.held.fetch_add(grown, Relaxed);
+        self.used.fetch_add(grown, Relaxed);
         Ok(())
     }
 
-    /// Moves what is staged into a file of its own: on disk, or in memory if the disk is full.
+    /// Moves the data from its slot into a staging file. That file is on disk, or in memory if the
+    /// disk is full.
     async fn move_to_file(&mut self) -> Result<()> {
         if !self.space.is_disk_full() {
             match self.move_to(false).await {
@@ -490,36 +510,36 @@ impl Staging {
 
     async fn move_to(&mut self, in_memory: bool) -> Result<()> {
         let (slot, bytes) = match self.store {
-            Store::Memory(slot, end) => (Some(slot), end),
-            Store::None => (None, 0),
-            Store::File { .. } => return Ok(()),
+            Backing::Memory(slot, end) => (Some(slot), end),
+            Backing::None => (None, 0),
+            Backing::File { .. } => return Ok(()),
         };
         let quota = if in_memory { &self.space.memory } else { &self.space.disk };
         if !quota.take(bytes) {
-            return Err(no_room());
+            return Err(staging_full());
         }
         let (space, number) = (self.space.clone(), self.number);
         let moved = blocking(move || {
             let file = space.file(in_memory, number)?;
             if let Some(slot) = slot {
-                file.write(&read_whole(&space.slots.file, at(slot)..at(slot) + bytes)?, 0)?;
+                file.write(&read_whole(&space.slots.file, slot_offset(slot)..slot_offset(slot) + bytes)?, 0)?;
             }
-            if let Some(kept) = space.kept() {
-                kept.moved(number, file.as_fd())?;
+            if let Some(journal) = space.journal() {
+                journal.record_move(number, file.as_fd())?;
             }
             Ok::<_, Error>(file)
         });
         match moved.await {
             Ok(file) => {
                 if let Some(slot) = slot {
-                    self.space.memory.give(bytes);
-                    self.space.slots.give(slot);
+                    self.space.memory.release(bytes);
+                    self.space.slots.release(slot);
                 }
-                self.store = Store::File { file: Arc::new(file), in_memory };
+                self.store = Backing::File { file: Arc::new(file), in_memory };
                 Ok(())
             }
             Err(e) => {
-                quota.give(bytes);
+                quota.release(bytes);
                 if e.is(Kind::NoSpace) && !in_memory {
                     *self.space.full.lock() = Some(Instant::now());
                 }
@@ -529,15 +549,15 @@ impl Staging {
     }
 }
 
-fn no_room() -> Error {
-    Error::new(Kind::NoSpace, "as much is staged as staging_size allows: close files, or raise it")
+fn staging_full() -> Error {
+    Error::new(Kind::NoSpace, "the staging space is full; close some files or raise staging_size")
 }
 
-/// Where a predecessor has staged a file.
-pub(super) enum Place {
-    /// In memory.
+/// Where the previous mount process staged a file's data.
+pub(super) enum StagedLocation {
+    /// A slot in the shared memfd.
     Slot(u32),
-    /// On disk.
+    /// A separate staging file.
     File(OwnedFd),
 }
 
@@ -563,9 +583,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn memory_moves_move_to_disk_and_disk_ends() {
+    async fn data_spills_to_disk_until_the_disk_quota_is_reached() {
         let dir = tempfile::tempdir().expect("dir");
-        let space = Space::new(dir.path().join("s"), 1000, 4 << 20).expect("space");
+        let space = StagingSpace::new(dir.path().join("s"), 1000, 4 << 20).expect("space");
         let mut a = Staging::new(space.clone(), 1);
         a.write(100, Bytes::from_static(b"hello"), 5).await.expect("memory");
         assert!(!dir.path().join("s").exists());

@@ -1,6 +1,10 @@
-//! The store as a read-write mount looks at it: with metadata, symbolic links and what is not committed yet.
+//! The read interface of [`ObjectTree`].
+//!
+//! A read-write mount reads an object store through this [`Backend`], which adds POSIX metadata,
+//! symbolic links and uncommitted local changes. Metadata requests wait for any directory rename
+//! that affects their key.
 
-use super::{OWN_PREFIX, ObjectTree, directory, is_draft, meta};
+use super::{ObjectTree, RESERVED_PREFIX, directory, is_dirty_version, meta};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::tree::{OpenFile, Tree};
@@ -28,10 +32,10 @@ impl Backend for ObjectTree {
 
     async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
         let absent = || Error::new(Kind::NotFound, "no such name in this directory");
-        if *dir == self.core.root && name.starts_with(OWN_PREFIX) {
+        if *dir == self.core.root && name.starts_with(RESERVED_PREFIX) {
             return Err(absent());
         }
-        let dir = &self.core.places.settled(dir).await;
+        let dir = &self.core.rename_gate.resolve(dir).await;
         match self.find_overlay(dir, name, Instant::now()) {
             Some(node) => node.ok_or_else(absent),
             None => self.complete(self.core.backend.lookup(dir, name).await?).await,
@@ -39,7 +43,7 @@ impl Backend for ObjectTree {
     }
 
     async fn getattr(&self, locator: &Bytes) -> Result<Node> {
-        let locator = &self.core.places.settled(locator).await;
+        let locator = &self.core.rename_gate.resolve(locator).await;
         if let Some(file) = self.core.file(locator).filter(|f| f.is_dirty()) {
             return Ok(file.node());
         }
@@ -54,17 +58,17 @@ impl Backend for ObjectTree {
     }
 
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
-        let dir = &self.core.places.settled(dir).await;
+        let dir = &self.core.rename_gate.resolve(dir).await;
         self.core.backend.list(dir, from).await
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
-        if !is_draft(version) {
+        if !is_dirty_version(version) {
             return self.core.backend.read(locator, version, range).await;
         }
-        // A file whose commit failed, and that nobody has open.
+        // This is reached for a dirty file without an open handle, such as after a failed commit.
         let changed = || Error::new(Kind::Stale, "the file was changed");
-        let open = self.core.file(locator).map(|_| self.core.enter(locator)).ok_or_else(changed)?;
+        let open = self.core.file(locator).map(|_| self.core.open_handle(locator)).ok_or_else(changed)?;
         let wanted = range.end - range.start;
         let data = open.read(range).await?;
         if open.state.node().version != *version || data.len() as u64 != wanted {
@@ -74,7 +78,7 @@ impl Backend for ObjectTree {
     }
 
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
-        self.core.backend.readlink(&self.core.places.settled(locator).await).await
+        self.core.backend.readlink(&self.core.rename_gate.resolve(locator).await).await
     }
 
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {

@@ -1,10 +1,10 @@
-{{/* Name of a part: `efc.name` with a dict of root and part. */}}
+{{/* The name of a component. Takes a dict with the keys `root` and `part`. */}}
 {{- define "efc.name" -}}
 {{- $base := ternary .root.Release.Name (printf "%s-efc" .root.Release.Name) (contains "efc" .root.Release.Name) -}}
 {{- printf "%s-%s" ($base | trunc 50 | trimSuffix "-") .part -}}
 {{- end -}}
 
-{{/* Labels by which the pods of a part are found. */}}
+{{/* The labels that select a component's pods. */}}
 {{- define "efc.selector" -}}
 app.kubernetes.io/name: efc
 app.kubernetes.io/instance: {{ .root.Release.Name }}
@@ -23,7 +23,7 @@ image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- end -}}
 
-{{/* Host names and ports of all masters, with commas between them. */}}
+{{/* The host:port addresses of all masters, separated by commas. */}}
 {{- define "efc.masters" -}}
 {{- $name := include "efc.name" (dict "root" . "part" "master") -}}
 {{- $all := list -}}
@@ -33,12 +33,12 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- join "," $all -}}
 {{- end -}}
 
-{{/* The Secret with the certificate of a role: `efc.certificate` with a dict of root and role. */}}
+{{/* The name of a role's certificate Secret. Takes a dict with the keys `root` and `role`. */}}
 {{- define "efc.certificate" -}}
 {{ include "efc.name" (dict "root" .root "part" "pki") }}-{{ .role }}
 {{- end -}}
 
-{{/* Where a pod may run. */}}
+{{/* The node selector and tolerations of a pod. */}}
 {{- define "efc.placement" -}}
 nodeSelector:
   kubernetes.io/os: linux
@@ -51,7 +51,7 @@ tolerations:
 {{- end }}
 {{- end -}}
 
-{{/* The container that serves volumes inside their pod. */}}
+{{/* The sidecar container, which serves volumes from inside the application's pod. */}}
 {{- define "efc.sidecar" -}}
 name: efc-sidecar
 {{ include "efc.image" . }}
@@ -61,11 +61,11 @@ startupProbe:
   exec: {command: [/usr/bin/efc, sidecar, --check]}
   periodSeconds: 1
   failureThreshold: 120
-# A sidecar that hangs is replaced, and the pod goes on.
+# Kubernetes restarts a hung sidecar while the rest of the pod keeps running.
 livenessProbe:
   exec: {command: [/usr/bin/efc, sidecar, --check]}
   timeoutSeconds: 10
-# Its user is that of the pod.
+# The sidecar runs as the pod's user.
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
@@ -78,7 +78,7 @@ resources:
 volumeMounts: [{name: efc-sidecar, mountPath: /run/efc}]
 {{- end -}}
 
-{{/* A value in CEL, the language of policies: `efc.cel` with a dict of the value and its type. */}}
+{{/* Renders a value in CEL for an admission policy. Takes a dict with `value` and `type`. */}}
 {{- define "efc.cel" -}}
 {{- if has (last (splitList "." .type)) (list "limits" "requests") -}}
 {{- /* A map of quantities, which users write as numbers or as text. */}}

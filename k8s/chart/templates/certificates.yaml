@@ -1,4 +1,7 @@
-{{- /* The certificates by which masters, workers and mounts know each other: a Secret for each role, which its DNS name gives. */}}
+{{- /*
+The certificates with which masters, workers and mounts authenticate each other. Each role has its
+own Secret. A certificate's DNS name determines its role.
+*/}}
 {{- $root := . }}
 {{- $roles := list "admin" "master" "worker" "client" "read-only" }}
 {{- $part := dict "root" . "part" "pki" }}
@@ -23,7 +26,7 @@ spec:
   isCA: true
   commonName: EFC authority
   duration: 87600h
-  # With another key, what it has signed would be worth nothing.
+  # Rotating this key would invalidate every certificate that it has signed.
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}
   issuerRef: {name: {{ $name }}-root, kind: Issuer}
 ---
@@ -51,7 +54,7 @@ spec:
   issuerRef: {name: {{ $name }}, kind: Issuer}
 {{- end }}
 {{- else if eq .Values.certificates "helm" }}
-{{- /* What an earlier installation has made stays. */}}
+{{- /* Reuse the Secrets of an earlier installation if they exist. */}}
 {{- $days := 3650 }}
 {{- $authority := dict }}
 {{- with (lookup "v1" "Secret" .Release.Namespace $name).data }}
@@ -65,7 +68,7 @@ metadata:
   name: {{ $name }}
   labels:
     {{- include "efc.labels" $part | nindent 4 }}
-  # For an installation that others make certificates for from now on.
+  # Keep the Secret if the release switches to another way of issuing certificates.
   annotations: {helm.sh/resource-policy: keep}
 data:
   ca.crt: {{ $authority.Cert | b64enc }}

@@ -10,7 +10,7 @@ metadata:
     {{- include "efc.labels" $part | nindent 4 }}
 spec:
   replicas: {{ .Values.controller.replicas }}
-  # A rolling update would wait for a place beside the pod that it replaces.
+  # A rolling update could stall, because the new pod cannot share a node with the old one.
   strategy: {type: Recreate}
   selector:
     matchLabels:
@@ -27,7 +27,8 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
       {{- include "efc.placement" .Values.controller | nindent 6 }}
-      # The companions elect a leader by the name of the host. On one node they would all lead.
+      # The CSI sidecars use the host name as their identity in leader elections. Replicas on the
+      # same node would all act as the leader.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -35,7 +36,7 @@ spec:
               labelSelector:
                 matchLabels:
                   {{- include "efc.selector" $part | nindent 18 }}
-      # NFS servers take only ports below 1024 of the node itself.
+      # NFS servers accept connections only from the node's own ports below 1024.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       securityContext:
@@ -51,7 +52,7 @@ spec:
             - --endpoint=/csi/csi.sock
             - --memory-limit={{ .Values.mounts.memoryLimit }}
             - --log-level={{ .Values.logLevel }}
-          # Also for commands that somebody runs in this pod.
+          # These variables also apply to commands run with `kubectl exec`.
           env:
             - {name: EFC_MASTER, value: {{ include "efc.masters" . | quote }}}
             - {name: EFC_PKI, value: /etc/efc/pki}
@@ -75,7 +76,7 @@ spec:
             {{- if eq $sidecar "csi-provisioner" }}
             - --extra-create-metadata
             {{- else }}
-            # An expansion needs nothing of the pods, so it need not watch them all.
+            # Volumes can expand while in use, so the resizer does not need to watch pods.
             - --handle-volume-inuse-error=false
             {{- end }}
           env:
@@ -162,7 +163,7 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [get, list, watch, create, update, patch, delete]
-  # Keys of buckets, for StorageClasses that name a secret of this namespace.
+  # StorageClasses may refer to Secrets in this namespace that hold bucket credentials.
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get]

@@ -7,7 +7,7 @@ metadata:
 spec:
   attachRequired: false
   podInfoOnMount: true
-  # The driver gives the group its rights; kubelet would change every file.
+  # The driver applies fsGroup itself. Kubelet would do so by changing every file.
   fsGroupPolicy: None
   volumeLifecycleModes: [Persistent, Ephemeral]
   seLinuxMount: false

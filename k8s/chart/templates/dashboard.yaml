@@ -6,7 +6,7 @@ metadata:
   labels:
     {{- include "efc.labels" $part | nindent 4 }}
 spec:
-  # A master without a leader is not ready, and its pages are needed most then.
+  # A master is not ready while there is no leader, which is when the dashboard is needed most.
   publishNotReadyAddresses: true
   selector:
     {{- include "efc.selector" (dict "root" . "part" "master") | nindent 4 }}
@@ -19,7 +19,7 @@ metadata:
   name: {{ include "efc.name" $part }}
   labels:
     {{- include "efc.labels" $part | nindent 4 }}
-    # The sidecar of Grafana's chart loads the boards that have this label.
+    # The sidecar in Grafana's chart loads dashboards that have this label.
     grafana_dashboard: "1"
 data:
   efc.json: |

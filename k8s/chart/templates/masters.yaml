@@ -1,7 +1,7 @@
 {{- $part := dict "root" . "part" "master" }}
 {{- $name := include "efc.name" $part }}
 {{- if and (eq (int .Values.masters.replicas) 1) (not .Values.masters.storageClass) }}
-{{- fail "a single master needs masters.storageClass: without one its state would end with its pod" }}
+{{- fail "a single master needs masters.storageClass: without one its state is lost when its pod is deleted" }}
 {{- end }}
 apiVersion: v1
 kind: Service
@@ -11,7 +11,7 @@ metadata:
     {{- include "efc.labels" $part | nindent 4 }}
 spec:
   clusterIP: None
-  # Masters find each other before they are ready.
+  # Masters must find each other before they can become ready.
   publishNotReadyAddresses: true
   selector:
     {{- include "efc.selector" $part | nindent 4 }}
@@ -40,7 +40,7 @@ metadata:
 spec:
   serviceName: {{ $name }}
   replicas: {{ .Values.masters.replicas }}
-  # The first one is ready with a majority only.
+  # Start all pods together, because no master becomes ready until a majority is running.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -72,7 +72,7 @@ spec:
       containers:
         - name: master
           {{- include "efc.image" . | nindent 10 }}
-          # Its number is that of its pod, from 1.
+          # The node id is the pod's ordinal plus 1.
           command: [sh, -c, 'exec efc master --node-id $((${HOSTNAME##*-} + 1)) "$@"', master]
           args:
             - --listen=0.0.0.0:7480
@@ -87,7 +87,7 @@ spec:
             - --peers={{ join "," $peers }}
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            # For commands that somebody runs in this pod.
+            # These variables are for commands run with `kubectl exec`.
             - {name: EFC_PKI, value: /etc/efc/admin}
             - {name: EFC_MASTER, value: {{ include "efc.masters" . | quote }}}
           ports:
@@ -113,7 +113,7 @@ spec:
         {{- end }}
         {{- if not .Values.masters.storageClass }}
         - name: data
-          # One that loses it is filled by the others.
+          # A master that loses its data recovers it from the other masters.
           emptyDir: {}
         {{- end }}
   {{- with .Values.masters.storageClass }}

@@ -17,7 +17,8 @@ spec:
     - port: http
       path: /metrics
       scheme: https
-      # The labels pod and namespace name the workload, and must not become those of the master.
+      # The `pod` and `namespace` labels identify the workload. Prometheus must not overwrite them
+      # with the master's own pod and namespace.
       honorLabels: true
       tlsConfig:
         serverName: {{ $role }}.efc.internal

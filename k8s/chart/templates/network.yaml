@@ -1,5 +1,8 @@
 {{- if .Values.networkPolicy }}
-{{- /* Mounts and workers are in the network of their node, which a policy cannot name: whoever knows the ports may speak to masters. */}}
+{{- /*
+Mounts and workers use the host network, which a NetworkPolicy cannot select. This policy therefore
+restricts only the ports, and lets any peer connect to them.
+*/}}
 {{- $part := dict "root" . "part" "master" }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

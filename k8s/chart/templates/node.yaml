@@ -1,4 +1,7 @@
-{{- /* Two DaemonSets: the mounts' own is hardly ever restarted, and its mounts outlive it. The driver's may end at any moment. */}}
+{{- /*
+Defines two DaemonSets. `mount` runs the node supervisor. It rarely restarts, and its mounts outlive
+it. `csi` runs the CSI driver, which can safely stop at any time.
+*/}}
 {{- $root := . }}
 {{- range $component := list "mount" "csi" }}
 {{- $part := dict "root" $root "part" $component }}
@@ -21,7 +24,7 @@ spec:
       labels:
         {{- include "efc.selector" $part | nindent 8 }}
       annotations:
-        # Volumes must go on while a node is emptied.
+        # Volumes must keep working while the node is being drained.
         cluster-autoscaler.kubernetes.io/enable-ds-eviction: "false"
     spec:
       priorityClassName: system-node-critical
@@ -31,7 +34,7 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
       {{- include "efc.placement" $root.Values.mounts | nindent 6 }}
-      # Mounts outlive their pod, and need a network that does so, too.
+      # Mounts outlive this pod, so they cannot use the pod's network namespace.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       {{- if $isMount }}
@@ -60,7 +63,7 @@ spec:
           env: [{name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
           {{- end }}
           securityContext:
-            # To mount where kubelet and other pods see it.
+            # Only a privileged container can create mounts that kubelet and other pods see.
             privileged: true
             runAsUser: 0
             runAsGroup: 0
@@ -73,7 +76,7 @@ spec:
             - {name: run, mountPath: /run/efc, mountPropagation: Bidirectional}
             {{- if $isMount }}
             - {name: host, mountPath: {{ $root.Values.hostDir }}}
-            # Where files of buckets wait that are being written.
+            # Written data is staged here until it is uploaded to its bucket.
             - {name: staging, mountPath: /var/tmp/efc}
             {{- else }}
             - {name: pki, mountPath: /etc/efc/pki}

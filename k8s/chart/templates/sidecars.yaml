@@ -1,5 +1,8 @@
-{{- /* A container of a pod can serve its volumes. Kubernetes 1.36 adds it by itself, for volumes that the pod describes and for pods
-with the annotation. A policy does not see the volumes of claims: the webhook does. */}}
+{{- /*
+Injects the sidecar container that serves a pod's volumes. On Kubernetes 1.36 and later, an
+admission policy adds it to pods that have an inline sidecar volume or the sidecar annotation. A
+policy cannot look up the volume behind a claim, so that case needs the optional webhook.
+*/}}
 {{- $part := dict "root" . "part" "inject" }}
 {{- $name := include "efc.name" $part }}
 {{- $container := include "efc.sidecar" . | fromYaml }}
@@ -26,7 +29,7 @@ spec:
     - name: has-none
       expression: {{ $isMissing | quote }}
   mutations:
-    # The container comes before all others. Lists have to be there before something is added to them.
+    # Insert the sidecar before all other containers. A missing list must be created first.
     - patchType: JSONPatch
       jsonPatch:
         expression: >-
@@ -71,7 +74,8 @@ webhooks:
     admissionReviewVersions: [v1]
     sideEffects: None
     timeoutSeconds: 3
-    # A pod that needs no sidecar must not wait for this webhook, and one that does says what it lacks.
+    # An unavailable webhook must not block pods that need no sidecar. A pod that does need one gets
+    # an error that explains what is missing.
     failurePolicy: Ignore
     reinvocationPolicy: IfNeeded
     rules:

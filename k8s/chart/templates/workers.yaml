@@ -22,11 +22,12 @@ spec:
       {{- end }}
       {{- include "efc.placement" .Values.workers | nindent 6 }}
       terminationGracePeriodSeconds: 45
-      # Mounts read the memory of a worker that has the name of their host, and others come without a detour.
+      # A mount reads a worker's memory directly only if both have the same host name. The host
+      # network also gives remote mounts a direct route to the worker.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       securityContext:
-        # Only mounts of the same user may read its memory, and they are root's.
+        # A worker shares its memory only with mounts of the same user, and mounts run as root.
         runAsUser: 0
         runAsGroup: 0
         seccompProfile: {type: RuntimeDefault}
@@ -59,7 +60,7 @@ spec:
             periodSeconds: 5
           lifecycle:
             preStop:
-              # It keeps its place in the ring, and the next one finds the cache as it was.
+              # After SIGUSR2 the worker stays in the ring, and the next pod reuses its cache.
               exec: {command: [kill, -USR2, "1"]}
           securityContext:
             readOnlyRootFilesystem: true
@@ -68,7 +69,7 @@ spec:
           resources:
             {{- toYaml .Values.workers.resources | nindent 12 }}
           volumeMounts:
-            # A copy of the mounts there would keep them alive.
+            # Without propagation, this container's copies of the mounts would keep them alive.
             - {name: run, mountPath: /run/efc, mountPropagation: HostToContainer}
             - {name: memory, mountPath: /memory}
             - {name: disk, mountPath: /disk}

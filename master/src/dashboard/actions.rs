@@ -1,10 +1,13 @@
-//! Everything that an operator can change from a page. Each change becomes an event with its
-//! author.
+//! The changes that an operator can make from the dashboard. Each change is recorded as an event
+//! with its author.
+//!
+//! An action proposes a Raft command, starts or cancels a job, or sends an *order*, which is a
+//! command for a mount to execute.
 
 use super::Rendered;
 use super::pages::mounts;
 use super::query::{Visit, link};
-use crate::state::{self, Command, Dataset, Mount};
+use crate::state::{self, Command, Dataset, DatasetMount};
 use crate::telemetry::Telemetry;
 use efc_common::error::Context;
 use efc_common::id::{Incarnation, WorkerId};
@@ -15,7 +18,7 @@ use efc_proto::telemetry::Job;
 use efc_proto::telemetry::job::State;
 use efc_proto::telemetry::order::Action;
 
-/// What the page says after an action.
+/// Returns the message to show after `action` has succeeded.
 pub(super) fn confirmation(action: &str) -> Option<&'static str> {
     Some(match action {
         "drain" => "The worker was drained.",
@@ -24,9 +27,9 @@ pub(super) fn confirmation(action: &str) -> Option<&'static str> {
         "delete" => "The dataset was deleted. Its data at the origin is untouched.",
         "warm" => "The warm-up was started.",
         "measure" => "The measurement was started.",
-        "cancel" => "The job was cancelled. What it has fetched stays in the cache.",
+        "cancel" => "The job was cancelled. The data that it fetched stays in the cache.",
         "refresh" => "The mount has forgotten its cached names and attributes.",
-        "upgrade" => "The mount was told to upgrade. The page Events shows the outcome.",
+        "upgrade" => "The mount was told to upgrade. The Events page shows the outcome.",
         "limit" => "The mount has the new limits.",
         _ => return None,
     })
@@ -35,7 +38,7 @@ pub(super) fn confirmation(action: &str) -> Option<&'static str> {
 /// Carries out the action of a form, and redirects to the page that shows its effect.
 pub(super) async fn run(telemetry: &Telemetry, visit: &Visit) -> Result<Rendered> {
     visit.require_operator("change anything")?;
-    telemetry.node.lead()?;
+    telemetry.node.require_leader()?;
     let (action, id) = (visit.field("do"), visit.field("id"));
     let propose = |command| telemetry.propose(command, &visit.visitor);
     let (path, id) = match action {
@@ -69,7 +72,7 @@ fn dataset(visit: &Visit) -> Result<Dataset> {
     let dataset = Dataset {
         name: visit.field("name").into(),
         id: 0,
-        mounts: vec![Mount { path: "/".into(), source_json, read_only: true }],
+        mounts: vec![DatasetMount { path: "/".into(), source_json, read_only: true }],
         consistency: visit.field("consistency").into(),
         cache_ttl_seconds: 0,
         cache_pin: false,
@@ -90,7 +93,7 @@ async fn start_job(telemetry: &Telemetry, visit: &Visit, measure: bool) -> Resul
 
 fn cancel_job(telemetry: &Telemetry, visit: &Visit) -> Result<()> {
     let id = visit.field("id").parse().ok().filter(|id| *id > 0);
-    let id = id.ok_or_else(|| Error::new(Kind::Invalid, "that is not the number of a job"))?;
+    let id = id.ok_or_else(|| Error::new(Kind::Invalid, "the job id must be a positive number"))?;
     let job = telemetry.update_job(Job { id, state: State::Cancelled.into(), ..Job::default() })?;
     if job.state() != State::Cancelled {
         return Err(Error::new(Kind::Busy, "the job has already ended"));
@@ -111,7 +114,7 @@ async fn order_mount(telemetry: &Telemetry, visit: &Visit) -> Result<()> {
         other => return Err(Error::new(Kind::Invalid, format!("there is no action `{other}`"))),
     };
     let mount = mounts::find(telemetry, visit.field("id"))?;
-    // This comes first, because a mount may carry out an order whose answer is lost.
+    // Record the event first, because the mount may execute the order even if its reply is lost.
     telemetry.change(&visit.visitor, &format!("Ordered {text} for {}.", mount.title()), &mounts::link_to(&mount));
     telemetry.order(&mount.id, action, &argument).await.map(drop)
 }

@@ -1,8 +1,10 @@
-//! The dashboard's pages (`docs/DASHBOARD.md`).
+//! The web dashboard (see `docs/DASHBOARD.md`).
 //!
-//! `web` finds out who a visitor is. Only the leader hears from mounts, so other masters pass each
-//! request on to it, and render the page themselves if they cannot. `efc top` and `efc why` ask for
-//! the same pages as JSON. `actions` has everything that changes something.
+//! `web` authenticates the visitor, `pages` renders the pages, and `actions` handles the forms that
+//! change something. `efc top` and `efc why` request the same pages as JSON.
+//!
+//! Only the leader receives reports from mounts, so followers forward each request to it. If the
+//! leader is unreachable, a follower renders the page from its own data.
 
 mod actions;
 mod pages;
@@ -33,16 +35,16 @@ const PAGES: [(&str, &str); 7] = [
     ("/why", "Why?"),
     ("/events", "Events"),
 ];
-/// Where forms post their actions.
+/// The path to which forms post their actions.
 pub const ACTION_PATH: &str = "/action";
 
-/// What the origin charges, in dollars.
+/// The prices of the origin storage, in dollars.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub struct Prices {
-    /// What a GiB from the origin costs, for the dashboard's estimate of savings
+    /// Cost of reading one GiB from the origin, for the dashboard's estimate of savings
     #[arg(long, value_name = "DOLLARS", default_value_t = 0.02)]
     pub price_per_gib: f64,
-    /// What a million requests to the origin cost, for the same estimate
+    /// Cost of one million origin requests, for the dashboard's estimate of savings
     #[arg(long, value_name = "DOLLARS", default_value_t = 0.4)]
     pub price_per_million_requests: f64,
 }
@@ -50,14 +52,15 @@ pub struct Prices {
 /// Renders the pages of one master.
 pub(crate) struct Dashboard {
     pub(crate) telemetry: Arc<Telemetry>,
-    /// Where this master listens for HTTP.
+    /// This master's HTTP listen address.
     pub(crate) address: SocketAddr,
     prices: Prices,
-    /// Visitors take turns, so that they cannot take the cores and the memory that leases need.
+    /// Allows one history query at a time, so that the dashboard cannot starve the lease server of
+    /// CPU and memory.
     turn: Semaphore,
 }
 
-/// What a page produces.
+/// The output of a page handler.
 enum Rendered {
     /// The content of `<main>`.
     Html(Markup),
@@ -77,21 +80,21 @@ impl Dashboard {
         Arc::new(Dashboard { telemetry, address, prices, turn: Semaphore::new(1) })
     }
 
-    /// Runs work that reads the history.
+    /// Runs a blocking history query, after waiting for earlier queries to finish.
     async fn blocking<T>(&self, work: impl FnOnce() -> T) -> T {
         let _turn = self.turn.acquire().await;
         tokio::task::block_in_place(work)
     }
 
-    /// Adds the dashboard's numbers to the Prometheus text of the process.
+    /// Appends the dashboard's metrics to the process's Prometheus text.
     pub(crate) async fn metrics(&self, mut text: String) -> String {
         if let Err(e) = self.blocking(|| self.telemetry.export(&mut text)).await {
-            tracing::warn!(error = %e, "the metrics lack the numbers of the dashboard");
+            tracing::warn!(error = %e, "cannot export the dashboard's metrics");
         }
         text
     }
 
-    /// Answers the RPC `Page`.
+    /// Handles the `Page` RPC. Only another master may make the call on behalf of a visitor.
     pub(crate) async fn answer_call(&self, peer: &Peer, mut request: PageRequest) -> PageReply {
         if request.visitor.is_empty() || !peer.is_one_of(&[Role::Master]) {
             (request.visitor, request.operator) = (peer.to_string(), peer.is_one_of(&[Role::Admin]));
@@ -100,7 +103,7 @@ impl Dashboard {
         self.reply(&visit, self.render(&visit).await)
     }
 
-    /// Answers a browser, through the leader if there is one.
+    /// Handles a browser's request. A follower first tries to forward it to the leader.
     async fn answer_browser(&self, visit: Visit) -> PageReply {
         let view = self.telemetry.node.view();
         if let Some(leader) = view.leader_addr.filter(|_| !view.leads) {

@@ -1,4 +1,5 @@
-//! One request for a page: its fields, its period, and links to variations of it.
+//! Reads the parameters of a dashboard request, and builds links to the same page with other
+//! parameters.
 
 use crate::telemetry::LEVELS;
 use crate::telemetry::frames::{DAY_US, HOUR_US, MINUTE_US, SECOND_US};
@@ -8,7 +9,8 @@ use efc_proto::telemetry::PageRequest;
 use std::collections::BTreeMap;
 use std::ops::{Deref, Range};
 
-/// The name of each period, its length, and the level of the history that its charts show.
+/// The selectable periods. Each has a name, a length, and the index into [`LEVELS`] of the
+/// resolution for its charts.
 pub(super) const PERIODS: [(&str, u64, usize); 6] = [
     ("5m", 5 * MINUTE_US, 0),
     ("1h", HOUR_US, 0),
@@ -20,15 +22,16 @@ pub(super) const PERIODS: [(&str, u64, usize); 6] = [
 /// Tables show this many rows at a time.
 pub(super) const ROWS_SHOWN: usize = 100;
 
-/// The time that a page is about.
+/// The time range that a page shows.
 pub(super) struct Period {
     pub(super) name: &'static str,
     pub(super) times: Range<u64>,
     pub(super) level: usize,
-    /// It ends now, and moves on with each update.
+    /// Whether the period ends now, and so advances with each refresh.
     pub(super) is_current: bool,
 }
 
+/// A request for a dashboard page, including the visitor's identity.
 pub(super) struct Visit(pub(super) PageRequest);
 
 impl Deref for Visit {
@@ -39,7 +42,8 @@ impl Deref for Visit {
     }
 }
 
-/// A link to a page. A later field replaces an earlier one, and empty fields are left out.
+/// Builds a URL from a path and query fields. A later field overrides an earlier one of the same
+/// name, and empty fields are omitted.
 pub(super) fn link<'a>(path: &str, fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let mut all = BTreeMap::new();
     all.extend(fields);
@@ -52,7 +56,7 @@ pub(super) fn link<'a>(path: &str, fields: impl IntoIterator<Item = (&'a str, &'
 }
 
 impl Visit {
-    /// A field of the query or the form. It is empty if it is missing.
+    /// Returns a field of the query or form, or an empty string if it is missing.
     pub(super) fn field(&self, name: &str) -> &str {
         self.fields.get(name).map_or("", |value| value.trim())
     }
@@ -61,13 +65,14 @@ impl Visit {
         self.field("format") == "json"
     }
 
-    /// A link to the first rows of this page, with some fields changed.
+    /// Returns a link to this page with some fields changed. Paging and the confirmation message
+    /// are reset.
     pub(super) fn with(&self, changes: &[(&str, &str)]) -> String {
         let fields = self.fields.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         link(&self.path, fields.chain([("skip", ""), ("done", "")]).chain(changes.iter().copied()))
     }
 
-    /// The rows of a long table that this page shows.
+    /// Returns the range of rows to show from a table with `rows` rows.
     pub(super) fn shown(&self, rows: usize) -> Range<usize> {
         let skip = self.field("skip").parse().unwrap_or(0).min(rows);
         skip..rows.min(skip + ROWS_SHOWN)
@@ -87,7 +92,8 @@ impl Visit {
         Ok(Period { name, times: end - length..end, level, is_current: end == now })
     }
 
-    /// Refuses visitors without the role `admin`.
+    /// Fails unless the visitor has the `admin` role. `what` describes the action in the error
+    /// message.
     pub(super) fn require_operator(&self, what: &str) -> Result<()> {
         let refused = || Error::new(Kind::PermissionDenied, format!("only the role `admin` may {what}"));
         self.operator.then_some(()).ok_or_else(refused)

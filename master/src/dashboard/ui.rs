@@ -1,7 +1,8 @@
-//! The parts that all pages share. maud escapes every value, and nothing here bypasses that.
+//! HTML components that the dashboard's pages share. The `maud` templates escape every value, and
+//! nothing here bypasses that.
 //!
-//! The content security policy forbids inline styles and scripts. So bars are SVG, and behaviour
-//! hangs on `data-` attributes that `assets/script.js` looks for.
+//! The content security policy forbids inline styles and scripts. Bars are therefore drawn in SVG,
+//! and `assets/script.js` attaches behaviour to `data-` attributes.
 
 use super::query::{PERIODS, Period, ROWS_SHOWN, Visit};
 use super::web::{ASSETS, LOGIN_PATH};
@@ -17,10 +18,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::LazyLock;
 
-/// Browsers cache the assets, so their addresses change with their content.
+/// A hash of the assets. It is added to their URLs so that browsers do not use outdated copies.
 static ASSET_VERSION: LazyLock<String> =
     LazyLock::new(|| hex(&ContentId::of(&ASSETS.map(|(.., text)| text.as_bytes())).0[..4]));
 
+/// Wraps the content of a page in a complete HTML document.
 pub(super) fn layout(visit: &Visit, main: &Markup) -> Markup {
     let title = PAGES.iter().find(|(path, _)| *path == visit.path).map(|(_, title)| title);
     html! {
@@ -76,7 +78,8 @@ fn header(visit: &Visit) -> Markup {
     }
 }
 
-/// The title of a page that updates itself every `refresh` seconds, with `tools` beside it.
+/// Renders the page title with `tools` beside it. The page refreshes itself every `refresh`
+/// seconds.
 pub(super) fn heading(title: &str, refresh: u32, tools: Markup) -> Markup {
     html! { div.heading data-refresh=(refresh) { h1 { (title) } (tools) } }
 }
@@ -86,28 +89,29 @@ pub(super) fn prose(text: &str) -> Markup {
     html! { @for (i, part) in text.split('`').enumerate() { @if i % 2 == 1 { code { (part) } } @else { (part) } } }
 }
 
-/// An error message as a sentence.
+/// Renders an error message as a sentence, with a capital letter and a full stop.
 pub(super) fn sentence(message: &str) -> Markup {
     let (first, rest) = message.split_at(message.ceil_char_boundary(1));
     prose(&format!("{}{}.", first.to_uppercase(), rest.trim_end_matches('.')))
 }
 
-/// Quotes a word for the shell. Names come from other hosts, and operators paste these commands.
+/// Quotes a word for the shell. This prevents injection, because names come from other hosts and
+/// operators paste the commands.
 pub(super) fn quoted(word: &str) -> String {
     if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "/:=._-".contains(c)) {
         return word.into();
     }
-    // A brace could start a placeholder of `action`.
+    // Also break up braces, which could be mistaken for the `{NAME}` placeholders of `action`.
     format!("'{}'", word.replace(char::is_control, "?").replace('\'', r"'\''").replace('{', "{''"))
 }
 
-/// A command with a button that copies it.
+/// Renders a shell command with a copy button.
 pub(super) fn command(text: &str) -> Markup {
     html! { span.command { code data-command=(text) { (text) } button type="button" data-copy { "Copy" } } }
 }
 
-/// A form that posts an action, with the command that does the same. The browser replaces `{NAME}`
-/// in that command with the value of the field.
+/// Renders a form that posts an action, next to the equivalent shell command `same_as`. The browser
+/// replaces each `{NAME}` in the command with the value of that field.
 pub(super) fn action(visit: &Visit, (name, id): (&str, &str), button: &str, fields: Markup, same_as: &str) -> Markup {
     let is_drastic = matches!(name, "delete" | "drain" | "upgrade");
     html! {
@@ -122,8 +126,8 @@ pub(super) fn action(visit: &Visit, (name, id): (&str, &str), button: &str, fiel
     }
 }
 
-/// A table that scrolls sideways on a narrow screen. A column title that starts with `#` marks a
-/// column of numbers.
+/// Renders a table that scrolls sideways on a narrow screen. A leading `#` in a title marks a
+/// numeric column.
 pub(super) fn table(label: &str, columns: &[&str], rows: Markup, if_empty: &str) -> Markup {
     let head =
         html! { @for c in columns { th.number[c.starts_with('#')] scope="col" { (c.trim_start_matches('#')) } } };
@@ -138,7 +142,7 @@ pub(super) fn table_with(label: &str, head: Markup, rows: Markup, if_empty: &str
     }
 }
 
-/// Links to the other rows of a long table.
+/// Renders the Previous and Next links of a long table.
 pub(super) fn pager(visit: &Visit, rows: usize) -> Markup {
     let Range { start, end } = visit.shown(rows);
     let from = |row: usize| visit.with(&[("skip", &row.to_string())]);
@@ -153,7 +157,7 @@ pub(super) fn pager(visit: &Visit, rows: usize) -> Markup {
     }
 }
 
-/// A search box that keeps the other fields of the page.
+/// Renders a search box that preserves the page's other query fields.
 pub(super) fn search(visit: &Visit, hint: &str) -> Markup {
     html! {
         form.search #search role="search" action=(visit.path) {
@@ -166,7 +170,7 @@ pub(super) fn search(visit: &Visit, hint: &str) -> Markup {
     }
 }
 
-/// Links that set `field` to one of several values. Each choice is a value and its title.
+/// Renders links that set `field` to one of several values. `all` holds (value, title) pairs.
 pub(super) fn choices(visit: &Visit, label: &str, field: &str, all: &[(&str, &str)]) -> Markup {
     html! {
         nav.choices aria-label=(label) {
@@ -194,27 +198,27 @@ pub(super) fn period_picker(visit: &Visit, period: &Period) -> Markup {
     }
 }
 
-/// A point in time. The browser shows it in the reader's time zone.
+/// Renders a timestamp, which the browser converts to the local time zone.
 pub(super) fn time(at_us: u64) -> Markup {
     html! { span.time data-time=(at_us / 1000) { (show_micros(now_us().saturating_sub(at_us))) " ago" } }
 }
 
-/// A number with commas between its thousands.
+/// Formats a number with thousands separators.
 pub(super) fn count(n: u64) -> String {
     if n < 1000 { n.to_string() } else { format!("{},{:03}", count(n / 1000), n % 1000) }
 }
 
-/// A share in percent. It is rounded down, so 100% means all.
+/// Formats a fraction as a percentage. It rounds down, so 100% really means all.
 pub(super) fn percent(share: Option<f64>) -> String {
     share.filter(|share| share.is_finite()).map_or("–".into(), |share| format!("{}%", (share * 100.0).floor()))
 }
 
-/// A table cell with a number. `data` keeps the exact value, and a zero is a dash.
+/// Renders a numeric table cell, with a dash for zero. The `<data>` element holds the exact value.
 pub(super) fn cell(value: u64, show: fn(u64) -> String) -> Markup {
     html! { td.number { data value=(value) { @if value == 0 { span.muted { "–" } } @else { (show(value)) } } } }
 }
 
-/// A bar of coloured parts. Each part is a CSS class and its size.
+/// Renders a stacked bar. Each part has a CSS class and a size.
 pub(super) fn bar(parts: &[(&str, u64)], whole: u64) -> Markup {
     let share = |size: u64| 100.0 * size as f64 / whole.max(1) as f64;
     html! {
@@ -227,7 +231,7 @@ pub(super) fn bar(parts: &[(&str, u64)], whole: u64) -> Markup {
     }
 }
 
-/// How many bytes of a whole are used.
+/// Renders a bar and a label for `used` out of `whole` bytes.
 pub(super) fn gauge(used: u64, whole: u64) -> Markup {
     html! { span.gauge { (bar(&[("used", used)], whole)) (show_bytes(used)) " of " (show_bytes(whole)) } }
 }
@@ -244,7 +248,8 @@ pub(super) fn severity_class(severity: Severity) -> &'static str {
     }
 }
 
-/// Throughput and waiting by tier at each step of a period. Steps without data are `null`.
+/// Returns each tier's throughput and wait time at each step of a period. Steps without data are
+/// `null`.
 pub(super) fn chart_data(points: &BTreeMap<u64, Point>, period: &Period) -> Value {
     let rates = |of: &dyn Fn(&Point) -> u64| Vec::from_iter(points.values().map(|p| of(p).checked_div(p.seconds)));
     let tiers = ReadTier::FETCHED.map(|tier| {

@@ -1,7 +1,9 @@
-//! The dashboard over HTTP: who a visitor is, the login, and the defences against other sites.
+//! The dashboard's HTTP layer: authentication, the login page, and protection against cross-site
+//! attacks.
 //!
-//! A visitor has the role of a client certificate or of a ticket in a cookie. Without either, only
-//! the loopback is served. It is read-only there, unless the cluster has no roles at all.
+//! A visitor's role comes from a client certificate, or from a ticket (a signed, short-lived
+//! credential) in a cookie. Visitors with neither may only connect over loopback. Their access is
+//! read-only, unless the cluster runs without certificates.
 
 use super::query::Visit;
 use super::{ACTION_PATH, Dashboard, PAGES, Rendered, ui};
@@ -16,8 +18,8 @@ use axum::routing::{get, post};
 use efc_common::{Error, Kind, Result};
 use efc_proto::telemetry::{PageReply, PageRequest};
 use efc_trust::authority::Certificate;
-use efc_trust::http::{HttpPeer, MAY_LOOK};
-use efc_trust::login::TICKET_LIFE;
+use efc_trust::http::{HttpPeer, MONITORING_ROLES};
+use efc_trust::login::TICKET_VALIDITY;
 use efc_trust::role::Standing;
 use efc_trust::{Peer, Role, Trust};
 use maud::{Markup, html};
@@ -37,7 +39,7 @@ const HEADERS: [(&str, &str); 4] = [
     ("referrer-policy", "same-origin"),
     ("cache-control", "no-store"),
 ];
-/// The name, the type and the content of each file that the pages load.
+/// The name, content type and content of each static file.
 pub(super) const ASSETS: [(&str, &str, &str); 4] = [
     ("style.css", "text/css", concat!(include_str!("assets/vendor/uPlot.min.css"), include_str!("assets/style.css"))),
     (
@@ -54,7 +56,7 @@ pub(super) const ASSETS: [(&str, &str, &str); 4] = [
     ("licenses.txt", "text/plain", include_str!("assets/vendor/LICENSES.txt")),
 ];
 
-/// The paths whose visitors this module checks itself.
+/// Returns the paths for which this module does its own access control.
 pub(crate) fn paths() -> Vec<&'static str> {
     PAGES.iter().map(|(path, _)| *path).chain([ACTION_PATH, LOGIN_PATH, "/assets/"]).collect()
 }
@@ -97,7 +99,7 @@ async fn respond(dashboard: &Dashboard, from: &HttpPeer, head: &Parts, body: Bod
         return Ok(login(dashboard, from, &visit));
     }
     match identify(trust, from, headers) {
-        Some(peer) if !peer.is_one_of(MAY_LOOK) => return Err(trust.refused_role(&peer, "the dashboard")),
+        Some(peer) if !peer.is_one_of(MONITORING_ROLES) => return Err(trust.refused_role(&peer, "the dashboard")),
         Some(peer) => {
             (visit.0.visitor, visit.0.operator, visit.0.signed_in) =
                 (peer.to_string(), peer.is_one_of(&[Role::Admin]), true)
@@ -134,14 +136,16 @@ fn is_loopback(ip: IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }
 
-/// Another site can point its own name at 127.0.0.1 (DNS rebinding), and the Host header shows it.
+/// Returns whether the Host header names a loopback address. This defeats DNS rebinding, in which
+/// another site points its own name at 127.0.0.1.
 fn names_loopback(host: &str) -> bool {
     let Ok(authority) = host.parse::<axum::http::uri::Authority>() else { return false };
     authority.host() == "localhost" || authority.host().trim_matches(['[', ']']).parse().is_ok_and(is_loopback)
 }
 
-/// The defence against CSRF. Browsers set these headers themselves, and no page can change them
-/// (<https://www.w3.org/TR/fetch-metadata/>, and RFC 6454 for older browsers).
+/// Returns whether the request comes from one of our own pages, to prevent CSRF. Browsers set these
+/// headers, and pages cannot forge them (<https://www.w3.org/TR/fetch-metadata/>, or RFC 6454 for
+/// older browsers).
 fn is_same_origin(headers: &HeaderMap) -> bool {
     match text(headers, "sec-fetch-site") {
         "" => text(headers, "origin").split_once("://").is_some_and(|(_, host)| host == text(headers, "host")),
@@ -149,6 +153,7 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
     }
 }
 
+/// Identifies the visitor by a valid ticket, or else by the client certificate.
 fn identify(trust: &Trust, from: &HttpPeer, headers: &HeaderMap) -> Option<Peer> {
     let ticket = text(headers, "cookie").split("; ").find_map(|cookie| cookie.strip_prefix(COOKIE));
     let holder =
@@ -156,7 +161,7 @@ fn identify(trust: &Trust, from: &HttpPeer, headers: &HeaderMap) -> Option<Peer>
     holder.or_else(|| matches!(from.peer.standing, Standing::Certified(_)).then(|| from.peer.clone()))
 }
 
-/// Shows the form, or trades a token for a cookie. An empty token signs the visitor out.
+/// Shows the login form, or exchanges a token for a cookie. An empty token signs the visitor out.
 fn login(dashboard: &Dashboard, from: &HttpPeer, visit: &Visit) -> Response {
     let form = |status, error| {
         to_response(PageReply { status, ..dashboard.reply(visit, Ok(Rendered::Html(login_form(error)))) })
@@ -168,7 +173,7 @@ fn login(dashboard: &Dashboard, from: &HttpPeer, visit: &Visit) -> Response {
     let (ticket, life) = match visit.field("token") {
         "" => (String::new(), 0),
         token => match ticket_for(trust, token) {
-            Ok(ticket) => (ticket, TICKET_LIFE.as_secs()),
+            Ok(ticket) => (ticket, TICKET_VALIDITY.as_secs()),
             Err(e) => {
                 trust.refused(from.peer.ip, &e);
                 return form(403, Some(e));
@@ -180,11 +185,13 @@ fn login(dashboard: &Dashboard, from: &HttpPeer, visit: &Visit) -> Response {
     ([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response()
 }
 
-/// `token` comes from `efc token create`, or is already a ticket from `efc dashboard`.
+/// Returns a verified ticket. `token` is either a token from `efc token create` or a ticket from
+/// `efc dashboard`.
 fn ticket_for(trust: &Trust, token: &str) -> Result<String> {
-    let ticket = Certificate::of_token(token).map_or_else(|_| Ok(token.into()), |holder| holder.ticket(TICKET_LIFE))?;
+    let ticket =
+        Certificate::from_token(token).map_or_else(|_| Ok(token.into()), |holder| holder.ticket(TICKET_VALIDITY))?;
     let refused = || Error::new(Kind::PermissionDenied, "the dashboard needs the role `admin` or `read-only`");
-    trust.check_ticket(&ticket)?.is_one_of(MAY_LOOK).then_some(ticket).ok_or_else(refused)
+    trust.check_ticket(&ticket)?.is_one_of(MONITORING_ROLES).then_some(ticket).ok_or_else(refused)
 }
 
 fn login_form(error: Option<Error>) -> Markup {

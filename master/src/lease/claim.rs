@@ -1,46 +1,61 @@
-//! Claims: what sessions believe by grants of earlier leaders, told to a new one. Two claims of believers never contradict each other; if two do,
-//! one of them is out of date, and it is the later one that is refused.
+//! Rebuilds the lease table after a leader change.
+//!
+//! Each session sends *claims* for the leases that earlier leaders granted to it. Valid claims
+//! never conflict. If two claims do conflict, one is out of date, and the engine refuses the one
+//! that arrives second.
+//!
+//! A directory lease covers the directory's files, except those that were *split off* to be leased
+//! separately. A claim lists these files as exceptions.
 
-use super::engine::{Engine, Phase, Turn};
+use super::engine::{Engine, EventContext, Phase};
 use super::table::{Hold, forbids};
 use efc_common::id::SessionId;
-use efc_common::lease::{Claim, DirKey, FileKey, Mode, Reason, RequestId, Scope};
+use efc_common::lease::{Claim, DirKey, FileKey, Mode, RefusalReason, RequestId, Scope};
 use std::collections::BTreeSet;
 
 impl Engine {
-    pub(super) fn reclaim(&mut self, t: &mut Turn<'_>, session: SessionId, request: RequestId, claims: Vec<Claim>) {
+    /// Confirms each valid claim with a new grant, and refuses the others.
+    pub(super) fn reclaim(
+        &mut self,
+        t: &mut EventContext<'_>,
+        session: SessionId,
+        request: RequestId,
+        claims: Vec<Claim>,
+    ) {
         for claim in claims {
             if let Some(held) = self.hold(session, &claim.scope).filter(|h| !h.implied) {
-                // Said twice, or late: what it still holds it may have again, as it holds it now. A recall answers as well as a grant.
+                // The claim is a duplicate or arrived late. Confirm the lease in its current mode.
+                // If the lease is being recalled, the recall serves as the reply.
                 if held.recall.is_none() {
                     let (scope, mode) = (claim.scope, held.mode);
-                    self.give(t, session, request, scope.clone(), scope, mode);
+                    self.grant(t, session, request, scope.clone(), scope, mode);
                 }
                 continue;
             }
             let open = self.phase == Phase::Claims && claim.number.term() < self.term;
             if !(open && self.admit(session, &claim)) {
-                self.refuse(t, session, request, claim.scope, Reason::Conflict);
+                self.refuse(t, session, request, claim.scope, RefusalReason::Conflict);
                 continue;
             }
             let scope = claim.scope.clone();
-            self.give(t, session, request, scope.clone(), scope, claim.mode);
+            self.grant(t, session, request, scope.clone(), scope, claim.mode);
             if let Scope::Dir(key) = &claim.scope {
-                self.imply(session, key, &claim.exceptions);
+                self.add_implied_holds(session, key, &claim.exceptions);
             }
         }
     }
 
-    /// A session has claimed all when all parts of one request have come: one that got lost may speak of what it still believes.
+    /// Records the arrival of one part of a reclaim. A session has finished only when all parts of
+    /// one request have arrived, because a lost part may list leases that it still uses.
     pub(super) fn note_part(
         &mut self,
-        t: &mut Turn<'_>,
+        t: &mut EventContext<'_>,
         session: SessionId,
         request: RequestId,
         part: usize,
         parts: usize,
     ) {
-        let Some((latest, came)) = self.owed.get_mut(&session) else { return };
+        let Some((latest, came)) = self.pending_reclaims.get_mut(&session) else { return };
         if request > *latest {
             (*latest, *came) = (request, BTreeSet::new());
         }
@@ -48,12 +63,13 @@ impl Engine {
             came.insert(part);
         }
         if request == *latest && came.len() >= parts {
-            self.owed.remove(&session);
+            self.pending_reclaims.remove(&session);
             self.close_claims_if_complete(t);
         }
     }
 
-    /// Can this be believed beside what others have claimed? Makes the split files it speaks of.
+    /// Returns whether `claim` is within the limits and compatible with other sessions' claims.
+    /// Splits off the files that it mentions.
     fn admit(&mut self, session: SessionId, claim: &Claim) -> bool {
         if self.grants.len() >= 2 * self.bounds.leases {
             return false;
@@ -86,9 +102,9 @@ impl Engine {
 
     fn admit_dir(&mut self, session: SessionId, key: &DirKey, mode: Mode, exceptions: &[FileKey]) -> bool {
         let dir = self.dirs.entry(key.clone()).or_default();
-        let believed = |f: &FileKey| !exceptions.contains(f);
+        let covered = |f: &FileKey| !exceptions.contains(f);
         if forbids(&dir.holders, session, mode)
-            || dir.files.iter().any(|(f, s)| believed(f) && forbids(&s.holders, session, mode))
+            || dir.files.iter().any(|(f, s)| covered(f) && forbids(&s.holders, session, mode))
             || dir.files.len() + exceptions.len() > 2 * self.bounds.splits
         {
             return false;
@@ -101,8 +117,10 @@ impl Engine {
         true
     }
 
-    /// The split files that a claimed directory covers nevertheless: a join that only some of its believers have heard of.
-    fn imply(&mut self, session: SessionId, key: &DirKey, exceptions: &[FileKey]) {
+    /// Gives the session an implied hold on each split file that its directory claim does not list
+    /// as an exception. This happens if a file was merged back into its directory and only some
+    /// holders learned of it.
+    fn add_implied_holds(&mut self, session: SessionId, key: &DirKey, exceptions: &[FileKey]) {
         let Some(dir) = self.dirs.get_mut(key) else { return };
         let Some(whole) = dir.holders.get(&session) else { return };
         let implied = Hold { implied: true, recall: None, ..whole.clone() };

@@ -1,28 +1,41 @@
-//! The engine's door: events in, effects out; sessions and their ends; everything that time does.
+//! The lease engine's entry point, session tracking and timers.
 //!
-//! Time works through one ordered index of what is due. Entries are not taken out when they lose their meaning: each is checked against
-//! the tables when it comes up, so a renewal costs nothing there. A crash loses all of it, which a new leader makes good by claims.
+//! The engine is a pure state machine. The lease server feeds it [`Event`]s and executes the
+//! resulting [`Effect`]s. Its state is only in memory, so a new leader rebuilds it from the
+//! *claims* in which sessions report their leases.
+//!
+//! A session is one mount's registration, and an *incarnation* is one lifetime of a session. To
+//! *fence* an incarnation is to end it so that others can get its leases. A *split* file is leased
+//! separately from its directory.
+//!
+//! All timers live in one ordered set and are never cancelled. Each is checked against the current
+//! state when it fires, so a renewal does not have to touch the set.
 
-use super::subtree::{State, Subtree};
+use super::subtree::{Subtree, SubtreeState};
 use super::table::{Dir, Hold, Split};
 use efc_common::id::{Incarnation, SessionId};
-use efc_common::lease::{Ask, DirKey, FileKey, GrantNumber, Moment, Reason, RequestId, Scope, Tell, Times, Want};
+use efc_common::lease::{
+    DirKey, FileKey, GrantNumber, LeaseNotice, LeaseRequest, LeaseSpec, LeaseTimings, Moment, RefusalReason, RequestId,
+    Scope,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How much may be held and waited for.
+/// Limits on the number of leases and waiting requests.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    /// Wants in the queue of one directory or split file.
+    /// The maximum number of requests in the queue of one directory or split file.
     pub queue: usize,
-    /// Split files of one directory; with more, a file is wanted as its whole directory.
+    /// The maximum number of split files per directory. Beyond it, a request for a file is treated
+    /// as a request for the directory.
     pub splits: usize,
-    /// Subtrees, held or waited for.
+    /// The maximum number of subtree leases, held or requested.
     pub subtrees: usize,
-    /// Wants of one session that wait.
+    /// The maximum number of waiting requests per session.
     pub session_waits: usize,
-    /// Leases of one session. Over it the oldest is recalled; nothing is granted at twice as many.
+    /// The soft limit on leases per session. Above it, the oldest lease is recalled. At twice the
+    /// limit, requests are refused.
     pub session_leases: usize,
-    /// The same for all sessions together.
+    /// Like `session_leases`, but for all sessions together.
     pub leases: usize,
 }
 
@@ -39,120 +52,127 @@ impl Default for Bounds {
     }
 }
 
-/// What the engine is told.
+/// An input to the engine.
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// This master leads, in a term of its own. Begins with nothing held; what must be claimed is what these sessions believe.
-    Office {
-        /// The term, higher than all before.
+    /// This master has become the leader. The engine resets and waits for the sessions' claims.
+    EpochStarted {
+        /// The number of the new leader epoch, which is higher than all earlier ones.
         term: u64,
-        /// The sessions that were agreed on so far.
+        /// The sessions that already exist and may hold leases.
         sessions: Vec<(SessionId, Incarnation)>,
     },
-    /// A proof, begun after [`Effect::Prove`], that this master led.
+    /// A check that started after [`Effect::Prove`] has confirmed that this master is the leader.
     Proved {
-        /// Of this term.
+        /// The term that was confirmed.
         term: u64,
     },
-    /// A life of a session was agreed on. Who begins a new life believes nothing of the old one; but it may go on with its advisory locks, so a
-    /// session that has not made all its claims still has to.
+    /// Raft has committed a new incarnation of a session.
+    ///
+    /// The new incarnation inherits no leases, but it may keep its advisory locks. If the session
+    /// has not finished its reclaim, it must therefore still do so.
     SessionUp {
-        /// Which.
+        /// The session that has started.
         session: SessionId,
-        /// Its new life.
+        /// The new incarnation.
         incarnation: Incarnation,
     },
-    /// A renewal was heard.
+    /// A session has sent a renewal.
     Renewed {
-        /// Whose.
+        /// The sender.
         session: SessionId,
-        /// Of which life.
+        /// The sender's incarnation.
         incarnation: Incarnation,
     },
-    /// The end of a life was agreed on: by its own wish, or after [`Effect::Fence`].
+    /// Raft has committed the end of an incarnation, either at the session's request or after
+    /// [`Effect::Fence`].
     SessionEnded {
-        /// Which.
+        /// The session that has ended.
         session: SessionId,
-        /// The life that is over.
+        /// The incarnation that has ended.
         incarnation: Incarnation,
     },
-    /// A session speaks of leases.
-    Said {
-        /// Who.
+    /// A session has sent a lease message.
+    Received {
+        /// The sender.
         session: SessionId,
-        /// In which life.
+        /// The sender's incarnation.
         incarnation: Incarnation,
-        /// What.
-        ask: Ask,
+        /// The message.
+        message: LeaseRequest,
     },
     /// Time has passed.
     Tick,
 }
 
-/// What is to be done for the engine.
+/// An action that the engine's caller must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Say this to a session.
-    Tell {
-        /// To whom.
+    /// Send a notice to a session.
+    Notify {
+        /// The recipient.
         session: SessionId,
-        /// In which life.
+        /// The recipient's incarnation.
         incarnation: Incarnation,
-        /// What.
-        tell: Tell,
+        /// The notice to send.
+        notice: LeaseNotice,
     },
-    /// Answer the renewal, if a proof begun after it was heard shows that this master leads.
+    /// Acknowledge a renewal after proving that this master still leads. The proof must start after
+    /// the renewal arrived.
     Renew {
-        /// To whom.
+        /// The session that sent the renewal.
         session: SessionId,
-        /// In which life.
+        /// The session's incarnation.
         incarnation: Incarnation,
     },
-    /// Answer the renewal with a refusal.
+    /// Refuse a renewal.
     RefuseRenewal {
-        /// To whom.
+        /// The session that sent the renewal.
         session: SessionId,
-        /// In which life.
+        /// The session's incarnation.
         incarnation: Incarnation,
-        /// Why.
-        reason: Reason,
+        /// The reason for the refusal.
+        reason: RefusalReason,
     },
-    /// Have the end of this life agreed on, then tell [`Event::SessionEnded`]. Said again until that.
+    /// Commit the end of an incarnation through Raft, then report [`Event::SessionEnded`]. The
+    /// effect repeats until then.
     Fence {
-        /// Who was silent, or did not answer a recall.
+        /// The session that stopped renewing or ignored a recall.
         session: SessionId,
-        /// The life that ends.
+        /// The incarnation to end.
         incarnation: Incarnation,
     },
-    /// Prove that this master leads, then tell [`Event::Proved`]. Said again until that.
+    /// Prove that this master still leads, then report [`Event::Proved`]. The effect repeats until
+    /// then.
     Prove {
-        /// In this term.
+        /// The term to confirm.
         term: u64,
     },
 }
 
-/// How much there is, for metrics.
+/// The sizes of the engine's tables, for metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
     /// Sessions that may hold leases.
     pub sessions: usize,
     /// Leases held.
     pub leases: usize,
-    /// Wants that wait.
+    /// Requests that are waiting.
     pub waiting: usize,
 }
 
-/// Between taking office and granting.
+/// The startup phases of a new leader, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Claims are accepted, wants wait.
+    /// The engine accepts claims and queues new requests.
     Claims,
-    /// All have claimed or could have: waits for the proof.
+    /// All sessions have reclaimed, or their time is up. The engine waits for a proof of
+    /// leadership.
     Proof,
     Serving,
 }
 
-/// What comes up at a time. Checked then: it may have lost its meaning.
+/// A timer. It may be obsolete by the time it fires.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Due {
     Phase,
@@ -160,49 +180,52 @@ pub(super) enum Due {
     Recall(SessionId, Scope),
 }
 
-pub(super) struct Session {
+pub(super) struct SessionLeases {
     pub(super) incarnation: Incarnation,
-    /// Silent until then, it is fenced.
+    /// The session is fenced unless it renews by this time.
     deadline: Moment,
-    /// Its end is under way and cannot be taken back.
+    /// Whether the engine has decided to fence the session. The decision is final.
     ending: bool,
     pub(super) holds: BTreeMap<GrantNumber, Scope>,
-    pub(super) waits: BTreeSet<Want>,
-    /// Up to here its leases were recalled because they are too many.
+    pub(super) waits: BTreeSet<LeaseSpec>,
+    /// The highest grant number recalled so far because the session held too many leases.
     pub(super) shed: GrantNumber,
 }
 
-/// One call's time, and the list its effects go to.
-pub(super) struct Turn<'a> {
+/// The current time and the output list during one call to [`Engine::on`].
+pub(super) struct EventContext<'a> {
     pub(super) now: Moment,
     pub(super) out: &'a mut Vec<Effect>,
 }
 
-/// Who holds and who waits for which leases.
+/// Tracks the holders and waiters of all leases, and decides on grants and recalls.
 pub struct Engine {
-    pub(super) times: Times,
+    pub(super) times: LeaseTimings,
     pub(super) bounds: Bounds,
     pub(super) term: u64,
     pub(super) phase: Phase,
-    /// The last number given.
+    /// The number of the latest grant.
     pub(super) number: GrantNumber,
+    /// The counter that orders requests by arrival.
     pub(super) arrivals: u64,
-    pub(super) sessions: BTreeMap<SessionId, Session>,
-    /// Sessions that have not made all their claims, and the parts of the latest request that came.
-    pub(super) owed: BTreeMap<SessionId, (RequestId, BTreeSet<usize>)>,
+    pub(super) sessions: BTreeMap<SessionId, SessionLeases>,
+    /// The sessions that have not finished reclaiming, each with its latest reclaim request and the
+    /// parts received so far.
+    pub(super) pending_reclaims: BTreeMap<SessionId, (RequestId, BTreeSet<usize>)>,
     pub(super) dirs: BTreeMap<DirKey, Dir>,
-    /// Directories with a queue, on themselves or on a file.
+    /// The directories in which requests are waiting, for the directory itself or for a file.
     pub(super) queued: BTreeSet<DirKey>,
     pub(super) subtrees: Vec<Subtree>,
-    /// All leases by age.
+    /// All leases, oldest first.
     pub(super) grants: BTreeMap<GrantNumber, SessionId>,
+    /// The highest grant number recalled so far because the cluster held too many leases.
     pub(super) shed: GrantNumber,
     due: BTreeSet<(Moment, Due)>,
 }
 
 impl Engine {
-    /// An engine without office: it knows nobody and refuses everybody.
-    pub fn new(times: Times, bounds: Bounds) -> Self {
+    /// Creates an engine without sessions. [`Event::EpochStarted`] activates it.
+    pub fn new(times: LeaseTimings, bounds: Bounds) -> Self {
         Engine {
             times,
             bounds,
@@ -211,7 +234,7 @@ impl Engine {
             number: GrantNumber::default(),
             arrivals: 0,
             sessions: BTreeMap::new(),
-            owed: BTreeMap::new(),
+            pending_reclaims: BTreeMap::new(),
             dirs: BTreeMap::new(),
             queued: BTreeSet::new(),
             subtrees: Vec::new(),
@@ -221,11 +244,12 @@ impl Engine {
         }
     }
 
-    /// Takes an event at a time that never goes back, and appends what is to be done.
+    /// Handles an event, fires expired timers, and appends the effects to `out`. `now` must never
+    /// decrease.
     pub fn on(&mut self, now: Moment, event: Event, out: &mut Vec<Effect>) {
-        let t = &mut Turn { now, out };
+        let t = &mut EventContext { now, out };
         match event {
-            Event::Office { term, sessions } => self.take_office(t, term, sessions),
+            Event::EpochStarted { term, sessions } => self.start_epoch(t, term, sessions),
             Event::Proved { term } if term == self.term && self.phase == Phase::Proof => self.serve(t),
             Event::Proved { .. } => {}
             Event::SessionUp { session, incarnation } => self.session_up(t, session, incarnation),
@@ -235,58 +259,58 @@ impl Engine {
                     self.end(t, session);
                 }
             }
-            Event::Said { session, incarnation, ask } => self.said(t, session, incarnation, ask),
+            Event::Received { session, incarnation, message } => self.handle_message(t, session, incarnation, message),
             Event::Tick => {}
         }
         self.run_due(t);
     }
 
-    /// When [`Event::Tick`] has something to do; none: never.
+    /// Returns when the next [`Event::Tick`] is needed, or `None` if no timer is set.
     pub fn next_due(&self) -> Option<Moment> {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// How much there is.
+    /// Returns the numbers of sessions, leases and waiting requests.
     pub fn counts(&self) -> Counts {
         let waiting = self.sessions.values().map(|s| s.waits.len()).sum();
         Counts { sessions: self.sessions.len(), leases: self.grants.len(), waiting }
     }
 
-    pub(super) fn later(&mut self, at: Moment, due: Due) {
+    pub(super) fn schedule(&mut self, at: Moment, due: Due) {
         self.due.insert((at, due));
     }
 
-    fn take_office(&mut self, t: &mut Turn<'_>, term: u64, sessions: Vec<(SessionId, Incarnation)>) {
+    fn start_epoch(&mut self, t: &mut EventContext<'_>, term: u64, sessions: Vec<(SessionId, Incarnation)>) {
         *self = Engine::new(self.times, self.bounds);
         self.term = term;
         self.number = GrantNumber::before(term);
         for (session, incarnation) in sessions {
             self.insert_session(t.now, session, incarnation);
-            self.owed.insert(session, Default::default());
+            self.pending_reclaims.insert(session, Default::default());
         }
-        self.later(t.now + self.times.lease, Due::Phase);
+        self.schedule(t.now + self.times.lease, Due::Phase);
         self.close_claims_if_complete(t);
     }
 
-    /// Once every session has said all, time has nothing to add.
-    pub(super) fn close_claims_if_complete(&mut self, t: &mut Turn<'_>) {
-        if self.phase == Phase::Claims && self.owed.is_empty() {
+    /// Ends the claim phase early if every session has finished reclaiming.
+    pub(super) fn close_claims_if_complete(&mut self, t: &mut EventContext<'_>) {
+        if self.phase == Phase::Claims && self.pending_reclaims.is_empty() {
             self.close_claims(t);
         }
     }
 
-    fn close_claims(&mut self, t: &mut Turn<'_>) {
+    fn close_claims(&mut self, t: &mut EventContext<'_>) {
         self.phase = Phase::Proof;
         t.out.push(Effect::Prove { term: self.term });
-        self.later(t.now + self.times.again, Due::Phase);
+        self.schedule(t.now + self.times.resend_interval, Due::Phase);
     }
 
-    fn serve(&mut self, t: &mut Turn<'_>) {
+    fn serve(&mut self, t: &mut EventContext<'_>) {
         self.phase = Phase::Serving;
-        self.owed.clear();
-        self.settle_subtrees(t);
+        self.pending_reclaims.clear();
+        self.advance_subtrees(t);
         for key in self.dirs.keys().cloned().collect::<Vec<_>>() {
-            self.settle_all(t, &key);
+            self.advance_all(t, &key);
         }
     }
 
@@ -294,43 +318,45 @@ impl Engine {
         let deadline = now + self.times.lease;
         let shed = GrantNumber::before(self.term);
         let (holds, waits) = (BTreeMap::new(), BTreeSet::new());
-        self.sessions.insert(session, Session { incarnation, deadline, ending: false, holds, waits, shed });
-        self.later(deadline, Due::Session(session));
+        self.sessions.insert(session, SessionLeases { incarnation, deadline, ending: false, holds, waits, shed });
+        self.schedule(deadline, Due::Session(session));
     }
 
-    fn session_up(&mut self, t: &mut Turn<'_>, session: SessionId, incarnation: Incarnation) {
+    fn session_up(&mut self, t: &mut EventContext<'_>, session: SessionId, incarnation: Incarnation) {
         if let Some(known) = self.sessions.get(&session) {
             if known.incarnation >= incarnation {
                 return;
             }
-            self.take_all(t, session);
-            // The requests of this life are counted anew.
-            self.owed.entry(session).and_modify(|claims| *claims = Default::default());
+            self.remove_session(t, session);
+            // The new incarnation numbers its requests from the start.
+            self.pending_reclaims.entry(session).and_modify(|claims| *claims = Default::default());
         }
         self.insert_session(t.now, session, incarnation);
     }
 
-    /// May this life of a session hold anything?
+    /// Returns whether this incarnation is current and may hold leases and locks.
     pub fn is_up(&self, session: SessionId, incarnation: Incarnation) -> bool {
-        self.objection(session, incarnation).is_none()
+        self.refusal_reason(session, incarnation).is_none()
     }
 
-    /// Have all who could believe anything claimed it?
+    /// Returns whether the reclaim has ended and the engine grants new leases.
     pub fn serves(&self) -> bool {
         self.phase == Phase::Serving
     }
 
-    /// None: this life may speak.
-    fn objection(&self, session: SessionId, incarnation: Incarnation) -> Option<Reason> {
+    /// Returns the reason to refuse this incarnation's messages, or `None` if they are accepted.
+    fn refusal_reason(&self, session: SessionId, incarnation: Incarnation) -> Option<RefusalReason> {
         match self.sessions.get(&session) {
-            Some(s) if s.incarnation > incarnation || s.incarnation == incarnation && s.ending => Some(Reason::Fenced),
+            Some(s) if s.incarnation > incarnation || s.incarnation == incarnation && s.ending => {
+                Some(RefusalReason::Fenced)
+            }
             Some(s) if s.incarnation == incarnation => None,
-            _ => Some(Reason::Unknown),
+            _ => Some(RefusalReason::Unknown),
         }
     }
 
-    fn renewed(&mut self, t: &mut Turn<'_>, session: SessionId, incarnation: Incarnation) {
-        if let Some(reason) = self.objection(session, incarnation) {
+    fn renewed(&mut self, t: &mut EventContext<'_>, session: SessionId, incarnation: Incarnation) {
+        if let Some(reason) = self.refusal_reason(session, incarnation) {
             t.out.push(Effect::RefuseRenewal { session, incarnation, reason });
             return;
         }
@@ -340,24 +366,30 @@ impl Engine {
         }
     }
 
-    fn said(&mut self, t: &mut Turn<'_>, session: SessionId, incarnation: Incarnation, ask: Ask) {
-        let objection = self.objection(session, incarnation);
-        match (ask, objection) {
-            (Ask::Acquire { request, wants }, Some(reason)) => {
-                let refuse = |w: Want| Tell::Refuse { request, asked: w.scope, reason };
-                t.out.extend(wants.into_iter().map(|w| Effect::Tell { session, incarnation, tell: refuse(w) }));
+    fn handle_message(
+        &mut self,
+        t: &mut EventContext<'_>,
+        session: SessionId,
+        incarnation: Incarnation,
+        message: LeaseRequest,
+    ) {
+        let objection = self.refusal_reason(session, incarnation);
+        match (message, objection) {
+            (LeaseRequest::Acquire { request, wants }, Some(reason)) => {
+                let refuse = |w: LeaseSpec| LeaseNotice::Refuse { request, requested: w.scope, reason };
+                t.out.extend(wants.into_iter().map(|w| Effect::Notify { session, incarnation, notice: refuse(w) }));
             }
-            (Ask::Acquire { request, wants }, None) => {
+            (LeaseRequest::Acquire { request, wants }, None) => {
                 wants.into_iter().for_each(|w| self.acquire(t, session, request, w));
             }
-            (Ask::Cancel { wants }, None) => self.cancel(t, session, &wants),
-            // What is given up counts also from a session that is about to be fenced.
-            (Ask::Release { scope, number, keep_shared }, None | Some(Reason::Fenced))
+            (LeaseRequest::Cancel { wants }, None) => self.cancel(t, session, &wants),
+            // Accept releases even from a session that is about to be fenced.
+            (LeaseRequest::Release { scope, number, keep_shared }, None | Some(RefusalReason::Fenced))
                 if self.sessions.get(&session).is_some_and(|s| s.incarnation == incarnation) =>
             {
                 self.release(t, session, &scope, number, keep_shared);
             }
-            (Ask::Reclaim { request, term, claims, part, parts, .. }, None) if term == self.term => {
+            (LeaseRequest::Reclaim { request, term, claims, part, parts, .. }, None) if term == self.term => {
                 self.reclaim(t, session, request, claims);
                 self.note_part(t, session, request, part, parts);
             }
@@ -365,14 +397,15 @@ impl Engine {
         }
     }
 
-    fn end(&mut self, t: &mut Turn<'_>, session: SessionId) {
-        self.take_all(t, session);
-        self.owed.remove(&session);
+    fn end(&mut self, t: &mut EventContext<'_>, session: SessionId) {
+        self.remove_session(t, session);
+        self.pending_reclaims.remove(&session);
         self.close_claims_if_complete(t);
     }
 
-    /// Takes from a session all it holds and waits for, and passes it on.
-    fn take_all(&mut self, t: &mut Turn<'_>, session: SessionId) {
+    /// Removes a session with all its leases and requests, and serves the waiters that this
+    /// unblocks.
+    fn remove_session(&mut self, t: &mut EventContext<'_>, session: SessionId) {
         self.drop_waits(t, session);
         let Some(ended) = self.sessions.remove(&session) else { return };
         let mut touched = BTreeSet::new();
@@ -381,22 +414,22 @@ impl Engine {
             self.remove_hold(session, &scope);
             match scope {
                 Scope::Dir(key) | Scope::File(key, _) => drop(touched.insert(key)),
-                Scope::Subtree(prefix) => self.settle_below(t, &prefix),
+                Scope::Subtree(prefix) => self.advance_below(t, &prefix),
             }
         }
-        touched.iter().for_each(|key| self.settle_all(t, key));
+        touched.iter().for_each(|key| self.advance_all(t, key));
     }
 
-    fn drop_waits(&mut self, t: &mut Turn<'_>, session: SessionId) -> Vec<(RequestId, Want)> {
-        let waits: Vec<Want> =
+    fn drop_waits(&mut self, t: &mut EventContext<'_>, session: SessionId) -> Vec<(RequestId, LeaseSpec)> {
+        let waits: Vec<LeaseSpec> =
             self.sessions.get(&session).map(|s| s.waits.iter().cloned().collect()).unwrap_or_default();
-        let request = |w: &Want| Some((self.waiter_mut(session, w)?.request, w.clone()));
+        let request = |w: &LeaseSpec| Some((self.waiter_mut(session, w)?.request, w.clone()));
         let requests = waits.iter().filter_map(request).collect();
         self.cancel(t, session, &waits);
         requests
     }
 
-    fn run_due(&mut self, t: &mut Turn<'_>) {
+    fn run_due(&mut self, t: &mut EventContext<'_>) {
         while let Some((at, _)) = self.due.first()
             && *at <= t.now
         {
@@ -412,43 +445,47 @@ impl Engine {
         }
     }
 
-    fn session_due(&mut self, t: &mut Turn<'_>, session: SessionId) {
+    fn session_due(&mut self, t: &mut EventContext<'_>, session: SessionId) {
         let Some(s) = self.sessions.get(&session) else { return };
         let (deadline, incarnation) = (s.deadline, s.incarnation);
         if deadline > t.now {
-            return self.later(deadline, Due::Session(session));
+            return self.schedule(deadline, Due::Session(session));
         }
-        self.condemn(t, session);
+        self.mark_for_fencing(t, session);
         t.out.push(Effect::Fence { session, incarnation });
-        self.later(t.now + self.times.again, Due::Session(session));
+        self.schedule(t.now + self.times.resend_interval, Due::Session(session));
     }
 
-    /// From now on the session hears only refusals, beginning with what it waits for. Its end is agreed on when its last renewal has run out: until then it believes.
-    fn condemn(&mut self, t: &mut Turn<'_>, session: SessionId) {
+    /// Marks a session for fencing, and refuses its waiting and future requests.
+    ///
+    /// The session keeps using its leases until its last renewal runs out, so it is only fenced
+    /// then.
+    fn mark_for_fencing(&mut self, t: &mut EventContext<'_>, session: SessionId) {
         for want in self.drop_waits(t, session) {
-            self.refuse(t, session, want.0, want.1.scope, Reason::Fenced);
+            self.refuse(t, session, want.0, want.1.scope, RefusalReason::Fenced);
         }
         if let Some(s) = self.sessions.get_mut(&session) {
             s.ending = true;
         }
     }
 
-    /// Says a recall for the first time or again, or gives the session up.
-    fn recall_due(&mut self, t: &mut Turn<'_>, at: Moment, session: SessionId, scope: &Scope) {
-        let (patience, again) = (self.times.patience, self.times.again);
+    /// Sends or resends a recall. If the recall has timed out, marks the session for fencing
+    /// instead.
+    fn recall_due(&mut self, t: &mut EventContext<'_>, at: Moment, session: SessionId, scope: &Scope) {
+        let (timeout, resend_interval) = (self.times.recall_timeout, self.times.resend_interval);
         let Some(incarnation) = self.sessions.get(&session).filter(|s| !s.ending).map(|s| s.incarnation) else {
             return;
         };
         let Some(hold) = self.hold_mut(session, scope) else { return };
         let number = hold.number;
         let Some(recall) = hold.recall.as_mut().filter(|r| r.next == at) else { return };
-        if t.now >= recall.first + patience {
-            return self.condemn(t, session);
+        if t.now >= recall.first + timeout {
+            return self.mark_for_fencing(t, session);
         }
-        recall.next = t.now + again;
-        let tell = Tell::Recall { scope: scope.clone(), number, keep_shared: recall.keep_shared };
-        t.out.push(Effect::Tell { session, incarnation, tell });
-        self.later(t.now + again, Due::Recall(session, scope.clone()));
+        recall.next = t.now + resend_interval;
+        let notice = LeaseNotice::Recall { scope: scope.clone(), number, keep_shared: recall.keep_shared };
+        t.out.push(Effect::Notify { session, incarnation, notice });
+        self.schedule(t.now + resend_interval, Due::Recall(session, scope.clone()));
     }
 
     pub(super) fn split(&self, dir: &DirKey, file: &FileKey) -> Option<&Split> {
@@ -471,25 +508,25 @@ impl Engine {
             Scope::File(d, f) => self.dirs.get_mut(d)?.files.get_mut(f)?.holders.get_mut(&session),
             Scope::Subtree(p) => {
                 let mut own = self.subtrees.iter_mut().filter(|s| s.session == session && s.prefix == *p);
-                own.find_map(|s| if let State::Held(hold) = &mut s.state { Some(hold) } else { None })
+                own.find_map(|s| if let SubtreeState::Held(hold) = &mut s.state { Some(hold) } else { None })
             }
         }
     }
 
-    pub(super) fn tell(&self, t: &mut Turn<'_>, session: SessionId, tell: Tell) {
+    pub(super) fn notify(&self, t: &mut EventContext<'_>, session: SessionId, tell: LeaseNotice) {
         if let Some(s) = self.sessions.get(&session) {
-            t.out.push(Effect::Tell { session, incarnation: s.incarnation, tell });
+            t.out.push(Effect::Notify { session, incarnation: s.incarnation, notice: tell });
         }
     }
 
     pub(super) fn refuse(
         &self,
-        t: &mut Turn<'_>,
+        t: &mut EventContext<'_>,
         session: SessionId,
         request: RequestId,
-        asked: Scope,
-        reason: Reason,
+        requested: Scope,
+        reason: RefusalReason,
     ) {
-        self.tell(t, session, Tell::Refuse { request, asked, reason });
+        self.notify(t, session, LeaseNotice::Refuse { request, requested, reason });
     }
 }

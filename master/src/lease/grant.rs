@@ -1,22 +1,37 @@
-//! Who gets what, and who must give it back: wants come in, queues move on, recalls begin, what is released passes on.
+//! The part of the lease engine that queues requests, grants leases, starts recalls and handles
+//! releases.
 //!
-//! A directory's queue is strictly first come, first served; only who is barred by a subtree lets others pass, or two sessions could wait for each
-//! other. A file is split off when its turn comes and somebody is in the way; from then on it has a queue of its own, so it blocks nobody.
+//! Each directory has a FIFO queue. A request is only overtaken if it is *barred* by another
+//! session's subtree lease or request. Without this exception, two sessions could wait for each
+//! other.
+//!
+//! A request for a file is normally satisfied with a lease on its directory. If it reaches the
+//! front of the queue and conflicts with a holder, the file is *split off*. The file then has its
+//! own holders and queue, so it no longer blocks the directory. The directory's holders keep an
+//! *implied* hold on the file until they release it.
 
-use super::engine::{Due, Engine, Phase, Turn};
-use super::table::{Hold, Queue, Recall, Waiter, forbids, in_the_way};
+use super::engine::{Due, Engine, EventContext, Phase};
+use super::table::{Hold, Queue, Recall, Waiter, conflicting_holders, forbids};
 use efc_common::id::SessionId;
-use efc_common::lease::{DirKey, FileKey, GrantNumber, Mode, Reason, RequestId, Scope, Tell, Want};
+use efc_common::lease::{DirKey, FileKey, GrantNumber, LeaseNotice, LeaseSpec, Mode, RefusalReason, RequestId, Scope};
 
 impl Engine {
     pub(super) fn serving(&self) -> bool {
         self.phase == Phase::Serving
     }
 
-    pub(super) fn acquire(&mut self, t: &mut Turn<'_>, session: SessionId, request: RequestId, want: Want) {
+    /// Grants, queues or refuses a request for a lease.
+    pub(super) fn acquire(
+        &mut self,
+        t: &mut EventContext<'_>,
+        session: SessionId,
+        request: RequestId,
+        want: LeaseSpec,
+    ) {
         if let Some((scope, mode)) = self.covered_by(session, &want) {
-            // Asked again, or the answer was lost. A new number, so that no release that is under way means this grant.
-            return self.give(t, session, request, want.scope, scope, mode);
+            // The request is a duplicate, or the grant was lost. Grant again with a new number, so
+            // that a release in flight cannot apply to this grant.
+            return self.grant(t, session, request, want.scope, scope, mode);
         }
         if self.sessions.get(&session).is_some_and(|s| s.waits.contains(&want)) {
             if let Some(waiter) = self.waiter_mut(session, &want) {
@@ -24,7 +39,7 @@ impl Engine {
             }
             return;
         }
-        if let Some(reason) = self.no_room(session, &want) {
+        if let Some(reason) = self.exceeded_limit(session, &want) {
             return self.refuse(t, session, request, want.scope, reason);
         }
         self.arrivals += 1;
@@ -39,11 +54,12 @@ impl Engine {
                 self.queue_mut(&want.scope).waiters.push_back(waiter);
             }
         }
-        self.settle(t, &want.scope);
+        self.advance(t, &want.scope);
     }
 
-    /// The lease by which a session already has what it wants, and need not give back.
-    fn covered_by(&self, session: SessionId, want: &Want) -> Option<(Scope, Mode)> {
+    /// Returns the session's existing lease that satisfies `want`, unless it is implied or being
+    /// recalled.
+    fn covered_by(&self, session: SessionId, want: &LeaseSpec) -> Option<(Scope, Mode)> {
         let scope = match &want.scope {
             Scope::File(dir, file) if self.split(dir, file).is_none() => Scope::Dir(dir.clone()),
             other => other.clone(),
@@ -52,19 +68,19 @@ impl Engine {
         (hold.mode.covers(want.mode) && !hold.implied && hold.recall.is_none()).then_some((scope, hold.mode))
     }
 
-    fn no_room(&self, session: SessionId, want: &Want) -> Option<Reason> {
+    fn exceeded_limit(&self, session: SessionId, want: &LeaseSpec) -> Option<RefusalReason> {
         let s = self.sessions.get(&session)?;
         if s.waits.len() >= self.bounds.session_waits
             || s.holds.len() >= 2 * self.bounds.session_leases
             || self.grants.len() >= 2 * self.bounds.leases
         {
-            return Some(Reason::TooMany);
+            return Some(RefusalReason::TooMany);
         }
         let full = match &want.scope {
             Scope::Subtree(_) => self.subtrees.len() >= self.bounds.subtrees,
             scope => self.queue(scope).is_some_and(|q| q.waiters.len() >= self.bounds.queue),
         };
-        full.then_some(Reason::QueueFull)
+        full.then_some(RefusalReason::QueueFull)
     }
 
     fn queue(&self, scope: &Scope) -> Option<&Queue> {
@@ -75,7 +91,7 @@ impl Engine {
         }
     }
 
-    /// The queue for a directory, or for a file: its own if it is split.
+    /// Returns the queue for `scope`. A file uses its directory's queue unless it is split off.
     fn queue_mut(&mut self, scope: &Scope) -> &mut Queue {
         let dir = self.dirs.entry(scope.dir().clone()).or_default();
         match scope {
@@ -84,7 +100,7 @@ impl Engine {
         }
     }
 
-    pub(super) fn waiter_mut(&mut self, session: SessionId, want: &Want) -> Option<&mut Waiter> {
+    pub(super) fn waiter_mut(&mut self, session: SessionId, want: &LeaseSpec) -> Option<&mut Waiter> {
         let same = |w: &&mut Waiter| w.session == session && w.want == *want;
         match &want.scope {
             Scope::Subtree(_) => self.subtrees.iter_mut().filter_map(|s| s.waiter.as_mut()).find(same),
@@ -94,24 +110,25 @@ impl Engine {
                     Scope::File(_, f) => dir.files.get_mut(f).map(|s| &mut s.queue.waiters),
                     _ => None,
                 };
-                // It may have come before the file was split.
+                // Also search the directory's queue, because the request may predate the split.
                 own.into_iter().flatten().chain(&mut dir.queue.waiters).find(same)
             }
         }
     }
 
-    /// Forgets wants that are no longer waited for; all of them, before any of them could be granted.
-    pub(super) fn cancel(&mut self, t: &mut Turn<'_>, session: SessionId, wants: &[Want]) {
-        let waited: Vec<&Want> = wants.iter().filter(|want| self.remove_waiter(session, want)).collect();
+    /// Cancels waiting requests. All are removed before any queue advances, so that none of them is
+    /// granted.
+    pub(super) fn cancel(&mut self, t: &mut EventContext<'_>, session: SessionId, wants: &[LeaseSpec]) {
+        let waited: Vec<&LeaseSpec> = wants.iter().filter(|want| self.remove_waiter(session, want)).collect();
         for want in waited {
             match &want.scope {
-                Scope::Subtree(prefix) => self.settle_below(t, prefix),
-                Scope::Dir(key) | Scope::File(key, _) => self.settle_all(t, key),
+                Scope::Subtree(prefix) => self.advance_below(t, prefix),
+                Scope::Dir(key) | Scope::File(key, _) => self.advance_all(t, key),
             }
         }
     }
 
-    fn remove_waiter(&mut self, session: SessionId, want: &Want) -> bool {
+    fn remove_waiter(&mut self, session: SessionId, want: &LeaseSpec) -> bool {
         let waits = self.sessions.get_mut(&session).is_some_and(|s| s.waits.remove(want));
         let others = |w: &Waiter| w.session != session || w.want != *want;
         if let Scope::Subtree(_) = &want.scope {
@@ -129,7 +146,7 @@ impl Engine {
 
     pub(super) fn release(
         &mut self,
-        t: &mut Turn<'_>,
+        t: &mut EventContext<'_>,
         session: SessionId,
         scope: &Scope,
         number: GrantNumber,
@@ -151,13 +168,13 @@ impl Engine {
             self.remove_hold(session, scope);
         }
         match scope {
-            Scope::Subtree(prefix) => self.settle_below(t, prefix),
-            Scope::Dir(key) => self.settle_all(t, key),
-            Scope::File(..) => self.settle(t, scope),
+            Scope::Subtree(prefix) => self.advance_below(t, prefix),
+            Scope::Dir(key) => self.advance_all(t, key),
+            Scope::File(..) => self.advance(t, scope),
         }
     }
 
-    /// What is believed as a part of a directory is believed no more strongly than that.
+    /// Downgrades the session's implied holds after its directory lease was downgraded to shared.
     fn weaken_implied(&mut self, session: SessionId, scope: &Scope) {
         let Some(dir) = self.dirs.get_mut(scope.dir()).filter(|_| matches!(scope, Scope::Dir(_))) else { return };
         let holds = dir.files.values_mut().filter_map(|s| s.holders.get_mut(&session));
@@ -171,7 +188,7 @@ impl Engine {
         }
     }
 
-    /// Takes a hold out of its table, and with a directory's what is believed as part of it.
+    /// Removes a hold. For a directory, also removes the session's implied holds on its files.
     pub(super) fn remove_hold(&mut self, session: SessionId, scope: &Scope) {
         if let Scope::Subtree(prefix) = scope {
             self.subtrees.retain(|s| s.session != session || s.prefix != *prefix || s.held().is_none());
@@ -190,34 +207,34 @@ impl Engine {
         }
     }
 
-    /// Moves on the queue of a directory or split file, after something about it has changed.
-    pub(super) fn settle(&mut self, t: &mut Turn<'_>, scope: &Scope) {
+    /// Advances the queue of a directory or split file after its holders or waiters have changed.
+    pub(super) fn advance(&mut self, t: &mut EventContext<'_>, scope: &Scope) {
         if !self.serving() {
             return;
         }
         match scope {
-            Scope::File(dir, file) if self.split(dir, file).is_some() => self.settle_file(t, dir, file),
-            other => self.settle_dir(t, other.dir()),
+            Scope::File(dir, file) if self.split(dir, file).is_some() => self.advance_file(t, dir, file),
+            other => self.advance_dir(t, other.dir()),
         }
         self.tidy(t, scope.dir());
     }
 
-    /// Moves on all queues of a directory.
-    pub(super) fn settle_all(&mut self, t: &mut Turn<'_>, key: &DirKey) {
+    /// Advances the queues of a directory and of all its split files.
+    pub(super) fn advance_all(&mut self, t: &mut EventContext<'_>, key: &DirKey) {
         if !self.serving() {
             return;
         }
-        self.settle_dir(t, key);
+        self.advance_dir(t, key);
         let waited = |d: &super::table::Dir| -> Vec<FileKey> {
             d.files.iter().filter(|(_, s)| !s.queue.is_empty()).map(|(f, _)| f.clone()).collect()
         };
         for file in self.dirs.get(key).map(waited).unwrap_or_default() {
-            self.settle_file(t, key, &file);
+            self.advance_file(t, key, &file);
         }
         self.tidy(t, key);
     }
 
-    fn settle_dir(&mut self, t: &mut Turn<'_>, key: &DirKey) {
+    fn advance_dir(&mut self, t: &mut EventContext<'_>, key: &DirKey) {
         while let Some((at, waiter)) = self.candidate(t, &Scope::Dir(key.clone())) {
             let Some(dir) = self.dirs.get_mut(key) else { return };
             let blocked = forbids(&dir.holders, waiter.session, waiter.want.mode);
@@ -227,7 +244,7 @@ impl Engine {
                 }
                 if let Some(split) = dir.files.get_mut(file) {
                     dir.queue.waiters.remove(at).into_iter().for_each(|w| split.queue.insert(w));
-                    self.settle_file(t, key, file);
+                    self.advance_file(t, key, file);
                     continue;
                 }
             }
@@ -238,7 +255,7 @@ impl Engine {
         }
     }
 
-    fn settle_file(&mut self, t: &mut Turn<'_>, key: &DirKey, file: &FileKey) {
+    fn advance_file(&mut self, t: &mut EventContext<'_>, key: &DirKey, file: &FileKey) {
         let scope = Scope::File(key.clone(), file.clone());
         while let Some((at, waiter)) = self.candidate(t, &scope) {
             let Some(split) = self.split(key, file) else { return };
@@ -249,8 +266,9 @@ impl Engine {
         }
     }
 
-    /// The first in a queue who is not barred by a subtree. Subtrees that bar somebody are recalled.
-    fn candidate(&mut self, t: &mut Turn<'_>, scope: &Scope) -> Option<(usize, Waiter)> {
+    /// Returns the first waiter that no subtree bars, with its index in the queue. Recalls the
+    /// subtree leases that bar the waiters ahead of it.
+    fn candidate(&mut self, t: &mut EventContext<'_>, scope: &Scope) -> Option<(usize, Waiter)> {
         let barred = |w: &Waiter| self.is_barred(scope.dir(), w.session, w.arrival);
         let queue = &self.queue(scope)?.waiters;
         let at = queue.iter().position(|w| !barred(w));
@@ -260,8 +278,9 @@ impl Engine {
         found
     }
 
-    /// Recalls, once, whatever is in the way of a waiter.
-    fn recall_for(&mut self, t: &mut Turn<'_>, scope: &Scope, at: usize) {
+    /// Recalls the leases that conflict with the waiter at index `at`, unless that was already
+    /// done.
+    fn recall_for(&mut self, t: &mut EventContext<'_>, scope: &Scope, at: usize) {
         let queue = self.queue_mut(scope);
         let Some(waiter) = queue.waiters.get(at) else { return };
         let (session, mode) = (waiter.session, waiter.want.mode);
@@ -273,28 +292,29 @@ impl Engine {
             Scope::File(_, f) => dir.files.get(f).map_or(&dir.holders, |s| &s.holders),
             _ => &dir.holders,
         };
-        for holder in in_the_way(holders, session, mode) {
+        for holder in conflicting_holders(holders, session, mode) {
             self.recall(t, holder, scope, mode == Mode::Shared);
         }
     }
 
-    fn serve_waiter(&mut self, t: &mut Turn<'_>, scope: Scope, at: usize) {
+    fn serve_waiter(&mut self, t: &mut EventContext<'_>, scope: Scope, at: usize) {
         let queue = self.queue_mut(&scope);
         let Some(waiter) = queue.waiters.remove(at) else { return };
         queue.recalled_for = None;
         if let Some(s) = self.sessions.get_mut(&waiter.session) {
             s.waits.remove(&waiter.want);
         }
-        self.give(t, waiter.session, waiter.request, waiter.want.scope, scope, waiter.want.mode);
+        self.grant(t, waiter.session, waiter.request, waiter.want.scope, scope, waiter.want.mode);
     }
 
-    /// Grants, with a new number also what is held already.
-    pub(super) fn give(
+    /// Grants a lease with a new number, replacing any hold that the session already has on
+    /// `scope`.
+    pub(super) fn grant(
         &mut self,
-        t: &mut Turn<'_>,
+        t: &mut EventContext<'_>,
         session: SessionId,
         request: RequestId,
-        asked: Scope,
+        requested: Scope,
         scope: Scope,
         mode: Mode,
     ) {
@@ -304,7 +324,8 @@ impl Engine {
             if !old.implied {
                 self.forget(session, old.number);
             }
-            // Nobody loses by asking: changes may be under way by what it has.
+            // Never downgrade here, because the session may have changes in flight under its
+            // current lease.
             mode = mode.max(old.mode);
             if old.mode == Mode::Exclusive {
                 since = old.since;
@@ -330,15 +351,20 @@ impl Engine {
         if let Some(s) = self.sessions.get_mut(&session) {
             s.holds.insert(number, scope.clone());
         }
-        self.tell(t, session, Tell::Grant { request, asked, scope: scope.clone(), mode, number, exceptions });
+        self.notify(
+            t,
+            session,
+            LeaseNotice::Grant { request, requested, scope: scope.clone(), mode, number, exceptions },
+        );
         self.shed_oldest(t, session);
         if self.is_wanted_by_subtree(session, &scope) {
             self.recall(t, session, &scope, false);
         }
     }
 
-    /// Recalls the oldest lease of a session that holds too many, or of all.
-    fn shed_oldest(&mut self, t: &mut Turn<'_>, session: SessionId) {
+    /// Recalls the session's oldest lease if it holds too many, and the oldest lease overall if the
+    /// cluster holds too many.
+    fn shed_oldest(&mut self, t: &mut EventContext<'_>, session: SessionId) {
         if let Some(s) = self.sessions.get_mut(&session)
             && s.holds.len() > self.bounds.session_leases
             && let Some((&number, scope)) = s.holds.range(s.shed.next()..).next()
@@ -358,8 +384,9 @@ impl Engine {
         }
     }
 
-    /// Begins a recall, or makes one that is under way ask for all.
-    pub(super) fn recall(&mut self, t: &mut Turn<'_>, session: SessionId, scope: &Scope, keep_shared: bool) {
+    /// Starts a recall. If a downgrade is already pending and `keep_shared` is false, turns it into
+    /// a full recall.
+    pub(super) fn recall(&mut self, t: &mut EventContext<'_>, session: SessionId, scope: &Scope, keep_shared: bool) {
         let min_hold = self.times.min_hold;
         let Some(hold) = self.hold_mut(session, scope) else { return };
         let keep_shared = keep_shared && !hold.implied;
@@ -375,13 +402,15 @@ impl Engine {
             Some(_) => return,
             none => *none = Some(Recall { keep_shared, first: at, next: at }),
         }
-        self.later(at, Due::Recall(session, scope.clone()));
+        self.schedule(at, Due::Recall(session, scope.clone()));
     }
 
-    /// Drops what nobody holds or waits for, and tells subtrees that wait for this directory.
-    fn tidy(&mut self, t: &mut Turn<'_>, key: &DirKey) {
+    /// Removes entries without holders or waiters, and updates the subtree requests that wait for
+    /// this directory.
+    fn tidy(&mut self, t: &mut EventContext<'_>, key: &DirKey) {
         if let Some(dir) = self.dirs.get_mut(key) {
-            // Split for a want that has gone: as long as nobody was asked to give it up, it can join again.
+            // Merge a split file back into its directory if it has no waiters, and only implied
+            // holds that are not being recalled.
             dir.files
                 .retain(|_, s| !s.queue.is_empty() || s.holders.values().any(|h| !h.implied || h.recall.is_some()));
             if dir.queue.is_empty() && dir.files.values().all(|s| s.queue.is_empty()) {

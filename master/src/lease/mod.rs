@@ -1,28 +1,41 @@
-//! Leases as the leading master sees them: a pure engine. [`Engine::on`] takes the time and an event and gives effects; it does no I/O, reads no
-//! clock, and nothing of it is replicated: a new leader begins with an empty table and is told by the sessions what they believe.
+//! The leader's side of the lease protocol (see docs/design/leases.md).
 //!
-//! Rooms: `engine` (events, sessions, time), `grant` (who gets what, who is recalled), `subtree`, `claim` (reclaims), `table` (what is held and who
-//! waits for it). Not pure: `desk` owns the engine of the present time of office, feeds it and carries out its effects; `clerk` has the tasks
-//! that work for the desk.
+//! A lease lets a session (a mount) cache or change a directory, file or subtree. Leases are not
+//! replicated. A new leader starts with an empty table, and the sessions reclaim the leases that
+//! they hold.
 //!
-//! What must stay true, also of a leader that is deposed and has not noticed:
+//! The [`Engine`] makes all decisions. [`Engine::on`] takes the time and an event and produces
+//! effects, without doing I/O or reading a clock. The modules are:
+//!
+//! - `engine`: events, sessions and timers.
+//! - `grant`: queues, grants and recalls.
+//! - `subtree`: leases on whole subtrees.
+//! - `claim`: reclaims after a leader change.
+//! - `table`: the data structures for holders and waiters.
+//! - `server`: owns the engine, feeds it events and executes its effects.
+//! - `tasks`: the server's background tasks.
+//!
+//! These invariants hold even on a leader that has not noticed that it was replaced:
+//!
 //! - Two sessions never hold incompatible leases.
-//! - What follows from *time* is done only with the masters' consent: leases of a silent session pass on after its end was agreed on
-//!   ([`Effect::Fence`], [`Event::SessionEnded`]), and the claims of a new leader's sessions are closed only after a proof that it still leads
-//!   ([`Effect::Prove`], [`Event::Proved`]). What follows from a session's own *words* needs no consent: it speaks to one leader at a time.
-//! - Each waits only for what is held and for who came earlier.
+//! - Decisions based on *timeouts* need a Raft quorum. A silent session loses its leases only after
+//!   its expiry is committed ([`Effect::Fence`], [`Event::SessionEnded`]). A new leader grants new
+//!   leases only after proving that it still leads ([`Effect::Prove`], [`Event::Proved`]).
+//! - Decisions based on a session's own *messages* need no quorum, because a session talks to one
+//!   leader at a time.
+//! - A request only waits for current holders and for earlier requests.
 
 mod claim;
-mod clerk;
-mod desk;
 mod engine;
 mod grant;
+mod server;
 mod subtree;
 mod table;
+mod tasks;
 
-pub(crate) use clerk::{fence, keep_time, prove};
-pub(crate) use desk::{Answer, Desk, Line};
 pub use engine::{Bounds, Counts, Effect, Engine, Event};
+pub(crate) use server::{LeaseServer, OutgoingMessage, StreamHandle};
+pub(crate) use tasks::{fence, prove, run_timers};
 
 #[cfg(test)]
 mod model;

@@ -1,38 +1,42 @@
-//! Subtrees: one session moves everything below a prefix, so nobody else may hold anything there.
+//! Subtree leases, which let one session move everything under a prefix. No other session may hold
+//! a lease there in the meantime.
 //!
-//! There are few of them at a time (a bound), so they are a list in order of arrival. Of those that overlap only the first is *active*: it has
-//! everything of others below it recalled and bars those who came later. It remembers which directories it waits for, so that each release
-//! below it is cheap.
+//! The number of subtree leases is small and bounded, so the engine keeps them in a list in order
+//! of arrival. Among overlapping requests of different sessions, only the first is *active*. An
+//! active request recalls other sessions' leases under its prefix, and *bars* (blocks) later
+//! requests there. It tracks the directories that it still waits for, so each release is cheap to
+//! process.
 
-use super::engine::{Engine, Turn};
+use super::engine::{Engine, EventContext};
 use super::table::{Hold, Waiter};
 use efc_common::id::SessionId;
 use efc_common::lease::{DirKey, Scope};
 use std::collections::BTreeSet;
 
 #[derive(Debug)]
-pub(super) enum State {
-    /// Behind an earlier one.
+pub(super) enum SubtreeState {
+    /// Queued behind an overlapping subtree.
     Waiting,
-    /// Next, when these directories are given up.
+    /// Will be granted once other sessions have released these directories.
     Active(BTreeSet<DirKey>),
     Held(Hold),
 }
 
+/// A requested or granted subtree lease.
 #[derive(Debug)]
 pub(super) struct Subtree {
     pub(super) session: SessionId,
     pub(super) prefix: DirKey,
-    pub(super) state: State,
-    /// None once it is held.
+    pub(super) state: SubtreeState,
+    /// The request, or `None` once it has been granted.
     pub(super) waiter: Option<Waiter>,
 }
 
 impl Subtree {
     pub(super) fn held(&self) -> Option<&Hold> {
         match &self.state {
-            State::Held(hold) => Some(hold),
-            State::Waiting | State::Active(_) => None,
+            SubtreeState::Held(hold) => Some(hold),
+            SubtreeState::Waiting | SubtreeState::Active(_) => None,
         }
     }
 
@@ -46,51 +50,55 @@ impl Subtree {
 }
 
 impl Engine {
-    pub(super) fn queue_subtree(&mut self, t: &mut Turn<'_>, prefix: DirKey, waiter: Waiter) {
+    pub(super) fn queue_subtree(&mut self, t: &mut EventContext<'_>, prefix: DirKey, waiter: Waiter) {
         let session = waiter.session;
-        self.subtrees.push(Subtree { session, prefix, state: State::Waiting, waiter: Some(waiter) });
-        self.settle_subtrees(t);
+        self.subtrees.push(Subtree { session, prefix, state: SubtreeState::Waiting, waiter: Some(waiter) });
+        self.advance_subtrees(t);
     }
 
-    /// Is a want of a session below a subtree that another has, or waited for earlier?
+    /// Returns whether a request for `key` is blocked by another session's subtree, which is either
+    /// held, or active and requested earlier.
     pub(super) fn is_barred(&self, key: &DirKey, session: SessionId, arrival: u64) -> bool {
         self.subtrees.iter().filter(|s| s.session != session && key.is_in(&s.prefix)).any(|s| match s.state {
-            State::Held(_) => true,
-            State::Active(_) => s.arrival() < arrival,
-            State::Waiting => false,
+            SubtreeState::Held(_) => true,
+            SubtreeState::Active(_) => s.arrival() < arrival,
+            SubtreeState::Waiting => false,
         })
     }
 
-    pub(super) fn recall_bars(&mut self, t: &mut Turn<'_>, key: &DirKey, session: SessionId) {
+    /// Recalls the subtree leases that keep `session` out of the directory `key`.
+    pub(super) fn recall_bars(&mut self, t: &mut EventContext<'_>, key: &DirKey, session: SessionId) {
         let bars = self.subtrees.iter().filter(|s| s.held().is_some() && s.session != session && key.is_in(&s.prefix));
         let bars: Vec<_> = bars.map(|s| (s.session, Scope::Subtree(s.prefix.clone()))).collect();
         bars.iter().for_each(|(holder, scope)| self.recall(t, *holder, scope, false));
     }
 
     pub(super) fn is_wanted_by_subtree(&self, session: SessionId, scope: &Scope) -> bool {
-        let wants = |s: &Subtree| matches!(s.state, State::Active(_)) && s.session != session;
+        let wants = |s: &Subtree| matches!(s.state, SubtreeState::Active(_)) && s.session != session;
         !matches!(scope, Scope::Subtree(_)) && self.subtrees.iter().any(|s| wants(s) && scope.dir().is_in(&s.prefix))
     }
 
-    /// Makes active who is next, and grants what nobody is in the way of.
-    pub(super) fn settle_subtrees(&mut self, t: &mut Turn<'_>) {
+    /// Activates the subtree requests that are next, and grants those that nothing blocks.
+    pub(super) fn advance_subtrees(&mut self, t: &mut EventContext<'_>) {
         if !self.serving() {
             return;
         }
-        self.press_on(t);
-        while let Some(ready) = self.subtrees.iter().position(|s| matches!(&s.state, State::Active(b) if b.is_empty()))
+        self.activate_waiting(t);
+        while let Some(ready) =
+            self.subtrees.iter().position(|s| matches!(&s.state, SubtreeState::Active(b) if b.is_empty()))
         {
             self.grant_subtree(t, ready);
-            // Those behind it want it back.
-            self.press_on(t);
+            // Later requests may need the new lease to be recalled.
+            self.activate_waiting(t);
         }
     }
 
-    /// Makes active who is next, or recalls the subtrees in its way.
-    fn press_on(&mut self, t: &mut Turn<'_>) {
+    /// Activates each waiting request that no other subtree blocks. For the rest, recalls the
+    /// blocking subtree leases.
+    fn activate_waiting(&mut self, t: &mut EventContext<'_>) {
         for i in 0..self.subtrees.len() {
             let (session, prefix) = (self.subtrees[i].session, self.subtrees[i].prefix.clone());
-            if !matches!(self.subtrees[i].state, State::Waiting) {
+            if !matches!(self.subtrees[i].state, SubtreeState::Waiting) {
                 continue;
             }
             let in_the_way = |(j, s): (usize, &Subtree)| {
@@ -108,7 +116,7 @@ impl Engine {
         }
     }
 
-    fn activate(&mut self, t: &mut Turn<'_>, i: usize) {
+    fn activate(&mut self, t: &mut EventContext<'_>, i: usize) {
         let (session, arrival) = (self.subtrees[i].session, self.subtrees[i].arrival());
         let prefix = self.subtrees[i].prefix.clone();
         let below = self.dirs.range(prefix.clone()..).take_while(|(k, _)| k.is_in(&prefix));
@@ -122,42 +130,44 @@ impl Engine {
                 None => (s, Scope::Dir(key.clone())),
             }));
         }
-        self.subtrees[i].state = State::Active(blockers);
+        self.subtrees[i].state = SubtreeState::Active(blockers);
         holds.iter().for_each(|(holder, scope)| self.recall(t, *holder, scope, false));
     }
 
-    fn grant_subtree(&mut self, t: &mut Turn<'_>, i: usize) {
+    fn grant_subtree(&mut self, t: &mut EventContext<'_>, i: usize) {
         let Some(waiter) = self.subtrees[i].waiter.clone() else { return };
         if let Some(s) = self.sessions.get_mut(&waiter.session) {
             s.waits.remove(&waiter.want);
         }
         let scope = waiter.want.scope.clone();
-        self.give(t, waiter.session, waiter.request, scope.clone(), scope, waiter.want.mode);
-        // Those who came meanwhile want it back.
+        self.grant(t, waiter.session, waiter.request, scope.clone(), scope, waiter.want.mode);
+        // Let the requests that queued up under the prefix recall the new lease.
         if let Some(first) = self.subtrees.iter().find(|s| s.held().is_some_and(|h| h.number == self.number)) {
             let prefix = first.prefix.clone();
-            self.settle_queued(t, &prefix);
+            self.advance_queued(t, &prefix);
         }
     }
 
-    /// Puts a hold in the place of its waiter, and of a hold that it replaces.
+    /// Stores a granted subtree lease. It replaces the session's active request and any earlier
+    /// hold on the prefix.
     pub(super) fn hold_subtree(&mut self, session: SessionId, prefix: &DirKey, hold: Hold) {
         let own = |s: &Subtree| s.session == session && s.prefix == *prefix;
         self.subtrees.retain(|s| !own(s) || s.held().is_none());
-        let waiting = self.subtrees.iter().position(|s| own(s) && matches!(s.state, State::Active(_)));
-        let held = Subtree { session, prefix: prefix.clone(), state: State::Held(hold), waiter: None };
+        let waiting = self.subtrees.iter().position(|s| own(s) && matches!(s.state, SubtreeState::Active(_)));
+        let held = Subtree { session, prefix: prefix.clone(), state: SubtreeState::Held(hold), waiter: None };
         match waiting {
             Some(i) => self.subtrees[i] = held,
             None => self.subtrees.push(held),
         }
     }
 
-    /// After something in a directory has changed.
-    pub(super) fn note_subtrees(&mut self, t: &mut Turn<'_>, key: &DirKey) {
+    /// Updates the active subtree requests after the holders or waiters of the directory `key` have
+    /// changed.
+    pub(super) fn note_subtrees(&mut self, t: &mut EventContext<'_>, key: &DirKey) {
         let mut ready = false;
         for s in &mut self.subtrees {
             let (session, arrival) = (s.session, s.arrival());
-            if let State::Active(blockers) = &mut s.state
+            if let SubtreeState::Active(blockers) = &mut s.state
                 && blockers.contains(key)
                 && !self.dirs.get(key).is_some_and(|d| d.is_used_by_others(session, arrival))
             {
@@ -166,20 +176,20 @@ impl Engine {
             }
         }
         if ready {
-            self.settle_subtrees(t);
+            self.advance_subtrees(t);
         }
     }
 
-    /// After a subtree has gone: others may be next, and those it barred go on.
-    pub(super) fn settle_below(&mut self, t: &mut Turn<'_>, prefix: &DirKey) {
-        self.settle_subtrees(t);
-        self.settle_queued(t, prefix);
+    /// Advances the requests that a subtree was blocking, after it has been released or cancelled.
+    pub(super) fn advance_below(&mut self, t: &mut EventContext<'_>, prefix: &DirKey) {
+        self.advance_subtrees(t);
+        self.advance_queued(t, prefix);
     }
 
-    fn settle_queued(&mut self, t: &mut Turn<'_>, prefix: &DirKey) {
+    fn advance_queued(&mut self, t: &mut EventContext<'_>, prefix: &DirKey) {
         let below = self.queued.range(prefix.clone()..).take_while(|k| k.is_in(prefix));
         for key in below.cloned().collect::<Vec<_>>() {
-            self.settle_all(t, &key);
+            self.advance_all(t, &key);
         }
     }
 }

@@ -1,52 +1,58 @@
-//! What is held and who waits: plain tables, and the questions asked of them. Nothing here decides.
+//! The lease engine's data structures for holders and waiters, with queries on them. The decisions
+//! are made in `grant`, `subtree` and `claim`.
+//!
+//! A directory lease also covers the directory's files. A contended file can be *split off*, and
+//! then has its own holders and queue.
 
 use efc_common::id::SessionId;
-use efc_common::lease::{FileKey, GrantNumber, Mode, Moment, RequestId, Want};
+use efc_common::lease::{FileKey, GrantNumber, LeaseSpec, Mode, Moment, RequestId};
 use std::collections::{BTreeMap, VecDeque};
 
-/// A recall that is due or was sent.
+/// A pending request for a holder to release or downgrade its lease.
 #[derive(Debug, Clone)]
 pub(super) struct Recall {
     pub(super) keep_shared: bool,
-    /// When it was (or will be) said first.
+    /// When the recall was or will be sent for the first time.
     pub(super) first: Moment,
-    /// When it is said (again).
+    /// When to send the recall next.
     pub(super) next: Moment,
 }
 
-/// One session's lease of one thing.
+/// One session's lease on one directory, file or subtree.
 #[derive(Debug, Clone)]
 pub(super) struct Hold {
     pub(super) mode: Mode,
     pub(super) number: GrantNumber,
     pub(super) since: Moment,
-    /// The file is believed only as part of the directory: it goes when the directory's lease goes.
+    /// Whether the session holds this split file only through its directory lease. Such a hold ends
+    /// with that lease.
     pub(super) implied: bool,
     pub(super) recall: Option<Recall>,
 }
 
 pub(super) type Holders = BTreeMap<SessionId, Hold>;
 
-/// A want in a queue.
+/// A queued lease request.
 #[derive(Debug, Clone)]
 pub(super) struct Waiter {
-    /// Order of arrival over all queues.
+    /// The request's position in the order of arrival across all queues.
     pub(super) arrival: u64,
     pub(super) session: SessionId,
     pub(super) request: RequestId,
-    pub(super) want: Want,
+    pub(super) want: LeaseSpec,
 }
 
-/// Who waits, in order.
+/// The waiting requests for one directory or split file, in order of arrival.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     pub(super) waiters: VecDeque<Waiter>,
-    /// The one (by arrival) for whom everything in the way was recalled. Nothing new gets in its way until somebody is served.
+    /// The `arrival` of the waiter whose conflicting leases have already been recalled. No new
+    /// conflict can arise until a waiter is served.
     pub(super) recalled_for: Option<u64>,
 }
 
 impl Queue {
-    /// Lets somebody wait who comes from another queue, at the place that is due.
+    /// Inserts a waiter from another queue, preserving the order of arrival.
     pub(super) fn insert(&mut self, waiter: Waiter) {
         let at = self.waiters.partition_point(|w| w.arrival < waiter.arrival);
         self.waiters.insert(at, waiter);
@@ -57,14 +63,15 @@ impl Queue {
     }
 }
 
-/// A file with holders of its own.
+/// A file that is leased separately from its directory.
 #[derive(Debug, Default)]
 pub(super) struct Split {
     pub(super) holders: Holders,
     pub(super) queue: Queue,
 }
 
-/// A directory that somebody holds or waits for. Its holders believe all of it but for `files`.
+/// A directory with holders or waiters. Its leases cover all its files except the split ones in
+/// `files`.
 #[derive(Debug, Default)]
 pub(super) struct Dir {
     pub(super) holders: Holders,
@@ -72,7 +79,8 @@ pub(super) struct Dir {
     pub(super) queue: Queue,
 }
 
-/// Does another session's hold forbid `mode`? Constant time: who holds exclusively holds alone.
+/// Returns whether another session's hold conflicts with `mode`. No scan is needed, because an
+/// exclusive holder is always the only holder.
 pub(super) fn forbids(holders: &Holders, session: SessionId, mode: Mode) -> bool {
     match mode {
         Mode::Exclusive => others(holders, session),
@@ -80,18 +88,18 @@ pub(super) fn forbids(holders: &Holders, session: SessionId, mode: Mode) -> bool
     }
 }
 
-/// Does another session hold it at all?
+/// Returns whether any session other than `session` is a holder.
 pub(super) fn others(holders: &Holders, session: SessionId) -> bool {
     holders.len() > usize::from(holders.contains_key(&session))
 }
 
-/// Those whose hold forbids `mode`.
-pub(super) fn in_the_way(holders: &Holders, session: SessionId, mode: Mode) -> Vec<SessionId> {
+/// Returns the other sessions whose holds conflict with `mode`.
+pub(super) fn conflicting_holders(holders: &Holders, session: SessionId, mode: Mode) -> Vec<SessionId> {
     holders.iter().filter(|&(&s, h)| s != session && !h.mode.compatible(mode)).map(|(&s, _)| s).collect()
 }
 
 impl Dir {
-    /// Nobody holds or waits for any of it.
+    /// Returns whether the directory has no holders, waiters or split files.
     pub(super) fn is_idle(&self) -> bool {
         self.holders.is_empty() && self.queue.is_empty() && self.files.is_empty()
     }
@@ -100,20 +108,22 @@ impl Dir {
         self.files.keys().cloned().collect()
     }
 
-    /// Splits a file off: each holder of the directory holds it as a part of that, until told otherwise.
+    /// Splits off a file. Each holder of the directory gets an implied hold on it.
     pub(super) fn split(&mut self, file: &FileKey) {
         let holders =
             self.holders.iter().map(|(&s, h)| (s, Hold { implied: true, recall: None, ..h.clone() })).collect();
         self.files.insert(file.clone(), Split { holders, queue: Queue::default() });
     }
 
-    /// Everybody who holds any of it, and how to name it: the file, or none for the directory.
+    /// Returns every hold as a session and a file. The file is `None` for a hold on the directory
+    /// itself.
     pub(super) fn all_holds(&self) -> impl Iterator<Item = (SessionId, Option<&FileKey>)> {
         let files = self.files.iter().flat_map(|(f, s)| s.holders.keys().map(move |&id| (id, Some(f))));
         self.holders.keys().map(|&id| (id, None)).chain(files)
     }
 
-    /// Does anybody but `session` hold any of it, or has waited for it since before `arrival`?
+    /// Returns whether another session holds the directory or one of its files, or requested one
+    /// before `arrival`.
     pub(super) fn is_used_by_others(&self, session: SessionId, arrival: u64) -> bool {
         let waits = |q: &Queue| q.waiters.iter().any(|w| w.session != session && w.arrival < arrival);
         others(&self.holders, session)

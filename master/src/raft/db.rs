@@ -1,7 +1,12 @@
-//! One RocksDB per master: column families `log` (entries by index, big-endian), `meta` (identity, vote, committed, purged) and
-//! `snapshot` (the current one). `docs/FORMATS.md` has the bytes.
+//! The master's RocksDB database. `docs/FORMATS.md` describes the byte layout. The column families
+//! are:
 //!
-//! The directory is locked while open; two processes cannot share it.
+//! - `log`: Raft entries, keyed by big-endian index.
+//! - `meta`: the identity, the vote, and the last committed and purged log ids.
+//! - `snapshot`: the current snapshot.
+//! - `default`: local data that Raft does not replicate.
+//!
+//! The directory is locked while it is open, so two processes cannot share it.
 
 use crate::state::{decode, encode};
 use efc_common::{Error, Kind, Result};
@@ -16,37 +21,40 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Every database has this family, so versions that do not use it can still open ours.
+/// The family for unreplicated data. Every RocksDB database has it, so EFC versions that do not use
+/// it can still open the database.
 pub(super) const LOCAL_FAMILY: &str = "default";
 const FAMILIES: [&str; 4] = ["log", "meta", "snapshot", LOCAL_FAMILY];
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
 const WAL_BYTES_MAX: u64 = 32 << 20;
 const OPEN_FILES_MAX: i32 = 64;
 
-/// Whose data directory this is. Written once, when the directory is made.
+/// Identifies a data directory and the master that owns it. It is written once, when the directory
+/// is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
-    /// Node id.
+    /// The master's node id.
     pub(crate) node: u64,
-    /// Random, never 0.
+    /// A random, non-zero id of the data directory.
     pub(crate) store: u64,
 }
 
-/// The open database; clones share it.
+/// A shared handle to the open database.
 #[derive(Clone)]
 pub(crate) struct Db {
     db: Arc<DB>,
 }
 
 pub(super) fn failed(what: &str, e: rocksdb::Error) -> Error {
-    Error::new(Kind::Io, format!("{what} the master's database")).caused_by(e)
+    Error::new(Kind::Io, format!("cannot {what} the master's database")).caused_by(e)
 }
 
 impl Db {
-    /// Opens or makes the database in `dir` for `node`.
+    /// Opens or creates the database of master `node` in `dir`.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] if the directory belongs to another node, [`Kind::Busy`] if a process has it open, else the I/O error.
+    /// [`Kind::Invalid`] if the directory belongs to another master, [`Kind::Busy`] if another
+    /// process has it open, or an I/O error.
     pub(crate) fn open(dir: &Path, node: u64) -> Result<(Self, Identity)> {
         // The database holds the secrets of datasets, so other users must not read it.
         let path = dir.join("raft");
@@ -103,17 +111,17 @@ impl Db {
         Ok((db, identity))
     }
 
-    /// A column family that `open` made.
+    /// Returns one of the column families in `FAMILIES`.
     pub(crate) fn family(&self, name: &'static str) -> Result<&ColumnFamily> {
         self.db.cf_handle(name).ok_or_else(|| Error::new(Kind::Corrupt, format!("the database has no family `{name}`")))
     }
 
-    /// The raw database, for iterators.
+    /// Returns the underlying database, for iteration.
     pub(crate) fn raw(&self) -> &DB {
         &self.db
     }
 
-    /// A decoded record.
+    /// Reads and decodes a record.
     pub(crate) fn get<T: DeserializeOwned>(&self, family: &'static str, key: &[u8]) -> Result<Option<T>> {
         match self.get_bytes(family, key)? {
             Some(bytes) => Ok(Some(decode(&bytes)?)),
@@ -121,31 +129,31 @@ impl Db {
         }
     }
 
-    /// A record's bytes.
+    /// Reads a record without decoding it.
     pub(crate) fn get_bytes(&self, family: &'static str, key: &[u8]) -> Result<Option<Vec<u8>>> {
         self.db.get_cf(self.family(family)?, key).map_err(|e| failed("read", e))
     }
 
-    /// Stores a record; with `sync` it is on disk at return.
+    /// Encodes and stores a record. If `sync` is set, waits until it is durable.
     pub(crate) fn put<T: Serialize>(&self, family: &'static str, key: &[u8], value: &T, sync: bool) -> Result<()> {
         let mut batch = WriteBatch::default();
         batch.put_cf(self.family(family)?, key, encode(value)?);
         self.write(batch, sync)
     }
 
-    /// Writes a batch atomically; with `sync` it is on disk at return.
+    /// Writes a batch atomically. If `sync` is set, waits until it is durable.
     pub(crate) fn write(&self, batch: WriteBatch, sync: bool) -> Result<()> {
         let mut options = WriteOptions::default();
         options.set_sync(sync);
         self.db.write_opt(batch, &options).map_err(|e| failed("write", e))
     }
 
-    /// The same on a thread that may block: an fsync can take long.
+    /// Writes and syncs a batch on a blocking thread, because an fsync can be slow.
     pub(crate) async fn write_durably(&self, batch: WriteBatch) -> Result<()> {
         let db = self.clone();
         tokio::task::spawn_blocking(move || db.write(batch, true))
             .await
-            .map_err(|e| Error::new(Kind::Io, "a database write ended early").caused_by(e))?
+            .map_err(|e| Error::new(Kind::Io, "a database write was aborted").caused_by(e))?
     }
 }
 

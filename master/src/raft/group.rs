@@ -1,13 +1,16 @@
-//! Changes of the group: adding, replacing and removing a master. On the leader, one at a time.
+//! Adds, replaces and removes masters. Only the leader does this, one change at a time.
 //!
-//! A voter that lost its data directory must not vote again as the one it was: it may have voted in a term it no longer knows of, and
-//! it may have acknowledged entries it no longer has. So a data directory has a random identity (`store`), the membership records it, and
-//! every message names the store it is meant for. The wiped node has a new store: nothing meant for the old one reaches it, it
-//! belongs to no membership, hence neither votes nor stands for election. `add_master` then removes the old voter by the votes of
-//! the others alone, and adds the new store as a learner that becomes a voter when it has caught up. In Raft's terms (Ongaro's
-//! thesis, chapter 4) that is an ordinary removal and an ordinary addition of two different servers.
+//! A voter that lost its data directory must not vote under its old identity, because it has
+//! forgotten its votes and the entries that it acknowledged. Each data directory therefore has a
+//! random *store* id. The membership records this id, and every message is addressed to one.
+//!
+//! A wiped node has a new store id. It rejects messages for the old one and is not a member, so it
+//! neither votes nor starts elections. `add_master` removes the old voter using only the other
+//! masters' votes. It then adds the new store as a learner, and promotes it once it has caught up.
+//! To Raft, this is an ordinary removal and addition of two different servers (Ongaro's thesis,
+//! chapter 4).
 
-use super::node::Node;
+use super::node::RaftNode;
 use super::types::Peer;
 use efc_common::{Error, Kind, Result};
 use futures::future::join_all;
@@ -15,38 +18,41 @@ use openraft::ChangeMembers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Of one whole change: a large snapshot may have to travel.
-const CHANGE_DEADLINE: Duration = Duration::from_secs(30);
-const HELLO_DEADLINE: Duration = Duration::from_secs(2);
+/// The timeout for a whole membership change, which may include sending a large snapshot.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Node {
-    /// Makes the node that answers at `addr` a voter; nothing to do if it is one.
+impl RaftNode {
+    /// Adds the master at `addr` as a voter. Does nothing if it already is one.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`]; [`Kind::Invalid`] if somebody else or a member of another cluster answers there; [`Kind::Unavailable`] if
-    /// nobody does or another change is under way; [`Kind::Timeout`] when it has not caught up in time (ask again).
+    /// - [`Kind::NotLeader`] on a follower.
+    /// - [`Kind::Invalid`] if `addr` belongs to a different node or to another cluster.
+    /// - [`Kind::Unavailable`] if `addr` is unreachable or another change is in progress.
+    /// - [`Kind::Timeout`] if the master has not caught up in time. The call can be retried.
     pub(crate) async fn add_master(&self, id: u64, addr: &str) -> Result<()> {
         let _turn = self.begin_change()?;
-        within(self.add(id, addr)).await
+        with_timeout(self.add(id, addr)).await
     }
 
-    /// Takes a master out of the group.
+    /// Removes a master from the group.
     ///
     /// # Errors
-    /// [`Kind::NotFound`]; [`Kind::Invalid`] for the last voter; [`Kind::Busy`] when those that remain could not go on; else as
-    /// [`Node::add_master`].
+    /// [`Kind::NotFound`] for an unknown master, [`Kind::Invalid`] for the last voter, or
+    /// [`Kind::Busy`] if the remaining masters would have no quorum. See also
+    /// [`RaftNode::add_master`].
     pub(crate) async fn remove_master(&self, id: u64) -> Result<()> {
         let _turn = self.begin_change()?;
-        within(self.remove(id)).await
+        with_timeout(self.remove(id)).await
     }
 
-    /// Ends a change of the voters that an earlier leader began.
+    /// Completes a membership change that an earlier leader started.
     ///
     /// # Errors
-    /// As [`Node::add_master`].
+    /// See [`RaftNode::add_master`].
     pub(crate) async fn finish_change(&self) -> Result<()> {
         let _turn = self.begin_change()?;
-        within(self.finish()).await
+        with_timeout(self.finish()).await
     }
 
     async fn finish(&self) -> Result<()> {
@@ -63,10 +69,10 @@ impl Node {
     }
 
     fn begin_change(&self) -> Result<tokio::sync::SemaphorePermit<'_>> {
-        self.lead()?;
+        self.require_leader()?;
         self.changing
             .try_acquire()
-            .map_err(|_| Error::new(Kind::Unavailable, "another change of the masters is under way; try again"))
+            .map_err(|_| Error::new(Kind::Unavailable, "another membership change is in progress; try again"))
     }
 
     fn member(&self, id: u64) -> Option<(Peer, bool)> {
@@ -85,7 +91,7 @@ impl Node {
 
     async fn add(&self, id: u64, addr: &str) -> Result<()> {
         let who = self.identify(id, addr).await?;
-        // An earlier attempt may have ended half way.
+        // An earlier attempt may have stopped halfway.
         self.finish().await?;
         let peer = Peer { addr: addr.to_string(), store: who };
         match self.member(id) {
@@ -97,16 +103,19 @@ impl Node {
                 }
             }
             Some(_) if id == self.identity.node => {
-                return Err(Error::new(Kind::Invalid, format!("node {id} leads here and cannot be at `{addr}` too")));
+                return Err(Error::new(
+                    Kind::Invalid,
+                    format!("node {id} is this leader and cannot also be at `{addr}`"),
+                ));
             }
             Some((old, voter)) => {
                 self.replaceable(id, &old).await?;
-                tracing::warn!(node = id, addr, "a master came back without its data; it is added anew");
+                tracing::warn!(node = id, addr, "a master came back without its data; adding it again");
                 self.expel(id, voter).await?;
                 self.change(ChangeMembers::AddNodes(BTreeMap::from([(id, peer)]))).await?;
             }
             None => {
-                tracing::info!(node = id, addr, "a master is added");
+                tracing::info!(node = id, addr, "adding a master");
                 self.change(ChangeMembers::AddNodes(BTreeMap::from([(id, peer)]))).await?;
             }
         }
@@ -115,11 +124,12 @@ impl Node {
         }
         self.caught_up(id).await?;
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await?;
-        tracing::info!(node = id, addr, "the master votes");
+        tracing::info!(node = id, addr, "the master is now a voter");
         Ok(())
     }
 
-    /// The store of the node at `addr`, if it may become node `id` of this cluster.
+    /// Checks that the master at `addr` may join this cluster as node `id`, and returns its store
+    /// id.
     async fn identify(&self, id: u64, addr: &str) -> Result<u64> {
         if id == 0 {
             return Err(Error::new(Kind::Invalid, "node ids begin at 1"));
@@ -127,9 +137,9 @@ impl Node {
         if id == self.identity.node && addr == self.advertise {
             return Ok(self.identity.store);
         }
-        let who = self.hello(addr, HELLO_DEADLINE).await?;
+        let who = self.hello(addr, HELLO_TIMEOUT).await?;
         if who.node != id {
-            return Err(Error::new(Kind::Invalid, format!("at `{addr}` answers node {}, not {id}", who.node)));
+            return Err(Error::new(Kind::Invalid, format!("the master at `{addr}` is node {}, not {id}", who.node)));
         }
         let cluster = self.read(|s| s.cluster().to_string());
         if !who.cluster.is_empty() && who.cluster != cluster {
@@ -144,9 +154,10 @@ impl Node {
         Ok(who.store)
     }
 
-    /// A second node with an id that a living master has must not push that one out.
+    /// Fails if the existing member with this id is still running, so that a duplicate id cannot
+    /// displace it.
     async fn replaceable(&self, id: u64, old: &Peer) -> Result<()> {
-        match self.hello(&old.addr, HELLO_DEADLINE).await {
+        match self.hello(&old.addr, HELLO_TIMEOUT).await {
             Ok(h) if h.node == id && h.store == old.store => Err(Error::new(
                 Kind::Invalid,
                 format!("node id {id} is in use by the master at `{}`; give the new one another --node-id", old.addr),
@@ -155,7 +166,7 @@ impl Node {
         }
     }
 
-    /// Waits until the learner has the log up to where it ends now.
+    /// Waits until the learner has replicated the log up to its current end.
     async fn caught_up(&self, id: u64) -> Result<()> {
         let goal = self.view().last_log;
         let view = self.wait(|v| !v.leads || v.masters.iter().any(|m| m.node == id && m.matched >= goal)).await?;
@@ -166,7 +177,7 @@ impl Node {
         if !voter {
             return self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await;
         }
-        self.rest_can_go_on(id).await?;
+        self.check_remaining_quorum(id).await?;
         self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
     }
 
@@ -174,7 +185,7 @@ impl Node {
         let (peer, _) = self
             .member(id)
             .ok_or_else(|| Error::new(Kind::NotFound, format!("node {id} is not a master of this cluster")))?;
-        // What an earlier attempt left half done may be this very removal.
+        // The unfinished change may be an earlier attempt at this same removal.
         self.finish().await?;
         if let Some((_, voter)) = self.member(id) {
             self.expel(id, voter).await?;
@@ -183,8 +194,9 @@ impl Node {
         Ok(())
     }
 
-    /// A removal that leaves a group without a living majority could never be completed, nor undone.
-    async fn rest_can_go_on(&self, without: u64) -> Result<()> {
+    /// Checks that a majority of the other voters is reachable. Otherwise the removal could be
+    /// neither completed nor undone.
+    async fn check_remaining_quorum(&self, without: u64) -> Result<()> {
         let rest: Vec<(u64, Peer)> = {
             let m = self.raft.metrics();
             let m = m.borrow();
@@ -197,7 +209,7 @@ impl Node {
         }
         let alive = join_all(rest.iter().map(|(id, peer)| async move {
             *id == self.identity.node
-                || self.hello(&peer.addr, HELLO_DEADLINE).await.is_ok_and(|h| h.node == *id && h.store == peer.store)
+                || self.hello(&peer.addr, HELLO_TIMEOUT).await.is_ok_and(|h| h.node == *id && h.store == peer.store)
         }))
         .await;
         let alive = alive.into_iter().filter(|a| *a).count();
@@ -207,15 +219,15 @@ impl Node {
         Err(Error::new(
             Kind::Busy,
             format!(
-                "without node {without} only {alive} of {} masters would answer, which is no majority; start the others first",
+                "without node {without} only {alive} of {} masters would be reachable, which is no majority; start the others first",
                 rest.len()
             ),
         ))
     }
 }
 
-async fn within(change: impl Future<Output = Result<()>>) -> Result<()> {
-    tokio::time::timeout(CHANGE_DEADLINE, change)
+async fn with_timeout(change: impl Future<Output = Result<()>>) -> Result<()> {
+    tokio::time::timeout(CHANGE_TIMEOUT, change)
         .await
-        .unwrap_or_else(|_| Err(Error::new(Kind::Timeout, "the change of the masters goes on; ask again")))
+        .unwrap_or_else(|_| Err(Error::new(Kind::Timeout, "the membership change is still in progress; try again")))
 }

@@ -1,9 +1,10 @@
-//! The Raft log and vote over RocksDB, as openraft wants them (its `RaftLogStorage` documents the duties).
+//! Stores the Raft log and vote in RocksDB. openraft's `RaftLogStorage` documents the requirements.
 //!
-//! Vote, append and truncate are synced before they are reported; `committed` and purge are not: losing them costs a replay, never data.
+//! Votes, appends and truncations are synced before they are reported as done. The commit index and
+//! purges are not, because losing them only causes a replay.
 
 use super::db::Db;
-use super::types::{Entry, LogId, StorageError, StorageIOError, TypeConfig, Vote};
+use super::types::{LogEntry, LogId, StorageError, StorageIOError, TypeConfig, Vote};
 use crate::state::{decode, encode};
 use efc_common::{Error, Kind};
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
@@ -12,10 +13,10 @@ use rocksdb::{Direction, IteratorMode, WriteBatch};
 use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
 
-/// Entries of one replication message together, bytes.
+/// The maximum total size of the entries in one replication message.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-/// Log and vote of this node. Clones share the database; openraft serialises the writes.
+/// This master's log and vote. Clones share the database, and openraft serialises the writes.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     db: Db,
@@ -30,24 +31,25 @@ fn write_failed(e: Error) -> StorageError {
 }
 
 fn index_of(key: &[u8]) -> efc_common::Result<u64> {
-    let bytes = key.try_into().map_err(|_| Error::new(Kind::Corrupt, "a log key that is not 8 bytes long"))?;
+    let bytes = key.try_into().map_err(|_| Error::new(Kind::Corrupt, "a log key is not 8 bytes long"))?;
     Ok(u64::from_be_bytes(bytes))
 }
 
 impl LogStore {
-    /// The log in `db`.
+    /// Creates a store for the log in `db`.
     pub(crate) fn new(db: Db) -> Self {
         LogStore { db }
     }
 
-    /// Entries `from..until`, stopping early after `bytes_max`, but not before the first.
-    fn entries(&self, from: u64, until: u64, bytes_max: usize) -> efc_common::Result<Vec<Entry>> {
+    /// Reads the entries `from..until`, up to a total of `bytes_max`. The first entry is returned
+    /// even if it is larger.
+    fn entries(&self, from: u64, until: u64, bytes_max: usize) -> efc_common::Result<Vec<LogEntry>> {
         let start = from.to_be_bytes();
         let mut out = Vec::new();
         let mut bytes = 0;
         let mode = IteratorMode::From(&start, Direction::Forward);
         for item in self.db.raw().iterator_cf(self.db.family("log")?, mode) {
-            let (key, value) = item.map_err(|e| Error::new(Kind::Io, "read the log").caused_by(e))?;
+            let (key, value) = item.map_err(|e| Error::new(Kind::Io, "cannot read the log").caused_by(e))?;
             if index_of(&key)? >= until || (bytes > 0 && bytes + value.len() > bytes_max) {
                 break;
             }
@@ -61,13 +63,13 @@ impl LogStore {
         let last_purged_log_id = self.db.get::<LogId>("meta", b"purged")?;
         let last = match self.db.raw().iterator_cf(self.db.family("log")?, IteratorMode::End).next() {
             None => None,
-            Some(Err(e)) => return Err(Error::new(Kind::Io, "read the log").caused_by(e)),
-            Some(Ok((_, value))) => Some(*decode::<Entry>(&value)?.get_log_id()),
+            Some(Err(e)) => return Err(Error::new(Kind::Io, "cannot read the log").caused_by(e)),
+            Some(Ok((_, value))) => Some(*decode::<LogEntry>(&value)?.get_log_id()),
         };
         Ok(LogState { last_purged_log_id, last_log_id: last.or(last_purged_log_id) })
     }
 
-    fn append_batch(&self, entries: impl IntoIterator<Item = Entry>) -> efc_common::Result<WriteBatch> {
+    fn append_batch(&self, entries: impl IntoIterator<Item = LogEntry>) -> efc_common::Result<WriteBatch> {
         let family = self.db.family("log")?;
         let mut batch = WriteBatch::default();
         for e in entries {
@@ -78,7 +80,7 @@ impl LogStore {
 
     fn truncate_batch(&self, from: u64) -> efc_common::Result<WriteBatch> {
         let mut batch = WriteBatch::default();
-        // The end is exclusive; no log reaches the last number.
+        // The end is exclusive, which is fine because no log reaches index `u64::MAX`.
         batch.delete_range_cf(self.db.family("log")?, from.to_be_bytes(), u64::MAX.to_be_bytes());
         Ok(batch)
     }
@@ -95,7 +97,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> Result<Vec<LogEntry>, StorageError> {
         let from = match range.start_bound() {
             Bound::Included(i) => *i,
             Bound::Excluded(i) => i + 1,
@@ -109,7 +111,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.entries(from, until, usize::MAX).map_err(read_failed)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, StorageError> {
         self.entries(start, end, MESSAGE_BYTES_MAX).map_err(read_failed)
     }
 }
@@ -148,7 +150,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), StorageError>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
+        I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let batch = self.append_batch(entries).map_err(write_failed)?;

@@ -1,11 +1,13 @@
-//! The state machine openraft drives: it applies committed entries to the replicated [`State`] in memory and keeps snapshots on disk.
+//! The Raft state machine. It applies committed entries to the in-memory [`State`] and stores
+//! snapshots on disk.
 //!
-//! Apply touches no disk: after a crash the state is rebuilt from the last snapshot and the committed log behind it, which purging never
-//! removes before the snapshot is synced. Readers take a short read lock.
+//! Applying an entry does no disk I/O. After a crash, the state is rebuilt from the last snapshot
+//! and the committed entries after it. Entries are only purged once a snapshot that covers them has
+//! been synced.
 
 use super::db::Db;
-use super::types::{Entry, LogId, Snapshot, SnapshotMeta, StorageError, StorageIOError, Stored, TypeConfig};
-use crate::state::{Life, Outcome, State, decode, encode};
+use super::types::{LogEntry, LogId, Snapshot, SnapshotMeta, StorageError, StorageIOError, Stored, TypeConfig};
+use crate::state::{CommandOutcome, SessionChange, State, decode, encode};
 use efc_common::{Error, Kind, Result};
 use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -15,8 +17,9 @@ use std::io::Cursor;
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
 
-/// Lives that wait to be taken up by the leases. A desk that falls behind further resigns.
-const LIVES_QUEUE: usize = 4096;
+/// The number of session changes buffered for the lease server. If it falls further behind, it
+/// restarts with a new leader epoch.
+const SESSION_CHANGES_QUEUE: usize = 4096;
 
 #[derive(Default)]
 struct Applied {
@@ -25,25 +28,29 @@ struct Applied {
     membership: Stored,
 }
 
-struct Shared {
+struct MachineState {
     db: Db,
     applied: RwLock<Applied>,
-    /// What the stored snapshot covers. Held over the write (on a blocking thread): a snapshot that was being built must not
-    /// replace a newer one that was installed meanwhile, as the log behind that one may be purged.
+    /// The last log id in the stored snapshot. The lock is held while a snapshot is written, on a
+    /// blocking thread.
+    ///
+    /// This keeps a locally built snapshot from replacing a newer one that was installed in the
+    /// meantime, whose log entries may already be purged.
     stored: Mutex<Option<LogId>>,
-    /// Ring epoch: wakes long polls.
+    /// The epoch of the workers' hash ring. A change wakes the long polls for the ring.
     epoch: watch::Sender<u64>,
-    /// Begun and ended lives of sessions that lease, in the order of the log. Sent under the lock of `applied`.
-    lives: broadcast::Sender<Life>,
+    /// Reports the starts and ends of sessions to the lease server, in log order. Changes are sent
+    /// while `applied` is locked.
+    session_changes: broadcast::Sender<SessionChange>,
 }
 
-/// Handle of the state machine; clones share it.
+/// A shared handle to the state machine.
 #[derive(Clone)]
 pub(crate) struct Machine {
-    shared: Arc<Shared>,
+    shared: Arc<MachineState>,
 }
 
-/// A snapshot as stored: what it covers, then the state's bytes.
+/// Encodes a snapshot for storage, as length-prefixed metadata followed by the state.
 fn pack(meta: &SnapshotMeta, state: &[u8]) -> Result<Vec<u8>> {
     let head = encode(meta)?;
     let mut out = Vec::with_capacity(4 + head.len() + state.len());
@@ -54,7 +61,7 @@ fn pack(meta: &SnapshotMeta, state: &[u8]) -> Result<Vec<u8>> {
 }
 
 fn unpack(bytes: &[u8]) -> Result<(SnapshotMeta, &[u8])> {
-    let cut = || Error::new(Kind::Corrupt, "the stored snapshot is cut short");
+    let cut = || Error::new(Kind::Corrupt, "the stored snapshot is truncated");
     let (len, rest) = bytes.split_first_chunk::<4>().ok_or_else(cut)?;
     let (head, state) = rest.split_at_checked(u32::from_le_bytes(*len) as usize).ok_or_else(cut)?;
     Ok((decode(head)?, state))
@@ -69,7 +76,7 @@ fn write_failed(e: Error) -> StorageError {
 }
 
 impl Machine {
-    /// The state of the last snapshot in `db`, or the empty one.
+    /// Loads the last snapshot from `db`, or starts with an empty state if there is none.
     ///
     /// # Errors
     /// [`Kind::Corrupt`] if the snapshot does not parse.
@@ -83,24 +90,28 @@ impl Machine {
         };
         let (epoch, _) = watch::channel(applied.state.epoch().0);
         let stored = Mutex::new(applied.last);
-        let (lives, _) = broadcast::channel(LIVES_QUEUE);
-        Ok(Machine { shared: Arc::new(Shared { db, applied: RwLock::new(applied), stored, epoch, lives }) })
+        let (session_changes, _) = broadcast::channel(SESSION_CHANGES_QUEUE);
+        Ok(Machine {
+            shared: Arc::new(MachineState { db, applied: RwLock::new(applied), stored, epoch, session_changes }),
+        })
     }
 
-    /// Looks at the applied state. `look` must be short: it holds up apply.
-    pub(crate) fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        look(&self.shared.applied.read().state)
+    /// Calls `f` with the applied state. `f` must be quick, because no entry can be applied while
+    /// it runs.
+    pub(crate) fn read<R>(&self, f: impl FnOnce(&State) -> R) -> R {
+        f(&self.shared.applied.read().state)
     }
 
-    /// The ring epoch, and its changes.
+    /// Subscribes to the ring epoch.
     pub(crate) fn epochs(&self) -> watch::Receiver<u64> {
         self.shared.epoch.subscribe()
     }
 
-    /// Looks at the applied state; what changes in the lives of sessions after that look comes from the receiver.
-    pub(crate) fn read_and_follow<R>(&self, look: impl FnOnce(&State) -> R) -> (R, broadcast::Receiver<Life>) {
+    /// Like `read`, but also returns a receiver for all session changes after the state that `f`
+    /// saw.
+    pub(crate) fn read_and_follow<R>(&self, f: impl FnOnce(&State) -> R) -> (R, broadcast::Receiver<SessionChange>) {
         let applied = self.shared.applied.read();
-        (look(&applied.state), self.shared.lives.subscribe())
+        (f(&applied.state), self.shared.session_changes.subscribe())
     }
 
     fn publish(&self, epoch: u64) {
@@ -121,7 +132,7 @@ impl Machine {
             *stored = covers;
             Ok(())
         };
-        let ended = |e| Error::new(Kind::Io, "writing a snapshot ended early").caused_by(e);
+        let ended = |e| Error::new(Kind::Io, "a snapshot write was aborted").caused_by(e);
         tokio::task::spawn_blocking(write).await.map_err(ended)?
     }
 }
@@ -147,9 +158,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Ok((a.last, a.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> std::result::Result<Vec<Outcome>, StorageError>
+    async fn apply<I>(&mut self, entries: I) -> std::result::Result<Vec<CommandOutcome>, StorageError>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
+        I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let (outcomes, epoch) = {
@@ -158,18 +169,18 @@ impl RaftStateMachine<TypeConfig> for Machine {
             for e in entries {
                 a.last = Some(e.log_id);
                 outcomes.push(match e.payload {
-                    EntryPayload::Blank => Outcome::Done,
+                    EntryPayload::Blank => CommandOutcome::Done,
                     EntryPayload::Normal(command) => {
                         let outcome = a.state.apply(&command);
-                        if let Some(life) = a.state.life_after(&command, &outcome) {
-                            // Nobody listens on a master that does not lead.
-                            let _ = self.shared.lives.send(life);
+                        if let Some(change) = a.state.session_change(&command, &outcome) {
+                            // A follower has no receiver, so ignore the error.
+                            let _ = self.shared.session_changes.send(change);
                         }
                         outcome
                     }
                     EntryPayload::Membership(m) => {
                         a.membership = Stored::new(Some(e.log_id), m);
-                        Outcome::Done
+                        CommandOutcome::Done
                     }
                 });
             }
@@ -195,7 +206,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let bytes = snapshot.into_inner();
         let state = State::decode(&bytes).map_err(read_failed)?;
         self.store_snapshot(meta, &bytes).await.map_err(write_failed)?;
-        tracing::info!(upto = meta.last_log_id.map_or(0, |l| l.index), "took over a snapshot from the leader");
+        tracing::info!(upto = meta.last_log_id.map_or(0, |l| l.index), "installed a snapshot from the leader");
         let epoch = state.epoch().0;
         *self.shared.applied.write() =
             Applied { state, last: meta.last_log_id, membership: meta.last_membership.clone() };
@@ -229,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn openraft_suite() {
+    fn the_storage_passes_the_openraft_suite() {
         Suite::test_all(Stores).expect("openraft's storage suite");
     }
 

@@ -1,19 +1,24 @@
-//! The only door to openraft and RocksDB. Outside, a [`Node`] takes commands, shows the applied state and changes the group's
-//! membership; nothing else of either crate is visible.
+//! Raft replication of the master's state. This is the only module that uses openraft and RocksDB.
 //!
-//! What must stay true: a vote and every log entry are on disk (fsync) before anybody hears of them; the state machine is rebuilt at start
-//! from the last snapshot and the log behind it; a message reaches only the data directory it is meant for (`to_store`).
+//! The rest of the master uses a [`RaftNode`] to propose commands, read the applied state and
+//! change the group's membership.
+//!
+//! Invariants:
+//!
+//! - Votes and log entries are synced to disk before they are acknowledged.
+//! - At startup, the state is rebuilt from the last snapshot and the log entries after it.
+//! - A message is only accepted by the data directory that it is addressed to (`to_store`).
 
 mod db;
-mod door;
 mod group;
 mod log_store;
 mod machine;
 mod network;
 mod node;
+mod service;
 mod table;
 mod types;
 
-pub(crate) use door::RaftDoor;
-pub(crate) use node::{Node, Tuning};
+pub(crate) use node::{RaftNode, Tuning};
+pub(crate) use service::RaftService;
 pub(crate) use table::LocalTable;

@@ -1,8 +1,11 @@
-//! openraft's messages to other masters, over gRPC. One channel per address, shared by all streams
-//! to it. It reconnects by itself, and is given up when another master answers there: the name may
-//! have led to an old address when it connected.
+//! Sends openraft's messages to other masters over gRPC.
 //!
-//! Every message names the node and the store it is meant for. An outage of a peer is logged once, and once when it is over.
+//! There is one shared channel per address, and it reconnects automatically. The channel is
+//! discarded if the wrong master replies, because the host name may have resolved to an outdated
+//! address.
+//!
+//! Every message is addressed to a node id and a store (the id of that node's data directory). An
+//! outage of a peer is logged once when it starts and once when it ends.
 
 use super::types::{Peer, TypeConfig};
 use crate::state::{decode, encode};
@@ -29,27 +32,28 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-/// Largest message either side takes, bytes: an append is cut at 1 MiB plus one entry, a snapshot chunk is smaller.
+/// The maximum message size in either direction. An append is at most 1 MiB plus one entry, and a
+/// snapshot chunk is smaller.
 pub(super) const MESSAGE_BYTES_MAX: usize = 16 << 20;
-/// Channels kept: of all addresses that peers had in the life of this process.
+/// The maximum number of cached channels. Old ones accumulate when peers change their addresses.
 const CHANNELS_MAX: usize = 64;
 
-/// Makes links to peers; clones share the channels.
+/// Creates a [`Link`] for each peer. Clones share the channels.
 #[derive(Clone)]
 pub(crate) struct Network {
-    shared: Arc<Shared>,
+    shared: Arc<NetworkState>,
 }
 
-struct Shared {
+struct NetworkState {
     channels: Mutex<HashMap<String, Channel>>,
     trust: Trust,
-    /// Peers that did not answer the last message.
+    /// The peers whose last RPC failed.
     down: Mutex<HashSet<u64>>,
-    /// Pause before a peer that is down is asked again.
+    /// The delay before retrying an unreachable peer.
     backoff: Duration,
 }
 
-/// One peer, as openraft sees it.
+/// openraft's client for one peer.
 pub(crate) struct Link {
     target: u64,
     peer: Peer,
@@ -57,10 +61,10 @@ pub(crate) struct Link {
 }
 
 impl Network {
-    /// `backoff`: how long a peer that cannot be reached is left alone.
+    /// Creates a network that waits for `backoff` before retrying an unreachable peer.
     pub(crate) fn new(backoff: Duration, trust: &Trust) -> Self {
         let (channels, down) = Default::default();
-        Network { shared: Arc::new(Shared { channels, trust: trust.clone(), down, backoff }) }
+        Network { shared: Arc::new(NetworkState { channels, trust: trust.clone(), down, backoff }) }
     }
 
     pub(super) fn trust(&self) -> &Trust {
@@ -85,15 +89,15 @@ impl Network {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// The next message to `addr` looks the name up again.
+    /// Discards the channel to `addr`, so that the next message resolves the name again.
     fn forget(&self, addr: &str) {
         self.shared.channels.lock().remove(addr);
     }
 
-    /// Asks who listens at `addr` now.
+    /// Requests the identity of the master at `addr` over a new connection.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] or [`Kind::Timeout`] when nobody answers.
+    /// [`Kind::Unavailable`] or [`Kind::Timeout`] if there is no reply.
     pub(crate) async fn hello(&self, addr: &str, deadline: Duration) -> Result<HelloReply> {
         self.forget(addr);
         let mut request = Request::new(HelloRequest {});
@@ -102,49 +106,50 @@ impl Network {
         Ok(reply.map_err(|s| from_status(&s).with("master", addr))?.into_inner())
     }
 
-    fn note(&self, link: &Link, failure: Option<&Error>) {
+    fn record_reachability(&self, link: &Link, failure: Option<&Error>) {
         let changed = match failure {
             Some(_) => self.shared.down.lock().insert(link.target),
             None => self.shared.down.lock().remove(&link.target),
         };
         match failure {
             Some(e) if changed => {
-                tracing::warn!(node = link.target, addr = %link.peer.addr, error = %e, "a master does not answer");
+                tracing::warn!(node = link.target, addr = %link.peer.addr, error = %e, "a master is unreachable");
             }
-            None if changed => tracing::info!(node = link.target, addr = %link.peer.addr, "the master answers again"),
+            None if changed => {
+                tracing::info!(node = link.target, addr = %link.peer.addr, "the master is reachable again")
+            }
             _ => {}
         }
     }
 }
 
-/// Which of the three calls.
-enum Call {
+enum RaftMethod {
     Append,
     Vote,
     Snapshot,
 }
 
 impl Link {
-    async fn send(&self, call: Call, message: RaftMessage, deadline: Duration) -> Result<Bytes> {
+    async fn send(&self, call: RaftMethod, message: RaftMessage, deadline: Duration) -> Result<Bytes> {
         let mut client = self.network.client(&self.peer.addr)?;
         let mut request = Request::new(message);
         request.set_timeout(deadline);
         let reply: std::result::Result<Response<RaftMessage>, Status> = match call {
-            Call::Append => client.append(request).await,
-            Call::Vote => client.vote(request).await,
-            Call::Snapshot => client.snapshot(request).await,
+            RaftMethod::Append => client.append(request).await,
+            RaftMethod::Vote => client.vote(request).await,
+            RaftMethod::Snapshot => client.snapshot(request).await,
         };
         let answer = reply.map(|r| r.into_inner().payload).map_err(|s| from_status(&s));
         if answer.as_ref().is_err_and(|e| e.is(Kind::Stale)) {
             self.network.forget(&self.peer.addr);
         }
-        self.network.note(self, answer.as_ref().err());
+        self.network.record_reachability(self, answer.as_ref().err());
         answer
     }
 
     async fn exchange<Q, A, E>(
         &self,
-        call: Call,
+        call: RaftMethod,
         body: &Q,
         data: Bytes,
         option: &RPCOption,
@@ -158,7 +163,7 @@ impl Link {
         let payload = encode(body).map_err(network)?.into();
         let message = RaftMessage { payload, to_node: self.target, to_store: self.peer.store, data };
         let answer = self.send(call, message, option.hard_ttl()).await.map_err(|e| match e.kind() {
-            // openraft leaves an unreachable peer alone for the backoff; others it asks again at once.
+            // openraft backs off after `Unreachable`, but retries other errors immediately.
             Kind::Unavailable | Kind::Stale | Kind::Invalid => RPCError::Unreachable(Unreachable::new(&e)),
             _ => RPCError::Network(NetworkError::new(&e)),
         })?;
@@ -181,7 +186,7 @@ impl RaftNetwork<TypeConfig> for Link {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> std::result::Result<AppendEntriesResponse<u64>, RPCError<u64, Peer, RaftError<u64>>> {
-        self.exchange(Call::Append, &rpc, Bytes::new(), &option).await
+        self.exchange(RaftMethod::Append, &rpc, Bytes::new(), &option).await
     }
 
     async fn install_snapshot(
@@ -190,9 +195,9 @@ impl RaftNetwork<TypeConfig> for Link {
         option: RPCOption,
     ) -> std::result::Result<InstallSnapshotResponse<u64>, RPCError<u64, Peer, RaftError<u64, InstallSnapshotError>>>
     {
-        // The bytes travel raw, beside the JSON.
+        // Send the snapshot data as raw bytes instead of encoding it in the JSON.
         let data = Bytes::from(std::mem::take(&mut rpc.data));
-        self.exchange(Call::Snapshot, &rpc, data, &option).await
+        self.exchange(RaftMethod::Snapshot, &rpc, data, &option).await
     }
 
     async fn vote(
@@ -200,7 +205,7 @@ impl RaftNetwork<TypeConfig> for Link {
         rpc: VoteRequest<u64>,
         option: RPCOption,
     ) -> std::result::Result<VoteResponse<u64>, RPCError<u64, Peer, RaftError<u64>>> {
-        self.exchange(Call::Vote, &rpc, Bytes::new(), &option).await
+        self.exchange(RaftMethod::Vote, &rpc, Bytes::new(), &option).await
     }
 
     fn backoff(&self) -> Backoff {

@@ -1,4 +1,7 @@
-//! This node of the group: openraft running over the store and the network, and what the rest of the master may ask of it.
+//! This master's member of the Raft group.
+//!
+//! [`RaftNode`] runs openraft on top of the database and the network. The rest of the master uses
+//! it to propose commands, read the replicated state and find the leader.
 
 use super::db::{Db, Identity};
 use super::log_store::LogStore;
@@ -6,7 +9,7 @@ use super::machine::Machine;
 use super::network::Network;
 use super::table::LocalTable;
 use super::types::{Peer, Raft};
-use crate::state::{Command, Life, Outcome, State};
+use crate::state::{Command, CommandOutcome, SessionChange, State};
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::{HelloReply, MasterNode};
 use efc_trust::Trust;
@@ -18,29 +21,29 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, broadcast, watch};
 
-/// How long a proposal may take to be agreed on.
-const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
-/// A snapshot chunk's deadline includes the receiver's fsync.
-const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(10);
+/// How long to wait for a quorum to commit a proposal or confirm a read.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for one snapshot chunk, including the receiver's fsync.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 const SNAPSHOT_CHUNK_BYTES: u64 = 1 << 20;
 
-/// Time-outs and log compaction of the group.
+/// Raft's timeouts and log compaction settings.
 #[derive(Debug, Clone)]
 pub(crate) struct Tuning {
-    /// Between heartbeats of the leader.
+    /// The interval between the leader's heartbeats.
     pub(crate) heartbeat: Duration,
-    /// Silence of the leader after which a follower stands for election. The exact time is random,
-    /// at most a third longer.
+    /// How long a follower waits for the leader before starting an election. The actual timeout is
+    /// random and up to a third longer.
     pub(crate) election: Duration,
-    /// Log entries between two snapshots.
+    /// The number of log entries between snapshots.
     pub(crate) snapshot_logs: u64,
 }
 
-/// The group as this node sees it now.
+/// The status of the group, as this node sees it at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct View {
     pub(crate) node: u64,
-    /// It leads, and a majority has confirmed so lately.
+    /// Whether this node is the leader and a majority has recently confirmed that.
     pub(crate) leads: bool,
     pub(crate) leader: Option<u64>,
     /// Address of the leader.
@@ -48,34 +51,37 @@ pub(crate) struct View {
     pub(crate) term: u64,
     pub(crate) last_log: u64,
     pub(crate) applied: u64,
-    /// The last log index in its snapshot.
+    /// The last log index in this node's snapshot.
     pub(crate) snapshot: u64,
     pub(crate) masters: Vec<MasterNode>,
-    /// A change of the voters was begun and not ended.
+    /// Whether a change of voters is in progress (joint consensus).
     pub(crate) joint: bool,
 }
 
 /// A member of the master group.
-pub(crate) struct Node {
+pub(crate) struct RaftNode {
     pub(super) identity: Identity,
     pub(super) advertise: String,
     pub(super) raft: Raft,
     pub(super) network: Network,
     machine: Machine,
     db: Db,
-    /// A leader that no majority has confirmed for so long may have a successor.
+    /// The election timeout. A leader without confirmation from a majority for this long may have
+    /// been replaced.
     election: Duration,
-    /// A leader was heard in this life of the process. The leader that the stored vote names may be long gone.
+    /// Whether a leader has contacted this process since it started. Until then, the leader named
+    /// in the stored vote may be outdated.
     contact: watch::Sender<bool>,
-    /// One change of the membership at a time.
+    /// Allows only one membership change at a time.
     pub(super) changing: Semaphore,
 }
 
-impl Node {
-    /// Opens the data directory and starts openraft. `advertise` is where others reach this node.
+impl RaftNode {
+    /// Opens the data directory and starts openraft. `advertise` is the address at which others
+    /// reach this node.
     ///
     /// # Errors
-    /// Those of the database, and [`Kind::Invalid`] for impossible time-outs.
+    /// A database error, or [`Kind::Invalid`] if the timeouts are inconsistent.
     pub(crate) async fn start(
         id: u64,
         dir: &Path,
@@ -90,33 +96,33 @@ impl Node {
         let election = tuning.election;
         let raft = Raft::new(id, Arc::new(config), network.clone(), LogStore::new(db.clone()), machine.clone())
             .await
-            .map_err(|e| Error::new(Kind::Io, "start Raft").caused_by(e))?;
+            .map_err(|e| Error::new(Kind::Io, "cannot start Raft").caused_by(e))?;
         let changing = Semaphore::new(1);
         let (contact, _) = watch::channel(false);
-        Ok(Arc::new(Node { identity, advertise, raft, network, machine, db, election, contact, changing }))
+        Ok(Arc::new(RaftNode { identity, advertise, raft, network, machine, db, election, contact, changing }))
     }
 
-    /// What this node shows to others, and whom it believes.
+    /// Returns this node's TLS configuration.
     pub(crate) fn trust(&self) -> &Trust {
         self.network.trust()
     }
 
-    /// The part of the database that Raft does not replicate.
+    /// Returns the part of the database that Raft does not replicate.
     pub(crate) fn local_table(&self) -> LocalTable {
         LocalTable(self.db.clone())
     }
 
-    /// Node id and store of this node.
+    /// Returns the ids of this node and of its data directory.
     pub(crate) fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// Where others reach this node.
+    /// Returns the address at which others reach this node.
     pub(crate) fn advertise(&self) -> &str {
         &self.advertise
     }
 
-    /// A leader was heard.
+    /// Records that a leader has contacted this node.
     pub(super) fn note_contact(&self) {
         self.contact.send_if_modified(|c| !std::mem::replace(c, true));
     }
@@ -125,23 +131,27 @@ impl Node {
         &self.raft
     }
 
-    /// Looks at the applied state; `look` must be short.
-    pub(crate) fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        self.machine.read(look)
+    /// Calls `f` with the applied state. `f` must be quick, because it runs under a lock.
+    pub(crate) fn read<R>(&self, f: impl FnOnce(&State) -> R) -> R {
+        self.machine.read(f)
     }
 
-    /// Looks at the applied state; what changes in the lives of sessions after that look comes from the receiver.
-    pub(crate) fn read_and_follow<R>(&self, look: impl FnOnce(&State) -> R) -> (R, broadcast::Receiver<Life>) {
-        self.machine.read_and_follow(look)
+    /// Like `read`, but also returns a receiver for all session changes after the state that `f`
+    /// saw.
+    pub(crate) fn read_and_follow<R>(&self, f: impl FnOnce(&State) -> R) -> (R, broadcast::Receiver<SessionChange>) {
+        self.machine.read_and_follow(f)
     }
 
-    /// The ring epoch, and its changes.
+    /// Subscribes to the epoch of the workers' hash ring.
     pub(crate) fn epochs(&self) -> watch::Receiver<u64> {
         self.machine.epochs()
     }
 
-    /// Has it data: a membership, from its own initialisation or from a leader? Asked of Raft itself and not of its metrics, which
-    /// say nothing yet just after a start. (A vote alone is no data: its founder may have lost all before telling anybody.)
+    /// Returns whether this node has a membership, either from creating the group or from a leader.
+    ///
+    /// A stored vote alone does not count, because the group's creator may have lost its data
+    /// before replicating anything. This queries Raft directly, since its metrics are empty just
+    /// after startup.
     ///
     /// # Errors
     /// [`Kind::Io`] when Raft has stopped.
@@ -150,14 +160,14 @@ impl Node {
         asked.map_err(|e| Error::new(Kind::Io, "Raft has stopped").caused_by(e))
     }
 
-    /// The address under which the membership records this node; `None` if it is no member.
+    /// Returns this node's address in the membership, or `None` if it is not a member.
     pub(crate) fn recorded_addr(&self) -> Option<String> {
         let m = self.raft.metrics();
         let m = m.borrow();
         m.membership_config.membership().get_node(&self.identity.node).map(|p| p.addr.clone())
     }
 
-    /// The group as it is seen now.
+    /// Returns the current status of the group.
     pub(crate) fn view(&self) -> View {
         self.view_of(&self.raft.metrics().borrow())
     }
@@ -169,9 +179,9 @@ impl Node {
         let confirmed = voters == [self.identity.node]
             || m.millis_since_quorum_ack.is_some_and(|ms| Duration::from_millis(ms) < self.election);
         let leads = m.state == ServerState::Leader && confirmed;
-        // A leader that nobody confirms any more does not point at itself.
-        let heard = *self.contact.borrow();
-        let leader = m.current_leader.filter(|l| if *l == self.identity.node { leads } else { heard });
+        // A leader that has lost its quorum does not report itself as the leader.
+        let has_contact = *self.contact.borrow();
+        let leader = m.current_leader.filter(|l| if *l == self.identity.node { leads } else { has_contact });
         let addr = |id: u64, peer: &Peer| match id == self.identity.node {
             true => self.advertise.clone(),
             false => peer.addr.clone(),
@@ -184,7 +194,8 @@ impl Node {
         let masters = membership.nodes().map(|(id, peer)| MasterNode {
             node: *id,
             addr: addr(*id, peer),
-            // While a change is under way, only who votes before and after it.
+            // During a membership change, a voter must be in both the old and the new
+            // configuration.
             voter: configs.iter().all(|c| c.contains(id)),
             matched: matched(*id),
         });
@@ -202,15 +213,15 @@ impl Node {
         }
     }
 
-    /// The error of a call that only the leader answers.
+    /// Returns a [`Kind::NotLeader`] error that carries the leader's address, if it is known.
     pub(crate) fn not_leader(&self) -> Error {
         let view = self.view();
         let leader = view.leader_addr.filter(|_| !view.leads);
-        Error::new(Kind::NotLeader, "this master does not lead").with("leader", leader.unwrap_or_default())
+        Error::new(Kind::NotLeader, "this master is not the leader").with("leader", leader.unwrap_or_default())
     }
 
-    /// Ok if this node leads, else the error that names the leader.
-    pub(crate) fn lead(&self) -> Result<()> {
+    /// Fails with [`Kind::NotLeader`] unless this node is the leader.
+    pub(crate) fn require_leader(&self) -> Result<()> {
         match self.view().leads {
             true => Ok(()),
             false => Err(self.not_leader()),
@@ -244,21 +255,22 @@ impl Node {
     /// Proposes a command and waits until it is applied here.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`]; [`Kind::Timeout`] (it may still happen); the refusal of apply.
-    pub(crate) async fn propose(&self, command: Command) -> Result<Outcome> {
-        match tokio::time::timeout(PROPOSE_DEADLINE, self.raft.client_write(command)).await {
+    /// [`Kind::NotLeader`], [`Kind::Timeout`], or the state machine's reason for refusing the
+    /// command. After a timeout, the command may still be applied.
+    pub(crate) async fn propose(&self, command: Command) -> Result<CommandOutcome> {
+        match tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.client_write(command)).await {
             Err(_) => Err(Error::new(Kind::Timeout, "no majority of the masters agreed in time")),
             Ok(Ok(written)) => written.data.into_result(),
             Ok(Err(e)) => Err(self.write_error(e)),
         }
     }
 
-    /// The house's error of a refused write.
+    /// Converts an openraft write error into an [`Error`].
     pub(super) fn write_error(&self, e: RaftError<u64, ClientWriteError<u64, Peer>>) -> Error {
         match e {
             RaftError::APIError(ClientWriteError::ForwardToLeader(f)) => {
                 let leader = f.leader_node.map(|p| p.addr).unwrap_or_default();
-                Error::new(Kind::NotLeader, "this master does not lead").with("leader", leader)
+                Error::new(Kind::NotLeader, "this master is not the leader").with("leader", leader)
             }
             RaftError::APIError(ClientWriteError::ChangeMembershipError(e)) => {
                 Error::new(Kind::Unavailable, "the masters cannot be changed now").caused_by(e)
@@ -267,12 +279,13 @@ impl Node {
         }
     }
 
-    /// Returns when this node has confirmed that it leads and has applied all that was acknowledged before the call.
+    /// Confirms with a majority that this node is the leader, and waits until it has applied
+    /// everything committed before the call.
     ///
     /// # Errors
     /// [`Kind::NotLeader`] or [`Kind::Timeout`].
     pub(crate) async fn linearizable(&self) -> Result<()> {
-        match tokio::time::timeout(PROPOSE_DEADLINE, self.raft.ensure_linearizable()).await {
+        match tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.ensure_linearizable()).await {
             Err(_) => Err(Error::new(Kind::Timeout, "no majority of the masters answered in time")),
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::Fatal(e))) => Err(Error::new(Kind::Io, "Raft has stopped").caused_by(e)),
@@ -280,26 +293,27 @@ impl Node {
         }
     }
 
-    /// Forms a new group of these nodes. Only for a node without data.
+    /// Creates a new group. `members` maps each node id to its address and the id of its data
+    /// directory.
     ///
     /// # Errors
-    /// [`Kind::AlreadyExists`] if it has data.
+    /// [`Kind::AlreadyExists`] if this node is already initialised.
     pub(crate) async fn initialise(&self, members: BTreeMap<u64, (String, u64)>) -> Result<()> {
         let nodes: BTreeMap<u64, Peer> =
             members.into_iter().map(|(id, (addr, store))| (id, Peer { addr, store })).collect();
         match self.raft.initialize(nodes).await {
             Ok(()) => Ok(()),
             Err(RaftError::APIError(e)) => {
-                Err(Error::new(Kind::AlreadyExists, "the group is formed already").caused_by(e))
+                Err(Error::new(Kind::AlreadyExists, "the group already exists").caused_by(e))
             }
             Err(RaftError::Fatal(e)) => Err(Error::new(Kind::Io, "Raft has stopped").caused_by(e)),
         }
     }
 
-    /// Asks who listens at `addr`.
+    /// Requests the identity of the master at `addr`.
     ///
     /// # Errors
-    /// Those of [`Network::hello`].
+    /// See [`Network::hello`].
     pub(crate) async fn hello(&self, addr: &str, deadline: Duration) -> Result<HelloReply> {
         self.network.hello(addr, deadline).await
     }
@@ -307,24 +321,25 @@ impl Node {
     /// Stops openraft.
     pub(crate) async fn shutdown(&self) {
         if let Err(e) = self.raft.shutdown().await {
-            tracing::warn!(error = %e, "Raft did not stop in good order");
+            tracing::warn!(error = %e, "Raft did not shut down cleanly");
         }
     }
 }
 
 fn raft_config(tuning: &Tuning) -> Result<Config> {
     let ms = |d: Duration| d.as_millis() as u64;
-    // A follower of openraft first waits for the leader's lease, which is `election_timeout_max`,
-    // and then for a random time between both. So the whole silence is `election` to 4/3 of it.
+    // An openraft follower first waits out the leader's lease (`election_timeout_max`), and then a
+    // random time between the minimum and the maximum. With these values, the total is between 1
+    // and 4/3 times `election`.
     let config = Config {
         cluster_name: "efc".into(),
         heartbeat_interval: ms(tuning.heartbeat),
         election_timeout_min: ms(tuning.election) / 3,
         election_timeout_max: ms(tuning.election) * 2 / 3,
-        install_snapshot_timeout: ms(SNAPSHOT_DEADLINE),
+        install_snapshot_timeout: ms(SNAPSHOT_TIMEOUT),
         snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(tuning.snapshot_logs),
-        // What a follower that was away briefly may still get from the log.
+        // Keep some entries so that a follower that was briefly away needs no snapshot.
         max_in_snapshot_log_to_keep: tuning.snapshot_logs / 2,
         replication_lag_threshold: tuning.snapshot_logs * 2,
         max_payload_entries: 256,

@@ -6,7 +6,8 @@ use efc_common::Result;
 use rocksdb::{IteratorMode, WriteBatch};
 use std::path::Path;
 
-/// The table. Writes survive the process but are not synced. All calls block.
+/// A handle to the table. Writes survive a process crash but are not synced to disk. All methods
+/// block.
 #[derive(Clone)]
 pub(crate) struct LocalTable(pub(super) Db);
 
@@ -20,7 +21,7 @@ impl LocalTable {
         self.0.get_bytes(LOCAL_FAMILY, key)
     }
 
-    /// Stores a value, or deletes the key if there is none.
+    /// Stores `value`, or deletes the key if `value` is `None`.
     pub(crate) fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
         let (mut batch, family) = (WriteBatch::default(), self.0.family(LOCAL_FAMILY)?);
         match value {

@@ -1,15 +1,16 @@
-//! The types openraft is instantiated with, and short names for its own.
+//! The type configuration for openraft, and aliases for its generic types.
 
-use crate::state::{Command, Outcome};
+use crate::state::{Command, CommandOutcome};
 use serde::{Deserialize, Serialize};
 use std::io::Cursor;
 
 /// A member of the group, as the membership log entries record it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Peer {
-    /// `host:port` of its gRPC service.
+    /// The `host:port` of the member's gRPC service.
     pub(crate) addr: String,
-    /// Identity of its data directory: a node that lost its data comes back with another one and is, to Raft, somebody else.
+    /// The random id of the member's data directory. A node that loses its data gets a new id, and
+    /// Raft treats it as a different server.
     pub(crate) store: u64,
 }
 
@@ -17,7 +18,7 @@ openraft::declare_raft_types!(
     /// openraft's parameters.
     pub(crate) TypeConfig:
         D = Command,
-        R = Outcome,
+        R = CommandOutcome,
         NodeId = u64,
         Node = Peer,
         Entry = openraft::Entry<TypeConfig>,
@@ -26,7 +27,7 @@ openraft::declare_raft_types!(
 );
 
 pub(crate) type Raft = openraft::Raft<TypeConfig>;
-pub(crate) type Entry = openraft::Entry<TypeConfig>;
+pub(crate) type LogEntry = openraft::Entry<TypeConfig>;
 pub(crate) type LogId = openraft::LogId<u64>;
 pub(crate) type Vote = openraft::Vote<u64>;
 pub(crate) type Stored = openraft::StoredMembership<u64, Peer>;

@@ -1,6 +1,7 @@
-//! Wire messages ↔ replicated state, and the checks of what a client gives. The only place that knows both.
+//! Converts workers and datasets between their wire format and the replicated state, and validates
+//! client input.
 
-use crate::state::{Dataset, Mount, Registration, Worker};
+use crate::state::{Dataset, DatasetMount, Registration, WorkerRecord};
 use efc_common::id::WorkerId;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control;
@@ -13,7 +14,8 @@ fn invalid(message: String) -> Error {
     Error::new(Kind::Invalid, message)
 }
 
-/// Refuses texts that are too long for the replicated state, or hold control characters that would garble a terminal.
+/// Rejects text that is too long for the replicated state, or that contains control characters,
+/// which would garble a terminal.
 pub(super) fn check_text(what: &str, text: &str) -> Result<()> {
     match text.len() <= TEXT_BYTES_MAX && !text.chars().any(char::is_control) {
         true => Ok(()),
@@ -21,7 +23,7 @@ pub(super) fn check_text(what: &str, text: &str) -> Result<()> {
     }
 }
 
-/// Refuses what is not `host:port`.
+/// Checks that `addr` has the form `host:port`.
 pub(super) fn check_addr(what: &str, addr: &str) -> Result<()> {
     check_text(what, addr)?;
     let port = addr.rsplit_once(':').and_then(|(host, port)| port.parse::<u16>().ok().filter(|_| !host.is_empty()));
@@ -31,7 +33,7 @@ pub(super) fn check_addr(what: &str, addr: &str) -> Result<()> {
     }
 }
 
-/// A worker's id.
+/// Validates a worker id.
 pub(super) fn worker_id(id: String) -> Result<WorkerId> {
     let good = (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(|b| b.is_ascii_graphic() && b != b'/');
     match good {
@@ -42,7 +44,7 @@ pub(super) fn worker_id(id: String) -> Result<WorkerId> {
     }
 }
 
-/// What a worker says of itself, checked.
+/// Validates and converts a worker's registration.
 pub(super) fn registration(w: control::WorkerInfo) -> Result<Registration> {
     check_addr("the worker's address", &w.addr)?;
     for (what, text) in [("unix", &w.unix), ("host", &w.host), ("zone", &w.zone)] {
@@ -62,8 +64,9 @@ pub(super) fn registration(w: control::WorkerInfo) -> Result<Registration> {
     })
 }
 
-/// A worker for the wire, without what only the leader knows.
-pub(super) fn worker_info(w: &Worker) -> control::WorkerInfo {
+/// Converts a worker to its wire format. The load and heartbeat age stay empty, because only the
+/// leader knows them.
+pub(super) fn worker_info(w: &WorkerRecord) -> control::WorkerInfo {
     let state = match (w.gone, w.is_draining()) {
         (true, _) => control::WorkerState::WorkerGone,
         (false, true) => control::WorkerState::WorkerDraining,
@@ -84,10 +87,10 @@ pub(super) fn worker_info(w: &Worker) -> control::WorkerInfo {
     }
 }
 
-/// A dataset to be made, checked.
+/// Validates and converts a new dataset.
 pub(super) fn dataset(d: control::Dataset, created_ms: u64) -> Result<Dataset> {
     let cache = d.cache.unwrap_or_default();
-    let mount = |m: control::Mount| Mount { path: m.path, source_json: m.source_json, read_only: m.read_only };
+    let mount = |m: control::Mount| DatasetMount { path: m.path, source_json: m.source_json, read_only: m.read_only };
     let d = Dataset {
         name: d.name,
         id: 0,
@@ -101,10 +104,13 @@ pub(super) fn dataset(d: control::Dataset, created_ms: u64) -> Result<Dataset> {
     Ok(d)
 }
 
-/// A dataset for the wire.
+/// Converts a dataset to its wire format.
 pub(super) fn dataset_wire(d: &Dataset) -> control::Dataset {
-    let mount =
-        |m: &Mount| control::Mount { path: m.path.clone(), source_json: m.source_json.clone(), read_only: m.read_only };
+    let mount = |m: &DatasetMount| control::Mount {
+        path: m.path.clone(),
+        source_json: m.source_json.clone(),
+        read_only: m.read_only,
+    };
     control::Dataset {
         name: d.name.clone(),
         mounts: d.mounts.iter().map(mount).collect(),
@@ -124,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_workers_are_refused() {
+    fn invalid_registrations_are_refused() {
         assert!(registration(worker()).is_ok());
         for id in ["", "a b", "a/b", "a\n", &"x".repeat(254)] {
             assert!(registration(control::WorkerInfo { id: id.into(), ..worker() }).is_err(), "{id:?}");

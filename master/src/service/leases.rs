@@ -1,14 +1,18 @@
-//! The gRPC service `Leases`: one stream for each session that leases, between the wire and the desk.
+//! The `Leases` gRPC service.
+//!
+//! Each session (mount) that uses leases keeps one bidirectional stream open to the leader. This
+//! module decodes the incoming messages, passes them to the lease server, and streams its messages
+//! back.
 
-use crate::coordinator::Heard;
-use crate::lease::{Answer, Desk, Line};
-use crate::raft::Node;
+use crate::coordinator::Heartbeats;
+use crate::lease::{LeaseServer, OutgoingMessage, StreamHandle};
+use crate::raft::RaftNode;
 use efc_common::id::{Incarnation, SessionId};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
-use efc_proto::control::LeaseAsk;
+use efc_proto::control::LeaseClientMessage;
 use efc_proto::control::leases_server::{Leases, LeasesServer};
-use efc_proto::lease::{LIST_MAX, MESSAGE_BYTES_MAX, Up, up_from_wire};
+use efc_proto::lease::{ClientMessage, LIST_MAX, MESSAGE_BYTES_MAX, up_from_wire};
 use efc_proto::status::{from_status, to_status};
 use futures::stream::BoxStream;
 use std::sync::Arc;
@@ -16,37 +20,46 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
-/// For the first word of a stream.
-const HELLO_DEADLINE: Duration = Duration::from_secs(5);
-/// Room in a stream's queue that must be free before its session is heard: what it asks for is answered into that queue.
-const ROOM: usize = LIST_MAX;
+/// How long to wait for the first message on a stream.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of slots that must be free in the outgoing queue before the next request is read, so
+/// that its replies will fit.
+const REPLY_SLOTS: usize = LIST_MAX;
 
-/// Server side of the leases.
-pub(crate) struct LeaseDoor {
-    node: Arc<Node>,
-    desk: Arc<Desk>,
-    heard: Arc<Heard>,
+/// Implements the `Leases` gRPC service.
+pub(crate) struct LeaseService {
+    node: Arc<RaftNode>,
+    server: Arc<LeaseServer>,
+    heartbeats: Arc<Heartbeats>,
     tasks: TaskGroup,
 }
 
-impl LeaseDoor {
-    /// The service, to mount on a gRPC server.
-    pub(crate) fn service(node: Arc<Node>, desk: Arc<Desk>, heard: Arc<Heard>, tasks: TaskGroup) -> LeasesServer<Self> {
-        LeasesServer::new(LeaseDoor { node, desk, heard, tasks }).max_decoding_message_size(MESSAGE_BYTES_MAX)
+impl LeaseService {
+    /// Creates the service, ready to be added to a gRPC server.
+    pub(crate) fn service(
+        node: Arc<RaftNode>,
+        server: Arc<LeaseServer>,
+        heartbeats: Arc<Heartbeats>,
+        tasks: TaskGroup,
+    ) -> LeasesServer<Self> {
+        LeasesServer::new(LeaseService { node, server, heartbeats, tasks }).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    async fn enter(&self, asks: &mut Streaming<LeaseAsk>) -> Result<(SessionId, Incarnation)> {
-        self.node.lead()?;
-        let first = timeout(HELLO_DEADLINE, asks.message()).await;
-        let first = first.map_err(|_| Error::new(Kind::Timeout, "nobody spoke on a new stream"))?;
+    /// Reads the initial `Hello`, and checks that it names the current incarnation of a session
+    /// with leases.
+    async fn handshake(&self, incoming: &mut Streaming<LeaseClientMessage>) -> Result<(SessionId, Incarnation)> {
+        self.node.require_leader()?;
+        let first = timeout(HELLO_TIMEOUT, incoming.message()).await;
+        let first =
+            first.map_err(|_| Error::new(Kind::Timeout, "timed out waiting for Hello on a new lease stream"))?;
         let first = first.map_err(|s| from_status(&s))?;
-        let Some(Up::Hello { session, incarnation }) = first.map(up_from_wire).transpose()? else {
-            return Err(Error::new(Kind::Invalid, "a stream begins with who speaks"));
+        let Some(ClientMessage::Hello { session, incarnation }) = first.map(up_from_wire).transpose()? else {
+            return Err(Error::new(Kind::Invalid, "a lease stream must begin with Hello"));
         };
         self.node.read(|s| match s.sessions().get(&session) {
             None => Err(Error::new(Kind::NotFound, format!("session {session} is not open; open a new one"))),
             Some(x) if x.incarnation != incarnation => {
-                Err(Error::new(Kind::Stale, format!("session {session} is in life {}", x.incarnation)))
+                Err(Error::new(Kind::Stale, format!("session {session} has incarnation {}", x.incarnation)))
             }
             Some(x) if x.lease_ms == 0 => Err(Error::new(Kind::Invalid, "the session was not opened for leases")),
             Some(_) => Ok((session, incarnation)),
@@ -55,48 +68,57 @@ impl LeaseDoor {
 }
 
 #[tonic::async_trait]
-impl Leases for LeaseDoor {
-    type TalkStream = BoxStream<'static, Answer>;
+impl Leases for LeaseService {
+    type TalkStream = BoxStream<'static, OutgoingMessage>;
 
-    async fn talk(&self, r: Request<Streaming<LeaseAsk>>) -> std::result::Result<Response<Self::TalkStream>, Status> {
-        let mut asks = r.into_inner();
-        let entered = match self.enter(&mut asks).await {
-            Ok((session, incarnation)) => self.desk.connect(session, incarnation),
+    async fn talk(
+        &self,
+        r: Request<Streaming<LeaseClientMessage>>,
+    ) -> std::result::Result<Response<Self::TalkStream>, Status> {
+        let mut incoming = r.into_inner();
+        let entered = match self.handshake(&mut incoming).await {
+            Ok((session, incarnation)) => self.server.connect(session, incarnation),
             Err(e) => Err(e),
         };
-        let (line, mut answers) = entered.map_err(|e| to_status(&e))?;
-        let (desk, heard) = (self.desk.clone(), self.heard.clone());
+        let (handle, mut outgoing) = entered.map_err(|e| to_status(&e))?;
+        let (server, heartbeats) = (self.server.clone(), self.heartbeats.clone());
         self.tasks.spawn(async move {
-            if let Err(e) = listen(&desk, &heard, &line, asks).await {
-                tracing::debug!(session = %line.session, error = %e, "a stream of leases ends");
-                if let Some(out) = line.out.upgrade() {
+            if let Err(e) = listen(&server, &heartbeats, &handle, incoming).await {
+                tracing::debug!(session = %handle.session, error = %e, "a lease stream failed");
+                if let Some(out) = handle.out.upgrade() {
                     let _ = out.try_send(Err(to_status(&e)));
                 }
             }
-            desk.disconnect(&line);
+            server.disconnect(&handle);
         });
-        Ok(Response::new(Box::pin(futures::stream::poll_fn(move |cx| answers.poll_recv(cx)))))
+        Ok(Response::new(Box::pin(futures::stream::poll_fn(move |cx| outgoing.poll_recv(cx)))))
     }
 }
 
-/// Hears a session until it stops speaking.
-async fn listen(desk: &Desk, heard: &Heard, line: &Line, mut asks: Streaming<LeaseAsk>) -> Result<()> {
-    let silence = desk.welcome()?.lease;
-    let slow = |_| Error::new(Kind::Timeout, "silent, or does not read");
+/// Forwards a session's messages to the lease server until the stream ends or stalls for one lease
+/// period.
+async fn listen(
+    server: &LeaseServer,
+    heartbeats: &Heartbeats,
+    handle: &StreamHandle,
+    mut incoming: Streaming<LeaseClientMessage>,
+) -> Result<()> {
+    let silence = server.welcome()?.lease;
+    let slow = |_| Error::new(Kind::Timeout, "the session stopped sending or reading messages");
     loop {
-        let Some(out) = line.out.upgrade() else { return Ok(()) };
-        let room = timeout(silence, out.reserve_many(ROOM)).await.map_err(slow)?;
-        if room.is_err() {
+        let Some(out) = handle.out.upgrade() else { return Ok(()) };
+        let slots = timeout(silence, out.reserve_many(REPLY_SLOTS)).await.map_err(slow)?;
+        if slots.is_err() {
             return Ok(());
         }
-        drop(room);
+        drop(slots);
         drop(out);
-        let next = timeout(silence, asks.message()).await.map_err(slow)?;
+        let next = timeout(silence, incoming.message()).await.map_err(slow)?;
         let Some(message) = next.map_err(|s| from_status(&s))? else { return Ok(()) };
         let up = up_from_wire(message)?;
-        if matches!(up, Up::Renew { .. }) {
-            heard.session(line.session, line.incarnation);
+        if matches!(up, ClientMessage::Renew { .. }) {
+            heartbeats.record_session(handle.session, handle.incarnation);
         }
-        desk.hear(line, up)?;
+        server.receive(handle, up)?;
     }
 }

@@ -1,19 +1,22 @@
-//! The gRPC services: `Cluster` here (decode, one call, encode), `Leases` in `leases`. Decisions are in `state` (what may happen), `coordinator` (who is silent) and
-//! `raft` (who leads).
+//! The master's gRPC services. This file implements `Cluster`, and `leases` implements `Leases`.
+//!
+//! The handlers validate requests, delegate them and encode the replies. `state` decides which
+//! changes are allowed, `coordinator` expires workers and sessions, and `raft` determines the
+//! leader. `roles` has already checked the caller's role before a handler runs.
 
 mod convert;
 mod leases;
 mod tenants;
 mod volumes;
 
-pub(crate) use leases::LeaseDoor;
+pub(crate) use leases::LeaseService;
 
-use crate::coordinator::{Grace, Heard, check_life};
+use crate::allowances::Allowances;
+use crate::coordinator::{Grace, Heartbeats, check_incarnation};
 use crate::dashboard::Dashboard;
-use crate::lease::Desk;
-use crate::raft::Node;
-use crate::rooms::Rooms;
-use crate::state::{Command, Outcome, State};
+use crate::lease::LeaseServer;
+use crate::raft::RaftNode;
+use crate::state::{Command, CommandOutcome, State};
 use crate::telemetry::Telemetry;
 use convert::{check_text, dataset, dataset_wire, registration, worker_id, worker_info};
 use efc_common::id::{Incarnation, SessionId, WorkerId};
@@ -36,37 +39,37 @@ use std::time::Duration;
 use tenants::{author, caller};
 use tonic::{Request, Response, Status};
 
-/// The longest a ring poll is kept open.
+/// The maximum duration of a long poll for ring changes.
 const POLL_MAX: Duration = Duration::from_secs(60);
 
-/// Longest life of a certificate.
-const LIFE_MAX: Duration = Duration::from_secs(365 * 86_400);
+/// The maximum lifetime of a certificate.
+const CERTIFICATE_LIFETIME_MAX: Duration = Duration::from_secs(365 * 86_400);
 
-/// Server side of the control plane.
-pub(crate) struct Door {
-    node: Arc<Node>,
+/// Implements the `Cluster` gRPC service.
+pub(crate) struct MasterService {
+    node: Arc<RaftNode>,
     telemetry: Arc<Telemetry>,
     dashboard: Arc<Dashboard>,
-    heard: Arc<Heard>,
-    desk: Arc<Desk>,
-    rooms: Rooms,
+    heartbeats: Arc<Heartbeats>,
+    lease_server: Arc<LeaseServer>,
+    allowances: Allowances,
     grace: Grace,
     authority: Option<Arc<Authority>>,
     /// Ends long polls when the process stops.
     stop: efc_common::task::TaskGroup,
 }
 
-type Answer<T> = std::result::Result<Response<T>, Status>;
+type RpcResult<T> = std::result::Result<Response<T>, Status>;
 
-fn answer<T>(r: Result<T>) -> Answer<T> {
+fn respond<T>(r: Result<T>) -> RpcResult<T> {
     r.map(Response::new).map_err(|e| to_status(&e))
 }
 
 fn unexpected() -> Error {
-    Error::new(Kind::Io, "apply answered something else than was asked")
+    Error::new(Kind::Io, "the state machine returned an unexpected outcome")
 }
 
-/// The ring as the state has it.
+/// Returns the current ring in its wire format.
 pub(crate) fn ring_reply(s: &State) -> RingReply {
     RingReply {
         epoch: s.epoch().0,
@@ -75,8 +78,8 @@ pub(crate) fn ring_reply(s: &State) -> RingReply {
     }
 }
 
-/// What this node says of itself and the group.
-pub(crate) fn status_reply(node: &Node) -> StatusReply {
+/// Returns the status of this master and its group.
+pub(crate) fn status_reply(node: &RaftNode) -> StatusReply {
     let view = node.view();
     node.read(|s| StatusReply {
         cluster: s.cluster().to_string(),
@@ -98,24 +101,24 @@ pub(crate) fn status_reply(node: &Node) -> StatusReply {
     })
 }
 
-impl Door {
-    /// The service, to mount on a gRPC server.
+impl MasterService {
+    /// Creates the service, ready to be added to a gRPC server.
     pub(crate) fn service(
         dashboard: Arc<Dashboard>,
-        heard: Arc<Heard>,
-        desk: Arc<Desk>,
+        heartbeats: Arc<Heartbeats>,
+        lease_server: Arc<LeaseServer>,
         grace: Grace,
         authority: Option<Arc<Authority>>,
         stop: efc_common::task::TaskGroup,
     ) -> ClusterServer<Self> {
         let (node, telemetry) = (dashboard.telemetry.node.clone(), dashboard.telemetry.clone());
-        ClusterServer::new(Door {
+        ClusterServer::new(MasterService {
             node,
             telemetry,
             dashboard,
-            heard,
-            desk,
-            rooms: Rooms::default(),
+            heartbeats,
+            lease_server,
+            allowances: Allowances::default(),
             grace,
             authority,
             stop,
@@ -134,28 +137,29 @@ impl Door {
     fn certify(&self, peer: &Peer, r: CertifyRequest) -> Result<CertifyReply> {
         let authority = self.authority.as_ref().ok_or_else(|| {
             let text =
-                "this master makes no certificates: start the masters with --authority DIR, or use `efc pki issue`";
+                "this master does not issue certificates: start the masters with --authority DIR, or use `efc pki issue`";
             Error::new(Kind::Unavailable, text)
         })?;
-        // Whoever is on this host may do much, but must not carry that to other hosts.
+        // Local callers are trusted without a certificate, but must not extend that trust to other
+        // hosts.
         let Standing::Certified(own) = peer.standing else {
-            let text = "only a certificate gets another one: come with --pki, and to a master on another host, because \
-                        nobody looks at certificates on the same one";
+            let text = "requesting a certificate requires an existing one: use --pki and connect to a master on \
+                        another host, because local connections do not check certificates";
             return Err(Error::new(Kind::PermissionDenied, text));
         };
         let role = match r.role.as_str() {
             "" => own,
             name => {
-                Role::of_name(name).ok_or_else(|| Error::new(Kind::Invalid, format!("there is no role `{name}`")))?
+                Role::from_name(name).ok_or_else(|| Error::new(Kind::Invalid, format!("there is no role `{name}`")))?
             }
         };
         if role != own && own != Role::Admin {
-            let text = format!("a certificate of the role {own} gets none of the role {role}");
+            let text = format!("a certificate with the role {own} cannot request the role {role}");
             return Err(Error::new(Kind::PermissionDenied, text));
         }
-        let life = Duration::from_millis(r.life_ms);
-        if life.is_zero() || life > LIFE_MAX {
-            return Err(Error::new(Kind::Invalid, "a certificate lives for a year at most"));
+        let lifetime = Duration::from_millis(r.validity_ms);
+        if lifetime.is_zero() || lifetime > CERTIFICATE_LIFETIME_MAX {
+            return Err(Error::new(Kind::Invalid, "a certificate's lifetime must be positive and a year at most"));
         }
         let permission = |p: DatasetPermission| Permission { dataset: p.dataset, write: p.write };
         let datasets = match own {
@@ -163,10 +167,10 @@ impl Door {
             _ => peer.datasets.clone(),
         };
         let subject = Subject { role, name: r.name, datasets };
-        let (authority, certificate) = authority.certify(&subject, life, &r.public_key)?;
+        let (authority, certificate) = authority.certify(&subject, lifetime, &r.public_key)?;
         let text = format!("Issued a certificate for {role} {} at the request of {peer}.", subject.name);
         self.telemetry.event(efc_common::events::EventKind::Join, &text, "");
-        tracing::info!(?subject, by = %peer, "made a certificate");
+        tracing::info!(?subject, by = %peer, "issued a certificate");
         if own == Role::Admin {
             self.telemetry.change(
                 &peer.to_string(),
@@ -179,29 +183,30 @@ impl Door {
 
     async fn propose_worker(&self, author: &str, command: Command) -> Result<Incarnation> {
         match self.telemetry.propose(command, author).await? {
-            Outcome::Worker { incarnation, .. } => Ok(incarnation),
+            CommandOutcome::Worker { incarnation, .. } => Ok(incarnation),
             _ => Err(unexpected()),
         }
     }
 
     async fn propose_dataset(&self, author: &str, command: Command) -> Result<Dataset> {
         match self.telemetry.propose(command, author).await? {
-            Outcome::Dataset(d) => Ok(dataset_wire(&d)),
+            CommandOutcome::Dataset(d) => Ok(dataset_wire(&d)),
             _ => Err(unexpected()),
         }
     }
 
     async fn register(&self, request: RegisterWorkerRequest) -> Result<RegisterWorkerReply> {
-        self.node.lead()?;
-        let info = request.worker.ok_or_else(|| Error::new(Kind::Invalid, "a registration without a worker"))?;
+        self.node.require_leader()?;
+        let info =
+            request.worker.ok_or_else(|| Error::new(Kind::Invalid, "the registration does not describe a worker"))?;
         let cluster = self.node.read(|s| s.cluster().to_string());
         if cluster.is_empty() {
-            return Err(Error::new(Kind::Unavailable, "the cluster is being founded; try again"));
+            return Err(Error::new(Kind::Unavailable, "the cluster is being created; try again"));
         }
         let r = registration(info)?;
         let id = r.id.clone();
         let incarnation = self.propose_worker("", Command::RegisterWorker(r)).await?;
-        self.heard.worker(&id, incarnation, None);
+        self.heartbeats.record_worker(&id, incarnation, None);
         tracing::info!(worker = %id, %incarnation, "worker registered");
         Ok(RegisterWorkerReply {
             incarnation: incarnation.0,
@@ -213,11 +218,12 @@ impl Door {
     }
 
     fn beat(&self, request: HeartbeatRequest) -> Result<HeartbeatReply> {
-        self.node.lead()?;
+        self.node.require_leader()?;
         let (id, incarnation) = (WorkerId(request.id), Incarnation(request.incarnation));
-        let look = |s: &State| Ok::<_, Error>((check_life(s, &id, incarnation)?, s.epoch().0, s.dataset_changes()));
+        let look =
+            |s: &State| Ok::<_, Error>((check_incarnation(s, &id, incarnation)?, s.epoch().0, s.dataset_changes()));
         let (draining, epoch, datasets) = self.node.read(look)?;
-        self.heard.worker(&id, incarnation, request.load);
+        self.heartbeats.record_worker(&id, incarnation, request.load);
         let state = if draining { WorkerState::WorkerDraining } else { WorkerState::WorkerLive };
         Ok(HeartbeatReply { epoch, state: state.into(), datasets })
     }
@@ -228,16 +234,17 @@ impl Door {
         r: WorkerRef,
         command: fn(WorkerId, Incarnation) -> Command,
     ) -> Result<RingReply> {
-        self.node.lead()?;
+        self.node.require_leader()?;
         self.propose_worker(author, command(worker_id(r.id)?, Incarnation(r.incarnation))).await?;
         Ok(self.ring())
     }
 
     fn workers(&self) -> Result<ListWorkersReply> {
-        self.node.lead()?;
+        self.node.require_leader()?;
         let (mut workers, epoch) = self.node.read(|s| (s.workers().map(worker_info).collect::<Vec<_>>(), s.epoch().0));
         for w in &mut workers {
-            if let Some((silent, load)) = self.heard.of_worker(&WorkerId(w.id.clone()), Incarnation(w.incarnation)) {
+            if let Some((silent, load)) = self.heartbeats.of_worker(&WorkerId(w.id.clone()), Incarnation(w.incarnation))
+            {
                 w.silent_ms = silent.as_millis() as u64;
                 w.load = load;
             }
@@ -260,9 +267,12 @@ impl Door {
         Ok(self.ring())
     }
 
-    /// Ok when the applied state may be shown: on the leader with all that was acknowledged before, on others only while they know no
-    /// leader (better the last known than nothing); else the way to the leader. True if it is fresh.
-    async fn may_show(&self) -> Result<bool> {
+    /// Checks whether this master may serve a read, and returns whether its state is up to date.
+    ///
+    /// The leader first confirms that it has applied everything committed. A follower redirects the
+    /// caller to the leader. If no leader is known, it serves possibly stale state instead of
+    /// failing.
+    async fn prepare_read(&self) -> Result<bool> {
         let view = self.node.view();
         match (view.leads, view.leader) {
             (true, _) => self.node.linearizable().await.map(|()| true),
@@ -272,7 +282,7 @@ impl Door {
     }
 
     async fn find_dataset(&self, name: String) -> Result<Dataset> {
-        let fresh = self.may_show().await?;
+        let fresh = self.prepare_read().await?;
         match self.node.read(|s| s.datasets().get(&name).map(dataset_wire)) {
             Some(d) => Ok(d),
             None if fresh => Err(Error::new(Kind::NotFound, format!("dataset `{name}` does not exist"))),
@@ -281,17 +291,17 @@ impl Door {
     }
 
     async fn list(&self) -> Result<ListDatasetsReply> {
-        self.may_show().await?;
+        self.prepare_read().await?;
         Ok(ListDatasetsReply { datasets: self.node.read(|s| s.datasets().values().map(dataset_wire).collect()) })
     }
 
-    /// All secrets of datasets. Those that have none get one now, so a cluster whose workers
-    /// encrypt nothing has none.
+    /// Returns the encryption secrets of all datasets. Missing secrets are created on demand, so a
+    /// cluster without encryption stores none.
     async fn secrets(&self) -> Result<GetSecretsReply> {
         self.node.linearizable().await?;
         let missing = self.node.read(State::without_secret);
         if !missing.is_empty() {
-            // Workers find secrets by their ids.
+            // Workers look up secrets by id, so the ids must be unique.
             let mut ids: HashSet<u32> = self.node.read(|s| s.secrets().values().map(Secret::id).collect());
             let mut fresh = std::iter::repeat_with(Secret::random).filter(|secret| ids.insert(secret.id()));
             let made = missing.into_iter().zip(&mut fresh).collect();
@@ -308,13 +318,13 @@ impl Door {
     }
 
     async fn open(&self, r: OpenSessionRequest) -> Result<OpenSessionReply> {
-        self.node.lead()?;
+        self.node.require_leader()?;
         check_text("client", &r.client)?;
         check_text("dataset", &r.dataset)?;
         if (r.resume == 0) != (r.incarnation == 0) {
-            return Err(Error::new(Kind::Invalid, "a session is resumed by its number and the life it is known in"));
+            return Err(Error::new(Kind::Invalid, "resuming a session requires both its id and its incarnation"));
         }
-        let welcome = if r.leases { Some(self.desk.welcome()?) } else { None };
+        let welcome = if r.leases { Some(self.lease_server.welcome()?) } else { None };
         let expire = welcome.map_or(self.grace.session, |w| w.lease);
         let command = Command::OpenSession {
             client: r.client,
@@ -323,10 +333,10 @@ impl Door {
             incarnation: Incarnation(r.incarnation),
             lease_ms: welcome.map_or(0, |w| w.lease.as_millis() as u64),
         };
-        let Outcome::Session { session, incarnation } = self.telemetry.propose(command, "").await? else {
+        let CommandOutcome::Session { session, incarnation } = self.telemetry.propose(command, "").await? else {
             return Err(unexpected());
         };
-        self.heard.session(session, incarnation);
+        self.heartbeats.record_session(session, incarnation);
         Ok(OpenSessionReply {
             session: session.0,
             incarnation: incarnation.0,
@@ -338,7 +348,7 @@ impl Door {
     }
 
     fn keep(&self, r: SessionRef) -> Result<KeepSessionReply> {
-        self.node.lead()?;
+        self.node.require_leader()?;
         let (id, incarnation) = (SessionId(r.session), Incarnation(r.incarnation));
         let epoch = self.node.read(|s| match s.sessions().get(&id) {
             None => Err(Error::new(Kind::NotFound, format!("session {id} is not open; open a new one"))),
@@ -347,15 +357,15 @@ impl Door {
             }
             Some(_) => Ok(s.epoch().0),
         })?;
-        self.heard.session(id, incarnation);
+        self.heartbeats.record_session(id, incarnation);
         Ok(KeepSessionReply { epoch })
     }
 
     fn sessions(&self) -> Result<ListSessionsReply> {
-        self.node.lead()?;
-        let silent = |id, inc| self.heard.of_session(id, inc).map_or(0, |d| d.as_millis() as u64);
-        let all: Vec<crate::state::Session> = self.node.read(|s| s.sessions().values().cloned().collect());
-        let wire = |s: crate::state::Session| Session {
+        self.node.require_leader()?;
+        let silent = |id, inc| self.heartbeats.of_session(id, inc).map_or(0, |d| d.as_millis() as u64);
+        let all: Vec<crate::state::SessionRecord> = self.node.read(|s| s.sessions().values().cloned().collect());
+        let wire = |s: crate::state::SessionRecord| Session {
             session: s.id.0,
             incarnation: s.incarnation.0,
             silent_ms: silent(s.id, s.incarnation),
@@ -371,177 +381,188 @@ fn now_ms() -> u64 {
 }
 
 #[tonic::async_trait]
-impl Cluster for Door {
-    async fn status(&self, _: Request<StatusRequest>) -> Answer<StatusReply> {
-        answer(Ok(StatusReply { http: self.dashboard.address.to_string(), ..status_reply(&self.node) }))
+impl Cluster for MasterService {
+    async fn status(&self, _: Request<StatusRequest>) -> RpcResult<StatusReply> {
+        respond(Ok(StatusReply { http: self.dashboard.address.to_string(), ..status_reply(&self.node) }))
     }
 
-    async fn register_worker(&self, r: Request<RegisterWorkerRequest>) -> Answer<RegisterWorkerReply> {
-        answer(self.register(r.into_inner()).await)
+    async fn register_worker(&self, r: Request<RegisterWorkerRequest>) -> RpcResult<RegisterWorkerReply> {
+        respond(self.register(r.into_inner()).await)
     }
 
-    async fn heartbeat(&self, r: Request<HeartbeatRequest>) -> Answer<HeartbeatReply> {
-        answer(self.beat(r.into_inner()))
+    async fn heartbeat(&self, r: Request<HeartbeatRequest>) -> RpcResult<HeartbeatReply> {
+        respond(self.beat(r.into_inner()))
     }
 
-    async fn drain_worker(&self, r: Request<WorkerRef>) -> Answer<RingReply> {
+    async fn drain_worker(&self, r: Request<WorkerRef>) -> RpcResult<RingReply> {
         let command = |id, incarnation| Command::DrainWorker { id, incarnation, draining: true };
-        answer(self.change_worker(&author(&r), r.into_inner(), command).await)
+        respond(self.change_worker(&author(&r), r.into_inner(), command).await)
     }
 
-    async fn undrain_worker(&self, r: Request<WorkerRef>) -> Answer<RingReply> {
+    async fn undrain_worker(&self, r: Request<WorkerRef>) -> RpcResult<RingReply> {
         let command = |id, incarnation| Command::DrainWorker { id, incarnation, draining: false };
-        answer(self.change_worker(&author(&r), r.into_inner(), command).await)
+        respond(self.change_worker(&author(&r), r.into_inner(), command).await)
     }
 
-    async fn leave_worker(&self, r: Request<WorkerRef>) -> Answer<RingReply> {
+    async fn leave_worker(&self, r: Request<WorkerRef>) -> RpcResult<RingReply> {
         let command = |id, incarnation| match incarnation {
             Incarnation(0) => Command::ForgetWorker { id },
             _ => Command::LeaveWorker { id, incarnation },
         };
-        answer(self.change_worker(&author(&r), r.into_inner(), command).await)
+        respond(self.change_worker(&author(&r), r.into_inner(), command).await)
     }
 
-    async fn list_workers(&self, _: Request<ListWorkersRequest>) -> Answer<ListWorkersReply> {
-        answer(self.workers())
+    async fn list_workers(&self, _: Request<ListWorkersRequest>) -> RpcResult<ListWorkersReply> {
+        respond(self.workers())
     }
 
-    async fn get_ring(&self, r: Request<GetRingRequest>) -> Answer<RingReply> {
-        answer(self.poll_ring(r.into_inner()).await)
+    async fn get_ring(&self, r: Request<GetRingRequest>) -> RpcResult<RingReply> {
+        respond(self.poll_ring(r.into_inner()).await)
     }
 
-    async fn create_dataset(&self, r: Request<Dataset>) -> Answer<Dataset> {
+    async fn create_dataset(&self, r: Request<Dataset>) -> RpcResult<Dataset> {
         let author = author(&r);
-        answer(match self.node.lead().and_then(|()| dataset(r.into_inner(), now_ms())) {
+        respond(match self.node.require_leader().and_then(|()| dataset(r.into_inner(), now_ms())) {
             Ok(d) => self.propose_dataset(&author, Command::CreateDataset(d)).await,
             Err(e) => Err(e),
         })
     }
 
-    async fn get_secrets(&self, _: Request<GetSecretsRequest>) -> Answer<GetSecretsReply> {
-        answer(self.secrets().await)
+    async fn get_secrets(&self, _: Request<GetSecretsRequest>) -> RpcResult<GetSecretsReply> {
+        respond(self.secrets().await)
     }
 
-    async fn get_dataset(&self, r: Request<DatasetRef>) -> Answer<Dataset> {
-        answer(match caller(&r).and_then(|c| c.check_dataset(&r.get_ref().name, false)) {
+    async fn get_dataset(&self, r: Request<DatasetRef>) -> RpcResult<Dataset> {
+        respond(match caller(&r).and_then(|c| c.check_dataset(&r.get_ref().name, false)) {
             Ok(()) => self.find_dataset(r.into_inner().name).await,
             Err(e) => Err(e),
         })
     }
 
-    async fn list_datasets(&self, _: Request<ListDatasetsRequest>) -> Answer<ListDatasetsReply> {
-        answer(self.list().await)
+    async fn list_datasets(&self, _: Request<ListDatasetsRequest>) -> RpcResult<ListDatasetsReply> {
+        respond(self.list().await)
     }
 
-    async fn delete_dataset(&self, r: Request<DatasetRef>) -> Answer<Dataset> {
-        answer(match self.node.lead() {
+    async fn delete_dataset(&self, r: Request<DatasetRef>) -> RpcResult<Dataset> {
+        respond(match self.node.require_leader() {
             Ok(()) => self.propose_dataset(&author(&r), Command::DeleteDataset { name: r.into_inner().name }).await,
             Err(e) => Err(e),
         })
     }
 
-    async fn create_volume(&self, r: Request<Volume>) -> Answer<Volume> {
-        answer(self.make_volume(&author(&r), r.into_inner()).await)
+    async fn create_volume(&self, r: Request<Volume>) -> RpcResult<Volume> {
+        respond(self.add_volume(&author(&r), r.into_inner()).await)
     }
 
-    async fn change_volume(&self, r: Request<ChangeVolumeRequest>) -> Answer<Volume> {
-        answer(self.alter_volume(&author(&r), r.into_inner()).await)
+    async fn change_volume(&self, r: Request<ChangeVolumeRequest>) -> RpcResult<Volume> {
+        respond(self.alter_volume(&author(&r), r.into_inner()).await)
     }
 
-    async fn get_volume(&self, r: Request<VolumeRef>) -> Answer<Volume> {
-        answer(self.find_volume(&r.into_inner().name).await)
+    async fn get_volume(&self, r: Request<VolumeRef>) -> RpcResult<Volume> {
+        respond(self.find_volume(&r.into_inner().name).await)
     }
 
-    async fn list_volumes(&self, _: Request<ListVolumesRequest>) -> Answer<ListVolumesReply> {
-        answer(self.all_volumes().await)
+    async fn list_volumes(&self, _: Request<ListVolumesRequest>) -> RpcResult<ListVolumesReply> {
+        respond(self.all_volumes().await)
     }
 
-    async fn delete_volume(&self, r: Request<VolumeRef>) -> Answer<Volume> {
-        answer(self.forget_volume(&author(&r), r.into_inner().name).await)
+    async fn delete_volume(&self, r: Request<VolumeRef>) -> RpcResult<Volume> {
+        respond(self.forget_volume(&author(&r), r.into_inner().name).await)
     }
 
-    async fn use_volumes(&self, r: Request<UseVolumesRequest>) -> Answer<UseVolumesReply> {
-        answer(match self.access(&r) {
-            Ok(access) => self.count_and_make_room(r.into_inner(), access).await,
+    async fn use_volumes(&self, r: Request<UseVolumesRequest>) -> RpcResult<UseVolumesReply> {
+        respond(match self.access(&r) {
+            Ok(access) => self.record_usage_and_grant(r.into_inner(), access).await,
             Err(e) => Err(e),
         })
     }
 
-    async fn open_session(&self, r: Request<OpenSessionRequest>) -> Answer<OpenSessionReply> {
-        answer(match self.check_opening(&r) {
+    async fn open_session(&self, r: Request<OpenSessionRequest>) -> RpcResult<OpenSessionReply> {
+        respond(match self.check_opening(&r) {
             Ok(()) => self.open(r.into_inner()).await,
             Err(e) => Err(e),
         })
     }
 
-    async fn keep_session(&self, r: Request<SessionRef>) -> Answer<KeepSessionReply> {
-        answer(
+    async fn keep_session(&self, r: Request<SessionRef>) -> RpcResult<KeepSessionReply> {
+        respond(
             self.check_session(&r, r.get_ref().session, r.get_ref().incarnation)
                 .and_then(|()| self.keep(r.into_inner())),
         )
     }
 
-    async fn close_session(&self, r: Request<SessionRef>) -> Answer<CloseSessionReply> {
+    async fn close_session(&self, r: Request<SessionRef>) -> RpcResult<CloseSessionReply> {
         self.check_session(&r, r.get_ref().session, r.get_ref().incarnation).map_err(|e| to_status(&e))?;
         let r = r.into_inner();
         let command = Command::CloseSession { session: SessionId(r.session), incarnation: Incarnation(r.incarnation) };
-        answer(match self.node.lead() {
+        respond(match self.node.require_leader() {
             Ok(()) => self.telemetry.propose(command, "").await.map(|_| {
-                // Its leases pass on at once.
-                self.desk.look();
+                // Hand the session's leases to their waiters immediately.
+                self.lease_server.tick();
                 CloseSessionReply {}
             }),
             Err(e) => Err(e),
         })
     }
 
-    async fn list_sessions(&self, _: Request<ListSessionsRequest>) -> Answer<ListSessionsReply> {
-        answer(self.sessions())
+    async fn list_sessions(&self, _: Request<ListSessionsRequest>) -> RpcResult<ListSessionsReply> {
+        respond(self.sessions())
     }
 
-    async fn hint(&self, r: Request<HintRequest>) -> Answer<HintReply> {
+    async fn hint(&self, r: Request<HintRequest>) -> RpcResult<HintReply> {
         let hints = r.into_inner().hints.into_iter().map(hint_from_wire).collect::<Result<Vec<_>>>();
-        answer(self.node.lead().and(hints).map(|hints| HintReply { sessions: self.desk.hint(&hints) }))
+        respond(
+            self.node.require_leader().and(hints).map(|hints| HintReply { sessions: self.lease_server.hint(&hints) }),
+        )
     }
 
-    async fn certify(&self, r: Request<CertifyRequest>) -> Answer<CertifyReply> {
+    async fn certify(&self, r: Request<CertifyRequest>) -> RpcResult<CertifyReply> {
         let caller = caller(&r);
-        answer(caller.and_then(|caller| self.certify(&caller, r.into_inner())))
+        respond(caller.and_then(|caller| self.certify(&caller, r.into_inner())))
     }
 
-    async fn report(&self, r: Request<ReportRequest>) -> Answer<ReportReply> {
-        answer(self.node.lead().and(caller(&r)).and_then(|peer| self.telemetry.take_report(&peer, r.into_inner())))
+    async fn report(&self, r: Request<ReportRequest>) -> RpcResult<ReportReply> {
+        respond(
+            self.node
+                .require_leader()
+                .and(caller(&r))
+                .and_then(|peer| self.telemetry.take_report(&peer, r.into_inner())),
+        )
     }
 
-    async fn next_order(&self, r: Request<Reporter>) -> Answer<Order> {
+    async fn next_order(&self, r: Request<Reporter>) -> RpcResult<Order> {
         let peer = caller(&r).map_err(|e| to_status(&e))?;
-        answer(tokio::select! {
+        respond(tokio::select! {
             order = self.telemetry.next_order(&peer, r.get_ref()) => order,
             () = self.stop.stopped() => Err(Error::new(Kind::Unavailable, "this master is stopping")),
         })
     }
 
-    async fn finish_order(&self, r: Request<OrderResult>) -> Answer<Ack> {
+    async fn finish_order(&self, r: Request<OrderResult>) -> RpcResult<Ack> {
         self.telemetry.finish_order(r.into_inner());
-        answer(Ok(Ack {}))
+        respond(Ok(Ack {}))
     }
 
-    async fn update_job(&self, r: Request<Job>) -> Answer<Job> {
-        answer(self.node.lead().and_then(|()| self.telemetry.update_job(Job { author: author(&r), ..r.into_inner() })))
+    async fn update_job(&self, r: Request<Job>) -> RpcResult<Job> {
+        respond(
+            self.node
+                .require_leader()
+                .and_then(|()| self.telemetry.update_job(Job { author: author(&r), ..r.into_inner() })),
+        )
     }
 
-    async fn page(&self, r: Request<PageRequest>) -> Answer<PageReply> {
+    async fn page(&self, r: Request<PageRequest>) -> RpcResult<PageReply> {
         let peer = caller(&r).map_err(|e| to_status(&e))?;
-        answer(Ok(self.dashboard.answer_call(&peer, r.into_inner()).await))
+        respond(Ok(self.dashboard.answer_call(&peer, r.into_inner()).await))
     }
 
-    async fn copy_history(&self, r: Request<HistoryCursor>) -> Answer<HistoryChanges> {
-        answer(tokio::task::block_in_place(|| self.telemetry.history.changes(r.into_inner())))
+    async fn copy_history(&self, r: Request<HistoryCursor>) -> RpcResult<HistoryChanges> {
+        respond(tokio::task::block_in_place(|| self.telemetry.history.changes(r.into_inner())))
     }
 
-    async fn add_master(&self, r: Request<MasterNode>) -> Answer<StatusReply> {
+    async fn add_master(&self, r: Request<MasterNode>) -> RpcResult<StatusReply> {
         let (author, r) = (author(&r), r.into_inner());
-        answer(match convert::check_addr("the master's address", &r.addr) {
+        respond(match convert::check_addr("the master's address", &r.addr) {
             Ok(()) => {
                 self.node.add_master(r.node, &r.addr).await.map(|()| self.group_changed(&author, "Added", r.node))
             }
@@ -549,8 +570,8 @@ impl Cluster for Door {
         })
     }
 
-    async fn remove_master(&self, r: Request<MasterNode>) -> Answer<StatusReply> {
+    async fn remove_master(&self, r: Request<MasterNode>) -> RpcResult<StatusReply> {
         let node = r.get_ref().node;
-        answer(self.node.remove_master(node).await.map(|()| self.group_changed(&author(&r), "Removed", node)))
+        respond(self.node.remove_master(node).await.map(|()| self.group_changed(&author(&r), "Removed", node)))
     }
 }

@@ -1,29 +1,36 @@
-//! `apply`: the state machine. Pure and total: every command of every age has an outcome, and a refused one changes nothing.
+//! Applies committed Raft commands to the replicated state.
+//!
+//! Applying is deterministic and never fails. Every command has an outcome, including commands that
+//! older versions wrote. A refused command changes nothing.
+//!
+//! An incarnation is one lifetime of a worker or session. A command that names an outdated
+//! incarnation is refused, and incarnation 0 matches any.
 
-use super::command::Why;
-use super::{Command, Dataset, Life, Outcome, Registration, Session, State, Worker};
+use super::command::RefusalKind;
+use super::{Command, CommandOutcome, Dataset, Registration, SessionChange, SessionRecord, State, WorkerRecord};
 use efc_common::id::{Incarnation, SessionId, WorkerId};
 
-/// Bounds of the replicated state: it lives in memory and travels whole in a snapshot.
+/// This and the following limits keep the state small, because it is held in memory and sent whole
+/// in snapshots.
 const WORKERS_MAX: usize = 10_000;
 const DATASETS_MAX: usize = 10_000;
 const SESSIONS_MAX: usize = 100_000;
-/// Workers that are gone are remembered for the administrator, the newest this many.
+/// The number of departed workers that stay visible to administrators.
 const GONE_MAX: usize = 256;
 
 impl State {
     /// Applies one command.
-    pub(crate) fn apply(&mut self, command: &Command) -> Outcome {
+    pub(crate) fn apply(&mut self, command: &Command) -> CommandOutcome {
         match command {
             Command::Found { cluster } => {
                 if self.cluster.is_empty() {
                     self.cluster.clone_from(cluster);
-                    // A client that comes from another cluster, or from this one before its masters
-                    // lost their state, must not go on with the session of somebody else. So each
-                    // cluster counts lives from a place of its own, below 2^52.
+                    // A client from another cluster, or from before the masters lost their state,
+                    // must not resume another client's session. Each cluster therefore starts its
+                    // incarnation numbers at its own offset below 2^52.
                     self.last_incarnation += u64::from_str_radix(cluster, 16).unwrap_or(0) >> 12;
                 }
-                Outcome::Done
+                CommandOutcome::Done
             }
             Command::RegisterWorker(r) => self.register(r),
             Command::DrainWorker { id, incarnation, draining } => self.drain(id, *incarnation, *draining),
@@ -37,10 +44,10 @@ impl State {
                 for (id, secret) in made.iter().filter(|(id, _)| wanted.contains(id)) {
                     self.secrets.entry(*id).or_insert_with(|| secret.clone());
                 }
-                Outcome::Done
+                CommandOutcome::Done
             }
             Command::OpenSession { client, dataset, resume, incarnation, lease_ms } => {
-                let opened = Session {
+                let opened = SessionRecord {
                     id: *resume,
                     incarnation: *incarnation,
                     client: client.clone(),
@@ -50,9 +57,10 @@ impl State {
                 self.open_session(opened)
             }
             Command::CloseSession { session, incarnation } => self.end_session(*session, *incarnation),
-            Command::ExpireSession { office, .. } if *office != 0 && *office != self.office => {
-                Outcome::refused(Why::Stale, format!("office {office} is over, this is {}", self.office))
-            }
+            Command::ExpireSession { office, .. } if *office != 0 && *office != self.office => CommandOutcome::refused(
+                RefusalKind::Stale,
+                format!("leader epoch {office} has ended; the current one is {}", self.office),
+            ),
             Command::ExpireSession { session, incarnation, .. } => self.end_session(*session, *incarnation),
             Command::CreateVolume(volume) => self.create_volume(volume),
             Command::ChangeVolume { name, limit, pace } => self.change_volume(name, *limit, *pace),
@@ -60,23 +68,24 @@ impl State {
             Command::CountVolumes(reports) => self.count_volumes(reports),
             Command::TakeOffice => {
                 self.office += 1;
-                Outcome::Office { office: self.office }
+                CommandOutcome::Office { office: self.office }
             }
         }
     }
 
-    /// What a command that was just applied, with this outcome, did to the life of a session that leases.
-    pub(crate) fn life_after(&self, command: &Command, outcome: &Outcome) -> Option<Life> {
+    /// Returns the session change that a just-applied command caused, for the lease server. A
+    /// session opened without leases is reported as ended.
+    pub(crate) fn session_change(&self, command: &Command, outcome: &CommandOutcome) -> Option<SessionChange> {
         match (command, outcome) {
-            (Command::OpenSession { lease_ms: 0, .. }, Outcome::Session { session, incarnation }) => {
-                Some(Life::Ended(*session, *incarnation))
+            (Command::OpenSession { lease_ms: 0, .. }, CommandOutcome::Session { session, incarnation }) => {
+                Some(SessionChange::Ended(*session, *incarnation))
             }
-            (Command::OpenSession { .. }, Outcome::Session { session, incarnation }) => {
-                Some(Life::Begun(*session, *incarnation))
+            (Command::OpenSession { .. }, CommandOutcome::Session { session, incarnation }) => {
+                Some(SessionChange::Begun(*session, *incarnation))
             }
-            // Ends whichever life it was in; none of it begins again.
-            (Command::CloseSession { session, .. } | Command::ExpireSession { session, .. }, Outcome::Done) => {
-                Some(Life::Ended(*session, Incarnation(self.last_incarnation)))
+            // The highest incarnation so far covers whichever one the session had.
+            (Command::CloseSession { session, .. } | Command::ExpireSession { session, .. }, CommandOutcome::Done) => {
+                Some(SessionChange::Ended(*session, Incarnation(self.last_incarnation)))
             }
             _ => None,
         }
@@ -87,28 +96,32 @@ impl State {
         Incarnation(self.last_incarnation)
     }
 
-    /// The one place that changes `workers`, hence the one that moves the ring epoch.
-    fn put_worker(&mut self, id: &WorkerId, new: Option<Worker>) -> Outcome {
+    /// Inserts, replaces or removes a worker, and increases the ring epoch if the ring changed. All
+    /// changes to `workers` go through here.
+    fn put_worker(&mut self, id: &WorkerId, new: Option<WorkerRecord>) -> CommandOutcome {
         let incarnation = new.as_ref().map_or(Incarnation(0), |w| w.incarnation);
         let old = match new.clone() {
             Some(w) => self.workers.insert(id.clone(), w),
             None => self.workers.remove(id),
         };
-        if old.filter(Worker::in_ring) != new.filter(Worker::in_ring) {
+        if old.filter(WorkerRecord::in_ring) != new.filter(WorkerRecord::in_ring) {
             self.epoch.0 += 1;
         }
-        Outcome::Worker { incarnation, epoch: self.epoch }
+        CommandOutcome::Worker { incarnation, epoch: self.epoch }
     }
 
-    fn register(&mut self, r: &Registration) -> Outcome {
+    fn register(&mut self, r: &Registration) -> CommandOutcome {
         let draining = match self.workers.get(&r.id) {
             Some(old) => old.draining,
             None if self.workers.len() >= WORKERS_MAX => {
-                return Outcome::refused(Why::Exhausted, format!("the cluster has {WORKERS_MAX} workers already"));
+                return CommandOutcome::refused(
+                    RefusalKind::Exhausted,
+                    format!("the cluster has {WORKERS_MAX} workers already"),
+                );
             }
             None => false,
         };
-        let worker = Worker {
+        let worker = WorkerRecord {
             id: r.id.clone(),
             incarnation: self.next_incarnation(),
             addr: r.addr.clone(),
@@ -124,62 +137,66 @@ impl State {
         self.put_worker(&r.id, Some(worker))
     }
 
-    /// The worker in the life that is meant, or the refusal.
-    fn life(&self, id: &WorkerId, incarnation: Incarnation) -> Result<Worker, Outcome> {
+    /// Returns a copy of the worker, or a refusal if it is unknown or has a different incarnation.
+    fn current_worker(&self, id: &WorkerId, incarnation: Incarnation) -> Result<WorkerRecord, CommandOutcome> {
         let Some(w) = self.workers.get(id) else {
-            return Err(Outcome::refused(Why::NotFound, format!("worker `{id}` is unknown; `efc workers` lists all")));
+            return Err(CommandOutcome::refused(
+                RefusalKind::NotFound,
+                format!("worker `{id}` is unknown; `efc workers` lists all"),
+            ));
         };
         if incarnation.0 != 0 && w.incarnation != incarnation {
-            return Err(Outcome::refused(
-                Why::Stale,
-                format!("worker `{id}` is in life {}, not {incarnation}: register again", w.incarnation),
+            return Err(CommandOutcome::refused(
+                RefusalKind::Stale,
+                format!("worker `{id}` has incarnation {}, not {incarnation}: register again", w.incarnation),
             ));
         }
         Ok(w.clone())
     }
 
-    fn drain(&mut self, id: &WorkerId, incarnation: Incarnation, draining: bool) -> Outcome {
-        match self.life(id, incarnation) {
+    fn drain(&mut self, id: &WorkerId, incarnation: Incarnation, draining: bool) -> CommandOutcome {
+        match self.current_worker(id, incarnation) {
             Err(refused) => refused,
-            Ok(w) if incarnation.0 == 0 => self.put_worker(id, Some(Worker { draining, ..w })),
-            Ok(w) => self.put_worker(id, Some(Worker { leaving: draining, ..w })),
+            Ok(w) if incarnation.0 == 0 => self.put_worker(id, Some(WorkerRecord { draining, ..w })),
+            Ok(w) => self.put_worker(id, Some(WorkerRecord { leaving: draining, ..w })),
         }
     }
 
-    fn leave(&mut self, id: &WorkerId, incarnation: Incarnation) -> Outcome {
-        match self.life(id, incarnation) {
+    fn leave(&mut self, id: &WorkerId, incarnation: Incarnation) -> CommandOutcome {
+        match self.current_worker(id, incarnation) {
             Err(refused) => refused,
             Ok(w) => {
-                let outcome = self.put_worker(id, Some(Worker { gone: true, ..w }));
+                let outcome = self.put_worker(id, Some(WorkerRecord { gone: true, ..w }));
                 self.prune_gone();
                 outcome
             }
         }
     }
 
-    fn expire(&mut self, id: &WorkerId, incarnation: Incarnation) -> Outcome {
-        match self.life(id, incarnation) {
+    fn expire(&mut self, id: &WorkerId, incarnation: Incarnation) -> CommandOutcome {
+        match self.current_worker(id, incarnation) {
             Err(refused) => refused,
             Ok(w) => {
-                let outcome = self.put_worker(id, Some(Worker { gone: true, ..w }));
+                let outcome = self.put_worker(id, Some(WorkerRecord { gone: true, ..w }));
                 self.prune_gone();
                 outcome
             }
         }
     }
 
-    fn forget(&mut self, id: &WorkerId) -> Outcome {
-        match self.life(id, Incarnation(0)) {
+    fn forget(&mut self, id: &WorkerId) -> CommandOutcome {
+        match self.current_worker(id, Incarnation(0)) {
             Err(refused) => refused,
-            Ok(w) if !w.gone => Outcome::refused(
-                Why::Busy,
-                format!("worker `{id}` is alive; stop it, or wait until its silence was noticed, then forget it"),
+            Ok(w) if !w.gone => CommandOutcome::refused(
+                RefusalKind::Busy,
+                format!("worker `{id}` is alive; stop it, or wait until it expires, then forget it"),
             ),
             Ok(_) => self.put_worker(id, None),
         }
     }
 
-    /// Drops the longest gone, so that workers with ever new names do not fill the state.
+    /// Removes the oldest departed workers, so that workers with ever-changing names cannot fill up
+    /// the state.
     fn prune_gone(&mut self) {
         while self.workers.values().filter(|w| w.gone).count() > GONE_MAX {
             let oldest = self.workers.values().filter(|w| w.gone).min_by_key(|w| w.incarnation).map(|w| w.id.clone());
@@ -190,58 +207,67 @@ impl State {
         }
     }
 
-    fn create_dataset(&mut self, d: &Dataset) -> Outcome {
+    fn create_dataset(&mut self, d: &Dataset) -> CommandOutcome {
         if let Some(old) = self.datasets.get(&d.name) {
             let same = Dataset { id: old.id, created_ms: old.created_ms, ..d.clone() } == *old;
             return match same {
-                true => Outcome::Dataset(old.clone()),
-                false => Outcome::refused(
-                    Why::AlreadyExists,
+                true => CommandOutcome::Dataset(old.clone()),
+                false => CommandOutcome::refused(
+                    RefusalKind::AlreadyExists,
                     format!("dataset `{}` exists with other contents; delete it first", d.name),
                 ),
             };
         }
         if self.datasets.len() >= DATASETS_MAX {
-            return Outcome::refused(Why::Exhausted, format!("the cluster has {DATASETS_MAX} datasets already"));
+            return CommandOutcome::refused(
+                RefusalKind::Exhausted,
+                format!("the cluster has {DATASETS_MAX} datasets already"),
+            );
         }
         self.last_dataset += 1;
         let made = Dataset { id: self.last_dataset, ..d.clone() };
         self.datasets.insert(made.name.clone(), made.clone());
-        Outcome::Dataset(made)
+        CommandOutcome::Dataset(made)
     }
 
-    fn delete_dataset(&mut self, name: &str) -> Outcome {
+    fn delete_dataset(&mut self, name: &str) -> CommandOutcome {
         let users = self.sessions.values().filter(|s| s.dataset == name).count();
         if users > 0 {
-            return Outcome::refused(
-                Why::Busy,
+            return CommandOutcome::refused(
+                RefusalKind::Busy,
                 format!("dataset `{name}` is mounted by {users} clients; unmount them"),
             );
         }
         match self.datasets.remove(name) {
             Some(d) => {
                 self.secrets.remove(&d.id);
-                Outcome::Dataset(d)
+                CommandOutcome::Dataset(d)
             }
-            None => Outcome::refused(Why::NotFound, format!("dataset `{name}` does not exist")),
+            None => CommandOutcome::refused(RefusalKind::NotFound, format!("dataset `{name}` does not exist")),
         }
     }
 
-    /// `opened.incarnation`: the life the caller knows.
-    fn open_session(&mut self, opened: Session) -> Outcome {
+    /// Opens or resumes a session. When resuming, `opened.incarnation` is the incarnation that the
+    /// caller expects to replace.
+    fn open_session(&mut self, opened: SessionRecord) -> CommandOutcome {
         let (resume, knows) = (opened.id, opened.incarnation);
         let known = match self.sessions.get(&resume) {
             Some(s) if knows.0 != 0 && s.incarnation != knows => {
-                return Outcome::refused(
-                    Why::Stale,
-                    format!("session {resume} is in life {}, not {knows}", s.incarnation),
+                return CommandOutcome::refused(
+                    RefusalKind::Stale,
+                    format!("session {resume} has incarnation {}, not {knows}", s.incarnation),
                 );
             }
-            None if knows.0 != 0 => return Outcome::refused(Why::NotFound, format!("session {resume} is not open")),
+            None if knows.0 != 0 => {
+                return CommandOutcome::refused(RefusalKind::NotFound, format!("session {resume} is not open"));
+            }
             found => found.is_some(),
         };
         if !known && self.sessions.len() >= SESSIONS_MAX {
-            return Outcome::refused(Why::Exhausted, format!("the cluster has {SESSIONS_MAX} client sessions already"));
+            return CommandOutcome::refused(
+                RefusalKind::Exhausted,
+                format!("the cluster has {SESSIONS_MAX} client sessions already"),
+            );
         }
         let id = match known {
             true => resume,
@@ -251,19 +277,19 @@ impl State {
             }
         };
         let incarnation = self.next_incarnation();
-        self.sessions.insert(id, Session { id, incarnation, ..opened });
-        Outcome::Session { session: id, incarnation }
+        self.sessions.insert(id, SessionRecord { id, incarnation, ..opened });
+        CommandOutcome::Session { session: id, incarnation }
     }
 
-    fn end_session(&mut self, id: SessionId, incarnation: Incarnation) -> Outcome {
+    fn end_session(&mut self, id: SessionId, incarnation: Incarnation) -> CommandOutcome {
         match self.sessions.get(&id) {
-            None => Outcome::refused(Why::NotFound, format!("session {id} is not open")),
+            None => CommandOutcome::refused(RefusalKind::NotFound, format!("session {id} is not open")),
             Some(s) if incarnation.0 != 0 && s.incarnation != incarnation => {
-                Outcome::refused(Why::Stale, format!("session {id} was taken over"))
+                CommandOutcome::refused(RefusalKind::Stale, format!("session {id} was taken over"))
             }
             Some(_) => {
                 self.sessions.remove(&id);
-                Outcome::Done
+                CommandOutcome::Done
             }
         }
     }

@@ -1,99 +1,110 @@
-//! What can happen to the replicated state, and what comes of it. Commands are stored in the Raft log: variants and fields are only
-//! ever added, and added fields have a default (`docs/FORMATS.md`). Time and random numbers enter here, chosen by the leader.
+//! The commands that change the replicated state, and their outcomes.
+//!
+//! Commands are stored in the Raft log. Variants and fields may therefore only be added, never
+//! renamed or removed, and new fields need a default (`docs/FORMATS.md`). The leader puts any
+//! timestamps and random values into the command, so that applying it is deterministic.
 
-use super::{Dataset, Registration, Report, Volume};
-use efc_common::amount::{Amount, Pace};
+use super::{Dataset, Registration, VolumeRecord, VolumeUsageReport};
+use efc_common::amount::{Amount, IoLimits};
 use efc_common::id::{Incarnation, RingEpoch, SessionId, WorkerId};
 use efc_common::{Error, Kind};
 use efc_trust::at_rest::Secret;
 use serde::{Deserialize, Serialize};
 
-/// A change of the replicated state.
+/// A change to the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Command {
-    /// Names the cluster, once: later ones change nothing.
+    /// Sets the cluster id. Only the first such command has an effect.
     Found { cluster: String },
-    /// A worker begins a new life.
+    /// Registers a worker with a new incarnation, the number that identifies one of its lifetimes.
     RegisterWorker(Registration),
-    /// Takes a worker out of the ring, or puts it back. With incarnation 0 an administrator orders it, until
-    /// further notice; otherwise the worker itself asks for it, for the rest of that life.
+    /// Takes a worker out of the ring, or puts it back.
+    ///
+    /// Incarnation 0 marks an administrator's request, which lasts until it is reverted. Otherwise
+    /// the request comes from the worker, and lasts for that incarnation.
     DrainWorker { id: WorkerId, incarnation: Incarnation, draining: bool },
-    /// A worker says goodbye.
+    /// Marks a worker as gone after a clean shutdown.
     LeaveWorker { id: WorkerId, incarnation: Incarnation },
-    /// An administrator forgets a worker that is gone.
+    /// Removes the record of a worker that is gone, at an administrator's request.
     ForgetWorker { id: WorkerId },
-    /// The coordinator found it silent for too long.
+    /// Marks a worker as gone because its heartbeats have stopped.
     ExpireWorker { id: WorkerId, incarnation: Incarnation },
-    /// Makes a dataset; `id` of the value is ignored.
+    /// Creates a dataset. The given `id` is ignored.
     CreateDataset(Dataset),
     /// Removes a dataset that no session uses.
     DeleteDataset { name: String },
-    /// Gives secrets to datasets (by their ids) that have none yet.
+    /// Stores encryption secrets by dataset id. Existing secrets are kept.
     MakeSecrets(Vec<(u64, Secret)>),
-    /// A client mounts, or begins a new life of its session `resume` (0: new). A compare-and-set on the life it knows, so that a late copy
-    /// begins nothing (entries from before there was `incarnation` have 0 and compare nothing).
+    /// Opens a new session if `resume` is 0, and otherwise starts a new incarnation of that
+    /// session.
+    ///
+    /// `incarnation` must match the current one, so a delayed duplicate has no effect. Log entries
+    /// that predate this field have 0, which skips the check.
     OpenSession {
         client: String,
         dataset: String,
         resume: SessionId,
         #[serde(default)]
         incarnation: Incarnation,
-        /// The lease time of the leader that took the request; 0: a session without leases.
+        /// The leader's lease period, or 0 for a session without leases.
         #[serde(default)]
         lease_ms: u64,
     },
-    /// A client unmounts.
+    /// Ends a session because its client has unmounted.
     CloseSession { session: SessionId, incarnation: Incarnation },
-    /// It was silent for too long. Of a session that leases: as this office heard it, and only while that is the last one taken (0: any).
+    /// Ends a session that has stopped responding.
+    ///
+    /// For a session with leases, `office` is the leader epoch that made the decision. The command
+    /// is refused if a later epoch has started. 0 skips this check.
     ExpireSession {
         session: SessionId,
         incarnation: Incarnation,
         #[serde(default)]
         office: u64,
     },
-    /// A leader takes office.
+    /// Starts a new leader epoch, the period in which one master leads.
     TakeOffice,
-    /// Makes a volume; `id` of the value is ignored.
-    CreateVolume(Volume),
-    /// Gives a volume another limit or pace; `None` leaves it.
-    ChangeVolume { name: String, limit: Option<Amount>, pace: Option<Pace> },
-    /// Forgets a volume.
+    /// Creates a volume. The given `id` is ignored.
+    CreateVolume(VolumeRecord),
+    /// Changes a volume's quota (`limit`) or I/O limits (`pace`). `None` keeps the current value.
+    ChangeVolume { name: String, limit: Option<Amount>, pace: Option<IoLimits> },
+    /// Removes the record of a volume.
     DeleteVolume { name: String },
-    /// Mounts have used volumes.
-    CountVolumes(Vec<Report>),
+    /// Adds the mounts' usage reports to their volumes.
+    CountVolumes(Vec<VolumeUsageReport>),
 }
 
-/// What applying a command gave.
+/// The result of applying a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Outcome {
-    /// Nothing to tell (also of log entries that carry no command).
+pub(crate) enum CommandOutcome {
+    /// Success without a value. Log entries without a command also yield this.
     Done,
-    /// The worker's life and the ring epoch after the command.
+    /// The worker's incarnation and the ring epoch after the command.
     Worker { incarnation: Incarnation, epoch: RingEpoch },
-    /// The dataset that was made, found or removed.
+    /// The dataset that was created, found or removed.
     Dataset(Dataset),
     /// The session that was opened.
     Session { session: SessionId, incarnation: Incarnation },
-    /// The volume that was made, found, changed or removed.
-    Volume(Box<Volume>),
-    /// The office that was taken.
+    /// The volume that was created, found, changed or removed.
+    Volume(Box<VolumeRecord>),
+    /// The number of the new leader epoch.
     Office { office: u64 },
-    /// Nothing was changed, and why.
-    Refused { why: Why, message: String },
+    /// The command was refused and changed nothing.
+    Refused { why: RefusalKind, message: String },
 }
 
-/// What a command did to the life of a session, for those who keep its leases.
+/// The start or end of a session's incarnation, as reported to the lease server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Life {
-    /// It began (and ended the one before).
+pub(crate) enum SessionChange {
+    /// This incarnation has started and replaces the previous one.
     Begun(SessionId, Incarnation),
-    /// It ended, and every one before.
+    /// This incarnation and all earlier ones have ended.
     Ended(SessionId, Incarnation),
 }
 
 /// Why a command was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Why {
+pub(crate) enum RefusalKind {
     NotFound,
     AlreadyExists,
     Stale,
@@ -101,21 +112,21 @@ pub(crate) enum Why {
     Exhausted,
 }
 
-impl Outcome {
-    pub(super) fn refused(why: Why, message: impl Into<String>) -> Self {
-        Outcome::Refused { why, message: message.into() }
+impl CommandOutcome {
+    pub(super) fn refused(why: RefusalKind, message: impl Into<String>) -> Self {
+        CommandOutcome::Refused { why, message: message.into() }
     }
 
-    /// A refusal as the house's error.
-    pub(crate) fn into_result(self) -> efc_common::Result<Outcome> {
+    /// Converts a refusal into an [`Error`], and returns any other outcome unchanged.
+    pub(crate) fn into_result(self) -> efc_common::Result<CommandOutcome> {
         match self {
-            Outcome::Refused { why, message } => {
+            CommandOutcome::Refused { why, message } => {
                 let kind = match why {
-                    Why::NotFound => Kind::NotFound,
-                    Why::AlreadyExists => Kind::AlreadyExists,
-                    Why::Stale => Kind::Stale,
-                    Why::Busy => Kind::Busy,
-                    Why::Exhausted => Kind::Exhausted,
+                    RefusalKind::NotFound => Kind::NotFound,
+                    RefusalKind::AlreadyExists => Kind::AlreadyExists,
+                    RefusalKind::Stale => Kind::Stale,
+                    RefusalKind::Busy => Kind::Busy,
+                    RefusalKind::Exhausted => Kind::Exhausted,
                 };
                 Err(Error::new(kind, message).with_retry(efc_common::Retry::Never))
             }

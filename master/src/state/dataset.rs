@@ -1,4 +1,5 @@
-//! What a valid dataset is. Checked at the door, before anything is proposed: apply trusts it.
+//! Validates datasets. Callers must do this before proposing a new dataset, because the state
+//! machine does not check it again.
 
 use super::Dataset;
 use efc_common::policy::Consistency;
@@ -10,17 +11,17 @@ const NAME_BYTES_MAX: usize = 63;
 const MOUNTS_MAX: usize = 256;
 const PATH_BYTES_MAX: usize = 4096;
 const SOURCE_BYTES_MAX: usize = 64 << 10;
-/// Of one dataset's sources together: it is one log entry.
+/// The maximum total size of a dataset's sources, which must fit into one log entry.
 const SOURCES_BYTES_MAX: usize = 1 << 20;
 
 fn invalid(message: String) -> Error {
     Error::new(Kind::Invalid, message)
 }
 
-/// Checks every field that a client gives.
+/// Validates the fields that a client supplies.
 ///
 /// # Errors
-/// [`Kind::Invalid`] naming the field and the cure.
+/// [`Kind::Invalid`], with a message that names the field and explains the fix.
 pub(crate) fn check(d: &Dataset) -> Result<()> {
     check_name(&d.name)?;
     check_consistency(&d.consistency)?;
@@ -30,7 +31,7 @@ pub(crate) fn check(d: &Dataset) -> Result<()> {
     let bytes: usize = d.mounts.iter().map(|m| m.source_json.len()).sum();
     if bytes > SOURCES_BYTES_MAX {
         return Err(invalid(format!(
-            "dataset `{}` describes its sources in {bytes} bytes; at most {SOURCES_BYTES_MAX}",
+            "dataset `{}` describes its sources in {bytes} bytes; the limit is {SOURCES_BYTES_MAX}",
             d.name
         )));
     }
@@ -45,7 +46,7 @@ pub(crate) fn check(d: &Dataset) -> Result<()> {
     Ok(())
 }
 
-/// A DNS label: so that a name can become a host name, a PVC or a directory.
+/// Checks that `name` is a DNS label, so that it can also name a host, a PVC or a directory.
 pub(crate) fn check_name(name: &str) -> Result<()> {
     let inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     let bytes = name.as_bytes();
@@ -56,7 +57,7 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
     match good {
         true => Ok(()),
         false => Err(invalid(format!(
-            "dataset name `{name}` must be 1 to {NAME_BYTES_MAX} of a-z, 0-9 and -, not beginning or ending with -"
+            "dataset name `{name}` must be 1 to {NAME_BYTES_MAX} characters from a-z, 0-9 and -, not beginning or ending with -"
         ))),
     }
 }
@@ -80,16 +81,17 @@ fn check_path(path: &str) -> Result<()> {
 
 fn check_source(json: &str) -> Result<()> {
     if json.len() > SOURCE_BYTES_MAX {
-        return Err(invalid(format!("a source of {} bytes; at most {SOURCE_BYTES_MAX}", json.len())));
+        return Err(invalid(format!("the source is {} bytes long; the limit is {SOURCE_BYTES_MAX}", json.len())));
     }
     let spec = SourceSpec::from_record(json)?;
     spec.prefetch_bytes()?;
-    // The parts must be what parsing the URL would give: one spelling of one source.
+    // Require the canonical form that parsing the URL produces, so that each source has only one
+    // spelling.
     let again = SourceSpec::parse(&spec.url(), spec.options.clone(), spec.secret.clone())?;
     match again == spec {
         true => Ok(()),
         false => Err(invalid(format!(
-            "source_json says kind, endpoint, bucket or path in another way than {} is read; make it by parsing the URL",
+            "the kind, endpoint, bucket or path in source_json does not match {}; create it by parsing the URL",
             spec.url()
         ))),
     }
@@ -98,7 +100,7 @@ fn check_source(json: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::Mount;
+    use crate::state::DatasetMount;
     use efc_common::source::SecretRef;
     use std::collections::BTreeMap;
 
@@ -116,7 +118,7 @@ mod tests {
             id: 0,
             mounts: mounts
                 .iter()
-                .map(|(p, s)| Mount { path: (*p).into(), source_json: s.clone(), read_only: true })
+                .map(|(p, s)| DatasetMount { path: (*p).into(), source_json: s.clone(), read_only: true })
                 .collect(),
             consistency: consistency.into(),
             cache_ttl_seconds: 0,
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn good_ones_pass() {
+    fn valid_datasets_are_accepted() {
         for url in ["s3://b/x/y", "s3://b", "oss://b/p", "nfs://nas/export", "nfs://[::1]:12049/e", "file:///data"] {
             let d = dataset(
                 "a-1",
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_ones_name_the_field() {
+    fn validation_errors_name_the_field() {
         let s = || source("s3://b", SecretRef::Anonymous);
         for name in ["", "-a", "a-", "A", "a_b", "a.b", &"x".repeat(64)] {
             assert!(

@@ -1,9 +1,15 @@
-//! The replicated state: datasets, volumes, workers with their ring epoch, client sessions. Everything here is a pure
-//! value: only [`State::apply`] changes it, with no I/O, no clock and no randomness, so that every node that applies the
-//! same commands holds the same bytes. Who is silent and who leads is not here: the coordinator knows that and turns it into commands.
+//! The state that Raft replicates: datasets, volumes, workers and client sessions.
 //!
-//! What must stay true: the ring epoch grows by one exactly when the set of ring members (with their addresses, capacity or
-//! incarnation) changes; an incarnation is never handed out twice; encode and decode are inverse.
+//! Only [`State::apply`] changes the state. It uses no I/O, clock or randomness, so all masters
+//! that apply the same commands end up with identical state. Heartbeats and leadership are tracked
+//! by the coordinator, which turns them into commands.
+//!
+//! Invariants:
+//!
+//! - The ring epoch increases by one exactly when the workers in the ring change, including their
+//!   addresses, capacities and incarnations.
+//! - An incarnation number, which identifies one lifetime of a worker or session, is never reused.
+//! - Encoding and then decoding the state yields the same state.
 
 mod apply;
 mod command;
@@ -12,8 +18,8 @@ pub(crate) mod dataset;
 mod tests;
 pub(crate) mod volume;
 
-pub(crate) use command::{Command, Life, Outcome};
-pub(crate) use volume::{Report, Volume};
+pub(crate) use command::{Command, CommandOutcome, SessionChange};
+pub(crate) use volume::{VolumeRecord, VolumeUsageReport};
 
 use efc_common::id::{Incarnation, RingEpoch, SessionId, WorkerId};
 use efc_common::{Error, Kind, Result};
@@ -21,14 +27,14 @@ use efc_trust::at_rest::Secret;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Format byte in front of an encoded state or log entry.
+/// The format version, stored as the first byte of an encoded state or log entry.
 pub(crate) const FORMAT: u8 = 1;
 
 /// A registered cache worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Worker {
+pub(crate) struct WorkerRecord {
     pub(crate) id: WorkerId,
-    /// This life of the worker; messages of an older one are refused.
+    /// The worker's current incarnation. Messages from older ones are rejected.
     pub(crate) incarnation: Incarnation,
     /// Data plane `host:port`.
     pub(crate) addr: String,
@@ -38,30 +44,32 @@ pub(crate) struct Worker {
     pub(crate) host: String,
     pub(crate) zone: String,
     pub(crate) capacity_bytes: u64,
-    /// HTTP `host:port` of its metrics.
+    /// The `host:port` of the worker's metrics endpoint.
     pub(crate) metrics_addr: String,
-    /// Silent for too long, or left.
+    /// Whether the worker has left or expired.
     pub(crate) gone: bool,
-    /// An administrator keeps it out of the ring. This outlasts restarts of the worker, until undrain.
+    /// Whether an administrator has drained the worker. This persists across its restarts until it
+    /// is undrained.
     pub(crate) draining: bool,
-    /// It is shutting down. This ends with its life, however that ends.
+    /// Whether the worker is shutting down. The next incarnation resets this.
     #[serde(default)]
     pub(crate) leaving: bool,
 }
 
-impl Worker {
-    /// Does it own keys?
+impl WorkerRecord {
+    /// Returns whether the ring assigns data to this worker.
     pub(crate) fn in_ring(&self) -> bool {
         !self.gone && !self.is_draining()
     }
 
-    /// Does it serve without owning keys?
+    /// Returns whether the worker is drained or shutting down. It may still serve reads, but is not
+    /// in the ring.
     pub(crate) fn is_draining(&self) -> bool {
         self.draining || self.leaving
     }
 }
 
-/// What a worker says of itself when it registers.
+/// The details that a worker sends when it registers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Registration {
     pub(crate) id: WorkerId,
@@ -75,10 +83,10 @@ pub(crate) struct Registration {
 
 /// One source in a dataset's tree.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Mount {
+pub(crate) struct DatasetMount {
     pub(crate) path: String,
-    /// `efc_common::source::SourceSpec` as JSON, checked when the dataset was made; kept as text, so that a master does not
-    /// need to know the options of newer clients.
+    /// An `efc_common::source::SourceSpec` as JSON, validated when the dataset was created. It is
+    /// stored as text so that masters need not understand the options of newer clients.
     pub(crate) source_json: String,
     pub(crate) read_only: bool,
 }
@@ -87,129 +95,132 @@ pub(crate) struct Mount {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Dataset {
     pub(crate) name: String,
-    /// Set by apply.
+    /// Assigned when the dataset is created.
     pub(crate) id: u64,
-    pub(crate) mounts: Vec<Mount>,
-    /// `ttl=SECONDS` or `immutable`.
+    pub(crate) mounts: Vec<DatasetMount>,
+    /// The text form of an `efc_common::policy::Consistency`, such as `ttl=60` or `immutable`.
     pub(crate) consistency: String,
-    /// Cached data expires after this, seconds; 0: never.
+    /// The time to live of cached data. 0 means forever.
     pub(crate) cache_ttl_seconds: u64,
     pub(crate) cache_pin: bool,
-    /// Unix time, ms, of the leader that took the request.
+    /// The creation time in Unix milliseconds, by the leader's clock.
     pub(crate) created_ms: u64,
 }
 
-/// One mounted client.
+/// One mount's registration with the masters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Session {
+pub(crate) struct SessionRecord {
     pub(crate) id: SessionId,
     pub(crate) incarnation: Incarnation,
     pub(crate) client: String,
     pub(crate) dataset: String,
-    /// What it believes ends after so much silence; 0: it holds no leases.
+    /// How long the session's leases last without a renewal. 0 if the session does not use leases.
     #[serde(default)]
     pub(crate) lease_ms: u64,
 }
 
-/// All that the master group agrees on.
+/// The complete replicated state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct State {
     cluster: String,
     epoch: RingEpoch,
-    /// The last number handed out; shared by workers and sessions.
+    /// The last incarnation number assigned to any worker or session.
     last_incarnation: u64,
     last_dataset: u64,
     last_session: u64,
-    workers: BTreeMap<WorkerId, Worker>,
+    workers: BTreeMap<WorkerId, WorkerRecord>,
     datasets: BTreeMap<String, Dataset>,
-    /// What workers encrypt their disks with, by the ids of datasets. 0 is for what is in none.
+    /// The secrets with which workers encrypt their disks, by dataset id. Id 0 is for data outside
+    /// any dataset.
     #[serde(default)]
     secrets: BTreeMap<u64, Secret>,
-    sessions: BTreeMap<SessionId, Session>,
-    /// Counts the leaders' times. Raft's term cannot stand for it: a leader that was killed and comes back quickly goes on in its old term, but
-    /// has forgotten every lease.
+    sessions: BTreeMap<SessionId, SessionRecord>,
+    /// The leader epoch, which increases each time a master starts to lead. The Raft term is not
+    /// enough, because a leader that restarts quickly keeps its term but has forgotten every lease.
     #[serde(default)]
     office: u64,
-    /// By id.
+    /// The volumes by id.
     #[serde(default)]
-    volumes: BTreeMap<u64, Volume>,
-    /// Counts what changed of the volumes but for their use; also gives them their ids.
+    volumes: BTreeMap<u64, VolumeRecord>,
+    /// Counts changes to volumes, other than to their usage. It also supplies the ids of new
+    /// volumes.
     #[serde(default)]
     volume_changes: u64,
-    /// Counts the reports of use.
+    /// The number of usage reports applied so far.
     #[serde(default)]
     last_count: u64,
 }
 
 impl State {
-    /// Cluster id; empty before the first leader has named the cluster.
+    /// Returns the cluster id, which is empty until the first leader has chosen it.
     pub(crate) fn cluster(&self) -> &str {
         &self.cluster
     }
 
-    /// Epoch of the worker ring.
+    /// Returns the epoch of the worker ring.
     pub(crate) fn epoch(&self) -> RingEpoch {
         self.epoch
     }
 
-    /// All workers known, by id; those gone too.
-    pub(crate) fn workers(&self) -> impl Iterator<Item = &Worker> {
+    /// Returns all workers in order of id, including those that are gone.
+    pub(crate) fn workers(&self) -> impl Iterator<Item = &WorkerRecord> {
         self.workers.values()
     }
 
-    /// One worker.
-    pub(crate) fn worker(&self, id: &WorkerId) -> Option<&Worker> {
+    /// Returns the worker with the given id.
+    pub(crate) fn worker(&self, id: &WorkerId) -> Option<&WorkerRecord> {
         self.workers.get(id)
     }
 
-    /// Datasets by name.
+    /// Returns the datasets by name.
     pub(crate) fn datasets(&self) -> &BTreeMap<String, Dataset> {
         &self.datasets
     }
 
-    /// Grows by one with each dataset that is made or deleted.
+    /// Returns a counter that increases whenever a dataset is created or deleted.
     pub(crate) fn dataset_changes(&self) -> u64 {
         let deleted = self.last_dataset - self.datasets.len() as u64;
         self.last_dataset + deleted
     }
 
-    /// What workers encrypt their disks with, by the ids of datasets.
+    /// Returns the disk encryption secrets by dataset id.
     pub(crate) fn secrets(&self) -> &BTreeMap<u64, Secret> {
         &self.secrets
     }
 
-    /// Ids of datasets without a secret, and 0 if what is in no dataset has none.
+    /// Returns the dataset ids that have no secret yet. This may include 0, which stands for data
+    /// outside any dataset.
     pub(crate) fn without_secret(&self) -> Vec<u64> {
         let ids = self.datasets.values().map(|d| d.id).chain([0]);
         ids.filter(|id| !self.secrets.contains_key(id)).collect()
     }
 
-    /// All volumes, in the order in which they were made.
-    pub(crate) fn volumes(&self) -> impl Iterator<Item = &Volume> {
+    /// Returns all volumes in order of creation.
+    pub(crate) fn volumes(&self) -> impl Iterator<Item = &VolumeRecord> {
         self.volumes.values()
     }
 
-    /// The volume of an id.
-    pub(crate) fn volume(&self, id: u64) -> Option<&Volume> {
+    /// Returns the volume with the given id.
+    pub(crate) fn volume(&self, id: u64) -> Option<&VolumeRecord> {
         self.volumes.get(&id)
     }
 
-    /// Grows with each change of the volumes but for their use.
+    /// Returns a counter that increases whenever a volume is created, reconfigured or deleted.
     pub(crate) fn volume_changes(&self) -> u64 {
         self.volume_changes
     }
 
-    /// Sessions by number.
-    pub(crate) fn sessions(&self) -> &BTreeMap<SessionId, Session> {
+    /// Returns the sessions by id.
+    pub(crate) fn sessions(&self) -> &BTreeMap<SessionId, SessionRecord> {
         &self.sessions
     }
 
-    /// The office that was taken last.
-    pub(crate) fn office(&self) -> u64 {
+    /// Returns the number of the latest leader epoch.
+    pub(crate) fn leader_epoch(&self) -> u64 {
         self.office
     }
 
-    /// The state as bytes of a snapshot.
+    /// Encodes the state for a snapshot.
     ///
     /// # Errors
     /// Only if serialisation fails, which it does not for these types.
@@ -217,19 +228,20 @@ impl State {
         encode(self)
     }
 
-    /// The state from bytes of a snapshot.
+    /// Decodes the state from a snapshot.
     ///
     /// # Errors
-    /// [`Kind::Corrupt`] for bytes of another format.
+    /// [`Kind::Corrupt`] if the bytes are damaged or in an unknown format.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
         decode(bytes)
     }
 }
 
-/// Format byte, then JSON: it is small, and tolerates fields added later.
+/// Encodes a value as the format byte followed by JSON. The data is small, and JSON tolerates
+/// fields that are added later.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
     let mut out = vec![FORMAT];
-    serde_json::to_writer(&mut out, value).map_err(|e| Error::new(Kind::Io, "encode a record").caused_by(e))?;
+    serde_json::to_writer(&mut out, value).map_err(|e| Error::new(Kind::Io, "cannot encode a record").caused_by(e))?;
     Ok(out)
 }
 
@@ -243,6 +255,6 @@ pub(crate) fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T> 
         Some((other, _)) => {
             Err(Error::new(Kind::Corrupt, format!("record format {other} is unknown to this version; upgrade it")))
         }
-        None => Err(Error::new(Kind::Corrupt, "an empty record")),
+        None => Err(Error::new(Kind::Corrupt, "a record is empty")),
     }
 }

@@ -1,8 +1,8 @@
-//! Properties of apply over random histories.
+//! Tests for `State::apply`, with random command sequences and specific scenarios.
 
-use super::command::Why;
+use super::command::RefusalKind;
 use super::*;
-use efc_common::amount::{Amount, Pace};
+use efc_common::amount::{Amount, IoLimits};
 use proptest::prelude::*;
 
 fn registration(n: u8, capacity: u64) -> Registration {
@@ -33,25 +33,22 @@ fn secret(n: u8) -> Secret {
     Secret::from_bytes(&[n; 32]).expect("a secret")
 }
 
-fn volume(n: u8, limit: i64) -> Volume {
+fn volume(n: u8, limit: i64) -> VolumeRecord {
     let source = format!(r#"{{"kind":"file","endpoint":"","bucket":"","path":"/d{n}"}}"#);
     let amounts = (Amount { bytes: limit, files: 0 }, Amount::ZERO);
-    Volume::new(format!("v{n}"), (source, String::new()), "keep".into(), amounts, 1).expect("a volume")
+    VolumeRecord::new(format!("v{n}"), (source, String::new()), "keep".into(), amounts, 1).expect("a volume")
 }
 
 fn volume_command() -> impl Strategy<Value = Command> {
-    let report = (0u64..6, 0u64..3, 0u64..8, -50i64..100).prop_map(|(volume, mount, number, bytes)| Report {
-        volume,
-        mount,
-        number,
-        used: Amount { bytes, files: 1 },
+    let report = (0u64..6, 0u64..3, 0u64..8, -50i64..100).prop_map(|(volume, mount, number, bytes)| {
+        VolumeUsageReport { volume, mount, number, used: Amount { bytes, files: 1 } }
     });
     prop_oneof![
         (0u8..3, 0i64..2).prop_map(|(n, limit)| Command::CreateVolume(volume(n, limit))),
         (0u8..3, 0u64..2).prop_map(|(n, bandwidth)| Command::ChangeVolume {
             name: format!("v{n}"),
             limit: None,
-            pace: Some(Pace { bandwidth, ..Pace::default() }),
+            pace: Some(IoLimits { bandwidth, ..IoLimits::default() }),
         }),
         (0u8..3, 0i64..3).prop_map(|(n, bytes)| Command::ChangeVolume {
             name: format!("v{n}"),
@@ -99,19 +96,19 @@ fn command() -> impl Strategy<Value = Command> {
     ]
 }
 
-fn ring(s: &State) -> Vec<Worker> {
+fn ring(s: &State) -> Vec<WorkerRecord> {
     s.workers().filter(|w| w.in_ring()).cloned().collect()
 }
 
 proptest! {
     #[test]
-    fn histories_keep_the_promises(commands in proptest::collection::vec(command(), 1..120)) {
+    fn random_commands_preserve_the_invariants(commands in proptest::collection::vec(command(), 1..120)) {
         let (mut a, mut b) = (State::default(), State::default());
         let mut given = std::collections::HashSet::new();
         for c in &commands {
             let before = a.clone();
             let out = a.apply(c);
-            // Deterministic, also through a snapshot.
+            // Applying is deterministic, even across a snapshot.
             prop_assert_eq!(&b.apply(c), &out);
             b = State::decode(&b.encode().expect("encode")).expect("decode");
             prop_assert_eq!(&a, &b);
@@ -119,13 +116,13 @@ proptest! {
             let moved = u64::from(ring(&before) != ring(&a));
             prop_assert_eq!(a.epoch().0, before.epoch().0 + moved);
             // A refusal changes nothing.
-            if let Outcome::Refused { .. } = out {
+            if let CommandOutcome::Refused { .. } = out {
                 prop_assert_eq!(&before, &a);
             }
             // No incarnation is handed out twice.
             match (c, &out) {
-                (Command::RegisterWorker(_), Outcome::Worker { incarnation, .. })
-                | (Command::OpenSession { .. }, Outcome::Session { incarnation, .. }) => {
+                (Command::RegisterWorker(_), CommandOutcome::Worker { incarnation, .. })
+                | (Command::OpenSession { .. }, CommandOutcome::Session { incarnation, .. }) => {
                     prop_assert!(given.insert(incarnation.0));
                 }
                 _ => {}
@@ -136,7 +133,7 @@ proptest! {
     }
 
     #[test]
-    fn commands_survive_the_log(c in command()) {
+    fn commands_round_trip_through_the_log_encoding(c in command()) {
         prop_assert_eq!(decode::<Command>(&encode(&c).expect("encode")).expect("decode"), c);
     }
 
@@ -148,31 +145,32 @@ proptest! {
 }
 
 #[test]
-fn volumes_have_no_directory_in_common() {
+fn volumes_cannot_overlap() {
     let mut s = State::default();
     let at = |name: &str, path: &str| {
         let source = r#"{"kind":"file","endpoint":"","bucket":"","path":"/d"}"#.to_string();
         let amounts = (Amount::ZERO, Amount::ZERO);
-        Volume::new(name.into(), (source, path.into()), "keep".into(), amounts, 1).expect("a volume")
+        VolumeRecord::new(name.into(), (source, path.into()), "keep".into(), amounts, 1).expect("a volume")
     };
     for (name, path, is_made) in
         [("a", "x/y", true), ("b", "x/y", false), ("c", "x", false), ("d", "x/y/z", false), ("e", "x/yy", true)]
     {
         let outcome = s.apply(&Command::CreateVolume(at(name, path)));
-        assert_eq!(matches!(outcome, Outcome::Volume(_)), is_made, "{path}");
+        assert_eq!(matches!(outcome, CommandOutcome::Volume(_)), is_made, "{path}");
     }
 }
 
 #[test]
 fn a_repeated_report_counts_once() {
     let mut s = State::default();
-    let Outcome::Volume(made) = s.apply(&Command::CreateVolume(volume(1, 0))) else { panic!("not made") };
-    let report = |mount, number, bytes| Report { volume: made.id, mount, number, used: Amount { bytes, files: 1 } };
+    let CommandOutcome::Volume(made) = s.apply(&Command::CreateVolume(volume(1, 0))) else { panic!("not made") };
+    let report =
+        |mount, number, bytes| VolumeUsageReport { volume: made.id, mount, number, used: Amount { bytes, files: 1 } };
     for reports in [vec![report(1, 1, 10)], vec![report(1, 1, 10), report(2, 1, 5)], vec![report(1, 2, -3)]] {
         s.apply(&Command::CountVolumes(reports));
     }
     assert_eq!(s.volume(made.id).map(|v| v.used), Some(Amount { bytes: 12, files: 3 }));
-    // A volume that is made anew under the same name has another id, so reports about the old one do not count.
+    // A recreated volume gets a new id, so reports for the old one do not count.
     s.apply(&Command::DeleteVolume { name: "v1".into() });
     s.apply(&Command::CreateVolume(volume(1, 0)));
     s.apply(&Command::CountVolumes(vec![report(1, 3, 10)]));
@@ -180,7 +178,7 @@ fn a_repeated_report_counts_once() {
 }
 
 #[test]
-fn an_older_life_is_fenced() {
+fn commands_for_an_older_incarnation_are_refused() {
     let mut s = State::default();
     s.apply(&Command::RegisterWorker(registration(1, 1)));
     s.apply(&Command::RegisterWorker(registration(1, 1)));
@@ -190,14 +188,14 @@ fn an_older_life_is_fenced() {
         Command::LeaveWorker { id: id.clone(), incarnation: Incarnation(1) },
         Command::ExpireWorker { id: id.clone(), incarnation: Incarnation(1) },
     ] {
-        assert!(matches!(s.apply(&c), Outcome::Refused { why: Why::Stale, .. }), "{c:?}");
+        assert!(matches!(s.apply(&c), CommandOutcome::Refused { why: RefusalKind::Stale, .. }), "{c:?}");
     }
     assert_eq!((s.epoch(), ring(&s).len()), (RingEpoch(2), 1));
-    // Forgotten and registered anew: still a number never used before.
+    // Even a worker that was forgotten gets an unused incarnation when it registers again.
     s.apply(&Command::LeaveWorker { id: id.clone(), incarnation: Incarnation(2) });
     s.apply(&Command::ForgetWorker { id: id.clone() });
     let out = s.apply(&Command::RegisterWorker(registration(1, 1)));
-    assert_eq!(out, Outcome::Worker { incarnation: Incarnation(3), epoch: RingEpoch(4) });
+    assert_eq!(out, CommandOutcome::Worker { incarnation: Incarnation(3), epoch: RingEpoch(4) });
 }
 
 #[test]
@@ -206,7 +204,7 @@ fn an_administrators_drain_outlasts_restarts_and_a_shutdown_does_not() {
     let drain = |incarnation, draining| Command::DrainWorker { id: id.clone(), incarnation, draining };
     let first = Incarnation(1);
     let ends = [
-        // Killed, and back before anybody noticed; killed; stopped in good order.
+        // The worker restarts before it expires, or it expires, or it leaves cleanly.
         None,
         Some(Command::ExpireWorker { id: id.clone(), incarnation: first }),
         Some(Command::LeaveWorker { id: id.clone(), incarnation: first }),
@@ -230,20 +228,20 @@ fn an_administrators_drain_outlasts_restarts_and_a_shutdown_does_not() {
 }
 
 #[test]
-fn a_mounted_dataset_stays_and_creating_twice_is_one() {
+fn creating_a_dataset_is_idempotent_and_deleting_a_mounted_one_fails() {
     let mut s = State::default();
-    let Outcome::Dataset(first) = s.apply(&Command::CreateDataset(dataset(1, 0))) else { panic!("not made") };
+    let CommandOutcome::Dataset(first) = s.apply(&Command::CreateDataset(dataset(1, 0))) else { panic!("not made") };
     let retry = Dataset { created_ms: 77, ..dataset(1, 0) };
-    assert_eq!(s.apply(&Command::CreateDataset(retry)), Outcome::Dataset(first.clone()));
+    assert_eq!(s.apply(&Command::CreateDataset(retry)), CommandOutcome::Dataset(first.clone()));
     assert!(matches!(
         s.apply(&Command::CreateDataset(dataset(1, 1))),
-        Outcome::Refused { why: Why::AlreadyExists, .. }
+        CommandOutcome::Refused { why: RefusalKind::AlreadyExists, .. }
     ));
     s.apply(&open(0, 0));
     let delete = Command::DeleteDataset { name: "d1".into() };
-    assert!(matches!(s.apply(&delete), Outcome::Refused { why: Why::Busy, .. }));
+    assert!(matches!(s.apply(&delete), CommandOutcome::Refused { why: RefusalKind::Busy, .. }));
     s.apply(&Command::ExpireSession { session: SessionId(1), incarnation: Incarnation(1), office: 0 });
-    assert_eq!(s.apply(&delete), Outcome::Dataset(first));
+    assert_eq!(s.apply(&delete), CommandOutcome::Dataset(first));
 }
 
 fn open(resume: u64, incarnation: u64) -> Command {
@@ -257,30 +255,30 @@ fn open(resume: u64, incarnation: u64) -> Command {
 }
 
 #[test]
-fn a_late_copy_begins_no_other_life() {
+fn a_duplicate_resume_starts_no_new_incarnation() {
     let mut s = State::default();
-    let life = |n: u64| Outcome::Session { session: SessionId(1), incarnation: Incarnation(n) };
-    assert_eq!(s.apply(&open(0, 0)), life(1));
-    assert_eq!(s.apply(&open(1, 1)), life(2));
-    assert!(matches!(s.apply(&open(1, 1)), Outcome::Refused { why: Why::Stale, .. }));
+    let opened = |n: u64| CommandOutcome::Session { session: SessionId(1), incarnation: Incarnation(n) };
+    assert_eq!(s.apply(&open(0, 0)), opened(1));
+    assert_eq!(s.apply(&open(1, 1)), opened(2));
+    assert!(matches!(s.apply(&open(1, 1)), CommandOutcome::Refused { why: RefusalKind::Stale, .. }));
     s.apply(&Command::ExpireSession { session: SessionId(1), incarnation: Incarnation(2), office: 0 });
-    assert!(matches!(s.apply(&open(1, 2)), Outcome::Refused { why: Why::NotFound, .. }));
-    // As the log has it from before there were incarnations in it.
+    assert!(matches!(s.apply(&open(1, 2)), CommandOutcome::Refused { why: RefusalKind::NotFound, .. }));
+    // A log entry that predates the `incarnation` field still decodes.
     let old = r#"{"OpenSession":{"client":"c","dataset":"d1","resume":0}}"#;
     assert_eq!(decode::<Command>(&[&[FORMAT], old.as_bytes()].concat()).expect("decode"), open(0, 0));
 }
 
 #[test]
-fn every_office_has_its_own_number() {
+fn every_leader_epoch_has_its_own_number() {
     let mut s = State::default();
-    assert_eq!(s.apply(&Command::TakeOffice), Outcome::Office { office: 1 });
-    assert_eq!(s.apply(&Command::TakeOffice), Outcome::Office { office: 2 });
-    assert_eq!(s.office(), 2);
-    // What an earlier one concluded from silence is refused.
+    assert_eq!(s.apply(&Command::TakeOffice), CommandOutcome::Office { office: 1 });
+    assert_eq!(s.apply(&Command::TakeOffice), CommandOutcome::Office { office: 2 });
+    assert_eq!(s.leader_epoch(), 2);
+    // An expiry proposed by an earlier epoch is refused.
     s.apply(&open(0, 0));
     let expire = |office| Command::ExpireSession { session: SessionId(1), incarnation: Incarnation(1), office };
-    assert!(matches!(s.apply(&expire(1)), Outcome::Refused { why: Why::Stale, .. }));
-    assert_eq!(s.apply(&expire(2)), Outcome::Done);
+    assert!(matches!(s.apply(&expire(1)), CommandOutcome::Refused { why: RefusalKind::Stale, .. }));
+    assert_eq!(s.apply(&expire(2)), CommandOutcome::Done);
 }
 
 #[test]
@@ -295,19 +293,19 @@ fn gone_workers_are_pruned() {
     assert!(s.worker(&WorkerId("x0".into())).is_none() && s.worker(&WorkerId("x299".into())).is_some());
 }
 
-/// Masters may lose their state, and a client may be told to go to another cluster.
+/// This can happen if the masters lose their state, or if a client is pointed at another cluster.
 #[test]
-fn nobody_goes_on_with_a_session_of_another_cluster() {
+fn a_session_of_another_cluster_cannot_be_resumed() {
     let [mut one, mut other] = ["2fe5520bf1f55e97", "c13a516a689719ee"].map(|cluster| {
         let mut state = State::default();
         state.apply(&Command::Found { cluster: cluster.into() });
         state
     });
-    let Outcome::Session { session, incarnation } = one.apply(&open(0, 0)) else { panic!("no session") };
+    let CommandOutcome::Session { session, incarnation } = one.apply(&open(0, 0)) else { panic!("no session") };
     other.apply(&open(0, 0));
-    // A client also tries the lives after the one that it knows.
+    // A client also tries the incarnations after its last known one.
     for later in 0..8 {
         let refused = other.apply(&open(session.0, incarnation.0 + later));
-        assert!(matches!(refused, Outcome::Refused { why: Why::Stale, .. }), "{refused:?}");
+        assert!(matches!(refused, CommandOutcome::Refused { why: RefusalKind::Stale, .. }), "{refused:?}");
     }
 }

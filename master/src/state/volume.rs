@@ -1,11 +1,11 @@
-//! Volumes: directories with limits, and how much is in them.
+//! The replicated state of volumes, which are directories with a quota and I/O limits.
 //!
-//! Mounts count what they add and remove, and report the difference to the report before. A report is numbered by its
-//! mount, so one that arrives twice counts once.
+//! Each mount tracks the bytes and files that it adds or removes, and reports the change since its
+//! previous report. Mounts number their reports, so a duplicate is only counted once.
 
-use super::command::Why;
-use super::{Outcome, State};
-use efc_common::amount::{Amount, Pace};
+use super::command::RefusalKind;
+use super::{CommandOutcome, State};
+use efc_common::amount::{Amount, IoLimits};
 use efc_common::id::SourceId;
 use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 const VOLUMES_MAX: usize = 50_000;
-/// Mounts whose last report is remembered, for each volume. Only a report that is repeated needs it.
+/// The number of mounts per volume whose last report is remembered for detecting duplicates.
 const REPORTERS_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 128;
 const SOURCE_BYTES_MAX: usize = 16 << 10;
@@ -21,38 +21,41 @@ const PATH_BYTES_MAX: usize = 4096;
 
 /// A directory with limits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Volume {
+pub(crate) struct VolumeRecord {
     pub(crate) name: String,
-    /// Set by apply.
+    /// Assigned when the volume is created.
     pub(crate) id: u64,
-    /// `efc_common::source::SourceSpec` as JSON, checked when the volume was made.
+    /// An `efc_common::source::SourceSpec` as JSON, validated when the volume was created.
     pub(crate) source_json: String,
-    /// Of the directory below the source: names with `/` between them, none for the source itself.
+    /// The directory's path relative to the source. Empty for the root of the source.
     pub(crate) path: String,
-    /// `delete`, `archive` or `keep`: only whoever deletes volumes needs to know.
+    /// `delete`, `archive` or `keep`. The masters only store this for the client that deletes the
+    /// volume.
     pub(crate) on_delete: String,
-    /// 0: none.
+    /// The quota. A field of 0 means unlimited.
     pub(crate) limit: Amount,
     pub(crate) used: Amount,
-    pub(crate) pace: Pace,
-    /// Unix time, ms, of the leader that took the request.
+    /// The I/O limits for each mount.
+    pub(crate) pace: IoLimits,
+    /// The creation time in Unix milliseconds, by the leader's clock.
     pub(crate) created_ms: u64,
-    /// Number of the last report of each mount, and the command it came with.
+    /// For each mount, the number of its last report and the value of `State::last_count` when that
+    /// report was applied.
     reports: BTreeMap<u64, (u64, u64)>,
 }
 
-impl Volume {
-    /// A volume to be made.
+impl VolumeRecord {
+    /// Validates the fields and builds a volume for `Command::CreateVolume`.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] naming the field and the cure.
+    /// [`Kind::Invalid`], with a message that names the field and explains the fix.
     pub(crate) fn new(
         name: String,
         (source_json, path): (String, String),
         on_delete: String,
         (limit, used): (Amount, Amount),
         created_ms: u64,
-    ) -> Result<Volume> {
+    ) -> Result<VolumeRecord> {
         let invalid = |message: String| Error::new(Kind::Invalid, message);
         if name.is_empty() || name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
             return Err(invalid(format!("volume name `{name}` must have 1 to {NAME_BYTES_MAX} printable bytes")));
@@ -61,28 +64,32 @@ impl Volume {
             return Err(invalid(format!("on_delete `{on_delete}` is unknown; use delete, archive or keep")));
         }
         if source_json.len() > SOURCE_BYTES_MAX {
-            return Err(invalid(format!("a source of {} bytes; at most {SOURCE_BYTES_MAX}", source_json.len())));
+            return Err(invalid(format!(
+                "the source is {} bytes long; the limit is {SOURCE_BYTES_MAX}",
+                source_json.len()
+            )));
         }
         SourceSpec::from_record(&source_json)?;
         let is_plain = |name: &str| !matches!(name, "" | "." | "..");
         if !(path.is_empty() || path.split('/').all(is_plain)) || path.len() > PATH_BYTES_MAX {
-            return Err(invalid(format!("path `{path}` must be names with one / between them, without . and ..")));
+            return Err(invalid(format!("path `{path}` must be relative, without empty, `.` or `..` components")));
         }
         check_limit(limit)?;
         let (pace, reports) = Default::default();
-        Ok(Volume { name, id: 0, source_json, path, on_delete, limit, used, pace, created_ms, reports })
+        Ok(VolumeRecord { name, id: 0, source_json, path, on_delete, limit, used, pace, created_ms, reports })
     }
 
-    /// The id of its source, and the names on the way to its directory from the top of that.
-    pub(crate) fn place(&self) -> Option<(SourceId, Vec<String>)> {
+    /// Returns the id of the volume's origin, and the components of its path from the root of that
+    /// origin.
+    pub(crate) fn location(&self) -> Option<(SourceId, Vec<String>)> {
         let spec: SourceSpec = serde_json::from_str(&self.source_json).ok()?;
         let below = self.path.split('/').filter(|name| !name.is_empty());
         Some((spec.id(), spec.names().chain(below).map(Into::into).collect()))
     }
 
-    /// Has the other volume the same directory, or one above or below it?
-    fn overlaps(&self, other: &Volume) -> bool {
-        match (self.place(), other.place()) {
+    /// Returns whether the two volumes have the same directory, or one contains the other.
+    fn overlaps(&self, other: &VolumeRecord) -> bool {
+        match (self.location(), other.location()) {
             (Some((source, names)), Some((id, theirs))) => {
                 source == id && (names.starts_with(&theirs) || theirs.starts_with(&names))
             }
@@ -90,7 +97,7 @@ impl Volume {
         }
     }
 
-    /// How much is left, as far as there is a limit.
+    /// Returns the remaining quota. An unlimited field is `i64::MAX`.
     pub(crate) fn left(&self) -> Amount {
         let left = |limit: i64, used: i64| if limit == 0 { i64::MAX } else { limit.saturating_sub(used) };
         self.limit.zip(self.used, left)
@@ -105,9 +112,9 @@ pub(crate) fn check_limit(limit: Amount) -> Result<()> {
     }
 }
 
-/// What a mount has used of a volume since its last report.
+/// The change in one mount's usage of a volume since its previous report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Report {
+pub(crate) struct VolumeUsageReport {
     pub(crate) volume: u64,
     pub(crate) mount: u64,
     pub(crate) number: u64,
@@ -115,14 +122,14 @@ pub(crate) struct Report {
 }
 
 impl State {
-    pub(super) fn create_volume(&mut self, new: &Volume) -> Outcome {
+    pub(super) fn create_volume(&mut self, new: &VolumeRecord) -> CommandOutcome {
         if let Some(old) = self.volumes.values().find(|v| v.name == new.name) {
-            let said = |v: &Volume| (v.source_json.clone(), v.path.clone(), v.limit, v.on_delete.clone());
-            let same = said(old) == said(new);
+            let definition = |v: &VolumeRecord| (v.source_json.clone(), v.path.clone(), v.limit, v.on_delete.clone());
+            let same = definition(old) == definition(new);
             return match same {
-                true => Outcome::Volume(Box::new(old.clone())),
-                false => Outcome::refused(
-                    Why::AlreadyExists,
+                true => CommandOutcome::Volume(Box::new(old.clone())),
+                false => CommandOutcome::refused(
+                    RefusalKind::AlreadyExists,
                     format!(
                         "volume `{}` exists with another source or limit; `efc volume set` changes limits",
                         new.name
@@ -132,21 +139,29 @@ impl State {
         }
         if let Some(other) = self.volumes.values().find(|v| v.overlaps(new)) {
             let text = format!(
-                "volume `{}` has this directory, or one above or below it, and volumes cannot be in each other",
+                "volume `{}` has this directory, or one above or below it, and volumes cannot be nested",
                 other.name
             );
-            return Outcome::refused(Why::AlreadyExists, text);
+            return CommandOutcome::refused(RefusalKind::AlreadyExists, text);
         }
         if self.volumes.len() >= VOLUMES_MAX {
-            return Outcome::refused(Why::Exhausted, format!("the cluster has {VOLUMES_MAX} volumes already"));
+            return CommandOutcome::refused(
+                RefusalKind::Exhausted,
+                format!("the cluster has {VOLUMES_MAX} volumes already"),
+            );
         }
         self.volume_changes += 1;
-        let made = Volume { id: self.volume_changes, ..new.clone() };
+        let made = VolumeRecord { id: self.volume_changes, ..new.clone() };
         self.volumes.insert(made.id, made.clone());
-        Outcome::Volume(Box::new(made))
+        CommandOutcome::Volume(Box::new(made))
     }
 
-    pub(super) fn change_volume(&mut self, name: &str, limit: Option<Amount>, pace: Option<Pace>) -> Outcome {
+    pub(super) fn change_volume(
+        &mut self,
+        name: &str,
+        limit: Option<Amount>,
+        pace: Option<IoLimits>,
+    ) -> CommandOutcome {
         let Some(volume) = self.volumes.values_mut().find(|v| v.name == name) else { return no_volume(name) };
         let before = (volume.limit, volume.pace);
         volume.limit = limit.unwrap_or(volume.limit);
@@ -154,18 +169,18 @@ impl State {
         if (volume.limit, volume.pace) != before {
             self.volume_changes += 1;
         }
-        Outcome::Volume(Box::new(volume.clone()))
+        CommandOutcome::Volume(Box::new(volume.clone()))
     }
 
-    pub(super) fn delete_volume(&mut self, name: &str) -> Outcome {
+    pub(super) fn delete_volume(&mut self, name: &str) -> CommandOutcome {
         let id = self.volumes.values().find(|v| v.name == name).map(|v| v.id);
         let Some(volume) = id.and_then(|id| self.volumes.remove(&id)) else { return no_volume(name) };
         self.volume_changes += 1;
-        Outcome::Volume(Box::new(volume))
+        CommandOutcome::Volume(Box::new(volume))
     }
 
-    /// Reports about volumes that are gone are of no interest any more.
-    pub(super) fn count_volumes(&mut self, reports: &[Report]) -> Outcome {
+    /// Adds usage reports to their volumes. Duplicates and reports for deleted volumes are ignored.
+    pub(super) fn count_volumes(&mut self, reports: &[VolumeUsageReport]) -> CommandOutcome {
         for report in reports {
             self.last_count += 1;
             let now = self.last_count;
@@ -182,10 +197,10 @@ impl State {
                 volume.reports.remove(&oldest);
             }
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 }
 
-fn no_volume(name: &str) -> Outcome {
-    Outcome::refused(Why::NotFound, format!("volume `{name}` does not exist"))
+fn no_volume(name: &str) -> CommandOutcome {
+    CommandOutcome::refused(RefusalKind::NotFound, format!("volume `{name}` does not exist"))
 }

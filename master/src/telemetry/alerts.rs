@@ -1,5 +1,7 @@
-//! What is wrong with the cluster now, worst first. Mounts diagnose their own reads, and this adds
-//! what only the masters can see.
+//! Computes the cluster's current alerts for the dashboard.
+//!
+//! Mounts diagnose their own slow reads. This module combines their diagnoses with problems that
+//! only the masters can see.
 
 use super::Telemetry;
 use super::frames::MINUTE_US;
@@ -18,33 +20,33 @@ use std::collections::BTreeMap;
 pub enum Severity {
     /// A part of the cluster has failed.
     Critical,
-    /// Jobs lose time until somebody acts.
+    /// Workloads are slowed down until an operator acts.
     Warning,
-    /// It will pass by itself.
+    /// The problem will resolve itself.
     Notice,
 }
 
 impl Severity {
-    /// The severity of a mount's diagnosis.
+    /// Returns the severity of a mount's diagnosis.
     pub(crate) fn of(diagnosis: &Diagnosis) -> Severity {
         if diagnosis.cause == "cold" { Severity::Notice } else { Severity::Warning }
     }
 }
 
-/// One thing that is wrong.
+/// A current problem in the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Alert {
-    /// How urgent it is.
+    /// The urgency of the problem.
     pub severity: Severity,
     /// A stable name for scripts.
     pub cause: String,
-    /// The dataset and the mounts that suffer, if it concerns only some.
+    /// The affected dataset and mounts. Empty if the problem is not specific to any.
     pub subject: String,
-    /// What is wrong.
+    /// A description of the problem.
     pub text: String,
-    /// What to do about it.
+    /// The suggested fix.
     pub cure: String,
-    /// The page that shows more.
+    /// The page with the details.
     pub link: String,
 }
 
@@ -57,7 +59,7 @@ fn and_others(first: &LiveMount, count: usize) -> String {
 }
 
 impl Telemetry {
-    /// All alerts, worst first. It blocks.
+    /// Returns all alerts, most severe first. Blocks on disk I/O.
     pub(crate) fn alerts(&self) -> Result<Vec<Alert>> {
         let mut alerts = [self.master_alerts(), self.worker_alerts(), self.mount_alerts()].concat();
         let now = now_us();
@@ -122,7 +124,7 @@ impl Telemetry {
                 raise(Severity::Critical, "disk-failed", text, "Repair the disk and restart the worker.");
             }
             if stats.tiers.iter().any(|tier| tier.pinned > tier.capacity / 100 * 85) {
-                let cure = "Release some with `efc cache unpin`, or give the worker more room.";
+                let cure = "Release some with `efc cache unpin`, or give the worker more capacity.";
                 raise(Severity::Warning, "pinned-full", format!("Worker {id} is full of pinned data."), cure);
             }
         }
@@ -138,12 +140,13 @@ impl Telemetry {
             }
         }
         let diagnosed = groups.into_values().map(|(d, mount, count)| {
-            // A tenant must not write the headline, or the commands that an operator runs.
+            // Text from a tenant is untrusted. It must not become the dashboard's headline or a
+            // command that an operator runs.
             let [cause, text, cure] = match mount.is_tenant {
                 true => [
                     "tenant-slow",
                     "The mount of a tenant reports slow reads.",
-                    "Its page has the reason that it gives.",
+                    "See the mount's page for the reported reason.",
                 ],
                 false => [&d.cause, &d.text, &d.cure].map(String::as_str),
             };

@@ -1,21 +1,26 @@
-//! Turns commands of the replicated state into events. The gRPC service, the dashboard and the
-//! coordinator all propose through here, so a change is recorded however it was made.
+//! Records Raft commands as dashboard events.
+//!
+//! The gRPC service, the dashboard and the coordinator all propose commands through
+//! [`Telemetry::propose`], so a change is recorded no matter where it came from.
 
 use super::Telemetry;
-use crate::state::{Command, Outcome, State};
+use crate::state::{Command, CommandOutcome, State};
 use efc_common::Result;
 use efc_common::events::EventKind::{self, Change, Death, Join, Leave};
 use efc_common::id::{Incarnation, SessionId};
 
-/// Whether another process has a session for the same mount. A mount without leases opens a new
-/// session after a takeover and lets the old one expire, and that is neither a join nor a death.
+/// Returns whether another process has a session for the same mount.
+///
+/// When the process of a mount without leases is replaced, the new process opens a new session and
+/// lets the old one expire. Neither should produce an event.
 fn has_twin(state: &State, client: &str) -> bool {
     // A client is `HOST:PID:MOUNTPOINT`.
     let is_twin = |other: &str| other != client && other.splitn(3, ':').step_by(2).eq(client.splitn(3, ':').step_by(2));
     state.sessions().values().any(|session| is_twin(&session.client))
 }
 
-/// The kind, the text and the link of the event for a command that is about to be applied.
+/// Returns the kind, text and link of the event for a command, given the state before it is
+/// applied.
 fn describe(command: &Command, state: &State) -> Option<(EventKind, String, &'static str)> {
     let mount = |id| state.sessions().get(id).map(|s| format!("The mount of {} at {}", s.dataset, s.client));
     Some(match command {
@@ -45,11 +50,12 @@ fn describe(command: &Command, state: &State) -> Option<(EventKind, String, &'st
 }
 
 impl Telemetry {
-    /// Proposes a command, and records an event if it was applied. `author` is used for changes.
+    /// Proposes a command and records an event if it succeeds. `author` is only recorded for
+    /// operators' changes.
     ///
     /// # Errors
-    /// As [`crate::raft::Node::propose`].
-    pub(crate) async fn propose(&self, command: Command, author: &str) -> Result<Outcome> {
+    /// See [`crate::raft::RaftNode::propose`].
+    pub(crate) async fn propose(&self, command: Command, author: &str) -> Result<CommandOutcome> {
         let event = self.node.read(|state| describe(&command, state));
         let outcome = self.node.propose(command).await?;
         match event {

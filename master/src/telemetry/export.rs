@@ -1,7 +1,8 @@
-//! The dashboard's numbers as Prometheus text.
+//! Exports the dashboard's counters in the Prometheus text format.
 //!
-//! The process-wide recorder never forgets a series, and pods come and go. So these series are
-//! written here, and a workload is dropped once it has been idle for an hour.
+//! The process-wide recorder never removes a series, so it would grow as pods come and go. This
+//! module writes the per-workload series itself, and drops a workload once it has been idle for an
+//! hour.
 
 use super::Telemetry;
 use super::frames::{HOUR_US, MINUTE_US};
@@ -13,7 +14,8 @@ use efc_proto::usage::{RowFilter, UsageSums};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// Appends one metric with its help text. Each sample is its labels and its value.
+/// Appends one metric with its help text. Each sample is a label string and a value. Zero values
+/// are omitted.
 fn write_metric(text: &mut String, name: &str, samples: impl IntoIterator<Item = (String, f64)>) {
     // Writing to a String cannot fail.
     for metric in TABLE.iter().filter(|m| m.name == name) {
@@ -36,7 +38,8 @@ fn labelled(sums: &UsageSums) -> Vec<(String, Usage)> {
 }
 
 impl Telemetry {
-    /// Appends the series of the dashboard. Only the leader has those of workloads. It blocks.
+    /// Appends the dashboard's metrics to `text`. Only the leader exports workloads and alerts.
+    /// Blocks on disk I/O.
     pub(crate) fn export(&self, text: &mut String) -> Result<()> {
         write_metric(text, "efc_master_history_bytes", [(String::new(), self.history.bytes() as f64)]);
         if !self.node.view().leads {

@@ -1,8 +1,11 @@
-//! Usage over time. A frame holds the counters of all workloads for one span of time.
+//! Stores and queries the dashboard's usage counters over time.
 //!
-//! The leader writes a frame every ten seconds, and adds finished ones up into coarser levels. The
-//! weight of a frame is the number of ten-second frames in it. A query reads the few frames that
-//! cover its period, so 30 days cost about as much as one.
+//! A *frame* holds the counters of all workloads for one time span. The leader writes a frame every
+//! ten seconds, and finished frames are summed into coarser *levels*. A frame's *weight* is the
+//! number of ten-second frames that it contains.
+//!
+//! A query reads only the few frames that cover its period, so a query over 30 days costs about as
+//! much as one over a day.
 
 use super::history::{History, Series};
 use efc_common::Result;
@@ -27,7 +30,7 @@ pub struct Level {
 }
 
 impl Level {
-    /// The start of the frame that contains `time`.
+    /// Returns the start of the frame that contains `time`.
     pub fn start_of(&self, time: u64) -> u64 {
         time - time % self.span_us
     }
@@ -42,22 +45,24 @@ pub const LEVELS: [Level; 5] = [
     Level { span_us: DAY_US, keep_us: 30 * DAY_US },
 ];
 
-/// [`Series::Workloads`] or [`Series::Datasets`].
+/// Selects per-workload or per-dataset frames. It is either [`Series::Workloads`] or
+/// [`Series::Datasets`].
 pub(crate) type Detail = fn(usize) -> Series;
 
 /// One step of a chart.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Point {
     pub(crate) usage: Usage,
-    /// The time in which `usage` was counted. It is 0 where no master was leading.
+    /// The number of seconds over which `usage` was counted, or 0 if there was no leader.
     pub(crate) seconds: u64,
 }
 
 impl History {
-    /// Stores the frame of a level that begins at `start` (Unix microseconds).
+    /// Stores a frame that begins at `start` (Unix microseconds), both per workload and per
+    /// dataset.
     ///
     /// # Errors
-    /// Those of the database.
+    /// Fails if the database cannot be written.
     pub fn put_frame(&self, level: usize, start: u64, sums: UsageSums) -> Result<()> {
         let weight = LEVELS[level].span_us / LEVELS[0].span_us;
         let by_dataset = sums.rows().map(|(w, usage)| (Workload { dataset: w.dataset, ..Workload::default() }, usage));
@@ -69,7 +74,8 @@ impl History {
         UsageTable::parse(&self.record(series, start)?.unwrap_or_default().value)
     }
 
-    /// Writes each coarse frame that has ended and weighs less than the finer frames within it.
+    /// Sums finer frames into each coarse frame that has ended and does not yet include all of
+    /// them.
     pub(crate) fn roll_up(&self, now: u64) -> Result<()> {
         for detail in [Series::Workloads as Detail, Series::Datasets] {
             for (level, coarse) in LEVELS.iter().enumerate().skip(1) {
@@ -77,7 +83,8 @@ impl History {
                 let written = self.weights(detail(level), 0..now);
                 for parts in finer.chunk_by(|a, b| coarse.start_of(a.0) == coarse.start_of(b.0)) {
                     let (start, weight) = (coarse.start_of(parts[0].0), parts.iter().map(|(_, weight)| weight).sum());
-                    // A frame before the oldest one was evicted, and must not come back.
+                    // Do not recreate a frame older than the oldest stored one, because it was
+                    // evicted.
                     if written.get(&start) < Some(&weight) && written.keys().next() <= Some(&start) {
                         let frames = parts.iter().map(|(at, _)| (detail(level - 1), *at));
                         self.put(detail(level), start, weight, &self.add_up(frames, RowFilter::ALL)?.into_table())?;
@@ -96,8 +103,11 @@ impl History {
         Ok(sums)
     }
 
-    /// The level, start and weight of frames that cover `period` without overlap. A frame that is
-    /// above `coarsest` or reaches beyond the period is chosen only where the finer ones are gone.
+    /// Selects non-overlapping frames that cover `period`, and returns the level, start and weight
+    /// of each.
+    ///
+    /// A frame above level `coarsest`, or one that extends beyond the period, is only used if its
+    /// finer frames have been deleted.
     fn cover(&self, detail: Detail, period: &Range<u64>, coarsest: usize) -> Vec<(usize, u64, u64)> {
         let all: Vec<_> = (0..LEVELS.len()).map(|level| self.weights(detail(level), 0..u64::MAX)).collect();
         let (mut chosen, mut taken) = (Vec::new(), HashSet::new());
@@ -119,8 +129,8 @@ impl History {
         chosen
     }
 
-    /// The sums over a period, and the period that they really cover. It is longer where only
-    /// coarse frames are left.
+    /// Returns the sums over `period`, and the time range that they actually cover. That range is
+    /// wider if only coarse frames remain.
     pub(crate) fn sums(
         &self,
         detail: Detail,
@@ -128,7 +138,8 @@ impl History {
         filter: RowFilter<'_>,
     ) -> Result<(UsageSums, Range<u64>)> {
         let mut frames = self.cover(detail, period, LEVELS.len());
-        // If there are too many workloads to keep apart, the latest ones matter most.
+        // Add the newest frames first, so that recent workloads keep their own rows if there are
+        // too many.
         frames.sort_unstable_by_key(|(_, start, _)| std::cmp::Reverse(*start));
         let widen = |all: Range<u64>, &(level, start, _): &(usize, u64, u64)| {
             all.start.min(start)..all.end.max(start + LEVELS[level].span_us)
@@ -137,7 +148,7 @@ impl History {
         Ok((sums, frames.iter().fold(period.clone(), widen)))
     }
 
-    /// A point for each span of `level` within a period, by time.
+    /// Returns one chart point for each span of `level` in `period`, keyed by start time.
     pub(crate) fn timeline(
         &self,
         detail: Detail,
@@ -171,7 +182,7 @@ mod tests {
     const RUN: Range<u64> = 100 * DAY_US - HOUR_US - 7 * TICK..100 * DAY_US + HOUR_US + 17 * TICK;
     const PODS: u64 = 20;
 
-    /// A history in which each pod had one error in each tick.
+    /// Builds a history in which each pod has one error per tick.
     fn recorded(dir: &std::path::Path, budget: u64) -> Result<History> {
         let (mut history, mut one) = (History::open(dir, 1)?, Usage::default());
         (history.budget, one.errors) = (budget, 1);
@@ -204,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_history_gives_up_detail_and_loses_no_count() -> Result<()> {
+    fn a_full_history_loses_resolution_but_keeps_exact_totals() -> Result<()> {
         let dir = tempfile::tempdir()?;
         let history = recorded(dir.path(), 100_000)?;
         assert!(history.bytes() <= 100_000 && history.weights(Series::Workloads(0), RUN).len() < 100);

@@ -1,8 +1,11 @@
-//! The history of one master: records by series and time, within a fixed budget.
+//! Stores the dashboard's history on one master, within a fixed size budget.
 //!
-//! The records are on disk, and only their index is in memory. Masters copy each other's changes,
-//! and the heavier of two records with the same key wins. So they agree in the end, whatever the
-//! order of copying, and the Raft log carries none of it.
+//! A record is an event, a job or a *frame* (the usage counters for one time span). It is keyed by
+//! its series and time. Records are stored on disk, and only their index is in memory.
+//!
+//! The history bypasses the Raft log. Instead, masters copy each other's changes. Each record has a
+//! *weight* that grows as it becomes more complete or more recent, and the higher weight wins for a
+//! given key. All masters therefore converge, regardless of the order of copying.
 
 use super::frames::{DAY_US, LEVELS};
 use crate::raft::LocalTable;
@@ -14,25 +17,26 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 
-/// The size of all records together.
+/// The limit on the total size of all records.
 const BUDGET_BYTES: u64 = 56 << 20;
-/// One answer to another master carries about this much.
+/// The approximate size of one batch of records sent to another master.
 const COPY_BYTES: u64 = 1 << 20;
 
-/// A kind of record. The number of a frame series is an index into [`LEVELS`].
+/// A kind of record. For frames, the field selects the resolution as an index into [`LEVELS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Series {
     /// Frames with a row for each workload.
     Workloads(usize),
     /// Frames with a row for each dataset.
     Datasets(usize),
-    /// What operators changed. A flood of other events must not push these out.
+    /// Changes made by operators. They are separate so that a flood of other events cannot evict
+    /// them.
     Changes,
     /// All other events.
     Events,
-    /// Jobs that somebody asked for.
+    /// Jobs that a user started.
     Jobs,
-    /// Measurements that the dashboard starts by itself.
+    /// Dataset measurements that the dashboard started automatically.
     Surveys,
 }
 
@@ -42,7 +46,7 @@ impl Series {
         [Series::Changes, Series::Events, Series::Jobs, Series::Surveys].into_iter().chain(frames)
     }
 
-    /// Its number on disk and on the wire.
+    /// Returns the number that identifies the series on disk and on the wire.
     fn number(self) -> usize {
         match self {
             Series::Changes => 0,
@@ -54,7 +58,7 @@ impl Series {
         }
     }
 
-    /// The start of its oldest record to keep, and the largest number of records.
+    /// Returns the time of the oldest record to keep, and the maximum number of records.
     fn limits(self, now: u64) -> (u64, usize) {
         let (age, count) = match self {
             Series::Workloads(level) | Series::Datasets(level) => {
@@ -66,8 +70,10 @@ impl Series {
         (now.saturating_sub(age), count)
     }
 
-    /// Frames from this time on are in no coarser frame yet, so the budget must not evict them.
-    /// Other records are limited by their number.
+    /// Returns the time from which records must not be evicted to meet the budget.
+    ///
+    /// Frames are protected until they have been summed into a coarser level. Other records are
+    /// always protected, because their number is limited.
     fn needed_from(self, now: u64) -> u64 {
         match self {
             Series::Workloads(level) | Series::Datasets(level) => {
@@ -97,7 +103,8 @@ struct HistoryIndex {
 }
 
 impl HistoryIndex {
-    /// Series of later versions are not wanted.
+    /// Returns whether `record` is new or outweighs the stored one. Unknown series from newer
+    /// versions are ignored.
     fn wants(&self, record: &HistoryRecord) -> bool {
         let is_lighter = |had: &Indexed| (had.weight, had.bytes) < (record.weight, record.encoded_len() as u64);
         self.series.get(record.series as usize).is_some_and(|s| s.records.get(&record.at_us).is_none_or(is_lighter))
@@ -115,9 +122,11 @@ impl HistoryIndex {
         self.series.iter().map(|s| s.bytes).sum()
     }
 
-    /// The series whose oldest record has to go. Over budget that is the largest one, so a large
-    /// cluster loses old detail about single workloads long before anything else. A small series
-    /// is never evicted, so a flood of labels cannot erase it.
+    /// Returns the series whose oldest record should be deleted next, if any.
+    ///
+    /// Expired records go first. If the history is over budget, the largest series is next, so a
+    /// large cluster loses old per-workload detail long before anything else. Small series are
+    /// exempt from this, so a flood of labels cannot erase them.
     fn victim(&self, now: u64, budget: u64) -> Option<Series> {
         let of = |series: &Series| &self.series[series.number()];
         let starts_before = |series: &Series, time| of(series).records.range(..time).next().is_some();
@@ -131,15 +140,17 @@ impl HistoryIndex {
     }
 }
 
-/// The history of one master. All calls block.
+/// One master's copy of the history. Its methods block on disk I/O.
 pub struct History {
     table: LocalTable,
     index: Mutex<HistoryIndex>,
+    /// A random id of this process, used to detect cursors from before a restart.
     boot: u64,
     pub(super) budget: u64,
 }
 
-/// Time comes first, so the database appends at one end and deletes near the other.
+/// Returns the database key of a record. The time comes first, so that inserts happen at one end of
+/// the key space and deletes near the other.
 fn key(series: usize, at_us: u64) -> Vec<u8> {
     [&at_us.to_be_bytes()[..], &[series as u8]].concat()
 }
@@ -148,7 +159,7 @@ impl History {
     /// Opens the history in the data directory of a master that is not running.
     ///
     /// # Errors
-    /// Those of the database.
+    /// Fails if the database cannot be opened or read.
     pub fn open(dir: &Path, node: u64) -> Result<History> {
         History::load(LocalTable::open(dir, node)?)
     }
@@ -159,12 +170,12 @@ impl History {
         Ok(History { table, index: Mutex::new(index), boot: rand::random(), budget: BUDGET_BYTES })
     }
 
-    /// The size of all records.
+    /// Returns the total size of all records.
     pub fn bytes(&self) -> u64 {
         self.index.lock().bytes()
     }
 
-    /// Stores a record, unless a heavier one has its key.
+    /// Stores a record, unless the existing record with its key outweighs it.
     pub(crate) fn merge(&self, record: &HistoryRecord) -> Result<()> {
         let mut index = self.index.lock();
         if index.wants(record) {
@@ -191,12 +202,12 @@ impl History {
         self.read(series.number(), at_us)
     }
 
-    /// The value of a record.
+    /// Reads and decodes the value of a record.
     pub(crate) fn get<T: Message + Default>(&self, series: Series, at_us: u64) -> Result<Option<T>> {
         Ok(self.record(series, at_us)?.and_then(|record| T::decode(record.value).ok()))
     }
 
-    /// The values of two series together, newest first.
+    /// Returns the values of two series in one list, newest first.
     pub(crate) fn newest_first<T: Message + Default>(&self, both: [Series; 2]) -> Result<Vec<T>> {
         let keys = both.into_iter().flat_map(|s| self.weights(s, 0..u64::MAX).into_keys().map(move |at| (s, at)));
         let mut keys = Vec::from_iter(keys);
@@ -204,15 +215,16 @@ impl History {
         keys.into_iter().filter_map(|(series, at)| self.get(series, at).transpose()).collect()
     }
 
-    /// The weights of the records within `times`, by time.
+    /// Returns the weights of the records within `times`, keyed by time.
     pub(crate) fn weights(&self, series: Series, times: Range<u64>) -> BTreeMap<u64, u64> {
         self.index.lock().series[series.number()].records.range(times).map(|(at, r)| (*at, r.weight)).collect()
     }
 
-    /// Deletes what is too old at `now` (Unix microseconds), and what is over budget.
+    /// Deletes the records that have expired by `now` (Unix microseconds) or that exceed the
+    /// budget.
     ///
     /// # Errors
-    /// Those of the database.
+    /// Fails if the database cannot be written.
     pub fn trim(&self, now: u64) -> Result<()> {
         let mut index = self.index.lock();
         while let Some(victim) = index.victim(now, self.budget) {
@@ -225,7 +237,8 @@ impl History {
         Ok(())
     }
 
-    /// The next records that changed after `cursor`. A cursor from before a restart gets them all.
+    /// Returns the next batch of records that changed after `cursor`. A cursor from before a
+    /// restart starts over from the beginning.
     pub(crate) fn changes(&self, cursor: HistoryCursor) -> Result<HistoryChanges> {
         let mut next =
             HistoryCursor { boot: self.boot, change: if cursor.boot == self.boot { cursor.change } else { 0 } };

@@ -1,8 +1,10 @@
-//! The numbers behind the dashboard (decision 0018).
+//! Collects and stores the data that the dashboard shows (decision 0018).
 //!
-//! The leader takes `reports` in and gives `orders`. Every ten seconds it closes one of the
-//! `frames`, which go into the `history` together with events and jobs. All masters copy each
-//! other's history. Nothing here is on the path of a lease or a read, and no failure here stops a
+//! The leader receives usage `reports` from mounts and workers, and sends them `orders` (commands
+//! from the dashboard). Every ten seconds it stores the accumulated counters as a *frame*. Frames,
+//! events and jobs make up the `history`, which all masters copy from each other.
+//!
+//! Leases and reads never depend on this module, and its background failures do not stop the
 //! master.
 
 mod alerts;
@@ -17,7 +19,7 @@ pub use alerts::{Alert, Severity};
 pub use frames::{LEVELS, Level};
 pub use history::History;
 
-use crate::raft::Node;
+use crate::raft::RaftNode;
 use efc_client::master::MasterClient;
 use efc_common::Result;
 use efc_common::events::{self, EventKind};
@@ -40,17 +42,18 @@ use tokio::time::sleep;
 
 const COPY_EVERY: Duration = Duration::from_secs(1);
 const COPY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Events beyond this number within a second are dropped, unless they are changes.
+/// The maximum number of events queued per second. Further events are dropped, except for
+/// operators' changes.
 const EVENTS_QUEUED_MAX: usize = 256;
 const EVENT_BYTES_MAX: usize = 1024;
 
 /// The dashboard's state in one master.
 pub(crate) struct Telemetry {
-    pub(crate) node: Arc<Node>,
+    pub(crate) node: Arc<RaftNode>,
     pub(crate) masters: MasterClient,
     pub(crate) history: History,
     pub(crate) latest: Mutex<LatestReports>,
-    /// What each of the other masters last said. It is `None` for one that did not answer.
+    /// The last status of each other master, or `None` if it did not reply.
     pub(crate) other_masters: Mutex<BTreeMap<u64, Option<StatusReply>>>,
     orders: Mutex<Orders>,
     /// The sums for `/metrics`.
@@ -62,8 +65,8 @@ pub(crate) struct Telemetry {
 }
 
 impl Telemetry {
-    /// Loads the history, and starts the tasks that keep it.
-    pub(crate) fn start(node: Arc<Node>, tasks: &TaskGroup) -> Result<Arc<Telemetry>> {
+    /// Loads the history and starts the tasks that maintain it.
+    pub(crate) fn start(node: Arc<RaftNode>, tasks: &TaskGroup) -> Result<Arc<Telemetry>> {
         let telemetry = Arc::new(Telemetry {
             masters: MasterClient::new(vec![node.advertise().into()], node.trust())?,
             history: History::load(node.local_table())?,
@@ -77,13 +80,14 @@ impl Telemetry {
             updating_job: Mutex::default(),
             tasks: tasks.clone(),
         });
-        tasks.spawn(telemetry.clone().keep_time());
+        tasks.spawn(telemetry.clone().run_timer());
         tasks.spawn(telemetry.clone().copy_histories());
         tasks.spawn(telemetry.clone().watch_ring());
         Ok(telemetry)
     }
 
-    /// The current time, but never the same one twice. Events and jobs use it as their key.
+    /// Returns a strictly increasing timestamp in microseconds. Events and jobs use it as their
+    /// key.
     fn unique_time(&self) -> u64 {
         let mut last = self.last_time.lock();
         *last = now_us().max(*last + 1);
@@ -101,24 +105,25 @@ impl Telemetry {
         }
     }
 
-    /// Records an event. `link` is the page that shows more.
+    /// Records an event. `link` points to the page with the details.
     pub(crate) fn event(&self, kind: EventKind, text: &str, link: &str) {
         self.queue(kind, "", text, link);
     }
 
-    /// Records what `author` has changed.
+    /// Records a change made by `author`.
     pub(crate) fn change(&self, author: &str, text: &str, link: &str) {
         self.queue(EventKind::Change, author, text, link);
     }
 
-    /// Writes the queued events to the history. It blocks.
+    /// Writes the queued events to the history. Blocks on disk I/O.
     pub(crate) fn store_events(&self) -> Result<()> {
         events::take().into_iter().for_each(|(kind, text)| self.event(kind, &text, "/nodes"));
         let queued = std::mem::take(&mut *self.queued_events.lock());
         queued.iter().try_for_each(|(series, event)| self.history.put(*series, event.at_us, 0, event))
     }
 
-    async fn keep_time(self: Arc<Self>) {
+    /// Stores the queued events every second, and closes the current frame when its time is up.
+    async fn run_timer(self: Arc<Self>) {
         let (mut open_since, mut failing) = (LEVELS[0].start_of(now_us()), false);
         loop {
             sleep(Duration::from_micros(SECOND_US - now_us() % SECOND_US)).await;
@@ -136,9 +141,11 @@ impl Telemetry {
         }
     }
 
+    /// Stores the frame that ends at `now`, then rolls up and trims the history.
     fn close_frame(&self, now: u64) -> Result<()> {
         let (start, leads) = (now - LEVELS[0].span_us, self.node.view().leads);
-        // A leader whose clock was ahead may have written this frame. Then ours stays open.
+        // An earlier leader with a fast clock may already have written this frame. In that case,
+        // carry our counters over to the next one.
         if self.history.weights(Series::Datasets(0), start..now).is_empty() {
             let frame = std::mem::take(&mut self.latest.lock().open_frame);
             frame.rows().for_each(|(workload, usage)| self.exported.lock().add(workload, usage));
@@ -166,7 +173,8 @@ impl Telemetry {
         }
     }
 
-    /// Copies what is new at another master. Returns its number, the next cursor and its status.
+    /// Copies the records that another master has changed since `cursor`. Returns that master's
+    /// node id, the next cursor and its status.
     async fn copy_from(
         &self,
         master: &MasterNode,
@@ -187,9 +195,10 @@ impl Telemetry {
         (master.node, cursor, status)
     }
 
-    /// Notes when workers leave the ring. Every master does, so that a new leader knows it too.
+    /// Records when workers leave the ring. Followers do this too, so that a new leader has the
+    /// information.
     async fn watch_ring(self: Arc<Self>) {
-        // The log that is replayed at the start is no news.
+        // Skip the old changes that are replayed from the log at startup.
         let _ = self.node.wait(|view| view.leader.is_some() && view.applied >= view.last_log).await;
         let (mut epochs, mut before) = (self.node.epochs(), BTreeMap::new());
         loop {

@@ -1,7 +1,9 @@
-//! Orders from the dashboard to mounts and workers, and the jobs that some of them start.
+//! Delivers *orders*, the dashboard's commands to mounts and workers. Also tracks *jobs*, the
+//! warm-ups and measurements that some orders start.
 //!
-//! Mounts listen on no port, so each one keeps a poll open at the leader. An order is never queued:
-//! it goes into an open poll or fails, so it cannot be carried out long after it was given.
+//! Mounts do not listen on a port, so each keeps a long poll open to the leader. An order is either
+//! delivered to a poll within a few seconds or fails. It is never queued, so it cannot run long
+//! after it was issued.
 
 use super::Telemetry;
 use super::frames::SECOND_US;
@@ -23,15 +25,18 @@ use tokio::sync::oneshot;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
-/// A connection without a certificate is cut after ten seconds, and the page has to be out by then.
+/// This must stay below ten seconds, after which the HTTP server closes connections without a
+/// certificate.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(7);
-/// A job whose runner has been silent for this long is shown as failed.
+/// A job is shown as failed if it reports no progress for this long.
 const JOB_SILENCE_US: u64 = 30 * SECOND_US;
 const JOB_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Default)]
 pub(super) struct Orders {
+    /// The open long polls, by the id of the mount or worker.
     polls: HashMap<String, oneshot::Sender<Order>>,
+    /// The callers that are waiting for a result, by order id.
     results: HashMap<u64, oneshot::Sender<OrderResult>>,
 }
 
@@ -43,11 +48,13 @@ impl Orders {
 }
 
 impl Telemetry {
-    /// Waits for the next order for a reporter. Returns an empty one if none comes.
+    /// Waits for the next order for a mount or worker. Returns an empty order if the poll times
+    /// out.
     pub(crate) async fn next_order(&self, peer: &Peer, reporter: &Reporter) -> Result<Order> {
         let (poll, order) = oneshot::channel();
         self.orders.lock().polls.insert(address(peer, reporter)?, poll);
-        // Thousands of polls are open, and a watch would wake them all for each log entry.
+        // Check the leadership periodically. A watch would wake thousands of open polls for each
+        // log entry.
         let deposed = async {
             while self.node.view().leads {
                 sleep(Duration::from_secs(2)).await;
@@ -60,7 +67,7 @@ impl Telemetry {
         }
     }
 
-    /// Hands the result of an order to the page that waits for it.
+    /// Delivers the result of an order to the request that is waiting for it.
     pub(crate) fn finish_order(&self, result: OrderResult) {
         if let Some(page) = self.orders.lock().results.remove(&result.id) {
             // The visitor may have left.
@@ -68,13 +75,13 @@ impl Telemetry {
         }
     }
 
-    /// Has the mount with this id carry out an order, and returns its answer.
+    /// Sends an order to the mount with the given id, and returns its reply.
     pub(crate) async fn order(&self, mount: &str, action: Action, argument: &str) -> Result<String> {
         self.send(mount, Order { action: action.into(), argument: argument.into(), ..Order::default() }).await
     }
 
     async fn send(&self, to: &str, mut order: Order) -> Result<String> {
-        // The id is random, so only the receiver can answer.
+        // The id is random, so that only the recipient can submit the result.
         order.id = rand::random_range(1..=u64::MAX);
         let (page, result) = oneshot::channel();
         self.orders.lock().results.insert(order.id, page);
@@ -92,9 +99,10 @@ impl Telemetry {
         }
     }
 
-    /// Starts a job. A mount of the dataset surely has its credentials, so workers come second.
+    /// Starts a job on a mount of the dataset, or on a worker if there is none. Mounts are
+    /// preferred because they are sure to have the credentials.
     pub(crate) async fn start_job(&self, job: Job) -> Result<()> {
-        self.node.lead()?;
+        self.node.require_leader()?;
         let mounts = self.mounts().into_iter().filter(|m| !m.is_tenant && m.has_all_of(&job.dataset));
         let workers =
             self.node.read(|s| Vec::from_iter(s.workers().filter(|w| w.in_ring()).map(|w| worker_address(&w.id.0))));
@@ -115,14 +123,14 @@ impl Telemetry {
         Ok(())
     }
 
-    /// Starts a job that no visitor waits for. A failure shows in the job itself.
+    /// Starts a job in the background. A failure to deliver it is recorded in the job.
     pub(crate) fn start_job_later(self: &Arc<Self>, job: Job) {
         let telemetry = self.clone();
         self.tasks.spawn(async move { drop(telemetry.start_job(job).await) });
     }
 
-    /// Creates a job if its id is 0, and otherwise stores its state and progress. A job that has
-    /// ended stays as it is. Returns the stored job.
+    /// Creates a job if its id is 0, and otherwise updates its state and progress. A finished job
+    /// is left unchanged. Returns the stored job.
     pub(crate) fn update_job(&self, mut update: Job) -> Result<Job> {
         update.progress.iter_mut().for_each(|progress| progress.errors.truncate(1));
         if update.encoded_len() > JOB_BYTES_MAX {
@@ -145,7 +153,7 @@ impl Telemetry {
         })
     }
 
-    /// All jobs, newest first. It blocks.
+    /// Returns all jobs, newest first. Blocks on disk I/O.
     pub(crate) fn jobs(&self) -> Result<Vec<Job>> {
         let mut jobs: Vec<Job> = self.history.newest_first([Series::Jobs, Series::Surveys])?;
         for job in jobs.iter_mut().filter(|j| j.state() == State::Running && j.updated_us < now_us() - JOB_SILENCE_US) {

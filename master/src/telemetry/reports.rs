@@ -1,5 +1,9 @@
-//! What the leader knows from the latest reports. It is only in memory, because every mount and
-//! worker reports to a new leader within ten seconds.
+//! Receives the telemetry reports of mounts and workers (the *reporters*), and keeps the latest
+//! status of each.
+//!
+//! The reported counters accumulate in the open *frame*, which is stored in the history every ten
+//! seconds. The statuses are only kept in memory, because every reporter contacts a new leader
+//! within ten seconds.
 
 use super::Telemetry;
 use super::frames::{LEVELS, SECOND_US};
@@ -16,24 +20,24 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A mount that has not reported for this long is shown as silent, and later forgotten.
+/// A mount is shown as silent if it has not reported for this long.
 const SILENT_AFTER: Duration = Duration::from_secs(35);
 const FORGET_AFTER: Duration = Duration::from_secs(300);
-/// After this time, misses are no longer blamed on a worker that left.
+/// How long cache misses may be attributed to a worker that has left.
 const DEPARTED_FOR: Duration = Duration::from_secs(3600);
 const MOUNTS_MAX: usize = 10_000;
 const STATUS_BYTES_MAX: usize = 32 << 10;
-/// The longest list in a status.
+/// The maximum length of each list in a mount's status.
 const ITEMS_MAX: usize = 256;
 const LABEL_BYTES_MAX: usize = 256;
 
-/// A mount as it last reported.
+/// The latest status of a mount.
 pub(crate) struct LiveMount {
     pub(crate) id: String,
     pub(crate) reporter: Reporter,
     pub(crate) status: MountStatus,
     pub(crate) is_tenant: bool,
-    pub(crate) heard: Instant,
+    pub(crate) reported_at: Instant,
 }
 
 impl LiveMount {
@@ -41,14 +45,15 @@ impl LiveMount {
         title(&self.reporter)
     }
 
-    /// Whether it shows this dataset or source, and not only a directory of it.
+    /// Returns whether the mount exposes the whole dataset or source, rather than one directory of
+    /// it.
     pub(crate) fn has_all_of(&self, dataset: &String) -> bool {
         let named = self.status.source.strip_prefix("dataset://");
         self.status.datasets.contains(dataset) && named.is_none_or(|name| name.trim_end_matches('/') == dataset)
     }
 
     pub(crate) fn is_silent(&self) -> bool {
-        self.heard.elapsed() > SILENT_AFTER
+        self.reported_at.elapsed() > SILENT_AFTER
     }
 }
 
@@ -66,7 +71,8 @@ pub(crate) struct LatestReports {
     pub(crate) workers: HashMap<String, CacheStats>,
     /// The capacity of each worker that has left the ring, and when it left.
     pub(crate) departed: BTreeMap<String, (u64, Instant)>,
-    /// The id of each reporter's latest report.
+    /// The id and arrival time of each reporter's latest report, so that a resent report is counted
+    /// only once.
     counted: HashMap<String, (u64, Instant)>,
     /// The counters for the next frame.
     pub(super) open_frame: UsageSums,
@@ -74,27 +80,28 @@ pub(crate) struct LatestReports {
 
 impl LatestReports {
     pub(super) fn forget_old(&mut self) {
-        self.mounts.retain(|_, mount| mount.heard.elapsed() < FORGET_AFTER);
-        self.counted.retain(|_, (_, heard)| heard.elapsed() < FORGET_AFTER);
+        self.mounts.retain(|_, mount| mount.reported_at.elapsed() < FORGET_AFTER);
+        self.counted.retain(|_, (_, reported_at)| reported_at.elapsed() < FORGET_AFTER);
         self.workers.retain(|worker, _| self.counted.contains_key(&worker_address(worker)));
         self.departed.retain(|_, (_, left)| left.elapsed() < DEPARTED_FOR);
     }
 }
 
-/// Where the orders for a worker go.
+/// Returns the reporter id of a worker, to which dashboard orders are addressed.
 pub(super) fn worker_address(worker: &str) -> String {
     format!("worker/{worker}")
 }
 
-/// The id of a reporter. A tenant's certificate is part of it, so that a tenant cannot speak for
-/// the mounts of others or take their orders.
+/// Returns the id of a reporter. For a tenant, the id includes its certified identity, so that it
+/// cannot impersonate other mounts or receive their dashboard orders.
 pub(super) fn address(peer: &Peer, reporter: &Reporter) -> Result<String> {
     let Reporter { node, mountpoint, pod, worker } = reporter;
     if worker.is_empty() && peer.is_one_of(&[Role::Client, Role::Tenant]) {
         let tenant = if peer.is_tenant() { format!("{} {:?}", peer.name, peer.datasets) } else { String::new() };
         return Ok(hex(&ContentId::of(&[node, mountpoint, pod, &tenant].map(String::as_bytes)).0));
     }
-    let refused = || Error::new(Kind::PermissionDenied, "workers and mounts may report only as what they are");
+    let refused =
+        || Error::new(Kind::PermissionDenied, "the reporter does not match the role of the caller's certificate");
     (!worker.is_empty() && peer.is_one_of(&[Role::Worker])).then(|| worker_address(worker)).ok_or_else(refused)
 }
 
@@ -106,8 +113,8 @@ fn check_size(report: &ReportRequest, usage: &UsageTable) -> Result<()> {
         .ok_or_else(|| Error::new(Kind::Invalid, "the report is too long"))
 }
 
-/// Reports are asked for shortly before a frame closes. So each frame gets one from every reporter,
-/// and a leader that dies takes few counts with it.
+/// Returns the delay until a reporter's next report, which is due shortly before a frame closes.
+/// Each frame then gets one report from every reporter, and little is lost if the leader crashes.
 fn until_next_report() -> Duration {
     let (now, tick) = (now_us(), LEVELS[0]);
     let due = tick.start_of(now + 7 * SECOND_US / 2) + 7 * SECOND_US + rand::random_range(0..2 * SECOND_US);
@@ -115,11 +122,11 @@ fn until_next_report() -> Duration {
 }
 
 impl Telemetry {
-    /// Takes a report in.
+    /// Validates and records a report.
     ///
     /// # Errors
-    /// [`Kind::PermissionDenied`] if it speaks for somebody else, and [`Kind::Exhausted`] or
-    /// [`Kind::Invalid`] if it would take too much memory.
+    /// [`Kind::PermissionDenied`] if the caller may not report as this reporter or for these
+    /// datasets. [`Kind::Exhausted`] or [`Kind::Invalid`] if the report would use too much memory.
     pub(crate) fn take_report(&self, peer: &Peer, mut report: ReportRequest) -> Result<ReportReply> {
         let (usage, events) = (report.usage.take().unwrap_or_default(), std::mem::take(&mut report.events));
         check_size(&report, &usage)?;
@@ -129,13 +136,13 @@ impl Telemetry {
         named.chain(usage.rows().map(|(w, _)| w.dataset)).try_for_each(|dataset| peer.check_dataset(dataset, false))?;
 
         let mut latest = self.latest.lock();
-        // Tenants must leave room for everybody else.
+        // Reserve half of the slots for reporters that are not tenants.
         let max = if peer.is_tenant() { MOUNTS_MAX / 2 } else { MOUNTS_MAX };
         if latest.counted.len() >= max && !latest.counted.contains_key(&id) {
-            return Err(Error::new(Kind::Exhausted, "too many mounts report").with("max", max));
+            return Err(Error::new(Kind::Exhausted, "too many mounts are reporting").with("max", max));
         }
-        let heard = Instant::now();
-        if latest.counted.insert(id.clone(), (report.id, heard)).is_none_or(|(before, _)| before != report.id) {
+        let reported_at = Instant::now();
+        if latest.counted.insert(id.clone(), (report.id, reported_at)).is_none_or(|(before, _)| before != report.id) {
             for (workload, counted) in usage.rows() {
                 latest
                     .open_frame
@@ -143,7 +150,7 @@ impl Telemetry {
             }
             let link = if reporter.worker.is_empty() { format!("/mounts?id={id}") } else { "/nodes".into() };
             for event in events.iter().take(events::QUEUE_MAX) {
-                // Only a master can vouch for the author of a change.
+                // Ignore `Change` events, because only a master can verify their author.
                 if let Some(kind) =
                     EventKind::ALL.into_iter().find(|k| k.name() == event.kind && *k != EventKind::Change)
                 {
@@ -156,9 +163,10 @@ impl Telemetry {
         } else if report.last {
             latest.mounts.remove(&id);
         } else {
-            latest
-                .mounts
-                .insert(id.clone(), Arc::new(LiveMount { id, reporter, status, is_tenant: peer.is_tenant(), heard }));
+            latest.mounts.insert(
+                id.clone(),
+                Arc::new(LiveMount { id, reporter, status, is_tenant: peer.is_tenant(), reported_at }),
+            );
         }
         // A drained worker is out of the ring too, but it is not down.
         let is_gone = |id: &String| self.node.read(|s| s.worker(&WorkerId(id.clone())).is_none_or(|w| w.gone));
@@ -171,7 +179,7 @@ impl Telemetry {
         Ok(ReportReply { next_ms: until_next_report().as_millis() as u64, departed: departed.collect() })
     }
 
-    /// All mounts that have reported lately.
+    /// Returns all mounts that have reported recently.
     pub(crate) fn mounts(&self) -> Vec<Arc<LiveMount>> {
         self.latest.lock().mounts.values().cloned().collect()
     }

@@ -1,10 +1,12 @@
-// What must hold for any bytes a peer may send. Included by the fuzz target beside it and by proto/tests/frame_bytes.rs.
+// Checks the invariants of the frame decoder for arbitrary input. This file is shared by the fuzz
+// target in `frame.rs` and by `proto/tests/frame_bytes.rs`.
 
 use efc_proto::frame::{self, BULK_BYTES_MAX, HEADER_BYTES, META_BYTES_MAX};
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-/// Runs a future that never waits: its input is a slice.
+/// Polls a future once and returns its output. The future must not block, which holds for reads
+/// from a slice.
 fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(t) => t,
@@ -12,14 +14,14 @@ fn now<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// Reads frames until the bytes end or are refused.
+/// Decodes frames until the input ends or is rejected, and panics if an invariant is violated.
 pub(crate) fn any_bytes(bytes: &[u8]) {
     let mut rest = bytes;
     loop {
         let before = rest;
         match now(frame::read_frame(&mut rest)) {
             Ok(None) => {
-                assert!(before.is_empty(), "a clean end is the end of the bytes");
+                assert!(before.is_empty(), "a clean EOF must be at the end of the input");
                 return;
             }
             Err(_) => break,
@@ -27,7 +29,7 @@ pub(crate) fn any_bytes(bytes: &[u8]) {
                 let read = before.len() - rest.len();
                 assert!(read >= HEADER_BYTES && f.bulk.len() <= BULK_BYTES_MAX as usize);
                 assert!(read - HEADER_BYTES - f.bulk.len() <= META_BYTES_MAX as usize);
-                // What was understood can be said again, and is then understood as the same.
+                // Every decoded frame must survive a round trip.
                 let head =
                     frame::encode_head(f.request, f.deadline_ms, &f.message, f.bulk.len()).expect("it came in a frame");
                 let again = [&head[..], &f.bulk[..]].concat();
@@ -35,7 +37,7 @@ pub(crate) fn any_bytes(bytes: &[u8]) {
             }
         }
     }
-    // A reader that allows no bulk believes no more than the other one, and allocates nothing for it.
+    // A reader that allows no payload must never accept a frame that has one.
     let mut rest = bytes;
     while let Ok(Some(head)) = now(frame::read_head(&mut rest, 0)) {
         assert_eq!(head.bulk_len, 0);

@@ -1,4 +1,4 @@
-//! Any bytes into the frame reader.
+//! Fuzzes the data-plane frame decoder with arbitrary bytes.
 #![no_main]
 
 mod body;

@@ -1,7 +1,8 @@
-/// The files from which code is generated, without their suffix.
+/// The names of the .proto files, without the extension.
 pub(crate) const FILES: [&str; 6] = ["control", "csi", "data", "kubelet", "state", "telemetry"];
 
-/// Tells one state of the .proto files from another (FNV-1a, 64 bits, <http://www.isthe.com/chongo/tech/comp/fnv/>).
+/// Hashes the .proto files, so that a test can detect outdated generated code. Uses 64-bit FNV-1a
+/// (<http://www.isthe.com/chongo/tech/comp/fnv/>).
 pub(crate) fn fingerprint(proto: &std::path::Path) -> std::io::Result<String> {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     for name in FILES {

@@ -1,5 +1,5 @@
-//! Generates the gRPC control plane and the data-plane messages. protox reads the .proto files, so
-//! no `protoc` is needed.
+//! Generates the Rust code in `proto/src/generated` from the .proto files. It parses them with
+//! protox, so `protoc` is not required.
 
 mod fingerprint;
 

@@ -140,7 +140,7 @@ pub mod volume_capability {
     pub struct MountVolume {
         #[prost(string, tag = "1")]
         pub fs_type: ::prost::alloc::string::String,
-        /// `mountOptions` of the volume; each may hold several, with commas.
+        /// The volume's `mountOptions`. Each entry may hold several comma-separated options.
         #[prost(string, repeated, tag = "2")]
         pub mount_flags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
         /// The pod's `fsGroup`.
@@ -219,7 +219,7 @@ pub mod volume_capability {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CapacityRange {
-    /// 0: not given, as below.
+    /// In both fields, 0 means unspecified.
     #[prost(int64, tag = "1")]
     pub required_bytes: i64,
     #[prost(int64, tag = "2")]
@@ -258,7 +258,7 @@ pub struct CreateVolumeRequest {
     pub capacity_range: ::core::option::Option<CapacityRange>,
     #[prost(message, repeated, tag = "3")]
     pub volume_capabilities: ::prost::alloc::vec::Vec<VolumeCapability>,
-    /// Of the StorageClass, with the names of the claim.
+    /// The parameters of the StorageClass, plus the names that identify the claim.
     #[prost(map = "string, string", tag = "4")]
     pub parameters: ::std::collections::HashMap<
         ::prost::alloc::string::String,
@@ -271,7 +271,7 @@ pub struct CreateVolumeRequest {
     >,
     #[prost(message, optional, tag = "6")]
     pub volume_content_source: ::core::option::Option<VolumeContentSource>,
-    /// Of the VolumeAttributesClass.
+    /// The parameters of the VolumeAttributesClass.
     #[prost(map = "string, string", tag = "8")]
     pub mutable_parameters: ::std::collections::HashMap<
         ::prost::alloc::string::String,
@@ -285,7 +285,7 @@ pub struct CreateVolumeResponse {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Volume {
-    /// 0: not known.
+    /// 0 means unknown.
     #[prost(int64, tag = "1")]
     pub capacity_bytes: i64,
     #[prost(string, tag = "2")]
@@ -453,7 +453,7 @@ pub struct ControllerExpandVolumeResponse {
 pub struct ControllerModifyVolumeRequest {
     #[prost(string, tag = "1")]
     pub volume_id: ::prost::alloc::string::String,
-    /// What is not named stays as it is.
+    /// Omitted parameters keep their current values.
     #[prost(map = "string, string", tag = "3")]
     pub mutable_parameters: ::std::collections::HashMap<
         ::prost::alloc::string::String,
@@ -502,7 +502,7 @@ pub struct NodePublishVolumeRequest {
     pub target_path: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "5")]
     pub volume_capability: ::core::option::Option<VolumeCapability>,
-    /// The pod asked for `readOnly`.
+    /// Whether the pod requested `readOnly`.
     #[prost(bool, tag = "6")]
     pub readonly: bool,
     #[prost(map = "string, string", tag = "7")]
@@ -669,10 +669,10 @@ pub mod node_service_capability {
 pub struct NodeGetInfoRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeGetInfoResponse {
-    /// The name that Kubernetes has for the node.
+    /// The node's name in Kubernetes.
     #[prost(string, tag = "1")]
     pub node_id: ::prost::alloc::string::String,
-    /// 0: no limit.
+    /// 0 means unlimited.
     #[prost(int64, tag = "2")]
     pub max_volumes_per_node: i64,
 }

@@ -1,18 +1,20 @@
-//! `efc-oss-server`: the test store as a program. Prints its endpoint on the first line and serves until it is killed.
+//! Runs the test object store as a standalone program. It prints its endpoint and serves until it
+//! is killed.
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
 use efc_testkit::{Identity, OssOptions, OssServer};
 
-/// A test server for Alibaba Cloud OSS (or S3) in memory, with verified signatures, faults and counters.
+/// An in-memory OSS or S3 test server with signature checks, fault injection and counters.
 ///
-/// POST /-/fault sets a fault, DELETE /-/fault removes all, GET /-/stats shows counters, POST /-/reset zeroes them.
+/// POST /-/fault adds a fault and DELETE /-/fault removes all faults. GET /-/stats shows the
+/// counters and POST /-/reset resets them.
 #[derive(Parser)]
-struct Args {
-    /// Port on 127.0.0.1 (0: any)
+struct OssServerArgs {
+    /// Port on 127.0.0.1 (0 picks a free one)
     #[arg(long, default_value_t = 0)]
     port: u16,
-    /// API to speak
+    /// API to implement
     #[arg(long, value_enum, default_value_t = DialectArg::Oss)]
     dialect: DialectArg,
     /// Region that V4 signatures must name (default cn-hangzhou, or us-east-1 for s3)
@@ -21,7 +23,7 @@ struct Args {
     /// Accepted keys, KEY:SECRET or KEY:SECRET:TOKEN; may be repeated
     #[arg(long = "identity", value_name = "KEY:SECRET[:TOKEN]", default_value = "efckey:efcsecret")]
     identities: Vec<String>,
-    /// Buckets to make at the start; may be repeated
+    /// Bucket to create at startup; may be repeated
     #[arg(long = "bucket")]
     buckets: Vec<String>,
 }
@@ -33,7 +35,7 @@ enum DialectArg {
 }
 
 fn main() -> Result<()> {
-    let args = Args::parse();
+    let args = OssServerArgs::parse();
     let base = match args.dialect {
         DialectArg::Oss => OssOptions::default(),
         DialectArg::S3 => OssOptions::s3(),

@@ -1,5 +1,7 @@
-//! `efc-serve`: a real test server in the foreground, for scripts. Prints what a client needs as `name=value` lines, then `ready=1`, and
-//! stops the server on SIGTERM, SIGINT or when the script that started it dies.
+//! Runs a third-party test server in the foreground, for use by scripts.
+//!
+//! It prints the connection settings as `name=value` lines, followed by `ready=1`. It stops the
+//! server on SIGTERM or SIGINT, or when its parent process dies.
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
@@ -9,20 +11,20 @@ use nix::sys::signal::{SigSet, Signal};
 use std::io::Write;
 use std::path::PathBuf;
 
-/// Starts a real server for tests on free ports of loopback and keeps it until it is told to stop.
+/// Runs a third-party test server on free loopback ports until it is interrupted.
 #[derive(Parser)]
-struct Args {
+struct ServeArgs {
     #[command(subcommand)]
     server: Server,
 }
 
 #[derive(Subcommand)]
 enum Server {
-    /// SeaweedFS, S3
+    /// Run SeaweedFS as an S3 server
     Weed,
-    /// moto, S3
+    /// Run moto as an S3 server
     Moto,
-    /// nfs-ganesha over a directory
+    /// Export a directory with nfs-ganesha
     Ganesha {
         /// Directory to export
         dir: PathBuf,
@@ -30,11 +32,11 @@ enum Server {
 }
 
 fn main() -> Result<()> {
-    let args = Args::parse();
+    let args = ServeArgs::parse();
     let mut stops = SigSet::empty();
     stops.add(Signal::SIGTERM);
     stops.add(Signal::SIGINT);
-    // Before any thread starts, so that all of them leave these signals to `wait`.
+    // Block the signals before any thread starts, so that only `wait` receives them.
     stops.thread_block()?;
     set_pdeathsig(Signal::SIGTERM)?;
     match args.server {

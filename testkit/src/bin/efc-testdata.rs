@@ -1,4 +1,4 @@
-//! `efc-testdata`: makes, uploads and verifies deterministic data sets.
+//! A command-line tool that creates, uploads and verifies deterministic data sets.
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
@@ -7,62 +7,62 @@ use efc_testkit::data::{Manifest, Profile, make_tree};
 use std::path::PathBuf;
 use std::time::Instant;
 
-/// Deterministic test data: made, uploaded, verified to the last byte.
+/// Creates, uploads and verifies deterministic test data.
 #[derive(Parser)]
-struct Args {
+struct TestDataArgs {
     #[command(subcommand)]
-    command: Command,
+    command: TestDataCommand,
 }
 
 #[derive(Subcommand)]
-enum Command {
-    /// Makes a data set below DIR
+enum TestDataCommand {
+    /// Creates a data set under DIR
     Make {
         /// Directory to fill
         dir: PathBuf,
-        /// small or e2e
+        /// Kind of data set (small or e2e)
         #[arg(long, default_value = "small")]
         profile: Profile,
-        /// Writes sums and sizes of all files there
+        /// File in which to save the checksums and sizes of all files
         #[arg(long)]
         manifest: Option<PathBuf>,
     },
-    /// Makes COUNT files of the same SIZE in one directory
+    /// Creates COUNT files of the same SIZE in one directory
     Flat {
         /// Directory to fill
         dir: PathBuf,
         /// Number of files
         #[arg(long, default_value_t = 1000)]
         count: u64,
-        /// Bytes of each
+        /// Size of each file in bytes
         #[arg(long, default_value_t = 100_000)]
         size: u64,
-        /// Writes sums and sizes of all files there
+        /// File in which to save the checksums and sizes of all files
         #[arg(long)]
         manifest: Option<PathBuf>,
     },
-    /// Compares every name and byte below DIR with a manifest
+    /// Compares all names and contents under DIR with a manifest
     Verify {
         /// Directory to read
         dir: PathBuf,
-        /// What `make` wrote
+        /// Manifest saved by `make` or `flat`
         #[arg(long)]
         manifest: PathBuf,
-        /// Threads that read
+        /// Number of reader threads
         #[arg(long, default_value_t = 4)]
         readers: usize,
     },
-    /// Uploads every file below DIR to an S3 bucket, which is made if needed
+    /// Uploads all files under DIR to an S3 bucket, creating the bucket if needed
     Upload {
         /// Directory to upload
         dir: PathBuf,
-        /// http://host:port
+        /// S3 endpoint, as http://host:port
         #[arg(long)]
         endpoint: String,
-        /// Bucket
+        /// Name of the bucket
         #[arg(long)]
         bucket: String,
-        /// Put before every key
+        /// Prefix to add to every key
         #[arg(long, default_value = "")]
         prefix: String,
         /// Access key id
@@ -71,7 +71,7 @@ enum Command {
         /// Access key secret
         #[arg(long, default_value = "efcsecret")]
         secret: String,
-        /// Connections
+        /// Number of parallel connections
         #[arg(long, default_value_t = 32)]
         threads: usize,
     },
@@ -79,16 +79,16 @@ enum Command {
 
 fn main() -> Result<()> {
     let start = Instant::now();
-    let what = match Args::parse().command {
-        Command::Make { dir, profile, manifest } => describe(make_tree(&dir, profile)?, manifest)?,
-        Command::Flat { dir, count, size, manifest } => {
+    let what = match TestDataArgs::parse().command {
+        TestDataCommand::Make { dir, profile, manifest } => describe(make_tree(&dir, profile)?, manifest)?,
+        TestDataCommand::Flat { dir, count, size, manifest } => {
             describe(efc_testkit::data::make_flat(&dir, count, size)?, manifest)?
         }
-        Command::Verify { dir, manifest, readers } => {
+        TestDataCommand::Verify { dir, manifest, readers } => {
             let read = Manifest::load(&manifest)?.verify(&dir, readers)?;
             format!("{} files, {} bytes verified", read.files, read.bytes)
         }
-        Command::Upload { dir, endpoint, bucket, prefix, key_id, secret, threads } => {
+        TestDataCommand::Upload { dir, endpoint, bucket, prefix, key_id, secret, threads } => {
             let target = S3Target { endpoint, key_id, secret, ..S3Target::default() };
             if target.request("HEAD", &format!("/{bucket}"), b"")?.status == 404 {
                 target.create_bucket(&bucket)?;
@@ -104,5 +104,5 @@ fn describe(made: Manifest, save: Option<PathBuf>) -> Result<String> {
     if let Some(path) = save {
         made.save(&path)?;
     }
-    Ok(format!("{} files, {} bytes made", made.files.len(), made.bytes()))
+    Ok(format!("{} files, {} bytes created", made.files.len(), made.bytes()))
 }

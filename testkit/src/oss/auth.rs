@@ -1,7 +1,9 @@
-//! Who asks? Verifies OSS V1 and V4 and AWS V4 signatures, in headers and in presigned URLs.
+//! Authenticates requests. It verifies OSS V1, OSS V4 and AWS V4 signatures, both in headers and in
+//! presigned URLs.
 //!
-//! Sources: help.aliyun.com "Include a V1 signature in the Authorization header", "... V4 ...", "... in a URL"; docs.aws.amazon.com
-//! "Authenticating Requests (AWS Signature Version 4)".
+//! The references are "Include a V1 signature in the Authorization header" and its V4 and URL
+//! counterparts on help.aliyun.com, and "Authenticating Requests (AWS Signature Version 4)" on
+//! docs.aws.amazon.com.
 
 use super::error::ApiError;
 use super::request::Req;
@@ -10,26 +12,26 @@ use crate::sign::{encode, hex, hmac_sha1, oss_v4_signature, parse_date, sha256_h
 use base64::prelude::{BASE64_STANDARD, Engine};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Clocks may differ by this much.
+/// The tolerated clock skew in seconds.
 const SKEW_S: i64 = 15 * 60;
 
 /// How a request was signed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scheme {
-    /// Not at all.
+    /// The request has no signature.
     Anonymous,
     /// OSS V1 in the header.
     V1Header,
     /// OSS V1 in the URL.
     V1Query,
-    /// V4 (of the dialect) in the header.
+    /// OSS V4 or AWS V4 in the header.
     V4Header,
-    /// V4 (of the dialect) in the URL.
+    /// OSS V4 or AWS V4 in the URL.
     V4Query,
 }
 
 impl Scheme {
-    /// Name in the counters.
+    /// Returns the name under which the scheme is counted.
     pub(super) fn name(self) -> &'static str {
         match self {
             Scheme::Anonymous => "anonymous",
@@ -41,16 +43,16 @@ impl Scheme {
     }
 }
 
-/// What was found out.
+/// The result of authenticating a request.
 #[derive(Debug, Clone)]
 pub(super) struct Access {
-    /// How it was signed.
+    /// How the request was signed.
     pub(super) scheme: Scheme,
-    /// By whom; `None` when anonymous.
+    /// The signer, or `None` for an anonymous request.
     pub(super) identity: Option<Identity>,
 }
 
-/// The parts of a query string that V1 signs.
+/// The query parameters that a V1 signature covers.
 const V1_SUBRESOURCES: &[&str] = &[
     "acl",
     "append",
@@ -115,7 +117,8 @@ const V1_SUBRESOURCES: &[&str] = &[
 /// Verifies a request against the known identities.
 ///
 /// # Errors
-/// The store's own refusals: `InvalidAccessKeyId`, `SignatureDoesNotMatch`, `RequestTimeTooSkewed`, `AccessDenied` (expired) ...
+/// Fails with the same codes as the real stores, such as `InvalidAccessKeyId`,
+/// `SignatureDoesNotMatch`, `RequestTimeTooSkewed`, or `AccessDenied` for an expired URL.
 pub(super) fn authenticate(req: &Req, identities: &[Identity], region: &str) -> Result<Access, ApiError> {
     let verifier = Verifier { req, identities, region, now: now_s() };
     let authorization = req.header("authorization").unwrap_or("");
@@ -136,7 +139,7 @@ pub(super) fn authenticate(req: &Req, identities: &[Identity], region: &str) -> 
     Ok(Access { scheme, identity: Some(identity) })
 }
 
-/// A header's value as it is signed: AWS folds runs of blanks, OSS only trims.
+/// Normalizes a header value for signing. AWS collapses runs of whitespace, while OSS only trims.
 fn canonical(value: &str, oss: bool) -> String {
     if oss { value.trim().into() } else { value.split_whitespace().collect::<Vec<_>>().join(" ") }
 }
@@ -152,7 +155,8 @@ fn algorithm(dialect: Dialect) -> &'static str {
     }
 }
 
-/// The name of a V4 query parameter: `x-oss-signature` or `X-Amz-Signature`.
+/// Returns the dialect's name for a V4 query parameter, such as `x-oss-signature` or
+/// `X-Amz-Signature`.
 fn query_name(dialect: Dialect, name: &str) -> String {
     match dialect {
         Dialect::Oss => format!("x-oss-{}", name.to_ascii_lowercase()),
@@ -160,7 +164,8 @@ fn query_name(dialect: Dialect, name: &str) -> String {
     }
 }
 
-/// A V4 credential: `KEY/DATE/REGION/PRODUCT/TERMINATOR`. The key id itself may hold slashes.
+/// A V4 credential of the form `KEY/DATE/REGION/PRODUCT/TERMINATOR`. The key id may contain
+/// slashes.
 struct Credential<'a> {
     key_id: &'a str,
     scope: &'a str,
@@ -287,7 +292,7 @@ impl Verifier<'_> {
             fields.split(',').find_map(|f| f.trim().strip_prefix(name)?.strip_prefix('=')).map(str::to_string)
         };
         let dialect = self.req.dialect;
-        let date_header = self.req.own_header("date").or(self.req.header("date")).unwrap_or("");
+        let date_header = self.req.vendor_header("date").or(self.req.header("date")).unwrap_or("");
         self.check_clock(date_header)?;
         let date = match parse_date(date_header) {
             Some(_) if date_header.len() == 16 => date_header.to_string(),
@@ -299,12 +304,12 @@ impl Verifier<'_> {
             Dialect::Oss => field("AdditionalHeaders").unwrap_or_default(),
             Dialect::S3 => field("SignedHeaders").unwrap_or_default(),
         };
-        let payload = self.req.own_header("content-sha256").unwrap_or("UNSIGNED-PAYLOAD");
+        let payload = self.req.vendor_header("content-sha256").unwrap_or("UNSIGNED-PAYLOAD");
         if dialect == Dialect::S3 && payload.len() == 64 && payload != sha256_hex(&self.req.body) {
             let message = "The provided x-amz-content-sha256 header does not match what was computed.";
             return Err(ApiError::new(400, "XAmzContentSHA256Mismatch", message));
         }
-        let token = self.req.own_header("security-token");
+        let token = self.req.vendor_header("security-token");
         self.v4(&credential, &signature, &signed, &date, payload, token)
     }
 
@@ -357,9 +362,12 @@ impl Verifier<'_> {
         self.check(identity, token, &hex(&want), signature, canonical.as_bytes())
     }
 
-    /// OSS signs its own headers, content-type and content-md5 whether named or not, and the others that are named; S3 signs
-    /// exactly the named ones. A parameter without value is written `name` by OSS, `name=` by S3. S3 signs the path as sent, OSS
-    /// always with the bucket in it.
+    /// Builds the canonical request of a V4 signature. The dialects differ in three ways:
+    ///
+    /// - S3 signs only the headers in `signed`. OSS also signs `x-oss-*`, `content-type` and
+    ///   `content-md5`.
+    /// - S3 writes a parameter without a value as `name=`, and OSS writes it as `name`.
+    /// - S3 signs the path as sent. OSS always includes the bucket in it.
     fn v4_canonical_request(&self, signed: &str, payload: &str) -> String {
         let req = self.req;
         let oss = req.dialect == Dialect::Oss;

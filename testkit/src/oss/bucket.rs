@@ -1,9 +1,9 @@
-//! Operations on the service and on buckets: list, make, remove, describe, list objects, delete many.
+//! Handlers for bucket operations, including object listings and batch deletes.
 
 use super::error::ApiError;
 use super::object::{check_lock, check_md5, parse_xml};
-use super::request::{Answer, Req};
-use super::store::{Special, State};
+use super::request::{HandlerResult, Req};
+use super::store::{BucketQuirk, Buckets};
 use super::{Dialect, Reply, bucket, bucket_mut};
 use crate::listing::{Query, page};
 use crate::sign::{hex, iso_date};
@@ -11,7 +11,8 @@ use crate::xml::Xml;
 use serde::Deserialize;
 
 const S3_NAMESPACE: &str = " xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"";
-/// A continuation token is this and the last name in hexadecimal: opaque, so that a client that makes up its own is found out.
+/// A continuation token is this prefix followed by the last name in hexadecimal. Keeping it opaque
+/// catches clients that construct their own tokens.
 const TOKEN_PREFIX: &str = "efc1";
 
 fn namespace(dialect: Dialect) -> &'static str {
@@ -26,8 +27,8 @@ fn valid_name(name: &str) -> bool {
     (3..=63).contains(&name.len()) && name.chars().all(fits) && !name.starts_with('-') && !name.ends_with('-')
 }
 
-/// GET `/`.
-pub(super) fn list_buckets(req: &Req, state: &State, region: &str) -> Answer {
+/// Handles `GET /`, which lists the buckets.
+pub(super) fn list_buckets(req: &Req, state: &Buckets, region: &str) -> HandlerResult {
     let (prefix, marker) = (req.param("prefix").unwrap_or(""), req.param("marker").unwrap_or(""));
     let limit = req.number("max-keys")?.unwrap_or(100).min(1000) as usize;
     let root = "ListAllMyBucketsResult";
@@ -59,13 +60,13 @@ fn owner(x: &mut Xml) {
     x.open("Owner").text("ID", "1000").text("DisplayName", "efc").close("Owner");
 }
 
-/// PUT of a bucket.
-pub(super) fn create(req: &Req, state: &mut State) -> Answer {
+/// Handles PUT on a bucket.
+pub(super) fn create(req: &Req, state: &mut Buckets) -> HandlerResult {
     let name = req.bucket_name();
     if !valid_name(name) {
         return Err(ApiError::new(400, "InvalidBucketName", "The specified bucket is not valid."));
     }
-    let acl = req.own_header("acl").map(str::to_string);
+    let acl = req.vendor_header("acl").map(str::to_string);
     let b = state.entry(name.to_string()).or_default();
     if let Some(acl) = acl {
         b.acl = acl;
@@ -73,8 +74,8 @@ pub(super) fn create(req: &Req, state: &mut State) -> Answer {
     Ok(Reply::new(200).header("location", format!("/{name}")))
 }
 
-/// DELETE of a bucket.
-pub(super) fn delete(req: &Req, state: &mut State) -> Answer {
+/// Handles DELETE on a bucket.
+pub(super) fn delete(req: &Req, state: &mut Buckets) -> HandlerResult {
     let b = bucket(state, req)?;
     if !b.objects.is_empty() || !b.uploads.is_empty() {
         return Err(ApiError::new(409, "BucketNotEmpty", "The bucket you tried to delete is not empty."));
@@ -83,14 +84,14 @@ pub(super) fn delete(req: &Req, state: &mut State) -> Answer {
     Ok(Reply::new(204))
 }
 
-/// HEAD of a bucket.
-pub(super) fn head(req: &Req, state: &State) -> Answer {
+/// Handles HEAD on a bucket.
+pub(super) fn head(req: &Req, state: &Buckets) -> HandlerResult {
     bucket(state, req)?;
     Ok(Reply::new(200))
 }
 
-/// GET `?location`.
-pub(super) fn location(req: &Req, state: &State, region: &str) -> Answer {
+/// Handles `GET ?location`.
+pub(super) fn location(req: &Req, state: &Buckets, region: &str) -> HandlerResult {
     bucket(state, req)?;
     let root = "LocationConstraint";
     let name = match req.dialect {
@@ -103,8 +104,8 @@ pub(super) fn location(req: &Req, state: &State, region: &str) -> Answer {
     Ok(Reply::new(200).xml(x.finish(root)))
 }
 
-/// GET `?bucketInfo`.
-pub(super) fn info(req: &Req, state: &State, region: &str) -> Answer {
+/// Handles `GET ?bucketInfo`.
+pub(super) fn info(req: &Req, state: &Buckets, region: &str) -> HandlerResult {
     let b = bucket(state, req)?;
     let mut x = Xml::new("BucketInfo", "");
     x.open("Bucket").text("Name", req.bucket_name()).text("CreationDate", &iso_date(b.created));
@@ -115,8 +116,8 @@ pub(super) fn info(req: &Req, state: &State, region: &str) -> Answer {
     Ok(Reply::new(200).xml(x.finish("BucketInfo")))
 }
 
-/// GET `?stat`.
-pub(super) fn stat(req: &Req, state: &State) -> Answer {
+/// Handles `GET ?stat`.
+pub(super) fn stat(req: &Req, state: &Buckets) -> HandlerResult {
     let b = bucket(state, req)?;
     let bytes: u64 = b.objects.values().map(|o| o.size).sum();
     let mut x = Xml::new("BucketStat", "");
@@ -126,11 +127,11 @@ pub(super) fn stat(req: &Req, state: &State) -> Answer {
     Ok(Reply::new(200).xml(x.finish("BucketStat")))
 }
 
-/// `?acl`: GET and PUT.
-pub(super) fn acl(req: &Req, state: &mut State) -> Answer {
+/// Handles `GET ?acl` and `PUT ?acl`.
+pub(super) fn acl(req: &Req, state: &mut Buckets) -> HandlerResult {
     let b = bucket_mut(state, req)?;
     if req.method == "PUT" {
-        b.acl = req.own_header("acl").unwrap_or("private").to_string();
+        b.acl = req.vendor_header("acl").unwrap_or("private").to_string();
         return Ok(Reply::new(200));
     }
     let mut x = Xml::new("AccessControlPolicy", "");
@@ -139,8 +140,8 @@ pub(super) fn acl(req: &Req, state: &mut State) -> Answer {
     Ok(Reply::new(200).xml(x.finish("AccessControlPolicy")))
 }
 
-/// GET `?versioning`: never switched on.
-pub(super) fn versioning(req: &Req, state: &State) -> Answer {
+/// Handles `GET ?versioning`. It always reports that versioning is off.
+pub(super) fn versioning(req: &Req, state: &Buckets) -> HandlerResult {
     bucket(state, req)?;
     Ok(Reply::new(200)
         .xml(Xml::new("VersioningConfiguration", namespace(req.dialect)).finish("VersioningConfiguration")))
@@ -156,10 +157,11 @@ fn name_of(token: &str) -> Result<Vec<u8>, ApiError> {
     (0..digits.len()).step_by(2).map(|i| u8::from_str_radix(&digits[i..i + 2], 16).map_err(|_| invalid())).collect()
 }
 
-/// OSS lists 100 names unless told and refuses more than 1,000; S3 lists 1,000 and cuts down.
+/// Returns the page size of a listing. OSS defaults to 100 and rejects more than 1,000. S3 defaults
+/// to 1,000 and silently caps larger values.
 fn limit_of(req: &Req) -> Result<usize, ApiError> {
-    let asked = req.number("max-keys")?;
-    match (req.dialect, asked) {
+    let requested = req.number("max-keys")?;
+    match (req.dialect, requested) {
         (Dialect::Oss, None) => Ok(100),
         (Dialect::Oss, Some(n)) if (1..=1000).contains(&n) => Ok(n as usize),
         (Dialect::Oss, Some(_)) => {
@@ -169,8 +171,8 @@ fn limit_of(req: &Req) -> Result<usize, ApiError> {
     }
 }
 
-/// GET of a bucket: ListObjects (v1) or ListObjectsV2.
-pub(super) fn list(req: &Req, state: &State) -> Answer {
+/// Handles ListObjects and ListObjectsV2.
+pub(super) fn list(req: &Req, state: &Buckets) -> HandlerResult {
     let b = bucket(state, req)?;
     let v2 = req.param("list-type") == Some("2");
     let bytes = |name: &str| req.param_bytes(name).unwrap_or(&[]).to_vec();
@@ -199,14 +201,14 @@ pub(super) fn list(req: &Req, state: &State) -> Answer {
         }
     } else {
         x.key("Marker", &bytes("marker"), url);
-        // S3 names the next marker only when names were grouped; else the client takes the last key.
+        // S3 only sends NextMarker if there is a delimiter. Otherwise the client uses the last key.
         if let Some(next) = found.next.as_ref().filter(|_| req.dialect == Dialect::Oss || !query.delimiter.is_empty()) {
             x.key("NextMarker", next, url);
         }
     }
     for (key, object) in found.contents {
         x.open("Contents").key("Key", key, url).text("LastModified", &iso_date(object.modified));
-        let other = if b.special.contains(&Special::OtherEtags) { "-listed" } else { "" };
+        let other = if b.quirks.contains(&BucketQuirk::OtherEtags) { "-listed" } else { "" };
         x.text("ETag", &format!("\"{}{other}\"", object.etag));
         if req.dialect == Dialect::Oss {
             x.text("Type", object.kind.name());
@@ -238,8 +240,9 @@ struct DeleteOne {
     key: String,
 }
 
-/// POST `?delete`. Both stores want the body's digest; S3 names what it could not delete, OSS leaves it out of the answer.
-pub(super) fn delete_many(req: &Req, state: &mut State) -> Answer {
+/// Handles `POST ?delete`, the batch delete. Both stores require a digest of the body. S3 reports
+/// the keys that it could not delete, while OSS omits them from the response.
+pub(super) fn delete_many(req: &Req, state: &mut Buckets) -> HandlerResult {
     let digest = |(n, _): &(String, String)| n == "content-md5" || n.starts_with("x-amz-checksum-");
     if !req.headers.iter().any(digest) {
         return Err(match req.dialect {

@@ -1,113 +1,118 @@
-//! Faults on demand and counters: what tests tell the server to do wrong, and what it saw.
+//! Fault injection rules and request counters for the test object store.
 //!
-//! Both are reached from the test process directly ([`super::OssServer`]) and over unsigned HTTP: `POST /-/fault` adds one rule (JSON, see
-//! [`Fault`]), `DELETE /-/fault` removes all, `GET /-/stats` shows the counters, `POST /-/reset` zeroes them.
+//! Tests in the same process use them through [`super::OssServer`]. Other processes use unsigned
+//! HTTP requests:
+//!
+//! - `POST /-/fault` adds a [`Fault`] given as JSON, and `DELETE /-/fault` removes all of them.
+//! - `GET /-/stats` returns the counters, and `POST /-/reset` resets them.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// One rule. It meets requests that fit all its filters, lets `skip` of them pass, then acts on `count` of them (default: all) until
-/// `for_ms` after it was set (default: for good).
+/// A fault injection rule. It lets the first `skip` matching requests pass and applies its action
+/// to the following ones, until `count` or `for_ms` is exhausted.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Fault {
-    /// Operation as the counters name it: `get`, `head`, `list`, `put` ...; empty or `*`: all.
+    /// The operation to match, such as `get`, `head`, `list` or `put`. An empty string or `*`
+    /// matches all.
     #[serde(default)]
     pub op: String,
-    /// Keys must start with it.
+    /// The prefix that a request's key must have.
     #[serde(default)]
     pub key_prefix: String,
-    /// So many requests pass unharmed first.
+    /// The number of matching requests to let through first.
     #[serde(default)]
     pub skip: u64,
-    /// So many requests are harmed.
+    /// The number of requests to affect, or `None` for no limit.
     #[serde(default)]
     pub count: Option<u64>,
-    /// The rule ends after this time, milliseconds.
+    /// How long the rule lasts after it is added, in milliseconds, or `None` for no limit.
     #[serde(default)]
     pub for_ms: Option<u64>,
-    /// What happens.
+    /// The fault to inject.
     #[serde(flatten)]
     pub action: Action,
 }
 
-/// What a rule does.
+/// A kind of injected fault.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 pub enum Action {
-    /// Answers with an error instead of the real answer.
+    /// Returns an error instead of executing the request.
     Status {
-        /// HTTP status.
+        /// The HTTP status.
         status: u16,
-        /// The store's code; default by status.
+        /// The store's error code. If empty, it is derived from the status.
         #[serde(default)]
         code: String,
     },
-    /// Waits before it works on the request, milliseconds.
+    /// Waits before executing the request.
     Latency {
-        /// How long.
+        /// The delay in milliseconds.
         ms: u64,
     },
-    /// Resets the connection (TCP RST) without an answer.
+    /// Executes the request, but resets the connection (TCP RST) instead of responding.
     Drop,
-    /// Sends so many bytes of the body at most, then resets the connection (TCP RST).
+    /// Sends part of the body and then resets the connection (TCP RST).
     Reset {
-        /// Bytes sent before.
+        /// The maximum number of body bytes to send.
         after_bytes: u64,
     },
-    /// Sends so many bytes of the body, then closes in good order although content-length promised more.
+    /// Sends less of the body than Content-Length promises and closes the connection normally.
     Truncate {
-        /// Bytes sent before.
+        /// The number of body bytes to send.
         after_bytes: u64,
     },
-    /// Sends so many bytes of the body, then nothing for a while, then the rest.
+    /// Pauses in the middle of the body.
     Pause {
-        /// Bytes sent before.
+        /// The number of body bytes to send before the pause.
         after_bytes: u64,
-        /// How long, milliseconds.
+        /// The length of the pause in milliseconds.
         ms: u64,
     },
     /// Flips all bits of one byte of the body.
     Corrupt {
-        /// Its offset in the body.
+        /// The byte's offset in the body.
         at_byte: u64,
     },
-    /// Before the request is worked on, the object gets other bytes of the same length (all bits flipped), a new ETag and time.
+    /// Inverts every byte of the object before executing the request. The object also gets a new
+    /// ETag and modification time.
     Mutate,
 }
 
 impl Fault {
-    /// A rule that acts on every request of an operation (`*`: all).
+    /// Creates a rule for every request of the operation `op`. `*` matches all operations.
     pub fn on(op: &str, action: Action) -> Fault {
         Fault { op: op.into(), key_prefix: String::new(), skip: 0, count: None, for_ms: None, action }
     }
 
-    /// Only on keys that start with this.
+    /// Restricts the rule to keys with the given prefix.
     pub fn keys(mut self, prefix: &str) -> Fault {
         self.key_prefix = prefix.into();
         self
     }
 
-    /// Only so many times.
+    /// Limits the rule to `count` requests.
     pub fn times(mut self, count: u64) -> Fault {
         self.count = Some(count);
         self
     }
 
-    /// Only after so many requests.
+    /// Lets the first `skip` matching requests pass.
     pub fn after(mut self, skip: u64) -> Fault {
         self.skip = skip;
         self
     }
 
-    /// Only for this long.
+    /// Makes the rule expire after `time`.
     pub fn lasting(mut self, time: Duration) -> Fault {
         self.for_ms = Some(time.as_millis() as u64);
         self
     }
 }
 
-/// The rules that are set, with what they have seen.
+/// The active rules, each with the time at which it was added and its number of matches so far.
 #[derive(Debug, Default)]
 pub(super) struct Faults {
     rules: Vec<(Fault, Instant, u64)>,
@@ -124,13 +129,14 @@ impl Faults {
         self.rules.clear();
     }
 
-    /// The rules as they were set.
+    /// Returns the active rules.
     pub(super) fn list(&self) -> Vec<Fault> {
         self.rules.iter().map(|(f, _, _)| f.clone()).collect()
     }
 
-    /// What to do to this request, in the order the rules were set. Spent rules are removed.
-    pub(super) fn strike(&mut self, op: &str, key: &[u8]) -> Vec<Action> {
+    /// Returns the actions to apply to a request, in the order in which their rules were added.
+    /// Removes exhausted rules.
+    pub(super) fn take_actions(&mut self, op: &str, key: &[u8]) -> Vec<Action> {
         let mut actions = Vec::new();
         self.rules.retain_mut(|(fault, since, seen)| {
             if fault.for_ms.is_some_and(|ms| since.elapsed() > Duration::from_millis(ms)) {
@@ -151,40 +157,40 @@ impl Faults {
     }
 }
 
-/// What the server saw since its start or the last reset.
+/// The server's counters since startup or the last reset.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stats {
-    /// Requests by operation.
+    /// The number of requests per operation.
     pub requests: BTreeMap<String, u64>,
-    /// Requests by kind of signature.
+    /// The number of requests per signature scheme.
     pub signatures: BTreeMap<String, u64>,
-    /// Error answers by code.
+    /// The number of error responses per error code.
     pub errors: BTreeMap<String, u64>,
-    /// GETs of an object that named a range.
+    /// The number of object GETs with a `Range` header.
     pub range_gets: u64,
-    /// Body bytes handed to the network.
+    /// The number of body bytes sent.
     pub bytes_out: u64,
-    /// Body bytes received.
+    /// The number of body bytes received.
     pub bytes_in: u64,
-    /// Requests that a fault was done to.
+    /// The number of requests that were affected by a fault.
     pub faults: u64,
-    /// Most requests that were open at one time.
+    /// The peak number of concurrent requests.
     pub in_flight_max: u64,
 }
 
 impl Stats {
-    /// Requests of one operation.
+    /// Returns the number of requests for one operation.
     pub fn of(&self, op: &str) -> u64 {
         self.requests.get(op).copied().unwrap_or(0)
     }
 
-    /// Requests in all.
+    /// Returns the total number of requests.
     pub fn total(&self) -> u64 {
         self.requests.values().sum()
     }
 }
 
-/// Adds one to a counter by name.
+/// Increments the named counter.
 pub(super) fn bump(map: &mut BTreeMap<String, u64>, name: &str) {
     match map.get_mut(name) {
         Some(n) => *n += 1,
@@ -199,18 +205,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_skip_and_count() {
+    fn a_rule_honours_its_filters_skip_and_count() {
         let mut faults = Faults::default();
         faults.add(Fault::on("get", Action::Drop).keys("a/").after(1).times(2));
-        assert!(faults.strike("put", b"a/x").is_empty());
-        assert!(faults.strike("get", b"b/x").is_empty());
-        let struck: Vec<usize> = (0..5).map(|_| faults.strike("get", b"a/x").len()).collect();
+        assert!(faults.take_actions("put", b"a/x").is_empty());
+        assert!(faults.take_actions("get", b"b/x").is_empty());
+        let struck: Vec<usize> = (0..5).map(|_| faults.take_actions("get", b"a/x").len()).collect();
         assert_eq!(struck, [0, 1, 1, 0, 0]);
         assert!(faults.list().is_empty());
     }
 
     #[test]
-    fn json() {
+    fn rules_are_parsed_from_json() {
         let f: Fault = serde_json::from_str(r#"{"op":"get","count":3,"action":"status","status":503}"#).unwrap();
         assert_eq!(f, Fault::on("get", Action::Status { status: 503, code: String::new() }).times(3));
         let f: Fault = serde_json::from_str(r#"{"action":"mutate"}"#).unwrap();

@@ -1,8 +1,13 @@
-//! Our own object store for tests: OSS's native API, or S3's, with signatures verified, faults on demand and counters.
+//! An in-memory object store for tests. It implements either the native OSS API or the S3 API,
+//! verifies signatures, injects faults and counts requests.
 //!
-//! Nothing else that can be installed speaks native OSS, so the official SDKs are its judges (`testkit/judge/`). It runs inside the
-//! test process ([`OssServer`]) or as `efc-oss-server`. Everything lives in memory. [`serve`] owns sockets, faults and counters; [`auth`] says who
-//! asks; [`dispatch`] picks the operation; the others answer. One lock guards the state, and no operation waits while it holds it.
+//! No installable server implements native OSS, so this one is validated against the official SDKs
+//! (see `testkit/judge/`). It runs inside the test process as an [`OssServer`], or standalone as
+//! `efc-oss-server`.
+//!
+//! `serve` accepts a request and applies faults, `auth` verifies its signature, and `dispatch`
+//! calls a handler in `bucket`, `object` or `multipart`. One lock guards all buckets, and no
+//! handler waits while holding it.
 
 mod auth;
 mod bucket;
@@ -16,17 +21,17 @@ mod store;
 
 pub use fault::{Action, Fault, Stats};
 pub use serve::OssServer;
-pub use store::Special;
+pub use store::BucketQuirk;
 
 use auth::Access;
 use bytes::Bytes;
 use error::ApiError;
-use request::{Answer, Req};
+use request::{HandlerResult, Req};
 use serde::{Deserialize, Serialize};
 use std::net::Ipv4Addr;
-use store::{Bucket, State};
+use store::{Bucket, Buckets};
 
-/// Whose API is spoken.
+/// The API that a server implements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Dialect {
@@ -37,7 +42,7 @@ pub enum Dialect {
 }
 
 impl Dialect {
-    /// The dialect's own header: `x-oss-NAME` or `x-amz-NAME`.
+    /// Returns a vendor-specific header name, `x-oss-NAME` or `x-amz-NAME`.
     pub fn header(self, name: &str) -> String {
         match self {
             Dialect::Oss => format!("x-oss-{name}"),
@@ -46,40 +51,41 @@ impl Dialect {
     }
 }
 
-/// Somebody whose signatures are accepted.
+/// A set of credentials that the server accepts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Access key id.
+    /// The access key id.
     pub key_id: String,
-    /// Access key secret.
+    /// The secret access key.
     pub secret: String,
-    /// Security token that must come with it (STS).
+    /// The STS security token that requests must include, if any.
     pub token: Option<String>,
-    /// Only reads are allowed.
+    /// Whether only reads are allowed.
     pub read_only: bool,
 }
 
 impl Identity {
-    /// An identity that may do everything.
+    /// Creates an identity with full access.
     pub fn new(key_id: &str, secret: &str) -> Identity {
         Identity { key_id: key_id.into(), secret: secret.into(), token: None, read_only: false }
     }
 }
 
-/// How a server is set up.
+/// The configuration of a server.
 #[derive(Debug, Clone)]
 pub struct OssOptions {
-    /// Whose API is spoken.
+    /// The API to implement.
     pub dialect: Dialect,
-    /// Region that V4 signatures must name.
+    /// The region that V4 signatures must use.
     pub region: String,
-    /// Own host name: `BUCKET.domain` addresses a bucket, whether it is there or not.
+    /// The server's host name. `BUCKET.domain` always addresses a bucket, even one that does not
+    /// exist.
     pub domain: String,
-    /// Address to listen on.
+    /// The address to listen on.
     pub host: Ipv4Addr,
-    /// Port there; 0 for any.
+    /// The port to listen on, or 0 for any free port.
     pub port: u16,
-    /// Who may come.
+    /// The accepted credentials.
     pub identities: Vec<Identity>,
 }
 
@@ -97,13 +103,14 @@ impl Default for OssOptions {
 }
 
 impl OssOptions {
-    /// The S3 dialect with the keys and the region of [`crate::S3Target::default`].
+    /// Returns options for an S3 server with the credentials and region of
+    /// [`crate::S3Target::default`].
     pub fn s3() -> Self {
         OssOptions { dialect: Dialect::S3, region: "us-east-1".into(), domain: "s3.test".into(), ..Self::default() }
     }
 }
 
-/// An answer before it is sent.
+/// A handler's response, before faults are applied to it.
 #[derive(Debug)]
 struct Reply {
     status: u16,
@@ -133,19 +140,19 @@ impl Reply {
     }
 }
 
-fn bucket<'a>(state: &'a State, req: &Req) -> Result<&'a Bucket, ApiError> {
+fn bucket<'a>(state: &'a Buckets, req: &Req) -> Result<&'a Bucket, ApiError> {
     let name = req.bucket_name();
     state.get(name).ok_or_else(|| ApiError::no_such_bucket(name))
 }
 
-fn bucket_mut<'a>(state: &'a mut State, req: &Req) -> Result<&'a mut Bucket, ApiError> {
+fn bucket_mut<'a>(state: &'a mut Buckets, req: &Req) -> Result<&'a mut Bucket, ApiError> {
     let name = req.bucket_name();
     state.get_mut(name).ok_or_else(|| ApiError::no_such_bucket(name))
 }
 
-/// The operation that a request names, as counters and faults call it.
+/// Returns the name of a request's operation. Counters and fault rules use the same names.
 fn operation(req: &Req) -> &'static str {
-    let copies = req.own_header("copy-source").is_some();
+    let copies = req.vendor_header("copy-source").is_some();
     let (bucket, key) = (req.bucket.is_some(), !req.key.is_empty());
     match req.method.as_str() {
         "GET" if !bucket => "list_buckets",
@@ -181,8 +188,9 @@ fn operation(req: &Req) -> &'static str {
     }
 }
 
-/// May whoever asks do this? Writers need an identity that is not read-only, or a bucket open to all.
-fn authorize(op: &str, req: &Req, access: &Access, state: &State) -> Result<(), ApiError> {
+/// Checks that the caller may run the operation. Read-only identities cannot write, and anonymous
+/// callers are limited by the bucket's ACL.
+fn authorize(op: &str, req: &Req, access: &Access, state: &Buckets) -> Result<(), ApiError> {
     let reads = matches!(op, "get" | "head" | "list" | "head_bucket" | "object_meta" | "get_symlink");
     let acl = req.bucket.as_ref().and_then(|b| state.get(b)).map_or("private", |b| b.acl.as_str());
     let denied = || ApiError::access_denied("You have no right to access this object because of bucket acl.");
@@ -195,7 +203,7 @@ fn authorize(op: &str, req: &Req, access: &Access, state: &State) -> Result<(), 
 }
 
 /// Runs the operation.
-fn dispatch(op: &str, req: &Req, state: &mut State, region: &str) -> Answer {
+fn dispatch(op: &str, req: &Req, state: &mut Buckets, region: &str) -> HandlerResult {
     let oss_only = matches!(op, "append" | "put_symlink" | "get_symlink" | "object_meta" | "bucket_info" | "stat");
     if oss_only && req.dialect != Dialect::Oss {
         return Err(ApiError::new(501, "NotImplemented", "S3 does not offer this."));

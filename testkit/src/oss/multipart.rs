@@ -1,11 +1,11 @@
-//! Multipart uploads: initiate, parts, copied parts, complete, abort, listings.
+//! Handlers for multipart uploads.
 
 use super::error::ApiError;
 use super::object::{
     check_md5, check_metadata, check_overwrite, check_retention, copy_source, header_tags, kept_headers, parse_xml,
 };
-use super::request::{Answer, Req};
-use super::store::{Object, Part, State, Upload};
+use super::request::{HandlerResult, Req};
+use super::store::{Buckets, Object, Upload, UploadPart};
 use super::{Dialect, Reply, bucket, bucket_mut};
 use crate::sign::{hex, iso_date};
 use crate::xml::Xml;
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// Smallest size of a part that is not the last.
+/// Returns the minimum size of every part except the last.
 fn part_min_bytes(dialect: Dialect) -> u64 {
     match dialect {
         Dialect::Oss => 100 << 10,
@@ -27,14 +27,14 @@ fn no_such_upload() -> ApiError {
     ApiError::new(404, "NoSuchUpload", "The specified upload does not exist.")
 }
 
-fn upload_of<'a>(req: &Req, state: &'a mut State) -> Result<&'a mut Upload, ApiError> {
+fn upload_of<'a>(req: &Req, state: &'a mut Buckets) -> Result<&'a mut Upload, ApiError> {
     let id = req.param("uploadId").unwrap_or("");
     let upload = bucket_mut(state, req)?.uploads.get_mut(id).ok_or_else(no_such_upload)?;
     if upload.key == req.key { Ok(upload) } else { Err(no_such_upload()) }
 }
 
-/// POST `?uploads`.
-pub(super) fn initiate(req: &Req, state: &mut State) -> Answer {
+/// Handles `POST ?uploads`, which starts an upload.
+pub(super) fn initiate(req: &Req, state: &mut Buckets) -> HandlerResult {
     check_metadata(req)?;
     let b = bucket_mut(state, req)?;
     check_overwrite(req, b, &req.key)?;
@@ -58,13 +58,13 @@ fn part_number(req: &Req) -> Result<u32, ApiError> {
     }
 }
 
-/// PUT `?partNumber&uploadId`.
-pub(super) fn part(req: &Req, state: &mut State) -> Answer {
+/// Handles `PUT ?partNumber&uploadId`, which uploads a part.
+pub(super) fn part(req: &Req, state: &mut Buckets) -> HandlerResult {
     let number = part_number(req)?;
     check_md5(req)?;
     check_retention(req, bucket(state, req)?)?;
     let upload = upload_of(req, state)?;
-    let part = Part::new(req.dialect, req.body.clone());
+    let part = UploadPart::new(req.dialect, req.body.clone());
     let mut reply = Reply::new(200).header("etag", format!("\"{}\"", part.etag));
     if req.dialect == Dialect::Oss {
         reply = reply.header("x-oss-hash-crc64ecma", part.crc64.to_string());
@@ -73,16 +73,16 @@ pub(super) fn part(req: &Req, state: &mut State) -> Answer {
     Ok(reply)
 }
 
-/// PUT `?partNumber&uploadId` with a copy source and perhaps a range of it.
-pub(super) fn part_copy(req: &Req, state: &mut State) -> Answer {
+/// Handles `PUT ?partNumber&uploadId` with a copy source, which copies a part from an object.
+pub(super) fn part_copy(req: &Req, state: &mut Buckets) -> HandlerResult {
     let number = part_number(req)?;
     let source = copy_source(req, state)?;
-    let (start, end) = match req.own_header("copy-source-range") {
+    let (start, end) = match req.vendor_header("copy-source-range") {
         None => (0, source.size),
         Some(text) => copy_range(text, source.size)?,
     };
     let upload = upload_of(req, state)?;
-    let part = Part::new(req.dialect, Bytes::from(source.slice(start, end).concat()));
+    let part = UploadPart::new(req.dialect, Bytes::from(source.slice(start, end).concat()));
     let mut x = Xml::new("CopyPartResult", "");
     x.text("LastModified", &iso_date(part.modified)).text("ETag", &format!("\"{}\"", part.etag));
     let reply = Reply::new(200).header("etag", format!("\"{}\"", part.etag));
@@ -90,7 +90,8 @@ pub(super) fn part_copy(req: &Req, state: &mut State) -> Answer {
     Ok(reply.xml(x.finish("CopyPartResult")))
 }
 
-/// `bytes=first-last`, both given and inside the source.
+/// Parses `bytes=first-last` into start and exclusive end offsets. Both bounds are required and
+/// must be within the source.
 fn copy_range(text: &str, size: u64) -> Result<(u64, u64), ApiError> {
     let invalid = || ApiError::new(400, "InvalidArgument", "The copy source range is not valid for the source object.");
     let (first, last) = text.strip_prefix("bytes=").and_then(|r| r.split_once('-')).ok_or_else(invalid)?;
@@ -115,10 +116,11 @@ struct CompletePart {
     etag: String,
 }
 
-/// POST `?uploadId`.
-pub(super) fn complete(req: &Req, state: &mut State) -> Answer {
+/// Handles `POST ?uploadId`, which completes an upload.
+pub(super) fn complete(req: &Req, state: &mut Buckets) -> HandlerResult {
     let dialect = req.dialect;
-    let all = dialect == Dialect::Oss && req.own_header("complete-all").is_some_and(|v| v.eq_ignore_ascii_case("yes"));
+    let all =
+        dialect == Dialect::Oss && req.vendor_header("complete-all").is_some_and(|v| v.eq_ignore_ascii_case("yes"));
     let upload = upload_of(req, state)?;
     let wanted = if all {
         upload.parts.iter().map(|(n, p)| CompletePart { number: *n, etag: p.etag.clone() }).collect()
@@ -154,7 +156,7 @@ fn assemble(dialect: Dialect, upload: &Upload, wanted: &[CompletePart]) -> Resul
     }
     let mut parts = Vec::with_capacity(wanted.len());
     for w in wanted {
-        let fits = |p: &&Part| p.etag.eq_ignore_ascii_case(w.etag.trim_matches('"'));
+        let fits = |p: &&UploadPart| p.etag.eq_ignore_ascii_case(w.etag.trim_matches('"'));
         let part = upload.parts.get(&w.number).filter(fits).ok_or_else(|| {
             let message = "One or more of the specified parts could not be found or its ETag did not match.";
             ApiError::new(400, "InvalidPart", message).detail("PartNumber", w.number.to_string())
@@ -169,15 +171,15 @@ fn assemble(dialect: Dialect, upload: &Upload, wanted: &[CompletePart]) -> Resul
     Ok(Object { tags: upload.tags.clone(), ..object })
 }
 
-/// DELETE `?uploadId`.
-pub(super) fn abort(req: &Req, state: &mut State) -> Answer {
+/// Handles `DELETE ?uploadId`, which aborts an upload.
+pub(super) fn abort(req: &Req, state: &mut Buckets) -> HandlerResult {
     upload_of(req, state)?;
     bucket_mut(state, req)?.uploads.remove(req.param("uploadId").unwrap_or(""));
     Ok(Reply::new(204))
 }
 
-/// GET `?uploadId`.
-pub(super) fn list_parts(req: &Req, state: &mut State) -> Answer {
+/// Handles `GET ?uploadId`, which lists an upload's parts.
+pub(super) fn list_parts(req: &Req, state: &mut Buckets) -> HandlerResult {
     let after = req.number("part-number-marker")?.unwrap_or(0) as u32;
     let limit = req.number("max-parts")?.unwrap_or(1000).min(1000) as usize;
     let id = req.param("uploadId").unwrap_or("").to_string();
@@ -200,8 +202,9 @@ pub(super) fn list_parts(req: &Req, state: &mut State) -> Answer {
     Ok(Reply::new(200).xml(x.finish("ListPartsResult")))
 }
 
-/// GET `?uploads`: pages by key and id. The marker's own key comes again only with ids behind the marker's.
-pub(super) fn list_uploads(req: &Req, state: &State) -> Answer {
+/// Handles `GET ?uploads`, which lists uploads by key and id. Uploads of the marker's key are only
+/// included if their id sorts after the id marker.
+pub(super) fn list_uploads(req: &Req, state: &Buckets) -> HandlerResult {
     let b = bucket(state, req)?;
     let url = req.param("encoding-type") == Some("url");
     let prefix = req.param_bytes("prefix").unwrap_or(&[]);
@@ -210,12 +213,12 @@ pub(super) fn list_uploads(req: &Req, state: &State) -> Answer {
         _ => return Err(ApiError::invalid_argument("Argument max-uploads must be an integer between 1 and 1000.")),
     };
     let (key_marker, id_marker) = (req.param_bytes("key-marker").unwrap_or(&[]), req.param("upload-id-marker"));
-    let behind = |key: &[u8], id: &str| match id_marker.filter(|_| !key_marker.is_empty()) {
+    let is_after_marker = |key: &[u8], id: &str| match id_marker.filter(|_| !key_marker.is_empty()) {
         Some(marker) => (key, id) > (key_marker, marker),
         None => key_marker.is_empty() || key > key_marker,
     };
     let mut uploads: Vec<_> =
-        b.uploads.iter().filter(|(id, u)| u.key.starts_with(prefix) && behind(&u.key, id)).collect();
+        b.uploads.iter().filter(|(id, u)| u.key.starts_with(prefix) && is_after_marker(&u.key, id)).collect();
     uploads.sort_by(|a, b| (&a.1.key, a.0).cmp(&(&b.1.key, b.0)));
     let more = uploads.len() > limit;
     uploads.truncate(limit);

@@ -1,9 +1,10 @@
-//! Operations on one object: GET, HEAD, PUT, DELETE, append, copy, symlink, tags.
+//! Handlers for operations on a single object: GET, HEAD, PUT, DELETE, append, copy, symlinks and
+//! tags.
 
 use super::Dialect;
 use super::error::ApiError;
-use super::request::{Answer, Req};
-use super::store::{Bucket, Object, ObjectKind, Special, State};
+use super::request::{HandlerResult, Req};
+use super::store::{Bucket, BucketQuirk, Buckets, Object, ObjectKind};
 use super::{Reply, bucket, bucket_mut};
 use crate::sign::{encode, http_date, parse_date};
 use crate::xml::Xml;
@@ -16,19 +17,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-/// Headers of a PUT that come back with every GET.
+/// The standard headers that a PUT stores and every GET returns.
 const KEPT_HEADERS: &[&str] =
     &["content-type", "cache-control", "content-disposition", "content-encoding", "content-language", "expires"];
 
-/// Is it a header that says how the store keeps an object? Copies do not inherit these.
-fn is_of_store(dialect: Dialect, name: &str) -> bool {
+/// Returns whether a header selects the storage class or encryption. Copies do not inherit these
+/// headers.
+fn is_storage_header(dialect: Dialect, name: &str) -> bool {
     name == dialect.header("storage-class") || name.starts_with(&dialect.header("server-side-encryption"))
 }
 
-/// The headers of a request that an object keeps.
+/// Returns the request headers that are stored with the object.
 pub(super) fn kept_headers(req: &Req) -> BTreeMap<String, String> {
     let meta = req.dialect.header("meta-");
-    let is_kept = |n: &str| KEPT_HEADERS.contains(&n) || n.starts_with(&meta) || is_of_store(req.dialect, n);
+    let is_kept = |n: &str| KEPT_HEADERS.contains(&n) || n.starts_with(&meta) || is_storage_header(req.dialect, n);
     let mut kept: BTreeMap<String, String> =
         req.headers.iter().filter(|(n, _)| is_kept(n)).map(|(n, v)| (n.clone(), v.clone())).collect();
     if kept.get("content-encoding").is_some_and(|v| v == "aws-chunked") {
@@ -42,10 +44,10 @@ pub(super) fn kept_headers(req: &Req) -> BTreeMap<String, String> {
     kept
 }
 
-/// User metadata of one object, names and values: S3 takes 2 KiB, OSS 8 KiB.
+/// Checks the total size of the user metadata. S3 allows 2 KiB and OSS allows 8 KiB.
 ///
 /// # Errors
-/// `MetadataTooLarge` (S3) or `InvalidArgument` (OSS).
+/// Fails with `MetadataTooLarge` on S3 and `InvalidArgument` on OSS.
 pub(super) fn check_metadata(req: &Req) -> Result<(), ApiError> {
     let meta = req.dialect.header("meta-");
     let size: usize = req.headers.iter().filter_map(|(n, v)| Some(n.strip_prefix(&meta)?.len() + v.len())).sum();
@@ -60,10 +62,10 @@ pub(super) fn check_metadata(req: &Req) -> Result<(), ApiError> {
     }
 }
 
-/// Refuses to touch an object that is under retention.
+/// Rejects changes to an object that is under retention.
 ///
 /// # Errors
-/// `AccessDenied` (S3 Object Lock) or `FileImmutable` (OSS).
+/// Fails with `AccessDenied` on S3 (Object Lock) and `FileImmutable` on OSS.
 pub(super) fn check_lock(dialect: Dialect, bucket: &Bucket, key: &[u8]) -> Result<(), ApiError> {
     match dialect {
         _ if !bucket.locked.contains(key) => Ok(()),
@@ -72,10 +74,10 @@ pub(super) fn check_lock(dialect: Dialect, bucket: &Bucket, key: &[u8]) -> Resul
     }
 }
 
-/// Refuses an upload without a checksum into a bucket with a default retention, as S3 does.
+/// Requires a checksum for uploads to a bucket with default retention, as S3 does.
 pub(super) fn check_retention(req: &Req, bucket: &Bucket) -> Result<(), ApiError> {
     let has_checksum = req.headers.iter().any(|(n, _)| n == "content-md5" || n.starts_with("x-amz-checksum-"));
-    if req.dialect == Dialect::Oss || !bucket.special.contains(&Special::Retained) || has_checksum {
+    if req.dialect == Dialect::Oss || !bucket.quirks.contains(&BucketQuirk::Retained) || has_checksum {
         return Ok(());
     }
     let message = "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with Object Lock \
@@ -83,7 +85,7 @@ pub(super) fn check_retention(req: &Req, bucket: &Bucket) -> Result<(), ApiError
     Err(ApiError::new(400, "InvalidRequest", message))
 }
 
-/// Refuses a body that does not fit its Content-MD5.
+/// Rejects a body that does not match its Content-MD5.
 pub(super) fn check_md5(req: &Req) -> Result<(), ApiError> {
     match req.header("content-md5") {
         Some(want) if BASE64_STANDARD.encode(Md5::digest(&req.body)) != want => {
@@ -93,14 +95,15 @@ pub(super) fn check_md5(req: &Req) -> Result<(), ApiError> {
     }
 }
 
-/// Refuses to replace an object when the request says so. In a bucket with versioning OSS replaces nothing and ignores the wish.
+/// Checks retention and the request's conditions for overwriting `key`. OSS ignores
+/// `forbid-overwrite` in a versioned bucket, where a write only adds a version.
 pub(super) fn check_overwrite(req: &Req, bucket: &Bucket, key: &[u8]) -> Result<(), ApiError> {
     check_lock(req.dialect, bucket, key)?;
-    if bucket.special.contains(&Special::Versioned) && req.dialect == Dialect::Oss {
+    if bucket.quirks.contains(&BucketQuirk::Versioned) && req.dialect == Dialect::Oss {
         return Ok(());
     }
     let existing = bucket.objects.get(key);
-    if existing.is_some() && req.own_header("forbid-overwrite") == Some("true") && req.dialect == Dialect::Oss {
+    if existing.is_some() && req.vendor_header("forbid-overwrite") == Some("true") && req.dialect == Dialect::Oss {
         let message = "The object you specified already exists and can not be overwritten.";
         return Err(ApiError::new(409, "FileAlreadyExists", message));
     }
@@ -121,7 +124,8 @@ fn etag_listed(list: &str, etag: &str) -> bool {
     list.split(',').any(|t| t.trim() == "*" || t.trim().trim_matches('"') == etag)
 }
 
-/// The conditions of a read (or, with a prefix such as `x-oss-copy-source-`, of the source of a copy). `Some` is 304.
+/// Evaluates the conditional headers of a read, and returns a 304 reply if the object is not
+/// modified. A `prefix` such as `x-oss-copy-source-` selects the conditions on a copy's source.
 fn check_conditions(req: &Req, prefix: &str, object: &Object) -> Result<Option<Reply>, ApiError> {
     let header = |name: &str| req.header(&format!("{prefix}{name}"));
     let modified = object.modified.duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs() as i64);
@@ -143,7 +147,7 @@ fn check_conditions(req: &Req, prefix: &str, object: &Object) -> Result<Option<R
     Ok(header("if-modified-since").and_then(parse_date).is_some_and(|t| modified <= t).then(not_modified))
 }
 
-/// The object of a key, following one symlink. Gives also whether one was followed.
+/// Looks up a key, following at most one symlink. Also returns whether it followed one.
 fn resolve<'a>(bucket: &'a Bucket, key: &[u8]) -> Result<(&'a Arc<Object>, bool), ApiError> {
     let object = bucket.objects.get(key).ok_or_else(|| ApiError::no_such_key(key))?;
     let Some(target) = &object.target else { return Ok((object, false)) };
@@ -155,50 +159,52 @@ fn resolve<'a>(bucket: &'a Bucket, key: &[u8]) -> Result<(&'a Arc<Object>, bool)
     Ok((found, true))
 }
 
-/// Which bytes a Range header asks for.
+/// The bytes that a `Range` header selects.
 #[derive(Debug, PartialEq, Eq)]
-enum RangeAnswer {
+enum ResolvedRange {
     Whole,
     Part(u64, u64),
     Unsatisfiable,
 }
 
-/// S3 follows RFC 9110. OSS does so only with `x-oss-range-behavior: standard`; else a range that reaches beyond the object, at its
-/// start or its end, is ignored and the whole object comes with 200.
-fn range_of(header: Option<&str>, size: u64, standard: bool) -> RangeAnswer {
+/// Resolves a `Range` header against an object of `size` bytes.
+///
+/// S3 follows RFC 9110. OSS only does so with `x-oss-range-behavior: standard`. Otherwise it
+/// ignores a range that extends beyond the object, and returns the whole object with status 200.
+fn range_of(header: Option<&str>, size: u64, standard: bool) -> ResolvedRange {
     let parsed = || -> Option<(Option<u64>, Option<u64>)> {
         let (first, last) = header?.trim().strip_prefix("bytes=")?.split_once('-')?;
         let number = |s: &str| if s.is_empty() { Some(None) } else { s.parse().ok().map(Some) };
         Some((number(first)?, number(last)?))
     };
     let (start, end) = match parsed() {
-        None | Some((None, None)) => return RangeAnswer::Whole,
-        Some((Some(first), Some(last))) if last < first => return RangeAnswer::Whole,
+        None | Some((None, None)) => return ResolvedRange::Whole,
+        Some((Some(first), Some(last))) if last < first => return ResolvedRange::Whole,
         Some((Some(first), last)) => (first, last.map_or(size, |l| l.saturating_add(1))),
         Some((None, Some(suffix))) if standard || suffix <= size => (size.saturating_sub(suffix), size),
-        Some((None, Some(_))) => return RangeAnswer::Whole,
+        Some((None, Some(_))) => return ResolvedRange::Whole,
     };
     if start >= size {
-        return if standard { RangeAnswer::Unsatisfiable } else { RangeAnswer::Whole };
+        return if standard { ResolvedRange::Unsatisfiable } else { ResolvedRange::Whole };
     }
     if end > size && !standard {
-        return RangeAnswer::Whole;
+        return ResolvedRange::Whole;
     }
-    RangeAnswer::Part(start, end.min(size))
+    ResolvedRange::Part(start, end.min(size))
 }
 
-/// GET and HEAD.
-pub(super) fn get(req: &Req, state: &State) -> Answer {
+/// Handles GET and HEAD on an object.
+pub(super) fn get(req: &Req, state: &Buckets) -> HandlerResult {
     let (object, linked) = resolve(bucket(state, req)?, &req.key)?;
     if let Some(not_modified) = check_conditions(req, "", object)? {
         return Ok(not_modified);
     }
     let oss = req.dialect == Dialect::Oss;
-    let standard = !oss || req.own_header("range-behavior") == Some("standard");
+    let standard = !oss || req.vendor_header("range-behavior") == Some("standard");
     let (status, start, end) = match range_of(req.header("range"), object.size, standard) {
-        RangeAnswer::Whole => (200, 0, object.size),
-        RangeAnswer::Part(start, end) => (206, start, end),
-        RangeAnswer::Unsatisfiable => {
+        ResolvedRange::Whole => (200, 0, object.size),
+        ResolvedRange::Part(start, end) => (206, start, end),
+        ResolvedRange::Unsatisfiable => {
             let message = "The requested range cannot be satisfied.";
             return Err(
                 ApiError::new(416, "InvalidRange", message).header("content-range", format!("bytes */{}", object.size))
@@ -233,8 +239,8 @@ pub(super) fn get(req: &Req, state: &State) -> Answer {
     Ok(reply.chunks(object.slice(start, end), end - start))
 }
 
-/// HEAD with `objectMeta`: the least there is to know, of a symlink itself.
-pub(super) fn object_meta(req: &Req, state: &State) -> Answer {
+/// Handles `HEAD ?objectMeta`, which returns minimal metadata without following symlinks.
+pub(super) fn object_meta(req: &Req, state: &Buckets) -> HandlerResult {
     let object = bucket(state, req)?.objects.get(&req.key).ok_or_else(|| ApiError::no_such_key(&req.key))?;
     Ok(Reply::new(200)
         .header("etag", format!("\"{}\"", object.etag))
@@ -251,8 +257,8 @@ fn stored(dialect: Dialect, object: &Object) -> Reply {
     }
 }
 
-/// PUT of an object.
-pub(super) fn put(req: &Req, state: &mut State) -> Answer {
+/// Handles PUT on an object.
+pub(super) fn put(req: &Req, state: &mut Buckets) -> HandlerResult {
     check_md5(req)?;
     check_metadata(req)?;
     let bucket = bucket_mut(state, req)?;
@@ -265,16 +271,16 @@ pub(super) fn put(req: &Req, state: &mut State) -> Answer {
     Ok(reply)
 }
 
-/// DELETE of an object; one that does not exist is deleted just as well.
-pub(super) fn delete(req: &Req, state: &mut State) -> Answer {
+/// Handles DELETE on an object. Deleting a missing object succeeds.
+pub(super) fn delete(req: &Req, state: &mut Buckets) -> HandlerResult {
     let bucket = bucket_mut(state, req)?;
     check_lock(req.dialect, bucket, &req.key)?;
     bucket.objects.remove(&req.key);
     Ok(Reply::new(204))
 }
 
-/// POST `?append&position=N`.
-pub(super) fn append(req: &Req, state: &mut State) -> Answer {
+/// Handles `POST ?append&position=N`.
+pub(super) fn append(req: &Req, state: &mut Buckets) -> HandlerResult {
     let position = req.number("position")?.ok_or_else(|| ApiError::invalid_argument("position is missing."))?;
     check_md5(req)?;
     check_metadata(req)?;
@@ -307,9 +313,9 @@ pub(super) fn append(req: &Req, state: &mut State) -> Answer {
     Ok(reply)
 }
 
-/// The source of a copy, after its conditions.
-pub(super) fn copy_source(req: &Req, state: &State) -> Result<Arc<Object>, ApiError> {
-    let text = req.own_header("copy-source").unwrap_or("");
+/// Returns the source object of a copy after checking the conditions on it.
+pub(super) fn copy_source(req: &Req, state: &Buckets) -> Result<Arc<Object>, ApiError> {
+    let text = req.vendor_header("copy-source").unwrap_or("");
     let decoded: Vec<u8> = percent_decode_str(text.trim_start_matches('/')).collect();
     let malformed = || ApiError::invalid_argument("The copy source must be /bucket/key.");
     let slash = decoded.iter().position(|b| *b == b'/').ok_or_else(malformed)?;
@@ -322,7 +328,7 @@ pub(super) fn copy_source(req: &Req, state: &State) -> Result<Arc<Object>, ApiEr
     }
 }
 
-/// Largest object that one request copies.
+/// Returns the size of the largest object that a single request can copy.
 fn copy_max_bytes(dialect: Dialect) -> u64 {
     match dialect {
         Dialect::Oss => 1 << 30,
@@ -330,11 +336,11 @@ fn copy_max_bytes(dialect: Dialect) -> u64 {
     }
 }
 
-/// PUT with a copy source.
-pub(super) fn copy(req: &Req, state: &mut State) -> Answer {
+/// Handles a PUT with a copy source.
+pub(super) fn copy(req: &Req, state: &mut Buckets) -> HandlerResult {
     let source = copy_source(req, state)?;
     check_metadata(req)?;
-    let replaces = req.own_header("metadata-directive").is_some_and(|d| d.eq_ignore_ascii_case("REPLACE"));
+    let replaces = req.vendor_header("metadata-directive").is_some_and(|d| d.eq_ignore_ascii_case("REPLACE"));
     let onto_itself = bucket(state, req)?.objects.get(&req.key).is_some_and(|o| Arc::ptr_eq(o, &source));
     if req.dialect == Dialect::S3 && onto_itself && !replaces {
         let message = "This copy request is illegal because it is trying to copy an object to itself without changing \
@@ -354,10 +360,10 @@ pub(super) fn copy(req: &Req, state: &mut State) -> Answer {
     if replaces {
         object.headers = kept_headers(req);
     } else {
-        object.headers.retain(|name, _| !is_of_store(req.dialect, name));
-        object.headers.extend(kept_headers(req).into_iter().filter(|(name, _)| is_of_store(req.dialect, name)));
+        object.headers.retain(|name, _| !is_storage_header(req.dialect, name));
+        object.headers.extend(kept_headers(req).into_iter().filter(|(name, _)| is_storage_header(req.dialect, name)));
     }
-    if req.own_header("tagging-directive").is_some_and(|d| d.eq_ignore_ascii_case("REPLACE")) {
+    if req.vendor_header("tagging-directive").is_some_and(|d| d.eq_ignore_ascii_case("REPLACE")) {
         object.tags = header_tags(req);
     }
     let mut x = Xml::new("CopyObjectResult", "");
@@ -367,9 +373,9 @@ pub(super) fn copy(req: &Req, state: &mut State) -> Answer {
     Ok(reply)
 }
 
-/// PUT `?symlink`.
-pub(super) fn put_symlink(req: &Req, state: &mut State) -> Answer {
-    let target = req.own_header("symlink-target").filter(|t| !t.is_empty());
+/// Handles `PUT ?symlink`.
+pub(super) fn put_symlink(req: &Req, state: &mut Buckets) -> HandlerResult {
+    let target = req.vendor_header("symlink-target").filter(|t| !t.is_empty());
     let target = target.ok_or_else(|| ApiError::invalid_argument("x-oss-symlink-target is missing."))?;
     let bucket = bucket_mut(state, req)?;
     check_overwrite(req, bucket, &req.key)?;
@@ -383,8 +389,8 @@ pub(super) fn put_symlink(req: &Req, state: &mut State) -> Answer {
     Ok(reply)
 }
 
-/// GET `?symlink`.
-pub(super) fn get_symlink(req: &Req, state: &State) -> Answer {
+/// Handles `GET ?symlink`.
+pub(super) fn get_symlink(req: &Req, state: &Buckets) -> HandlerResult {
     let object = bucket(state, req)?.objects.get(&req.key).ok_or_else(|| ApiError::no_such_key(&req.key))?;
     let target = object.target.as_ref();
     let target = target.ok_or_else(|| ApiError::new(400, "NotSymlink", "The object is not a symlink."))?;
@@ -394,10 +400,10 @@ pub(super) fn get_symlink(req: &Req, state: &State) -> Answer {
         .header("last-modified", http_date(object.modified)))
 }
 
-/// The tags that a request gives to its object.
+/// Parses the tags in a request's tagging header.
 pub(super) fn header_tags(req: &Req) -> Vec<(String, String)> {
     let text = |s: &str| percent_decode_str(s).decode_utf8_lossy().into_owned();
-    let pairs = req.own_header("tagging").unwrap_or("").split('&').filter(|p| !p.is_empty());
+    let pairs = req.vendor_header("tagging").unwrap_or("").split('&').filter(|p| !p.is_empty());
     pairs.map(|p| p.split_once('=').map_or((text(p), String::new()), |(k, v)| (text(k), text(v)))).collect()
 }
 
@@ -421,8 +427,8 @@ struct Tag {
     value: String,
 }
 
-/// `?tagging`: GET, PUT, DELETE.
-pub(super) fn tagging(req: &Req, state: &mut State) -> Answer {
+/// Handles GET, PUT and DELETE on `?tagging`.
+pub(super) fn tagging(req: &Req, state: &mut Buckets) -> HandlerResult {
     let bucket = bucket_mut(state, req)?;
     let object = bucket.objects.get_mut(&req.key).ok_or_else(|| ApiError::no_such_key(&req.key))?;
     match req.method.as_str() {
@@ -452,10 +458,10 @@ pub(super) fn tagging(req: &Req, state: &mut State) -> Answer {
     }
 }
 
-/// A body that should be an XML document.
+/// Parses an XML request body.
 ///
 /// # Errors
-/// `MalformedXML` when it is not.
+/// Fails with `MalformedXML` if the body is invalid.
 pub(super) fn parse_xml<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     let malformed =
         |e: String| ApiError::new(400, "MalformedXML", format!("The XML you provided was not well-formed: {e}"));
@@ -468,8 +474,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_of_both_stores() {
-        use RangeAnswer::{Part, Unsatisfiable, Whole};
+    fn ranges_follow_the_rules_of_each_store() {
+        use ResolvedRange::{Part, Unsatisfiable, Whole};
         let cases = [
             ("bytes=0-9", Part(0, 10), Part(0, 10)),
             ("bytes=500-", Part(500, 1000), Part(500, 1000)),

@@ -1,4 +1,4 @@
-//! A request taken apart: bucket and key from host or path, query, headers, the whole body.
+//! Parses an HTTP request into its bucket, key, query, headers and body.
 
 use super::error::ApiError;
 use super::{Dialect, Reply};
@@ -7,33 +7,35 @@ use bytes::{Bytes, BytesMut};
 use percent_encoding::percent_decode_str;
 use std::net::IpAddr;
 
-/// One request.
+/// A parsed request with its complete body.
 #[derive(Debug)]
 pub(super) struct Req {
-    /// Which store's names headers have.
+    /// The API, which determines the prefix of vendor-specific headers.
     pub(super) dialect: Dialect,
-    /// GET, PUT ...
+    /// The HTTP method.
     pub(super) method: String,
-    /// Host header.
+    /// The `Host` header.
     pub(super) host: String,
     /// The path as sent.
     pub(super) raw_path: String,
-    /// Bucket, if one is named.
+    /// The bucket, if the request names one.
     pub(super) bucket: Option<String>,
-    /// Key, decoded; empty if none.
+    /// The decoded key, which is empty if the request names none.
     pub(super) key: Vec<u8>,
-    /// Query parameters, decoded, as sent.
+    /// The decoded query parameters, in their original order.
     pub(super) query: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Headers, names in lower case.
+    /// The headers, with lower-case names.
     pub(super) headers: Vec<(String, String)>,
     /// The body.
     pub(super) body: Bytes,
 }
 
 impl Req {
-    /// Takes a request apart. `domain` is the service's own host name: `BUCKET.domain` addresses a
-    /// bucket. So does `BUCKET.` before any other name, if it is there or being made: a proxy or
-    /// `/etc/hosts` may have led here.
+    /// Parses a request in path style or virtual-host style.
+    ///
+    /// `domain` is the server's own host name, and `BUCKET.domain` always addresses a bucket. A
+    /// proxy or `/etc/hosts` may also route other domains here. Their `BUCKET.` prefix only counts
+    /// if that bucket exists or is being created.
     pub(super) fn new(
         dialect: Dialect,
         domain: &str,
@@ -49,8 +51,8 @@ impl Req {
         let host = headers.iter().find(|(n, _)| n == "host").map(|(_, v)| v.clone()).unwrap_or_default();
         let raw_path = parts.uri.path().to_string();
         let in_path: Vec<u8> = percent_decode_str(raw_path.strip_prefix('/').unwrap_or(&raw_path)).collect();
-        let is_made = parts.method == "PUT" && in_path.is_empty();
-        let (bucket, key) = match bucket_of_host(&host, domain, |name| is_made || is_bucket(name)) {
+        let creates_bucket = parts.method == "PUT" && in_path.is_empty();
+        let (bucket, key) = match bucket_of_host(&host, domain, |name| creates_bucket || is_bucket(name)) {
             Some(bucket) => (Some(bucket), in_path),
             None => {
                 let (bucket, key) = match in_path.iter().position(|b| *b == b'/') {
@@ -69,50 +71,51 @@ impl Req {
         Req { dialect, method, host, bucket, key, query: query.collect(), headers, raw_path, body }
     }
 
-    /// A header's value.
+    /// Returns a header's value.
     pub(super) fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str())
     }
 
-    /// A header of the dialect: `x-oss-NAME` or `x-amz-NAME`.
-    pub(super) fn own_header(&self, name: &str) -> Option<&str> {
+    /// Returns the value of the vendor-specific header `x-oss-NAME` or `x-amz-NAME`.
+    pub(super) fn vendor_header(&self, name: &str) -> Option<&str> {
         self.header(&self.dialect.header(name))
     }
 
-    /// A query parameter's bytes.
+    /// Returns a query parameter as bytes.
     pub(super) fn param_bytes(&self, name: &str) -> Option<&[u8]> {
         self.query.iter().find(|(n, _)| n == name.as_bytes()).map(|(_, v)| v.as_slice())
     }
 
-    /// A query parameter's text.
+    /// Returns a query parameter as text.
     pub(super) fn param(&self, name: &str) -> Option<&str> {
         self.param_bytes(name).and_then(|v| std::str::from_utf8(v).ok())
     }
 
-    /// Is the query parameter there at all?
+    /// Returns whether a query parameter is present.
     pub(super) fn has(&self, name: &str) -> bool {
         self.param_bytes(name).is_some()
     }
 
-    /// The bucket's name; only for requests that name one.
+    /// Returns the bucket's name, or an empty string if the request names none.
     pub(super) fn bucket_name(&self) -> &str {
         self.bucket.as_deref().unwrap_or("")
     }
 
-    /// A number in the query.
+    /// Returns a numeric query parameter.
     ///
     /// # Errors
-    /// `InvalidArgument` when it is none.
+    /// Fails with `InvalidArgument` if the value is not a number.
     pub(super) fn number(&self, name: &str) -> Result<Option<u64>, ApiError> {
         self.param(name)
             .map(|v| v.parse().map_err(|_| ApiError::invalid_argument(format!("{name} must be a number"))))
             .transpose()
     }
 
-    /// Undoes `aws-chunked`: the body's chunks without their signatures. Trailing checksums are not looked at.
+    /// Decodes an `aws-chunked` body. Chunk signatures and trailing checksums are discarded
+    /// unchecked.
     ///
     /// # Errors
-    /// `IncompleteBody` when the framing is broken.
+    /// Fails with `IncompleteBody` if the framing is invalid.
     pub(super) fn unchunk(&mut self) -> Result<(), ApiError> {
         let broken = || ApiError::new(400, "IncompleteBody", "The aws-chunked body is broken.");
         let mut rest = self.body.clone();
@@ -135,7 +138,7 @@ impl Req {
     }
 }
 
-/// In a query `+` is a blank, as forms write it.
+/// Decodes a query component. As in HTML forms, `+` stands for a space.
 fn decode_query(text: &str) -> Vec<u8> {
     percent_decode_str(&text.replace('+', " ")).collect()
 }
@@ -152,8 +155,8 @@ fn bucket_of_host(host: &str, domain: &str, is_bucket: impl Fn(&str) -> bool) ->
     Some(bucket.to_string()).filter(|b| !b.is_empty())
 }
 
-/// What a handler gives.
-pub(super) type Answer = Result<Reply, ApiError>;
+/// The result of a request handler.
+pub(super) type HandlerResult = Result<Reply, ApiError>;
 
 #[cfg(test)]
 mod tests {
@@ -166,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn path_and_virtual_host_name_the_same() {
+    fn path_style_and_virtual_host_style_name_the_same_object() {
         let path = req("/bkt/a%20b//c?acl&x=1%2B2+3", "127.0.0.1:80");
         let host = req("/a%20b//c", "bkt.oss.test:80");
         let other = req("/a%20b//c", "bkt.oss-cn-x.aliyuncs.com");
@@ -182,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn aws_chunked() {
+    fn aws_chunked_bodies_are_decoded() {
         let mut r = req("/b/k", "h");
         r.body = Bytes::from_static(b"3;chunk-signature=x\r\nabc\r\n2\r\nde\r\n0\r\nx-amz-checksum-crc32:AAAA\r\n\r\n");
         r.unchunk().unwrap();

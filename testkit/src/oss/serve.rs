@@ -1,10 +1,14 @@
-//! Sockets, faults and counters of the test store; see the folder's module.
+//! The HTTP server of the test object store. It accepts connections, counts requests and applies
+//! injected faults around the API handlers.
+//!
+//! [`OssServer`] also gives tests direct access to the buckets. That access bypasses
+//! authentication, faults and counters.
 
 use super::auth::authenticate;
 use super::error::ApiError;
 use super::fault::{Action, Fault, Faults, Stats, bump};
 use super::request::Req;
-use super::store::{Object, Special, State};
+use super::store::{BucketQuirk, Buckets, Object};
 use super::{Dialect, Identity, OssOptions, Reply, authorize, dispatch, operation};
 use anyhow::{Context as _, Result};
 use axum::Router;
@@ -27,17 +31,17 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 
-/// Bodies beyond this are refused: one PUT of OSS and S3 is limited to it.
+/// The maximum size of a request body. OSS and S3 have the same limit for a single PUT.
 const BODY_LIMIT_BYTES: usize = 5 << 30;
-/// Bodies leave in pieces of at most this size, so that counters and faults meet them finely.
+/// The maximum size of one piece of a response body. Small pieces keep counters and faults precise.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// What all requests share.
+/// The state that all requests share.
 #[derive(Debug)]
-struct Shared {
+struct OssServerState {
     options: OssOptions,
     identities: Mutex<Vec<Identity>>,
-    state: Mutex<State>,
+    state: Mutex<Buckets>,
     faults: Mutex<Faults>,
     stats: Mutex<Stats>,
     bytes_out: AtomicU64,
@@ -45,31 +49,34 @@ struct Shared {
     next_request: AtomicU64,
 }
 
-/// A running test store; stopped on drop. It has threads and a runtime of its own, so a paused clock or a blocked runtime in the test does not
-/// reach it.
+/// A running test object store. It stops on drop.
+///
+/// It has its own threads and Tokio runtime, so a test that pauses its clock or blocks its runtime
+/// does not affect the server.
 #[derive(Debug)]
 pub struct OssServer {
-    shared: Arc<Shared>,
+    shared: Arc<OssServerState>,
     addr: SocketAddr,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
 impl OssServer {
-    /// Starts an empty OSS on a port of loopback, with the identity `efckey`/`efcsecret` and the region `cn-hangzhou`.
+    /// Starts an empty OSS server on a free loopback port, with the credentials
+    /// `efckey`/`efcsecret` and the region `cn-hangzhou`.
     ///
     /// # Errors
-    /// When no socket or thread can be had.
+    /// Fails if the port cannot be bound or a thread cannot be started.
     pub fn start() -> Result<OssServer> {
         OssServer::start_with(OssOptions::default())
     }
 
-    /// Starts with options.
+    /// Starts a server with the given options.
     ///
     /// # Errors
-    /// As [`OssServer::start`].
+    /// See [`OssServer::start`].
     pub fn start_with(options: OssOptions) -> Result<OssServer> {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(OssServerState {
             identities: Mutex::new(options.identities.clone()),
             options,
             state: Mutex::default(),
@@ -85,7 +92,8 @@ impl OssServer {
         Ok(server)
     }
 
-    /// Dies as by SIGKILL: connections are cut, requests that were not worked on yet never are, further ones are refused. What it stored stays.
+    /// Simulates a crash. Open connections are closed, pending requests are never executed, and new
+    /// connections are refused. Stored objects are kept.
     pub fn kill(&mut self) {
         if let Some(stop) = self.stop.take() {
             let _ = stop.send(());
@@ -95,15 +103,15 @@ impl OssServer {
         }
     }
 
-    /// Does it serve?
+    /// Returns whether the server is running.
     pub fn is_up(&self) -> bool {
         self.thread.is_some()
     }
 
-    /// Serves again after [`OssServer::kill`], at the same address.
+    /// Restarts the server at the same address after [`OssServer::kill`].
     ///
     /// # Errors
-    /// As [`OssServer::start`].
+    /// See [`OssServer::start`].
     pub fn start_again(&mut self) -> Result<()> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
@@ -117,19 +125,19 @@ impl OssServer {
         let (stop, stopped) = oneshot::channel();
         let app = {
             let shared = self.shared.clone();
-            let handle = move |ConnectInfo(line): ConnectInfo<Line>, request: Request<Body>| {
-                answer(shared.clone(), line, request)
+            let handle = move |ConnectInfo(switch): ConnectInfo<ResetSwitch>, request: Request<Body>| {
+                serve_request(shared.clone(), switch, request)
             };
-            Router::new().fallback(handle).into_make_service_with_connect_info::<Line>()
+            Router::new().fallback(handle).into_make_service_with_connect_info::<ResetSwitch>()
         };
         let run = move || {
             runtime.block_on(async move {
                 tokio::select! {
-                    _ = axum::serve(Door(listener), app) => {}
+                    _ = axum::serve(ResettableListener(listener), app) => {}
                     _ = stopped => {}
                 }
             });
-            // Open connections are cut, as when a server dies.
+            // Close open connections abruptly, as a crash would.
             runtime.shutdown_background();
         };
         self.thread = Some(std::thread::Builder::new().name("oss-server".into()).spawn(run)?);
@@ -137,34 +145,35 @@ impl OssServer {
         Ok(())
     }
 
-    /// Address it listens on.
+    /// Returns the address on which the server listens.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// `http://HOST:PORT`: path style.
+    /// Returns the path-style endpoint, `http://HOST:PORT`.
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.addr)
     }
 
-    /// Endpoint, first identity and region, for set-up code that speaks S3 (dialect S3 only).
+    /// Returns the endpoint, the region and the first identity. The result can only send requests
+    /// to a server with the S3 dialect.
     pub fn target(&self) -> crate::S3Target {
         let identities = self.shared.identities.lock();
         let (key_id, secret) = identities.first().map(|i| (i.key_id.clone(), i.secret.clone())).unwrap_or_default();
         crate::S3Target { endpoint: self.endpoint(), region: self.shared.options.region.clone(), key_id, secret }
     }
 
-    /// Makes an empty private bucket without a request.
+    /// Creates an empty private bucket, unless the bucket exists.
     pub fn create_bucket(&self, name: &str) {
         self.shared.state.lock().entry(name.to_string()).or_default();
     }
 
-    /// Opens a bucket to anonymous readers (`public-read`), closes it again (`private`).
+    /// Sets a bucket's ACL, for example to `public-read` or `private`.
     pub fn set_acl(&self, bucket: &str, acl: &str) {
         self.shared.state.lock().entry(bucket.to_string()).or_default().acl = acl.into();
     }
 
-    /// Puts an object without a request; makes the bucket if needed.
+    /// Stores an object, creating the bucket if needed.
     pub fn put(&self, bucket: &str, key: impl AsRef<[u8]>, body: impl Into<Bytes>) {
         let headers = BTreeMap::from([("content-type".to_string(), "application/octet-stream".to_string())]);
         let object = Object::normal(self.shared.options.dialect, body.into(), headers);
@@ -172,64 +181,64 @@ impl OssServer {
         state.entry(bucket.to_string()).or_default().objects.insert(key.as_ref().to_vec(), Arc::new(object));
     }
 
-    /// The content of an object, read without a request.
+    /// Returns the content of an object.
     pub fn get(&self, bucket: &str, key: impl AsRef<[u8]>) -> Option<Bytes> {
         self.shared.state.lock().get(bucket)?.objects.get(key.as_ref()).map(|o| o.content())
     }
 
-    /// Removes an object without a request. True if it was there.
+    /// Removes an object and returns whether it existed.
     pub fn remove(&self, bucket: &str, key: impl AsRef<[u8]>) -> bool {
         self.shared.state.lock().get_mut(bucket).is_some_and(|b| b.objects.remove(key.as_ref()).is_some())
     }
 
-    /// Puts a key under retention: it is neither replaced nor deleted.
+    /// Puts a key under retention, so that requests cannot replace or delete it.
     pub fn lock(&self, bucket: &str, key: impl AsRef<[u8]>) {
         self.shared.state.lock().entry(bucket.to_string()).or_default().locked.insert(key.as_ref().to_vec());
     }
 
-    /// Makes something special about a bucket.
-    pub fn set(&self, bucket: &str, special: Special) {
-        self.shared.state.lock().entry(bucket.to_string()).or_default().special.insert(special);
+    /// Enables a quirk for a bucket.
+    pub fn set(&self, bucket: &str, quirk: BucketQuirk) {
+        self.shared.state.lock().entry(bucket.to_string()).or_default().quirks.insert(quirk);
     }
 
-    /// The headers an object keeps, user metadata among them, read without a request.
+    /// Returns an object's stored headers, including its user metadata.
     pub fn headers(&self, bucket: &str, key: impl AsRef<[u8]>) -> Option<BTreeMap<String, String>> {
         self.shared.state.lock().get(bucket)?.objects.get(key.as_ref()).map(|o| o.headers.clone())
     }
 
-    /// Gives an object one tag, without a request.
+    /// Replaces an object's tags with a single tag.
     pub fn tag(&self, bucket: &str, key: impl AsRef<[u8]>, name: &str, value: &str) {
         let mut state = self.shared.state.lock();
         let object = state.get_mut(bucket).and_then(|b| b.objects.get_mut(key.as_ref())).expect("an object");
         Arc::make_mut(object).tags = vec![(name.into(), value.into())];
     }
 
-    /// All keys of a bucket, in order.
+    /// Returns all keys of a bucket in sorted order.
     pub fn keys(&self, bucket: &str) -> Vec<Vec<u8>> {
         self.shared.state.lock().get(bucket).map_or_else(Vec::new, |b| b.objects.keys().cloned().collect())
     }
 
-    /// Uploads of a bucket that were begun and not ended.
+    /// Returns the number of unfinished multipart uploads in a bucket.
     pub fn open_uploads(&self, bucket: &str) -> usize {
         self.shared.state.lock().get(bucket).map_or(0, |b| b.uploads.len())
     }
 
-    /// Replaces who may come: rotated keys, expired tokens.
+    /// Replaces the accepted credentials, to simulate key rotation or token expiry.
     pub fn set_identities(&self, identities: Vec<Identity>) {
         *self.shared.identities.lock() = identities;
     }
 
-    /// Adds a rule that makes requests fail.
+    /// Adds a fault injection rule.
     pub fn fault(&self, fault: Fault) {
         self.shared.faults.lock().add(fault);
     }
 
-    /// Removes all rules. Requests already harmed stay harmed.
+    /// Removes all fault rules. Requests that have already matched one are still affected.
     pub fn clear_faults(&self) {
         self.shared.faults.lock().clear();
     }
 
-    /// The counters.
+    /// Returns the request counters.
     pub fn stats(&self) -> Stats {
         self.shared.stats()
     }
@@ -239,7 +248,7 @@ impl OssServer {
         self.shared.reset_stats();
     }
 
-    /// Waits for ever: for a program that is only this server.
+    /// Blocks forever. This is for programs that only run the server.
     pub fn join(mut self) {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -253,7 +262,7 @@ impl Drop for OssServer {
     }
 }
 
-impl Shared {
+impl OssServerState {
     fn stats(&self) -> Stats {
         Stats { bytes_out: self.bytes_out.load(Relaxed), ..self.stats.lock().clone() }
     }
@@ -268,7 +277,7 @@ impl Shared {
         let identities = self.identities.lock().clone();
         let access = authenticate(req, &identities, &self.options.region)?;
         bump(&mut self.stats.lock().signatures, access.scheme.name());
-        if req.own_header("content-sha256").is_some_and(|v| v.starts_with("STREAMING-")) {
+        if req.vendor_header("content-sha256").is_some_and(|v| v.starts_with("STREAMING-")) {
             req.unchunk()?;
         }
         let mut state = self.state.lock();
@@ -276,33 +285,33 @@ impl Shared {
         dispatch(op, req, &mut state, &self.options.region)
     }
 
-    /// Gives the object other bytes of the same length.
+    /// Inverts every byte of the requested object.
     fn mutate(&self, req: &Req) {
         let mut state = self.state.lock();
         let Some(slot) = state.get_mut(req.bucket_name()).and_then(|b| b.objects.get_mut(&req.key)) else { return };
         let flipped: Vec<u8> = slot.content().iter().map(|b| !b).collect();
         let mut changed = Object::normal(self.options.dialect, flipped.into(), slot.headers.clone());
-        // Times of object stores have whole seconds: a change shows in them.
+        // Timestamps have a resolution of one second, so advance by at least that much.
         changed.modified = changed.modified.max(slot.modified + Duration::from_secs(1));
         *slot = Arc::new(changed);
     }
 }
 
-/// One request, from its head to the body of its answer.
-async fn answer(shared: Arc<Shared>, line: Line, request: Request<Body>) -> Response<Body> {
+/// Serves one request, applying any faults that match it.
+async fn serve_request(shared: Arc<OssServerState>, switch: ResetSwitch, request: Request<Body>) -> Response<Body> {
     let (parts, body) = request.into_parts();
     let Ok(body) = Limited::new(body, BODY_LIMIT_BYTES).collect().await else {
         return plain(StatusCode::BAD_REQUEST, "the request's body ended early or is too large\n".into());
     };
     let body = body.to_bytes();
     if let Some(side) = parts.uri.path().strip_prefix("/-/") {
-        return side_door(&shared, parts.method.as_str(), side, &body);
+        return serve_control(&shared, parts.method.as_str(), side, &body);
     }
     let open = InFlight::enter(shared.clone());
     let is_bucket = |name: &str| shared.state.lock().contains_key(name);
     let mut req = Req::new(shared.options.dialect, &shared.options.domain, &parts, body, is_bucket);
     let op = operation(&req);
-    let actions = shared.faults.lock().strike(op, &req.key);
+    let actions = shared.faults.lock().take_actions(op, &req.key);
     {
         let mut stats = shared.stats.lock();
         bump(&mut stats.requests, op);
@@ -316,7 +325,7 @@ async fn answer(shared: Arc<Shared>, line: Line, request: Request<Body>) -> Resp
             Action::Latency { ms } => tokio::time::sleep(Duration::from_millis(*ms)).await,
             Action::Mutate => shared.mutate(&req),
             Action::Status { status, code } => forced = Some(injected_error(*status, code)),
-            Action::Drop => line.cut(),
+            Action::Drop => switch.cut(),
             _ => {}
         }
     }
@@ -332,7 +341,7 @@ async fn answer(shared: Arc<Shared>, line: Line, request: Request<Body>) -> Resp
     if req.method == "HEAD" {
         reply.chunks.clear();
     }
-    send(reply, request_id, actions, line, open)
+    send(reply, request_id, actions, switch, open)
 }
 
 fn injected_error(status: u16, code: &str) -> ApiError {
@@ -346,7 +355,8 @@ fn injected_error(status: u16, code: &str) -> ApiError {
     ApiError::new(status, if code.is_empty() { usual } else { code }, "An injected fault.")
 }
 
-/// A HEAD has no body: OSS sends the document in a header then.
+/// Builds an error response. A HEAD response has no body, so OSS puts the error document in a
+/// header.
 fn error_reply(req: &Req, e: &ApiError, request_id: &str) -> Reply {
     let document = e.document(req.dialect, request_id, &req.host);
     let mut reply = Reply::new(e.status);
@@ -368,8 +378,8 @@ fn plain(status: StatusCode, text: String) -> Response<Body> {
     response
 }
 
-/// The unsigned side door for tests in other processes.
-fn side_door(shared: &Shared, method: &str, path: &str, body: &[u8]) -> Response<Body> {
+/// Serves the unsigned `/-/` endpoints, through which other processes control faults and counters.
+fn serve_control(shared: &OssServerState, method: &str, path: &str, body: &[u8]) -> Response<Body> {
     let json = |value: serde_json::Result<String>| match value {
         Ok(text) => plain(StatusCode::OK, text + "\n"),
         Err(e) => plain(StatusCode::INTERNAL_SERVER_ERROR, format!("{e}\n")),
@@ -396,11 +406,11 @@ fn side_door(shared: &Shared, method: &str, path: &str, body: &[u8]) -> Response
     }
 }
 
-/// Counts a request as open while it lives; it is moved into the answer's body.
-struct InFlight(Arc<Shared>);
+/// Counts a request as in flight until it is dropped. The response body owns it.
+struct InFlight(Arc<OssServerState>);
 
 impl InFlight {
-    fn enter(shared: Arc<Shared>) -> InFlight {
+    fn enter(shared: Arc<OssServerState>) -> InFlight {
         let now = shared.in_flight.fetch_add(1, Relaxed) + 1;
         let mut stats = shared.stats.lock();
         stats.in_flight_max = stats.in_flight_max.max(now);
@@ -415,8 +425,8 @@ impl Drop for InFlight {
     }
 }
 
-/// Makes the HTTP answer, its body harmed as the faults say.
-fn send(reply: Reply, request_id: String, actions: Vec<Action>, line: Line, open: InFlight) -> Response<Body> {
+/// Builds the HTTP response, with a body that applies the fault `actions`.
+fn send(reply: Reply, request_id: String, actions: Vec<Action>, switch: ResetSwitch, open: InFlight) -> Response<Body> {
     let dialect = open.0.options.dialect;
     let mut builder = Response::builder().status(reply.status).header("content-length", reply.length);
     let (id, server) = match dialect {
@@ -436,23 +446,23 @@ fn send(reply: Reply, request_id: String, actions: Vec<Action>, line: Line, open
     {
         headers.remove("content-length");
     }
-    let outlet = Outlet { chunks: reply.chunks.into(), actions, sent: 0, line, open };
-    let body = Body::from_stream(futures::stream::unfold(outlet, Outlet::next));
+    let outlet = FaultyBody { chunks: reply.chunks.into(), actions, sent: 0, switch, open };
+    let body = Body::from_stream(futures::stream::unfold(outlet, FaultyBody::next));
     builder.body(body).unwrap_or_else(|e| plain(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
 }
 
-/// The bytes of a body on their way out.
-struct Outlet {
+/// A response body that applies faults while it is streamed.
+struct FaultyBody {
     chunks: std::collections::VecDeque<Bytes>,
     actions: Vec<Action>,
     sent: u64,
-    line: Line,
+    switch: ResetSwitch,
     open: InFlight,
 }
 
-impl Outlet {
-    async fn next(mut self) -> Option<(std::io::Result<Bytes>, Outlet)> {
-        let mut room = PIECE_BYTES as u64;
+impl FaultyBody {
+    async fn next(mut self) -> Option<(std::io::Result<Bytes>, FaultyBody)> {
+        let mut limit = PIECE_BYTES as u64;
         let mut at = 0;
         while at < self.actions.len() {
             let end = match &self.actions[at] {
@@ -462,17 +472,17 @@ impl Outlet {
                 _ => u64::MAX,
             };
             if self.sent < end {
-                room = room.min(end - self.sent);
+                limit = limit.min(end - self.sent);
                 at += 1;
                 continue;
             }
-            // What was given so far is flushed before the harm is done.
+            // Let the server flush the earlier pieces before the fault takes effect.
             tokio::task::yield_now().await;
             match self.actions.remove(at) {
                 Action::Pause { ms, .. } => tokio::time::sleep(Duration::from_millis(ms)).await,
                 harm => {
                     if matches!(harm, Action::Reset { .. }) {
-                        self.line.cut();
+                        self.switch.cut();
                     }
                     self.chunks.clear();
                     self.actions.clear();
@@ -481,8 +491,8 @@ impl Outlet {
             }
         }
         let mut front = self.chunks.pop_front()?;
-        if front.len() as u64 > room {
-            let rest = front.split_off(room as usize);
+        if front.len() as u64 > limit {
+            let rest = front.split_off(limit as usize);
             self.chunks.push_front(rest);
         }
         for action in &self.actions {
@@ -500,34 +510,34 @@ impl Outlet {
     }
 }
 
-/// The handle by which a request's handler can cut its own connection.
+/// A flag with which a request handler can reset its own connection.
 #[derive(Debug, Clone, Default)]
-struct Line(Arc<AtomicBool>);
+struct ResetSwitch(Arc<AtomicBool>);
 
-impl Line {
-    /// From now on nothing more is sent, and the socket is closed with a reset.
+impl ResetSwitch {
+    /// Stops all further I/O and makes the socket close with a TCP reset.
     fn cut(&self) {
         self.0.store(true, Relaxed);
     }
 }
 
-impl Connected<IncomingStream<'_, Door>> for Line {
-    fn connect_info(stream: IncomingStream<'_, Door>) -> Line {
-        stream.io().line.clone()
+impl Connected<IncomingStream<'_, ResettableListener>> for ResetSwitch {
+    fn connect_info(stream: IncomingStream<'_, ResettableListener>) -> ResetSwitch {
+        stream.io().switch.clone()
     }
 }
 
-/// The listener: its sockets can be cut.
-struct Door(TcpListener);
+/// A listener that attaches a [`ResetSwitch`] to every connection.
+struct ResettableListener(TcpListener);
 
-impl Listener for Door {
+impl Listener for ResettableListener {
     type Io = Socket;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Socket, SocketAddr) {
         let (tcp, peer) = Listener::accept(&mut self.0).await;
         let _ = tcp.set_nodelay(true);
-        (Socket { tcp, line: Line::default() }, peer)
+        (Socket { tcp, switch: ResetSwitch::default() }, peer)
     }
 
     fn local_addr(&self) -> std::io::Result<SocketAddr> {
@@ -537,13 +547,14 @@ impl Listener for Door {
 
 struct Socket {
     tcp: TcpStream,
-    line: Line,
+    switch: ResetSwitch,
 }
 
 impl Socket {
-    /// A socket with linger 0 sends RST when it is closed.
+    /// Fails if the connection was cut. It then sets the linger time to 0, so that closing the
+    /// socket sends RST.
     fn check(&self) -> std::io::Result<()> {
-        if self.line.0.load(Relaxed) {
+        if self.switch.0.load(Relaxed) {
             let _ = socket2::SockRef::from(&self.tcp).set_linger(Some(Duration::ZERO));
             return Err(std::io::ErrorKind::ConnectionReset.into());
         }

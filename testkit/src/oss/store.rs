@@ -1,5 +1,7 @@
-//! What the server holds: buckets, objects and unfinished uploads, in memory, behind one lock. Objects are immutable and shared: a
-//! reader keeps the one it began with, whatever happens to its key.
+//! The in-memory buckets, objects and multipart uploads of the test object store.
+//!
+//! Objects are immutable and reference-counted, so a reader keeps its version even if the key is
+//! replaced or deleted.
 
 use super::Dialect;
 use crate::sign::hex;
@@ -10,21 +12,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// What an object is, as `x-oss-object-type` and `<Type>` name it.
+/// The type of an object, as OSS reports it in `x-oss-object-type` and `<Type>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ObjectKind {
-    /// Written in one piece.
+    /// Created by a single PUT.
     Normal,
-    /// Made by appending.
+    /// Created by appending.
     Appendable,
-    /// Made of parts.
+    /// Created by a multipart upload.
     Multipart,
     /// A link to another key.
     Symlink,
 }
 
 impl ObjectKind {
-    /// Its name on the wire.
+    /// Returns the name that the API uses.
     pub(super) fn name(self) -> &'static str {
         match self {
             ObjectKind::Normal => "Normal",
@@ -38,28 +40,28 @@ impl ObjectKind {
 /// One version of an object.
 #[derive(Debug, Clone)]
 pub(super) struct Object {
-    /// Its bytes, in pieces.
+    /// The content, in chunks.
     pub(super) chunks: Vec<Bytes>,
-    /// Length of all pieces.
+    /// The total length of the chunks.
     pub(super) size: u64,
-    /// Without quotes.
+    /// The ETag, without quotes.
     pub(super) etag: String,
     /// CRC-64/XZ, which OSS calls crc64ecma.
     pub(super) crc64: u64,
-    /// Last change.
+    /// The time of the last change.
     pub(super) modified: SystemTime,
-    /// How it was made.
+    /// How the object was created.
     pub(super) kind: ObjectKind,
-    /// Target key of a symlink.
+    /// The target key, if the object is a symlink.
     pub(super) target: Option<Vec<u8>>,
-    /// Content-Type, user metadata ... as given, names in lower case.
+    /// The stored headers, such as Content-Type and user metadata, with lower-case names.
     pub(super) headers: BTreeMap<String, String>,
-    /// Tags.
+    /// The tags, as pairs of key and value.
     pub(super) tags: Vec<(String, String)>,
 }
 
 impl Object {
-    /// An object written in one piece.
+    /// Creates an object as a single PUT does.
     pub(super) fn normal(dialect: Dialect, body: Bytes, headers: BTreeMap<String, String>) -> Object {
         Object {
             size: body.len() as u64,
@@ -74,7 +76,8 @@ impl Object {
         }
     }
 
-    /// This object with `more` at its end. The ETag of an appendable object is no digest of its bytes; it only changes.
+    /// Returns a copy of this object with `more` appended. As in OSS, the ETag changes but is not a
+    /// digest of the content.
     pub(super) fn appended(&self, dialect: Dialect, more: Bytes) -> Object {
         let mut next = self.clone();
         let crc = checksum(CrcAlgorithm::Crc64Xz, &more);
@@ -88,8 +91,9 @@ impl Object {
         next
     }
 
-    /// An object made of parts: the ETag is the MD5 of the parts' MD5s with their number.
-    pub(super) fn assembled(dialect: Dialect, parts: &[&Part], headers: BTreeMap<String, String>) -> Object {
+    /// Assembles an object from parts. Its ETag is the MD5 of the parts' MD5s, followed by the part
+    /// count.
+    pub(super) fn assembled(dialect: Dialect, parts: &[&UploadPart], headers: BTreeMap<String, String>) -> Object {
         let mut object = Object::normal(dialect, Bytes::new(), headers);
         object.kind = ObjectKind::Multipart;
         let mut md5 = Md5::new();
@@ -103,7 +107,7 @@ impl Object {
         object
     }
 
-    /// The pieces of `start..end`, without copying.
+    /// Returns the chunks of the range `start..end` without copying them.
     pub(super) fn slice(&self, start: u64, end: u64) -> Vec<Bytes> {
         let mut at = 0;
         let mut out = Vec::new();
@@ -118,7 +122,7 @@ impl Object {
         out
     }
 
-    /// The whole content in one piece.
+    /// Returns the whole content as one buffer.
     pub(super) fn content(&self) -> Bytes {
         match self.chunks.as_slice() {
             [one] => one.clone(),
@@ -137,26 +141,26 @@ fn etag_text(dialect: Dialect, digest: &[u8]) -> String {
 
 /// One part of an upload.
 #[derive(Debug, Clone)]
-pub(super) struct Part {
-    /// Its bytes.
+pub(super) struct UploadPart {
+    /// The content.
     pub(super) chunks: Vec<Bytes>,
-    /// Their number.
+    /// The size in bytes.
     pub(super) size: u64,
-    /// Their MD5.
+    /// The MD5 of the content.
     pub(super) md5: [u8; 16],
     /// The MD5 as an ETag.
     pub(super) etag: String,
-    /// CRC-64/XZ.
+    /// The CRC-64/XZ of the content.
     pub(super) crc64: u64,
-    /// When it came.
+    /// The time of the upload.
     pub(super) modified: SystemTime,
 }
 
-impl Part {
-    /// A part with these bytes.
-    pub(super) fn new(dialect: Dialect, body: Bytes) -> Part {
+impl UploadPart {
+    /// Creates a part and computes its checksums.
+    pub(super) fn new(dialect: Dialect, body: Bytes) -> UploadPart {
         let digest = Md5::digest(&body);
-        Part {
+        UploadPart {
             size: body.len() as u64,
             md5: digest.into(),
             etag: etag_text(dialect, &digest),
@@ -170,34 +174,35 @@ impl Part {
 /// An unfinished upload.
 #[derive(Debug)]
 pub(super) struct Upload {
-    /// The key it will have.
+    /// The key of the resulting object.
     pub(super) key: Vec<u8>,
-    /// Headers of the object to be.
+    /// The headers of the resulting object.
     pub(super) headers: BTreeMap<String, String>,
-    /// Its tags.
+    /// The tags of the resulting object.
     pub(super) tags: Vec<(String, String)>,
     /// Parts by number.
-    pub(super) parts: BTreeMap<u32, Part>,
-    /// When it began.
+    pub(super) parts: BTreeMap<u32, UploadPart>,
+    /// The time at which the upload was initiated.
     pub(super) started: SystemTime,
 }
 
-/// What may be special about a bucket.
+/// An unusual behaviour of real stores that a test can enable for a bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Special {
-    /// Versioning is on, with which OSS ignores forbid-overwrite. Older versions are not kept.
+pub enum BucketQuirk {
+    /// The bucket acts as if it were versioned, so OSS ignores `forbid-overwrite`. Old versions are
+    /// not actually kept.
     Versioned,
-    /// It has a default retention, with which S3 takes only uploads that have a checksum. Nothing
-    /// is retained.
+    /// The bucket acts as if it had default retention, so S3 requires a checksum on uploads.
+    /// Objects are not actually retained.
     Retained,
-    /// It lists other ETags than it gives with an object.
+    /// Listings return different ETags than GET and HEAD do.
     OtherEtags,
 }
 
 /// A bucket.
 #[derive(Debug)]
 pub(super) struct Bucket {
-    /// When it was made.
+    /// The creation time.
     pub(super) created: SystemTime,
     /// `private`, `public-read` or `public-read-write`.
     pub(super) acl: String,
@@ -205,14 +210,14 @@ pub(super) struct Bucket {
     pub(super) objects: BTreeMap<Vec<u8>, Arc<Object>>,
     /// Uploads by id.
     pub(super) uploads: BTreeMap<String, Upload>,
-    /// Keys under retention: they are neither replaced nor deleted.
+    /// The keys under retention, which cannot be replaced or deleted.
     pub(super) locked: BTreeSet<Vec<u8>>,
-    /// What is special about it.
-    pub(super) special: BTreeSet<Special>,
+    /// The enabled quirks.
+    pub(super) quirks: BTreeSet<BucketQuirk>,
 }
 
 impl Default for Bucket {
-    /// An empty private bucket.
+    /// Creates an empty private bucket.
     fn default() -> Self {
         Bucket {
             created: SystemTime::now(),
@@ -220,20 +225,20 @@ impl Default for Bucket {
             objects: BTreeMap::new(),
             uploads: BTreeMap::new(),
             locked: BTreeSet::new(),
-            special: BTreeSet::new(),
+            quirks: BTreeSet::new(),
         }
     }
 }
 
-/// Everything, by bucket name.
-pub(super) type State = BTreeMap<String, Bucket>;
+/// All buckets, keyed by name.
+pub(super) type Buckets = BTreeMap<String, Bucket>;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn slices_and_sums_over_pieces() {
+    fn slices_and_checksums_span_chunks() {
         let whole = Object::normal(Dialect::Oss, Bytes::from_static(b"hello world"), BTreeMap::new());
         let empty = Object::normal(Dialect::Oss, Bytes::new(), BTreeMap::new());
         let pieces = empty.appended(Dialect::Oss, "hello ".into()).appended(Dialect::Oss, "world".into());
@@ -243,7 +248,7 @@ mod tests {
             assert_eq!(got, b"hello world"[start as usize..end as usize], "{start}..{end}");
         }
         assert_eq!(pieces.content(), whole.content());
-        // CRC catalogue: check value of CRC-64/XZ.
+        // This is the check value of CRC-64/XZ from the CRC catalogue.
         assert_eq!(checksum(CrcAlgorithm::Crc64Xz, b"123456789"), 0x995d_c9bb_df19_39fa);
     }
 }

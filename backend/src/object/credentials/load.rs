@@ -1,11 +1,14 @@
-//! Fetching keys: secret files, a credentials program, the role of the machine, OIDC federation,
-//! and whatever the environment of an SDK would give (profiles, the container's credentials,
-//! roles). But for the first two this is done by reqsign's providers; endpoints can be moved by
-//! the SDKs' own variables (`AWS_EC2_METADATA_SERVICE_ENDPOINT`, `AWS_ENDPOINT_URL_STS`,
-//! `ALIBABA_CLOUD_ECS_METADATA_SERVICE_ENDPOINT`, `ALIBABA_CLOUD_STS_ENDPOINT`), which is also how
-//! tests do it.
+//! Fetches access keys. The parent module caches them and decides when to refresh them.
+//!
+//! This module reads secret files and runs credential programs itself. It uses reqsign's providers
+//! for instance roles, OIDC federation and the SDKs' default chains (profiles, container
+//! credentials and roles).
+//!
+//! The standard SDK variables override the service endpoints, which the tests rely on:
+//! `AWS_EC2_METADATA_SERVICE_ENDPOINT`, `AWS_ENDPOINT_URL_STS`,
+//! `ALIBABA_CLOUD_ECS_METADATA_SERVICE_ENDPOINT` and `ALIBABA_CLOUD_STS_ENDPOINT`.
 
-use super::Held;
+use super::LoadedKeys;
 use bytes::Bytes;
 use efc_common::source::{Secret, SecretRef, SourceKind, StaticKeys};
 use efc_common::{Error, Kind, Result, Retry};
@@ -24,29 +27,31 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Longest secret file or program output that is read.
+/// The maximum number of bytes read from a secret file or a program's output.
 const SECRET_BYTES_MAX: u64 = 64 << 10;
-/// Program output that an error quotes, characters (of stderr only: stdout holds the secret).
+/// The maximum number of stderr characters quoted in an error. Stdout contains the secret and is
+/// never quoted.
 const QUOTE_CHARS: usize = 300;
-/// Deadline of one request to a metadata service or STS.
+/// The timeout for one request to a metadata service or STS.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(8);
-/// File names in a secret directory: id, secret, token. The first set is the one Fluid and the Alibaba Cloud CSI driver mount.
+/// The accepted file names for the id, secret and token in a secret directory. Fluid and the
+/// Alibaba Cloud CSI driver use the first set.
 const FILE_SETS: [[&str; 3]; 2] =
     [["akId", "akSecret", "securityToken"], ["access-key-id", "access-key-secret", "session-token"]];
 
-/// Files with id, secret and token. The last one need not be there.
+/// The paths of the id, secret and token files. The token file is optional.
 type FileSet = [PathBuf; 3];
 
-/// One place that keys are fetched from.
+/// A provider of access keys.
 pub(super) enum Loader {
-    /// The first set of which id and secret are there.
+    /// Reads the first set whose id and secret files exist.
     Files(Arc<[FileSet]>),
     Program(Vec<String>),
     AwsRole(IMDSv2CredentialProvider, Context),
     EcsRole(EcsRamRoleCredentialProvider, Context),
     AwsOidc(AssumeRoleWithWebIdentityCredentialProvider, Context),
     RamOidc(AssumeRoleWithOidcCredentialProvider, Context),
-    /// Boxed: it holds one of each.
+    /// The default chain is boxed because it contains every other AWS provider.
     AwsEnv(Box<reqsign_aws_v4::DefaultCredentialProvider>, Context),
     OssEnv(reqsign_aliyun_oss::DefaultCredentialProvider, Context),
 }
@@ -71,7 +76,8 @@ impl Loader {
                 Loader::RamOidc(AssumeRoleWithOidcCredentialProvider::new(), context(env)?)
             }
             (SecretRef::Oidc, _) => Loader::AwsOidc(AssumeRoleWithWebIdentityCredentialProvider::new(), context(env)?),
-            // Variables with keys have been looked at already; reqsign would take empty ones.
+            // The caller has already checked the key variables. Skip them here, because reqsign
+            // would accept empty values.
             (SecretRef::Env, SourceKind::Oss) => {
                 let provider = reqsign_aliyun_oss::DefaultCredentialProvider::builder().no_env().build();
                 Loader::OssEnv(provider, context(env)?)
@@ -84,13 +90,14 @@ impl Loader {
         })
     }
 
-    /// Files tell a change when they are looked at, everything else by its expiry.
+    /// Returns whether the keys come from files. Files are polled for changes, while other keys are
+    /// refreshed when they near expiry.
     pub(super) fn is_files(&self) -> bool {
         matches!(self, Loader::Files(_))
     }
 
-    /// Fetches keys. `previous` is given back as it is when the secret files have not changed.
-    pub(super) async fn load(&self, previous: Option<Arc<Held>>) -> Result<Arc<Held>> {
+    /// Fetches keys. Returns `previous` if the secret files have not changed.
+    pub(super) async fn load(&self, previous: Option<Arc<LoadedKeys>>) -> Result<Arc<LoadedKeys>> {
         let held = match self {
             Loader::Files(sets) => {
                 let sets = sets.clone();
@@ -112,32 +119,32 @@ impl Loader {
             Loader::AwsEnv(p, ctx) => {
                 let profile = ctx.env_var("AWS_PROFILE").filter(|name| !name.is_empty());
                 let no_keys = profile.map(|name| format!("the profile `{name}` (AWS_PROFILE) gives no credentials: "));
-                let cure = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, make a profile in ~/.aws/credentials, \
-                            or say where the credentials come from with secret=";
+                let cure = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, create a profile in ~/.aws/credentials, \
+                            or choose a credential source with secret=";
                 aws(p.provide_credential(ctx).await, &(no_keys.unwrap_or_default() + cure))?
             }
             Loader::OssEnv(p, ctx) => oss(
                 p.provide_credential(ctx).await,
-                "set OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET, make a ~/.ossutilconfig, \
-                 or say where the credentials come from with secret=",
+                "set OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET, create ~/.ossutilconfig, \
+                 or specify where the credentials come from with secret=",
             )?,
         };
         if !held.is_valid(SystemTime::now()) {
             return Err(
-                Error::new(Kind::PermissionDenied, "the keys that came have expired already").with_retry(Retry::Later)
+                Error::new(Kind::PermissionDenied, "the fetched keys have expired already").with_retry(Retry::Later)
             );
         }
         Ok(Arc::new(held))
     }
 }
 
-/// What reqsign's providers work with.
+/// Builds the context through which reqsign accesses files, commands, the environment and HTTP.
 fn context(env: impl Env + Clone) -> Result<Context> {
     install_ring();
     let send = Sender {
-        // A metadata service is a plain-http neighbour that no proxy may come between.
-        near: ReqwestHttpSend::new(client(|builder| builder.no_proxy().tls_certs_only([]))?),
-        far: OnceLock::new(),
+        // Metadata services are local and use plain http, so they must bypass any proxy.
+        plain: ReqwestHttpSend::new(client(|builder| builder.no_proxy().tls_certs_only([]))?),
+        https: OnceLock::new(),
         aws_sts: env.var("AWS_ENDPOINT_URL_STS").filter(|u| !u.is_empty()),
     };
     let context = Context::new().with_file_read(TokioFileRead).with_command_execute(Commands);
@@ -152,13 +159,14 @@ fn client(how: impl FnOnce(reqwest::ClientBuilder) -> reqwest::ClientBuilder) ->
     })
 }
 
-/// Sends for reqsign, with the variable that moves AWS STS, which its provider does not know.
+/// The HTTP client for reqsign. It also applies `AWS_ENDPOINT_URL_STS`, which reqsign's provider
+/// ignores.
 #[derive(Debug)]
 struct Sender {
-    near: ReqwestHttpSend,
-    /// For https: certificates are checked, proxies of the environment apply. Made when it is
-    /// needed.
-    far: OnceLock<ReqwestHttpSend>,
+    plain: ReqwestHttpSend,
+    /// The https client, which is created on first use. It verifies certificates and uses the
+    /// environment's proxies.
+    https: OnceLock<ReqwestHttpSend>,
     aws_sts: Option<String>,
 }
 
@@ -168,18 +176,18 @@ impl HttpSend for Sender {
         let host = request.uri().host().unwrap_or_default();
         if let (Some(url), true) = (&self.aws_sts, host.starts_with("sts.") && host.contains(".amazonaws.com")) {
             let url = format!("{}/", url.trim_end_matches('/')).parse();
-            *request.uri_mut() = url.map_err(|e| invalid("AWS_ENDPOINT_URL_STS is no address").with_source(e))?;
+            *request.uri_mut() = url.map_err(|e| invalid("AWS_ENDPOINT_URL_STS is not a valid URL").with_source(e))?;
         }
         if request.uri().scheme_str() == Some("http") {
-            return self.near.http_send(request).await;
+            return self.plain.http_send(request).await;
         }
-        if self.far.get().is_none() {
-            let far = client(|builder| builder).map_err(|e| invalid(e.message()).with_source(e))?;
-            // Another request may have been faster: either will do.
-            let _ = self.far.set(ReqwestHttpSend::new(far));
+        if self.https.get().is_none() {
+            let https = client(|builder| builder).map_err(|e| invalid(e.message()).with_source(e))?;
+            // A concurrent request may have set it first. Either client works.
+            let _ = self.https.set(ReqwestHttpSend::new(https));
         }
-        match &self.far.get() {
-            Some(far) => far.http_send(request).await,
+        match &self.https.get() {
+            Some(https) => https.http_send(request).await,
             None => Err(invalid("no client")),
         }
     }
@@ -203,19 +211,19 @@ impl CommandExecute for Commands {
     }
 }
 
-fn aws(outcome: reqsign_core::Result<Option<reqsign_aws_v4::Credential>>, cure: &str) -> Result<Held> {
+fn aws(outcome: reqsign_core::Result<Option<reqsign_aws_v4::Credential>>, cure: &str) -> Result<LoadedKeys> {
     let c = outcome.map_err(provider_error)?.ok_or_else(|| Error::new(Kind::Invalid, cure))?;
-    Ok(held(c.access_key_id, c.secret_access_key, c.session_token, c.expires_in))
+    Ok(loaded_keys(c.access_key_id, c.secret_access_key, c.session_token, c.expires_in))
 }
 
-fn oss(outcome: reqsign_core::Result<Option<reqsign_aliyun_oss::Credential>>, cure: &str) -> Result<Held> {
+fn oss(outcome: reqsign_core::Result<Option<reqsign_aliyun_oss::Credential>>, cure: &str) -> Result<LoadedKeys> {
     let c = outcome.map_err(provider_error)?.ok_or_else(|| Error::new(Kind::Invalid, cure))?;
-    Ok(held(c.access_key_id, c.access_key_secret, c.security_token, c.expires_in))
+    Ok(loaded_keys(c.access_key_id, c.access_key_secret, c.security_token, c.expires_in))
 }
 
-fn held(id: String, secret: String, token: Option<String>, expires: Option<Timestamp>) -> Held {
+fn loaded_keys(id: String, secret: String, token: Option<String>, expires: Option<Timestamp>) -> LoadedKeys {
     let keys = StaticKeys { id, secret: Secret::new(secret), token: Secret::new(token.unwrap_or_default()) };
-    Held::new(keys, expires.map(Timestamp::as_system_time))
+    LoadedKeys::new(keys, expires.map(Timestamp::as_system_time))
 }
 
 fn provider_error(e: reqsign_core::Error) -> Error {
@@ -225,16 +233,17 @@ fn provider_error(e: reqsign_core::Error) -> Error {
         K::ConfigInvalid | K::RequestInvalid => (Kind::Invalid, Retry::Never),
         _ => (Kind::Unavailable, Retry::Later),
     };
-    Error::new(kind, "the credentials service did not give keys").with_retry(retry).caused_by(e)
+    Error::new(kind, "the credentials service did not return keys").with_retry(retry).caused_by(e)
 }
 
-fn read_files(sets: &[FileSet], previous: Option<&Arc<Held>>) -> Result<Arc<Held>> {
+fn read_files(sets: &[FileSet], previous: Option<&Arc<LoadedKeys>>) -> Result<Arc<LoadedKeys>> {
     let missing = || {
         let pairs: Vec<String> =
             sets.iter().map(|[id, secret, _]| format!("{} and {}", id.display(), secret.display())).collect();
         Error::new(Kind::Invalid, format!("there are no keys in {}", pairs.join(", nor in "))).with_retry(Retry::Later)
     };
-    // Kubernetes swaps the whole directory at once: what was read counts if nothing changed meanwhile.
+    // Kubernetes can swap the directory between our reads, so retry if the files changed while we
+    // read them.
     for _ in 0..5 {
         let (set, stamp) = sets.iter().find_map(|set| Some((set, stamp(set)?))).ok_or_else(missing)?;
         if let Some(same) = previous.filter(|p| p.stamp == stamp) {
@@ -247,14 +256,15 @@ fn read_files(sets: &[FileSet], previous: Option<&Arc<Held>>) -> Result<Arc<Held
                 return Err(missing());
             }
             let keys = StaticKeys { id, secret: Secret::new(secret), token: Secret::new(token?.unwrap_or_default()) };
-            return Ok(Arc::new(Held { stamp, ..Held::new(keys, None) }));
+            return Ok(Arc::new(LoadedKeys { stamp, ..LoadedKeys::new(keys, None) }));
         }
     }
     let [id, ..] = &sets[0];
-    Err(Error::new(Kind::Unavailable, format!("{} and the files beside it keep changing", id.display())))
+    Err(Error::new(Kind::Unavailable, format!("{} and the other secret files keep changing", id.display())))
 }
 
-/// Names one state of the files: inode, times and size of each. `None` unless id and secret are there.
+/// Returns a fingerprint of the files' inodes, times and sizes, or `None` if the id or secret file
+/// is missing.
 fn stamp(set: &FileSet) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     for (i, path) in set.iter().enumerate() {
@@ -273,7 +283,7 @@ fn stamp(set: &FileSet) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// A file's text without white space around it; `None` when there is none.
+/// Returns a file's trimmed text, or `None` if the file does not exist.
 fn read_file(path: &Path) -> Result<Option<String>> {
     use std::io::Read;
     let open = match std::fs::File::open(path) {
@@ -286,9 +296,10 @@ fn read_file(path: &Path) -> Result<Option<String>> {
     Ok(Some(text.trim().to_string()))
 }
 
-/// What a credentials program prints: the AWS `credential_process` form, the STS form of OSS, or that of the Alibaba Cloud CLI.
+/// The JSON output of a credential program, in the AWS `credential_process`, OSS STS or Alibaba
+/// Cloud CLI format.
 #[derive(Deserialize)]
-struct Printed {
+struct ProgramOutput {
     #[serde(rename = "AccessKeyId", alias = "access_key_id")]
     id: String,
     #[serde(rename = "SecretAccessKey", alias = "AccessKeySecret", alias = "access_key_secret")]
@@ -299,9 +310,9 @@ struct Printed {
     expiration: Option<String>,
 }
 
-async fn run_program(command: &[String]) -> Result<Held> {
+async fn run_program(command: &[String]) -> Result<LoadedKeys> {
     let (program, arguments) =
-        command.split_first().ok_or_else(|| Error::new(Kind::Invalid, "process: names no program"))?;
+        command.split_first().ok_or_else(|| Error::new(Kind::Invalid, "`process:` must be followed by a program"))?;
     let failed = |what: String| Error::new(Kind::Unavailable, format!("{program} {what}"));
     let mut child = tokio::process::Command::new(program)
         .args(arguments)
@@ -316,23 +327,24 @@ async fn run_program(command: &[String]) -> Result<Held> {
     let status = child.wait().await?;
     if !status.success() {
         let said: String = String::from_utf8_lossy(&err).trim().chars().take(QUOTE_CHARS).collect();
-        return Err(failed(format!("ended with {status}: {said}")));
+        return Err(failed(format!("exited with {status}: {said}")));
     }
-    // The parser's message could quote the secret: it is not passed on.
-    let printed: Printed = serde_json::from_slice(&out).map_err(|_| {
+    // Discard the parser's message, which could quote the secret.
+    let printed: ProgramOutput = serde_json::from_slice(&out).map_err(|_| {
         failed("did not print credentials as JSON with AccessKeyId, and SecretAccessKey or AccessKeySecret".into())
     })?;
     let expires = match printed.expiration.as_deref().filter(|t| !t.is_empty()) {
         None => None,
-        Some(t) => Some(t.parse().map_err(|_| failed("printed an Expiration that is no RFC 3339 time".into()))?),
+        Some(t) => Some(t.parse().map_err(|_| failed("printed an Expiration that is not an RFC 3339 time".into()))?),
     };
     if printed.id.is_empty() || printed.secret.is_empty() {
         return Err(failed("printed an empty key".into()));
     }
-    Ok(held(printed.id, printed.secret, printed.token, expires))
+    Ok(loaded_keys(printed.id, printed.secret, printed.token, expires))
 }
 
-/// Reads a pipe to its end, which keeps the program from blocking, and keeps the first bytes.
+/// Returns the first [`SECRET_BYTES_MAX`] bytes of a pipe. Discards the rest, so that the program
+/// does not block.
 async fn drain(pipe: Option<impl AsyncRead + Unpin>) -> Result<Vec<u8>> {
     let mut kept = Vec::new();
     if let Some(mut pipe) = pipe {

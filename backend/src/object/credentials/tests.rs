@@ -1,4 +1,5 @@
-//! Each kind of secret against what gives it: environment, files, programs, fake metadata and STS services.
+//! Tests each credential provider, using environments, files, programs, and fake metadata and STS
+//! services.
 
 use super::*;
 use efc_common::Retry;
@@ -9,42 +10,43 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 
-/// A metadata service or STS: answers by `METHOD /path` (without the query) and remembers what it was asked. One request a connection.
+/// A fake metadata service or STS. It selects a response by `METHOD /path`, ignoring the query, and
+/// records all requests. Each connection serves one request.
 struct Service {
     addr: SocketAddr,
-    asked: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
 impl Service {
-    fn start(answers: &[(&str, String)]) -> Service {
+    fn start(responses: &[(&str, String)]) -> Service {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let addr = listener.local_addr().expect("its address");
-        let answers: HashMap<String, String> = answers.iter().map(|(k, v)| (k.to_string(), v.clone())).collect();
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let log = Arc::clone(&asked);
+        let responses: HashMap<String, String> = responses.iter().map(|(k, v)| (k.to_string(), v.clone())).collect();
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let log = Arc::clone(&requests);
         let thread = std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                if answer(stream, &answers, &log).is_none() {
+                if respond(stream, &responses, &log).is_none() {
                     return;
                 }
             }
         });
-        Service { addr, asked, thread: Some(thread) }
+        Service { addr, requests, thread: Some(thread) }
     }
 
     fn url(&self) -> String {
         format!("http://{}", self.addr)
     }
 
-    fn asked(&self) -> String {
-        self.asked.lock().join("\n")
+    fn requests(&self) -> String {
+        self.requests.lock().join("\n")
     }
 }
 
 impl Drop for Service {
     fn drop(&mut self) {
-        // A connection that says nothing ends it.
+        // A connection without a request stops the server thread.
         drop(TcpStream::connect(self.addr));
         if let Some(t) = self.thread.take() {
             let _ = t.join();
@@ -52,7 +54,7 @@ impl Drop for Service {
     }
 }
 
-fn answer(mut stream: TcpStream, answers: &HashMap<String, String>, log: &Mutex<Vec<String>>) -> Option<()> {
+fn respond(mut stream: TcpStream, responses: &HashMap<String, String>, log: &Mutex<Vec<String>>) -> Option<()> {
     let mut reader = BufReader::new(stream.try_clone().ok()?);
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -67,7 +69,7 @@ fn answer(mut stream: TcpStream, answers: &HashMap<String, String>, log: &Mutex<
     let mut words = head.split_whitespace();
     let target = format!("{} {}", words.next()?, words.next()?);
     log.lock().push(format!("{head}{}", String::from_utf8_lossy(&body)));
-    let (status, body) = match answers.get(target.split('?').next()?) {
+    let (status, body) = match responses.get(target.split('?').next()?) {
         Some(body) => ("200 OK", body.as_str()),
         None => ("404 Not Found", ""),
     };
@@ -103,14 +105,14 @@ fn is(id: &str, secret: &str, token: &str) -> (String, String, String) {
     (id.into(), secret.into(), token.into())
 }
 
-/// RFC 3339, in an hour.
+/// Returns the time one hour from now, in RFC 3339 format.
 fn soon() -> String {
     let now = SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_secs();
     reqsign_core::time::Timestamp::from_second(now as i64 + 3600).expect("a time").format_rfc3339_zulu()
 }
 
 #[tokio::test]
-async fn literal_keys_environment_and_anonymous() {
+async fn keys_come_from_the_variables_of_the_matching_store() {
     let oss = [
         ("ALIBABA_CLOUD_ACCESS_KEY_ID", "a"),
         ("ALIBABA_CLOUD_ACCESS_KEY_SECRET", "s"),
@@ -158,7 +160,8 @@ async fn secret_files_are_read_again_when_they_change() {
     assert_eq!(triple(&c).await, is("b", "u", ""));
 }
 
-/// A program of the test's: a shell script, so that its text may change while it is in use.
+/// Writes a shell script and returns its secret reference. It runs through `/bin/sh`, so that it
+/// can be rewritten while in use.
 fn program(dir: &Path, script: &str) -> String {
     let path = dir.join("program");
     std::fs::write(&path, script).expect("write the program");
@@ -166,7 +169,7 @@ fn program(dir: &Path, script: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_program_runs_once_for_all_who_wait() {
+async fn concurrent_callers_share_one_run_of_the_program() {
     let dir = tempfile::tempdir().expect("a directory");
     let runs = dir.path().join("runs");
     let json = format!(
@@ -179,7 +182,7 @@ async fn a_program_runs_once_for_all_who_wait() {
     assert!(all.iter().all(|k| k.as_ref().is_ok_and(|k| k.as_ref().is_some_and(|k| k.keys.id == "a"))));
     let count = || std::fs::read_to_string(&runs).expect("runs").lines().count();
     assert_eq!((count(), c.label()), (1, "process:/bin/sh"));
-    // The store refuses the keys: one new run, and no more for a while.
+    // Rejected keys trigger one more run. Further runs are rate-limited.
     let held = c.get().await.expect("keys").expect("keys");
     assert!(c.refused(&held, false) && c.refused(&held, false), "all who were refused may ask again");
     let renewed = c.get().await.expect("keys").expect("keys");
@@ -193,7 +196,7 @@ async fn a_program_runs_once_for_all_who_wait() {
 }
 
 #[tokio::test]
-async fn what_programs_print() {
+async fn program_output_is_validated_without_leaking_secrets() {
     let dir = tempfile::tempdir().expect("a directory");
     for json in [
         r#"{"AccessKeyId":"a","AccessKeySecret":"s","SecurityToken":"t"}"#,
@@ -222,32 +225,34 @@ async fn what_programs_print() {
 }
 
 #[tokio::test]
-async fn keys_are_renewed_early_and_the_old_ones_bridge_a_failure() {
+async fn keys_are_renewed_early_and_stay_in_use_if_renewal_fails() {
     let keys = StaticKeys { id: "old".into(), secret: Secret::new("s"), token: Secret::default() };
     let now = SystemTime::now();
     let minute = Duration::from_secs(60);
-    let held = |since: u32, left: u32| Held {
+    let held = |since: u32, left: u32| LoadedKeys {
         obtained: now - since * minute,
         expires: Some(now + left * minute),
-        ..Held::new(keys.clone(), None)
+        ..LoadedKeys::new(keys.clone(), None)
     };
     assert!(!held(54, 6).wants_renewal(now) && held(56, 4).wants_renewal(now));
     assert!(!held(7, 3).wants_renewal(now) && held(9, 1).wants_renewal(now));
 
     let dir = tempfile::tempdir().expect("a directory");
     let c = make(SourceKind::S3, &program(dir.path(), "exit 1"), &[]).expect("credentials");
-    let Source::Renewed { state, .. } = &c.source else { panic!("a program renews") };
-    state.lock().held = Some(Arc::new(held(56, 4)));
+    let KeySource::Renewed { state, .. } = &c.source else { panic!("a program renews") };
+    state.lock().current = Some(Arc::new(held(56, 4)));
     assert_eq!(triple(&c).await.0, "old");
-    assert!(state.lock().rest_until.is_some(), "the next try waits");
-    *state.lock() =
-        State { held: Some(Arc::new(Held { expires: Some(now - minute), ..held(56, 4) })), ..State::default() };
+    assert!(state.lock().next_check.is_some(), "the next try waits");
+    *state.lock() = RefreshState {
+        current: Some(Arc::new(LoadedKeys { expires: Some(now - minute), ..held(56, 4) })),
+        ..RefreshState::default()
+    };
     let e = c.get().await.expect_err("expired keys are not used");
     assert_eq!(e.retry(), Retry::Later, "{e}");
 }
 
 #[tokio::test]
-async fn roles_of_machines() {
+async fn instance_roles_provide_keys() {
     let keys = |secret: &str, token: &str| {
         format!(r#"{{"Code":"Success","AccessKeyId":"a","{secret}":"s","{token}":"t","Expiration":"{}"}}"#, soon())
     };
@@ -261,7 +266,7 @@ async fn roles_of_machines() {
     let vars = [("ALIBABA_CLOUD_ECS_METADATA_SERVICE_ENDPOINT", ecs.url())];
     let vars: Vec<(&str, &str)> = vars.iter().map(|(k, v)| (*k, v.as_str())).collect();
     assert_eq!(triple(&make(SourceKind::Oss, "role", &vars).expect("role")).await, is("a", "s", "t"));
-    assert!(ecs.asked().to_ascii_lowercase().contains("x-aliyun-ecs-metadata-token: token"), "{}", ecs.asked());
+    assert!(ecs.requests().to_ascii_lowercase().contains("x-aliyun-ecs-metadata-token: token"), "{}", ecs.requests());
     assert_eq!(triple(&make(SourceKind::Oss, "role:role-y", &vars).expect("role")).await, is("a", "s", "t"));
 
     let ec2 = Service::start(&[
@@ -271,11 +276,11 @@ async fn roles_of_machines() {
     ]);
     let c = make(SourceKind::S3, "role", &[("AWS_EC2_METADATA_SERVICE_ENDPOINT", &ec2.url())]).expect("role");
     assert_eq!(triple(&c).await, is("a", "s", "t"));
-    assert!(ec2.asked().to_ascii_lowercase().contains("x-aws-ec2-metadata-token: token"), "{}", ec2.asked());
+    assert!(ec2.requests().to_ascii_lowercase().contains("x-aws-ec2-metadata-token: token"), "{}", ec2.requests());
 }
 
 #[tokio::test]
-async fn the_environment_of_an_sdk() {
+async fn profiles_and_container_credentials_provide_keys() {
     let home = tempfile::tempdir().expect("a directory");
     std::fs::create_dir(home.path().join(".aws")).expect("mkdir");
     let file = "[default]\naws_access_key_id = a\naws_secret_access_key = s\n[lab]\naws_access_key_id = b\naws_secret_access_key = t\n";
@@ -299,11 +304,11 @@ async fn the_environment_of_an_sdk() {
     ];
     let vars: Vec<(&str, &str)> = vars.iter().map(|(k, v)| (*k, v.as_str())).collect();
     assert_eq!(triple(&make(SourceKind::S3, "env", &vars).expect("EKS Pod Identity")).await, is("a", "s", "t"));
-    assert!(agent.asked().to_ascii_lowercase().contains("authorization: jwt"), "{}", agent.asked());
+    assert!(agent.requests().to_ascii_lowercase().contains("authorization: jwt"), "{}", agent.requests());
 }
 
 #[tokio::test]
-async fn federation() {
+async fn oidc_federation_provides_keys() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("token");
     std::fs::write(&file, "JWT").expect("write");
@@ -324,7 +329,7 @@ async fn federation() {
         ],
     );
     assert_eq!(triple(&c.expect("oidc")).await, is("a", "s", "t"));
-    assert!(sts.asked().contains("OIDCToken=JWT"), "{}", sts.asked());
+    assert!(sts.requests().contains("OIDCToken=JWT"), "{}", sts.requests());
 
     let keys = format!(
         "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>a</AccessKeyId>\
@@ -339,7 +344,7 @@ async fn federation() {
         ("AWS_ENDPOINT_URL_STS", &sts.url()),
     ];
     assert_eq!(triple(&make(SourceKind::S3, "oidc", &vars).expect("oidc")).await, is("a", "s", "t"));
-    assert!(sts.asked().contains("WebIdentityToken=JWT"), "{}", sts.asked());
+    assert!(sts.requests().contains("WebIdentityToken=JWT"), "{}", sts.requests());
     let e = make(SourceKind::S3, "oidc", &[]).expect("oidc").get().await.expect_err("nothing is set");
     assert!(e.to_string().contains("AWS_WEB_IDENTITY_TOKEN_FILE"), "{e}");
 }

@@ -1,4 +1,4 @@
-//! Signatures against published examples and, for keys both can sign, against reqsign.
+//! Compares our request signatures with published examples and, for UTF-8 keys, with reqsign's.
 
 use super::*;
 use efc_common::source::Secret;
@@ -25,9 +25,9 @@ fn pairs(list: &[(&str, &str)]) -> Vec<(String, String)> {
     out
 }
 
-/// The examples of the AWS documentation (24 May 2013, examplebucket).
+/// Uses the examples from the AWS documentation (24 May 2013, examplebucket).
 #[test]
-fn aws_published_examples() {
+fn s3_matches_the_published_examples() {
     let keys = keys("AKIAIOSFODNN7EXAMPLE", "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY", "");
     let sign = Signature::S3 { region: "us-east-1".into() };
     for (query, expected) in [
@@ -53,9 +53,9 @@ fn aws_published_examples() {
     }
 }
 
-/// The example of the OSS documentation for V1 (object `nelson` of bucket `oss-example`).
+/// Uses the V1 example from the OSS documentation (object `nelson` in bucket `oss-example`).
 #[test]
-fn oss_v1_published_example() {
+fn oss_v1_matches_the_published_example() {
     let keys = keys("44CF9590006BF252F707", "OtxrzxIsfpFjA7SwPzILwy8Bw21TLhquhboDYROV", "");
     let mut headers = HeaderMap::new();
     put(&mut headers, "content-md5", "ODBGOERFMDMzQTczRUY3NUE3NzA5QzdFNUYzMDQxNEM=").expect("md5");
@@ -77,7 +77,7 @@ fn oss_v1_published_example() {
 
 /// The request that the official OSS SDKs use as their V4 reference.
 #[test]
-fn oss_v4_published_example() {
+fn oss_v4_matches_the_published_example() {
     let mut headers = HeaderMap::new();
     for (name, value) in [
         ("x-oss-head1", "value"),
@@ -117,7 +117,7 @@ fn parts(uri: &str) -> http::request::Parts {
     http::Request::get(uri).body(()).expect("request").into_parts().0
 }
 
-/// When reqsign signed, from the date header it set.
+/// Parses the signing time from the date header that reqsign set.
 fn moment(text: &str) -> SystemTime {
     let t =
         format!("{}-{}-{}T{}:{}:{}Z", &text[..4], &text[4..6], &text[6..8], &text[9..11], &text[11..13], &text[13..15]);

@@ -1,9 +1,10 @@
-//! The part of the suite of trees that is about open files.
+//! The tree suite's checks for open files: truncation, reads, writes, unlinking, allocation and
+//! copies. `tree::run` calls them.
 
 use super::content;
 use super::tree::{Suite, kind_of};
 use bytes::Bytes;
-use efc_backend::tree::{Allocate, Change, New, RenameMode};
+use efc_backend::tree::{Allocate, Change, NewKind, RenameMode};
 use efc_common::Kind;
 
 const LARGE: usize = 16 << 20;
@@ -29,7 +30,7 @@ impl Suite<'_> {
             if size == 200_001 {
                 want = data[..200_001].to_vec();
             } else if size == 400_000 {
-                // It was cut to nothing before.
+                // The previous iteration truncated the file to zero.
                 want = vec![0; 400_000];
             }
             assert!(self.read(&got).await == want, "{size}");
@@ -40,7 +41,7 @@ impl Suite<'_> {
 
     pub(super) async fn writes(&self) {
         let dir = self.dir("writes").await;
-        let node = self.make(&dir, "file", New::File).await;
+        let node = self.create(&dir, "file", NewKind::File).await;
         let open = self.open(&node).await;
         let first = open.write(10_000_000, Bytes::from_static(b"end")).await.expect("write");
         assert_eq!(first.attr.size, 10_000_003);
@@ -58,7 +59,7 @@ impl Suite<'_> {
         assert_eq!(synced.attr.size, LARGE as u64 + 3);
         assert!(self.read(&synced).await[3..] == large);
         assert!(open.read(0..u64::MAX).await.expect("read")[3..] == large);
-        assert!(std::fs::read(self.behind.join("writes/file")).expect("behind")[3..] == large);
+        assert!(std::fs::read(self.backing_dir.join("writes/file")).expect("behind")[3..] == large);
         for at in [0, 1, 4095, LARGE as u64 + 2, LARGE as u64 + 3, u64::MAX - 1] {
             let end = (at + 1).min(LARGE as u64 + 3);
             let want = if at < end {
@@ -76,7 +77,7 @@ impl Suite<'_> {
     pub(super) async fn concurrent_writes(&self) {
         const PIECE: usize = 65_000;
         let dir = self.dir("concurrent").await;
-        let node = self.make(&dir, "file", New::File).await;
+        let node = self.create(&dir, "file", NewKind::File).await;
         let data = content(3, PIECE * 128);
         let files = [self.open(&node).await, self.open(&node).await];
         let writes = data.chunks(PIECE).enumerate().map(|(i, piece)| {
@@ -92,7 +93,7 @@ impl Suite<'_> {
         let node = files[0].sync(false).await.expect("sync");
         assert_eq!(node.attr.size as usize, data.len());
         assert!(self.read(&node).await == data);
-        // Many files at once in one directory, all there afterwards.
+        // Create many files concurrently in one directory, and check that all of them exist.
         let many = (0..64).map(|i| {
             let dir = &dir;
             async move { self.file(dir, &format!("many-{i}"), format!("{i}").as_bytes()).await }
@@ -121,7 +122,7 @@ impl Suite<'_> {
                 assert_eq!(open.read(0..100).await.expect("read"), &b"Cont"[..]);
                 open.sync(false).await.expect("sync");
             }
-            // NFSv3: the server forgets a file with its last name. It says so.
+            // An NFSv3 file disappears with its last name, so the handle is stale.
             Err(e) => assert!(e.is(Kind::Stale), "{e:?}"),
         }
     }
@@ -150,7 +151,7 @@ impl Suite<'_> {
             Err(e) => assert!(e.is(Kind::Unsupported), "{e:?}"),
         }
         assert_eq!(kind_of(open.allocate(5..5, Allocate::PunchHole).await), Kind::Invalid);
-        let sparse = self.make(&dir, "sparse", New::File).await;
+        let sparse = self.create(&dir, "sparse", NewKind::File).await;
         let open = self.open(&sparse).await;
         open.write(1 << 20, Bytes::from(vec![1; 65_536])).await.expect("write");
         open.set_attr(&Change { size: Some(4 << 20), ..Change::default() }).await.expect("grow");

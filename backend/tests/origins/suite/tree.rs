@@ -1,13 +1,15 @@
-//! The part of the suite for origins that are trees: everything in [`Tree`](efc_backend::tree::Tree) and [`OpenFile`](efc_backend::tree::OpenFile).
+//! The shared suite for [`Tree`](efc_backend::tree::Tree) and [`OpenFile`], the write interface of
+//! `file` and `nfs` origins.
 //!
-//! What an origin may refuse ([`Kind::Unsupported`]) is checked where it does not. Nothing here knows whether faults are injected below: an
-//! answer that was lost must not show. Runs as root, because only root gives files away. The checks of open files are in [`super::open`].
+//! Optional features are skipped if the origin returns [`Kind::Unsupported`]. All checks must pass
+//! unchanged when faults are injected, so lost replies must be invisible to callers. The suite must
+//! run as root, because it changes file owners. The checks for open files are in [`super::open`].
 
 use super::odd_names;
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::connect::Connected;
-use efc_backend::tree::{Change, DynTree, New, NewNode, OpenFile, RenameMode, SetTime};
+use efc_backend::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, SetTime};
 use efc_common::node::{Attr, FileKind, Node, Time};
 use efc_common::{Kind, Result};
 use futures::TryStreamExt;
@@ -16,10 +18,10 @@ use std::sync::Arc;
 
 const OWNER: (u32, u32) = (1234, 4321);
 
-/// Runs this part over an origin whose root is empty and whose back is the directory `behind`.
-pub(crate) async fn run(origin: &Connected, behind: &Path) {
+/// Runs the suite against an empty origin whose files are stored in `backing_dir`.
+pub(crate) async fn run(origin: &Connected, backing_dir: &Path) {
     let tree = origin.tree.clone().expect("a tree");
-    let suite = Suite { backend: origin.backend.clone(), tree, behind };
+    let suite = Suite { backend: origin.backend.clone(), tree, backing_dir };
     suite.kinds().await;
     suite.refused_names().await;
     suite.odd_names().await;
@@ -43,36 +45,36 @@ pub(crate) async fn run(origin: &Connected, behind: &Path) {
 pub(super) struct Suite<'a> {
     pub(super) backend: DynBackend,
     pub(super) tree: DynTree,
-    pub(super) behind: &'a Path,
+    pub(super) backing_dir: &'a Path,
 }
 
-fn new(what: New) -> NewNode {
-    NewNode { what, mode: 0o640, uid: OWNER.0, gid: OWNER.1 }
+fn new(what: NewKind) -> NewNode {
+    NewNode { kind: what, mode: 0o640, uid: OWNER.0, gid: OWNER.1 }
 }
 
 pub(super) fn kind_of<T: std::fmt::Debug>(answer: Result<T>) -> Kind {
     answer.expect_err("refused").kind()
 }
 
-/// What does not change by being looked at.
-fn still(attr: &Attr) -> Attr {
+/// Returns `attr` without the fields that can change on their own or through reads.
+fn stable_attrs(attr: &Attr) -> Attr {
     Attr { atime: None, used: None, ..attr.clone() }
 }
 
 impl Suite<'_> {
-    pub(super) async fn make(&self, dir: &Node, name: &str, what: New) -> Node {
+    pub(super) async fn create(&self, dir: &Node, name: &str, what: NewKind) -> Node {
         self.tree.create(&dir.locator, name.as_bytes(), &new(what)).await.unwrap_or_else(|e| panic!("{name}: {e}"))
     }
 
-    /// A new directory below the root.
+    /// Creates a directory in the root.
     pub(super) async fn dir(&self, name: &str) -> Node {
         let root = self.backend.root().await.expect("root");
-        self.make(&root, name, New::Directory).await
+        self.create(&root, name, NewKind::Directory).await
     }
 
-    /// A new file with content.
+    /// Creates a file that contains `data`.
     pub(super) async fn file(&self, dir: &Node, name: &str, data: &[u8]) -> Node {
-        let node = self.make(dir, name, New::File).await;
+        let node = self.create(dir, name, NewKind::File).await;
         let open = self.open(&node).await;
         open.write(0, Bytes::copy_from_slice(data)).await.expect("write");
         open.sync(false).await.expect("sync")
@@ -90,7 +92,7 @@ impl Suite<'_> {
         assert_eq!(kind_of(self.backend.lookup(&dir.locator, name.as_bytes()).await), Kind::NotFound, "{name}");
     }
 
-    /// The content, through the backend's versioned reads.
+    /// Reads the whole file through the backend, at the node's version.
     pub(super) async fn read(&self, node: &Node) -> Vec<u8> {
         let stream = self.backend.read(&node.locator, &node.version, 0..node.attr.size).await.expect("read");
         stream.try_collect::<Vec<_>>().await.expect("stream").concat()
@@ -99,18 +101,18 @@ impl Suite<'_> {
     async fn kinds(&self) {
         let dir = self.dir("kinds").await;
         let kinds = [
-            ("file", New::File, FileKind::File),
-            ("directory", New::Directory, FileKind::Directory),
-            ("symlink", New::Symlink(Bytes::from_static(b"../\xff nowhere")), FileKind::Symlink),
-            ("fifo", New::Fifo, FileKind::Fifo),
-            ("socket", New::Socket, FileKind::Socket),
-            ("char", New::CharDevice(0x0012_0103), FileKind::CharDevice),
-            ("block", New::BlockDevice(0x801), FileKind::BlockDevice),
+            ("file", NewKind::File, FileKind::File),
+            ("directory", NewKind::Directory, FileKind::Directory),
+            ("symlink", NewKind::Symlink(Bytes::from_static(b"../\xff nowhere")), FileKind::Symlink),
+            ("fifo", NewKind::Fifo, FileKind::Fifo),
+            ("socket", NewKind::Socket, FileKind::Socket),
+            ("char", NewKind::CharDevice(0x0012_0103), FileKind::CharDevice),
+            ("block", NewKind::BlockDevice(0x801), FileKind::BlockDevice),
         ];
         for (name, what, kind) in kinds {
             for mode in [0o640, 0o666, 0o7751, 0] {
                 let name = format!("{name}-{mode:o}");
-                let wanted = NewNode { what: what.clone(), mode, uid: OWNER.0, gid: OWNER.1 };
+                let wanted = NewNode { kind: what.clone(), mode, uid: OWNER.0, gid: OWNER.1 };
                 let made = self.tree.create(&dir.locator, name.as_bytes(), &wanted).await;
                 let made = made.unwrap_or_else(|e| panic!("{name}: {e}"));
                 let attr = &made.attr;
@@ -119,20 +121,24 @@ impl Suite<'_> {
                     assert_eq!(attr.mode, Some(mode), "{name}");
                 }
                 let device = match what {
-                    New::CharDevice(n) | New::BlockDevice(n) => n,
+                    NewKind::CharDevice(n) | NewKind::BlockDevice(n) => n,
                     _ => 0,
                 };
                 assert_eq!((attr.rdev, attr.nlink > 0), (device, true), "{name}");
                 let found = self.find(&dir, &name).await;
-                assert_eq!((&found.locator, still(&found.attr)), (&made.locator, still(attr)), "{name}");
+                assert_eq!((&found.locator, stable_attrs(&found.attr)), (&made.locator, stable_attrs(attr)), "{name}");
                 assert_eq!(found.version, made.version, "{name}");
                 assert_eq!(
                     kind_of(self.tree.create(&dir.locator, name.as_bytes(), &wanted).await),
                     Kind::AlreadyExists
                 );
-                let other = NewNode { what: New::File, ..wanted };
+                let other = NewNode { kind: NewKind::File, ..wanted };
                 assert_eq!(kind_of(self.tree.create(&dir.locator, name.as_bytes(), &other).await), Kind::AlreadyExists);
-                assert_eq!(still(&self.find(&dir, &name).await.attr), still(attr), "{name} is left alone");
+                assert_eq!(
+                    stable_attrs(&self.find(&dir, &name).await.attr),
+                    stable_attrs(attr),
+                    "{name} is left alone"
+                );
             }
         }
         let link = self.find(&dir, "symlink-640").await;
@@ -141,7 +147,7 @@ impl Suite<'_> {
         assert_eq!((file.attr.size, file.attr.nlink), (0, 1));
         for bad in [&dir, &link] {
             let refused = match self.tree.open(&bad.locator, false).await {
-                // NFS opens by the first read.
+                // Opening an NFS file sends no request, so the error appears on the first read.
                 Ok(open) => open.read(0..10).await.map(drop),
                 Err(e) => Err(e),
             };
@@ -153,7 +159,7 @@ impl Suite<'_> {
         let dir = self.dir("refused").await;
         let file = self.file(&dir, "file", b"x").await;
         for name in [&b""[..], b".", b"..", b"a/b", b"a\0b"] {
-            for what in [New::File, New::Directory, New::Symlink("x".into())] {
+            for what in [NewKind::File, NewKind::Directory, NewKind::Symlink("x".into())] {
                 let answer = self.tree.create(&dir.locator, name, &new(what)).await;
                 assert_eq!(kind_of(answer), Kind::Invalid, "{}", name.escape_ascii());
             }
@@ -164,12 +170,12 @@ impl Suite<'_> {
             assert_eq!(kind_of(self.tree.rename(to, from, RenameMode::Replace).await), Kind::Invalid);
         }
         let long = [b'n'; 256];
-        assert_eq!(kind_of(self.tree.create(&dir.locator, &long, &new(New::File)).await), Kind::NameTooLong);
-        assert_eq!(kind_of(self.tree.create(&dir.locator, &long, &new(New::Directory)).await), Kind::NameTooLong);
-        assert_eq!(kind_of(self.tree.create(&file.locator, b"x", &new(New::File)).await), Kind::NotADirectory);
-        let gone = self.make(&dir, "gone", New::Directory).await;
+        assert_eq!(kind_of(self.tree.create(&dir.locator, &long, &new(NewKind::File)).await), Kind::NameTooLong);
+        assert_eq!(kind_of(self.tree.create(&dir.locator, &long, &new(NewKind::Directory)).await), Kind::NameTooLong);
+        assert_eq!(kind_of(self.tree.create(&file.locator, b"x", &new(NewKind::File)).await), Kind::NotADirectory);
+        let gone = self.create(&dir, "gone", NewKind::Directory).await;
         self.tree.remove(&dir.locator, b"gone", true).await.expect("remove");
-        let answer = self.tree.create(&gone.locator, b"x", &new(New::File)).await;
+        let answer = self.tree.create(&gone.locator, b"x", &new(NewKind::File)).await;
         assert!(matches!(kind_of(answer), Kind::NotFound | Kind::Stale));
         assert_eq!(self.read(&self.find(&dir, "file").await).await, b"x");
     }
@@ -178,7 +184,7 @@ impl Suite<'_> {
         let dir = self.dir("odd").await;
         for (i, name) in odd_names().iter().enumerate() {
             let shown = name.escape_ascii();
-            let made = self.tree.create(&dir.locator, name, &new(New::File)).await;
+            let made = self.tree.create(&dir.locator, name, &new(NewKind::File)).await;
             let made = made.unwrap_or_else(|e| panic!("{shown}: {e}"));
             assert_eq!(self.backend.lookup(&dir.locator, name).await.expect("lookup").locator, made.locator);
             let other = format!("plain-{i}").into_bytes();
@@ -190,37 +196,37 @@ impl Suite<'_> {
             self.tree.remove(&dir.locator, &other, false).await.expect("remove");
             let target = Bytes::copy_from_slice(name);
             let link =
-                self.tree.create(&dir.locator, &other, &new(New::Symlink(target.clone()))).await.expect("symlink");
+                self.tree.create(&dir.locator, &other, &new(NewKind::Symlink(target.clone()))).await.expect("symlink");
             assert_eq!(self.backend.readlink(&link.locator).await.expect("readlink"), target);
         }
     }
 
     async fn set_group_id(&self) {
         let top = self.dir("setgid").await;
-        let shared = NewNode { what: New::Directory, mode: 0o2775, uid: 0, gid: 777 };
+        let shared = NewNode { kind: NewKind::Directory, mode: 0o2775, uid: 0, gid: 777 };
         let dir = self.tree.create(&top.locator, b"shared", &shared).await.expect("create");
         assert_eq!((dir.attr.mode, dir.attr.gid), (Some(0o2775), Some(777)));
         for (name, what, mode) in [
-            ("file", New::File, Some(0o640)),
-            ("directory", New::Directory, Some(0o2640)),
-            ("fifo", New::Fifo, Some(0o640)),
-            ("symlink", New::Symlink("x".into()), None),
+            ("file", NewKind::File, Some(0o640)),
+            ("directory", NewKind::Directory, Some(0o2640)),
+            ("fifo", NewKind::Fifo, Some(0o640)),
+            ("symlink", NewKind::Symlink("x".into()), None),
         ] {
-            let made = self.make(&dir, name, what).await;
+            let made = self.create(&dir, name, what).await;
             assert_eq!((made.attr.uid, made.attr.gid), (Some(OWNER.0), Some(777)), "{name}");
             if mode.is_some() {
                 assert_eq!(made.attr.mode, mode, "{name}");
             }
-            assert_eq!(still(&self.find(&dir, name).await.attr), still(&made.attr));
+            assert_eq!(stable_attrs(&self.find(&dir, name).await.attr), stable_attrs(&made.attr));
         }
-        let asked = NewNode { mode: 0o2755, ..new(New::File) };
-        let made = self.tree.create(&dir.locator, b"asked", &asked).await.expect("create");
+        let requested = NewNode { mode: 0o2755, ..new(NewKind::File) };
+        let made = self.tree.create(&dir.locator, b"asked", &requested).await.expect("create");
         assert_eq!(made.attr.mode, Some(0o2755), "a file keeps the bit that was asked for");
     }
 
     async fn links(&self) {
         let dir = self.dir("links").await;
-        let other = self.make(&dir, "other", New::Directory).await;
+        let other = self.create(&dir, "other", NewKind::Directory).await;
         let file = self.file(&dir, "file", b"content").await;
         let second = self.tree.link(&file.locator, &other.locator, b"second").await.expect("link");
         assert_eq!((second.attr.nlink, second.attr.fileid), (2, file.attr.fileid));
@@ -228,13 +234,13 @@ impl Suite<'_> {
         assert_eq!(kind_of(self.tree.link(&file.locator, &other.locator, b"second").await), Kind::AlreadyExists);
         let refused = kind_of(self.tree.link(&other.locator, &dir.locator, b"directory").await);
         assert!(matches!(refused, Kind::NotPermitted | Kind::IsADirectory | Kind::Invalid), "{refused:?}");
-        let symlink = self.make(&dir, "symlink", New::Symlink("file".into())).await;
+        let symlink = self.create(&dir, "symlink", NewKind::Symlink("file".into())).await;
         let twin = self.tree.link(&symlink.locator, &dir.locator, b"twin").await.expect("link");
         assert_eq!((twin.attr.kind, twin.attr.nlink), (FileKind::Symlink, 2), "the link itself, not what it points to");
         self.tree.remove(&dir.locator, b"file", false).await.expect("remove");
         let left = self.find(&other, "second").await;
         assert_eq!((left.attr.nlink, self.read(&left).await), (1, b"content".to_vec()));
-        // Both names of one file: nothing happens.
+        // Renaming between two links to the same file does nothing.
         let twins = ((&dir.locator, &b"symlink"[..]), (&dir.locator, &b"twin"[..]));
         let same = self.tree.rename(twins.0, twins.1, RenameMode::Replace).await.expect("rename");
         assert_eq!(same.attr.fileid, twin.attr.fileid);
@@ -260,14 +266,14 @@ impl Suite<'_> {
         assert_eq!(self.read(&moved).await, b"second");
         assert_eq!(self.read(&self.find(&b, "three").await).await, b"second");
 
-        let dir = self.make(&a, "dir", New::Directory).await;
+        let dir = self.create(&a, "dir", NewKind::Directory).await;
         self.file(&dir, "inside", b"deep").await;
-        self.make(&b, "empty", New::Directory).await;
+        self.create(&b, "empty", NewKind::Directory).await;
         let to = (&b.locator, &b"empty"[..]);
         let moved = self.tree.rename((&a.locator, b"dir"), to, RenameMode::Replace).await.expect("onto an empty one");
         assert_eq!((moved.attr.kind, moved.attr.fileid), (FileKind::Directory, dir.attr.fileid));
         assert_eq!(self.read(&self.find(&moved, "inside").await).await, b"deep");
-        let link = self.make(&a, "link", New::Symlink("x".into())).await;
+        let link = self.create(&a, "link", NewKind::Symlink("x".into())).await;
         let moved = self.tree.rename((&a.locator, b"link"), two, RenameMode::Replace).await.expect("a link");
         assert_eq!((moved.attr.kind, moved.attr.fileid), (FileKind::Symlink, link.attr.fileid));
     }
@@ -275,8 +281,8 @@ impl Suite<'_> {
     async fn rename_refusals(&self) {
         let dir = self.dir("rename-no").await;
         self.file(&dir, "file", b"file").await;
-        self.make(&dir, "empty", New::Directory).await;
-        let full = self.make(&dir, "full", New::Directory).await;
+        self.create(&dir, "empty", NewKind::Directory).await;
+        let full = self.create(&dir, "full", NewKind::Directory).await;
         self.file(&full, "inside", b"x").await;
         for mode in [RenameMode::Replace, RenameMode::NoReplace] {
             let rename = |from: &'static str, to: &'static str| {
@@ -301,7 +307,7 @@ impl Suite<'_> {
     async fn exchange(&self) {
         let dir = self.dir("exchange").await;
         let file = self.file(&dir, "file", b"content").await;
-        let other = self.make(&dir, "other", New::Directory).await;
+        let other = self.create(&dir, "other", NewKind::Directory).await;
         let (from, to) = ((&dir.locator, &b"file"[..]), (&dir.locator, &b"other"[..]));
         match self.tree.rename(from, to, RenameMode::Exchange).await {
             Ok(node) => assert_eq!(node.attr.fileid, file.attr.fileid),
@@ -310,7 +316,7 @@ impl Suite<'_> {
         }
         assert_eq!(self.find(&dir, "file").await.attr.fileid, other.attr.fileid);
         assert_eq!(self.read(&self.find(&dir, "other").await).await, b"content");
-        // An odd number of swaps, however often answers are lost.
+        // An odd number of swaps must leave the names swapped, however many replies are lost.
         for _ in 0..21 {
             self.tree.rename(from, to, RenameMode::Exchange).await.expect("exchange");
         }
@@ -322,7 +328,7 @@ impl Suite<'_> {
     async fn removes(&self) {
         let dir = self.dir("remove").await;
         self.file(&dir, "file", b"x").await;
-        let full = self.make(&dir, "full", New::Directory).await;
+        let full = self.create(&dir, "full", NewKind::Directory).await;
         self.file(&full, "inside", b"x").await;
         let remove = |name: &'static str, directory| {
             let (at, tree) = (dir.locator.clone(), self.tree.clone());
@@ -336,16 +342,19 @@ impl Suite<'_> {
         self.tree.remove(&full.locator, b"inside", false).await.expect("remove");
         remove("full", true).await.expect("an empty one");
         remove("file", false).await.expect("a file");
-        for (name, what) in [("link", New::Symlink("full".into())), ("fifo", New::Fifo), ("socket", New::Socket)] {
-            self.make(&dir, name, what).await;
+        for (name, what) in
+            [("link", NewKind::Symlink("full".into())), ("fifo", NewKind::Fifo), ("socket", NewKind::Socket)]
+        {
+            self.create(&dir, name, what).await;
             remove(name, false).await.expect(name);
             self.absent(&dir, name).await;
         }
         self.absent(&dir, "file").await;
-        // Many in a row: an answer that is lost is neither an error nor a second removal.
+        // Repeat often enough to hit lost replies, which must not cause an error or a second
+        // removal.
         for i in 0..100 {
             let name = format!("many-{i}");
-            self.make(&dir, &name, New::Directory).await;
+            self.create(&dir, &name, NewKind::Directory).await;
             self.tree.remove(&dir.locator, name.as_bytes(), true).await.expect("remove");
             self.absent(&dir, &name).await;
         }
@@ -394,7 +403,7 @@ impl Suite<'_> {
         let attr = &got.attr;
         assert_eq!((attr.mode, attr.uid, attr.gid, attr.size), (Some(0o600), Some(11), Some(12), 3));
         assert_eq!((attr.atime, attr.mtime), (Some(atime), mtime), "times come last");
-        assert_eq!(still(&self.find(&dir, "file").await.attr), still(attr));
+        assert_eq!(stable_attrs(&self.find(&dir, "file").await.attr), stable_attrs(attr));
         assert_eq!(self.read(&got).await, b"con");
         assert_eq!(set(none).await.attr.size, 3, "no change at all");
         let open = self.open(&node).await;
@@ -408,24 +417,25 @@ impl Suite<'_> {
         assert!(matches!(refused, Kind::IsADirectory | Kind::Invalid), "{refused:?}");
     }
 
-    /// Attributes of links and special files are their own.
+    /// Checks that attribute changes apply to symbolic links and special files themselves, and not
+    /// to a link's target.
     async fn link_attributes(&self) {
         let dir = self.dir("link-attributes").await;
         let target = self.file(&dir, "target", b"x").await;
-        let link = self.make(&dir, "link", New::Symlink("target".into())).await;
-        let fifo = self.make(&dir, "fifo", New::Fifo).await;
+        let link = self.create(&dir, "link", NewKind::Symlink("target".into())).await;
+        let fifo = self.create(&dir, "fifo", NewKind::Fifo).await;
         let time = Time { secs: 1_000_000_000, nanos: 5 };
         let change = Change { uid: Some(5), gid: Some(6), mtime: Some(SetTime::At(time)), ..Change::default() };
         for node in [&link, &fifo] {
             let got = self.tree.set_attr(&node.locator, &change).await.expect("set").attr;
             assert_eq!((got.uid, got.gid), (Some(5), Some(6)));
-            // Ganesha leaves the times of links alone, and says so in the answer.
+            // Ganesha does not change the times of symbolic links, and its reply reflects that.
             assert!(got.mtime == time || (got.kind == FileKind::Symlink && got.mtime == node.attr.mtime), "{got:?}");
         }
         let mode = Change { mode: Some(0o600), ..Change::default() };
         assert_eq!(self.tree.set_attr(&fifo.locator, &mode).await.expect("mode").attr.mode, Some(0o600));
         match self.tree.set_attr(&link.locator, &mode).await {
-            // Ganesha takes it and leaves the link as it is.
+            // Ganesha accepts the request but leaves the link unchanged.
             Ok(node) => assert_eq!(node.attr.mode, link.attr.mode),
             Err(e) => assert!(e.is(Kind::Unsupported), "{e:?}"),
         }
@@ -457,7 +467,7 @@ impl Suite<'_> {
         assert_eq!(kind_of(remove().await), Kind::NoData);
         let found = self.backend.xattrs(&node.locator).await.expect("xattrs");
         assert!(found.iter().all(|(name, _)| name != "user.efc.one"), "{found:?}");
-        let fifo = self.make(&dir, "fifo", New::Fifo).await;
+        let fifo = self.create(&dir, "fifo", NewKind::Fifo).await;
         let answer = self.tree.set_xattr(&fifo.locator, b"user.efc.one", b"1", 0).await;
         assert_eq!(kind_of(answer), Kind::NotPermitted, "as everywhere on Linux");
     }

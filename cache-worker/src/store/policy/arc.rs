@@ -1,7 +1,12 @@
-//! ARC, the adaptive replacement cache (Megiddo and Modha, FAST 2003), with byte costs. T1 holds what was asked for once, T2 what
-//! was asked for again; the ghost lists B1 and B2 remember keys that left T1 and T2, and a request for a ghost shifts the target
-//! size of T1. One step differs from the paper: the target moves when the key is stored, after its victims were chosen and not
-//! before, because storing may still fail.
+//! The adaptive replacement cache policy, ARC (Megiddo and Modha, FAST 2003), with entries weighted
+//! by size.
+//!
+//! List T1 holds entries that were accessed once, and T2 holds entries that were accessed again.
+//! The ghost lists B1 and B2 remember keys evicted from T1 and T2. A request for a ghost key
+//! adjusts the target size of T1.
+//!
+//! Unlike in the paper, the target is adjusted when the key is inserted, after the victims were
+//! chosen. Until then, the insert could still fail.
 
 use std::collections::HashMap;
 
@@ -11,20 +16,21 @@ use super::{Candidate, EvictionPolicy, VICTIM_SCAN_MAX};
 const RECENT: u8 = 0;
 const FREQUENT: u8 = 1;
 
-/// The policy. In `live` the lists are T1 and T2 of entries, in `ghosts` B1 and B2 of places of its own.
+/// The ARC state. `live` holds T1 and T2, indexed by slot. `ghosts` holds B1 and B2, indexed by ids
+/// that the policy allocates itself.
 pub(super) struct Arc {
     capacity: u64,
-    /// Target bytes of T1.
+    /// The target size of T1, in bytes.
     target: u64,
     live: Lists<2>,
     ghosts: Lists<2>,
     ghost_of: HashMap<u32, u32>,
     ghosts_free: Vec<u32>,
-    ghosts_made: u32,
+    next_ghost_id: u32,
 }
 
 impl Arc {
-    /// For a tier of `capacity` bytes.
+    /// Creates the policy for a tier of `capacity` bytes.
     pub(super) fn new(capacity: u64) -> Self {
         Arc {
             capacity,
@@ -33,7 +39,7 @@ impl Arc {
             ghosts: Lists::default(),
             ghost_of: HashMap::new(),
             ghosts_free: Vec::new(),
-            ghosts_made: 0,
+            next_ghost_id: 0,
         }
     }
 
@@ -43,22 +49,23 @@ impl Arc {
 
     fn add_ghost(&mut self, hash: u32, cost: u32, list: u8) {
         self.drop_ghost(hash);
-        let place = self.ghosts_free.pop().unwrap_or_else(|| {
-            self.ghosts_made += 1;
-            self.ghosts_made - 1
+        let ghost_id = self.ghosts_free.pop().unwrap_or_else(|| {
+            self.next_ghost_id += 1;
+            self.next_ghost_id - 1
         });
-        self.ghosts.add(place, list, hash, cost, 0);
-        self.ghost_of.insert(hash, place);
+        self.ghosts.add(ghost_id, list, hash, cost, 0);
+        self.ghost_of.insert(hash, ghost_id);
     }
 
     fn drop_ghost(&mut self, hash: u32) {
-        if let Some(place) = self.ghost_of.remove(&hash) {
-            self.ghosts.unlink(place);
-            self.ghosts_free.push(place);
+        if let Some(ghost_id) = self.ghost_of.remove(&hash) {
+            self.ghosts.unlink(ghost_id);
+            self.ghosts_free.push(ghost_id);
         }
     }
 
-    /// T1 and B1 together stay within the capacity, everything within twice the capacity.
+    /// Removes ghosts until T1 and B1 fit within the capacity, and all four lists fit within twice
+    /// the capacity.
     fn trim(&mut self) {
         while self.live.bytes(RECENT) + self.ghosts.bytes(RECENT) > self.capacity {
             let Some(g) = self.ghosts.get(self.ghosts.tail(RECENT)) else { break };

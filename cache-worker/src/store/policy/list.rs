@@ -1,24 +1,25 @@
-//! Doubly linked lists over one array: entry `id` is in at most one list, links are array indexes.
+//! Doubly linked lists for the eviction policies. All lists share one array of nodes and use array
+//! indexes as links. An entry's `id` is its index, and it is in at most one list.
 
-/// No entry.
+/// The null link.
 pub(super) const NONE: u32 = u32::MAX;
 
-/// One entry's links and the figures every policy keeps.
+/// An entry's links, and the metadata that all policies need.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Node {
+pub(super) struct ListNode {
     prev: u32,
     next: u32,
-    /// Bytes.
+    /// The space that the entry occupies, in bytes.
     pub(super) cost: u32,
-    /// Hash of the key.
+    /// The hash of the entry's key.
     pub(super) hash: u32,
-    /// When it was last counted, on the policy's own clock.
+    /// The policy's logical time when an access to the entry was last counted.
     pub(super) stamp: u32,
-    /// The list it is in; [`ABSENT`] if none.
+    /// The list that contains the entry, or [`ABSENT`].
     pub(super) list: u8,
 }
 
-/// `Node::list` of an entry in no list.
+/// The value of `ListNode::list` for an entry that is not in any list.
 pub(super) const ABSENT: u8 = u8::MAX;
 
 #[derive(Debug, Clone, Copy)]
@@ -29,10 +30,10 @@ struct Ends {
     len: u32,
 }
 
-/// `N` lists; the head is the most recent end.
+/// A set of `N` lists. The head of each list is its most recently used entry.
 #[derive(Debug)]
 pub(super) struct Lists<const N: usize> {
-    nodes: Vec<Node>,
+    nodes: Vec<ListNode>,
     ends: [Ends; N],
 }
 
@@ -43,52 +44,52 @@ impl<const N: usize> Default for Lists<N> {
 }
 
 impl<const N: usize> Lists<N> {
-    /// The entry, if it is in a list.
-    pub(super) fn get(&self, id: u32) -> Option<&Node> {
+    /// Returns the entry if it is in a list.
+    pub(super) fn get(&self, id: u32) -> Option<&ListNode> {
         self.nodes.get(id as usize).filter(|n| n.list != ABSENT)
     }
 
-    /// The entry, if it is in a list.
-    pub(super) fn get_mut(&mut self, id: u32) -> Option<&mut Node> {
+    /// Returns the entry mutably if it is in a list.
+    pub(super) fn get_mut(&mut self, id: u32) -> Option<&mut ListNode> {
         self.nodes.get_mut(id as usize).filter(|n| n.list != ABSENT)
     }
 
-    /// Bytes in a list.
+    /// Returns the total cost of the entries in `list`.
     pub(super) fn bytes(&self, list: u8) -> u64 {
         self.ends[list as usize].bytes
     }
 
-    /// The least recent entry of a list, or [`NONE`].
+    /// Returns the least recently used entry of `list`, or [`NONE`] if the list is empty.
     pub(super) fn tail(&self, list: u8) -> u32 {
         self.ends[list as usize].tail
     }
 
-    /// Entries in all lists.
+    /// Returns the number of entries in all lists.
     pub(super) fn len(&self) -> usize {
         self.ends.iter().map(|e| e.len as usize).sum()
     }
 
-    /// Puts a new entry at the head of `list`. An entry that is present already is moved and takes the new figures.
+    /// Inserts an entry at the head of `list`, replacing any existing entry with the same id.
     pub(super) fn add(&mut self, id: u32, list: u8, hash: u32, cost: u32, stamp: u32) {
         self.unlink(id);
         let at = id as usize;
         if at >= self.nodes.len() {
-            self.nodes.resize(at + 1, Node { prev: NONE, next: NONE, cost: 0, hash: 0, stamp: 0, list: ABSENT });
+            self.nodes.resize(at + 1, ListNode { prev: NONE, next: NONE, cost: 0, hash: 0, stamp: 0, list: ABSENT });
         }
-        self.nodes[at] = Node { prev: NONE, next: NONE, cost, hash, stamp, list: ABSENT };
+        self.nodes[at] = ListNode { prev: NONE, next: NONE, cost, hash, stamp, list: ABSENT };
         self.push(id, list);
     }
 
-    /// Moves a present entry to the head of `list`.
+    /// Moves an existing entry to the head of `list`.
     pub(super) fn move_to(&mut self, id: u32, list: u8) {
         if self.unlink(id) {
             self.push(id, list);
         }
     }
 
-    /// Takes an entry out; false if it was in no list.
+    /// Removes an entry and returns whether it was in a list.
     pub(super) fn unlink(&mut self, id: u32) -> bool {
-        let Some(&Node { prev, next, cost, list, .. }) = self.get(id) else { return false };
+        let Some(&ListNode { prev, next, cost, list, .. }) = self.get(id) else { return false };
         let ends = &mut self.ends[list as usize];
         ends.bytes -= cost as u64;
         ends.len -= 1;
@@ -104,7 +105,8 @@ impl<const N: usize> Lists<N> {
         true
     }
 
-    /// The least recent usable entry of `list`, looking at `scan_max` entries at most; it stays in the list.
+    /// Returns the least recently used `usable` entry of `list` without removing it. Examines at
+    /// most `scan_max` entries.
     pub(super) fn oldest(&self, list: u8, scan_max: usize, usable: &mut dyn FnMut(u32) -> bool) -> Option<u32> {
         let mut id = self.tail(list);
         for _ in 0..scan_max {
@@ -119,10 +121,10 @@ impl<const N: usize> Lists<N> {
         None
     }
 
-    /// Memory taken.
+    /// Returns the memory that the nodes use.
     #[cfg(test)]
     pub(super) fn memory_bytes(&self) -> usize {
-        self.nodes.capacity() * size_of::<Node>()
+        self.nodes.capacity() * size_of::<ListNode>()
     }
 
     fn push(&mut self, id: u32, list: u8) {

@@ -1,10 +1,12 @@
-//! Least recently used first. A scan larger than the cache leaves nothing useful behind; here for comparison and for
-//! workloads known to be recency-bound.
+//! The least recently used (LRU) eviction policy.
+//!
+//! A scan that is larger than the cache evicts all useful data. This policy exists as a baseline,
+//! and for workloads that mostly reread recent data.
 
 use super::list::Lists;
 use super::{Candidate, EvictionPolicy, VICTIM_SCAN_MAX};
 
-/// One list by recency.
+/// Keeps all entries in one list, ordered by their last access.
 #[derive(Default)]
 pub(super) struct Lru {
     list: Lists<1>,

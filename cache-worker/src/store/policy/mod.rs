@@ -1,8 +1,11 @@
-//! Eviction policies: which entry has to go. Pure and synchronous: no I/O, no clock, no lock of their own; a slab calls them under
-//! its state lock. Entries are known by their slot number, so that lists are links in one array and a hit allocates nothing.
+//! Eviction policies, which decide which entries a cache tier admits and evicts.
 //!
-//! What must stay true: a policy names as victim only entries it was given by `insert` and that neither `remove` nor `victim` has
-//! taken away; pinned entries are not given to it at all.
+//! A policy does no I/O and has no clock or lock. The tier calls it while holding its own state
+//! lock. Entries are identified by slot number, so lists can be links within one array and a hit
+//! never allocates.
+//!
+//! A policy may only choose a victim that was added by `insert` and not yet removed by `remove` or
+//! `victim`. Pinned entries are never added.
 
 mod arc;
 mod list;
@@ -12,56 +15,61 @@ mod sketch;
 #[cfg(test)]
 mod tests;
 
-/// Which policy decides.
+/// Selects the eviction policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Policy {
-    /// Admission by frequency: an epoch scan over more data than the cache holds keeps what is cached.
+    /// Admits entries by access frequency. Repeated scans over more data than the cache holds, such
+    /// as training epochs, do not flush the cache.
     #[default]
     ScanResistant,
     /// Adaptive replacement (Megiddo and Modha, 2003).
     Arc,
-    /// Least recently used first.
+    /// Evicts the least recently used entry.
     Lru,
 }
 
-/// A request to store a key, before anything is written.
+/// A key that the tier is about to store.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Candidate {
-    /// Hash of the key; the same in every tier of one process.
+    /// The hash of the key, which is the same in every tier of a process.
     pub(super) hash: u32,
-    /// Bytes of room it takes.
+    /// The space that the entry needs, in bytes.
     pub(super) cost: u32,
-    /// Would something have to be evicted for it?
+    /// Whether storing the entry requires an eviction.
     pub(super) full: bool,
-    /// May the policy take it in for a trial (a window)? If not, it must be worth more than what it displaces.
+    /// Whether the policy may admit the entry provisionally, into a small window of recent entries.
+    /// If not, the entry must be more valuable than the one it displaces.
     pub(super) trial: bool,
 }
 
-/// The trait; see the module's text.
+/// The interface between a tier and its eviction policy.
 pub(super) trait EvictionPolicy: Send {
-    /// Someone wants to store a key: is it worth its room?
+    /// Returns whether the candidate is worth storing.
     fn admit(&mut self, candidate: Candidate) -> bool;
-    /// The candidate (or an entry found at start-up, or unpinned) is stored as `id`.
+    /// Starts tracking the entry in slot `id`, which was just stored, recovered or unpinned.
     fn insert(&mut self, id: u32, candidate: Candidate);
-    /// `id` was asked for. False if the policy takes it for a part of the request before it.
+    /// Records a hit on `id`. Returns `false` if the policy treats it as part of the previous
+    /// access.
     fn hit(&mut self, id: u32) -> bool;
-    /// `id` is gone or pinned.
+    /// Stops tracking `id`, because it was removed or pinned.
     fn remove(&mut self, id: u32);
-    /// Chooses an entry that is `usable` to make room for `candidate`, and forgets it. Looks at a bounded number of entries.
+    /// Chooses a `usable` entry to evict for `candidate`, and stops tracking it. Examines a bounded
+    /// number of entries.
     fn victim(&mut self, candidate: Candidate, usable: &mut dyn FnMut(u32) -> bool) -> Option<u32>;
-    /// The tier may hold `capacity` bytes of entries from now on.
+    /// Sets the tier's capacity, in bytes.
     fn resize(&mut self, capacity: u64);
-    /// A key that is not here was asked for: it was fetched, or another tier answered.
+    /// Records an access to a key that is not in this tier, and was fetched or served by another
+    /// tier.
     fn seen(&mut self, hash: u32);
-    /// Memory taken.
+    /// Returns the memory that the policy uses.
     #[cfg(test)]
     fn memory_bytes(&self) -> usize;
 }
 
-/// How many entries `victim` looks at before it gives up.
+/// The maximum number of entries that `victim` examines per list.
 const VICTIM_SCAN_MAX: usize = 256;
 
-/// The policy of a tier that may hold `capacity` bytes of entries.
+/// Creates the policy for a tier that holds `capacity` bytes of entries.
 pub(super) fn build(policy: Policy, capacity: u64) -> Box<dyn EvictionPolicy> {
     match policy {
         Policy::ScanResistant => Box::new(scan::ScanResistant::new(capacity)),

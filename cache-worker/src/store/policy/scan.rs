@@ -1,11 +1,17 @@
-//! The default policy: W-TinyLFU (Einziger, Friedman and Manes, 2017) with byte costs. New entries come into a small window by
-//! recency; who leaves the window must have been asked for more often than the entry of the main part that would go instead. The
-//! main part is a segmented LRU: probation for the once-hit, protected for the rest.
+//! The default eviction policy, W-TinyLFU (Einziger, Friedman and Manes, 2017), with entries
+//! weighted by size.
 //!
-//! Two things are our own. A candidate must lead by [`LEAD_MIN`]: within a pass over the data the keys already visited are one
-//! count ahead of the others, and a lead of one is therefore no evidence; with ties (and near-ties) for the resident, a scan of any
-//! length leaves the main part alone. And requests that follow another one for the same entry closely count once: a client that
-//! reads a segment in 16 pieces has asked for it once.
+//! New entries start in a small LRU window. An entry that leaves the window enters the main cache
+//! only if it was accessed more often than the resident entry that it would displace. The main
+//! cache is a segmented LRU, in which a hit moves an entry from the probation list to the protected
+//! list.
+//!
+//! This implementation differs from the paper in two ways:
+//! - A candidate's access count must lead by [`LEAD_MIN`]. During a pass over a dataset, the
+//!   visited keys are one count ahead of the rest, so a lead of one means nothing. Because
+//!   residents win ties and near-ties, a scan of any length leaves the main cache intact.
+//! - Closely spaced hits on an entry count once. A client that reads a segment in 16 pieces has
+//!   accessed it only once.
 
 use super::list::{Lists, NONE};
 use super::sketch::Sketch;
@@ -14,39 +20,43 @@ use super::{Candidate, EvictionPolicy, VICTIM_SCAN_MAX};
 const WINDOW: u8 = 0;
 const PROBATION: u8 = 1;
 const PROTECTED: u8 = 2;
-/// A candidate's count must exceed the resident's by this.
+/// The margin by which a candidate's access count must exceed the resident's.
 const LEAD_MIN: u64 = 2;
-/// A request for an entry counts if more than this many requests for others were counted since its last one (less in a cache of
-/// few entries).
+/// A hit only counts if this many accesses to other keys were counted since the entry's last one.
+/// Caches with few entries use a lower threshold.
 const CORRELATED_MAX: u32 = 64;
-/// Part of the capacity that is the window: 1 %, but room for a few reads that run ahead, at most a sixteenth.
+/// The window is normally 1% of the capacity. This minimum leaves space for some read-ahead, but is
+/// itself capped at a sixteenth of the capacity.
 const WINDOW_BYTES_MIN: u64 = 16 << 20;
 
-/// The policy.
+/// The W-TinyLFU state of one tier.
 pub(super) struct ScanResistant {
     lists: Lists<3>,
     sketch: Sketch,
     window_bytes: u64,
     protected_bytes: u64,
-    /// Counts requests.
+    /// A logical clock that advances with every counted access.
     now: u32,
 }
 
-/// Bytes of the window, and of the protected part of the rest.
+/// Returns the sizes of the window and the protected list, in bytes.
 fn parts(capacity: u64) -> (u64, u64) {
     let window = (capacity / 100).max(WINDOW_BYTES_MIN.min(capacity / 16));
     (window, (capacity - window) / 5 * 4)
 }
 
 impl ScanResistant {
-    /// For a tier of `capacity` bytes.
+    /// Creates the policy for a tier of `capacity` bytes.
     pub(super) fn new(capacity: u64) -> Self {
         let (window_bytes, protected_bytes) = parts(capacity);
         ScanResistant { lists: Lists::default(), sketch: Sketch::default(), window_bytes, protected_bytes, now: 0 }
     }
 
-    /// Who of the main part would go: of the two least recent ones the less asked for. The protected half takes part, else a set
-    /// that nobody asks for any more would sit there while new entries fight for probation.
+    /// Returns the main cache's next victim, which is the less frequently used of the oldest
+    /// probation entry and the oldest protected entry.
+    ///
+    /// If the protected list were exempt, a dataset that is no longer used would stay there while
+    /// new entries compete for probation.
     fn main_tail(&self, usable: &mut dyn FnMut(u32) -> bool) -> Option<u32> {
         let mut tail = |list| self.lists.oldest(list, VICTIM_SCAN_MAX, usable);
         let (probation, protected) = (tail(PROBATION), tail(PROTECTED));
@@ -63,7 +73,8 @@ impl ScanResistant {
         self.sketch.increment(hash, self.lists.len());
     }
 
-    /// Moves what is too much for a list to the head of the next one.
+    /// Moves the oldest entries of list `from` to probation until the list fits within `limit`
+    /// bytes.
     fn spill(&mut self, from: u8, limit: u64) {
         while self.lists.bytes(from) > limit {
             let id = self.lists.tail(from);
@@ -121,7 +132,7 @@ impl EvictionPolicy for ScanResistant {
     }
 
     fn victim(&mut self, c: Candidate, usable: &mut dyn FnMut(u32) -> bool) -> Option<u32> {
-        // Half the window, because inserts that are being written are not in it yet.
+        // Compare with half the window, because inserts in progress are not in the list yet.
         if c.trial
             && self.lists.bytes(WINDOW) + c.cost as u64 > self.window_bytes / 2
             && let Some(leaving) = self.lists.oldest(WINDOW, VICTIM_SCAN_MAX, usable)

@@ -1,30 +1,35 @@
-//! How often was a key asked for lately? A count-min sketch (Cormode and Muthukrishnan, 2005) of 4-bit counters with conservative
-//! update, aged by halving as in TinyLFU (Einziger, Friedman and Manes, 2017).
+//! Estimates how often each key was accessed recently, for the scan-resistant eviction policy.
 //!
-//! When to age is our own. TinyLFU halves after a fixed number of requests per entry of the *cache*; a data set that is replaced
-//! by another one of a different size then takes long to be forgotten, or is forgotten within one pass over it. Here the sketch
-//! estimates how many distinct keys it knows and halves when the *mean* count of those reaches [`MEAN_MAX`]: so counts mean
-//! "passes over the data set", whatever its size, and a new set needs few passes to overtake the old one.
+//! This is a count-min sketch (Cormode and Muthukrishnan, 2005) with 4-bit counters and
+//! conservative update. Counts age by halving, as in TinyLFU (Einziger, Friedman and Manes, 2017).
+//!
+//! The trigger for halving is different. TinyLFU halves after a number of requests that is
+//! proportional to the size of the *cache*. Depending on its size, a dataset is then forgotten
+//! either too slowly or within a single pass.
+//!
+//! This sketch instead estimates the number of distinct keys, and halves when their *mean* count
+//! reaches [`MEAN_MAX`]. Counts therefore measure passes over the dataset regardless of its size,
+//! and a new dataset overtakes an old one within a few passes.
 
-/// Mean count of the known keys at which all counters are halved.
+/// All counters are halved when the mean count of the known keys reaches this value.
 const MEAN_MAX: u64 = 3;
-/// Counters of one key.
+/// The number of counters per key.
 const ROWS: u32 = 4;
-/// Counters of one row in one word.
+/// The number of counters that each row has in one word.
 const PER_ROW: u64 = 4;
 const COUNT_MAX: u64 = 15;
-/// Words at the start (8 bytes each).
+/// The initial size of the table, in 64-bit words.
 const WORDS_MIN: usize = 256;
-/// Words per entry of the cache at most.
+/// The maximum size of the table, in words per cache entry.
 const WORDS_PER_ENTRY_MAX: usize = 4;
 
-/// The sketch.
+/// Approximate access counts, indexed by key hash.
 pub(super) struct Sketch {
-    /// 16 counters a word; row r of a key is one of the counters 4r..4r+4 of some word.
+    /// Each word holds 16 counters. Row `r` uses counters `4r..4r + 4` of every word.
     words: Vec<u64>,
-    /// Keys with a count above zero, about.
+    /// The approximate number of keys with a nonzero count.
     distinct: u64,
-    /// Sum of the counts of those, about.
+    /// The approximate sum of all keys' counts.
     sum: u64,
 }
 
@@ -35,20 +40,21 @@ impl Default for Sketch {
 }
 
 impl Sketch {
-    /// Times the key was counted, halvings included; may be too high, 15 at most.
+    /// Returns the key's aged access count, which is at most 15. Collisions can make it too high.
     pub(super) fn estimate(&self, hash: u32) -> u64 {
         let spread = spread(hash);
-        (0..ROWS).map(|r| self.count(self.place(spread, r))).min().unwrap_or(0)
+        (0..ROWS).map(|r| self.count(self.position(spread, r))).min().unwrap_or(0)
     }
 
-    /// Counts a request. `entries` is how many entries the cache holds now: it bounds the memory taken.
+    /// Counts an access. `entries` is the current number of cache entries, which limits how far the
+    /// table grows.
     pub(super) fn increment(&mut self, hash: u32, entries: usize) {
         let spread = spread(hash);
         let before = self.estimate(hash);
         if before < COUNT_MAX {
-            // Conservative update: counters that are above the minimum already count for someone else.
+            // Update conservatively. Counters above the minimum are already inflated by other keys.
             for r in 0..ROWS {
-                let (word, shift) = self.place(spread, r);
+                let (word, shift) = self.position(spread, r);
                 if self.count((word, shift)) == before {
                     self.words[word] += 1 << shift;
                 }
@@ -58,14 +64,15 @@ impl Sketch {
         }
         let row = self.words.len() as u64 * PER_ROW;
         if self.distinct > row / 2 && self.words.len() < entries.saturating_mul(WORDS_PER_ENTRY_MAX) / 2 {
-            // A key's place in the larger table has the same counters in both copies, so no estimate changes.
+            // Doubling the table by copying it preserves all estimates, because each key maps to
+            // one of two identical words.
             self.words.extend_from_within(..);
         } else if self.sum >= MEAN_MAX * self.distinct.max(64) || self.distinct >= row {
             self.halve();
         }
     }
 
-    /// Bytes taken.
+    /// Returns the memory that the table uses.
     #[cfg(test)]
     pub(super) fn memory_bytes(&self) -> usize {
         self.words.capacity() * size_of::<u64>()
@@ -82,8 +89,8 @@ impl Sketch {
         self.sum /= 2;
     }
 
-    /// Word and bit position of row `row`'s counter.
-    fn place(&self, spread: u64, row: u32) -> (usize, u32) {
+    /// Returns the word index and bit offset of a key's counter in `row`.
+    fn position(&self, spread: u64, row: u32) -> (usize, u32) {
         let step = (spread >> 32) | 1;
         let at = spread.wrapping_add(step.wrapping_mul(row as u64 + 1));
         let word = at as usize & (self.words.len() - 1);
@@ -96,13 +103,13 @@ impl Sketch {
     }
 }
 
-/// Counters of a word that are not zero.
+/// Returns the number of nonzero counters in a word.
 fn nonzero(word: u64) -> u64 {
     let any = (word | word >> 1 | word >> 2 | word >> 3) & 0x1111_1111_1111_1111;
     any.count_ones() as u64
 }
 
-/// 64 well-mixed bits (the finalizer of SplitMix64).
+/// Expands a hash to 64 well-mixed bits with the SplitMix64 finalizer.
 fn spread(hash: u32) -> u64 {
     let mut x = (hash as u64).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     x = (x ^ x >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -142,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn one_hit_keys_neither_fill_it_nor_make_it_grow_past_its_bound() {
+    fn one_hit_keys_neither_saturate_the_sketch_nor_exceed_its_size_limit() {
         let mut s = Sketch::default();
         (0..200_000).for_each(|k| s.increment(k, 1024));
         assert!(s.memory_bytes() <= 1024 * WORDS_PER_ENTRY_MAX * 8, "{}", s.memory_bytes());

@@ -1,10 +1,10 @@
-//! Policies alone, over traces: no files, no locks.
+//! Tests the eviction policies against synthetic access traces, without files or locks.
 
 use std::collections::HashMap;
 
 use super::*;
 
-/// A cache of `capacity` unit-cost entries that only keeps count.
+/// A simulated cache that tracks keys and sizes but stores no data.
 struct Sim {
     policy: Box<dyn EvictionPolicy>,
     capacity: u64,
@@ -37,8 +37,8 @@ impl Sim {
         }
     }
 
-    /// One request; true for a hit.
-    fn ask(&mut self, key: u64, cost: u32) -> bool {
+    /// Simulates one access and returns whether it was a hit.
+    fn access(&mut self, key: u64, cost: u32) -> bool {
         if let Some(id) = self.slot_of.get(&key) {
             self.policy.hit(*id);
             return true;
@@ -64,18 +64,18 @@ impl Sim {
         false
     }
 
-    /// Hit rate of one pass.
+    /// Accesses all `keys` and returns the hit rate.
     fn pass(&mut self, keys: impl IntoIterator<Item = u64>) -> f64 {
         let (mut hits, mut all) = (0u32, 0u32);
         for k in keys {
-            hits += self.ask(k, UNIT) as u32;
+            hits += self.access(k, UNIT) as u32;
             all += 1;
         }
         hits as f64 / all as f64
     }
 }
 
-/// The numbers of `range` in an order that `seed` decides.
+/// Returns the numbers in `range`, shuffled deterministically by `seed`.
 fn shuffled(range: std::ops::Range<u64>, seed: u64) -> Vec<u64> {
     let mut keys: Vec<u64> = range.collect();
     for i in (1..keys.len()).rev() {
@@ -87,7 +87,7 @@ fn shuffled(range: std::ops::Range<u64>, seed: u64) -> Vec<u64> {
 const ENTRIES: u32 = 2000;
 const POLICIES: [Policy; 3] = [Policy::ScanResistant, Policy::Arc, Policy::Lru];
 
-/// Mean hit rate of passes 5 to 16 over 4 times the capacity.
+/// Returns the mean hit rate of passes 5 to 16 over a dataset of four times the capacity.
 fn epochs(policy: Policy, trial: bool, order: fn(std::ops::Range<u64>, u64) -> Vec<u64>) -> f64 {
     let mut sim = Sim::new(policy, ENTRIES, trial);
     let rates: Vec<f64> = (0..16).map(|e| sim.pass(order(0..ENTRIES as u64 * 4, e))).collect();
@@ -125,13 +125,13 @@ fn a_new_data_set_takes_over_within_a_few_passes() {
                 (0..10).map(|e| sim.pass(shuffled(1 << 32..(1 << 32) + size(new), e)) / best).collect();
             let text: Vec<String> = rates.iter().map(|r| format!("{r:.2}")).collect();
             println!("{old:>8} {new:>8} {trial:>6} | {}", text.join(" "));
-            let settled = rates[5..].iter().sum::<f64>() / 5.0;
-            assert!(settled >= 0.7, "{old} -> {new}: {rates:?}");
+            let steady_rate = rates[5..].iter().sum::<f64>() / 5.0;
+            assert!(steady_rate >= 0.7, "{old} -> {new}: {rates:?}");
         }
     }
 }
 
-/// Requests by a Zipf law of exponent 1 over `n` keys.
+/// Generates `count` accesses to `n` keys, following a Zipf distribution with exponent 1.
 fn zipf(n: u64, count: usize, seed: u64) -> Vec<u64> {
     let harmonic = (n as f64).ln();
     (0..count as u64)
@@ -154,7 +154,8 @@ fn on_skewed_requests_the_default_is_no_worse_than_lru() {
 
 #[test]
 fn a_recency_bound_load_still_hits_through_the_window() {
-    // Each key is asked for three times, 20 requests apart, and never again; behind it an old set that nobody asks for.
+    // The cache starts full of data that is no longer used. Each new key is then accessed exactly
+    // three times, 20 keys apart.
     let mut sim = Sim::new(Policy::ScanResistant, ENTRIES, true);
     for e in 0..5 {
         sim.pass(0..ENTRIES as u64 + e);
@@ -178,7 +179,7 @@ fn many_reads_of_one_entry_in_a_row_count_once() {
 }
 
 #[test]
-fn victims_are_usable_entries_and_each_is_named_once() {
+fn victims_are_usable_and_never_chosen_twice() {
     for p in POLICIES {
         let mut policy = build(p, 1 << 20);
         let c = |n: u32| Candidate { hash: mix(n as u64) as u32, cost: UNIT, full: true, trial: n.is_multiple_of(2) };

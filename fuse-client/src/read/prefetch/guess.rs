@@ -1,22 +1,23 @@
-//! Guesses which files of one directory will be read next. Files are known by their place in the
-//! listing, and nothing here does I/O.
+//! Guesses which files of one directory will be read next. Files are identified by their index in
+//! the listing. This module does no I/O.
 //!
-//! Readers that follow the listing get a window ahead of them. Readers in random order look like a
-//! shuffled epoch once they have read more than a sample, and then get the whole directory. Only a
-//! read leads to new guesses, so the guessing stops when the readers do.
+//! If files are read in listing order, the guesses form a window ahead of the reader. If enough
+//! files are read in random order, this is taken for a shuffled training epoch, and the guesses
+//! sweep the whole directory. Only reads trigger guesses, so prefetching stops when reading stops.
 
 /// Parallel readers finish out of order, so a read this close to the last one is still in order.
 const NEAR: usize = 16;
-/// This many reads in order, or this many at all, are needed before the first guess.
+/// The number of reads in order (`ORDERED_MIN`) or in total (`READS_MIN`) before guessing starts.
 const ORDERED_MIN: usize = 8;
 const READS_MIN: usize = 16;
-/// Random reads of up to one file in this many are a sample and not an epoch.
+/// Random reads of at most 1/N of the files count as sampling rather than as an epoch.
 const SAMPLE_SHARE: usize = 80;
-/// The window grows by two files with each read, up to this.
+/// The maximum window size in files. The window grows by two files per read.
 const WINDOW_MAX: usize = 256;
 /// Each random read allows this many guesses.
 const GUESSES_PER_READ: usize = 32;
-/// After this many misses on files that were read before, the cache has lost the directory.
+/// After this many misses on files that were read before, assume that the directory was evicted and
+/// start over.
 const REPEATS_MAX: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,15 +34,16 @@ pub(super) struct Guesser {
     reads: usize,
     slow_reads: usize,
     repeats: usize,
-    /// The origin has proved slow enough for guesses to pay.
+    /// Whether the origin has proved slow enough for prefetching to pay off.
     is_worthwhile: bool,
     last: usize,
-    /// Grows with each read in order, and halves with each other one.
+    /// Increases by one for each read in order, and halves for each read out of order.
     streak: usize,
-    /// The sweep over all files starts at a random read, so mounts that share an epoch start apart.
+    /// The index at which the sweep started. It is taken from a random read, so mounts that share
+    /// an epoch start at different files.
     sweep_start: Option<usize>,
     swept: usize,
-    /// The bytes that were guessed and not read yet.
+    /// The total size of the files that were guessed but not yet read.
     pub(super) ahead_bytes: u64,
 }
 
@@ -50,9 +52,9 @@ impl Guesser {
         Guesser { files: vec![FileState::Untouched; files], ..Guesser::default() }
     }
 
-    /// Notes a read that the origin served, directly or through a guess.
-    pub(super) fn read(&mut self, place: usize, bytes: u64, was_slow: bool) {
-        match std::mem::replace(&mut self.files[place], FileState::Read) {
+    /// Records a read whose data came from the origin, either directly or through a prefetch.
+    pub(super) fn read(&mut self, index: usize, bytes: u64, was_slow: bool) {
+        match std::mem::replace(&mut self.files[index], FileState::Read) {
             FileState::Read if self.repeats == REPEATS_MAX => return *self = Guesser::new(self.files.len()),
             FileState::Read => return self.repeats += 1,
             FileState::Guessed => self.ahead_bytes = self.ahead_bytes.saturating_sub(bytes),
@@ -61,24 +63,24 @@ impl Guesser {
         self.reads += 1;
         self.slow_reads += usize::from(was_slow);
         self.is_worthwhile |= self.reads >= ORDERED_MIN && self.slow_reads * 8 >= self.reads * 7;
-        self.streak = if place.abs_diff(self.last) <= NEAR { WINDOW_MAX.min(self.streak + 1) } else { self.streak / 2 };
-        self.last = place;
+        self.streak = if index.abs_diff(self.last) <= NEAR { WINDOW_MAX.min(self.streak + 1) } else { self.streak / 2 };
+        self.last = index;
     }
 
-    /// Offers the next places to `take`, with the bytes that are ahead so far. `take` returns the
-    /// bytes that it will fetch, or `None` if it can take no more now.
+    /// Calls `take` with the index of each next guess and the current `ahead_bytes`. `take` returns
+    /// the number of bytes that it will fetch, or `None` to stop for now.
     pub(super) fn guess(&mut self, mut take: impl FnMut(usize, u64) -> Option<u64>) {
         let count = self.files.len();
-        let mut offer = |place: &usize| {
-            if self.files[*place] == FileState::Untouched {
-                let Some(bytes) = take(*place, self.ahead_bytes) else { return false };
+        let mut offer = |index: &usize| {
+            if self.files[*index] == FileState::Untouched {
+                let Some(bytes) = take(*index, self.ahead_bytes) else { return false };
                 self.ahead_bytes += bytes;
-                self.files[*place] = FileState::Guessed;
+                self.files[*index] = FileState::Guessed;
             }
             true
         };
         if self.is_worthwhile && self.streak >= ORDERED_MIN {
-            (self.last..count).take(WINDOW_MAX.min(2 * self.streak)).all(|place| offer(&place));
+            (self.last..count).take(WINDOW_MAX.min(2 * self.streak)).all(|index| offer(&index));
         } else if self.is_worthwhile && self.reads > READS_MIN.max(count / SAMPLE_SHARE) {
             let start = *self.sweep_start.get_or_insert(self.last);
             let next = (self.swept..count).map(|i| (start + i) % count);
@@ -94,14 +96,14 @@ mod tests {
 
     const FILES: usize = 10_000;
 
-    /// The reads that no guess foresaw, and the guesses that nobody read.
+    /// Returns the number of unpredicted reads and the number of wasted guesses.
     fn run(order: impl Iterator<Item = usize>, is_slow: bool, ahead_max: u64) -> (usize, usize) {
         let (mut guesser, mut guessed, mut missed) = (Guesser::new(FILES), HashSet::new(), 0);
-        for place in order {
-            let is_miss = !guessed.remove(&place);
+        for index in order {
+            let is_miss = !guessed.remove(&index);
             missed += usize::from(is_miss);
-            guesser.read(place, 1, is_slow && is_miss);
-            guesser.guess(|place, ahead| (ahead < ahead_max).then(|| assert!(guessed.insert(place))).map(|()| 1));
+            guesser.read(index, 1, is_slow && is_miss);
+            guesser.guess(|index, ahead| (ahead < ahead_max).then(|| assert!(guessed.insert(index))).map(|()| 1));
         }
         (missed, guessed.len())
     }
@@ -111,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_is_foreseen_in_any_order() {
+    fn an_epoch_is_predicted_in_any_order() {
         assert_eq!(run(0..FILES, true, u64::MAX), (ORDERED_MIN, 0));
         let (missed, wasted) = run(shuffled(), true, u64::MAX);
         assert!(missed < FILES / 30 && wasted == 0, "{missed} missed, {wasted} wasted");

@@ -1,8 +1,9 @@
-//! Prefetch across small files (decision 0019).
+//! Prefetches the small files of a directory before they are opened (decision 0019).
 //!
-//! A reader of small files waits one round trip to the origin for each of them. The mount sees
-//! those misses, guesses the next files, and has their owners fetch many at once. Cache hits never
-//! come here, and no prefetched bytes are held in this process.
+//! An application that reads many small files waits one round trip to the origin for each. The read
+//! path reports those misses here. This module guesses the next files and asks the workers that own
+//! them to fetch many concurrently. Cache hits are not reported, and this process holds no
+//! prefetched data.
 
 mod guess;
 
@@ -21,48 +22,52 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Below this, the readers keep the processors busy without help.
+/// The origin latency from which prefetching pays off. With a faster origin, readers are limited by
+/// the CPU.
 const SLOW_US: u64 = 2000;
 const QUEUE_FILES: usize = 128;
-/// A batch takes one of the request slots of a connection, and real reads need the others.
+/// Files are batched because each request occupies a slot on a connection, and application reads
+/// need the remaining slots.
 const BATCH_FILES: usize = 8;
-const BATCHES_AT_ONCE: usize = 12;
+const CONCURRENT_BATCHES: usize = 12;
 /// The pause after a worker has refused a batch, for example because its cache is full.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
-/// A guesser takes a byte for each file.
+/// The memory limit for all guessers. A guesser needs one byte per file.
 const GUESSERS_BYTES: u64 = 8 << 20;
 
 /// Prefetches for one source.
 pub struct Prefetcher {
-    /// By the directory's inode and its number of entries.
+    /// One guesser per directory, keyed by its inode number and entry count.
     guessers: Cache<(u64, usize), Arc<Mutex<Guesser>>>,
     queue: mpsc::Sender<FileRef>,
     ahead_max: u64,
 }
 
 impl Prefetcher {
-    /// Starts one that keeps at most `ahead_max` unread bytes of a directory in the cache.
+    /// Starts a prefetcher that fetches at most `ahead_max` unread bytes per directory.
     pub fn start(peers: Peers, ahead_max: u64, tasks: &TaskGroup) -> Prefetcher {
         let (queue, mut queued) = mpsc::channel(QUEUE_FILES);
         let batches = stream::poll_fn(move |cx| queued.poll_recv(cx)).ready_chunks(BATCH_FILES);
-        tasks.spawn(batches.for_each_concurrent(BATCHES_AT_ONCE, move |batch| send(peers.clone(), batch)));
+        tasks.spawn(batches.for_each_concurrent(CONCURRENT_BATCHES, move |batch| send(peers.clone(), batch)));
         let guessers = Cache::builder().weigher(|(_, files), _| *files as u32 + 512).max_capacity(GUESSERS_BYTES);
         Prefetcher { guessers: guessers.time_to_idle(Duration::from_secs(600)).build(), queue, ahead_max }
     }
 
-    /// Learns from a read at the start of a file that came from the origin. `listing_of` finds the
-    /// listing of a directory. An old one will do, because a version that is gone is not fetched.
+    /// Records that the start of a file was read from the origin, and queues new guesses.
+    ///
+    /// `listing_of` returns a directory's listing. A stale listing is harmless, because versions
+    /// that no longer exist are not fetched.
     pub fn missed(&self, inode: &Inode, fetch: &FetchTrace, listing_of: impl FnOnce(&Inode) -> Option<Arc<Listing>>) {
         let Some(dentry) = inode.dentry().filter(|_| self.ahead_max > 0 && is_small(inode.size())) else { return };
         let Some(listing) = listing_of(&dentry.parent) else { return };
-        let is_current = |place: &usize| listing.get(*place).node.version == inode.now().version;
-        let Some(place) = listing.place_of(&dentry.name).filter(is_current) else { return };
+        let is_current = |index: &usize| listing.get(*index).node.version == inode.current().version;
+        let Some(index) = listing.index_of(&dentry.name).filter(is_current) else { return };
         let count = listing.count();
         let guesser = self.guessers.get_with((dentry.parent.id, count), || Arc::new(Guesser::new(count).into()));
         let mut guesser = guesser.lock();
-        guesser.read(place, inode.size(), fetch.stages.origin_us >= SLOW_US);
-        guesser.guess(|place, ahead| {
-            let (slot, node) = (self.queue.try_reserve().ok()?, listing.get(place).node);
+        guesser.read(index, inode.size(), fetch.stages.origin_us >= SLOW_US);
+        guesser.guess(|index, ahead| {
+            let (slot, node) = (self.queue.try_reserve().ok()?, listing.get(index).node);
             let size = node.attr.size;
             if node.attr.kind != FileKind::File || !is_small(size) {
                 return Some(0);
@@ -72,7 +77,7 @@ impl Prefetcher {
     }
 }
 
-/// The first read of such a file fetches all of it anyway.
+/// Returns whether a file is small enough that its first read would fetch all of it anyway.
 fn is_small(size: u64) -> bool {
     (1..=PART_BYTES).contains(&size)
 }

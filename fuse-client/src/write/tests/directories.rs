@@ -1,4 +1,4 @@
-//! Directories that are renamed.
+//! Tests of directory renames on an object store.
 
 use super::*;
 
@@ -7,48 +7,48 @@ async fn a_directory_moves_with_everything_below() {
     for s3 in [true, false] {
         let rig = rig(s3).await;
         let (tree, root) = (&rig.tree, &rig.root);
-        let d = tree.create(root, b"d", &new(New::Directory)).await.expect("mkdir").locator;
-        let e = tree.create(&d, b"e", &new(New::Directory)).await.expect("mkdir").locator;
+        let d = tree.create(root, b"d", &new(NewKind::Directory)).await.expect("mkdir").locator;
+        let e = tree.create(&d, b"e", &new(NewKind::Directory)).await.expect("mkdir").locator;
         for i in 0..40 {
             rig.server.put("b", format!("m/d/e/{i}"), format!("{i}"));
         }
-        let made = tree.create(&e, b"draft", &new(New::File)).await.expect("create");
+        let made = tree.create(&e, b"draft", &new(NewKind::File)).await.expect("create");
         let file = tree.open(&made.locator, true).await.expect("open");
         file.write(0, Bytes::from_static(b"draft")).await.expect("write");
         let below = tree.rename((root, b"d"), (&d, b"x"), RenameMode::Replace).await.expect_err("below itself");
         assert!(below.is(Kind::Invalid), "{below}");
-        tree.create(root, b"full", &new(New::Directory)).await.expect("mkdir");
+        tree.create(root, b"full", &new(NewKind::Directory)).await.expect("mkdir");
         rig.server.put("b", "m/full/x", "x");
         let full = tree.rename((root, b"d"), (root, b"full"), RenameMode::Replace).await.expect_err("not empty");
         assert!(full.is(Kind::NotEmpty), "{full}");
-        tree.create(root, b"g", &new(New::Directory)).await.expect("mkdir");
+        tree.create(root, b"g", &new(NewKind::Directory)).await.expect("mkdir");
         tree.rename((root, b"d"), (root, b"g"), RenameMode::Replace).await.expect("over an empty one");
         let keys: Vec<String> = rig.server.keys("b").into_iter().map(|k| String::from_utf8(k).expect("text")).collect();
         assert!(keys.iter().all(|k| !k.starts_with("m/d/") && !k.starts_with("m/.efc/")), "{keys:?}");
         assert_eq!(keys.iter().filter(|k| k.starts_with("m/g/")).count(), 43, "{keys:?}");
-        assert_eq!(rig.behind("g/e/draft").expect("draft")[..], b"draft"[..]);
+        assert_eq!(rig.stored("g/e/draft").expect("draft")[..], b"draft"[..]);
         file.write(5, Bytes::from_static(b"!")).await.expect("goes on");
         file.close().await.expect("close");
-        assert_eq!(rig.behind("g/e/draft").expect("draft")[..], b"draft!"[..]);
+        assert_eq!(rig.stored("g/e/draft").expect("draft")[..], b"draft!"[..]);
         assert_eq!(tree.find_overlay(root, b"d", Instant::now() - Duration::from_millis(500)), Some(None));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_written_and_made_in_a_directory_moves_along() {
+async fn files_written_during_a_rename_move_with_the_directory() {
     for s3 in [true, false] {
         let rig = rig(s3).await;
         let (tree, root) = (&rig.tree, &rig.root);
-        let d = tree.create(root, b"d", &new(New::Directory)).await.expect("mkdir").locator;
+        let d = tree.create(root, b"d", &new(NewKind::Directory)).await.expect("mkdir").locator;
         for i in 0..100 {
             rig.server.put("b", format!("m/d/{i}"), format!("{i}"));
         }
         rig.server.fault(Fault::on("copy", Action::Latency { ms: 20 }));
-        let log = tree.create(&d, b"log", &new(New::File)).await.expect("create").locator;
+        let log = tree.create(&d, b"log", &new(NewKind::File)).await.expect("create").locator;
         let log = tree.open(&log, true).await.expect("open");
-        // Where the directory is, as its users know.
-        let place = Mutex::new(d);
-        let is_moved = || !place.lock().starts_with(b"m/d/");
+        // The directory's location as the concurrent writers see it.
+        let location = Mutex::new(d);
+        let is_moved = || !location.lock().starts_with(b"m/d/");
         let writer = async {
             let mut written = Vec::new();
             for line in 0.. {
@@ -68,8 +68,9 @@ async fn what_is_written_and_made_in_a_directory_moves_along() {
         let maker = async {
             let mut made = 0;
             while !is_moved() {
-                let dir = place.lock().clone();
-                let node = tree.create(&dir, format!("new{made}").as_bytes(), &new(New::File)).await.expect("create");
+                let dir = location.lock().clone();
+                let node =
+                    tree.create(&dir, format!("new{made}").as_bytes(), &new(NewKind::File)).await.expect("create");
                 let file = tree.open(&node.locator, true).await.expect("open");
                 file.write(0, Bytes::from_static(b"new")).await.expect("write");
                 file.close().await.expect("close");
@@ -77,15 +78,16 @@ async fn what_is_written_and_made_in_a_directory_moves_along() {
             }
             made
         };
-        let moved = |node: &Node| *place.lock() = node.locator.clone();
+        let moved = |node: &Node| *location.lock() = node.locator.clone();
         let rename = async {
             tree.rename_then((root, b"d"), (root, b"e"), RenameMode::Replace, &moved).await.expect("rename");
         };
         let (written, made, ()) = tokio::join!(writer, maker, rename);
         log.close().await.expect("close");
-        assert!(rig.behind("e/log").is_some_and(|b| b == written), "every line once");
-        assert!(made > 1 && (0..made).all(|i| rig.behind(&format!("e/new{i}")).is_some_and(|b| b == "new")));
-        // The marker of the mounted directory tells that there are attributes in it.
+        assert!(rig.stored("e/log").is_some_and(|b| b == written), "every line once");
+        assert!(made > 1 && (0..made).all(|i| rig.stored(&format!("e/new{i}")).is_some_and(|b| b == "new")));
+        // The root's marker `m/` is expected. It flags that the directory's entries have
+        // attributes.
         let is_left = |k: &Vec<u8>| k != b"m/" && !k.starts_with(b"m/e/");
         let left: Vec<_> = rig.server.keys("b").into_iter().filter(is_left).collect();
         assert!(left.is_empty(), "{left:?}");
@@ -96,8 +98,8 @@ async fn what_is_written_and_made_in_a_directory_moves_along() {
 async fn an_open_file_follows_a_directory_that_another_mount_renames() {
     let rig = rig(true).await;
     let other = rig.tree(rig.space()).await;
-    let d = rig.tree.create(&rig.root, b"d", &new(New::Directory)).await.expect("mkdir").locator;
-    let log = rig.tree.create(&d, b"log", &new(New::File)).await.expect("create").locator;
+    let d = rig.tree.create(&rig.root, b"d", &new(NewKind::Directory)).await.expect("mkdir").locator;
+    let log = rig.tree.create(&d, b"log", &new(NewKind::File)).await.expect("create").locator;
     let log = rig.tree.open(&log, true).await.expect("open");
     log.write(0, Bytes::from_static(b"before, ")).await.expect("write");
     log.sync(false).await.expect("sync");
@@ -106,21 +108,21 @@ async fn an_open_file_follows_a_directory_that_another_mount_renames() {
     rig.tree.renamed_elsewhere(&d, &to);
     log.write(8, Bytes::from_static(b"after")).await.expect("write");
     log.close().await.expect("close");
-    assert_eq!(rig.behind("e/log").expect("there"), "before, after");
-    assert!(rig.behind("d/log").is_none());
+    assert_eq!(rig.stored("e/log").expect("there"), "before, after");
+    assert!(rig.stored("d/log").is_none());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rename_that_was_cut_short_leaves_the_old_tree_or_the_new_one() {
+async fn an_interrupted_rename_leaves_the_old_tree_or_the_new_one() {
     for copied in [false, true] {
         let rig = rig(true).await;
         for i in 0..10 {
             rig.server.put("b", format!("m/d/{i}"), format!("{i}"));
         }
         let (source, target) = (Bytes::from_static(b"m/d/"), Bytes::from_static(b"m/g/"));
-        rename::cut_short(&rig.tree.core, &source, &target, copied).await;
+        rename::interrupt_rename(&rig.tree.core, &source, &target, copied).await;
         rig.server.remove("b", if copied { "m/d/3" } else { "m/g/3" });
-        // Somebody else's, made since.
+        // Another client creates a key after the crash.
         rig.server.put("b", if copied { "m/d/new" } else { "m/g/new" }, "n");
         assert_eq!(rig.tree.recover_renames(rename::DEAD_AFTER).await.expect("recover"), 1, "it may be under way");
         assert_eq!(rig.tree.recover_renames(Duration::ZERO).await.expect("recover"), 0);
@@ -134,7 +136,7 @@ async fn a_rename_that_was_cut_short_leaves_the_old_tree_or_the_new_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refused_rename_of_a_directory_leaves_nothing_and_can_be_tried_again() {
+async fn a_failed_directory_rename_rolls_back_and_can_be_retried() {
     let rig = rig(true).await;
     for i in 0..20 {
         rig.server.put("b", format!("m/d/{i}"), format!("{i}"));
@@ -144,7 +146,7 @@ async fn a_refused_rename_of_a_directory_leaves_nothing_and_can_be_tried_again()
     rig.server.fault(Fault::on("copy", Action::Latency { ms: 300 }).keys("m/g/1"));
     let rename = || rig.tree.rename((&rig.root, b"d"), (&rig.root, b"g"), RenameMode::Replace);
     assert!(rename().await.is_err_and(|e| e.is(Kind::PermissionDenied)));
-    // For a copy that nobody waited for to arrive.
+    // Give any copy that the rename did not wait for time to arrive.
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(rig.server.keys("b").iter().all(|k| k.starts_with(b"m/d/")), "{:?}", rig.server.keys("b"));
     rig.server.clear_faults();

@@ -1,11 +1,11 @@
 // Adds charts, live updates, local times and copy buttons to pages that the server has rendered.
-// Links and forms work without it.
+// Links and forms work without this script.
 (() => {
   "use strict";
   const root = document.documentElement;
   const all = (selector, within = document) => [...within.querySelectorAll(selector)];
   const systemDark = matchMedia("(prefers-color-scheme: dark)");
-  // This runs before the first paint, so the other theme never flashes.
+  // Apply the saved theme before the first paint, so that the wrong theme never flashes.
   if (localStorage.theme) root.dataset.theme = localStorage.theme;
 
   // ---- Charts ----
@@ -23,7 +23,7 @@
     wait: { field: "wait_us_per_s", scale: (value) => value / 1e6, show: rounded },
   };
 
-  // A canvas cannot use CSS variables, so this asks the browser for the colour of a class.
+  // Returns the computed colour of a CSS class, because a canvas cannot use CSS variables.
   function colour(className) {
     const probe = document.body.appendChild(Object.assign(document.createElement("span"), { className }));
     const value = getComputedStyle(probe).color;
@@ -71,7 +71,7 @@
       series: [{ value: (plot, at) => (at == null ? "–" : localTime(at * 1000)) }, ...points.tiers.map(layer).reverse()],
     };
     element.plot = new uPlot(options, stack(points, kind), element);
-    // Hiding one layer of a stack would give its share to the layer above.
+    // Disable the legend's toggles. A hidden layer would look like part of the layer above it.
     element.querySelector(".u-legend").inert = true;
   }
 
@@ -121,7 +121,7 @@
     if (!response.ok) throw new Error(response.statusText);
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     fillIn(page);
-    // Charts and what the visitor has typed exist only in the browser.
+    // Skip charts and forms, because their state exists only in the browser.
     const beforeNodeMorphed = (node) => !node.matches?.("[data-chart], form");
     Idiomorph.morph(document.querySelector("main"), page.querySelector("main"), { callbacks: { beforeNodeMorphed } });
     drawCharts();
@@ -159,7 +159,7 @@
   addEventListener("resize", redrawCharts);
   systemDark.addEventListener("change", redrawCharts);
 
-  // `efc dashboard` puts the ticket into the fragment, which no server or proxy logs.
+  // `efc dashboard` passes the sign-in ticket in the URL fragment, which no server or proxy logs.
   function signIn() {
     const form = document.querySelector("#login");
     if (!form || !location.hash.startsWith("#efc")) return;

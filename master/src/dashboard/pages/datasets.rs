@@ -1,7 +1,8 @@
-//! Datasets and mounted sources: their size, how much of them is cached, and their warm-ups.
+//! The Datasets page, which shows the size, cached fraction and warm-ups of datasets and mounted
+//! sources.
 //!
-//! The masters know nothing about files, so size and cached share come from the latest measuring
-//! job. Opening the page starts one where the numbers are old.
+//! The masters do not track files, so the size and cached fraction come from the latest measurement
+//! job. Opening the page starts a new measurement if those numbers are out of date.
 
 use super::workloads::hit_rate_cell;
 use crate::dashboard::query::{Visit, link};
@@ -21,7 +22,7 @@ use efc_proto::usage::RowFilter;
 use maud::{Markup, html};
 use std::collections::BTreeMap;
 
-/// A measurement that nobody asked for stops here, so that it stays cheap for the origin.
+/// An automatic measurement stops after this many files, to limit the load on the origin.
 const AUTOMATIC_FILES_MAX: u64 = 100_000;
 const JOBS_SHOWN: usize = 20;
 
@@ -30,10 +31,10 @@ const JOBS_SHOWN: usize = 20;
 struct DatasetRow<'a> {
     dataset: Option<Dataset>,
     mounts: u64,
-    /// Where one of those mounts is.
+    /// The mount point of one of those mounts.
     mountpoint: String,
     usage: Usage,
-    /// Newest first.
+    /// The dataset's jobs, newest first.
     jobs: Vec<&'a Job>,
 }
 
@@ -71,7 +72,7 @@ fn rows<'a>(telemetry: &Telemetry, visit: &Visit, jobs: &'a [Job]) -> Result<Vec
         rows.entry(workload.dataset.into()).and_modify(|row| row.usage = usage);
     }
     for job in jobs {
-        // An older job belongs to a deleted dataset of the same name.
+        // Ignore jobs older than the dataset. They belong to a deleted dataset of the same name.
         let row =
             rows.get_mut(&job.dataset).filter(|row| row.dataset.as_ref().is_none_or(|d| d.created_ms <= job.id / 1000));
         row.into_iter().for_each(|row| row.jobs.push(job));
@@ -154,7 +155,7 @@ fn dataset_row(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Markup {
     }
 }
 
-/// Errors name files, so only operators see them.
+/// Renders a job's errors. Only operators see them, because they contain file names.
 fn first_error(visit: &Visit, job: &Job) -> Markup {
     html! { @if visit.operator { @for error in job.progress.iter().flat_map(|p| &p.errors) { small { (error) } } } }
 }

@@ -1,4 +1,5 @@
-//! Joins, deaths, failovers, conflicts, refused credentials and changes, newest first.
+//! The Events page, which lists joins, failures, failovers, conflicts, rejected credentials and
+//! operator changes, newest first.
 
 use crate::dashboard::query::Visit;
 use crate::dashboard::ui;

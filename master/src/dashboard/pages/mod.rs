@@ -1,4 +1,4 @@
-//! One module for each page.
+//! The dashboard's pages, with one module per page.
 
 pub(super) mod datasets;
 pub(super) mod events;

@@ -1,4 +1,4 @@
-//! The list of mounts, and the page of one mount with its tools.
+//! The Mounts page. It lists all mounts, or shows one mount with tools to inspect and change it.
 
 use crate::dashboard::query::{Visit, link};
 use crate::dashboard::ui::{self, action, cell, count, quoted, severity_class};
@@ -32,7 +32,7 @@ pub(super) fn name_cell(mount: &LiveMount) -> Markup {
     }
 }
 
-/// A badge for its worst diagnosis, which links to the explanation.
+/// Renders a badge with the mount's most severe diagnosis, linked to the explanation.
 pub(super) fn state(mount: &LiveMount) -> Markup {
     let (class, text) = match mount.status.diagnoses.iter().min_by_key(|d| Severity::of(d)) {
         _ if mount.is_silent() => ("critical", "silent".into()),
@@ -42,7 +42,7 @@ pub(super) fn state(mount: &LiveMount) -> Markup {
     html! { a.badge.(class) href=(link("/why", [("id", mount.id.as_str())])) { (text) } }
 }
 
-/// The mounts that match the field `q`. Those with trouble come first.
+/// Returns the mounts that match the search field `q`, with unhealthy mounts first.
 pub(super) fn matching(telemetry: &Telemetry, visit: &Visit) -> Vec<Arc<LiveMount>> {
     let mut mounts = telemetry.mounts();
     mounts.retain(|m| {
@@ -113,7 +113,7 @@ fn table(telemetry: &Telemetry, visit: &Visit, mounts: &[Arc<LiveMount>]) -> Res
                 td {
                     @if status.last_failover_us == 0 { span.muted { "never" } } @else {
                         (ui::time(status.last_failover_us))
-                        small { "paused " (count(status.last_pause_ms)) " ms · " (status.failovers) " in all" }
+                        small { "paused " (count(status.last_pause_ms)) " ms · " (status.failovers) " in total" }
                     }
                 }
             }

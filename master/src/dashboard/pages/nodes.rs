@@ -1,10 +1,11 @@
-//! The workers with their tiers, and the masters with their logs.
+//! The Nodes page, which shows the workers with their cache tiers and the masters with their Raft
+//! status.
 
 use crate::dashboard::query::Visit;
 use crate::dashboard::ui::{self, action, cell, count, percent, quoted};
 use crate::dashboard::{Dashboard, Rendered};
 use crate::service::status_reply;
-use crate::state::Worker;
+use crate::state::WorkerRecord;
 use crate::telemetry::Telemetry;
 use efc_common::units::show_bytes;
 use efc_proto::data::CacheStats;
@@ -15,9 +16,10 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Render
     let mut workers = telemetry.node.read(|s| Vec::from_iter(s.workers().cloned()));
     let ring_bytes: f64 = workers.iter().filter(|w| w.in_ring()).map(|w| w.capacity_bytes as f64).sum();
     workers.retain(|w| [&w.id.0, &w.host, &w.zone].iter().any(|text| text.contains(visit.field("q"))));
-    workers.sort_by_key(Worker::in_ring);
-    let stats =
-        |w: &Worker| telemetry.latest.lock().workers.get(&w.id.0).filter(|_| !w.gone).cloned().unwrap_or_default();
+    workers.sort_by_key(WorkerRecord::in_ring);
+    let stats = |w: &WorkerRecord| {
+        telemetry.latest.lock().workers.get(&w.id.0).filter(|_| !w.gone).cloned().unwrap_or_default()
+    };
     let rows =
         html! { @for w in &workers[visit.shown(workers.len())] { (worker_row(visit, w, &stats(w), ring_bytes)) } };
     let columns = ["Worker", "State", "Zone", "#Ring share", "Tiers", "#Evictions", "Disks", "Action"];
@@ -32,7 +34,7 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Render
     })
 }
 
-fn worker_row(visit: &Visit, worker: &Worker, stats: &CacheStats, ring_bytes: f64) -> Markup {
+fn worker_row(visit: &Visit, worker: &WorkerRecord, stats: &CacheStats, ring_bytes: f64) -> Markup {
     let (verb, button) = if worker.draining { ("undrain", "Undrain") } else { ("drain", "Drain") };
     let id = worker.id.0.as_str();
     html! {

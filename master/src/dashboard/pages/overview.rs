@@ -1,4 +1,5 @@
-//! The first page: does the cache work, what does it save, and what is wrong?
+//! The Overview page, which shows the cache's hit rate, its estimated savings and the current
+//! alerts.
 
 use super::workloads;
 use crate::dashboard::query::{Visit, link};
@@ -19,19 +20,19 @@ const WORKLOADS_SHOWN: usize = 5;
 /// The overview as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Overview {
-    /// The hit rate and the worst alert, in words.
+    /// A summary of the hit rate and the most severe alert.
     pub health: String,
-    /// What is wrong now, worst first.
+    /// The current alerts, most severe first.
     pub alerts: Vec<Alert>,
-    /// All reads of the period.
+    /// The total usage during the period.
     pub usage: Usage,
     /// An estimate of what the origin would have charged for the cache hits.
     pub saved_dollars: f64,
-    /// The workers in the ring.
+    /// The number of workers in the ring.
     pub workers: usize,
-    /// The bytes that they have cached.
+    /// The bytes cached on those workers.
     pub used_bytes: u64,
-    /// The bytes that they can cache.
+    /// The total capacity of those workers.
     pub capacity_bytes: u64,
     /// The data of the charts.
     pub timeline: serde_json::Value,
@@ -45,7 +46,8 @@ fn health(usage: &Usage, alerts: &[Alert]) -> String {
     format!("{served} {}", alerts.first().map_or("Nothing needs attention.", |alert| &alert.text))
 }
 
-/// The used bytes and the capacity of each worker in the ring. Memory above a disk holds copies.
+/// Returns the used bytes and the capacity of each worker in the ring. If a worker has disks, its
+/// memory is not counted, because it only holds copies.
 fn capacities(telemetry: &Telemetry) -> Vec<(u64, u64)> {
     let workers = telemetry.node.read(|s| Vec::from_iter(s.workers().filter(|w| w.in_ring()).cloned()));
     let latest = telemetry.latest.lock();
@@ -128,13 +130,13 @@ fn alert_list(alerts: &[Alert]) -> Markup {
     }
 }
 
-/// One item of a list of alerts or diagnoses.
+/// Renders one item in a list of alerts or diagnoses.
 pub(super) fn finding(severity: Severity, text: &str, cure: &str, subject: Markup) -> Markup {
     let class = severity_class(severity);
     html! { li { span.badge.(class) { (class) } div { strong { (text) } " " (subject) p.muted { (prose(cure)) } } } }
 }
 
-/// Bytes, requests and waiting by tier.
+/// Renders the bytes, requests and wait time of each tier.
 pub(super) fn tier_table(usage: &Usage) -> Markup {
     let rows = html! {
         @for tier in ReadTier::ALL {

@@ -1,4 +1,5 @@
-//! Why a path or a mount is slow. The mounts work the answer out, and this page asks and shows.
+//! The "Why is it slow?" page. Each mount diagnoses its own reads, and this page requests and
+//! displays the results.
 
 use super::mounts;
 use super::overview::finding;
@@ -14,15 +15,18 @@ use efc_proto::telemetry::{Explanation, ReadSample, Stages};
 use futures::future::join_all;
 use maud::{Markup, html};
 
-/// A dataset may have thousands of mounts. Those with trouble are asked first.
+/// The maximum number of mounts to query, since a dataset may have thousands. Unhealthy mounts are
+/// queried first.
 const MOUNTS_ASKED: usize = 8;
 
-/// The part of `path` that lies in a mount, if it starts with the mount's source or mountpoint.
+/// Returns `path` relative to the root of `mount`, if it starts with the mount's source or mount
+/// point.
 fn inside<'a>(mount: &LiveMount, path: &'a str) -> Option<&'a str> {
     let below = |top: &String| {
         path.strip_prefix(top.trim_end_matches('/')).filter(|rest| rest.is_empty() || rest.starts_with('/'))
     };
-    // A tenant chooses these names, and must not learn the paths that are asked of others.
+    // A tenant could report any source or mount point to intercept queries about other users'
+    // paths. Only match its own dataset.
     let own = mount.status.datasets.first().filter(|_| mount.is_tenant).map(|name| format!("dataset://{name}"));
     if mount.is_tenant {
         below(&own?)
@@ -31,7 +35,8 @@ fn inside<'a>(mount: &LiveMount, path: &'a str) -> Option<&'a str> {
     }
 }
 
-async fn ask(telemetry: &Telemetry, visit: &Visit, mount: &LiveMount, path: &str) -> Explanation {
+/// Requests an explanation from a mount, and removes the parts that the visitor must not see.
+async fn request_explanation(telemetry: &Telemetry, visit: &Visit, mount: &LiveMount, path: &str) -> Explanation {
     let parse = |text: String| {
         serde_json::from_str(&text)
             .map_err(|e| Error::new(Kind::Corrupt, "the mount's answer is malformed").caused_by(e))
@@ -44,7 +49,7 @@ async fn ask(telemetry: &Telemetry, visit: &Visit, mount: &LiveMount, path: &str
     });
     (why.node, why.mountpoint) = (mount.reporter.node.clone(), mount.reporter.mountpoint.clone());
     if mount.is_tenant {
-        // Operators run what a cure says, so a tenant may not write one.
+        // Operators run the commands in a suggested cure, so never show one that a tenant supplied.
         why.diagnoses.iter_mut().for_each(|diagnosis| diagnosis.cure.clear());
     }
     if !visit.operator {
@@ -65,8 +70,10 @@ pub(in crate::dashboard) async fn page(dashboard: &Dashboard, visit: &Visit) -> 
     if asked.iter().any(|(_, path)| !path.trim_matches('/').is_empty()) {
         visit.require_operator("ask about single files")?;
     }
-    let answers =
-        join_all(asked.iter().take(MOUNTS_ASKED).map(|(mount, path)| ask(telemetry, visit, mount, path))).await;
+    let answers = join_all(
+        asked.iter().take(MOUNTS_ASKED).map(|(mount, path)| request_explanation(telemetry, visit, mount, path)),
+    )
+    .await;
     if visit.wants_json() {
         return Rendered::json(&answers);
     }

@@ -1,4 +1,5 @@
-//! Pod × dataset × tier, with filters, sorting and drill-down.
+//! The Workloads page, which shows how much each pod read from each dataset and cache tier. It
+//! supports filtering, sorting and drill-down.
 
 use super::{mounts, overview};
 use crate::dashboard::query::{Period, Visit, link};
@@ -14,7 +15,7 @@ use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// The name of a column, its title, and the number by which it sorts.
+/// A column's name, title and sort key.
 type Column = (&'static str, &'static str, fn(&Usage) -> u64);
 
 const COLUMNS: [Column; 9] = [
@@ -33,7 +34,7 @@ const NOTHING_READ: &str = "No reads in this period. Mounts report every 10 seco
 /// The workloads page as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Workloads {
-    /// The time that the numbers cover, in Unix microseconds.
+    /// The time range that the numbers cover, in Unix microseconds.
     pub covered_us: Range<u64>,
     /// The sum of all rows.
     pub total: Usage,
@@ -41,12 +42,12 @@ pub struct Workloads {
     pub rows: Vec<WorkloadRow>,
 }
 
-/// One workload within a period.
+/// The usage of one workload during a period.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct WorkloadRow {
-    /// Its labels.
+    /// The labels that identify the workload.
     pub workload: Workload,
-    /// Its counters.
+    /// The workload's counters.
     pub usage: Usage,
 }
 
@@ -54,7 +55,7 @@ fn filter(visit: &Visit) -> RowFilter<'_> {
     RowFilter { exact: LABELS.map(|name| visit.field(name)), text: visit.field("q") }
 }
 
-/// The column to sort by, and whether the smallest value comes first.
+/// Returns the column to sort by, and whether the order is ascending.
 fn order(visit: &Visit) -> Result<(Column, bool)> {
     let asked = Some(visit.field("sort")).filter(|name| !name.is_empty()).unwrap_or("wait");
     let unknown = || {
@@ -69,7 +70,7 @@ fn order(visit: &Visit) -> Result<(Column, bool)> {
 pub(super) fn select(telemetry: &Telemetry, visit: &Visit, period: &Period) -> Result<Workloads> {
     let ((_, _, key), ascending) = order(visit)?;
     let (sums, covered_us) = telemetry.history.sums(Series::Workloads, &period.times, filter(visit))?;
-    // What workers preload belongs to no workload.
+    // Skip the row for data that workers preloaded, which belongs to no workload.
     let mut rows = Vec::from_iter(sums.rows().filter(|(w, usage)| !w.dataset.is_empty() || usage.fetched_bytes() > 0));
     rows.sort_by_cached_key(|(workload, usage)| (if ascending { key(usage) } else { !key(usage) }, *workload));
     let rows = rows.into_iter().map(|(w, usage)| WorkloadRow { workload: w.map(|label| label.to_string()), usage });
@@ -120,7 +121,8 @@ fn mounts_behind(telemetry: &Telemetry, rows: &[WorkloadRow]) -> Markup {
     ui::table("Mounts", &["Mount", "State"], rows, "These workloads have no mount any more.")
 }
 
-/// The cells that name a workload. Each name links to the page that shows only it.
+/// Renders the workload and dataset cells of a row. Each name links to this page, filtered by that
+/// name.
 fn name_cells(visit: &Visit, w: &Workload) -> Markup {
     let kept = LABELS.into_iter().chain(["period", "until"]).map(|name| (name, visit.field(name)));
     let only = |labels: &[(&str, &str)]| link("/workloads", [Vec::from_iter(kept.clone()), labels.to_vec()].concat());
@@ -137,7 +139,7 @@ fn name_cells(visit: &Visit, w: &Workload) -> Markup {
     }
 }
 
-/// The hit rate, with a bar of the tiers behind it.
+/// Renders the hit rate, with a bar that shows each tier's share.
 pub(super) fn hit_rate_cell(usage: &Usage) -> Markup {
     let parts = ReadTier::FETCHED.map(|tier| (tier.name(), usage[tier].bytes));
     html! { td.number { span.gauge { (percent(usage.hit_rate())) (ui::bar(&parts, usage.fetched_bytes())) } } }

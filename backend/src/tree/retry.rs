@@ -1,0 +1,288 @@
+//! Retries changes to a [`Tree`] without applying them twice.
+//!
+//! Create, link, remove, rename and xattr changes are not idempotent. An attempt is *in doubt* if
+//! its reply was lost, because the origin may have executed it. The retry may then fail because the
+//! name already exists or is already gone. In that case we check whether the origin is in the
+//! requested state, and report success if it is.
+//!
+//! An attempt that certainly was not executed (see [`unsent`]) is not in doubt, so a name that
+//! existed beforehand is still an error. The caller's lease keeps other EFC clients out of the
+//! directory. An identical change by a writer outside EFC between two attempts can be mistaken for
+//! ours. NFS additionally recognizes a repeated CREATE exactly, by its verifier.
+//!
+//! Calls that a crashed process may already have made are in doubt from the first attempt
+//! ([`Tree::in_doubt`]). That process used a different verifier, and may have created a node
+//! without setting its owner and mode. We recognize such a node by its initial attributes and
+//! finish it.
+
+use super::around::{Around, Decorated};
+use super::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, SetTime, Tree};
+use crate::DynBackend;
+use crate::count::Request;
+use crate::retry::{Outage, Policy};
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_common::node::{FileKind, Node};
+use efc_common::{Error, Kind, Result, Retry};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Instant;
+
+/// The set-group-id bit.
+const SETGID: u32 = 0o2000;
+/// The user and group id of a new node before its owner is set.
+const ROOT: u32 = 0;
+/// The permission bits that an NFS server may choose for CREATE EXCLUSIVE, which takes no mode.
+const EXCLUSIVE_MODE: u32 = 0o600;
+
+/// Marks an error to show that the call was not executed. Either it was never sent, or the origin
+/// reported that it did nothing.
+pub(crate) fn unsent(e: Error) -> Error {
+    e.with("executed", "no")
+}
+
+/// Returns whether the origin may have executed the failed call.
+fn in_doubt(e: &Error) -> bool {
+    e.retry() == Retry::Later && e.context("executed") != Some("no")
+}
+
+/// The outermost decorator of a tree. It retries all calls and verifies those that are in doubt.
+pub(crate) struct RetryTree {
+    inner: DynTree,
+    /// `inner` with plain retries, for idempotent calls.
+    repeated: Decorated<Policy>,
+    backend: DynBackend,
+    policy: Arc<Policy>,
+    /// Whether a previous process may already have made each call.
+    starts_in_doubt: bool,
+}
+
+impl RetryTree {
+    /// Wraps `inner`. `backend` must read the same origin and do its own retries.
+    pub(crate) fn new(inner: DynTree, backend: DynBackend, policy: Arc<Policy>) -> RetryTree {
+        RetryTree {
+            repeated: Decorated::new(inner.clone(), policy.clone()),
+            inner,
+            backend,
+            policy,
+            starts_in_doubt: false,
+        }
+    }
+
+    /// Retries `call` until it succeeds or fails permanently.
+    ///
+    /// If an earlier attempt is in doubt, a permanent error is passed to `verify`. It returns the
+    /// call's result if the change was applied, and the error otherwise.
+    async fn retry_verified<T, C, L>(
+        &self,
+        request: Request,
+        mut call: impl FnMut() -> C + Send,
+        verify: impl FnOnce(Error) -> L + Send,
+    ) -> Result<T>
+    where
+        C: Future<Output = Result<T>> + Send,
+        L: Future<Output = Result<T>> + Send,
+    {
+        let mut outage = Outage::new(self.policy.deadline());
+        let mut may_have_run = self.starts_in_doubt;
+        loop {
+            let e = match outage.attempt(call()).await {
+                Ok(answer) => return Ok(answer),
+                Err(e) => e,
+            };
+            if may_have_run && e.retry() == Retry::Never {
+                return outage.attempt(verify(e)).await.map_err(|e| e.with_retry(Retry::Never));
+            }
+            may_have_run |= in_doubt(&e);
+            outage.failed(&self.policy, request, e).await?;
+        }
+    }
+
+    /// Returns `node` if it looks like the result of creating `new` in `dir`. If a previous process
+    /// may have created it, also sets its final attributes.
+    async fn adopt_created(&self, node: Node, dir: &Bytes, new: &NewNode) -> Result<Option<Node>> {
+        let parent = self.backend.getattr(dir).await?.attr;
+        let inherits = parent.mode.unwrap_or(0) & SETGID != 0;
+        let (gid, directory) = (if inherits { parent.gid } else { Some(new.gid) }, new.kind == NewKind::Directory);
+        let mode = new.mode & 0o7777 | if inherits && directory { SETGID } else { 0 };
+        let has_mode = !matches!(new.kind, NewKind::Symlink(_));
+        let attr = &node.attr;
+        let owned = if self.starts_in_doubt {
+            // Accept the attributes of any stage of creation. The full mode is set last.
+            [Some(ROOT), Some(new.uid)].contains(&attr.uid)
+                && [Some(ROOT), Some(new.gid), parent.gid].contains(&attr.gid)
+                && (!has_mode || attr.mode.is_some_and(|m| m & !(mode | EXCLUSIVE_MODE) == 0))
+        } else {
+            !has_mode || attr.uid == Some(new.uid) && attr.gid == gid && attr.mode == Some(mode)
+        };
+        if !owned || !self.is_new(&node, &new.kind).await? {
+            return Ok(None);
+        }
+        if !self.starts_in_doubt {
+            return Ok(Some(node));
+        }
+        // CREATE EXCLUSIVE stores its verifier in the file's timestamps, so reset them.
+        let times = (new.kind == NewKind::File).then_some(SetTime::Now);
+        let mode = has_mode.then_some(mode);
+        let rest = Change { mode, uid: Some(new.uid), gid, size: None, atime: times, mtime: times };
+        self.repeated.set_attr(&node.locator, &rest).await.map(Some)
+    }
+
+    /// Returns whether `node` looks newly created and has the given type.
+    async fn is_new(&self, node: &Node, what: &NewKind) -> Result<bool> {
+        let attr = &node.attr;
+        Ok(match what {
+            NewKind::File => attr.kind == FileKind::File && attr.size == 0 && attr.nlink == 1,
+            NewKind::Directory => attr.kind == FileKind::Directory && self.is_empty(&node.locator).await?,
+            NewKind::Symlink(target) => {
+                attr.kind == FileKind::Symlink && self.backend.readlink(&node.locator).await? == *target
+            }
+            NewKind::Fifo => attr.kind == FileKind::Fifo,
+            NewKind::Socket => attr.kind == FileKind::Socket,
+            NewKind::CharDevice(n) => attr.kind == FileKind::CharDevice && attr.rdev == *n,
+            NewKind::BlockDevice(n) => attr.kind == FileKind::BlockDevice && attr.rdev == *n,
+        })
+    }
+
+    async fn is_empty(&self, dir: &Bytes) -> Result<bool> {
+        let mut from = None;
+        loop {
+            let page = self.backend.list(dir, from).await?;
+            if !page.entries.is_empty() || !page.hidden.is_empty() {
+                return Ok(false);
+            }
+            from = page.next;
+            if from.is_none() {
+                return Ok(true);
+            }
+        }
+    }
+
+    /// Swaps two names. A repeated swap would undo the first, so each retry checks whether it has
+    /// already happened.
+    async fn exchange(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8])) -> Result<Node> {
+        let before = self.backend.lookup(from.0, from.1).await?;
+        let again = AtomicBool::new(false);
+        let swap = || async {
+            if again.swap(true, Relaxed) {
+                let now = self.backend.lookup(to.0, to.1).await?;
+                if now.attr.fileid == before.attr.fileid {
+                    return Ok(now);
+                }
+            }
+            self.inner.rename(from, to, RenameMode::Exchange).await
+        };
+        self.policy.around(Request::Rename, swap).await
+    }
+}
+
+#[async_trait]
+impl Tree for RetryTree {
+    fn keeps_removed(&self) -> bool {
+        self.inner.keeps_removed()
+    }
+
+    fn child(&self, dir: &Bytes, name: &[u8]) -> Option<Bytes> {
+        self.inner.child(dir, name)
+    }
+
+    fn stages_changes(&self) -> bool {
+        self.inner.stages_changes()
+    }
+
+    fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)> {
+        self.inner.overlay(dir, requested_at)
+    }
+
+    fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
+        self.inner.find_overlay(dir, name, requested_at)
+    }
+
+    fn replaced(&self, dir: &Bytes) -> Option<Instant> {
+        self.inner.replaced(dir)
+    }
+
+    fn complete_now(&self, node: &Node) -> Option<Node> {
+        self.inner.complete_now(node)
+    }
+
+    async fn complete(&self, node: Node) -> Result<Node> {
+        self.repeated.complete(node).await
+    }
+
+    fn in_doubt(&self) -> Option<DynTree> {
+        let same = RetryTree::new(self.inner.clone(), self.backend.clone(), self.policy.clone());
+        Some(Arc::new(RetryTree { starts_in_doubt: true, ..same }))
+    }
+
+    async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
+        let verify = |e: Error| async move {
+            if !e.is(Kind::AlreadyExists) {
+                return Err(e);
+            }
+            let node = self.backend.lookup(dir, name).await?;
+            self.adopt_created(node, dir, new).await?.ok_or(e)
+        };
+        self.retry_verified(Request::Create, || self.inner.create(dir, name, new), verify).await
+    }
+
+    async fn link(&self, file: &Bytes, dir: &Bytes, name: &[u8]) -> Result<Node> {
+        let verify = |e: Error| async move {
+            if !e.is(Kind::AlreadyExists) {
+                return Err(e);
+            }
+            let (node, file) = (self.backend.lookup(dir, name).await?, self.backend.getattr(file).await?);
+            if node.attr.fileid == file.attr.fileid { Ok(node) } else { Err(e) }
+        };
+        self.retry_verified(Request::Link, || self.inner.link(file, dir, name), verify).await
+    }
+
+    async fn remove(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<()> {
+        let verify = |e: Error| async move { if e.is(Kind::NotFound) { Ok(()) } else { Err(e) } };
+        self.retry_verified(Request::Remove, || self.inner.remove(dir, name, directory), verify).await
+    }
+
+    async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
+        if mode == RenameMode::Exchange {
+            return self.exchange(from, to).await;
+        }
+        let verify = |e: Error| async move {
+            if !matches!(e.kind(), Kind::NotFound | Kind::AlreadyExists) {
+                return Err(e);
+            }
+            match self.backend.lookup(from.0, from.1).await {
+                // The source is gone, so assume that the rename succeeded.
+                Err(gone) if gone.is(Kind::NotFound) => self.backend.lookup(to.0, to.1).await,
+                Err(other) => Err(other),
+                Ok(_) => Err(e),
+            }
+        };
+        self.retry_verified(Request::Rename, || self.inner.rename(from, to, mode), verify).await
+    }
+
+    async fn set_attr(&self, locator: &Bytes, change: &Change) -> Result<Node> {
+        self.repeated.set_attr(locator, change).await
+    }
+
+    async fn set_xattr(&self, locator: &Bytes, name: &[u8], value: &[u8], flags: i32) -> Result<()> {
+        let verify = |e: Error| async move {
+            let is_set = |all: Vec<(Bytes, Bytes)>| all.iter().any(|(n, v)| n == name && v == value);
+            if e.is(Kind::AlreadyExists) && is_set(self.backend.xattrs(locator).await?) { Ok(()) } else { Err(e) }
+        };
+        self.retry_verified(Request::Setattr, || self.inner.set_xattr(locator, name, value, flags), verify).await
+    }
+
+    async fn remove_xattr(&self, locator: &Bytes, name: &[u8]) -> Result<()> {
+        let verify = |e: Error| async move { if e.is(Kind::NoData) { Ok(()) } else { Err(e) } };
+        self.retry_verified(Request::Setattr, || self.inner.remove_xattr(locator, name), verify).await
+    }
+
+    async fn open(&self, locator: &Bytes, write: bool) -> Result<Arc<dyn OpenFile>> {
+        self.repeated.open(locator, write).await
+    }
+
+    fn reopen(&self, fd: OwnedFd, locator: &Bytes) -> Option<Arc<dyn OpenFile>> {
+        self.repeated.reopen(fd, locator)
+    }
+}

@@ -1,0 +1,108 @@
+//! Evicts entries from a slab (one cache tier) when a new segment needs space or the tier shrinks.
+//!
+//! Eviction only removes an entry from the table. Its slot is reclaimed after the last reader drops
+//! its guard. Until then the entry is *in limbo*, and such entries may only use the slab's
+//! `reserve`.
+
+use super::super::BypassReason;
+use super::super::counters::Removal;
+use super::super::policy::Candidate;
+use super::super::segment::SlabEntry;
+use super::super::table::{SlabTable, candidate, cost};
+use super::{INDEX_SLACK_SLOTS, PutRequest, SLOTS_MAX, Slab};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+impl Slab {
+    /// Returns the space available to entries in the table, after subtracting the reserve and the
+    /// metadata.
+    pub(super) fn resident_limit(&self, s: &SlabTable) -> u64 {
+        s.limit.saturating_sub(self.reserve + self.overhead_bytes(s.free.charged(None) + INDEX_SLACK_SLOTS))
+    }
+
+    /// Returns the bytes that the tier holds, and the most that it can hold without evicting.
+    pub(in super::super) fn occupancy(&self) -> (u64, u64) {
+        let s = self.state.lock();
+        (s.resident, self.resident_limit(&s))
+    }
+
+    /// Changes the quota, in bytes, and immediately evicts any excess. Pinned entries and guarded
+    /// entries that do not fit in limbo stay until they can be evicted.
+    pub(in super::super) fn resize(&self, quota: u64) {
+        let mut out = Vec::new();
+        let mut guard = self.state.lock();
+        let s = &mut *guard;
+        self.quota.store(quota, Relaxed);
+        s.limit = quota;
+        s.policy.resize(quota.saturating_sub(self.reserve));
+        let limit = self.resident_limit(s);
+        // The policy needs a candidate even though nothing is being inserted.
+        let anybody = Candidate { hash: 0, cost: 0, full: true, trial: false };
+        while s.resident > limit && self.evict_one(s, anybody, &|_| true, &mut out) {}
+        drop(guard);
+        self.counters.removed(self.shared.tier, Removal::Capacity, out.len() as u64);
+        drop(out);
+        self.reclaim_all();
+    }
+
+    /// Evicts one entry that `can_evict` accepts to free space for `c`, and appends it to `out`.
+    /// Returns `false` if no entry qualifies.
+    fn evict_one(
+        &self,
+        s: &mut SlabTable,
+        c: Candidate,
+        can_evict: &dyn Fn(&SlabEntry) -> bool,
+        out: &mut Vec<Arc<SlabEntry>>,
+    ) -> bool {
+        let (slots, limbo) = (&s.slots, s.limbo);
+        let mut usable = |id: u32| {
+            let Some(e) = &slots[id as usize] else { return false };
+            can_evict(e) && (Arc::strong_count(e) == 1 || limbo + cost(e.len) <= self.reserve)
+        };
+        let Some(id) = s.policy.victim(c, &mut usable) else { return false };
+        if let Some(entry) = s.slots[id as usize].take() {
+            s.map.remove(&entry.key);
+            s.forget(&entry);
+            out.push(entry);
+        }
+        true
+    }
+
+    /// Evicts entries into `out` until `r` fits, and claims the space for it. Returns
+    /// `Ok(Some(entry))` instead if the key is already stored.
+    pub(super) fn claim(
+        &self,
+        r: &PutRequest<'_>,
+        can_evict: &dyn Fn(&SlabEntry) -> bool,
+        out: &mut Vec<Arc<SlabEntry>>,
+    ) -> Result<Option<Arc<SlabEntry>>, BypassReason> {
+        let bytes = cost(r.len);
+        let mut guard = self.state.lock();
+        let s = &mut *guard;
+        if let Some(entry) = s.find(&r.key) {
+            if self.is_readable(entry) {
+                return Ok(Some(entry.clone()));
+            }
+            out.extend(s.unlink(&r.key));
+        }
+        let limit = self.resident_limit(s);
+        let full = s.resident + bytes > limit || s.map.len() >= SLOTS_MAX as usize;
+        if s.pinned + bytes > limit {
+            return Err(BypassReason::Busy);
+        }
+        let c = Candidate { full, ..candidate(&r.key, r.len, r.trial) };
+        if !r.admitted {
+            s.policy.seen(c.hash);
+            if !s.policy.admit(c) && !r.pinned {
+                return Err(BypassReason::NotAdmitted);
+            }
+        }
+        while s.resident + bytes > limit || s.map.len() >= SLOTS_MAX as usize {
+            if !self.evict_one(s, c, can_evict, out) {
+                return Err(BypassReason::Busy);
+            }
+        }
+        s.resident += bytes;
+        Ok(None)
+    }
+}

@@ -1,0 +1,320 @@
+//! Answers commands such as `efc stats` and `efc upgrade` inside the mount process.
+//!
+//! [`crate::control`] receives requests on the control socket and passes them to
+//! [`ControlHandler`], which applies them to the mount's sources. The handler can also serve
+//! metrics over HTTP.
+
+use crate::control::{Handler, Request};
+use crate::fs::refresh::Dirty;
+use crate::process::Sources;
+use crate::program;
+use crate::source::Source;
+use crate::stats::{Stats, WorkerStats};
+use crate::supervisor::SupervisorLink;
+use crate::supervisor::channel::Upgrade;
+use crate::telemetry::Telemetry;
+use crate::upgrade::{self, MountContract};
+use axum::Router;
+use axum::routing::get;
+use efc_client::warm::{Walk, WarmTarget, part_of};
+use efc_common::error::Context as _;
+use efc_common::metrics::{PrometheusHandle, counter, gauge};
+use efc_common::node::Node;
+use efc_common::task::TaskGroup;
+use efc_common::{Error, Kind, Result};
+use efc_trust::Trust;
+use futures::future::BoxFuture;
+use serde_json::{Value, json};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::{mpsc, watch};
+use tracing::{info, warn};
+
+/// How long to wait for the workers' counters.
+const WORKERS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Handles the control requests of one mount.
+pub struct ControlHandler {
+    /// The mountpoint.
+    pub mountpoint: PathBuf,
+    /// The `SOURCE` argument as the user gave it.
+    pub source: String,
+    /// When the process began to serve.
+    pub started: Instant,
+    /// The process's metrics.
+    pub exposition: PrometheusHandle,
+    /// The running sources of the mount.
+    pub(crate) sources: Arc<Sources>,
+    /// The addresses of the masters.
+    pub(crate) masters: Vec<String>,
+    pub(crate) telemetry: Telemetry,
+    /// The link to the supervisor, if failover is enabled.
+    pub supervisor: Option<Arc<SupervisorLink>>,
+    /// The settings of this mount that a new executable must support in an upgrade.
+    pub agreed: MountContract,
+    /// The result of the final flush, which is set when the mount stops.
+    pub ended: watch::Sender<Option<std::result::Result<(), String>>>,
+}
+
+impl ControlHandler {
+    /// Returns the inode count and the read budget's (used bytes, total bytes, waits), summed over
+    /// all sources.
+    fn sums(&self) -> (u64, (u64, u64, u64)) {
+        let mut sums = (0, (0, 0, 0));
+        for (_, source) in self.sources.all() {
+            let (nodes, (used, total, waits)) = &mut sums;
+            *nodes += source.namespace.len();
+            *used += source.budget.used();
+            *total += source.budget.total();
+            *waits += source.budget.waits();
+        }
+        sums
+    }
+
+    /// Returns the number of held leases and of waiting operations, if the mount uses leases.
+    pub(crate) fn leases(&self) -> Option<(u64, u64)> {
+        let counts = self.sources.all().into_iter().filter_map(|(_, source)| source.fs.leases());
+        counts.map(|c| (c.leases as u64, c.waiting as u64)).reduce(|a, b| (a.0 + b.0, a.1 + b.1))
+    }
+
+    /// Renders this process's metrics in the Prometheus text format.
+    pub fn metrics(&self) -> String {
+        let (nodes, (used, total, waits)) = self.sums();
+        gauge!("efc_fuse_inodes").set(nodes as f64);
+        gauge!("efc_budget_used_bytes", "budget" => "client").set(used as f64);
+        gauge!("efc_budget_total_bytes", "budget" => "client").set(total as f64);
+        counter!("efc_budget_waits_total", "budget" => "client").absolute(waits);
+        if let Some((leases, waiting)) = self.leases() {
+            gauge!("efc_leases").set(leases as f64);
+            gauge!("efc_leases_waiting").set(waiting as f64);
+        }
+        if let Some((_, source)) = self.sources.all().first() {
+            gauge!("efc_ring_epoch").set(source.cluster.ring.current().epoch().0 as f64);
+        }
+        self.exposition.render()
+    }
+
+    /// Collects the statistics of the mount and its workers.
+    pub async fn stats(&self) -> Stats {
+        let (inodes, budget) = self.sums();
+        let mut stats = Stats {
+            mountpoint: self.mountpoint.display().to_string(),
+            source: self.source.clone(),
+            pid: std::process::id(),
+            uptime_s: self.started.elapsed().as_secs(),
+            inodes,
+            budget,
+            leases: self.leases(),
+            ..Stats::default()
+        };
+        if let Some(supervisor) = &self.supervisor {
+            (stats.takeovers, stats.last_takeover) = supervisor.takeovers();
+        }
+        stats.absorb(&self.metrics());
+        // All sources have the same workers.
+        if let Some((_, source)) = self.sources.all().first() {
+            match tokio::time::timeout(WORKERS_TIMEOUT, source.cluster.peers.cache_stat()).await {
+                Ok(all) => stats.workers = all.into_iter().map(|(id, s)| worker_stats(id.0, s)).collect(),
+                Err(_) => warn!("timed out waiting for the workers' counters"),
+            }
+        }
+        stats
+    }
+
+    /// Applies live options immediately, and stores them with the supervisor for future mount
+    /// processes. It is enough if one source accepts them, because an option may not apply to all.
+    ///
+    /// # Errors
+    /// Fails if every source rejects the options. Also fails if the supervisor is unreachable, in
+    /// which case the options have already been applied.
+    pub async fn set(&self, texts: Vec<String>) -> Result<()> {
+        let mut refused = None;
+        let mut taken = false;
+        for (_, source) in self.sources.all() {
+            match source.live.set(&texts, &source.fs).await {
+                Ok(()) => taken = true,
+                Err(e) => drop(refused.get_or_insert(e)),
+            }
+        }
+        if let Some(e) = refused.filter(|_| !taken) {
+            return Err(e);
+        }
+        self.telemetry.set_options(&texts);
+        info!(options = texts.join(","), "options applied");
+        self.supervisor.as_ref().map_or(Ok(()), |held| held.set_options(texts))
+    }
+
+    /// Returns the source that contains `path`, or all sources below `path`.
+    ///
+    /// Each result is (the source's path in the mount, the source, `path` relative to the source).
+    pub(crate) fn sources_at(&self, path: &str) -> Vec<(String, Arc<Source>, String)> {
+        let named = self.sources.all().into_iter().filter_map(|(at, source)| Some((at?, source)));
+        let found = named.filter_map(|(at, source)| {
+            let part = part_of(&at, path)?;
+            Some((at, source, part))
+        });
+        found.collect()
+    }
+
+    /// Returns the trees that a warm-up of `path` must walk.
+    pub(crate) fn trees_at(&self, path: &str) -> Vec<WarmTarget> {
+        let trees = self.sources_at(path).into_iter().map(|(at, source, path)| {
+            let now = source.namespace.root().current();
+            let root = Node { locator: now.locator.clone(), version: now.version.clone(), attr: now.attr.clone() };
+            WarmTarget { names: source.data.clone(), peers: source.cluster.peers.clone(), root, at, path }
+        });
+        trees.collect()
+    }
+
+    /// Warms up `paths` while sending progress to `out`, and returns the final reply.
+    async fn warm(&self, paths: &[String], out: &mpsc::Sender<Value>) -> Value {
+        let (walk, trees) = (Walk::default(), Vec::from_iter(paths.iter().flat_map(|path| self.trees_at(path))));
+        tokio::select! {
+            () = walk.run_showing(&trees, |progress| drop(out.try_send(json!(progress)))) => {}
+            () = out.closed() => {}
+        }
+        let mut last = json!(walk.progress());
+        last["done"] = json!(true);
+        last
+    }
+
+    /// Invalidates cached metadata at and below `path`. Returns the number of affected inodes.
+    pub(crate) async fn refresh(&self, path: &str) -> Result<usize> {
+        let mut forgotten = 0;
+        for (_, source, path) in self.sources_at(path) {
+            forgotten += source.fs.forget_below(path.as_bytes()).await?;
+        }
+        Ok(forgotten)
+    }
+
+    /// Discards the changes to the file `discard`, if given, and lists the remaining dirty files.
+    async fn dirty(&self, discard: Option<&str>) -> Result<Vec<Dirty>> {
+        if let Some(path) = discard {
+            for (_, source, path) in self.sources_at(path) {
+                source.fs.dirty(Some(&path)).await?;
+            }
+        }
+        let mut files = Vec::new();
+        for (at, source, _) in self.sources_at("") {
+            let below = at.trim_start_matches('/');
+            let shown = |file: Dirty| match below {
+                "" => file,
+                _ => Dirty { path: format!("{below}/{}", file.path), ..file },
+            };
+            files.extend(source.fs.dirty(None).await?.into_iter().map(shown));
+        }
+        Ok(files)
+    }
+
+    /// Checks that `program` can serve this mount, then asks the supervisor to switch to it.
+    ///
+    /// # Errors
+    /// Fails if the upgrade is not possible. This process then keeps serving.
+    pub async fn upgrade(&self, id: u64, program: Option<PathBuf>, options: Vec<String>) -> Result<()> {
+        let Some(supervisor) = &self.supervisor else {
+            let text = "this mount has no supervisor that could start another program (no_failover)";
+            return Err(Error::new(Kind::Unsupported, text));
+        };
+        if supervisor.is_sidecar() {
+            let text =
+                "the image of a sidecar decides which program serves its volumes; change the image and restart the pod";
+            return Err(Error::new(Kind::Unsupported, text));
+        }
+        let program = program.map_or_else(program::path, Ok)?;
+        upgrade::preflight(&program, &options, &self.agreed).await?;
+        self.telemetry.flush(false).await;
+        let program = program.display().to_string();
+        supervisor.upgrade(Upgrade { id, program, options })
+    }
+
+    /// Serves `/metrics` and `/stats` over HTTP.
+    ///
+    /// # Errors
+    /// Fails if the address cannot be bound, or if `trust` does not allow listening on it.
+    pub async fn serve_http(self: Arc<Self>, addr: &str, trust: Trust, tasks: &TaskGroup) -> Result<()> {
+        let listener =
+            tokio::net::TcpListener::bind(addr).await.map_err(|e| Error::from(e).with("http", addr.to_string()))?;
+        let bound = listener.local_addr()?;
+        trust.check_listener(bound).context("--http")?;
+        info!(addr = %bound, "metrics are served");
+        let (a, b) = (self.clone(), self);
+        let app = Router::new()
+            .route("/metrics", get(move || async move { a.metrics() }))
+            .route("/stats", get(move || async move { axum::Json(b.stats().await) }));
+        let group = tasks.clone();
+        tasks.spawn(async move {
+            if let Err(e) = efc_trust::http::serve(app, listener, &trust, Vec::new(), &group).await {
+                warn!(error = %e, "metrics server stopped");
+            }
+        });
+        Ok(())
+    }
+}
+
+fn worker_stats(id: String, reply: Result<efc_proto::data::CacheStats>) -> WorkerStats {
+    match reply {
+        Ok(s) => WorkerStats {
+            id,
+            used_bytes: s.tiers.iter().map(|t| t.used).sum(),
+            capacity_bytes: s.tiers.iter().map(|t| t.capacity).sum(),
+            hits: s.hits,
+            misses: s.misses,
+            origin_requests: s.origin_requests,
+            origin_bytes: s.served_origin_bytes,
+            error: None,
+        },
+        Err(e) => WorkerStats { id, error: Some(e.to_string()), ..WorkerStats::default() },
+    }
+}
+
+impl Handler for ControlHandler {
+    fn handle(&self, request: Request, out: mpsc::Sender<Value>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let reply = match request {
+                Request::Warm { paths } => self.warm(&paths, &out).await,
+                Request::Logs => json!(efc_common::log::tail()),
+                Request::Bundle => json!(format!("{:#}", self.bundle().await)),
+                Request::Why { path } => json!(self.explain(&path).await),
+                Request::Refresh { path } => match self.refresh(&path).await {
+                    Ok(n) => json!({ "forgotten": n }),
+                    Err(e) => json!({ "error": e.to_string() }),
+                },
+                Request::Dirty { discard } => match self.dirty(discard.as_deref()).await {
+                    Ok(files) => json!({ "files": files }),
+                    Err(e) => json!({ "error": e.to_string() }),
+                },
+                Request::Status => json!({
+                    "pid": std::process::id(),
+                    "source": self.source,
+                    "mountpoint": self.mountpoint,
+                    "masters": self.masters,
+                    "uptime_s": self.started.elapsed().as_secs(),
+                    "version": env!("CARGO_PKG_VERSION"),
+                }),
+                Request::Set { options } => match self.set(options).await {
+                    Ok(()) => json!({ "set": true }),
+                    Err(e) => json!({ "error": e.to_string() }),
+                },
+                Request::End => {
+                    let mut ended = self.ended.subscribe();
+                    match ended.wait_for(Option::is_some).await.map(|e| e.clone()) {
+                        Ok(Some(Err(text))) => json!({ "missing": text }),
+                        Ok(_) | Err(_) => json!({ "missing": null }),
+                    }
+                }
+                Request::History => {
+                    json!({ "events": self.supervisor.as_ref().map(|h| h.events()).unwrap_or_default() })
+                }
+                Request::Upgrade { id, program, options } => match self.upgrade(id, program, options).await {
+                    Ok(()) => json!({ "tried": true }),
+                    Err(e) => json!({ "error": e.to_string() }),
+                },
+                Request::Stats => json!(self.stats().await),
+                Request::Metrics => json!({ "text": self.metrics() }),
+            };
+            // The client may have disconnected.
+            let _ = out.send(reply).await;
+        })
+    }
+}

@@ -1,0 +1,52 @@
+//! Relays the kernel notifications of a mount process in a container through its supervisor, which
+//! runs outside the container.
+//!
+//! A notification can block on a page lock that a reader holds until its READ is answered. A
+//! process that is killed in this state cannot exit until another process answers that READ. For a
+//! sidecar, that would be the next container, but the runtime starts it only after the old one has
+//! exited. To avoid this deadlock, the supervisor writes the notification, and the sidecar waits
+//! for the result on a socket, where it can be killed.
+
+use nix::sys::socket::{AddressFamily, ControlMessage, MsgFlags, SockFlag, SockType, sendmsg, socketpair};
+use std::io::{self, IoSlice};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::Arc;
+
+/// The socket over which notifications are passed to the supervisor.
+#[derive(Debug, Clone)]
+pub struct NotifyRelay(Arc<OwnedFd>);
+
+impl PartialEq for NotifyRelay {
+    fn eq(&self, other: &NotifyRelay) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for NotifyRelay {}
+
+impl NotifyRelay {
+    /// Wraps the socket that the supervisor provided (see [`crate::supervisor`]).
+    pub fn new(socket: OwnedFd) -> NotifyRelay {
+        NotifyRelay(Arc::new(socket))
+    }
+
+    /// Has the supervisor write `message` to the FUSE connection, and waits for the result.
+    ///
+    /// # Errors
+    /// Returns the error of the supervisor's write, or ENOTCONN if the supervisor exits without
+    /// replying.
+    pub(super) fn write(&self, message: &[IoSlice<'_>]) -> io::Result<()> {
+        let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
+        let fds = [theirs.as_raw_fd()];
+        sendmsg::<()>(self.0.as_raw_fd(), message, &[ControlMessage::ScmRights(&fds)], MsgFlags::MSG_NOSIGNAL, None)?;
+        drop(theirs);
+        let mut errno = [0; 4];
+        match nix::unistd::read(&ours, &mut errno)? {
+            4 => match i32::from_ne_bytes(errno) {
+                0 => Ok(()),
+                errno => Err(io::Error::from_raw_os_error(errno)),
+            },
+            _ => Err(io::Error::from_raw_os_error(libc::ENOTCONN)),
+        }
+    }
+}

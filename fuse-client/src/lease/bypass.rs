@@ -1,0 +1,112 @@
+//! Lets readers bypass a lease that is being recalled, by reading from the origin without caching.
+//!
+//! A reader that waited for the recall could deadlock. The kernel may have locked pages for the
+//! read, and the recall's invalidation waits for those pages.
+//!
+//! The lease is released only after all bypassing readers have finished. Once its data is
+//! invalidated, new readers wait instead, so they cannot delay the release forever.
+
+use super::directory::DirLeasesKey;
+use super::event::{Admission, Effect, OpId};
+use super::table::{LeaseOp, LeaseTable};
+use efc_common::lease::{LeaseSpec, Moment, RequestId, Scope};
+
+impl LeaseTable {
+    /// Admits a reader as uncached and registers it with each recall that it bypasses.
+    pub(super) fn admit_bypass(&mut self, now: Moment, id: OpId, op: LeaseOp, out: &mut Vec<Effect>) {
+        let mut bypassed = Vec::new();
+        for (key, needs) in op.missing() {
+            let Some(dir_leases) = self.dirs.get_mut(key) else { continue };
+            let recalled: Vec<Scope> = needs.iter().flat_map(|n| dir_leases.recalled_scopes(n)).collect();
+            for scope in recalled {
+                if let Some(recall) = &mut dir_leases.lease_mut(&scope).recall {
+                    recall.bypassing += 1;
+                    bypassed.push((scope, recall.id));
+                }
+            }
+        }
+        self.bypassing.insert(id, Some(bypassed));
+        self.waiting -= 1;
+        out.push(Effect::Admit { op: id, how: Admission::Uncached });
+        self.release_guards(now, op.guards, out);
+    }
+
+    /// Finishes an uncached read, which may complete a recall or the cleanup of a lost session.
+    pub(super) fn finish_bypass(&mut self, now: Moment, id: OpId, out: &mut Vec<Effect>) {
+        match self.bypassing.remove(&id) {
+            Some(Some(bypassed)) => {
+                for (scope, recall) in bypassed {
+                    if let Some(recall) = self.recall_mut(recall, &scope) {
+                        recall.bypassing -= 1;
+                        self.release(now, &scope, out);
+                    }
+                }
+            }
+            Some(None) => {
+                self.running_old = self.running_old.saturating_sub(1);
+                self.advance_cleanup(out);
+            }
+            None => {}
+        }
+    }
+
+    /// Admits the readers that wait for a session as uncached, so that they cannot block a full
+    /// invalidation.
+    pub(super) fn bypass_without_session(&mut self, out: &mut Vec<Effect>) {
+        for id in std::mem::take(&mut self.awaiting_session) {
+            if !self.only_reads(id) {
+                self.awaiting_session.insert(id);
+                continue;
+            }
+            self.ops.remove(&id);
+            self.waiting -= 1;
+            self.running_old += 1;
+            self.bypassing.insert(id, None);
+            out.push(Effect::Admit { op: id, how: Admission::Uncached });
+        }
+    }
+
+    /// Admits a directory's waiting readers as uncached after the masters refused a pending
+    /// request.
+    pub(super) fn bypass_refused(&mut self, now: Moment, request: RequestId, asked: &Scope, out: &mut Vec<Effect>) {
+        let key = DirLeasesKey::of(asked);
+        let Some(dir_leases) = self.dirs.get_mut(&key) else { return };
+        if !dir_leases.pending.iter().any(|(want, q)| want.scope == *asked && q.request == request) {
+            return;
+        }
+        for op in dir_leases.waiters.clone() {
+            self.bypass_if_reader(now, op, out);
+        }
+    }
+
+    /// Admits each of a directory's waiting readers that can now bypass a recall.
+    pub(super) fn bypass_recalled(&mut self, now: Moment, key: &DirLeasesKey, out: &mut Vec<Effect>) {
+        let queued = self.dirs.get(key).map(|r| r.waiters.clone()).unwrap_or_default();
+        for op in queued {
+            if self.meets_recall(op) {
+                self.bypass_if_reader(now, op, out);
+            }
+        }
+    }
+
+    fn bypass_if_reader(&mut self, now: Moment, op: OpId, out: &mut Vec<Effect>) {
+        if self.waits(op) && self.only_reads(op) {
+            self.unpin(now, op, out);
+            if let Some(waits) = self.ops.remove(&op) {
+                self.admit_bypass(now, op, waits, out);
+            }
+        }
+    }
+
+    /// Returns whether a waiting operation needs a recalled lease that can still be bypassed.
+    fn meets_recall(&self, id: OpId) -> bool {
+        self.ops.get(&id).is_some_and(|op| op.missing().iter().any(|n| self.may_bypass(n)))
+    }
+
+    pub(super) fn may_bypass(&self, (key, needs): &(DirLeasesKey, Vec<LeaseSpec>)) -> bool {
+        let Some(dir_leases) = self.dirs.get(key) else { return false };
+        let dropped = |s: &Scope| dir_leases.lease(s).and_then(|l| l.recall.as_ref()).is_some_and(|r| r.invalidated);
+        let mut recalled = needs.iter().flat_map(|n| dir_leases.recalled_scopes(n)).peekable();
+        recalled.peek().is_some() && !recalled.any(|s| dropped(&s))
+    }
+}

@@ -1,0 +1,247 @@
+//! The lease table's state for one directory or subtree.
+//!
+//! [`DirLeases`] holds the leases, recalls, guard counts, pending requests and waiting operations.
+//! A directory's lease also covers its files, except those listed in `excluded`. A file can have a
+//! separate lease.
+//!
+//! Messages from the masters can arrive out of order, so only grant numbers decide which is newer.
+//! `floor` and `excluded` record the highest released numbers, so that a grant is ignored if it
+//! arrives after its own recall.
+
+use super::event::{GrantCount, OpId, RecallId};
+use efc_common::lease::{DirKey, FileKey, GrantNumber, LeaseSpec, Mode, Moment, RequestId, Scope};
+use std::collections::{BTreeMap, VecDeque};
+
+/// A lease that the mount currently holds.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct HeldLease {
+    pub(super) mode: Mode,
+    pub(super) number: GrantNumber,
+    /// The grant count since which no other mount can have changed anything that the lease covers.
+    pub(super) since: GrantCount,
+}
+
+/// The progress of releasing a lease.
+#[derive(Debug, Clone)]
+pub(super) struct Recall {
+    pub(super) id: RecallId,
+    pub(super) number: GrantNumber,
+    /// Whether the lease is only downgraded from exclusive to shared.
+    pub(super) keep_shared: bool,
+    pub(super) flushing: bool,
+    pub(super) flushed: bool,
+    pub(super) invalidating: bool,
+    pub(super) invalidated: bool,
+    /// The number of uncached readers that must finish before the release.
+    pub(super) bypassing: usize,
+}
+
+/// The number of outstanding guards in each mode.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Running {
+    pub(super) shared: usize,
+    pub(super) exclusive: usize,
+}
+
+impl Running {
+    pub(super) fn of(&mut self, mode: Mode) -> &mut usize {
+        match mode {
+            Mode::Shared => &mut self.shared,
+            Mode::Exclusive => &mut self.exclusive,
+        }
+    }
+
+    pub(super) fn is_none(self) -> bool {
+        self.shared == 0 && self.exclusive == 0
+    }
+}
+
+/// The lease state of one scope, whether or not the lease is held.
+#[derive(Debug, Default)]
+pub(super) struct Lease {
+    pub(super) held: Option<HeldLease>,
+    /// Grants up to this number have been released and must be ignored.
+    pub(super) floor: GrantNumber,
+    pub(super) recall: Option<Recall>,
+    pub(super) running: Running,
+}
+
+impl Lease {
+    fn is_idle(&self) -> bool {
+        self.held.is_none() && self.recall.is_none() && self.running.is_none()
+    }
+
+    /// Returns whether a recall blocks new guards in `mode`.
+    fn refuses(&self, mode: Mode) -> bool {
+        self.recall.as_ref().is_some_and(|r| !(r.keep_shared && mode == Mode::Shared))
+    }
+
+    /// Returns the lease's `since` count if it can admit an operation in `mode`.
+    fn serves(&self, mode: Mode) -> Option<GrantCount> {
+        self.held.filter(|h| h.mode.covers(mode) && !self.refuses(mode)).map(|h| h.since)
+    }
+}
+
+/// A lease request that has been sent but not granted yet.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PendingRequest {
+    pub(super) request: RequestId,
+    /// When to resend the request.
+    pub(super) next: Moment,
+}
+
+/// The lease that covers a required scope.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cover {
+    /// The scope's own lease.
+    Own,
+    /// The lease of the file's directory.
+    Dir,
+}
+
+/// The key of a [`DirLeases`] entry. A subtree has a separate entry, which sorts before every
+/// directory in it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct DirLeasesKey {
+    pub(super) key: DirKey,
+    pub(super) is_dir: bool,
+}
+
+impl DirLeasesKey {
+    pub(super) fn of(scope: &Scope) -> DirLeasesKey {
+        DirLeasesKey { key: scope.dir().clone(), is_dir: !matches!(scope, Scope::Subtree(_)) }
+    }
+
+    pub(super) fn scope(&self) -> Scope {
+        if self.is_dir { Scope::Dir(self.key.clone()) } else { Scope::Subtree(self.key.clone()) }
+    }
+}
+
+/// The lease state of one directory and its files, or of one subtree.
+#[derive(Debug, Default)]
+pub(super) struct DirLeases {
+    pub(super) lease: Lease,
+    /// Files with leases, recalls or guards of their own.
+    pub(super) files: BTreeMap<FileKey, Lease>,
+    /// The files excluded from the directory's lease. Each exclusion applies to grants up to the
+    /// given number.
+    pub(super) excluded: BTreeMap<FileKey, GrantNumber>,
+    pub(super) pending: BTreeMap<LeaseSpec, PendingRequest>,
+    pub(super) waiters: VecDeque<OpId>,
+    /// When an operation was last admitted.
+    pub(super) used: Moment,
+    /// The timestamp of this entry in the LRU order. It is updated only when the entry becomes the
+    /// oldest.
+    pub(super) lru_time: Option<Moment>,
+}
+
+impl DirLeases {
+    /// Returns whether the directory's lease is held and covers `file`.
+    pub(super) fn has_file(&self, file: &FileKey) -> bool {
+        self.lease.held.is_some() && !self.excluded.contains_key(file)
+    }
+
+    /// Returns which lease covers `want` and since when, or `None` if no usable lease does.
+    pub(super) fn cover(&self, want: &LeaseSpec) -> Option<(Cover, GrantCount)> {
+        let Scope::File(_, file) = &want.scope else {
+            return self.lease.serves(want.mode).map(|n| (Cover::Own, n));
+        };
+        let own = self.files.get(file);
+        if own.is_some_and(|l| l.refuses(want.mode)) {
+            return None;
+        }
+        if let Some(since) = own.and_then(|l| l.serves(want.mode)) {
+            return Some((Cover::Own, since));
+        }
+        self.lease.serves(want.mode).filter(|_| self.has_file(file)).map(|n| (Cover::Dir, n))
+    }
+
+    /// Returns the scopes of the leases that would cover `want` but are being recalled.
+    pub(super) fn recalled_scopes(&self, want: &LeaseSpec) -> Vec<Scope> {
+        let mut recalled = Vec::new();
+        let mut whole = true;
+        if let Scope::File(_, file) = &want.scope {
+            let own = self.files.get(file);
+            if own.is_some_and(|l| l.refuses(want.mode)) {
+                recalled.push(want.scope.clone());
+            }
+            whole = own.is_none_or(|l| l.held.is_none());
+        }
+        if whole && self.lease.refuses(want.mode) {
+            recalled.push(match &want.scope {
+                Scope::File(dir, _) => Scope::Dir(dir.clone()),
+                other => other.clone(),
+            });
+        }
+        recalled
+    }
+
+    /// Returns whether a lease that would cover `want` is being recalled.
+    pub(super) fn is_being_recalled(&self, want: &LeaseSpec) -> bool {
+        !self.recalled_scopes(want).is_empty()
+    }
+
+    /// Increments the guard counts if `entered` is true, and decrements them otherwise.
+    pub(super) fn count(&mut self, want: &LeaseSpec, cover: Cover, entered: bool) {
+        let mode = want.mode;
+        let change = |r: &mut Running| {
+            let n = r.of(mode);
+            *n = if entered { *n + 1 } else { n.saturating_sub(1) };
+        };
+        let Scope::File(_, file) = &want.scope else { return change(&mut self.lease.running) };
+        let lease = self.files.entry(file.clone()).or_default();
+        change(&mut lease.running);
+        if lease.is_idle() {
+            self.files.remove(file);
+        }
+        if cover == Cover::Dir {
+            change(&mut self.lease.running);
+        }
+    }
+
+    pub(super) fn lease(&self, scope: &Scope) -> Option<&Lease> {
+        match scope {
+            Scope::File(_, file) => self.files.get(file),
+            _ => Some(&self.lease),
+        }
+    }
+
+    pub(super) fn lease_mut(&mut self, scope: &Scope) -> &mut Lease {
+        match scope {
+            Scope::File(_, file) => self.files.entry(file.clone()).or_default(),
+            _ => &mut self.lease,
+        }
+    }
+
+    /// Returns the held lease that covers `scope`. For a file, this may be the directory's lease.
+    pub(super) fn effective_lease(&self, scope: &Scope) -> Option<HeldLease> {
+        match scope {
+            Scope::File(_, file) => {
+                let own = self.files.get(file).and_then(|l| l.held);
+                own.or(self.lease.held.filter(|_| self.has_file(file)))
+            }
+            _ => self.lease.held,
+        }
+    }
+
+    /// Returns all held leases with their scopes.
+    pub(super) fn held<'a>(&'a self, key: &'a DirLeasesKey) -> impl Iterator<Item = (Scope, HeldLease)> + 'a {
+        let files = self.files.iter().filter_map(|(f, l)| Some((Scope::File(key.key.clone(), f.clone()), l.held?)));
+        self.lease.held.map(|h| (key.scope(), h)).into_iter().chain(files)
+    }
+
+    /// Returns whether there are any guards, recalls, pending requests or waiting operations.
+    pub(super) fn is_busy(&self) -> bool {
+        let busy = |l: &Lease| l.recall.is_some() || !l.running.is_none();
+        !self.waiters.is_empty() || !self.pending.is_empty() || busy(&self.lease) || self.files.values().any(busy)
+    }
+
+    /// Removes obsolete state. Returns true if the whole entry can be removed.
+    pub(super) fn tidy(&mut self) -> bool {
+        if self.pending.is_empty() && self.lease.held.is_none() {
+            self.excluded.clear();
+        }
+        self.files.retain(|_, l| !l.is_idle());
+        self.lease.is_idle() && self.files.is_empty() && self.waiters.is_empty() && self.pending.is_empty()
+    }
+}

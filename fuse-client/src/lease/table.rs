@@ -1,0 +1,504 @@
+//! Defines the [`LeaseTable`] and admits operations to run under its leases.
+//!
+//! An operation is admitted once it has a guard ([`LeaseUse`]) for each lease that it needs. Guards
+//! delay a recall until the operation is done. A missing lease is requested from the masters only
+//! once, however many operations wait for it. The table does no I/O and returns [`Effect`]s to its
+//! driver instead.
+//!
+//! An operation takes its guards one directory at a time, in key order, and takes all or none
+//! within a directory. It keeps (*pins*) those guards for a limited time while it waits for the
+//! next directory. Otherwise, two renames in opposite directions could take leases from each other
+//! forever.
+
+use super::directory::{Cover, DirLeases, DirLeasesKey, PendingRequest};
+use super::event::{Admission, AdmissionFailure, Effect, Event, GrantCount, InvalidationTarget, OpId, RecallId};
+use efc_common::id::Incarnation;
+use efc_common::lease::{LeaseRequest, LeaseSpec, LeaseTimings, Mode, Moment, RequestId, Scope};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
+
+/// The settings of a [`LeaseTable`].
+#[derive(Debug, Clone, Copy)]
+pub struct Config {
+    /// The protocol timings agreed with the masters.
+    pub times: LeaseTimings,
+    /// How long a lease may be unused before it is released.
+    pub idle: Duration,
+    /// The number of leases above which the least recently used ones are released.
+    pub leases_max: usize,
+    /// The maximum number of waiting operations. Further operations fail.
+    pub waiting_max: usize,
+    /// The maximum number of claims in one message to a new leader.
+    pub claims_max: usize,
+    /// How long an operation keeps one directory while it waits for another.
+    pub pin: Duration,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Config {
+            times: LeaseTimings::default(),
+            idle: Duration::from_secs(60),
+            leases_max: 50_000,
+            waiting_max: 65_536,
+            claims_max: 1000,
+            pin: Duration::from_secs(1),
+        }
+    }
+}
+
+/// A guard for one lease that an operation uses. Return it to [`LeaseTable::done`].
+#[derive(Debug)]
+#[must_use = "a guard that is not passed to `done` blocks recalls"]
+pub struct LeaseUse {
+    want: LeaseSpec,
+    cover: Cover,
+    since: GrantCount,
+    generation: u64,
+}
+
+impl LeaseUse {
+    /// Returns the grant count since which no other mount can have changed the guarded scope.
+    pub fn since(&self) -> GrantCount {
+        self.since
+    }
+}
+
+/// Lease statistics for metrics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Counts {
+    /// The number of held leases.
+    pub leases: usize,
+    /// The number of waiting operations.
+    pub waiting: usize,
+    /// The number of outstanding guards, including readers that bypass a recall.
+    pub running: usize,
+}
+
+/// A waiting or running operation that did not take the fast path.
+#[derive(Debug)]
+pub(super) struct LeaseOp {
+    /// The required leases, grouped by directory and sorted by key.
+    needs: Vec<(DirLeasesKey, Vec<LeaseSpec>)>,
+    /// The number of leading groups in `needs` that are already guarded.
+    pinned: usize,
+    pub(super) guards: Vec<LeaseUse>,
+    /// The directory in whose queue the operation waits. `None` if it runs or waits for a session.
+    queued_at: Option<DirLeasesKey>,
+    running: bool,
+}
+
+impl LeaseOp {
+    /// Returns the required leases that are not guarded yet.
+    pub(super) fn missing(&self) -> &[(DirLeasesKey, Vec<LeaseSpec>)] {
+        &self.needs[self.pinned..]
+    }
+
+    fn only_reads(&self) -> bool {
+        self.needs.iter().flat_map(|(_, w)| w).all(|w| w.mode == Mode::Shared)
+    }
+}
+
+/// The state of the mount's session with the masters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum SessionPhase {
+    /// There is no session, and the previous one has been cleaned up.
+    None,
+    Up(Incarnation),
+    /// The session was lost and the caches are being invalidated.
+    Ending {
+        incarnation: Incarnation,
+        /// The invalidation in flight, if any.
+        invalidation: Option<RecallId>,
+        /// Whether a second invalidation is needed, because operations were still running.
+        again: bool,
+    },
+}
+
+/// Tracks the leases that a mount holds or waits for. [`crate::lease`] explains how to drive it.
+pub struct LeaseTable {
+    pub(super) config: Config,
+    pub(super) phase: SessionPhase,
+    /// Increases whenever a session is lost, which identifies the guards of old sessions.
+    pub(super) generation: u64,
+    /// The Raft term of the leader that the table follows.
+    pub(super) term: u64,
+    /// When the latest renewal expires.
+    pub(super) until: Moment,
+    /// The expiry time under the previous leader, which applies while any lease is unconfirmed.
+    pub(super) unconfirmed_until: Option<Moment>,
+    /// The held leases that a new leader has not confirmed yet.
+    pub(super) unconfirmed: BTreeSet<Scope>,
+    pub(super) claim_next: Moment,
+    pub(super) dirs: HashMap<DirLeasesKey, DirLeases>,
+    pub(super) ops: BTreeMap<OpId, LeaseOp>,
+    /// The recalls that each uncached reader bypasses. `None` for a reader of a lost session.
+    pub(super) bypassing: HashMap<OpId, Option<Vec<(Scope, RecallId)>>>,
+    /// The number of grants accepted so far.
+    pub(super) grants: GrantCount,
+    pub(super) waiting: usize,
+    /// Operations that wait for a session, and changes that wait for it to be renewed.
+    pub(super) awaiting_session: BTreeSet<OpId>,
+    pub(super) running: usize,
+    /// The number of outstanding guards from lost sessions.
+    pub(super) running_old: usize,
+    pub(super) leases: usize,
+    pub(super) resends_due: BTreeSet<(Moment, LeaseSpec)>,
+    pub(super) pins_due: BTreeSet<(Moment, OpId)>,
+    /// The directories in least recently used order.
+    pub(super) by_use: BTreeSet<(Moment, DirLeasesKey)>,
+    pub(super) requests: u64,
+    pub(super) recalls: u64,
+}
+
+impl LeaseTable {
+    /// Creates a table without a session.
+    pub fn new(config: Config) -> Self {
+        LeaseTable {
+            config,
+            phase: SessionPhase::None,
+            generation: 0,
+            term: 0,
+            until: Moment::ZERO,
+            unconfirmed_until: None,
+            unconfirmed: BTreeSet::new(),
+            claim_next: Moment::ZERO,
+            dirs: HashMap::new(),
+            ops: BTreeMap::new(),
+            bypassing: HashMap::new(),
+            grants: GrantCount::default(),
+            waiting: 0,
+            awaiting_session: BTreeSet::new(),
+            running: 0,
+            running_old: 0,
+            leases: 0,
+            resends_due: BTreeSet::new(),
+            pins_due: BTreeSet::new(),
+            by_use: BTreeSet::new(),
+            requests: 0,
+            recalls: 0,
+        }
+    }
+
+    /// Handles an event and appends its effects to `out`. `now` must never decrease.
+    pub fn on(&mut self, now: Moment, event: Event, out: &mut Vec<Effect>) {
+        // Apply a renewal before the expiry check. It can still extend leases whose expiry has not
+        // been acted on.
+        if let Event::Renewed { incarnation, term, sent } = event {
+            self.renewed(now, incarnation, term, sent, out);
+        }
+        // Cancel first, so that the expiry below cannot admit a cancelled operation.
+        if let Event::GiveUp { op } = event {
+            self.give_up(now, op, out);
+        }
+        self.expire(now, out);
+        match event {
+            Event::SessionUp { incarnation, term, sent } => self.session_up(incarnation, term, sent),
+            Event::Inherited { incarnation } => self.inherited(incarnation, out),
+            Event::Renewed { .. } | Event::GiveUp { .. } => {}
+            Event::SessionRefused { incarnation } if self.phase == SessionPhase::Up(incarnation) => {
+                self.lose_session(out)
+            }
+            Event::SessionRefused { .. } => {}
+            Event::Notice { incarnation, notice: tell } if self.phase == SessionPhase::Up(incarnation) => {
+                self.on_notice(now, tell, out)
+            }
+            Event::Notice { .. } => {}
+            Event::Acquire { op, needs } => self.add_operation(now, op, needs, out),
+            Event::Done { op } => {
+                for guard in self.ops.remove(&op).map(|op| op.guards).unwrap_or_default() {
+                    self.done(now, guard, out);
+                }
+                self.finish_bypass(now, op, out);
+            }
+            Event::Flushed { recall, scope } => self.on_flushed(now, recall, &scope, out),
+            Event::Invalidated { recall, target: InvalidationTarget::Scope(scope) } => {
+                self.on_invalidated(now, recall, &scope, out)
+            }
+            Event::Invalidated { recall, target: InvalidationTarget::All } => self.on_all_invalidated(recall, out),
+            Event::Close => self.close(now, out),
+            Event::Tick => self.tick(now, out),
+        }
+        if matches!(self.phase, SessionPhase::Up(_)) && !self.expires_soon(now) {
+            for op in std::mem::take(&mut self.awaiting_session) {
+                self.attempt(now, op, out);
+            }
+        }
+    }
+
+    /// Returns whether the leases are about to expire. Expiry would fail a change in flight, so new
+    /// changes wait for a renewal or the next session.
+    fn expires_soon(&self, now: Moment) -> bool {
+        now + self.config.times.validity() / 8 >= self.valid_until()
+    }
+
+    /// Adopts the timings of a new session. Call this before [`Event::SessionUp`], because it has
+    /// no effect during a session.
+    pub fn set_timings(&mut self, times: LeaseTimings) {
+        if self.phase == SessionPhase::None {
+            self.config.times = times;
+        }
+    }
+
+    /// Returns the number of lost sessions. Data read in an earlier generation must not be cached.
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// Returns the number of grants accepted so far. Other mounts may have changed any scope that
+    /// is granted later.
+    pub fn grants(&self) -> GrantCount {
+        self.grants
+    }
+
+    /// Returns when the held leases expire, or zero if there is no session.
+    pub fn valid_until(&self) -> Moment {
+        match self.phase {
+            SessionPhase::Up(_) => self.unconfirmed_until.map_or(self.until, |b| b.min(self.until)),
+            _ => Moment::ZERO,
+        }
+    }
+
+    /// Returns whether exactly this scope is leased. For a file, its directory's lease does not
+    /// count.
+    pub fn has(&self, scope: &Scope) -> bool {
+        self.dirs.get(&DirLeasesKey::of(scope)).and_then(|r| r.lease(scope)).is_some_and(|l| l.held.is_some())
+    }
+
+    /// Returns the numbers of leases and operations.
+    pub fn counts(&self) -> Counts {
+        let running = self.running + self.running_old + self.bypassing.values().flatten().count();
+        Counts { leases: self.leases, waiting: self.waiting, running }
+    }
+
+    /// Admits an operation immediately if a held lease covers `need`.
+    pub fn try_admit(&mut self, now: Moment, need: &LeaseSpec) -> Option<LeaseUse> {
+        if now >= self.valid_until() || (need.mode == Mode::Exclusive && self.expires_soon(now)) {
+            return None;
+        }
+        let dir_leases = self.dirs.get_mut(&DirLeasesKey::of(&need.scope))?;
+        let (cover, since) = dir_leases.cover(need)?;
+        dir_leases.count(need, cover, true);
+        dir_leases.used = now;
+        self.running += 1;
+        Some(LeaseUse { want: need.clone(), cover, since, generation: self.generation })
+    }
+
+    /// Releases a guard. Returns false if its lease has expired, in which case data read under it
+    /// must not be cached.
+    pub fn done(&mut self, now: Moment, guard: LeaseUse, out: &mut Vec<Effect>) -> bool {
+        let key = DirLeasesKey::of(&guard.want.scope);
+        let valid = self.release_guard(now, guard, out);
+        if !key.is_dir && self.dirs.get(&key).is_some_and(|r| !r.is_busy()) {
+            // Release a subtree lease immediately. It covers no cached data, is unlikely to be
+            // reused, and the masters allow only a few.
+            self.release_directory(now, &key, out);
+        }
+        valid
+    }
+
+    fn release_guard(&mut self, now: Moment, guard: LeaseUse, out: &mut Vec<Effect>) -> bool {
+        if guard.generation != self.generation {
+            self.running_old = self.running_old.saturating_sub(1);
+            self.advance_cleanup(out);
+            return false;
+        }
+        self.running = self.running.saturating_sub(1);
+        let key = DirLeasesKey::of(&guard.want.scope);
+        let Some(dir_leases) = self.dirs.get_mut(&key) else { return false };
+        dir_leases.count(&guard.want, guard.cover, false);
+        if dir_leases.lease.recall.is_some() {
+            self.advance(now, &key.scope(), out);
+        }
+        if let Scope::File(..) = guard.want.scope {
+            self.advance(now, &guard.want.scope, out);
+        }
+        now < self.valid_until()
+    }
+
+    pub(super) fn release_guards(&mut self, now: Moment, guards: Vec<LeaseUse>, out: &mut Vec<Effect>) {
+        for guard in guards {
+            self.release_guard(now, guard, out);
+        }
+    }
+
+    fn add_operation(&mut self, now: Moment, op: OpId, needs: Vec<LeaseSpec>, out: &mut Vec<Effect>) {
+        if self.waiting >= self.config.waiting_max {
+            return out.push(Effect::Fail { op, why: AdmissionFailure::TooMany });
+        }
+        let mut dirs: BTreeMap<DirLeasesKey, Vec<LeaseSpec>> = BTreeMap::new();
+        for need in needs {
+            dirs.entry(DirLeasesKey::of(&need.scope)).or_default().push(need);
+        }
+        let needs = dirs.into_iter().collect();
+        let waits = LeaseOp { needs, pinned: 0, guards: Vec::new(), queued_at: None, running: false };
+        if self.ops.insert(op, waits).is_none() {
+            self.waiting += 1;
+        }
+        self.attempt(now, op, out);
+    }
+
+    /// Takes as many of an operation's guards as possible, then admits or queues the operation.
+    pub(super) fn attempt(&mut self, now: Moment, id: OpId, out: &mut Vec<Effect>) {
+        let Some(mut op) = self.ops.remove(&id) else { return };
+        op.queued_at = None;
+        if !matches!(self.phase, SessionPhase::Up(_)) || (!op.only_reads() && self.expires_soon(now)) {
+            self.awaiting_session.insert(id);
+            self.ops.insert(id, op);
+            // The guards taken so far must not delay a recall.
+            self.unpin(now, id, out);
+            if matches!(self.phase, SessionPhase::Ending { invalidation: Some(_), .. }) {
+                self.bypass_without_session(out);
+            }
+            return;
+        }
+        while let Some((key, needs)) = op.needs.get(op.pinned) {
+            match self.guard_all(now, key, needs) {
+                Some(guards) => op.guards.extend(guards),
+                None => break,
+            }
+            op.pinned += 1;
+        }
+        if op.pinned == op.needs.len() {
+            op.running = true;
+            self.waiting -= 1;
+            self.ops.insert(id, op);
+            return out.push(Effect::Admit { op: id, how: Admission::Leased { until: self.valid_until() } });
+        }
+        if op.only_reads() && op.missing().iter().any(|n| self.may_bypass(n)) {
+            return self.admit_bypass(now, id, op, out);
+        }
+        self.enqueue(now, id, op, out);
+    }
+
+    fn guard_all(&mut self, now: Moment, key: &DirLeasesKey, needs: &[LeaseSpec]) -> Option<Vec<LeaseUse>> {
+        if now >= self.valid_until() {
+            return None;
+        }
+        let dir_leases = self.dirs.get_mut(key)?;
+        let covers: Option<Vec<(Cover, GrantCount)>> = needs.iter().map(|n| dir_leases.cover(n)).collect();
+        dir_leases.used = now;
+        let guards = needs.iter().zip(covers?).map(|(need, (cover, since))| {
+            dir_leases.count(need, cover, true);
+            LeaseUse { want: need.clone(), cover, since, generation: self.generation }
+        });
+        let guards: Vec<LeaseUse> = guards.collect();
+        self.running += guards.len();
+        Some(guards)
+    }
+
+    /// Queues an operation at the first directory that it lacks, and requests all its missing
+    /// leases.
+    fn enqueue(&mut self, now: Moment, id: OpId, mut op: LeaseOp, out: &mut Vec<Effect>) {
+        let mut wants = Vec::new();
+        for (i, (key, needs)) in op.needs.iter().enumerate().skip(op.pinned) {
+            let dir_leases = self.dirs.entry(key.clone()).or_default();
+            if i == op.pinned {
+                dir_leases.waiters.push_back(id);
+                op.queued_at = Some(key.clone());
+            }
+            // A lease that is being recalled is requested again only after its release.
+            let open = |n: &&LeaseSpec| {
+                dir_leases.cover(n).is_none() && !dir_leases.is_being_recalled(n) && !dir_leases.pending.contains_key(n)
+            };
+            wants.extend(needs.iter().filter(open).cloned());
+        }
+        if op.pinned > 0 {
+            self.pins_due.insert((now + self.config.pin, id));
+        }
+        self.ops.insert(id, op);
+        self.request_leases(now, wants, out);
+    }
+
+    fn request_leases(&mut self, now: Moment, wants: Vec<LeaseSpec>, out: &mut Vec<Effect>) {
+        if wants.is_empty() {
+            return;
+        }
+        self.requests += 1;
+        let (request, next) = (RequestId(self.requests), now + self.config.times.resend_interval);
+        for want in &wants {
+            let dir_leases = self.dirs.entry(DirLeasesKey::of(&want.scope)).or_default();
+            dir_leases.pending.insert(want.clone(), PendingRequest { request, next });
+            self.resends_due.insert((next, want.clone()));
+        }
+        out.push(Effect::Send(LeaseRequest::Acquire { request, wants }));
+    }
+
+    /// Retries the operations that wait for a directory, in order.
+    pub(super) fn wake(&mut self, now: Moment, key: &DirLeasesKey, out: &mut Vec<Effect>) {
+        let Some(dir_leases) = self.dirs.get_mut(key) else { return };
+        for op in std::mem::take(&mut dir_leases.waiters) {
+            self.attempt(now, op, out);
+        }
+        self.tidy(key);
+    }
+
+    pub(super) fn tidy(&mut self, key: &DirLeasesKey) {
+        if let Some(dir_leases) = self.dirs.get_mut(key)
+            && dir_leases.tidy()
+        {
+            let listed = dir_leases.lru_time;
+            self.dirs.remove(key);
+            if let Some(at) = listed {
+                self.by_use.remove(&(at, key.clone()));
+            }
+        }
+    }
+
+    /// Releases the guards of a waiting operation and removes it from its directory's queue.
+    pub(super) fn unpin(&mut self, now: Moment, id: OpId, out: &mut Vec<Effect>) {
+        let Some(op) = self.ops.get_mut(&id).filter(|o| !o.running) else { return };
+        op.pinned = 0;
+        let (guards, queued) = (std::mem::take(&mut op.guards), op.queued_at.take());
+        if let Some(dir_leases) = queued.and_then(|key| self.dirs.get_mut(&key)) {
+            dir_leases.waiters.retain(|p| *p != id);
+        }
+        self.release_guards(now, guards, out);
+    }
+
+    fn give_up(&mut self, now: Moment, id: OpId, out: &mut Vec<Effect>) {
+        let Some(op) = self.ops.get(&id).filter(|o| !o.running) else { return };
+        let dirs: Vec<DirLeasesKey> = op.needs.iter().map(|(key, _)| key.clone()).collect();
+        self.unpin(now, id, out);
+        self.awaiting_session.remove(&id);
+        self.ops.remove(&id);
+        self.waiting -= 1;
+        for key in dirs {
+            let Some(dir_leases) = self.dirs.get_mut(&key) else { continue };
+            if dir_leases.waiters.is_empty() && !dir_leases.pending.is_empty() {
+                // If an operation queued elsewhere also needs these leases, it requests them again.
+                let wants = std::mem::take(&mut dir_leases.pending).into_keys().collect();
+                out.push(Effect::Send(LeaseRequest::Cancel { wants }));
+            }
+            self.tidy(&key);
+        }
+    }
+
+    fn close(&mut self, now: Moment, out: &mut Vec<Effect>) {
+        let waiting: Vec<OpId> = self.ops.iter().filter(|(_, o)| !o.running).map(|(&id, _)| id).collect();
+        for op in waiting {
+            self.give_up(now, op, out);
+            out.push(Effect::Fail { op, why: AdmissionFailure::Closed });
+        }
+    }
+
+    pub(super) fn waits(&self, id: OpId) -> bool {
+        self.ops.get(&id).is_some_and(|o| !o.running)
+    }
+
+    pub(super) fn only_reads(&self, id: OpId) -> bool {
+        self.ops.get(&id).is_some_and(LeaseOp::only_reads)
+    }
+
+    /// Clears the guards of all waiting operations after a session loss, and makes them wait for
+    /// the next session.
+    pub(super) fn reset_waiters(&mut self) {
+        self.awaiting_session.clear();
+        for (&id, op) in self.ops.iter_mut().filter(|(_, o)| !o.running) {
+            (op.pinned, op.queued_at) = (0, None);
+            self.running_old -= op.guards.len().min(self.running_old);
+            op.guards.clear();
+            self.awaiting_session.insert(id);
+        }
+    }
+}

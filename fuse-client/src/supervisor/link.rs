@@ -1,0 +1,422 @@
+//! The mount process's link to its supervisor.
+//!
+//! The supervisor keeps the descriptors and texts ([`Item`]s) that a successor needs to take the
+//! mount over. Through this link, a mount process inherits the items of its predecessor, sends its
+//! own, and receives upgrade requests.
+//!
+//! The link retains a copy of every item. If the supervisor dies, the mount process can therefore
+//! start a new one and send it the complete state.
+
+use super::channel::{Channel, Event, FailoverHistory, Item, Message, SourceItem, Upgrade};
+use super::sidecar::VolumeSocket;
+use super::{KeptItems, UPTIME_MIN, inherited_channel, manager, reap_later, send_state, start};
+use crate::embedded::Orphaned;
+use crate::kernel::{NodeSpace, NotifyRelay};
+use crate::options;
+use crate::program;
+use efc_common::metrics::{counter, histogram};
+use efc_common::{Error, Kind, Result};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashMap};
+use std::fs::File;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tracing::{error, warn};
+
+/// The number of consecutive supervisors that may exit within [`UPTIME_MIN`] before no more are
+/// started.
+const SUPERVISORS_MAX: u32 = 5;
+
+/// Records the duration of a takeover.
+fn observe(pause_ms: u64) {
+    histogram!("efc_failover_seconds").record(pause_ms as f64 / 1e3);
+}
+
+fn expose(failovers: &BTreeMap<String, u64>) {
+    for (reason, count) in failovers {
+        counter!("efc_failover_total", "reason" => reason.clone()).absolute(*count);
+    }
+}
+
+fn crash_loop_error() -> Error {
+    Error::new(Kind::Io, format!("{SUPERVISORS_MAX} supervisors in a row exited immediately"))
+}
+
+/// A mount process's handle to its supervisor.
+#[derive(Debug)]
+pub struct SupervisorLink {
+    channel: Mutex<Arc<Channel>>,
+    /// A copy of the supervisor's items. The lock is held while an update is sent, so that a
+    /// replacement supervisor misses nothing.
+    kept: Mutex<KeptItems>,
+    /// Whether this process is exiting and no longer needs a supervisor.
+    exiting: AtomicBool,
+    history: Mutex<FailoverHistory>,
+    /// The mount options that were changed since this process started.
+    options: Mutex<Vec<String>>,
+    /// The supervisor's latest request.
+    request: watch::Sender<SupervisorRequest>,
+    /// The socket over which a sidecar has the supervisor send its kernel notifications.
+    relay: Option<NotifyRelay>,
+}
+
+/// A request from the supervisor to its mount process.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum SupervisorRequest {
+    /// No request has been made.
+    #[default]
+    Nothing,
+    /// Check the given program and start an upgrade to it.
+    Upgrade(Upgrade),
+    /// Exit without unmounting, so that a successor can take over.
+    Leave,
+}
+
+/// The state inherited from the previous mount process.
+#[derive(Debug)]
+pub struct InheritedState {
+    /// The /dev/fuse descriptor.
+    pub connection: OwnedFd,
+    /// The saved result of the FUSE INIT handshake.
+    pub init: String,
+    /// The duplicate request cache, which lists the requests that must not run twice.
+    pub duplicates: Option<File>,
+    /// The list of sources, if the mount can have several.
+    pub sources: Option<String>,
+    /// The state of each source, keyed by its [`crate::kernel::NodeSpace`].
+    pub by_source: BTreeMap<u16, InheritedSource>,
+    /// The embedded cluster, if the mount has one.
+    pub cluster: Option<Orphaned>,
+}
+
+/// The inherited state of one source.
+#[derive(Debug, Default)]
+pub struct InheritedSource {
+    /// The journal.
+    pub nodes: Option<File>,
+    /// The session with the masters.
+    pub session: Option<String>,
+    /// Open files that have been unlinked, keyed by node id.
+    pub files: HashMap<u64, OwnedFd>,
+    /// The memory that holds unflushed data of dirty files.
+    pub staging: Option<File>,
+    /// The staging files of dirty files whose data is on disk, keyed by dirty file number.
+    pub staged: HashMap<u64, OwnedFd>,
+    /// The record of how much of each volume's quota was used.
+    pub volumes: Option<File>,
+}
+
+/// Stores the items of one source with the supervisor.
+#[derive(Debug, Clone)]
+pub struct SourceLink {
+    link: Arc<SupervisorLink>,
+    source: u16,
+}
+
+impl SourceLink {
+    /// Creates a link for the source whose nodes are in `space`.
+    pub fn new(link: Arc<SupervisorLink>, space: NodeSpace) -> SourceLink {
+        SourceLink { link, source: space.0 }
+    }
+
+    /// Has the supervisor keep an item of this source.
+    ///
+    /// # Errors
+    /// See [`SupervisorLink::keep`].
+    pub fn keep(&self, part: SourceItem, text: &str, fd: Option<BorrowedFd<'_>>) -> Result<()> {
+        self.link.keep(Item::Of(self.source, part), text, fd)
+    }
+
+    /// Has the supervisor discard an item of this source.
+    ///
+    /// # Errors
+    /// See [`SupervisorLink::drop_item`].
+    pub fn drop_part(&self, part: SourceItem) -> Result<()> {
+        self.link.drop_item(Item::Of(self.source, part))
+    }
+
+    /// Has the supervisor discard all items of this source, after the source was removed.
+    ///
+    /// # Errors
+    /// See [`SupervisorLink::drop_item`].
+    pub fn drop_all(&self) -> Result<()> {
+        let is_ours = |item: &Item| matches!(item, Item::Of(source, _) if *source == self.source);
+        let ours: Vec<Item> = self.link.kept.lock().keys().copied().filter(is_ours).collect();
+        ours.into_iter().try_for_each(|item| self.link.drop_item(item))
+    }
+}
+
+impl SupervisorLink {
+    /// Receives the kept items from the supervisor that started this process. Returns `None` if the
+    /// process has no supervisor.
+    ///
+    /// # Errors
+    /// Fails if the supervisor has exited or sends an invalid message.
+    pub fn inherited() -> Result<Option<SupervisorLink>> {
+        let Some(channel) = inherited_channel()? else { return Ok(None) };
+        let gone = || Error::new(Kind::Unavailable, "the supervisor of this mount process is gone");
+        let Some((Message::Kept { items: count, past }, relay)) = channel.receive()? else { return Err(gone()) };
+        let mut kept = KeptItems::new();
+        for _ in 0..count {
+            let Some((Message::Keep { item, text }, fd)) = channel.receive()? else { return Err(gone()) };
+            kept.insert(item, (text, fd));
+        }
+        Ok(Some(SupervisorLink {
+            channel: Mutex::new(Arc::new(channel)),
+            kept: Mutex::new(kept),
+            exiting: AtomicBool::new(false),
+            history: Mutex::new(past),
+            options: Mutex::default(),
+            request: watch::Sender::default(),
+            relay: relay.map(NotifyRelay::new),
+        }))
+    }
+
+    /// Spawns a thread that receives the supervisor's messages and starts a new supervisor if it
+    /// dies.
+    ///
+    /// If a service manager will restart the mount, this process kills itself instead. A sidecar
+    /// cannot start a supervisor either. It keeps serving until a new one listens for the volume at
+    /// `mountpoint`, and then kills itself so that a successor connects to it.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be spawned.
+    pub fn spawn_monitor(self: &Arc<Self>, mountpoint: &Path) -> Result<()> {
+        let this = self.clone();
+        let volume = this.is_sidecar().then(|| VolumeSocket::new(mountpoint));
+        let wait = move || {
+            let mut deaths = 0;
+            loop {
+                let begun = Instant::now();
+                this.receive_messages();
+                if this.exiting.load(SeqCst) {
+                    return;
+                }
+                if let Some(volume) = &volume {
+                    warn!("this volume has no supervisor; the pod will see errors if this process dies now");
+                    volume.wait_for_another();
+                }
+                if volume.is_some() || manager::will_restart() {
+                    error!("the supervisor of this mount is gone; exiting so that a successor can take over");
+                    // Exit as in a crash, so that nothing the successor needs is cleaned up.
+                    if let Err(e) =
+                        rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL)
+                    {
+                        error!(error = %e, "this process cannot kill itself");
+                    }
+                }
+                deaths = if begun.elapsed() > UPTIME_MIN { 1 } else { deaths + 1 };
+                let started = if deaths > SUPERVISORS_MAX { Err(crash_loop_error()) } else { this.start_supervisor() };
+                match started {
+                    Ok(pid) => warn!(pid, "the supervisor of this mount died; started a new supervisor"),
+                    Err(e) => {
+                        error!(error = %e, "the supervisor of this mount is gone; the mount will fail if this process dies");
+                        return;
+                    }
+                }
+            }
+        };
+        std::thread::Builder::new().name("efc-link".into()).spawn(wait)?;
+        Ok(())
+    }
+
+    /// Handles the supervisor's messages until the channel closes.
+    fn receive_messages(&self) {
+        let channel = self.channel.lock().clone();
+        while let Ok(Some((message, _))) = channel.receive() {
+            match message {
+                Message::Event(event) => self.record_event(event),
+                Message::Upgrade(upgrade) => drop(self.request.send_replace(SupervisorRequest::Upgrade(upgrade))),
+                Message::Leave => drop(self.request.send_replace(SupervisorRequest::Leave)),
+                _ => {}
+            }
+        }
+    }
+
+    /// Records the takeover with which this process started serving.
+    fn record_event(&self, event: Event) {
+        let mut history = self.history.lock();
+        if event.what == "upgrade" {
+            // All other kinds of takeover were counted before this process started.
+            history.count(&event.what);
+        }
+        observe(event.pause_ms);
+        history.remember(event);
+        expose(&history.failovers);
+    }
+
+    /// Publishes the mount's earlier takeovers in this process's metrics.
+    pub fn expose(&self) {
+        let history = self.history.lock();
+        history.pauses_ms.iter().for_each(|pause| observe(*pause));
+        expose(&history.failovers);
+    }
+
+    /// Starts a new supervisor for this process, sends it all items, and returns its pid.
+    fn start_supervisor(&self) -> Result<u32> {
+        let kept = self.kept.lock();
+        let text = "the supervisor died and was replaced";
+        self.history.lock().remember(Event::new("supervisor", std::process::id(), Duration::ZERO, text, 0));
+        // Use the running executable, so that both sides speak the same protocol version.
+        let (child, channel) =
+            start(Path::new(program::RUNNING), self.options.lock().iter(), Some(std::process::id()))?;
+        send_state(&channel, &kept, &self.history.lock(), None)?;
+        channel.send(&Message::Ready, None)?;
+        *self.channel.lock() = Arc::new(channel);
+        let started = child.pid;
+        reap_later(child)?;
+        Ok(started)
+    }
+
+    /// Returns whether this process serves a mount that was created outside its container (see
+    /// [`super::pod`]).
+    pub fn is_sidecar(&self) -> bool {
+        self.relay.is_some()
+    }
+
+    /// Returns the notification relay that a sidecar's FUSE session needs.
+    pub fn relay(&self) -> Option<NotifyRelay> {
+        self.relay.clone()
+    }
+
+    /// Returns the connection of a mount that the supervisor created and no process has served yet.
+    ///
+    /// # Errors
+    /// Fails if the process has run out of descriptors.
+    pub fn new_mount(&self) -> Result<Option<OwnedFd>> {
+        let kept = self.kept.lock();
+        let fd = kept.get(&Item::Connection).and_then(|(_, fd)| fd.as_ref());
+        Ok(fd.filter(|_| !super::can_resume(&kept)).map(OwnedFd::try_clone).transpose()?)
+    }
+
+    /// Returns whether a predecessor left enough state for a takeover.
+    pub fn can_resume(&self) -> bool {
+        super::can_resume(&self.kept.lock())
+    }
+
+    /// Returns the predecessor's state if it is sufficient for a takeover. Call this before the
+    /// first [`Self::keep`].
+    ///
+    /// # Errors
+    /// Fails if the process has run out of descriptors.
+    pub fn inherited_state(&self) -> Result<Option<InheritedState>> {
+        let kept = self.kept.lock();
+        let text = |item| kept.get(&item).map(|(text, _)| text.clone());
+        let fd = |item| kept.get(&item).and_then(|(_, fd)| fd.as_ref()).map(OwnedFd::try_clone).transpose();
+        if !super::can_resume(&kept) {
+            return Ok(None);
+        }
+        let (Some(connection), Some(init)) = (fd(Item::Connection)?, text(Item::Init)) else { return Ok(None) };
+        let (duplicates, sources) = (fd(Item::Outcomes)?.map(File::from), text(Item::Sources));
+        let mut by_source: BTreeMap<u16, InheritedSource> = BTreeMap::new();
+        for item in kept.keys() {
+            let Item::Of(source, part) = item else { continue };
+            let (state, fd) = (by_source.entry(*source).or_default(), fd(*item)?);
+            match (part, fd) {
+                (SourceItem::Session, _) => state.session = text(*item),
+                (SourceItem::Nodes, fd) => state.nodes = fd.map(File::from),
+                (SourceItem::Staging, fd) => state.staging = fd.map(File::from),
+                (SourceItem::Volumes, fd) => state.volumes = fd.map(File::from),
+                (SourceItem::File(node), Some(file)) => drop(state.files.insert(*node, file)),
+                (SourceItem::Staged(number), Some(file)) => drop(state.staged.insert(*number, file)),
+                (SourceItem::File(_) | SourceItem::Staged(_), None) => {}
+            }
+        }
+        let cluster = match (fd(Item::Lifeline)?, fd(Item::DataDir)?, text(Item::Cluster)) {
+            (Some(lifeline), Some(lock), Some(running)) => Some(Orphaned { lifeline, lock, running }),
+            _ => None,
+        };
+        Ok(Some(InheritedState { connection, init, duplicates, sources, by_source, cluster }))
+    }
+
+    /// Has the supervisor keep an item for the next process, replacing its previous value.
+    ///
+    /// # Errors
+    /// Fails if `fd` cannot be duplicated or the message cannot be encoded.
+    pub fn keep(&self, item: Item, text: &str, fd: Option<BorrowedFd<'_>>) -> Result<()> {
+        let ours = fd.map(|fd| fd.try_clone_to_owned()).transpose()?;
+        let mut kept = self.kept.lock();
+        kept.insert(item, (text.into(), ours));
+        self.send_update(&Message::Keep { item, text: text.into() }, fd)
+    }
+
+    /// Has the supervisor discard an item.
+    ///
+    /// # Errors
+    /// Fails if the message cannot be encoded.
+    pub fn drop_item(&self, item: Item) -> Result<()> {
+        let mut kept = self.kept.lock();
+        kept.remove(&item);
+        self.send_update(&Message::Drop { item }, None)
+    }
+
+    /// Sends a state update. A dead supervisor is not an error, because its replacement receives
+    /// the complete state.
+    fn send_update(&self, message: &Message, fd: Option<BorrowedFd<'_>>) -> Result<()> {
+        match self.channel.lock().send(message, fd) {
+            Err(e) if e.is(Kind::Unavailable) => Ok(()),
+            other => other,
+        }
+    }
+
+    /// Subscribes to the supervisor's requests.
+    pub fn requests(&self) -> watch::Receiver<SupervisorRequest> {
+        self.request.subscribe()
+    }
+
+    /// Returns the mount's recent crashes, upgrades and similar events.
+    pub fn events(&self) -> Vec<Event> {
+        self.history.lock().events.clone()
+    }
+
+    /// Returns the number of takeovers and the most recent one.
+    pub fn takeovers(&self) -> (u64, Option<Event>) {
+        let history = self.history.lock();
+        let last = history.events.iter().rfind(|e| e.is_takeover()).cloned();
+        (history.failovers.values().sum(), last)
+    }
+
+    /// Records changed mount options, so that successors start with them.
+    ///
+    /// # Errors
+    /// Fails if the message cannot be encoded.
+    pub fn set_options(&self, new: Vec<String>) -> Result<()> {
+        options::replace(&mut self.options.lock(), &new);
+        self.send_update(&Message::Options(new), None)
+    }
+
+    /// Requests an upgrade. The supervisor responds with [`SupervisorRequest::Leave`].
+    ///
+    /// # Errors
+    /// Returns [`Kind::Unavailable`] if the supervisor has exited.
+    pub fn upgrade(&self, upgrade: Upgrade) -> Result<()> {
+        self.channel.lock().send(&Message::Upgrade(upgrade), None)
+    }
+
+    /// Reports that this process has recorded all state and stopped replying to the kernel.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Unavailable`] if the supervisor has exited.
+    pub fn report_handover(&self) -> Result<()> {
+        self.exiting.store(true, SeqCst);
+        self.channel.lock().send(&Message::Left, None)
+    }
+
+    /// Reports that the mount is ready.
+    pub fn ready(&self) {
+        if let Err(e) = self.channel.lock().send(&Message::Ready, None) {
+            warn!(error = %e, "cannot notify the supervisor that the mount is ready");
+        }
+    }
+
+    /// Reports that this process is exiting deliberately, with its exit code and error message.
+    pub fn report_exit(&self, code: u8, text: Option<String>) {
+        self.exiting.store(true, SeqCst);
+        // The error can be ignored, because a dead supervisor cannot mistake the exit for a crash.
+        let _ = self.channel.lock().send(&Message::Bye { code, text }, None);
+    }
+}

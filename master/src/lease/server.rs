@@ -1,0 +1,473 @@
+//! The lease server, which connects the [`Engine`] and the advisory lock table to the sessions'
+//! gRPC streams.
+//!
+//! Messages, session changes and timer ticks are all handled under one briefly held lock. Outgoing
+//! messages go to a bounded queue per stream. Work that needs the other masters is left to the
+//! `tasks` module.
+//!
+//! All state belongs to one *leader epoch*. Its number is committed through Raft
+//! ([`crate::state::Command::TakeOffice`]) and serves as the engine's term. The Raft term is not
+//! enough, because a leader that restarts quickly keeps its term but loses its memory.
+//!
+//! Renewals are acknowledged only after a *proof* of leadership, which is a linearizable read that
+//! finds no later epoch. Likewise, the expiry of a silent session only takes effect in the epoch
+//! that proposed it.
+//!
+//! Sessions start and end in the order of the Raft log. If the server misses one of these changes,
+//! it abandons its epoch, and the coordinator starts a new one.
+//!
+//! The lock table starts granting, and ends sessions, at the same time as the engine. When a
+//! session starts a new incarnation, its locks stay reserved for one lease period.
+
+use super::{Bounds, Effect, Engine, Event};
+use crate::lock::LockTable;
+use crate::raft::RaftNode;
+use crate::state::SessionChange;
+use efc_common::hint::Hint;
+use efc_common::id::{Incarnation, SessionId};
+use efc_common::lease::{LeaseNotice, LeaseRequest, LeaseTimings, Moment};
+use efc_common::lock::{LockNotice, LockState};
+use efc_common::metrics::{counter, gauge};
+use efc_common::{Error, Kind, Result};
+use efc_proto::control::LeaseServerMessage;
+use efc_proto::lease::{ClientMessage, ServerMessage, Welcome, down_to_wire};
+use efc_proto::status::to_status;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+use tokio::sync::{Notify, broadcast, mpsc};
+use tokio::time::Instant;
+use tonic::Status;
+
+/// The capacity of each session's outgoing queue. The stream is closed if the queue overflows.
+const OUT_QUEUE: usize = 4096;
+/// The maximum interval between timer ticks.
+const TICK_MAX: Duration = Duration::from_millis(250);
+
+/// A message to a session, or the error that ends its stream.
+pub(crate) type OutgoingMessage = std::result::Result<LeaseServerMessage, Status>;
+
+/// A clock that skips the time during which this process was stalled. This keeps sessions from
+/// being fenced for renewals that the process could not receive.
+struct Clock {
+    now: Moment,
+    last: Instant,
+    /// The most that the clock advances between two readings. A longer gap counts as a stall.
+    step: Duration,
+}
+
+impl Clock {
+    fn read(&mut self) -> Moment {
+        let now = Instant::now();
+        self.now += (now - std::mem::replace(&mut self.last, now)).min(self.step);
+        self.now
+    }
+}
+
+/// The sending side of a session's current stream.
+struct SessionStream {
+    id: u64,
+    incarnation: Incarnation,
+    out: mpsc::Sender<OutgoingMessage>,
+}
+
+/// Identifies a connected stream in calls to the lease server.
+pub(crate) struct StreamHandle {
+    pub(crate) session: SessionId,
+    pub(crate) incarnation: Incarnation,
+    id: u64,
+    /// The sender is weak so that the server can close the stream by dropping its own sender.
+    pub(crate) out: mpsc::WeakSender<OutgoingMessage>,
+}
+
+/// A renewal that is waiting for a proof of leadership.
+struct Renewal {
+    stream: u64,
+    number: u64,
+}
+
+/// The requests that one proof of leadership will satisfy.
+pub(super) struct ProofBatch {
+    pub(super) epoch: u64,
+    renewals: HashMap<SessionId, Renewal>,
+    /// Whether the engine is also waiting for the proof.
+    engine: bool,
+}
+
+/// The lease server's state during one period of leadership.
+struct LeaderEpoch {
+    number: u64,
+    times: LeaseTimings,
+    engine: Engine,
+    locks: LockTable,
+    clock: Clock,
+    session_changes: broadcast::Receiver<SessionChange>,
+    streams: HashMap<SessionId, SessionStream>,
+    renewals: HashMap<SessionId, Renewal>,
+    /// Whether the engine has requested a proof.
+    prove: bool,
+    /// The sessions that are waiting to be fenced.
+    fences: BTreeMap<SessionId, Incarnation>,
+    /// When the timer task will next wake up.
+    next_tick: Moment,
+}
+
+#[derive(Default)]
+struct LeaseServerState {
+    epoch: Option<LeaderEpoch>,
+    /// The id of the most recently connected stream.
+    streams: u64,
+    closed: bool,
+}
+
+/// Serves leases and advisory locks while this master is the leader.
+pub(crate) struct LeaseServer {
+    times: LeaseTimings,
+    inner: Mutex<LeaseServerState>,
+    /// Wakes the timer task when a timer is due before its next tick.
+    pub(super) timers: Notify,
+    /// Wakes the task that proves leadership.
+    pub(super) proofs: Notify,
+    /// Wakes the task that fences sessions.
+    pub(super) fences: Notify,
+}
+
+fn closed() -> Error {
+    Error::new(Kind::Unavailable, "this master is not currently granting leases; try again")
+}
+
+impl LeaseServer {
+    /// Creates a server for leases that last `lease`. It serves nothing until it is opened.
+    pub(crate) fn new(lease: Duration) -> Self {
+        LeaseServer {
+            times: times(lease),
+            inner: Mutex::default(),
+            timers: Notify::new(),
+            proofs: Notify::new(),
+            fences: Notify::new(),
+        }
+    }
+
+    /// Returns whether the server is open for the leader epoch `number`.
+    pub(crate) fn is_in_epoch(&self, number: u64) -> bool {
+        self.inner.lock().epoch.as_ref().is_some_and(|o| o.number == number)
+    }
+
+    /// Starts the leader epoch `number` with empty tables. The existing sessions must then reclaim
+    /// their leases.
+    pub(crate) fn open(&self, node: &RaftNode, number: u64) {
+        let mut inner = self.inner.lock();
+        if inner.closed {
+            return;
+        }
+        let ((sessions, longest), session_changes) = node.read_and_follow(|s| {
+            let leasing = || s.sessions().values().filter(|s| s.lease_ms > 0);
+            let sessions: Vec<_> = leasing().map(|s| (s.id, s.incarnation)).collect();
+            (sessions, Duration::from_millis(leasing().map(|s| s.lease_ms).max().unwrap_or(0)))
+        });
+        // An earlier leader may have promised a longer lease period, which sessions still rely on.
+        let times = times(self.times.lease.max(longest));
+        let clock = Clock { now: Moment::ZERO, last: Instant::now(), step: times.lease / 4 };
+        tracing::info!(epoch = number, sessions = sessions.len(), "the lease server has started");
+        let mut epoch = LeaderEpoch {
+            number,
+            times,
+            engine: Engine::new(times, Bounds::default()),
+            locks: LockTable::default(),
+            clock,
+            session_changes,
+            streams: HashMap::new(),
+            renewals: HashMap::new(),
+            prove: false,
+            fences: BTreeMap::new(),
+            next_tick: Moment::MAX,
+        };
+        self.feed(&mut epoch, Event::EpochStarted { term: number, sessions }, 0);
+        if let Some(old) = inner.epoch.replace(epoch) {
+            end_streams(&old, &closed());
+        }
+    }
+
+    /// Ends the current leader epoch, if any, and closes all streams with the error `why`.
+    pub(crate) fn leave(&self, why: &Error) {
+        if let Some(old) = self.inner.lock().epoch.take() {
+            end_streams(&old, why);
+        }
+    }
+
+    /// Shuts the server down permanently.
+    pub(super) fn close(&self) {
+        self.inner.lock().closed = true;
+        self.leave(&Error::new(Kind::Unavailable, "this master is stopping"));
+    }
+
+    /// Returns the epoch number and lease timings to send to a newly opened session.
+    ///
+    /// # Errors
+    /// [`Kind::Unavailable`] if no leader epoch is open.
+    pub(crate) fn welcome(&self) -> Result<Welcome> {
+        self.inner.lock().epoch.as_ref().map(LeaderEpoch::welcome).ok_or_else(closed)
+    }
+
+    /// Processes session changes and expired timers, and updates the metrics. Returns the delay
+    /// until the next tick.
+    pub(crate) fn tick(&self) -> Duration {
+        let mut inner = self.inner.lock();
+        if self.catch_up(&mut inner).is_none() {
+            return TICK_MAX;
+        }
+        let Some(epoch) = inner.epoch.as_mut() else { return TICK_MAX };
+        self.feed(epoch, Event::Tick, 0);
+        let now = epoch.clock.now;
+        epoch.change_locks(|locks, out| locks.end_unclaimed(now, out));
+        let counts = epoch.engine.counts();
+        gauge!("efc_master_leases").set(counts.leases as f64);
+        gauge!("efc_master_lease_waits").set(counts.waiting as f64);
+        let (locks, waiting) = epoch.locks.counts();
+        gauge!("efc_master_locks").set(locks as f64);
+        gauge!("efc_master_lock_waits").set(waiting as f64);
+        let pulse = TICK_MAX.min(epoch.times.lease / 8);
+        let due = epoch.engine.next_due().map_or(pulse, |at| at.saturating_sub(epoch.clock.now).min(pulse));
+        epoch.next_tick = epoch.clock.now + due;
+        due
+    }
+
+    /// Registers a stream for a session, replacing any older one. Returns its handle and its
+    /// outgoing messages.
+    ///
+    /// # Errors
+    /// [`Kind::Unavailable`] if no leader epoch is open.
+    pub(crate) fn connect(
+        &self,
+        session: SessionId,
+        incarnation: Incarnation,
+    ) -> Result<(StreamHandle, mpsc::Receiver<OutgoingMessage>)> {
+        let mut inner = self.inner.lock();
+        self.catch_up(&mut inner).ok_or_else(closed)?;
+        inner.streams += 1;
+        let id = inner.streams;
+        let epoch = inner.epoch.as_mut().ok_or_else(closed)?;
+        let (out, answers) = mpsc::channel(OUT_QUEUE);
+        let handle = StreamHandle { session, incarnation, id, out: out.downgrade() };
+        if let Some(old) = epoch.streams.insert(session, SessionStream { id, incarnation, out }) {
+            let _ = old.out.try_send(Err(to_status(&Error::new(Kind::Cancelled, "another stream took over"))));
+        }
+        let welcome = ServerMessage::Welcome(epoch.welcome());
+        epoch.send(session, &welcome);
+        Ok((handle, answers))
+    }
+
+    /// Unregisters a stream that has ended, unless a newer one has replaced it.
+    pub(crate) fn disconnect(&self, handle: &StreamHandle) {
+        if let Some(epoch) = self.inner.lock().epoch.as_mut()
+            && epoch.streams.get(&handle.session).is_some_and(|s| s.id == handle.id)
+        {
+            epoch.streams.remove(&handle.session);
+        }
+    }
+
+    /// Handles a message from a session.
+    ///
+    /// # Errors
+    /// [`Kind::Cancelled`] if the stream is no longer registered, [`Kind::Invalid`] for a second
+    /// `Hello`, or [`Kind::Unavailable`] if no leader epoch is open.
+    pub(crate) fn receive(&self, handle: &StreamHandle, up: ClientMessage) -> Result<()> {
+        let mut inner = self.inner.lock();
+        self.catch_up(&mut inner).ok_or_else(closed)?;
+        let epoch = inner.epoch.as_mut().ok_or_else(closed)?;
+        if epoch.streams.get(&handle.session).is_none_or(|s| s.id != handle.id) {
+            return Err(Error::new(Kind::Cancelled, "this stream is no longer registered with the lease server"));
+        }
+        let (session, incarnation) = (handle.session, handle.incarnation);
+        match up {
+            ClientMessage::Hello { .. } => {
+                return Err(Error::new(Kind::Invalid, "a lease stream may send Hello only once"));
+            }
+            ClientMessage::Renew { renewal } => self.feed(epoch, Event::Renewed { session, incarnation }, renewal),
+            ClientMessage::Lease(mut message) => {
+                if let LeaseRequest::Reclaim { term, locks, .. } = &mut message
+                    && *term == epoch.number
+                {
+                    let locks = std::mem::take(locks);
+                    epoch.receive_locks(session, incarnation, locks);
+                }
+                self.feed(epoch, Event::Received { session, incarnation, message }, 0);
+            }
+            ClientMessage::Locks(state) => epoch.receive_locks(session, incarnation, vec![state]),
+        }
+        Ok(())
+    }
+
+    /// Sends change hints to every session whose queue is less than half full. Returns the number
+    /// of recipients.
+    pub(crate) fn hint(&self, hints: &[Hint]) -> u64 {
+        let mut inner = self.inner.lock();
+        let Some(epoch) = inner.epoch.as_mut() else { return 0 };
+        let has_capacity = |s: &SessionStream| s.out.capacity() > OUT_QUEUE / 2;
+        let recipients: Vec<SessionId> =
+            epoch.streams.iter().filter(|(_, s)| has_capacity(s)).map(|(id, _)| *id).collect();
+        for session in &recipients {
+            hints.iter().for_each(|hint| epoch.send(*session, &ServerMessage::Hint(hint.clone())));
+        }
+        recipients.len() as u64
+    }
+
+    /// Takes the requests that are waiting for a proof of leadership, if there are any.
+    pub(super) fn to_prove(&self) -> Option<ProofBatch> {
+        let mut inner = self.inner.lock();
+        let epoch = inner.epoch.as_mut()?;
+        let (renewals, engine) = (std::mem::take(&mut epoch.renewals), std::mem::take(&mut epoch.prove));
+        (engine || !renewals.is_empty()).then_some(ProofBatch { epoch: epoch.number, renewals, engine })
+    }
+
+    /// Completes a batch after a successful proof. The proof must have started after
+    /// [`LeaseServer::to_prove`] returned the batch.
+    pub(super) fn proved(&self, batch: ProofBatch) {
+        let mut inner = self.inner.lock();
+        let Some(epoch) = inner.epoch.as_mut().filter(|o| o.number == batch.epoch) else { return };
+        for (session, renewal) in batch.renewals {
+            if epoch.streams.get(&session).is_some_and(|s| s.id == renewal.stream) {
+                epoch.send(session, &ServerMessage::Renewed { renewal: renewal.number });
+            }
+        }
+        if batch.engine {
+            self.feed(epoch, Event::Proved { term: batch.epoch }, 0);
+        }
+    }
+
+    /// Takes the sessions that need to be fenced, and returns them with the current epoch number.
+    pub(super) fn to_fence(&self) -> Option<(u64, BTreeMap<SessionId, Incarnation>)> {
+        let mut inner = self.inner.lock();
+        let epoch = inner.epoch.as_mut()?;
+        Some((epoch.number, std::mem::take(&mut epoch.fences)))
+    }
+
+    /// Passes pending session changes to the engine and the lock table. Returns `None` if no epoch
+    /// is open, or if changes were missed and the epoch had to end.
+    fn catch_up(&self, inner: &mut LeaseServerState) -> Option<()> {
+        let epoch = inner.epoch.as_mut()?;
+        loop {
+            match epoch.session_changes.try_recv() {
+                Ok(SessionChange::Begun(session, incarnation)) => {
+                    let until = epoch.clock.read() + epoch.times.lease;
+                    epoch.change_locks(|locks, out| locks.begin_incarnation(session, until, out));
+                    self.feed(epoch, Event::SessionUp { session, incarnation }, 0);
+                }
+                Ok(SessionChange::Ended(session, incarnation)) => {
+                    self.feed(epoch, Event::SessionEnded { session, incarnation }, 0);
+                    epoch.change_locks(|locks, out| locks.end(session, out));
+                }
+                Err(broadcast::error::TryRecvError::Empty) => return Some(()),
+                Err(_) => {
+                    tracing::warn!(epoch = epoch.number, "missed some session changes; starting a new leader epoch");
+                    if let Some(old) = inner.epoch.take() {
+                        end_streams(&old, &closed());
+                    }
+                    return None;
+                }
+            }
+        }
+    }
+
+    /// Passes an event to the engine and executes the effects. `renewal` is the renewal's number if
+    /// the event is a renewal, and otherwise 0.
+    fn feed(&self, epoch: &mut LeaderEpoch, event: Event, renewal: u64) {
+        let mut effects = Vec::new();
+        let now = epoch.clock.read();
+        epoch.engine.on(now, event, &mut effects);
+        for effect in effects {
+            self.carry_out(epoch, effect, renewal);
+        }
+        if epoch.engine.serves() {
+            epoch.change_locks(LockTable::open);
+        }
+        if epoch.engine.next_due().is_some_and(|at| at < epoch.next_tick) {
+            // Suppress further wake-ups until the timer task has run.
+            epoch.next_tick = Moment::ZERO;
+            self.timers.notify_one();
+        }
+    }
+
+    fn carry_out(&self, epoch: &mut LeaderEpoch, effect: Effect, renewal: u64) {
+        match effect {
+            Effect::Notify { session, incarnation, notice } => {
+                match notice {
+                    LeaseNotice::Grant { .. } => counter!("efc_master_lease_grants_total").increment(1),
+                    LeaseNotice::Recall { .. } => counter!("efc_master_lease_recalls_total").increment(1),
+                    LeaseNotice::Refuse { .. } => {}
+                }
+                // Discard the notice if this incarnation has no stream. Requests and recalls are
+                // resent.
+                if epoch.streams.get(&session).is_some_and(|s| s.incarnation == incarnation) {
+                    epoch.send(session, &ServerMessage::Lease(notice));
+                }
+            }
+            Effect::Renew { session, .. } => {
+                if let Some(stream) = epoch.streams.get(&session).map(|s| s.id) {
+                    epoch.renewals.insert(session, Renewal { stream, number: renewal });
+                    self.proofs.notify_one();
+                }
+            }
+            Effect::RefuseRenewal { session, reason, .. } => {
+                epoch.send(session, &ServerMessage::NotRenewed { renewal, reason });
+            }
+            Effect::Fence { session, incarnation } => {
+                epoch.fences.insert(session, incarnation);
+                self.fences.notify_one();
+            }
+            Effect::Prove { .. } => {
+                epoch.prove = true;
+                self.proofs.notify_one();
+            }
+        }
+    }
+}
+
+impl LeaderEpoch {
+    fn welcome(&self) -> Welcome {
+        Welcome { term: self.number, lease: self.times.lease, margin: self.times.margin }
+    }
+
+    fn receive_locks(&mut self, session: SessionId, incarnation: Incarnation, states: Vec<LockState>) {
+        // An incarnation that has ended may not hold locks.
+        if self.engine.is_up(session, incarnation) {
+            self.change_locks(|locks, out| states.into_iter().for_each(|state| locks.update(session, state, out)));
+        }
+    }
+
+    fn change_locks(&mut self, change: impl FnOnce(&mut LockTable, &mut Vec<(SessionId, LockNotice)>)) {
+        let mut out = Vec::new();
+        change(&mut self.locks, &mut out);
+        for (session, notice) in out {
+            self.send(session, &ServerMessage::Lock(notice));
+        }
+    }
+
+    /// Queues a message for a session. Closes the stream if its queue is full or the session has
+    /// disconnected.
+    fn send(&mut self, session: SessionId, down: &ServerMessage) {
+        let Some(stream) = self.streams.get(&session) else { return };
+        if stream.out.try_send(Ok(down_to_wire(down))).is_err() {
+            tracing::debug!(%session, "closing the lease stream because the session is not reading it");
+            self.streams.remove(&session);
+        }
+    }
+}
+
+fn end_streams(epoch: &LeaderEpoch, why: &Error) {
+    let status = to_status(why);
+    for stream in epoch.streams.values() {
+        // If the queue is full, the stream closes without a status.
+        let _ = stream.out.try_send(Err(status.clone()));
+    }
+    gauge!("efc_master_leases").set(0.0);
+    gauge!("efc_master_lease_waits").set(0.0);
+    gauge!("efc_master_locks").set(0.0);
+    gauge!("efc_master_lock_waits").set(0.0);
+}
+
+/// Derives all timings from the lease period. Clients stop using their leases a fifth of that
+/// period early.
+fn times(lease: Duration) -> LeaseTimings {
+    Welcome { term: 0, lease, margin: lease / 5 }.times()
+}
