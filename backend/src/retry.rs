@@ -8,8 +8,8 @@
 //! A broken stream resumes at the same offset and version, so no bytes are fetched twice. Its
 //! deadline is reset whenever data arrives.
 //!
-//! [`Backend::root`] is retried for only one `timeout`, because a mount calls it at startup while a
-//! user waits for the result.
+//! [`Backend::root`] is retried only for the source's `timeout` rather than its `deadline`, because
+//! a mount calls it at startup while a user waits for the result.
 
 use crate::count::{Counters, Request};
 use crate::tree::around::Around;

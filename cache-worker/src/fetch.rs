@@ -1,4 +1,4 @@
-//! Fetches missing segments from the origin.
+//! Fetches missing segments (256 KiB pieces of a file) from the origin.
 //!
 //! Each [`Flight`] is one range request that all readers of its segments share. The response is
 //! split into segments, checksummed and stored as it streams in.
@@ -133,7 +133,7 @@ impl Fetcher {
                 };
                 match inserted {
                     Some(Inserted::Stored(segment)) => flight.put(index, FetchedSegment::Stored(segment)),
-                    // The store has counted the bypass. Serve the waiters from the buffers.
+                    // The segment was not cached. Serve the waiters from the buffers.
                     Some(Inserted::Bypassed(_)) => {
                         flight.put(index, FetchedSegment::Buffered { pieces, sums, hold: hold.clone() })
                     }
@@ -180,7 +180,7 @@ impl Fetcher {
                 let _turn = turn;
                 match store.insert_disk(flight.file.key(index), &pieces, &sums, flight.file.keep) {
                     Inserted::Stored(segment) => flight.replace(index, FetchedSegment::Stored(segment)),
-                    // The store has counted the bypass, and the flight keeps the buffers.
+                    // The segment was not cached, so the flight keeps the buffers.
                     Inserted::Bypassed(_) => {}
                 }
                 hang.store(false, Relaxed);
@@ -192,7 +192,7 @@ impl Fetcher {
     }
 }
 
-/// The buffers of a complete segment and the checksums of its granules.
+/// The buffers of a complete segment and the checksums of its granules (16 KiB pieces).
 type SegmentBuffers = (Arc<[Bytes]>, Arc<[u32]>);
 
 /// Splits a stream of buffers into segments and checksums their granules.

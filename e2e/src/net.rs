@@ -15,7 +15,7 @@ fn ip(args: &str) -> Result<()> {
 pub struct NetNamespace {
     /// The namespace's name, as used in `nsenter --net=/run/netns/NAME`.
     pub name: String,
-    /// The name of the host's end of the veth pair.
+    /// The name of the veth pair's end outside the namespace.
     outer: String,
 }
 

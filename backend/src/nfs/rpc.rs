@@ -1,10 +1,10 @@
 //! An ONC RPC client over TCP (RFC 5531), with record marking and AUTH_SYS. It carries the NFS,
 //! MOUNT and portmapper calls.
 //!
-//! A [`Client`] spreads calls over several slots. Each slot manages one connection, which is opened
-//! on first use and reopened after a failure. The slot's writer task takes calls from a bounded
-//! queue and sends them in batches. A reader task per connection passes each reply to the caller
-//! that waits for its transaction id (xid).
+//! An [`RpcClient`] spreads calls over several slots. Each slot manages one connection, which is
+//! opened on first use and reopened after a failure. The slot's writer task takes calls from a
+//! bounded queue and sends them in batches. A reader task per connection passes each reply to the
+//! caller that waits for its transaction id (xid).
 //!
 //! Each call enforces its own timeout. A timeout also closes the connection if no reply at all has
 //! arrived since the call was sent. A failed call may have been executed unless its error is marked

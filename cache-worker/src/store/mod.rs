@@ -113,8 +113,8 @@ pub struct InsertOptions {
 pub enum Inserted {
     /// The segment was stored, or was already present.
     Stored(Segment),
-    /// The segment was not stored, so the caller must serve its own copy. The store has counted the
-    /// bypass.
+    /// The segment was not stored, so the caller must serve its own copy. The store has already
+    /// counted this in its metrics.
     Bypassed(BypassReason),
 }
 
@@ -313,7 +313,7 @@ impl Store {
     }
 
     /// Removes all segments whose dataset secret no longer exists, including pinned ones. Blocks
-    /// while it punches a hole for each segment.
+    /// while it frees each segment's space by punching a hole in the tier's file.
     pub fn remove_deleted(&self) {
         let Some(secrets) = &self.tiers.secrets else { return };
         // This also removes segments that were cached before their secret was known, because
@@ -478,8 +478,8 @@ impl Store {
         }
     }
 
-    /// Removes a segment from every tier and returns whether it was present. Blocks while it
-    /// punches the hole.
+    /// Removes a segment from every tier and returns whether it was present. Blocks while it frees
+    /// the space by punching a hole in the tier's file.
     pub fn remove(&self, key: &SegmentKey) -> bool {
         self.writer.cancel(key);
         let mut found = false;

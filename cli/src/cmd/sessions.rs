@@ -20,7 +20,7 @@ struct SessionsReport {
 struct SessionRow {
     /// The session id.
     session: u64,
-    /// Distinguishes the lifetimes of the session. It increases after an expiry or restart.
+    /// A number that increases each time the session is opened or resumed.
     incarnation: u64,
     /// `host:pid:mountpoint`.
     client: String,

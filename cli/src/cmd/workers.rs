@@ -63,7 +63,7 @@ struct WorkerRow {
     zone: String,
     /// `host:port` of the metrics endpoint, or empty if there is none.
     metrics_addr: String,
-    /// Distinguishes the lifetimes of the worker. It increases after an expiry or restart.
+    /// A number that increases each time the worker registers, such as after an expiry or restart.
     incarnation: u64,
     /// The total capacity of all cache tiers.
     capacity_bytes: u64,

@@ -25,7 +25,7 @@ pub(crate) struct PendingOp {
     pub(crate) until: Moment,
 }
 
-/// A client's cached state for one unit.
+/// A client's cached state for one unit (a file's content or a directory's entries).
 #[derive(Debug, Default)]
 pub(crate) struct CachedUnit {
     pub(crate) version: Option<u64>,

@@ -107,8 +107,8 @@ impl TrackedRequest {
         }
     }
 
-    /// Records the attempt and returns the tree to run it on. Call this after all waiting is over,
-    /// just before the change.
+    /// Records the attempt and returns the tree to run it on. Call this just before the change,
+    /// when the request has nothing left to wait for.
     ///
     /// # Errors
     /// Fails if the mount is read-only or there is no memory for the record.

@@ -70,7 +70,8 @@ pub trait FileSystem: Send + Sync + 'static {
     }
 
     /// Returns the cache in which the file system records requests that must not run twice. The
-    /// session stores their replies there and replays the replies of a predecessor.
+    /// session stores their replies there and replays those that the previous mount process
+    /// recorded.
     fn duplicates(&self) -> Option<Arc<DuplicateRequestCache>> {
         None
     }

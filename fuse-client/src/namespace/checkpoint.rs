@@ -15,7 +15,8 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 const FORMAT: u32 = 2;
-/// The highest lookup count for which a snapshot records each lookup individually.
+/// A snapshot streams only inodes with at most this many lookups, because a streamed inode takes
+/// one journal record per lookup.
 const LOOKUPS_FEW: u64 = 4;
 
 /// Returns the journal record of an inode.

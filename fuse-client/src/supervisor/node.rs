@@ -7,8 +7,8 @@
 //! two supervisors. If the service itself exits, the mounts keep running, and each supervisor and
 //! mount process restart each other.
 //!
-//! `efc mount --supervisor SOCKET` sends a [`MountRequest`] and receives a [`Report`], each as one
-//! line of JSON. Only root and the service's own user may send requests.
+//! `efc mount --supervisor SOCKET` sends a [`MountRequest`] and receives a [`StartupReport`], each
+//! as one line of JSON. Only root and the service's own user may send requests.
 
 use super::channel::{Item, is_readable, receive_packet};
 use super::host::{CGROUP, Host};

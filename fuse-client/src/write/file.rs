@@ -57,8 +57,8 @@ pub(super) struct FileInner {
     pub(super) base: Option<Base>,
     /// The precondition for the commit if the file is new or a pending copy.
     pub(super) condition: Condition,
-    /// For a pending copy, whose base is another file's object, the edition at which this file was
-    /// identical to that object.
+    /// Set for a *pending copy*, an uncommitted file whose base is another file's object. Holds the
+    /// value that `edition` had when the two were identical.
     pub(super) copied: Option<u64>,
     pub(super) metadata: Metadata,
     pub(super) changed: Option<Time>,
@@ -222,8 +222,8 @@ impl FileState {
         self.opens.load(Relaxed) > 1
     }
 
-    /// Publishes the current state to the journal, the snapshot and the name overlay. Returns the
-    /// file's node.
+    /// Publishes the current state to the journal, the snapshot and `Core::names`, which overlays
+    /// this mount's changes on the store's listings. Returns the file's node.
     pub(super) fn publish(self: &Arc<Self>, core: &Core, inner: &FileInner) -> Node {
         core.record(inner);
         self.update_snapshot(core, inner)

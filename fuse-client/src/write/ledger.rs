@@ -2,10 +2,10 @@
 //! dies. Abandoned parts cost money and do not appear in listings.
 //!
 //! The *ledger* is the object `.efc/uploads-ID` in the mount's root. A key is added before its
-//! upload starts, and the upload id follows with the next write. While uploads are open, the ledger
-//! is rewritten every few seconds as a heartbeat, conditional on its previous version. If the
-//! heartbeat stops, another mount claims the ledger with the same conditional write and aborts its
-//! uploads.
+//! upload starts, and the upload id is added when the ledger is next written. While uploads are
+//! open, the ledger is rewritten every 15 seconds as a heartbeat, conditional on its previous
+//! version. If the heartbeat stops, another mount claims the ledger with the same conditional write
+//! and aborts its uploads.
 //!
 //! A mount that was only suspended loses its uploads this way, but no data. The data stays staged
 //! until the file is committed, and is uploaded again.

@@ -63,7 +63,7 @@ fn conflict_is_exists(e: Error) -> Error {
     if e.is(Kind::Conflict) { exists().caused_by(e) } else { e }
 }
 
-/// Returns an instant in the distant past, so that an overlay query ignores the age of entries.
+/// Returns an instant one day ago, so that `names.find` also returns this mount's older changes.
 fn long_ago() -> Instant {
     let now = Instant::now();
     now.checked_sub(Duration::from_secs(86400)).unwrap_or(now)
@@ -293,7 +293,8 @@ impl Core {
     }
 
     /// Flags a directory's marker, so that readers fetch the POSIX attributes of its objects (see
-    /// [`Metadata::keeps`]). Call this before storing attributes that differ from the defaults.
+    /// [`Metadata::signals_attributes`]). Call this before storing attributes that differ from the
+    /// defaults.
     pub(super) async fn mark_dir(&self, dir: &Bytes) -> Result<()> {
         let locator = marker_of(dir);
         let there = self.marker(&locator).await?;

@@ -83,7 +83,8 @@ impl State {
             (Command::OpenSession { .. }, CommandOutcome::Session { session, incarnation }) => {
                 Some(SessionChange::Begun(*session, *incarnation))
             }
-            // The highest incarnation so far covers whichever one the session had.
+            // The session's record is gone, so report the highest incarnation issued so far. The
+            // session's own cannot be higher.
             (Command::CloseSession { session, .. } | Command::ExpireSession { session, .. }, CommandOutcome::Done) => {
                 Some(SessionChange::Ended(*session, Incarnation(self.last_incarnation)))
             }
