@@ -19,15 +19,16 @@ use crate::kernel::{
 };
 use crate::multi_source::{self, MultiSourceFs};
 use crate::options::MountOptions;
-use crate::resolve::{MountLayout, Resolved, resolve};
+use crate::resolve::{MountLayout, Resolved, Submount, resolve};
 use crate::source::{ConnectedSource, Source, SourceContext};
 use crate::supervisor::channel::Item;
-use crate::supervisor::{SupervisorLink, SupervisorRequest};
+use crate::supervisor::{InheritedState, SupervisorLink, SupervisorRequest};
 use crate::telemetry::Telemetry;
 use crate::upgrade::{MountContract, Preflight};
 use efc_client::master::MasterClient;
 use efc_common::cli::set_process_name;
 use efc_common::error::Context as _;
+use efc_common::policy::Consistency;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result, log, metrics};
 use futures::future::{Either, join_all, try_join_all};
@@ -201,22 +202,22 @@ struct MountProcess {
     source_watcher: TaskGroup,
 }
 
-impl MountProcess {
-    async fn start(
-        args: &MountArgs,
-        options: MountOptions,
-        exposition: metrics::PrometheusHandle,
-        supervisor: Option<Arc<SupervisorLink>>,
-    ) -> Result<MountProcess> {
-        let begun = Instant::now();
-        if let Some(supervisor) = &supervisor {
-            supervisor.expose();
-        }
-        let (tasks, source_watcher) = (TaskGroup::new(), TaskGroup::new());
-        tasks.spawn(efc_common::alloc::trim_when_idle());
-        let Resolved { tree, consistency, watched_file: follows } = resolve(&args.source, &options).await?;
-        let mut inherited = supervisor.as_ref().map(|h| h.inherited_state()).transpose()?.flatten();
-        // Open the source first, so that a bad source fails before a cluster is started.
+/// The settings that the steps of [`MountProcess::start`] share.
+struct MountStartup<'a> {
+    args: &'a MountArgs,
+    options: &'a MountOptions,
+    consistency: Consistency,
+    supervisor: Option<&'a Arc<SupervisorLink>>,
+    begun: Instant,
+}
+
+/// The only source of a mount, already connected, or the list of its submounts.
+type OpenedLayout = Either<ConnectedSource, Vec<Submount>>;
+
+impl MountStartup<'_> {
+    /// Connects to the source, if there is only one, and checks that it supports the options.
+    async fn open_layout(&self, tree: MountLayout) -> Result<OpenedLayout> {
+        let options = self.options;
         let tree = match tree {
             MountLayout::One(mounted) => Either::Left(ConnectedSource::new(*mounted).await?),
             MountLayout::Several(entries) => Either::Right(entries),
@@ -226,38 +227,46 @@ impl MountProcess {
             let text = "writeback is for read-write mounts of object stores: remove the option, or add -o rw (NAS sources are written through)";
             return Err(Error::new(Kind::Invalid, text));
         }
-        let is_sidecar = supervisor.as_ref().is_some_and(|h| h.is_sidecar());
-        // A sidecar's embedded cluster exits with its container, so the supervisor does not keep
-        // it.
-        let orphaned = (supervisor.clone().filter(|_| !is_sidecar), inherited.as_mut().and_then(|l| l.cluster.take()));
-        let cluster = Arc::new(Cluster::start(&options, &args.mountpoint, &args.log.log_level, orphaned).await?);
-        let duplicates = supervisor.as_ref().map(|supervisor| {
+        Ok(tree)
+    }
+
+    /// Starts the sources, each with its part of the `inherited` state. `is_watched` means that the
+    /// list of sources can change later.
+    async fn start_sources(
+        &self,
+        tree: OpenedLayout,
+        cluster: &Arc<Cluster>,
+        is_watched: bool,
+        inherited: &mut Option<InheritedState>,
+    ) -> Result<Sources> {
+        let MountStartup { args, options, consistency, supervisor, .. } = *self;
+        let duplicates = supervisor.map(|supervisor| {
             let duplicates = DuplicateRequestCache::new(inherited.as_ref().and_then(|l| l.duplicates.as_ref()))?;
             supervisor.keep(Item::Outcomes, "", Some(duplicates.fd()))?;
             Ok::<_, Error>(Arc::new(duplicates))
         });
         let duplicates = duplicates.transpose()?;
-        let sources = match tree {
+        Ok(match tree {
             Either::Right(entries) => {
                 let mount = multi_source::MountContext {
                     args: args.clone(),
                     options: options.clone(),
                     consistency,
                     cluster: cluster.clone(),
-                    supervisor: supervisor.clone(),
+                    supervisor: supervisor.cloned(),
                     duplicates,
                 };
                 let inherited =
                     inherited.as_mut().and_then(|l| Some((l.sources.take()?, std::mem::take(&mut l.by_source))));
-                Sources::Several(MultiSourceFs::start(mount, entries, follows.is_some(), inherited).await?)
+                Sources::Several(MultiSourceFs::start(mount, entries, is_watched, inherited).await?)
             }
             Either::Left(opened) => {
                 let setting = SourceContext {
                     args,
-                    options: &options,
+                    options,
                     consistency,
-                    cluster: &cluster,
-                    supervisor: supervisor.clone(),
+                    cluster,
+                    supervisor: supervisor.cloned(),
                     duplicates,
                     mountpoint: &args.mountpoint,
                     space: NodeSpace::default(),
@@ -266,16 +275,22 @@ impl MountProcess {
                 let inherited = inherited.as_mut().and_then(|l| l.by_source.remove(&0));
                 Sources::One(Arc::new(Source::start(setting, opened, inherited).await?))
             }
-        };
+        })
+    }
+
+    /// Starts the FUSE session on the predecessor's connection, on a connection that the supervisor
+    /// provides, or on a new mount.
+    fn start_session(&self, sources: &Sources, inherited: Option<InheritedState>) -> Result<(Session, Mount)> {
+        let MountStartup { args, options, consistency, supervisor, begun } = *self;
         let config = SessionConfig {
             threads: options.threads,
             no_open: !options.read_write,
             locks: options.read_write && consistency.is_strict(),
             default_permissions: options.default_permissions,
-            relay: supervisor.as_ref().and_then(|h| h.relay()),
+            relay: supervisor.and_then(|h| h.relay()),
             ..SessionConfig::default()
         };
-        let new_mount = supervisor.as_ref().map(|h| h.new_mount()).transpose()?.flatten();
+        let new_mount = supervisor.map(|h| h.new_mount()).transpose()?.flatten();
         let (session, mount) = match (inherited, new_mount) {
             (Some(inherited), _) => {
                 let record = InitRecord::from_bytes(inherited.init.as_bytes())?;
@@ -294,18 +309,47 @@ impl MountProcess {
                 (session, Mount::with_device(&args.mountpoint, UNKNOWN_DEVICE)?)
             }
             (None, None) => {
-                let keep = |fd: BorrowedFd<'_>| match &supervisor {
+                let keep = |fd: BorrowedFd<'_>| match supervisor {
                     Some(supervisor) => supervisor.keep(Item::Connection, "", Some(fd)),
                     None => Ok(()),
                 };
-                serve(sources.file_system(), &mount_config(args, &options), &config, keep)?
+                serve(sources.file_system(), &mount_config(args, options), &config, keep)?
             }
         };
-        if let Some(supervisor) = &supervisor {
+        if let Some(supervisor) = supervisor {
             let record = InitRecord { device: Some(mount.device()), ..session.init_record().clone() };
             let record = String::from_utf8_lossy(&record.to_bytes()?).into_owned();
             supervisor.keep(Item::Init, &record, None)?;
         }
+        Ok((session, mount))
+    }
+}
+
+impl MountProcess {
+    async fn start(
+        args: &MountArgs,
+        options: MountOptions,
+        exposition: metrics::PrometheusHandle,
+        supervisor: Option<Arc<SupervisorLink>>,
+    ) -> Result<MountProcess> {
+        let begun = Instant::now();
+        if let Some(supervisor) = &supervisor {
+            supervisor.expose();
+        }
+        let (tasks, source_watcher) = (TaskGroup::new(), TaskGroup::new());
+        tasks.spawn(efc_common::alloc::trim_when_idle());
+        let Resolved { tree, consistency, watched_file: follows } = resolve(&args.source, &options).await?;
+        let mut inherited = supervisor.as_ref().map(|h| h.inherited_state()).transpose()?.flatten();
+        let startup = MountStartup { args, options: &options, consistency, supervisor: supervisor.as_ref(), begun };
+        // Open the source first, so that a bad source fails before a cluster is started.
+        let tree = startup.open_layout(tree).await?;
+        let is_sidecar = supervisor.as_ref().is_some_and(|h| h.is_sidecar());
+        // A sidecar's embedded cluster exits with its container, so the supervisor does not keep
+        // it.
+        let orphaned = (supervisor.clone().filter(|_| !is_sidecar), inherited.as_mut().and_then(|l| l.cluster.take()));
+        let cluster = Arc::new(Cluster::start(&options, &args.mountpoint, &args.log.log_level, orphaned).await?);
+        let sources = startup.start_sources(tree, &cluster, follows.is_some(), &mut inherited).await?;
+        let (session, mount) = startup.start_session(&sources, inherited)?;
         let session = Arc::new(session);
         sources.set_session(&session);
         if let (Sources::Several(several), Some(file)) = (&sources, follows) {

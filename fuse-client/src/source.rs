@@ -26,6 +26,7 @@ use crate::supervisor::channel::SourceItem;
 use crate::supervisor::{InheritedSource, SourceLink, SupervisorLink};
 use crate::volumes::Volumes;
 use crate::write::{DirtyJournal, ObjectTree, StagingSpace};
+use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::tree::DynTree;
@@ -95,6 +96,19 @@ pub(crate) struct SourceContext<'a> {
     pub(crate) source_count: u64,
 }
 
+/// The components from which a source's file system is built.
+struct SourceParts {
+    mounted: ResolvedSource,
+    shares: MemoryShares,
+    tree: Option<DynTree>,
+    cluster: ClusterLink,
+    volumes: Option<Arc<Volumes>>,
+    data: Arc<DataSource>,
+    namespace: Namespace,
+    failover: Option<Failover>,
+    targets: LiveTargets,
+}
+
 /// A running source.
 pub(crate) struct Source {
     pub(crate) fs: Arc<EfcFs>,
@@ -130,7 +144,7 @@ impl Source {
     }
 
     async fn start_with(
-        context: SourceContext<'_>,
+        mut context: SourceContext<'_>,
         opened: ConnectedSource,
         saved: Option<InheritedSource>,
         tasks: TaskGroup,
@@ -159,7 +173,7 @@ impl Source {
         if !strict {
             cluster.keep_session(&tasks);
         }
-        let store = context.supervisor.map(|held| SourceLink::new(held, context.space));
+        let store = context.supervisor.take().map(|held| SourceLink::new(held, context.space));
         let volumes = match options.masters.is_empty() {
             true => None,
             false => Some(Volumes::new(&cluster.master, &mounted.spec, saved.volumes.take()).await?),
@@ -176,44 +190,72 @@ impl Source {
             Some(state) => Namespace::restore(state, nodes)?,
             None => Namespace::new(root, nodes),
         };
-        let failover = match (store.zip(context.duplicates), &inherited) {
-            (Some(by), Some(state)) => {
-                Some(start_journal(by, std::mem::take(&mut saved.staged), state, object_tree.clone())?)
-            }
-            (Some(by), None) => {
-                let state = match &object_tree {
-                    Some(tree) => tree.checkpoint(namespace.checkpoint()),
-                    None => namespace.checkpoint(),
-                };
-                Some(start_journal(by, HashMap::new(), &state, object_tree.clone())?)
-            }
-            (None, _) => None,
-        };
-        if let Some(failover) = &failover {
-            namespace.set_journal(failover.journal.clone());
-        }
+        let failover = store
+            .zip(context.duplicates.take())
+            .map(|by| Self::start_failover(by, &mut namespace, inherited.as_ref(), &mut saved, object_tree.clone()));
+        let failover = failover.transpose()?;
         if let Some(tree) = &object_tree {
             tree.recover(&tasks).await;
             // A predecessor may have died before it reported its changes.
             let changed = inherited.is_some().then(|| root_locator.clone());
-            let (tree, peers) = (tree.clone(), cluster.peers.clone());
-            tasks.spawn(async move {
-                if let Some(root) = changed {
-                    peers.changed(&root, true).await;
-                }
-                loop {
-                    tokio::time::sleep(QUIET_PERIOD).await;
-                    report_changes(&tree, &peers, QUIET_PERIOD).await;
-                }
-            });
+            tasks.spawn(Self::keep_reporting_changes(tree.clone(), cluster.peers.clone(), changed));
         }
+        let budget = ByteBudget::new(shares.read);
+        let (peers, sizes) = (cluster.peers.clone(), context.cluster.sizes());
+        let targets = LiveTargets { object_tree, budget, peers, signer, limits, sizes };
+        let parts = SourceParts { mounted, shares, tree, cluster, volumes, data, namespace, failover, targets };
+        Self::start_file_system(context, parts, inherited, saved, tasks).await
+    }
+
+    /// Starts the journal from the inherited checkpoint, or from a new one, and attaches it to
+    /// `namespace`.
+    fn start_failover(
+        by: (SourceLink, Arc<DuplicateRequestCache>),
+        namespace: &mut Namespace,
+        inherited: Option<&Checkpoint>,
+        saved: &mut InheritedSource,
+        object_tree: Option<ObjectTree>,
+    ) -> Result<Failover> {
+        let failover = match inherited {
+            Some(state) => start_journal(by, std::mem::take(&mut saved.staged), state, object_tree)?,
+            None => {
+                let state = match &object_tree {
+                    Some(tree) => tree.checkpoint(namespace.checkpoint()),
+                    None => namespace.checkpoint(),
+                };
+                start_journal(by, HashMap::new(), &state, object_tree)?
+            }
+        };
+        namespace.set_journal(failover.journal.clone());
+        Ok(failover)
+    }
+
+    /// Periodically reports changed directories to the workers. If `changed` is set, this first
+    /// reports that directory and everything below it.
+    async fn keep_reporting_changes(tree: ObjectTree, peers: Peers, changed: Option<Bytes>) {
+        if let Some(root) = changed {
+            peers.changed(&root, true).await;
+        }
+        loop {
+            tokio::time::sleep(QUIET_PERIOD).await;
+            report_changes(&tree, &peers, QUIET_PERIOD).await;
+        }
+    }
+
+    /// Builds the file system from `parts` and restores the predecessor's state in it.
+    async fn start_file_system(
+        context: SourceContext<'_>,
+        parts: SourceParts,
+        inherited: Option<Checkpoint>,
+        saved: InheritedSource,
+        tasks: TaskGroup,
+    ) -> Result<Source> {
+        let SourceParts { mounted, shares, tree, cluster, volumes, data, namespace, failover, targets } = parts;
+        let (options, ttl, strict) = (context.options, context.consistency.ttl(), context.consistency.is_strict());
+        let (object_tree, budget) = (targets.object_tree.clone(), targets.budget.clone());
         let namespace = Arc::new(namespace);
         let last = saved.session.as_deref().map(session_from).transpose()?;
         let locks = inherited.iter().flat_map(|s| &s.locks).map(InheritedLocks::new).collect::<Result<_>>()?;
-        let budget = ByteBudget::new(shares.read);
-        let (peers, sizes) = (cluster.peers.clone(), context.cluster.sizes());
-        let targets =
-            LiveTargets { object_tree: object_tree.clone(), budget: budget.clone(), peers, signer, limits, sizes };
         let live = Arc::new(LiveOptions::new(
             context.args,
             mounted.spec.clone(),

@@ -391,12 +391,7 @@ impl FsCore {
         flags: u32,
         request: TrackedRequest,
     ) -> Result<((), RequestGuards)> {
-        let mode = match flags {
-            0 => RenameMode::Replace,
-            libc::RENAME_NOREPLACE => RenameMode::NoReplace,
-            libc::RENAME_EXCHANGE => RenameMode::Exchange,
-            _ => return Err(Error::new(Kind::Invalid, "unsupported rename flags")),
-        };
+        let mode = Self::rename_mode(flags)?;
         let guards = self.guard_rename(&from, &to).await?;
         if self.was_renamed(&request) {
             self.dir_changed(&from.dir, &Ok(()));
@@ -452,6 +447,23 @@ impl FsCore {
         } else if let Some(moved) = moved {
             self.announce_rename(moved, node.locator, (&to.dir, &to.name)).await;
         }
+        self.invalidate_renamed(target, &to);
+        Ok(((), guards))
+    }
+
+    /// Converts the flags of `renameat2` to a mode.
+    fn rename_mode(flags: u32) -> Result<RenameMode> {
+        Ok(match flags {
+            0 => RenameMode::Replace,
+            libc::RENAME_NOREPLACE => RenameMode::NoReplace,
+            libc::RENAME_EXCHANGE => RenameMode::Exchange,
+            _ => return Err(Error::new(Kind::Invalid, "unsupported rename flags")),
+        })
+    }
+
+    /// Invalidates the attributes of a rename's previous target and of the node that is now at
+    /// `to`.
+    fn invalidate_renamed(&self, target: Option<Arc<Inode>>, to: &NameInDir) {
         if let Some(t) = target {
             t.invalidate();
         }
@@ -459,7 +471,6 @@ impl FsCore {
             // A rename updates the ctime, and therefore the version.
             moved.invalidate();
         }
-        Ok(((), guards))
     }
 
     /// Records a rename attempt for failover and returns the tree to run it on.

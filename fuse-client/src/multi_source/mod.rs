@@ -242,29 +242,7 @@ impl MultiSourceFs {
     /// Adds and removes sources to match `submounts`. Returns the errors of the sources that could
     /// not be started, by path.
     async fn reconcile(&self, submounts: Vec<Submount>) -> BTreeMap<String, Error> {
-        let source_count = submounts.len() as u64;
-        let new: Vec<(Submount, u16)> = {
-            let record = &self.state.read().record;
-            let is_there = |p: &Submount| record.space_at(&p.path).is_some_and(|space| record.matches(space, p));
-            // A free space can be reused, because the kernel has forgotten all its nodes. See
-            // `stop_unused_sources`.
-            let free = (1..).filter(|space| !record.sources.contains_key(space));
-            submounts.iter().filter(|p| !is_there(p)).cloned().zip(free).collect()
-        };
-        let started = new.into_iter().map(|(submount, space)| async move {
-            let served =
-                match tokio::time::timeout(ORIGIN_TIMEOUT, ConnectedSource::new(submount.mounted.clone())).await {
-                    Ok(Ok(opened)) => self.serve(opened, &submount.path, space, source_count, None).await,
-                    Ok(Err(e)) => Err(e),
-                    Err(_) => Err(Error::new(Kind::Timeout, "the source does not answer")
-                        .with("url", submount.mounted.spec.url())),
-                };
-            if served.is_err() {
-                self.forget(space);
-            }
-            (submount, space, served)
-        });
-        let started = join_all(started).await;
+        let started = self.start_new_sources(&submounts).await;
         let (mut missing, mut gone) = (BTreeMap::new(), Vec::new());
         {
             let mut state = self.state.write();
@@ -311,6 +289,34 @@ impl MultiSourceFs {
             self.trigger_lookup(&path);
         }
         missing
+    }
+
+    /// Concurrently starts the submounts that are new or have changed. Returns each of them with
+    /// its node space and the result of starting it.
+    async fn start_new_sources(&self, submounts: &[Submount]) -> Vec<(Submount, u16, Result<Source>)> {
+        let source_count = submounts.len() as u64;
+        let new: Vec<(Submount, u16)> = {
+            let record = &self.state.read().record;
+            let is_there = |p: &Submount| record.space_at(&p.path).is_some_and(|space| record.matches(space, p));
+            // A free space can be reused, because the kernel has forgotten all its nodes. See
+            // `stop_unused_sources`.
+            let free = (1..).filter(|space| !record.sources.contains_key(space));
+            submounts.iter().filter(|p| !is_there(p)).cloned().zip(free).collect()
+        };
+        let started = new.into_iter().map(|(submount, space)| async move {
+            let served =
+                match tokio::time::timeout(ORIGIN_TIMEOUT, ConnectedSource::new(submount.mounted.clone())).await {
+                    Ok(Ok(opened)) => self.serve(opened, &submount.path, space, source_count, None).await,
+                    Ok(Err(e)) => Err(e),
+                    Err(_) => Err(Error::new(Kind::Timeout, "the source does not answer")
+                        .with("url", submount.mounted.spec.url())),
+                };
+            if served.is_err() {
+                self.forget(space);
+            }
+            (submount, space, served)
+        });
+        join_all(started).await
     }
 
     /// Stores the layout with the supervisor, for the next mount process.

@@ -76,6 +76,19 @@ const EARLY_EXITS_MAX: u32 = 10;
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
+/// The supervisor's record of the mount process that is currently running.
+struct ProcessRun {
+    pid: u32,
+    /// `pid` in the form needed to send signals.
+    process: rustix::process::Pid,
+    begun: Instant,
+    /// The exit code and error message, once the process has reported them.
+    bye: Option<(u8, Option<String>)>,
+    handed_over: bool,
+    /// Whether the supervisor has already sent SIGKILL.
+    killed: bool,
+}
+
 /// The way in which a mount process exited.
 enum ProcessExit {
     /// The process reported its exit code and, on failure, an error message.
@@ -375,14 +388,12 @@ impl Supervisor {
             manager.served_by(pid);
         }
         let begun = Instant::now();
-        let mut bye = None;
-        let mut handed_over = false;
-        let mut killed = false;
         let mut at_eof = false;
         let process = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw);
         let process = process.ok_or_else(|| Error::new(Kind::Invalid, "invalid pid"))?;
         let ended = rustix::process::pidfd_open(process, rustix::process::PidfdFlags::empty());
         let ended = ended.map_err(std::io::Error::from)?;
+        let mut run = ProcessRun { pid, process, begun, bye: None, handed_over: false, killed: false };
         loop {
             let mut fds = [
                 PollFd::new(channel.socket().as_fd(), PollFlags::POLLIN),
@@ -402,53 +413,8 @@ impl Supervisor {
                 let message = channel.receive();
                 at_eof = matches!(message, Ok(None));
                 match message {
-                    Ok(Some((Message::Keep { item, text }, fd))) => {
-                        if let Some(manager) = &mut self.manager {
-                            manager.keep(item, &text, fd.as_ref().map(AsFd::as_fd));
-                        }
-                        self.kept.insert(item, (text, fd));
-                    }
-                    Ok(Some((Message::Drop { item }, _))) => {
-                        if let Some(manager) = &mut self.manager {
-                            manager.drop_item(item);
-                        }
-                        self.kept.remove(&item);
-                    }
-                    Ok(Some((Message::Ready, _))) => {
-                        self.is_ready = true;
-                        self.watch.get_or_insert_with(|| Watchdog::start(&self.mountpoint));
-                        if let Some(event) = self.handle_ready(pid) {
-                            send_or_log(&channel, &Message::Event(event));
-                        }
-                        self.save();
-                        if let Some(manager) = &self.manager {
-                            manager.ready();
-                        }
-                        ready();
-                        // The predecessor received the stop signal but died before it finished
-                        // unmounting.
-                        if self.stopping {
-                            terminate(process);
-                        }
-                    }
-                    Ok(Some((Message::Upgrade(upgrade), _))) => {
-                        info!(program = upgrade.program, "upgrade requested");
-                        self.idle_since = Some(Instant::now());
-                        self.trial = Some(upgrade);
-                        send_or_log(&channel, &Message::Leave);
-                    }
-                    Ok(Some((Message::Options(options), _))) => {
-                        options::replace(&mut self.options, &options);
-                        self.save();
-                    }
-                    Ok(Some((Message::Left, _))) => handed_over = true,
-                    Ok(Some((Message::Bye { code, text }, _))) => bye = Some((code, text)),
-                    // An adopted process passes on the history of its previous supervisor.
-                    Ok(Some((Message::Kept { past, .. }, _))) => self.history = past,
-                    Ok(
-                        Some((Message::Event(_) | Message::Leave | Message::Certificate | Message::Serve { .. }, _))
-                        | None,
-                    ) => {}
+                    Ok(Some((message, fd))) => self.handle_message(&mut run, &channel, message, fd, ready),
+                    Ok(None) => {}
                     Err(e) => warn!(error = %e, "cannot read a message from the mount process"),
                 }
                 if !at_eof {
@@ -460,52 +426,127 @@ impl Supervisor {
                 if !at_eof && channel.has_more()? {
                     continue;
                 }
-                let status = match child.take() {
-                    Some(child) if exited => spawn::describe_exit(&child.wait()?),
-                    Some(child) => {
-                        reap_later(child)?;
-                        "killed, not yet gone".into()
-                    }
-                    None => "it was not started by this supervisor".into(),
-                };
-                return Ok(match bye {
-                    Some((code, text)) => ProcessExit::Reported(code, text),
-                    // Dying during a handover is equivalent to completing it.
-                    None if handed_over || self.is_ready && self.trial.is_some() => ProcessExit::HandedOver,
-                    None => ProcessExit::Died(status),
-                });
+                return self.collect_exit(run, child.take(), exited);
             }
             if signalled {
-                while let Ok(Some(signal)) = self.signals.read_signal() {
-                    if signal.ssi_signo == Signal::SIGUSR2 as u32 {
-                        let program = self.program.display().to_string();
-                        send_or_log(&channel, &Message::Upgrade(Upgrade { id: 0, program, options: Vec::new() }));
-                        continue;
-                    }
-                    info!(signal = signal.ssi_signo, "forwarding a stop signal to the mount process");
-                    self.stopping = true;
+                self.handle_signals(&channel, process);
+            }
+            self.kill_if_late(&mut run);
+        }
+    }
+
+    /// Handles one message from the mount process. `fd` is the descriptor that came with it.
+    fn handle_message(
+        &mut self,
+        run: &mut ProcessRun,
+        channel: &Channel,
+        message: Message,
+        fd: Option<OwnedFd>,
+        ready: &mut dyn FnMut(),
+    ) {
+        let (pid, process) = (run.pid, run.process);
+        match message {
+            Message::Keep { item, text } => {
+                if let Some(manager) = &mut self.manager {
+                    manager.keep(item, &text, fd.as_ref().map(AsFd::as_fd));
+                }
+                self.kept.insert(item, (text, fd));
+            }
+            Message::Drop { item } => {
+                if let Some(manager) = &mut self.manager {
+                    manager.drop_item(item);
+                }
+                self.kept.remove(&item);
+            }
+            Message::Ready => {
+                self.is_ready = true;
+                self.watch.get_or_insert_with(|| Watchdog::start(&self.mountpoint));
+                if let Some(event) = self.handle_ready(pid) {
+                    send_or_log(channel, &Message::Event(event));
+                }
+                self.save();
+                if let Some(manager) = &self.manager {
+                    manager.ready();
+                }
+                ready();
+                // The predecessor received the stop signal but died before it finished
+                // unmounting.
+                if self.stopping {
                     terminate(process);
                 }
             }
-            let handing_over = self.is_ready && self.trial.is_some();
-            let late = match &self.watch {
-                _ if handing_over => self.idle_since.is_some_and(|t| t.elapsed() > HANDOVER_TIMEOUT),
-                Some(watch) if self.is_ready => watch.pending_for() > HANG_AFTER,
-                _ if self.trial.is_some() => begun.elapsed() > TRIAL_TIMEOUT,
-                _ => !self.is_ready && begun.elapsed() > TAKEOVER_TIMEOUT,
-            };
-            if late && !killed && self.can_resume() && bye.is_none() {
-                killed = true;
-                let saved = watch::save_stacks(pid, &control::socket_path(&self.mountpoint).with_extension("hang"));
-                error!(pid, saved, "the mount does not answer; killing its process");
-                self.hung = (!handing_over).then_some(saved);
-                if let Some(watch) = &self.watch {
-                    watch.reset();
-                }
-                // The process may have just exited.
-                let _ = rustix::process::kill_process(process, rustix::process::Signal::KILL);
-                self.is_ready &= handing_over;
+            Message::Upgrade(upgrade) => {
+                info!(program = upgrade.program, "upgrade requested");
+                self.idle_since = Some(Instant::now());
+                self.trial = Some(upgrade);
+                send_or_log(channel, &Message::Leave);
             }
+            Message::Options(options) => {
+                options::replace(&mut self.options, &options);
+                self.save();
+            }
+            Message::Left => run.handed_over = true,
+            Message::Bye { code, text } => run.bye = Some((code, text)),
+            // An adopted process passes on the history of its previous supervisor.
+            Message::Kept { past, .. } => self.history = past,
+            Message::Event(_) | Message::Leave | Message::Certificate | Message::Serve { .. } => {}
+        }
+    }
+
+    /// Reaps a process that has exited or is dying, and returns the way in which it exited.
+    fn collect_exit(&self, run: ProcessRun, child: Option<Spawned>, exited: bool) -> Result<ProcessExit> {
+        let status = match child {
+            Some(child) if exited => spawn::describe_exit(&child.wait()?),
+            Some(child) => {
+                reap_later(child)?;
+                "killed, not yet gone".into()
+            }
+            None => "it was not started by this supervisor".into(),
+        };
+        Ok(match run.bye {
+            Some((code, text)) => ProcessExit::Reported(code, text),
+            // Dying during a handover is equivalent to completing it.
+            None if run.handed_over || self.is_ready && self.trial.is_some() => ProcessExit::HandedOver,
+            None => ProcessExit::Died(status),
+        })
+    }
+
+    /// Forwards pending signals to the mount process. SIGUSR2 requests an upgrade, and any other
+    /// signal stops the mount.
+    fn handle_signals(&mut self, channel: &Channel, process: rustix::process::Pid) {
+        while let Ok(Some(signal)) = self.signals.read_signal() {
+            if signal.ssi_signo == Signal::SIGUSR2 as u32 {
+                let program = self.program.display().to_string();
+                send_or_log(channel, &Message::Upgrade(Upgrade { id: 0, program, options: Vec::new() }));
+                continue;
+            }
+            info!(signal = signal.ssi_signo, "forwarding a stop signal to the mount process");
+            self.stopping = true;
+            terminate(process);
+        }
+    }
+
+    /// Kills the mount process if it hangs, or if it takes too long to start or to hand over.
+    fn kill_if_late(&mut self, run: &mut ProcessRun) {
+        let (pid, process, begun) = (run.pid, run.process, run.begun);
+        let handing_over = self.is_ready && self.trial.is_some();
+        let late = match &self.watch {
+            _ if handing_over => self.idle_since.is_some_and(|t| t.elapsed() > HANDOVER_TIMEOUT),
+            Some(watch) if self.is_ready => watch.pending_for() > HANG_AFTER,
+            _ if self.trial.is_some() => begun.elapsed() > TRIAL_TIMEOUT,
+            _ => !self.is_ready && begun.elapsed() > TAKEOVER_TIMEOUT,
+        };
+        if late && !run.killed && self.can_resume() && run.bye.is_none() {
+            run.killed = true;
+            let saved = watch::save_stacks(pid, &control::socket_path(&self.mountpoint).with_extension("hang"));
+            error!(pid, saved, "the mount does not answer; killing its process");
+            self.hung = (!handing_over).then_some(saved);
+            if let Some(watch) = &self.watch {
+                watch.reset();
+            }
+            // The process may have just exited.
+            let _ = rustix::process::kill_process(process, rustix::process::Signal::KILL);
+            self.is_ready &= handing_over;
         }
     }
 
