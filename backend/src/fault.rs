@@ -111,13 +111,11 @@ enum CallFault {
     Fail(Kind),
     /// The call hangs forever.
     Stall,
-    /// The call runs, but its reply is lost.
-    Lose,
 }
 
 #[derive(Debug, Default)]
 struct ScriptState {
-    calls: VecDeque<Option<CallFault>>,
+    calls: VecDeque<CallFault>,
     reads: VecDeque<(u64, StreamFault)>,
     lost: usize,
     seen: u64,
@@ -127,22 +125,12 @@ struct ScriptState {
 impl Script {
     /// Makes the next `n` calls of any type fail with `kind`.
     pub fn fail_next(&self, n: usize, kind: Kind) {
-        self.0.lock().calls.extend(std::iter::repeat_n(Some(CallFault::Fail(kind)), n));
+        self.0.lock().calls.extend(std::iter::repeat_n(CallFault::Fail(kind), n));
     }
 
     /// Makes the next call hang forever.
     pub fn stall_next(&self) {
-        self.0.lock().calls.push_back(Some(CallFault::Stall));
-    }
-
-    /// Lets the next `n` calls of any type run, but loses their replies.
-    pub fn lose_call_next(&self, n: usize) {
-        self.0.lock().calls.extend(std::iter::repeat_n(Some(CallFault::Lose), n));
-    }
-
-    /// Lets the next `n` calls run normally.
-    pub fn pass_next(&self, n: usize) {
-        self.0.lock().calls.extend(std::iter::repeat_n(None, n));
+        self.0.lock().calls.push_back(CallFault::Stall);
     }
 
     /// Loses the replies to the next `n` successful changes, so that they appear to fail.
@@ -212,17 +200,15 @@ impl Faults {
         probability > 0.0 && self.chance.lock().random_bool(probability)
     }
 
-    /// Injects delays and failures before a call reaches the origin. Returns `true` if the call's
-    /// reply should be lost.
-    async fn before(&self) -> Result<bool> {
+    /// Injects delays and failures before a call reaches the origin.
+    async fn before(&self) -> Result<()> {
         let ordered = {
             let mut plan = self.script.0.lock();
             plan.seen += 1;
-            plan.calls.pop_front().flatten()
+            plan.calls.pop_front()
         };
         match ordered {
             None => {}
-            Some(CallFault::Lose) => return Ok(true),
             Some(CallFault::Stall) => std::future::pending().await,
             Some(CallFault::Fail(kind)) => return Err(unsent(Error::new(kind, "injected failure"))),
         }
@@ -233,15 +219,15 @@ impl Faults {
         if self.happens(self.knobs.error) {
             return Err(unsent(Error::new(Kind::Unavailable, "injected failure")));
         }
-        Ok(false)
+        Ok(())
     }
 
     /// Runs `call` with injected faults. It may fail before it is sent, or succeed and lose its
     /// reply.
     pub(crate) async fn inject<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
-        let lose = self.before().await?;
+        self.before().await?;
         let answer = call.await?;
-        if lose || self.happens(self.knobs.reset) {
+        if self.happens(self.knobs.reset) {
             return Err(Error::new(Kind::Unavailable, "injected loss of a reply"));
         }
         Ok(answer)
@@ -353,9 +339,7 @@ impl Backend for Fault {
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
-        if self.faults.before().await? {
-            return Err(Error::new(Kind::Unavailable, "injected loss of a reply"));
-        }
+        self.faults.before().await?;
         self.faults.script.0.lock().ranges.push(range.clone());
         let pieces = self.inner.read(locator, version, range.clone()).await?;
         Ok(match self.faults.cut(range.end.saturating_sub(range.start)) {

@@ -131,7 +131,6 @@ pub struct Worker {
     server: Arc<Server>,
     store: Arc<Store>,
     membership: Option<Arc<Membership>>,
-    data: SocketAddr,
     advertise: String,
     unix: Option<UnixSocketFile>,
     http: Option<SocketAddr>,
@@ -202,7 +201,6 @@ impl Worker {
             server,
             store,
             membership: None,
-            data,
             advertise,
             unix,
             http: http_addr,
@@ -242,11 +240,6 @@ impl Worker {
     /// Returns the data-plane address advertised to clients.
     pub fn addr(&self) -> &str {
         &self.advertise
-    }
-
-    /// Returns the address that the data plane listens on.
-    pub fn listens_on(&self) -> SocketAddr {
-        self.data
     }
 
     /// Returns the path of the data plane's Unix socket.

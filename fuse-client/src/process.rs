@@ -543,8 +543,6 @@ pub(crate) fn mount_config(args: &MountArgs, options: &MountOptions) -> MountCon
         read_only: !options.read_write,
         allow_other: options.allow_other,
         default_permissions: options.default_permissions,
-        max_read_bytes: None,
-        raise_max_pages_limit: None,
         no_exec: options.no_exec,
     }
 }

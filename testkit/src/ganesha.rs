@@ -21,13 +21,8 @@ use tempfile::TempDir;
 /// The configuration of a server. The default suits most tests.
 #[derive(Debug, Clone, Default)]
 pub struct GaneshaOptions {
-    /// How long ganesha caches attributes, in seconds. With 0, direct changes to the directory are
-    /// visible immediately.
-    pub attr_expiry_s: u32,
     /// Whether the export is read-only.
     pub read_only: bool,
-    /// Whether to serve NFSv4 only, which does not need rpcbind.
-    pub v4_only: bool,
     /// Whether to map the user `root` to `nobody`.
     pub root_squash: bool,
     /// Whether to listen on all addresses instead of loopback only.
@@ -66,9 +61,7 @@ impl Ganesha {
         let conf = config(&export, state.path(), [&nfs, &mount, &nlm, &quota], options);
         fs::write(state.path().join("ganesha.conf"), conf)?;
         let _turn = lock_startup()?;
-        if !options.v4_only {
-            ensure_rpcbind()?;
-        }
+        ensure_rpcbind()?;
         let child = launch(state.path())?;
         let mut server = Ganesha { child, export, nfs, mount, _others: [nlm, quota], state };
         server.wait_ready()?;
@@ -80,7 +73,7 @@ impl Ganesha {
         self.nfs.number()
     }
 
-    /// Returns the port of the NFSv3 MOUNT service. It is unused with `v4_only`.
+    /// Returns the port of the NFSv3 MOUNT service.
     pub fn mount_port(&self) -> u16 {
         self.mount.number()
     }
@@ -171,16 +164,17 @@ fn launch(state: &Path) -> Result<Guarded> {
     Guarded::spawn("ganesha", command, state)
 }
 
+/// Builds the configuration. Attributes are not cached, so direct changes to the exported directory
+/// are visible immediately.
 fn config(export: &Path, state: &Path, ports: [&Port; 4], options: &GaneshaOptions) -> String {
     let [nfs, mount, nlm, quota] = ports.map(Port::number);
-    let protocols = if options.v4_only { "4" } else { "3, 4" };
     let access = if options.read_only { "RO" } else { "RW" };
     let squash = if options.root_squash { "Root_Squash" } else { "No_Root_Squash" };
     let bind = if options.everywhere { "0.0.0.0" } else { "127.0.0.1" };
-    let (export, state, expiry) = (export.display(), state.display(), options.attr_expiry_s);
+    let (export, state) = (export.display(), state.display());
     format!(
         r#"NFS_CORE_PARAM {{
-  Protocols = {protocols};
+  Protocols = 3, 4;
   NFS_Port = {nfs}; MNT_Port = {mount}; NLM_Port = {nlm}; Rquota_Port = {quota};
   Bind_addr = {bind};
   Enable_NLM = false; Enable_RQUOTA = false;
@@ -195,8 +189,8 @@ NFSv4 {{
 MDCACHE {{ Entries_HWMark = 200000; }}
 EXPORT {{
   Export_Id = 1; Path = "{export}"; Pseudo = /export;
-  Access_Type = {access}; Squash = {squash}; SecType = sys; Protocols = {protocols}; Transports = TCP;
-  Attr_Expiration_Time = {expiry};
+  Access_Type = {access}; Squash = {squash}; SecType = sys; Protocols = 3, 4; Transports = TCP;
+  Attr_Expiration_Time = 0;
   FSAL {{ Name = VFS; }}
 }}
 LOG {{ Default_Log_Level = EVENT; }}

@@ -14,7 +14,6 @@ use std::any::Any;
 use std::ops::Range;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
-use std::time::Instant;
 
 /// A policy that wraps calls to an origin, to count, limit, retry or inject faults into them.
 pub(crate) trait Around: Send + Sync + 'static {
@@ -33,6 +32,8 @@ pub(crate) trait Around: Send + Sync + 'static {
 }
 
 /// A tree whose calls go through the policy `P`.
+///
+/// The inner tree must write through, because the methods for staged changes are not forwarded.
 pub(crate) struct Decorated<P> {
     inner: DynTree,
     policy: Arc<P>,
@@ -56,30 +57,6 @@ impl<P: Around> Tree for Decorated<P> {
 
     fn child(&self, dir: &Bytes, name: &[u8]) -> Option<Bytes> {
         self.inner.child(dir, name)
-    }
-
-    fn stages_changes(&self) -> bool {
-        self.inner.stages_changes()
-    }
-
-    fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)> {
-        self.inner.overlay(dir, requested_at)
-    }
-
-    fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
-        self.inner.find_overlay(dir, name, requested_at)
-    }
-
-    fn replaced(&self, dir: &Bytes) -> Option<Instant> {
-        self.inner.replaced(dir)
-    }
-
-    fn complete_now(&self, node: &Node) -> Option<Node> {
-        self.inner.complete_now(node)
-    }
-
-    async fn complete(&self, node: Node) -> Result<Node> {
-        self.policy.around(Request::Getattr, || self.inner.complete(node.clone())).await
     }
 
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {

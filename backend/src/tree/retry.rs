@@ -27,7 +27,6 @@ use efc_common::{Error, Kind, Result, Retry};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Instant;
 
 /// The set-group-id bit.
 const SETGID: u32 = 0o2000;
@@ -48,6 +47,8 @@ fn in_doubt(e: &Error) -> bool {
 }
 
 /// The outermost decorator of a tree. It retries all calls and verifies those that are in doubt.
+///
+/// The inner tree must write through, because the methods for staged changes are not forwarded.
 pub(crate) struct RetryTree {
     inner: DynTree,
     /// `inner` with plain retries, for idempotent calls.
@@ -185,30 +186,6 @@ impl Tree for RetryTree {
 
     fn child(&self, dir: &Bytes, name: &[u8]) -> Option<Bytes> {
         self.inner.child(dir, name)
-    }
-
-    fn stages_changes(&self) -> bool {
-        self.inner.stages_changes()
-    }
-
-    fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)> {
-        self.inner.overlay(dir, requested_at)
-    }
-
-    fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
-        self.inner.find_overlay(dir, name, requested_at)
-    }
-
-    fn replaced(&self, dir: &Bytes) -> Option<Instant> {
-        self.inner.replaced(dir)
-    }
-
-    fn complete_now(&self, node: &Node) -> Option<Node> {
-        self.inner.complete_now(node)
-    }
-
-    async fn complete(&self, node: Node) -> Result<Node> {
-        self.repeated.complete(node).await
     }
 
     fn in_doubt(&self) -> Option<DynTree> {

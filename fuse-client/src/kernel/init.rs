@@ -21,6 +21,11 @@ const OPCODE_INIT: u32 = 26;
 
 /// The maximum request size in pages on kernels where it is not configurable.
 const PAGES_MAX: u32 = 256;
+/// The maximum size of a READ or WRITE. The kernel caps it at `fs.fuse.max_pages_limit` pages.
+const MAX_REQUEST_BYTES: u32 = 1 << 20;
+/// The read-ahead size to request at INIT. The kernel offers only 128 KiB, so use
+/// [`SessionConfig::bdi_read_ahead_kb`] for more.
+const MAX_READAHEAD_BYTES: u32 = 1 << 20;
 
 /// The result of the INIT handshake. It is stored as JSON for the next mount process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,8 +152,6 @@ fn page_bytes() -> u32 {
 #[derive(Debug, Clone)]
 pub(super) struct InitRequest {
     flags: InitFlags,
-    max_write: u32,
-    max_readahead: u32,
     max_background: u16,
     congestion_threshold: u16,
 }
@@ -164,30 +167,20 @@ impl InitRequest {
     pub(super) fn new(config: &SessionConfig) -> InitRequest {
         let mut flags = InitFlags::FUSE_ASYNC_READ
             | InitFlags::FUSE_BIG_WRITES
+            | InitFlags::FUSE_DO_READDIRPLUS
             | InitFlags::FUSE_PARALLEL_DIROPS
             | InitFlags::FUSE_CACHE_SYMLINKS
             | InitFlags::FUSE_MAX_PAGES
             | InitFlags::FUSE_HAS_EXPIRE_ONLY
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
         flags.set(InitFlags::FUSE_HAS_RESEND, config.resend);
-        flags.set(InitFlags::FUSE_DO_READDIRPLUS, config.readdirplus);
         flags.set(InitFlags::FUSE_NO_OPEN_SUPPORT, config.no_open);
-        flags.set(InitFlags::FUSE_NO_OPENDIR_SUPPORT, config.no_opendir);
         // The kernel allows idmapped mounts (pods with `hostUsers: false`) only if it checks
         // permissions itself.
         flags.set(InitFlags::FUSE_ALLOW_IDMAP, config.default_permissions);
         flags.set(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS, config.locks);
         let max_background = config.max_background.max(1);
-        InitRequest {
-            flags,
-            max_write: config.max_request_bytes,
-            max_readahead: config.max_readahead_bytes,
-            max_background,
-            congestion_threshold: config
-                .congestion_threshold
-                .unwrap_or(max_background / 4 * 3)
-                .clamp(1, max_background),
-        }
+        InitRequest { flags, max_background, congestion_threshold: (max_background / 4 * 3).clamp(1, max_background) }
     }
 
     /// Negotiates with the kernel. This cannot fail, because it requests only features that the
@@ -204,12 +197,12 @@ impl InitRequest {
             Ok(_) => u32::MAX,
             Err(most) => most,
         };
-        let max_readahead = self.max_readahead.min(max_readahead_offered);
+        let max_readahead = MAX_READAHEAD_BYTES.min(max_readahead_offered);
         if max_readahead > 0 {
             result = result.and(kernel.set_max_readahead(max_readahead).map(drop).map_err(u64::from));
         }
-        let max_write = match kernel.set_max_write(self.max_write) {
-            Ok(_) => self.max_write,
+        let max_write = match kernel.set_max_write(MAX_REQUEST_BYTES) {
+            Ok(_) => MAX_REQUEST_BYTES,
             Err(nearest) => kernel.set_max_write(nearest).map_or(nearest, |_| nearest),
         };
         result = result.and(kernel.set_max_background(self.max_background).map(drop).map_err(u64::from));

@@ -45,10 +45,6 @@ pub struct MountConfig {
     pub allow_other: bool,
     /// Whether the kernel checks permissions against modes and owners.
     pub default_permissions: bool,
-    /// The maximum size of a READ. With `None`, only the session's request size limits it.
-    pub max_read_bytes: Option<u32>,
-    /// If set, raises the host-wide `fs.fuse.max_pages_limit` to this many pages before mounting.
-    pub raise_max_pages_limit: Option<u32>,
     /// Whether executing programs from the mount is forbidden.
     pub no_exec: bool,
 }
@@ -192,9 +188,6 @@ impl Mount {
         let shown = mountpoint.display();
         if config.source.is_empty() || config.source.contains('\0') {
             return Err(Error::new(Kind::Invalid, "the source name of a mount must not be empty or contain NUL"));
-        }
-        if let Some(pages) = config.raise_max_pages_limit {
-            raise_max_pages_limit(pages);
         }
         let fd = open_device()?;
         keep(fd.as_fd())?;
@@ -414,9 +407,6 @@ fn options(config: &MountConfig, fd: i32) -> String {
     if config.default_permissions {
         text.push_str(",default_permissions");
     }
-    if let Some(bytes) = config.max_read_bytes {
-        text.push_str(&format!(",max_read={bytes}"));
-    }
     text
 }
 
@@ -508,11 +498,6 @@ pub(crate) fn location_on_host(path: &Path) -> Result<String> {
 /// it just makes large reads slower.
 fn raise_read_ahead(device: (u32, u32), kib: u32) {
     raise(Path::new(&format!("/sys/class/bdi/{}:{}/read_ahead_kb", device.0, device.1)), kib);
-}
-
-fn raise_max_pages_limit(pages: u32) {
-    // The kernel's counter has 16 bits.
-    raise(Path::new(MAX_PAGES_LIMIT), pages.min(65_535));
 }
 
 /// Returns the system's maximum request size in pages, or `None` if the kernel fixes it at 256.

@@ -1,4 +1,4 @@
-//! Sends the notifications with which the file system invalidates or fills the kernel's caches.
+//! Sends the notifications with which the file system invalidates the kernel's caches.
 //!
 //! A notification may wait for a page or directory lock that an in-flight request holds, so sending
 //! it from a request thread could deadlock. Notifications therefore go through a bounded queue to a
@@ -65,15 +65,10 @@ pub enum Notification {
         /// The name in that directory.
         name: Bytes,
     },
-    /// Puts data into a node's page cache before it is read. A final partial page must extend to
-    /// the end of the file.
+    /// Stores no data, but reveals whether the kernel knows the node. See [`Notifier::holds`].
     Store {
         /// The node id.
         node: u64,
-        /// The page-aligned offset in the file.
-        offset: u64,
-        /// The data to cache.
-        data: Bytes,
     },
     /// Makes the kernel forget the nodes that are unused. It keeps open files, mount points, and
     /// directories with entries in use. Requires Linux 6.18.
@@ -93,7 +88,7 @@ impl Notification {
             Notification::ExpireEntry { parent, name } => {
                 Notification::ExpireEntry { parent: space.node(parent), name }
             }
-            Notification::Store { node, offset, data } => Notification::Store { node: space.node(node), offset, data },
+            Notification::Store { node } => Notification::Store { node: space.node(node) },
             Notification::Prune { nodes } => {
                 Notification::Prune { nodes: nodes.into_iter().map(|id| space.node(id)).collect() }
             }
@@ -190,7 +185,7 @@ impl Notifier {
     /// # Errors
     /// Returns [`Kind::Unavailable`] if the connection is gone, or any other error from the kernel.
     pub fn holds(&self, node: u64) -> Result<bool> {
-        let nothing = Notification::Store { node, offset: 0, data: Bytes::new() };
+        let nothing = Notification::Store { node };
         match send(&self.sending.conn, &nothing) {
             Err(e) if e.raw_os_error() == Some(libc::EINVAL) => Ok(true),
             sent => Ok(to_outcome(&nothing, sent)? == NotifyOutcome::Done),
@@ -367,12 +362,13 @@ fn send(conn: &Conn, n: &Notification) -> io::Result<()> {
             head.u32(EXPIRE_ONLY);
             (INVAL_ENTRY, &[IoSlice::new(name), IoSlice::new(b"\0")])
         }
-        Notification::Store { node, offset, data } => {
+        Notification::Store { node } => {
             head.u64(*node);
-            head.u64(*offset);
-            head.u32(length(data)?);
+            // The offset, the size and the padding are all zero.
+            head.u64(0);
             head.u32(0);
-            (STORE, &[IoSlice::new(data)])
+            head.u32(0);
+            (STORE, &[])
         }
         Notification::Prune { nodes } => {
             head.u32(nodes.len() as u32);

@@ -31,32 +31,21 @@ use super::types::Negotiated;
 
 /// How long the kernel may take to send INIT after mounting.
 const INIT_TIMEOUT_MS: u16 = 10_000;
+/// The capacity of the notification queue.
+const NOTIFY_QUEUE: usize = 1024;
 
 /// The settings of a FUSE session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionConfig {
     /// The number of threads that read requests. A few are enough, because they only dispatch work.
     pub threads: usize,
-    /// The maximum size of a READ or WRITE. The kernel caps it at `fs.fuse.max_pages_limit` pages
-    /// (1 MiB by default).
-    pub max_request_bytes: u32,
-    /// The read-ahead size to request at INIT. The kernel offers only 128 KiB, so use
-    /// [`SessionConfig::bdi_read_ahead_kb`] for more.
-    pub max_readahead_bytes: u32,
     /// If set, the mount's read-ahead is raised to this many KiB through `/sys/class/bdi` after
     /// mounting. It is never lowered.
     pub bdi_read_ahead_kb: Option<u32>,
     /// The maximum number of background requests, such as read-ahead, in flight.
     pub max_background: u16,
-    /// The number of background requests at which the kernel considers the mount congested.
-    /// Defaults to three quarters of `max_background`.
-    pub congestion_threshold: Option<u16>,
-    /// Whether every directory page includes the attributes of its entries.
-    pub readdirplus: bool,
     /// Whether the file system answers OPEN with ENOSYS, as read-only mounts do.
     pub no_open: bool,
-    /// Whether the file system answers OPENDIR with ENOSYS.
-    pub no_opendir: bool,
     /// Whether the file system handles advisory locks. If not, the kernel enforces them on this
     /// host only.
     pub locks: bool,
@@ -69,27 +58,19 @@ pub struct SessionConfig {
     /// Whether to use RESEND. Without it, as before Linux 6.9, a successor fails the unfinished
     /// requests instead of repeating them.
     pub resend: bool,
-    /// The capacity of the notification queue.
-    pub notify_queue: usize,
 }
 
 impl Default for SessionConfig {
     fn default() -> Self {
         SessionConfig {
             threads: std::thread::available_parallelism().map_or(4, usize::from).clamp(2, 16),
-            max_request_bytes: 1 << 20,
-            max_readahead_bytes: 1 << 20,
             bdi_read_ahead_kb: Some(1024),
             max_background: 256,
-            congestion_threshold: None,
-            readdirplus: true,
             no_open: true,
-            no_opendir: false,
             locks: false,
             default_permissions: false,
             relay: None,
             resend: true,
-            notify_queue: 1024,
         }
     }
 }
@@ -151,7 +132,7 @@ impl Session {
         if let Some(duplicates) = conn.duplicates.as_ref().filter(|_| !record.has_resend()) {
             duplicates.record_all();
         }
-        let notifier = Notifier::start(conn.clone(), &record, config.notify_queue)?;
+        let notifier = Notifier::start(conn.clone(), &record, NOTIFY_QUEUE)?;
         fs.init(&record.negotiated(adopted));
         let this = Session {
             conn,
@@ -197,11 +178,6 @@ impl Session {
     /// close-on-exec.
     pub fn fd(&self) -> BorrowedFd<'_> {
         self.conn.fd().as_fd()
-    }
-
-    /// Returns the number of requests that have been read but not answered.
-    pub fn in_flight(&self) -> u64 {
-        self.conn.in_flight()
     }
 
     /// Returns the number of requests accepted so far. A growing count shows that the mount is in

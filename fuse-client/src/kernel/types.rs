@@ -204,14 +204,8 @@ pub mod open_flags {
     pub const DIRECT_IO: u32 = 1 << 0;
     /// Keep the pages cached by earlier opens.
     pub const KEEP_CACHE: u32 = 1 << 1;
-    /// Disallow seeking.
-    pub const NONSEEKABLE: u32 = 1 << 2;
-    /// Let the kernel cache this directory's entries.
-    pub const CACHE_DIR: u32 = 1 << 3;
     /// Do not send FLUSH on close.
     pub const NOFLUSH: u32 = 1 << 5;
-    /// Allow concurrent direct writes to the file.
-    pub const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
 }
 
 /// The parameters of a READ.

@@ -1,4 +1,4 @@
-//! Tests the notifications that fill and invalidate the kernel's caches.
+//! Tests the notifications that invalidate the kernel's caches.
 
 use std::fs;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -15,26 +15,6 @@ const SOON: Duration = Duration::from_secs(10);
 fn notify(m: &TestMount, n: Notification) -> efc_common::Result<NotifyOutcome> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("runtime");
     runtime.block_on(m.session().notifier().notify(n, SOON))
-}
-
-#[test]
-fn stored_data_is_read_without_a_request() {
-    let m = TestMount::new(MemFs::new());
-    let size = 114_688;
-    let (name, node) = ("files/114688", m.fs.node("files/114688"));
-    let store = |data| Notification::Store { node, offset: 0, data };
-    assert_eq!(
-        notify(&m, store(content(node, size))).expect("tells"),
-        NotifyOutcome::Unknown,
-        "nobody has looked it up yet"
-    );
-    let path = m.path(name);
-    let stat = path.clone();
-    assert_eq!(m.guarded(move || fs::metadata(stat).expect("stat").len()), size as u64);
-    assert_eq!(notify(&m, store(content(node, size))).expect("tells"), NotifyOutcome::Done);
-    let read = m.guarded(move || fs::read(path).expect("reads"));
-    assert_eq!(read, content(node, size));
-    assert_eq!(m.fs.count("read"), 0, "the bytes were there already");
 }
 
 #[test]

@@ -294,9 +294,7 @@ pub(crate) fn mount_config(mountpoint: &Path) -> MountConfig {
         read_only: true,
         allow_other: true,
         default_permissions: true,
-        max_read_bytes: None,
         no_exec: false,
-        raise_max_pages_limit: None,
     }
 }
 
