@@ -54,7 +54,7 @@ pub(crate) enum PkiCommand {
         to: PathBuf,
         /// How long the certificate is valid
         #[arg(long = "for", value_name = "TIME", default_value = "365d", value_parser = parse_validity)]
-        life: Duration,
+        validity: Duration,
     },
 }
 
@@ -108,9 +108,9 @@ impl PkiCommand {
                 );
                 println!("  efc pki issue master m1 --authority {0} --to m1", directory.display());
             }
-            PkiCommand::Issue { role, name, datasets, authority, to, life } => {
+            PkiCommand::Issue { role, name, datasets, authority, to, validity } => {
                 let subject = Subject { role, name, datasets: datasets.permissions() };
-                Authority::load(&authority)?.issue(&subject, life)?.write(&to)?;
+                Authority::load(&authority)?.issue(&subject, validity)?.write(&to)?;
                 let name = subject.name;
                 println!(
                     "{} now contains a certificate for {name} with the role {role}. Pass it with --pki.",

@@ -263,12 +263,12 @@ mod tests {
                     bytes[range].fill(Some(lock.exclusive));
                 }
             }
-            let mut said = [None; 20];
+            let mut reported = [None; 20];
             for l in set.locks() {
-                prop_assert!(said[l.start as usize..=l.end as usize].iter().all(Option::is_none), "overlap");
-                said[l.start as usize..=l.end as usize].fill(Some(l.exclusive));
+                prop_assert!(reported[l.start as usize..=l.end as usize].iter().all(Option::is_none), "overlap");
+                reported[l.start as usize..=l.end as usize].fill(Some(l.exclusive));
             }
-            prop_assert_eq!(said, bytes);
+            prop_assert_eq!(reported, bytes);
             prop_assert!(set.locks().windows(2).all(|w| w[0].end + 1 < w[1].start || w[0].exclusive != w[1].exclusive));
             let under = &bytes[probe.start as usize..=probe.end as usize];
             let against = under.iter().flatten().any(|x| *x || probe.exclusive);

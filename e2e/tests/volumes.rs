@@ -291,7 +291,7 @@ fn each_mount_enforces_the_rate_limit_of_a_volume() {
     };
     write("first");
     write("second");
-    let limits = &volume(&source, &["set", "team", "--bandwidth", "4MiB", "--readahead", "1MiB"])["pace"];
+    let limits = &volume(&source, &["set", "team", "--bandwidth", "4MiB", "--readahead", "1MiB"])["io_limits"];
     assert_eq!(limits["bandwidth"], 4 * MIB);
     wait_for("the pace", UPDATE_TIMEOUT, || Ok(write("third") > THROTTLED_MIN)).expect("writers keep to it");
     assert!(read("first") > THROTTLED_MIN, "so do readers");

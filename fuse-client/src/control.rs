@@ -389,8 +389,8 @@ mod tests {
         // Simulate a process that accepts the connection and dies without replying.
         let dying = UnixListener::bind(socket_path(mnt)).expect("bind");
         let died = async { drop(dying.accept().await.expect("accept")) };
-        let (said, ()) = futures::join!(send_request(mnt, &Request::Status, |_| {}), died);
-        assert!(said.is_err_and(|e| e.is(Kind::Unavailable)));
+        let (response, ()) = futures::join!(send_request(mnt, &Request::Status, |_| {}), died);
+        assert!(response.is_err_and(|e| e.is(Kind::Unavailable)));
         assert!(tasks.shutdown(Duration::from_secs(5)).await);
     }
 }

@@ -273,13 +273,13 @@ mod tests {
         let plain =
             source(r#"{"access-key":"id","secret-key":"/secret","fluid.fuse.hostvolume":"/x"}"#).expect("plain");
         assert_eq!(plain[0].mounted.keys.as_ref().map(|k| (k.id.as_str(), k.secret.expose())), Some(("id", "/secret")));
-        for (options, said) in [
+        for (options, expected) in [
             (r#"{"access-key":"id"}"#, "belong together"),
             (r#"{"speed":"high"}"#, "`speed` is unknown"),
             (r#"{"uid":"1000"}"#, "options of `client`"),
         ] {
             let e = source(options).expect_err("invalid").to_string();
-            assert!(e.contains(said) && e.contains("data"), "{e}");
+            assert!(e.contains(expected) && e.contains("data"), "{e}");
         }
     }
 

@@ -210,8 +210,8 @@ impl Journal {
     }
 
     /// Records that an open file is about to be silly-renamed, which hides it until its last close.
-    pub fn silly_renamed(&self, parked: &state::SillyRenamed) {
-        self.log.lock().message(SILLY_RENAMED, parked);
+    pub fn silly_renamed(&self, renamed: &state::SillyRenamed) {
+        self.log.lock().message(SILLY_RENAMED, renamed);
     }
 
     /// Records that an inode has no open handles and no silly-renamed names left.
@@ -225,8 +225,8 @@ impl Journal {
     }
 
     /// Records the current state of a dirty file.
-    pub fn dirty_file(&self, draft: &state::DirtyFile) {
-        self.log.lock().message(DIRTY_FILE, draft);
+    pub fn dirty_file(&self, dirty_file: &state::DirtyFile) {
+        self.log.lock().message(DIRTY_FILE, dirty_file);
     }
 
     /// Records a write to the dirty file `number`.

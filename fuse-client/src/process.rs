@@ -242,7 +242,7 @@ impl MountStartup<'_> {
         let MountStartup { args, options, consistency, supervisor, .. } = *self;
         let duplicates = supervisor.map(|supervisor| {
             let duplicates = DuplicateRequestCache::new(inherited.as_ref().and_then(|l| l.duplicates.as_ref()))?;
-            supervisor.keep(Item::Outcomes, "", Some(duplicates.fd()))?;
+            supervisor.keep(Item::Duplicates, "", Some(duplicates.fd()))?;
             Ok::<_, Error>(Arc::new(duplicates))
         });
         let duplicates = duplicates.transpose()?;

@@ -106,7 +106,7 @@ impl Heartbeats {
         out.extend(
             overdue(&mut t.sessions, sessions, grace.session, now)
                 .into_iter()
-                .map(|(session, incarnation)| Command::ExpireSession { session, incarnation, office: 0 }),
+                .map(|(session, incarnation)| Command::ExpireSession { session, incarnation, leader_epoch: 0 }),
         );
         out
     }
@@ -218,10 +218,10 @@ async fn start_leader_epoch(node: &RaftNode, lease_server: &LeaseServer) -> Resu
     if node.view().joint {
         node.finish_change().await?;
     }
-    let CommandOutcome::Office { office } = node.propose(Command::TakeOffice).await? else {
+    let CommandOutcome::EpochStarted { leader_epoch } = node.propose(Command::StartEpoch).await? else {
         return Err(Error::new(Kind::Io, "the state machine returned an unexpected outcome"));
     };
-    lease_server.open(node, office);
+    lease_server.open(node, leader_epoch);
     Ok(())
 }
 
@@ -328,7 +328,7 @@ mod tests {
         // An expired worker is not reported again.
         s.apply(&b);
         tokio::time::advance(Duration::from_secs(20)).await;
-        let c = Command::ExpireSession { session: SessionId(1), incarnation: Incarnation(3), office: 0 };
+        let c = Command::ExpireSession { session: SessionId(1), incarnation: Incarnation(3), leader_epoch: 0 };
         let a = Command::ExpireWorker { id: WorkerId("a".into()), incarnation: Incarnation(1) };
         assert_eq!(heartbeats.expiry_commands(&s, grace, Instant::now()), [a, c]);
         // A new leader restarts all grace periods.

@@ -12,8 +12,8 @@ use crate::control;
 use crate::convert::valid_name;
 use crate::lock;
 use bytes::Bytes;
-use control::lease_client_message::Kind as WireAsk;
-use control::lease_server_message::Kind as WireTell;
+use control::lease_client_message::Kind as ClientMessageKind;
+use control::lease_server_message::Kind as ServerMessageKind;
 use efc_common::hint::{HINT_KEYS_MAX, Hint, Renamed};
 use efc_common::id::{Incarnation, SessionId, SourceId};
 use efc_common::lease::{
@@ -226,26 +226,28 @@ fn reason_in(code: control::LeaseReason) -> Result<RefusalReason> {
 pub fn up_to_wire(up: &ClientMessage) -> control::LeaseClientMessage {
     let ask = match up {
         ClientMessage::Hello { session, incarnation } => {
-            WireAsk::Hello(control::LeaseHello { session: session.0, incarnation: incarnation.0 })
+            ClientMessageKind::Hello(control::LeaseHello { session: session.0, incarnation: incarnation.0 })
         }
-        ClientMessage::Renew { renewal } => WireAsk::Renew(control::LeaseRenew { renewal: *renewal }),
-        ClientMessage::Lease(LeaseRequest::Acquire { request, wants }) => WireAsk::Acquire(control::LeaseAcquire {
-            request: request.0,
-            requests: wants.iter().map(spec_out).collect(),
-        }),
+        ClientMessage::Renew { renewal } => ClientMessageKind::Renew(control::LeaseRenew { renewal: *renewal }),
+        ClientMessage::Lease(LeaseRequest::Acquire { request, wants }) => {
+            ClientMessageKind::Acquire(control::LeaseAcquire {
+                request: request.0,
+                requests: wants.iter().map(spec_out).collect(),
+            })
+        }
         ClientMessage::Lease(LeaseRequest::Cancel { wants }) => {
-            WireAsk::Cancel(control::LeaseCancel { requests: wants.iter().map(spec_out).collect() })
+            ClientMessageKind::Cancel(control::LeaseCancel { requests: wants.iter().map(spec_out).collect() })
         }
         ClientMessage::Lease(LeaseRequest::Release { scope, number, keep_shared }) => {
-            WireAsk::Release(control::LeaseRelease {
+            ClientMessageKind::Release(control::LeaseRelease {
                 scope: scope_out(scope),
                 number: number.0,
                 keep_shared: *keep_shared,
             })
         }
-        ClientMessage::Locks(state) => WireAsk::Locks(lock::state_out(state)),
+        ClientMessage::Locks(state) => ClientMessageKind::Locks(lock::state_out(state)),
         ClientMessage::Lease(LeaseRequest::Reclaim { request, term, claims, part, parts, locks }) => {
-            WireAsk::Reclaim(control::LeaseReclaim {
+            ClientMessageKind::Reclaim(control::LeaseReclaim {
                 request: request.0,
                 term: *term,
                 claims: claims.iter().map(claim_out).collect(),
@@ -264,21 +266,21 @@ pub fn up_to_wire(up: &ClientMessage) -> control::LeaseClientMessage {
 /// Returns [`Kind::Corrupt`], [`Kind::Invalid`] or [`Kind::NameTooLong`] if the message is invalid.
 pub fn up_from_wire(message: control::LeaseClientMessage) -> Result<ClientMessage> {
     Ok(match required(message.kind, "lease message is empty")? {
-        WireAsk::Hello(h) => {
+        ClientMessageKind::Hello(h) => {
             ClientMessage::Hello { session: SessionId(h.session), incarnation: Incarnation(h.incarnation) }
         }
-        WireAsk::Renew(r) => ClientMessage::Renew { renewal: r.renewal },
-        WireAsk::Locks(s) => ClientMessage::Locks(lock::state_in(s)?),
-        WireAsk::Acquire(a) => {
+        ClientMessageKind::Renew(r) => ClientMessage::Renew { renewal: r.renewal },
+        ClientMessageKind::Locks(s) => ClientMessage::Locks(lock::state_in(s)?),
+        ClientMessageKind::Acquire(a) => {
             ClientMessage::Lease(LeaseRequest::Acquire { request: RequestId(a.request), wants: specs_in(a.requests)? })
         }
-        WireAsk::Cancel(c) => ClientMessage::Lease(LeaseRequest::Cancel { wants: specs_in(c.requests)? }),
-        WireAsk::Release(r) => ClientMessage::Lease(LeaseRequest::Release {
+        ClientMessageKind::Cancel(c) => ClientMessage::Lease(LeaseRequest::Cancel { wants: specs_in(c.requests)? }),
+        ClientMessageKind::Release(r) => ClientMessage::Lease(LeaseRequest::Release {
             scope: scope_in(r.scope)?,
             number: GrantNumber(r.number),
             keep_shared: r.keep_shared,
         }),
-        WireAsk::Reclaim(r) => {
+        ClientMessageKind::Reclaim(r) => {
             if r.claims.len() > LIST_MAX || r.part >= r.parts {
                 return corrupt("reclaim has too many claims or an invalid part number");
             }
@@ -326,20 +328,20 @@ pub fn hint_from_wire(h: control::BucketHint) -> Result<Hint> {
 
 /// Encodes a message from the leader.
 pub fn down_to_wire(down: &ServerMessage) -> control::LeaseServerMessage {
-    let tell = match down {
-        ServerMessage::Welcome(w) => WireTell::Welcome(control::LeaseWelcome {
+    let notice = match down {
+        ServerMessage::Welcome(w) => ServerMessageKind::Welcome(control::LeaseWelcome {
             term: w.term,
             lease_ms: millis(w.lease),
             margin_ms: millis(w.margin),
         }),
-        ServerMessage::Renewed { renewal } => WireTell::Renewed(control::LeaseRenewed { renewal: *renewal }),
-        ServerMessage::Lock(tell) => lock::notice_out(tell),
-        ServerMessage::Hint(hint) => WireTell::Hint(hint_to_wire(hint)),
+        ServerMessage::Renewed { renewal } => ServerMessageKind::Renewed(control::LeaseRenewed { renewal: *renewal }),
+        ServerMessage::Lock(notice) => lock::notice_out(notice),
+        ServerMessage::Hint(hint) => ServerMessageKind::Hint(hint_to_wire(hint)),
         ServerMessage::NotRenewed { renewal, reason } => {
-            WireTell::NotRenewed(control::LeaseNotRenewed { renewal: *renewal, reason: reason_out(*reason) })
+            ServerMessageKind::NotRenewed(control::LeaseNotRenewed { renewal: *renewal, reason: reason_out(*reason) })
         }
         ServerMessage::Lease(LeaseNotice::Grant { request, requested: asked, scope, mode, number, exceptions }) => {
-            WireTell::Grant(control::LeaseGrant {
+            ServerMessageKind::Grant(control::LeaseGrant {
                 request: request.0,
                 requested: scope_out(asked),
                 scope: scope_out(scope),
@@ -349,21 +351,21 @@ pub fn down_to_wire(down: &ServerMessage) -> control::LeaseServerMessage {
             })
         }
         ServerMessage::Lease(LeaseNotice::Recall { scope, number, keep_shared }) => {
-            WireTell::Recall(control::LeaseRecall {
+            ServerMessageKind::Recall(control::LeaseRecall {
                 scope: scope_out(scope),
                 number: number.0,
                 keep_shared: *keep_shared,
             })
         }
         ServerMessage::Lease(LeaseNotice::Refuse { request, requested: asked, reason }) => {
-            WireTell::Refuse(control::LeaseRefuse {
+            ServerMessageKind::Refuse(control::LeaseRefuse {
                 request: request.0,
                 requested: scope_out(asked),
                 reason: reason_out(*reason),
             })
         }
     };
-    control::LeaseServerMessage { kind: Some(tell) }
+    control::LeaseServerMessage { kind: Some(notice) }
 }
 
 /// Decodes and validates a message from the leader.
@@ -372,13 +374,15 @@ pub fn down_to_wire(down: &ServerMessage) -> control::LeaseServerMessage {
 /// See [`up_from_wire`].
 pub fn down_from_wire(message: control::LeaseServerMessage) -> Result<ServerMessage> {
     Ok(match required(message.kind, "lease message is empty")? {
-        WireTell::Welcome(w) => ServerMessage::Welcome(Welcome::new(w.term, w.lease_ms, w.margin_ms)?),
-        WireTell::Renewed(r) => ServerMessage::Renewed { renewal: r.renewal },
-        WireTell::Hint(h) => ServerMessage::Hint(hint_from_wire(h)?),
-        WireTell::LockAck(h) => ServerMessage::Lock(lock::ack_in(h)?),
-        WireTell::LockResolved(s) => ServerMessage::Lock(lock::verdict_in(s)?),
-        WireTell::NotRenewed(r) => ServerMessage::NotRenewed { renewal: r.renewal, reason: reason_in(r.reason())? },
-        WireTell::Grant(g) => {
+        ServerMessageKind::Welcome(w) => ServerMessage::Welcome(Welcome::new(w.term, w.lease_ms, w.margin_ms)?),
+        ServerMessageKind::Renewed(r) => ServerMessage::Renewed { renewal: r.renewal },
+        ServerMessageKind::Hint(h) => ServerMessage::Hint(hint_from_wire(h)?),
+        ServerMessageKind::LockAck(h) => ServerMessage::Lock(lock::ack_in(h)?),
+        ServerMessageKind::LockResolved(s) => ServerMessage::Lock(lock::verdict_in(s)?),
+        ServerMessageKind::NotRenewed(r) => {
+            ServerMessage::NotRenewed { renewal: r.renewal, reason: reason_in(r.reason())? }
+        }
+        ServerMessageKind::Grant(g) => {
             let scope = scope_in(g.scope)?;
             ServerMessage::Lease(LeaseNotice::Grant {
                 request: RequestId(g.request),
@@ -389,12 +393,12 @@ pub fn down_from_wire(message: control::LeaseServerMessage) -> Result<ServerMess
                 number: GrantNumber(g.number),
             })
         }
-        WireTell::Recall(r) => ServerMessage::Lease(LeaseNotice::Recall {
+        ServerMessageKind::Recall(r) => ServerMessage::Lease(LeaseNotice::Recall {
             scope: scope_in(r.scope)?,
             number: GrantNumber(r.number),
             keep_shared: r.keep_shared,
         }),
-        WireTell::Refuse(r) => ServerMessage::Lease(LeaseNotice::Refuse {
+        ServerMessageKind::Refuse(r) => ServerMessage::Lease(LeaseNotice::Refuse {
             request: RequestId(r.request),
             reason: reason_in(r.reason())?,
             requested: scope_in(r.requested)?,
@@ -558,7 +562,7 @@ mod tests {
     fn bounds_are_checked() {
         let release = |scope| {
             let r = control::LeaseRelease { scope, number: 1, keep_shared: false };
-            up_from_wire(control::LeaseClientMessage { kind: Some(WireAsk::Release(r)) })
+            up_from_wire(control::LeaseClientMessage { kind: Some(ClientMessageKind::Release(r)) })
         };
         assert!(
             release(wire_scope(1, 16, 0)).is_ok() && release(wire_scope(2, 16 + KEY_BYTES_MAX, KEY_BYTES_MAX)).is_ok()
@@ -578,7 +582,7 @@ mod tests {
         let want = |exclusive| control::LeaseSpec { scope: wire_scope(3, 16, 0), exclusive };
         let acquire = |wants| {
             up_from_wire(control::LeaseClientMessage {
-                kind: Some(WireAsk::Acquire(control::LeaseAcquire { request: 1, requests: wants })),
+                kind: Some(ClientMessageKind::Acquire(control::LeaseAcquire { request: 1, requests: wants })),
             })
         };
         assert!(acquire(vec![want(true); LIST_MAX]).is_ok());
@@ -586,7 +590,7 @@ mod tests {
         assert!(acquire(vec![want(false)]).is_err());
         let reclaim = |part, parts| {
             let r = control::LeaseReclaim { part, parts, ..Default::default() };
-            up_from_wire(control::LeaseClientMessage { kind: Some(WireAsk::Reclaim(r)) })
+            up_from_wire(control::LeaseClientMessage { kind: Some(ClientMessageKind::Reclaim(r)) })
         };
         assert!(reclaim(0, 1).is_ok() && reclaim(0, 0).is_err() && reclaim(2, 2).is_err());
         assert!(up_from_wire(control::LeaseClientMessage { kind: None }).is_err());

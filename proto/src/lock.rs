@@ -5,7 +5,7 @@
 
 use crate::control;
 use crate::lease::{corrupt, required};
-use control::lease_server_message::Kind as WireTell;
+use control::lease_server_message::Kind as ServerMessageKind;
 use efc_common::Result;
 use efc_common::lock::{LOCKS_MAX, Lock, LockFile, LockNotice, LockOwner, LockRequest, LockState, Verdict, WaitMode};
 
@@ -69,11 +69,13 @@ pub fn state_in(s: control::LockState) -> Result<LockState> {
     })
 }
 
-pub(crate) fn notice_out(notice: &LockNotice) -> WireTell {
+pub(crate) fn notice_out(notice: &LockNotice) -> ServerMessageKind {
     match notice {
-        LockNotice::Acknowledged { file, owner, version } => {
-            WireTell::LockAck(control::LockAck { file: file.as_bytes().clone(), owner: owner.0, version: *version })
-        }
+        LockNotice::Acknowledged { file, owner, version } => ServerMessageKind::LockAck(control::LockAck {
+            file: file.as_bytes().clone(),
+            owner: owner.0,
+            version: *version,
+        }),
         LockNotice::Resolved { file, owner, id, verdict } => {
             let (code, by, pid) = match verdict {
                 Verdict::Granted => (control::LockVerdict::Granted, None, 0),
@@ -82,7 +84,14 @@ pub(crate) fn notice_out(notice: &LockNotice) -> WireTell {
                 Verdict::TooMany => (control::LockVerdict::TooMany, None, 0),
             };
             let (file, owner) = (file.as_bytes().clone(), owner.0);
-            WireTell::LockResolved(control::LockResolved { id: *id, verdict: code.into(), by, pid, file, owner })
+            ServerMessageKind::LockResolved(control::LockResolved {
+                id: *id,
+                verdict: code.into(),
+                by,
+                pid,
+                file,
+                owner,
+            })
         }
     }
 }
@@ -122,8 +131,8 @@ pub(crate) mod tests {
     }
 
     fn want() -> impl Strategy<Value = LockRequest> {
-        let patience = proptest::sample::select(vec![WaitMode::Test, WaitMode::Try, WaitMode::Wait]);
-        (any::<u64>(), lock(), patience).prop_map(|(id, lock, patience)| LockRequest { id, lock, wait_mode: patience })
+        let wait_mode = proptest::sample::select(vec![WaitMode::Test, WaitMode::Try, WaitMode::Wait]);
+        (any::<u64>(), lock(), wait_mode).prop_map(|(id, lock, wait_mode)| LockRequest { id, lock, wait_mode })
     }
 
     pub(crate) fn state() -> impl Strategy<Value = LockState> {

@@ -295,21 +295,21 @@ mod tests {
         std::os::unix::fs::symlink(outside.path().join("file"), dir.path().join("link")).expect("link");
         std::fs::write(dir.path().join("own"), "own").expect("file");
         let t = tree(dir.path());
-        let (root, door, link) =
+        let (root, dir_link, link) =
             (t.root().await.expect("root").locator, locator(dir.path(), "door"), locator(dir.path(), "link"));
         let through = locator(dir.path(), "door/file");
         let mode = Change { mode: Some(0o777), size: Some(0), ..Change::default() };
         for what in [NewKind::File, NewKind::Directory, NewKind::Fifo] {
-            assert!(t.create(&door, b"x", &new(what)).await.is_err());
+            assert!(t.create(&dir_link, b"x", &new(what)).await.is_err());
         }
-        assert!(t.remove(&door, b"file", false).await.is_err());
-        assert!(t.rename((&door, b"file"), (&root, b"x"), RenameMode::Replace).await.is_err());
-        assert!(t.rename((&root, b"own"), (&door, b"x"), RenameMode::Replace).await.is_err());
+        assert!(t.remove(&dir_link, b"file", false).await.is_err());
+        assert!(t.rename((&dir_link, b"file"), (&root, b"x"), RenameMode::Replace).await.is_err());
+        assert!(t.rename((&root, b"own"), (&dir_link, b"x"), RenameMode::Replace).await.is_err());
         assert!(t.link(&through, &root, b"x").await.is_err());
         assert!(t.set_attr(&through, &mode).await.is_err_and(|e| e.is(Kind::Stale)));
         assert!(t.set_attr(&link, &mode).await.is_err());
         assert!(t.set_xattr(&through, b"user.x", b"", 0).await.is_err());
-        for bad in [&through, &link, &door] {
+        for bad in [&through, &link, &dir_link] {
             assert!(t.open(bad, true).await.is_err());
         }
         // Create must not follow an existing symbolic link.

@@ -220,31 +220,31 @@ fn skew(headers: &HeaderMap) -> Option<u64> {
 
 fn by_status(about: &StoreInfo, status: StatusCode, d: &Document) -> Error {
     let StoreInfo { bucket, endpoint, credentials } = about;
-    let said = match (d.code.as_str(), d.message.as_str()) {
+    let description = match (d.code.as_str(), d.message.as_str()) {
         ("", "") => String::new(),
         (c, "") => format!(" ({c})"),
         (c, m) => format!(" ({c}: {m})"),
     };
     let (kind, what) = match status.as_u16() {
         400 | 411 | 414 | 431 => {
-            (Kind::Invalid, format!("{endpoint} rejected a request for bucket `{bucket}` as malformed{said}"))
+            (Kind::Invalid, format!("{endpoint} rejected a request for bucket `{bucket}` as malformed{description}"))
         }
         401 | 403 => (
             Kind::PermissionDenied,
             format!(
-                "{endpoint} refuses access to bucket `{bucket}` with the credentials from {credentials}{said}: check the key's policy"
+                "{endpoint} refuses access to bucket `{bucket}` with the credentials from {credentials}{description}: check the key's policy"
             ),
         ),
-        404 | 410 => (Kind::NotFound, format!("no such object in bucket `{bucket}`{said}")),
-        405 | 501 => (Kind::Unsupported, format!("{endpoint} does not offer this request{said}")),
-        408 => (Kind::Timeout, format!("the request timed out at {endpoint}{said}")),
-        409 => (Kind::Busy, format!("{endpoint} is busy with a conflicting request{said}")),
-        412 | 416 => (Kind::Stale, format!("the object changed{said}")),
-        413 => (Kind::TooLarge, format!("{endpoint} does not accept requests this large{said}")),
-        507 => (Kind::NoSpace, format!("{endpoint} is full{said}")),
-        429 => (Kind::Unavailable, format!("{endpoint} limits our request rate{said}")),
-        500..=599 => (Kind::Unavailable, format!("{endpoint} failed{said}")),
-        _ => (Kind::Io, format!("{endpoint} returned an unexpected status{said}")),
+        404 | 410 => (Kind::NotFound, format!("no such object in bucket `{bucket}`{description}")),
+        405 | 501 => (Kind::Unsupported, format!("{endpoint} does not offer this request{description}")),
+        408 => (Kind::Timeout, format!("the request timed out at {endpoint}{description}")),
+        409 => (Kind::Busy, format!("{endpoint} is busy with a conflicting request{description}")),
+        412 | 416 => (Kind::Stale, format!("the object changed{description}")),
+        413 => (Kind::TooLarge, format!("{endpoint} does not accept requests this large{description}")),
+        507 => (Kind::NoSpace, format!("{endpoint} is full{description}")),
+        429 => (Kind::Unavailable, format!("{endpoint} limits our request rate{description}")),
+        500..=599 => (Kind::Unavailable, format!("{endpoint} failed{description}")),
+        _ => (Kind::Io, format!("{endpoint} returned an unexpected status{description}")),
     };
     let error = Error::new(kind, what);
     if status.as_u16() == 409 { error.with_retry(Retry::Later) } else { error }

@@ -276,7 +276,7 @@ fn invalid_arguments_produce_a_clear_error() {
             .args(*args)
             .output()
             .expect("run");
-        let said = String::from_utf8_lossy(&out.stderr);
-        assert!(!out.status.success() && said.contains(word) && !said.contains("panicked"), "{args:?}: {said}");
+        let stderr = String::from_utf8_lossy(&out.stderr);
+        assert!(!out.status.success() && stderr.contains(word) && !stderr.contains("panicked"), "{args:?}: {stderr}");
     }
 }

@@ -47,7 +47,7 @@ pub(crate) enum TokenCommand {
         name: String,
         /// How long the token can be used
         #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = parse_validity)]
-        life: Duration,
+        validity: Duration,
     },
     /// Get a certificate with a token
     #[command(after_help = USE_EXAMPLE)]
@@ -62,7 +62,7 @@ pub(crate) enum TokenCommand {
         to: PathBuf,
         /// How long the certificate is valid
         #[arg(long = "for", value_name = "TIME", default_value = "365d", value_parser = parse_validity)]
-        life: Duration,
+        validity: Duration,
     },
     /// Renew a certificate before it expires
     #[command(after_help = RENEW_EXAMPLE)]
@@ -71,7 +71,7 @@ pub(crate) enum TokenCommand {
         directory: PathBuf,
         /// How long the new certificate is valid
         #[arg(long = "for", value_name = "TIME", default_value = "365d", value_parser = parse_validity)]
-        life: Duration,
+        validity: Duration,
     },
 }
 
@@ -84,24 +84,24 @@ struct Token {
 
 pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<()> {
     match command {
-        TokenCommand::Create { role, datasets, name, life } => {
+        TokenCommand::Create { role, datasets, name, validity } => {
             let key = NewKey::new()?;
             let issued =
-                context.master()?.certify(Some((role, datasets.permissions())), &name, life, key.public()).await?;
+                context.master()?.certify(Some((role, datasets.permissions())), &name, validity, key.public()).await?;
             let token = key.into_certificate(issued.0, issued.1).token();
             context.print(&Token { role: role.name(), token }, |t| t.token.clone())
         }
-        TokenCommand::Use { name, token, to, life } => {
+        TokenCommand::Use { name, token, to, validity } => {
             // The token is itself a certificate. Use it to authenticate the request for the real
             // one.
             Certificate::from_token(&token)?.write(&to)?;
-            request_certificate(context, &to, &name, life).await?.write(&to)?;
+            request_certificate(context, &to, &name, validity).await?.write(&to)?;
             println!("{} now contains a certificate for {name}. Pass it with --pki.", to.display());
             Ok(())
         }
-        TokenCommand::Renew { directory, life } => {
+        TokenCommand::Renew { directory, validity } => {
             let own = Trust::load(&directory)?.own().map(|own| own.name.clone()).unwrap_or_default();
-            let new = request_certificate(context, &directory, &own, life).await?;
+            let new = request_certificate(context, &directory, &own, validity).await?;
             let before = Certificate::read(&directory)?;
             if !before.trusts(&new.authority) {
                 let text = "the masters sign with another authority than this directory trusts, so the new certificate would be rejected; restart them with the current authority";

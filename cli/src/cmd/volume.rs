@@ -138,7 +138,7 @@ struct VolumeReport {
     limit: Amount,
     used: Amount,
     /// The rate limits and read-ahead size of each mount.
-    pace: IoLimits,
+    io_limits: IoLimits,
     /// What happens to the directory when Kubernetes deletes the volume: `delete`, `archive` or
     /// `keep`.
     on_delete: String,
@@ -164,7 +164,7 @@ impl VolumeReport {
             source: source.trim_end_matches('/').into(),
             limit: amount(wire.limit),
             used: amount(wire.used),
-            pace: io_limits_from_wire(wire.io_limits),
+            io_limits: io_limits_from_wire(wire.io_limits),
             name: wire.name,
             on_delete: wire.on_delete,
             created_ms: wire.created_ms,
@@ -186,9 +186,9 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
         VolumeCommand::Show { name } => context.print(&VolumeReport::new(master.get_volume(&name).await?)?, details),
         VolumeCommand::Set(a) => {
             let now = master.get_volume(&a.name).await?;
-            let (limit, pace) =
+            let (limit, io_limits) =
                 (a.settings.limit(amount(now.limit))?, a.settings.io_limits(io_limits_from_wire(now.io_limits))?);
-            shown(master.change_volume(&a.name, Some(limit), Some(pace)).await?, "was updated")
+            shown(master.change_volume(&a.name, Some(limit), Some(io_limits)).await?, "was updated")
         }
         VolumeCommand::Count { name, secret } => {
             let wire = master.get_volume(&name).await?;
@@ -249,7 +249,7 @@ fn use_of(v: &VolumeReport) -> String {
         bytes(v.used.bytes),
         v.used.files,
         show_limit(v.limit.files, |n| n.to_string())
-    ) + &match v.pace.bandwidth {
+    ) + &match v.io_limits.bandwidth {
         0 => String::new(),
         bandwidth => format!(", {}/s on each mount", show_bytes(bandwidth)),
     }
@@ -271,9 +271,12 @@ fn details(v: &VolumeReport) -> String {
         ("source", v.source.clone()),
         ("size", format!("{} of {}", bytes(v.used.bytes), show_limit(v.limit.bytes, show_bytes))),
         ("files", format!("{} of {}", v.used.files, show_limit(v.limit.files, |n| n.to_string()))),
-        ("bandwidth", show_limit(v.pace.bandwidth as i64, |n| format!("{}/s per mount", show_bytes(n)))),
-        ("request rate", show_limit(v.pace.request_rate as i64, |n| format!("{n}/s per mount"))),
-        ("readahead", if v.pace.readahead == 0 { "set by each mount".into() } else { show_bytes(v.pace.readahead) }),
+        ("bandwidth", show_limit(v.io_limits.bandwidth as i64, |n| format!("{}/s per mount", show_bytes(n)))),
+        ("request rate", show_limit(v.io_limits.request_rate as i64, |n| format!("{n}/s per mount"))),
+        (
+            "readahead",
+            if v.io_limits.readahead == 0 { "set by each mount".into() } else { show_bytes(v.io_limits.readahead) },
+        ),
         ("on delete", v.on_delete.clone()),
         ("created", ago(v.created_ms)),
     ])

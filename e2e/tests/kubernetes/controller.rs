@@ -160,7 +160,7 @@ async fn the_controller_conforms_to_the_csi_specification() {
     ] {
         assert_eq!(code(p.modify(id, parameters).await), expected, "{id}");
     }
-    let limits = &cluster.efc(&["volume", "show", "v"]).expect("volume")["pace"];
+    let limits = &cluster.efc(&["volume", "show", "v"]).expect("volume")["io_limits"];
     assert_eq!(limits["bandwidth"], MIB, "what is not named stays");
     assert_eq!(limits["readahead"], MIB);
 

@@ -12,7 +12,7 @@ use crate::net::{Clock, Down, SimRng, Up};
 use crate::origin::SimOrigin;
 use efc_common::id::{Incarnation, SessionId};
 use efc_common::lease::{LeaseNotice, LeaseTimings};
-use efc_fuse::lease::{Admission, Effect as Do, Event as Hear, InvalidationTarget, OpId, RecallId};
+use efc_fuse::lease::{Admission, Effect as ClientEffect, Event as ClientEvent, InvalidationTarget, OpId, RecallId};
 use efc_master::lease::{Bounds, Effect, Engine, Event};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -240,7 +240,7 @@ impl World {
             SimEvent::GiveUp(c, boot, op) if self.clients[c].boot == boot => self.give_up(c, op),
             SimEvent::Step(c, boot, op, step, doing) => self.step(c, boot, op, step, doing),
             SimEvent::Flushed(c, boot, recall, scope) if self.clients[c].boot == boot => {
-                self.client(c, Hear::Flushed { recall, scope });
+                self.client(c, ClientEvent::Flushed { recall, scope });
             }
             SimEvent::Invalidated(c, boot, recall, what) if self.clients[c].boot == boot => {
                 self.invalidated(c, recall, what)
@@ -323,9 +323,9 @@ impl World {
     fn run_master_effect(&mut self, m: usize, effect: Effect) {
         let (alone, delay) = (self.broken == Some(InjectedBug::FenceAlone), self.chance.ms(1, 60));
         match effect {
-            Effect::Notify { session, incarnation, notice: tell } => {
-                self.out.recalls += u64::from(matches!(tell, LeaseNotice::Recall { .. }));
-                self.send_down(session.0 as usize - 1, m, Down::Notice { incarnation, notice: tell });
+            Effect::Notify { session, incarnation, notice } => {
+                self.out.recalls += u64::from(matches!(notice, LeaseNotice::Recall { .. }));
+                self.send_down(session.0 as usize - 1, m, Down::Notice { incarnation, notice });
             }
             Effect::Fence { session, incarnation } if alone => {
                 self.master(m, Event::SessionEnded { session, incarnation })
@@ -422,7 +422,7 @@ impl World {
 
     // Clients.
 
-    fn client(&mut self, c: usize, event: Hear) {
+    fn client(&mut self, c: usize, event: ClientEvent) {
         let now = self.clients[c].clock.at(self.now);
         let mut effects = Vec::new();
         let Some(table) = &mut self.clients[c].table else { return };
@@ -435,25 +435,25 @@ impl World {
         }
     }
 
-    fn run_client_effect(&mut self, c: usize, effect: Do) {
+    fn run_client_effect(&mut self, c: usize, effect: ClientEffect) {
         let boot = self.clients[c].boot;
         match effect {
-            Do::Send(ask) => {
+            ClientEffect::Send(ask) => {
                 if let Some(incarnation) = self.clients[c].up {
                     self.send_up(c, Up::Request { incarnation, request: ask });
                 }
             }
-            Do::Admit { op, how } => self.admitted(c, op, how),
-            Do::Fail { op, .. } => drop(self.clients[c].ops.remove(&op)),
-            Do::Flush { recall, scope } => {
+            ClientEffect::Admit { op, how } => self.admitted(c, op, how),
+            ClientEffect::Fail { op, .. } => drop(self.clients[c].ops.remove(&op)),
+            ClientEffect::Flush { recall, scope } => {
                 let delay = if self.chance.percent(5) { self.chance.ms(300, 5_000) } else { self.chance.ms(0, 100) };
                 self.after(delay, SimEvent::Flushed(c, boot, recall, scope));
             }
-            Do::Invalidate { recall, target: what } => {
+            ClientEffect::Invalidate { recall, target: what } => {
                 let delay = self.chance.ms(0, 50);
                 self.after(delay, SimEvent::Invalidated(c, boot, recall, what));
             }
-            Do::SessionLost { .. } => {
+            ClientEffect::SessionLost { .. } => {
                 self.out.lost += 1;
                 self.clients[c].up = None;
             }
@@ -468,7 +468,7 @@ impl World {
         if self.broken != Some(InjectedBug::NoInvalidation) {
             self.clients[c].invalidate(scope);
         }
-        self.client(c, Hear::Invalidated { recall, target: what });
+        self.client(c, ClientEvent::Invalidated { recall, target: what });
     }
 
     fn client_receives(&mut self, c: usize, m: usize, down: Down) {
@@ -482,7 +482,7 @@ impl World {
                 if x.up.is_none() && incarnation > x.last_incarnation {
                     (x.up, x.last_incarnation, x.leader) = (Some(incarnation), incarnation, m);
                     (x.replied_at, x.requested_at) = (now, now);
-                    self.client(c, Hear::SessionUp { incarnation, term, sent });
+                    self.client(c, ClientEvent::SessionUp { incarnation, term, sent });
                 }
             }
             Down::NotOpened { last } => {
@@ -493,15 +493,15 @@ impl World {
             }
             Down::Renewed { incarnation, term, sent } => {
                 self.clients[c].replied_at = now;
-                self.client(c, Hear::Renewed { incarnation, term, sent });
+                self.client(c, ClientEvent::Renewed { incarnation, term, sent });
             }
-            Down::Refused { incarnation } => self.client(c, Hear::SessionRefused { incarnation }),
-            Down::Notice { incarnation, notice: tell } => self.client(c, Hear::Notice { incarnation, notice: tell }),
+            Down::Refused { incarnation } => self.client(c, ClientEvent::SessionRefused { incarnation }),
+            Down::Notice { incarnation, notice } => self.client(c, ClientEvent::Notice { incarnation, notice }),
         }
     }
 
     fn client_tick(&mut self, c: usize) {
-        self.client(c, Hear::Tick);
+        self.client(c, ClientEvent::Tick);
         let (boot, now) = (self.clients[c].boot, self.clients[c].clock.at(self.now));
         let delay = self.chance.ms(50, 150);
         self.after(delay, SimEvent::ClientTick(c, boot));
@@ -567,13 +567,13 @@ impl World {
             let delay = self.chance.ms(1, 3_000);
             self.after(delay, SimEvent::GiveUp(c, boot, op));
         }
-        self.client(c, Hear::Acquire { op, needs });
+        self.client(c, ClientEvent::Acquire { op, needs });
     }
 
     fn give_up(&mut self, c: usize, op: OpId) {
         if self.clients[c].ops.get(&op).is_some_and(|o| !o.admitted) {
             self.clients[c].ops.remove(&op);
-            self.client(c, Hear::GiveUp { op });
+            self.client(c, ClientEvent::GiveUp { op });
         }
     }
 
@@ -629,7 +629,7 @@ impl World {
 
     fn done(&mut self, c: usize, id: OpId) {
         self.clients[c].ops.remove(&id);
-        self.client(c, Hear::Done { op: id });
+        self.client(c, ClientEvent::Done { op: id });
     }
 
     fn step(&mut self, c: usize, boot: u64, id: OpId, step: OpStage, doing: OpAction) {

@@ -132,15 +132,15 @@ mod tests {
         let me = std::process::id();
         let thread = std::thread::spawn(|| nix::unistd::gettid().as_raw() as u32);
         assert!(!in_different_processes(me, 0) && !in_different_processes(me, me));
-        let (tell, told) = std::sync::mpsc::channel::<()>();
+        let (sender, receiver) = std::sync::mpsc::channel::<()>();
         let (tx, rx) = std::sync::mpsc::channel();
         let living = std::thread::spawn(move || {
             tx.send(nix::unistd::gettid().as_raw() as u32).expect("tell");
-            let _ = told.recv();
+            let _ = receiver.recv();
         });
         let tid = rx.recv().expect("tid");
         assert!(tid != me && !in_different_processes(me, tid));
-        drop(tell);
+        drop(sender);
         living.join().expect("thread");
         let gone = thread.join().expect("thread");
         assert!(!in_different_processes(me, gone), "nothing is known of who is gone");

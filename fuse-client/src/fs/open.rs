@@ -362,6 +362,6 @@ impl SillyRenamed {
 
 fn wire(handle: &Handle) -> state::Handle {
     let Opening { flags, by, direct, unique } = handle.opening;
-    let draft = handle.file.number();
-    state::Handle { fh: handle.fh, node: handle.inode.id, flags, by, direct, unique, dirty_file: draft }
+    let dirty_file = handle.file.number();
+    state::Handle { fh: handle.fh, node: handle.inode.id, flags, by, direct, unique, dirty_file }
 }

@@ -182,13 +182,13 @@ impl FsCore {
         &self,
         tree: &DynTree,
         inode: &Inode,
-        parked: &SillyRenamed,
+        renamed: &SillyRenamed,
         is_there: bool,
     ) -> Result<()> {
-        if self.files.finish_silly_rename(inode.id, parked, is_there) {
+        if self.files.finish_silly_rename(inode.id, renamed, is_there) {
             return Ok(());
         }
-        let removed = remove_silly_renamed(tree, parked).await;
+        let removed = remove_silly_renamed(tree, renamed).await;
         self.files.cleared(inode.id);
         removed
     }
@@ -397,7 +397,7 @@ impl FsCore {
         }
         let is_last = dead.len() == listing.names().count();
         for name in dead {
-            info!(refuge = %name.escape_ascii(), "removing the silly-renamed files of a dead mount");
+            info!(directory = %name.escape_ascii(), "removing the silly-renamed files of a dead mount");
             match self.remove_silly_dir(tree, &all, &name).await {
                 // Another mount may have removed it first.
                 Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),

@@ -71,7 +71,7 @@ impl FsCore {
             let (namespace, renamed) = (namespace.clone(), renamed.clone());
             // This needs a separate thread, because the process itself answers the look-up.
             let look = move || look_up(&namespace, &moved, &above, &renamed);
-            if let Err(e) = std::thread::Builder::new().name("efc-look".into()).spawn(look) {
+            if let Err(e) = std::thread::Builder::new().name("efc-lookup".into()).spawn(look) {
                 warn!(error = %e, "cannot start a thread to look up a renamed directory");
             }
         }

@@ -222,8 +222,8 @@ impl Leases {
         };
         let answer = (&mut wait.reply).await;
         wait.finished = true;
-        let GuardState { how, generation: life, grants } = answer.map_err(|_| closed())??;
-        Ok(LeaseGuard { shared: self.shared.clone(), kind: GuardKind::Op(wait.op), how, generation: life, grants })
+        let GuardState { how, generation, grants } = answer.map_err(|_| closed())??;
+        Ok(LeaseGuard { shared: self.shared.clone(), kind: GuardKind::Op(wait.op), how, generation, grants })
     }
 
     /// Returns a guard if the lease is already held. Never waits or sends a request.
@@ -339,18 +339,18 @@ impl LeaseDriver {
         for effect in effects {
             match effect {
                 Effect::Send(message) => {
-                    if let Some(life) = inner.incarnation {
+                    if let Some(incarnation) = inner.incarnation {
                         // Send failures are ignored, because the protocol repeats lost messages.
                         match message {
-                            LeaseRequest::Reclaim { .. } => self.locks.send_with_locks(life, message),
-                            _ => drop(self.link.send(life, message)),
+                            LeaseRequest::Reclaim { .. } => self.locks.send_with_locks(incarnation, message),
+                            _ => drop(self.link.send(incarnation, message)),
                         }
                     }
                 }
                 // If the waiter was cancelled, `LeaseWaiter::drop` finishes the operation.
                 Effect::Admit { op, how } => {
-                    let (life, grants) = (inner.table.generation(), inner.table.grants());
-                    drop(inner.waiters.remove(&op).map(|w| w.send(Ok(GuardState { how, generation: life, grants }))));
+                    let (generation, grants) = (inner.table.generation(), inner.table.grants());
+                    drop(inner.waiters.remove(&op).map(|w| w.send(Ok(GuardState { how, generation, grants }))));
                 }
                 Effect::Fail { op, why } => {
                     let error = match why {
@@ -426,8 +426,8 @@ impl LeaseDriver {
                 Event::Renewed { incarnation, term, sent: self.moment(sent) }
             }
             LinkEvent::Refused { incarnation } => Event::SessionRefused { incarnation },
-            LinkEvent::Lease { incarnation, notice: tell } => Event::Notice { incarnation, notice: tell },
-            LinkEvent::Lock { incarnation, notice: tell } => return self.locks.on_notice(incarnation, tell),
+            LinkEvent::Lease { incarnation, notice } => Event::Notice { incarnation, notice },
+            LinkEvent::Lock { incarnation, notice } => return self.locks.on_notice(incarnation, notice),
             // If the queue is full, the hint is lost and the change is noticed later.
             LinkEvent::Hint(hint) => return drop(self.hints.try_send(hint)),
         };

@@ -200,8 +200,8 @@ impl LeaseTable {
                 self.lose_session(out)
             }
             Event::SessionRefused { .. } => {}
-            Event::Notice { incarnation, notice: tell } if self.phase == SessionPhase::Up(incarnation) => {
-                self.on_notice(now, tell, out)
+            Event::Notice { incarnation, notice } if self.phase == SessionPhase::Up(incarnation) => {
+                self.on_notice(now, notice, out)
             }
             Event::Notice { .. } => {}
             Event::Acquire { op, needs } => self.add_operation(now, op, needs, out),

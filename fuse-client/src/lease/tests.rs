@@ -43,8 +43,8 @@ impl TableFixture {
         out
     }
 
-    fn notify(&mut self, tell: LeaseNotice) -> Vec<Effect> {
-        self.on(Event::Notice { incarnation: Incarnation(1), notice: tell })
+    fn notify(&mut self, notice: LeaseNotice) -> Vec<Effect> {
+        self.on(Event::Notice { incarnation: Incarnation(1), notice })
     }
 
     fn want(&mut self, needs: Vec<LeaseSpec>) -> (OpId, Vec<Effect>) {

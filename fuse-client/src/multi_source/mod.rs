@@ -352,7 +352,7 @@ impl MultiSourceFs {
             // Only the side effect of the lookup matters.
             let _ = std::fs::symlink_metadata(path);
         };
-        if let Err(e) = std::thread::Builder::new().name("efc-look".into()).spawn(look) {
+        if let Err(e) = std::thread::Builder::new().name("efc-lookup".into()).spawn(look) {
             warn!(error = %e, "cannot check whether a removed source is still in use");
         }
     }

@@ -52,7 +52,8 @@ pub enum Item {
     /// The result of the FUSE handshake ([`crate::kernel::InitRecord`]), as text.
     Init,
     /// The file of the [`crate::kernel::DuplicateRequestCache`].
-    Outcomes,
+    #[serde(rename = "outcomes")]
+    Duplicates,
     /// The list of sources as text, if the mount can have several (see [`crate::multi_source`]).
     Sources,
     /// An item of the source with this [`crate::kernel::NodeSpace`].

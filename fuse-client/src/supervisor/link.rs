@@ -311,7 +311,7 @@ impl SupervisorLink {
             return Ok(None);
         }
         let (Some(connection), Some(init)) = (fd(Item::Connection)?, text(Item::Init)) else { return Ok(None) };
-        let (duplicates, sources) = (fd(Item::Outcomes)?.map(File::from), text(Item::Sources));
+        let (duplicates, sources) = (fd(Item::Duplicates)?.map(File::from), text(Item::Sources));
         let mut by_source: BTreeMap<u16, InheritedSource> = BTreeMap::new();
         for item in kept.keys() {
             let Item::Of(source, part) = item else { continue };

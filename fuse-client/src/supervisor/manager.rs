@@ -117,7 +117,7 @@ fn name_of(count: u64, item: Item) -> String {
     let item = match item {
         Item::Connection => "connection".into(),
         Item::Init => "init".into(),
-        Item::Outcomes => "outcomes".into(),
+        Item::Duplicates => "outcomes".into(),
         Item::Sources => "sources".into(),
         Item::Of(source, part) => match part {
             SourceItem::Nodes => format!("nodes-{source}"),
@@ -154,7 +154,7 @@ pub(super) fn item_of(name: &str) -> Option<(u64, Item)> {
         None => match item {
             "connection" => Item::Connection,
             "init" => Item::Init,
-            "outcomes" => Item::Outcomes,
+            "outcomes" => Item::Duplicates,
             "sources" => Item::Sources,
             "lifeline" => Item::Lifeline,
             "data_dir" => Item::DataDir,
@@ -297,7 +297,7 @@ mod tests {
         for item in [
             Item::Connection,
             Item::Init,
-            Item::Outcomes,
+            Item::Duplicates,
             Item::Sources,
             Item::Of(0, SourceItem::Nodes),
             Item::Of(1, SourceItem::Session),

@@ -277,8 +277,10 @@ impl ManagedMount {
                 WaitStatus::Exited(_, 0) => return Ok(()),
                 WaitStatus::Exited(_, code) if !self.is_ready => {
                     let message = match std::mem::take(&mut self.status) {
-                        said if said.is_empty() => "the supervisor did not start; see the service's log".into(),
-                        said => said,
+                        error_text if error_text.is_empty() => {
+                            "the supervisor did not start; see the service's log".into()
+                        }
+                        error_text => error_text,
                     };
                     report(stream, &StartupReport::Failed { code: code as u8, message });
                     return Ok(());

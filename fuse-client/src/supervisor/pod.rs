@@ -424,7 +424,7 @@ fn notify(connection: &OwnedFd, message: &[u8]) -> i32 {
 /// Returns whether a sidecar may store or discard this item. The connection belongs to the
 /// supervisor, and an embedded cluster exits with the sidecar's container.
 fn is_sidecar_item(item: Item) -> bool {
-    matches!(item, Item::Init | Item::Outcomes | Item::Sources | Item::Of(..))
+    matches!(item, Item::Init | Item::Duplicates | Item::Sources | Item::Of(..))
 }
 
 /// Creates a memfd with `text` that only the user `who` can read.

@@ -297,8 +297,8 @@ impl Volumes {
         }
         let table = self.table.read();
         let is_active = |volume: &&Arc<VolumeAccount>| {
-            let UsageCounters { unacked: told, used, allowance: room, .. } = *volume.count.lock();
-            volume.is_watched.load(Relaxed) || [told, used, room].iter().any(|amount| *amount != Amount::ZERO)
+            let UsageCounters { unacked, used, allowance, .. } = *volume.count.lock();
+            volume.is_watched.load(Relaxed) || [unacked, used, allowance].iter().any(|amount| *amount != Amount::ZERO)
         };
         let in_turn =
             |volume: &Arc<VolumeAccount>| Some((volume.clone(), volume.report_lock.clone().try_lock_owned().ok()?));
@@ -345,8 +345,9 @@ impl Volumes {
         }
         // Double the request each time a writer runs out. An idle mount returns its allowance,
         // because other mounts may need it.
-        let pace = if needs == Amount::ZERO { count.unacked } else { count.ahead.zip(needs, i64::max) };
-        count.ahead = pace.zip(AHEAD_MIN, |pace, least| if pace > 0 { pace.saturating_mul(2).max(least) } else { 0 });
+        let demand = if needs == Amount::ZERO { count.unacked } else { count.ahead.zip(needs, i64::max) };
+        count.ahead =
+            demand.zip(AHEAD_MIN, |demand, least| if demand > 0 { demand.saturating_mul(2).max(least) } else { 0 });
         let likes = count.ahead;
         count.allowance = count.allowance.zip(likes, i64::min);
         self.write_tally(volume, &count);
@@ -541,7 +542,7 @@ impl VolumeAccount {
     /// Returns the limits (0 means unlimited) and the usage of all mounts.
     pub fn usage(&self) -> (Amount, Amount) {
         self.is_watched.store(true, Relaxed);
-        let UsageCounters { unacked: told, used, .. } = *self.count.lock();
-        (*self.limit.lock(), *self.used.lock() + told + used)
+        let UsageCounters { unacked, used, .. } = *self.count.lock();
+        (*self.limit.lock(), *self.used.lock() + unacked + used)
     }
 }

@@ -170,7 +170,7 @@ fn login(dashboard: &Dashboard, from: &HttpPeer, visit: &Visit) -> Response {
         return form(200, None);
     }
     let trust = dashboard.telemetry.node.trust();
-    let (ticket, life) = match visit.field("token") {
+    let (ticket, max_age) = match visit.field("token") {
         "" => (String::new(), 0),
         token => match ticket_for(trust, token) {
             Ok(ticket) => (ticket, TICKET_VALIDITY.as_secs()),
@@ -181,7 +181,7 @@ fn login(dashboard: &Dashboard, from: &HttpPeer, visit: &Visit) -> Response {
         },
     };
     let secure = if from.encrypted { "; Secure" } else { "" };
-    let cookie = format!("{COOKIE}{ticket}; Max-Age={life}; Path=/; HttpOnly; SameSite=Strict{secure}");
+    let cookie = format!("{COOKIE}{ticket}; Max-Age={max_age}; Path=/; HttpOnly; SameSite=Strict{secure}");
     ([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response()
 }
 

@@ -513,9 +513,9 @@ impl Engine {
         }
     }
 
-    pub(super) fn notify(&self, t: &mut EventContext<'_>, session: SessionId, tell: LeaseNotice) {
+    pub(super) fn notify(&self, t: &mut EventContext<'_>, session: SessionId, notice: LeaseNotice) {
         if let Some(s) = self.sessions.get(&session) {
-            t.out.push(Effect::Notify { session, incarnation: s.incarnation, notice: tell });
+            t.out.push(Effect::Notify { session, incarnation: s.incarnation, notice });
         }
     }
 

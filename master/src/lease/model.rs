@@ -161,10 +161,10 @@ impl Model {
 
     fn effect(&mut self, effect: Effect) {
         match effect {
-            Effect::Notify { session, incarnation, notice: tell } => {
+            Effect::Notify { session, incarnation, notice } => {
                 let client = &self.clients[&session.0];
-                assert!(client.incarnation == incarnation && !client.gone, "a life that is over was told {tell:?}");
-                self.receive(session.0, tell);
+                assert!(client.incarnation == incarnation && !client.gone, "a life that is over was told {notice:?}");
+                self.receive(session.0, notice);
             }
             Effect::Prove { term } => self.on(Event::Proved { term }),
             Effect::Fence { session, incarnation } => {
@@ -220,16 +220,16 @@ impl Model {
     /// Asserts that no two clients hold conflicting leases.
     fn check(&self) {
         let all = || self.clients.iter().flat_map(|(s, c)| c.leases.iter().map(move |b| (s, b)));
-        for (s, (scope, belief)) in all() {
+        for (s, (scope, cached)) in all() {
             for (t, (other, its)) in all().filter(|(t, _)| *t != s) {
                 let as_want = LeaseSpec { scope: other.clone(), mode: its.mode };
                 let files_apart = match (scope, other) {
                     (Scope::File(_, f), Scope::Dir(_)) => its.exceptions.contains(f),
                     (Scope::File(..), Scope::Subtree(_)) | (Scope::Subtree(_), _) => false,
-                    _ => !contradicts(scope, belief, &as_want),
+                    _ => !contradicts(scope, cached, &as_want),
                 };
-                let clash = related(scope, other) && !belief.mode.compatible(its.mode) && !files_apart;
-                assert!(!clash, "{s} believes {scope:?} {belief:?}, {t} believes {other:?} {its:?}");
+                let clash = related(scope, other) && !cached.mode.compatible(its.mode) && !files_apart;
+                assert!(!clash, "{s} believes {scope:?} {cached:?}, {t} believes {other:?} {its:?}");
             }
         }
     }

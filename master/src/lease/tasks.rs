@@ -33,7 +33,7 @@ pub(crate) async fn prove(server: Arc<LeaseServer>, node: Arc<RaftNode>) {
         let Some(batch) = server.to_prove() else { continue };
         match node.linearizable().await {
             Ok(()) if node.read(State::leader_epoch) == batch.epoch => server.proved(batch),
-            Ok(()) => tracing::debug!(office = batch.epoch, "the leader epoch has ended"),
+            Ok(()) => tracing::debug!(leader_epoch = batch.epoch, "the leader epoch has ended"),
             Err(e) => tracing::debug!(error = %e, "cannot prove that this master leads"),
         }
     }
@@ -44,9 +44,9 @@ pub(crate) async fn prove(server: Arc<LeaseServer>, node: Arc<RaftNode>) {
 pub(crate) async fn fence(server: Arc<LeaseServer>, telemetry: Arc<Telemetry>) {
     loop {
         server.fences.notified().await;
-        let Some((office, sessions)) = server.to_fence() else { continue };
+        let Some((leader_epoch, sessions)) = server.to_fence() else { continue };
         for (session, incarnation) in sessions {
-            match telemetry.propose(Command::ExpireSession { session, incarnation, office }, "").await {
+            match telemetry.propose(Command::ExpireSession { session, incarnation, leader_epoch }, "").await {
                 Ok(_) => {
                     counter!("efc_master_fences_total").increment(1);
                     tracing::warn!(%session, "fenced a session that stopped responding or ignored a recall");

@@ -25,7 +25,7 @@ fn volume_wire(v: &VolumeRecord) -> control::Volume {
         used: amount_wire(v.used),
         created_ms: v.created_ms,
         id: v.id,
-        io_limits: io_limits_to_wire(v.pace),
+        io_limits: io_limits_to_wire(v.io_limits),
     }
 }
 
@@ -52,7 +52,7 @@ impl MasterService {
         self.node.require_leader()?;
         let amounts = (amount(v.limit), amount(v.used));
         let mut new = VolumeRecord::new(v.name, (v.source_json, v.path), v.on_delete, amounts, now_ms())?;
-        new.pace = io_limits_from_wire(v.io_limits);
+        new.io_limits = io_limits_from_wire(v.io_limits);
         self.propose_volume(Command::CreateVolume(new), author).await
     }
 
@@ -60,8 +60,8 @@ impl MasterService {
         self.node.require_leader()?;
         let limit = r.limit.map(|limit| amount(Some(limit)));
         limit.map_or(Ok(()), check_limit)?;
-        let pace = r.io_limits.map(|new| io_limits_from_wire(Some(new)));
-        self.propose_volume(Command::ChangeVolume { name: r.name, limit, pace }, author).await
+        let io_limits = r.io_limits.map(|new| io_limits_from_wire(Some(new)));
+        self.propose_volume(Command::ChangeVolume { name: r.name, limit, io_limits }, author).await
     }
 
     pub(super) async fn forget_volume(&self, author: &str, name: String) -> Result<control::Volume> {

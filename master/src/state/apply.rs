@@ -57,18 +57,20 @@ impl State {
                 self.open_session(opened)
             }
             Command::CloseSession { session, incarnation } => self.end_session(*session, *incarnation),
-            Command::ExpireSession { office, .. } if *office != 0 && *office != self.office => CommandOutcome::refused(
-                RefusalKind::Stale,
-                format!("leader epoch {office} has ended; the current one is {}", self.office),
-            ),
+            Command::ExpireSession { leader_epoch, .. } if *leader_epoch != 0 && *leader_epoch != self.leader_epoch => {
+                CommandOutcome::refused(
+                    RefusalKind::Stale,
+                    format!("leader epoch {leader_epoch} has ended; the current one is {}", self.leader_epoch),
+                )
+            }
             Command::ExpireSession { session, incarnation, .. } => self.end_session(*session, *incarnation),
             Command::CreateVolume(volume) => self.create_volume(volume),
-            Command::ChangeVolume { name, limit, pace } => self.change_volume(name, *limit, *pace),
+            Command::ChangeVolume { name, limit, io_limits } => self.change_volume(name, *limit, *io_limits),
             Command::DeleteVolume { name } => self.delete_volume(name),
             Command::CountVolumes(reports) => self.count_volumes(reports),
-            Command::TakeOffice => {
-                self.office += 1;
-                CommandOutcome::Office { office: self.office }
+            Command::StartEpoch => {
+                self.leader_epoch += 1;
+                CommandOutcome::EpochStarted { leader_epoch: self.leader_epoch }
             }
         }
     }

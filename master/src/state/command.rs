@@ -54,20 +54,27 @@ pub(crate) enum Command {
     CloseSession { session: SessionId, incarnation: Incarnation },
     /// Ends a session that has stopped responding.
     ///
-    /// For a session with leases, `office` is the leader epoch that made the decision. The command
-    /// is refused if a later epoch has started. 0 skips this check.
+    /// For a session with leases, `leader_epoch` is the leader epoch that made the decision. The
+    /// command is refused if a later epoch has started. 0 skips this check.
     ExpireSession {
         session: SessionId,
         incarnation: Incarnation,
-        #[serde(default)]
-        office: u64,
+        #[serde(default, rename = "office")]
+        leader_epoch: u64,
     },
     /// Starts a new leader epoch, the period in which one master leads.
-    TakeOffice,
+    #[serde(rename = "TakeOffice")]
+    StartEpoch,
     /// Creates a volume. The given `id` is ignored.
     CreateVolume(VolumeRecord),
-    /// Changes a volume's quota (`limit`) or I/O limits (`pace`). `None` keeps the current value.
-    ChangeVolume { name: String, limit: Option<Amount>, pace: Option<IoLimits> },
+    /// Changes a volume's quota (`limit`) or I/O limits (`io_limits`). `None` keeps the current
+    /// value.
+    ChangeVolume {
+        name: String,
+        limit: Option<Amount>,
+        #[serde(rename = "pace")]
+        io_limits: Option<IoLimits>,
+    },
     /// Removes the record of a volume.
     DeleteVolume { name: String },
     /// Adds the mounts' usage reports to their volumes.
@@ -88,7 +95,11 @@ pub(crate) enum CommandOutcome {
     /// The volume that was created, found, changed or removed.
     Volume(Box<VolumeRecord>),
     /// The number of the new leader epoch.
-    Office { office: u64 },
+    #[serde(rename = "Office")]
+    EpochStarted {
+        #[serde(rename = "office")]
+        leader_epoch: u64,
+    },
     /// The command was refused and changed nothing.
     Refused { why: RefusalKind, message: String },
 }

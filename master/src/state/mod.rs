@@ -137,8 +137,8 @@ pub(crate) struct State {
     sessions: BTreeMap<SessionId, SessionRecord>,
     /// The leader epoch, which increases each time a master starts to lead. The Raft term is not
     /// enough, because a leader that restarts quickly keeps its term but has forgotten every lease.
-    #[serde(default)]
-    office: u64,
+    #[serde(default, rename = "office")]
+    leader_epoch: u64,
     /// The volumes by id.
     #[serde(default)]
     volumes: BTreeMap<u64, VolumeRecord>,
@@ -217,7 +217,7 @@ impl State {
 
     /// Returns the number of the latest leader epoch.
     pub(crate) fn leader_epoch(&self) -> u64 {
-        self.office
+        self.leader_epoch
     }
 
     /// Encodes the state for a snapshot.

@@ -48,12 +48,12 @@ fn volume_command() -> impl Strategy<Value = Command> {
         (0u8..3, 0u64..2).prop_map(|(n, bandwidth)| Command::ChangeVolume {
             name: format!("v{n}"),
             limit: None,
-            pace: Some(IoLimits { bandwidth, ..IoLimits::default() }),
+            io_limits: Some(IoLimits { bandwidth, ..IoLimits::default() }),
         }),
         (0u8..3, 0i64..3).prop_map(|(n, bytes)| Command::ChangeVolume {
             name: format!("v{n}"),
             limit: Some(Amount { bytes, files: 0 }),
-            pace: None
+            io_limits: None
         }),
         (0u8..3).prop_map(|n| Command::DeleteVolume { name: format!("v{n}") }),
         proptest::collection::vec(report, 0..4).prop_map(Command::CountVolumes),
@@ -84,13 +84,13 @@ fn command() -> impl Strategy<Value = Command> {
             incarnation,
             lease_ms
         }),
-        Just(Command::TakeOffice),
+        Just(Command::StartEpoch),
         (0u64..5, inc.clone())
             .prop_map(|(s, incarnation)| Command::CloseSession { session: SessionId(s), incarnation }),
-        (0u64..5, inc, 0u64..3).prop_map(|(s, incarnation, office)| Command::ExpireSession {
+        (0u64..5, inc, 0u64..3).prop_map(|(s, incarnation, leader_epoch)| Command::ExpireSession {
             session: SessionId(s),
             incarnation,
-            office
+            leader_epoch
         }),
         volume_command(),
     ]
@@ -240,7 +240,7 @@ fn creating_a_dataset_is_idempotent_and_deleting_a_mounted_one_fails() {
     s.apply(&open(0, 0));
     let delete = Command::DeleteDataset { name: "d1".into() };
     assert!(matches!(s.apply(&delete), CommandOutcome::Refused { why: RefusalKind::Busy, .. }));
-    s.apply(&Command::ExpireSession { session: SessionId(1), incarnation: Incarnation(1), office: 0 });
+    s.apply(&Command::ExpireSession { session: SessionId(1), incarnation: Incarnation(1), leader_epoch: 0 });
     assert_eq!(s.apply(&delete), CommandOutcome::Dataset(first));
 }
 
@@ -261,7 +261,7 @@ fn a_duplicate_resume_starts_no_new_incarnation() {
     assert_eq!(s.apply(&open(0, 0)), opened(1));
     assert_eq!(s.apply(&open(1, 1)), opened(2));
     assert!(matches!(s.apply(&open(1, 1)), CommandOutcome::Refused { why: RefusalKind::Stale, .. }));
-    s.apply(&Command::ExpireSession { session: SessionId(1), incarnation: Incarnation(2), office: 0 });
+    s.apply(&Command::ExpireSession { session: SessionId(1), incarnation: Incarnation(2), leader_epoch: 0 });
     assert!(matches!(s.apply(&open(1, 2)), CommandOutcome::Refused { why: RefusalKind::NotFound, .. }));
     // A log entry that predates the `incarnation` field still decodes.
     let old = r#"{"OpenSession":{"client":"c","dataset":"d1","resume":0}}"#;
@@ -271,12 +271,13 @@ fn a_duplicate_resume_starts_no_new_incarnation() {
 #[test]
 fn every_leader_epoch_has_its_own_number() {
     let mut s = State::default();
-    assert_eq!(s.apply(&Command::TakeOffice), CommandOutcome::Office { office: 1 });
-    assert_eq!(s.apply(&Command::TakeOffice), CommandOutcome::Office { office: 2 });
+    assert_eq!(s.apply(&Command::StartEpoch), CommandOutcome::EpochStarted { leader_epoch: 1 });
+    assert_eq!(s.apply(&Command::StartEpoch), CommandOutcome::EpochStarted { leader_epoch: 2 });
     assert_eq!(s.leader_epoch(), 2);
     // An expiry proposed by an earlier epoch is refused.
     s.apply(&open(0, 0));
-    let expire = |office| Command::ExpireSession { session: SessionId(1), incarnation: Incarnation(1), office };
+    let expire =
+        |leader_epoch| Command::ExpireSession { session: SessionId(1), incarnation: Incarnation(1), leader_epoch };
     assert!(matches!(s.apply(&expire(1)), CommandOutcome::Refused { why: RefusalKind::Stale, .. }));
     assert_eq!(s.apply(&expire(2)), CommandOutcome::Done);
 }

@@ -36,7 +36,8 @@ pub(crate) struct VolumeRecord {
     pub(crate) limit: Amount,
     pub(crate) used: Amount,
     /// The I/O limits for each mount.
-    pub(crate) pace: IoLimits,
+    #[serde(rename = "pace")]
+    pub(crate) io_limits: IoLimits,
     /// The creation time in Unix milliseconds, by the leader's clock.
     pub(crate) created_ms: u64,
     /// For each mount, the number of its last report and the value of `State::last_count` when that
@@ -75,8 +76,8 @@ impl VolumeRecord {
             return Err(invalid(format!("path `{path}` must be relative, without empty, `.` or `..` components")));
         }
         check_limit(limit)?;
-        let (pace, reports) = Default::default();
-        Ok(VolumeRecord { name, id: 0, source_json, path, on_delete, limit, used, pace, created_ms, reports })
+        let (io_limits, reports) = Default::default();
+        Ok(VolumeRecord { name, id: 0, source_json, path, on_delete, limit, used, io_limits, created_ms, reports })
     }
 
     /// Returns the id of the volume's origin, and the components of its path from the root of that
@@ -160,13 +161,13 @@ impl State {
         &mut self,
         name: &str,
         limit: Option<Amount>,
-        pace: Option<IoLimits>,
+        io_limits: Option<IoLimits>,
     ) -> CommandOutcome {
         let Some(volume) = self.volumes.values_mut().find(|v| v.name == name) else { return no_volume(name) };
-        let before = (volume.limit, volume.pace);
+        let before = (volume.limit, volume.io_limits);
         volume.limit = limit.unwrap_or(volume.limit);
-        volume.pace = pace.unwrap_or(volume.pace);
-        if (volume.limit, volume.pace) != before {
+        volume.io_limits = io_limits.unwrap_or(volume.io_limits);
+        if (volume.limit, volume.io_limits) != before {
             self.volume_changes += 1;
         }
         CommandOutcome::Volume(Box::new(volume.clone()))

@@ -326,8 +326,8 @@ async fn run_program(command: &[String]) -> Result<LoadedKeys> {
     let (out, err) = (out?, err?);
     let status = child.wait().await?;
     if !status.success() {
-        let said: String = String::from_utf8_lossy(&err).trim().chars().take(QUOTE_CHARS).collect();
-        return Err(failed(format!("exited with {status}: {said}")));
+        let stderr_text: String = String::from_utf8_lossy(&err).trim().chars().take(QUOTE_CHARS).collect();
+        return Err(failed(format!("exited with {status}: {stderr_text}")));
     }
     // Discard the parser's message, which could quote the secret.
     let printed: ProgramOutput = serde_json::from_slice(&out).map_err(|_| {
