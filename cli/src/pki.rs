@@ -97,7 +97,8 @@ impl PkiCommand {
             PkiCommand::Init { directory } => {
                 Authority::new()?.save(&directory).map_err(|e| match e.kind() {
                     Kind::AlreadyExists => {
-                        let text = "an authority already exists; replacing it would lock out everyone who has one of its certificates, so choose another directory";
+                        let text = "an authority already exists; replacing it would lock out everyone who has \
+                            one of its certificates, so choose another directory";
                         Error::new(e.kind(), text).caused_by(e)
                     }
                     _ => e,

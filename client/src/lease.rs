@@ -279,7 +279,8 @@ impl LeaseTask {
                 match self.open().await {
                     Ok(current) => break Some(current),
                     Err(e) if e.is(Kind::Stale) && self.last.is_some() => {
-                        tracing::info!(error = %e, "the predecessor opened an incarnation that it did not record; trying the next one");
+                        tracing::info!(error = %e, "the predecessor opened an incarnation that it did not \
+                            record; trying the next one");
                     }
                     Err(e) => {
                         if !std::mem::replace(&mut warned, true) {

@@ -504,7 +504,8 @@ impl MasterClient {
     fn unavailable_error(&self, last: Error) -> Error {
         let text = match self.shared.trust.is_insecure() {
             true => {
-                "no leading master answered in time; are the masters running, and do they use --insecure like this process?"
+                "no leading master answered in time; are the masters running, and do they use --insecure like \
+                 this process?"
             }
             false if self.shared.trust.own().is_some() => {
                 "no leading master answered in time; are the masters running, and do they accept this certificate?"

@@ -44,7 +44,8 @@ pub const TABLE: &[Metric] = &[
         "efc_failover_total",
         Series::Counter,
         "reason",
-        "mount processes that the supervisor replaced, by reason: crash, hang, failed (could not take over), upgrade, upgrade_failed",
+        "mount processes that the supervisor replaced, by reason: crash, hang, failed (could not take over), \
+         upgrade, upgrade_failed",
     ),
     m(
         "efc_failover_seconds",
@@ -56,7 +57,8 @@ pub const TABLE: &[Metric] = &[
         "efc_failover_resent_total",
         Series::Counter,
         "how",
-        "requests that the kernel resent after a takeover: taken (all), answered (with the previous process's result), in_doubt (started by the previous process, repeated after checking the origin)",
+        "requests that the kernel resent after a takeover: taken (all), answered (with the previous process's \
+         result), in_doubt (started by the previous process, repeated after checking the origin)",
     ),
     m(
         "efc_fuse_errors_total",
@@ -113,14 +115,16 @@ pub const TABLE: &[Metric] = &[
         "efc_prefetch_bytes_total",
         Series::Counter,
         "outcome",
-        "bytes of small files that a worker prefetched: fetched, used, wasted (failed, evicted unread, or unread for 30 to 60 minutes)",
+        "bytes of small files that a worker prefetched: fetched, used, wasted (failed, evicted unread, or \
+         unread for 30 to 60 minutes)",
     ),
     m("efc_flight_waiters_total", Series::Counter, "", "reads that joined a fetch already in flight"),
     m(
         "efc_origin_requests_total",
         Series::Counter,
         "kind",
-        "requests sent to an origin: get, head, list, lookup, getattr, readdir, read, create, link, remove, rename, setattr, write, sync, put, part, complete, append, copy, delete, other",
+        "requests sent to an origin: get, head, list, lookup, getattr, readdir, read, create, link, remove, \
+         rename, setattr, write, sync, put, part, complete, append, copy, delete, other",
     ),
     m("efc_origin_errors_total", Series::Counter, "kind,error", "origin requests that failed, by error kind"),
     m("efc_origin_retries_total", Series::Counter, "kind", "origin requests that were retried"),

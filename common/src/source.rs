@@ -123,7 +123,8 @@ impl std::str::FromStr for SecretRef {
             _ => Err(Error::new(
                 Kind::Invalid,
                 format!(
-                    "secret `{s}` is unknown; use env, dir:/path, files:/id:/secret, process:/command, role[:NAME], oidc or anonymous"
+                    "secret `{s}` is unknown; use env, dir:/path, files:/id:/secret, process:/command, \
+                     role[:NAME], oidc or anonymous"
                 ),
             )),
         }
@@ -254,7 +255,8 @@ pub const OPTIONS: &[SourceOption] = &[
     SourceOption {
         name: "prefetch",
         kinds: ANY,
-        help: "fetch the next small files of a directory ahead of its readers: auto (default), off, or at most SIZE ahead",
+        help: "fetch the next small files of a directory ahead of its readers: auto (default), off, or at most \
+            SIZE ahead",
     },
     SourceOption {
         name: "request_rate",

@@ -449,7 +449,8 @@ impl Supervised {
                     }
                 };
                 if let Err(e) = self.handles.keep_running() {
-                    warn!(error = %e, "cannot send the new pid to the supervisor; a successor would not adopt the process");
+                    warn!(error = %e, "cannot send the new pid to the supervisor; a successor would not adopt \
+                        the process");
                 }
             }
         });

@@ -204,7 +204,8 @@ impl FluidMount {
 fn unknown(name: &str) -> Error {
     let text = if crate::options::OPTIONS.iter().any(|o| o.name == name) {
         format!(
-            "option `{name}` applies to the whole dataset; move it to the options of `client` in the CacheRuntime, or of `fuse` in the ThinRuntime"
+            "option `{name}` applies to the whole dataset; move it to the options of `client` in the \
+             CacheRuntime, or of `fuse` in the ThinRuntime"
         )
     } else {
         let all: Vec<&str> = source::OPTIONS.iter().map(|o| o.name).collect();

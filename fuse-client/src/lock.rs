@@ -323,7 +323,8 @@ impl LockTracker {
         if lost > 0 {
             tracing::error!(
                 locks = lost,
-                "advisory locks were lost with the session; their owners are not notified, and other processes may now acquire them"
+                "advisory locks were lost with the session; their owners are not notified, and other processes \
+                 may now acquire them"
             );
         }
     }

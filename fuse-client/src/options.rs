@@ -45,7 +45,9 @@ pub const OPTIONS: &[MountOption] = &[
     o(
         "consistency",
         "strict[=SECONDS]|ttl=SECONDS|immutable",
-        "how long names and attributes are cached. strict (default with rw): changes by other mounts in the cluster appear immediately, and changes that bypass EFC after SECONDS (60). ttl (default with ro, 60): all changes appear after SECONDS. immutable: cache forever",
+        "how long names and attributes are cached. strict (default with rw): changes by other mounts in the \
+         cluster appear immediately, and changes that bypass EFC after SECONDS (60). ttl (default with ro, 60): \
+         all changes appear after SECONDS. immutable: cache forever",
     ),
     o("noexec", "", "do not allow programs on the mount to be executed"),
     o("allow_other", "", "allow access by other users (default when root mounts)"),
@@ -68,7 +70,8 @@ pub const OPTIONS: &[MountOption] = &[
     o(
         "writeback",
         "",
-        "for object stores: only fsync waits for the upload, close does not; a host crash loses files that were closed but not synced",
+        "for object stores: only fsync waits for the upload, close does not; a host crash loses files that were \
+         closed but not synced",
     ),
     o(
         "staging",
@@ -87,7 +90,8 @@ pub const OPTIONS: &[MountOption] = &[
     o(
         "subpath",
         "DIR",
-        "mount only this directory of the source; such mounts on a host share one process if their source and options match",
+        "mount only this directory of the source; such mounts on a host share one process if their source and \
+         options match",
     ),
     o(
         "sidecar",
@@ -102,7 +106,8 @@ pub const OPTIONS: &[MountOption] = &[
     live(
         "secret",
         "REF",
-        "credentials: env (default), dir:/path, files:/id:/secret[:/token], process:/command, role[:NAME], oidc, anonymous",
+        "credentials: env (default), dir:/path, files:/id:/secret[:/token], process:/command, role[:NAME], \
+         oidc, anonymous",
     ),
     live("passwd_file", "FILE", "file with KEY_ID:KEY_SECRET[:TOKEN], mode 0600"),
     o("workers_only", "", "for testing only: never bypass the workers to read from the origin"),
@@ -149,7 +154,8 @@ pub fn check_live(texts: &[String]) -> Result<()> {
         if !all.contains(&name.as_str()) {
             let option = value.map_or(name.clone(), |v| format!("{name}={v}"));
             let text = format!(
-                "option `{name}` needs another process, which briefly pauses the mount; run efc upgrade MOUNTPOINT --option {option} (live options: {})",
+                "option `{name}` needs another process, which briefly pauses the mount; run efc upgrade \
+                 MOUNTPOINT --option {option} (live options: {})",
                 all.join(", ")
             );
             return Err(Error::new(Kind::Unsupported, text));
@@ -485,7 +491,8 @@ impl MountOptions {
         if embedded && !self.masters.is_empty() {
             return Err(Error::new(
                 Kind::Invalid,
-                "options `data_dir` and `cache_dir` belong to the embedded cluster and cannot be combined with `master`",
+                "options `data_dir` and `cache_dir` belong to the embedded cluster and cannot be combined with \
+                 `master`",
             ));
         }
         Ok(())

@@ -224,7 +224,8 @@ impl MountStartup<'_> {
         };
         let writes_through = matches!(&tree, Either::Left(only) if !only.is_object_store());
         if options.writeback && (!options.read_write || writes_through) {
-            let text = "writeback is for read-write mounts of object stores: remove the option, or add -o rw (NAS sources are written through)";
+            let text = "writeback is for read-write mounts of object stores: remove the option, or add -o rw \
+                (NAS sources are written through)";
             return Err(Error::new(Kind::Invalid, text));
         }
         Ok(tree)

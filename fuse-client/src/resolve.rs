@@ -125,7 +125,8 @@ pub(crate) fn check_submounts(submounts: Vec<Submount>) -> Result<Vec<Submount>>
         let is_name = |name: &str| !matches!(name, "" | "." | "..") && name.len() <= 255;
         if !path.strip_prefix('/').is_some_and(|path| path.split('/').all(is_name)) {
             let text = format!(
-                "`{path}` is not a valid path in a mount with several sources; give each a path of its own, such as /NAME"
+                "`{path}` is not a valid path in a mount with several sources; give each a path of its own, \
+                 such as /NAME"
             );
             return Err(Error::new(Kind::Invalid, text));
         }

@@ -67,10 +67,9 @@ pub const DRIVER: &str = "csi.efc.io";
 #[derive(Debug, Subcommand)]
 pub enum CsiCommand {
     /// Serve kubelet on this node
-    #[command(
-        after_help = "Example:\n  efc csi node --node-id n1 --endpoint /var/lib/kubelet/plugins/csi.efc.io/csi.sock \\\n    \
---registration /var/lib/kubelet/plugins_registry --supervisor /run/efc/supervisor.sock"
-    )]
+    #[command(after_help = "Example:\n  efc csi node --node-id n1 --endpoint \
+            /var/lib/kubelet/plugins/csi.efc.io/csi.sock \\\n    --registration \
+            /var/lib/kubelet/plugins_registry --supervisor /run/efc/supervisor.sock")]
     Node(NodeArgs),
     /// Create volumes for claims (runs alongside csi-provisioner and csi-resizer)
     #[command(

@@ -145,7 +145,8 @@ fn sidecar_socket(target: &Path) -> Result<String> {
         Some((dir, name)) => Ok(format!("{}/{}.{VOLUME}", dir.display(), name.display())),
         None => {
             let text = format!(
-                "the pod has no container {SIDECAR} with an emptyDir of that name: add both to the pod, or enable sidecars.webhook in the chart and recreate the pod"
+                "the pod has no container {SIDECAR} with an emptyDir of that name: add both to the pod, or \
+                 enable sidecars.webhook in the chart and recreate the pod"
             );
             Err(Error::new(Kind::Unavailable, text))
         }
@@ -182,7 +183,8 @@ fn set_aside(target: &Path) -> Result<()> {
     let destination =
         pods.and_then(Path::parent).or(target.parent()).unwrap_or(target).join(format!("efc-found-{now}"));
     std::fs::rename(target, &destination).map_err(|e| Error::from(e).with("target", target.display()))?;
-    warn!(target = %target.display(), now_at = %destination.display(), "files were written below a volume that was not mounted");
+    warn!(target = %target.display(), now_at = %destination.display(), "files were written below a volume that \
+        was not mounted");
     Ok(())
 }
 

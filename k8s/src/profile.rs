@@ -90,7 +90,8 @@ impl Profile {
                 (
                     options,
                     format!(
-                        "readahead=128MiB: a model is read by one stream, and object stores have high latency; memory={memory}: enough for several such streams"
+                        "readahead=128MiB: a model is read by one stream, and object stores have high latency; \
+                         memory={memory}: enough for several such streams"
                     ),
                 )
             }
@@ -102,7 +103,8 @@ impl Profile {
                 (
                     options,
                     format!(
-                        "staging_size={staging}: the smaller of a node's cache and the volume's size, but at least {}; memory={memory}: buffers the parts of large files during upload",
+                        "staging_size={staging}: the smaller of a node's cache and the volume's size, but at \
+                         least {}; memory={memory}: buffers the parts of large files during upload",
                         mib(STAGING_MIN)
                     ),
                 )

@@ -155,7 +155,8 @@ async fn serve(args: MasterArgs) -> Result<()> {
         tokio::select! {
             r = master.ready() => r?,
             () = tokio::time::sleep(NO_LEADER_WARNING_DELAY) => {
-                tracing::warn!("no leader yet; check that a majority of the masters is running and that this master is still a member");
+                tracing::warn!("no leader yet; check that a majority of the masters is running and that this \
+                    master is still a member");
                 master.ready().await?;
             }
         }

@@ -141,7 +141,8 @@ impl Config {
             None if bound.ip().is_unspecified() => Err(Error::new(
                 Kind::Invalid,
                 format!(
-                    "--listen {bound} is a wildcard address; use --advertise host:port to set the address at which others reach this master"
+                    "--listen {bound} is a wildcard address; use --advertise host:port to set the address at \
+                     which others reach this master"
                 ),
             )),
             None => Ok(bound.to_string()),

@@ -289,7 +289,8 @@ fn accepted(frame: Bytes, program: Program) -> Result<Reader> {
                 (1, why) => Error::new(
                     Kind::PermissionDenied,
                     format!(
-                        "{} refused our AUTH_SYS identity (auth_stat {why}); the export may require another security flavor",
+                        "{} refused our AUTH_SYS identity (auth_stat {why}); the export may require another \
+                         security flavor",
                         program.name
                     ),
                 ),

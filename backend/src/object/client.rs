@@ -276,7 +276,8 @@ impl BucketClient {
         };
         let lacks_md5 = !has_md5 && call.method == Method::PUT && document.wants_md5();
         if lacks_md5 && !self.wants_md5.swap(true, Relaxed) {
-            tracing::info!(bucket = %self.about.bucket, "the bucket requires Content-MD5 on uploads; sending it from now on");
+            tracing::info!(bucket = %self.about.bucket, "the bucket requires Content-MD5 on uploads; sending it \
+                from now on");
         }
         Err(if renewed || lacks_md5 { error.with_retry(Retry::Later) } else { error })
     }

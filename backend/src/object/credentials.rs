@@ -253,7 +253,8 @@ impl RefreshState {
             Err(e) => {
                 self.next_check = Some(now + FAILURE_PAUSE);
                 if self.current.is_some() {
-                    tracing::warn!(credentials = label, error = %e, "credentials were not renewed; the old ones are used as long as they are valid");
+                    tracing::warn!(credentials = label, error = %e, "credentials were not renewed; the old ones \
+                        are used as long as they are valid");
                 }
             }
         }

@@ -51,7 +51,8 @@ fn of_aws(env: impl Env) -> Result<(Option<String>, Option<String>)> {
     let context = Context::new().with_file_read(SyncFileReader).with_env(env);
     // Files are read synchronously, so the future completes immediately.
     let profile = SharedConfig::new().load(&context).now_or_never().transpose().map_err(|e| {
-        let text = "the AWS configuration (~/.aws/config, ~/.aws/credentials) cannot be parsed: fix it, or set endpoint= and region=";
+        let text = "the AWS configuration (~/.aws/config, ~/.aws/credentials) cannot be parsed: fix it, or set \
+            endpoint= and region=";
         Error::new(Kind::Invalid, text).caused_by(e)
     })?;
     let text = |value: Option<&str>| value.filter(|v| !v.is_empty()).map(str::to_string);

@@ -145,10 +145,12 @@ fn by_code(about: &StoreInfo, status: StatusCode, headers: &HeaderMap, d: &Docum
             Some(Error::new(Kind::Invalid, format!("`{bucket}` is not a bucket name: check the name")))
         }
         "InvalidAccessKeyId" => denied(format!(
-            "{endpoint} does not know the access key id from {credentials}: check the key, or that it belongs to this store"
+            "{endpoint} does not know the access key id from {credentials}: check the key, or that it belongs \
+             to this store"
         )),
         "SignatureDoesNotMatch" => denied(format!(
-            "{endpoint} refused the signature: the access key secret from {credentials} is wrong, or the region or `sig` option does not match the store"
+            "{endpoint} refused the signature: the access key secret from {credentials} is wrong, or the region \
+             or `sig` option does not match the store"
         )),
         "RequestTimeTooSkewed" => denied(format!(
             "this machine's clock differs from {endpoint}'s{}: synchronise it (NTP)",
@@ -232,7 +234,8 @@ fn by_status(about: &StoreInfo, status: StatusCode, d: &Document) -> Error {
         401 | 403 => (
             Kind::PermissionDenied,
             format!(
-                "{endpoint} refuses access to bucket `{bucket}` with the credentials from {credentials}{description}: check the key's policy"
+                "{endpoint} refuses access to bucket `{bucket}` with the credentials from \
+                 {credentials}{description}: check the key's policy"
             ),
         ),
         404 | 410 => (Kind::NotFound, format!("no such object in bucket `{bucket}`{description}")),

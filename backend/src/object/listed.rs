@@ -95,7 +95,8 @@ impl ObjectBackend {
         if !self.listed.has_mismatch.swap(true, Relaxed) {
             tracing::warn!(
                 endpoint = self.client.about.endpoint,
-                "the store's listings and GET responses have different ETags; reads still work, but need two extra requests per file"
+                "the store's listings and GET responses have different ETags; reads still work, but need two \
+                 extra requests per file"
             );
         }
     }

@@ -70,14 +70,16 @@ impl ObjectBackend {
             let _ = self.abort_upload(&locator, upload).await;
         }
         if let Err(e) = self.delete_one(&locator).await {
-            tracing::warn!(key = %locator.escape_ascii(), error = %e, "failed to remove the object used to probe conditional writes");
+            tracing::warn!(key = %locator.escape_ascii(), error = %e, "failed to remove the object used to \
+                probe conditional writes");
         }
         match found {
             Err(e)
                 if e.retry() == Retry::Never
                     && matches!(e.kind(), Kind::PermissionDenied | Kind::Unsupported | Kind::Invalid) =>
             {
-                tracing::warn!(error = %e, "failed to probe conditional writes; checking preconditions with HEAD before each change");
+                tracing::warn!(error = %e, "failed to probe conditional writes; checking preconditions with \
+                    HEAD before each change");
                 Ok(Conditions::default())
             }
             found => found.inspect(|c| tracing::debug!(absent = c.absent, version = c.version, "conditional writes")),

@@ -58,7 +58,8 @@ impl StoreConnector {
         };
         if proxy.uri().scheme_str() != Some("http") {
             let text = format!(
-                "the environment names the proxy {} for {store}: only http:// proxies are supported; add the host to NO_PROXY to bypass it",
+                "the environment names the proxy {} for {store}: only http:// proxies are supported; add the \
+                 host to NO_PROXY to bypass it",
                 proxy.uri()
             );
             return Err(Error::new(Kind::Invalid, text));

@@ -233,7 +233,8 @@ pub(super) fn if_match(name: HeaderName, etag: &[u8]) -> Result<(HeaderName, Hea
 pub(super) fn loses_tags(e: &Error) -> bool {
     let loses = e.is(Kind::PermissionDenied) || e.is(Kind::Unsupported);
     if loses {
-        tracing::warn!(error = %e, "an object may lose its tags: the credentials must be allowed to read and to write tags");
+        tracing::warn!(error = %e, "an object may lose its tags: the credentials must be allowed to read and to \
+            write tags");
     }
     loses
 }

@@ -64,9 +64,10 @@ impl Opener {
                     .context("create the cache's memory file")?;
                 let mut spec = self.spec(Tier::Memory, "memory".into(), m.quota_bytes, reserve, File::from(fd), None);
                 spec.whole = WholeFile::create()
-                    .inspect_err(
-                        |e| tracing::info!(error = %e, "large folios are unavailable, so the memory tier will be slightly slower"),
-                    )
+                    .inspect_err(|e| {
+                        tracing::info!(error = %e, "large folios are unavailable, so the memory tier will \
+                            be slightly slower")
+                    })
                     .ok();
                 spec.share = share(&spec.data, spec.whole.as_ref(), m.quota_bytes)
                     .inspect_err(
@@ -87,7 +88,8 @@ impl Opener {
         let tier = Tier::Disk(position);
         match self.directory(tier, name.clone(), &d.path, d.quota_bytes, 0) {
             Err(e) if e.is(Kind::Io) || e.is(Kind::NoSpace) => {
-                tracing::error!(tier = name, error = %e, "cannot open a cache disk and will not use it; repair it and restart the worker");
+                tracing::error!(tier = name, error = %e, "cannot open a cache disk and will not use it; repair \
+                    it and restart the worker");
                 let nothing = File::open("/dev/null").context("open /dev/null")?;
                 let slab = Slab::new(self.spec(tier, name, d.quota_bytes, 0, nothing, None));
                 slab.eject();

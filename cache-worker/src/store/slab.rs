@@ -538,7 +538,8 @@ impl Slab {
         }
         if n >= ERRORS_MAX && !self.ejected.swap(true, Relaxed) {
             tracing::error!(tier = self.name, errors = n, error = %e,
-                "cache tier disabled after repeated errors; replace the disk or free up space, then restart the worker");
+                "cache tier disabled after repeated errors; replace the disk or free up space, then restart the \
+                 worker");
             self.eject();
         }
     }

@@ -27,10 +27,8 @@ const ALERTS_SHOWN: usize = 5;
 
 /// Arguments of `efc dashboard`.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "With --pki, the link signs you in for 12 hours with the role of that certificate. Do not share it.\n\n\
-Examples:\n  efc dashboard /mnt\n  efc dashboard --master m1:7480 --pki admin"
-)]
+#[command(after_help = "With --pki, the link signs you in for 12 hours with the role of that certificate. Do not \
+        share it.\n\nExamples:\n  efc dashboard /mnt\n  efc dashboard --master m1:7480 --pki admin")]
 pub(crate) struct DashboardArgs {
     /// Show the cluster of this mount, instead of using --master
     mountpoint: Option<PathBuf>,

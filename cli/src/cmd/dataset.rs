@@ -22,13 +22,13 @@ const DEFAULT_CONSISTENCY: &str = "ttl=60";
 #[derive(Debug, Subcommand)]
 pub(crate) enum DatasetCommand {
     /// Create a dataset from one or more sources.
-    #[command(
-        after_help = "Examples:\n  efc dataset create images s3://bucket/images -O endpoint=https://s3.example.com --secret \
-dir:/etc/efc/s3 --consistency immutable\n  efc dataset create home nfs://nas/export/home --consistency ttl=5\n  efc dataset create \
---from-file dataset.json\n\ndataset.json: {\"name\": \"all\", \"mounts\": [{\"path\": \"/bucket\", \"source\": \"s3://bucket\", \"options\": \
-{\"endpoint\": \"https://s3.example.com\"}, \"secret\": \"env\"}, {\"path\": \"/nas\", \"source\": \"nfs://nas/export\"}], \"consistency\": \
-\"ttl=60\", \"cache\": {\"ttl_seconds\": 0, \"pin\": false}}"
-    )]
+    #[command(after_help = "Examples:\n  efc dataset create images s3://bucket/images -O \
+            endpoint=https://s3.example.com --secret dir:/etc/efc/s3 --consistency immutable\n  efc dataset \
+            create home nfs://nas/export/home --consistency ttl=5\n  efc dataset create --from-file \
+            dataset.json\n\ndataset.json: {\"name\": \"all\", \"mounts\": [{\"path\": \"/bucket\", \"source\": \
+            \"s3://bucket\", \"options\": {\"endpoint\": \"https://s3.example.com\"}, \"secret\": \"env\"}, \
+            {\"path\": \"/nas\", \"source\": \"nfs://nas/export\"}], \"consistency\": \"ttl=60\", \"cache\": \
+            {\"ttl_seconds\": 0, \"pin\": false}}")]
     Create(CreateArgs),
     /// List all datasets.
     #[command(after_help = "Example: efc dataset list -o json")]

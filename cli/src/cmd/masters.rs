@@ -18,9 +18,8 @@ pub(crate) struct MastersArgs {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Add the master running at ADDR as a voter, and wait until it has caught up.
-    #[command(
-        after_help = "A master started with `efc master --join` adds itself. Adding it again is harmless.\n\nExample: efc masters add 4 10.0.0.4:7480"
-    )]
+    #[command(after_help = "A master started with `efc master --join` adds itself. Adding it again is \
+            harmless.\n\nExample: efc masters add 4 10.0.0.4:7480")]
     Add(AddArgs),
     /// Remove a master from the group; stop its process afterwards.
     #[command(after_help = "Example: efc masters remove 4")]

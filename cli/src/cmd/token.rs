@@ -104,7 +104,8 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<()> 
             let new = request_certificate(context, &directory, &own, validity).await?;
             let before = Certificate::read(&directory)?;
             if !before.trusts(&new.authority) {
-                let text = "the masters sign with another authority than this directory trusts, so the new certificate would be rejected; restart them with the current authority";
+                let text = "the masters sign with another authority than this directory trusts, so the new \
+                    certificate would be rejected; restart them with the current authority";
                 return Err(Error::new(Kind::Invalid, text).with("directory", directory.display()));
             }
             // Keep the trusted authorities. Renewal runs unattended, so it must not change them.

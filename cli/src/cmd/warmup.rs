@@ -30,8 +30,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-const EXAMPLES: &str = "Examples:\n  efc warmup dataset://images/train\n  efc warmup /mnt/images/train\n  efc warmup --list-from files.txt \
---concurrency 64\n  efc warmup dataset://images --dry-run -o json";
+const EXAMPLES: &str = "Examples:\n  efc warmup dataset://images/train\n  efc warmup /mnt/images/train\n  efc \
+    warmup --list-from files.txt --concurrency 64\n  efc warmup dataset://images --dry-run -o json";
 
 /// Arguments of `efc warmup`.
 #[derive(Debug, Args)]
@@ -121,7 +121,8 @@ async fn warm(
     if !targets.datasets.is_empty() {
         let cluster = context.cluster().await?;
         if cluster.ring.is_empty() && !dry_run {
-            let what = "the cluster has no live cache worker to warm; start one with `efc worker` (`efc workers` lists all workers)";
+            let what = "the cluster has no live cache worker to warm; start one with `efc worker` (`efc \
+                workers` lists all workers)";
             return Err(Error::new(Kind::Unavailable, what));
         }
         let work = async |files: BoxStream<'static, DatasetFile>| match dry_run {

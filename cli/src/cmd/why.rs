@@ -16,9 +16,8 @@ use std::path::Path;
 
 /// Arguments of `efc why`.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  efc why /mnt\n  efc why /mnt/train/a.tar\n  efc why dataset://images/train --master m1:7480"
-)]
+#[command(after_help = "Examples:\n  efc why /mnt\n  efc why /mnt/train/a.tar\n  efc why dataset://images/train \
+        --master m1:7480")]
 pub(crate) struct WhyArgs {
     /// A mountpoint, a path in a mount, or dataset://NAME/PATH to query the mounts of a dataset
     path: String,

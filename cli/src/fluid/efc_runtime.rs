@@ -89,7 +89,8 @@ pub(super) fn run(words: &[String]) -> Result<()> {
         ["stop_master", ..] | ["init_fuse", ..] => Ok(()),
         _ => {
             let text = format!(
-                "`{}` is not a command of Fluid's EFCRuntime; the verbs are master, worker, fuse, sessmgr, init_fuse, stop_master, stop_fuse and stop_sessmgr",
+                "`{}` is not a command of Fluid's EFCRuntime; the verbs are master, worker, fuse, sessmgr, \
+                 init_fuse, stop_master, stop_fuse and stop_sessmgr",
                 words.join(" ")
             );
             Err(Error::new(Kind::Invalid, text))

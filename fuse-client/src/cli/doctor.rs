@@ -85,7 +85,8 @@ fn findings(probe: &Result<KernelFeatures>) -> Vec<Finding> {
         finding(
             k.resend,
             "a mount process that dies or is upgraded loses no request (RESEND)",
-            "no RESEND (Linux 6.9): if the mount process crashes, requests in flight fail with EINTR, or with EIO if they may have taken effect",
+            "no RESEND (Linux 6.9): if the mount process crashes, requests in flight fail with EINTR, or with \
+             EIO if they may have taken effect",
         ),
         finding(
             k.no_open,
@@ -143,7 +144,8 @@ async fn measure(source: &str, texts: &[String]) -> Result<OriginMeasurement> {
     };
     let caching_helps = latency_ms > 2.0 * TYPICAL_WORKER.0 || (bandwidth > 0.0 && bandwidth < 0.8 * TYPICAL_WORKER.1);
     let advice = if caching_helps {
-        "the origin is slower than a worker would be: files that are read more than once, or by more than one node, benefit from the cache"
+        "the origin is slower than a worker would be: files that are read more than once, or by more than one \
+         node, benefit from the cache"
     } else {
         "the origin is as fast as a worker: the cache will reduce its load, but reads will not be much faster"
     };

@@ -23,17 +23,17 @@ pub enum MountCommand {
     /// Mount a bucket, an NFS export or a dataset
     Mount(MountArgs),
     /// Unmount, and wait until all writes have reached the source
-    #[command(
-        after_help = "Examples:\n  efc umount /mnt\n  efc umount /mnt --lazy     even if files are open\n  efc umount /mnt --force    if the mount hangs"
-    )]
+    #[command(after_help = "Examples:\n  efc umount /mnt\n  efc umount /mnt --lazy     even if files are open\n  efc \
+            umount /mnt --force    if the mount hangs")]
     Umount(UmountArgs),
     /// Show a mount's requests, cache hits by tier and origin traffic
     #[command(after_help = "Examples:\n  efc stats /mnt\n  efc stats /mnt --watch 2\n  efc stats /mnt -o json")]
     Stats(StatsArgs),
     /// List files whose changes have not reached the source yet
-    #[command(
-        after_help = "A file is listed while it is being written. It stays listed after it is closed if the mount uses `writeback` or the upload failed. Failed uploads are retried. `--discard` reverts one file to the version in the store.\n\nExamples:\n  efc dirty /mnt\n  efc dirty /mnt --discard results/broken.bin"
-    )]
+    #[command(after_help = "A file is listed while it is being written. It stays listed after it is closed if the \
+            mount uses `writeback` or the upload failed. Failed uploads are retried. `--discard` reverts one \
+            file to the version in the store.\n\nExamples:\n  efc dirty /mnt\n  efc dirty /mnt --discard \
+            results/broken.bin")]
     Dirty(DirtyArgs),
     /// Invalidate cached names and attributes below a path
     #[command(after_help = "Examples:\n  efc refresh /mnt\n  efc refresh /mnt/images/new")]
@@ -42,12 +42,12 @@ pub enum MountCommand {
     #[command(after_help = set_help())]
     Set(SetArgs),
     /// Replace a mount's executable without unmounting (applications see a short pause)
-    #[command(
-        after_help = "The new program is checked first: it must reach the source and the masters, and support everything the mount was started with. Then the \
-old one finishes its requests and exits. If the new one is not ready within 4 s, the old one continues and this command fails.\n\nExamples:\n  \
-efc upgrade /mnt                              the same path, after its file was replaced\n  efc upgrade /mnt --binary /opt/efc-1.2/efc\n  \
-efc upgrade /mnt --option threads=8           the same program with another option"
-    )]
+    #[command(after_help = "The new program is checked first: it must reach the source and the masters, and support \
+            everything the mount was started with. Then the old one finishes its requests and exits. If the new \
+            one is not ready within 4 s, the old one continues and this command fails.\n\nExamples:\n  efc \
+            upgrade /mnt                              the same path, after its file was replaced\n  efc upgrade \
+            /mnt --binary /opt/efc-1.2/efc\n  efc upgrade /mnt --option threads=8           the same program \
+            with another option")]
     Upgrade(UpgradeArgs),
     /// Show crashes, hangs and upgrades of a mount, and how long each pause was
     #[command(after_help = "Examples:\n  efc history /mnt\n  efc history /mnt -o json")]
@@ -59,24 +59,27 @@ efc upgrade /mnt --option threads=8           the same program with another opti
         mountpoint: PathBuf,
     },
     /// Print everything that a bug report needs, as JSON
-    #[command(
-        after_help = "The bundle has file names, but no keys and no file contents.\n\nExample: efc bundle /mnt > bundle.json"
-    )]
+    #[command(after_help = "The bundle has file names, but no keys and no file contents.\n\nExample: efc bundle /mnt \
+            > bundle.json")]
     Bundle {
         /// The mountpoint
         mountpoint: PathBuf,
     },
     /// Run the service that keeps a host's mounts alive (see `efc mount --supervisor`)
     #[command(
-        after_help = "Each mount has a supervisor: a small process that replaces the mount process when it dies or hangs. This service stores the state of each supervisor, so applications only see a pause even if both processes are killed. Mounts also outlive this service, unless its container or systemd unit kills their processes too. --host-dir prevents that for containers.\n\nExamples:\n  efc supervisor --listen /run/efc/supervisor.sock\n  efc mount s3://bucket /mnt --supervisor /run/efc/supervisor.sock"
+        after_help = "Each mount has a supervisor: a small process that replaces the mount process when it dies \
+            or hangs. This service stores the state of each supervisor, so applications only see a pause even \
+            if both processes are killed. Mounts also outlive this service, unless its container or systemd \
+            unit kills their processes too. --host-dir prevents that for containers.\n\nExamples:\n  efc \
+            supervisor --listen /run/efc/supervisor.sock\n  efc mount s3://bucket /mnt --supervisor \
+            /run/efc/supervisor.sock"
     )]
     Supervisor(SupervisorArgs),
     /// Serve this pod's volumes from an unprivileged container
-    #[command(
-        after_help = "If a volume has the attribute sidecar: \"true\", the CSI driver mounts it and this command serves it. They communicate through the \
-pod's emptyDir `efc-sidecar`. docs/KUBERNETES.md has an example.\n\nExamples:\n  efc sidecar\n  \
-efc sidecar --check     exit code 0 when all volumes are served, for a startup probe"
-    )]
+    #[command(after_help = "If a volume has the attribute sidecar: \"true\", the CSI driver mounts it and this \
+            command serves it. They communicate through the pod's emptyDir `efc-sidecar`. docs/KUBERNETES.md \
+            has an example.\n\nExamples:\n  efc sidecar\n  efc sidecar --check     exit code 0 when all volumes \
+            are served, for a startup probe")]
     Sidecar(SidecarArgs),
     /// Check this host's FUSE support, and optionally measure the speed of a SOURCE
     #[command(after_help = "Examples:\n  efc doctor\n  efc doctor s3://bucket -o endpoint=http://10.0.0.5:9000")]
@@ -117,11 +120,13 @@ impl MountCommand {
 /// Arguments of `efc mount`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    long_about = "Mount SOURCE at MOUNTPOINT, read-only by default or read-write with -o rw.\n\nSOURCE is s3://bucket/prefix, oss://bucket/prefix, \
-nfs://host[:port]/export/path, file:///dir or, with -o master=, dataset://name.\n\nWithout -o master= the mount starts a master and a \
-cache worker of its own. The command returns 0 only when the mount is ready.",
-    after_help = "Examples:\n  efc mount s3://bucket/prefix /mnt -o endpoint=http://10.0.0.5:9000\n  efc mount nfs://nas/export/data /mnt -o rw\n  \
-efc mount dataset://images /mnt -o master=m1:7480\n\n`efc mount --help` lists all mount options.",
+    long_about = "Mount SOURCE at MOUNTPOINT, read-only by default or read-write with -o rw.\n\nSOURCE is \
+        s3://bucket/prefix, oss://bucket/prefix, nfs://host[:port]/export/path, file:///dir or, with -o \
+        master=, dataset://name.\n\nWithout -o master= the mount starts a master and a cache worker of its own. \
+        The command returns 0 only when the mount is ready.",
+    after_help = "Examples:\n  efc mount s3://bucket/prefix /mnt -o endpoint=http://10.0.0.5:9000\n  efc mount \
+        nfs://nas/export/data /mnt -o rw\n  efc mount dataset://images /mnt -o master=m1:7480\n\n`efc mount \
+        --help` lists all mount options.",
     after_long_help = mount_options_help()
 )]
 pub struct MountArgs {
@@ -299,18 +304,20 @@ pub struct DoctorArgs {
 
 fn set_help() -> String {
     format!(
-        "These options can be set: {}. `efc mount --help` explains them. Credentials are tested at the store first. Other options need \
-`efc upgrade MOUNTPOINT --option`, which briefly pauses the mount.\n\nExamples:\n  efc set /mnt readahead=128MiB\n  \
-efc set /mnt log_level=info,efc_fuse=debug\n  efc set /mnt cache_memory=8GiB memory=2GiB\n  efc set /mnt passwd_file=/etc/efc/new-keys\n  \
-efc set /mnt bandwidth=200MiB",
+        "These options can be set: {}. `efc mount --help` explains them. Credentials are tested at the store \
+         first. Other options need `efc upgrade MOUNTPOINT --option`, which briefly pauses the \
+         mount.\n\nExamples:\n  efc set /mnt readahead=128MiB\n  efc set /mnt log_level=info,efc_fuse=debug\n  \
+         efc set /mnt cache_memory=8GiB memory=2GiB\n  efc set /mnt passwd_file=/etc/efc/new-keys\n  efc set \
+         /mnt bandwidth=200MiB",
         options::all_live().join(", ")
     )
 }
 
 fn mount_options_help() -> String {
     let mut text = String::from(
-        "Examples:\n  efc mount s3://bucket/prefix /mnt -o endpoint=http://10.0.0.5:9000\n  efc mount nfs://nas/export/data /mnt -o rw\n  \
-efc mount dataset://images /mnt -o master=m1:7480\n\nMount options (-o name=value,name,...):\n",
+        "Examples:\n  efc mount s3://bucket/prefix /mnt -o endpoint=http://10.0.0.5:9000\n  efc mount \
+         nfs://nas/export/data /mnt -o rw\n  efc mount dataset://images /mnt -o master=m1:7480\n\nMount options \
+         (-o name=value,name,...):\n",
     );
     let mut line = |name: &str, value: &str, help: &str| {
         let left = if value.is_empty() { name.to_string() } else { format!("{name}={value}") };

@@ -187,7 +187,8 @@ pub fn child_args(args: &MountArgs) -> Vec<OsString> {
 /// Bind-mounts the directory `sub` of a shared mount, and starts that mount first if necessary.
 fn bind(args: &MountArgs, options: &MountOptions, sub: &str) -> Result<()> {
     if args.foreground {
-        let text = "a mount with subpath= has no process of its own, so it cannot run in the foreground; remove subpath= or --foreground";
+        let text = "a mount with subpath= has no process of its own, so it cannot run in the foreground; remove \
+            subpath= or --foreground";
         return Err(Error::new(Kind::Invalid, text));
     }
     let of_source = MountArgs { options: all_but(&args.options, "subpath"), ..args.clone() };
@@ -342,7 +343,8 @@ impl Server {
             if !printed && begun.elapsed() > PROGRESS_DELAY {
                 printed = true;
                 eprintln!(
-                    "efc: unmounted; waiting for its process ({pid}) to flush pending writes (list them with efc dirty {shown})"
+                    "efc: unmounted; waiting for its process ({pid}) to flush pending writes (list them with \
+                     efc dirty {shown})"
                 );
             }
             if begun.elapsed() > EXIT_TIMEOUT {

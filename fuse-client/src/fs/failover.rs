@@ -129,7 +129,8 @@ impl Failover {
         let supervisor = self.supervisor.clone();
         let keep = move |session: SessionId, incarnation: Incarnation| {
             if let Err(e) = supervisor.keep(SourceItem::Session, &session_text(session, incarnation), None) {
-                warn!(error = %e, "cannot save the session in the supervisor; a successor would have to open a new one");
+                warn!(error = %e, "cannot save the session in the supervisor; a successor would have to open a \
+                    new one");
             }
         };
         Succession { last, keep: Box::new(keep), journal: self.journal.clone(), locks }
@@ -351,7 +352,8 @@ impl FsCore {
             && self.files.keep(node)
             && let Err(e) = failover.supervisor.keep(SourceItem::File(node), "", Some(fd))
         {
-            warn!(node, error = %e, "cannot pass an unlinked open file to the supervisor; it would not survive a takeover");
+            warn!(node, error = %e, "cannot pass an unlinked open file to the supervisor; it would not survive \
+                a takeover");
         }
     }
 
@@ -406,7 +408,8 @@ impl FsCore {
             } else if let Ok(tree) = self.tree()
                 && let Err(e) = remove_silly_renamed(tree, &SillyRenamed::from(hidden)).await
             {
-                warn!(name = %hidden.name.escape_ascii(), error = %e, "a removed file stays at the origin because its hidden name cannot be deleted");
+                warn!(name = %hidden.name.escape_ascii(), error = %e, "a removed file stays at the origin \
+                    because its hidden name cannot be deleted");
             }
         }
         files.into_keys().for_each(|node| self.drop_file(node));

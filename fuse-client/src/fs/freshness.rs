@@ -271,7 +271,8 @@ impl RequestGuards {
             biased;
             done = change => done,
             () = lease.expired() => {
-                let text = "the masters cannot be reached and the lease expired during a change; the change may or may not have been applied";
+                let text = "the masters cannot be reached and the lease expired during a change; the change may \
+                    or may not have been applied";
                 Err(Error::new(Kind::Timeout, text))
             }
         }
@@ -403,7 +404,8 @@ impl FsCore {
             return Ok(self.ttl_only());
         }
         let late = |_| {
-            let text = "timed out waiting for a lease; check that a master is reachable (`efc status`) and that no other mount is hung";
+            let text = "timed out waiting for a lease; check that a master is reachable (`efc status`) and that \
+                no other mount is hung";
             Error::new(Kind::Timeout, text).with("seconds", leasing.timeout.as_secs())
         };
         let guard = tokio::time::timeout(leasing.timeout, leasing.leases.guard(wants)).await.map_err(late)??;

@@ -214,7 +214,8 @@ impl EfcFs {
             while let Err(e) = &flushed
                 && begun.elapsed() < FINAL_FLUSH_TIMEOUT
             {
-                warn!(error = %e, "cannot flush all dirty files to the origin; retrying before the mount process exits");
+                warn!(error = %e, "cannot flush all dirty files to the origin; retrying before the mount \
+                    process exits");
                 tokio::time::sleep(FINAL_FLUSH_RETRY_DELAY).await;
                 flushed = tree.flush_all().await;
             }

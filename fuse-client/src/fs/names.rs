@@ -54,7 +54,8 @@ pub(super) async fn keep_within_budget(shared: Weak<FsCore>) {
             match notifier.notify(Notification::Prune { nodes }, KERNEL_TIMEOUT).await {
                 Ok(_) => {}
                 Err(e) if e.is(Kind::Unsupported) => {
-                    return info!(error = %e, "cached names exceed the `memory` budget; this kernel frees them only under memory pressure");
+                    return info!(error = %e, "cached names exceed the `memory` budget; this kernel frees them \
+                        only under memory pressure");
                 }
                 Err(e) if e.is(Kind::Unavailable) => return,
                 Err(e) => warn!(error = %e, "cannot ask the kernel to forget unused names"),

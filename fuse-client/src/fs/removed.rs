@@ -113,7 +113,8 @@ impl FsCore {
                 Some(locator)
             }
             Err(e) => {
-                info!(error = %e, "cannot create a silly-rename directory; unlinked open files stay in their directories until they are closed");
+                info!(error = %e, "cannot create a silly-rename directory; unlinked open files stay in their \
+                    directories until they are closed");
                 None
             }
         }
@@ -234,7 +235,8 @@ impl FsCore {
             };
             for inode in open.into_iter().filter(|i| i.kind == FileKind::File && self.files.is_open(i.id)) {
                 if let Err(e) = self.preserve_open_file(tree, &dir, &inode).await {
-                    warn!(path = inode.path(), error = %e, "cannot preserve an open file that another mount is removing; its readers may lose access");
+                    warn!(path = inode.path(), error = %e, "cannot preserve an open file that another mount is \
+                        removing; its readers may lose access");
                 }
             }
         }

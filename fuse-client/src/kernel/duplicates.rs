@@ -237,7 +237,8 @@ impl DuplicateRequestCache {
             self.write(unique, DONE, errno, &text)
         };
         if let Err(e) = outcome {
-            tracing::error!(error = %e, "cannot record a reply; after a crash now, the successor would have to check the origin");
+            tracing::error!(error = %e, "cannot record a reply; after a crash now, the successor would have to \
+                check the origin");
         }
     }
 

@@ -97,7 +97,8 @@ pub fn serve(
         }
         Err(e) => {
             if let Err(left) = mounted.unmount(true) {
-                tracing::error!(mountpoint = %mounted.mountpoint.display(), error = %left, "cannot unmount after the session failed to start");
+                tracing::error!(mountpoint = %mounted.mountpoint.display(), error = %left, "cannot unmount \
+                    after the session failed to start");
             }
             Err(e)
         }
@@ -300,7 +301,8 @@ impl Mount {
                 return Err(Error::new(
                     Kind::Busy,
                     format!(
-                        "{shown} is in use; close its open files (`fuser -vm {shown}` lists the processes), or detach it: efc umount --lazy {shown}"
+                        "{shown} is in use; close its open files (`fuser -vm {shown}` lists the processes), or \
+                         detach it: efc umount --lazy {shown}"
                     ),
                 ));
             }
@@ -516,7 +518,8 @@ fn raise(path: &Path, value: u32) {
         Some(now) => match fs::write(path, value.to_string()) {
             Ok(()) => tracing::info!(setting = path_bytes, from = now, to = value, "raised a kernel setting"),
             Err(e) => {
-                tracing::info!(setting = path_bytes, now, wanted = value, error = %e, "cannot raise a kernel setting; large reads will be slower")
+                tracing::info!(setting = path_bytes, now, wanted = value, error = %e, "cannot raise a kernel \
+                    setting; large reads will be slower")
             }
         },
         None => tracing::info!(setting = path_bytes, wanted = value, "this system has no such setting"),

@@ -167,7 +167,8 @@ impl Notifier {
             && self.sending.threads.load(Relaxed) < THREADS_MAX
             && let Err(e) = self.start_thread()
         {
-            tracing::warn!(error = %e, "cannot start another thread; kernel notifications are queued behind a blocked one");
+            tracing::warn!(error = %e, "cannot start another thread; kernel notifications are queued behind a \
+                blocked one");
         }
     }
 

@@ -365,7 +365,8 @@ impl LeaseDriver {
                 Effect::Invalidate { recall, target: what } => self.tasks.spawn(self.clone().invalidate(recall, what)),
                 Effect::SessionLost { incarnation } => {
                     if inner.incarnation.take().is_some() {
-                        tracing::warn!(%incarnation, "the session with the masters was lost; all cached data was invalidated");
+                        tracing::warn!(%incarnation, "the session with the masters was lost; all cached data \
+                            was invalidated");
                         self.locks.lost();
                     }
                     if !inner.closed {

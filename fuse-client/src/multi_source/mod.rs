@@ -325,7 +325,8 @@ impl MultiSourceFs {
         let text = serde_json::to_string(record)
             .map_err(|e| Error::new(Kind::Invalid, "cannot serialize the layout").caused_by(e));
         if let Err(e) = text.and_then(|text| supervisor.keep(Item::Sources, &text, None)) {
-            error!(error = %e, "cannot store the list of sources with the supervisor; the mount will not survive a crash of this process");
+            error!(error = %e, "cannot store the list of sources with the supervisor; the mount will not \
+                survive a crash of this process");
         }
     }
 

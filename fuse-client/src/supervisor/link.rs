@@ -214,7 +214,8 @@ impl SupervisorLink {
                 match started {
                     Ok(pid) => warn!(pid, "the supervisor of this mount died; started a new supervisor"),
                     Err(e) => {
-                        error!(error = %e, "the supervisor of this mount is gone; the mount will fail if this process dies");
+                        error!(error = %e, "the supervisor of this mount is gone; the mount will fail if this \
+                            process dies");
                         return;
                     }
                 }

@@ -232,7 +232,8 @@ impl Manager {
         if self.stores
             && let Err(e) = self.store(item, text, fd)
         {
-            warn!(error = %e, ?item, "cannot store an item with the service manager; it will be lost if both processes of the mount die");
+            warn!(error = %e, ?item, "cannot store an item with the service manager; it will be lost if both \
+                processes of the mount die");
         }
     }
 

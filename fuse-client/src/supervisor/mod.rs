@@ -241,7 +241,8 @@ impl Supervisor {
         }
         if self.can_resume() {
             warn!(
-                "the previous supervisor and its mount process died; resuming from the state that the service manager kept"
+                "the previous supervisor and its mount process died; resuming from the state that the service \
+                 manager kept"
             );
             self.idle_since = Some(Instant::now());
             self.history.count("restart");

@@ -206,7 +206,8 @@ impl<'a> PodSupervisor<'a> {
                 self.killed = StuckProcessDetector::default();
             } else if self.device.is_some() && self.killed.stuck_for(self.mount.device()) > KILLED_TIMEOUT {
                 warn!(
-                    "a killed process of the pod is waiting for the volume and no sidecar has connected; aborting the mount"
+                    "a killed process of the pod is waiting for the volume and no sidecar has connected; \
+                     aborting the mount"
                 );
                 self.mount.abort()?;
             }

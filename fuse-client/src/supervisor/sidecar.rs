@@ -96,7 +96,8 @@ fn volumes(dir: &Path) -> Result<Vec<PathBuf>> {
     let volumes: Vec<_> = paths.into_iter().filter(|p| p.extension().is_some_and(|e| e == VOLUME)).collect();
     if volumes.is_empty() {
         let text = format!(
-            "no volume of this pod waits in {} for a sidecar: a volume of csi.efc.io needs the attribute sidecar: \"true\", and the pod needs an emptyDir called efc-sidecar mounted there",
+            "no volume of this pod waits in {} for a sidecar: a volume of csi.efc.io needs the attribute \
+             sidecar: \"true\", and the pod needs an emptyDir called efc-sidecar mounted there",
             dir.display()
         );
         return Err(Error::new(Kind::NotFound, text));

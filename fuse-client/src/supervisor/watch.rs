@@ -29,7 +29,8 @@ impl Watchdog {
             // killed. The thread must not hold any descriptors then, or the FUSE connection would
             // never close.
             if let Err(e) = drop_thread_fds() {
-                tracing::warn!(error = %e, "cannot isolate the watchdog thread; the mount may hang if both of its processes are killed");
+                tracing::warn!(error = %e, "cannot isolate the watchdog thread; the mount may hang if both of \
+                    its processes are killed");
             }
             loop {
                 probe_start.store(millis(base), SeqCst);

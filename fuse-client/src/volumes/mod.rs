@@ -420,7 +420,8 @@ impl Volumes {
             at.copy_from_slice(&word.to_le_bytes());
         }
         if let Err(e) = self.tally.write_all_at(&slot, volume.slot * SLOT_BYTES) {
-            warn!(volume = volume.name, error = %e, "cannot record volume usage; unreported usage would be lost in a crash");
+            warn!(volume = volume.name, error = %e, "cannot record volume usage; unreported usage would be lost \
+                in a crash");
         }
     }
 }

@@ -146,7 +146,8 @@ impl DirtyJournal {
     /// Makes all records so far visible to the next mount process.
     pub(super) fn commit(&self) {
         if let Err(e) = self.journal.commit() {
-            tracing::error!(error = %e, "the journal cannot be written; the mount will not survive a crash of this process");
+            tracing::error!(error = %e, "the journal cannot be written; the mount will not survive a crash of \
+                this process");
         }
     }
 }

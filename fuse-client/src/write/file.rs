@@ -486,7 +486,8 @@ impl ObjectHandle {
     pub(super) async fn preserve_content(&self, inner: &mut FileInner) -> Result<()> {
         let range = 0..inner.extents.base_len();
         if range.end > PRESERVE_BYTES_MAX {
-            tracing::info!(key = %inner.locator.escape_ascii(), "an unlinked open file is too large to keep a local copy");
+            tracing::info!(key = %inner.locator.escape_ascii(), "an unlinked open file is too large to keep a \
+                local copy");
             return Ok(());
         }
         for piece in inner.extents.pieces(range) {
@@ -497,7 +498,8 @@ impl ObjectHandle {
                     return Err(e);
                 }
                 if !self.core.commit_largest(&self.state).await {
-                    tracing::warn!(key = %inner.locator.escape_ascii(), error = %e, "no staging space to keep a local copy of an unlinked open file");
+                    tracing::warn!(key = %inner.locator.escape_ascii(), error = %e, "no staging space to keep a \
+                        local copy of an unlinked open file");
                     return Ok(());
                 }
             }

@@ -123,7 +123,8 @@ impl Core {
         let (mut locator, condition) = ours.unwrap_or_else(fresh);
         let version = match self.put_journal(&locator, &record, &condition).await {
             Err(e) if e.is(Kind::Conflict) => {
-                tracing::warn!(error = %e, "another mount assumed that this one had died; uploads in flight will be sent again");
+                tracing::warn!(error = %e, "another mount assumed that this one had died; uploads in flight \
+                    will be sent again");
                 let condition;
                 (locator, condition) = fresh();
                 self.put_journal(&locator, &record, &condition).await?

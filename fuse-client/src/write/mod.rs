@@ -197,7 +197,8 @@ impl ObjectTree {
                     core.inherited.lock().insert(record.number, file);
                 }
                 Err(e) => {
-                    tracing::error!(key = %record.locator.escape_ascii(), error = %e, "cannot restore a dirty file; its changes are lost");
+                    tracing::error!(key = %record.locator.escape_ascii(), error = %e, "cannot restore a dirty \
+                        file; its changes are lost");
                     journal.remove_lost(record.number);
                 }
             }
@@ -235,7 +236,8 @@ impl ObjectTree {
             Ok(Err(e)) => tracing::warn!(error = %e, "an inherited dirty file is not at the store yet"),
             Err(_) => tracing::warn!(
                 files,
-                "files that were being written are slow to upload; other mounts may change them before they are committed"
+                "files that were being written are slow to upload; other mounts may change them before they are \
+                 committed"
             ),
         }
     }
@@ -436,7 +438,8 @@ impl Tree for ObjectTree {
             // Credentials may be limited to other keys. Writing those must still work.
             Err(e) if e.is(Kind::PermissionDenied) => {
                 let key = root.escape_ascii();
-                warn!(%key, error = %e, "this key may not be written, so mounts of parent directories will see this directory late");
+                warn!(%key, error = %e, "this key may not be written, so mounts of parent directories will see \
+                    this directory late");
                 Ok(())
             }
             Err(e) => Err(e),

@@ -311,7 +311,8 @@ impl Core {
             // Credentials may be limited to other keys. Writing those must still work.
             Err(e) if e.is(Kind::PermissionDenied) => {
                 let key = locator.escape_ascii();
-                warn!(%key, error = %e, "this key may not be written, so read-only mounts will not show modes, owners or links in its directory");
+                warn!(%key, error = %e, "this key may not be written, so read-only mounts will not show modes, \
+                    owners or links in its directory");
                 self.metadata_cache.insert(&directory(&locator), &metadata, true);
             }
             Err(e) => return Err(e),

@@ -43,7 +43,8 @@ impl ObjectHandle {
                 return Err(e);
             }
             if own > 0 && own >= largest && inner.is_dirty() {
-                tracing::info!(key = %inner.locator.escape_ascii(), error = %e, "staging is full; committing a file before it is closed");
+                tracing::info!(key = %inner.locator.escape_ascii(), error = %e, "staging is full; committing a \
+                    file before it is closed");
                 self.commit(inner).await?;
             } else if largest == 0 && !freed.has_changed().unwrap_or(false) {
                 return Err(e);
@@ -74,7 +75,8 @@ impl Core {
     pub(super) async fn commit_largest(self: &Arc<Self>, except: &Arc<FileState>) -> bool {
         for (_, state) in self.staged(except) {
             let Ok(mut inner) = state.inner.try_lock() else { continue };
-            tracing::info!(key = %inner.locator.escape_ascii(), "committing an open file to free staging space for other writers");
+            tracing::info!(key = %inner.locator.escape_ascii(), "committing an open file to free staging space \
+                for other writers");
             // Other failures leave the file as it was, for the next attempt.
             if let Err(e) = self.open_again(&state).commit(&mut inner).await
                 && e.is(Kind::Conflict)

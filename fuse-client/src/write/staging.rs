@@ -422,7 +422,8 @@ impl Staging {
             // Truncate the file, because the supervisor may keep it open a little longer.
             Backing::File { file, .. } => {
                 if let Err(e) = file.clear() {
-                    tracing::debug!(error = %e, "cannot truncate a staging file; its space is released when it is closed");
+                    tracing::debug!(error = %e, "cannot truncate a staging file; its space is released when it \
+                        is closed");
                 }
             }
         }

@@ -109,7 +109,8 @@ async fn respond(dashboard: &Dashboard, from: &HttpPeer, head: &Parts, body: Bod
         }
         None if has_roles => return Ok(Redirect::to(LOGIN_PATH).into_response()),
         None => {
-            let text = "this cluster has no certificates, so its pages are served only as `localhost`; use `ssh -L` or `kubectl port-forward`";
+            let text = "this cluster has no certificates, so its pages are served only as `localhost`; use `ssh \
+                -L` or `kubectl port-forward`";
             return Err(Error::new(Kind::PermissionDenied, text));
         }
     }

@@ -219,7 +219,8 @@ impl RaftNode {
         Err(Error::new(
             Kind::Busy,
             format!(
-                "without node {without} only {alive} of {} masters would be reachable, which is no majority; start the others first",
+                "without node {without} only {alive} of {} masters would be reachable, which is no majority; \
+                 start the others first",
                 rest.len()
             ),
         ))

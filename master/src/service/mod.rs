@@ -136,8 +136,8 @@ impl MasterService {
 
     fn certify(&self, peer: &Peer, r: CertifyRequest) -> Result<CertifyReply> {
         let authority = self.authority.as_ref().ok_or_else(|| {
-            let text =
-                "this master does not issue certificates: start the masters with --authority DIR, or use `efc pki issue`";
+            let text = "this master does not issue certificates: start the masters with --authority DIR, or use `efc \
+                 pki issue`";
             Error::new(Kind::Unavailable, text)
         })?;
         // Local callers are trusted without a certificate, but must not extend that trust to other

@@ -57,7 +57,8 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
     match good {
         true => Ok(()),
         false => Err(invalid(format!(
-            "dataset name `{name}` must be 1 to {NAME_BYTES_MAX} characters from a-z, 0-9 and -, not beginning or ending with -"
+            "dataset name `{name}` must be 1 to {NAME_BYTES_MAX} characters from a-z, 0-9 and -, not beginning \
+             or ending with -"
         ))),
     }
 }
