@@ -41,7 +41,7 @@ pub fn adopt(fs: Arc<dyn FileSystem>, fd: OwnedFd, record: &InitRecord, config: 
     let conn = Arc::new(Conn::new(fd, fs.duplicates(), config.relay.clone()));
     let session = replay_handshake(&fs, &conn, config, record)?;
     resend(&conn, record)?;
-    Session::serve(fs, conn, config, record.clone(), true, session)
+    Session::serve(fs, conn, record.clone(), true, session)
 }
 
 /// Creates a `fuser` session that reads from `conn`, by replaying INIT over a stand-in socket.

@@ -117,14 +117,13 @@ impl Session {
         let for_fuser = fd.try_clone().map_err(Error::from)?;
         let conn = Arc::new(Conn::new(fd, fs.duplicates(), config.relay.clone()));
         let (session, record) = handshake(&fs, &conn, config, for_fuser)?;
-        Self::serve(fs, conn, config, record, false, session)
+        Self::serve(fs, conn, record, false, session)
     }
 
     /// Starts serving a new or adopted connection once `fuser` has completed its handshake.
     pub(super) fn serve(
         fs: Arc<dyn FileSystem>,
         conn: Arc<Conn>,
-        config: &SessionConfig,
         record: InitRecord,
         adopted: bool,
         session: fuser::Session<Adapter>,

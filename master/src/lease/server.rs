@@ -6,7 +6,7 @@
 //! `tasks` module.
 //!
 //! All state belongs to one *leader epoch*. Its number is committed through Raft
-//! ([`crate::state::Command::TakeOffice`]) and serves as the engine's term. The Raft term is not
+//! ([`crate::state::Command::StartEpoch`]) and serves as the engine's term. The Raft term is not
 //! enough, because a leader that restarts quickly keeps its term but loses its memory.
 //!
 //! Renewals are acknowledged only after a *proof* of leadership, which is a linearizable read that
