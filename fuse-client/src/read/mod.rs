@@ -30,7 +30,7 @@ use parts::{PART_BYTES, Parts, ReadAheadPart};
 use source::{DataSource, File};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use stream::ReadPlan;
 use tokio::runtime::Handle;
 
@@ -167,6 +167,7 @@ impl Reader {
             self.source.activity.fetched(read.slowest.insert(trace).clone());
         }
         if let Some(fetch) = read.slowest.as_ref().filter(|fetch| outcome.is_ok() && fetch.miss.is_some()) {
+            used.streams.lock().stalled(range.start, fetch.latency, Instant::now());
             on_miss(fetch);
         }
         self.source.activity.waited(call, inode, range, read.slowest);

@@ -5,6 +5,10 @@
 //! file handle. An inode can have several streams, for example one per reading process. Offsets are
 //! matched with some tolerance, because the kernel sends the reads of a stream in parallel and
 //! slightly out of order. A read that matches no stream fetches only the bytes it needs.
+//!
+//! A stream keeps an origin busy only if its window covers the bandwidth-delay product. As in BBR
+//! (Cardwell et al., 2016), the delay is the shortest one seen. Longer delays come from queues,
+//! which a larger window would only lengthen.
 
 use super::parts::PART_BYTES;
 use efc_common::block::BLOCK_BYTES;
@@ -22,6 +26,10 @@ const EAGER_BYTES: u64 = 128 << 10;
 const RETRY_WINDOW: Duration = Duration::from_secs(1);
 /// The initial size of the read-ahead window.
 const WINDOW_MIN_BYTES: u64 = PART_BYTES;
+/// The window grows to this size without any measurement.
+const WINDOW_BASE_BYTES: u64 = 32 << 20;
+/// The window covers the bandwidth-delay product this many times, so that the rate can rise.
+const WINDOW_GAIN: f64 = 3.0;
 
 /// How much data to fetch for a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,10 +51,19 @@ struct SequentialStream {
     ahead: u64,
     /// The size of the read-ahead window. Zero until the stream is known to be sequential.
     window: u64,
-    /// The number of reads that continued this stream.
-    hits: u32,
+    /// Present once the stream has had to wait for the origin.
+    estimate: Option<Box<WindowEstimate>>,
     /// The value of `Streams::clock` at the last read.
     used: u64,
+}
+
+/// The window that a stream needs, and the measurements behind it.
+#[derive(Debug)]
+struct WindowEstimate {
+    bytes: u64,
+    shortest_delay: Duration,
+    /// The time and the file offset at which the current measurement of the rate began.
+    since: (Instant, u64),
 }
 
 /// The streams of one inode.
@@ -93,12 +110,27 @@ impl Streams {
             return if s.window > 0 { ReadPlan::Sequential { ahead: 0..0 } } else { ReadPlan::Random };
         }
         s.next = read.end;
-        s.hits += 1;
         if s.window == 0 {
             s.window = WINDOW_MIN_BYTES.min(window_max_bytes);
             s.ahead = read.end;
         }
         Self::extend(s, window_max_bytes)
+    }
+
+    /// Records that the read at `offset` waited until `now` for a fetch from the origin that took
+    /// `delay`. The stream's window is estimated again whenever it has read a whole window.
+    pub fn stalled(&mut self, offset: u64, delay: Duration, now: Instant) {
+        let nearest = self.list.iter_mut().min_by_key(|s| offset.abs_diff(s.next));
+        let Some(stream) = nearest.filter(|s| s.window > WINDOW_MIN_BYTES) else { return };
+        let first = || WindowEstimate { bytes: WINDOW_BASE_BYTES, shortest_delay: delay, since: (now, offset) };
+        let estimate = stream.estimate.get_or_insert_with(|| first().into());
+        estimate.shortest_delay = estimate.shortest_delay.min(delay);
+        let (elapsed, bytes) = (now - estimate.since.0, offset.saturating_sub(estimate.since.1));
+        if bytes >= stream.window.max(WINDOW_BASE_BYTES) {
+            let product = bytes as f64 * estimate.shortest_delay.div_duration_f64(elapsed);
+            estimate.bytes = WINDOW_BASE_BYTES.max((WINDOW_GAIN * product) as u64);
+            estimate.since = (now, offset);
+        }
     }
 
     fn start(&mut self, read: Range<u64>, file_bytes: u64, window_max_bytes: u64) -> ReadPlan {
@@ -111,25 +143,26 @@ impl Streams {
         {
             self.list.swap_remove(oldest);
         }
-        self.list.push(SequentialStream { next: read.end, ahead: read.end, window, hits: 0, used: self.clock });
+        self.list.push(SequentialStream { next: read.end, ahead: read.end, window, estimate: None, used: self.clock });
         if window == 0 || read.end >= file_bytes { ReadPlan::Random } else { ReadPlan::Sequential { ahead: 0..0 } }
     }
 
-    /// The window doubles each time half of it is used up. At its full size it is refilled block by
-    /// block, so that a distant origin always has requests to work on.
+    /// Refills the window once a block or half of the window is used up, so that a distant origin
+    /// always has requests to work on. Each refill doubles the window until it has its full size.
     fn extend(s: &mut SequentialStream, window_max_bytes: u64) -> ReadPlan {
         let left = s.ahead.saturating_sub(s.next);
-        let step = if s.window < window_max_bytes { s.window / 2 } else { (s.window / 2).min(BLOCK_BYTES as u64) };
+        let step = (s.window / 2).min(BLOCK_BYTES as u64);
         if s.window == 0 || left + step > s.window {
             return ReadPlan::Sequential { ahead: 0..0 };
         }
-        s.window = (s.window * 2).min(window_max_bytes);
+        let needed = s.estimate.as_ref().map_or(WINDOW_BASE_BYTES, |estimate| estimate.bytes);
+        s.window = (s.window * 2).min(needed).min(window_max_bytes);
         let from = s.ahead.max(s.next);
         // Align to parts, so that none is requested twice. Once the window is large enough, align
         // to blocks, so that each block takes one request.
         let unit = if s.window >= BLOCK_BYTES as u64 { BLOCK_BYTES as u64 } else { PART_BYTES };
-        s.ahead = (s.next + s.window).next_multiple_of(unit);
-        ReadPlan::Sequential { ahead: from..s.ahead.max(from) }
+        s.ahead = (s.next + s.window).next_multiple_of(unit).max(from);
+        ReadPlan::Sequential { ahead: from..s.ahead }
     }
 }
 
@@ -160,6 +193,36 @@ mod tests {
                 ReadPlan::Random => panic!("read {i} of a sequential reader taken as random"),
             }
         }
+    }
+
+    /// Simulates a reader that is limited by its origin, and returns its final window in MiB.
+    fn window_for(latency_ms: u64, mib_per_s: u32) -> u64 {
+        let (mut streams, mut now) = (Streams::default(), Instant::now());
+        let mut line_free = now;
+        let mut fetches = vec![(now, Duration::ZERO); 2];
+        for mib in 0..4000 {
+            if let ReadPlan::Sequential { ahead } = streams.plan(mib * MIB..(mib + 1) * MIB, u64::MAX, 256 * MIB) {
+                for _ in ahead.step_by(MIB as usize) {
+                    line_free =
+                        line_free.max(now + Duration::from_millis(latency_ms)) + Duration::from_secs(1) / mib_per_s;
+                    fetches.push((line_free, line_free - now));
+                }
+            }
+            let (arrival, delay) = fetches[mib as usize];
+            if arrival > now {
+                now = arrival;
+                streams.stalled(mib * MIB, delay, now);
+            }
+        }
+        streams.list[0].window / MIB
+    }
+
+    #[test]
+    fn the_window_follows_the_bandwidth_delay_product() {
+        assert_eq!(window_for(1, 1000), 32);
+        assert_eq!(window_for(50, 20), 32, "a queue on a slow line is not distance");
+        assert!((140..170).contains(&window_for(50, 1000)));
+        assert_eq!(window_for(200, 1000), 256);
     }
 
     #[test]
