@@ -7,7 +7,7 @@
 use crate::flight::{FileVersion, SegmentSource};
 use crate::service::Service;
 use efc_backend::limit::Rates;
-use efc_common::block::segments;
+use efc_common::block::{PREFETCH_FILE_BYTES_MAX, segments};
 use efc_common::id::ContentId;
 use efc_common::metrics::{Counter, counter};
 use efc_common::{Error, Kind, Result};
@@ -18,7 +18,6 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-const FILE_BYTES_MAX: u64 = 1 << 20;
 /// A prefetched file that is still unread after one to two of these periods counts as wasted.
 const GENERATION: Duration = Duration::from_secs(1800);
 /// The maximum number of files tracked per generation. Tracking this many takes about 50 MiB.
@@ -70,6 +69,9 @@ impl Prefetches {
     /// Records a read and returns whether it is the first read of a prefetched file. `still_cached`
     /// means that the read did not have to start its own fetch.
     pub(crate) fn record_read(&self, file: &FileVersion, still_cached: bool) -> bool {
+        if file.size > PREFETCH_FILE_BYTES_MAX {
+            return false;
+        }
         let mut unread = self.unread.lock();
         let size = unread.young.remove(&file.content).or_else(|| unread.old.remove(&file.content));
         size.inspect(|size| if still_cached { &self.used } else { &self.wasted }.increment(*size)).is_some()
@@ -92,11 +94,11 @@ impl Service {
     /// eviction policy.
     ///
     /// # Errors
-    /// Returns [`Kind::Busy`] if the cache lacks free space or the source is rate-limited. Errors
-    /// from the origin are passed on.
+    /// Returns [`Kind::NoSpace`] if the cache is full, and [`Kind::Busy`] if the source is
+    /// rate-limited. Errors from the origin are passed on.
     pub(crate) async fn prefetch(&self, file: FileVersion) -> Result<()> {
         let (all, file) = (&self.prefetches, Arc::new(file));
-        if !(1..=FILE_BYTES_MAX).contains(&file.size) {
+        if !(1..=PREFETCH_FILE_BYTES_MAX).contains(&file.size) {
             return Err(Error::new(Kind::Invalid, "only files of up to 1 MiB are prefetched"));
         }
         if Rates::of(&file.source.spec)? != Rates::default() {
@@ -115,7 +117,7 @@ impl Service {
             // in `unread`.
             let mut unread = all.unread.lock();
             if !has_space || unread.young.len() >= UNREAD_MAX {
-                return Err(Error::new(Kind::Busy, "the cache has no free space for a prefetch"));
+                return Err(Error::new(Kind::NoSpace, "the cache has no free space for a prefetch"));
             }
             self.fetcher.fetch_missing(&file, 0, &mut pieces);
             if matches!(pieces[0], Some(SegmentSource::InFlight { started: true, .. })) {

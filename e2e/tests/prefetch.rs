@@ -92,3 +92,15 @@ fn prefetch_does_not_evict_cached_data() -> Result<()> {
     assert_eq!(store.cluster.metric("efc_cache_evictions_total", "")?, 0.0);
     Ok(())
 }
+
+#[test]
+fn a_full_cache_still_reads_ahead_in_listing_order() -> Result<()> {
+    let store = SlowBucket::start("4MiB")?;
+    store.read("s3://data", "prefetch=off", 0..480)?;
+    store.s3.reset_stats();
+    store.read("s3://data", "ro", 480..540)?;
+    assert_eq!(store.files("fetched")?, 0, "the workers have no space to prefetch");
+    let files = store.s3.stats().bytes / BYTES;
+    ensure!((90..=120).contains(&files), "reading 60 of the last 120 files fetched {files}");
+    Ok(())
+}

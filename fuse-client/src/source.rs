@@ -264,14 +264,15 @@ impl Source {
             targets,
         ));
         let read = ReadConfig { readahead_bytes: options.readahead_bytes, deadline: options.read_timeout };
+        let reader = Arc::new(Reader::new(data.clone(), budget.clone(), tasks.clone(), read));
         let fs = Arc::new(EfcFs::new(
             FsParts {
                 space: context.space,
                 namespace: namespace.clone(),
                 source: data.clone(),
                 directories: Directories::new(data.clone(), tree.clone(), shares.listings, ttl),
-                reader: Reader::new(data.clone(), budget.clone(), tasks.clone(), read),
-                prefetcher: Prefetcher::start(cluster.peers.clone(), mounted.spec.prefetch_bytes()?, &tasks),
+                reader: reader.clone(),
+                prefetcher: Prefetcher::start(reader, mounted.spec.prefetch_bytes()?, &tasks),
                 volumes,
                 tree,
                 ownership: options.ownership.clone(),

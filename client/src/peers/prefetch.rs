@@ -11,8 +11,8 @@ impl Peers {
     /// each.
     ///
     /// # Errors
-    /// Returns [`efc_common::Kind::Busy`] if a worker lacks free space or the source is
-    /// rate-limited. Can also fail like a read.
+    /// Returns [`efc_common::Kind::NoSpace`] if a worker's cache is full, and
+    /// [`efc_common::Kind::Busy`] if the source is rate-limited. Can also fail like a read.
     pub async fn prefetch(&self, files: &[FileRef]) -> Result<()> {
         let (ring, mut batches) = (self.inner.ring.current(), BTreeMap::new());
         for file in files {

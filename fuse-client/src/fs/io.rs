@@ -350,7 +350,7 @@ impl FsCore {
         let is_start = range.start == 0;
         let on_miss = |fetch: &FetchTrace| {
             if is_start {
-                self.parts.prefetcher.missed(inode, fetch, |dir| self.parts.directories.latest(dir));
+                self.parts.prefetcher.missed(inode, fetch, call.thread, |dir| self.parts.directories.latest(dir));
             }
         };
         self.parts.reader.read(call, inode, range, plan, on_miss).await

@@ -98,7 +98,7 @@ pub struct FsParts {
     /// Caches directory listings.
     pub directories: Directories,
     /// Serves file reads.
-    pub reader: Reader,
+    pub reader: Arc<Reader>,
     /// Fetches small files before they are read.
     pub prefetcher: Prefetcher,
     /// Enforces volume limits. `None` with an embedded cluster, which has no volumes.

@@ -18,7 +18,9 @@ pub mod stream;
 use crate::namespace::Inode;
 use crate::telemetry::activity::{FetchTrace, Miss, ReadCall};
 use bytes::Bytes;
+use efc_client::peers::FileRef;
 use efc_common::block::split_blocks;
+use efc_common::id::ContentId;
 use efc_common::limit::ByteBudget;
 use efc_common::ring::RingKey;
 use efc_common::task::TaskGroup;
@@ -101,6 +103,10 @@ impl Reader {
             self.source.activity.delivered(call.thread, tier, bytes);
             self.source.activity.answered(call, tier, bytes);
         };
+        // The prefetcher must learn that its guess was used, and only `read` reports that.
+        if range.start == 0 && size <= PART_BYTES && self.parts.get(&(file.content, 0)).is_some() {
+            return (None, ReadPlan::Sequential { ahead: 0..0 });
+        }
         if plan == ReadPlan::Random {
             return (
                 self.source.peers().read_shared(file.content, &range).inspect(|_| count(ReadTier::LocalWorker)),
@@ -231,6 +237,16 @@ impl Reader {
                 }
             }
             self.start(file, run, thread);
+        }
+    }
+
+    /// Loads a whole small file into read-ahead memory, if the budget allows.
+    async fn load_small_file(&self, reference: FileRef, thread: u32) {
+        let content = ContentId::new(self.source.backend.source_id(), &reference.locator, &reference.version);
+        let file = File { content, size: reference.size, reference };
+        if let Some(part) = self.parts.try_insert((content, 0), file.size) {
+            let guard = LoadGuard { run: vec![part], done: 0, parts: self.parts.clone() };
+            load_run(self.source.clone(), file, guard, thread).await;
         }
     }
 

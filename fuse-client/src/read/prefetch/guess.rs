@@ -13,7 +13,7 @@ const READS_MIN: usize = 16;
 /// Random reads of at most 1/N of the files count as sampling rather than as an epoch.
 const SAMPLE_SHARE: usize = 80;
 /// The maximum window size in files. The window grows by two files per read.
-const WINDOW_MAX: usize = 256;
+pub(super) const WINDOW_MAX: usize = 256;
 /// Each random read allows this many guesses.
 const GUESSES_PER_READ: usize = 32;
 /// After this many misses on files that were read before, assume that the directory was evicted and
@@ -67,10 +67,15 @@ impl Guesser {
         self.last = index;
     }
 
+    /// Returns whether the recent reads follow the listing.
+    pub(super) fn is_ordered(&self) -> bool {
+        self.streak >= ORDERED_MIN
+    }
+
     /// Calls `take` with the index of each next guess and the current `ahead_bytes`. `take` returns
     /// the number of bytes that it will fetch, or `None` to stop for now.
     pub(super) fn guess(&mut self, mut take: impl FnMut(usize, u64) -> Option<u64>) {
-        let count = self.files.len();
+        let (count, is_ordered) = (self.files.len(), self.is_ordered());
         let mut offer = |index: &usize| {
             if self.files[*index] == FileState::Untouched {
                 let Some(bytes) = take(*index, self.ahead_bytes) else { return false };
@@ -79,7 +84,7 @@ impl Guesser {
             }
             true
         };
-        if self.is_worthwhile && self.streak >= ORDERED_MIN {
+        if self.is_worthwhile && is_ordered {
             (self.last..count).take(WINDOW_MAX.min(2 * self.streak)).all(|index| offer(&index));
         } else if self.is_worthwhile && self.reads > READS_MIN.max(count / SAMPLE_SHARE) {
             let start = *self.sweep_start.get_or_insert(self.last);

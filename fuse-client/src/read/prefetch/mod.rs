@@ -2,20 +2,25 @@
 //!
 //! An application that reads many small files waits one round trip to the origin for each. The read
 //! path reports those misses here. This module guesses the next files and asks the workers that own
-//! them to fetch many concurrently. Cache hits are not reported, and this process holds no
-//! prefetched data.
+//! them to fetch many concurrently. Cache hits are not reported.
+//!
+//! A worker whose cache is full refuses to prefetch. Files that are read in listing order are
+//! needed within moments, so the mount then loads them into its own read-ahead memory instead.
 
 mod guess;
 
+use super::Reader;
 use super::parts::PART_BYTES;
 use crate::namespace::Inode;
 use crate::namespace::listing::Listing;
 use crate::telemetry::activity::FetchTrace;
-use efc_client::peers::{FileRef, Peers};
+use efc_client::peers::FileRef;
+use efc_common::Kind;
+use efc_common::block::PREFETCH_FILE_BYTES_MAX;
 use efc_common::node::FileKind;
 use efc_common::task::TaskGroup;
 use futures::{StreamExt, stream};
-use guess::Guesser;
+use guess::{Guesser, WINDOW_MAX};
 use moka::sync::Cache;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -30,25 +35,38 @@ const QUEUE_FILES: usize = 128;
 /// need the remaining slots.
 const BATCH_FILES: usize = 8;
 const CONCURRENT_BATCHES: usize = 12;
+/// The number of files per batch that the mount loads concurrently. Each load occupies a slot.
+const LOADS_PER_BATCH: usize = 4;
 /// The pause after a worker has refused a batch, for example because its cache is full.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 /// The memory limit for all guessers. A guesser needs one byte per file.
 const GUESSERS_BYTES: u64 = 8 << 20;
 
+const _: () = assert!(PREFETCH_FILE_BYTES_MAX <= PART_BYTES);
+
+/// A file that will probably be read.
+struct Guess {
+    file: FileRef,
+    /// Whether the file closely follows a reader that reads in listing order.
+    is_imminent: bool,
+    /// The application thread whose read led to this guess.
+    thread: u32,
+}
+
 /// Prefetches for one source.
 pub struct Prefetcher {
     /// One guesser per directory, keyed by its inode number and entry count.
     guessers: Cache<(u64, usize), Arc<Mutex<Guesser>>>,
-    queue: mpsc::Sender<FileRef>,
+    queue: mpsc::Sender<Guess>,
     ahead_max: u64,
 }
 
 impl Prefetcher {
     /// Starts a prefetcher that fetches at most `ahead_max` unread bytes per directory.
-    pub fn start(peers: Peers, ahead_max: u64, tasks: &TaskGroup) -> Prefetcher {
+    pub fn start(reader: Arc<Reader>, ahead_max: u64, tasks: &TaskGroup) -> Prefetcher {
         let (queue, mut queued) = mpsc::channel(QUEUE_FILES);
         let batches = stream::poll_fn(move |cx| queued.poll_recv(cx)).ready_chunks(BATCH_FILES);
-        tasks.spawn(batches.for_each_concurrent(CONCURRENT_BATCHES, move |batch| send(peers.clone(), batch)));
+        tasks.spawn(batches.for_each_concurrent(CONCURRENT_BATCHES, move |batch| send(reader.clone(), batch)));
         let guessers = Cache::builder().weigher(|(_, files), _| *files as u32 + 512).max_capacity(GUESSERS_BYTES);
         Prefetcher { guessers: guessers.time_to_idle(Duration::from_secs(600)).build(), queue, ahead_max }
     }
@@ -57,7 +75,13 @@ impl Prefetcher {
     ///
     /// `listing_of` returns a directory's listing. A stale listing is harmless, because versions
     /// that no longer exist are not fetched.
-    pub fn missed(&self, inode: &Inode, fetch: &FetchTrace, listing_of: impl FnOnce(&Inode) -> Option<Arc<Listing>>) {
+    pub fn missed(
+        &self,
+        inode: &Inode,
+        fetch: &FetchTrace,
+        thread: u32,
+        listing_of: impl FnOnce(&Inode) -> Option<Arc<Listing>>,
+    ) {
         let Some(dentry) = inode.dentry().filter(|_| self.ahead_max > 0 && is_small(inode.size())) else { return };
         let Some(listing) = listing_of(&dentry.parent) else { return };
         let is_current = |index: &usize| listing.get(*index).node.version == inode.current().version;
@@ -66,25 +90,34 @@ impl Prefetcher {
         let guesser = self.guessers.get_with((dentry.parent.id, count), || Arc::new(Guesser::new(count).into()));
         let mut guesser = guesser.lock();
         guesser.read(index, inode.size(), fetch.stages.origin_us >= SLOW_US);
+        let is_imminent = guesser.is_ordered();
         guesser.guess(|index, ahead| {
             let (slot, node) = (self.queue.try_reserve().ok()?, listing.get(index).node);
             let size = node.attr.size;
             if node.attr.kind != FileKind::File || !is_small(size) {
                 return Some(0);
             }
-            (ahead + size <= self.ahead_max).then(|| slot.send(node.into())).map(|()| size)
+            let guess = Guess { file: node.into(), is_imminent, thread };
+            (ahead + size <= self.ahead_max).then(|| slot.send(guess)).map(|()| size)
         });
     }
 }
 
 /// Returns whether a file is small enough that its first read would fetch all of it anyway.
 fn is_small(size: u64) -> bool {
-    (1..=PART_BYTES).contains(&size)
+    (1..=PREFETCH_FILE_BYTES_MAX).contains(&size)
 }
 
-async fn send(peers: Peers, batch: Vec<FileRef>) {
-    if let Err(e) = peers.prefetch(&batch).await {
+async fn send(reader: Arc<Reader>, mut batch: Vec<Guess>) {
+    let files = Vec::from_iter(batch.iter().map(|guess| guess.file.clone()));
+    let Err(e) = reader.source.peers().prefetch(&files).await else { return };
+    // A window of larger files would push its own files out of memory before they are read.
+    let size_max = reader.budget.total() / 2 / WINDOW_MAX as u64;
+    batch.retain(|guess| e.is(Kind::NoSpace) && guess.is_imminent && guess.file.size <= size_max);
+    if batch.is_empty() {
         tracing::debug!(error = %e, "a prefetch was refused");
-        tokio::time::sleep(REFUSED_PAUSE).await;
+        return tokio::time::sleep(REFUSED_PAUSE).await;
     }
+    let load = |guess: Guess| reader.load_small_file(guess.file, guess.thread);
+    stream::iter(batch).for_each_concurrent(LOADS_PER_BATCH, load).await;
 }
