@@ -166,9 +166,10 @@ struct CommonArgs {
     /// Leave the data in DIR for the next run.
     #[arg(long)]
     keep: bool,
-    /// Delay before each response of the S3 server, in milliseconds.
-    #[arg(long, default_value_t = 0.0)]
-    latency_ms: f64,
+    /// Delay before each response of the S3 server, in milliseconds. With a list such as 0,5,20,
+    /// everything runs once for each delay, and the JSON result is an array.
+    #[arg(long, value_delimiter = ',', default_value = "0")]
+    latency_ms: Vec<f64>,
     /// Mount option for EFC; may be repeated.
     #[arg(long = "efc-option", value_name = "NAME=VALUE")]
     efc_options: Vec<String>,
@@ -245,17 +246,17 @@ struct Bench {
     dir: PathBuf,
     data: Arc<BenchData>,
     efc: Tool,
-    latency: Duration,
+    latency_ms: f64,
 }
 
 impl Bench {
     fn serve(&self) -> Result<S3Ro> {
-        S3Ro::start(&self.dir.join("origin"), self.latency)
+        S3Ro::start(&self.dir.join("origin"), Duration::try_from_secs_f64(self.latency_ms / 1000.0)?)
     }
 }
 
 /// Generates the data, runs `work`, and cleans up. `factor` multiplies the requested scale.
-fn with_data(common: &CommonArgs, factor: f64, work: impl FnOnce(&Bench) -> Result<()>) -> Result<()> {
+fn with_data(common: &CommonArgs, factor: f64, work: impl Fn(&Bench) -> Result<Value>) -> Result<()> {
     ensure!(common.scale > 0.0 && common.scale <= 100.0, "scale must be above 0 and at most 100");
     let dir = prepare(&common.dir, common.keep)?;
     let plan = DataPlan::scaled(common.scale * factor);
@@ -268,7 +269,12 @@ fn with_data(common: &CommonArgs, factor: f64, work: impl FnOnce(&Bench) -> Resu
     );
     let data = Arc::new(BenchData::generate(&dir.path.join("origin"), plan)?);
     let efc = Tool { name: "efc".into(), kind: Kind::Efc(common.efc_options.clone()) };
-    work(&Bench { dir: dir.path.clone(), data, efc, latency: Duration::try_from_secs_f64(common.latency_ms / 1000.0)? })
+    let mut results = Vec::new();
+    for &latency_ms in &common.latency_ms {
+        println!("store latency {latency_ms} ms");
+        results.push(work(&Bench { dir: dir.path.clone(), data: data.clone(), efc: efc.clone(), latency_ms })?);
+    }
+    save(&common.json, &if results.len() == 1 { results.remove(0) } else { results.into() })
 }
 
 /// Claims the working directory and ensures that no mount or process outlives the run.
@@ -360,7 +366,7 @@ fn clean_up_on_signals(dir: &WorkDir) -> Result<()> {
     Ok(())
 }
 
-fn compare(args: &CompareArgs, bench: &Bench) -> Result<()> {
+fn compare(args: &CompareArgs, bench: &Bench) -> Result<Value> {
     ensure!(args.rounds > 0 && args.readers > 0, "rounds and readers must be at least 1");
     let mut tools = vec![bench.efc.clone()];
     for peer in &args.peers {
@@ -406,7 +412,7 @@ fn compare(args: &CompareArgs, bench: &Bench) -> Result<()> {
         "machine": machine(start_load),
         "data": bench.data.plan,
         "settings": { "rounds": settings.rounds, "random_s": seconds, "readers": settings.readers,
-                      "shuffled": settings.shuffled, "latency_ms": args.common.latency_ms, "peers": args.peers,
+                      "shuffled": settings.shuffled, "latency_ms": bench.latency_ms, "peers": args.peers,
                       "efc_options": args.common.efc_options },
         "versions": settings.tools.iter().map(|t| (t.name.clone(), t.version())).collect::<std::collections::BTreeMap<_, _>>(),
         "rows": rows,
@@ -414,10 +420,10 @@ fn compare(args: &CompareArgs, bench: &Bench) -> Result<()> {
         "floors": floors,
         "measured": all.iter().collect::<Vec<&Measurement>>(),
     });
-    save(&args.common.json, &result)
+    Ok(result)
 }
 
-fn warm_vs_tmpfs(args: &WarmVsTmpfsArgs, bench: &Bench) -> Result<()> {
+fn warm_vs_tmpfs(args: &WarmVsTmpfsArgs, bench: &Bench) -> Result<Value> {
     ensure!(args.passes > 0, "passes must be at least 1");
     let settings = RunSettings {
         dir: bench.dir.clone(),
@@ -438,7 +444,7 @@ fn warm_vs_tmpfs(args: &WarmVsTmpfsArgs, bench: &Bench) -> Result<()> {
     println!("  FUSE requests per file after the first pass: {:.4} {:?}", warm.fuse_per_file, warm.fuse_requests);
     let result = json!({ "machine": machine(start_load), "data": bench.data.plan, "warm_vs_tmpfs": warm,
                          "efc_options": args.common.efc_options });
-    save(&args.common.json, &result)
+    Ok(result)
 }
 
 fn measure_writes(args: &WritesArgs) -> Result<()> {

@@ -246,6 +246,12 @@ fn read_head(reader: &mut impl BufRead) -> std::io::Result<Option<Head>> {
         let Some((name, value)) = line.split_once(':') else { continue };
         let value = value.trim().to_string();
         match name.to_ascii_lowercase().as_str() {
+            // OSS clients name the bucket only in the host, as in `data.s3.localhost:9000`.
+            "host" => {
+                if let Some((bucket, _)) = value.split_once(".s3.localhost") {
+                    head.path = [b"/", bucket.as_bytes(), &head.path].concat();
+                }
+            }
             "range" => head.range = Some(value),
             "if-match" => head.if_match = Some(value),
             "if-none-match" => head.if_none_match = Some(value),
@@ -348,7 +354,7 @@ fn object(mut stream: &TcpStream, shared: &S3RoState, head: &Head, entry: &Index
         false => String::new(),
     };
     let text = format!(
-        "HTTP/1.1 {} -\r\nServer: efc-s3ro\r\nAccept-Ranges: bytes\r\nContent-Type: binary/octet-stream\r\nLast-Modified: {}\r\nETag: {}\r\n{content_range}Content-Length: {}\r\n\r\n",
+        "HTTP/1.1 {} -\r\nServer: efc-s3ro\r\nAccept-Ranges: bytes\r\nx-oss-object-type: Normal\r\nContent-Type: binary/octet-stream\r\nLast-Modified: {}\r\nETag: {}\r\n{content_range}Content-Length: {}\r\n\r\n",
         if partial { 206 } else { 200 },
         http_date(entry.modified),
         entry.etag,
@@ -419,6 +425,7 @@ fn list(bucket: &str, objects: &BTreeMap<Vec<u8>, IndexedObject>, head: &Head) -
     }
     for (key, entry) in found.contents {
         x.open("Contents").key("Key", key, url).text("LastModified", &iso_date(entry.modified));
+        x.text("Type", "Normal");
         x.text("ETag", &entry.etag).value("Size", entry.size).text("StorageClass", "STANDARD").close("Contents");
     }
     for prefix in found.prefixes {
