@@ -446,3 +446,21 @@ fn rss(pid: u32) -> u64 {
     let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:")).unwrap_or_default();
     line.trim().trim_end_matches(" kB").parse::<u64>().map_or(0, |kib| kib >> 10)
 }
+
+#[test]
+fn an_ordinary_user_of_the_host_cannot_change_the_cluster() -> Result<()> {
+    let cluster = Cluster::start(1, &[])?;
+    let run_as_nobody = |args: &[&str]| {
+        // The capability only lets this user reach the program in root's build directory.
+        let mut command = Command::new("setpriv");
+        command.args(["--reuid=65534", "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]);
+        anyhow::Ok(command.arg(program("efc")?).args(args).args(["--master", &cluster.master_addrs()]).output()?)
+    };
+    let create = ["dataset", "create", "d", "file:///tmp"];
+    let refused = run_as_nobody(&create)?;
+    ensure!(String::from_utf8_lossy(&refused.stderr).contains("needs root"), "{refused:?}");
+    cluster.efc(&create)?;
+    let listed = run_as_nobody(&["dataset", "list"])?;
+    ensure!(String::from_utf8_lossy(&listed.stdout).contains("file:///tmp"), "{listed:?}");
+    Ok(())
+}

@@ -268,11 +268,16 @@ impl Trust {
         self.configs().map(|configs| configs.own)
     }
 
-    /// Returns the identity of a peer at `ip` that presented no certificate.
-    pub(crate) fn without_certificate(&self, ip: IpAddr) -> Peer {
-        let is_trusted = self.is_insecure() || is_local(ip);
-        let standing = if is_trusted { Standing::Trusted } else { Standing::Unauthenticated };
-        Peer::without_certificate(Some(ip), standing)
+    /// Returns the identity of the peer of `socket`, which presented no certificate.
+    pub(crate) fn without_certificate(&self, socket: &tokio::net::TcpStream) -> Result<Peer> {
+        let peer = socket.peer_addr()?;
+        let standing = match is_local(peer.ip()) {
+            _ if self.is_insecure() => Standing::Trusted,
+            true if crate::local::is_privileged(peer, socket.local_addr()?) => Standing::Trusted,
+            true => Standing::LocalUser,
+            false => Standing::Unauthenticated,
+        };
+        Ok(Peer::without_certificate(Some(peer.ip()), standing))
     }
 
     /// Counts a new connection from `ip` as unauthenticated until the returned permit is dropped.
@@ -305,8 +310,11 @@ impl Trust {
     /// Returns the error for a peer whose role does not allow `what`, and records it with
     /// [`Trust::refused`].
     pub fn refused_role(&self, peer: &Peer, what: &str) -> Error {
-        let e = Error::new(Kind::PermissionDenied, format!("the role of this certificate does not allow {what}"))
-            .with("peer", peer);
+        let text = match peer.standing {
+            Standing::LocalUser => format!("on this host, {what} needs root or the server's own user; try sudo"),
+            _ => format!("the role of this certificate does not allow {what}"),
+        };
+        let e = Error::new(Kind::PermissionDenied, text).with("peer", peer);
         self.refused(peer.ip, &e);
         e
     }

@@ -19,6 +19,7 @@ pub mod blocks;
 pub mod files;
 pub mod http;
 pub mod link;
+mod local;
 pub mod login;
 pub mod record;
 pub mod role;

@@ -80,7 +80,9 @@ impl Trust {
     /// error.
     pub async fn accept(&self, socket: &mut TcpStream) -> Result<(Peer, Option<Keys>)> {
         let ip = socket.peer_addr().context("get the peer's address")?.ip();
-        let Some(configs) = self.tls_wanted(socket).await? else { return Ok((self.without_certificate(ip), None)) };
+        let Some(configs) = self.tls_wanted(socket).await? else {
+            return Ok((self.without_certificate(socket)?, None));
+        };
         let mut tls = UnbufferedServerConnection::new(configs.server).map_err(handshake_error)?;
         let early = handshake(&mut tls, socket).await?;
         let peer = Peer::from_certificates(Some(ip), tls.peer_certificates())?;

@@ -108,9 +108,11 @@ impl Permission {
 /// How a peer was authenticated, which determines what it may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// The peer needs no certificate, because it is on this host or the cluster is insecure. It may
-    /// do everything.
+    /// The peer may do everything without a certificate. It is root or the server's own user on
+    /// this host, or the cluster is insecure.
     Trusted,
+    /// The peer is any other user of this host. It may mount and monitor, but not administer.
+    LocalUser,
     /// The peer presented a valid certificate with this role.
     Certified(Role),
     /// The peer is on another host and presented no certificate.
@@ -183,6 +185,7 @@ impl Peer {
     pub fn is_one_of(&self, roles: &[Role]) -> bool {
         match self.standing {
             Standing::Trusted => true,
+            Standing::LocalUser => roles.contains(&Role::Client) || roles.contains(&Role::ReadOnly),
             Standing::Certified(role) => roles.contains(&role),
             Standing::Unauthenticated => false,
         }
@@ -215,6 +218,7 @@ impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.standing {
             Standing::Trusted => f.write_str("trusted process")?,
+            Standing::LocalUser => f.write_str("local user")?,
             Standing::Certified(role) => write!(f, "{role}")?,
             Standing::Unauthenticated => f.write_str("unauthenticated peer")?,
         }

@@ -178,17 +178,19 @@ impl Trust {
         // This is best effort. Without `TCP_NODELAY`, small replies wait for an acknowledgement.
         let _ = socket.set_nodelay(true);
         let ip = socket.peer_addr().context("get the peer's address")?.ip();
-        let (io, certified) = match self.tls_wanted(&socket).await? {
-            None => (Io::Clear(socket), None),
+        let (peer, io) = match self.tls_wanted(&socket).await? {
+            None => (self.without_certificate(&socket)?, Io::Clear(socket)),
             Some(configs) => {
                 let config = if allow_unauthenticated { configs.open_server } else { configs.server };
                 let tls = TlsAcceptor::from(config).accept(socket).await.map_err(convert_tls_error)?;
-                let shown = tls.get_ref().1.peer_certificates();
-                let certified = shown.is_some().then(|| Peer::from_certificates(Some(ip), shown)).transpose()?;
-                (Io::Tls(Box::new(tls.into())), certified)
+                let (socket, session) = tls.get_ref();
+                let peer = match session.peer_certificates() {
+                    None => self.without_certificate(socket)?,
+                    shown => Peer::from_certificates(Some(ip), shown)?,
+                };
+                (peer, Io::Tls(Box::new(tls.into())))
             }
         };
-        let peer = certified.unwrap_or_else(|| self.without_certificate(ip));
         let is_unauthenticated = peer.standing == Standing::Unauthenticated;
         if is_unauthenticated && !allow_unauthenticated {
             return Err(Error::new(Kind::PermissionDenied, "no certificate was presented"));

@@ -105,7 +105,8 @@ async fn respond(dashboard: &Dashboard, from: &HttpPeer, head: &Parts, body: Bod
                 (peer.to_string(), peer.is_one_of(&[Role::Admin]), true)
         }
         None if is_loopback && names_loopback(text(headers, "host")) => {
-            (visit.0.visitor, visit.0.operator) = ("a visitor on the loopback".into(), !has_roles);
+            visit.0.visitor = "a visitor on the loopback".into();
+            visit.0.operator = !has_roles && from.peer.is_one_of(&[Role::Admin]);
         }
         None if has_roles => return Ok(Redirect::to(LOGIN_PATH).into_response()),
         None => {
