@@ -2,7 +2,7 @@
 //! jobs for datasets that are not mounted anywhere.
 
 use crate::server::Server;
-use crate::source::{AttachedSource, checked_spec};
+use crate::source::AttachedSource;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_client::agent::Subject;
@@ -13,6 +13,7 @@ use efc_client::warm::{DirReader, WarmTarget, part_of};
 use efc_client::wire::Identity;
 use efc_common::id::RingEpoch;
 use efc_common::node::{Entry, Node};
+use efc_common::source::SourceSpec;
 use efc_common::task::TaskGroup;
 use efc_common::usage::{Usage, Workload};
 use efc_common::{Error, Kind, Result};
@@ -62,7 +63,8 @@ impl Subject for WorkerSubject {
             let at = mount.path.trim_end_matches('/');
             let Some(path) = part_of(at, &job.path) else { continue };
             // The order came over the network, so the rules for remote clients apply.
-            let source = self.server.service().sources.attach(checked_spec(&mount.source_json)?, "", false).await?;
+            let source =
+                self.server.service().sources.attach(SourceSpec::from_record(&mount.source_json)?, "", false).await?;
             let options = PeersOptions { cache: cache_policy(&dataset), ..PeersOptions::default() };
             let peers = Peers::new(ring.clone(), source.spec.clone(), None, me.clone(), options);
             trees.push(WarmTarget { root: source.backend.root().await?, names: source, peers, at: at.into(), path });

@@ -141,8 +141,8 @@ impl VolumeSpec {
             let text = format!("{what} is not allowed in an inline volume; use a PersistentVolume");
             Err(Error::new(Kind::PermissionDenied, text))
         };
-        if self.source.starts_with("file:") {
-            return refused("a source on the node (file://)");
+        if !["s3://", "oss://", "nfs://", "dataset://"].iter().any(|scheme| self.source.starts_with(scheme)) {
+            return refused("a source on the node (file://, fluid://) or of an unknown kind");
         }
         for (name, value) in options::split(&self.options) {
             let secret = value.as_deref().unwrap_or_default();
@@ -303,6 +303,7 @@ mod tests {
         };
         for (source, options) in [
             ("file:///etc", ""),
+            ("fluid:///var/lib/kubelet/pods/p/runtime.json", ""),
             ("s3://b", "passwd_file=/run/efc/keys/k"),
             ("s3://b", "secret=process:/bin/sh"),
             ("s3://b", "secret=dir:/etc"),
