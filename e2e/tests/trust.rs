@@ -223,6 +223,11 @@ async fn a_token_gets_a_certificate_of_its_role() -> Result<()> {
     ensure!(nonsense.status.code() == Some(2) && !to.exists(), "{nonsense:?}");
     let out = fetch(token)?;
     ensure!(out.status.success(), "{out:?}");
+    let issued = Certificate::read(&to)?.text();
+    let mut bad_name = Command::new(program("efc")?);
+    bad_name.args(["token", "use", "not a name!", "--token", token, "--master", &cluster.master_addrs(), "--to"]);
+    ensure!(!bad_name.arg(&to).output()?.status.success());
+    ensure!(Certificate::read(&to)?.text() == issued, "a failed request replaced the certificate");
 
     let masters = vec![cluster.masters[0].addr.clone()];
     let worker = MasterClient::new(masters.clone(), &Trust::load(&to)?)?;

@@ -9,7 +9,11 @@ use clap::Subcommand;
 use efc_common::{Error, Kind, Result};
 use efc_trust::authority::{Certificate, NewKey};
 use efc_trust::{Role, Trust};
+use rustix::fs::{MemfdFlags, memfd_create};
 use serde::Serialize;
+use std::fs::File;
+use std::io::Write;
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -92,10 +96,12 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<()> 
             context.print(&Token { role: role.name(), token }, |t| t.token.clone())
         }
         TokenCommand::Use { name, token, to, validity } => {
-            // The token is itself a certificate. Use it to authenticate the request for the real
-            // one.
-            Certificate::from_token(&token)?.write(&to)?;
-            request_certificate(context, &to, &name, validity).await?.write(&to)?;
+            // The token is itself a certificate, which authenticates the request. It stays in
+            // memory, so that a failed request leaves the certificate in `to` intact.
+            let mut file = File::from(memfd_create("efc-token", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?);
+            file.write_all(Certificate::from_token(&token)?.text().as_bytes())?;
+            let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
+            request_certificate(context, &path, &name, validity).await?.write(&to)?;
             println!("{} now contains a certificate for {name}. Pass it with --pki.", to.display());
             Ok(())
         }
