@@ -289,8 +289,10 @@ pub fn escaped(text: &str) -> String {
     text.replace(',', "\\,")
 }
 
-/// Formats an option in `-o` syntax.
+/// Formats an option in `-o` syntax. The name is escaped too, because a comma in it would
+/// otherwise smuggle a second option past callers that have checked the names.
 fn text(name: String, value: Option<String>) -> String {
+    let name = escaped(&name);
     match value {
         Some(value) => format!("{name}={}", escaped(&value)),
         None => name,
@@ -549,6 +551,17 @@ mod tests {
         assert_eq!(m.source["endpoint"], "http://h:1");
         assert!(!m.allow_other);
         assert_eq!(parse("data_dir=/x\\,y").expect("comma").data_dir, Some("/x,y".into()));
+    }
+
+    #[test]
+    fn rewriting_options_never_splits_one_in_two() {
+        for option in [r"ro\,secret=process:/bin/sh", r"ro\,insecure", r"ro\\,insecure", r"a=b\\,insecure"] {
+            let (given, mut replaced) = ([option.to_string()], Vec::new());
+            replace(&mut replaced, &given);
+            for rewritten in [replaced, all_but(&given, "rw"), with_absolute_paths(&given).expect("no paths")] {
+                assert_eq!(split(&rewritten), split(&given));
+            }
+        }
     }
 
     #[test]
