@@ -95,7 +95,8 @@ impl Reader {
             inode.note_read();
             let used = inode.active();
             let readahead = readahead.unwrap_or_else(|| self.config.lock().readahead_bytes);
-            used.streams.lock().plan(range.clone(), size, readahead)
+            // A window near the size of the budget would evict the parts that are needed next.
+            used.streams.lock().plan(range.clone(), size, readahead.min(self.budget.total() / 2))
         };
         let file = self.source.file(inode);
         let bytes = range.end - range.start;
