@@ -4,9 +4,9 @@
 //! of a single-machine setup. This module implements reads. `change` implements namespace and
 //! attribute changes, and `open` implements open files.
 //!
-//! Locators are absolute paths. They come from peers, so they are opened with openat2(2) beneath
-//! the source's directory. A path cannot escape through `..`, a symbolic link or a magic link, even
-//! if the tree changes concurrently.
+//! A file's locator (its identifier) is its absolute path. Locators come from peers, so they are
+//! opened with openat2(2) beneath the source's directory. A path cannot escape through `..`, a
+//! symbolic link or a magic link, even if the tree changes concurrently.
 //!
 //! A version consists of the file id, ctime, mtime and size. It omits the device number, which
 //! differs between hosts that mount the same share. A read keeps the file open and checks its

@@ -42,8 +42,8 @@ pub struct Capabilities {
     /// include sizes, times and versions without extra requests. NAS directories are cheap to list,
     /// so each client lists them itself.
     pub shared_listing: bool,
-    /// Locators are paths, so an entry's locator starts with its directory's locator. Otherwise a
-    /// file keeps its locator when it is moved (NFS).
+    /// Locators (file identifiers) are paths, so an entry's locator starts with that of its
+    /// directory. If this is false, as for NFS, a file keeps its locator when it is moved.
     pub path_locators: bool,
     /// `read` detects a changed version, using If-Match or the attributes in the READ reply.
     pub conditional_read: bool,

@@ -36,8 +36,8 @@ use std::time::Duration;
 pub const MARK: &str = "efc-write";
 
 /// A pseudo-header in [`Metadata::headers`] for multipart copies. Its value is the percent-encoded
-/// key of the object whose tags the copy inherits. Without it, the new object inherits the tags of
-/// the object that it replaces.
+/// key of the object whose tags the copy inherits. If the header is absent, the tags come from the
+/// object being replaced.
 pub(crate) const TAGS_OF: &str = "tags-of";
 
 /// Returns a new, unique write mark. See [`MARK`].
@@ -77,8 +77,9 @@ pub struct ObjectLimits {
     /// S3 uses `If-None-Match: *`. OSS uses forbid-overwrite, which versioned buckets ignore.
     /// S3-compatible servers vary, so support is probed once.
     ///
-    /// If this is false, and always for [`Objects::copy`], an extra HEAD checks the condition just
-    /// before the change. That detects earlier writers but not concurrent ones.
+    /// If this is false, an extra HEAD checks the condition just before the change.
+    /// [`Objects::copy`] always works that way. The HEAD detects earlier writers but not concurrent
+    /// ones.
     pub conditional: bool,
     /// Like `conditional`, but for [`Condition::Version`] (`If-Match`). Always false for OSS.
     pub conditional_version: bool,

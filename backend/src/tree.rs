@@ -1,9 +1,9 @@
 //! The write interface of origins that behave like a POSIX directory tree.
 //!
 //! The `nfs` and `file` backends implement [`Tree`] by writing through to the origin. Object store
-//! backends offer [`crate::objects`] instead, and the FUSE client builds a [`Tree`] on top of that.
-//! That tree stages changes: it holds them locally until they are flushed to the origin. The trait
-//! methods that deal with staging do nothing by default.
+//! backends offer [`crate::objects`] instead, on which the FUSE client builds its own [`Tree`]. The
+//! client's tree *stages* changes: it holds them locally until they are flushed to the origin. The
+//! trait methods that deal with staging do nothing by default.
 //!
 //! Callers hold a lease on whatever they change (docs/design/leases.md), so only writers outside
 //! EFC can change a directory concurrently. Every call finishes within the source's `deadline`
@@ -335,8 +335,8 @@ pub trait OpenFile: Send + Sync + 'static {
         false
     }
 
-    /// Returns a descriptor for a successor process to pass to [`Tree::reopen`], if that is the
-    /// only way to reach the file once it is unlinked.
+    /// Returns a descriptor that the next mount process can pass to [`Tree::reopen`]. Returns
+    /// `None` unless a descriptor is the only way to reach the file after an unlink.
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         None
     }

@@ -1,4 +1,4 @@
-//! Keeps page faults on a virtual machine's host out of the measurements.
+//! Prevents the host's page faults from skewing measurements in a virtual machine.
 //!
 //! A virtual machine with free page reporting returns its free pages to the host within seconds.
 //! The next access to such a page faults on the host. These faults cost about two seconds of CPU

@@ -69,8 +69,8 @@ fn usage<'a>(workloads: impl Iterator<Item = &'a Workload>, span_us: u64) -> Usa
     workloads.map(row).collect()
 }
 
-/// Writes every unexpired frame in the same order as a master would. Returns the size of the
-/// history in bytes.
+/// Writes every unexpired frame (the counters for one period) in the same order as a master would.
+/// Returns the size of the history in bytes.
 fn write_history(dir: &Path, mounts: &[Vec<Workload>]) -> Result<u64> {
     let (history, tick) = (History::open(dir, 1)?, LEVELS[0]);
     let ends = (tick.start_of(now_us()) - LEVELS[LEVELS.len() - 1].keep_us..).step_by(tick.span_us as usize);
@@ -103,7 +103,8 @@ fn peak_memory(master: &Guarded) -> Result<u64> {
     Ok(kib.context("VmHWM")?.parse::<u64>()? << 10)
 }
 
-/// Sends reports and polls for orders over a dedicated connection, as a real mount does.
+/// Sends reports and polls for the master's orders (tasks for the mount) over a dedicated
+/// connection, as a real mount does.
 async fn simulate_mount(grpc: String, workloads: Vec<Workload>) -> Result<()> {
     let master = MasterClient::new(vec![grpc], &Default::default())?;
     let Workload { node, mountpoint, .. } = workloads[0].clone();

@@ -119,8 +119,8 @@ pub struct RunSettings {
     pub second: bool,
 }
 
-/// The size of a phase's [`Ballast`], as a multiple of the large file. It covers two cache tiers,
-/// the page cache and buffers.
+/// The size of a phase's [`Ballast`] (pre-faulted memory), as a multiple of the large file's size.
+/// It covers two cache tiers, the page cache and buffers.
 const BALLAST: u64 = 6;
 
 /// Returns the machine's one-minute load average.

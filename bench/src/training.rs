@@ -27,8 +27,8 @@ const STEPS_AHEAD: usize = 2;
 /// A model's input files and the speed at which one accelerator consumes them.
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
-    /// The sizes of the first files. All further files are hard links to these in rotation, so a
-    /// large dataset uses little memory at the origin.
+    /// The sizes of the first files. All further files are hard links to these, assigned
+    /// round-robin, so a large dataset uses little memory at the origin.
     pub file_bytes: &'static [usize],
     /// The number of files in an epoch.
     pub files: usize,

@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 
 const SMALL_BYTES: usize = 4096;
 const BUCKET: &str = "data";
-/// The size of the [`Ballast`] for one upload, as a multiple of the large file. It covers the
-/// server's copy, staging and buffers.
+/// The size of the [`Ballast`] (pre-faulted memory) for one upload, as a multiple of the large
+/// file's size. It covers the server's copy, staging and buffers.
 const BALLAST: u64 = 4;
 /// The time limit for one phase.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -41,7 +41,7 @@ pub struct WritePlan {
     pub dir: PathBuf,
     /// EFC and its mount options.
     pub efc: Tool,
-    /// Other file systems that also unpack an archive, of `peer_files` files.
+    /// Other file systems to compare with. Each unpacks an archive of `peer_files` files.
     pub peers: Vec<Tool>,
     /// The delay before each server response in the small file and archive tests.
     pub latency: Duration,

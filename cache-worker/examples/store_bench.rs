@@ -72,8 +72,8 @@ fn main() {
     }
     if let Some(dir) = std::env::args().nth(1) {
         let path = PathBuf::from(dir).join("store-bench");
-        // Use LRU, because the default policy only writes a segment to a full disk once it has been
-        // requested twice.
+        // Use LRU. On a full disk, the default policy only stores segments that have been requested
+        // twice.
         for (name, encrypt) in [("disk Lru", false), ("encrypted disk Lru", true)] {
             let store = || open(1024 * MIB, Some(path.clone()), Policy::Lru, encrypt);
             measure(name, &store(), SEGMENT_BYTES as usize, 4000, 4000);

@@ -62,7 +62,7 @@ impl Subject for WorkerSubject {
         for mount in &dataset.mounts {
             let at = mount.path.trim_end_matches('/');
             let Some(path) = part_of(at, &job.path) else { continue };
-            // The order came over the network, so the rules for remote clients apply.
+            // This warm-up request came over the network, so the rules for remote clients apply.
             let source =
                 self.server.service().sources.attach(SourceSpec::from_record(&mount.source_json)?, "", false).await?;
             let options = PeersOptions { cache: cache_policy(&dataset), ..PeersOptions::default() };

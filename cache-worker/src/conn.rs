@@ -1,8 +1,8 @@
 //! Serves one data-plane connection, over which a client reads file data and listings.
 //!
 //! After the handshake, a read loop dispatches requests and a write loop sends replies as they
-//! become ready. The client first attaches each source under a number, called a slot, and uses that
-//! number in later requests.
+//! become ready. The client first attaches each source (a directory tree at an origin) under a
+//! number, called a slot. Later requests refer to the source by its slot.
 //!
 //! Invariants:
 //! - Memory use is bounded by backpressure. The socket is not read while [`REQUESTS_MAX`] requests
@@ -416,7 +416,8 @@ impl Conn {
         let Some((source, keep)) = slots.get(&slot) else {
             return Err(Error::new(Kind::Invalid, "no source is attached under this slot").with("slot", slot));
         };
-        // The cache is shared by the whole origin, but a tenant may only read its own subtree.
+        // All clients of an origin share its cached data, but a tenant (a client restricted to
+        // named datasets) may only read its own subtree.
         if self.peer.is_tenant() && !source.spec.has_locator(locator) {
             let text = format!("`{}` is not below {}", locator.escape_ascii(), source.spec.url());
             return Err(Error::new(Kind::PermissionDenied, text));

@@ -1,8 +1,8 @@
 //! Fetches dataset information from the masters.
 //!
-//! A worker needs each dataset's sources to authorize tenants, which are clients whose certificate
-//! only gives access to named datasets. It needs each dataset's secret to encrypt cached data on
-//! disk.
+//! A tenant is a client whose certificate only gives access to named datasets. To authorize
+//! tenants, a worker needs each dataset's sources. The worker also needs each dataset's secret, to
+//! encrypt cached data on disk.
 
 use crate::store::Store;
 use efc_client::master::MasterClient;

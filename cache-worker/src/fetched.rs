@@ -8,8 +8,8 @@ use efc_common::id::SegmentKey;
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// With this ratio and files of 100 KiB, the table can detect repeated fetches in a dataset 40
-/// times the size of the cache.
+/// The cache capacity per table slot. With this ratio and files of 100 KiB, the table can detect
+/// repeated fetches in a dataset 40 times the size of the cache.
 const CACHE_BYTES_PER_SLOT: u64 = 4 << 10;
 
 /// An approximate set of the segments that were fetched before.

@@ -226,8 +226,8 @@ impl Worker {
             ..Default::default()
         };
         let membership = Membership::new(master.clone(), self.server.clone(), info);
-        // The worker already serves requests while it waits for the masters, because clients may
-        // still have it in their copy of the ring.
+        // The worker is already serving requests while it waits for the masters, because a client's
+        // copy of the ring may still list this worker.
         membership.register_until_done().await?;
         membership.spawn_heartbeats(&self.heartbeats);
         let reporter = Reporter { node: host_name(), worker: config.id.clone(), ..Reporter::default() };

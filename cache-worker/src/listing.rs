@@ -42,8 +42,8 @@ const BULK_BYTES: usize = 1 << 20;
 pub(crate) struct EncodedListing {
     pub(crate) version: u64,
     requested_at: Instant,
-    /// Whether the listing can serve requests for attributes. This is true if the walk requested
-    /// the attributes that the origin's listing omits, or if none were omitted.
+    /// Whether the listing can serve requests for attributes. This is true if the origin listed all
+    /// attributes, or if the walk requested the missing ones separately.
     complete: bool,
     /// The encoded `Entries` messages and their checksums. There is always at least one.
     pub(crate) bulks: Vec<(Bytes, u32)>,
@@ -115,8 +115,8 @@ impl Listings {
         Arc::new(Listings { table, budget: budget as usize / 2, deadline, tasks, walking, requests })
     }
 
-    /// Returns a listing of `dir` that was requested from the origin at most `max_age` before this
-    /// call, and whether this call started a walk.
+    /// Returns a listing of `dir` and whether this call started a walk. The listing was requested
+    /// from the origin at most `max_age` before this call.
     ///
     /// If `attributes` is set, the walk also fetches the attributes that the origin's listing
     /// omits, within a time limit.
@@ -162,7 +162,8 @@ impl Listings {
             let done = outcome.wait_for(Option::is_some).await.map(|o| o.clone());
             match done {
                 Ok(Some(Ok(listing))) if fresh(&listing) => return Ok((listing, walked)),
-                // The walk started before this call and does not satisfy it, so try again.
+                // The walk started before this call and its result is too old or lacks attributes,
+                // so try again.
                 Ok(Some(Ok(_))) => {}
                 Ok(Some(Err(e))) => return Err(e.share()),
                 _ => return Err(Error::new(Kind::Cancelled, "the worker is stopping")),
@@ -298,7 +299,7 @@ async fn fetch_attributes(source: &AttachedSource, page: &mut ListPage, end: Ins
     let _ = timeout_at(end, requests).await;
 }
 
-/// Counts one walk's memory towards the total until it is dropped.
+/// A guard that counts one walk's memory towards the total for all walks.
 struct WalkMemory<'a> {
     total: &'a AtomicU64,
     bytes: u64,

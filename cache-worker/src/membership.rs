@@ -1,11 +1,11 @@
 //! Manages the worker's registration with the masters.
 //!
 //! The worker registers at startup, reports its load in heartbeats, and deregisters at shutdown.
-//! Each registration starts a new incarnation, and the worker registers again if the masters report
-//! that the current one has expired.
+//! Each registration starts a new session, called an incarnation. If the masters report that the
+//! incarnation has expired, the worker registers again.
 //!
-//! A worker that cannot reach the masters keeps serving, although it may drop out of the ring until
-//! contact is restored.
+//! A worker that cannot reach the masters keeps serving. Until contact is restored, it may drop out
+//! of the ring, which assigns blocks of files to workers.
 
 use crate::server::Server;
 use efc_client::master::MasterClient;

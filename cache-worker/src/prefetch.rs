@@ -18,7 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// A prefetched file that is still unread after one to two of these periods counts as wasted.
+/// The length of a generation. A prefetched file counts as wasted if it stays unread until the end
+/// of the next generation.
 const GENERATION: Duration = Duration::from_secs(1800);
 /// The maximum number of files tracked per generation. Tracking this many takes about 50 MiB.
 const UNREAD_MAX: usize = 1 << 20;
@@ -113,8 +114,8 @@ impl Service {
         let mut pieces = vec![None; segments(0..file.size).len()];
         let has_space = self.store.has_space(&file.key(0), running);
         {
-            // Start the fetch under this lock, so that a reader that joins it also finds the file
-            // in `unread`.
+            // Start the fetch under this lock, so that any reader joining the fetch also finds the
+            // file in `unread`.
             let mut unread = all.unread.lock();
             if !has_space || unread.young.len() >= UNREAD_MAX {
                 return Err(Error::new(Kind::NoSpace, "the cache has no free space for a prefetch"));

@@ -235,7 +235,7 @@ enum Socket {
     Unix(UnixStream),
 }
 
-/// Counts a request as in flight until it is dropped.
+/// Counts a request as in flight until this guard is dropped.
 pub(crate) struct RequestGuard {
     server: Arc<Server>,
 }
@@ -248,7 +248,7 @@ impl Drop for RequestGuard {
     }
 }
 
-/// Counts a connection as open until it is dropped.
+/// Counts a connection as open until this guard is dropped.
 struct ConnectionGuard(Arc<Server>);
 
 impl Drop for ConnectionGuard {

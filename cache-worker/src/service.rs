@@ -1,7 +1,8 @@
 //! Handles data-plane requests for file data, directory listings and cache administration.
 //!
-//! [`crate::conn`] calls this module with decoded requests. For a read, it takes each segment from
-//! a cache tier or from a fetch, and groups the segments into reply frames.
+//! [`crate::conn`] passes decoded requests to this module. A read takes each segment (a 256 KiB
+//! piece of a file) from a cache tier or from a flight (an origin fetch that readers share). The
+//! segments are then grouped into reply frames.
 //!
 //! Data is copied as little as possible:
 //! - A memory hit is sent with `sendfile`, without a copy in user space. A local client that shares
@@ -96,7 +97,7 @@ pub(crate) struct Service {
 pub(crate) struct ReadPlan {
     file: Arc<FileVersion>,
     item: u32,
-    /// The requested range, widened to granule boundaries.
+    /// The requested range, widened to whole granules (the 16 KiB pieces that have checksums).
     wide: Range<u64>,
     /// The index of the first segment in `pieces`.
     first: u32,
@@ -516,7 +517,7 @@ impl Service {
     }
 }
 
-/// Runs store work that may block on file I/O on a blocking thread.
+/// Runs `work` on a blocking thread. Use this for store operations that may wait for file I/O.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     spawn_blocking(work).await.map_err(|e| Error::new(Kind::Io, "cache task failed").caused_by(e))
 }

@@ -89,8 +89,9 @@ impl Sources {
     }
 }
 
-/// Returns whether all key files are secrets that Fluid mounted into the worker. Remote clients may
-/// name these files, because a Fluid `DataLoad` job has no keys of its own.
+/// Returns whether all key files are secrets mounted into the worker by Fluid, the Kubernetes
+/// dataset orchestrator. Remote clients may name these files, because a Fluid `DataLoad` job has no
+/// keys of its own.
 fn are_from_fluid(files: &[String]) -> bool {
     files.iter().all(|file| file.is_empty() || file.starts_with("/etc/fluid/secrets/") && !file.contains("/.."))
 }

@@ -139,7 +139,7 @@ impl Progress {
     ///
     /// # Errors
     /// Fails if the command was cancelled or any path failed. If a single path failed and no files
-    /// were found, the error keeps that failure's kind, and so its exit code.
+    /// were found, the error has the same kind and exit code as that failure.
     pub(crate) fn verdict(&self, cancelled: bool, work: &str) -> Result<()> {
         let f = self.failures.lock();
         let total = self.files_total.load(Relaxed);

@@ -13,9 +13,9 @@
 //! lease table and the lease server both resend important messages.
 //!
 //! The task starts a new incarnation only on request, because only the mount knows when the old one
-//! has no origin operations in flight. Opening is a compare-and-set on the previous incarnation,
-//! which may come from a crashed predecessor process. If that session has ended or is unknown, the
-//! task opens a new session.
+//! has no origin operations in flight. The open request is a compare-and-set: it must name the
+//! previous incarnation, which may have belonged to a predecessor (an earlier mount process) that
+//! crashed. If that session has ended or is unknown, the task opens a new session.
 
 use crate::channel::error_from_status;
 use crate::master::MasterClient;
@@ -46,8 +46,8 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
 /// The initial retry delay. It doubles up to [`BACKOFF_MAX`], with jitter.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// The number of consecutive incarnations that predecessors may have opened but not recorded before
-/// they crashed.
+/// A predecessor may crash after opening an incarnation but before recording its number. This is
+/// the maximum number of consecutive incarnations that can be missed in that way.
 const UNRECORDED_MAX: u32 = 3;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -237,8 +237,8 @@ struct LeaseTask {
     unrecorded: u32,
 }
 
-/// Exponential backoff with jitter. Once the lease duration is known, the delay is capped at a
-/// fraction of it, because a new leader only waits that long for sessions to reconnect.
+/// Exponential backoff with jitter. A new leader only waits one lease duration for sessions to
+/// reconnect. Once that duration is known, the delay is capped at a fraction of it.
 struct Backoff {
     next: Duration,
     max: Duration,

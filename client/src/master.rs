@@ -182,7 +182,8 @@ impl MasterClient {
         self.call(Route::Leader, &request, |mut c, r| async move { c.heartbeat(r).await }).await
     }
 
-    /// Removes a worker from the ring. Incarnation 0 matches any incarnation.
+    /// Removes a worker from the ring, which assigns blocks of files to workers. Incarnation 0
+    /// matches any incarnation.
     ///
     /// # Errors
     /// Returns [`Kind::NotFound`] for an unknown worker, or [`Kind::Stale`] for an old incarnation.

@@ -87,8 +87,8 @@ pub struct PeersOptions {
     pub connections_per_worker: usize,
     /// The name of this host. Workers on the same host are reached through their Unix socket.
     pub host: String,
-    /// The maximum number of cached segment locations in local workers' memory. Each takes about
-    /// 350 bytes.
+    /// How many segment locations to cache for direct reads from local workers' memory. Each takes
+    /// about 350 bytes.
     pub locations: u64,
     /// How workers should cache the data that this client reads.
     pub cache: CachePolicy,
@@ -301,8 +301,8 @@ impl Peers {
     }
 
     /// Invalidates the workers' listings of `dir` after a change. If `below` is set, this also
-    /// covers all its subdirectories. An unreachable worker keeps serving its old listing until
-    /// that exceeds the clients' maximum age.
+    /// covers all its subdirectories. An unreachable worker keeps serving its old listing until the
+    /// listing is older than clients accept.
     pub async fn changed(&self, dir: &Bytes, below: bool) {
         let ring = self.inner.ring.current();
         let members = match below {
@@ -574,8 +574,8 @@ fn wire_read(file: &FileRef, range: &Range<u64>, flags: ReadFlags) -> data::Read
     }
 }
 
-/// Returns the maximum payload of the replies to a read of `range`, which workers widen to whole
-/// granules.
+/// Returns the maximum payload of the replies to a read of `range`. Workers widen the range to
+/// whole granules (the 16 KiB pieces that have checksums).
 fn reply_bytes(file: &FileRef, range: &Range<u64>) -> usize {
     let wide = efc_common::block::widen(range.clone(), file.size);
     (wide.end - wide.start) as usize

@@ -19,7 +19,7 @@ use std::os::fd::OwnedFd;
 pub struct SharedMemory {
     data: OwnedFd,
     seals: Seals,
-    /// If present, this file holds the odd slots instead of `data`.
+    /// If this file is present, the odd-numbered slots are stored here rather than in `data`.
     whole: Option<OwnedFd>,
 }
 
@@ -32,7 +32,8 @@ impl SharedMemory {
         Ok(SharedMemory { data, seals: Seals::open(seals)?, whole })
     }
 
-    /// Reads and verifies the granules of a segment that cover `part`, and appends them to `out`.
+    /// Reads and verifies the granules (16 KiB pieces of a segment) that cover `part`, and appends
+    /// them to `out`.
     ///
     /// Returns the offset of `part` within the appended data. Returns `None` if the segment has
     /// been evicted, in which case the caller must request it from the worker.

@@ -215,7 +215,8 @@ pub async fn track<T>(
     if job.id == 0 {
         match master.update_job(&job).await {
             Ok(created) => job = created,
-            // Tenants may warm their datasets, but may not create jobs.
+            // Tenants (clients restricted to named datasets) may warm their datasets, but may not
+            // create jobs.
             Err(_) => return Some(work.await),
         }
     }

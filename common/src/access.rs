@@ -42,8 +42,9 @@ impl Access {
         self.sources.iter().find(|s| s.id == id && s.spec.path == source.path).map(|s| &s.spec)
     }
 
-    /// Returns whether an allowed source contains, or is inside, the directory of `store` whose
-    /// path components are `names`. If `write` is set, only writable sources count.
+    /// Returns whether an allowed source contains the given directory or is inside it. `names`
+    /// holds the components of the directory's path in `store`. If `write` is set, only writable
+    /// sources count.
     pub fn overlaps(&self, store: SourceId, names: &[String], write: bool) -> bool {
         let is_one_in_other = |s: &AllowedSource| s.spec.names().zip(names).all(|(ours, theirs)| ours == theirs);
         self.sources.iter().any(|s| s.id == store && (s.write || !write) && is_one_in_other(s))

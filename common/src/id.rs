@@ -105,8 +105,8 @@ hash_id!(
 );
 
 impl ContentId {
-    /// Returns the id of `version` of the file that `locator` (a key, file handle or path) refers
-    /// to in `source`.
+    /// Returns the id of one version of a file. `locator` is the file's key, file handle or path in
+    /// `source`.
     pub fn new(source: SourceId, locator: &[u8], version: &[u8]) -> Self {
         ContentId::of(&[&source.0, locator, version])
     }

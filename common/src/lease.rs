@@ -278,7 +278,8 @@ pub enum LeaseRequest {
         request: RequestId,
         /// The term of the intended leader. Other leaders ignore the message.
         term: u64,
-        /// This part's share of the leases that the leader has not confirmed yet.
+        /// The claims in this part. Together, the parts list all leases that the leader has not
+        /// confirmed yet.
         claims: Vec<Claim>,
         /// The zero-based index of this part.
         part: usize,
@@ -292,7 +293,7 @@ pub enum LeaseRequest {
 /// The reason why a lease request or a claim was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RefusalReason {
-    /// This incarnation of the session has ended.
+    /// This incarnation (lifetime) of the session has ended.
     Fenced,
     /// This master does not know the session, at least not yet.
     Unknown,

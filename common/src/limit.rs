@@ -44,7 +44,8 @@ impl ByteBudget {
     /// Changes the budget to `total` bytes. Requires a tokio runtime.
     ///
     /// If more than `total` bytes are reserved, new reservations wait until the excess has been
-    /// released. No caller that is already waiting may need more than the new total.
+    /// released. The new total must be at least as large as any reservation that is already
+    /// waiting.
     pub fn resize(&self, total: u64) {
         let units = units_of(total);
         let before = self.total.swap(units * UNIT, Relaxed) / UNIT;

@@ -134,7 +134,7 @@ impl LockSet {
         self.0 = kept;
     }
 
-    /// Returns the first lock that conflicts with `lock`, which belongs to another owner.
+    /// Given another owner's `lock`, returns the first lock in this set that conflicts with it.
     pub fn first_conflict(&self, lock: &Lock) -> Option<Lock> {
         self.0.iter().find(|l| l.conflicts(lock)).copied()
     }
@@ -186,7 +186,7 @@ pub struct LockState {
     pub pid: u32,
     /// Increases with each new state for this owner and file.
     pub version: u64,
-    /// The locks that the session knows the owner to hold.
+    /// The locks that the owner holds, as far as the session knows.
     pub held: Vec<Lock>,
     /// The owner's pending requests.
     pub wants: Vec<LockRequest>,

@@ -1,9 +1,10 @@
 //! A compact in-memory encoding of [`Node`], the metadata of a file. A process caches millions of
 //! nodes and rarely uses most of them again.
 //!
-//! The locator is omitted if it is just the directory's path followed by the name. A version
-//! usually embeds attributes such as the size and mtime, so those parts are stored as references to
-//! the attributes. Packed nodes never leave the process, so the layout may change at any time.
+//! The locator (the file's key, handle or path at the origin) is omitted if it is just the
+//! directory's path followed by the name. A version usually embeds attributes such as the size and
+//! mtime, so those parts are stored as references to the attributes. Packed nodes never leave the
+//! process, so the layout may change at any time.
 //!
 //! ```text
 //! head u16, size, mtime, [ctime], [atime], nlink, [mode], [uid], [gid], fileid, [used], [rdev],

@@ -64,8 +64,8 @@ impl Consistency {
     }
 }
 
-/// Determines how workers retain a dataset's cached data. If datasets overlap, a segment gets the
-/// policy of the dataset that read it first.
+/// Determines how workers retain a dataset's cached data. If datasets overlap, each segment (a 256
+/// KiB piece of a file) gets the policy of the dataset that read it first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CachePolicy {
     /// A segment expires this long after it was stored. With `None`, it stays until its space is

@@ -393,8 +393,8 @@ impl SourceSpec {
 
     /// Decodes the JSON source of a dataset or a volume.
     ///
-    /// Other hosts use this source as root. It must therefore not be able to make them run a
-    /// program, or send an arbitrary file to a store as a key.
+    /// Other hosts access this source as the root user. The source must therefore not be able to
+    /// make those hosts run a program, or send an arbitrary file to a store as a credential.
     ///
     /// # Errors
     /// [`Kind::Invalid`] if the JSON is malformed, or if the credentials are `keys`, `files:` or

@@ -1,7 +1,7 @@
 //! Ownership of background tasks.
 //!
-//! Each task belongs to a [`TaskGroup`], which can stop it and wait for it. This keeps tasks from
-//! outliving the component that they serve.
+//! A [`TaskGroup`] can stop its tasks and wait for them, which keeps them from outliving the
+//! component that they serve. A few short tasks are spawned detached and have no owner.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// A type-erased future. The compiler instantiates tokio's task machinery for each type of spawned
-/// future. Without boxing, that made up an eighth of the FUSE client's code.
+/// future. Without boxing, those instantiations made up an eighth of the FUSE client's code.
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A set of tasks with one stop signal. Clones share the set.

@@ -35,8 +35,8 @@ impl Cgroup {
         Cgroup(dirs)
     }
 
-    /// Returns shell commands that move the shell into this cgroup. They recreate the cgroup first,
-    /// because another process may have removed it while it was empty.
+    /// Returns shell commands that move the shell into this cgroup. The commands recreate the
+    /// cgroup first, because another process may remove an empty cgroup.
     pub fn enter(&self) -> String {
         let enter = |d: &PathBuf| format!("mkdir -p {0} && echo 0 > {0}/cgroup.procs", d.display());
         self.0.iter().map(enter).collect::<Vec<_>>().join(" && ")

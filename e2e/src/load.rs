@@ -100,8 +100,8 @@ fn run(dir: &Path, program: &Path, args: &[&str]) {
     assert!(out.status.success(), "{} {args:?}: {}", program.display(), String::from_utf8_lossy(&text));
 }
 
-/// Returns a step that runs `fsx`. It reads, writes, truncates and maps one file at random, and
-/// compares the file with a copy.
+/// Returns a step that runs `fsx`, a tool that reads, writes, truncates and maps one file at random
+/// and compares the file with a copy.
 pub fn fsx(path: PathBuf, seed: u32) -> LoadStep {
     let mut seed = seed;
     Box::new(move || {

@@ -113,9 +113,9 @@ impl Mount {
         pid.unwrap_or_default()
     }
 
-    /// Finds the mount process, which is normally the supervisor's child. If the mount process has
-    /// started a replacement supervisor, it is the parent instead. Without a supervisor, it is the
-    /// process that we spawned.
+    /// Finds the mount process, which is normally the supervisor's child. The relationship is
+    /// reversed if the mount process has started a replacement supervisor. If there is no
+    /// supervisor, the mount process is the one that we spawned.
     fn server(&self) -> Option<u32> {
         let supervisor = self.supervisor();
         let parent = || parent_of(supervisor).filter(|p| supervisor != self.started() && is_mount(*p));
@@ -246,7 +246,7 @@ fn stat(pid: u32) -> Option<Vec<String>> {
 }
 
 /// Returns whether `pid` is a live `efc mount` process. Zombies do not count. A killed process can
-/// remain one for as long as one of its threads waits in the kernel for a successor.
+/// stay a zombie while any of its threads waits in the kernel for a successor.
 fn is_mount(pid: u32) -> bool {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     line.split(|b| *b == 0).nth(1) == Some(b"mount") && stat(pid).is_some_and(|s| s[0] != "Z")

@@ -6,9 +6,9 @@
 //! that was reported as durable must be present, and the next mount must clean up all temporary
 //! objects.
 //!
-//! If only the object store, a worker, the leader or a supervised mount process is killed, the
-//! change must succeed. The store is killed both before it executes a request and before it
-//! replies.
+//! If the mount stays up, the change must succeed. Those tests kill the object store, a worker, the
+//! leading master or a supervised mount process. The store is killed at two points: before it
+//! executes a request, and before it replies.
 
 use efc_e2e::{Cluster, Mount, WorkerSpec, sized, wait_for, within};
 use efc_testkit::oss::{OssOptions, OssServer};
@@ -310,13 +310,13 @@ fn writes_survive_a_store_crash_before_any_reply() {
 
 #[test]
 fn writes_survive_a_worker_crash_at_any_step() {
-    // The mount notices the dead worker when it reports changed directories to it.
+    // The mount notices that the worker is dead when it tries to report changed directories.
     kill_at_steps(Victim::Worker, stride(), &["cache worker does not answer"]);
 }
 
 #[test]
 fn writes_survive_a_mount_process_crash_at_any_step() {
-    // On a slow machine, uploading the large file takes longer than a successor waits for it.
+    // On a slow machine, the new mount process may stop waiting before the large file is uploaded.
     kill_at_steps(
         Victim::Process,
         stride(),

@@ -237,8 +237,8 @@ fn faulty_mount(c: &Cluster, server: &OssServer, more: &[&str]) -> Result<Mount>
     Mount::start("s3://data", &options, &target.env())
 }
 
-/// Reads wait and then succeed despite several seconds of 503 errors, delayed replies, stalled or
-/// truncated bodies, and dropped connections.
+/// Reads wait out several seconds of faults and then succeed. The faults are 503 errors, delayed
+/// replies, stalled or truncated bodies, and dropped connections.
 #[test]
 fn reads_survive_temporary_origin_failures() -> Result<()> {
     let (server, files) = faulty_origin()?;

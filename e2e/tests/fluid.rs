@@ -587,8 +587,8 @@ fn applications_survive_restarts_of_the_client_container() {
     let is_over = || Ok(node.mounts() == 0 && fs::read_dir(&shared)?.next().is_none());
     wait_for("the end of the mount", TIMEOUT, is_over).expect("nothing is left");
 
-    // Without a node supervisor, the mount dies with the container. It must be removed, so that the
-    // next container does not find it.
+    // Without a node supervisor, the mount dies with the container. The dead mount must be removed
+    // before the next container can find it.
     service.kill_hard();
     let mut client = start();
     wait_for("the mount", TIMEOUT, is_there).unwrap_or_else(|e| panic!("{e}: {}", client.log_tail()));

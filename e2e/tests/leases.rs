@@ -1,7 +1,8 @@
 //! Tests leases from a user's point of view.
 //!
-//! A reader needs one grant per directory and sends no requests once its caches are warm. Changes
-//! by one mount are visible to the others. A change in flight is abandoned when its lease expires.
+//! A lease is a time-limited right, granted by the masters, to cache or change data. A reader needs
+//! one grant per directory and sends no requests once its caches are warm. Changes by one mount are
+//! visible to the others. A change in flight is abandoned when its lease expires.
 
 use efc_e2e::{Cluster, EVENTS_TOKEN, Mount, WorkerSpec, metric, wait_for, within};
 use efc_testkit::oss::{OssOptions, OssServer};
@@ -73,7 +74,7 @@ fn warm_reads_are_served_from_the_kernel_cache() {
     // On a writable mount, the kernel refreshes the access time once after a READ.
     warm(&writer);
     let mut asked = warm(&writer);
-    // The kernel does not cache names on that mount, so it looks up every path component.
+    // The kernel does not cache names on a writable mount, so it looks up every path component.
     assert_eq!(asked.remove("lookup"), Some(2 * files));
     let opens = BTreeMap::from([("open".to_string(), files), ("release".to_string(), files)]);
     assert_eq!(asked, opens, "a read-write mount is told of names, opens and closes only");
@@ -86,8 +87,8 @@ fn warm_reads_are_served_from_the_kernel_cache() {
     }
 }
 
-/// A directory in a bucket starts to exist with its first file. A mount of the parent must see it
-/// immediately, even if it has already cached the parent's listing.
+/// A directory in a bucket comes into existence with its first file. A mount of the parent must see
+/// the new directory immediately, even if the parent's listing is already cached.
 #[test]
 fn a_directory_mounted_before_it_exists_appears_in_a_mount_of_its_parent() {
     let s = OssServer::start_with(OssOptions::s3()).expect("server");
@@ -255,8 +256,8 @@ fn bucket_events_make_external_changes_visible_immediately() {
     mounts.into_iter().for_each(|m| m.finish(&[]).expect("log"));
 }
 
-/// An origin cannot reject a mount that has lost its lease. The mount must therefore fail a change
-/// that is still in flight before the lease expires.
+/// An origin cannot reject a mount that has lost its lease. So before the lease expires, the mount
+/// itself must fail any change that is still in flight.
 #[test]
 fn a_change_does_not_outlive_its_lease() {
     let dir = scratch("leases").expect("scratch");

@@ -354,8 +354,8 @@ fn mounts_outlive_the_node_supervisor() {
 /// Kills a supervisor and its mount process while the supervisor is blocked in `statfs` on the
 /// mount. Returns the pid of the mount process.
 ///
-/// The first `statfs` after a takeover blocks, because the successor has to query the origin for
-/// its free space.
+/// The first `statfs` to a new mount process blocks, because that process has to ask the origin how
+/// much space is free.
 fn kill_during_statfs(node: &SupervisedHost, at: &Path) -> u32 {
     for _ in 0..10 {
         let before = node.server(at).expect("serves");

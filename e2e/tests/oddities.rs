@@ -77,7 +77,7 @@ fn check(mut mount: impl FnMut() -> Result<Mount>, server: &OssServer) -> Result
     for (key, _) in &keys {
         server.put("data", key, body(key));
     }
-    // Add markers for a non-empty directory and for an empty one.
+    // Add directory markers (empty objects) for a non-empty directory and for an empty one.
     server.put("data", "a/", "");
     server.put("data", "marked/", "");
     let want: BTreeMap<PathBuf, Vec<u8>> =

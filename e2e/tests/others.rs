@@ -27,7 +27,7 @@ impl NestedMount {
         NestedMount(at)
     }
 
-    /// Mounts a tmpfs, and then a bind mount and an overlay that use directories in the tmpfs.
+    /// Mounts a tmpfs, and then a bind mount and an overlayfs that use directories in the tmpfs.
     fn all(dir: &Path) -> Vec<NestedMount> {
         let scratch = dir.join("scratch");
         let tmpfs = NestedMount::mount(scratch.clone(), &["-t", "tmpfs", "none"]);
@@ -53,7 +53,8 @@ impl Drop for NestedMount {
     }
 }
 
-/// Checks that nested mounts survive nearby changes by another mount, a refresh and a takeover.
+/// Checks that nested mounts survive a refresh, a restart of the mount process, and nearby changes
+/// by another mount.
 fn check_nested_mounts_survive(options: &[&str]) {
     let source = Source::new("file");
     let (m, other) = (source.mount(options), source.mount(&["rw"]));
@@ -208,7 +209,8 @@ fn a_dirty_file_survives_a_failed_rename_over_it() {
     }
 }
 
-/// A new mount removes the silly-renamed files that a dead mount left behind.
+/// A file that is removed while open gets a hidden name (a silly rename). A new mount removes any
+/// such files that a dead mount left behind.
 #[test]
 fn silly_renamed_files_of_a_dead_mount_are_removed() {
     let source = Source::new("nfs");
@@ -290,8 +292,8 @@ fn as_nobody(path: &Path, redirection: &str) -> String {
     String::from_utf8_lossy(&sh.output().expect("sh").stderr).into_owned()
 }
 
-/// Checks that O_CREAT does not bypass permissions. One mount has cached that a file does not exist
-/// when root creates it with mode 0600 through another mount.
+/// Checks that O_CREAT does not bypass permissions. First, one mount caches a file's absence. Root
+/// then creates that file with mode 0600 through another mount.
 fn check_create_enforces_permissions(kind: &str, options: &[&str]) {
     let source = Source::new(kind);
     let (users, roots) = (source.mount(options), source.mount(&["rw"]));

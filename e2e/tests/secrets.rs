@@ -128,7 +128,7 @@ fn a_secret_key_does_not_leak() -> Result<()> {
     let mount = Mount::start("s3://b", &[&options], &env(SECRET))?;
     let text = "x".repeat(1 << 20);
     std::fs::write(mount.path.join("file"), &text)?;
-    // Force a takeover, which passes the key to a successor.
+    // Kill the mount process, so that the key is passed to its replacement.
     mount.kill_server();
     std::fs::write(mount.path.join("other"), &text)?;
     let second = Mount::start("s3://b", &[&options], &env(SECRET))?;

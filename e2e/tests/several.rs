@@ -1,5 +1,6 @@
 //! Tests a mount that shows several sources, each as its own directory. Sources can be added and
-//! removed while others are in use, and all of them survive a takeover.
+//! removed while others are in use. All of them survive a takeover, in which a new mount process
+//! replaces the old one.
 
 use efc_e2e::{Cluster, Mount, WorkerSpec, tree, wait_for, within};
 use efc_testkit::oss::{OssOptions, OssServer};

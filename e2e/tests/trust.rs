@@ -456,7 +456,8 @@ fn rss(pid: u32) -> u64 {
 fn an_ordinary_user_of_the_host_cannot_change_the_cluster() -> Result<()> {
     let cluster = Cluster::start(1, &[])?;
     let run_as_nobody = |args: &[&str]| {
-        // The capability only lets this user reach the program in root's build directory.
+        // The capability is only there so that this user can reach the program in root's build
+        // directory.
         let mut command = Command::new("setpriv");
         command.args(["--reuid=65534", "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]);
         anyhow::Ok(command.arg(program("efc")?).args(args).args(["--master", &cluster.master_addrs()]).output()?)

@@ -241,7 +241,7 @@ fn counts_survive_kills() {
         thread::sleep(Duration::from_millis(700));
         m.kill_server();
     }
-    // Wait for the last successor first, because it cannot start without the masters.
+    // Wait for the last restarted mount process first, because it cannot start without the masters.
     df(&dir);
     source.cluster.masters[0].kill();
     thread::sleep(Duration::from_secs(5));

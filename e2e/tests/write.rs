@@ -215,8 +215,8 @@ fn removed_while_open(m: &Path, behind: &OriginView) {
             assert_eq!(fs::read(&path).expect("read"), b"other");
             fs::remove_file(&path).expect("unlink");
         }
-        // RELEASE arrives after close(2) has returned. A periodic task then removes the empty
-        // silly-rename directory.
+        // RELEASE arrives after close(2) has returned. A periodic task then deletes the hidden
+        // directory for removed open files, which is empty by now.
         wait_for("what was removed while open to go", TIMEOUT, || Ok(behind.count() == 0)).expect("gone");
     }
 }
@@ -251,7 +251,8 @@ fn removed_while_closed(m: &Path, behind: &OriginView) {
     wait_for("empty directory at the origin", TIMEOUT, || Ok(behind.count() == 0)).expect("nothing is left");
 }
 
-/// Renames more directories in sequence than the masters' limit on subtree leases.
+/// Renames many directories one after another. Their number exceeds the masters' limit on subtree
+/// leases.
 fn directories_moved(m: &Path, behind: &OriginView) {
     for i in 0..400 {
         let (from, to) = (m.join(format!("d{i}")), m.join(format!("e{i}")));
@@ -498,7 +499,8 @@ fn lost_races(origin: &str) {
     m.finish(&["another writer changed the file"]).expect("log");
 }
 
-/// The staging disk is first smaller than the file, and then filled up by another program.
+/// The disk that stages unflushed writes runs out of space in two ways. First it is smaller than
+/// the file, and then another program fills it.
 #[test]
 fn s3_writes_succeed_with_a_full_staging_disk() {
     let disk = scratch("full").expect("scratch");

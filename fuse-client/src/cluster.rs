@@ -27,7 +27,7 @@ use tracing::{info, warn};
 
 /// Timeout for calls to the masters while mounting.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a takeover waits for the embedded worker to resize its tiers.
+/// How long a replacement mount process waits for the embedded worker to resize its cache tiers.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before a failed session call is retried.
 const SESSION_PAUSE: Duration = Duration::from_secs(2);
@@ -43,8 +43,8 @@ pub struct Cluster {
 impl Cluster {
     /// Uses the cluster in `options.masters`, or starts an embedded cluster if that is empty.
     ///
-    /// The processes of an embedded cluster are registered with `supervisor`. After a takeover,
-    /// `orphaned` holds the embedded processes of the previous mount process, which are reused.
+    /// The processes of an embedded cluster are registered with `supervisor`. If this process takes
+    /// over from an earlier mount process, it reuses the embedded processes in `orphaned`.
     ///
     /// # Errors
     /// Fails if the certificate cannot be loaded or the embedded processes do not start.
@@ -95,8 +95,8 @@ pub struct ClusterLink {
 
 /// Returns the path at which users see `mountpoint`.
 ///
-/// A shared mount has an internal mountpoint. If the `known_as` option is set, it replaces that
-/// prefix of the path.
+/// A shared mount lives at an internal path. If the `known_as` option is set, its value replaces
+/// the internal prefix of `mountpoint`.
 pub(crate) fn visible_path(mountpoint: &Path, options: &MountOptions) -> PathBuf {
     let kept = mountpoint.ancestors().find(|dir| SharedMountDir::from_mountpoint(dir).is_some());
     match kept.and_then(|kept| mountpoint.strip_prefix(kept).ok()).zip(options.known_as.as_ref()) {

@@ -27,8 +27,8 @@ use tracing::warn;
 const LINE_BYTES_MAX: u64 = 4 << 20;
 /// How long a client waits for each reply line.
 ///
-/// The longest legitimate silence is 150 s, during an unmount whose uploads the object store
-/// rejects.
+/// The longest legitimate silence is 150 s. It occurs when the object store rejects uploads during
+/// an unmount.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a client may take to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,7 +65,7 @@ pub enum Request {
     /// Returns the history of this mount's processes, such as crashes and upgrades.
     History,
     /// Waits for the result of an imminent unmount. In the reply, `missing` is null if all writes
-    /// reached the origin. Otherwise it explains why they were lost.
+    /// reached the origin. Otherwise `missing` explains why some were lost.
     End,
     /// Applies live options ([`crate::options::all_live`]) to this process and its successors.
     Set {

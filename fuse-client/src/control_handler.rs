@@ -122,8 +122,9 @@ impl ControlHandler {
         stats
     }
 
-    /// Applies live options immediately, and stores them with the supervisor for future mount
-    /// processes. It is enough if one source accepts them, because an option may not apply to all.
+    /// Applies options to the running mount, and stores them with the supervisor for future mount
+    /// processes. Only one source has to accept them, because an option may not apply to every
+    /// source.
     ///
     /// # Errors
     /// Fails if every source rejects the options. Also fails if the supervisor is unreachable, in

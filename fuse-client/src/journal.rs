@@ -1,5 +1,5 @@
-//! The journal records the state that a successor needs to resume the mount if this process is
-//! killed. That state consists of the inodes that the kernel knows, open files, locks, and dirty
+//! The journal records the state that a new mount process needs to resume the mount if this process
+//! is killed. That state consists of open files, locks, the inodes known to the kernel, and dirty
 //! files (files with changes that the object store does not have yet).
 //!
 //! The journal is an in-memory file (memfd). It outlives this process because the supervisor also

@@ -192,7 +192,7 @@ impl LiveOptions {
         Ok(())
     }
 
-    /// Sends keys from this process's environment to the workers whenever they have been renewed.
+    /// Sends the keys from this process's environment to the workers after each renewal.
     pub(crate) async fn share_keys(&self) {
         let Some(signer) = &self.targets.signer else { return };
         loop {

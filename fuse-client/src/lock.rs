@@ -289,8 +289,9 @@ impl LockTracker {
         self.inner.lock().owners.is_empty()
     }
 
-    /// Sends a lease request, attaching all lock states if it is the first part of a reclaim. The
-    /// mutex stays locked, so a newer state cannot overtake the message.
+    /// Sends a lease request. If it starts a reclaim (the report of held leases to a new leader),
+    /// all lock states are attached. The mutex stays locked, so a newer state cannot overtake the
+    /// message.
     pub(crate) fn send_with_locks(&self, incarnation: Incarnation, mut request: LeaseRequest) {
         let inner = self.inner.lock();
         if let LeaseRequest::Reclaim { part: 0, locks, .. } = &mut request {
@@ -299,7 +300,8 @@ impl LockTracker {
         self.link.send(incarnation, request);
     }
 
-    /// Switches to a new incarnation of the session and resends all states.
+    /// Switches to a new incarnation of the session after it was opened or reopened, and resends
+    /// all states.
     pub(crate) fn opened(&self, incarnation: Incarnation) {
         let mut inner = self.inner.lock();
         inner.incarnation = Some(incarnation);

@@ -256,8 +256,8 @@ pub fn split(texts: &[String]) -> Vec<(String, Option<String>)> {
     out
 }
 
-/// Returns the options, one per element, with all paths made absolute. This is necessary because
-/// the mount's other processes have a different working directory.
+/// Returns the options, one per element. Paths are made absolute, because the mount's other
+/// processes have a different working directory.
 ///
 /// # Errors
 /// Fails if the working directory no longer exists.

@@ -45,8 +45,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long control clients that wait for the unmount may take to receive its result.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a stopping sidecar waits for the mount to become idle before it assumes that the mount
-/// is still in use.
+/// How long a stopping sidecar waits for the mount to become idle. After that, it assumes that the
+/// mount is still in use.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Programs that were killed with their pod are assumed to have exited after this long without a
 /// request.
@@ -91,8 +91,8 @@ pub fn run(
         let process = MountProcess::start(args, options, exposition, supervisor.clone()).await?;
         let stop = early.map_or_else(StopSignals::new, Ok)?;
         ready();
-        // A predecessor without masters may have left an embedded cluster, which is no longer
-        // needed.
+        // A predecessor that had no external masters may have left an embedded cluster, which is no
+        // longer needed.
         if let Some(supervisor) = supervisor.filter(|_| has_masters) {
             embedded::release(&supervisor);
         }
@@ -211,7 +211,7 @@ struct MountStartup<'a> {
     begun: Instant,
 }
 
-/// The only source of a mount, already connected, or the list of its submounts.
+/// Either a mount's only source, already connected, or the list of its submounts.
 type OpenedLayout = Either<ConnectedSource, Vec<Submount>>;
 
 impl MountStartup<'_> {
@@ -461,8 +461,8 @@ impl MountProcess {
         if let Some(supervisor) = &self.supervisor {
             supervisor.report_handover()?;
         }
-        // Skip all destructors. The successor still needs the session, the sockets and the
-        // silly-renamed files.
+        // Skip all destructors. The successor still needs the session, the sockets and the hidden
+        // names of files that were unlinked while open.
         std::process::exit(0);
     }
 
@@ -474,8 +474,8 @@ impl MountProcess {
     async fn stop_sidecar(self) -> Result<()> {
         let begun = Instant::now();
         let sources: Vec<Arc<Source>> = self.sources.all().into_iter().map(|(_, source)| source).collect();
-        // Kubelet kills programs that did not exit in time at the same moment as it signals the
-        // sidecar. They cannot exit until their last requests are answered.
+        // Kubelet signals the sidecar and, at the same moment, kills any programs that have not
+        // exited in time. Those programs cannot exit until their last requests are answered.
         let (mut request_count, mut since) = (self.session.total_requests(), begun);
         while since.elapsed() < QUIET_PERIOD || sources.iter().any(|source| source.fs.has_open_files()) {
             if begun.elapsed() > CLOSE_TIMEOUT {

@@ -218,8 +218,9 @@ fn check_tenant(own: &Peer, tree: &MountLayout, consistency: Consistency, write:
     Ok(())
 }
 
-/// Returns the layout for a whole dataset if `path` is `/`, and otherwise for its source at `path`.
-/// A dataset's only source forms the whole mount, regardless of its path.
+/// Returns the layout of the whole dataset if `path` is `/`, and otherwise that of the source at
+/// `path`. If the dataset has only one source, that source forms the whole mount regardless of its
+/// path.
 fn dataset_layout(dataset: Dataset, path: &str, options: &MountOptions) -> Result<MountLayout> {
     let cache = cache_policy(&dataset);
     let Dataset { name, mounts, .. } = dataset;

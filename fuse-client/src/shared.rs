@@ -107,7 +107,7 @@ impl SharedMountDir {
     }
 
     /// Returns whether any pod on this host uses the mount. Only the supervisor can see the bind
-    /// mounts, so this reads the marker that [`UsageMonitor::update_marker`] maintains.
+    /// mounts, so this checks whether [`UsageMonitor::update_marker`] has locked the `used` file.
     pub(crate) fn is_used(&self) -> bool {
         self.lock("used", FlockArg::LockExclusiveNonblock).is_ok_and(|free| free.is_none())
     }
@@ -185,8 +185,8 @@ fn no_directory(sub: &str, e: std::io::Error) -> Error {
 /// the mount, and waits if a takeover is in progress.
 ///
 /// The directory is refreshed first, so that the new user does not see state that was cached for
-/// others. Kubelet requests hundreds of volumes concurrently when a node starts, so this avoids
-/// reading the mount table unless something is wrong.
+/// others. The mount table is read only if something is wrong, because kubelet requests hundreds of
+/// volumes concurrently when a node starts.
 ///
 /// # Errors
 /// Returns [`Kind::Timeout`] if the mount is alive but does not respond, or [`Kind::NotFound`] if

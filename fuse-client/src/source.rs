@@ -320,9 +320,9 @@ impl Source {
     }
 }
 
-/// Reports the directories that this mount has changed to the workers, except for those changed
-/// within the last `quiet`. Otherwise mounts without leases would get stale listings until their
-/// `ttl` expires.
+/// Tells the workers which directories this mount has changed, once each has been idle for `quiet`.
+/// Without these reports, mounts that use no leases would get stale listings until their `ttl`
+/// expires.
 async fn report_changes(tree: &ObjectTree, peers: &Peers, quiet: Duration) {
     let changed = stream::iter(tree.take_changed(quiet));
     changed

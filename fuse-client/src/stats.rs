@@ -72,7 +72,7 @@ pub struct Stats {
     /// The number of held leases and of operations waiting for one. Only set for
     /// `consistency=strict`.
     pub leases: Option<(u64, u64)>,
-    /// Ring epoch in use.
+    /// The epoch (version) of the ring that the mount uses to assign blocks to workers.
     pub ring_epoch: u64,
     /// Requests this process itself sent to the origin, by kind.
     pub origin_requests: BTreeMap<String, u64>,

@@ -55,7 +55,7 @@ const KNOWN: [&str; 16] = [
 ];
 /// The ossfs options that EFC also supports.
 const SHARED_OPTIONS: [&str; 6] = ["ro", "uid", "gid", "umask", "allow_other", "noexec"];
-/// Options of the kernel's NFS client, which EFC does not use.
+/// Options of the kernel's NFS client. EFC does not use that client.
 const KERNEL_NFS: [&str; 38] = [
     "nolock",
     "lock",

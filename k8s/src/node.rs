@@ -1,7 +1,7 @@
 //! The CSI node service, which kubelet calls to mount and unmount the volumes of pods.
 //!
-//! A volume is normally a bind mount from a mount that pods on the node share. A sidecar volume
-//! instead has its own mount, which a container in the pod serves.
+//! Normally the pods on a node share one mount, and each volume is a bind mount of it. A sidecar
+//! volume instead has its own mount, served by a container in the pod.
 //!
 //! Every call must be idempotent. Kubelet retries until a call succeeds, and it repeats completed
 //! calls after a timeout or after either side restarts.

@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
-/// The memory that a mount needs per file that the kernel knows (see `memory=` in
+/// The memory that a mount needs for each file known to the kernel (see `memory=` in
 /// `docs/OPERATIONS.md`).
 const NAME_BYTES: u64 = 300;
 /// The lower bounds for `memory=` and `staging_size=`, which equal their defaults.

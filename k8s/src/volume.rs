@@ -15,8 +15,8 @@ use std::path::PathBuf;
 
 /// The valid `volumeAttributes`. `profile` is only a note that explains the volume's options.
 const ATTRIBUTES: [&str; 5] = ["source", "options", "subpath", "sidecar", "profile"];
-/// The options that inline volumes may not use, because they name files on the node or masters that
-/// decide what it mounts.
+/// The options that are forbidden in inline volumes. They name either files on the node or the
+/// masters, which decide what the node mounts.
 const PRIVILEGED_OPTIONS: [&str; 8] =
     ["passwd_file", "ca_file", "data_dir", "cache_dir", "staging", "sidecar", "master", "pki"];
 /// The prefixes of the attributes that Kubernetes adds itself.
@@ -131,8 +131,9 @@ impl VolumeSpec {
 
     /// Checks the restrictions on an inline volume, which is declared in the pod itself.
     ///
-    /// Anyone who can create pods can declare one, but the mount runs as root on the node. It must
-    /// therefore not name the node's files or programs, or masters, which decide what is mounted.
+    /// Anyone who can create pods can declare an inline volume, but the mount runs as root on the
+    /// node. The volume must therefore not name the node's files or programs. Nor may it name
+    /// masters, because they decide what is mounted.
     ///
     /// # Errors
     /// Returns [`Kind::PermissionDenied`] with the name of the forbidden source or option.

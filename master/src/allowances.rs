@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// An allowance lapses after this long without a report. Mounts report every second while they have
-/// one, so a silent mount is dead or needs none.
+/// An allowance lapses after this long without a report. A mount with an allowance reports every
+/// second, so a silent mount is either dead or has no need for an allowance.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// Beyond its needs, a mount gets at most `1 / SHARE` of the free quota.
 const SHARE: i64 = 8;

@@ -205,9 +205,9 @@ pub(crate) async fn run(
 
 /// Prepares this master to act as the leader.
 ///
-/// The first leader names the cluster. Any leader completes a membership change that its
-/// predecessor left unfinished. It then opens the lease server with a new leader epoch, a number
-/// that is unique to this period of leadership.
+/// The first leader names the cluster. Every leader completes any membership change that its
+/// predecessor left unfinished. The leader then opens the lease server with a new leader epoch, a
+/// number that is unique to this period of leadership.
 async fn start_leader_epoch(node: &RaftNode, lease_server: &LeaseServer) -> Result<()> {
     node.linearizable().await?;
     if node.read(|s| s.cluster().is_empty()) {

@@ -4,14 +4,14 @@
 //! [`efc_common::lock`]. The lease server passes it to [`LockTable::update`] and delivers the
 //! resulting notices.
 //!
-//! The table is not replicated, so a new leader starts with an empty one. Sessions report their
-//! locks when they reclaim their leases, and nothing is granted until the reclaim has ended
-//! ([`LockTable::open`]). As with leases, two sessions therefore never hold conflicting locks, even
-//! if an old leader has not noticed that it was replaced.
+//! The table is not replicated, so a new leader starts with an empty one. During the *reclaim*,
+//! sessions report their leases and locks to the new leader. Nothing is granted until the reclaim
+//! has ended ([`LockTable::open`]). As with leases, two sessions therefore never hold conflicting
+//! locks, even if an old leader has not noticed that it was replaced.
 //!
-//! Locks survive the replacement of a mount process, which starts a new incarnation of its session
-//! ([`LockTable::begin_incarnation`]). They stay reserved until their owners report again or a
-//! deadline passes.
+//! When a mount process is replaced, its session starts a new lifetime, called an incarnation
+//! ([`LockTable::begin_incarnation`]). The session's locks stay reserved until their owners report
+//! again or a deadline passes.
 //!
 //! Waiting requests are granted in order of arrival, as soon as no held lock conflicts with them.
 //! They do not block later requests. When a request starts to wait, the table searches the wait-for

@@ -20,7 +20,8 @@ const ALL: &[Role] = &Role::ALL;
 const INSPECT: &[Role] = &[Admin, ReadOnly, Client];
 /// Roles that may change the cluster's state.
 const MANAGE: &[Role] = &[Admin];
-/// The roles of mounts. Each RPC also checks that a tenant only uses its own datasets.
+/// The roles of mounts. A tenant is a client restricted to the datasets in its certificate, and
+/// each RPC also checks that restriction.
 const MOUNT: &[Role] = &[Client, Tenant];
 /// Roles that send telemetry reports.
 const REPORT: &[Role] = &[Client, Tenant, Worker];

@@ -13,8 +13,8 @@
 //! ```
 //!
 //! The header's checksum excludes the payload, so that a payload can be sent with `sendfile`
-//! without being read. Instead, `Data` messages carry granule checksums and `Listing` messages
-//! carry `bulk_sum`.
+//! without being read. The payload's checksums are in the message instead: `Data` has one per
+//! granule (16 KiB), and `Listing` has `bulk_sum`.
 //!
 //! The decoder checks every length before allocating, and verifies the checksum before decoding the
 //! message. `docs/FORMATS.md` also describes this format.

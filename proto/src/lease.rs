@@ -42,7 +42,8 @@ pub enum ClientMessage {
     Hello {
         /// The id of the session.
         session: SessionId,
-        /// The session's current incarnation.
+        /// The session's current incarnation, a number that increases each time the session is
+        /// reopened.
         incarnation: Incarnation,
     },
     /// Keeps the session alive.
@@ -88,7 +89,7 @@ pub struct Welcome {
     pub term: u64,
     /// How long a session may go without a renewal before the leader fences (ends) it.
     pub lease: Duration,
-    /// How long before that point the mount must stop relying on its leases.
+    /// How long before the end of `lease` the mount must stop relying on its leases.
     pub margin: Duration,
 }
 

@@ -27,8 +27,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
-/// Returns whether `slot` is stored in the tier's separate file for full-size segments, if it has
-/// one. That file holds the odd slots.
+/// Returns whether `slot` belongs in the separate file that some tiers use for full-size segments.
+/// That file holds the odd-numbered slots.
 pub fn in_whole_file(slot: u64) -> bool {
     slot % 2 == 1
 }

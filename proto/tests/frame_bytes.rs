@@ -1,5 +1,6 @@
-//! Runs the frame fuzz target's checks as property tests. The inputs are random bytes, and valid
-//! frames with a few mutations, which get past the decoder's first checks.
+//! Runs the checks from the frame fuzz target as property tests. Each input consists of either
+//! random bytes or slightly mutated valid frames. The mutated frames get past the decoder's first
+//! checks.
 
 #[path = "../fuzz/fuzz_targets/body.rs"]
 mod body;

@@ -21,7 +21,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 const CHUNK_BYTES: usize = 1 << 20;
 /// The maximum number of differences that [`Manifest::verify`] lists in its error.
 const SHOWN_DIFFERENCES: usize = 20;
-/// File sizes at and around the page, granule, segment and block boundaries.
+/// File sizes at and around the boundaries of pages and of EFC's cache units (granules, segments
+/// and blocks).
 const EDGE_SIZES: [u64; 19] = [
     0,
     1,

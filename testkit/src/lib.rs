@@ -5,7 +5,8 @@
 //! server stops when it is dropped, including after a panic. Each one has its own ports, so any
 //! number can run concurrently, in one test process or in several.
 //!
-//! `./run setup` installs the third-party servers. Starting a missing one fails with that advice.
+//! `./run setup` installs the third-party servers. If one is missing, the error says to run that
+//! command.
 
 pub mod data;
 pub mod fuse;

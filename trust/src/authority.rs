@@ -365,8 +365,8 @@ fn pem(label: &str, body: &str) -> String {
     format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n")
 }
 
-/// Creates and syncs a new file. It takes the owner and permissions from `old`, the file that it
-/// will replace, and otherwise uses `mode`.
+/// Creates and syncs a new file. If it will replace a file, it takes the owner and permissions from
+/// that file's metadata, `old`. Otherwise it uses `mode`.
 fn write_new(path: &Path, text: &str, mode: u32, old: Option<Metadata>) -> Result<()> {
     let write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;

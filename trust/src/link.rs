@@ -184,8 +184,8 @@ async fn handshake<S: Side>(tls: &mut S, socket: &mut TcpStream) -> Result<Hands
             }
             Ok(_) => return Err(Error::new(Kind::Corrupt, "the peer aborted the TLS handshake")),
             Err(e) => {
-                // rustls has queued an alert for the peer, and yields it only when it is called
-                // again with the same input.
+                // rustls has queued an alert for the peer. To get the alert, call rustls again with
+                // the same input.
                 if let Ok(ConnectionState::EncodeTlsData(mut alert)) = tls.step(&mut incoming).state {
                     append(&mut outgoing, |into| alert.encode(into))?;
                     // The peer may already have disconnected.

@@ -12,8 +12,8 @@ const NLM_F_REQUEST: u16 = 1;
 const IPPROTO_TCP: u8 = 6;
 const TCP_ESTABLISHED: u8 = 1;
 
-/// Returns whether the socket at `peer` that is connected to `own` belongs to root or to the user
-/// of this process.
+/// Returns whether the peer's socket belongs to root or to the user of this process. `peer` and
+/// `own` are the two ends of the connection.
 pub(crate) fn is_privileged(peer: SocketAddr, own: SocketAddr) -> bool {
     let ends = [peer, own].map(|end| SocketAddr::new(end.ip().to_canonical(), end.port()));
     let owner = owner_from_netlink(ends).unwrap_or_else(|| owner_from_proc(ends));

@@ -32,9 +32,9 @@ const SEALED_MAX: usize = CONTENT_MAX + 256;
 /// AES-GCM may seal 2^24.5 full records with one key (section 5.5).
 const RECORDS_PER_KEY: u64 = if cfg!(test) { 20 } else { 1 << 24 };
 
-/// The minimum free space in the caller's buffer for reading records directly into it. Each direct
-/// read leaves about half a record that must be copied back, so it only pays off for several
-/// records.
+/// The minimum free space in the caller's buffer for reading records directly into it. A direct
+/// read pays off only if it covers several records, because about half a record must be copied back
+/// afterwards.
 const DIRECT_MIN: usize = 4 * CONTENT_MAX;
 
 const ALERT: u8 = 21;

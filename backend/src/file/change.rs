@@ -5,8 +5,9 @@
 //! no side effects on devices or FIFOs, and its `/proc/self/fd` entry. For a symbolic link, they
 //! affect the link itself and never its target.
 //!
-//! A new node is created first, then gets its owner, and finally its mode, because chown(2) clears
-//! the set-id bits. If either step fails, the node is removed.
+//! Creating a node takes three steps: create it, set its owner, and set its mode. The mode comes
+//! last because chown(2) clears the set-id bits. If the owner or mode cannot be set, the node is
+//! removed.
 
 use super::open::LocalFile;
 use super::{File, Root, error, node, show, stat};

@@ -1,5 +1,5 @@
-//! Tests the NFS client against a scripted server, which can misbehave in ways that real servers
-//! cannot be made to.
+//! Tests the NFS client against a scripted server, which simulates failures that cannot be
+//! triggered on a real one.
 //!
 //! The scripts match on NFSv3 procedure numbers: 1 GETATTR, 2 SETATTR, 3 LOOKUP, 6 READ, 7 WRITE, 8
 //! CREATE, 17 READDIRPLUS, 19 FSINFO and 21 COMMIT.
@@ -30,8 +30,8 @@ struct ReceivedCall {
     arguments: Reader,
 }
 
-/// The timeout per call. It is short because one test waits for it to expire, but long enough for a
-/// busy machine.
+/// The timeout per call. It is long enough for a busy machine, but kept short because one test
+/// waits for it to expire.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The server's response to a call.
@@ -597,7 +597,8 @@ async fn a_create_sent_again_has_the_same_verifier_and_times_are_set_last() {
             }
             2 => {
                 r.opaque(64).expect("handle");
-                // mode, uid, gid: the ones given; size; atime and mtime: 1 is "the server's time".
+                // The arguments are the optional mode, uid and gid, then the size, atime and mtime.
+                // For the times, 1 means "use the server's time".
                 let mut given = Vec::new();
                 for name in ["mode", "uid", "gid"] {
                     if r.bool().expect("given") {

@@ -1,8 +1,8 @@
 //! Finds the root file handle of an NFS export.
 //!
-//! Unless the source specifies the MOUNT port, it is obtained from the portmapper (RFC 1833,
-//! version 2). MOUNT version 3 (RFC 1813 appendix I) then returns the handle. The backend does this
-//! when it first needs the root. Reading by handle does not require it.
+//! The MOUNT port comes from the source's options, or else from the portmapper (RFC 1833, version
+//! 2). MOUNT version 3 (RFC 1813 appendix I) then returns the handle. The backend mounts when it
+//! first needs the root. Reading by handle works without mounting.
 
 use super::rpc::{Program, RpcClient};
 use super::xdr::{Reader, garbled};

@@ -350,8 +350,8 @@ async fn write_calls(slot: Arc<ConnectionSlot>, mut calls: mpsc::Receiver<Queued
             _ = suspect.changed() => "no reply arrived within the timeout".into(),
             why = send_all(&slot, number, &mut write, &mut calls, out) => why,
         };
-        // The reader owns the other half of the socket, so dropping the write half would not close
-        // it. Shut it down and stop the reader.
+        // The reader owns the other half of the socket, so dropping the write half is not enough.
+        // Shut the socket down and stop the reader.
         let _ = write.shutdown().await;
         drop(is_broken);
         slot.fail(number, &why);

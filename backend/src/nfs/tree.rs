@@ -69,8 +69,8 @@ impl Tree for Nfs {
         }?;
         match shared.finish(dir, name, new, created).await {
             Ok(node) => Ok(node),
-            // A retry finds the node and finishes it. The node exists by now, so use `share` to
-            // drop any `unsent` mark from the error.
+            // A retry finds the node and finishes it. The node exists by now, so the error must not
+            // claim that the call was never sent. `share` drops that `unsent` mark.
             Err(e) if e.retry() == Retry::Later => Err(e.share()),
             Err(e) => {
                 let left = changes::remove(client, dir, name, new.kind == NewKind::Directory).await;

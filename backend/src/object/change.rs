@@ -1,8 +1,8 @@
 //! Implements [`Objects`], the write interface of an object store.
 //!
 //! Most methods delegate to `put`, `multipart`, `copy`, `delete` or `probe`. Transient errors are
-//! not retried here. A copy is repeated once if the store lists a different ETag than it expects in
-//! requests (see `listed`).
+//! not retried here. Some stores list one ETag but expect another in requests, in which case a copy
+//! is repeated once (see `listed`).
 
 use super::version::{KEY_BYTES_MAX, ParsedLocator, file_locator, parse_locator};
 use super::{Cursor, ObjectBackend, PAGE_KEYS, copy, directory, not_a_directory};

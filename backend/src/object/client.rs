@@ -19,8 +19,8 @@
 //! http we use the hash, because nothing else protects the content and some servers require it. The
 //! `payload_hash` option overrides this choice.
 //!
-//! Buckets with a default retention period only accept uploads with a Content-MD5. It is expensive
-//! to compute, so the client sends it only after the store has rejected an upload without it.
+//! Buckets with a default retention period only accept uploads with a Content-MD5. The checksum is
+//! expensive to compute, so the client omits it until the store rejects an upload for that reason.
 
 use super::body::{Progress, RequestBody, total};
 use super::credentials::{Credentials, LoadedKeys};
@@ -266,7 +266,7 @@ impl BucketClient {
         let (head, body) = response.into_parts();
         let body = match reason {
             Some(reason) => reason,
-            // An error body that breaks off still has a status.
+            // Even if the error body is cut short, the status is still usable.
             None => self.collect(body, ERROR_BYTES_MAX).await.unwrap_or_default(),
         };
         let (error, document) = error::refused(&self.about, head.status, &head.headers, &body);

@@ -37,8 +37,8 @@ const DIR_INTERVAL: Duration = Duration::from_secs(1);
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 /// The minimum interval between refreshes caused by the store rejecting the keys.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(10);
-/// Keys are refreshed this long before they expire, or a fifth of their lifetime before if that is
-/// shorter.
+/// Keys are refreshed when a fifth of their lifetime remains, but at most this long before they
+/// expire.
 const EARLY_MAX: Duration = Duration::from_secs(300);
 
 /// A set of access keys and its expiry time.

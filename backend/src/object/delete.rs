@@ -34,8 +34,9 @@ impl ObjectBackend {
                 Err(e) => failed.push((i, e)),
             }
         }
-        // Delete directory markers last, deepest first. Stores with real directories (SeaweedFS)
-        // only delete the marker of an empty directory.
+        // Delete directory markers (the empty objects that represent directories) last, deepest
+        // first. Stores with real directories (SeaweedFS) only delete the marker of an empty
+        // directory.
         batched.sort_by_key(|(_, key)| (key.ends_with(b"/"), std::cmp::Reverse(key.len())));
         for batch in batched.chunks(BATCH_KEYS) {
             if let [one] = batch {

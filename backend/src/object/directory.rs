@@ -5,8 +5,8 @@
 //! One page is not enough to detect this, because the keys that sort between them (`a-x`, `a.txt`)
 //! may fill many pages.
 //!
-//! Stores list in byte order, so the name of an object `f` stays undecided while the last key seen
-//! sorts before `f/`. Such a key must start with `f`, so only a few objects are undecided at a
+//! Stores list in byte order, so the name of an object `f` stays undecided until the listing
+//! reaches `f/`. Every key in between starts with `f`, so only a few objects are undecided at a
 //! time. They are carried in the page's `next` token and returned with the page that decides their
 //! names. This needs no extra requests and no state between calls.
 //!

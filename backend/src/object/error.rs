@@ -253,8 +253,8 @@ fn by_status(about: &StoreInfo, status: StatusCode, d: &Document) -> Error {
     if status.as_u16() == 409 { error.with_retry(Retry::Later) } else { error }
 }
 
-/// Returns whether the error chain contains a TLS certificate error. `io::Error::source` skips the
-/// wrapped error, so that is checked separately.
+/// Returns whether the error chain contains a TLS certificate error. An error wrapped in an
+/// `io::Error` is checked separately, because `io::Error::source` skips it.
 fn refuses_certificate(e: &(dyn std::error::Error + 'static)) -> bool {
     if let Some(rustls::Error::InvalidCertificate(_)) = e.downcast_ref() {
         return true;

@@ -20,7 +20,7 @@ use http::header::{self, HeaderName, HeaderValue};
 use http::{HeaderMap, header::CONTENT_TYPE};
 use std::collections::BTreeMap;
 
-/// The content type of directory markers.
+/// The content type of directory markers, the empty objects that represent directories.
 pub(crate) const DIRECTORY_TYPE: &str = "application/x-directory";
 
 /// The standard headers, other than Content-Type, that are stored with an object.

@@ -115,8 +115,8 @@ impl ObjectBackend {
 /// Creates the backend for an `oss://` or `s3://` source.
 ///
 /// This does no network I/O and needs no tokio runtime until the first request. `keys` are the
-/// literal keys passed with the source, either [`efc_common::source::SecretRef::Keys`] or `Env`
-/// keys that the mount process has read.
+/// literal keys passed with the source. They were either given directly
+/// ([`efc_common::source::SecretRef::Keys`]) or read from the environment by the mount process.
 ///
 /// # Errors
 /// Returns [`Kind::Invalid`] for an invalid option or a missing credential. The message names it

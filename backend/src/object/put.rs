@@ -86,9 +86,9 @@ impl ObjectBackend {
         Ok(head.headers)
     }
 
-    /// Fetches the tags of the object `key` as a header for its next version, because stores
-    /// preserve tags only in copies. Returns `None` if `m` indicates no tags or the credentials may
-    /// not read them.
+    /// Fetches the tags of the object `key` and returns a header that applies them to its next
+    /// version. Stores preserve tags only when copying. Returns `None` if `m` indicates no tags or
+    /// the credentials do not allow reading them.
     pub(super) async fn tags(&self, key: &[u8], m: &Metadata) -> Result<Option<(HeaderName, HeaderValue)>> {
         if !m.headers.contains_key(metadata::tag_count(self.client.dialect)) {
             return Ok(None);

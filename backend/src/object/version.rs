@@ -6,8 +6,8 @@
 //! # Versions
 //!
 //! A version identifies an object's content. It consists of the layout byte 2, the size (u64 LE),
-//! the mtime in seconds (i64 LE) and the unquoted ETag. Reads enforce the ETag with `If-Match`. The
-//! mtime is 0 unless the store has no ETags, which has two benefits:
+//! the mtime in seconds (i64 LE) and the unquoted ETag. Reads enforce the ETag with `If-Match`. If
+//! the store has ETags, the mtime is set to 0. Leaving out the time has two benefits:
 //!
 //! - A PUT response has an ETag but no Last-Modified, yet it yields the same version as a later
 //!   listing or HEAD.

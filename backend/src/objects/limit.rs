@@ -36,8 +36,8 @@ impl Limit {
         Limit { inner, limits }
     }
 
-    /// Rate-limits and runs a call that sends `bytes`. Its timeout is that of `times` requests,
-    /// plus the transfer time and `more`.
+    /// Rate-limits and runs a call that sends `bytes`. The call's timeout is the request timeout
+    /// multiplied by `times`, plus the transfer time and `more`.
     async fn limit<T>(
         &self,
         bytes: u64,

@@ -33,7 +33,8 @@ pub(crate) trait Around: Send + Sync + 'static {
 
 /// A tree whose calls go through the policy `P`.
 ///
-/// The inner tree must write through, because the methods for staged changes are not forwarded.
+/// The inner tree must write directly to the origin, because the methods for staged (locally
+/// buffered) changes are not forwarded.
 pub(crate) struct Decorated<P> {
     inner: DynTree,
     policy: Arc<P>,

@@ -7,8 +7,9 @@
 //!
 //! An attempt that certainly was not executed (see [`unsent`]) is not in doubt, so a name that
 //! existed beforehand is still an error. The caller's lease keeps other EFC clients out of the
-//! directory. An identical change by a writer outside EFC between two attempts can be mistaken for
-//! ours. NFS additionally recognizes a repeated CREATE exactly, by its verifier.
+//! directory. However, if a writer outside EFC makes the same change between two attempts, we may
+//! mistake it for ours. An NFS server also recognizes a repeated CREATE reliably, by a token in the
+//! request (the verifier).
 //!
 //! Calls that a crashed process may already have made are in doubt from the first attempt
 //! ([`Tree::in_doubt`]). That process used a different verifier, and may have created a node
@@ -48,7 +49,8 @@ fn in_doubt(e: &Error) -> bool {
 
 /// The outermost decorator of a tree. It retries all calls and verifies those that are in doubt.
 ///
-/// The inner tree must write through, because the methods for staged changes are not forwarded.
+/// The inner tree must write directly to the origin, because the methods for staged (locally
+/// buffered) changes are not forwarded.
 pub(crate) struct RetryTree {
     inner: DynTree,
     /// `inner` with plain retries, for idempotent calls.
@@ -73,8 +75,8 @@ impl RetryTree {
 
     /// Retries `call` until it succeeds or fails permanently.
     ///
-    /// If an earlier attempt is in doubt, a permanent error is passed to `verify`. It returns the
-    /// call's result if the change was applied, and the error otherwise.
+    /// If an earlier attempt is in doubt, a permanent error is passed to `verify`, which returns
+    /// the call's result if the change was applied, and the error otherwise.
     async fn retry_verified<T, C, L>(
         &self,
         request: Request,

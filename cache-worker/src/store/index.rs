@@ -7,8 +7,8 @@
 //! killed process therefore never leaves a record without data. It may leave data without a record,
 //! which the next start frees.
 //!
-//! After a power failure, records and data may disagree. Each record and each granule has a
-//! checksum, and a mismatch discards the segment when it is read.
+//! After a power failure, records and data may disagree. Each record has a checksum, and so does
+//! each granule (16 KiB of data). If a read finds a mismatch, the segment is discarded.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;

@@ -1,5 +1,5 @@
-//! The segment cache. It consists of an optional memory tier above any number of disk tiers, and is
-//! keyed by [`SegmentKey`].
+//! The cache of segments (256 KiB pieces of files). It consists of an optional memory tier above
+//! any number of disk tiers, and is keyed by [`SegmentKey`].
 //!
 //! The data under a key never changes and may be evicted at any time, so the store has to guarantee
 //! integrity but not freshness. Each 16 KiB granule has a CRC-32C that was computed when the data
@@ -361,8 +361,9 @@ impl Store {
         Some(share.files.iter().map(|f| f.as_fd()).collect())
     }
 
-    /// Counts a client's direct read from shared memory as a hit. The eviction policy ignores the
-    /// hit if `seal` shows that offset `at` now holds a different segment.
+    /// Counts a client's direct read from shared memory as a hit. `seal` is the value that the
+    /// client saw in the slot's reuse counter. The eviction policy ignores the hit if offset `at`
+    /// now holds a different segment.
     pub fn touch(&self, at: u64, seal: u64) {
         if let Some(memory) = &self.tiers.memory {
             memory.touch(at, seal);
@@ -572,8 +573,8 @@ impl Tiers {
     }
 }
 
-/// Returns the part of the memory quota set aside for evicted entries that the background writer or
-/// a reader still uses.
+/// Returns how much of the memory quota is reserved for entries that have been evicted but are
+/// still in use by a reader or the background writer.
 fn reserve(memory: &MemoryTier, disks: bool) -> u64 {
     if disks { (memory.quota_bytes / 8).min(64 << 20) } else { 0 }
 }

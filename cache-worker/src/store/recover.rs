@@ -5,7 +5,8 @@
 //! exited. Afterwards, every used slot has a valid record, every other slot is a hole, and the tier
 //! is within its quota.
 //!
-//! Recovery does not read segment data. Each granule is verified later, when it is read.
+//! Recovery does not read segment data. Each granule (16 KiB of data) is verified later, when it is
+//! read.
 
 use std::collections::HashSet;
 use std::fs::{File, OpenOptions};
@@ -28,9 +29,10 @@ use super::table::cost;
 use super::whole::WholeFile;
 use super::{Clock, DiskTier, MemoryTier, check_quota};
 
-/// Creates the seals and read-only descriptors with which local clients read the memory tier.
+/// Creates the seals and read-only descriptors that let local clients read the memory tier. A seal
+/// is a per-slot counter that tells a client whether the slot still holds the same segment.
 ///
-/// The tier can be resized up to the machine's memory, and each slot uses at least one page. One
+/// The tier can grow to the size of the machine's memory, and each slot uses at least one page. One
 /// seal per page of RAM is therefore enough. Unused seals cost no memory.
 fn share(data: &File, whole: Option<&WholeFile>, quota: u64) -> Result<MemoryShare> {
     let machine = rustix::system::sysinfo();

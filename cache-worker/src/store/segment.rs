@@ -59,7 +59,7 @@ pub(super) struct MemoryShare {
 pub(super) struct SlabStorage {
     pub(super) tier: Tier,
     pub(super) data: File,
-    /// If present, this file holds the odd slots instead of `data`.
+    /// If this file is present, the odd-numbered slots are stored here rather than in `data`.
     pub(super) whole: Option<WholeFile>,
     pub(super) share: Option<MemoryShare>,
     pub(super) encryption: Option<Encryption>,
@@ -108,8 +108,8 @@ pub(super) struct SlabEntry {
     pub(super) copy_resolved: AtomicBool,
     /// Whether the entry was removed from the table while a guard still existed.
     pub(super) in_limbo: AtomicBool,
-    /// Whether all granules are known to match their checksums, because this process wrote or
-    /// verified them.
+    /// Whether all granules (16 KiB pieces) are known to match their checksums, because this
+    /// process wrote or verified them.
     verified: AtomicBool,
 }
 
@@ -215,7 +215,7 @@ impl Segment {
     pub fn location(&self) -> Option<data::Location> {
         let share = self.entry.shared.share.as_ref().filter(|_| self.sendable())?;
         let slot = self.entry.slot as u64;
-        // The seal cannot change while this guard exists.
+        // The seal (the slot's reuse counter) cannot change while this guard exists.
         let seal = share.seals.get(slot)?;
         Some(data::Location { at: slot_offset(self.entry.slot), seal, len: self.len(), sums: self.sums().to_vec() })
     }
@@ -233,7 +233,7 @@ impl Segment {
     /// # Errors
     /// - [`Kind::Invalid`] if the range is outside the segment.
     /// - [`Kind::Corrupt`] if a checksum does not match. The store removes and counts the segment.
-    /// - [`Kind::Io`] if the read fails. This counts towards ejecting the tier.
+    /// - [`Kind::Io`] if the read fails. Repeated failures disable the tier.
     ///
     /// Callers should treat the last two as a cache miss.
     pub fn read(&self, range: Range<u32>) -> Result<Bytes> {

@@ -10,16 +10,17 @@
 //! Invariants:
 //! - Pages are never overwritten in place, because a socket may still refer to them after
 //!   `sendfile`. A slot is punched before it is rewritten, and the socket keeps the old pages.
-//! - No page-cache folio spans more than one slot. Otherwise, a punch would zero part of a folio in
-//!   place. This relies on `huge=never` for tmpfs and on disabled read-ahead. [`super::whole`] has
-//!   its own mechanism.
+//! - No folio (a group of pages in the page cache) spans more than one slot. Otherwise, a punch
+//!   would zero part of a folio in place. This invariant relies on `huge=never` for tmpfs and on
+//!   disabled read-ahead. [`super::whole`] maintains it with padding pages, called markers.
 //! - The space used by the files, including the index, never exceeds the quota. Space is reused
 //!   only after it has been punched.
 //! - The state lock is never held during I/O.
 //! - A slot is not punched while a reader holds a guard on its entry. An entry that is removed
 //!   while guarded is *in limbo*, and counts against the quota until its last guard is dropped.
-//! - In a shared memory tier, a slot's seal is broken before the slot is punched. This tells local
-//!   clients that the data is no longer valid ([`efc_proto::shared`]).
+//! - In a shared memory tier, each slot has a counter called a seal. The seal is incremented
+//!   ("broken") before the slot is punched, which tells local clients that the data is no longer
+//!   valid ([`efc_proto::shared`]).
 
 use std::fs::File;
 use std::io::IoSlice;
@@ -43,7 +44,7 @@ mod eviction;
 
 /// The maximum number of slots in a data file. ext4 limits a file to 16 TiB.
 pub(super) const SLOTS_MAX: u32 = (1 << 26) - 1;
-/// The number of consecutive I/O errors after which a tier is ejected.
+/// The number of consecutive I/O errors after which a tier is ejected (disabled).
 const ERRORS_MAX: u32 = 8;
 /// The maximum number of slots reclaimed in one batch.
 const RECLAIM_MAX: usize = 1024;
@@ -220,7 +221,7 @@ impl Slab {
         self.state.lock().policy.seen(key_hash(key));
     }
 
-    /// Stores a segment, evicting entries that `can_evict` accepts if space is needed. The segment
+    /// Stores a segment. If space is needed, evicts entries that `can_evict` accepts. The segment
     /// becomes visible only after it has been written. Evicted entries that are still guarded go
     /// into limbo.
     pub(super) fn put(
@@ -593,8 +594,8 @@ pub(super) fn punch(data: &File, slots: std::ops::Range<u32>) -> std::io::Result
     Ok(())
 }
 
-/// Returns the total length of `pieces` if it is a valid segment length and `sums` has one checksum
-/// per granule.
+/// Returns the total length of `pieces`, provided that the length is valid for a segment and `sums`
+/// has one checksum per 16 KiB granule.
 pub(super) fn well_formed(pieces: &[&[u8]], sums: &[u32]) -> Option<u32> {
     let len: usize = pieces.iter().map(|p| p.len()).sum();
     let len = u32::try_from(len).ok().filter(|n| (1..=SEGMENT_BYTES).contains(n))?;

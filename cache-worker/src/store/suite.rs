@@ -497,7 +497,8 @@ proptest! {
     }
 }
 
-/// Repeatedly scans four times the quota through a real store, with each policy.
+/// For each policy, repeatedly reads a dataset four times the size of the quota through a real
+/// store.
 #[test]
 fn an_epoch_scan_over_four_times_the_quota_keeps_its_hit_rate() {
     println!("hit rate of passes 3 to 6 over 4 times the quota, 4 KiB segments, memfd (best possible: 0.25)");

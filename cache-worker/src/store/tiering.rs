@@ -231,7 +231,8 @@ fn table_uses_at_most_256_bytes_per_segment() {
         };
         let records: Vec<_> = (0..count).map(|n| (n, record(n))).collect();
         slab.adopt(&records, count);
-        // Request eight times as many keys, so that the sketch grows to its maximum size.
+        // Request eight times as many keys, so that the policy's table of access counts grows to
+        // its maximum size.
         (0..count).for_each(|n| assert!(slab.get(&key(n as u64)).is_some()));
         (count..count * 8).for_each(|n| slab.seen(&key(n as u64)));
         let each = slab.memory_bytes() as f64 / count as f64;

@@ -1,5 +1,5 @@
-//! A file that stores each full-size ("whole") segment of a memory tier in one 256 KiB folio
-//! instead of 64 pages.
+//! A file for the full-size ("whole") segments of a memory tier. Each segment occupies one 256 KiB
+//! folio (a group of pages that the kernel manages as a unit) instead of 64 separate pages.
 //!
 //! The kernel allocates, accounts and maps a folio about as fast as a single page. Compared with a
 //! memfd, writes cost a fifth as much and reads a quarter (decision 0009).

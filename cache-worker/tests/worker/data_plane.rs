@@ -467,7 +467,7 @@ async fn after_handshake(addr: &str, bytes: &[u8]) -> usize {
     let hello = data::Hello { protocol: PROTOCOL_VERSION, ..Default::default() };
     s.write_all(&frame::encode_head(0, 0, &hello.into(), 0).expect("hello")).await.expect("send");
     frame::read_frame(&mut s).await.expect("greeting").expect("frame");
-    // The worker may close before all is sent.
+    // The worker may close the connection before all bytes are sent.
     let _ = s.write_all(bytes).await;
     let _ = s.shutdown().await;
     let mut rest = Vec::new();

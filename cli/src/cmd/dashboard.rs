@@ -112,7 +112,8 @@ pub(crate) async fn open(context: &Context, args: DashboardArgs) -> Result<()> {
     } else if context.is_interactive()
         && ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some())
     {
-        // Only open links without a sign-in ticket, because other users can read command lines.
+        // Open the link only if it contains no sign-in ticket, because other users can read command
+        // lines.
         let _ = Command::new("xdg-open").arg(&url).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
     }
     context.print(&serde_json::json!({ "url": url }), |_| url.clone())

@@ -194,8 +194,8 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
             let wire = master.get_volume(&name).await?;
             let spec = SourceSpec { secret: secret.secret.parse()?, ..spec_of(&wire)? };
             let found = VolumeOrigin::connect(&spec, None).await?.count(&wire.path).await?;
-            // The masters track usage as changes that mounts report, so report the difference under
-            // a random mount id.
+            // The masters compute usage from the changes that mounts report. Report the difference
+            // as such a change, under a random mount id.
             let used = amount_wire(found - amount(wire.used));
             let correction = VolumeUse { volume: wire.id, number: 1, used, ..VolumeUse::default() };
             let mount = rand::random();

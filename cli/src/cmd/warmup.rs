@@ -215,7 +215,8 @@ async fn warm_mounted(mountpoint: &Path, paths: &[String], progress: &Progress) 
     mounts::warm(mountpoint, paths, |line| tracker.add(line)).await
 }
 
-/// Applies the cumulative updates of one warm-up to a [`Progress`], which may cover several.
+/// Applies the cumulative updates of one warm-up to a [`Progress`], which may cover several
+/// warm-ups.
 pub(crate) struct WarmupTracker<'a> {
     mountpoint: &'a Path,
     progress: &'a Progress,

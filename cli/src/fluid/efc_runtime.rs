@@ -287,7 +287,8 @@ fn fuse(source: &str, mountpoint: &Path, raw_options: &str) -> Result<()> {
         let known = master.map(|address| address.to_string());
         self_command("efc").args(["fluid", "entrypoint", FOLLOW]).arg(mountpoint).args(known).spawn()?;
     }
-    // Exec, because a mount starts its processes with its own command line plus further options.
+    // Use exec, because a mount reuses its own command line, plus further options, to start its
+    // processes.
     Err(self_command("efc").args(mount_args(source, mountpoint, raw_options, master)).exec().into())
 }
 

@@ -1,4 +1,4 @@
-//! Runs a Fluid DataLoad, which has the workers load the given paths into the cache.
+//! Runs a Fluid DataLoad, which tells the workers to load the given paths into the cache.
 //!
 //! The DataLoad's Pod has no credentials, so it also gets directory listings from the workers.
 

@@ -64,8 +64,8 @@ impl MasterClient {
         self.call(Route::Leader, &request, |mut c, r| async move { c.delete_volume(r).await }).await
     }
 
-    /// Reports a mount's usage of its volumes and requests new allowances, the amounts that it may
-    /// use without asking again.
+    /// Reports a mount's usage of its volumes and requests new allowances. An allowance is the
+    /// amount that the mount may use without asking again.
     ///
     /// # Errors
     /// Returns [`Kind::Unavailable`] if no leader replies in time.

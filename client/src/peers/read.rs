@@ -1,8 +1,8 @@
 //! Reads a range within one 4 MiB block from the cache workers, and verifies its checksums.
 //!
-//! The read starts at the block's first owner in the ring. If that worker fails, the second owner
-//! serves the rest of the range. A local worker may reply with locations in its shared memory
-//! instead of data.
+//! The ring assigns each block to an ordered list of workers, its owners. The read goes to the
+//! first owner. If that worker fails, the second owner serves the rest of the range. A local worker
+//! may reply with locations in its shared memory instead of data.
 
 use super::pool::Remote;
 use super::{
@@ -47,7 +47,8 @@ struct ReadAttempt {
     replies: Replies,
     /// Whether the attempt uses a new connection, so that reconnecting would not help.
     fresh: bool,
-    /// The range that the worker has yet to send, widened to whole granules.
+    /// The range that the worker has yet to send, widened to whole granules (the 16 KiB pieces that
+    /// have checksums).
     wide: Range<u64>,
 }
 

@@ -5,8 +5,8 @@ use efc_e2e::wait_for;
 use efc_testkit::data::make_flat;
 use efc_testkit::scratch;
 
-/// The worker is killed first. The other two mounts then also read blocks that it used to own, and
-/// must not be diagnosed with its failure.
+/// A worker is killed first, which slows down one mount. The other two mounts also read blocks that
+/// the dead worker owned, but their diagnoses must not blame it.
 #[test]
 fn three_slow_mounts_get_three_diagnoses() -> Result<()> {
     let dir = scratch("causes")?;

@@ -1,4 +1,5 @@
-//! Tests that twenty takeovers leak no memory, descriptors, threads or inodes.
+//! Tests that twenty takeovers (replacements of the mount process) leak no memory, descriptors,
+//! threads or inodes.
 
 use crate::write::{WriteFixture, changes, names, rig, trees};
 use efc_e2e::load::Load;
@@ -90,8 +91,9 @@ fn takeovers(origin: &str) {
         assert!(is.fds <= was.fds + 4, "descriptors: {was:?}, {is:?}");
         assert!(is.threads <= was.threads + 4, "threads: {was:?}, {is:?}");
     }
-    // A lookup that was journaled but had no reply before the crash is counted again when the
-    // kernel resends it. Its inode stays until the next takeover, so allow one per thread.
+    // If the process crashes after journaling a lookup but before replying, the kernel resends the
+    // lookup and it counts twice. That inode stays until the next takeover, so allow one extra
+    // inode per thread.
     assert!(after.inodes <= before.inodes + 3, "{} inodes, {} after", before.inodes, after.inodes);
     r.unmount(&["the mount process is gone"]);
 }

@@ -97,7 +97,8 @@ fn read_ahead_and_log_level_can_be_changed_at_runtime() {
     m.finish(&["the mount process is gone", "the supervisor of this mount died"]).expect("log");
 }
 
-/// Writes a file from the end to the beginning, which forces all of its data into staging.
+/// Writes a file from the end to the beginning, which forces all of its data into staging (the
+/// local storage for unflushed writes).
 fn write_backwards(path: &Path, mib: u64) -> std::io::Result<()> {
     let file = File::create(path)?;
     for at in (0..mib).rev() {

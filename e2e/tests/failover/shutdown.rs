@@ -1,5 +1,5 @@
-//! Tests shutting down a mount during or after a takeover. No data may be lost and nothing may
-//! hang.
+//! Tests shutting down a mount during or after a takeover, in which a successor replaces the mount
+//! process. No data may be lost and nothing may hang.
 
 use crate::live::kill_and_await_successor;
 use crate::upgrade::efc_fuse;
@@ -40,7 +40,8 @@ fn sigterm_during_a_takeover_flushes_all_dirty_files() {
     let mut options = vec!["rw".to_string(), "writeback".into(), "fault=latency=200ms".into(), r.cluster.option()];
     options.extend(r.origin.options());
     let options: Vec<&str> = options.iter().map(String::as_str).collect();
-    // The delays hit the successor as it starts, just before it serves, and while it serves.
+    // With these delays, the signal reaches the successor as it starts, just before it serves, and
+    // while it serves.
     for delay_ms in [0, 30, 300, 900, 1500] {
         let m = Mount::start(&r.origin.url(), &options, &KEYS).expect("mount");
         let (at, supervisor, before) = (m.path.clone(), m.supervisor(), m.pid());

@@ -1,4 +1,4 @@
-//! Tests that two strict mounts are linearizable.
+//! Tests that two mounts with `consistency=strict` are linearizable.
 //!
 //! Both mounts run random operations on a few files and directories (see `work`), and `check`
 //! verifies the recorded history. Meanwhile, the test kills leaders. If the mounts run in separate

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tonic::{Code, Status};
 
-/// Returns the numbers of driver kills, node supervisor kills and upgrades of both.
+/// Returns how many times to kill the driver, to kill the node supervisor, and to upgrade both.
 fn rounds() -> (usize, usize, usize) {
     sized((50, 20, 10), (6, 3, 1))
 }

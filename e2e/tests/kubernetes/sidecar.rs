@@ -57,8 +57,8 @@ impl SidecarPod {
 
     /// Runs the container and restarts it when it fails, as kubelet does.
     ///
-    /// A shell loop handles the restarts. A program spawned by this process would block on the
-    /// unserved mount (see [`kill`]).
+    /// A shell loop handles the restarts. A program spawned by the test process would block while
+    /// nothing serves the mount (see [`kill`]).
     fn start(&self, logs: &Path) -> Guarded {
         let mut kubelet = Command::new("sh");
         kubelet.args(["-c", &format!("until {}; do sleep 0.05; done", self.command_line("--log-level info"))]);
@@ -182,7 +182,8 @@ async fn a_killed_program_does_not_block_pod_termination() {
         let written = at.join("f");
         wait_for("a file", TIMEOUT, || Ok(written.exists())).expect("written");
         if is_late {
-            // In this order, the writer is blocked in a FUSE request when it is killed.
+            // Stop the sidecar first, so that the writer is blocked in a FUSE request when it is
+            // killed.
             stop(&mut sidecar);
             writer.kill().expect("killed");
         } else {

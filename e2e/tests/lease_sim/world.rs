@@ -2,8 +2,8 @@
 //! invariants.
 //!
 //! Raft is modelled as shared state, the fields `term` and `sessions`. A proposal or a proof of
-//! leadership succeeds only if its master has the latest term when it is decided. A deposed master
-//! can therefore keep running, but cannot commit anything.
+//! leadership succeeds only if its master has the latest term at the moment of the decision. A
+//! deposed master can therefore keep running, but cannot commit anything.
 //!
 //! Throughout this file, `c` is the index of a client and `m` is the index of a master.
 

@@ -229,7 +229,8 @@ async fn check_leases_survive_crash(mut g: Group) {
     a.claim(Some(("x/", held)));
     let (mode, confirmed) = a.granted().await;
     assert!(mode == Mode::Exclusive && confirmed > held && confirmed.term() == a.term);
-    // All sessions have reclaimed, so b's request causes a recall. It waits until a releases.
+    // All sessions have reclaimed their leases, so the request from `b` causes a recall. `b` waits
+    // until `a` releases the lease.
     assert_eq!(a.recalled().await, confirmed);
     b.expect_no_grant(LEASE / 2).await;
     a.release("x/", confirmed);
@@ -257,7 +258,7 @@ async fn a_new_leader_waits_for_the_leases_of_silent_sessions_to_expire() {
     a.granted().await;
     let leader = g.leader().await;
     let before = b.term;
-    // Disconnect a. It may keep using its lease until the lease expires.
+    // Disconnect `a`. It may keep using its lease until the lease expires.
     a.renewed().await;
     let silent = Instant::now();
     assert!(a.tasks.shutdown(TIMEOUT).await);
@@ -346,7 +347,7 @@ async fn a_malformed_message_closes_only_its_own_stream() {
     }
     good.acquire(LeaseSpec::change(dir("x/")));
     good.granted().await;
-    // The session that sent only malformed messages never renewed, so it is fenced.
+    // The session that sent only malformed messages never renewed, so it is fenced (shut out).
     let sessions = || async { g.client().list_sessions().await };
     eventually("fenced", sessions, |l| l.as_ref().is_ok_and(|l| l.iter().all(|s| s.session != open.session)))
         .await
@@ -409,7 +410,8 @@ async fn a_recall_waits_for_guards_then_flushes_and_invalidates() {
     assert!(matches!(guard.access(), CacheAccess::Leased { until } if until > Instant::now()) && guard.holds());
     drop(guard);
     let again = a.leases.try_guard(&change).expect("held");
-    // b's change waits for a's guard, flush and invalidation. A cancelled request leaves no waiter.
+    // The change by `b` waits for `a` to drop its guard, flush and invalidate. A cancelled request
+    // leaves no waiter.
     let gave_up = timeout(LEASE / 8, b.leases.guard(vec![change.clone()])).await;
     assert!(gave_up.is_err() && b.leases.counts().waiting == 0);
     let (waiting, ()) = tokio::join!(b.guard(change.clone()), async {
@@ -419,7 +421,7 @@ async fn a_recall_waits_for_guards_then_flushes_and_invalidates() {
     });
     assert_eq!(a.counted(), (1, 1, 0));
     assert!(a.leases.try_guard(&read).is_none());
-    // a can read once b has released its exclusive lease or downgraded it to a shared one.
+    // `a` can read once `b` has released its exclusive lease or downgraded it to a shared one.
     let (reader, ()) = tokio::join!(a.guard(read.clone()), async { drop(waiting) });
     drop(reader);
     let both = a.guard(read.clone()).await;

@@ -42,7 +42,8 @@ async fn a_worker_registers_expires_drains_and_leaves() {
     let ring = next(RingEpoch(0)).await;
     assert_eq!((ring.epoch(), ids(&ring), ring.members()[0].weight), (RingEpoch(1), vec!["a".to_string()], 64));
 
-    // A silent worker leaves the ring, the epoch increases, and its incarnation is fenced.
+    // A silent worker leaves the ring, and the ring's epoch increases. That incarnation (run) of
+    // the worker is fenced, so its later calls are rejected.
     let ring = next(ring.epoch()).await;
     assert_eq!((ring.epoch(), ring.is_empty()), (RingEpoch(2), true));
     let beat = |i: u64| c.heartbeat("a", Incarnation(i), WorkerLoad { segments: 7, ..Default::default() });

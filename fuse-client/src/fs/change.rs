@@ -4,9 +4,9 @@
 //! the result in the namespace and invalidates the affected listings. It returns the guards, so
 //! that the caller can hold them until the reply is written.
 //!
-//! The kernel resends unanswered requests after a takeover. A [`TrackedRequest`] is *in doubt* if
-//! the previous mount process may already have applied it. Such a request skips the checks that its
-//! own first attempt would cause to fail.
+//! The kernel resends unanswered requests when a new mount process takes over. A [`TrackedRequest`]
+//! is *in doubt* if the previous process may already have applied it. Such a request skips any
+//! check that would fail if the first attempt had succeeded.
 
 use super::FsCore;
 use super::failover::TrackedRequest;
@@ -87,8 +87,8 @@ impl FsCore {
 
     /// Creates the mounted directory of a bucket if it does not exist yet.
     ///
-    /// The first file would create the directory implicitly. It is created under leases on its
-    /// ancestors instead, so that mounts of those ancestors see the new name.
+    /// Creating the first file would create the directory implicitly. Creating the directory
+    /// explicitly, under leases on its ancestors, lets mounts of those ancestors see the new name.
     async fn ensure_root(&self, dir: &Inode) -> Result<()> {
         let Some(leasing) = self.leasing.as_ref().filter(|_| dir.id == ROOT_ID && self.stages_writes()) else {
             return Ok(());
@@ -367,7 +367,8 @@ impl FsCore {
         };
         self.dir_changed(&at.dir, &removed);
         match removed {
-            // The previous mount process already silly-renamed the file.
+            // The previous mount process already moved the open file to a hidden name (a silly
+            // rename).
             Err(e) if e.is(Kind::NotFound) && request.is_in_doubt() => {}
             Err(e) if e.is(Kind::Stale) && self.parts.directories.is_removed(&at.dir).await => {
                 return Err(Error::new(Kind::NotFound, "another client has removed the directory").caused_by(e));
@@ -475,8 +476,8 @@ impl FsCore {
 
     /// Records a rename attempt for failover and returns the tree to run it on.
     ///
-    /// An attempt by the previous process had not taken effect at takeover (see
-    /// [`FsCore::was_renamed`]), but may have reached the origin since.
+    /// If the previous process made an attempt, it had not taken effect at takeover (see
+    /// [`FsCore::was_renamed`]). It may have reached the origin since then.
     fn begin_rename(
         &self,
         request: &TrackedRequest,

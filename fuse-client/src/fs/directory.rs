@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The minimum interval at which stale files cause their directory to be listed again.
+/// The minimum interval between two relistings of a directory that are triggered by stale files.
 const RELIST_PAUSE: Duration = Duration::from_secs(1);
 /// The maximum number of refreshed directories that are tracked individually.
 const REFRESHED_MAX: usize = 1024;
@@ -294,8 +294,8 @@ impl Directories {
         false
     }
 
-    /// Marks all existing listings of `dir` as stale. `below` includes its descendants if locators
-    /// are paths.
+    /// Marks all existing listings of `dir` as stale. If `below` is set and locators are paths, the
+    /// listings of its descendants are marked too.
     ///
     /// The mark is stored by locator, so it still applies if the directory later gets a new inode.
     pub fn refresh(&self, dir: &Inode, below: bool) {

@@ -347,8 +347,9 @@ impl FsCore {
         Ok(Some(LeaseSpec::read_file(dir, FileKey::new(name.clone())?)))
     }
 
-    /// Returns whether a lookup result from grant count `since` still names the latest version.
-    /// False means that another mount may have written to the file.
+    /// Returns whether a lookup result still names the latest version. `since` is the mount's count
+    /// of lease grants at the time of the lookup. False means that another mount may have written
+    /// to the file.
     pub(super) fn is_newest(&self, dir: &Inode, name: &Bytes, since: GrantCount) -> bool {
         let Some(leasing) = &self.leasing else { return true };
         match self.version_lease(leasing, dir, name) {
@@ -413,7 +414,7 @@ impl FsCore {
     }
 
     /// Returns whether a file is leased separately from its directory because several mounts use
-    /// it. A lost file also counts as contended.
+    /// the file. A file that was moved to an unknown location also counts as contended.
     pub(super) fn is_contended(&self, inode: &Inode) -> bool {
         self.leasing.as_ref().is_some_and(|b| match b.target(&self.parts.namespace, inode) {
             Ok(LeaseTarget::InDir(dir, file)) => b.leases.has(&Scope::File(dir, file)),

@@ -42,11 +42,11 @@ const CLOCK_TICK: Duration = Duration::from_secs(1);
 const VERSIONS_MAX: usize = 8;
 /// How long the kernel's write-back of memory-mapped pages waits for a lease.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait for the kernel to invalidate pages that were read while bypassing a lease. Only
-/// readers that wait for the lease can delay it further.
+/// How long to wait for the kernel to invalidate pages that were read while bypassing a recalled
+/// lease. The invalidation takes longer only if it is blocked by readers that wait for the lease.
 const BYPASS_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How long to wait for the kernel to invalidate a file's size, which takes no lock.
+/// How long to wait for the kernel to invalidate a file's size. This invalidation takes no lock.
 const SIZE_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A result whose error goes to the application unchanged.
@@ -163,7 +163,8 @@ impl FsCore {
         }
     }
 
-    /// Invalidates the pages that the kernel read while bypassing a recalled lease.
+    /// Invalidates the pages that the kernel read while bypassing a recalled lease, that is,
+    /// without waiting to get the lease back.
     ///
     /// Does nothing if an overlapping read waits for the lease. The old pages are then already
     /// gone, and the invalidation would block on that read.
@@ -216,9 +217,10 @@ impl FsCore {
 
     /// Returns whether a handle must bypass the kernel's page cache. This applies only with leases.
     ///
-    /// Writers bypass it because a write that waits for a lease would lock pages that a recall must
-    /// invalidate. Readers bypass it if several mounts contend for the file. The kernel ignores the
-    /// size in a reply that races with an invalidation, so it would use the old size.
+    /// Writers bypass the cache because a write that waits for a lease would lock pages that a
+    /// recall must invalidate. Readers bypass it if several mounts contend for the file. They could
+    /// otherwise see an old size, because the kernel ignores the size in a reply that races with an
+    /// invalidation.
     pub(super) fn is_direct(&self, inode: &Inode, how: Opening) -> bool {
         self.leasing.is_some() && (how.writes() || self.is_contended(inode))
     }
@@ -445,7 +447,7 @@ impl FsCore {
     ///
     /// Flushing staged data changes the origin, so it needs an exclusive lease. It does not need
     /// [`RequestGuards::while_valid`], because the upload is conditional on the base version. Other
-    /// flushes need no lease, but their resulting attributes are cached only if one is held.
+    /// flushes need no lease, but the attributes that they return are cached only under a lease.
     async fn guard_flush(&self, handle: &Handle) -> Result<RequestGuards> {
         let inode = &handle.inode;
         if self.stages_writes() && !handle.file.is_clean() {
@@ -571,8 +573,8 @@ impl FsCore {
     }
 }
 
-/// Returns whether an append that a crash interrupted can be repeated at offset `at`. `end` is the
-/// file size.
+/// Returns whether an append can be repeated at offset `at` after a crash interrupted it. `end` is
+/// the file size.
 ///
 /// That is safe if the file ends at `at` or continues with a prefix of `data`. Any other content
 /// was appended by another writer.

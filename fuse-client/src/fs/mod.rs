@@ -79,7 +79,8 @@ const FILE_ATTR_TTL: Duration = Duration::from_secs(30 * 86400);
 /// How long shutdown keeps retrying to flush dirty files to the origin.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 const FINAL_FLUSH_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long the kernel may cache a name if it cannot expire entries on request (before Linux 6.2).
+/// How long a name may be cached by kernels that cannot expire entries on request (before Linux
+/// 6.2).
 const FALLBACK_NAME_TTL: Duration = Duration::from_secs(1);
 /// The preferred I/O size reported to applications, in bytes.
 const IO_BYTES: u32 = 1 << 20;
@@ -152,8 +153,8 @@ struct FsCore {
     files: OpenFiles,
     next_handle: AtomicU64,
     recovery: Recovery,
-    /// Signalled when a page invalidation starts, or when a size change that can block one starts
-    /// waiting. See [`FsCore::wait_until`].
+    /// Signalled when a page invalidation starts. Also signalled when a size change starts to wait,
+    /// because it can block an invalidation. See [`FsCore::wait_until`].
     page_activity: Notify,
     names_bytes: AtomicU64,
     /// `None` if the mount does not use leases.
@@ -552,9 +553,9 @@ impl FsCore {
         reply.finish();
     }
 
-    /// Invalidates the names cached in `inode` and in its parent after another client replaced it.
-    /// The kernel retries the path lookup before it reports ESTALE, and that retry must not hit the
-    /// cache.
+    /// Invalidates the names cached in `inode` and in its parent after another client replaced
+    /// `inode`. The kernel retries the path lookup before it reports ESTALE, and that retry must
+    /// not hit the cache.
     fn invalidate_path(&self, inode: &Inode) {
         self.parts.directories.forget(inode);
         if let Some(d) = inode.dentry() {

@@ -79,8 +79,8 @@ impl FsCore {
         self.parts.namespace.child(&at.dir, &at.name).map_or(Amount::ZERO, |inode| freed_usage(&inode))
     }
 
-    /// Fails if `at` is or contains the directory of a volume, which must not be removed or
-    /// renamed.
+    /// Fails if `at` is a volume's directory or contains one. A volume's directory must not be
+    /// removed or renamed.
     pub(super) fn check_no_volume(&self, at: &NameInDir) -> Result<()> {
         let Some(volumes) = &self.parts.volumes else { return Ok(()) };
         let mut path = at.dir.names_from_root();

@@ -28,8 +28,8 @@ use tracing::warn;
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time within which the kernel invalidates a file's pages if none of them is dirty.
 const CLEAN_INVALIDATION_TIME: Duration = Duration::from_millis(50);
-/// How long to retry a flush while the origin does not respond. The masters fence a mount that does
-/// not release a recalled lease within 30 s.
+/// How long to retry a flush while the origin does not respond. The masters end the session of a
+/// mount that does not release a recalled lease within 30 s.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 const FLUSH_PAUSE: Duration = Duration::from_millis(500);
 /// A delay longer than one tick of a server's clock. It ensures that the next writer's change gets
@@ -164,7 +164,8 @@ impl FsCore {
         own.dir() == scope.dir() && !leasing.leases.has(&own)
     }
 
-    /// Returns the directory locators of a scope, each with the file name if it is a file scope.
+    /// Returns the locators of the directories in a scope. For a file scope, each locator comes
+    /// with the file's name.
     fn locations(&self, leasing: &LeaseContext, scope: &Scope) -> Vec<(Bytes, Option<Bytes>)> {
         let name = match scope {
             Scope::File(_, file) => Some(file.as_bytes().clone()),
@@ -276,10 +277,10 @@ impl FsCore {
 
     /// Invalidates all of the kernel's pages of a file.
     ///
-    /// The kernel first writes back dirty mapped pages, so those writes stop waiting for a lease
-    /// during this call. A pending size change blocks that write-back, and may itself be waiting
-    /// for a lease. In that case this function returns early, and the kernel finishes the
-    /// invalidation after the size change.
+    /// The kernel first writes back dirty mapped pages, so those writes may proceed without a lease
+    /// during this call. A pending size change blocks the write-back, and may itself be waiting for
+    /// a lease. In that case this function returns early, and the kernel finishes the invalidation
+    /// after the size change.
     async fn invalidate_all_pages(&self, notifier: &SourceNotifier, inode: &Inode) -> Result<()> {
         let pages = Notification::InvalidateInode { node: inode.id, offset: 0, length: 0 };
         let active = inode.active();

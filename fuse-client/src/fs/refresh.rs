@@ -28,8 +28,8 @@ impl EfcFs {
     /// kernel does not invalidate its cache in time.
     pub async fn forget_below(&self, path: &[u8]) -> Result<usize> {
         if let Some(volumes) = &self.shared.parts.volumes {
-            // A new volume may be about to be bound from this shared mount. Its limits must apply
-            // from the first byte.
+            // A new volume may be about to be bind-mounted from this shared mount. The volume's
+            // limits must apply from the first byte.
             volumes.refresh().await;
         }
         self.shared.forget_below(path).await
@@ -93,8 +93,8 @@ impl FsCore {
         self.invalidate_inodes(self.mark_listings_stale(path)?).await
     }
 
-    /// Marks the listings at and below `path`, and of its parent, as stale. Returns the affected
-    /// inodes.
+    /// Marks listings as stale: those at and below `path`, and that of its parent. Returns the
+    /// affected inodes.
     fn mark_listings_stale(&self, path: &[u8]) -> Result<Vec<Arc<Inode>>> {
         let mut at = self.parts.namespace.root();
         for name in path.split(|b| *b == b'/').filter(|n| !n.is_empty()) {
@@ -141,7 +141,8 @@ impl FsCore {
                 tokio::time::sleep(FALLBACK_NAME_TTL).await;
             }
             for node in &nodes {
-                // Invalidate only the attributes. The pages follow if the version has changed.
+                // Invalidate only the attributes. The pages are invalidated later if the version
+                // has changed.
                 let attributes = Notification::InvalidateInode { node: node.id, offset: -1, length: 0 };
                 notifier.notify(attributes, KERNEL_TIMEOUT).await?;
             }

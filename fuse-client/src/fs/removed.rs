@@ -8,9 +8,9 @@
 //! A mount touches its silly-rename directory regularly as a heartbeat. If the heartbeat stops, any
 //! other mount removes the directory.
 //!
-//! Another mount may also remove the name. Opening a file therefore takes a shared *open lease*,
-//! and removing or replacing a file takes the exclusive one. The resulting recall lets each mount
-//! preserve its open file before it releases the lease.
+//! Another mount may also unlink a file that is open here. Opening a file therefore takes a shared
+//! *open lease*, and removing or replacing a file takes the exclusive one. The resulting recall
+//! lets each mount preserve its open file before it releases the lease.
 
 use super::FsCore;
 use super::change::NameInDir;
@@ -194,7 +194,7 @@ impl FsCore {
         removed
     }
 
-    /// Adds a hidden hard link to an open file in `dir` that is about to be replaced.
+    /// Adds a hidden hard link to an open file in `dir` before the file is replaced.
     pub(super) async fn keep_replaced(
         &self,
         tree: &DynTree,
@@ -274,7 +274,7 @@ impl FsCore {
         Ok(())
     }
 
-    /// Empties a directory that contains only hidden names by moving them elsewhere. Returns true
+    /// If a directory contains only hidden names, empties it by moving them elsewhere. Returns true
     /// if a failed RMDIR should be retried.
     pub(super) async fn clear_hidden(&self, tree: &DynTree, at: &NameInDir) -> Result<bool> {
         let dir = self.parts.source.lookup(&at.dir.locator(), &at.name).await?.locator;
@@ -430,7 +430,8 @@ async fn move_aside(tree: &DynTree, from: (&Bytes, &Bytes), to: (&Bytes, &Bytes)
     }
 }
 
-/// Returns whether the destination may have caused the error, so that another location could work.
+/// Returns whether the destination may have caused the error, in which case another location could
+/// work.
 fn is_destination_error(e: &Error) -> bool {
     matches!(e.kind(), Kind::CrossDevice | Kind::Stale | Kind::NotFound | Kind::PermissionDenied | Kind::NotPermitted)
 }

@@ -356,7 +356,7 @@ impl FileSystem for EfcFs {
 
     fn statfs(&self, _ctx: &Caller, node: u64, reply: Reply<StatfsOut>) {
         self.dispatch("statfs", node, reply, |s, inode| async move {
-            // Object keys can have 1024 bytes, and Linux file names 255.
+            // An object key can be up to 1024 bytes long, and a Linux file name up to 255 bytes.
             let name_max = if s.parts.source.shared_listing() { 1024 } else { 255 };
             let mut stats = s.parts.source.statfs().await?;
             if let Some(usage) = s.volume_usage(&inode) {
@@ -446,8 +446,9 @@ impl EfcFs {
                     );
                     reply.slices(&pieces);
                     if guards.bypassing {
-                        // The kernel may have cached this data, even for a direct handle if it is
-                        // mapped. Invalidate it before the bypassed lease is released.
+                        // The kernel may have cached this data. That can happen even with direct
+                        // I/O if the file is memory-mapped. The read bypassed a recall, so
+                        // invalidate the data before the recalled lease is released.
                         s.invalidate_bypassed_pages(&inode, range).await;
                     }
                 }

@@ -1,11 +1,10 @@
 //! Translates the callbacks of `fuser` into calls to [`FileSystem`]. This module contains no file
 //! system logic.
 //!
-//! [`super::reply`] writes the replies, and `fuser` would send EIO if its own reply object were
-//! dropped. Each callback therefore passes that object to `mem::forget`. An unused reply object
-//! owns no heap memory, so this leaks only a reference to `fuser`'s descriptor. Because that
-//! descriptor is then never closed, [`super::readers`] detaches the connection from it when the
-//! session ends.
+//! [`super::reply`] writes the replies, so `fuser`'s own reply object goes unused. Dropping that
+//! object would send EIO, so each callback passes it to `mem::forget`. The object owns no heap
+//! memory, and only a reference to `fuser`'s descriptor is leaked. Because that descriptor is then
+//! never closed, [`super::readers`] detaches the connection from it when the session ends.
 
 use std::ffi::OsStr;
 use std::io;
@@ -43,8 +42,9 @@ impl Adapter {
         if self.sees_callers { pid } else { 0 }
     }
 
-    /// Takes responsibility for a request from `fuser`. Returns `None` if the request must not run,
-    /// because the session is draining or a predecessor's recorded reply was sent instead.
+    /// Takes responsibility for a request from `fuser`. Returns `None` if the request must not run.
+    /// That happens if the session is draining for a handover, or if a reply recorded by the
+    /// previous mount process was sent instead.
     fn take<R>(&self, req: &fuser::Request, op: FuseOp, reply: R) -> Option<(Caller, PendingRequest)> {
         std::mem::forget(reply);
         if !self.conn.serving() {

@@ -2,9 +2,9 @@
 //!
 //! The kernel copies each request into the reading thread's buffer. That causes a page fault if a
 //! page was never written or is shared with a forked child. If the process has just been killed,
-//! the fault fails, and the kernel fails the request with EIO instead of keeping it for the process
-//! that takes over. Pages that are already present avoid this. See `fuse_dev_do_read` in
-//! fs/fuse/dev.c and `fatal_signal_pending` in mm/gup.c (Linux 6.18).
+//! the fault cannot be handled. The kernel then fails the request with EIO instead of keeping it
+//! for the process that takes over. Pages that are already present cause no fault. See
+//! `fuse_dev_do_read` in fs/fuse/dev.c and `fatal_signal_pending` in mm/gup.c (Linux 6.18).
 //!
 //! `fuser` allocates one buffer per thread and does not touch it. This allocator recognizes those
 //! buffers by their size and writes to every page that a request can fill. Otherwise it behaves

@@ -7,8 +7,9 @@
 //! - *Draining*: in-flight requests are still answered, but new ones are ignored.
 //! - *Closed*: nothing is written, because the mount is gone or belongs to the next process.
 //!
-//! It returns to serving only if the request threads could not be stopped. Ignored requests are not
-//! lost. They stay in the kernel's processing list, and RESEND delivers them to the next process.
+//! A connection returns to serving only if the request threads could not be stopped. Ignored
+//! requests are not lost. They stay in the kernel's processing list, and RESEND delivers them to
+//! the next process.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, OwnedFd};

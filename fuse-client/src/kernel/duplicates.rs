@@ -245,8 +245,8 @@ impl DuplicateRequestCache {
     /// Frees the slot of a request whose reply was sent.
     pub(super) fn release(&self, unique: u64) {
         if self.records_all.load(Relaxed) && self.slots.lock().by_request.contains_key(&unique) {
-            // Clear the slot, or a successor would reply again when the id may belong to another
-            // request.
+            // Clear the slot. Otherwise a successor would send the reply again, and by then the id
+            // may belong to another request.
             if let Err(e) = self.write(unique, FREE, 0, &[]) {
                 tracing::debug!(error = %e, "cannot clear a slot of the duplicate request cache");
             }

@@ -188,8 +188,8 @@ impl InitRequest {
     pub(super) fn negotiate(&self, kernel: &mut fuser::KernelConfig) -> InitRecord {
         let offered = kernel.capabilities();
         let granted = self.flags & offered;
-        // `fuser` rejects HAS_RESEND because it cannot send that notification. EFC sends it
-        // directly, and the kernel accepts it without the flag.
+        // `fuser` rejects HAS_RESEND because it cannot send the RESEND notification. EFC sends the
+        // notification directly, which the kernel accepts even without the flag.
         let requested = granted - InitFlags::FUSE_HAS_RESEND;
         let mut result = kernel.add_capabilities(requested).map_err(|bits| bits.bits());
         // A setter that fails returns the nearest value that it would accept.

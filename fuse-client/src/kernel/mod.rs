@@ -12,7 +12,7 @@
 //! - encode times before 1970, or
 //! - leave a request *unanswered*.
 //!
-//! The last point matters most. When another process takes the mount over, the kernel resends it
+//! The last point matters most. When another process takes the mount over, the kernel resends
 //! exactly those requests that were read but not answered.
 
 mod adapter;

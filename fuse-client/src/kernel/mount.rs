@@ -108,8 +108,8 @@ pub fn serve(
 /// Checks that `mountpoint` can be mounted on and returns its absolute path. Also checks /dev/fuse,
 /// so that a command can fail early.
 ///
-/// Dead EFC mounts at that path are detached, which the user would otherwise have to do by hand. An
-/// existing non-FUSE mount is accepted if it is empty, because Kubernetes provides mount points to
+/// Dead EFC mounts at that path are detached, so the user need not remove them by hand. An existing
+/// non-FUSE mount is accepted if it is empty, because Kubernetes provides mount points to
 /// containers as bind mounts.
 ///
 /// # Errors
@@ -349,8 +349,8 @@ fn stat_root(mountpoint: &Path, timeout: Duration) -> Result<Option<std::io::Res
     run_with_timeout(timeout, move || stat().map_err(std::io::Error::from))
 }
 
-/// Runs an operation that may hang on a separate thread (see [`drop_thread_fds`]). Returns `None`
-/// on timeout.
+/// Uses a separate thread to run an operation that may hang (see [`drop_thread_fds`]). Returns
+/// `None` on timeout.
 fn run_with_timeout<T: Send + 'static>(
     timeout: Duration,
     operation: impl FnOnce() -> std::io::Result<T> + Send + 'static,

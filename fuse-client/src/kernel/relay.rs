@@ -1,11 +1,11 @@
 //! Relays the kernel notifications of a mount process in a container through its supervisor, which
 //! runs outside the container.
 //!
-//! A notification can block on a page lock that a reader holds until its READ is answered. A
-//! process that is killed in this state cannot exit until another process answers that READ. For a
-//! sidecar, that would be the next container, but the runtime starts it only after the old one has
-//! exited. To avoid this deadlock, the supervisor writes the notification, and the sidecar waits
-//! for the result on a socket, where it can be killed.
+//! A notification can block on a page lock that a reader holds until its READ is answered. If the
+//! notifying process is killed in this state, it cannot exit until another process answers that
+//! READ. For a sidecar, the answer would come from the next container, which starts only after the
+//! old one has exited. To avoid this deadlock, the supervisor writes the notification. The sidecar
+//! waits for the result on a socket, so it can still be killed.
 
 use nix::sys::socket::{AddressFamily, ControlMessage, MsgFlags, SockFlag, SockType, sendmsg, socketpair};
 use std::io::{self, IoSlice};
@@ -30,7 +30,7 @@ impl NotifyRelay {
         NotifyRelay(Arc::new(socket))
     }
 
-    /// Has the supervisor write `message` to the FUSE connection, and waits for the result.
+    /// Asks the supervisor to write `message` to the FUSE connection, and waits for the result.
     ///
     /// # Errors
     /// Returns the error of the supervisor's write, or ENOTCONN if the supervisor exits without

@@ -6,8 +6,8 @@
 //! to another process (the successor).
 //!
 //! All threads share one open /dev/fuse file, which must never be cloned with `FUSE_DEV_IOC_CLONE`.
-//! A clone would close when the process dies, which fails the requests read through it. The
-//! supervisor keeps the original open, so its requests can be resent.
+//! A clone would close when the process dies, and the requests read through it would fail. The
+//! supervisor keeps the original file open, so requests read through that file can be resent.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -244,7 +244,7 @@ impl Drop for Session {
     }
 }
 
-/// Has `fuser` reply to the INIT request that is pending on `fd`.
+/// Lets `fuser` reply to the INIT request that is pending on `fd`.
 pub(super) fn handshake(
     fs: &Arc<dyn FileSystem>,
     conn: &Arc<Conn>,

@@ -3,8 +3,8 @@
 //! A reader that waited for the recall could deadlock. The kernel may have locked pages for the
 //! read, and the recall's invalidation waits for those pages.
 //!
-//! The lease is released only after all bypassing readers have finished. Once its data is
-//! invalidated, new readers wait instead, so they cannot delay the release forever.
+//! The lease is released only after all bypassing readers have finished. Once the cached data is
+//! invalidated, new readers wait instead of bypassing, so they cannot delay the release forever.
 
 use super::directory::DirLeasesKey;
 use super::event::{Admission, Effect, OpId};
@@ -50,8 +50,8 @@ impl LeaseTable {
         }
     }
 
-    /// Admits the readers that wait for a session as uncached, so that they cannot block a full
-    /// invalidation.
+    /// Lets the readers that are waiting for a session run uncached, so that they cannot block a
+    /// full invalidation.
     pub(super) fn bypass_without_session(&mut self, out: &mut Vec<Effect>) {
         for id in std::mem::take(&mut self.awaiting_session) {
             if !self.only_reads(id) {

@@ -17,7 +17,8 @@ use std::collections::{BTreeMap, VecDeque};
 pub(super) struct HeldLease {
     pub(super) mode: Mode,
     pub(super) number: GrantNumber,
-    /// The grant count since which no other mount can have changed anything that the lease covers.
+    /// A point on the mount's logical clock, which counts grants. Since then, no other mount can
+    /// have changed anything that the lease covers.
     pub(super) since: GrantCount,
 }
 
@@ -99,8 +100,8 @@ pub(super) enum Cover {
     Dir,
 }
 
-/// The key of a [`DirLeases`] entry. A subtree has a separate entry, which sorts before every
-/// directory in it.
+/// The key of a [`DirLeases`] entry. A subtree has a separate entry, which sorts before the entries
+/// of all its directories.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct DirLeasesKey {
     pub(super) key: DirKey,

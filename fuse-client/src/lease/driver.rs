@@ -38,8 +38,8 @@ const CONCURRENT_RECALLS: usize = 64;
 /// The data that leases protect: the caches of this process and the kernel, and unflushed changes.
 #[async_trait]
 pub trait LeasedCache: Send + Sync + 'static {
-    /// Flushes all changes in `scope`, or gives up on them. None may reach the origin after this
-    /// returns.
+    /// Flushes all changes in `scope`, or gives up on them. No such change may reach the origin
+    /// after this returns.
     async fn flush(&self, scope: &Scope);
     /// Invalidates the names, attributes and pages in `scope`.
     async fn invalidate(&self, scope: &Scope);
@@ -75,7 +75,8 @@ struct DriverState {
     /// The reply channels of the operations that wait for admission.
     waiters: HashMap<OpId, oneshot::Sender<Result<GuardState>>>,
     ops: u64,
-    /// The session incarnation for outgoing messages, if there is a session.
+    /// The incarnation (one lifetime of the session) to name in outgoing messages, if there is a
+    /// session.
     incarnation: Option<Incarnation>,
     closed: bool,
 }
@@ -414,7 +415,8 @@ impl LeaseDriver {
                 }
                 self.locks.opened(incarnation);
                 if resumed {
-                    // A new leader waits for a reclaim from every surviving session.
+                    // A new leader waits for every surviving session to reclaim (report) its
+                    // leases.
                     let (request, term) = (RequestId(0), welcome.term);
                     let message =
                         LeaseRequest::Reclaim { request, term, claims: vec![], part: 0, parts: 1, locks: vec![] };

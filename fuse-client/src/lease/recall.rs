@@ -44,8 +44,8 @@ impl LeaseTable {
                 self.wake(now, &key, out);
                 self.enforce_lease_limit(now, out);
             }
-            // The sender is deposed or has not renewed this session yet. The request will be
-            // resent.
+            // The sender is no longer the leader, or has not renewed this session yet. The request
+            // will be resent.
             LeaseNotice::Grant { .. } => {}
             LeaseNotice::Recall { scope, number, keep_shared } if number.term() >= self.term => {
                 self.on_recall(now, scope, number, keep_shared, out);
@@ -287,8 +287,9 @@ impl LeaseTable {
 impl DirLeases {
     /// Returns the highest grant number to ignore for `scope`.
     ///
-    /// A file's grant is also ignored if it is older than the directory's latest grant, because it
-    /// may have been released since. If it was not, a repeated request gets a newer grant.
+    /// A file's grant is also ignored if it is older than the directory's latest grant, because the
+    /// file's lease may have been released since. If the lease was not released, a repeated request
+    /// gets a newer grant.
     fn obsolete_up_to(&self, scope: &Scope) -> GrantNumber {
         let Scope::File(_, file) = scope else { return self.lease.floor };
         let dir = self.lease.held.map_or(self.lease.floor, |h| h.number.max(self.lease.floor));

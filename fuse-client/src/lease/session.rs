@@ -95,7 +95,7 @@ impl LeaseTable {
         Some(Claim { scope: scope.clone(), mode: held.mode, number: held.number, exceptions })
     }
 
-    /// Lifts the old leader's expiry time once every lease has been confirmed or released.
+    /// Stops applying the old leader's expiry time once every lease has been confirmed or released.
     pub(super) fn confirm(&mut self) {
         if self.unconfirmed.is_empty() {
             self.unconfirmed_until = None;

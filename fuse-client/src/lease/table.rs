@@ -30,7 +30,8 @@ pub struct Config {
     pub waiting_max: usize,
     /// The maximum number of claims in one message to a new leader.
     pub claims_max: usize,
-    /// How long an operation keeps one directory while it waits for another.
+    /// How long an operation keeps its guards in one directory while it waits for another
+    /// directory.
     pub pin: Duration,
 }
 
@@ -58,7 +59,8 @@ pub struct LeaseUse {
 }
 
 impl LeaseUse {
-    /// Returns the grant count since which no other mount can have changed the guarded scope.
+    /// Returns the grant count at which the lease began. No other mount can have changed the
+    /// guarded scope since then.
     pub fn since(&self) -> GrantCount {
         self.since
     }
@@ -119,7 +121,7 @@ pub(super) enum SessionPhase {
 pub struct LeaseTable {
     pub(super) config: Config,
     pub(super) phase: SessionPhase,
-    /// Increases whenever a session is lost, which identifies the guards of old sessions.
+    /// Increases whenever a session is lost, so that guards from old sessions can be recognized.
     pub(super) generation: u64,
     /// The Raft term of the leader that the table follows.
     pub(super) term: u64,
@@ -182,8 +184,8 @@ impl LeaseTable {
 
     /// Handles an event and appends its effects to `out`. `now` must never decrease.
     pub fn on(&mut self, now: Moment, event: Event, out: &mut Vec<Effect>) {
-        // Apply a renewal before the expiry check. It can still extend leases whose expiry has not
-        // been acted on.
+        // Apply a renewal before the expiry check. A renewal can still extend expired leases if the
+        // table has not acted on the expiry yet.
         if let Event::Renewed { incarnation, term, sent } = event {
             self.renewed(now, incarnation, term, sent, out);
         }
@@ -387,8 +389,8 @@ impl LeaseTable {
         Some(guards)
     }
 
-    /// Queues an operation at the first directory that it lacks, and requests all its missing
-    /// leases.
+    /// Queues an operation at the first directory where it lacks a lease, and requests all its
+    /// missing leases.
     fn enqueue(&mut self, now: Moment, id: OpId, mut op: LeaseOp, out: &mut Vec<Effect>) {
         let mut wants = Vec::new();
         for (i, (key, needs)) in op.needs.iter().enumerate().skip(op.pinned) {

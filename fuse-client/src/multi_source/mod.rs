@@ -345,8 +345,8 @@ impl MultiSourceFs {
         let path = self.mount.args.mountpoint.join(path.trim_start_matches('/'));
         let look = move || {
             std::thread::sleep(2 * NAME_TTL);
-            // This process answers the lookup itself. If it is killed meanwhile, this blocked
-            // thread must not keep the FUSE connection open.
+            // This process answers the lookup itself. If the process is killed meanwhile, the
+            // blocked thread must not keep the FUSE connection open.
             if let Err(e) = drop_thread_fds() {
                 return warn!(error = %e, "cannot check whether a removed source is still in use");
             }
@@ -440,10 +440,10 @@ impl MultiSourceFs {
     }
 
     /// Returns the source of `node`, the node's id within that source, and a reply that translates
-    /// ids back.
+    /// the source's ids back to the mount's.
     ///
-    /// Otherwise this fails the request and returns `None`. The errno is `own` for a virtual
-    /// directory, and ESTALE if the source no longer exists.
+    /// If no source owns `node`, this fails the request and returns `None`. The errno is `own` for
+    /// a virtual directory, and ESTALE if the source no longer exists.
     fn route<R: RoutableReply>(&self, node: u64, own: Errno, reply: R) -> Option<(Arc<Source>, u64, R)> {
         let (space, id) = NodeSpace::split(node);
         if space == NodeSpace::default() {

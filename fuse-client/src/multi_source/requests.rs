@@ -24,7 +24,7 @@ fn is_virtual(node: u64) -> bool {
     NodeSpace::split(node).0 == NodeSpace::default()
 }
 
-/// Returns the id of `other` within its source, if that is also the source of `node`.
+/// Returns the id of `other` within its source, if `other` and `node` belong to the same source.
 fn id_in_same_source(node: u64, other: u64) -> Option<u64> {
     let ((space, _), (other, id)) = (NodeSpace::split(node), NodeSpace::split(other));
     (space == other).then_some(id)

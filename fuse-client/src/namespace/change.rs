@@ -158,8 +158,8 @@ impl Inode {
         }
         let now = state.content();
         let is_known = now.fresh_until > Instant::now();
-        // A reply may or may not include a running change. Such a reply, like an uncacheable one,
-        // is used only if the cached attributes have expired.
+        // A reply may or may not reflect a change that is still running. Such replies and
+        // uncacheable ones are used only if the cached attributes have expired.
         if is_known && (running > 0 || seen.fresh_until <= seen.requested_at) {
             return Update::Ignored;
         }

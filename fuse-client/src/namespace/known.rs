@@ -1,13 +1,13 @@
 //! Caches the results of lookups in a directory, for both existing and absent names.
 //!
 //! This cache exists because the kernel's dentries are hard to revoke. Invalidating an entry or
-//! advancing the FUSE epoch also detaches any mount at or below the name. Expiring an entry avoids
-//! that, but needs the directory's lock. On a read-write mount, the holder of that lock may be
-//! waiting for the lease that is being recalled, which would deadlock.
+//! advancing the FUSE epoch also detaches any mount at or below the name. Expiring an entry
+//! detaches nothing, but needs the directory's lock. That can deadlock on a read-write mount, where
+//! the holder of the lock may be waiting for the lease that is being recalled.
 //!
-//! A read-write mount with leases therefore lets the kernel cache no names. This cache answers the
-//! resulting lookups without a request to the origin. Other mounts expire the kernel's entries
-//! individually, so they need to know which absent names it has cached.
+//! A read-write mount with leases therefore does not let the kernel cache names. This cache answers
+//! the resulting lookups without a request to the origin. Other mounts expire the kernel's entries
+//! individually, so they need to know which absent names the kernel has cached.
 //!
 //! Each result belongs to a *generation* of its directory. A lease recall ends the generation. So
 //! does the `ttl`, because names can also change outside EFC.

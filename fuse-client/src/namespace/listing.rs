@@ -30,11 +30,11 @@ struct Entries {
     head: Bytes,
     /// The common suffix of all names.
     tail: Bytes,
-    /// The prefix against which locators are packed.
+    /// The common locator prefix, which packed locators omit.
     base: Bytes,
     packed: Box<[u8]>,
-    /// The offset of each entry in `packed`. `u32` is enough for two million entries of under 2 KiB
-    /// each, which is the maximum.
+    /// The offset of each entry in `packed`. `u32` is enough, because a listing has at most two
+    /// million entries of under 2 KiB each.
     starts: Box<[u32]>,
     /// The entry indexes sorted by name hash. Built on first use.
     by_position: OnceLock<Box<[u32]>>,

@@ -269,8 +269,8 @@ impl Inode {
         self.state.write().active()
     }
 
-    /// Returns whether this inode, whose content is `now`, is the same version as `node` and not
-    /// stale.
+    /// Returns whether this inode has the same version as `node` and is not stale. `now` is the
+    /// inode's current content.
     fn is_version(&self, now: &Content, node: &Node) -> bool {
         self.kind == node.attr.kind && now.locator == node.locator && now.version == node.version && !self.has(STALE)
     }

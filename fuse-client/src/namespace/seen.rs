@@ -13,8 +13,8 @@ pub struct Seen {
     pub requested_at: Instant,
     /// When the metadata expires.
     pub fresh_until: Instant,
-    /// The mount's grant count at the time of the request. With leases, the metadata is valid only
-    /// if its lease has been held continuously since then.
+    /// The number of lease grants that the mount had accepted at the time of the request. With
+    /// leases, the metadata is valid only if its lease has been held continuously since then.
     pub since: GrantCount,
 }
 

@@ -22,7 +22,7 @@ enum FetchPhase {
     Origin(Option<ByteStream>),
 }
 
-/// Streams a range that is within one block, in order.
+/// Streams the bytes of a range in order. The range lies within one block.
 pub(super) struct Fetch<'a> {
     source: &'a DataSource,
     file: &'a File,

@@ -4,9 +4,9 @@
 //! [`Reader::read`]. Random reads fetch exactly the requested range. Sequential reads load whole
 //! *parts*, the 1 MiB units of read-ahead.
 //!
-//! Parts and data on its way to the kernel share one [`ByteBudget`]. When it runs out, loaded parts
-//! are evicted. If that is not enough, reads wait and read-ahead stops. Results are slices of the
-//! buffers that first received the data, so this module makes no further copies.
+//! One [`ByteBudget`] covers both the parts and the data being sent to the kernel. When it runs
+//! out, loaded parts are evicted. If that is not enough, reads wait and read-ahead stops. Results
+//! are slices of the buffers that first received the data, so this module makes no further copies.
 
 mod capacity;
 mod fetch;
@@ -224,7 +224,7 @@ impl Reader {
     /// Starts loading the missing parts of `range`. Consecutive parts in a block share a request.
     fn load(&self, file: &File, range: Range<u64>, thread: u32) {
         let range = range.start..range.end.min(file.size);
-        // Rounded down, an empty range at the end of the file would load the last part again.
+        // An empty range at the end of the file would be rounded down and load the last part again.
         if range.is_empty() {
             return;
         }

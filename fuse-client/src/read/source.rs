@@ -107,7 +107,8 @@ impl DataSource {
         }
     }
 
-    /// Returns whether this backend's locators are paths.
+    /// Returns whether this backend's locators (its identifiers for files and directories) are
+    /// paths.
     pub fn path_locators(&self) -> bool {
         self.backend.capabilities().path_locators
     }
@@ -187,7 +188,7 @@ impl DataSource {
         self.complete(self.backend.lookup(dir, name).await?).await
     }
 
-    /// Fetches the missing attributes of `node`, if it only has some.
+    /// Fetches any attributes that `node` is missing.
     ///
     /// # Errors
     /// Returns the origin's error.

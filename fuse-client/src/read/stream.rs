@@ -6,9 +6,9 @@
 //! matched with some tolerance, because the kernel sends the reads of a stream in parallel and
 //! slightly out of order. A read that matches no stream fetches only the bytes it needs.
 //!
-//! A stream keeps an origin busy only if its window covers the bandwidth-delay product. As in BBR
-//! (Cardwell et al., 2016), the delay is the shortest one seen. Longer delays come from queues,
-//! which a larger window would only lengthen.
+//! A stream keeps an origin busy only if its read-ahead window covers the bandwidth-delay product.
+//! As in BBR (Cardwell et al., 2016), the estimate uses the shortest delay seen. Longer delays come
+//! from queues, which a larger window would only lengthen.
 
 use super::parts::PART_BYTES;
 use efc_common::block::BLOCK_BYTES;
@@ -28,7 +28,7 @@ const RETRY_WINDOW: Duration = Duration::from_secs(1);
 const WINDOW_MIN_BYTES: u64 = PART_BYTES;
 /// The window grows to this size without any measurement.
 const WINDOW_BASE_BYTES: u64 = 32 << 20;
-/// The window covers the bandwidth-delay product this many times, so that the rate can rise.
+/// The window is this multiple of the bandwidth-delay product, so that the rate has room to rise.
 const WINDOW_GAIN: f64 = 3.0;
 
 /// How much data to fetch for a read.
@@ -117,8 +117,9 @@ impl Streams {
         Self::extend(s, window_max_bytes)
     }
 
-    /// Records that the read at `offset` waited until `now` for a fetch from the origin that took
-    /// `delay`. The stream's window is estimated again whenever it has read a whole window.
+    /// Records that the read at `offset` waited for the origin until `now`. The fetch took `delay`.
+    ///
+    /// The window size is re-estimated each time the stream has read a full window.
     pub fn stalled(&mut self, offset: u64, delay: Duration, now: Instant) {
         let nearest = self.list.iter_mut().min_by_key(|s| offset.abs_diff(s.next));
         let Some(stream) = nearest.filter(|s| s.window > WINDOW_MIN_BYTES) else { return };

@@ -3,14 +3,14 @@
 //!
 //! A container that provides a mount to others, such as a Fluid client, can be OOM-killed or
 //! replaced at any time. To shield the mount's users from errors, the node supervisor
-//! (`efc supervisor`) creates the mount in a private directory that both can see
-//! ([`SharedMountDir`]). It keeps the mount alive as it does for a sidecar ([`super::pod`]). This
-//! process serves the mount and bind-mounts it at the requested mount point. The next container
-//! resumes where this one stopped.
+//! (`efc supervisor`) creates the mount in a private directory that the container can also see
+//! ([`SharedMountDir`]). The supervisor keeps the mount alive as it does for a sidecar
+//! ([`super::pod`]). This process serves the mount and bind-mounts it at the requested mount point.
+//! The next container resumes where this one stopped.
 //!
 //! When this process gets a stop signal, pods may be stopping too, and some write their most
-//! important data just then. It therefore keeps serving while any pod uses the mount, or until it
-//! is killed. The supervisor unmounts the mount once it is unused.
+//! important data just then. The process therefore keeps serving until no pod uses the mount,
+//! unless it is killed first. The supervisor unmounts the mount once it is unused.
 
 use super::sidecar::{self, VOLUME};
 use super::{block, error_from_exit, node, signals};

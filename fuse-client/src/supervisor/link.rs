@@ -60,7 +60,7 @@ pub struct SupervisorLink {
     options: Mutex<Vec<String>>,
     /// The supervisor's latest request.
     request: watch::Sender<SupervisorRequest>,
-    /// The socket over which a sidecar has the supervisor send its kernel notifications.
+    /// The socket over which a sidecar passes its kernel notifications to the supervisor.
     relay: Option<NotifyRelay>,
 }
 
@@ -123,7 +123,7 @@ impl SourceLink {
         SourceLink { link, source: space.0 }
     }
 
-    /// Has the supervisor keep an item of this source.
+    /// Asks the supervisor to keep an item of this source.
     ///
     /// # Errors
     /// See [`SupervisorLink::keep`].
@@ -131,7 +131,7 @@ impl SourceLink {
         self.link.keep(Item::Of(self.source, part), text, fd)
     }
 
-    /// Has the supervisor discard an item of this source.
+    /// Asks the supervisor to discard an item of this source.
     ///
     /// # Errors
     /// See [`SupervisorLink::drop_item`].
@@ -139,7 +139,7 @@ impl SourceLink {
         self.link.drop_item(Item::Of(self.source, part))
     }
 
-    /// Has the supervisor discard all items of this source, after the source was removed.
+    /// Asks the supervisor to discard all items of this source, after the source was removed.
     ///
     /// # Errors
     /// See [`SupervisorLink::drop_item`].
@@ -176,12 +176,13 @@ impl SupervisorLink {
         }))
     }
 
-    /// Spawns a thread that receives the supervisor's messages and starts a new supervisor if it
-    /// dies.
+    /// Spawns a thread that receives the supervisor's messages. If the supervisor dies, the thread
+    /// starts a new one.
     ///
-    /// If a service manager will restart the mount, this process kills itself instead. A sidecar
-    /// cannot start a supervisor either. It keeps serving until a new one listens for the volume at
-    /// `mountpoint`, and then kills itself so that a successor connects to it.
+    /// There are two exceptions. If a service manager will restart the mount, this process kills
+    /// itself instead. A sidecar cannot start a supervisor, so it keeps serving until a new
+    /// supervisor listens for the volume at `mountpoint`. It then kills itself, so that a successor
+    /// connects to that supervisor.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
@@ -334,7 +335,7 @@ impl SupervisorLink {
         Ok(Some(InheritedState { connection, init, duplicates, sources, by_source, cluster }))
     }
 
-    /// Has the supervisor keep an item for the next process, replacing its previous value.
+    /// Asks the supervisor to keep an item for the next process, replacing its previous value.
     ///
     /// # Errors
     /// Fails if `fd` cannot be duplicated or the message cannot be encoded.
@@ -345,7 +346,7 @@ impl SupervisorLink {
         self.send_update(&Message::Keep { item, text: text.into() }, fd)
     }
 
-    /// Has the supervisor discard an item.
+    /// Asks the supervisor to discard an item.
     ///
     /// # Errors
     /// Fails if the message cannot be encoded.

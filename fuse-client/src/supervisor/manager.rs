@@ -55,8 +55,8 @@ pub(super) struct SupervisorState {
 
 struct Stored {
     name: String,
-    /// The file's device and inode number. They detect repeats, because the manager never stores a
-    /// file twice.
+    /// The file's device and inode number. They identify a file that is already stored, which the
+    /// manager would not store again.
     file: (u64, u64),
 }
 
@@ -64,8 +64,9 @@ struct Stored {
 pub(super) struct Manager {
     address: UnixAddr,
     socket: UnixDatagram,
-    /// Whether the manager announces a descriptor store. If not, it receives only status updates,
-    /// because a mount process that lost its supervisor could not know whether to expect a restart.
+    /// Whether the manager announces a descriptor store. If not, the manager receives only status
+    /// updates. Without the announcement, a mount process that loses its supervisor cannot know
+    /// whether to expect a restart.
     stores: bool,
     stored: BTreeMap<Item, Stored>,
     count: u64,

@@ -5,9 +5,9 @@
 //! need, such as the /dev/fuse descriptor and the journal. The supervisor keeps these items and
 //! passes them to each process that it starts.
 //!
-//! The supervisor is deliberately simple, so that it rarely fails. One thread waits for messages,
-//! signals and the exit of the mount process. Another probes the mount every second. It never opens
-//! a file on the mount, uses the network or starts an async runtime. A service manager
+//! The supervisor is deliberately simple, so that it rarely fails. It never opens a file on the
+//! mount, uses the network or starts an async runtime. One thread waits for messages, signals and
+//! the exit of the mount process. Another probes the mount every second. A service manager
 //! ([`manager`]) can keep a second copy of the items in case both processes die.
 
 pub mod channel;
@@ -184,7 +184,7 @@ struct Supervisor {
     manager: Option<Manager>,
     signals: SignalFd,
     backoff: RestartBackoff,
-    /// The reason, details and upgrade id (or 0) of the failure that is being recovered from. They
+    /// The reason, details and upgrade id (or 0) of the failure behind the current outage. They
     /// become an [`Event`] once a successor is ready.
     failure: Option<(String, String, u64)>,
     watch: Option<Watchdog>,

@@ -1,11 +1,11 @@
 //! The node supervisor (`efc supervisor --listen SOCKET`). This service owns the mounts of a host,
 //! so that they outlive the CSI plugin container or login session that requested them.
 //!
-//! It starts a supervisor for each mount and acts as its service manager (see [`super::manager`]).
-//! It stores a copy of the supervisor's descriptors, so that it can restart a killed supervisor
-//! without losing the mount. The old mount process is killed first, because a mount must never have
-//! two supervisors. If the service itself exits, the mounts keep running, and each supervisor and
-//! mount process restart each other.
+//! It starts a supervisor for each mount and acts as that supervisor's service manager (see
+//! [`super::manager`]). It stores a copy of the supervisor's descriptors, so that it can restart a
+//! killed supervisor without losing the mount. The old mount process is killed first, because a
+//! mount must never have two supervisors. If the service itself exits, the mounts keep running. A
+//! mount's supervisor and mount process then restart each other as needed.
 //!
 //! `efc mount --supervisor SOCKET` sends a [`MountRequest`] and receives a [`StartupReport`], each
 //! as one line of JSON. Only root and the service's own user may send requests.
@@ -356,7 +356,8 @@ impl ManagedMount {
                 if exited {
                     return process.wait();
                 }
-                // One of its threads is stuck probing the mount until a new mount process replies.
+                // One of the supervisor's threads is stuck probing the mount until a new mount
+                // process replies.
                 let killed = nix::unistd::Pid::from_raw(process.pid as i32);
                 reap_later(process)?;
                 return Ok(WaitStatus::Signaled(killed, Signal::SIGKILL, false));

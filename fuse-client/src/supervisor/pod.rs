@@ -228,8 +228,8 @@ impl<'a> PodSupervisor<'a> {
         Ok(())
     }
 
-    /// Returns whether the FUSE connection has closed, after an abort or after the unmount and last
-    /// close.
+    /// Returns whether the FUSE connection has closed. It closes after an abort, or once the mount
+    /// is unmounted and its last file is closed.
     fn is_closed(&self) -> Result<bool> {
         let Some((_, Some(connection))) = self.kept.get(&Item::Connection) else { return Ok(true) };
         // Poll without waiting, because every FUSE request would wake a waiting process.

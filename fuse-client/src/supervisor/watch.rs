@@ -34,7 +34,7 @@ impl Watchdog {
             }
             loop {
                 probe_start.store(millis(base), SeqCst);
-                // Any reply shows that the mount does not hang, even an error.
+                // Any reply, even an error, shows that the mount is not hung.
                 let _ = rustix::fs::statvfs(&path);
                 probe_start.store(0, SeqCst);
                 std::thread::sleep(PAUSE);

@@ -31,7 +31,7 @@ pub struct ReadCall {
     pub thread: u32,
     /// When this process received the request.
     pub begun: Instant,
-    /// Whether the kernel resent the request after a takeover.
+    /// Whether the kernel resent the request after the mount process was replaced.
     pub resent: bool,
 }
 

@@ -20,7 +20,7 @@ const SLOW: Duration = Duration::from_millis(50);
 /// Requests to a worker time out sooner than this, so a longer stall must be caused by the origin.
 const STALLED: Duration = Duration::from_secs(10);
 
-/// The ring as it would be if no worker had left recently.
+/// The ring, which assigns blocks to workers, as it would be if no worker had left recently.
 pub(super) struct FormerRing {
     ring: Ring,
     departed: Vec<(WorkerId, Option<Instant>)>,
@@ -187,8 +187,8 @@ mod tests {
     use efc_common::id::RingEpoch;
     use efc_common::ring::RingKey;
 
-    /// Diagnoses 100 fetches made after w2 left the ring and only w1 remains. The argument of
-    /// `miss` is whether w2 owned the block.
+    /// Diagnoses 100 fetches made after w2 has departed, leaving only w1 in the ring. `miss` is
+    /// told whether w2 owned the block.
     fn cause(miss_ms: u64, miss: impl Fn(bool) -> Option<Miss>) -> Option<String> {
         let w1 = member_of(&WorkerInfo { id: "w1".into(), ..Default::default() });
         let w2 = DepartedWorker { id: "w2".into(), ..Default::default() };

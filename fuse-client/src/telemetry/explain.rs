@@ -112,9 +112,9 @@ async fn locate(tree: &WarmTarget, why: &mut Explanation) -> Result<()> {
 
 /// Splits the duration of a read into stages.
 ///
-/// Read-ahead starts before the read that waits for it, so its stages are scaled down to the actual
-/// wait. FUSE requests have no timestamp, so the time in the kernel's queue is only known for
-/// requests that waited for a takeover.
+/// Read-ahead starts before the read that waits for it, so the stages of the fetch are scaled down
+/// to the actual wait. FUSE requests have no timestamp, so the time in the kernel's queue is only
+/// known for requests that waited for a new mount process to take over.
 fn sample(
     RememberedRead { call, fetch, sample }: RememberedRead,
     at: &str,

@@ -52,7 +52,8 @@ pub(crate) struct Telemetry {
     attribution: Arc<Mutex<Attribution>>,
     /// The workers that recently left the ring, and when that list was received.
     departed: Mutex<(Vec<DepartedWorker>, Instant)>,
-    /// The latest takeover that this process or a predecessor has reported.
+    /// The latest takeover (replacement of the mount process) that this process or an earlier one
+    /// has reported.
     takeover: Mutex<Option<Event>>,
     agent: OnceLock<Weak<Agent>>,
 }

@@ -67,9 +67,9 @@ impl Attribution {
 
     /// Returns and resets all counters.
     ///
-    /// Any bytes that a known thread has read beyond those served by the mount count as page cache
-    /// hits. This is an estimate, which includes the thread's other files and pipes and misses
-    /// `mmap`.
+    /// If a known thread has read more bytes than the mount served to it, the excess counts as page
+    /// cache hits. This is only an estimate: it includes reads from other files and pipes, and
+    /// omits reads through `mmap`.
     pub(super) fn take(&mut self) -> UsageSums {
         self.threads.retain(|id, known| {
             let Some(read) = bytes_read_by(*id) else { return false };

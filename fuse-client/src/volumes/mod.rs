@@ -120,7 +120,8 @@ struct UsageCounters {
     ahead: Amount,
 }
 
-/// The quota reserved for one operation. Dropping it uncommitted returns it to the allowance.
+/// The quota reserved for one operation. Dropping an uncommitted reservation returns the quota to
+/// the allowance.
 #[must_use]
 pub struct QuotaReservation(Option<(Arc<Volumes>, Arc<VolumeAccount>, Amount)>);
 
@@ -261,7 +262,8 @@ impl Volumes {
             if volume.try_reserve(wants) {
                 return taken(wants);
             }
-            // Once one request to the masters has failed, other writers do not wait for them.
+            // Once one request to the masters has failed, other writers continue without waiting
+            // for a reply.
             let verdict = match self.without_masters.load(Relaxed) {
                 true => None,
                 false => self.report(vec![(volume.clone(), turn)], wants).await,
@@ -494,7 +496,7 @@ impl VolumeIndex {
 }
 
 impl VolumeAccount {
-    /// Returns `amount` with each component that has no limit set to zero.
+    /// Returns `amount` with its unlimited components (bytes or files) set to zero.
     fn limited(&self, amount: Amount) -> Amount {
         self.limit.lock().zip(amount, |limit, amount| if limit == 0 { 0 } else { amount })
     }

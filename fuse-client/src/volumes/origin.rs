@@ -158,7 +158,7 @@ impl VolumeOrigin {
         match &self.writer {
             OriginWriter::Tree(_) => self.count_below(dir.locator).await,
             OriginWriter::Objects(objects) => {
-                // Start at -1 to exclude the directory's own marker object.
+                // Start at -1 to exclude the marker object that represents the directory itself.
                 let mut sum = Amount { bytes: 0, files: -1 };
                 let mut from = None;
                 loop {

@@ -86,7 +86,8 @@ impl ObjectHandle {
             inner.locator = self.core.objects.child(&inner.dir, &name, false)?;
             let theirs = absent_is_none(self.core.head(&before.0).await)?;
             if inner.copied.is_some() {
-                // The base is the source of a pending copy, which this conflict does not affect.
+                // This file is an uncommitted copy. Its base is the object being copied, which the
+                // conflict does not affect.
             } else if inner.extents.needs_base() {
                 // The base may no longer exist, so take unchanged ranges from the current object.
                 let now = theirs.as_ref().map(|(node, _)| node.clone());
@@ -142,8 +143,8 @@ impl Core {
         self.adopt_attempt(inner, &attempts).await.map(drop)
     }
 
-    /// Makes the current object the base if it has the mark of one of `attempts`, and returns
-    /// whether it did.
+    /// Checks whether the current object carries the mark of one of `attempts`. If so, makes that
+    /// object the base and returns true.
     async fn adopt_attempt(&self, inner: &mut FileInner, attempts: &[String]) -> Result<bool> {
         if attempts.is_empty() {
             return Ok(false);

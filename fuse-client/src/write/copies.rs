@@ -2,9 +2,9 @@
 //!
 //! `cp -p` sets attributes right after copying, and a store can only change an object's attributes
 //! by copying it again. The copy is therefore deferred until the target is closed. Until then, the
-//! target is a dirty file whose base is the source's object. This mount commits pending copies
-//! before it changes their source. If another mount changes the source first, the close fails with
-//! ESTALE.
+//! target is a *pending copy*: it reads its content from the source's object. This mount commits
+//! pending copies to the store before it changes their source. If another mount changes the source
+//! first, the close fails with ESTALE.
 //!
 //! With write-back, the commit may happen long after the close, so the copy is made immediately.
 
@@ -73,7 +73,7 @@ impl ObjectHandle {
 }
 
 impl Core {
-    /// Commits the pending copies whose source is `name` in `dir`, or is below that directory.
+    /// Commits the pending copies of the entry `name` in `dir`, or of anything below that entry.
     pub(super) async fn flush_copies(self: &Arc<Self>, dir: &Bytes, name: &[u8]) -> Result<()> {
         if self.copies.load(Relaxed) == 0 {
             return Ok(());

@@ -191,8 +191,8 @@ impl FileInner {
             loaded: true,
             base: base(record),
             condition: condition(record),
-            // A pending copy may have been modified. Edition 0 never matches, so the content is
-            // uploaded instead of copied on the server.
+            // An uncommitted copy of another object may have been modified. No content has edition
+            // 0, so this value forces an upload instead of a server-side copy.
             copied: base(record).filter(|b| b.locator != record.locator).map(|_| 0),
             metadata: metadata(record),
             changed: time(record.changed),

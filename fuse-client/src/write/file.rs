@@ -55,7 +55,7 @@ pub(super) struct FileInner {
     /// the file was created locally.
     pub(super) loaded: bool,
     pub(super) base: Option<Base>,
-    /// The precondition for the commit if the file is new or a pending copy.
+    /// The precondition for the commit if the file is new or a pending copy (see `copied`).
     pub(super) condition: Condition,
     /// Set for a *pending copy*, an uncommitted file whose base is another file's object. Holds the
     /// value that `edition` had when the two were identical.
@@ -200,14 +200,13 @@ impl FileState {
         self.snapshot.lock().dirty
     }
 
-    /// Returns whether the content is clean, so that at most attributes are dirty. Returns false if
-    /// the file is locked.
+    /// Returns whether the content is clean, even if attributes are dirty. Returns false if the
+    /// file is locked.
     pub(super) fn has_only_attributes(&self) -> bool {
         self.inner.try_lock().is_ok_and(|inner| !inner.data_dirty)
     }
 
-    /// Returns whether this file is a pending copy of `locator`, or of an object below that
-    /// directory.
+    /// Returns whether this file is a pending copy of `locator` or of any object below it.
     pub(super) fn is_copy_of(&self, locator: &Bytes) -> bool {
         let shown = self.snapshot.lock();
         shown.source.as_ref().is_some_and(|s| s == locator || locator.ends_with(b"/") && s.starts_with(locator))

@@ -5,8 +5,8 @@
 //! journal in [`crate::journal`].
 //!
 //! The owner rewrites its journal every few seconds as a heartbeat, conditional on the previous
-//! version. A journal without a recent heartbeat is abandoned. A recovering mount first claims it
-//! with the same conditional write, which makes the old owner's next write fail.
+//! version. A journal without a recent heartbeat counts as abandoned. A recovering mount first
+//! claims it with the same conditional write, which makes the old owner's next write fail.
 
 use super::{Core, RESERVED_PREFIX, absent_is_none, meta};
 use bytes::Bytes;
@@ -34,7 +34,7 @@ pub(super) enum JournalStatus {
     },
 }
 
-/// Returns the Unix time up to which a heartbeat counts as expired.
+/// Returns the cutoff in Unix time. Heartbeats at or before the cutoff have expired.
 pub(super) fn dead_before(dead_after: Duration) -> i64 {
     meta::now().secs.saturating_sub(i64::try_from(dead_after.as_secs()).unwrap_or(i64::MAX))
 }

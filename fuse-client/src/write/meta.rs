@@ -1,8 +1,9 @@
 //! Caches object metadata (mode, owner and times) and applies attribute changes to it.
 //!
-//! Files are cached by locator and version. Directories are cached by locator, with the metadata of
-//! their marker object or the fact that they have none. Other clients can change metadata without
-//! changing the version, so entries expire after the mount's `ttl`.
+//! Files are cached by locator (object key) and version, and directories by locator alone. A
+//! directory's metadata is stored in an empty *marker* object, whose absence is cached too. Other
+//! clients can change metadata without changing the version, so entries expire after the mount's
+//! `ttl`.
 
 use bytes::Bytes;
 use efc_backend::objects::Metadata;
@@ -57,7 +58,7 @@ impl MetadataCache {
         self.cache.insert((node.locator.clone(), node.version.clone()), Arc::new(known));
     }
 
-    /// Invalidates the locator `only` if it is given, and otherwise everything below `dir`.
+    /// Invalidates everything below `dir`, or just one locator if `only` is set.
     pub(super) fn invalidate(&self, dir: &Bytes, only: Option<Bytes>) {
         let dir = dir.clone();
         let of = move |(key, _): &(Bytes, Bytes), _: &Arc<CachedMetadata>| match &only {
@@ -101,8 +102,8 @@ pub(super) fn apply(node: Node, m: &Metadata) -> Node {
     m.apply(node)
 }
 
-/// Returns whether `change` sets attributes that readers cannot derive from a listing. The
-/// directory must then be marked so that they fetch the metadata.
+/// Returns whether `change` sets attributes that readers cannot derive from a listing. If so, the
+/// directory must be flagged so that readers fetch the metadata.
 ///
 /// Setting the modification time to now does not count, because the store's own timestamp is almost
 /// the same.

@@ -77,8 +77,8 @@ use writeback::WritebackQueue;
 pub const RESERVED_PREFIX: &[u8] = b".efc";
 /// How long an unmount waits for the upload ledger to be deleted.
 const LEDGER_CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a takeover waits for inherited dirty files to be committed. The predecessor's leases
-/// protect them, but expire 10 s after their last renewal.
+/// How long a new mount process waits for inherited dirty files to be committed. The predecessor's
+/// leases protect those files, but only for 10 s after the last renewal.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(4);
 /// The number of bytes in flight that one permit of `Core::uploads` allows.
 const UPLOAD_UNIT: u64 = 1 << 20;
@@ -215,8 +215,8 @@ impl ObjectTree {
     /// Finishes a takeover after all inherited handles have been reopened.
     ///
     /// If `all` is set, every dirty file is committed now, while the predecessor's leases still
-    /// protect it. This process starts without leases. Otherwise only closed files are queued for a
-    /// background commit.
+    /// protect it (this process starts without leases). If `all` is not set, only closed files are
+    /// queued for a background commit.
     pub async fn finish_resume(&self, all: bool) {
         let inherited = std::mem::take(&mut *self.core.inherited.lock());
         let (now, later): (Vec<_>, Vec<_>) = inherited.into_values().filter(|f| f.is_dirty()).partition(|_| all);
@@ -253,9 +253,8 @@ impl ObjectTree {
         }
     }
 
-    /// Returns the directories that this mount has changed and not yet reported. Those changed
-    /// within the last `quiet` are left for a later call. The flag is true if the whole subtree
-    /// changed.
+    /// Returns the directories that this mount has changed and not yet reported. A directory is
+    /// held back until it has been idle for `quiet`. The flag is true if the whole subtree changed.
     pub fn take_changed(&self, quiet: Duration) -> Vec<(Bytes, bool)> {
         self.core.names.take_unreported(quiet)
     }
@@ -291,7 +290,8 @@ impl Core {
         self.limits.get_or_try_init(|| self.objects.limits()).await.copied()
     }
 
-    /// Returns the version of a dirty file whose content is at `edition`.
+    /// Returns the version of a dirty file. `edition` is a number that identifies its current
+    /// content.
     fn dirty_version(&self, edition: u64) -> Bytes {
         let text = format!("{:016x}-{edition}", self.instance);
         [DIRTY_VERSION_PREFIX, text.as_bytes()].concat().into()

@@ -1,9 +1,10 @@
-//! An overlay of the directory entries that this mount has changed, which listings may not show
-//! yet.
+//! Remembers the directory entries that this mount has changed. This *overlay* is applied on top of
+//! the store's listings, which may not show the changes yet.
 //!
-//! A dirty file stays in the overlay until it is committed, because the store does not have its
-//! content. A change that has reached the store stays for as long as older listings may be cached.
-//! It records when it was made, and overrides only the listings that were requested before then.
+//! A dirty file stays in the overlay until it is committed (uploaded), because the store does not
+//! have its content. A change that has reached the store stays for as long as older listings may be
+//! cached. Each such change has a timestamp, and overrides only the listings that were requested
+//! earlier.
 
 use super::file::FileState;
 use bytes::Bytes;
@@ -132,8 +133,7 @@ impl Overlay {
         inner.unreported.insert(prefix.clone(), (Instant::now(), true));
     }
 
-    /// Removes and returns the unreported directories, except those changed within the last
-    /// `quiet`.
+    /// Removes and returns the unreported directories that have been idle for `quiet`.
     pub(super) fn take_unreported(&self, quiet: Duration) -> Vec<(Bytes, bool)> {
         let mut inner = self.inner.lock();
         let left_alone = inner.unreported.extract_if(|_, (at, _)| at.elapsed() >= quiet);

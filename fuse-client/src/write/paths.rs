@@ -123,8 +123,8 @@ impl Core {
         Ok(state.node())
     }
 
-    /// Frees `locator` for a new file if the file table still has a clean file whose object another
-    /// client has deleted. Fails if that file is dirty or its object still exists.
+    /// Frees `locator` for a new file. The file table may still hold an old file whose object
+    /// another client has deleted. Fails if the old file is dirty or its object still exists.
     async fn detach_removed(self: &Arc<Self>, locator: &Bytes) -> Result<()> {
         if self.file(locator).is_none() {
             return Ok(());

@@ -409,8 +409,9 @@ impl ObjectTree {
         Ok(left)
     }
 
-    /// Recovers abandoned renames and uploads at mount time, and starts the upload ledger's
-    /// heartbeat. Recovery repeats in the background until no journals of other mounts remain.
+    /// Recovers abandoned renames and uploads at mount time, and starts the heartbeat of the ledger
+    /// (this mount's record of open uploads). Recovery repeats in the background until no journals
+    /// of other mounts remain.
     pub async fn recover(&self, tasks: &TaskGroup) {
         tasks.spawn(self.clone().run_ledger_heartbeat());
         if self.recover_once().await {

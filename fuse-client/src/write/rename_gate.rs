@@ -23,7 +23,7 @@ struct GateState {
 struct Move {
     source: Bytes,
     target: Bytes,
-    /// Set when the rename finishes, to whether it succeeded.
+    /// Whether the rename succeeded, or `None` while it is running.
     ended: watch::Sender<Option<bool>>,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct RenameGate {
     left: Notify,
 }
 
-/// Prevents renames of the directories that contain an operation's keys, until it is dropped.
+/// While this guard lives, the directories that contain an operation's keys cannot be renamed.
 #[derive(Debug)]
 pub(super) struct KeyGuard<'a> {
     gate: &'a RenameGate,
@@ -61,7 +61,7 @@ impl Drop for KeyGuard<'_> {
     }
 }
 
-/// Blocks operations on a directory and everything below it, until it is dropped.
+/// While this guard lives, operations on a directory and everything below it are blocked.
 #[derive(Debug)]
 pub(super) struct RenameGuard<'a> {
     gate: &'a RenameGate,
@@ -108,8 +108,8 @@ impl RenameGate {
         key
     }
 
-    /// Blocks new operations below `source` for its rename to `target`, and waits for the running
-    /// ones.
+    /// Prepares to rename `source` to `target`. Blocks new operations below `source`, and waits for
+    /// running ones to finish.
     pub(super) async fn close(&self, source: &Bytes, target: &Bytes) -> RenameGuard<'_> {
         let (source, target) = (source.clone(), target.clone());
         let rename = Arc::new(Move { source, target, ended: watch::Sender::new(None) });

@@ -105,7 +105,8 @@ impl Core {
         stream.cancel_parts().await;
         match self.objects.abort(&inner.locator, &stream.upload.id).await {
             Ok(()) => self.forget_upload(&stream.upload),
-            // The upload stays in the ledger, so a later mount will abort it.
+            // The upload stays in the ledger (the record of open uploads), so a later mount will
+            // abort it.
             Err(e) => tracing::debug!(error = %e, "cannot abort an upload"),
         }
     }

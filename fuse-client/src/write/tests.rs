@@ -274,8 +274,8 @@ async fn run(rig: &TreeFixture, name: &str, ops: Vec<FileOp>) -> std::result::Re
 #[test]
 fn random_operations_match_a_byte_vector_model() {
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
-    // The three cases have little memory, enough memory to retain recent writes, and so little disk
-    // space that files are committed before they are closed.
+    // Three cases: little memory; enough memory to retain recent writes; and so little disk space
+    // that files are committed before they are closed.
     for (s3, memory, disk) in [(true, 1 << 20, 1 << 30), (false, 64 << 20, 1 << 30), (true, 64 << 20, 6 << 20)] {
         let rig = runtime.block_on(rig_with(s3, memory, disk));
         let mut runner = TestRunner::new(Config::with_cases(30));

@@ -1,9 +1,9 @@
 //! Commits (uploads) closed files in the background.
 //!
-//! With the `writeback` option, this applies to every closed file. Without it, this only applies to
-//! timestamp changes on a recently written file. Tools that copy trees close a file, set its times,
-//! set its mode and rename it, and each step would cost a server-side copy. A short delay lets the
-//! next step include the timestamps.
+//! With the `writeback` option, every closed file is committed this way. Without the option, only
+//! timestamp changes on a recently written file are deferred. Copying tools close a file, set its
+//! times, set its mode and rename it, and each step would cost a server-side copy. A short delay
+//! lets the next step include the timestamps.
 //!
 //! `fsync`, a lease recall and an unmount all wait for these changes, so only a host crash loses
 //! them. A failed commit is retried, and the next `fsync` reports the error. If the queue is full,

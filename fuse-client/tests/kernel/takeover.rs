@@ -166,7 +166,7 @@ impl Readers {
         Readers { stop, reads, longest_us, threads }
     }
 
-    /// Waits for 200 more reads, enough for every thread to be likely to have made progress.
+    /// Waits for 200 more reads. By then, every thread has probably made progress.
     fn progress(&self) {
         let (from, deadline) = (self.reads.load(SeqCst), Instant::now() + LIMIT);
         while self.reads.load(SeqCst) < from + 200 {

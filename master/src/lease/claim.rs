@@ -45,8 +45,9 @@ impl Engine {
         }
     }
 
-    /// Records the arrival of one part of a reclaim. A session has finished only when all parts of
-    /// one request have arrived, because a lost part may list leases that it still uses.
+    /// Records the arrival of one part of a reclaim, the request that carries a session's claims. A
+    /// session has finished only when all parts of one request have arrived, because a lost part
+    /// may list leases that the session still uses.
     pub(super) fn note_part(
         &mut self,
         t: &mut EventContext<'_>,
@@ -69,7 +70,7 @@ impl Engine {
     }
 
     /// Returns whether `claim` is within the limits and compatible with other sessions' claims.
-    /// Splits off the files that it mentions.
+    /// Splits off the files that the claim mentions.
     fn admit(&mut self, session: SessionId, claim: &Claim) -> bool {
         if self.grants.len() >= 2 * self.bounds.leases {
             return false;
@@ -118,8 +119,10 @@ impl Engine {
     }
 
     /// Gives the session an implied hold on each split file that its directory claim does not list
-    /// as an exception. This happens if a file was merged back into its directory and only some
-    /// holders learned of it.
+    /// as an exception. An implied hold exists only through the directory lease.
+    ///
+    /// A claim can omit a split file if the file was merged back into its directory and only some
+    /// holders learned of the merge.
     fn add_implied_holds(&mut self, session: SessionId, key: &DirKey, exceptions: &[FileKey]) {
         let Some(dir) = self.dirs.get_mut(key) else { return };
         let Some(whole) = dir.holders.get(&session) else { return };

@@ -69,8 +69,8 @@ pub enum Event {
     },
     /// Raft has committed a new incarnation of a session.
     ///
-    /// The new incarnation inherits no leases, but it may keep its advisory locks. If the session
-    /// has not finished its reclaim, it must therefore still do so.
+    /// The new incarnation inherits no leases, but it may keep the session's advisory locks. Any
+    /// unfinished reclaim must therefore still be completed.
     SessionUp {
         /// The session that has started.
         session: SessionId,
@@ -458,7 +458,7 @@ impl Engine {
 
     /// Marks a session for fencing, and refuses its waiting and future requests.
     ///
-    /// The session keeps using its leases until its last renewal runs out, so it is only fenced
+    /// The session keeps using its leases until its last renewal expires, so fencing waits until
     /// then.
     fn mark_for_fencing(&mut self, t: &mut EventContext<'_>, session: SessionId) {
         for want in self.drop_waits(t, session) {

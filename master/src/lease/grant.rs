@@ -1,13 +1,13 @@
 //! The part of the lease engine that queues requests, grants leases, starts recalls and handles
 //! releases.
 //!
-//! Each directory has a FIFO queue. A request is only overtaken if it is *barred* by another
-//! session's subtree lease or request. Without this exception, two sessions could wait for each
-//! other.
+//! Each directory has a FIFO queue. A request is only overtaken if it is *barred* (blocked) by a
+//! subtree lease that another session holds or has requested. Without this exception, two sessions
+//! could wait for each other.
 //!
-//! A request for a file is normally satisfied with a lease on its directory. If it reaches the
-//! front of the queue and conflicts with a holder, the file is *split off*. The file then has its
-//! own holders and queue, so it no longer blocks the directory. The directory's holders keep an
+//! A request for a file is normally satisfied with a lease on its directory. If the request reaches
+//! the front of the queue and conflicts with a holder, the file is *split off*. The file then has
+//! its own holders and queue, so it no longer blocks the directory. The directory's holders keep an
 //! *implied* hold on the file until they release it.
 
 use super::engine::{Due, Engine, EventContext, Phase};
@@ -266,8 +266,8 @@ impl Engine {
         }
     }
 
-    /// Returns the first waiter that no subtree bars, with its index in the queue. Recalls the
-    /// subtree leases that bar the waiters ahead of it.
+    /// Returns the first waiter that is not barred by a subtree, and its index in the queue.
+    /// Recalls the subtree leases that bar earlier waiters.
     fn candidate(&mut self, t: &mut EventContext<'_>, scope: &Scope) -> Option<(usize, Waiter)> {
         let barred = |w: &Waiter| self.is_barred(scope.dir(), w.session, w.arrival);
         let queue = &self.queue(scope)?.waiters;
@@ -409,8 +409,8 @@ impl Engine {
     /// this directory.
     fn tidy(&mut self, t: &mut EventContext<'_>, key: &DirKey) {
         if let Some(dir) = self.dirs.get_mut(key) {
-            // Merge a split file back into its directory if it has no waiters, and only implied
-            // holds that are not being recalled.
+            // Merge a split file back into its directory if the file has no waiters, all its holds
+            // are implied, and none is being recalled.
             dir.files
                 .retain(|_, s| !s.queue.is_empty() || s.holders.values().any(|h| !h.implied || h.recall.is_some()));
             if dir.queue.is_empty() && dir.files.values().all(|s| s.queue.is_empty()) {

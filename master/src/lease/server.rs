@@ -16,8 +16,9 @@
 //! Sessions start and end in the order of the Raft log. If the server misses one of these changes,
 //! it abandons its epoch, and the coordinator starts a new one.
 //!
-//! The lock table starts granting, and ends sessions, at the same time as the engine. When a
-//! session starts a new incarnation, its locks stay reserved for one lease period.
+//! The lock table starts granting when the engine does, and both end a session at the same time.
+//! When a session starts a new incarnation (lifetime), its locks stay reserved for one lease
+//! period.
 
 use super::{Bounds, Effect, Engine, Event};
 use crate::lock::LockTable;
@@ -47,8 +48,8 @@ const TICK_MAX: Duration = Duration::from_millis(250);
 /// A message to a session, or the error that ends its stream.
 pub(crate) type OutgoingMessage = std::result::Result<LeaseServerMessage, Status>;
 
-/// A clock that skips the time during which this process was stalled. This keeps sessions from
-/// being fenced for renewals that the process could not receive.
+/// A clock that skips the time during which this process was stalled. Otherwise, sessions could be
+/// fenced (forcibly ended) just because the process was unable to receive their renewals.
 struct Clock {
     now: Moment,
     last: Instant,

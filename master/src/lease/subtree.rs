@@ -56,8 +56,8 @@ impl Engine {
         self.advance_subtrees(t);
     }
 
-    /// Returns whether a request for `key` is blocked by another session's subtree, which is either
-    /// held, or active and requested earlier.
+    /// Returns whether another session's subtree blocks a request for `key`. A held subtree lease
+    /// blocks the request, and so does an active subtree request that arrived earlier.
     pub(super) fn is_barred(&self, key: &DirKey, session: SessionId, arrival: u64) -> bool {
         self.subtrees.iter().filter(|s| s.session != session && key.is_in(&s.prefix)).any(|s| match s.state {
             SubtreeState::Held(_) => true,
@@ -180,7 +180,8 @@ impl Engine {
         }
     }
 
-    /// Advances the requests that a subtree was blocking, after it has been released or cancelled.
+    /// Advances the requests that were blocked by a subtree. Call this after the subtree has been
+    /// released or cancelled.
     pub(super) fn advance_below(&mut self, t: &mut EventContext<'_>, prefix: &DirKey) {
         self.advance_subtrees(t);
         self.advance_queued(t, prefix);

@@ -4,9 +4,9 @@
 //! forgotten its votes and the entries that it acknowledged. Each data directory therefore has a
 //! random *store* id. The membership records this id, and every message is addressed to one.
 //!
-//! A wiped node has a new store id. It rejects messages for the old one and is not a member, so it
+//! A wiped node has a new store id. It rejects messages for the old id and is not a member, so it
 //! neither votes nor starts elections. `add_master` removes the old voter using only the other
-//! masters' votes. It then adds the new store as a learner, and promotes it once it has caught up.
+//! masters' votes. The wiped node is then added as a learner, and promoted once it has caught up.
 //! To Raft, this is an ordinary removal and addition of two different servers (Ongaro's thesis,
 //! chapter 4).
 

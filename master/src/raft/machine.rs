@@ -17,8 +17,8 @@ use std::io::Cursor;
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
 
-/// The number of session changes buffered for the lease server. If it falls further behind, it
-/// restarts with a new leader epoch.
+/// The number of session changes buffered for the lease server. If the server falls further behind,
+/// it restarts with a new leader epoch.
 const SESSION_CHANGES_QUEUE: usize = 4096;
 
 #[derive(Default)]
@@ -34,8 +34,8 @@ struct MachineState {
     /// The last log id in the stored snapshot. The lock is held while a snapshot is written, on a
     /// blocking thread.
     ///
-    /// This keeps a locally built snapshot from replacing a newer one that was installed in the
-    /// meantime, whose log entries may already be purged.
+    /// The lock keeps a locally built snapshot from replacing a newer one that was installed in the
+    /// meantime. The log entries covered by the newer snapshot may already have been purged.
     stored: Mutex<Option<LogId>>,
     /// The epoch of the workers' hash ring. A change wakes the long polls for the ring.
     epoch: watch::Sender<u64>,

@@ -1,4 +1,4 @@
-//! This master's member of the Raft group.
+//! This master's node in the Raft group.
 //!
 //! [`RaftNode`] runs openraft on top of the database and the network. The rest of the master uses
 //! it to propose commands, read the replicated state and find the leader.

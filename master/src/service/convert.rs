@@ -6,7 +6,7 @@ use efc_common::id::WorkerId;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control;
 
-/// Worker ids become file and host names.
+/// The maximum length of a worker id. Ids are used as file names and host names.
 const ID_BYTES_MAX: usize = 253;
 const TEXT_BYTES_MAX: usize = 4096;
 

@@ -1,8 +1,8 @@
 //! The `Leases` gRPC service.
 //!
 //! Each session (mount) that uses leases keeps one bidirectional stream open to the leader. This
-//! module decodes the incoming messages, passes them to the lease server, and streams its messages
-//! back.
+//! module decodes the incoming messages, passes them to the lease server, and streams the server's
+//! messages back.
 
 use crate::coordinator::Heartbeats;
 use crate::lease::{LeaseServer, OutgoingMessage, StreamHandle};

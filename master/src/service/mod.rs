@@ -270,8 +270,8 @@ impl MasterService {
     /// Checks whether this master may serve a read, and returns whether its state is up to date.
     ///
     /// The leader first confirms that it has applied everything committed. A follower redirects the
-    /// caller to the leader. If no leader is known, it serves possibly stale state instead of
-    /// failing.
+    /// caller to the leader. If no leader is known, the follower serves possibly stale state
+    /// instead of failing.
     async fn prepare_read(&self) -> Result<bool> {
         let view = self.node.view();
         match (view.leads, view.leader) {

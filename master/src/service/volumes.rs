@@ -83,10 +83,11 @@ impl MasterService {
         Ok(control::ListVolumesReply { volumes: self.node.read(|s| s.volumes().map(volume_wire).collect()) })
     }
 
-    /// Records a mount's usage and grants it new allowances, the shares of each quota that it may
-    /// use without asking again. The reply also lists the volumes if the mount's copy is outdated.
+    /// Records a mount's usage and grants it new allowances. An allowance is the share of a quota
+    /// that the mount may use without asking again. The reply also lists the volumes if the mount's
+    /// copy is outdated.
     ///
-    /// `access` is only set for tenants.
+    /// `access` is only set for tenants, which are clients restricted to named datasets.
     pub(super) async fn record_usage_and_grant(
         &self,
         mut r: control::UseVolumesRequest,

@@ -86,7 +86,7 @@ impl State {
                 Some(SessionChange::Begun(*session, *incarnation))
             }
             // The session's record is gone, so report the highest incarnation issued so far. The
-            // session's own cannot be higher.
+            // session's own incarnation cannot be higher.
             (Command::CloseSession { session, .. } | Command::ExpireSession { session, .. }, CommandOutcome::Done) => {
                 Some(SessionChange::Ended(*session, Incarnation(self.last_incarnation)))
             }

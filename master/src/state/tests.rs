@@ -294,7 +294,8 @@ fn gone_workers_are_pruned() {
     assert!(s.worker(&WorkerId("x0".into())).is_none() && s.worker(&WorkerId("x299".into())).is_some());
 }
 
-/// This can happen if the masters lose their state, or if a client is pointed at another cluster.
+/// A client can present a session from another cluster if the masters lose their state, or if the
+/// client is pointed at different masters.
 #[test]
 fn a_session_of_another_cluster_cannot_be_resumed() {
     let [mut one, mut other] = ["2fe5520bf1f55e97", "c13a516a689719ee"].map(|cluster| {

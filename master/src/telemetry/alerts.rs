@@ -140,8 +140,8 @@ impl Telemetry {
             }
         }
         let diagnosed = groups.into_values().map(|(d, mount, count)| {
-            // Text from a tenant is untrusted. It must not become the dashboard's headline or a
-            // command that an operator runs.
+            // Text from a tenant (a client restricted to named datasets) is untrusted. It must not
+            // become the dashboard's headline or a command that an operator runs.
             let [cause, text, cure] = match mount.is_tenant {
                 true => [
                     "tenant-slow",

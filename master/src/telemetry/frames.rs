@@ -74,8 +74,8 @@ impl History {
         UsageTable::parse(&self.record(series, start)?.unwrap_or_default().value)
     }
 
-    /// Sums finer frames into each coarse frame that has ended and does not yet include all of
-    /// them.
+    /// Updates each coarse frame that has ended by summing its finer frames. Skips frames that are
+    /// already up to date.
     pub(crate) fn roll_up(&self, now: u64) -> Result<()> {
         for detail in [Series::Workloads as Detail, Series::Datasets] {
             for (level, coarse) in LEVELS.iter().enumerate().skip(1) {
@@ -83,8 +83,8 @@ impl History {
                 let written = self.weights(detail(level), 0..now);
                 for parts in finer.chunk_by(|a, b| coarse.start_of(a.0) == coarse.start_of(b.0)) {
                     let (start, weight) = (coarse.start_of(parts[0].0), parts.iter().map(|(_, weight)| weight).sum());
-                    // Do not recreate a frame older than the oldest stored one, because it was
-                    // evicted.
+                    // A frame older than the oldest stored one has been evicted, so do not recreate
+                    // it.
                     if written.get(&start) < Some(&weight) && written.keys().next() <= Some(&start) {
                         let frames = parts.iter().map(|(at, _)| (detail(level - 1), *at));
                         self.put(detail(level), start, weight, &self.add_up(frames, RowFilter::ALL)?.into_table())?;

@@ -70,7 +70,7 @@ impl Series {
         (now.saturating_sub(age), count)
     }
 
-    /// Returns the time from which records must not be evicted to meet the budget.
+    /// Returns a cutoff time. Records at or after that time must not be evicted to meet the budget.
     ///
     /// Frames are protected until they have been summed into a coarser level. Other records are
     /// always protected, because their number is limited.

@@ -1,9 +1,9 @@
 //! Delivers *orders*, the dashboard's commands to mounts and workers. Also tracks *jobs*, the
 //! warm-ups and measurements that some orders start.
 //!
-//! Mounts do not listen on a port, so each keeps a long poll open to the leader. An order is either
-//! delivered to a poll within a few seconds or fails. It is never queued, so it cannot run long
-//! after it was issued.
+//! Mounts do not listen on a port, so each keeps a long poll open to the leader. An order fails
+//! unless it is delivered to a poll within a few seconds. Orders are never queued, so they cannot
+//! start long after they were issued.
 
 use super::Telemetry;
 use super::frames::SECOND_US;
@@ -25,8 +25,8 @@ use tokio::sync::oneshot;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
-/// This must stay below ten seconds, after which the HTTP server closes connections without a
-/// certificate.
+/// The timeout for an order. It must stay below ten seconds, because that is how long the HTTP
+/// server keeps a connection that has no client certificate.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(7);
 /// A job is shown as failed if it reports no progress for this long.
 const JOB_SILENCE_US: u64 = 30 * SECOND_US;
@@ -99,7 +99,7 @@ impl Telemetry {
         }
     }
 
-    /// Starts a job on a mount of the dataset, or on a worker if there is none. Mounts are
+    /// Starts a job on a mount of the dataset, or on a worker if no mount is suitable. Mounts are
     /// preferred because they are sure to have the credentials.
     pub(crate) async fn start_job(&self, job: Job) -> Result<()> {
         self.node.require_leader()?;

@@ -92,8 +92,9 @@ pub(super) fn worker_address(worker: &str) -> String {
     format!("worker/{worker}")
 }
 
-/// Returns the id of a reporter. For a tenant, the id includes its certified identity, so that it
-/// cannot impersonate other mounts or receive their dashboard orders.
+/// Returns the id of a reporter. The id of a tenant (a client restricted to named datasets)
+/// includes the identity from its certificate. A tenant therefore cannot impersonate other mounts
+/// or receive their dashboard orders.
 pub(super) fn address(peer: &Peer, reporter: &Reporter) -> Result<String> {
     let Reporter { node, mountpoint, pod, worker } = reporter;
     if worker.is_empty() && peer.is_one_of(&[Role::Client, Role::Tenant]) {

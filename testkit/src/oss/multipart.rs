@@ -202,8 +202,8 @@ pub(super) fn list_parts(req: &Req, state: &mut Buckets) -> HandlerResult {
     Ok(Reply::new(200).xml(x.finish("ListPartsResult")))
 }
 
-/// Handles `GET ?uploads`, which lists uploads by key and id. Uploads of the marker's key are only
-/// included if their id sorts after the id marker.
+/// Handles `GET ?uploads`, which lists uploads by key and id. An upload whose key equals
+/// `key-marker` is only included if its id sorts after `upload-id-marker`.
 pub(super) fn list_uploads(req: &Req, state: &Buckets) -> HandlerResult {
     let b = bucket(state, req)?;
     let url = req.param("encoding-type") == Some("url");

@@ -406,7 +406,7 @@ fn serve_control(shared: &OssServerState, method: &str, path: &str, body: &[u8])
     }
 }
 
-/// Counts a request as in flight until it is dropped. The response body owns it.
+/// A guard that counts a request as in flight. The response body owns the guard.
 struct InFlight(Arc<OssServerState>);
 
 impl InFlight {
@@ -551,8 +551,8 @@ struct Socket {
 }
 
 impl Socket {
-    /// Fails if the connection was cut. It then sets the linger time to 0, so that closing the
-    /// socket sends RST.
+    /// If the connection was cut, sets the linger time to 0 and fails. Closing the socket then
+    /// sends RST.
     fn check(&self) -> std::io::Result<()> {
         if self.switch.0.load(Relaxed) {
             let _ = socket2::SockRef::from(&self.tcp).set_linger(Some(Duration::ZERO));

@@ -58,8 +58,8 @@ pub(super) trait EvictionPolicy: Send {
     fn victim(&mut self, candidate: Candidate, usable: &mut dyn FnMut(u32) -> bool) -> Option<u32>;
     /// Sets the tier's capacity, in bytes.
     fn resize(&mut self, capacity: u64);
-    /// Records an access to a key that is not in this tier, and was fetched or served by another
-    /// tier.
+    /// Records an access to a key that is not in this tier. The data came from the origin or from
+    /// another tier.
     fn seen(&mut self, hash: u32);
     /// Returns the memory that the policy uses.
     #[cfg(test)]

@@ -22,8 +22,8 @@ const PROBATION: u8 = 1;
 const PROTECTED: u8 = 2;
 /// The margin by which a candidate's access count must exceed the resident's.
 const LEAD_MIN: u64 = 2;
-/// A hit only counts if this many accesses to other keys were counted since the entry's last one.
-/// Caches with few entries use a lower threshold.
+/// The number of counted accesses to other keys that must separate two hits on an entry for the
+/// second hit to count. Caches with few entries use a lower threshold.
 const CORRELATED_MAX: u32 = 64;
 /// The window is normally 1% of the capacity. This minimum leaves space for some read-ahead, but is
 /// itself capped at a sixteenth of the capacity.

@@ -1,8 +1,8 @@
 //! Evicts entries from a slab (one cache tier) when a new segment needs space or the tier shrinks.
 //!
-//! Eviction only removes an entry from the table. Its slot is reclaimed after the last reader drops
-//! its guard. Until then the entry is *in limbo*, and such entries may only use the slab's
-//! `reserve`.
+//! Eviction only removes an entry from the table. The slot is reclaimed after the last reader drops
+//! its guard. Until then, the entry is *in limbo*. Such entries must fit in the slab's `reserve`,
+//! the part of the quota set aside for them.
 
 use super::super::BypassReason;
 use super::super::counters::Removal;
@@ -26,8 +26,8 @@ impl Slab {
         (s.resident, self.resident_limit(&s))
     }
 
-    /// Changes the quota, in bytes, and immediately evicts any excess. Pinned entries and guarded
-    /// entries that do not fit in limbo stay until they can be evicted.
+    /// Changes the quota, in bytes, and immediately evicts any excess. An entry stays for now if it
+    /// is pinned, or if it is guarded and does not fit in limbo.
     pub(in super::super) fn resize(&self, quota: u64) {
         let mut out = Vec::new();
         let mut guard = self.state.lock();
@@ -45,8 +45,8 @@ impl Slab {
         self.reclaim_all();
     }
 
-    /// Evicts one entry that `can_evict` accepts to free space for `c`, and appends it to `out`.
-    /// Returns `false` if no entry qualifies.
+    /// Frees space for `c` by evicting one entry that `can_evict` accepts. Appends that entry to
+    /// `out`, or returns `false` if no entry qualifies.
     fn evict_one(
         &self,
         s: &mut SlabTable,

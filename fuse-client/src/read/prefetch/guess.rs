@@ -2,8 +2,8 @@
 //! the listing. This module does no I/O.
 //!
 //! If files are read in listing order, the guesses form a window ahead of the reader. If enough
-//! files are read in random order, this is taken for a shuffled training epoch, and the guesses
-//! sweep the whole directory. Only reads trigger guesses, so prefetching stops when reading stops.
+//! files are read in random order, the guesser assumes a shuffled training epoch and sweeps the
+//! whole directory. Only reads trigger guesses, so prefetching stops when reading stops.
 
 /// Parallel readers finish out of order, so a read this close to the last one is still in order.
 const NEAR: usize = 16;

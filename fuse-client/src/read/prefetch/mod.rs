@@ -1,8 +1,8 @@
 //! Prefetches the small files of a directory before they are opened (decision 0019).
 //!
 //! An application that reads many small files waits one round trip to the origin for each. The read
-//! path reports those misses here. This module guesses the next files and asks the workers that own
-//! them to fetch many concurrently. Cache hits are not reported.
+//! path reports those cache misses here, but not the hits. This module guesses which files come
+//! next and asks the workers that own them to fetch many at once.
 //!
 //! A worker whose cache is full refuses to prefetch. Files that are read in listing order are
 //! needed within moments, so the mount then loads them into its own read-ahead memory instead.
@@ -27,8 +27,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// The origin latency from which prefetching pays off. With a faster origin, readers are limited by
-/// the CPU.
+/// The minimum origin latency at which prefetching pays off. With a faster origin, readers are
+/// limited by the CPU.
 const SLOW_US: u64 = 2000;
 const QUEUE_FILES: usize = 128;
 /// Files are batched because each request occupies a slot on a connection, and application reads
@@ -47,7 +47,7 @@ const _: () = assert!(PREFETCH_FILE_BYTES_MAX <= PART_BYTES);
 /// A file that will probably be read.
 struct Guess {
     file: FileRef,
-    /// Whether the file closely follows a reader that reads in listing order.
+    /// Whether the application is reading in listing order and is about to reach this file.
     is_imminent: bool,
     /// The application thread whose read led to this guess.
     thread: u32,
@@ -111,7 +111,7 @@ fn is_small(size: u64) -> bool {
 async fn send(reader: Arc<Reader>, mut batch: Vec<Guess>) {
     let files = Vec::from_iter(batch.iter().map(|guess| guess.file.clone()));
     let Err(e) = reader.source.peers().prefetch(&files).await else { return };
-    // A window of larger files would push its own files out of memory before they are read.
+    // With larger files, later prefetches would evict earlier ones before they are read.
     let size_max = reader.budget.total() / 2 / WINDOW_MAX as u64;
     batch.retain(|guess| e.is(Kind::NoSpace) && guess.is_imminent && guess.file.size <= size_max);
     if batch.is_empty() {

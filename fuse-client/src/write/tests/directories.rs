@@ -86,8 +86,8 @@ async fn files_written_during_a_rename_move_with_the_directory() {
         log.close().await.expect("close");
         assert!(rig.stored("e/log").is_some_and(|b| b == written), "every line once");
         assert!(made > 1 && (0..made).all(|i| rig.stored(&format!("e/new{i}")).is_some_and(|b| b == "new")));
-        // The root's marker `m/` is expected. It flags that the directory's entries have
-        // attributes.
+        // The root's directory marker, the object `m/`, is expected. It signals that the
+        // directory's entries have attributes.
         let is_left = |k: &Vec<u8>| k != b"m/" && !k.starts_with(b"m/e/");
         let left: Vec<_> = rig.server.keys("b").into_iter().filter(is_left).collect();
         assert!(left.is_empty(), "{left:?}");
@@ -146,7 +146,7 @@ async fn a_failed_directory_rename_rolls_back_and_can_be_retried() {
     rig.server.fault(Fault::on("copy", Action::Latency { ms: 300 }).keys("m/g/1"));
     let rename = || rig.tree.rename((&rig.root, b"d"), (&rig.root, b"g"), RenameMode::Replace);
     assert!(rename().await.is_err_and(|e| e.is(Kind::PermissionDenied)));
-    // Give any copy that the rename did not wait for time to arrive.
+    // The rename may have left copies in flight. Give them time to arrive.
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(rig.server.keys("b").iter().all(|k| k.starts_with(b"m/d/")), "{:?}", rig.server.keys("b"));
     rig.server.clear_faults();

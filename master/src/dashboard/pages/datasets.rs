@@ -31,7 +31,7 @@ const JOBS_SHOWN: usize = 20;
 struct DatasetRow<'a> {
     dataset: Option<Dataset>,
     mounts: u64,
-    /// The mount point of one of those mounts.
+    /// The mount point of one of the mounts that use this dataset or source.
     mountpoint: String,
     usage: Usage,
     /// The dataset's jobs, newest first.

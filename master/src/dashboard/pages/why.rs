@@ -25,8 +25,8 @@ fn inside<'a>(mount: &LiveMount, path: &'a str) -> Option<&'a str> {
     let below = |top: &String| {
         path.strip_prefix(top.trim_end_matches('/')).filter(|rest| rest.is_empty() || rest.starts_with('/'))
     };
-    // A tenant could report any source or mount point to intercept queries about other users'
-    // paths. Only match its own dataset.
+    // A tenant (a client restricted to named datasets) could report a false source or mount point
+    // to intercept queries about other users' paths. So only match the tenant's own dataset.
     let own = mount.status.datasets.first().filter(|_| mount.is_tenant).map(|name| format!("dataset://{name}"));
     if mount.is_tenant {
         below(&own?)
@@ -49,7 +49,8 @@ async fn request_explanation(telemetry: &Telemetry, visit: &Visit, mount: &LiveM
     });
     (why.node, why.mountpoint) = (mount.reporter.node.clone(), mount.reporter.mountpoint.clone());
     if mount.is_tenant {
-        // Operators run the commands in a suggested cure, so never show one that a tenant supplied.
+        // Operators run the commands in a suggested fix (`cure`), so never show a fix that a tenant
+        // supplied.
         why.diagnoses.iter_mut().for_each(|diagnosis| diagnosis.cure.clear());
     }
     if !visit.operator {
