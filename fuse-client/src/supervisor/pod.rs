@@ -36,6 +36,7 @@ use nix::sys::socket::{
     shutdown, socket, socketpair, sockopt,
 };
 use rustix::fs::{AtFlags, Mode, OFlags, Statx, StatxFlags, fchmod, fchown, fcntl_get_seals, statx};
+use rustix::net::SendFlags;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -288,7 +289,9 @@ impl<'a> PodSupervisor<'a> {
                 let send = move || {
                     let errno = notify(&connection, &message);
                     // The sidecar may have exited.
-                    let _ = nix::unistd::write(&reply_socket, &errno.to_ne_bytes());
+                    let _ = reply(&reply_socket, errno);
+                    // Closing may block, so it must count against the limit on threads.
+                    drop(reply_socket);
                     done.fetch_sub(1, Relaxed);
                 };
                 if in_flight.fetch_add(1, Relaxed) >= NOTIFICATIONS_MAX {
@@ -422,6 +425,15 @@ fn notify(connection: &OwnedFd, message: &[u8]) -> i32 {
     nix::unistd::write(connection, message).map_or_else(|errno| errno as i32, |_| 0)
 }
 
+/// Sends the result of a notification without blocking. The pod chose the descriptor, so anything
+/// but a Unix socket is refused: a write to it could hang, or take effect with root's privileges.
+fn reply(to: &OwnedFd, errno: i32) -> rustix::io::Result<usize> {
+    if rustix::net::sockopt::socket_domain(to)? != rustix::net::AddressFamily::UNIX {
+        return Err(rustix::io::Errno::INVAL);
+    }
+    rustix::net::send(to, &errno.to_ne_bytes(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL)
+}
+
 /// Returns whether a sidecar may store or discard this item. The connection belongs to the
 /// supervisor, and an embedded cluster exits with the sidecar's container.
 fn is_sidecar_item(item: Item) -> bool {
@@ -496,4 +508,18 @@ fn listen_at(path: &Path, mask: Mode) -> Result<(OwnedFd, (u32, u32))> {
     let device = statx(&dir, "", AtFlags::EMPTY_PATH, StatxFlags::TYPE).map_err(|e| with(e.into()))?;
     let listener = bound().map_err(|e| with(std::io::Error::from(e)))?;
     Ok((listener, (device.stx_dev_major, device.stx_dev_minor)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_go_only_to_unix_sockets_and_never_block() {
+        assert!(reply(&tempfile::tempfile().expect("file").into(), 0).is_err());
+        let (ours, _unread) =
+            socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC).expect("pair");
+        assert_eq!(reply(&ours, 0), Ok(4));
+        assert_eq!((0..1_000_000).find_map(|_| reply(&ours, 0).err()), Some(rustix::io::Errno::AGAIN));
+    }
 }
