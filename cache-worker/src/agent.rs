@@ -62,9 +62,10 @@ impl Subject for WorkerSubject {
         for mount in &dataset.mounts {
             let at = mount.path.trim_end_matches('/');
             let Some(path) = part_of(at, &job.path) else { continue };
-            // This warm-up request came over the network, so the rules for remote clients apply.
-            let source =
-                self.server.service().sources.attach(SourceSpec::from_record(&mount.source_json)?, "", false).await?;
+            let spec = SourceSpec::from_record(&mount.source_json)?;
+            spec.check_canonical()?;
+            // The order came over the network, so the rules for remote clients apply.
+            let source = self.server.service().sources.attach(spec, "", false).await?;
             let options = PeersOptions { cache: cache_policy(&dataset), ..PeersOptions::default() };
             let peers = Peers::new(ring.clone(), source.spec.clone(), None, me.clone(), options);
             trees.push(WarmTarget { root: source.backend.root().await?, names: source, peers, at: at.into(), path });

@@ -105,11 +105,6 @@ fn canonical(spec: &SourceSpec) -> Result<String> {
 pub(crate) fn checked_spec(json: &str) -> Result<SourceSpec> {
     let spec: SourceSpec =
         serde_json::from_str(json).map_err(|e| Error::new(Kind::Invalid, "attach: malformed source").caused_by(e))?;
-    let again = SourceSpec::parse(&spec.url(), spec.options.clone(), spec.secret.clone())?;
-    if again != spec {
-        return Err(
-            Error::new(Kind::Invalid, "attach: the source's fields are inconsistent").with("source", spec.url())
-        );
-    }
+    spec.check_canonical()?;
     Ok(spec)
 }

@@ -410,6 +410,20 @@ impl SourceSpec {
         Ok(spec)
     }
 
+    /// Checks that parsing the URL and options yields this value, so that each source has only one
+    /// spelling.
+    ///
+    /// # Errors
+    /// [`Kind::Invalid`] if the fields are invalid or contradict each other.
+    pub fn check_canonical(&self) -> Result<()> {
+        let url = self.url();
+        if SourceSpec::parse(&url, self.options.clone(), self.secret.clone())? == *self {
+            return Ok(());
+        }
+        let text = format!("the source is inconsistent: its kind, endpoint, bucket or path does not match {url}");
+        Err(Error::new(Kind::Invalid, text))
+    }
+
     /// Returns how many bytes of a directory's files may be prefetched ahead of their readers.
     ///
     /// # Errors
@@ -542,5 +556,13 @@ mod tests {
         for text in ["dir:relative", "files:/a", "files:/a:b", "files:/a:/b:/c:/d"] {
             assert!(text.parse::<SecretRef>().is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn only_parsed_sources_are_canonical() {
+        let spec = parse("s3://b/x", &[]).expect("source");
+        spec.check_canonical().expect("canonical");
+        let odd = SourceSpec { bucket: "b/c".into(), ..spec };
+        assert!(odd.check_canonical().is_err_and(|e| e.is(Kind::Invalid)));
     }
 }

@@ -86,16 +86,7 @@ fn check_source(json: &str) -> Result<()> {
     }
     let spec = SourceSpec::from_record(json)?;
     spec.prefetch_bytes()?;
-    // Require the canonical form that parsing the URL produces, so that each source has only one
-    // spelling.
-    let again = SourceSpec::parse(&spec.url(), spec.options.clone(), spec.secret.clone())?;
-    match again == spec {
-        true => Ok(()),
-        false => Err(invalid(format!(
-            "the kind, endpoint, bucket or path in source_json does not match {}; create it by parsing the URL",
-            spec.url()
-        ))),
-    }
+    spec.check_canonical()
 }
 
 #[cfg(test)]
