@@ -470,3 +470,14 @@ fn an_ordinary_user_of_the_host_cannot_change_the_cluster() -> Result<()> {
     ensure!(String::from_utf8_lossy(&listed.stdout).contains("file:///tmp"), "{listed:?}");
     Ok(())
 }
+
+#[test]
+fn a_read_only_certificate_cannot_mount() -> Result<()> {
+    let (_lan, cluster) = cluster()?;
+    let pki = cluster.pki.as_ref().context("certificates")?;
+    let options = format!("master={},pki={}", cluster.masters[0].addr, pki.of("read-only"));
+    let source = format!("file://{}", cluster.dir().display());
+    let refused = Mount::start(&source, &[&options], &[]).err().context("it is mounted")?;
+    ensure!(format!("{refused:#}").contains("role client or tenant"), "{refused:#}");
+    Ok(())
+}

@@ -18,8 +18,8 @@ use efc_client::wire::Identity;
 use efc_common::error::Context as _;
 use efc_common::id::{Incarnation, RingEpoch, SessionId};
 use efc_common::task::TaskGroup;
-use efc_common::{Kind, Result};
-use efc_trust::Trust;
+use efc_common::{Error, Kind, Result};
+use efc_trust::{Role, Trust};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,6 +56,7 @@ impl Cluster {
     ) -> Result<Cluster> {
         let trust = options.trust.load()?;
         if !options.masters.is_empty() {
+            check_may_mount(&trust)?;
             return Ok(Cluster { masters: options.masters.clone(), trust, embedded: None });
         }
         let config = EmbeddedConfig {
@@ -79,6 +80,14 @@ impl Cluster {
             embedded.stop().await;
         }
     }
+}
+
+/// Fails if the masters would refuse this certificate a session. The mount would otherwise treat
+/// the refusals as an outage and bypass the cache.
+pub(crate) fn check_may_mount(trust: &Trust) -> Result<()> {
+    let Some(own) = trust.own().filter(|own| !own.is_one_of(&[Role::Client, Role::Tenant])) else { return Ok(()) };
+    let text = format!("the certificate of {own} cannot mount: pass one with the role client or tenant in -o pki=DIR");
+    Err(Error::new(Kind::PermissionDenied, text))
 }
 
 /// The connections from one source of a mount to the cluster.

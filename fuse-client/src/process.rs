@@ -116,7 +116,9 @@ pub fn preflight(args: &MountArgs, options: &MountOptions) -> Result<()> {
             try_join_all(resolved.tree.sources().cloned().map(ConnectedSource::new)).await?;
         }
         if !options.masters.is_empty() {
-            let status = MasterClient::new(options.masters.clone(), &options.trust.load()?)?.status().await?;
+            let trust = options.trust.load()?;
+            crate::cluster::check_may_mount(&trust)?;
+            let status = MasterClient::new(options.masters.clone(), &trust)?.status().await?;
             if status.leader_node == 0 {
                 return Err(Error::new(Kind::Unavailable, "the masters have no leader"));
             }
