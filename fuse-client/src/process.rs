@@ -125,7 +125,7 @@ pub fn preflight(args: &MountArgs, options: &MountOptions) -> Result<()> {
         }
         Ok::<_, Error>(resolved)
     })?;
-    let agreed = MountContract::new(options.read_write, source.consistency.is_strict());
+    let agreed = MountContract::new(source.read_write, source.consistency.is_strict());
     let report = Preflight { version: env!("CARGO_PKG_VERSION").into(), agreed };
     println!(
         "{}",
@@ -331,7 +331,7 @@ impl MountStartup<'_> {
 impl MountProcess {
     async fn start(
         args: &MountArgs,
-        options: MountOptions,
+        mut options: MountOptions,
         exposition: metrics::PrometheusHandle,
         supervisor: Option<Arc<SupervisorLink>>,
     ) -> Result<MountProcess> {
@@ -341,7 +341,10 @@ impl MountProcess {
         }
         let (tasks, source_watcher) = (TaskGroup::new(), TaskGroup::new());
         tasks.spawn(efc_common::alloc::trim_when_idle());
-        let Resolved { tree, consistency, watched_file: follows } = resolve(&args.source, &options).await?;
+        let Resolved { tree, consistency, watched_file: follows, read_write } = resolve(&args.source, &options).await?;
+        if options.read_write && !read_write {
+            (options.read_write, options.writeback) = (false, false);
+        }
         let mut inherited = supervisor.as_ref().map(|h| h.inherited_state()).transpose()?.flatten();
         let startup = MountStartup { args, options: &options, consistency, supervisor: supervisor.as_ref(), begun };
         // Open the source first, so that a bad source fails before a cluster is started.

@@ -147,6 +147,8 @@ pub(crate) struct Resolved {
     pub(crate) consistency: Consistency,
     /// The Fluid configuration file to watch for changes to the list of sources.
     pub(crate) watched_file: Option<PathBuf>,
+    /// Whether the mount is writable. A read-only source at `/` overrides `-o rw`.
+    pub(crate) read_write: bool,
 }
 
 /// Resolves a `SOURCE` argument, which may be a dataset, to exactly one source.
@@ -172,6 +174,7 @@ pub async fn resolve_single(source: &str, options: &MountOptions) -> Result<Sour
 /// options are invalid.
 pub(crate) async fn resolve(source: &str, options: &MountOptions) -> Result<Resolved> {
     let (mut offered, mut watched_file) = (None, None);
+    let mut read_write = options.read_write;
     // A mount without masters needs no certificate.
     let trust = if options.masters.is_empty() { Trust::default() } else { options.trust.load()? };
     let mut tree = match parse_source(source, options)? {
@@ -191,20 +194,21 @@ pub(crate) async fn resolve(source: &str, options: &MountOptions) -> Result<Reso
         SourceArg::Fluid(file) => {
             let places = fluid::Config::read(&file)?.submounts()?;
             watched_file = Some(file);
+            read_write &= !places.iter().any(|place| place.path == "/" && place.read_only);
             MountLayout::of(places)?
         }
     };
-    let usual = if options.read_write { Consistency::strict() } else { Consistency::default() };
+    let usual = if read_write { Consistency::strict() } else { Consistency::default() };
     let consistency = options.consistency.or(offered).unwrap_or(usual);
     match (trust.own().filter(|own| own.is_tenant()), &mut tree) {
         // Leave a tenant's paths as they are, because workers compare them with the dataset's.
-        (Some(own), tree) => check_tenant(&own, tree, consistency, options.read_write)?,
+        (Some(own), tree) => check_tenant(&own, tree, consistency, read_write)?,
         (None, MountLayout::One(mounted)) => mounted.spec.path = canonical_path(&mounted.spec),
         (None, MountLayout::Several(places)) => {
             places.iter_mut().for_each(|p| p.mounted.spec.path = canonical_path(&p.mounted.spec));
         }
     }
-    Ok(Resolved { tree, consistency, watched_file })
+    Ok(Resolved { tree, consistency, watched_file, read_write })
 }
 
 /// Fails early if the masters and workers would refuse this mount. A tenant is a client whose
@@ -294,6 +298,19 @@ mod tests {
         }
         for bad in [&["/", "/a"][..], &["/a", "/a/b"], &["/a", "/a"], &["/a//b"], &["/.."], &["a"]] {
             assert!(tree(bad).is_err_and(|e| e.is(Kind::Invalid)), "{bad:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_read_only_fluid_source_at_the_root_makes_the_mount_read_only() {
+        let file = tempfile::NamedTempFile::new().expect("file");
+        let options = MountOptions::parse(&["rw".to_string()], (0, 0)).expect("options");
+        for (path, read_only, writable) in [("/", true, false), ("/", false, true), ("/a", true, true)] {
+            let config =
+                format!(r#"{{"mounts":[{{"mountPoint":"nfs://n/e","path":"{path}","readOnly":{read_only}}}]}}"#);
+            std::fs::write(file.path(), config).expect("write");
+            let resolved = resolve(&format!("fluid://{}", file.path().display()), &options).await.expect("resolved");
+            assert_eq!(resolved.read_write, writable, "{path} {read_only}");
         }
     }
 }
