@@ -74,7 +74,7 @@ pub struct Read {
     /// Fails with `not_found` instead of fetching from the origin.
     #[prost(bool, tag = "8")]
     pub cached_only: bool,
-    /// Requests locations instead of bytes, if the connection shares memory.
+    /// Requests locations instead of bytes, if memory is shared.
     #[prost(bool, tag = "9")]
     pub by_location: bool,
 }
