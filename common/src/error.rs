@@ -250,7 +250,8 @@ impl std::error::Error for Error {
     }
 }
 
-/// Maps a local I/O error to the kind with the same meaning.
+/// Maps a local I/O error to a kind. Some distinctions are lost: EDQUOT becomes [`Kind::NoSpace`],
+/// and errors that are not listed here become [`Kind::Io`].
 impl From<std::io::Error> for Error {
     fn from(e: std::io::Error) -> Self {
         use std::io::ErrorKind as K;

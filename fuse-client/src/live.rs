@@ -168,7 +168,7 @@ impl LiveOptions {
             targets.peers.resize(memory, disk).await.context("cannot resize the embedded worker")?;
             sizes.set(memory, disk);
         }
-        // All values have been validated, so nothing below can fail.
+        // All values have been validated. Only `set_level` can still fail, if there is no logger.
         if let (Some(tried), Some(signer)) = (&signer, &targets.signer) {
             signer.replace(tried);
         }
@@ -197,7 +197,7 @@ impl LiveOptions {
         let Some(signer) = &self.targets.signer else { return };
         loop {
             tokio::time::sleep(KEY_CHECK_INTERVAL).await;
-            // This process's own requests hit the same error and report it.
+            // Ignore a failed renewal, because this process's requests to the origin report it.
             let Ok(keys) = signer.keys_to_send().await else { continue };
             let mut current = self.current.lock().await;
             if keys != current.keys {

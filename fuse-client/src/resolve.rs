@@ -147,7 +147,7 @@ pub(crate) struct Resolved {
     pub(crate) consistency: Consistency,
     /// The Fluid configuration file to watch for changes to the list of sources.
     pub(crate) watched_file: Option<PathBuf>,
-    /// Whether the mount is writable. A read-only source at `/` overrides `-o rw`.
+    /// Whether the mount is writable. A read-only Fluid source at `/` overrides `-o rw`.
     pub(crate) read_write: bool,
 }
 

@@ -185,7 +185,7 @@ fn no_directory(sub: &str, e: std::io::Error) -> Error {
 /// the mount, and waits if a takeover is in progress.
 ///
 /// The directory is refreshed first, so that the new user does not see state that was cached for
-/// others. The mount table is read only if something is wrong, because kubelet requests hundreds of
+/// others. This avoids reading the mount table, which is slow, because kubelet requests hundreds of
 /// volumes concurrently when a node starts.
 ///
 /// # Errors

@@ -36,7 +36,7 @@ impl ObjectBackend {
         }
         // Delete directory markers (the empty objects that represent directories) last, deepest
         // first. Stores with real directories (SeaweedFS) only delete the marker of an empty
-        // directory.
+        // directory. Keys that are deleted individually do not follow this order.
         batched.sort_by_key(|(_, key)| (key.ends_with(b"/"), std::cmp::Reverse(key.len())));
         for batch in batched.chunks(BATCH_KEYS) {
             if let [one] = batch {

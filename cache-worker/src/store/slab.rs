@@ -263,7 +263,8 @@ impl Slab {
         self.publish(slot, r)
     }
 
-    /// Returns whether the eviction policy would admit `key` on its merits, without a trial period.
+    /// Returns whether the eviction policy would admit `key` directly, skipping its window for
+    /// provisional entries (see [`Candidate::trial`]).
     ///
     /// If `fetched` is true, this also counts an access to the key. Hits in other tiers are counted
     /// through `seen` instead.

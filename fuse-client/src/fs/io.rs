@@ -166,8 +166,9 @@ impl FsCore {
     /// Invalidates the pages that the kernel read while bypassing a recalled lease, that is,
     /// without waiting to get the lease back.
     ///
-    /// Does nothing if an overlapping read waits for the lease. The old pages are then already
-    /// gone, and the invalidation would block on that read.
+    /// Does nothing if an overlapping read waits for the lease. The kernel only sends such a read
+    /// for pages that it no longer caches. It also keeps them locked, so the invalidation would
+    /// block.
     pub(super) async fn invalidate_bypassed_pages(&self, inode: &Inode, range: Range<u64>) {
         if inode.active().waiting_reads.lock().iter().any(|r| r.start < range.end && range.start < r.end) {
             return;
@@ -487,8 +488,8 @@ impl FsCore {
             && let Ok(handle) = self.files.get(fh)
             && let Err(e) = self.close(&handle).await
         {
-            // The data was written through a mapping after the last close, so no caller can receive
-            // the error.
+            // No caller can receive this error. The data was written after the last flush, for
+            // example through a mapping.
             log("release", &handle.inode, &e);
         }
         let (handle, left) = self.files.remove(fh);

@@ -196,8 +196,8 @@ impl LeaseTable {
         if dir_leases.lease(scope).is_none() {
             return;
         }
-        // A file has no lease here if its directory was released in the meantime, which also
-        // flushed the file.
+        // The directory's lease may have been released during a file's recall. The file then has no
+        // effective lease, and that release has already flushed it.
         let changes = dir_leases.effective_lease(scope).is_some_and(|h| h.mode == Mode::Exclusive);
         let lease = dir_leases.lease_mut(scope);
         let running = lease.running;
@@ -288,8 +288,8 @@ impl DirLeases {
     /// Returns the highest grant number to ignore for `scope`.
     ///
     /// A file's grant is also ignored if it is older than the directory's latest grant, because the
-    /// file's lease may have been released since. If the lease was not released, a repeated request
-    /// gets a newer grant.
+    /// file's lease may have been released since. Ignoring a valid grant is harmless: the mount
+    /// asks again and gets a newer one.
     fn obsolete_up_to(&self, scope: &Scope) -> GrantNumber {
         let Scope::File(_, file) = scope else { return self.lease.floor };
         let dir = self.lease.held.map_or(self.lease.floor, |h| h.number.max(self.lease.floor));

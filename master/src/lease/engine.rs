@@ -69,8 +69,9 @@ pub enum Event {
     },
     /// Raft has committed a new incarnation of a session.
     ///
-    /// The new incarnation inherits no leases, but it may keep the session's advisory locks. Any
-    /// unfinished reclaim must therefore still be completed.
+    /// The new incarnation inherits no leases, but it may keep the session's advisory locks. Claims
+    /// also report those locks, so if the engine was waiting for the old incarnation's claims, it
+    /// now waits for the new one's.
     SessionUp {
         /// The session that has started.
         session: SessionId,

@@ -149,9 +149,9 @@ impl RaftNode {
 
     /// Returns whether this node has a membership, either from creating the group or from a leader.
     ///
-    /// A stored vote alone does not count, because the group's creator may have lost its data
-    /// before replicating anything. This queries Raft directly, since its metrics are empty just
-    /// after startup.
+    /// Having voted is not enough. The group's creator may win this node's vote and then lose its
+    /// data before it replicates the membership. This queries Raft directly, since its metrics are
+    /// empty just after startup.
     ///
     /// # Errors
     /// [`Kind::Io`] when Raft has stopped.
@@ -283,7 +283,7 @@ impl RaftNode {
     /// everything committed before the call.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`] or [`Kind::Timeout`].
+    /// [`Kind::NotLeader`], [`Kind::Timeout`], or [`Kind::Io`] when Raft has stopped.
     pub(crate) async fn linearizable(&self) -> Result<()> {
         match tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.ensure_linearizable()).await {
             Err(_) => Err(Error::new(Kind::Timeout, "no majority of the masters answered in time")),
