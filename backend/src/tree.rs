@@ -161,8 +161,9 @@ pub trait Tree: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the local changes that may be missing from a listing of `dir` requested at the given
-    /// time. Each name maps to its current node, or to `None` if it has been removed.
+    /// Returns the local changes that the origin's listing of `dir` may lack. `requested_at` is
+    /// when that listing was requested. Each name maps to its current node, or to `None` if it has
+    /// been removed.
     fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)> {
         let _ = (dir, requested_at);
         Vec::new()
@@ -240,8 +241,8 @@ pub trait Tree: Send + Sync + 'static {
     ///
     /// The view treats even the first attempt like a retry after a lost reply. If a name already
     /// exists or is already gone, the view checks whether the earlier call explains that. It also
-    /// sets the owner and mode of a partly created node. A [`RenameMode::Exchange`] cannot be
-    /// detected and runs again.
+    /// sets the owner and mode of a partly created node. The view cannot tell whether a
+    /// [`RenameMode::Exchange`] has already happened, so it repeats the swap.
     fn in_doubt(&self) -> Option<DynTree> {
         None
     }
@@ -314,7 +315,8 @@ pub trait OpenFile: Send + Sync + 'static {
     async fn read(&self, range: Range<u64>) -> Result<Bytes>;
 
     /// Writes all of `data` at `offset` and returns the updated node. Other readers see the data
-    /// once this returns, but a crash of the origin can lose it before the next [`OpenFile::sync`].
+    /// once this returns, but if the tree stages changes, other mounts see it only after a flush. A
+    /// crash of the origin can lose the data before the next [`OpenFile::sync`].
     async fn write(&self, offset: u64, data: Bytes) -> Result<Node>;
 
     /// Makes all writes durable and returns the updated node. Fails if the origin has lost an
@@ -336,7 +338,7 @@ pub trait OpenFile: Send + Sync + 'static {
     }
 
     /// Returns a descriptor that the next mount process can pass to [`Tree::reopen`]. Returns
-    /// `None` unless a descriptor is the only way to reach the file after an unlink.
+    /// `None` if this tree needs no descriptors to reach unlinked files.
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         None
     }

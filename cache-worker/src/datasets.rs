@@ -51,8 +51,9 @@ impl Datasets {
     /// Returns the source and dataset id to attach when `peer` requests `source` and `dataset`.
     ///
     /// A tenant always gets the options and credentials registered with its dataset. It can only
-    /// choose among its own datasets that contain the source. Otherwise it could cache data under a
-    /// secret that outlives the dataset.
+    /// choose among its own datasets that contain the source. Otherwise it could have its data
+    /// encrypted with another dataset's secret, and the data would stay readable after its own
+    /// dataset is deleted.
     ///
     /// # Errors
     /// Returns [`Kind::PermissionDenied`] if none of the tenant's datasets contains the source, or

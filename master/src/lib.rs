@@ -94,8 +94,8 @@ pub struct Config {
     pub lease: Duration,
     /// This master's certificate and the authority against which it verifies peers.
     pub trust: Trust,
-    /// The certificate authority that serves holders of a join token. `None` if this master does
-    /// not issue certificates.
+    /// The authority that issues certificates to processes that present a join token. `None` if
+    /// this master does not issue certificates.
     pub authority: Option<Arc<Authority>>,
 }
 

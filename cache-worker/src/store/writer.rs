@@ -298,7 +298,8 @@ impl WriterState {
         self.work.notify_one();
     }
 
-    /// Copies one segment to `target`. Failures are counted and the segment is skipped.
+    /// Copies one segment to `target`. The segment is skipped on failure. Only a failure to store
+    /// it on disk is counted as a bypass.
     fn copy(&self, job: &Job, target: &Slab, buffer: &mut Vec<u8>) {
         let entry = job.entry();
         let promote = matches!(job, Job::Promote(_));

@@ -619,8 +619,8 @@ impl World {
                     memory.version = None;
                     (memory.writing, memory.writes) = (memory.writing + 1, memory.writes + 1);
                 }
-                // A process may stall between admission and sending. It checks the clock when it
-                // sends.
+                // A process may stall between admission and sending. The simulation does not check
+                // the lease again, so the stall is limited to one second.
                 let delay = if self.chance.percent(5) { self.chance.ms(0, 1_000) } else { self.chance.ms(0, 30) };
                 self.after(delay, SimEvent::Step(c, boot, id, OpStage::Apply, doing));
             }

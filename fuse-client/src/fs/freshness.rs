@@ -337,8 +337,8 @@ impl FsCore {
     }
 
     /// Returns the file lease that a lookup needs in addition to the directory's lease. It is
-    /// needed only if inodes stand for versions, because any write then maps the name to a new
-    /// inode.
+    /// needed only if each version of a file has its own inode, because a write then changes which
+    /// inode the name refers to.
     fn version_lease(&self, leasing: &LeaseContext, dir: &Inode, name: &Bytes) -> Result<Option<LeaseSpec>> {
         if self.parts.namespace.follows() {
             return Ok(None);
@@ -381,7 +381,8 @@ impl FsCore {
     }
 
     /// Acquires guards for the leases that `needs` returns, and retries if that set changes during
-    /// the wait. `changed` lists the files whose names and link counts determine the set.
+    /// the wait. `changed` lists the files that the request will change. They are refreshed if
+    /// necessary, because their names and link counts determine which leases are needed.
     pub(super) async fn acquire(&self, changed: &[Arc<Inode>], needs: &Needs<'_>) -> Result<RequestGuards> {
         let Some(leasing) = &self.leasing else { return Ok(self.ttl_only()) };
         for _ in 0..ATTEMPTS {

@@ -135,8 +135,8 @@ impl Conn {
     /// the connection is closed.
     ///
     /// # Errors
-    /// Returns the error of writev(2). It is not an error if the request or the connection is gone
-    /// after an interrupt, abort or unmount, because no caller is waiting for the reply.
+    /// Returns the error of writev(2). An interrupt, abort or unmount can remove the request or the
+    /// connection. That counts as success, because no caller is waiting for the reply.
     pub(super) fn reply(&self, unique: u64, errno: i32, payload: &[IoSlice<'_>]) -> io::Result<()> {
         if self.is_closed() {
             return Ok(());

@@ -15,8 +15,8 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 const FORMAT: u32 = 2;
-/// A snapshot streams only inodes with at most this many lookups, because a streamed inode takes
-/// one journal record per lookup.
+/// Inodes with more lookups than this go into a snapshot's checkpoint. The others come from its
+/// iterator, which uses less memory but costs one journal record per lookup.
 const LOOKUPS_FEW: u64 = 4;
 
 /// Returns the journal record of an inode.

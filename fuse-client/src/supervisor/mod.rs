@@ -295,8 +295,9 @@ impl Supervisor {
                     ("upgrade_failed", format!("it did not serve within {} s", TRIAL_TIMEOUT.as_secs()))
                 }
                 ProcessExit::Died(status) if self.trial.is_some() => ("upgrade_failed", status),
-                // A successor that fails to start is retried, because remnants of its predecessor
-                // may have been in its way.
+                // The error is final if the process was serving or no takeover is possible.
+                // Otherwise the next arm retries, because remnants of the previous process may have
+                // blocked the start.
                 ProcessExit::Reported(code, text) if self.is_ready || !self.can_resume() => {
                     return Err(error_from_exit(code, text));
                 }

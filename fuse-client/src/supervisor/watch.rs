@@ -2,7 +2,7 @@
 //!
 //! A thread calls statfs on the mount every second. The mount process answers from memory (see
 //! [`crate::read::source::DataSource::statfs`]), so a slow reply means that it hangs. The probe
-//! needs no timeout, because the process that takes the mount over answers it.
+//! needs no timeout, because a hung process is replaced and its successor answers the pending call.
 
 use crate::kernel::drop_thread_fds;
 use std::path::{Path, PathBuf};

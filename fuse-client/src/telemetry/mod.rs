@@ -41,7 +41,7 @@ use tokio::task::spawn_blocking;
 const ATTRIBUTE_EVERY: Duration = Duration::from_secs(1);
 /// An unmount or an upgrade waits this long for its last report.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
-/// The masters refuse a status of more than 32 KiB.
+/// The maximum number of diagnoses in a status. The masters refuse a status over 32 KiB.
 const DIAGNOSES_MAX: usize = 32;
 
 /// The dashboard's state in a mount process.
@@ -59,8 +59,8 @@ pub(crate) struct Telemetry {
 }
 
 impl Telemetry {
-    /// Creates the state for the mount whose device number is `device`. `takeover` is the last
-    /// takeover before the one that started this process.
+    /// Creates the state for the mount whose device number is `device`. `takeover` is the latest
+    /// takeover by an earlier process, which must not be reported again.
     pub(crate) fn new(
         args: &MountArgs,
         options: &MountOptions,

@@ -3,7 +3,7 @@
 //!
 //! A visitor's role comes from a client certificate, or from a ticket (a signed, short-lived
 //! credential) in a cookie. Visitors with neither may only connect over loopback. Their access is
-//! read-only, unless the cluster runs without certificates.
+//! read-only, unless the cluster runs without certificates and the caller counts as an admin.
 
 use super::query::Visit;
 use super::{ACTION_PATH, Dashboard, PAGES, Rendered, ui};

@@ -200,6 +200,8 @@ fn commands_for_an_older_incarnation_are_refused() {
 
 #[test]
 fn an_administrators_drain_outlasts_restarts_and_a_shutdown_does_not() {
+    // Incarnation 0 marks a drain by an administrator, which persists across restarts. A worker
+    // also drains itself when it shuts down, but that drain ends when it registers again.
     let id = WorkerId("w1".into());
     let drain = |incarnation, draining| Command::DrainWorker { id: id.clone(), incarnation, draining };
     let first = Incarnation(1);

@@ -70,7 +70,7 @@ impl Telemetry {
     /// Delivers the result of an order to the request that is waiting for it.
     pub(crate) fn finish_order(&self, result: OrderResult) {
         if let Some(page) = self.orders.lock().results.remove(&result.id) {
-            // The visitor may have left.
+            // The dashboard request that was waiting for this result may have been cancelled.
             let _ = page.send(result);
         }
     }

@@ -150,7 +150,8 @@ impl Telemetry {
             }
             let link = if reporter.worker.is_empty() { format!("/mounts?id={id}") } else { "/nodes".into() };
             for event in events.iter().take(events::QUEUE_MAX) {
-                // Ignore `Change` events, because only a master can verify their author.
+                // Ignore `Change` events, which record operator actions. Only a master can verify
+                // who the operator was.
                 if let Some(kind) =
                     EventKind::ALL.into_iter().find(|k| k.name() == event.kind && *k != EventKind::Change)
                 {
