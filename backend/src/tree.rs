@@ -5,9 +5,10 @@
 //! client's tree *stages* changes: it holds them locally until they are flushed to the origin. The
 //! trait methods that deal with staging do nothing by default.
 //!
-//! Callers hold a lease on whatever they change (docs/design/leases.md), so only writers outside
-//! EFC can change a directory concurrently. Every call finishes within the source's `deadline`
-//! option. Errors are final unless they are marked [`efc_common::Retry::Later`].
+//! Callers hold a lease, an exclusive right among EFC mounts, on whatever they change
+//! (docs/design/leases.md). Only writers outside EFC can therefore change a directory concurrently.
+//! Every call finishes within the source's `deadline` option. Errors are final unless they are
+//! marked [`efc_common::Retry::Later`].
 //!
 //! `around` applies counters, limits and faults to a tree. `retry` retries changes without applying
 //! them twice.
@@ -315,8 +316,8 @@ pub trait OpenFile: Send + Sync + 'static {
     async fn read(&self, range: Range<u64>) -> Result<Bytes>;
 
     /// Writes all of `data` at `offset` and returns the updated node. Other readers see the data
-    /// once this returns, but if the tree stages changes, other mounts see it only after a flush. A
-    /// crash of the origin can lose the data before the next [`OpenFile::sync`].
+    /// once this returns. If the tree stages changes, other mounts see the data only after a flush.
+    /// A crash of the origin can lose the data before the next [`OpenFile::sync`].
     async fn write(&self, offset: u64, data: Bytes) -> Result<Node>;
 
     /// Makes all writes durable and returns the updated node. Fails if the origin has lost an

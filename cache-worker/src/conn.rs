@@ -280,7 +280,8 @@ impl Conn {
             return Ok(());
         }
         match &head.message {
-            // The peer uses this as a liveness probe, so it does not need a request permit.
+            // After the handshake, a `Hello` is a liveness probe. It takes no request permit, so
+            // that it is answered even while slow requests hold all permits.
             Message::Hello(_) => return to.message(self.server.hello()).await,
             Message::Read(read) if !read.fill_only => match self.plan_read(read, 0) {
                 // All data is in memory and only the socket can block, so no task is needed.

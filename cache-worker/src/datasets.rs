@@ -50,10 +50,10 @@ impl Datasets {
 
     /// Returns the source and dataset id to attach when `peer` requests `source` and `dataset`.
     ///
-    /// A tenant always gets the options and credentials registered with its dataset. It can only
-    /// choose among its own datasets that contain the source. Otherwise it could have its data
-    /// encrypted with another dataset's secret, and the data would stay readable after its own
-    /// dataset is deleted.
+    /// A tenant always gets the options and credentials registered with its dataset. Of the
+    /// tenant's datasets that contain the source, `dataset` is preferred. A foreign id is ignored.
+    /// Otherwise, a tenant could have its data encrypted with a foreign dataset's secret, and that
+    /// data would stay readable after the tenant's dataset is deleted.
     ///
     /// # Errors
     /// Returns [`Kind::PermissionDenied`] if none of the tenant's datasets contains the source, or

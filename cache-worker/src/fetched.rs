@@ -1,5 +1,5 @@
-//! Remembers which segments this worker has fetched before. Repeated fetches show that the cache is
-//! too small, rather than just cold.
+//! Remembers which segments (256 KiB pieces of files) this worker has fetched before. Repeated
+//! fetches show that the cache is too small, rather than just cold.
 //!
 //! The history is a direct-mapped table of 16-bit fingerprints. It forgets a segment when another
 //! one takes its slot, and it mistakes one in 32,768 new segments for a known one.

@@ -1,12 +1,13 @@
-//! Ensures that concurrent readers of a missing segment share one fetch.
+//! Ensures that concurrent readers of a missing segment (256 KiB of a file) share one fetch.
 //!
 //! A [`Flight`] is one range request to the origin for consecutive segments of one file version.
 //! Readers wait on it while [`crate::fetch`] fills it.
 //!
 //! Invariants:
 //! - After a miss, a reader joins an existing flight, finds the segment in the store, or starts a
-//!   new flight. One lock covers this decision, and a flight stays in the table until its segments
-//!   have been offered to the store.
+//!   new flight. One lock covers this decision. A flight stays in [`Flights`] until its segments
+//!   have been offered to the store, so a reader cannot miss both the flight and the stored
+//!   segment.
 //! - Cancelling a reader does not cancel the flight.
 //! - A failed flight returns its error to all waiters. The next request starts a new flight.
 

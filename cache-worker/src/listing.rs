@@ -8,7 +8,7 @@
 //! - A directory has at most one walk in flight. Other requests wait for that walk, and use its
 //!   result only if it is fresh enough for them.
 //! - Once a client reports a change to a directory, older listings of it are never served.
-//! - A listing's version is a hash of its entries, so it only changes when an entry does. A client
+//! - A listing's version is a hash of its entries, so equal listings have equal versions. A client
 //!   that already has the current version gets a single small frame.
 //! - The memory budget is a hard limit. The least recently used listings are evicted first. A
 //!   directory that does not fit at all is refused, and clients then list it themselves.

@@ -112,8 +112,9 @@ impl Membership {
         self.server.datasets().refresh_secrets(&self.server.service().store, is_due).await
     }
 
-    /// Checks that no other worker uses this worker's id. Two such workers would keep pushing each
-    /// other out of the ring, so the one that registered last wins.
+    /// Checks that no other worker uses this worker's id. Two workers with one id would keep
+    /// pushing each other out of the ring. To prevent that, the worker that was pushed out does not
+    /// register again while the other is alive.
     ///
     /// # Errors
     /// Returns [`Kind::AlreadyExists`] if another worker uses the id.

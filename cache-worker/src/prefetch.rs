@@ -18,8 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// The length of a generation. A prefetched file counts as wasted if it stays unread until the end
-/// of the next generation.
+/// Prefetched files are grouped into generations of this length. A file counts as wasted if it is
+/// still unread at the end of the generation after its own.
 const GENERATION: Duration = Duration::from_secs(1800);
 /// The maximum number of files tracked per generation. Tracking this many takes about 50 MiB.
 const UNREAD_MAX: usize = 1 << 20;

@@ -34,8 +34,8 @@ use std::time::Instant;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-/// The maximum payload of a reply frame. It is smaller than a block, so that a reader gets the
-/// start of a block while the rest is being fetched.
+/// The maximum payload of a reply frame. It is smaller than a 4 MiB block, so that a reader gets
+/// the start of a block while the rest is being fetched.
 const FRAME_BYTES: usize = 1 << 20;
 /// The maximum number of concurrent blocking reads from the tiers.
 const TIER_READS_MAX: usize = 32;
@@ -249,8 +249,8 @@ impl Service {
             let last = at == w.end();
             let (sums, places) = (std::mem::take(&mut run.sums), std::mem::take(&mut run.locations));
             let (placed, bulk) = if places.is_empty() { (0, run.bytes) } else { (run.bytes as u32, 0) };
-            // A prefetch hides the latency, but the origin still had to send the data. So the first
-            // read counts as served from the origin.
+            // The first read of a prefetched file counts as served from the origin. The prefetch
+            // hid the latency, but the origin still had to send the data.
             let prefetched = is_first_use && std::mem::replace(&mut run.tier, data::Tier::Origin) != data::Tier::Origin;
             let tier = run.tier.into();
             let spent_us = u32::try_from(begun.elapsed().as_micros()).unwrap_or(u32::MAX);
@@ -296,7 +296,8 @@ impl Service {
                     }
                     match flight.ready(index).await {
                         Ok(()) => {}
-                        // The flight used another client's credentials. Retry with this client's.
+                        // Another request started the flight, possibly with other credentials.
+                        // Retry with the credentials of this client.
                         Err(e) if e.is(Kind::PermissionDenied) && !started && retries == 0 => {
                             retries += 1;
                             self.retry_segment(w, index);
@@ -392,7 +393,8 @@ impl Service {
     /// Loads a range into the cache. The reply contains a byte count but no data.
     pub(crate) async fn fill(&self, to: &Replier, mut w: ReadPlan) -> Result<()> {
         self.start(&mut w);
-        // After a warm-up, the first read is a hit like any other.
+        // If the file was prefetched, mark it as used now. Otherwise, the first read after this
+        // warm-up would count as served from the origin instead of as a hit.
         self.prefetches.record_read(&w.file, true);
         let (mut filled, mut tier) = (0u64, data::Tier::Memory);
         let mut before: Option<Arc<crate::flight::Flight>> = None;

@@ -33,8 +33,8 @@ const SLICES_MAX: usize = 1024;
 pub(crate) enum PayloadPart {
     /// Data in a buffer.
     Bytes(Bytes),
-    /// `len` bytes at offset `from` of a segment in a tier's file. Holding `segment` prevents its
-    /// slot from being reused.
+    /// `len` bytes at offset `from` of a segment in a tier's file. Holding `segment` prevents that
+    /// part of the file from being reused.
     Stored { segment: Segment, from: u32, len: u32 },
 }
 

@@ -104,7 +104,7 @@ impl Context {
 }
 
 impl Cluster {
-    /// Watches the ring for changes until `tasks` is dropped.
+    /// Watches the ring for changes until `tasks` is stopped.
     pub(crate) fn watch(&self, tasks: &TaskGroup) -> Arc<RingWatch> {
         RingWatch::start(self.master.clone(), tasks, Some((self.ring.clone(), self.me.cluster.clone())))
     }

@@ -144,7 +144,7 @@ impl From<JobProgress> for WarmupUpdate {
 /// progress update to `each`. Dropping the future cancels the warm-up.
 ///
 /// # Errors
-/// Returns the errors of [`control::ask`], or [`Kind::Io`] if the process exits early.
+/// Returns the errors of [`control::send_request`], or [`Kind::Io`] if the process exits early.
 pub(crate) async fn warm(mountpoint: &Path, paths: &[String], mut each: impl FnMut(WarmupUpdate)) -> Result<()> {
     let mut outcome = Err(Error::new(Kind::Io, "the mount process exited before the warm-up finished"));
     let request = Request::Warm { paths: paths.to_vec() };

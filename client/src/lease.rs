@@ -13,9 +13,9 @@
 //! lease table and the lease server both resend important messages.
 //!
 //! The task starts a new incarnation only on request, because only the mount knows when the old one
-//! has no origin operations in flight. The open request is a compare-and-set: it must name the
-//! previous incarnation, which may have belonged to a predecessor (an earlier mount process) that
-//! crashed. If that session has ended or is unknown, the task opens a new session.
+//! has no origin operations in flight. The masters resume a session only if the request names its
+//! latest incarnation. That incarnation may belong to a predecessor, an earlier mount process that
+//! crashed. If the session has ended or is unknown, the task opens a new session.
 
 use crate::channel::error_from_status;
 use crate::master::MasterClient;

@@ -537,8 +537,8 @@ impl MasterClient {
                 known.leader = Some(l.to_string());
                 return true;
             }
-            // A redirect to the same address means that a different master replied. The host name
-            // may have resolved to an old IP address, so reconnect.
+            // A master never redirects to itself, so this connection must lead to the wrong master.
+            // The host name may have resolved to an old IP address. Reconnect to resolve it again.
             Some(_) => drop(known.channels.remove(addr)),
             None => {}
         }

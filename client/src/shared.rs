@@ -19,7 +19,8 @@ use std::os::fd::OwnedFd;
 pub struct SharedMemory {
     data: OwnedFd,
     seals: Seals,
-    /// If this file is present, the odd-numbered slots are stored here rather than in `data`.
+    /// The tier is divided into slots of one segment each. If this file is present, it holds the
+    /// odd-numbered slots, and `data` holds the rest.
     whole: Option<OwnedFd>,
 }
 

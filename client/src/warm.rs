@@ -187,7 +187,8 @@ impl Walk {
 
     async fn visit(&self, peers: &Peers, file: &FileRef) -> Result<()> {
         if self.measure {
-            // After a change of the ring, two workers may have the same segment.
+            // After workers join or leave, two of them may cache the same data, so the total can
+            // exceed the file size.
             let cached = peers.manage(file, Action::Stat).await?.bytes.min(file.size);
             self.progress.lock().bytes += cached;
             return Ok(());

@@ -150,8 +150,8 @@ struct ConnectionState {
     last_received_ms: AtomicU64,
 }
 
-/// An open connection to a worker. Dropping it closes the connection and fails the requests in
-/// flight.
+/// An open connection to a worker. Dropping it stops the background tasks, so requests in flight
+/// receive no further replies.
 pub struct Connection {
     inner: Arc<ConnectionState>,
     hello: data::Hello,

@@ -1,4 +1,5 @@
-//! Hints, which notify a mount that another client has changed something at the origin.
+//! Hints, which notify a mount that another client has changed something at the origin (the backing
+//! storage).
 //!
 //! Object stores and other mounts send hints. A hint only makes a mount revalidate its cache
 //! sooner, so a wrong or lost hint costs time but never correctness.

@@ -24,8 +24,8 @@ pub type Moment = Duration;
 
 /// The maximum length of a directory key or file key, excluding the source id.
 pub const KEY_BYTES_MAX: usize = 4096;
-/// The number of low bits of a [`GrantNumber`] that hold the counter. At 100,000 grants per second,
-/// they last for four months in one term.
+/// The number of low bits of a [`GrantNumber`] that hold the counter. The counter restarts with
+/// each leader, and lasts four months at 100,000 grants per second.
 const COUNTER_BITS: u32 = 40;
 const SOURCE_BYTES: usize = 16;
 
@@ -50,8 +50,8 @@ impl Mode {
     }
 }
 
-/// Identifies a directory across the cluster. It consists of the source id followed by the
-/// directory's key at the origin.
+/// Identifies a directory across the cluster. It consists of the source id, which names the origin
+/// (the backing storage), followed by the directory's key at that origin.
 ///
 /// If the origin's keys are paths, the keys of a subtree form a contiguous range in sort order.
 /// Such paths end in `/`, so that `a/` is not a prefix of `ab/`.
@@ -201,8 +201,9 @@ impl LeaseSpec {
     }
 }
 
-/// The sequence number of a grant. The high bits hold the leader's term (its leader epoch number)
-/// and the low bits hold a counter, so numbers keep increasing across leader changes.
+/// The sequence number of a grant. The high bits hold the *term*, and the low bits hold a counter.
+/// The term is the number of the leader epoch, which increases whenever a master starts to lead.
+/// Grant numbers therefore keep increasing across leader changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct GrantNumber(pub u64);
 
@@ -358,8 +359,8 @@ pub struct LeaseTimings {
     pub min_hold: Duration,
     /// How long to wait for a reply before resending a request or a recall.
     pub resend_interval: Duration,
-    /// If a session ignores a recall for this long, the leader stops renewing it, even if it is
-    /// otherwise responsive.
+    /// If a session ignores a recall for this long, the leader refuses the session's renewals. The
+    /// session then expires, even if it is otherwise responsive.
     pub recall_timeout: Duration,
 }
 

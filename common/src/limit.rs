@@ -62,8 +62,8 @@ impl ByteBudget {
     }
 
     fn units(&self, bytes: u64) -> u32 {
-        // A request larger than the whole budget runs alone, because it would otherwise wait
-        // forever.
+        // A request larger than the whole budget would wait forever. Reserve the whole budget for
+        // it instead.
         bytes.div_ceil(UNIT).clamp(1, self.total() / UNIT) as u32
     }
 

@@ -2,9 +2,10 @@
 //! nodes and rarely uses most of them again.
 //!
 //! The locator (the file's key, handle or path at the origin) is omitted if it is just the
-//! directory's path followed by the name. A version usually embeds attributes such as the size and
-//! mtime, so those parts are stored as references to the attributes. Packed nodes never leave the
-//! process, so the layout may change at any time.
+//! directory's path followed by the name. The version (opaque bytes that change with the file's
+//! content) usually embeds attributes such as the size and mtime. Those parts are stored as
+//! references to the attributes. Packed nodes never leave the process, so the layout may change at
+//! any time.
 //!
 //! ```text
 //! head u16, size, mtime, [ctime], [atime], nlink, [mode], [uid], [gid], fileid, [used], [rdev],

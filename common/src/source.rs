@@ -393,8 +393,8 @@ impl SourceSpec {
 
     /// Decodes the JSON source of a dataset or a volume.
     ///
-    /// Other hosts access this source as the root user. The source must therefore not be able to
-    /// make those hosts run a program, or send an arbitrary file to a store as a credential.
+    /// Processes on other hosts load this source's credentials as root. The source's author could
+    /// abuse `process:` to run a program there, or `files:` to send any file to a store.
     ///
     /// # Errors
     /// [`Kind::Invalid`] if the JSON is malformed, or if the credentials are `keys`, `files:` or

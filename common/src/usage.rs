@@ -118,8 +118,8 @@ impl Usage {
     }
 }
 
-/// The sums saturate, because the numbers come from other processes. `stall_us` takes the maximum
-/// instead.
+/// The numbers come from other processes and could be arbitrarily large, so the sums saturate.
+/// `stall_us` takes the maximum instead.
 impl AddAssign for Usage {
     fn add_assign(&mut self, mut other: Usage) {
         let stall_us = self.stall_us.max(other.stall_us);

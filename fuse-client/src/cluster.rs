@@ -82,8 +82,8 @@ impl Cluster {
     }
 }
 
-/// Fails if the masters would refuse this certificate a session. The mount would otherwise treat
-/// the refusals as an outage and bypass the cache.
+/// Fails if this certificate may not open a session. Without this check, the mount would mistake
+/// the masters' refusals for an outage and bypass the cache.
 pub(crate) fn check_may_mount(trust: &Trust) -> Result<()> {
     let Some(own) = trust.own().filter(|own| !own.is_one_of(&[Role::Client, Role::Tenant])) else { return Ok(()) };
     let text = format!("the certificate of {own} cannot mount: pass one with the role client or tenant in -o pki=DIR");
@@ -104,8 +104,8 @@ pub struct ClusterLink {
 
 /// Returns the path at which users see `mountpoint`.
 ///
-/// A shared mount lives at an internal path. If the `known_as` option is set, its value replaces
-/// the internal prefix of `mountpoint`.
+/// A shared mount lives at an internal path, and users reach it through bind mounts. If the
+/// `known_as` option is set, its value replaces that internal path at the start of `mountpoint`.
 pub(crate) fn visible_path(mountpoint: &Path, options: &MountOptions) -> PathBuf {
     let kept = mountpoint.ancestors().find(|dir| SharedMountDir::from_mountpoint(dir).is_some());
     match kept.and_then(|kept| mountpoint.strip_prefix(kept).ok()).zip(options.known_as.as_ref()) {
@@ -170,8 +170,8 @@ impl ClusterLink {
         Ok(ClusterLink { ring, peers, master, who })
     }
 
-    /// Spawns a task that keeps this mount's session alive. A mount that uses leases does not need
-    /// this, because its lease task renews the session.
+    /// Spawns a task that keeps this mount's session alive. A mount with `consistency=strict` does
+    /// not call this, because the task that manages its leases also renews the session.
     pub fn keep_session(&self, tasks: &TaskGroup) {
         tasks.spawn_graceful(keep_session(self.master.clone(), self.who.clone(), tasks.clone()));
     }

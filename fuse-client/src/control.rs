@@ -67,7 +67,8 @@ pub enum Request {
     /// Waits for the result of an imminent unmount. In the reply, `missing` is null if all writes
     /// reached the origin. Otherwise `missing` explains why some were lost.
     End,
-    /// Applies live options ([`crate::options::all_live`]) to this process and its successors.
+    /// Changes options of the running mount (see [`crate::options::all_live`]). The changes also
+    /// apply to any process that later takes the mount over.
     Set {
         /// The options in `-o` syntax, one per element.
         options: Vec<String>,
@@ -158,8 +159,8 @@ pub fn listen(mountpoint: &Path, handler: Arc<dyn Handler>, tasks: &TaskGroup) -
     let path = socket_path(mountpoint);
     let dir = run_dir();
     std::fs::create_dir_all(&dir).map_err(|e| Error::from(e).with("dir", dir.display()))?;
-    // Bind to a temporary name and rename it, so that a predecessor's socket is replaced
-    // atomically. The temporary name may exist, because pids are not unique across containers.
+    // Bind to a temporary name and rename it, which atomically replaces the socket of an earlier
+    // mount process. The temporary name may exist, because pids are not unique across containers.
     let fresh = path.with_extension(format!("{}.new", std::process::id()));
     let _ = std::fs::remove_file(&fresh);
     let listener = UnixListener::bind(&fresh).map_err(|e| Error::from(e).with("socket", fresh.display()))?;
@@ -241,8 +242,8 @@ pub fn is_mount(path: &Path) -> bool {
     socket_path(path).exists() || find_shared_mount(path).is_some()
 }
 
-/// If `mountpoint` is a bind mount of a directory in a shared mount, returns the shared mountpoint
-/// and that directory.
+/// Resolves a `subpath=` mount, which is a bind mount of one directory of a shared mount. Returns
+/// the shared mountpoint and that directory, or `None` for any other kind of mount.
 fn find_shared_mount(mountpoint: &Path) -> Option<(PathBuf, PathBuf)> {
     if socket_path(mountpoint).exists() {
         return None;

@@ -123,8 +123,8 @@ impl ControlHandler {
     }
 
     /// Applies options to the running mount, and stores them with the supervisor for future mount
-    /// processes. Only one source has to accept them, because an option may not apply to every
-    /// source.
+    /// processes. An option may not apply to every source, so the call succeeds if at least one
+    /// source accepts the options.
     ///
     /// # Errors
     /// Fails if every source rejects the options. Also fails if the supervisor is unreachable, in

@@ -107,7 +107,7 @@ pub struct Embedded {
     handles: Arc<ClusterHandles>,
     /// The sizes of the worker's cache tiers.
     pub sizes: Arc<TierSizes>,
-    /// Whether a predecessor started the worker, possibly with different tier sizes.
+    /// Whether an earlier mount process started the worker, possibly with different tier sizes.
     pub found_worker: bool,
 }
 

@@ -2,11 +2,11 @@
 //! is killed. That state consists of open files, locks, the inodes known to the kernel, and dirty
 //! files (files with changes that the object store does not have yet).
 //!
-//! The journal is an in-memory file (memfd). It outlives this process because the supervisor also
-//! has it open. The file system must call [`Journal::commit`] before it sends a reply that reveals
-//! new state to the kernel. FORGET requests, in contrast, are recorded after they arrive. When the
-//! file grows to several times the size of its snapshot, it is replaced by a file that starts with
-//! a new snapshot.
+//! The journal is an in-memory file (memfd). The supervisor, which restarts the mount process,
+//! keeps it open. The file system must call [`Journal::commit`] before it sends a reply that
+//! reveals new state to the kernel. FORGET requests, in contrast, are recorded after they arrive.
+//! When the file grows to several times the size of its snapshot, it is replaced by a file that
+//! starts with a new snapshot.
 //!
 //! ```text
 //! file     "EFCN", format u32, frames

@@ -197,7 +197,8 @@ impl LiveOptions {
         let Some(signer) = &self.targets.signer else { return };
         loop {
             tokio::time::sleep(KEY_CHECK_INTERVAL).await;
-            // Ignore a failed renewal, because this process's requests to the origin report it.
+            // A failed renewal needs no report here. This process's own requests to the origin will
+            // report the same error.
             let Ok(keys) = signer.keys_to_send().await else { continue };
             let mut current = self.current.lock().await;
             if keys != current.keys {

@@ -289,9 +289,9 @@ impl LockTracker {
         self.inner.lock().owners.is_empty()
     }
 
-    /// Sends a lease request. If it starts a reclaim (the report of held leases to a new leader),
-    /// all lock states are attached. The mutex stays locked, so a newer state cannot overtake the
-    /// message.
+    /// Sends a lease request. A reclaim reports the held leases to a new leader, and its first
+    /// message also carries all lock states. The mutex stays locked during the send, so that a
+    /// newer lock state cannot overtake that message.
     pub(crate) fn send_with_locks(&self, incarnation: Incarnation, mut request: LeaseRequest) {
         let inner = self.inner.lock();
         if let LeaseRequest::Reclaim { part: 0, locks, .. } = &mut request {
@@ -300,8 +300,8 @@ impl LockTracker {
         self.link.send(incarnation, request);
     }
 
-    /// Switches to a new incarnation of the session after it was opened or reopened, and resends
-    /// all states.
+    /// Resends all states after the session was opened or reopened. `incarnation` identifies this
+    /// new lifetime of the session.
     pub(crate) fn opened(&self, incarnation: Incarnation) {
         let mut inner = self.inner.lock();
         inner.incarnation = Some(incarnation);
@@ -349,8 +349,8 @@ impl LockTracker {
             }
             LockNotice::Resolved { file, owner, id, verdict } => match inner.wants.remove(&id) {
                 Some(key) => self.apply_verdict(&mut inner, &key, id, verdict),
-                // A resent state can produce a second grant for a request that is already resolved.
-                // Report the locks that the owner really holds.
+                // A resent state can make the masters grant a request a second time, after the
+                // owner has already unlocked. Send the current state to undo such a grant.
                 None if verdict == Verdict::Granted => {
                     let key = (file, owner);
                     inner.owners.entry(key.clone()).or_default();

@@ -196,9 +196,9 @@ pub struct MountOptions {
     pub memory_bytes: u64,
     /// Whether a supervisor runs, so that a new mount process can take over after a crash.
     pub failover: bool,
-    /// The directory of the source to bind-mount from a shared mount.
+    /// The only directory to expose. It is bind-mounted from a shared mount of the whole source.
     pub subpath: Option<String>,
-    /// The socket to which a sidecar connects in order to serve the mount.
+    /// The socket through which a sidecar (a container in the user's pod) receives the mount.
     pub sidecar: Option<PathBuf>,
     /// The source name that `mount` shows.
     pub fsname: Option<String>,

@@ -7,6 +7,9 @@
 //!
 //! Serving ends in one of two ways. After an unmount, the process flushes its sources and cleans
 //! up. In a handover, it exits without cleanup so that a successor can resume the mount.
+//!
+//! The process may run as a *sidecar*, in an unprivileged container of an application's pod. A
+//! supervisor on the host then creates the mount and passes the connection in.
 
 use crate::cli::MountArgs;
 use crate::cluster::Cluster;
@@ -68,10 +71,12 @@ pub fn run(
     supervisor: Option<Arc<SupervisorLink>>,
     ready: impl FnOnce(),
 ) -> Result<()> {
-    // Received blocks are short-lived, so they should reuse heap memory instead of being mapped
-    // each time. The per-thread buffers of `fuser` (16 MiB + 4 KiB) must be mapped, though. A
-    // request touches at most 1 MiB of such a buffer, but recycled heap memory would be zeroed in
-    // full and so become resident.
+    // Set the allocator's mmap threshold between two sizes. Blocks of file data are below it. They
+    // are short-lived, so they should reuse heap memory.
+    //
+    // The per-thread buffers of `fuser` (16 MiB + 4 KiB) are above it. A request touches at most
+    // 1 MiB of such a buffer, and the rest of a fresh mapping costs no memory. A buffer from the
+    // heap would be zeroed in full, which would make all of it resident.
     efc_common::alloc::tune(Some(16 << 20), 32 << 20);
     set_process_name(c"efc-mount");
     args.log.install()?;
@@ -91,8 +96,8 @@ pub fn run(
         let process = MountProcess::start(args, options, exposition, supervisor.clone()).await?;
         let stop = early.map_or_else(StopSignals::new, Ok)?;
         ready();
-        // A predecessor that had no external masters may have left an embedded cluster, which is no
-        // longer needed.
+        // A predecessor without the `master` option started its own (embedded) master and worker.
+        // This process uses an external cluster, so let those two exit.
         if let Some(supervisor) = supervisor.filter(|_| has_masters) {
             embedded::release(&supervisor);
         }
@@ -193,8 +198,8 @@ struct MountProcess {
     mount: Mount,
     sources: Arc<Sources>,
     session: Arc<Session>,
-    /// The control socket. A detached mount has none, because another mount may now use its mount
-    /// point.
+    /// The control socket. A detached (lazily unmounted) mount has none, because the socket is
+    /// named after the mount point, which another mount may now use.
     control: Option<SocketFile>,
     control_handler: Arc<ControlHandler>,
     supervisor: Option<Arc<SupervisorLink>>,
@@ -350,8 +355,8 @@ impl MountProcess {
         // Open the source first, so that a bad source fails before a cluster is started.
         let tree = startup.open_layout(tree).await?;
         let is_sidecar = supervisor.as_ref().is_some_and(|h| h.is_sidecar());
-        // A sidecar's embedded cluster exits with its container, so the supervisor does not keep
-        // it.
+        // A master and worker that a sidecar starts exit with its container. No successor could
+        // adopt them, so they are not registered with the supervisor.
         let orphaned = (supervisor.clone().filter(|_| !is_sidecar), inherited.as_mut().and_then(|l| l.cluster.take()));
         let cluster = Arc::new(Cluster::start(&options, &args.mountpoint, &args.log.log_level, orphaned).await?);
         let sources = startup.start_sources(tree, &cluster, follows.is_some(), &mut inherited).await?;
@@ -434,8 +439,10 @@ impl MountProcess {
         self.supervisor.as_ref().is_some_and(|link| link.is_sidecar())
     }
 
-    /// Waits until the supervisor requests a handover to another program. In the meantime, this
-    /// prepares any upgrade that the supervisor forwards after receiving a signal.
+    /// Waits until the supervisor requests a handover to another program.
+    ///
+    /// Meanwhile, the supervisor may forward an upgrade request that it received as a signal. This
+    /// function then checks the new program and asks the supervisor to switch to it.
     async fn handover_requested(&self) {
         let Some(supervisor) = &self.supervisor else { return std::future::pending().await };
         let mut requests = supervisor.requests();

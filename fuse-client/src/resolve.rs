@@ -201,7 +201,8 @@ pub(crate) async fn resolve(source: &str, options: &MountOptions) -> Result<Reso
     let usual = if read_write { Consistency::strict() } else { Consistency::default() };
     let consistency = options.consistency.or(offered).unwrap_or(usual);
     match (trust.own().filter(|own| own.is_tenant()), &mut tree) {
-        // Leave a tenant's paths as they are, because workers compare them with the dataset's.
+        // A tenant's certificate only gives access to specific datasets. Workers enforce this by
+        // comparing the source's path with the dataset's, so the path must stay as it is.
         (Some(own), tree) => check_tenant(&own, tree, consistency, read_write)?,
         (None, MountLayout::One(mounted)) => mounted.spec.path = canonical_path(&mounted.spec),
         (None, MountLayout::Several(places)) => {
@@ -252,8 +253,8 @@ fn dataset_layout(dataset: Dataset, path: &str, options: &MountOptions) -> Resul
     Ok(MountLayout::One(Box::new(found.mounted)))
 }
 
-/// Returns the canonical path of a source. Volumes are matched by path, so their limits could
-/// otherwise be evaded with `..` or a symbolic link.
+/// Returns the canonical path of a source. Quotas and rate limits are looked up by path, so a mount
+/// could otherwise evade them with `..` or a symbolic link.
 fn canonical_path(spec: &SourceSpec) -> String {
     match spec.kind {
         // A missing directory is reported later, with the path that the user gave.

@@ -10,7 +10,8 @@
 //! /run/efc/shared/KEY/mnt     the mount point
 //! ```
 //! KEY is a hash of the source and its options, so different options get different mounts. The
-//! supervisor unmounts a shared mount shortly after its last bind mount is removed.
+//! supervisor (the process that keeps a mount alive) unmounts a shared mount shortly after its last
+//! bind mount is removed.
 
 use crate::control::{self, Request};
 use crate::kernel::{Mount, mounted_at};
@@ -33,9 +34,8 @@ const LINGER: Duration = Duration::from_secs(1);
 /// How long a shared mount may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(10);
-/// How long the lock is held after an unmount. If the mount process has not exited by then, the
-/// mount is still in use in another mount namespace. That can last indefinitely, so the next mount
-/// does not wait for it.
+/// How long an unmount keeps the lock, so that the next mount waits for the old process to exit. A
+/// process that takes longer is still serving users in another mount namespace, possibly forever.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The directory that contains a shared mount's mount point and lock files.
@@ -182,11 +182,13 @@ fn no_directory(sub: &str, e: std::io::Error) -> Error {
 }
 
 /// Opens the directory `sub` of a shared mount for a new user. Returns `None` if no process serves
-/// the mount, and waits if a takeover is in progress.
+/// the mount. Waits if the mount process is being replaced.
 ///
 /// The directory is refreshed first, so that the new user does not see state that was cached for
-/// others. This avoids reading the mount table, which is slow, because kubelet requests hundreds of
-/// volumes concurrently when a node starts.
+/// others.
+///
+/// Kubelet requests hundreds of volumes at once when a node starts. This function therefore avoids
+/// the mount table, which is slow to read.
 ///
 /// # Errors
 /// Returns [`Kind::Timeout`] if the mount is alive but does not respond, or [`Kind::NotFound`] if
@@ -208,7 +210,7 @@ fn open_served(root: &Path, sub: &str) -> Result<Option<OwnedFd>> {
         }
         match reply {
             Ok(()) => return open_below(root, sub).map(Some),
-            // The successor has not started yet.
+            // The mount process is being replaced, and the new one is not listening yet.
             Err(e) if e.is(Kind::NotFound) || e.is(Kind::Unavailable) => {}
             Err(e) => return Err(e),
         }

@@ -321,8 +321,9 @@ impl Source {
 }
 
 /// Tells the workers which directories this mount has changed, once each has been idle for `quiet`.
-/// Without these reports, mounts that use no leases would get stale listings until their `ttl`
-/// expires.
+///
+/// Workers cache listings. Without these reports, they would serve stale listings to mounts that do
+/// not use `consistency=strict` until the `ttl` expires.
 async fn report_changes(tree: &ObjectTree, peers: &Peers, quiet: Duration) {
     let changed = stream::iter(tree.take_changed(quiet));
     changed
@@ -340,7 +341,7 @@ struct OriginHandles {
     object_tree: Option<ObjectTree>,
 }
 
-/// Starts the journal that a successor needs in order to take over.
+/// Starts the journal, a log of the state that the next mount process needs in order to take over.
 ///
 /// `state` is the initial checkpoint, and `staged` holds the predecessor's staging files.
 fn start_journal(

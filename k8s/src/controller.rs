@@ -1,9 +1,10 @@
 //! The CSI controller service, which provisions volumes dynamically.
 //!
-//! Each claim gets a directory in the source that its StorageClass names, with the claim's size as
-//! the quota. The masters store the volumes (see `efc volume list`), so the controller is stateless
-//! and any number of replicas may run. Slow work, such as deleting a large directory, continues
-//! after its call times out, and a retry finds it done.
+//! A StorageClass names a *source*, which is a directory tree in a bucket or NFS export. Each claim
+//! gets its own directory there, with the claim's size as the quota. The masters store the volumes
+//! (see `efc volume list`), so the controller is stateless and any number of replicas may run. Slow
+//! work, such as deleting a large directory, continues after its call times out, and a retry finds
+//! it done.
 
 use crate::alibaba::translated;
 use crate::profile::{Profile, ProfileInputs};

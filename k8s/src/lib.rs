@@ -197,7 +197,8 @@ fn listen(socket: &Path) -> Result<impl Stream<Item = std::io::Result<UnixStream
         _ => {}
     }
     let listener = UnixListener::bind(socket).map_err(with)?;
-    // Remove the socket on exit, because kubelet considers a driver registered while it exists.
+    // Remove the socket on exit, because kubelet considers a driver registered for as long as the
+    // socket file exists.
     let file = SocketFile::new(socket).map_err(with)?;
     let accept = async |(listener, file): (UnixListener, SocketFile)| {
         Some((listener.accept().await.map(|(stream, _)| stream), (listener, file)))

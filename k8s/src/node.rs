@@ -136,8 +136,8 @@ fn volume_of(target: &Path) -> Option<&OsStr> {
 /// that the sidecar shares with the driver.
 ///
 /// # Errors
-/// Returns [`Kind::Unavailable`] if the emptyDir does not exist. Kubelet creates it concurrently
-/// and will retry.
+/// Returns [`Kind::Unavailable`] if the emptyDir does not exist. Kubelet sets up a pod's volumes
+/// concurrently, so the emptyDir may exist by the time kubelet retries.
 fn sidecar_socket(target: &Path) -> Result<String> {
     let volumes = target.ancestors().nth(3);
     let dir = volumes.map(|dir| dir.join("kubernetes.io~empty-dir").join(SIDECAR));
@@ -178,7 +178,7 @@ fn unpublish(target: &Path) -> Result<()> {
 /// mounted, so they are user data and must not be deleted.
 fn set_aside(target: &Path) -> Result<()> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    // Move it next to kubelet's `pods` directory, which is on the same file system.
+    // A rename cannot cross file systems, so move the target next to kubelet's `pods` directory.
     let pods = target.ancestors().find(|dir| dir.file_name().is_some_and(|n| n == "pods"));
     let destination =
         pods.and_then(Path::parent).or(target.parent()).unwrap_or(target).join(format!("efc-found-{now}"));
@@ -244,7 +244,8 @@ impl Node for NodeService {
             if !args.master.is_empty() {
                 volume.default_option("master", &args.master.join(";"));
                 if args.trust.pki.is_some() {
-                    // Insert it first, so that a volume's `insecure` option overrides it.
+                    // Later options win. Insert `pki` first, so that a volume's `insecure` option
+                    // overrides it.
                     volume.options.insert(0, format!("pki={}", certificate::directory().display()));
                 }
             }

@@ -67,13 +67,14 @@ impl FromStr for Profile {
 
 impl Profile {
     pub(crate) fn choose(self, facts: &ProfileInputs) -> Choice {
-        // Leave half of the limit for the supervisor and the journal, which is in shared memory.
+        // The limit also covers the supervisor process and the crash recovery journal, which is in
+        // shared memory. Leave half of the limit for those two.
         let memory_max = (facts.memory_limit / 2).max(MEMORY_MIN);
         let (options, reasons) = match self {
             Profile::Training => {
                 let names = facts.files * NAME_BYTES;
-                // Round to a power of two, so that volumes of one source usually get identical
-                // options and can share a mount.
+                // Volumes of one source share a mount only if their options are identical. Rounding
+                // to a power of two makes that likely.
                 let memory = (MEMORY_MIN / 2 + names).next_power_of_two().clamp(MEMORY_MIN, memory_max);
                 let of_files = match facts.files {
                     0 => "the number of files is unknown".to_string(),

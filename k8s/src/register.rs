@@ -3,11 +3,11 @@
 //! Kubelet discovers a socket in its `plugins_registry` directory, queries it for the driver's name
 //! and endpoint, and then connects to that endpoint.
 //!
-//! Most drivers use a separate registrar container for this. This one registers itself, which needs
-//! a workaround. Kubelet sends the percent-encoded socket path as `:authority`, and an HTTP/2
+//! Most drivers use a separate registrar container for this. EFC's driver registers itself, which
+//! needs a workaround. Kubelet sends the percent-encoded socket path as `:authority`, and an HTTP/2
 //! server rejects `%` in a host name. However, `%` is allowed in the userinfo part (RFC 3986,
-//! section 3.2.1), and kubelet does not encode `@`. Putting `@` in the socket's name therefore
-//! makes the authority valid.
+//! section 3.2.1), and kubelet does not encode `@`. An `@` in the socket's name turns the encoded
+//! directories before it into userinfo, which makes the authority valid.
 
 use crate::{DRIVER, listen};
 use efc_common::{Error, Kind, Result};

@@ -122,7 +122,8 @@ impl VolumeSpec {
             let text = "a sidecar volume cannot have a `subpath`; append the directory to `source` instead";
             return Err(Error::new(Kind::Invalid, text));
         }
-        // The `subpath` option selects a shared mount. A sidecar's mount is private to its pod.
+        // With the `subpath` option, the volume becomes a bind mount of a mount that the node's
+        // pods share. A sidecar's mount is private to its pod, so it must not have the option.
         if !by_sidecar {
             all.push(format!("subpath={}", options::escaped(subpath.map_or("/", String::as_str))));
         }
@@ -169,8 +170,8 @@ impl VolumeSpec {
     /// Fails if the key file cannot be written.
     pub(crate) fn use_key(&mut self, key: &str) -> Result<()> {
         if self.source.starts_with("s3://") || self.source.starts_with("oss://") {
-            // Name the file by the key's hash, so that only volumes with the same key share a
-            // mount.
+            // Volumes share a mount if their options match, and this file's path is an option. Name
+            // the file by the key's hash, so that only volumes with the same key share a mount.
             let path = write_key_file(&hex(&ContentId::of(&[b"key", key.as_bytes()]).0[..16]), key)?;
             self.default_option("passwd_file", &path.display().to_string());
         }

@@ -1,4 +1,5 @@
-//! Divides the remaining quota of each volume among the mounts that write to it.
+//! Divides the remaining quota of each volume (a directory with limits) among the mounts that write
+//! to the volume.
 //!
 //! Contacting the leader for every write would be too slow. Instead, a mount gets an *allowance* in
 //! advance and reports its usage once per second. A volume's usage plus all allowances must not
@@ -72,8 +73,8 @@ impl Allowances {
         let allowances = all.entry(volume.id).or_default();
         allowances.retain(|_, allowance| now.saturating_duration_since(allowance.reported_at) < SILENCE_MAX);
         allowances.remove(&mount);
-        // A mount that wrote while the masters were unreachable may have a negative allowance. That
-        // must not free up quota for others.
+        // A mount that kept writing while the masters were unreachable may have overdrawn its
+        // allowance. Count a negative allowance as zero, or it would add to the free quota.
         let others =
             allowances.values().fold(Amount::ZERO, |sum, allowance| sum + allowance.amount.zip(Amount::ZERO, i64::max));
         let free = volume.left() - ask.keeps;

@@ -92,8 +92,8 @@ impl Heartbeats {
         *self.tables.lock() = Tables::default();
     }
 
-    /// Returns an expiry command for each overdue worker and session. If no heartbeat has been
-    /// recorded for one yet, its grace period starts now.
+    /// Returns an expiry command for each overdue worker and session. A worker or session without a
+    /// recorded heartbeat starts its grace period now.
     fn expiry_commands(&self, state: &State, grace: Grace, now: Instant) -> Vec<Command> {
         let mut t = self.tables.lock();
         let workers = state.workers().filter(|w| !w.gone).map(|w| (w.id.clone(), w.incarnation));

@@ -1,5 +1,5 @@
-//! Brings a starting master into its Raft group, by creating the group, joining it, or reporting a
-//! new address to it.
+//! Brings a starting master into its Raft group. A new master creates or joins the group. An
+//! existing member only reports its address, if the address has changed.
 //!
 //! This runs once, after the gRPC services have started, because the other masters must be able to
 //! call `Hello`.

@@ -132,8 +132,8 @@ pub(crate) struct LockTable {
 impl LockTable {
     /// Replaces the state of one owner on one file, and handles its new requests.
     ///
-    /// Until the table is open, the locks reported as held are accepted as they are. After that,
-    /// they only count where the table confirms them.
+    /// During the reclaim, the table accepts every lock that the session reports as held. After
+    /// that, it accepts only the byte ranges that it has already recorded for this owner.
     pub(crate) fn update(&mut self, session: SessionId, state: LockState, out: Outbox<'_>) {
         let LockState { file: name, owner, pid, version, held, wants } = state;
         let who = (session, owner);
@@ -292,7 +292,7 @@ impl LockTable {
     /// Grants the waiting requests that no longer conflict, and removes empty entries.
     fn progress(&mut self, name: &LockFile, out: Outbox<'_>) {
         let Some(file) = self.files.get_mut(name) else { return };
-        // A grant can downgrade its owner's lock and so unblock a request that was skipped.
+        // Repeat, because a grant may downgrade an exclusive lock that blocked an earlier request.
         while self.open && file.grant_some(name, out) {}
         let (by_owner, mut idle) = (&mut self.by_owner, Vec::new());
         file.owners.retain(|who, owned| {

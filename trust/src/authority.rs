@@ -1,7 +1,8 @@
 //! The cluster's certificate authority, and the file and token formats of its certificates.
 //!
-//! `efc pki` uses this module to issue certificates offline. Masters use it to issue them to
-//! processes that present a join token, which is a short-lived certificate and key encoded as text.
+//! `efc pki` uses this module to issue certificates offline. Masters issue certificates online, to
+//! processes that present a join token. A join token is a short-lived certificate and its key,
+//! encoded as text.
 
 use crate::files::{AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE};
 use crate::role::{DOMAIN, Permission, Role};
@@ -365,8 +366,8 @@ fn pem(label: &str, body: &str) -> String {
     format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n")
 }
 
-/// Creates and syncs a new file. If it will replace a file, it takes the owner and permissions from
-/// that file's metadata, `old`. Otherwise it uses `mode`.
+/// Creates and syncs a new file. The file gets the owner and permissions of `old`, the file that it
+/// will replace. Without `old`, the permissions are `mode`.
 fn write_new(path: &Path, text: &str, mode: u32, old: Option<Metadata>) -> Result<()> {
     let write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;

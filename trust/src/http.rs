@@ -1,7 +1,7 @@
 //! The HTTP server that all EFC processes use, with its access control.
 //!
-//! Remote peers need an admin or read-only certificate to see metrics and state. The caller can
-//! open selected paths, such as health checks, to everyone.
+//! Remote peers need an admin or read-only certificate to see metrics and state. The caller of
+//! [`serve`] can open selected paths, such as health checks, to everyone.
 
 use crate::files::Trust;
 use crate::role::{Peer, Role};

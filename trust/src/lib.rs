@@ -1,8 +1,8 @@
 //! Authentication and encryption for EFC.
 //!
 //! Connections between hosts use TLS 1.3, and both sides present a certificate from the cluster's
-//! own authority (CA). Processes on the same host trust each other, so loopback and Unix socket
-//! connections need no certificate.
+//! own authority (CA). Loopback and Unix socket connections need no certificate. Over loopback,
+//! only root and the server's own user may administer the cluster.
 //!
 //! - [`role`] defines what a certificate permits its holder to do.
 //! - [`files`] loads this process's certificate, and reloads it when it is replaced.

@@ -6,8 +6,8 @@
 //! *sealed* (encrypted) in place. An [`Opener`] reads the records of a large reply directly into
 //! the caller's buffer, and *opens* (decrypts) them there.
 //!
-//! Both ends are always EFC processes. Each side updates its own sending key, so a request to
-//! update ours is treated as an error.
+//! Both ends are always EFC processes. Each side decides when to update its own sending key, and
+//! never asks the peer to update. A `KeyUpdate` with such a request is treated as an error.
 
 use parking_lot::Mutex;
 use ring::aead::{AES_128_GCM, AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, Tag, UnboundKey};
@@ -33,8 +33,8 @@ const SEALED_MAX: usize = CONTENT_MAX + 256;
 const RECORDS_PER_KEY: u64 = if cfg!(test) { 20 } else { 1 << 24 };
 
 /// The minimum free space in the caller's buffer for reading records directly into it. A direct
-/// read pays off only if it covers several records, because about half a record must be copied back
-/// afterwards.
+/// read usually ends in the middle of a record, and that partial record must be copied to the
+/// internal buffer. The read therefore pays off only if it covers several records.
 const DIRECT_MIN: usize = 4 * CONTENT_MAX;
 
 const ALERT: u8 = 21;

@@ -6,8 +6,8 @@
 //!
 //! - Changes to the file are serialized, as the kernel would do anyway, and so are syncs. Each call
 //!   holds its lock until the system call returns, even if the caller has gone.
-//! - The kernel reports a lost write only once. If an abandoned sync receives that error, it is
-//!   saved for the next sync.
+//! - The kernel reports a lost write only once. An abandoned sync that receives this error
+//!   therefore saves it for the next sync.
 
 use super::change::apply;
 use super::{blocking, error, node, read_full, stat};

@@ -5,21 +5,22 @@
 //! with its verifier until a COMMIT returns the same one. If the verifiers differ, we resend all of
 //! the file's buffered writes in their original order and commit again.
 //!
-//! All open handles of a file share one buffer. It is committed before the file's size is changed,
-//! and discarded with the last handle, so dropping a handle without a sync guarantees nothing.
+//! All open handles of a file share one buffer. The buffer is committed before the file's size is
+//! changed. It is discarded with the last handle, so writes that were never synced can be lost.
 //!
 //! A mount buffers at most [`UNCOMMITTED_BYTES_MAX`]. At the limit, a writer first commits its own
-//! file. If other files still hold the budget, it uses stable WRITEs, which need no buffering.
+//! file. If other files still hold the budget, the writer uses stable WRITEs, which need no
+//! buffering.
 //!
 //! Resending must never overwrite newer data. It therefore never runs while other WRITEs to the
 //! file are in flight, and it includes all newer acknowledged writes.
 //!
 //! Two kinds of loss cannot be detected:
 //!
-//! - Writes from a previous process ([`OpenFile::resumed`]) are committed but not buffered. They
-//!   are lost if the server has restarted in the meantime.
-//! - Ganesha's verifier is its start time in seconds, so two starts within one second look the
-//!   same.
+//! - We commit the writes of a previous mount process ([`OpenFile::resumed`]), but have no copy to
+//!   resend. Those writes are lost if the server has restarted in the meantime.
+//! - The NFS-Ganesha server uses its start time in seconds as the verifier, so two starts within
+//!   one second look the same.
 
 use super::changes::{self, Verifier};
 use super::rpc::RpcClient;
@@ -197,8 +198,8 @@ impl NfsFile {
             let part = data.split_to(written.count);
             if let Some(permit) = permit.as_mut().and_then(|r| r.split(part.len())) {
                 let mut pieces = self.uncommitted.pieces.lock();
-                // If older writes are buffered, buffer even a stable write. Resending the older
-                // ones alone could overwrite it.
+                // After a server restart, we resend the buffered writes, which may overlap this
+                // newer one. So if any are buffered, buffer this write too, even if it is stable.
                 if !written.stable || !pieces.is_empty() {
                     pieces.push(BufferedWrite { offset, data: part, verifier: written.verifier, _permit: permit });
                 }

@@ -8,14 +8,16 @@
 //! node is removed.
 //!
 //! Regular files use CREATE EXCLUSIVE, which takes no attributes, so they always need a SETATTR.
-//! The CREATE verifier is a hash of the request, with a random key per client. A retry therefore
-//! sends the same verifier, and the server recognizes the file. The server stores the verifier in
-//! the file's timestamps, so only the *last* SETATTR sets the times.
+//! The CREATE carries a token, the verifier, which is a hash of the request with a random key per
+//! client. A retry therefore sends the same verifier, and the server recognizes the file. The
+//! server stores the verifier in the file's timestamps. Setting the times erases it, so only the
+//! *last* SETATTR sets them.
 //!
 //! # Protocol limitations
 //!
 //! - RENAME always replaces its target. [`RenameMode::NoReplace`] looks up the target first, and
-//!   the caller's lease stops other EFC clients from creating it in between.
+//!   the caller's lease (its exclusive right to change the directory) stops other EFC clients from
+//!   creating the target in between.
 //! - There is no exchange operation and there are no extended attributes.
 //! - There is no OPEN, so opening sends no request, and removing a file's last name breaks its open
 //!   handles. The FUSE client moves such a file to a hidden name instead (a silly rename).

@@ -34,8 +34,8 @@ const DIRS_MAX: u64 = 10_000;
 
 /// The cached results of HEAD requests for attributes.
 pub(super) struct AttributeCache {
-    /// Attributes by locator and the store's modification time. Every change updates that time and
-    /// therefore the key.
+    /// Attributes by locator and the store's modification time. Every change updates that time, so
+    /// outdated entries are never found again.
     objects: Cache<ContentId, Arc<Metadata>>,
     /// Whether a directory's objects have attributes, for directories with recent lookups.
     dirs: Cache<Bytes, bool>,

@@ -47,7 +47,9 @@ impl ObjectBackend {
         }
         let ParsedLocator::File(key) = parse_locator(locator) else { return None };
         let wanted = Version::decode(version).ok()?;
-        // List after the GET, so that the listing reveals any change between the two requests.
+        // GET first, then list. If the listing still shows `version`, the ETag from the GET belongs
+        // to that version. In the other order, the object could change after the listing, and we
+        // would map the old version to the new content.
         let first_byte = (header::RANGE, HeaderValue::from_static("bytes=0-0"));
         let call = StoreRequest { headers: vec![first_byte], ..StoreRequest::new(Method::GET, key) };
         let answer = self.client.send(&call).await.ok()?;

@@ -53,7 +53,8 @@ impl ObjectBackend {
     }
 
     /// Adds the storage class and encryption from the mount options, unless `headers` already sets
-    /// them. The mount's encryption does override AES256, because stores apply AES256 by default.
+    /// them. AES256 in `headers` is an exception, which the mount's encryption replaces. Stores
+    /// apply AES256 by default, so it does not indicate a deliberate choice.
     pub(super) fn with_defaults(&self, key: &[u8], mut headers: Headers) -> Headers {
         let defaults = &self.client.defaults;
         let encryption = self.client.dialect.pick("x-amz-server-side-encryption", "x-oss-server-side-encryption");
@@ -61,8 +62,8 @@ impl ObjectBackend {
             headers.retain(|(name, value)| name != encryption || value != "AES256");
         }
         let is_encrypted = headers.iter().any(|(name, _)| name == encryption);
-        // EFC's journals must be readable immediately, so they never get a storage class that could
-        // archive them.
+        // EFC's own objects under `.efc/`, such as journals, must be readable immediately, so they
+        // never get a storage class that could archive them.
         let is_journal = key.strip_prefix(&self.path[..]).is_some_and(|key| key.starts_with(b".efc/"));
         let has_own = |name: &HeaderName| match name.as_str().starts_with(encryption) {
             true => is_encrypted,

@@ -3,7 +3,8 @@
 //!
 //! A change whose reply was lost may have been applied. Unconditional PUTs, parts, unconditional
 //! copies to another key and deletions are safe to repeat. Other changes are repeated too, but the
-//! store may reject the retry because our first attempt succeeded. A HEAD then decides:
+//! store may reject the retry because our first attempt succeeded. We then send a HEAD and look for
+//! evidence of that attempt, usually a random id that we stored with the object (our *mark*):
 //!
 //! | Change | Evidence that our attempt succeeded |
 //! |---|---|
@@ -13,10 +14,10 @@
 //! | append | the expected size |
 //! | conditional copy that keeps the metadata | the source's version |
 //!
-//! The mark is a random id of 16 hexadecimal digits in the user metadata ([`MARK`]). It stays on
-//! the object, is hidden from callers and needs no extra request. ETags would not work instead:
-//! they are MD5 sums only for some stores and encryption modes, and two empty files created with
-//! O_EXCL look identical.
+//! The mark consists of 16 hexadecimal digits in the user metadata ([`MARK`]). It stays on the
+//! object, is hidden from callers and needs no extra request. ETags cannot replace it. They are MD5
+//! sums only for some stores and encryption modes, and two empty files created with O_EXCL look
+//! identical.
 //!
 //! We do not know the mark of an upload that another process started. If the reply to its
 //! completion is lost, the caller gets the store's error and must check the object itself. A lost

@@ -5,11 +5,11 @@
 //! name already exists or is already gone. In that case we check whether the origin is in the
 //! requested state, and report success if it is.
 //!
-//! An attempt that certainly was not executed (see [`unsent`]) is not in doubt, so a name that
-//! existed beforehand is still an error. The caller's lease keeps other EFC clients out of the
-//! directory. However, if a writer outside EFC makes the same change between two attempts, we may
-//! mistake it for ours. An NFS server also recognizes a repeated CREATE reliably, by a token in the
-//! request (the verifier).
+//! An attempt that certainly was not executed (see [`unsent`]) is not in doubt. If the next attempt
+//! finds that the name exists, the call fails as usual. Other EFC clients cannot interfere, because
+//! the caller holds an exclusive lease on the directory. However, if a writer outside EFC makes the
+//! same change between two attempts, we may mistake that change for ours. An NFS server also
+//! recognizes a repeated CREATE reliably, by a token in the request (the verifier).
 //!
 //! Calls that a crashed process may already have made are in doubt from the first attempt
 //! ([`Tree::in_doubt`]). That process used a different verifier, and may have created a node

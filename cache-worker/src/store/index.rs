@@ -178,8 +178,8 @@ impl Index {
 impl Drop for Index {
     fn drop(&mut self) {
         // Unlock explicitly, because a child process between fork and exec shares the descriptor
-        // and would keep the lock. This cannot fail on an open file, and closing the file would
-        // eventually unlock it anyway.
+        // and would keep the lock. An error is harmless, because the lock is also released when the
+        // last descriptor closes.
         let _ = rustix::fs::flock(&self.file, rustix::fs::FlockOperation::Unlock);
     }
 }

@@ -11,8 +11,8 @@
 //! Segments move between the tiers as follows:
 //! - A fetched segment goes to memory. If the disk's policy admits it, a background writer
 //!   immediately copies it to disk, so that the cache is still warm after a crash.
-//! - The memory tier does not evict segments that are waiting to be copied. When it is full of
-//!   them, new segments go straight to disk.
+//! - The memory tier does not evict segments that are waiting to be copied. When such segments fill
+//!   the tier, new segments go straight to disk.
 //! - A second hit on disk promotes a segment to memory, if the memory tier's policy admits it.
 //!
 //! A failed or full disk causes cache misses, never errors for the caller.

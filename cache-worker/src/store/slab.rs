@@ -11,8 +11,8 @@
 //! - Pages are never overwritten in place, because a socket may still refer to them after
 //!   `sendfile`. A slot is punched before it is rewritten, and the socket keeps the old pages.
 //! - No folio (a group of pages in the page cache) spans more than one slot. Otherwise, a punch
-//!   would zero part of a folio in place. This invariant relies on `huge=never` for tmpfs and on
-//!   disabled read-ahead. [`super::whole`] maintains it with padding pages, called markers.
+//!   would zero part of a folio in place. Disabled read-ahead and `huge=never` on tmpfs keep folios
+//!   small. [`super::whole`] limits their size with padding pages, called markers.
 //! - The space used by the files, including the index, never exceeds the quota. Space is reused
 //!   only after it has been punched.
 //! - The state lock is never held during I/O.
@@ -201,8 +201,8 @@ impl Slab {
         let slot = at / SEGMENT_BYTES as u64;
         let mut guard = self.state.lock();
         let s = &mut *guard;
-        // A seal is only broken after its entry has left the table, so the two are consistent while
-        // the lock is held.
+        // A seal is broken only after its entry has left the table. The lock keeps entries in the
+        // table, so a matching seal proves that `entry` is the segment that the client read.
         if let Some(Some(entry)) = s.slots.get(slot as usize)
             && share.seals.get(slot) == Some(seal)
             && !entry.pinned.load(Relaxed)

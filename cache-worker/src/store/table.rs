@@ -166,8 +166,8 @@ impl SlabTable {
         if entry.pinned.load(Relaxed) {
             self.pinned -= bytes;
         }
-        // The caller holds one reference. Lookups need the state lock, so an entry without guards
-        // cannot gain one now.
+        // The caller holds one reference, and any other belongs to a reader. New readers need the
+        // state lock to find the entry, so a count of one cannot rise after this check.
         if Arc::strong_count(entry) > 1 {
             entry.in_limbo.store(true, Relaxed);
             self.limbo += bytes;

@@ -4,10 +4,10 @@
 //! The kernel allocates, accounts and maps a folio about as fast as a single page. Compared with a
 //! memfd, writes cost a fifth as much and reads a quarter (decision 0009).
 //!
-//! The file is on a private, detached tmpfs with `huge=within_size`. By default, the kernel would
-//! create folios of up to 2 MiB there. That would break [the slab's invariant](super::slab) that no
-//! folio spans more than one slot. However, the kernel never creates a folio over an existing page
-//! or past the end of the file.
+//! The file is divided into slots of one segment each. It is on a private, detached tmpfs with
+//! `huge=within_size`. By default, the kernel would create folios of up to 2 MiB there. That would
+//! break [the slab's invariant](super::slab) that no folio spans more than one slot. However, the
+//! kernel never creates a folio over an existing page or past the end of the file.
 //!
 //! Segments therefore use only the odd slots, and each even slot starts with a *marker*. A marker
 //! is a single page that is appended to the file and never freed. Every aligned range larger than a

@@ -5,8 +5,8 @@
 //! to the part of the memory quota that is reserved for such entries ([`super::reserve`]).
 //!
 //! Reads must never wait for a cache disk, so a segment is skipped when the queue is full. Once the
-//! thread is idle, it sweeps the memory tier for skipped segments. They are not evicted in the
-//! meantime ([`Writer::is_copying`]).
+//! thread is idle, it sweeps the memory tier for skipped segments. Skipped segments are not evicted
+//! in the meantime ([`Writer::is_copying`]).
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -188,8 +188,8 @@ async fn fill_block(file: &Filling, range: Range<u64>, progress: &Progress) {
             Err(_) => {}
         }
     }
-    // The last block to finish completes the file. `AcqRel` makes the failures of the other blocks
-    // visible to it.
+    // The last block to finish completes the file. `AcqRel` ensures that the last block sees
+    // `failed` if any other block has set the flag.
     if file.blocks_left.fetch_sub(1, Ordering::AcqRel) > 1 || file.failed.load(Ordering::Relaxed) {
         return;
     }

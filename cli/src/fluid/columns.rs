@@ -1,9 +1,9 @@
 //! Updates the columns that `kubectl get dataset` shows for a Fluid ThinRuntime.
 //!
-//! Fluid leaves these columns to the runtime, so the clients write them to the Kubernetes API. Only
-//! the client with the oldest session at the masters does the work. It lists the sources and
-//! queries the workers about each file. The workers' totals cannot be used, because they may
-//! include other datasets.
+//! Fluid leaves these columns to the runtime, and a ThinRuntime consists only of clients (mounts).
+//! One client therefore writes the columns to the Kubernetes API: the one that registered with the
+//! masters first. That client lists the sources and queries the workers about each file. The
+//! workers' totals cannot be used, because they may include other datasets.
 
 use super::count::{amount, files, recount_delay};
 use super::summary::{Summary, summary, worker_stats};
@@ -85,7 +85,8 @@ impl ColumnUpdater {
         // Check write permission with an empty patch before doing the expensive count.
         api.merge(&dataset, &json!({})).await?;
         let status = self.count(&cluster).await?.status();
-        // Update the runtime too, because Fluid 1.0 copies its cache states over the dataset's.
+        // Update the runtime too, because Fluid 1.0 overwrites the dataset's `cacheStates` with
+        // those of the runtime.
         api.merge(&runtime, &json!({ "status": { "cacheStates": status["cacheStates"] } })).await?;
         api.merge(&dataset, &json!({ "status": status })).await?;
         Ok(())

@@ -287,16 +287,17 @@ fn fuse(source: &str, mountpoint: &Path, raw_options: &str) -> Result<()> {
         let known = master.map(|address| address.to_string());
         self_command("efc").args(["fluid", "entrypoint", FOLLOW]).arg(mountpoint).args(known).spawn()?;
     }
-    // Use exec, because a mount reuses its own command line, plus further options, to start its
-    // processes.
+    // `efc mount` starts its child processes by repeating its own command line with extra options.
+    // Use exec, so that this process really has an `efc mount` command line.
     Err(self_command("efc").args(mount_args(source, mountpoint, raw_options, master)).exec().into())
 }
 
 /// Watches the master's address, and hands the mount over to a new process whenever it changes.
 /// Runs until the mount's supervisor, which is the parent process, exits.
 ///
-/// The first client uses a private cache for about a minute, because Kubernetes takes that long to
-/// deliver the workers' addresses to the master.
+/// In a new runtime, Kubernetes takes about a minute to deliver the workers' addresses to the
+/// master. Until then, the master cannot announce itself, so the first client finds no master and
+/// uses a private cache.
 fn follow(mountpoint: &Path, mut current: Option<SocketAddr>) -> Result<()> {
     set_pdeathsig(Signal::SIGKILL).map_err(std::io::Error::from)?;
     set_process_name(c"efc-follow");

@@ -2,8 +2,8 @@
 //! segment needs no request.
 //!
 //! The cache has a fixed number of entries and needs no invalidation messages. Each location
-//! includes a seal, a counter that the worker changes before it reuses the memory, so a read
-//! detects a stale entry.
+//! includes a seal, a counter that the worker changes before it reuses the memory. A read detects a
+//! stale entry by comparing the cached seal with the current one.
 //!
 //! Direct reads are reported to the workers once per second, for their eviction policies and
 //! statistics.

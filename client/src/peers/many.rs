@@ -1,8 +1,8 @@
 //! Batches many small reads to save round trips.
 //!
-//! Reads are grouped by their first owner, the worker to which the ring assigns their block. Each
-//! group is sent as one request. If a group fails, its remaining items are read individually, which
-//! lets them fail over to their second owner.
+//! Reads are grouped by their first owner, the preferred worker for their 4 MiB block. Each group
+//! is sent as one request. If a group fails, its remaining items are read individually, which lets
+//! them fail over to their second owner.
 
 use super::pool::Remote;
 use super::read::verify;

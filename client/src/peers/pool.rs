@@ -22,7 +22,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The slot number under which every connection attaches the pool's source.
+/// The number by which requests refer to the pool's source. Every new connection registers
+/// (attaches) the source with its worker under this number.
 pub(super) const SLOT: u32 = 1;
 /// The initial delay between probes of an open circuit. It doubles up to [`PROBE_DELAY_MAX`].
 const PROBE_DELAY_MIN: Duration = Duration::from_millis(250);

@@ -95,8 +95,8 @@ impl ReadStream {
         Ok(None)
     }
 
-    /// Returns the time of the most recent failed attempt. All time before that counts as retry
-    /// time.
+    /// Returns the time of the most recent failed attempt. Callers use it to tell the time lost to
+    /// retries from the time that the successful attempt took.
     pub fn failed_at(&self) -> Option<std::time::Instant> {
         self.failed_at.map(Instant::into_std)
     }

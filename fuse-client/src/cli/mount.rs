@@ -119,7 +119,8 @@ fn normalize_args(mut args: MountArgs) -> Result<(MountArgs, MountOptions)> {
     Ok((args, options))
 }
 
-/// Returns the location of the shared mount that a `subpath=` mount with `args` would use.
+/// Returns the directory of the shared mount for `args`. All `subpath=` mounts with the same source
+/// and options are bind mounts of that one mount.
 ///
 /// # Errors
 /// Fails if the arguments are invalid.
@@ -266,7 +267,7 @@ fn daemon(args: &MountArgs, options: &MountOptions) -> Result<()> {
     let mut child = args.clone();
     child.log.log_file = Some(log.clone());
     command.args(child_args(&child)).arg("--daemon-child");
-    // The service manager's variables apply to this command, not to the daemon.
+    // A service manager such as systemd set these variables for this command, not for the daemon.
     for name in supervisor::MANAGER_ENV_VARS {
         command.env_remove(name);
     }
@@ -380,7 +381,8 @@ pub fn umount(mountpoint: &Path, lazy: bool, force: bool) -> Result<()> {
     if force {
         mount.abort()?;
     }
-    // A bind mount has no control socket. Do not wait for its process, which other users share.
+    // A `subpath=` mount is a bind mount and has no control socket. Its mount process may keep
+    // serving other bind mounts, so do not wait for that process to exit.
     let server = (!lazy && control::socket_path(&mountpoint).exists()).then(|| Server::of(&mountpoint)).flatten();
     let begun = Instant::now();
     // The supervisor's health check calls statfs every second, which briefly makes the mount busy.

@@ -1,8 +1,9 @@
 //! Implements the operations that change names and attributes on read-write mounts.
 //!
 //! Each operation acquires its lease guards and applies the change at the origin. It then records
-//! the result in the namespace and invalidates the affected listings. It returns the guards, so
-//! that the caller can hold them until the reply is written.
+//! the result in the namespace and invalidates the affected listings. A guard keeps a lease from
+//! passing to another mount, so the operation returns its guards for the caller to hold until the
+//! reply is written.
 //!
 //! The kernel resends unanswered requests when a new mount process takes over. A [`TrackedRequest`]
 //! is *in doubt* if the previous process may already have applied it. Such a request skips any
@@ -87,8 +88,9 @@ impl FsCore {
 
     /// Creates the mounted directory of a bucket if it does not exist yet.
     ///
-    /// Creating the first file would create the directory implicitly. Creating the directory
-    /// explicitly, under leases on its ancestors, lets mounts of those ancestors see the new name.
+    /// Creating the first file would create the directory implicitly, but mounts of its ancestors
+    /// would keep their old listings. Taking exclusive leases on the ancestors makes those mounts
+    /// invalidate their listings.
     async fn ensure_root(&self, dir: &Inode) -> Result<()> {
         let Some(leasing) = self.leasing.as_ref().filter(|_| dir.id == ROOT_ID && self.stages_writes()) else {
             return Ok(());
@@ -116,8 +118,9 @@ impl FsCore {
 
     /// Returns whether a name must be looked up before it is created or removed.
     ///
-    /// An object store sees a new file only on close, and does not report whether a deleted object
-    /// existed. The result of the lookup stays valid only under a lease.
+    /// An object store cannot report EEXIST or ENOENT here. It sees a new file only on close, and
+    /// does not say whether a deleted object existed. A lookup fills that gap, but is reliable only
+    /// while a lease keeps other mounts from changing the name.
     fn needs_lookup_first(&self) -> bool {
         self.leasing.is_some() && self.stages_writes()
     }
@@ -192,7 +195,8 @@ impl FsCore {
         let write = how.writes();
         let file = tree.open(&node.locator, write).await?;
         if !write && let Some(made) = file.close().await? {
-            // Closing a read-only handle does not flush, so the new file was flushed here.
+            // A read-only handle does not flush when it is closed, so the call above flushed the
+            // new file right away.
             node = made;
         }
         let (inode, mut entry) = self.add_entry(&guards, &at, &node);
@@ -476,8 +480,8 @@ impl FsCore {
 
     /// Records a rename attempt for failover and returns the tree to run it on.
     ///
-    /// If the previous process made an attempt, it had not taken effect at takeover (see
-    /// [`FsCore::was_renamed`]). It may have reached the origin since then.
+    /// [`FsCore::was_renamed`] catches the renames that had taken effect at takeover. An attempt by
+    /// the previous process can still reach the origin later, so such a request remains in doubt.
     fn begin_rename(
         &self,
         request: &TrackedRequest,

@@ -4,12 +4,13 @@
 //! come from the workers, which share them between mounts. Other listings (NAS, `file`) come from
 //! the origin.
 //!
-//! A read-write mount of an object store keeps a listing after its own changes. The tree records
-//! those changes in an *overlay*, which corrects a listing of any age.
+//! A read-write mount of an object store keeps a listing after its own changes. The *tree*, through
+//! which the mount writes to the origin, records those changes in an *overlay*. Applying the
+//! overlay to an older listing adds the changes that the listing missed.
 //!
-//! Object listings can lack modes, owners and symbolic link types. These are fetched for one name
-//! at a time, when it is looked up. For read-only mounts, the workers have already fetched most of
-//! them.
+//! Object listings can lack modes, owners and symbolic link types. The mount fetches the missing
+//! attributes of an entry when its name is looked up. For read-only mounts, the workers have
+//! already completed most entries.
 
 use crate::namespace::listing::Listing;
 use crate::namespace::{DirState, Freshness, Inode, ROOT_ID, Seen};
@@ -63,7 +64,8 @@ impl Refreshed {
     }
 }
 
-/// A listing and the locator that it was fetched from. A rename can change a directory's locator.
+/// A listing and the locator (key, file handle or path) that it was fetched from. A rename can
+/// change a directory's locator.
 type CachedListing = (Bytes, Arc<Listing>);
 
 fn cache(bytes: u64) -> Cache<u64, CachedListing> {

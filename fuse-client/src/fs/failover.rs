@@ -6,8 +6,9 @@
 //! reply is also recorded before it is sent.
 //!
 //! If the successor finds a recorded reply, it sends that reply again. If it finds only an attempt,
-//! the request is *in doubt*. The successor repeats it and checks whether the first attempt
-//! explains any resulting error (see [`efc_backend::tree::Tree::in_doubt`]).
+//! the request is *in doubt*. The successor repeats the request and checks whether the first
+//! attempt explains any error. For example, a repeated MKDIR may find the directory that the first
+//! attempt created (see [`efc_backend::tree::Tree::in_doubt`]).
 
 use super::open::SillyRenamed;
 use super::removed::remove_silly_renamed;
@@ -178,7 +179,8 @@ impl EfcFs {
         let shared = &self.shared;
         let Some(failover) = &shared.parts.failover else { return Ok(()) };
         let space = shared.parts.space;
-        // Skip the inodes in recorded replies, which the kernel may not have received yet.
+        // `forget_lost_nodes` later removes the inodes that the kernel does not hold. Exempt the
+        // inodes in recorded replies, because the kernel may be about to receive them.
         let to_give = failover.duplicates.first_words();
         let held = inherited.state.inodes.iter().filter(|i| !to_give.contains(&space.node(i.id)));
         let nodes = held.map(|i| (i.id, i.lookups));
@@ -226,8 +228,9 @@ impl FsCore {
     /// Removes the inherited inodes that the kernel no longer holds. The kernel does not resend a
     /// FORGET that the predecessor read but did not journal.
     ///
-    /// This never removes a live inode. Inodes in pending replies were excluded, and an inode stays
-    /// if its lookup count has changed since the takeover.
+    /// This never removes a live inode. [`EfcFs::restore`] left out the inodes that the kernel is
+    /// about to receive in a recorded reply. An inode that was looked up since the takeover has a
+    /// different lookup count, and also stays.
     pub(super) fn forget_lost_nodes(self: &Arc<Self>) {
         let nodes = std::mem::take(&mut *self.recovery.nodes.lock());
         if nodes.is_empty() {

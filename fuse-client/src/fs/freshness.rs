@@ -293,8 +293,9 @@ impl FsCore {
         RequestGuards::unleased(Freshness::from_ttl(self.parts.ttl))
     }
 
-    /// Returns whether a file must be looked up again before it is changed. Its lease depends on
-    /// its name, which another mount may have changed while the lease was not held.
+    /// Returns whether a file must be looked up again before it is changed. A file's lease is keyed
+    /// by its name. Another mount may have renamed the file while this mount held no lease, and a
+    /// lease on the old name would protect nothing.
     pub(super) fn needs_name_check(&self, inode: &Inode) -> bool {
         self.leasing.is_some() && inode.dir.is_none() && !inode.name_verified.load(Ordering::Acquire)
     }
@@ -336,9 +337,10 @@ impl FsCore {
         self.acquire(&[], &needs).await
     }
 
-    /// Returns the file lease that a lookup needs in addition to the directory's lease. It is
-    /// needed only if each version of a file has its own inode, because a write then changes which
-    /// inode the name refers to.
+    /// Returns the file lease that a lookup needs in addition to the directory's lease.
+    ///
+    /// On a read-only mount, each version of a file has its own inode. A write by another mount
+    /// then changes the result of the lookup, although that mount leases only the file.
     fn version_lease(&self, leasing: &LeaseContext, dir: &Inode, name: &Bytes) -> Result<Option<LeaseSpec>> {
         if self.parts.namespace.follows() {
             return Ok(None);
@@ -479,7 +481,8 @@ impl FsCore {
     }
 
     /// Returns whether the attributes of a directory entry, fetched at grant count `since`, may be
-    /// cached. If so, adds the guard of the entry's lease to `guards`.
+    /// cached. That requires the entry's lease to have been held ever since. If so, adds the guard
+    /// of that lease to `guards`.
     pub(super) fn guard_entry(
         &self,
         guards: &RequestGuards,

@@ -5,9 +5,9 @@
 //! written is read through its open file instead. An object store's files are staged locally until
 //! they are flushed.
 //!
-//! The kernel locks pages while it waits for a READ or WRITE, and a lease recall must invalidate
-//! those pages. A request that holds pages must therefore not wait for the recall. This is the
-//! reason for direct I/O and for the short timeouts in this file.
+//! When the masters recall a lease (the right to cache a file), the mount must invalidate the
+//! file's pages. The kernel keeps pages locked until their READ or WRITE is answered, so such a
+//! request would deadlock if it waited for the recall. Direct I/O and short timeouts prevent that.
 
 use super::callers::in_different_processes;
 use super::failover::TrackedRequest;
@@ -52,8 +52,7 @@ const SIZE_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// A result whose error goes to the application unchanged.
 type ErrnoResult<T> = std::result::Result<T, Errno>;
 
-/// The most bytes that one request copies within the origin, so that other requests are not
-/// starved.
+/// The most bytes that one COPY_FILE_RANGE copies, so that it cannot starve other requests.
 const COPY_BYTES_MAX: u64 = 64 << 20;
 
 impl FsCore {
@@ -62,8 +61,7 @@ impl FsCore {
         self.parts.tree.as_ref().ok_or_else(|| Error::new(Kind::Unsupported, "the mount is read-only"))
     }
 
-    /// Fetches an inode's attributes from the origin, and invalidates its pages if the version has
-    /// changed.
+    /// Fetches an inode's attributes from the origin. A new version invalidates the inode's pages.
     pub(super) async fn refresh(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<()> {
         for _ in 0..VERSIONS_MAX {
             match self.refresh_once(inode, freshness).await? {
@@ -163,12 +161,10 @@ impl FsCore {
         }
     }
 
-    /// Invalidates the pages that the kernel read while bypassing a recalled lease, that is,
-    /// without waiting to get the lease back.
+    /// Invalidates pages filled by a read that bypassed a recall instead of waiting for the lease.
     ///
-    /// Does nothing if an overlapping read waits for the lease. The kernel only sends such a read
-    /// for pages that it no longer caches. It also keeps them locked, so the invalidation would
-    /// block.
+    /// Does nothing if an overlapping read waits for the lease. That read shows that the kernel has
+    /// already dropped the old pages. The read also holds page locks, which would block this call.
     pub(super) async fn invalidate_bypassed_pages(&self, inode: &Inode, range: Range<u64>) {
         if inode.active().waiting_reads.lock().iter().any(|r| r.start < range.end && range.start < r.end) {
             return;
@@ -218,10 +214,12 @@ impl FsCore {
 
     /// Returns whether a handle must bypass the kernel's page cache. This applies only with leases.
     ///
-    /// Writers bypass the cache because a write that waits for a lease would lock pages that a
-    /// recall must invalidate. Readers bypass it if several mounts contend for the file. They could
-    /// otherwise see an old size, because the kernel ignores the size in a reply that races with an
-    /// invalidation.
+    /// Writers always use direct I/O. A buffered write keeps pages locked while it waits for a
+    /// lease, which would block a recall from invalidating those pages.
+    ///
+    /// Readers use direct I/O if several mounts contend for the file. If an invalidation arrives
+    /// while the kernel is fetching attributes, the kernel discards the new size. A buffered read
+    /// would then stop at the old end of the file.
     pub(super) fn is_direct(&self, inode: &Inode, how: Opening) -> bool {
         self.leasing.is_some() && (how.writes() || self.is_contended(inode))
     }
@@ -323,8 +321,7 @@ impl FsCore {
         Ok(vec![handle.file.read(range).await?])
     }
 
-    /// Returns the open file to read from if the caches cannot be used because of current or recent
-    /// writes.
+    /// Returns the open file to read from if current or recent writes rule out the caches.
     fn uncached(&self, inode: &Inode) -> Option<Arc<dyn OpenFile>> {
         if self.stages_writes() {
             // Object versions do not depend on a clock, so only dirty files bypass the caches.
@@ -341,8 +338,7 @@ impl FsCore {
         self.parts.reader.try_read(call, inode, range, readahead)
     }
 
-    /// Calls [`crate::read::Reader::read`], and notifies the prefetcher of a cache miss at the
-    /// start of the file.
+    /// Reads through the caches. A miss at the start of the file is reported to the prefetcher.
     pub(super) async fn fetch(
         &self,
         call: ReadCall,
@@ -459,9 +455,9 @@ impl FsCore {
 
     /// Handles FLUSH, which reports that thread `by` closed a descriptor.
     ///
-    /// Closing a staged file uploads it. Child processes close inherited descriptors while their
-    /// parent is still writing, so closes by other processes are ignored while the opener is alive.
-    /// RELEASE reports the final close.
+    /// Closing a staged file uploads it. A child process may close an inherited descriptor while
+    /// its parent is still writing, which must not upload a partial file. As long as the opener is
+    /// alive, closes by other processes are therefore ignored. RELEASE reports the final close.
     pub(super) async fn closed_by(&self, handle: &Handle, by: u32) -> Result<((), RequestGuards)> {
         if self.stages_writes() && !handle.file.is_clean() && in_different_processes(handle.opening.by, by) {
             return Ok(((), RequestGuards::none()));

@@ -1,4 +1,4 @@
-//! Implements the FUSE operations for one source of a mount.
+//! Implements the FUSE operations for one source (a directory tree at an origin) of a mount.
 //!
 //! The kernel session calls [`EfcFs`] through [`requests`]. A request that needs no waiting is
 //! answered on the session's thread. Any other request moves to a task, together with its reply.
@@ -79,8 +79,7 @@ const FILE_ATTR_TTL: Duration = Duration::from_secs(30 * 86400);
 /// How long shutdown keeps retrying to flush dirty files to the origin.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 const FINAL_FLUSH_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long a name may be cached by kernels that cannot expire entries on request (before Linux
-/// 6.2).
+/// The name TTL for kernels that cannot expire a cached name on request (before Linux 6.2).
 const FALLBACK_NAME_TTL: Duration = Duration::from_secs(1);
 /// The preferred I/O size reported to applications, in bytes.
 const IO_BYTES: u32 = 1 << 20;
@@ -153,8 +152,7 @@ struct FsCore {
     files: OpenFiles,
     next_handle: AtomicU64,
     recovery: Recovery,
-    /// Signalled when a page invalidation starts. Also signalled when a size change starts to wait,
-    /// because it can block an invalidation. See [`FsCore::wait_until`].
+    /// Wakes [`FsCore::wait_until`] when a page invalidation starts or a resize requests a lease.
     page_activity: Notify,
     names_bytes: AtomicU64,
     /// `None` if the mount does not use leases.
@@ -230,8 +228,7 @@ impl EfcFs {
         flushed
     }
 
-    /// Returns whether any file is open. Always false on a read-only mount, which does not see
-    /// opens.
+    /// Returns whether any file is open. Always false on a read-only mount, which gets no OPEN.
     pub(crate) fn has_open_files(&self) -> bool {
         !self.shared.files.inodes().is_empty()
     }
@@ -349,7 +346,7 @@ impl FsCore {
         }
         if let Some(leasing) = self.leasing.as_ref().filter(|_| cacheable) {
             inode.name_verified.store(true, Ordering::Release);
-            // Register the lease key, so that a recall finds a directory that is already leased.
+            // `target` indexes the inode by its lease key, which lets a recall find the inode.
             drop(leasing.target(&self.parts.namespace, &inode));
         }
         // If an inode stands for one version, any write makes the name refer to a new inode. The
@@ -453,8 +450,8 @@ impl FsCore {
         if self.parts.namespace.follows() {
             return inode.current().fresh_until > Instant::now();
         }
-        // In an object store, lookups return all attributes, but the root is never looked up. The
-        // attributes of a NAS directory can change while its name stays valid.
+        // One version of a file never changes, but a NAS directory can. A directory in an object
+        // store has all its attributes after a lookup. Only the root is never looked up.
         inode.kind != FileKind::Directory || self.parts.source.shared_listing() && !inode.current().attr.partial
     }
 
@@ -577,7 +574,7 @@ impl FsCore {
 }
 
 /// Returns the type bits for an entry that is sent without attributes. `whole` is the confirmed
-/// type, if known. Without it, a small file may be a symbolic link and gets type 0 (unknown).
+/// type, if known. Otherwise a small object may be a symbolic link, so it gets type 0 (unknown).
 fn type_hint((kind, size): (FileKind, u64), whole: Option<FileKind>) -> u32 {
     match whole {
         Some(kind) => attr::type_bits(kind),
@@ -588,9 +585,9 @@ fn type_hint((kind, size): (FileKind, u64), whole: Option<FileKind>) -> u32 {
 
 /// Returns the first handle number, which is the current time in microseconds.
 ///
-/// The handles of a previous mount process must not be reused, because the kernel may still send
-/// RELEASE even for closed ones. A mount opens fewer than a million files per second, so the clock
-/// is ahead of every earlier counter.
+/// The kernel may still send RELEASE for any handle of a previous mount process, so those numbers
+/// must not be reused. That process also counted up from its start time. It opened fewer than one
+/// file per microsecond, so its counter never caught up with the clock.
 fn first_handle() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or(1)

@@ -39,8 +39,9 @@ impl Opening {
 
     /// Returns whether the kernel should send FLUSH on every close.
     ///
-    /// A read-only handle would need FLUSH only to release locks, so its descriptor is polled in
-    /// `/proc` instead. That is impossible for a process in another pid namespace.
+    /// A read-only handle would need FLUSH only to release POSIX locks. Few such handles are ever
+    /// locked, so the mount detects their close by polling `/proc` instead. A process in another
+    /// pid namespace cannot be polled and still needs FLUSH.
     pub fn needs_flush(self) -> bool {
         self.writes() || self.by == 0
     }
@@ -164,8 +165,9 @@ impl OpenFiles {
 
     /// Restores a handle of the previous mount process.
     ///
-    /// The handle is journaled again, because `file` has a different number in this process. The
-    /// next successor would resolve the old number to the wrong file.
+    /// A handle's journal record refers to its dirty file by [`OpenFile::number`], and `file` has a
+    /// new number in this process. The handle is therefore journaled again. Otherwise the next
+    /// successor would resolve the old number to the wrong file.
     pub fn restore(&self, handle: &state::Handle, inode: Arc<Inode>, file: Arc<dyn OpenFile>) {
         let state::Handle { fh, flags, by, direct, unique, .. } = *handle;
         self.insert(fh, inode, Opening { flags, by, direct, unique }, file);
@@ -298,8 +300,8 @@ impl OpenFiles {
         true
     }
 
-    /// Records that the supervisor is about to get a descriptor of the inode. Returns false if it
-    /// already has one or the inode is not open.
+    /// Records that the supervisor is about to get a descriptor of the inode. Returns false if the
+    /// supervisor already has a descriptor or the inode is not open.
     pub fn keep(&self, node: u64) -> bool {
         self.tables.lock().nodes.get_mut(&node).is_some_and(|n| !std::mem::replace(&mut n.kept, true))
     }

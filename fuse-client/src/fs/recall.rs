@@ -1,8 +1,10 @@
 //! Flushes and invalidates the data that a lease covers before the lease is released.
 //!
-//! The lease driver calls [`RecallHandler`] when a lease is recalled or the session is lost. The
-//! handler flushes pending writes to the origin, and invalidates the caches of both this process
-//! and the kernel. A lease's *scope* is the directory, file or subtree that it covers.
+//! A lease is a mount's right to cache or change part of the file system. The masters recall it
+//! when another mount needs it. The lease driver calls [`RecallHandler`] on a recall, and when the
+//! mount loses its session with the masters. The handler flushes pending writes to the origin, and
+//! invalidates the caches of both this process and the kernel. A lease's *scope* is the directory,
+//! file or subtree that it covers.
 //!
 //! Names, attributes and the pages of open files are invalidated individually. A closed file keeps
 //! its pages until the next open compares versions. On a read-write mount, the kernel caches no
@@ -242,8 +244,8 @@ impl FsCore {
         let mut invalidations = Invalidations::default();
         for inode in self.parts.namespace.all() {
             self.forget_names(&inode, &mut invalidations);
-            // Always notify the kernel. An operation of the lost session may have replied since the
-            // first invalidation.
+            // Notify the kernel even if the inode is already invalid. A lost session runs this
+            // function twice, and a late reply may have refilled the kernel's cache in between.
             self.invalidate_inode(inode, true, &mut invalidations);
         }
         if let Ok(tree) = self.tree() {
@@ -277,10 +279,15 @@ impl FsCore {
 
     /// Invalidates all of the kernel's pages of a file.
     ///
-    /// The kernel first writes back dirty mapped pages, so those writes may proceed without a lease
-    /// during this call. A pending size change blocks the write-back, and may itself be waiting for
-    /// a lease. In that case this function returns early, and the kernel finishes the invalidation
-    /// after the size change.
+    /// The kernel first writes back dirty mapped pages. `invalidating` lets those writes proceed
+    /// without a lease. A size change can still cause a deadlock:
+    ///
+    /// 1. A truncation blocks the kernel's write-back and waits for the recalled lease.
+    /// 2. The recall waits for this invalidation.
+    /// 3. The invalidation waits for the write-back.
+    ///
+    /// This function therefore returns early if a size change is waiting. The kernel finishes the
+    /// invalidation after the size change.
     async fn invalidate_all_pages(&self, notifier: &SourceNotifier, inode: &Inode) -> Result<()> {
         let pages = Notification::InvalidateInode { node: inode.id, offset: 0, length: 0 };
         let active = inode.active();

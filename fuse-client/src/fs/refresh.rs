@@ -1,8 +1,8 @@
 //! Implements `efc refresh` and `efc dirty`, and applies change hints from object stores.
 //!
 //! `efc refresh PATH` invalidates the cached metadata at and below a path. Changes at the origin
-//! then become visible before the `ttl` expires. A hint does the same for the keys that it names.
-//! `efc dirty` lists the files with unflushed changes.
+//! then become visible before the `ttl` expires. A hint is a notice that some objects have changed,
+//! and has the same effect on their paths. `efc dirty` lists the files with unflushed changes.
 
 use super::{EfcFs, FALLBACK_NAME_TTL, FsCore};
 use crate::kernel::Notification;

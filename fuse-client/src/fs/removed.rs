@@ -9,8 +9,9 @@
 //! other mount removes the directory.
 //!
 //! Another mount may also unlink a file that is open here. Opening a file therefore takes a shared
-//! *open lease*, and removing or replacing a file takes the exclusive one. The resulting recall
-//! lets each mount preserve its open file before it releases the lease.
+//! *open lease*, and removing or replacing a file takes the exclusive one. Before the masters grant
+//! the exclusive lease, they recall the shared ones. Each mount preserves its open file and only
+//! then releases its lease.
 
 use super::FsCore;
 use super::change::NameInDir;
@@ -355,8 +356,8 @@ impl FsCore {
         }
     }
 
-    /// Removes all empty silly-rename directories, including those of previous mount processes. A
-    /// mount that still needs one creates a new one.
+    /// Removes all empty silly-rename directories, including those of previous mount processes. If
+    /// a live mount loses its directory this way, its next silly rename creates another.
     pub(super) async fn remove_empty_silly_dirs(&self, tree: &DynTree) {
         let root = self.parts.namespace.root().locator();
         let removed = async {

@@ -1,10 +1,11 @@
 //! Propagates directory renames between mounts. A process whose working directory is renamed by
 //! another mount can keep using it, and `getcwd` returns the new name.
 //!
-//! If locators are paths (`file`, object stores), a rename invalidates every locator below the
-//! directory. The renaming mount therefore notifies the others through the masters before it
-//! releases its leases. The masters deliver messages in order, so the others learn the new location
-//! before they can use it. To a mount that misses the message, the directory appears to be removed.
+//! A locator is the address of a file at the origin. If locators are paths (`file`, object stores),
+//! a rename invalidates every locator below the directory. The renaming mount therefore notifies
+//! the others through the masters before it releases its leases. The masters deliver messages in
+//! order, so another mount learns the new location before it is granted any of those leases. To a
+//! mount that misses the message, the directory appears to be removed.
 
 use super::FsCore;
 use crate::kernel::drop_thread_fds;
@@ -69,7 +70,7 @@ impl FsCore {
         if let Some(above) = self.path_of(&renamed.dir) {
             let above = leasing.others.mountpoint.join(above);
             let (namespace, renamed) = (namespace.clone(), renamed.clone());
-            // This needs a separate thread, because the process itself answers the look-up.
+            // The lookup blocks until this same process answers it, so it needs its own thread.
             let look = move || look_up(&namespace, &moved, &above, &renamed);
             if let Err(e) = std::thread::Builder::new().name("efc-lookup".into()).spawn(look) {
                 warn!(error = %e, "cannot start a thread to look up a renamed directory");

@@ -4,8 +4,10 @@
 //! if the required lease is already held. Otherwise they use the helpers in `dispatch.rs`, which
 //! move a waiting request to a task.
 //!
-//! Lease guards must stay alive until the reply is written, so that a recall cannot overtake it. A
-//! reply that gives the kernel an inode or file handle must be journaled first.
+//! A lease guard delays the recall of a lease, and must stay alive until the reply is written.
+//! Otherwise the recall could invalidate the kernel's cache first, and the late reply would refill
+//! the cache with stale data. A reply that gives the kernel an inode or file handle must be
+//! journaled first, so that the next mount process knows the id after a crash.
 
 use super::change::{self, NameInDir};
 use super::freshness::RequestGuards;
@@ -446,9 +448,9 @@ impl EfcFs {
                     );
                     reply.slices(&pieces);
                     if guards.bypassing {
-                        // The kernel may have cached this data. That can happen even with direct
-                        // I/O if the file is memory-mapped. The read bypassed a recall, so
-                        // invalidate the data before the recalled lease is released.
+                        // This read ran during a recall, so its data must not stay cached. Even a
+                        // direct I/O handle fills the page cache if the file is memory-mapped.
+                        // `guards` delays the release of the lease until this invalidation ends.
                         s.invalidate_bypassed_pages(&inode, range).await;
                     }
                 }

@@ -3,8 +3,9 @@
 //!
 //! [`super::reply`] writes the replies, so `fuser`'s own reply object goes unused. Dropping that
 //! object would send EIO, so each callback passes it to `mem::forget`. The object owns no heap
-//! memory, and only a reference to `fuser`'s descriptor is leaked. Because that descriptor is then
-//! never closed, [`super::readers`] detaches the connection from it when the session ends.
+//! memory, and only a reference to `fuser`'s descriptor is leaked. The leaked descriptor would keep
+//! the FUSE connection open, so [`super::readers`] redirects the descriptor to /dev/null when the
+//! session ends.
 
 use std::ffi::OsStr;
 use std::io;

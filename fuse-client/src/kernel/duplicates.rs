@@ -4,8 +4,8 @@
 //! that its predecessor read but did not answer. Most of them are safe to repeat. The file system
 //! records the others with [`DuplicateRequestCache::begin`] before it executes them, and the
 //! session records each reply before sending it. If the successor finds a recorded reply, it sends
-//! that reply. If it finds only that the request was begun, the request is in doubt, and the
-//! successor must check the origin.
+//! that reply. If it finds a request that was begun but has no reply, the request is *in doubt*:
+//! the successor must ask the origin whether it took effect.
 //!
 //! Kernels before Linux 6.9 cannot resend, so unanswered requests would hang forever. On those
 //! kernels, every request is recorded on arrival, and the successor replies to the leftovers (see

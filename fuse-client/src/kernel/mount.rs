@@ -54,7 +54,7 @@ pub fn is_efc(fs_type: &str) -> bool {
     fs_type.strip_prefix("fuse.").is_some_and(|subtype| subtype.contains("efc"))
 }
 
-/// The subtype of a mount that a sidecar serves.
+/// The subtype of a mount served by a sidecar, an unprivileged container in an application's pod.
 pub const SIDECAR_SUBTYPE: &str = "efc-sidecar";
 
 /// Identifies a FUSE mount in this mount namespace.
@@ -78,7 +78,7 @@ pub enum Unmounted {
 }
 
 /// Mounts `fs` and starts serving it. `keep` receives the connection before mount(2) is called, so
-/// that it can pass a copy to the supervisor.
+/// that it can pass a copy to the supervisor, which keeps the connection open if this process dies.
 ///
 /// # Errors
 /// Returns the errors of [`Mount::new`], `keep` and [`Session::start`]. Nothing stays mounted after
@@ -367,8 +367,9 @@ fn run_with_timeout<T: Send + 'static>(
 /// Gives the calling thread its own, empty descriptor table. Call this in a thread that is about to
 /// access a mount.
 ///
-/// Such a thread waits in the kernel for the reply even after its process is killed. A FUSE
-/// connection closes only with its last descriptor, so the thread must not keep one open.
+/// If the process is killed, such a thread keeps waiting in the kernel for the mount's reply, and
+/// its descriptors stay open. Closing the last /dev/fuse descriptor would end the wait. A thread
+/// that held that descriptor itself would therefore wait forever.
 ///
 /// # Errors
 /// Returns the error of unshare(2) or close_range(2).

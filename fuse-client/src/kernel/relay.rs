@@ -1,11 +1,14 @@
 //! Relays the kernel notifications of a mount process in a container through its supervisor, which
 //! runs outside the container.
 //!
-//! A notification can block on a page lock that a reader holds until its READ is answered. If the
-//! notifying process is killed in this state, it cannot exit until another process answers that
-//! READ. For a sidecar, the answer would come from the next container, which starts only after the
-//! old one has exited. To avoid this deadlock, the supervisor writes the notification. The sidecar
-//! waits for the result on a socket, so it can still be killed.
+//! A mount process that sent its own notifications could deadlock:
+//!
+//! 1. A notification waits for a page that is locked until a READ is answered.
+//! 2. The process is killed before it answers. It cannot exit while the notification waits.
+//! 3. The next container would answer the READ, but starts only after the old one has exited.
+//!
+//! The supervisor therefore writes the notification. The mount process waits for the result on a
+//! socket, where it can still be killed.
 
 use nix::sys::socket::{AddressFamily, ControlMessage, MsgFlags, SockFlag, SockType, sendmsg, socketpair};
 use std::io::{self, IoSlice};

@@ -1,7 +1,11 @@
 //! Lets readers bypass a lease that is being recalled, by reading from the origin without caching.
 //!
-//! A reader that waited for the recall could deadlock. The kernel may have locked pages for the
-//! read, and the recall's invalidation waits for those pages.
+//! The masters recall a lease when another mount needs it, and this mount must then invalidate what
+//! it has cached. A reader that waited for the recall could deadlock:
+//!
+//! 1. The kernel locks pages and sends a READ for them.
+//! 2. The READ waits for the recall to finish.
+//! 3. The recall invalidates the pages, and waits for their locks.
 //!
 //! The lease is released only after all bypassing readers have finished. Once the cached data is
 //! invalidated, new readers wait instead of bypassing, so they cannot delay the release forever.

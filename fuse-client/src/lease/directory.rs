@@ -4,9 +4,10 @@
 //! A directory's lease also covers its files, except those listed in `excluded`. A file can have a
 //! separate lease.
 //!
-//! Messages from the masters can arrive out of order, so only grant numbers decide which is newer.
-//! `floor` and `excluded` record the highest released numbers, so that a grant is ignored if it
-//! arrives after its own recall.
+//! Messages from the masters can arrive out of order, so each grant has an increasing number. For
+//! example, the recall of grant 7 can arrive before grant 7 itself. The mount reports the lease as
+//! released and records 7 in `floor`, or in `excluded` for a file. When the grant arrives, its
+//! number shows that it must be ignored.
 
 use super::event::{GrantCount, OpId, RecallId};
 use efc_common::lease::{DirKey, FileKey, GrantNumber, LeaseSpec, Mode, Moment, RequestId, Scope};
@@ -17,8 +18,8 @@ use std::collections::{BTreeMap, VecDeque};
 pub(super) struct HeldLease {
     pub(super) mode: Mode,
     pub(super) number: GrantNumber,
-    /// A point on the mount's logical clock, which counts grants. Since then, no other mount can
-    /// have changed anything that the lease covers.
+    /// The number of grants that the mount had accepted when this lease began. The count serves as
+    /// a clock: since then, no other mount can have changed anything that the lease covers.
     pub(super) since: GrantCount,
 }
 
@@ -37,7 +38,8 @@ pub(super) struct Recall {
     pub(super) bypassing: usize,
 }
 
-/// The number of outstanding guards in each mode.
+/// The number of outstanding guards in each mode. A running operation holds a guard on each lease
+/// that it uses, and a recall waits for those guards.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Running {
     pub(super) shared: usize,

@@ -182,8 +182,9 @@ impl Leases {
 
     /// Opens the session. Call this once invalidations can be sent to the kernel.
     ///
-    /// After a takeover, all caches are invalidated first. The kernel still has data from the
-    /// previous incarnation, which other mounts may change once that incarnation ends.
+    /// After a takeover, all caches are invalidated first. The kernel still caches data under the
+    /// leases of the previous process. Reopening the session ends those leases, and other mounts
+    /// may then change the data.
     pub fn begin(&self) {
         match self.shared.last {
             None => self.shared.link.open(),

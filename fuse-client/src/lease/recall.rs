@@ -1,7 +1,11 @@
 //! The part of the lease table that handles grants, refusals and recalls from the masters.
 //!
-//! Messages can be duplicated, delayed or reordered. Grant numbers decide which is newer (see
-//! `directory.rs`).
+//! Messages can be duplicated, delayed or reordered. Each grant therefore has an increasing number,
+//! and a recall names the number that it takes back. The table remembers the highest released
+//! number and ignores late grants up to that number.
+//!
+//! A lease covers a *scope*: a directory, file or subtree. A directory's lease also covers its
+//! files, apart from the grant's `exceptions`.
 //!
 //! Running operations hold guards on a lease, so a recall proceeds in steps:
 //!
@@ -226,8 +230,8 @@ impl LeaseTable {
         let key = DirLeasesKey::of(scope);
         let Some(dir_leases) = self.dirs.get_mut(&key) else { return };
         if let Some(held) = &mut dir_leases.lease_mut(scope).held {
-            // The recall may refer to a newer grant that is still in flight. That grant must not
-            // make the lease exclusive again.
+            // The recall may have overtaken the exclusive grant that it refers to. Adopt the
+            // recall's number, so that the late grant is ignored and cannot undo the downgrade.
             let number = held.number.max(number);
             *held = HeldLease { mode: Mode::Shared, number, ..*held };
             out.push(Effect::Send(LeaseRequest::Release { scope: scope.clone(), number, keep_shared: true }));
@@ -287,9 +291,10 @@ impl LeaseTable {
 impl DirLeases {
     /// Returns the highest grant number to ignore for `scope`.
     ///
-    /// A file's grant is also ignored if it is older than the directory's latest grant, because the
-    /// file's lease may have been released since. Ignoring a valid grant is harmless: the mount
-    /// asks again and gets a newer one.
+    /// A new grant of a directory erases the older records of released files in `excluded`. If an
+    /// older grant of a file arrives afterwards, the table cannot tell whether it was already
+    /// released, and ignores it. Ignoring a valid grant is harmless: the mount asks again and gets
+    /// a newer one.
     fn obsolete_up_to(&self, scope: &Scope) -> GrantNumber {
         let Scope::File(_, file) = scope else { return self.lease.floor };
         let dir = self.lease.held.map_or(self.lease.floor, |h| h.number.max(self.lease.floor));

@@ -1,15 +1,16 @@
 //! The part of the lease table that handles session renewal, session loss, leader changes and
 //! timers.
 //!
-//! Leases are valid only while the mount's session with the masters is renewed. A renewal counts
-//! from when its request was *sent*, so the mount's leases expire before the leader reassigns them.
+//! Leases are valid only while the mount's session with the masters is renewed. The mount counts a
+//! renewal from when it *sent* the request. The leader starts counting later, when the request has
+//! arrived. The leases therefore expire here before the leader can reassign them.
 //!
-//! A new leader does not know which leases the mount holds, so the mount reclaims them. Until the
-//! leader has confirmed every claim, all leases keep the expiry time that they had under the old
-//! leader.
+//! A new leader does not know which leases the mount holds, so the mount *reclaims* them by sending
+//! a claim for each. Until the leader has confirmed every claim, all leases keep the expiry time
+//! that they had under the old leader.
 //!
-//! Timers resend requests, release idle leases and limit how long a waiting operation keeps (pins)
-//! its guards.
+//! Timers resend requests and release idle leases. They also limit how long an operation may hold
+//! on to (*pin*) some leases while it waits for others.
 
 use super::directory::DirLeasesKey;
 use super::event::{Effect, InvalidationTarget, RecallId};

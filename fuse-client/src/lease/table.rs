@@ -1,5 +1,8 @@
 //! Defines the [`LeaseTable`] and admits operations to run under its leases.
 //!
+//! A lease is the right to cache (shared) or change (exclusive) a *scope*: a directory, file or
+//! subtree. The masters recall a lease when another mount needs it.
+//!
 //! An operation is admitted once it has a guard ([`LeaseUse`]) for each lease that it needs. Guards
 //! delay a recall until the operation is done. A missing lease is requested from the masters only
 //! once, however many operations wait for it. The table does no I/O and returns [`Effect`]s to its
@@ -7,8 +10,8 @@
 //!
 //! An operation takes its guards one directory at a time, in key order, and takes all or none
 //! within a directory. It keeps (*pins*) those guards for a limited time while it waits for the
-//! next directory. Otherwise, two renames in opposite directions could take leases from each other
-//! forever.
+//! next directory. Without pinning, two mounts that rename between directories A and B could starve
+//! each other. Each would lose A while it waits for B, and then lose B while it waits for A.
 
 use super::directory::{Cover, DirLeases, DirLeasesKey, PendingRequest};
 use super::event::{Admission, AdmissionFailure, Effect, Event, GrantCount, InvalidationTarget, OpId, RecallId};
@@ -28,7 +31,7 @@ pub struct Config {
     pub leases_max: usize,
     /// The maximum number of waiting operations. Further operations fail.
     pub waiting_max: usize,
-    /// The maximum number of claims in one message to a new leader.
+    /// The maximum number of held leases that one message reports to a new leader.
     pub claims_max: usize,
     /// How long an operation keeps its guards in one directory while it waits for another
     /// directory.
@@ -247,8 +250,8 @@ impl LeaseTable {
         self.generation
     }
 
-    /// Returns the number of grants accepted so far. Other mounts may have changed any scope that
-    /// is granted later.
+    /// Returns the number of grants accepted so far. Data that is read now must not be trusted
+    /// under a later grant, because another mount may change the data before that grant.
     pub fn grants(&self) -> GrantCount {
         self.grants
     }

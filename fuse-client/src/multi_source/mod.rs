@@ -157,7 +157,8 @@ impl SourceTable {
 }
 
 impl MultiSourceFs {
-    /// Starts serving `submounts`. After a takeover, it resumes from the `saved` state instead.
+    /// Starts serving `submounts`. If this process replaces an earlier mount process, it resumes
+    /// the sources in that predecessor's `saved` state instead.
     ///
     /// `follows` is true if the mount watches a configuration file. Unreachable sources then appear
     /// as entries whose lookup fails, and are retried later.
@@ -298,8 +299,8 @@ impl MultiSourceFs {
         let new: Vec<(Submount, u16)> = {
             let record = &self.state.read().record;
             let is_there = |p: &Submount| record.space_at(&p.path).is_some_and(|space| record.matches(space, p));
-            // A free space can be reused, because the kernel has forgotten all its nodes. See
-            // `stop_unused_sources`.
+            // Reusing the node ids of a stopped source is safe. `stop_unused_sources` only stops a
+            // source after the kernel has forgotten all its nodes.
             let free = (1..).filter(|space| !record.sources.contains_key(space));
             submounts.iter().filter(|p| !is_there(p)).cloned().zip(free).collect()
         };
@@ -345,8 +346,9 @@ impl MultiSourceFs {
         let path = self.mount.args.mountpoint.join(path.trim_start_matches('/'));
         let look = move || {
             std::thread::sleep(2 * NAME_TTL);
-            // This process answers the lookup itself. If the process is killed meanwhile, the
-            // blocked thread must not keep the FUSE connection open.
+            // This process answers the lookup itself. If the process is killed first, this thread
+            // stays blocked in the kernel, and its descriptors would keep the FUSE connection open.
+            // Drop them before the lookup.
             if let Err(e) = drop_thread_fds() {
                 return warn!(error = %e, "cannot check whether a removed source is still in use");
             }

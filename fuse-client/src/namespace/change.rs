@@ -158,8 +158,8 @@ impl Inode {
         }
         let now = state.content();
         let is_known = now.fresh_until > Instant::now();
-        // A reply may or may not reflect a change that is still running. Such replies and
-        // uncacheable ones are used only if the cached attributes have expired.
+        // Valid cached attributes win over two kinds of reply: one that may have missed a change
+        // that is still running, and one that must not be cached.
         if is_known && (running > 0 || seen.fresh_until <= seen.requested_at) {
             return Update::Ignored;
         }
@@ -248,7 +248,8 @@ impl Namespace {
         self.record(inode);
     }
 
-    /// Returns the existing inode of `node` if it is known under another hard link or was lost.
+    /// Returns the existing inode of `node` if it is known under another hard link, or if it lost
+    /// its name because another client moved it.
     ///
     /// Origins reuse the file ids of removed files, so the locators must also match unless they are
     /// paths.

@@ -15,8 +15,8 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 const FORMAT: u32 = 2;
-/// Inodes with more lookups than this go into a snapshot's checkpoint. The others come from its
-/// iterator, which uses less memory but costs one journal record per lookup.
+/// A snapshot streams the inodes whose lookup count is at most this value. Streaming saves memory
+/// but costs one journal record per lookup, so the other inodes are encoded up front.
 const LOOKUPS_FEW: u64 = 4;
 
 /// Returns the journal record of an inode.

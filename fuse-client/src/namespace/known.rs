@@ -2,12 +2,16 @@
 //!
 //! This cache exists because the kernel's dentries are hard to revoke. Invalidating an entry or
 //! advancing the FUSE epoch also detaches any mount at or below the name. Expiring an entry
-//! detaches nothing, but needs the directory's lock. That can deadlock on a read-write mount, where
-//! the holder of the lock may be waiting for the lease that is being recalled.
+//! detaches nothing, but needs the directory's lock. That can deadlock on a read-write mount:
+//!
+//! 1. The masters recall the directory's lease, which is the right to cache its names.
+//! 2. The kernel locks the directory for a CREATE, and the CREATE waits for the recall to finish.
+//! 3. The recall expires the directory's entries, and waits for the lock.
 //!
 //! A read-write mount with leases therefore does not let the kernel cache names. This cache answers
-//! the resulting lookups without a request to the origin. Other mounts expire the kernel's entries
-//! individually, so they need to know which absent names the kernel has cached.
+//! the resulting lookups without a request to the origin. Read-only mounts and mounts without
+//! leases do let the kernel cache names, and expire them one by one. This cache tells those mounts
+//! which absent names to expire.
 //!
 //! Each result belongs to a *generation* of its directory. A lease recall ends the generation. So
 //! does the `ttl`, because names can also change outside EFC.

@@ -58,8 +58,8 @@ pub enum InodeMode {
     Versions,
     /// The file itself, across all its versions (read-write mounts).
     Follow {
-        /// Whether locators are paths, so that a file has one for each name. Otherwise, a file has
-        /// a single locator that is never reused.
+        /// Whether locators (the origin's addresses of files) are paths, so that each name has its
+        /// own. Otherwise, a file has a single locator that is never reused.
         paths: bool,
     },
 }
@@ -316,8 +316,8 @@ impl Inode {
 pub struct Namespace {
     mode: InodeMode,
     shards: Vec<RwLock<InodeTable>>,
-    /// Maps the origin's file ids to the node ids of hard-linked and lost files, so that all names
-    /// of a file share one inode. Used only when inodes follow files.
+    /// Maps the origin's file ids to the node ids of hard-linked and [`LOST`] files, so that all
+    /// names of a file share one inode. Used only when inodes follow files.
     linked: Mutex<HashMap<u64, u64>>,
     in_use: Mutex<VecDeque<Arc<Inode>>>,
     next_id: AtomicU64,

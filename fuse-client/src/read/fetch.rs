@@ -1,4 +1,5 @@
-//! Fetches one range of a file from the workers that own its block, and falls back to the origin.
+//! Fetches one range of a file from the workers that cache its 4 MiB block, and falls back to the
+//! origin.
 //!
 //! A worker's error only fails the fetch if the file's version no longer exists or `workers_only`
 //! is set. Each fetch is traced, so that `efc why` can show where the time went.

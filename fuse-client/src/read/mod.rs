@@ -78,8 +78,9 @@ impl Reader {
 
     /// Returns the data at `range` if it is in read-ahead memory or a local worker's shared memory.
     ///
-    /// This never waits, and it always advances the stream detection. On a miss, pass the returned
-    /// plan to [`Reader::read`]. `readahead` overrides the configured limit, in bytes.
+    /// This never waits. Hit or miss, it records the read in order to detect sequential streams. On
+    /// a miss, pass the returned plan to [`Reader::read`]. `readahead` overrides the configured
+    /// limit, in bytes.
     ///
     /// Copies from shared memory are not charged to the budget. They only last for one reply, and
     /// each kernel thread handles one request at a time.
@@ -95,7 +96,8 @@ impl Reader {
             inode.note_read();
             let used = inode.active();
             let readahead = readahead.unwrap_or_else(|| self.config.lock().readahead_bytes);
-            // A window near the size of the budget would evict the parts that are needed next.
+            // Read ahead by at most half of the budget. Otherwise, loading distant parts would
+            // evict the parts that are needed next.
             used.streams.lock().plan(range.clone(), size, readahead.min(self.budget.total() / 2))
         };
         let file = self.source.file(inode);
@@ -104,7 +106,8 @@ impl Reader {
             self.source.activity.delivered(call.thread, tier, bytes);
             self.source.activity.answered(call, tier, bytes);
         };
-        // The prefetcher must learn that its guess was used, and only `read` reports that.
+        // The prefetcher may have loaded this small file, and must learn that its guess was used.
+        // Only `read` reports that, through `on_miss`, so make the caller fall back to `read`.
         if range.start == 0 && size <= PART_BYTES && self.parts.get(&(file.content, 0)).is_some() {
             return (None, ReadPlan::Sequential { ahead: 0..0 });
         }

@@ -66,7 +66,7 @@ impl DataSource {
         &self.peers
     }
 
-    /// Returns whether listings include all attributes and are therefore cached by the workers.
+    /// Returns whether the workers cache this source's listings, as they do for object stores.
     pub fn shared_listing(&self) -> bool {
         self.backend.capabilities().shared_listing
     }
@@ -138,8 +138,9 @@ impl DataSource {
         if self.shared_listing() {
             match self.peers.list(dir, max_age, known.map_or(0, |k| k.version)).await {
                 Ok(reply) => {
-                    // A listing can only be older than `max_age` if it started after this request
-                    // was sent, so it is safe to cap the age.
+                    // Backdate the listing by its age. The reported age includes the time that the
+                    // worker spent on this request, so it can exceed `max_age`. Capping it is safe,
+                    // because the listing was at most `max_age` old when the request arrived.
                     let asked = seen.requested_at.checked_sub(reply.age.min(max_age)).unwrap_or(seen.requested_at);
                     let seen = Seen { requested_at: asked, fresh_until: asked + freshness.ttl, ..seen };
                     report_hidden(&reply.hidden);

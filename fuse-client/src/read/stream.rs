@@ -148,8 +148,9 @@ impl Streams {
         if window == 0 || read.end >= file_bytes { ReadPlan::Random } else { ReadPlan::Sequential { ahead: 0..0 } }
     }
 
-    /// Refills the window once a block or half of the window is used up, so that a distant origin
-    /// always has requests to work on. Each refill doubles the window until it has its full size.
+    /// Refills the window once a 4 MiB block or half of the window is used up, so that a distant
+    /// origin always has requests to work on. Each refill doubles the window until it has its full
+    /// size.
     fn extend(s: &mut SequentialStream, window_max_bytes: u64) -> ReadPlan {
         let left = s.ahead.saturating_sub(s.next);
         let step = (s.window / 2).min(BLOCK_BYTES as u64);

@@ -64,7 +64,8 @@ pub enum Item {
     DataDir,
     /// The address and process ids of the embedded cluster, as text.
     Cluster,
-    /// The supervisor's own state, as text. Only a service manager keeps this item.
+    /// The supervisor's own state, as text. The supervisor stores this item with its service
+    /// manager (systemd or `efc supervisor`), and never sends it to a mount process.
     Memory,
 }
 

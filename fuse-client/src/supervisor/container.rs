@@ -1,12 +1,14 @@
 //! Implements `efc mount --foreground --supervisor SOCKET`, which serves a mount that outlives this
 //! process and its container.
 //!
-//! A container that provides a mount to others, such as a Fluid client, can be OOM-killed or
-//! replaced at any time. To shield the mount's users from errors, the node supervisor
-//! (`efc supervisor`) creates the mount in a private directory that the container can also see
-//! ([`SharedMountDir`]). The supervisor keeps the mount alive as it does for a sidecar
-//! ([`super::pod`]). This process serves the mount and bind-mounts it at the requested mount point.
-//! The next container resumes where this one stopped.
+//! A container that provides a mount to other pods can be OOM-killed or replaced at any time. One
+//! example is the client container of Fluid, a Kubernetes operator. To shield the mount's users
+//! from errors, a service on the host (the node supervisor, `efc supervisor`) creates the mount. It
+//! uses a private directory that the container can also see ([`SharedMountDir`]).
+//!
+//! A supervisor process ([`super::pod`]) keeps the FUSE connection and the mount's state. This
+//! process serves the mount and bind-mounts it at the requested mount point. The next container
+//! resumes where this one stopped.
 //!
 //! When this process gets a stop signal, pods may be stopping too, and some write their most
 //! important data just then. The process therefore keeps serving until no pod uses the mount,
@@ -44,8 +46,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const TICK_MS: u16 = 250;
 /// The number of ticks between checks of the connection and the certificate.
 const TICKS_PER_PROBE: u32 = 20;
-/// The default directory for written data that has not been flushed yet. A sidecar would use the
-/// directory of its socket, but here that directory is in memory.
+/// The default directory for written data that has not been flushed yet. [`sidecar::run`] would
+/// otherwise store that data next to the supervisor's socket, which is on a memory file system.
 const STAGING: &str = "/var/tmp/efc";
 
 /// Returns the socket on which the supervisor of the shared mount at `mountpoint` listens.
@@ -263,8 +265,9 @@ pub fn clear_mounts(top: &Path) -> Result<()> {
                 continue;
             }
             let (top, device, watched) = (top.to_path_buf(), mount.device(), watched.clone());
-            // This thread gets the lock as soon as the client dies. Polling would be too slow,
-            // because the next container may start immediately.
+            // The client holds the mount's lock for as long as it lives, so this thread wakes as
+            // soon as the client dies. Polling would be too slow, because the next container may
+            // start immediately.
             std::thread::Builder::new().name("efc-wait".into()).spawn(move || {
                 if let Ok(Some(_alone)) = shared.acquire_if_exists() {
                     let all = kernel::efc_mounts().unwrap_or_default();

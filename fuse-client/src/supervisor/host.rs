@@ -3,8 +3,8 @@
 //!
 //! A container runtime stops a container by killing every process in its cgroup, and the kernel may
 //! do the same when the container runs out of memory. The node supervisor therefore assigns a host
-//! cgroup to each mount. The mount's own supervisor joins it before it starts any process (see
-//! [`enter`] and cgroups(7)).
+//! cgroup to each mount. The mount's first process, its supervisor, joins that cgroup before
+//! starting any children (see [`enter`] and cgroups(7)).
 //!
 //! The container's files also disappear, so the executable and the CA certificates are copied to
 //! the host. The C library needs no copy, because all processes of the mounts keep it open.
@@ -96,7 +96,7 @@ impl Host {
 
     /// Removes the cgroup of a mount that has stopped.
     pub(super) fn remove_cgroup(&self, mount: &str) {
-        // This fails if a process remains in the cgroup. The next node supervisor then removes it.
+        // This fails if a process remains in the cgroup. The next node supervisor then tries again.
         let _ = fs::remove_dir(self.cgroups.memory.join(PARENT).join(mount));
     }
 

@@ -1,8 +1,10 @@
 //! Detects killed processes that cannot exit because they are waiting for a reply from a mount.
 //!
 //! Closing a file waits for the FLUSH reply even if the process was killed (see `fuse_flush` in
-//! Linux's fs/fuse/file.c). If the pod is being deleted, no sidecar will start and reply, so
-//! kubelet would wait forever. [`super::pod`] uses this detector to abort such a mount.
+//! Linux's fs/fuse/file.c). That reply must come from the sidecar, the container that serves the
+//! pod's mounts. If the sidecar has exited and the pod is being deleted, no new sidecar starts. The
+//! process then never exits, and kubelet waits forever. [`super::pod`] uses this detector to abort
+//! such a mount.
 
 use crate::fs::signals;
 use crate::kernel::mounts_of;

@@ -50,8 +50,9 @@ fn crash_loop_error() -> Error {
 #[derive(Debug)]
 pub struct SupervisorLink {
     channel: Mutex<Arc<Channel>>,
-    /// A copy of the supervisor's items. The lock is held while an update is sent, so that a
-    /// replacement supervisor misses nothing.
+    /// A copy of the supervisor's items. The lock is held while an update is sent, and also while a
+    /// dead supervisor is replaced. An update is therefore either part of the new supervisor's
+    /// initial state, or sent on the new channel.
     kept: Mutex<KeptItems>,
     /// Whether this process is exiting and no longer needs a supervisor.
     exiting: AtomicBool,
@@ -179,10 +180,12 @@ impl SupervisorLink {
     /// Spawns a thread that receives the supervisor's messages. If the supervisor dies, the thread
     /// starts a new one.
     ///
-    /// There are two exceptions. If a service manager will restart the mount, this process kills
-    /// itself instead. A sidecar cannot start a supervisor, so it keeps serving until a new
-    /// supervisor listens for the volume at `mountpoint`. It then kills itself, so that a successor
-    /// connects to that supervisor.
+    /// There are two exceptions:
+    ///
+    /// - If a service manager such as systemd will restart the mount, this process kills itself.
+    /// - A sidecar runs inside a pod and cannot start a supervisor on the host. It keeps serving
+    ///   until a new supervisor listens for the volume at `mountpoint`. The process then kills
+    ///   itself, so that its successor connects to the new supervisor.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.

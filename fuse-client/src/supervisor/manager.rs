@@ -1,8 +1,9 @@
 //! A supervisor's client for its service manager, which is systemd or `efc supervisor`
 //! ([`super::node`]).
 //!
-//! The manager stores a copy of every [`Item`] that the supervisor keeps for a takeover. A new
-//! supervisor can therefore resume the mount even if both the supervisor and the mount process die.
+//! The supervisor keeps the descriptors and texts ([`Item`]s) that a new mount process needs to
+//! take over a mount. The manager stores a copy of each. A new supervisor can therefore resume the
+//! mount even if both the supervisor and the mount process die.
 //!
 //! Items are stored through sd_notify(3) with `FDSTORE=1` and returned through sd_listen_fds(3).
 //! Text items are wrapped in a memfd. Each descriptor is named `efc-COUNT-ITEM`. A new value is
@@ -55,8 +56,8 @@ pub(super) struct SupervisorState {
 
 struct Stored {
     name: String,
-    /// The file's device and inode number. They identify a file that is already stored, which the
-    /// manager would not store again.
+    /// The file's device and inode number. The manager ignores a file that it already has. Storing
+    /// the same file under a new name and then removing the old name would therefore lose it.
     file: (u64, u64),
 }
 
@@ -64,9 +65,9 @@ struct Stored {
 pub(super) struct Manager {
     address: UnixAddr,
     socket: UnixDatagram,
-    /// Whether the manager announces a descriptor store. If not, the manager receives only status
-    /// updates. Without the announcement, a mount process that loses its supervisor cannot know
-    /// whether to expect a restart.
+    /// Whether the manager announces a descriptor store through [`FDSTORE`]. If not, the manager
+    /// receives only status updates, even if it has a store. A mount process whose supervisor dies
+    /// checks the same variable to decide whether the manager will restart the mount.
     stores: bool,
     stored: BTreeMap<Item, Stored>,
     count: u64,

@@ -48,7 +48,7 @@ use std::time::{Duration, Instant};
 use tracing::{debug, error, info, warn};
 use watch::Watchdog;
 
-/// How long a mount process may take to hand over. After that it is killed, which is equally safe.
+/// How long a mount process may take to hand over. It is then killed and replaced as after a crash.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a new program may take to become ready before the upgrade is rolled back. This must be
 /// shorter than a lease, or the mount's advisory locks would expire.
@@ -62,8 +62,8 @@ const CHANNEL_FD_VAR: &str = "EFC_SUPERVISOR_FD";
 const CHANNEL_FD: RawFd = 3;
 /// The interval between periodic checks.
 const TICK_MS: u16 = 200;
-/// A mount counts as hung if a probe takes this long. Its session with the masters is renewed every
-/// few seconds and expires 10 s after a renewal, so a successor must resume it before then.
+/// A mount counts as hung if a probe takes this long. This leaves a successor time to resume the
+/// mount's session with the masters, which expires 10 s after its last renewal.
 const HANG_AFTER: Duration = Duration::from_secs(4);
 /// How long a successor may take to become ready before it is replaced as well.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -296,8 +296,8 @@ impl Supervisor {
                 }
                 ProcessExit::Died(status) if self.trial.is_some() => ("upgrade_failed", status),
                 // The error is final if the process was serving or no takeover is possible.
-                // Otherwise the next arm retries, because remnants of the previous process may have
-                // blocked the start.
+                // Otherwise a successor failed to start, and the next arm retries. Its dying
+                // predecessor may still have held a resource that the successor needs.
                 ProcessExit::Reported(code, text) if self.is_ready || !self.can_resume() => {
                     return Err(error_from_exit(code, text));
                 }
@@ -343,8 +343,8 @@ impl Supervisor {
         self.failure.get_or_insert_with(|| (reason.into(), text.into(), id));
         if !self.backoff.wait_before_restart(lived) {
             error!(mountpoint = %self.mountpoint.display(), "the mount process keeps failing; aborting the mount");
-            // A detached mount cannot be found by path. Its connection closes when this process
-            // exits.
+            // A lazily unmounted mount cannot be found by path. It needs no abort, because its
+            // connection closes when this process exits.
             if let Ok(mount) = Mount::existing(&self.mountpoint) {
                 mount.abort()?;
             }

@@ -1,11 +1,14 @@
 //! The node supervisor (`efc supervisor --listen SOCKET`). This service owns the mounts of a host,
 //! so that they outlive the CSI plugin container or login session that requested them.
 //!
-//! It starts a supervisor for each mount and acts as that supervisor's service manager (see
-//! [`super::manager`]). It stores a copy of the supervisor's descriptors, so that it can restart a
-//! killed supervisor without losing the mount. The old mount process is killed first, because a
-//! mount must never have two supervisors. If the service itself exits, the mounts keep running. A
-//! mount's supervisor and mount process then restart each other as needed.
+//! Each mount has a mount process, which answers FUSE requests, and a supervisor, which restarts
+//! the mount process. This service starts the supervisors and plays the role of systemd for them
+//! (see [`super::manager`]). It stores a copy of each supervisor's descriptors, so that it can
+//! restart a killed supervisor without losing the mount. The old mount process is killed first,
+//! because the new supervisor starts its own.
+//!
+//! If this service exits, the mounts keep running. A mount's supervisor and mount process then
+//! restart each other as needed.
 //!
 //! `efc mount --supervisor SOCKET` sends a [`MountRequest`] and receives a [`StartupReport`], each
 //! as one line of JSON. Only root and the service's own user may send requests.
@@ -310,7 +313,8 @@ impl ManagedMount {
 
     fn can_resume(&self) -> bool {
         let has = |item| self.stored.iter().any(|(name, _)| item_of(name).is_some_and(|(_, i)| i == item));
-        // Until a sidecar connects, the connection is the only stored item.
+        // With the `sidecar` option, a container in a pod serves the mount. Until that container
+        // connects, the FUSE connection is the only state to resume.
         let has_sidecar = split(&self.request.args).iter().any(|(name, _)| name == "sidecar");
         if has_sidecar { has(Item::Connection) } else { Item::are_enough(has) }
     }
@@ -356,8 +360,8 @@ impl ManagedMount {
                 if exited {
                     return process.wait();
                 }
-                // One of the supervisor's threads is stuck probing the mount until a new mount
-                // process replies.
+                // The supervisor was killed, but one of its threads is stuck probing the mount.
+                // Only a new mount process can answer the probe, so do not wait for the exit.
                 let killed = nix::unistd::Pid::from_raw(process.pid as i32);
                 reap_later(process)?;
                 return Ok(WaitStatus::Signaled(killed, Signal::SIGKILL, false));

@@ -1,10 +1,13 @@
 //! The supervisor of a mount that `efc sidecar` ([`super::sidecar`]) serves from inside a pod.
 //!
 //! An unprivileged container can neither open /dev/fuse nor mount. This process does both on the
-//! host and sends the connection over a socket in an `emptyDir` of the pod. Like an ordinary
-//! supervisor, it keeps the [`Item`]s that the next mount process needs for a takeover. It starts
-//! no processes, though. When the sidecar dies, it waits for the next one to connect and resume the
-//! mount.
+//! host and sends the connection over a socket in an `emptyDir` of the pod. It also keeps the
+//! descriptors and texts ([`Item`]s) that the next sidecar needs to resume the mount. Unlike an
+//! ordinary supervisor, this process starts no children. When the sidecar dies, this process waits
+//! for the next sidecar to connect.
+//!
+//! The same code supervises a *shared mount* that a trusted container serves for several pods (see
+//! [`super::container`]).
 //!
 //! The pod is not trusted:
 //!
@@ -49,8 +52,8 @@ use tracing::{debug, error, info, warn};
 
 /// The interval between checks that the volume is still mounted.
 const TICK_MS: u16 = 500;
-/// The mount is aborted after this long without a sidecar, because it may be keeping the pod from
-/// terminating. Kubelet restarts a failing container within 5 minutes.
+/// The mount is aborted after this long without a sidecar, because an unserved mount can keep the
+/// pod from terminating. Kubelet would have restarted a failing sidecar within 5 minutes.
 const IDLE_MAX: Duration = Duration::from_secs(600);
 /// How long a killed process may be stuck waiting for a sidecar before the mount is aborted. The
 /// first few restarts of a container are faster than this.
@@ -183,8 +186,8 @@ impl<'a> PodSupervisor<'a> {
             let events: Vec<bool> = fds.iter().map(|fd| fd.any().unwrap_or(false)).collect();
             let is_over =
                 events.get(2) == Some(&true) && channel.as_ref().is_some_and(|(at, _)| !self.handle_message(at));
-            // A new sidecar replaces the previous one, which may still have a thread stuck in the
-            // kernel.
+            // A new connection also ends the previous one. A dead sidecar's socket stays open as
+            // long as one of its threads is stuck in the kernel.
             if let Some((last, since)) = channel.take_if(|_| is_over || events[0]) {
                 while !is_over && last.has_more()? && self.handle_message(&last) {}
                 drop(last);
@@ -215,8 +218,8 @@ impl<'a> PodSupervisor<'a> {
             if let Some(Err(e)) = self.users.as_mut().map(UsageMonitor::update_marker) {
                 debug!(error = %e, "cannot determine whether the mount is in use");
             }
-            // Keep an unused mount for the next process, unless the previous one stopped on
-            // request.
+            // A crashed sidecar will be restarted, so keep the mount for it even if no pod uses the
+            // mount. A sidecar that stopped on request is not expected back.
             let is_awaited = channel.is_some() || self.idle.is_some_and(|(_, how)| how != RESTART);
             if let Some(users) = self.users.as_mut().filter(|_| !is_awaited) {
                 users.check();
@@ -266,9 +269,12 @@ impl<'a> PodSupervisor<'a> {
         Ok(channel)
     }
 
-    /// Starts relaying a sidecar's notifications to the kernel and returns the sidecar's end of the
-    /// socket. The relay runs until that sidecar exits or is replaced. A notification can block, so
-    /// each is written on its own thread.
+    /// Starts relaying a sidecar's FUSE notifications to the kernel and returns the sidecar's end
+    /// of the socket. The relay runs until that sidecar exits or is replaced.
+    ///
+    /// Writing a notification can block until a pending READ is answered. A sidecar that was killed
+    /// during such a write could never exit. This process therefore writes the notifications, each
+    /// on its own thread.
     fn start_relay(&mut self) -> Result<OwnedFd> {
         let Some((_, Some(connection))) = self.kept.get(&Item::Connection) else {
             return Err(Error::new(Kind::Unavailable, "the volume is not mounted any more"));
@@ -342,8 +348,8 @@ impl<'a> PodSupervisor<'a> {
                 return false;
             }
             Ok(Some((Message::Ready, _))) => {
-                // Only root may raise the read-ahead, and doing so before INIT would have no
-                // lasting effect.
+                // The sidecar cannot raise the kernel's read-ahead, because that needs root. Do it
+                // now, because FUSE INIT would have overwritten an earlier setting.
                 self.mount.apply_read_ahead(&SessionConfig::default());
                 if let Some((since, what)) = self.idle.take() {
                     self.history.count(what);
@@ -435,7 +441,8 @@ fn reply(to: &OwnedFd, errno: i32) -> rustix::io::Result<usize> {
 }
 
 /// Returns whether a sidecar may store or discard this item. The connection belongs to the
-/// supervisor, and an embedded cluster exits with the sidecar's container.
+/// supervisor. The items of an embedded cluster (a master and worker that the sidecar starts) are
+/// useless to a successor, because that cluster exits with the sidecar's container.
 fn is_sidecar_item(item: Item) -> bool {
     matches!(item, Item::Init | Item::Duplicates | Item::Sources | Item::Of(..))
 }

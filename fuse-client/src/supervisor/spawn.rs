@@ -1,8 +1,9 @@
 //! Starts and reaps child processes without using fork(2).
 //!
 //! fork(2) makes all pages copy-on-write, including the buffers into which FUSE requests are read.
-//! If the process is then killed during a read, that request fails instead of being resent (see
-//! [`crate::kernel::buffers`]). posix_spawn(3) leaves the pages alone.
+//! Copying the next request into such a buffer causes a page fault. If the process has just been
+//! killed, the kernel cannot handle that fault. It then fails the request instead of keeping it for
+//! the next mount process (see [`crate::kernel::buffers`]). posix_spawn(3) leaves the pages alone.
 
 use efc_common::{Error, Kind, Result};
 use nix::spawn::{PosixSpawnAttr, PosixSpawnFileActions, PosixSpawnFlags, posix_spawn};
@@ -109,8 +110,8 @@ pub(super) fn start_orphan_reaper() -> Result<()> {
     let reap = || {
         loop {
             std::thread::sleep(ORPHANS_INTERVAL);
-            // Stop at a child from `spawn`. Its owner reaps it, and `waitid` keeps returning it
-            // until then.
+            // Leave children from `spawn` to `Spawned::wait`. Such a child ends this round, because
+            // `waitid` keeps returning the same child until it is reaped.
             while let Ok(Some(pid)) =
                 waitid(Id::All, WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT).map(|s| s.pid())
                 && !STARTED.lock().contains(&(pid.as_raw() as u32))

@@ -57,7 +57,7 @@ pub enum Miss {
 pub struct FetchTrace {
     /// When the fetch started.
     pub begun: Instant,
-    /// The block's position on the ring.
+    /// The block's position on the hash ring, which determines the worker that caches it.
     pub key: RingKey,
     /// The slowest tier that delivered any of the data.
     pub tier: ReadTier,

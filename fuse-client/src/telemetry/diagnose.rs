@@ -108,8 +108,10 @@ fn failing(fetches: &[FetchTrace], stalled_for: Duration) -> Option<Finding> {
     })
 }
 
-/// Blames a dead worker if nearly all misses since its failure were on its blocks. Reads of new
-/// data also miss on those blocks, but only in proportion to the worker's share of the ring.
+/// Blames a dead worker if nearly all misses since its failure were on its blocks.
+///
+/// A few such misses prove nothing. A job that reads new data misses on the blocks of all workers,
+/// including the dead one.
 fn worker_down(misses: &[(&FetchTrace, Miss)]) -> Option<Finding> {
     let is_down = |(_, miss): &(&FetchTrace, Miss)| matches!(miss, Miss::OwnerDown(_) | Miss::Bypassed);
     let since = &misses[..=misses.iter().rposition(is_down)?];

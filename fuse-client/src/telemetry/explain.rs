@@ -112,9 +112,12 @@ async fn locate(tree: &WarmTarget, why: &mut Explanation) -> Result<()> {
 
 /// Splits the duration of a read into stages.
 ///
-/// Read-ahead starts before the read that waits for it, so the stages of the fetch are scaled down
-/// to the actual wait. FUSE requests have no timestamp, so the time in the kernel's queue is only
-/// known for requests that waited for a new mount process to take over.
+/// A read-ahead fetch starts before the read that waits for it, so the fetch can take longer than
+/// the read. Its stages are then scaled down to the duration of the read.
+///
+/// FUSE requests have no timestamp, so the time in the kernel's queue is usually unknown. The
+/// exception is a request that was resent to a new mount process. It counts as having waited for
+/// `pause_us`, the time during which no process served the mount.
 fn sample(
     RememberedRead { call, fetch, sample }: RememberedRead,
     at: &str,

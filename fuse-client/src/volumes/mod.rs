@@ -16,8 +16,10 @@
 //!               usage in that report (bytes, files), usage since then (bytes, files)
 //! ```
 //!
-//! A successor process resends an unacknowledged report under its old number and continues
-//! counting. A `pwrite` within one page is atomic, even if the process is killed.
+//! After a crash or an upgrade, the next mount process continues counting from the tally. It
+//! resends an unacknowledged report under the old number, so the masters count that report only
+//! once. A slot is never half written, because a `pwrite` within one page is atomic even if the
+//! process is killed.
 
 pub mod origin;
 
@@ -61,7 +63,8 @@ const SLOTS_MAX: u64 = 100_000;
 pub struct Volumes {
     master: MasterClient,
     spec: SourceSpec,
-    /// The mount's id, which survives takeovers. The masters use it to detect repeated reports.
+    /// The mount's id, which stays the same when the mount process is replaced. The masters use it
+    /// to detect repeated reports.
     mount: u64,
     table: RwLock<VolumeIndex>,
     /// Whether any volume exists. This lets a mount without volumes skip all lookups.
@@ -262,8 +265,8 @@ impl Volumes {
             if volume.try_reserve(wants) {
                 return taken(wants);
             }
-            // Once one request to the masters has failed, other writers continue without waiting
-            // for a reply.
+            // If the last report failed, skip the masters, or every write would wait for a timeout.
+            // The periodic report detects when they are back.
             let verdict = match self.without_masters.load(Relaxed) {
                 true => None,
                 false => self.report(vec![(volume.clone(), turn)], wants).await,

@@ -1,8 +1,9 @@
 //! Creates, measures, archives and removes the directories of volumes directly at the origin.
 //!
-//! Volume management uses this without a mount, and therefore without leases. That is safe because
-//! a volume is not mounted while it is created or removed. Mounts of the parent directory see the
-//! change after their `ttl`, or when a pod binds the volume.
+//! A volume is a directory with a quota. This code runs without a mount, so it does not tell mounts
+//! to invalidate their caches. That is safe because a volume is not mounted while it is created or
+//! removed. Mounts of the parent directory see the change after their `ttl`, or when a pod binds
+//! the volume.
 
 use bytes::Bytes;
 use efc_backend::DynBackend;

@@ -9,8 +9,9 @@
 //! [`Kind::Conflict`]. Open descriptors then refer to that conflict copy. Any other failure leaves
 //! the file dirty for the next attempt.
 //!
-//! Each attempt puts a unique *mark* in the object's metadata. If a reply is lost, the mark
-//! distinguishes this mount's own object from a real conflict.
+//! A commit can succeed even though its reply is lost. The retry then finds a new object version,
+//! which looks like a conflict. To recognize its own object, each attempt puts a unique *mark* in
+//! the object's metadata.
 
 use super::file::{Base, FileInner, ObjectHandle};
 use super::stream::{PUT_BYTES_MAX, StreamingUpload, parts};
@@ -207,8 +208,9 @@ impl Core {
         let wanted = inner.metadata.clone();
         let late = Metadata { mtime: wanted.mtime, ..given.clone() };
         if given.mtime.is_none() && wanted.mtime == inner.changed && late == wanted {
-            // Metadata is fixed when an upload starts, and only the time of the last write has
-            // changed since. The store's own timestamp is close enough, which saves a copy.
+            // The object has the metadata from the start of the upload, and changing that takes a
+            // server-side copy. Only the time of the last write is missing here. The store's own
+            // timestamp is close enough, so skip the copy.
             inner.metadata.mtime = None;
         } else if given != wanted {
             let ours = Condition::Version(node.version.clone());

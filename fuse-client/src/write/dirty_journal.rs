@@ -1,8 +1,9 @@
 //! Records dirty files, so that the next mount process can resume them after a crash or an upgrade.
 //!
-//! Every change to a dirty file's state is written to [`crate::journal`]. The data itself stays in
-//! staging, either in a slot of a shared memfd or in a separate staging file. The supervisor keeps
-//! those descriptors open.
+//! A file is *dirty* while it has changes that the object store lacks. Every change to its state is
+//! written to [`crate::journal`]. The data itself is *staged* locally, either in a slot of a shared
+//! memfd or in a separate staging file. The supervisor, a process that outlives the mount process,
+//! keeps those descriptors open.
 //!
 //! The journal must never refer to missing data. Data is therefore staged before it is recorded,
 //! and only freed after the removal of its record has been committed.
@@ -191,8 +192,9 @@ impl FileInner {
             loaded: true,
             base: base(record),
             condition: condition(record),
-            // An uncommitted copy of another object may have been modified. No content has edition
-            // 0, so this value forces an upload instead of a server-side copy.
+            // A base with a different key means that this file is an uncommitted copy. The journal
+            // does not say whether the copy was modified, so assume that it was. `copied` then has
+            // to differ from `edition`, which is never 0.
             copied: base(record).filter(|b| b.locator != record.locator).map(|_| 0),
             metadata: metadata(record),
             changed: time(record.changed),

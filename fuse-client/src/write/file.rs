@@ -46,7 +46,7 @@ pub(super) struct Base {
 
 /// The mutable state of a file, protected by its async lock.
 pub(super) struct FileInner {
-    /// The file's id in the journal, which stays the same across takeovers.
+    /// The file's id in the journal, which stays the same when the mount process is replaced.
     pub(super) number: u64,
     pub(super) locator: Bytes,
     pub(super) dir: Bytes,
@@ -67,7 +67,7 @@ pub(super) struct FileInner {
     pub(super) data_dirty: bool,
     pub(super) meta_dirty: bool,
     pub(super) stream: Option<StreamingUpload>,
-    /// The unique marks of the commit attempts whose result is unknown.
+    /// The ids (marks) of the commit attempts whose result is unknown. See `begin_attempt`.
     pub(super) attempts: Vec<String>,
     pub(super) removed: bool,
     /// Whether `removed` was only set because another mount was about to remove or replace the
@@ -443,8 +443,8 @@ impl ObjectHandle {
 
     /// Changes attributes.
     ///
-    /// `by_path` means that the caller has no descriptor. No `close` will follow, so the change is
-    /// committed or queued now, unless the file was already dirty and is open elsewhere.
+    /// `by_path` means that the caller has no descriptor, so no `close` will follow. The change is
+    /// then committed or queued now, unless the file was already dirty and is open elsewhere.
     pub(super) async fn change(&self, change: &Change, by_path: bool) -> Result<Node> {
         let mut inner = self.lock_loaded().await?;
         let defer_to_close = inner.is_dirty() || (!by_path && change.size.is_some());

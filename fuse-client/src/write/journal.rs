@@ -51,7 +51,8 @@ impl Core {
         [&own[..], format!("{:016x}", rand::random::<u64>()).as_bytes()].concat().into()
     }
 
-    /// Returns the key prefix of this mount's journals, which stays the same across takeovers.
+    /// Returns the key prefix of this mount's journals. The prefix stays the same when the mount
+    /// process is replaced.
     pub(super) fn own_journals(&self, kind: &str) -> Bytes {
         self.journals(&format!("{kind}{:016x}-", self.owner))
     }

@@ -81,7 +81,7 @@ impl Core {
         };
         let begun = async {
             let mut written = self.ledger.written.lock().await;
-            // Another task may have written this entry while this one waited for the lock.
+            // Another task may have stored a ledger with this entry during the wait for the lock.
             if written.tickets < ticket {
                 self.write_ledger(&mut written).await?;
             }

@@ -102,8 +102,9 @@ pub(super) fn apply(node: Node, m: &Metadata) -> Node {
     m.apply(node)
 }
 
-/// Returns whether `change` sets attributes that readers cannot derive from a listing. If so, the
-/// directory must be flagged so that readers fetch the metadata.
+/// Returns whether `change` sets attributes that a listing of the store does not include. Read-only
+/// mounts only fetch such attributes if the parent directory's marker has a flag, so the caller
+/// must then set that flag.
 ///
 /// Setting the modification time to now does not count, because the store's own timestamp is almost
 /// the same.

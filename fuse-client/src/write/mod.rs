@@ -78,7 +78,7 @@ pub const RESERVED_PREFIX: &[u8] = b".efc";
 /// How long an unmount waits for the upload ledger to be deleted.
 const LEDGER_CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a new mount process waits for inherited dirty files to be committed. The predecessor's
-/// leases protect those files, but only for 10 s after the last renewal.
+/// leases keep other mounts from changing those files, but expire 10 s after their last renewal.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(4);
 /// The number of bytes in flight that one permit of `Core::uploads` allows.
 const UPLOAD_UNIT: u64 = 1 << 20;
@@ -214,9 +214,9 @@ impl ObjectTree {
 
     /// Finishes a takeover after all inherited handles have been reopened.
     ///
-    /// If `all` is set, every dirty file is committed now, while the predecessor's leases still
-    /// protect it (this process starts without leases). If `all` is not set, only closed files are
-    /// queued for a background commit.
+    /// If `all` is set, every dirty file is committed now. This process has no leases yet, and
+    /// those of the predecessor will soon stop keeping other mounts away from the files. If `all`
+    /// is not set, only closed files are queued for a background commit.
     pub async fn finish_resume(&self, all: bool) {
         let inherited = std::mem::take(&mut *self.core.inherited.lock());
         let (now, later): (Vec<_>, Vec<_>) = inherited.into_values().filter(|f| f.is_dirty()).partition(|_| all);
@@ -435,7 +435,7 @@ impl Tree for ObjectTree {
                 core.names.set_present(&above, &name, directory(root));
                 Ok(())
             }
-            // Credentials may be limited to other keys. Writing those must still work.
+            // The credentials may allow writing files but not this marker, so carry on without it.
             Err(e) if e.is(Kind::PermissionDenied) => {
                 let key = root.escape_ascii();
                 warn!(%key, error = %e, "this key may not be written, so mounts of parent directories will see \
@@ -545,8 +545,8 @@ impl Tree for ObjectTree {
             self.core.mark_dir(dir).await?;
         }
         let created = match &new.kind {
-            // If the predecessor created this file before it died, the takeover has committed it as
-            // an empty object.
+            // The predecessor may have created this file and died before replying. If
+            // `finish_resume` then committed the file, it exists as an empty object.
             NewKind::File if self.is_in_doubt && self.is_at_store(dir, name).await? => Err(paths::exists()),
             NewKind::File => self.core.create_file(dir, name, new).await,
             NewKind::Directory => self.core.create_directory(dir, name, new).await,

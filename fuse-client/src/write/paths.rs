@@ -70,8 +70,10 @@ fn long_ago() -> Instant {
 }
 
 impl ObjectHandle {
-    /// Undoes `detach_file` for a file that has been changed since, provided that the other mount
-    /// did not remove or replace the object after all.
+    /// Undoes `detach_file` if the file has new changes and its object is still unchanged.
+    ///
+    /// A file is detached when another mount is about to remove or replace it. If that operation
+    /// fails, the file still has its name, and later writes must reach the store.
     pub(super) async fn try_reattach(&self, inner: &mut FileInner) -> Result<()> {
         if !inner.presumed_removed || !(inner.data_dirty || inner.meta_dirty) {
             return Ok(());
@@ -96,8 +98,9 @@ impl Core {
 
     /// Fails if a local dirty file has this name.
     ///
-    /// Committed names are ignored, because other mounts may have removed them. The preceding
-    /// lookup or the conditional first commit checks those at the store.
+    /// Files that this mount has already committed are ignored, because another mount may have
+    /// removed them since. If such a file still exists, the kernel's preceding lookup finds it, or
+    /// the conditional write of the new entry fails.
     fn check_name_free(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
         match self.names.find(dir, name, Instant::now()) {
             Some(Some(_)) => Err(exists()),
@@ -308,7 +311,7 @@ impl Core {
             Ok(_) => self.metadata_cache.insert(&directory(&locator), &metadata, true),
             // Another mount created the marker first.
             Err(e) if e.is(Kind::Conflict) => self.metadata_cache.invalidate_dir(&locator),
-            // Credentials may be limited to other keys. Writing those must still work.
+            // The credentials may allow writing files but not this marker, so carry on without it.
             Err(e) if e.is(Kind::PermissionDenied) => {
                 let key = locator.escape_ascii();
                 warn!(%key, error = %e, "this key may not be written, so read-only mounts will not show modes, \
@@ -338,8 +341,8 @@ impl Core {
             }
             there = true;
         }
-        // Access times and the times of a bucket's root are only cached locally. Setting them must
-        // succeed, because tools that copy trees do so as their last step.
+        // Access times and the times of a bucket's root are only cached locally. The call must
+        // still succeed, because tools that copy a tree set these times as their last step.
         self.metadata_cache.insert(&directory(locator), &metadata, there);
         Ok(meta::apply(directory(locator), &metadata))
     }

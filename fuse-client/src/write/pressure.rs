@@ -1,8 +1,8 @@
 //! Frees staging space (the local storage for unflushed writes) when it runs out.
 //!
-//! Space is freed by committing dirty files to the store before they are closed, largest first. A
-//! writer whose own file is the largest commits that file. Other writers wait briefly for this to
-//! happen, and then commit the largest file that is not locked. This module never waits for another
+//! Space is freed by committing (uploading) dirty files before they are closed, largest first. A
+//! writer whose own file is the largest commits that file. Any other writer waits briefly for
+//! space, and then commits the largest file that is not locked. This module never waits for another
 //! file's lock, so writers cannot deadlock.
 
 use super::Core;

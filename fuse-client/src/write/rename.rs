@@ -6,10 +6,11 @@
 //! - In phase `copying` the source is complete, so recovery deletes the copies.
 //! - In phase `copied` the target is complete, so recovery deletes the rest of the source.
 //!
-//! The owner rewrites the journal every few seconds as a heartbeat, conditional on its version.
-//! Recovery claims an abandoned journal with the same conditional write. If the old owner is still
-//! alive, it then fails before it deletes any source key. On a store without conditional writes
-//! (OSS), the version is checked just before the write instead.
+//! The renaming mount (the owner) rewrites the journal every few seconds as a heartbeat. Each write
+//! is conditional on the journal's previous version. Another mount claims an abandoned journal with
+//! the same conditional write. If the old owner is still copying, its next write of the journal
+//! fails, so it never deletes a source key. On a store without conditional writes (OSS), the
+//! version is checked just before the write instead.
 //!
 //! Keys that other clients create below the source during the rename are not moved.
 
@@ -186,8 +187,8 @@ impl Core {
         let mut locked = Vec::with_capacity(files.len());
         for file in &files {
             let mut inner = file.state.inner.lock().await;
-            // Commit before locking the next file, whose writer may be waiting for this file's
-            // staging space.
+            // A writer may hold the next file's lock while it waits for local staging space. Commit
+            // (upload) this file first to free its space, or both tasks would be stuck.
             file.commit(&mut inner).await?;
             journal.beat(self).await?;
             locked.push(inner);
@@ -329,7 +330,7 @@ impl Core {
         let Some(dir) = dir else {
             return self.objects.copy((from, &node.version), to, None, &Condition::Any).await.map(drop);
         };
-        // SeaweedFS cannot copy markers, so write it again.
+        // SeaweedFS cannot copy markers, so write a new marker instead.
         let metadata = self.marker(&from.slice_ref(dir)).await?.unwrap_or_default();
         self.objects.put(to, Vec::new(), &metadata, &Condition::Any).await.map(drop)
     }

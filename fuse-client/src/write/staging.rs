@@ -5,8 +5,8 @@
 //! in its own unlinked sparse file in the staging directory.
 //!
 //! All files share a memory quota and a disk quota. When the memory quota is exhausted, files move
-//! to disk. When the disk quota is exhausted, `pressure` commits files early. If the disk itself is
-//! full, files are staged in memory.
+//! to disk. When the disk quota is exhausted, the `pressure` module commits (uploads) files before
+//! they are closed. If the disk itself is full, files are staged in memory.
 //!
 //! Staged data survives a crash of the mount process if a supervisor holds the descriptors (see
 //! `dirty_journal`). It never survives a host crash, so data is only durable once `close(2)` or

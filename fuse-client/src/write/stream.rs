@@ -113,8 +113,8 @@ impl Core {
 }
 
 impl ObjectHandle {
-    /// Starts uploading the full parts of a sequentially written file. Errors do not fail the
-    /// write. The commit either retries or reports them.
+    /// Starts uploading the full parts of a sequentially written file. An error does not fail the
+    /// write, because the later commit either sends the data again or reports the error.
     pub(super) async fn advance(&self, inner: &mut FileInner) {
         let staged = inner.extents.staged_to();
         if inner.removed || inner.extents.needs_base() || staged <= PUT_BYTES_MAX || staged > FILE_BYTES_MAX {

@@ -5,9 +5,9 @@
 //! times, set its mode and rename it, and each step would cost a server-side copy. A short delay
 //! lets the next step include the timestamps.
 //!
-//! `fsync`, a lease recall and an unmount all wait for these changes, so only a host crash loses
-//! them. A failed commit is retried, and the next `fsync` reports the error. If the queue is full,
-//! callers commit their files themselves.
+//! `fsync` and an unmount wait for these changes. So does a lease recall, with which another mount
+//! asks for access to the file. Only a host crash loses them. A failed commit is retried, and the
+//! next `fsync` reports the error. If the queue is full, callers commit their files themselves.
 
 use super::Core;
 use super::file::{FileState, ObjectHandle};
@@ -118,8 +118,10 @@ async fn commit_in_background(core: Arc<Core>, state: Arc<FileState>, delay: Dur
 
 /// Takes the file off the queue and returns whether its background task may exit.
 ///
-/// `closes` is the value of the counter before the last commit. If the file was closed again since
-/// then, this task must commit again, unless that close has already spawned a new task.
+/// `closes` is the value of `state.closes` before the last commit. A different value means that the
+/// file was closed again and needs another commit. If that close found `queued` still set, it
+/// spawned no task, so this task must continue. If it found `queued` cleared, it set the flag again
+/// and spawned a new task, so this task may exit.
 fn try_dequeue(state: &FileState, closes: usize) -> bool {
     state.queued.store(false, SeqCst);
     state.closes.load(SeqCst) == closes || state.queued.swap(true, SeqCst)

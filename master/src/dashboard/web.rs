@@ -2,8 +2,11 @@
 //! attacks.
 //!
 //! A visitor's role comes from a client certificate, or from a ticket (a signed, short-lived
-//! credential) in a cookie. Visitors with neither may only connect over loopback. Their access is
-//! read-only, unless the cluster runs without certificates and the caller counts as an admin.
+//! credential) in a cookie. Visitors with neither may only connect over loopback, and normally have
+//! read-only access.
+//!
+//! A cluster without certificates has no logins. There, root and the master's own user may also
+//! make changes. With `--insecure`, every loopback visitor may.
 
 use super::query::Visit;
 use super::{ACTION_PATH, Dashboard, PAGES, Rendered, ui};

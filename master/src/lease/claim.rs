@@ -1,8 +1,8 @@
 //! Rebuilds the lease table after a leader change.
 //!
-//! Each session sends *claims* for the leases that earlier leaders granted to it. Valid claims
-//! never conflict. If two claims do conflict, one is out of date, and the engine refuses the one
-//! that arrives second.
+//! Each session (mount) sends *claims* for the leases that earlier leaders granted to it. Valid
+//! claims never conflict. If two claims do conflict, one is out of date, and the engine refuses the
+//! one that arrives second.
 //!
 //! A directory lease covers the directory's files, except those that were *split off* to be leased
 //! separately. A claim lists these files as exceptions.
@@ -45,9 +45,10 @@ impl Engine {
         }
     }
 
-    /// Records the arrival of one part of a reclaim, the request that carries a session's claims. A
-    /// session has finished only when all parts of one request have arrived, because a lost part
-    /// may list leases that the session still uses.
+    /// Records the arrival of one part of a *reclaim*, the request that carries a session's claims.
+    ///
+    /// A missing part may list leases that the session still uses. The session has therefore
+    /// finished reclaiming only when all parts of its latest request have arrived.
     pub(super) fn note_part(
         &mut self,
         t: &mut EventContext<'_>,
@@ -121,8 +122,10 @@ impl Engine {
     /// Gives the session an implied hold on each split file that its directory claim does not list
     /// as an exception. An implied hold exists only through the directory lease.
     ///
-    /// A claim can omit a split file if the file was merged back into its directory and only some
-    /// holders learned of the merge.
+    /// Sessions can disagree about which files are split. For example, session A gets a directory
+    /// lease that excludes file F. The old leader then merges F back into the directory without
+    /// telling A, and session B gets a lease that includes F. A's claim now splits F off again,
+    /// although B's lease still covers F.
     fn add_implied_holds(&mut self, session: SessionId, key: &DirKey, exceptions: &[FileKey]) {
         let Some(dir) = self.dirs.get_mut(key) else { return };
         let Some(whole) = dir.holders.get(&session) else { return };

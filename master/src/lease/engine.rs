@@ -1,12 +1,13 @@
 //! The lease engine's entry point, session tracking and timers.
 //!
-//! The engine is a pure state machine. The lease server feeds it [`Event`]s and executes the
-//! resulting [`Effect`]s. Its state is only in memory, so a new leader rebuilds it from the
-//! *claims* in which sessions report their leases.
+//! The engine is a pure state machine. The lease server (`server.rs`) feeds it [`Event`]s and
+//! executes the resulting [`Effect`]s. The engine's state is not replicated. A new leader rebuilds
+//! the state from *claims*, in which sessions report the leases that they hold.
 //!
 //! A session is one mount's registration, and an *incarnation* is one lifetime of a session. To
-//! *fence* an incarnation is to end it so that others can get its leases. A *split* file is leased
-//! separately from its directory.
+//! *fence* an incarnation is to end it so that others can get its leases. A *recall* asks a holder
+//! to release a lease. A *split* file is leased separately from its directory. `term` is the number
+//! of the leader epoch (one period of leadership), not the Raft term.
 //!
 //! All timers live in one ordered set and are never cancelled. Each is checked against the current
 //! state when it fires, so a renewal does not have to touch the set.
@@ -69,9 +70,10 @@ pub enum Event {
     },
     /// Raft has committed a new incarnation of a session.
     ///
-    /// The new incarnation inherits no leases, but it may keep the session's advisory locks. Claims
-    /// also report those locks, so if the engine was waiting for the old incarnation's claims, it
-    /// now waits for the new one's.
+    /// The new incarnation inherits no leases, but it may keep the session's advisory locks. A new
+    /// leader learns about locks from the same message that carries the claims. If the old
+    /// incarnation had not sent that message yet, the engine waits for the new incarnation to send
+    /// it.
     SessionUp {
         /// The session that has started.
         session: SessionId,
@@ -118,8 +120,9 @@ pub enum Effect {
         /// The notice to send.
         notice: LeaseNotice,
     },
-    /// Acknowledge a renewal after proving that this master still leads. The proof must start after
-    /// the renewal arrived.
+    /// Acknowledge a renewal after proving, with a Raft quorum, that this master still leads. The
+    /// proof must start after the renewal arrived, because this master may have been replaced since
+    /// an earlier proof.
     Renew {
         /// The session that sent the renewal.
         session: SessionId,
@@ -459,8 +462,8 @@ impl Engine {
 
     /// Marks a session for fencing, and refuses its waiting and future requests.
     ///
-    /// The session keeps using its leases until its last renewal expires, so fencing waits until
-    /// then.
+    /// The session may keep using its leases until its last renewal expires. `session_due`
+    /// therefore fences the session only at that deadline.
     fn mark_for_fencing(&mut self, t: &mut EventContext<'_>, session: SessionId) {
         for want in self.drop_waits(t, session) {
             self.refuse(t, session, want.0, want.1.scope, RefusalReason::Fenced);

@@ -1,9 +1,13 @@
-//! The part of the lease engine that queues requests, grants leases, starts recalls and handles
-//! releases.
+//! The part of the lease engine that queues the requests of sessions (mounts), grants leases and
+//! handles releases. If a request conflicts with a lease, the engine *recalls* the lease, which
+//! asks its holder to release it.
 //!
 //! Each directory has a FIFO queue. A request is only overtaken if it is *barred* (blocked) by a
-//! subtree lease that another session holds or has requested. Without this exception, two sessions
-//! could wait for each other.
+//! subtree lease that another session holds or has requested.
+//!
+//! Strict FIFO order could deadlock. Suppose that session A holds a subtree, and session B requests
+//! a directory in it. B waits for A. If A then needs the same directory to finish its work, A would
+//! queue behind B.
 //!
 //! A request for a file is normally satisfied with a lease on its directory. If the request reaches
 //! the front of the queue and conflicts with a holder, the file is *split off*. The file then has
@@ -29,8 +33,9 @@ impl Engine {
         want: LeaseSpec,
     ) {
         if let Some((scope, mode)) = self.covered_by(session, &want) {
-            // The request is a duplicate, or the grant was lost. Grant again with a new number, so
-            // that a release in flight cannot apply to this grant.
+            // The request is a duplicate, or the grant was lost. The session may also have released
+            // the lease and requested it again, with the release still in flight. Grant with a new
+            // number, so that the late release matches only the old grant.
             return self.grant(t, session, request, want.scope, scope, mode);
         }
         if self.sessions.get(&session).is_some_and(|s| s.waits.contains(&want)) {
@@ -116,8 +121,8 @@ impl Engine {
         }
     }
 
-    /// Cancels waiting requests. All are removed before any queue advances, so that none of them is
-    /// granted.
+    /// Cancels waiting requests. All are removed before any queue advances. Otherwise, removing the
+    /// first request could unblock and grant the second.
     pub(super) fn cancel(&mut self, t: &mut EventContext<'_>, session: SessionId, wants: &[LeaseSpec]) {
         let waited: Vec<&LeaseSpec> = wants.iter().filter(|want| self.remove_waiter(session, want)).collect();
         for want in waited {

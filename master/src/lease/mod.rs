@@ -15,7 +15,7 @@
 //! - `server`: owns the engine, feeds it events and executes its effects.
 //! - `tasks`: the server's background tasks.
 //!
-//! These invariants hold even on a leader that has not noticed that it was replaced:
+//! These invariants hold even while a replaced leader still believes that it leads:
 //!
 //! - Two sessions never hold incompatible leases.
 //! - Decisions based on *timeouts* need a Raft quorum. A silent session loses its leases only after

@@ -1,20 +1,21 @@
-//! The lease server, which connects the [`Engine`] and the advisory lock table to the sessions'
-//! gRPC streams.
+//! The lease server, which connects the [`Engine`] and the advisory lock table to the gRPC streams
+//! of the sessions. A session is one mount's registration with the masters.
 //!
 //! Messages, session changes and timer ticks are all handled under one briefly held lock. Outgoing
 //! messages go to a bounded queue per stream. Work that needs the other masters is left to the
 //! `tasks` module.
 //!
-//! All state belongs to one *leader epoch*. Its number is committed through Raft
-//! ([`crate::state::Command::StartEpoch`]) and serves as the engine's term. The Raft term is not
-//! enough, because a leader that restarts quickly keeps its term but loses its memory.
+//! All state belongs to one *leader epoch*, a period of leadership. The epoch's number is committed
+//! through Raft ([`crate::state::Command::StartEpoch`]) and serves as the engine's term. The Raft
+//! term is not enough, because a leader that restarts quickly keeps its term but loses its memory.
 //!
-//! Renewals are acknowledged only after a *proof* of leadership, which is a linearizable read that
-//! finds no later epoch. Likewise, the expiry of a silent session only takes effect in the epoch
-//! that proposed it.
+//! A replaced leader must not extend leases. A session's renewal is therefore acknowledged only
+//! after a *proof* of leadership, which is a linearizable read that finds no later epoch. Likewise,
+//! the expiry of a silent session only takes effect in the epoch that proposed it.
 //!
-//! Sessions start and end in the order of the Raft log. If the server misses one of these changes,
-//! it abandons its epoch, and the coordinator starts a new one.
+//! Sessions start and end in the order of the Raft log. The server receives these changes through a
+//! bounded channel. If the channel overflows, the server abandons its epoch, and the `coordinator`
+//! task starts a new epoch.
 //!
 //! The lock table starts granting when the engine does, and both end a session at the same time.
 //! When a session starts a new incarnation (lifetime), its locks stay reserved for one lease
@@ -166,7 +167,8 @@ impl LeaseServer {
             let sessions: Vec<_> = leasing().map(|s| (s.id, s.incarnation)).collect();
             (sessions, Duration::from_millis(leasing().map(|s| s.lease_ms).max().unwrap_or(0)))
         });
-        // An earlier leader may have promised a longer lease period, which sessions still rely on.
+        // An earlier leader may have promised a longer lease period than ours. Sessions still rely
+        // on that promise, so use the longest period.
         let times = times(self.times.lease.max(longest));
         let clock = Clock { now: Moment::ZERO, last: Instant::now(), step: times.lease / 4 };
         tracing::info!(epoch = number, sessions = sessions.len(), "the lease server has started");
@@ -397,8 +399,8 @@ impl LeaseServer {
                     LeaseNotice::Recall { .. } => counter!("efc_master_lease_recalls_total").increment(1),
                     LeaseNotice::Refuse { .. } => {}
                 }
-                // Discard the notice if this incarnation has no stream. Requests and recalls are
-                // resent.
+                // Discard the notice if this incarnation has no stream. This is safe, because the
+                // session resends unanswered requests and the engine resends unanswered recalls.
                 if epoch.streams.get(&session).is_some_and(|s| s.incarnation == incarnation) {
                     epoch.send(session, &ServerMessage::Lease(notice));
                 }

@@ -1,11 +1,12 @@
-//! Subtree leases, which let one session move everything under a prefix. No other session may hold
-//! a lease there in the meantime.
+//! Subtree leases, which let one session (mount) move everything under a prefix. No other session
+//! may hold a lease there in the meantime.
 //!
 //! The number of subtree leases is small and bounded, so the engine keeps them in a list in order
-//! of arrival. Among overlapping requests of different sessions, only the first is *active*. An
-//! active request recalls other sessions' leases under its prefix, and *bars* (blocks) later
-//! requests there. It tracks the directories that it still waits for, so each release is cheap to
-//! process.
+//! of arrival. Among overlapping requests of different sessions, only the first is *active*.
+//!
+//! An active request *recalls* (asks back) other sessions' leases under its prefix, and *bars*
+//! (blocks) later requests there. The request keeps a set of the directories that are still in use.
+//! A release then only has to update that set, instead of scanning the subtree again.
 
 use super::engine::{Engine, EventContext};
 use super::table::{Hold, Waiter};

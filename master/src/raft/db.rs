@@ -75,7 +75,8 @@ impl Db {
             o.set_write_buffer_size(WRITE_BUFFER_BYTES);
             o.set_compression_type(DBCompressionType::None);
             if *name == LOCAL_FAMILY {
-                // A block cache would hold 32 MiB of history that the page cache has anyway.
+                // This family stores the dashboard's history. RocksDB's block cache would spend 32
+                // MiB on data that is already in the kernel's page cache.
                 let mut table = BlockBasedOptions::default();
                 table.disable_cache();
                 o.set_block_based_table_factory(&table);

@@ -2,7 +2,8 @@
 //!
 //! A voter that lost its data directory must not vote under its old identity, because it has
 //! forgotten its votes and the entries that it acknowledged. Each data directory therefore has a
-//! random *store* id. The membership records this id, and every message is addressed to one.
+//! random *store* id. The membership records this id, and every Raft message names the store id of
+//! its recipient.
 //!
 //! A wiped node has a new store id. It rejects messages for the old id and is not a member, so it
 //! neither votes nor starts elections. `add_master` removes the old voter using only the other

@@ -1,7 +1,7 @@
 //! Stores the Raft log and vote in RocksDB. openraft's `RaftLogStorage` documents the requirements.
 //!
 //! Votes, appends and truncations are synced before they are reported as done. The commit index and
-//! purges are not, because losing them only causes a replay.
+//! purges are not synced. If a crash loses them, Raft only repeats some work.
 
 use super::db::Db;
 use super::types::{LogEntry, LogId, StorageError, StorageIOError, TypeConfig, Vote};

@@ -34,8 +34,9 @@ struct MachineState {
     /// The last log id in the stored snapshot. The lock is held while a snapshot is written, on a
     /// blocking thread.
     ///
-    /// The lock keeps a locally built snapshot from replacing a newer one that was installed in the
-    /// meantime. The log entries covered by the newer snapshot may already have been purged.
+    /// This field prevents a race. This master starts to build a snapshot. Meanwhile, it installs a
+    /// newer snapshot from the leader and purges the log up to that point. If the older snapshot
+    /// then overwrote the newer one, the entries between the two would be lost.
     stored: Mutex<Option<LogId>>,
     /// The epoch of the workers' hash ring. A change wakes the long polls for the ring.
     epoch: watch::Sender<u64>,

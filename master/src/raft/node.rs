@@ -150,8 +150,10 @@ impl RaftNode {
     /// Returns whether this node has a membership, either from creating the group or from a leader.
     ///
     /// Having voted is not enough. The group's creator may win this node's vote and then lose its
-    /// data before it replicates the membership. This queries Raft directly, since its metrics are
-    /// empty just after startup.
+    /// own data before replicating the membership. No group exists in that case.
+    ///
+    /// The function reads openraft's state, because openraft's metrics are empty just after
+    /// startup.
     ///
     /// # Errors
     /// [`Kind::Io`] when Raft has stopped.

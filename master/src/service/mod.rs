@@ -140,8 +140,8 @@ impl MasterService {
                  pki issue`";
             Error::new(Kind::Unavailable, text)
         })?;
-        // Local callers are trusted without a certificate, but must not extend that trust to other
-        // hosts.
+        // A local caller without a certificate is trusted on this host only. Issuing a certificate
+        // to that caller would give it access from any host.
         let Standing::Certified(own) = peer.standing else {
             let text = "requesting a certificate requires an existing one: use --pki and connect to a master on \
                         another host, because local connections do not check certificates";

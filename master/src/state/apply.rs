@@ -25,9 +25,10 @@ impl State {
             Command::Found { cluster } => {
                 if self.cluster.is_empty() {
                     self.cluster.clone_from(cluster);
-                    // A client from another cluster, or from before the masters lost their state,
-                    // must not resume another client's session. Each cluster therefore starts its
-                    // incarnation numbers at its own offset below 2^52.
+                    // Every cluster numbers its sessions from 1. A client from another cluster (or
+                    // from before the masters lost their state) could therefore name someone else's
+                    // session. Resuming also needs the right incarnation, so each cluster starts
+                    // its incarnations at a random offset below 2^52.
                     self.last_incarnation += u64::from_str_radix(cluster, 16).unwrap_or(0) >> 12;
                 }
                 CommandOutcome::Done
@@ -75,8 +76,9 @@ impl State {
         }
     }
 
-    /// Returns the session change that a just-applied command caused, for the lease server. A
-    /// session opened without leases is reported as ended.
+    /// Returns the session change that a just-applied command caused, for the lease server. The
+    /// lease server tracks only sessions that use leases, so a session opened without leases is
+    /// reported as ended.
     pub(crate) fn session_change(&self, command: &Command, outcome: &CommandOutcome) -> Option<SessionChange> {
         match (command, outcome) {
             (Command::OpenSession { lease_ms: 0, .. }, CommandOutcome::Session { session, incarnation }) => {

@@ -38,8 +38,9 @@ pub(crate) enum Command {
     /// Opens a new session if `resume` is 0, and otherwise starts a new incarnation of that
     /// session.
     ///
-    /// `incarnation` must match the current one, so a delayed duplicate has no effect. Log entries
-    /// that predate this field have 0, which skips the check.
+    /// When resuming, `incarnation` must be the session's current incarnation. Resuming changes
+    /// that number, so a delayed duplicate of the command is refused. Log entries that predate this
+    /// field have 0, which skips the check.
     OpenSession {
         client: String,
         dataset: String,

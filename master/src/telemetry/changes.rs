@@ -12,7 +12,8 @@ use efc_common::id::{Incarnation, SessionId};
 /// Returns whether another process has a session for the same mount.
 ///
 /// If a mount uses no leases and its process is replaced, the new process opens a new session and
-/// lets the old session expire. Neither the opening nor the expiry should produce an event.
+/// lets the old session expire. The mount itself stays up, so neither the opening nor the expiry
+/// should produce an event.
 fn has_twin(state: &State, client: &str) -> bool {
     // A client is `HOST:PID:MOUNTPOINT`.
     let is_twin = |other: &str| other != client && other.splitn(3, ':').step_by(2).eq(client.splitn(3, ':').step_by(2));

@@ -1,8 +1,9 @@
 //! Stores and queries the dashboard's usage counters over time.
 //!
-//! A *frame* holds the counters of all workloads for one time span. The leader writes a frame every
-//! ten seconds, and finished frames are summed into coarser *levels*. A frame's *weight* is the
-//! number of ten-second frames that it contains.
+//! A *workload* is a pod or mount that reads a dataset. A *frame* holds the counters of all
+//! workloads for one time span. The leader writes a frame every ten seconds, and finished frames
+//! are summed into coarser *levels*. A frame's *weight* is the number of ten-second frames that it
+//! contains.
 //!
 //! A query reads only the few frames that cover its period, so a query over 30 days costs about as
 //! much as one over a day.
@@ -83,8 +84,8 @@ impl History {
                 let written = self.weights(detail(level), 0..now);
                 for parts in finer.chunk_by(|a, b| coarse.start_of(a.0) == coarse.start_of(b.0)) {
                     let (start, weight) = (coarse.start_of(parts[0].0), parts.iter().map(|(_, weight)| weight).sum());
-                    // A frame older than the oldest stored one has been evicted, so do not recreate
-                    // it.
+                    // Write the frame if it is missing or incomplete. However, a missing frame that
+                    // predates all stored frames of its level was evicted, and must not return.
                     if written.get(&start) < Some(&weight) && written.keys().next() <= Some(&start) {
                         let frames = parts.iter().map(|(at, _)| (detail(level - 1), *at));
                         self.put(detail(level), start, weight, &self.add_up(frames, RowFilter::ALL)?.into_table())?;
@@ -138,8 +139,8 @@ impl History {
         filter: RowFilter<'_>,
     ) -> Result<(UsageSums, Range<u64>)> {
         let mut frames = self.cover(detail, period, LEVELS.len());
-        // Add the newest frames first, so that recent workloads keep their own rows if there are
-        // too many.
+        // The sums have a limited number of rows, and further workloads are merged. Add the newest
+        // frames first, so that recent workloads get their own rows.
         frames.sort_unstable_by_key(|(_, start, _)| std::cmp::Reverse(*start));
         let widen = |all: Range<u64>, &(level, start, _): &(usize, u64, u64)| {
             all.start.min(start)..all.end.max(start + LEVELS[level].span_us)

@@ -124,9 +124,9 @@ impl HistoryIndex {
 
     /// Returns the series whose oldest record should be deleted next, if any.
     ///
-    /// Expired records go first. If the history is over budget, the largest series is next, so a
-    /// large cluster loses old per-workload detail long before anything else. Small series are
-    /// exempt from this, so a flood of labels cannot erase them.
+    /// Expired records go first. If the history is over budget, the largest series is next. In a
+    /// large cluster, the per-workload frames are by far the largest, so they shrink first. A
+    /// series below 1/16 of the budget is exempt, so that a flood of new workloads cannot erase it.
     fn victim(&self, now: u64, budget: u64) -> Option<Series> {
         let of = |series: &Series| &self.series[series.number()];
         let starts_before = |series: &Series, time| of(series).records.range(..time).next().is_some();
@@ -134,7 +134,8 @@ impl HistoryIndex {
             Series::all().find(|s| starts_before(s, s.limits(now).0) || of(s).records.len() > s.limits(now).1);
         let evictable = Series::all()
             .filter(|s| self.bytes() > budget && of(s).bytes > budget / 16 && starts_before(s, s.needed_from(now)));
-        // The daily frames are the last copy of a workload's counts, so they get a larger share.
+        // The daily frames are the last copy of a workload's counts, so they should survive
+        // longest. Count the size of the finer per-workload frames four times.
         let is_detail = |s: &Series| matches!(s, Series::Workloads(level) if level + 1 < LEVELS.len());
         expired.or_else(|| evictable.max_by_key(|s| of(s).bytes * if is_detail(s) { 4 } else { 1 }))
     }

@@ -145,7 +145,7 @@ impl Telemetry {
     fn close_frame(&self, now: u64) -> Result<()> {
         let (start, leads) = (now - LEVELS[0].span_us, self.node.view().leads);
         // An earlier leader with a fast clock may already have written this frame. In that case,
-        // carry our counters over to the next one.
+        // keep our counters for the next frame.
         if self.history.weights(Series::Datasets(0), start..now).is_empty() {
             let frame = std::mem::take(&mut self.latest.lock().open_frame);
             frame.rows().for_each(|(workload, usage)| self.exported.lock().add(workload, usage));

@@ -25,8 +25,8 @@ use tokio::sync::oneshot;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
-/// The timeout for an order. It must stay below ten seconds, because that is how long the HTTP
-/// server keeps a connection that has no client certificate.
+/// The timeout for an order. A browser waits for the result, and the HTTP server closes a remote
+/// connection without a client certificate after ten seconds. The timeout must be shorter.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(7);
 /// A job is shown as failed if it reports no progress for this long.
 const JOB_SILENCE_US: u64 = 30 * SECOND_US;

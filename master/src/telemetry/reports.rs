@@ -2,8 +2,8 @@
 //! status of each.
 //!
 //! The reported counters accumulate in the open *frame*, which is stored in the history every ten
-//! seconds. The statuses are only kept in memory, because every reporter contacts a new leader
-//! within ten seconds.
+//! seconds. The statuses are only kept in memory. After a leader change, the next reports restore
+//! them within ten seconds.
 
 use super::Telemetry;
 use super::frames::{LEVELS, SECOND_US};

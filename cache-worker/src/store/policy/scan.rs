@@ -7,9 +7,9 @@
 //! list.
 //!
 //! This implementation differs from the paper in two ways:
-//! - A candidate's access count must lead by [`LEAD_MIN`]. During a pass over a dataset, the
-//!   visited keys are one count ahead of the rest, so a lead of one means nothing. Because
-//!   residents win ties and near-ties, a scan of any length leaves the main cache intact.
+//! - A candidate's access count must exceed the resident's by [`LEAD_MIN`]. During a pass over a
+//!   dataset, the visited keys are one count ahead of the rest, so a lead of one means nothing.
+//!   Because residents win ties and near-ties, a scan of any length leaves the main cache intact.
 //! - Closely spaced hits on an entry count once. A client that reads a segment in 16 pieces has
 //!   accessed it only once.
 
@@ -25,8 +25,8 @@ const LEAD_MIN: u64 = 2;
 /// The number of counted accesses to other keys that must separate two hits on an entry for the
 /// second hit to count. Caches with few entries use a lower threshold.
 const CORRELATED_MAX: u32 = 64;
-/// The window is normally 1% of the capacity. This minimum leaves space for some read-ahead, but is
-/// itself capped at a sixteenth of the capacity.
+/// The minimum size of the window, which leaves space for some read-ahead. The window is normally
+/// 1% of the capacity, and never more than a sixteenth.
 const WINDOW_BYTES_MIN: u64 = 16 << 20;
 
 /// The W-TinyLFU state of one tier.

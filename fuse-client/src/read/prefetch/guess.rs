@@ -10,7 +10,8 @@ const NEAR: usize = 16;
 /// The number of reads in order (`ORDERED_MIN`) or in total (`READS_MIN`) before guessing starts.
 const ORDERED_MIN: usize = 8;
 const READS_MIN: usize = 16;
-/// Random reads of at most 1/N of the files count as sampling rather than as an epoch.
+/// A sweep starts only after more than 1/N of the files were read. An application that reads fewer
+/// is probably just sampling the directory.
 const SAMPLE_SHARE: usize = 80;
 /// The maximum window size in files. The window grows by two files per read.
 pub(super) const WINDOW_MAX: usize = 256;
@@ -39,8 +40,8 @@ pub(super) struct Guesser {
     last: usize,
     /// Increases by one for each read in order, and halves for each read out of order.
     streak: usize,
-    /// The index at which the sweep started. It is taken from a random read, so mounts that share
-    /// an epoch start at different files.
+    /// The index at which the sweep started. It is the index of a random read, so mounts that read
+    /// the same directory start their sweeps at different files.
     sweep_start: Option<usize>,
     swept: usize,
     /// The total size of the files that were guessed but not yet read.

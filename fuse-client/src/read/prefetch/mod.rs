@@ -4,8 +4,9 @@
 //! path reports those cache misses here, but not the hits. This module guesses which files come
 //! next and asks the workers that own them to fetch many at once.
 //!
-//! A worker whose cache is full refuses to prefetch. Files that are read in listing order are
-//! needed within moments, so the mount then loads them into its own read-ahead memory instead.
+//! A worker whose cache is full refuses to prefetch. If the application reads in listing order, it
+//! will need the refused files within moments. The mount then loads them into its own read-ahead
+//! memory.
 
 mod guess;
 
@@ -31,11 +32,11 @@ use tokio::sync::mpsc;
 /// limited by the CPU.
 const SLOW_US: u64 = 2000;
 const QUEUE_FILES: usize = 128;
-/// Files are batched because each request occupies a slot on a connection, and application reads
-/// need the remaining slots.
+/// The maximum number of files per request. A connection allows only a limited number of concurrent
+/// requests, and batching leaves most of them for application reads.
 const BATCH_FILES: usize = 8;
 const CONCURRENT_BATCHES: usize = 12;
-/// The number of files per batch that the mount loads concurrently. Each load occupies a slot.
+/// The number of files per batch that the mount loads concurrently. Each load is one request.
 const LOADS_PER_BATCH: usize = 4;
 /// The pause after a worker has refused a batch, for example because its cache is full.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
@@ -111,7 +112,8 @@ fn is_small(size: u64) -> bool {
 async fn send(reader: Arc<Reader>, mut batch: Vec<Guess>) {
     let files = Vec::from_iter(batch.iter().map(|guess| guess.file.clone()));
     let Err(e) = reader.source.peers().prefetch(&files).await else { return };
-    // With larger files, later prefetches would evict earlier ones before they are read.
+    // A full window of guessed files must fit in half of the read budget. Otherwise, later files
+    // would evict earlier ones before they are read.
     let size_max = reader.budget.total() / 2 / WINDOW_MAX as u64;
     batch.retain(|guess| e.is(Kind::NoSpace) && guess.is_imminent && guess.file.size <= size_max);
     if batch.is_empty() {

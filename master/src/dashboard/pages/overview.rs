@@ -46,8 +46,8 @@ fn health(usage: &Usage, alerts: &[Alert]) -> String {
     format!("{served} {}", alerts.first().map_or("Nothing needs attention.", |alert| &alert.text))
 }
 
-/// Returns the used bytes and the capacity of each worker in the ring. If a worker has disks, its
-/// memory is not counted, because it only holds copies.
+/// Returns the used bytes and the capacity of each worker in the ring. On a worker with disks, only
+/// the disks count, because the memory holds copies of their data.
 fn capacities(telemetry: &Telemetry) -> Vec<(u64, u64)> {
     let workers = telemetry.node.read(|s| Vec::from_iter(s.workers().filter(|w| w.in_ring()).cloned()));
     let latest = telemetry.latest.lock();
