@@ -91,9 +91,8 @@ fn takeovers(origin: &str) {
         assert!(is.fds <= was.fds + 4, "descriptors: {was:?}, {is:?}");
         assert!(is.threads <= was.threads + 4, "threads: {was:?}, {is:?}");
     }
-    // If the process crashes after journaling a lookup but before replying, the kernel resends the
-    // lookup and it counts twice. That inode stays until the next takeover, so allow one extra
-    // inode per thread.
+    // A successor does not probe the inodes in recorded replies. If the crash lost the FORGET of
+    // such an inode, it stays until the next takeover. Each thread can leave one.
     assert!(after.inodes <= before.inodes + 3, "{} inodes, {} after", before.inodes, after.inodes);
     r.unmount(&["the mount process is gone"]);
 }
@@ -106,4 +105,24 @@ fn twenty_takeovers_of_a_directory_leak_nothing() {
 #[test]
 fn twenty_takeovers_of_a_bucket_leak_nothing() {
     takeovers("s3");
+}
+
+#[test]
+fn listings_that_a_crash_interrupts_leak_no_inodes() {
+    const FILES: usize = 300;
+    let r = rig("file", &[]);
+    let path = r.mount.path.clone();
+    let load = Load::start(4, move |thread| {
+        let dir = path.join(thread.to_string());
+        std::fs::create_dir(&dir).expect("mkdir");
+        (0..FILES).for_each(|n| std::fs::write(dir.join(n.to_string()), "").expect("create"));
+        Box::new(move || assert_eq!(std::fs::read_dir(&dir).expect("list").count(), FILES))
+    });
+    for _ in 0..4 {
+        load.advance(100);
+        load.kill(&r.mount);
+    }
+    load.finish();
+    assert_eq!(sample(&r.mount).inodes, 1, "only the root should be left");
+    r.unmount(&["the mount process is gone"]);
 }

@@ -36,8 +36,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tracing::{debug, error, info, warn};
 
@@ -53,6 +53,9 @@ const ORIGIN_DRAIN_DELAY: Duration = Duration::from_millis(100);
 const RESEND_REPORT_DELAY: Duration = Duration::from_secs(1);
 /// How long to keep the predecessor's request records. No resend is expected after this time.
 const RESEND_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait after a FORGET before probing its inode. A lookup reply may have been on its
+/// way, and the kernel creates that inode only when the caller runs again.
+const PROBE_DELAY: Duration = Duration::from_secs(5);
 
 /// The state that lets the mount outlive this process.
 pub struct Failover {
@@ -84,6 +87,10 @@ pub(super) struct Recovery {
     appended: Notify,
     /// The id and lookup count of each inherited inode.
     nodes: Mutex<Vec<(u64, u64)>>,
+    /// The highest id of an inherited inode. Newer inodes have exact lookup counts.
+    last_inherited: AtomicU64,
+    /// The time of the latest FORGET for each inode that [`FsCore::forget`] is about to probe.
+    partly_forgotten: Mutex<HashMap<u64, Instant>>,
 }
 
 /// A request that must take effect only once, even if the kernel resends it.
@@ -185,6 +192,8 @@ impl EfcFs {
         let held = inherited.state.inodes.iter().filter(|i| !to_give.contains(&space.node(i.id)));
         let nodes = held.map(|i| (i.id, i.lookups));
         *shared.recovery.nodes.lock() = nodes.collect();
+        let last = inherited.state.inodes.iter().map(|inode| inode.id).max();
+        shared.recovery.last_inherited.store(last.unwrap_or(0), Relaxed);
         let is_remote = failover.object_tree.is_some() || shared.tree().is_ok_and(|t| !t.keeps_removed());
         let begun = failover.duplicates.unfinished().map(|(unique, text)| (unique, state::Attempt::decode(text)));
         let begun = begun.filter_map(|(unique, attempt)| Some((unique, attempt.ok()?)));
@@ -251,6 +260,33 @@ impl FsCore {
             info!(nodes = count, forgotten, "removed inherited inodes that the kernel no longer holds");
         };
         drop(self.runtime.spawn_blocking(look));
+    }
+
+    /// Handles FORGET, and removes an inherited inode even if its lookup count is too high.
+    ///
+    /// The predecessor may have journaled lookups and died before it replied. One READDIRPLUS can
+    /// leave hundreds of such lookups, and the kernel never forgets them. If an inherited inode
+    /// survives a FORGET, this function therefore probes whether the kernel still holds it.
+    pub(super) fn forget(self: &Arc<Self>, id: u64, count: u64) {
+        let left = self.parts.namespace.forget(id, count);
+        if left == 0 || id > self.recovery.last_inherited.load(Relaxed) {
+            return;
+        }
+        let (core, forgotten_at) = (Arc::downgrade(self), Instant::now());
+        self.recovery.partly_forgotten.lock().insert(id, forgotten_at);
+        self.runtime.spawn(async move {
+            tokio::time::sleep(PROBE_DELAY).await;
+            let Some(core) = core.upgrade() else { return };
+            let is_gone = core.notifier().is_some_and(|notifier| notifier.holds(id).is_ok_and(|held| !held));
+            let mut pending = core.recovery.partly_forgotten.lock();
+            // A later FORGET has its own probe, which replaces this one.
+            if pending.get(&id) == Some(&forgotten_at) {
+                pending.remove(&id);
+                if is_gone {
+                    core.parts.namespace.forget_all(id, left);
+                }
+            }
+        });
     }
 
     /// Returns a snapshot of all journaled state.

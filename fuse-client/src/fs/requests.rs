@@ -72,7 +72,7 @@ impl FileSystem for EfcFs {
     }
 
     fn forget(&self, node: u64, count: u64) {
-        self.shared.parts.namespace.forget(node, count);
+        self.shared.forget(node, count);
     }
 
     fn getattr(&self, _ctx: &Caller, node: u64, reply: Reply<AttrOut>) {

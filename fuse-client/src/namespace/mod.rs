@@ -548,33 +548,31 @@ impl Namespace {
         all
     }
 
-    /// Handles FORGET by subtracting `count` from the inode's lookup count.
-    pub fn forget(&self, id: u64, count: u64) {
+    /// Subtracts `count` from the inode's lookup count, and returns the remaining count.
+    pub fn forget(&self, id: u64, count: u64) -> u64 {
         self.forget_some(id, count, |known| {
             debug_assert!(known >= count, "kernel forgot {count} of {known} look-ups of node {id}");
             true
-        });
+        })
+        .unwrap_or(0)
     }
 
     /// Removes an inode that the kernel no longer holds and will not send FORGET for. Returns false
     /// and keeps the inode if its lookup count is no longer `count`.
     pub fn forget_all(&self, id: u64, count: u64) -> bool {
-        self.forget_some(id, count, |known| known == count)
+        self.forget_some(id, count, |known| known == count).is_some()
     }
 
-    fn forget_some(&self, id: u64, count: u64, may: impl Fn(u64) -> bool) -> bool {
-        if id == ROOT_ID {
-            return false;
-        }
-        let Some(inode) = self.get(id) else { return false };
+    fn forget_some(&self, id: u64, count: u64, may: impl Fn(u64) -> bool) -> Option<u64> {
+        let inode = self.get(id).filter(|_| id != ROOT_ID)?;
         let _changing = self.changing();
         let take = |n: u64| (n > 0 && may(n)).then(|| n.saturating_sub(count));
-        let Ok(before) = inode.lookups.fetch_update(Ordering::AcqRel, Ordering::Acquire, take) else { return false };
+        let before = inode.lookups.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).ok()?;
         if let Some(journal) = &self.journal {
             journal.forgotten(id, count);
         }
         if before > count {
-            return true;
+            return Some(before - count);
         }
         // The count is zero, so `try_add_lookup` cannot hand the inode out during its removal.
         let names: Vec<Dentry> = inode.state.read().names().collect();
@@ -594,7 +592,7 @@ impl Namespace {
         if shard.write().remove(number) {
             self.count.fetch_sub(1, Ordering::Relaxed);
         }
-        true
+        Some(0)
     }
 
     /// Records that the origin no longer has this version. The next lookup creates a new inode,
