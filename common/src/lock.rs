@@ -134,6 +134,14 @@ impl LockSet {
         self.0 = kept;
     }
 
+    /// Takes back the grant of `lock`, but keeps the bytes that were already locked in `before`. A
+    /// downgrade stays in effect, because other owners may have locked those bytes since.
+    pub fn undo(&mut self, lock: Lock, before: &LockSet) {
+        let kept: Vec<Lock> = before.parts_of(lock).flat_map(|part| self.parts_of(part)).collect();
+        self.clear(lock.start, lock.end);
+        kept.into_iter().for_each(|part| self.set(part));
+    }
+
     /// Given another owner's `lock`, returns the first lock in this set that conflicts with it.
     pub fn first_conflict(&self, lock: &Lock) -> Option<Lock> {
         self.0.iter().find(|l| l.conflicts(lock)).copied()
@@ -294,5 +302,16 @@ mod tests {
         assert_eq!(set.locks(), [Lock { start: 0, end: u64::MAX, exclusive: true }]);
         set.clear(0, u64::MAX);
         assert!(set.is_empty());
+    }
+
+    #[test]
+    fn undoing_a_grant_keeps_earlier_locks() {
+        for (was_exclusive, is_exclusive) in [(false, true), (true, true), (true, false)] {
+            let before = LockSet(vec![Lock { start: 5, end: 9, exclusive: was_exclusive }]);
+            let (mut held, granted) = (before.clone(), Lock { start: 0, end: 20, exclusive: is_exclusive });
+            held.set(granted);
+            held.undo(granted, &before);
+            assert_eq!(held.locks(), [Lock { start: 5, end: 9, exclusive: was_exclusive && is_exclusive }]);
+        }
     }
 }

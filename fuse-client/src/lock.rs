@@ -215,7 +215,7 @@ impl LockTracker {
     pub(crate) async fn lock(&self, by: &Requester, lock: Lock, wait_mode: WaitMode) -> Result<Verdict> {
         let key = (by.file.clone(), by.owner);
         let (tx, rx) = oneshot::channel();
-        let id = {
+        let (id, held_before) = {
             let _changing = self.changing();
             let mut inner = self.inner.lock();
             let id = inner.next();
@@ -230,15 +230,16 @@ impl LockTracker {
             if by.release_first {
                 owner.held = LockSet::default();
             }
+            let held_before = (wait_mode != WaitMode::Test).then(|| owner.held.clone());
             owner.wants.insert(id, PendingLock { request: LockRequest { id, lock, wait_mode }, reply: tx });
             inner.wants.insert(id, key.clone());
             if by.release_first {
                 self.record(&inner, &key);
             }
             self.send_update(&mut inner, &key);
-            id
+            (id, held_before)
         };
-        let mut wait = LockWaiter { tracker: self, key, id, lock, reply: rx, finished: false };
+        let mut wait = LockWaiter { tracker: self, key, id, lock, held_before, reply: rx, finished: false };
         let verdict = (&mut wait.reply).await;
         wait.finished = true;
         verdict.map_err(|_| Error::new(Kind::Cancelled, "the mount is shutting down"))
@@ -456,6 +457,8 @@ struct LockWaiter<'a> {
     key: Key,
     id: u64,
     lock: Lock,
+    /// The owner's locks before the request, or `None` if the request only tests for a conflict.
+    held_before: Option<LockSet>,
     reply: oneshot::Receiver<Verdict>,
     finished: bool,
 }
@@ -472,8 +475,8 @@ impl Drop for LockWaiter<'_> {
         let granted = !waited && self.reply.try_recv() == Ok(Verdict::Granted);
         let Some(owner) = inner.owners.get_mut(&self.key) else { return };
         owner.wants.remove(&self.id);
-        if granted {
-            owner.held.clear(self.lock.start, self.lock.end);
+        if granted && let Some(before) = &self.held_before {
+            owner.held.undo(self.lock, before);
             self.tracker.record(&inner, &self.key);
         }
         if waited || granted {
