@@ -160,9 +160,10 @@ impl Log {
         let length = self.waiting.len() as u32;
         let mut frame = Vec::with_capacity(self.waiting.len() + 8);
         frame.extend(length.to_le_bytes());
-        frame.append(&mut self.waiting);
+        frame.extend_from_slice(&self.waiting);
         frame.extend((!length).to_le_bytes());
         self.file.write_all_at(&frame, self.end)?;
+        self.waiting.clear();
         self.end += frame.len() as u64;
         Ok(())
     }
@@ -676,5 +677,17 @@ mod tests {
         let whole = state::Checkpoint { inodes: ns.checkpoint().inodes, ..c.clone() };
         journal.renew(|| Snapshot { whole, nodes: Box::new(std::iter::empty()) }).expect("renew");
         assert_eq!(parse(&contents(&kept)).expect("parse"), c);
+    }
+
+    #[test]
+    fn a_failed_commit_keeps_its_records() {
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+        ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen());
+        let full = File::options().write(true).open("/dev/full").expect("open");
+        let healthy = std::mem::replace(&mut journal.log.lock().file, full);
+        journal.commit().expect_err("no space");
+        journal.log.lock().file = healthy;
+        journal.commit().expect("commit");
+        assert_eq!(parse(&contents(&kept)).expect("parse").inodes, ns.checkpoint().inodes);
     }
 }

@@ -26,6 +26,7 @@
 //! [`crate::kernel::NotifyRelay`]).
 
 use efc_common::{Error, Kind, Result};
+use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use serde::{Deserialize, Serialize};
@@ -250,7 +251,7 @@ impl Channel {
     /// afterwards.
     ///
     /// # Errors
-    /// Returns [`Kind::Unavailable`] if the other end is closed.
+    /// Returns [`Kind::Unavailable`] if the other end is closed, and [`Kind::Io`] otherwise.
     pub fn send(&self, message: &Message, fd: Option<BorrowedFd<'_>>) -> Result<()> {
         let text = serde_json::to_vec(message)
             .map_err(|e| Error::new(Kind::Invalid, "cannot encode a supervisor message").caused_by(e))?;
@@ -258,9 +259,11 @@ impl Channel {
         let control: &[ControlMessage<'_>] = if raw.is_empty() { &[] } else { &[ControlMessage::ScmRights(&raw)] };
         match sendmsg::<()>(self.socket.as_raw_fd(), &[IoSlice::new(&text)], control, MsgFlags::MSG_NOSIGNAL, None) {
             Ok(_) => Ok(()),
-            Err(e) => {
+            Err(Errno::EINTR) => self.send(message, fd),
+            Err(e @ (Errno::EPIPE | Errno::ECONNRESET | Errno::ECONNREFUSED | Errno::ENOTCONN)) => {
                 Err(Error::new(Kind::Unavailable, "the other end of the supervisor channel is closed").caused_by(e))
             }
+            Err(e) => Err(Error::new(Kind::Io, "cannot send a message on the supervisor channel").caused_by(e)),
         }
     }
 
@@ -278,7 +281,7 @@ impl Channel {
     /// Returns [`Kind::Corrupt`] if the packet is not a valid message.
     pub fn receive(&self) -> Result<Option<(Message, Option<OwnedFd>)>> {
         let (bytes, mut fds) = match receive_packet(self.socket.as_fd(), MESSAGE_BYTES_MAX) {
-            Err(nix::errno::Errno::ECONNRESET) => return Ok(None),
+            Err(Errno::ECONNRESET) => return Ok(None),
             other => other.map_err(io::Error::from)?,
         };
         if bytes.is_empty() {
@@ -306,7 +309,7 @@ pub(super) fn receive_packet(socket: BorrowedFd<'_>, max_bytes: usize) -> nix::R
         let mut parts = [IoSliceMut::new(&mut bytes)];
         let got = loop {
             match recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC) {
-                Err(nix::errno::Errno::EINTR) => {}
+                Err(Errno::EINTR) => {}
                 other => break other?,
             }
         };

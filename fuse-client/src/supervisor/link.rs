@@ -352,7 +352,7 @@ impl SupervisorLink {
     /// Asks the supervisor to discard an item.
     ///
     /// # Errors
-    /// Fails if the message cannot be encoded.
+    /// Fails if the message cannot be encoded or sent.
     pub fn drop_item(&self, item: Item) -> Result<()> {
         let mut kept = self.kept.lock();
         kept.remove(&item);
@@ -388,7 +388,7 @@ impl SupervisorLink {
     /// Records changed mount options, so that successors start with them.
     ///
     /// # Errors
-    /// Fails if the message cannot be encoded.
+    /// Fails if the message cannot be encoded or sent.
     pub fn set_options(&self, new: Vec<String>) -> Result<()> {
         options::replace(&mut self.options.lock(), &new);
         self.send_update(&Message::Options(new), None)
