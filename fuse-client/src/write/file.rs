@@ -12,7 +12,7 @@ use super::holes::zeros;
 use super::meta::{self, now};
 use super::staging::{StagedLocation, Staging};
 use super::stream::StreamingUpload;
-use super::{Core, split};
+use super::{Core, absent_is_none, split};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::objects::{Condition, MARK, Metadata, new_mark};
@@ -407,8 +407,7 @@ impl ObjectHandle {
         let mut inner = self.state.inner.lock().await;
         self.core.abort_upload(&mut inner).await;
         tracing::warn!(key = %inner.locator.escape_ascii(), "discarding the changes of a file");
-        if inner.base.is_some() {
-            self.load(&mut inner).await?;
+        if inner.base.is_some() && absent_is_none(self.load(&mut inner).await)?.is_some() {
             return Ok(false);
         }
         inner.staging.clear();

@@ -240,7 +240,7 @@ impl Core {
             let mut inner = open.state.inner.lock().await;
             if !inner.removed {
                 self.detach(&open, &mut inner).await?;
-                if !inner.loaded || inner.base.is_some() || !inner.attempts.is_empty() {
+                if !inner.loaded || inner.base.is_some() || !inner.attempts.is_empty() || hides_object(&inner) {
                     self.unlink_with(&open, &mut inner, self.delete_one(dir, &locator)).await?;
                 }
                 self.mark_removed(&open, &mut inner);
@@ -432,6 +432,9 @@ impl Core {
             if no_replace && absent_is_none(self.objects.head(target).await)?.is_some() {
                 return Err(exists());
             }
+            if hides_object(inner) {
+                self.delete_one(&inner.dir.clone(), &inner.locator.clone()).await?;
+            }
             self.abort_upload(inner).await;
             inner.condition = condition;
             inner.locator = target.clone();
@@ -464,4 +467,10 @@ impl Core {
         }
         state.publish(self, inner);
     }
+}
+
+/// Returns whether a new file was renamed onto a key that may still hold an older object. Only the
+/// file's first commit replaces that object, so it must be deleted if the file leaves before then.
+fn hides_object(file: &FileInner) -> bool {
+    file.base.is_none() && matches!(file.condition, Condition::Any)
 }

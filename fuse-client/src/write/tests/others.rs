@@ -110,3 +110,32 @@ async fn a_successor_reattaches_a_file_that_was_not_replaced() {
         assert_eq!(rig.stored("f").expect("there"), if is_taken { "theirs" } else { "after!" });
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_object_that_a_new_file_replaced_does_not_come_back() {
+    for is_renamed in [false, true] {
+        let rig = rig(true).await;
+        let (tree, root) = (&rig.tree, &rig.root);
+        rig.server.put("b", "m/f", "old");
+        let file = rig.create("new", b"new").await;
+        tree.rename((root, b"new"), (root, b"f"), RenameMode::Replace).await.expect("rename");
+        if is_renamed {
+            tree.rename((root, b"f"), (root, b"g"), RenameMode::Replace).await.expect("rename");
+        } else {
+            tree.remove(root, b"f", false).await.expect("remove");
+        }
+        file.close().await.expect("close");
+        assert_eq!((rig.stored("f"), rig.stored("g").is_some()), (None, is_renamed));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pending_copy_can_be_discarded() {
+    let rig = rig(true).await;
+    rig.server.put("b", "m/source", "content");
+    let source = rig.tree.open(&Bytes::from_static(b"m/source"), false).await.expect("open");
+    let copy = rig.create("copy", b"").await;
+    copy.copy(&*source, 0..u64::MAX, 0).await.expect("copy");
+    rig.tree.discard(b"copy").await.expect("discard");
+    assert_eq!((rig.tree.pending().len(), rig.stored("copy")), (0, None));
+}
