@@ -179,6 +179,23 @@ fn refresh_shows_external_changes() {
 }
 
 #[test]
+fn refresh_expires_absent_names_after_the_directory_has_changed() {
+    let s = server();
+    s.put("b", "d/f", "one");
+    let m = mount(&s, "ttl=3600,rw");
+    let dir = m.path.join("d");
+    within(TIMEOUT, move || {
+        assert!(!dir.join("theirs").exists());
+        std::fs::write(dir.join("ours"), "ours").expect("write");
+        s.put("b", "d/theirs", "theirs");
+        let program = efc_e2e::program("efc").expect("built");
+        assert!(std::process::Command::new(program).arg("refresh").arg(&dir).status().expect("efc").success());
+        assert!(dir.join("theirs").exists());
+    });
+    m.unmount().expect("unmount");
+}
+
+#[test]
 fn an_immutable_mount_never_revalidates() {
     let s = server();
     s.put("b", "f", "one");

@@ -42,6 +42,9 @@ pub(super) struct NameInDir {
 impl FsCore {
     /// Adds a newly created or found node to the namespace and builds its entry for the kernel.
     fn add_entry(&self, guards: &RequestGuards, at: &NameInDir, node: &Node) -> (Arc<Inode>, EntryOut) {
+        if let Some(state) = &at.dir.dir {
+            state.created(&at.name);
+        }
         self.entry(guards, &at.dir, (&at.name, node), guards.freshness.seen())
     }
 

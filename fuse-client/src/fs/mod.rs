@@ -437,9 +437,10 @@ impl FsCore {
         match found.node {
             Some(node) => self.entry(guards, dir, (name, &node), found.seen).1,
             None => {
-                let remembered = !guards.is_uncached()
-                    && dir.dir.as_ref().is_some_and(|d| d.cache_absent(name, found.seen.requested_at, self.parts.ttl));
-                let entry_ttl = if remembered { self.name_ttl(found.seen.fresh_until) } else { Duration::ZERO };
+                let (asked, ttl) = (found.seen.requested_at, self.name_ttl(found.seen.fresh_until));
+                let names = dir.dir.as_ref().filter(|_| !guards.is_uncached());
+                let entry_ttl =
+                    names.map_or(Duration::ZERO, |names| names.cache_absent(name, asked, self.parts.ttl, ttl));
                 EntryOut { entry_ttl, ..EntryOut::default() }
             }
         }

@@ -24,6 +24,8 @@ use std::time::{Duration, Instant};
 
 /// The maximum number of absent names cached for one directory.
 const ABSENT_MAX: usize = 4096;
+/// The kernel starts a dentry's timeout when it handles the reply, which may be this much later.
+const REPLY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The next generation number. It is global, so that an inode that moves to another directory
 /// cannot match the generation there. Zero means that nothing is cached.
@@ -36,14 +38,19 @@ pub(super) struct KnownNames {
     generation: u32,
     since: Option<Instant>,
     absent: HashSet<Bytes>,
+    /// The names that the kernel may have cached as absent (negative dentries). The kernel knows
+    /// nothing of generations, so these names outlive them.
+    negative: HashSet<Bytes>,
+    /// When the last of the negative dentries times out.
+    negative_until: Option<Instant>,
 }
 
 impl KnownNames {
     /// Returns the current generation, starting a new one if it is older than `ttl`.
     fn current(&mut self, ttl: Duration) -> u32 {
         if self.since.is_none_or(|since| since.elapsed() >= ttl) {
-            let generation = NEXT_GENERATION.fetch_add(1, Ordering::Relaxed).max(1);
-            *self = KnownNames { generation, since: Some(Instant::now()), absent: HashSet::new() };
+            self.generation = NEXT_GENERATION.fetch_add(1, Ordering::Relaxed).max(1);
+            (self.since, self.absent) = (Some(Instant::now()), HashSet::new());
         }
         self.generation
     }
@@ -57,7 +64,8 @@ impl super::DirState {
 
     /// Invalidates all cached names by ending the generation.
     pub fn forget_names(&self) {
-        *self.known.lock() = KnownNames::default();
+        let mut known = self.known.lock();
+        (known.since, known.absent) = (None, HashSet::new());
     }
 
     /// Caches the name of `inode`, unless the directory has changed since the lookup was sent at
@@ -69,21 +77,35 @@ impl super::DirState {
         }
     }
 
-    /// Caches that `name` did not exist at `asked`. Returns false if the directory has changed
-    /// since then or the cache is full.
-    pub fn cache_absent(&self, name: &Bytes, asked: Instant, ttl: Duration) -> bool {
-        let mut known = self.known.lock();
+    /// Caches that `name` did not exist at `asked`, and returns how long the kernel may cache that
+    /// too. The result is `kernel_ttl`, or zero if the directory has changed or the cache is full.
+    pub fn cache_absent(&self, name: &Bytes, asked: Instant, ttl: Duration, kernel_ttl: Duration) -> Duration {
+        let (mut known, now) = (self.known.lock(), Instant::now());
         known.current(ttl);
-        let remembers = self.is_newer_than_changes(asked) && known.absent.len() < ABSENT_MAX;
-        if remembers {
-            known.absent.insert(name.clone());
+        if !self.is_newer_than_changes(asked) || known.absent.len() >= ABSENT_MAX {
+            return Duration::ZERO;
         }
-        remembers
+        known.absent.insert(name.clone());
+        if known.negative_until.take_if(|until| *until + REPLY_DELAY_MAX < now).is_some() {
+            known.negative = HashSet::new();
+        }
+        if kernel_ttl.is_zero() || known.negative.len() >= ABSENT_MAX {
+            return Duration::ZERO;
+        }
+        known.negative.insert(name.clone());
+        known.negative_until = known.negative_until.max(Some(now + kernel_ttl));
+        kernel_ttl
     }
 
-    /// Returns the names that are cached as absent.
-    pub fn absent(&self) -> Vec<Bytes> {
-        self.known.lock().absent.iter().cloned().collect()
+    /// Records that this mount has created `name`, which replaces the kernel's negative dentry.
+    pub fn created(&self, name: &[u8]) {
+        self.known.lock().negative.remove(name);
+    }
+
+    /// Removes and returns the names that the kernel may have cached as absent. The caller must
+    /// expire them.
+    pub fn take_negative(&self) -> Vec<Bytes> {
+        std::mem::take(&mut self.known.lock().negative).into_iter().collect()
     }
 
     /// Returns whether `name` is cached as absent.
