@@ -295,6 +295,13 @@ pub const OPTIONS: &[SourceOption] = &[
 /// its own.
 pub const RATES: [&str; 2] = ["request_rate", "bandwidth"];
 
+impl SecretRef {
+    /// Returns whether the record of a dataset or a volume may contain this reference.
+    pub fn is_recordable(&self) -> bool {
+        !matches!(self, SecretRef::Keys | SecretRef::Files(_) | SecretRef::Process(_))
+    }
+}
+
 impl SourceSpec {
     /// Parses `oss://bucket/prefix`, `s3://bucket/prefix`, `nfs://host[:port]/export/path` or
     /// `file:///dir`, and checks the option names.
@@ -402,7 +409,7 @@ impl SourceSpec {
     pub fn from_record(json: &str) -> Result<SourceSpec> {
         let malformed = |e| Error::new(Kind::Invalid, "the source is malformed, or from a newer version").caused_by(e);
         let spec: SourceSpec = serde_json::from_str(json).map_err(malformed)?;
-        if matches!(spec.secret, SecretRef::Keys | SecretRef::Files(_) | SecretRef::Process(_)) {
+        if !spec.secret.is_recordable() {
             let text = "a dataset or a volume cannot hold literal keys, files: or process:; use env, dir:/path, role \
                         or oidc, or give each mount its own -o secret=";
             return Err(Error::new(Kind::Invalid, text));

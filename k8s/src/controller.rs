@@ -188,7 +188,9 @@ async fn create(
     let masters = format!("master={}", master.addrs().join(";"));
     let options = MountOptions::parse(&mount_options(&class.source, &class.options, &masters), (0, 0))?;
     let spec = resolve_single(&class.source, &options).await?;
-    record.source_json = serde_json::to_string(&SourceSpec { secret: SecretRef::Env, ..spec.clone() })
+    // DeleteVolume needs the same credentials, but it gets only this record and the Secret.
+    let secret = if spec.secret.is_recordable() { spec.secret.clone() } else { SecretRef::Env };
+    record.source_json = serde_json::to_string(&SourceSpec { secret, ..spec.clone() })
         .map_err(|e| invalid(format!("source {}", class.source)).caused_by(e))?;
     let (spec, keys) = with_key(spec, key.as_deref());
     let origin = VolumeOrigin::connect(&spec, keys.as_ref()).await?;
