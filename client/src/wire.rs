@@ -150,8 +150,7 @@ struct ConnectionState {
     last_received_ms: AtomicU64,
 }
 
-/// An open connection to a worker. Dropping it stops the background tasks, so requests in flight
-/// receive no further replies.
+/// An open connection to a worker. Dropping it fails the requests in flight.
 pub struct Connection {
     inner: Arc<ConnectionState>,
     hello: data::Hello,
@@ -167,7 +166,7 @@ impl fmt::Debug for Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.tasks.cancel();
+        self.close(Error::new(Kind::Unavailable, "the connection to the worker was closed"));
     }
 }
 
