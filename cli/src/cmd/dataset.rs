@@ -133,8 +133,6 @@ pub(crate) struct DatasetMount {
     /// Where the credentials are.
     #[serde(default)]
     secret: SecretRef,
-    #[serde(default = "default_read_only")]
-    read_only: bool,
 }
 
 /// The JSON output of `efc dataset list`.
@@ -150,10 +148,6 @@ fn default_consistency() -> String {
 
 fn default_path() -> String {
     "/".into()
-}
-
-fn default_read_only() -> bool {
-    true
 }
 
 fn key_value(text: &str) -> std::result::Result<(String, String), String> {
@@ -231,7 +225,6 @@ fn from_args(args: CreateArgs) -> Result<Dataset> {
         source: args.source.unwrap_or_default(),
         options: args.options.into_iter().collect(),
         secret: args.secret.parse()?,
-        read_only: true,
     };
     Ok(Dataset {
         name: args.name.unwrap_or_default(),
@@ -276,13 +269,7 @@ impl Dataset {
         let mount = |m: control::Mount| {
             let spec = crate::dataset::source_of(&d.name, &m)?;
             let source = spec.url();
-            Ok(DatasetMount {
-                path: m.path,
-                source,
-                options: spec.options,
-                secret: spec.secret,
-                read_only: m.read_only,
-            })
+            Ok(DatasetMount { path: m.path, source, options: spec.options, secret: spec.secret })
         };
         let mounts = d.mounts.into_iter().map(mount).collect::<Result<_>>()?;
         let cache = d.cache.unwrap_or_default();
@@ -302,7 +289,7 @@ impl DatasetMount {
         let spec = SourceSpec::parse(&self.source, self.options.clone(), self.secret.clone())?;
         let source_json = serde_json::to_string(&spec)
             .map_err(|e| Error::new(Kind::Invalid, format!("source {}", self.source)).caused_by(e))?;
-        Ok(control::Mount { path: self.path.clone(), source_json, read_only: self.read_only })
+        Ok(control::Mount { path: self.path.clone(), source_json })
     }
 }
 

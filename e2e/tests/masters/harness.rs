@@ -202,11 +202,7 @@ pub(crate) fn dataset(name: &str) -> Dataset {
     let spec = SourceSpec::parse("s3://bucket/prefix", BTreeMap::new(), SecretRef::Env).expect("source");
     Dataset {
         name: name.into(),
-        mounts: vec![Mount {
-            path: "/".into(),
-            source_json: serde_json::to_string(&spec).expect("json"),
-            read_only: true,
-        }],
+        mounts: vec![Mount { path: "/".into(), source_json: serde_json::to_string(&spec).expect("json") }],
         consistency: "immutable".into(),
         ..Default::default()
     }
