@@ -73,7 +73,7 @@ pub async fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Dyn
 pub async fn connect_counted(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Connected> {
     let settings = DecoratorSettings {
         timeout: duration(spec, "timeout", Duration::from_secs(15))?,
-        deadline: duration(spec, "deadline", Duration::from_secs(60))?,
+        deadline: duration(spec, "retry_timeout", Duration::from_secs(60))?,
         rates: Rates::of(spec)?,
     };
     let raw = protocol_client(spec, keys, settings.timeout)?;
@@ -522,7 +522,7 @@ mod tests {
     async fn errors_name_the_invalid_option() {
         for (name, value) in [
             ("timeout", "0"),
-            ("deadline", "soon"),
+            ("retry_timeout", "soon"),
             ("bandwidth", "fast"),
             ("connections", "0"),
             ("mount_port", "70000"),

@@ -7,7 +7,7 @@
 //!
 //! Callers hold a lease, an exclusive right among EFC mounts, on whatever they change
 //! (docs/design/leases.md). Only writers outside EFC can therefore change a directory concurrently.
-//! Every call finishes within the source's `deadline` option. Errors are final unless they are
+//! Every call finishes within the source's `retry_timeout` option. Errors are final unless they are
 //! marked [`efc_common::Retry::Later`].
 //!
 //! `around` applies counters, limits and faults to a tree. `retry` retries changes without applying

@@ -270,7 +270,7 @@ pub const OPTIONS: &[SourceOption] = &[
     },
     SourceOption { name: "timeout", kinds: REMOTE, help: "timeout of a single request (default 15s)" },
     SourceOption {
-        name: "deadline",
+        name: "retry_timeout",
         kinds: REMOTE,
         help: "timeout of a request including all its retries (default 60s)",
     },

@@ -281,7 +281,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 fn reads_time_out_and_succeed_again_when_the_origin_recovers() -> Result<()> {
     let (server, files) = faulty_origin()?;
     let c = Cluster::start(1, &[worker(), worker()])?;
-    let m = faulty_mount(&c, &server, &["deadline=2s", &format!("read_timeout={}s", READ_TIMEOUT.as_secs())])?;
+    let m = faulty_mount(&c, &server, &["retry_timeout=2s", &format!("read_timeout={}s", READ_TIMEOUT.as_secs())])?;
     let (path, size) = files[0].clone();
     let root = m.path.clone();
     // Cache the metadata first, so that only content requests fail.

@@ -265,7 +265,7 @@ fn a_change_does_not_outlive_its_lease() {
     let worker = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
     let mut cluster = Cluster::start(1, &[worker]).expect("cluster");
     let (masters, port) = (cluster.option(), format!("mount_port={}", server.mount_port()));
-    let m = Mount::start(&server.url(), &["rw", &masters, &port, "deadline=120s"], &[]).expect("mount");
+    let m = Mount::start(&server.url(), &["rw", &masters, &port, "retry_timeout=120s"], &[]).expect("mount");
     let path = m.path.join("f");
     let file = within(TIMEOUT, move || {
         fs::write(&path, b"before").expect("write");

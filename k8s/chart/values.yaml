@@ -20,7 +20,7 @@ logLevel: info
 # Selects who issues the certificates with which masters, workers and mounts authenticate:
 #   helm          Helm issues them during installation. They are valid for ten years.
 #   cert-manager  cert-manager issues and renews them.
-#   nobody        You create the Secrets beforehand (see docs/SECURITY.md).
+#   manual        You create the Secrets beforehand (see docs/SECURITY.md).
 # Do not use `helm` with tools that render the chart without cluster access, such as Argo CD. Every
 # render would create new certificates.
 certificates: helm

@@ -74,7 +74,7 @@ async fn find(backend: &DynBackend, path: &str) -> Node {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_survive_a_server_restart() {
     let mut rig = NfsFixture::start();
-    let backend = rig.source("", &[("timeout", "5s"), ("deadline", "30s")]).await;
+    let backend = rig.source("", &[("timeout", "5s"), ("retry_timeout", "30s")]).await;
     let file = find(&backend, "sub/file").await;
     let mut stream = backend.read(&file.locator, &file.version, 0..LEN as u64).await.expect("open");
     let mut got = stream.try_next().await.expect("the first piece").expect("not empty").to_vec();
@@ -100,7 +100,7 @@ async fn reads_survive_a_server_restart() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_time_out_on_a_hung_server_and_work_after_it_resumes() {
     let rig = NfsFixture::start();
-    let backend = rig.source("", &[("timeout", "1s"), ("deadline", "3s")]).await;
+    let backend = rig.source("", &[("timeout", "1s"), ("retry_timeout", "3s")]).await;
     let file = find(&backend, "sub/file").await;
     rig.server.freeze().expect("freeze");
     let began = Instant::now();
@@ -172,7 +172,7 @@ async fn restarts_in_the_middle_of_writes_lose_nothing() {
     const COUNT: usize = 512;
     let metrics = efc_common::metrics::install().expect("the only recorder of this process");
     let mut rig = NfsFixture::start();
-    let origin = connected(&rig.server, &[("timeout", "5s"), ("deadline", "60s")]).await;
+    let origin = connected(&rig.server, &[("timeout", "5s"), ("retry_timeout", "60s")]).await;
     let (backend, tree) = (origin.backend, origin.tree.expect("a tree"));
     let root = backend.root().await.expect("root");
     let new = NewNode { kind: NewKind::File, mode: 0o644, uid: 1234, gid: 4321 };

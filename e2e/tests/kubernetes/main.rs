@@ -219,7 +219,7 @@ async fn call_with_dead_store(mut server: OssServer) {
     let (_cluster, _data, kubelet, _) = rig().await;
     let target = server.target();
     let mut volume = PersistentVolume::new("v", "s3://there");
-    volume.flags = vec![format!("endpoint={},timeout=2s,deadline=4s", server.endpoint())];
+    volume.flags = vec![format!("endpoint={},timeout=2s,retry_timeout=4s", server.endpoint())];
     volume.secrets = HashMap::from([("akId".into(), target.key_id), ("akSecret".into(), target.secret)]);
     kubelet.stage(&volume).await.expect("stage");
     let at = kubelet.publish(&volume, "p", false).await.expect("publish");
@@ -255,7 +255,7 @@ async fn a_failed_publish_names_the_cause_and_leaves_nothing_behind() {
     ] {
         let mut volume = volume;
         if volume.attributes["source"].starts_with("nfs") {
-            volume.flags = vec!["timeout=1s,deadline=1s,mount_port=9".into()];
+            volume.flags = vec!["timeout=1s,retry_timeout=1s,mount_port=9".into()];
         }
         let refused = kubelet.publish(&volume, "p", false).await.expect_err(word);
         assert!(refused.code() == code && refused.message().contains(word), "{word}: {refused}");

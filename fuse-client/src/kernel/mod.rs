@@ -5,7 +5,7 @@
 //! plain types in [`types`].
 //!
 //! `fuser` performs the INIT handshake and reads and decodes requests. [`reply`] writes the replies
-//! directly to the descriptor, because `fuser` 0.18 has no way to:
+//! directly to the descriptor, because `fuser` (as of 0.18) had no way to:
 //!
 //! - reply to a READ from several slices without copying,
 //! - give names and attributes separate lifetimes in READDIRPLUS,

@@ -124,7 +124,7 @@ async fn rig_with(s3: bool, memory: u64, disk: u64) -> TreeFixture {
 }
 
 async fn tree(server: &OssServer, s3: bool, region: &str, space: Arc<StagingSpace>) -> ObjectTree {
-    let options = [("endpoint", server.endpoint()), ("region", region.to_string()), ("deadline", "5s".into())];
+    let options = [("endpoint", server.endpoint()), ("region", region.to_string()), ("retry_timeout", "5s".into())];
     let options = options.into_iter().map(|(k, v)| (k.to_string(), v)).collect();
     let url = if s3 { "s3://b/m" } else { "oss://b/m" };
     let spec = SourceSpec::parse(url, options, SecretRef::Keys).expect("source");

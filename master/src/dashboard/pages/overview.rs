@@ -149,7 +149,8 @@ pub(super) fn tier_table(usage: &Usage) -> Markup {
     html! {
         (ui::table("Tiers", &["Tier", "#Bytes", "#Requests", "#Waited"], rows, ""))
         p.note {
-            "The hit rate compares the workers with the origin. The page cache is an estimate, "
+            "The hit rate is the share of fetched bytes that the workers had cached. "
+            "The page cache row is an estimate, "
             "and read-ahead bytes also count in the tier that they came from."
         }
     }
