@@ -68,6 +68,11 @@ impl Drop for Ballast {
 /// mapping from the allocator, so freeing it returns the memory to the kernel.
 fn prefaulted_chunk() -> Vec<u8> {
     let mut chunk: Vec<u8> = Vec::with_capacity(CHUNK_BYTES);
+    // Chunks are freed during the measurement. With small pages, that took 5% of two cores from a
+    // tool that fills a cache.
+    let start = chunk.as_mut_ptr().map_addr(|at| at.next_multiple_of(PAGE_BYTES));
+    // SAFETY: The range is inside the chunk, and the advice does not change its contents.
+    unsafe { libc::madvise(start.cast(), CHUNK_BYTES - PAGE_BYTES, libc::MADV_HUGEPAGE) };
     for page in chunk.spare_capacity_mut().chunks_mut(PAGE_BYTES) {
         page[0].write(1);
     }
