@@ -228,8 +228,7 @@ impl Service {
         }
     }
 
-    /// Sends the data of a read in order, in frames of up to 1 MiB. Each frame is sent as soon as
-    /// its first segment is available.
+    /// Sends the data of a read in order, in frames of up to 1 MiB.
     pub(crate) async fn serve_read(&self, to: &Replier, mut w: ReadPlan) -> Result<()> {
         self.start(&mut w);
         if w.pieces.iter().any(Option::is_none) {
@@ -293,6 +292,13 @@ impl Service {
                 Some(SegmentSource::InFlight { flight, started }) => {
                     if !empty && !flight.is_ready(index) {
                         return Ok(false);
+                    }
+                    if empty {
+                        // Mounts need a whole frame before they can use any of it, so smaller
+                        // frames would only add messages. If the fetch fails, the next call reports
+                        // that.
+                        let end = (index + 1).next_multiple_of(FRAME_BYTES as u32 / SEGMENT_BYTES);
+                        let _ = flight.ready(end.min(w.end()).min(flight.segments.end) - 1).await;
                     }
                     match flight.ready(index).await {
                         Ok(()) => {}
