@@ -120,7 +120,9 @@ impl Reader {
         let mut pieces = Vec::new();
         let mut parts = Vec::new();
         for (index, inside) in split_parts(range) {
-            let Some(part) = self.parts.get(&(file.content, index)) else { return (None, plan) };
+            // Check all parts before reading any, because reading counts their bytes as served.
+            let part = self.parts.get(&(file.content, index)).filter(|part| part.is_loaded());
+            let Some(part) = part else { return (None, plan) };
             parts.push((part, inside));
         }
         for (part, inside) in &parts {

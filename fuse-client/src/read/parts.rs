@@ -56,6 +56,11 @@ impl ReadAheadPart {
         }
     }
 
+    /// Returns whether the part has been loaded.
+    pub fn is_loaded(&self) -> bool {
+        matches!(*self.state.borrow(), PartState::Ready(_))
+    }
+
     /// Returns `range` if the part has been loaded.
     pub fn try_read(&self, range: Range<u64>) -> Option<Vec<Bytes>> {
         match &*self.state.borrow() {
