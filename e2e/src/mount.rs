@@ -246,7 +246,7 @@ fn stat(pid: u32) -> Option<Vec<String>> {
 }
 
 /// Returns whether `pid` is a live `efc mount` process. Zombies do not count. A killed process can
-/// stay a zombie while any of its threads waits in the kernel for a successor.
+/// stay a zombie if one of its threads is blocked on its own mount.
 fn is_mount(pid: u32) -> bool {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     line.split(|b| *b == 0).nth(1) == Some(b"mount") && stat(pid).is_some_and(|s| s[0] != "Z")

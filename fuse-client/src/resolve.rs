@@ -21,11 +21,11 @@ use std::path::PathBuf;
 pub enum SourceArg {
     /// The URL of an origin.
     Store(SourceSpec),
-    /// A dataset of the cluster, or one of its mounts.
+    /// A dataset registered with the masters, or one source within that dataset.
     Dataset {
         /// The name of the dataset.
         name: String,
-        /// The path of one mount within the dataset, or `/` for all of them.
+        /// The path of one source within the dataset, or `/` for all of them.
         path: String,
     },
     /// A Fluid configuration file, which may change while mounted.

@@ -71,8 +71,9 @@ impl Tree for Nfs {
         }?;
         match shared.finish(dir, name, new, created).await {
             Ok(node) => Ok(node),
-            // A retry finds the node and finishes it. The node exists by now, so the error must not
-            // claim that the call was never sent. `share` drops that `unsent` mark.
+            // A retry finds the node and finishes it. The error may be marked `unsent`, meaning
+            // that the server is unchanged. The node does exist, so `share` copies the error
+            // without that mark.
             Err(e) if e.retry() == Retry::Later => Err(e.share()),
             Err(e) => {
                 let left = changes::remove(client, dir, name, new.kind == NewKind::Directory).await;

@@ -126,7 +126,7 @@ pub struct LeaseTable {
     pub(super) phase: SessionPhase,
     /// Increases whenever a session is lost, so that guards from old sessions can be recognized.
     pub(super) generation: u64,
-    /// The Raft term of the leader that the table follows.
+    /// The number of the leader epoch (one period of leadership) that the table follows.
     pub(super) term: u64,
     /// When the latest renewal expires.
     pub(super) until: Moment,
@@ -142,7 +142,8 @@ pub struct LeaseTable {
     /// The number of grants accepted so far.
     pub(super) grants: GrantCount,
     pub(super) waiting: usize,
-    /// Operations that wait for a session, and changes that wait for it to be renewed.
+    /// Operations that wait because there is no session, or because they write and the session must
+    /// be renewed first.
     pub(super) awaiting_session: BTreeSet<OpId>,
     pub(super) running: usize,
     /// The number of outstanding guards from lost sessions.
@@ -250,8 +251,8 @@ impl LeaseTable {
         self.generation
     }
 
-    /// Returns the number of grants accepted so far. Data that is read now must not be trusted
-    /// under a later grant, because another mount may change the data before that grant.
+    /// Returns the number of grants accepted so far. Callers record this count when they read data.
+    /// If a lease begins at a higher count, another mount may have changed the data in between.
     pub fn grants(&self) -> GrantCount {
         self.grants
     }

@@ -347,8 +347,8 @@ impl MultiSourceFs {
         let look = move || {
             std::thread::sleep(2 * NAME_TTL);
             // This process answers the lookup itself. If the process is killed first, this thread
-            // stays blocked in the kernel, and its descriptors would keep the FUSE connection open.
-            // Drop them before the lookup.
+            // stays blocked and keeps the descriptor table alive, including /dev/fuse. Detach the
+            // thread from that table before the lookup.
             if let Err(e) = drop_thread_fds() {
                 return warn!(error = %e, "cannot check whether a removed source is still in use");
             }

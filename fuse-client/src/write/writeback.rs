@@ -3,7 +3,7 @@
 //! With the `writeback` option, every closed file is committed this way. Without the option, only
 //! timestamp changes on a recently written file are deferred. Copying tools close a file, set its
 //! times, set its mode and rename it, and each step would cost a server-side copy. A short delay
-//! lets the next step include the timestamps.
+//! lets the timestamp change share one copy with the chmod or rename that follows.
 //!
 //! `fsync` and an unmount wait for these changes. So does a lease recall, with which another mount
 //! asks for access to the file. Only a host crash loses them. A failed commit is retried, and the
@@ -102,7 +102,8 @@ async fn commit_in_background(core: Arc<Core>, state: Arc<FileState>, delay: Dur
         match outcome {
             Ok(_) if try_dequeue(&state, closes) => break,
             Ok(_) => continue,
-            // The conflict has been resolved, and the log names any conflict copy.
+            // Another writer changed the object. The commit has already saved any local content
+            // under another name and logged it, so there is nothing to retry.
             Err(e) if e.is(Kind::Conflict) && try_dequeue(&state, closes) => break,
             Err(e) if pause == PAUSE_MIN => {
                 let key = state.node().locator;

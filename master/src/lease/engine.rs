@@ -70,10 +70,9 @@ pub enum Event {
     },
     /// Raft has committed a new incarnation of a session.
     ///
-    /// The new incarnation inherits no leases, but it may keep the session's advisory locks. A new
-    /// leader learns about locks from the same message that carries the claims. If the old
-    /// incarnation had not sent that message yet, the engine waits for the new incarnation to send
-    /// it.
+    /// The new incarnation inherits no leases, but it may keep the session's advisory locks. After
+    /// a leader change, the engine waits for each session to report its leases and locks. If that
+    /// report is still outstanding, the engine keeps waiting because of those locks.
     SessionUp {
         /// The session that has started.
         session: SessionId,
