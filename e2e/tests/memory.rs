@@ -6,11 +6,12 @@
 
 use anyhow::{Context, Result, ensure};
 use efc_e2e::reader::{FileList, check_all};
-use efc_e2e::{Cluster, Mount, WorkerSpec, peak_rss, wait_for, within};
+use efc_e2e::{Cluster, Mount, WorkerSpec, peak_rss, sized, wait_for, within};
 use efc_testkit::process::scratch;
 use efc_testkit::{OssOptions, OssServer, S3Ro};
 use std::fs::File;
 use std::io::Read;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -45,6 +46,53 @@ fn read_zeros(at: &Path, size: u64) -> Result<()> {
     Ok(())
 }
 
+/// Reads files of `size` zeros on eight threads. `name` maps each of `numbers` to a path.
+fn read_in_parallel(m: &Mount, numbers: Range<u64>, size: u64, name: fn(u64) -> String) -> Result<()> {
+    let (root, next) = (m.path.clone(), AtomicU64::new(numbers.start));
+    within(TIMEOUT, move || {
+        let work = || {
+            let mut mine = std::iter::repeat_with(|| next.fetch_add(1, Relaxed)).take_while(|i| *i < numbers.end);
+            mine.try_for_each(|i| read_zeros(&root.join(name(i)), size))
+        };
+        std::thread::scope(|s| {
+            let all: Vec<_> = (0..8).map(|_| s.spawn(work)).collect();
+            all.into_iter().try_for_each(|t| t.join().expect("a reader panicked"))
+        })
+    })
+}
+
+#[test]
+fn prefetch_and_streams_from_a_distant_store_fit_in_256_mib() -> Result<()> {
+    const STREAMS: u64 = 4;
+    const SMALL: u64 = 112 << 10;
+    let (files, large) = (sized(10_000, 3000), sized(256 << 20, 96 << 20));
+    // The names are scattered, so that the files are not read in listing order.
+    let small_name = |i: u64| format!("small/{:05}", i * 6181 % 10_000);
+    let dir = scratch("memory")?;
+    let data = dir.path().join("data");
+    std::fs::create_dir_all(data.join("small"))?;
+    (0..files).try_for_each(|i| File::create(data.join(small_name(i)))?.set_len(SMALL))?;
+    (0..STREAMS).try_for_each(|i| File::create(data.join(i.to_string()))?.set_len(large))?;
+    let server = S3Ro::start(dir.path(), Duration::from_millis(20))?;
+    let args = vec!["--memory-limit".into(), "256MiB".into()];
+    let c = Cluster::start(1, &[WorkerSpec { memory: "1GiB".into(), disk: "3GiB".into(), args, remote: false }])?;
+    let endpoint = format!("endpoint={}", server.endpoint());
+    let m = Mount::start("s3://data", &[&c.option(), &endpoint, "memory=256MiB"], &server.target().env())?;
+
+    read_in_parallel(&m, 0..files / 100, SMALL, small_name)?;
+    assert_eq!(c.metric("efc_prefetch_bytes_total", "fetched")?, 0.0, "a 1% sample is not an epoch");
+    read_in_parallel(&m, files / 100..files, SMALL, small_name)?;
+    assert!(c.metric("efc_prefetch_bytes_total", "used")? as u64 > files * SMALL / 2);
+    read_in_parallel(&m, 0..STREAMS, large, |i| i.to_string())?;
+
+    for (process, peak) in [("worker", worker_peak(&c)?), ("mount", peak_rss(m.pid())?)] {
+        println!("{process}: {} MiB at most", peak >> 20);
+        assert!(peak <= LIMIT + LIMIT / 10, "the {process} exceeded its limit");
+    }
+    m.finish(&[])?;
+    c.check_logs(&[])
+}
+
 #[test]
 fn a_worker_of_256_mib_serves_2_gib() -> Result<()> {
     const FILES: u64 = 16;
@@ -64,23 +112,7 @@ fn a_worker_of_256_mib_serves_2_gib() -> Result<()> {
     let (endpoint, target) = (format!("endpoint={}", server.endpoint()), server.target());
     let m = Mount::start("s3://data", &[&c.option(), &endpoint, "workers_only"], &target.env())?;
     // Run eight concurrent streams, each with a large read-ahead.
-    let root = m.path.clone();
-    within(TIMEOUT, move || -> Result<()> {
-        let next = AtomicU64::new(0);
-        let work = || -> Result<()> {
-            loop {
-                let i = next.fetch_add(1, Relaxed);
-                if i >= FILES {
-                    return Ok(());
-                }
-                read_zeros(&root.join(format!("{i:02}")), SIZE)?;
-            }
-        };
-        std::thread::scope(|s| {
-            let all: Vec<_> = (0..8).map(|_| s.spawn(work)).collect();
-            all.into_iter().try_for_each(|t| t.join().expect("a reader panicked"))
-        })
-    })?;
+    read_in_parallel(&m, 0..FILES, SIZE, |i| format!("{i:02}"))?;
     let peak = worker_peak(&c)?;
     assert!(peak <= LIMIT + LIMIT / 10, "the worker took {} MiB", peak >> 20);
     m.finish(&[])?;
@@ -136,7 +168,7 @@ fn anonymous(pid: u32) -> Result<u64> {
 }
 
 /// Calls `stat` on every file in the given directories and returns the number of files.
-fn stat_all(root: &Path, dirs: std::ops::Range<u64>) -> Result<u64> {
+fn stat_all(root: &Path, dirs: Range<u64>) -> Result<u64> {
     let root = root.to_path_buf();
     within(TIMEOUT, move || {
         let mut seen = 0;
