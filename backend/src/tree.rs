@@ -237,8 +237,8 @@ pub trait Tree: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns a view of this tree for repeating calls that a crashed process may already have
-    /// made, or `None` if the tree has no such view.
+    /// Returns a view of this tree for crash recovery, or `None` if the tree has no such view. Use
+    /// it to repeat calls that the crashed process may already have made.
     ///
     /// The view treats even the first attempt like a retry after a lost reply. If a name already
     /// exists or is already gone, the view checks whether the earlier call explains that. It also

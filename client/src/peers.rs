@@ -196,8 +196,7 @@ impl Drop for PeersState {
 
 impl Peers {
     /// Creates a client that reads `source` through the workers in `ring`, connecting on first use.
-    /// For sources whose secret is `keys` or `env`, the workers receive `keys` as their
-    /// credentials.
+    /// If `keys` is given, it is sent to the workers as their credentials for the origin.
     pub fn new(
         ring: Arc<RingWatch>,
         source: SourceSpec,

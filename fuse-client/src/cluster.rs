@@ -149,8 +149,8 @@ impl ClusterLink {
             source.spec.clone(),
             source.keys.clone(),
             me,
-            // A read-write mount may have newer attributes than a worker's listing, so it requests
-            // attributes for each file as needed.
+            // A read-write mount can change attributes, which would make those in a worker's
+            // listing stale. It fetches each file's attributes from the origin instead.
             PeersOptions {
                 locations: places,
                 cache: source.cache,

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! /run/efc/shared/KEY/lock    locked (flock) while a process mounts, binds or unmounts
-//! /run/efc/shared/KEY/used    locked while a mount served by a container has bind mounts
+//! /run/efc/shared/KEY/used    locked while bind mounts exist (only if a container runs the mount)
 //! /run/efc/shared/KEY/mnt     the mount point
 //! ```
 //! KEY is a hash of the source and its options, so different options get different mounts. The

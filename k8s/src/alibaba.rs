@@ -11,8 +11,8 @@ use efc_fuse::options;
 use std::collections::{BTreeMap, HashMap};
 use tracing::info;
 
-/// Attributes that are accepted but not suggested in errors. Most of them only tune or select one
-/// of Alibaba's drivers.
+/// Attributes that are accepted in addition to [`KNOWN`]. Most of them only tune or select one of
+/// Alibaba's drivers. The "unknown attribute" error leaves them out of its list of valid names.
 const IGNORED: [&str; 19] = [
     "fuseType",
     "fsType",

@@ -361,9 +361,9 @@ impl Store {
         Some(share.files.iter().map(|f| f.as_fd()).collect())
     }
 
-    /// Counts a client's direct read from shared memory as a hit. `seal` is the value that the
-    /// client saw in the slot's reuse counter. The eviction policy ignores the hit if offset `at`
-    /// now holds a different segment.
+    /// Counts a client's direct read from shared memory at offset `at` as a hit. Each memory slot
+    /// has a counter that changes when the slot is reused, and `seal` is the value that the client
+    /// saw. If the counter has changed since, the eviction policy ignores the hit.
     pub fn touch(&self, at: u64, seal: u64) {
         if let Some(memory) = &self.tiers.memory {
             memory.touch(at, seal);
@@ -372,7 +372,8 @@ impl Store {
     }
 
     /// Returns whether the slowest tier for `key` could store `bytes` more and still have an eighth
-    /// free. The margin is for real reads and for pending copies from memory to disk.
+    /// free. Prefetching leaves this margin for data that clients request and for pending copies
+    /// from memory to disk.
     pub fn has_space(&self, key: &SegmentKey, bytes: u64) -> bool {
         let last = self.tiers.disk_for(key).or(self.tiers.memory.as_ref());
         last.map(|tier| tier.occupancy()).is_some_and(|(held, limit)| held + bytes <= limit - limit / 8)

@@ -94,8 +94,8 @@ pub(super) struct SlabEntry {
     pub(super) len: u32,
     /// The expiry time on the store's clock, or 0 for no expiry.
     pub(super) expires_ms: u64,
-    /// The id of the secret that encrypts the segment on disk. It is 0 if encryption is off or the
-    /// secret was unknown.
+    /// The id of the secret that encrypts the segment on disk. It is 0 if encryption is off, or if
+    /// the segment was cached in memory before the worker received its dataset's secret.
     pub(super) secret: u32,
     sums: [u32; GRANULES_PER_SEGMENT],
     pub(super) pinned: AtomicBool,
@@ -232,7 +232,8 @@ impl Segment {
     ///
     /// # Errors
     /// - [`Kind::Invalid`] if the range is outside the segment.
-    /// - [`Kind::Corrupt`] if a checksum does not match. The store removes and counts the segment.
+    /// - [`Kind::Corrupt`] if a checksum does not match. The store removes the segment and
+    ///   records the corruption in its metrics.
     /// - [`Kind::Io`] if the read fails. Repeated failures disable the tier.
     ///
     /// Callers should treat the last two as a cache miss.

@@ -233,8 +233,9 @@ impl Leases {
         self.try_guard_since(need, None)
     }
 
-    /// Like [`Leases::try_guard`], but the lease must have been held continuously since grant count
-    /// `since`. Data cached at that point is then still valid.
+    /// Like [`Leases::try_guard`], but also checks that data cached earlier is still valid. `since`
+    /// is the value of [`LeaseGuard::grants`] when the data was cached. The lease must have been
+    /// held continuously from then on.
     pub fn try_guard_since(&self, need: &LeaseSpec, since: Option<GrantCount>) -> Option<LeaseGuard> {
         let mut inner = self.shared.inner.lock();
         if inner.closed {

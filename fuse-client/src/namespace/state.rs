@@ -29,7 +29,7 @@ pub struct Content {
     pub version: Bytes,
     /// The file's attributes.
     pub attr: Attr,
-    /// When the attributes expire, if the inode follows its file across versions.
+    /// When the cached attributes expire.
     pub fresh_until: Instant,
     /// The primary name, which is empty if the inode has no name.
     pub(super) name: Bytes,

@@ -31,7 +31,8 @@ struct NameChange {
 #[derive(Default)]
 struct OverlayState {
     dirs: HashMap<Bytes, BTreeMap<Bytes, NameChange>>,
-    /// Directory prefixes, each with the time before which all listings below it are stale.
+    /// The prefix of each invalidated subtree, and when it was invalidated. Older listings of any
+    /// directory in that subtree are stale.
     floors: Vec<(Bytes, Instant)>,
     /// The changed directories that have not been reported to the workers. The flag is true if the
     /// whole subtree changed.

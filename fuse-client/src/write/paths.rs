@@ -70,7 +70,8 @@ fn long_ago() -> Instant {
 }
 
 impl ObjectHandle {
-    /// Undoes `detach_file` if the file has new changes and its object is still unchanged.
+    /// Undoes `detach_file` if the file has uncommitted local changes and the store still has the
+    /// version that they are based on.
     ///
     /// A file is detached when another mount is about to remove or replace it. If that operation
     /// fails, the file still has its name, and later writes must reach the store.
@@ -470,7 +471,8 @@ impl Core {
 }
 
 /// Returns whether a new file was renamed onto a key that may still hold an older object. Only the
-/// file's first commit replaces that object, so it must be deleted if the file leaves before then.
+/// file's first commit replaces that object. If the file is removed or renamed again before that
+/// commit, the caller must delete the older object.
 fn hides_object(file: &FileInner) -> bool {
     file.base.is_none() && matches!(file.condition, Condition::Any)
 }

@@ -46,9 +46,9 @@ pub(super) struct Waiter {
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     pub(super) waiters: VecDeque<Waiter>,
-    /// The `arrival` of the waiter whose conflicting leases have already been recalled. The holders
-    /// need no second scan for that waiter, because a new holder only appears when a waiter is
-    /// served.
+    /// The `arrival` of the waiter for which conflicting leases have already been recalled. This
+    /// avoids searching the holders for the same conflicts again. It is cleared when any waiter
+    /// gets its lease, because only that can add a holder.
     pub(super) recalled_for: Option<u64>,
 }
 

@@ -307,7 +307,8 @@ fn a_session_of_another_cluster_cannot_be_resumed() {
     });
     let CommandOutcome::Session { session, incarnation } = one.apply(&open(0, 0)) else { panic!("no session") };
     other.apply(&open(0, 0));
-    // A client also tries the incarnations after its last known one.
+    // A client that resumes after a crash also tries higher incarnation numbers, in case it did not
+    // record the latest one. Those attempts must be refused too.
     for later in 0..8 {
         let refused = other.apply(&open(session.0, incarnation.0 + later));
         assert!(matches!(refused, CommandOutcome::Refused { why: RefusalKind::Stale, .. }), "{refused:?}");

@@ -5,8 +5,8 @@
 //! The ghost lists B1 and B2 remember keys evicted from T1 and T2. A request for a ghost key
 //! adjusts the target size of T1.
 //!
-//! Unlike in the paper, the target is adjusted when the key is inserted, after the victims were
-//! chosen. Until then, the insert could still fail.
+//! The paper adjusts the target before it chooses victims. This code waits until the key has been
+//! inserted, because an insert can still fail after its victims are chosen.
 
 use std::collections::HashMap;
 
