@@ -289,7 +289,7 @@ impl DatasetMount {
         let spec = SourceSpec::parse(&self.source, self.options.clone(), self.secret.clone())?;
         let source_json = serde_json::to_string(&spec)
             .map_err(|e| Error::new(Kind::Invalid, format!("source {}", self.source)).caused_by(e))?;
-        Ok(control::Mount { path: self.path.clone(), source_json })
+        Ok(control::Mount { path: self.path.clone(), source_json, read_only: true })
     }
 }
 

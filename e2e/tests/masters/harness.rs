@@ -202,7 +202,11 @@ pub(crate) fn dataset(name: &str) -> Dataset {
     let spec = SourceSpec::parse("s3://bucket/prefix", BTreeMap::new(), SecretRef::Env).expect("source");
     Dataset {
         name: name.into(),
-        mounts: vec![Mount { path: "/".into(), source_json: serde_json::to_string(&spec).expect("json") }],
+        mounts: vec![Mount {
+            path: "/".into(),
+            source_json: serde_json::to_string(&spec).expect("json"),
+            read_only: true,
+        }],
         consistency: "immutable".into(),
         ..Default::default()
     }

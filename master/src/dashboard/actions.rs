@@ -72,7 +72,7 @@ fn dataset(visit: &Visit) -> Result<Dataset> {
     let dataset = Dataset {
         name: visit.field("name").into(),
         id: 0,
-        mounts: vec![DatasetMount { path: "/".into(), source_json }],
+        mounts: vec![DatasetMount { path: "/".into(), source_json, read_only: true }],
         consistency: visit.field("consistency").into(),
         cache_ttl_seconds: 0,
         cache_pin: false,

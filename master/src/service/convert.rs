@@ -90,7 +90,7 @@ pub(super) fn worker_info(w: &WorkerRecord) -> control::WorkerInfo {
 /// Validates and converts a new dataset.
 pub(super) fn dataset(d: control::Dataset, created_ms: u64) -> Result<Dataset> {
     let cache = d.cache.unwrap_or_default();
-    let mount = |m: control::Mount| DatasetMount { path: m.path, source_json: m.source_json };
+    let mount = |m: control::Mount| DatasetMount { path: m.path, source_json: m.source_json, read_only: m.read_only };
     let d = Dataset {
         name: d.name,
         id: 0,
@@ -106,7 +106,11 @@ pub(super) fn dataset(d: control::Dataset, created_ms: u64) -> Result<Dataset> {
 
 /// Converts a dataset to its wire format.
 pub(super) fn dataset_wire(d: &Dataset) -> control::Dataset {
-    let mount = |m: &DatasetMount| control::Mount { path: m.path.clone(), source_json: m.source_json.clone() };
+    let mount = |m: &DatasetMount| control::Mount {
+        path: m.path.clone(),
+        source_json: m.source_json.clone(),
+        read_only: m.read_only,
+    };
     control::Dataset {
         name: d.name.clone(),
         mounts: d.mounts.iter().map(mount).collect(),

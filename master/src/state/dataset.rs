@@ -108,7 +108,10 @@ mod tests {
         Dataset {
             name: name.into(),
             id: 0,
-            mounts: mounts.iter().map(|(p, s)| DatasetMount { path: (*p).into(), source_json: s.clone() }).collect(),
+            mounts: mounts
+                .iter()
+                .map(|(p, s)| DatasetMount { path: (*p).into(), source_json: s.clone(), read_only: true })
+                .collect(),
             consistency: consistency.into(),
             cache_ttl_seconds: 0,
             cache_pin: false,

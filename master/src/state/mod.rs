@@ -88,6 +88,8 @@ pub(crate) struct DatasetMount {
     /// An `efc_common::source::SourceSpec` as JSON, validated when the dataset was created. It is
     /// stored as text so that masters need not understand the options of newer clients.
     pub(crate) source_json: String,
+    /// Has no effect. Older masters cannot decode a dataset without this field.
+    pub(crate) read_only: bool,
 }
 
 /// A named tree of sources.

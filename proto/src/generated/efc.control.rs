@@ -534,6 +534,8 @@ pub struct Mount {
     /// An efc_common::source::SourceSpec. It refers to a secret, and never contains access keys.
     #[prost(string, tag = "2")]
     pub source_json: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub read_only: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CachePolicy {
