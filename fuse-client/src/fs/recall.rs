@@ -216,9 +216,7 @@ impl FsCore {
 
     fn forget_names(&self, dir: &Inode, invalidations: &mut Invalidations) {
         if self.can_expire_names() {
-            invalidations
-                .names
-                .extend(self.parts.namespace.names_to_expire(dir).into_iter().map(|name| (dir.id, name)));
+            invalidations.names.extend(self.parts.namespace.names(dir).into_iter().map(|name| (dir.id, name)));
         }
         self.parts.directories.forget(dir);
     }

@@ -124,7 +124,7 @@ impl FsCore {
         for node in &nodes {
             names.extend(node.dentry().map(|d| (d.parent.id, d.name)));
             if let Some(dir) = &node.dir {
-                names.extend(dir.take_negative().into_iter().map(|name| (node.id, name)));
+                names.extend(dir.absent().into_iter().map(|name| (node.id, name)));
                 dir.forget_names();
             }
             self.parts.directories.changed(node);

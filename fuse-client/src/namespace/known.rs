@@ -46,6 +46,14 @@ pub(super) struct KnownNames {
 }
 
 impl KnownNames {
+    /// Returns the negative dentries, after discarding them if all have timed out.
+    fn live_negative(&mut self) -> &HashSet<Bytes> {
+        if self.negative_until.take_if(|until| until.elapsed() > REPLY_DELAY_MAX).is_some() {
+            self.negative = HashSet::new();
+        }
+        &self.negative
+    }
+
     /// Returns the current generation, starting a new one if it is older than `ttl`.
     fn current(&mut self, ttl: Duration) -> u32 {
         if self.since.is_none_or(|since| since.elapsed() >= ttl) {
@@ -80,20 +88,17 @@ impl super::DirState {
     /// Caches that `name` did not exist at `asked`, and returns how long the kernel may cache that
     /// too. The result is `kernel_ttl`, or zero if the directory has changed or the cache is full.
     pub fn cache_absent(&self, name: &Bytes, asked: Instant, ttl: Duration, kernel_ttl: Duration) -> Duration {
-        let (mut known, now) = (self.known.lock(), Instant::now());
+        let mut known = self.known.lock();
         known.current(ttl);
         if !self.is_newer_than_changes(asked) || known.absent.len() >= ABSENT_MAX {
             return Duration::ZERO;
         }
         known.absent.insert(name.clone());
-        if known.negative_until.take_if(|until| *until + REPLY_DELAY_MAX < now).is_some() {
-            known.negative = HashSet::new();
-        }
-        if kernel_ttl.is_zero() || known.negative.len() >= ABSENT_MAX {
+        if kernel_ttl.is_zero() || known.live_negative().len() >= ABSENT_MAX {
             return Duration::ZERO;
         }
         known.negative.insert(name.clone());
-        known.negative_until = known.negative_until.max(Some(now + kernel_ttl));
+        known.negative_until = known.negative_until.max(Some(Instant::now() + kernel_ttl));
         kernel_ttl
     }
 
@@ -102,10 +107,9 @@ impl super::DirState {
         self.known.lock().negative.remove(name);
     }
 
-    /// Removes and returns the names that the kernel may have cached as absent. The caller must
-    /// expire them.
-    pub fn take_negative(&self) -> Vec<Bytes> {
-        std::mem::take(&mut self.known.lock().negative).into_iter().collect()
+    /// Returns the names that the kernel may have cached as absent.
+    pub fn absent(&self) -> Vec<Bytes> {
+        self.known.lock().live_negative().iter().cloned().collect()
     }
 
     /// Returns whether `name` is cached as absent.

@@ -515,9 +515,9 @@ impl Namespace {
         self.get(id)
     }
 
-    /// Returns the present and absent names that the kernel may cache. The caller must expire them.
-    pub fn names_to_expire(&self, dir: &Inode) -> Vec<Bytes> {
-        let mut names = dir.dir.as_ref().map_or_else(Vec::new, |state| state.take_negative());
+    /// Returns the present and absent names that the kernel may have cached for a directory.
+    pub fn names(&self, dir: &Inode) -> Vec<Bytes> {
+        let mut names = dir.dir.as_ref().map_or_else(Vec::new, |state| state.absent());
         for child in self.children(dir) {
             names.extend(child.state.read().names().filter(|d| d.parent.id == dir.id).map(|d| d.name));
         }

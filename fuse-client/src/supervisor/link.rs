@@ -345,8 +345,9 @@ impl SupervisorLink {
     pub fn keep(&self, item: Item, text: &str, fd: Option<BorrowedFd<'_>>) -> Result<()> {
         let ours = fd.map(|fd| fd.try_clone_to_owned()).transpose()?;
         let mut kept = self.kept.lock();
+        self.send_update(&Message::Keep { item, text: text.into() }, fd)?;
         kept.insert(item, (text.into(), ours));
-        self.send_update(&Message::Keep { item, text: text.into() }, fd)
+        Ok(())
     }
 
     /// Asks the supervisor to discard an item.
