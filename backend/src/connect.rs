@@ -284,12 +284,12 @@ mod tests {
         }
         let began = Instant::now();
         assert!(rig.read(&node).await.expect("read") == rig.data);
-        assert!(began.elapsed() > Duration::from_secs(90), "longer than the deadline, because it got on");
+        assert!(began.elapsed() > Duration::from_secs(90), "progress should extend the deadline");
         for _ in 0..5 {
             rig.script.cut_read(0, StreamFault::Stall);
         }
         let began = Instant::now();
-        let e = rig.read(&node).await.expect_err("no byte at all");
+        let e = rig.read(&node).await.expect_err("a read without progress should time out");
         assert_eq!(e.kind(), Kind::Timeout);
         assert!(began.elapsed() < Duration::from_secs(40), "{:?}", began.elapsed());
     }
@@ -335,7 +335,7 @@ mod tests {
             let (name, to) = (format!("new-{i}").into_bytes(), format!("moved-{i}").into_bytes());
             rig.script.lose_next(2);
             let made = tree.create(dir, &name, &new(what.clone())).await.expect("create");
-            let refused = tree.create(dir, &name, &new(what.clone())).await.expect_err("it is there");
+            let refused = tree.create(dir, &name, &new(what.clone())).await.expect_err("name exists");
             assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
             if what != NewKind::Directory {
                 rig.script.lose_next(1);
@@ -352,7 +352,7 @@ mod tests {
                 if mode == RenameMode::Exchange {
                     tree.remove(dir, from.1, false).await.expect("remove");
                 }
-                tree.rename(to, from, RenameMode::NoReplace).await.expect("back");
+                tree.rename(to, from, RenameMode::NoReplace).await.expect("rename back");
             }
             rig.script.lose_next(1);
             tree.remove(dir, &name, what == NewKind::Directory).await.expect("remove");
@@ -371,21 +371,21 @@ mod tests {
         // The failed attempts were never sent, so the error stands even though the existing file
         // matches the request.
         rig.script.fail_next(2, Kind::Unavailable);
-        let refused = tree.create(dir, b"mine", &new(NewKind::File)).await.expect_err("it is there");
+        let refused = tree.create(dir, b"mine", &new(NewKind::File)).await.expect_err("name exists");
         assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
         rig.script.fail_next(2, Kind::Unavailable);
         assert!(tree.remove(dir, b"absent", false).await.is_err_and(|e| e.is(Kind::NotFound)));
         // The stalled attempt may have run, but the existing file does not match the request.
         for what in [NewKind::File, NewKind::Directory, NewKind::Symlink("x".into()), NewKind::CharDevice(1)] {
             rig.script.stall_next();
-            let refused = tree.create(dir, b"f", &new(what)).await.expect_err("it is there");
+            let refused = tree.create(dir, b"f", &new(what)).await.expect_err("name exists");
             assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
         }
         rig.script.stall_next();
-        let refused = tree.link(&file.locator, dir, b"mine").await.expect_err("it is there");
+        let refused = tree.link(&file.locator, dir, b"mine").await.expect_err("name exists");
         assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
         rig.script.stall_next();
-        let refused = tree.rename((dir, b"mine"), (dir, b"f"), RenameMode::NoReplace).await.expect_err("it is there");
+        let refused = tree.rename((dir, b"mine"), (dir, b"f"), RenameMode::NoReplace).await.expect_err("name exists");
         assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
         assert!(rig.read(&rig.file().await).await.expect("read") == rig.data);
     }
@@ -394,7 +394,7 @@ mod tests {
     async fn in_doubt_calls_recognize_changes_of_a_previous_process() {
         let rig = rig_with(seconds(15, 60));
         let (tree, root) = (rig.origin.tree.clone().expect("a tree"), rig.origin.backend.root().await.expect("root"));
-        let (doubt, dir) = (tree.in_doubt().expect("a tree in doubt"), &root.locator);
+        let (doubt, dir) = (tree.in_doubt().expect("an in-doubt tree"), &root.locator);
         let file = rig.file().await;
         for (i, what) in
             [NewKind::File, NewKind::Directory, NewKind::Symlink("x".into()), NewKind::Fifo].into_iter().enumerate()
@@ -404,7 +404,7 @@ mod tests {
             let made = tree.create(dir, &name, &wanted).await.expect("create");
             let found = doubt.create(dir, &name, &wanted).await.expect("made already");
             assert_eq!((found.attr.fileid, found.attr.mode), (made.attr.fileid, made.attr.mode));
-            let refused = tree.create(dir, &name, &wanted).await.expect_err("certainly there before");
+            let refused = tree.create(dir, &name, &wanted).await.expect_err("a plain create should reject the name");
             assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
             let (from, onto) = ((dir, &name[..]), (dir, &to[..]));
             for mode in [RenameMode::Replace, RenameMode::NoReplace] {
@@ -412,7 +412,7 @@ mod tests {
                 let moved = doubt.rename(from, onto, mode).await.expect("moved already");
                 assert_eq!(moved.attr.fileid, made.attr.fileid);
                 assert!(tree.rename(from, onto, mode).await.is_err_and(|e| e.is(Kind::NotFound)));
-                tree.rename(onto, from, mode).await.expect("back");
+                tree.rename(onto, from, mode).await.expect("rename back");
             }
             let directory = what == NewKind::Directory;
             tree.remove(dir, &name, directory).await.expect("remove");
@@ -427,7 +427,7 @@ mod tests {
         let made = doubt.create(dir, b"first", &new(NewKind::File)).await.expect("create");
         let refused = doubt.link(&file.locator, dir, b"first").await.expect_err("another file");
         assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
-        let refused = doubt.rename((dir, b"first"), (dir, b"f"), RenameMode::NoReplace).await.expect_err("it is there");
+        let refused = doubt.rename((dir, b"first"), (dir, b"f"), RenameMode::NoReplace).await.expect_err("name exists");
         assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
         let moved = doubt.rename((dir, b"first"), (dir, b"second"), RenameMode::Replace).await.expect("rename");
         assert_eq!(moved.attr.fileid, made.attr.fileid);
@@ -438,7 +438,7 @@ mod tests {
     async fn an_in_doubt_create_sets_the_missing_owner_and_mode() {
         let rig = rig_with(seconds(15, 60));
         let (tree, root) = (rig.origin.tree.clone().expect("a tree"), rig.origin.backend.root().await.expect("root"));
-        let doubt = tree.in_doubt().expect("a tree in doubt");
+        let doubt = tree.in_doubt().expect("an in-doubt tree");
         let shared = NewNode { kind: NewKind::Directory, mode: 0o2775, uid: 0, gid: 777 };
         let shared = tree.create(&root.locator, b"shared", &shared).await.expect("create");
         let link = NewKind::Symlink("x".into());
@@ -468,10 +468,10 @@ mod tests {
                     }
                     let name = format!("other-{i}-{j}").into_bytes();
                     tree.create(dir, &name, &NewNode { mode, uid, gid, ..wanted.clone() }).await.expect("create");
-                    let refused = doubt.create(dir, &name, &wanted).await.expect_err("not ours");
+                    let refused = doubt.create(dir, &name, &wanted).await.expect_err("the existing node differs");
                     assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
                     let still = rig.origin.backend.lookup(dir, &name).await.expect("lookup").attr;
-                    assert_eq!(still.uid, Some(uid), "left alone");
+                    assert_eq!(still.uid, Some(uid), "the existing node's owner must not change");
                 }
             }
         }
@@ -484,7 +484,7 @@ mod tests {
         let (root, file) = (rig.origin.backend.root().await.expect("root"), rig.file().await);
         let open = tree.open(&file.locator, true).await.expect("open");
         tree.remove(&root.locator, b"f", false).await.expect("remove");
-        let fd = open.descriptor().expect("a descriptor").try_clone_to_owned().expect("another");
+        let fd = open.descriptor().expect("a descriptor").try_clone_to_owned().expect("dup");
         drop(open);
         let open = tree.reopen(fd, &file.locator).expect("the same file");
         open.resumed();
@@ -492,7 +492,7 @@ mod tests {
         assert_eq!((node.attr.nlink, node.attr.size, node.locator), (0, LEN as u64 + 3, file.locator));
         assert!(open.read(0..LEN as u64).await.expect("read") == rig.data);
         open.sync(false).await.expect("sync");
-        assert_eq!(rig.origin.counters.stats().requests["write"], 1, "under the same policies");
+        assert_eq!(rig.origin.counters.stats().requests["write"], 1, "the reopened file's write should be counted");
         let other = tree.create(&root.locator, b"copy", &new(NewKind::File)).await.expect("create");
         let other = tree.open(&other.locator, true).await.expect("open");
         match other.copy(&*open, 0..10, 0).await {

@@ -549,7 +549,7 @@ mod tests {
         rustix::fs::mknodat(rustix::fs::CWD, &fifo, FileType::Fifo, Mode::RUSR, 0).expect("fifo");
         let b = backend(dir.path());
         let page = b.list(&locator(dir.path(), ""), None).await;
-        assert!(page.is_err_and(|e| e.is(Kind::Invalid)), "a locator ends without a slash");
+        assert!(page.is_err_and(|e| e.is(Kind::Invalid)), "a trailing slash should be rejected");
         let root = b.root().await.expect("root");
         let page = b.list(&root.locator, None).await.expect("list");
         let node = &page.entries[0].node;

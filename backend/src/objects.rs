@@ -27,8 +27,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The metadata key for a write mark, a random id that identifies the change that created an
-/// object.
+/// The metadata key for a write mark, a random id of the change that created an object.
 ///
 /// The retry layer adds a mark so that it can recognize its own change after a lost reply. It
 /// strips the mark from the [`Metadata`] that it returns. A caller that must recognize a change
@@ -349,7 +348,7 @@ mod tests {
         assert_eq!(
             names(&m),
             "author git-branch x-amz-iv cache-control content-encoding",
-            "the rest is still read with these"
+            "a partial change should keep the encoding and encryption metadata"
         );
         m.forget_content(true);
         assert_eq!(names(&m), "author git-branch cache-control");

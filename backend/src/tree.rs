@@ -209,7 +209,8 @@ pub trait Tree: Send + Sync + 'static {
     }
 
     /// Discards a dirty file's changes. The file reverts to the origin's version, or disappears if
-    /// the origin has none. Fails with [`efc_common::Kind::NotFound`] if the file is not dirty.
+    /// the origin has none. Fails with [`efc_common::Kind::NotFound`] if the file has no local
+    /// changes.
     async fn discard(&self, path: &[u8]) -> Result<()> {
         let _ = path;
         Err(efc_common::Error::new(

@@ -68,8 +68,8 @@ impl Drop for Ballast {
 /// mapping from the allocator, so freeing it returns the memory to the kernel.
 fn prefaulted_chunk() -> Vec<u8> {
     let mut chunk: Vec<u8> = Vec::with_capacity(CHUNK_BYTES);
-    // Chunks are freed during the measurement. With small pages, that took 5% of two cores from a
-    // tool that fills a cache.
+    // Use huge pages, because chunks are freed during the measurement. Freeing small pages took 5%
+    // of two cores away from the tool under test while it filled its cache.
     let start = chunk.as_mut_ptr().map_addr(|at| at.next_multiple_of(PAGE_BYTES));
     // SAFETY: The range is inside the chunk, and the advice does not change its contents.
     unsafe { libc::madvise(start.cast(), CHUNK_BYTES - PAGE_BYTES, libc::MADV_HUGEPAGE) };
@@ -102,10 +102,10 @@ mod tests {
     fn memory_is_resident_until_it_is_dropped() {
         let before = resident();
         let chunk = prefaulted_chunk();
-        assert!(resident() >= before + CHUNK_BYTES as u64 / 2, "the pages are there");
+        assert!(resident() >= before + CHUNK_BYTES as u64 / 2, "the chunk's pages should be resident");
         drop(chunk);
         drop(Ballast::new(512 << 20));
-        assert!(resident() < before + CHUNK_BYTES as u64, "nothing stays");
+        assert!(resident() < before + CHUNK_BYTES as u64, "dropping should free the memory");
         assert!(meminfo("MemFree:") > 0 && meminfo("Nonsense:") == 0);
     }
 }

@@ -204,7 +204,7 @@ mod tests {
         let mut bytes = fs::read(again.dir.join(BIG)).unwrap();
         assert!(again.matches_large_file(0, &bytes));
         assert!(again.matches_large_file(8192, &bytes[8192..12288]));
-        assert!(!again.matches_large_file(4096, &bytes[8192..12288]), "another page's bytes");
+        assert!(!again.matches_large_file(4096, &bytes[8192..12288]), "another page's bytes should not match");
         bytes[5000] ^= 1;
         assert!(!again.matches_large_file(0, &bytes));
         for f in &again.small {

@@ -134,8 +134,8 @@ pub fn ratios(rows: &[Row]) -> Vec<Ratio> {
     out
 }
 
-/// Evaluates the floors of acceptance criterion 11 that this run has data for: the ratios to
-/// JuiceFS, and the read amplification.
+/// Evaluates the floors (issue 2, acceptance criterion 11) for which this run has data: the ratios
+/// to JuiceFS, and the read amplification.
 pub fn floors(rows: &[Row], ratios: &[Ratio]) -> Vec<Floor> {
     let against = |test, phase, what: &str, bound: f64| {
         let found = ratios.iter().find(|r| r.peer == "juicefs" && (r.test, r.phase) == (test, phase))?;

@@ -188,8 +188,9 @@ impl Samples {
     }
 }
 
-/// Writes and syncs all shards concurrently, drops the kernel's caches, and reads the shards back
-/// concurrently. Returns the write time and the read time in seconds.
+/// Writes and syncs all shards (files) of a model checkpoint concurrently, drops the kernel's
+/// caches, and reads the shards back concurrently. Returns the write time and the read time in
+/// seconds.
 ///
 /// # Errors
 /// Fails if the mount fails or returns wrong data.

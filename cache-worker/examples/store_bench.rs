@@ -77,9 +77,9 @@ fn main() {
         for (name, encrypt) in [("disk Lru", false), ("encrypted disk Lru", true)] {
             let store = || open(1024 * MIB, Some(path.clone()), Policy::Lru, encrypt);
             measure(name, &store(), SEGMENT_BYTES as usize, 4000, 4000);
-            std::fs::remove_dir_all(&path).expect("removes what it made");
+            std::fs::remove_dir_all(&path).expect("remove the benchmark directory");
             measure(name, &store(), 4096, 50_000, 10_000);
-            std::fs::remove_dir_all(&path).expect("removes what it made");
+            std::fs::remove_dir_all(&path).expect("remove the benchmark directory");
         }
     }
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The memory that the process needs outside its budgets, for code, stacks, connections and tables.
+/// The part of `--memory-limit` that is reserved for code, stacks, connections and tables.
 const BASE_BYTES: u64 = 32 << 20;
 /// How long requests in flight may take to finish when another process replaces this one.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(1);

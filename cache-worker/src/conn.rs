@@ -209,7 +209,8 @@ async fn handshake<R: AsyncRead + Unpin>(
     } else {
         None
     };
-    // Sharing exposes nothing new, because the worker's own user could request the same data.
+    // Sharing the memory tier exposes nothing new, because the worker's own user could request the
+    // same data.
     let files = server.service().store.shared_files().filter(|_| theirs.share && own_user && error.is_none());
     let reply: Message = match &error {
         Some(e) => to_fail(e, 0).into(),

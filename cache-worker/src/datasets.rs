@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 /// How long a dataset is cached before it is fetched again.
 const AGE_MAX: Duration = Duration::from_secs(10);
 /// The timeout for requests to the masters. It must be shorter than the one second that a client
-/// waits for an attach.
+/// waits when it attaches (opens) a source on this worker.
 const MASTER_TIMEOUT: Duration = Duration::from_millis(700);
 /// The maximum number of cached datasets.
 const DATASETS_MAX: usize = 10_000;
@@ -51,9 +51,9 @@ impl Datasets {
     /// Returns the source and dataset id to attach when `peer` requests `source` and `dataset`.
     ///
     /// A tenant always gets the options and credentials registered with its dataset. Of the
-    /// tenant's datasets that contain the source, `dataset` is preferred. A foreign id is ignored.
-    /// Otherwise, a tenant could have its data encrypted with a foreign dataset's secret, and that
-    /// data would stay readable after the tenant's dataset is deleted.
+    /// tenant's datasets that contain the source, `dataset` is preferred. If it is not one of them,
+    /// it is ignored. Otherwise, a tenant could have its data encrypted with another dataset's
+    /// secret, and that data would stay readable after the tenant's dataset is deleted.
     ///
     /// # Errors
     /// Returns [`Kind::PermissionDenied`] if none of the tenant's datasets contains the source, or

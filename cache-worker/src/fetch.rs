@@ -3,10 +3,10 @@
 //! Each [`Flight`] is one range request that all readers of its segments share. The response is
 //! split into segments, checksummed and stored as it streams in.
 //!
-//! The data stays in the backend's buffers. Waiting readers are served from them and the store
-//! writes them with one vectored write, so there is no intermediate copy. A fetch reserves its size
-//! from the process's memory budget before it starts, which bounds memory use regardless of the
-//! number of concurrent misses.
+//! The data stays in the backend's buffers. Waiting readers are served from those buffers, and the
+//! store saves them with one vectored write, so there is no intermediate copy. A fetch reserves its
+//! size from the process's memory budget before it starts, which bounds memory use regardless of
+//! the number of concurrent misses.
 
 use crate::flight::{FetchedSegment, FileVersion, Flight, FlightGuard, Flights, SegmentSource};
 use crate::store::{Inserted, Store};

@@ -42,7 +42,8 @@ impl Membership {
 
     /// Makes one attempt to register and join the ring.
     pub(crate) async fn register(&self) -> Result<()> {
-        // Fetch the secrets first, so that encrypted disks are readable when clients arrive.
+        // Fetch the datasets' encryption secrets first, so that encrypted disks are readable when
+        // clients arrive.
         self.refresh_secrets(|_| true).await?;
         let reply = self.master.register_worker(RegisterWorkerRequest { worker: Some(self.info.clone()) }).await?;
         let was = self.server.cluster();

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 /// Prefetched files are grouped into generations of this length. A file counts as wasted if it is
-/// still unread at the end of the generation after its own.
+/// still unread when the next generation ends.
 const GENERATION: Duration = Duration::from_secs(1800);
 /// The maximum number of files tracked per generation. Tracking this many takes about 50 MiB.
 const UNREAD_MAX: usize = 1 << 20;

@@ -97,7 +97,7 @@ impl Server {
         self.cluster.read().clone()
     }
 
-    /// Records the cluster id and ring epoch received from the masters.
+    /// Records the cluster id and ring epoch (the hash ring's version) received from the masters.
     pub(crate) fn set_cluster(&self, cluster: &str, epoch: u64) {
         *self.cluster.write() = cluster.into();
         self.set_epoch(epoch);

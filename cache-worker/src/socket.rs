@@ -1,8 +1,8 @@
 //! The write half of a data-plane socket, over TCP or a Unix socket.
 //!
-//! Buffers are sent with vectored writes. Memory hits are sent from the tier's file with
-//! `sendfile`, so they never pass through user space. On an encrypted connection, the data is
-//! copied once into a TLS record, which is then encrypted ("sealed") in place.
+//! Buffers are sent with vectored writes. Data in the cache's memory tier is sent from the tier's
+//! file with `sendfile`, so it never passes through user space. On an encrypted connection, the
+//! data is copied once into a TLS record, which is then encrypted ("sealed") in place.
 //!
 //! Every write must make progress within the `stall` timeout, or the connection fails. This
 //! prevents a peer that stops reading from tying up the worker's memory.

@@ -101,7 +101,8 @@ fn canonical(spec: &SourceSpec) -> Result<String> {
         .map_err(|e| Error::new(Kind::Invalid, "attach: cannot serialize the source").caused_by(e))
 }
 
-/// Deserializes a source and checks that parsing its URL and options yields the same value.
+/// Deserializes a source and checks that it is canonical: rebuilding it from its URL and options
+/// must yield the same value.
 pub(crate) fn checked_spec(json: &str) -> Result<SourceSpec> {
     let spec: SourceSpec =
         serde_json::from_str(json).map_err(|e| Error::new(Kind::Invalid, "attach: malformed source").caused_by(e))?;

@@ -88,15 +88,15 @@ mod tests {
     #[test]
     fn dataset_paths_are_parsed() {
         let parse = |t: &str| DatasetPath::parse(OsStr::new(t));
-        let p = parse("dataset://x//a/b/").expect("good").expect("dataset");
+        let p = parse("dataset://x//a/b/").expect("parse").expect("dataset");
         assert_eq!((p.name.as_str(), p.to_string().as_str()), ("x", "dataset://x/a/b"));
-        assert_eq!(parse("dataset://x").expect("good").expect("dataset").parts, Vec::<Vec<u8>>::new());
-        assert_eq!(parse("/mnt/x").expect("good"), None);
+        assert_eq!(parse("dataset://x").expect("parse").expect("dataset").parts, Vec::<Vec<u8>>::new());
+        assert_eq!(parse("/mnt/x").expect("parse"), None);
         for bad in ["dataset://", "dataset:///a", "dataset://x/../y"] {
             assert!(parse(bad).is_err_and(|e| e.is(Kind::Invalid)), "{bad}");
         }
         assert!(DatasetPath::required(OsStr::new("/mnt")).is_err_and(|e| e.to_string().contains("dataset://")));
-        let odd = DatasetPath::required(OsStr::from_bytes(b"dataset://x/\xff")).expect("bytes");
+        let odd = DatasetPath::required(OsStr::from_bytes(b"dataset://x/\xff")).expect("parse a non-UTF-8 path");
         assert_eq!(odd.parts, [b"\xff".to_vec()]);
     }
 }

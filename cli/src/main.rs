@@ -188,7 +188,7 @@ mod tests {
             let text = c.render_long_help().to_string();
             assert!(!names.is_empty() || text.contains("Example"), "{path}: {text}");
             for name in names.iter().filter(|n| !["help", "man"].contains(&n.as_str())) {
-                let sub = c.find_subcommand_mut(name).expect("listed");
+                let sub = c.find_subcommand_mut(name).expect("find the subcommand");
                 check(sub, &format!("{path} {name}"));
             }
         }
@@ -229,7 +229,7 @@ mod tests {
             &["masters", "add", "2", "h:7480"],
             &["mount", "s3://b", "/mnt", "-o", "ro", "-o", "uid=1"],
         ] {
-            assert!(parse(good).is_ok(), "{good:?}: {}", parse(good).expect_err("is error"));
+            assert!(parse(good).is_ok(), "{good:?}: {}", parse(good).expect_err("a parse error"));
         }
         for bad in [
             &["workers", "drain"][..],

@@ -249,7 +249,7 @@ mod tests {
         let p = Progress::new();
         assert!(p.verdict(false, "warmed").is_ok());
         p.fail("dataset://x/a", &Error::new(Kind::NotFound, "gone"));
-        let e = p.verdict(false, "warmed").expect_err("failed");
+        let e = p.verdict(false, "warmed").expect_err("the command should fail");
         assert!(e.is(Kind::NotFound) && e.to_string().contains("dataset://x/a"), "{e}");
         p.found(5);
         assert!(p.verdict(false, "warmed").is_err_and(|e| e.is(Kind::Io)));

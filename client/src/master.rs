@@ -626,7 +626,7 @@ mod tests {
             .expect("new")
             .with_deadline(Duration::from_millis(300));
         let began = Instant::now();
-        let e = c.list_workers().await.expect_err("nobody");
+        let e = c.list_workers().await.expect_err("no master is listening");
         assert!(e.is(Kind::Unavailable) && e.to_string().contains(&gone.to_string()), "{e}");
         assert!(began.elapsed() < Duration::from_secs(3));
     }

@@ -300,8 +300,8 @@ impl Peers {
     }
 
     /// Invalidates the workers' listings of `dir` after a change. If `below` is set, this also
-    /// covers all its subdirectories. An unreachable worker keeps serving its old listing until the
-    /// listing is older than clients accept.
+    /// covers all its subdirectories. An unreachable worker keeps serving its old listing until its
+    /// age exceeds the `max_age` of a request.
     pub async fn changed(&self, dir: &Bytes, below: bool) {
         let ring = self.inner.ring.current();
         let members = match below {
@@ -372,8 +372,8 @@ impl Peers {
         self.stats_of(data::EvictAll {}.into()).await
     }
 
-    /// Sets the tier sizes of all workers, in bytes. A size of 0 leaves that tier unchanged.
-    /// Workers only accept this from their own user on the same host.
+    /// Sets the tier sizes of all workers, in bytes. A size of 0 leaves that tier unchanged. A
+    /// worker only accepts this from a local client that runs as the same user.
     ///
     /// # Errors
     /// Fails if any worker is unreachable or rejects the sizes.

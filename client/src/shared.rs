@@ -213,11 +213,11 @@ mod tests {
             assert!(shared.read(&place, 0..10, &mut Vec::new()).is_err_and(|e| e.is(Kind::Corrupt)), "{place:?}");
         }
         assert!(shared.read(&places[2], 0..SEGMENT_BYTES, &mut Vec::new()).is_err(), "past the end of the segment");
-        assert!(shared.read_run(&places, 5, 100).is_err(), "not on a granule");
-        assert!(shared.read_run(&places[..1], 0, 300_000).is_err(), "too few places");
+        assert!(shared.read_run(&places, 5, 100).is_err(), "starts inside a granule");
+        assert!(shared.read_run(&places[..1], 0, 300_000).is_err(), "too few locations");
         assert!(shared.read_run(&places, 0, 100_000).is_err(), "ends inside a granule");
-        assert!(shared.read_run(&places, u64::MAX - 16_383, 100_000).is_err(), "past the end of everything");
+        assert!(shared.read_run(&places, u64::MAX - 16_383, 100_000).is_err(), "the offset overflows");
         let past = data::Location { at: 100 * SLOT, ..p.clone() };
-        assert!(shared.read(&past, 0..10, &mut Vec::new()).expect("no slot, no seal").is_none());
+        assert!(shared.read(&past, 0..10, &mut Vec::new()).expect("an unknown slot is not an error").is_none());
     }
 }

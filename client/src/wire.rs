@@ -81,7 +81,7 @@ pub struct Identity {
     pub cluster: String,
     /// The client's name, as `host:pid`.
     pub peer: String,
-    /// The epoch of the client's ring.
+    /// The version of the workers' hash ring that the client knows.
     pub epoch: u64,
     /// The certificate and trusted authority for TCP connections.
     pub trust: Trust,

@@ -115,11 +115,11 @@ mod tests {
     #[test]
     fn io_limits_are_set_by_name() {
         let mut limits = IoLimits { readahead: 7, ..IoLimits::default() };
-        limits.set("bandwidth", "2MiB").expect("known");
-        limits.set("request_rate", "100").expect("known");
+        limits.set("bandwidth", "2MiB").expect("set bandwidth");
+        limits.set("request_rate", "100").expect("set request_rate");
         assert_eq!(limits, IoLimits { bandwidth: 2 << 20, request_rate: 100, readahead: 7 });
         for (name, value) in [("iops", "1"), ("readahead", "far"), ("bandwidth", "5"), ("request_rate", "1k")] {
-            let e = limits.set(name, value).expect_err("refused");
+            let e = limits.set(name, value).expect_err("an invalid limit should be rejected");
             assert!(e.is(Kind::Invalid) && e.to_string().contains(name), "{e}");
         }
     }

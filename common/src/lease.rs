@@ -279,8 +279,8 @@ pub enum LeaseRequest {
         request: RequestId,
         /// The term of the intended leader. Other leaders ignore the message.
         term: u64,
-        /// The claims in this part. Together, the parts list all leases that the leader has not
-        /// confirmed yet.
+        /// The claims in this part of the reclaim, which may span several messages. Together, the
+        /// parts list all leases that the leader has not confirmed yet.
         claims: Vec<Claim>,
         /// The zero-based index of this part.
         part: usize,

@@ -229,7 +229,7 @@ mod tests {
         assert_eq!((b.total(), b.used()), (256 << 10, 256 << 10));
         drop(first);
         tokio::task::yield_now().await;
-        assert!(b.try_reserve(4096).is_none(), "256 KiB are owed still");
+        assert!(b.try_reserve(4096).is_none(), "reservations still exceed the budget by 256 KiB");
         drop(second);
         tokio::task::yield_now().await;
         assert_eq!(b.used(), 0);

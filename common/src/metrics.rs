@@ -57,7 +57,7 @@ pub const TABLE: &[Metric] = &[
         "efc_failover_resent_total",
         Series::Counter,
         "how",
-        "requests that the kernel resent after a takeover: taken (all), answered (with the previous process's \
+        "requests that the kernel resent after a takeover: received (the total), answered (with the previous process's \
          result), in_doubt (started by the previous process, repeated after checking the origin)",
     ),
     m(
@@ -107,7 +107,7 @@ pub const TABLE: &[Metric] = &[
         "efc_cache_evictions_total",
         Series::Counter,
         "tier,reason",
-        "segments removed: capacity, ttl, corrupt, asked, io_error",
+        "segments removed: capacity, ttl, corrupt, requested, io_error",
     ),
     m("efc_cache_corrupt_total", Series::Counter, "tier", "segments discarded because of a checksum mismatch"),
     m("efc_cache_bypass_total", Series::Counter, "reason", "fetched segments that were served but not stored"),
@@ -242,7 +242,7 @@ pub fn install() -> Result<PrometheusHandle> {
             Series::Histogram => metrics::describe_histogram!(x.name, x.help),
         }
     }
-    // The recorder keeps every histogram sample until a scrape or an upkeep folds it into the
+    // The recorder keeps every histogram sample until a scrape or `run_upkeep` folds it into the
     // buckets. Without this thread, a process that is never scraped would grow with each request.
     let upkeep = handle.clone();
     std::thread::Builder::new().name("efc-metrics".into()).spawn(move || {
@@ -274,7 +274,7 @@ mod tests {
     fn names_are_unique_and_carry_their_unit() {
         let mut seen = std::collections::HashSet::new();
         for x in TABLE {
-            assert!(seen.insert(x.name), "{} twice", x.name);
+            assert!(seen.insert(x.name), "{} is listed twice", x.name);
             assert_eq!(x.series == Series::Counter, x.name.ends_with("_total"), "{}", x.name);
             assert_eq!(x.series == Series::Histogram, x.name.ends_with("_seconds"), "{}", x.name);
         }

@@ -6,7 +6,8 @@ use tokio::io::AsyncReadExt;
 use tokio::io::unix::AsyncFd;
 use tokio::net::unix::pipe::Receiver;
 
-/// Watches the parent process, a lifeline pipe, both or neither.
+/// Watches the parent process, a lifeline (a pipe on stdin whose closing tells this process to
+/// stop), both or neither.
 #[derive(Debug, Default)]
 pub struct Parent {
     /// A pidfd that becomes readable when the whole parent process exits, not just the thread that

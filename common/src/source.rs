@@ -296,7 +296,7 @@ pub const OPTIONS: &[SourceOption] = &[
 pub const RATES: [&str; 2] = ["request_rate", "bandwidth"];
 
 impl SecretRef {
-    /// Returns whether the record of a dataset or a volume may contain this reference.
+    /// Returns whether this reference may be stored in the definition of a dataset or a volume.
     pub fn is_recordable(&self) -> bool {
         !matches!(self, SecretRef::Keys | SecretRef::Files(_) | SecretRef::Process(_))
     }

@@ -60,7 +60,7 @@ pub struct Usage {
     origin: TierUsage,
     /// Operations that failed through no fault of the application.
     pub errors: u64,
-    /// How often the mount process was replaced.
+    /// How many times the mount process was replaced.
     pub failovers: u64,
     /// Bytes that workers fetched before they were first read. They still cost origin traffic, so
     /// they do not count as savings.

@@ -59,7 +59,7 @@ impl Cgroup {
             left.iter().for_each(|pid| drop(kill(*pid, Signal::SIGKILL)));
             Ok(left.is_empty())
         };
-        wait_for("an empty cgroup", TIMEOUT, killed).expect("killed");
+        wait_for("an empty cgroup", TIMEOUT, killed).expect("all processes in the cgroup should exit");
     }
 }
 

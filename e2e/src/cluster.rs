@@ -309,7 +309,7 @@ impl Cluster {
         std::thread::scope(|s| {
             let down = self.masters.iter_mut().filter(|m| m.child.is_none());
             let all: Vec<_> = down.map(|m| s.spawn(|| m.start())).collect();
-            all.into_iter().try_for_each(|t| t.join().map_err(|_| anyhow::anyhow!("start of a master panicked"))?)
+            all.into_iter().try_for_each(|t| t.join().map_err(|_| anyhow::anyhow!("starting a master panicked"))?)
         })
     }
 

@@ -110,6 +110,6 @@ pub fn within<T: Send + 'static>(timeout: Duration, work: impl FnOnce() -> T + S
     match rx.recv_timeout(timeout) {
         Ok(v) => v,
         Err(std::sync::mpsc::RecvTimeoutError::Timeout) => panic!("not done within {timeout:?}"),
-        Err(_) => panic!("the work panicked"),
+        Err(_) => panic!("the closure passed to `within` panicked"),
     }
 }

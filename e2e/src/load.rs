@@ -52,7 +52,7 @@ impl Load {
         let want = self.done.load(Relaxed) + steps;
         let failed = || self.threads.iter().any(JoinHandle::is_finished);
         wait_for("progress of the workload", TIMEOUT, || Ok(failed() || self.done.load(Relaxed) >= want))
-            .expect("work");
+            .expect("the workload should make progress");
         assert!(!failed(), "a thread saw an error");
     }
 
@@ -87,7 +87,7 @@ impl Load {
         wait_for("another mount process", TIMEOUT, || Ok(mount.pid() != pid)).expect("replaced");
         // Progress alone proves nothing, because some threads use other mounts.
         let path = mount.path.clone();
-        within(TIMEOUT, move || nix::sys::statvfs::statvfs(&path)).expect("an answer");
+        within(TIMEOUT, move || nix::sys::statvfs::statvfs(&path)).expect("statvfs after the takeover");
         self.advance(20);
     }
 }

@@ -88,7 +88,7 @@ fn suite(origin: &str, list: &str) {
     let mut expected: Vec<&str> = reasons.iter().flat_map(|(_, names)| names.iter().copied()).collect();
     expected.sort();
     println!("{origin}: {passed} passed, {} failed:\n{}", failed.len(), failed.join("\n"));
-    assert_eq!(failed, expected, "{origin}: not what the list says");
+    assert_eq!(failed, expected, "{origin}: the failures differ from the expected list");
     let docs = include_str!("../../docs/SEMANTICS.md");
     let mut rows = vec![format!("| `{origin}` | {passed} | {} |", failed.len())];
     rows.extend(reasons.iter().map(|(reason, names)| format!("| `{origin}` | {reason} | {} |", names.len())));

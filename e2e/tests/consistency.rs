@@ -231,7 +231,7 @@ fn read_across_a_change(path: PathBuf, change: impl FnOnce()) -> bool {
             change();
         }
         match file.read_exact_at(&mut piece, at as u64) {
-            Ok(()) => assert!(piece == old[at..at + piece.len()], "a byte of another version near {at}"),
+            Ok(()) => assert!(piece == old[at..at + piece.len()], "data from another version near {at}"),
             Err(e) => {
                 assert_eq!(e.raw_os_error(), Some(nix::libc::ESTALE), "at {at}: {e}");
                 return true;
@@ -252,7 +252,7 @@ fn an_open_file_never_mixes_versions() {
     let path = m.path.join("big");
     within(TIMEOUT, move || {
         let stale = read_across_a_change(path.clone(), || s.put("b", "big", version(2)));
-        assert!(stale, "the old version is gone from the origin and was not cached: ESTALE was due");
+        assert!(stale, "expected ESTALE, because the old version is neither at the origin nor cached");
         let begun = Instant::now();
         time_until("the new version", Duration::from_secs(4), || read(&path).as_deref() == Some(version(2).as_slice()));
         assert!(begun.elapsed() < Duration::from_secs(4));

@@ -134,7 +134,7 @@ fn mounts_outlive_their_container_and_upgrade_to_the_next_containers_binary() {
     open.write_all(b"before\n").expect("write");
     group.kill();
     drop(first);
-    open.write_all(b"after\n").expect("the mount goes on");
+    open.write_all(b"after\n").expect("the mount should keep working");
 
     // Fake a new version by appending bytes to the binary. The loader ignores them.
     let other = node.path("efc");
@@ -147,7 +147,7 @@ fn mounts_outlive_their_container_and_upgrade_to_the_next_containers_binary() {
     };
     wait_for("the end of the old program", TIMEOUT, || Ok(programs().len() == 1)).expect("upgraded");
     assert!(fs::read(&programs()[0]).expect("program").ends_with(b"newer"));
-    open.write_all(b"last\n").expect("the mount goes on");
+    open.write_all(b"last\n").expect("the mount should keep working");
     drop(open);
     let history = second.run(other.to_str().expect("utf8"), &["history", &mountpoint, "-o", "json"]);
     assert!(String::from_utf8_lossy(&history.stdout).contains("\"what\":\"upgrade\""), "{history:?}");
@@ -180,7 +180,7 @@ fn a_new_container_can_mount_after_the_old_one_was_killed() {
     assert!(first.run("sh", &["-c", "sleep 1 & exit"]).status.success());
     let orphans = || children(first.first).iter().filter(|p| is_sleep(p)).count();
     wait_for("an orphan", TIMEOUT, || Ok(orphans() == 1)).expect("adopted");
-    wait_for("its end", TIMEOUT, || Ok(orphans() == 0)).expect("cleared away");
+    wait_for("its end", TIMEOUT, || Ok(orphans() == 0)).expect("reaped");
 
     first.process.kill_hard();
     let seen = PathBuf::from(format!("/proc/{}/root{mountpoint}", node.process.pid()));

@@ -186,16 +186,16 @@ fn killing_a_mount_at_any_step_leaves_the_old_or_the_new_state() {
     wait_for("journals, ledgers and probes to go", TIMEOUT, || Ok(left() == 0)).unwrap_or_else(|e| {
         panic!("{e}: {:?}", s.keys("b").iter().filter(|k| k.starts_with(b".efc/")).collect::<Vec<_>>())
     });
-    assert_eq!(s.open_uploads("b"), 0, "uploads are left");
+    assert_eq!(s.open_uploads("b"), 0, "uploads were left open");
     let mut after = 0;
     for k in killed {
         let state = k.what.state(&s, &k.at).unwrap_or_else(|e| panic!("{}: {e}", k.at));
         let outcome = k.outcome.join().expect("thread");
-        assert!(state || !outcome, "{}: was told to be durable and is not there", k.at);
+        assert!(state || !outcome, "{}: the change was reported as durable but is missing", k.at);
         after += usize::from(state);
     }
     println!("{steps} kills, {after} left the new state");
-    assert!(after >= 4 && steps > 12, "the last kill of each comes after its end");
+    assert!(after >= 4 && steps > 12, "too few kills, or too few changes completed");
     m.finish(&[]).expect("log");
 }
 
@@ -266,7 +266,7 @@ fn kill_at_steps(victim: Victim, stride: u64, warnings: &[&str]) {
             // A killed worker or master stays down until the change has finished.
             wait_for("the end", TIMEOUT, || Ok(outcome.is_finished())).unwrap_or_else(|e| panic!("{at}: {e}"));
             outcome.join().expect("thread").unwrap_or_else(|e| panic!("{victim:?} killed at {at}: {e}"));
-            assert_eq!(what.state(&s, &at), Ok(true), "{victim:?} killed at {at}: not what the application was told");
+            assert_eq!(what.state(&s, &at), Ok(true), "{victim:?} killed at {at}: an acknowledged change is missing");
             if what == BucketChange::Rename {
                 let log = s.get("b", format!("{at}/e/log"));
                 assert!(log.as_ref().is_some_and(|l| l == "before, after"), "{victim:?} killed at {at}: {log:?}");
@@ -290,7 +290,7 @@ fn kill_at_steps(victim: Victim, stride: u64, warnings: &[&str]) {
     }
     let left: Vec<_> = s.keys("b").into_iter().filter(|k| k.starts_with(b".efc/")).collect();
     assert!(left.is_empty(), "{left:?}");
-    assert_eq!(s.open_uploads("b"), 0, "uploads are left");
+    assert_eq!(s.open_uploads("b"), 0, "uploads were left open");
 }
 
 /// The short run kills at every second step.

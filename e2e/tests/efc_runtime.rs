@@ -165,7 +165,7 @@ fn an_efc_runtime_serves_and_its_client_may_be_killed() {
         let pids = Command::new("ip").args(["netns", "pids", &r.lan.nodes[3].name]).output()?;
         Ok(pids.stdout.iter().filter(|byte| **byte == b'\n').count() == 3)
     })
-    .expect("supervisor, mount process, and who follows the master");
+    .expect("only the supervisor, the mount process and the master watcher should remain");
     let there = r.seen_by(&client).join("there");
     assert_eq!(within(TIMEOUT, move || fs::read_to_string(there)).expect("read"), "content");
 

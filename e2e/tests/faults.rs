@@ -214,7 +214,7 @@ fn the_newer_of_two_workers_with_the_same_id_stays_in_the_ring() -> Result<()> {
     let taken = registration()?;
     assert_ne!(taken.0, c.workers[0].addr.as_str());
     std::thread::sleep(Duration::from_secs(3));
-    assert_eq!(registration()?, taken, "they take turns");
+    assert_eq!(registration()?, taken, "the workers keep replacing each other");
     c.check_logs(&["heartbeat failed; continuing to serve"])
 }
 
@@ -266,7 +266,7 @@ fn reads_survive_temporary_origin_failures() -> Result<()> {
         server.fault(fault);
         let (root, list) = (m.path.clone(), files.clone());
         within(TIMEOUT, move || check_all(&root, &list, 2)).context(what.clone())?;
-        assert!(server.stats().faults > struck, "{what} was never met");
+        assert!(server.stats().faults > struck, "{what} was never triggered");
         server.clear_faults();
     }
     m.finish(ORIGIN_TROUBLE)?;

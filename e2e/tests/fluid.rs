@@ -175,7 +175,7 @@ impl Runtime {
     }
 
     fn pod(&self, name: &str) -> &RuntimePod {
-        self.pods.iter().find(|p| p.name == name).expect("a Pod that runs")
+        self.pods.iter().find(|p| p.name == name).expect("a running pod")
     }
 
     fn log(&self, name: &str) -> String {
@@ -262,7 +262,7 @@ fn a_cache_runtime_serves_loads_scales_and_reports() {
     let message = String::from_utf8_lossy(&unauthenticated.stderr);
     assert!(
         !unauthenticated.status.success() && message.contains("demo-master-0"),
-        "who has no certificate is told {message}"
+        "unexpected result without a certificate: {message}"
     );
     // The controller queries the first master, and binds the Dataset if the reply matches its spec.
     let mounted = r.exec_json("master-0", &["fluid", "mount-ufs"]).expect("mount-ufs");
@@ -389,8 +389,8 @@ fn a_thin_runtime_mounts_the_configured_sources() {
     };
     assert_eq!((read("bucket/f").expect("bucket"), read("one/f").expect("one")), ("bucket".into(), "one".into()));
     write_config(&[bucket, local("two")]);
-    wait_for("the new mount", UPDATE_TIMEOUT, || Ok(read("two/f").is_ok_and(|text| text == "two"))).expect("followed");
-    wait_for("the end of the old one", UPDATE_TIMEOUT, || Ok(read("one/f").is_err())).expect("followed");
+    wait_for("the new mount", UPDATE_TIMEOUT, || Ok(read("two/f").is_ok_and(|text| text == "two"))).expect("updated");
+    wait_for("the end of the old one", UPDATE_TIMEOUT, || Ok(read("one/f").is_err())).expect("updated");
     kill_under_writers(pod.pid(), vec![root.join("bucket"), root.join("two")]);
     pod.signal(Signal::SIGTERM).expect("signal");
     assert!(pod.wait_exit(TIMEOUT).is_some_and(|status| status.success()), "{}", pod.log_tail());
@@ -572,7 +572,7 @@ fn applications_survive_restarts_of_the_client_container() {
     wait_for("the mount", TIMEOUT, is_there).expect("mounted again");
     // After SIGTERM, the pod's mount keeps working. SIGKILL follows when the grace period ends.
     let first = server_of(client.pid()).and_then(server_of).expect("the first process");
-    kill(first, Signal::SIGTERM).expect("told to end");
+    kill(first, Signal::SIGTERM).expect("send SIGTERM");
     wait_for("the end of the mount for others", TIMEOUT, is_gone).expect("unmounted");
     load.advance(2);
     container.kill();
@@ -581,7 +581,7 @@ fn applications_survive_restarts_of_the_client_container() {
 
     assert!(Command::new("umount").arg(&pod).status().expect("umount").success());
     let first = server_of(client.pid()).and_then(server_of).expect("the first process");
-    kill(first, Signal::SIGTERM).expect("told to end");
+    kill(first, Signal::SIGTERM).expect("send SIGTERM");
     assert!(client.wait_exit(TIMEOUT).is_some_and(|status| status.success()), "{}", client.log_tail());
     let shared = node.at("run/shared");
     let is_over = || Ok(node.mounts() == 0 && fs::read_dir(&shared)?.next().is_none());

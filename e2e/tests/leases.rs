@@ -68,7 +68,7 @@ fn warm_reads_are_served_from_the_kernel_cache() {
     let readers = [mount("ro"), mount("ro")];
     let writer = mount("rw");
     for m in &readers {
-        assert_eq!(warm(m), BTreeMap::new(), "a warm pass on a read-only mount is the kernel's alone");
+        assert_eq!(warm(m), BTreeMap::new(), "a warm pass on a read-only mount must cause no FUSE requests");
     }
     let files = (DIRS * FILES) as u64;
     // On a writable mount, the kernel refreshes the access time once after a READ.
@@ -77,7 +77,7 @@ fn warm_reads_are_served_from_the_kernel_cache() {
     // The kernel does not cache names on a writable mount, so it looks up every path component.
     assert_eq!(asked.remove("lookup"), Some(2 * files));
     let opens = BTreeMap::from([("open".to_string(), files), ("release".to_string(), files)]);
-    assert_eq!(asked, opens, "a read-write mount is told of names, opens and closes only");
+    assert_eq!(asked, opens, "a read-write mount must receive only lookups, opens and releases");
     // Within one lease period, each mount needs a grant for the root and for each directory. The
     // writer needs another one per directory for its open files.
     let grants = metric(&cluster.masters[0].http, "efc_master_lease_grants_total", "").expect("metric");
@@ -231,7 +231,7 @@ fn bucket_events_make_external_changes_visible_immediately() {
     paths.iter().for_each(|p| assert_eq!(look(p), before));
     s.put("b", "m/d/old", "other");
     s.put("b", "m/d/new", "x");
-    paths.iter().for_each(|p| assert_eq!(look(p), before, "nobody has said anything"));
+    paths.iter().for_each(|p| assert_eq!(look(p), before, "no event has been sent yet"));
     let post = |master: usize, token: &str, body: &str| {
         let url = format!("http://{}/events?token={token}", cluster.masters[master].http);
         let mut curl = Command::new("curl");
@@ -276,10 +276,10 @@ fn a_change_does_not_outlive_its_lease() {
     let (file, took) = within(TIMEOUT, move || {
         use std::os::unix::fs::FileExt;
         let begun = std::time::Instant::now();
-        file.write_all_at(b"during", 0).expect_err("given up");
+        file.write_all_at(b"during", 0).expect_err("the write must fail before the lease expires");
         (file, begun.elapsed())
     });
-    assert!(took < Duration::from_secs(10), "the lease lives 10 s, the change went on for {took:?}");
+    assert!(took < Duration::from_secs(10), "the lease lasts 10 s, but the write took {took:?}");
     server.thaw().expect("thaw");
     cluster.start_masters().expect("master");
     within(TIMEOUT, move || {

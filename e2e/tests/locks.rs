@@ -83,7 +83,7 @@ impl Masters {
     fn await_waiters(&self, anybody: bool) {
         // Ignore errors, because a master may have been killed.
         let waits = |http: &String| metric(http, "efc_master_lock_waits", "").is_ok_and(|n| n >= 1.0);
-        wait_for("word of who waits", TIMEOUT, || Ok(self.0.iter().any(waits) == anybody)).expect("known");
+        wait_for("word of who waits", TIMEOUT, || Ok(self.0.iter().any(waits) == anybody)).expect("waiter count");
     }
 }
 
@@ -99,7 +99,7 @@ fn spawn_waiter(
         (file, outcome)
     });
     masters.await_waiters(true);
-    assert!(!thread.is_finished(), "it waits");
+    assert!(!thread.is_finished(), "the waiter should still be blocked");
     thread
 }
 
@@ -119,16 +119,12 @@ fn ranges_are_locked_for_all_mounts() {
         set(&other, WRITE, 10, 10).expect("another range");
         assert_eq!(test(&other, READ, 0, 30), (WRITE, 0, 10));
         assert_eq!(test(&a, WRITE, 0, 0), (WRITE, 10, 10));
-        assert_eq!(test(&a, WRITE, 0, 10).0, NONE, "one's own does not count");
+        assert_eq!(test(&a, WRITE, 0, 10).0, NONE, "a process's own lock is not a conflict");
         set(&a, NONE, 2, 6).expect("unlock the middle");
         set(&other, READ, 2, 6).expect("free now");
         assert_eq!(set(&a, WRITE, 0, 10), Err(Errno::EAGAIN));
-        set(&a, READ, 0, 10).expect("readers go together");
-        assert_eq!(
-            test(&other, WRITE, 0, 0),
-            (READ, 0, 10),
-            "a write lock was turned into a read lock, and is one piece"
-        );
+        set(&a, READ, 0, 10).expect("read locks are compatible");
+        assert_eq!(test(&other, WRITE, 0, 0), (READ, 0, 10), "the write locks should have merged into one read lock");
         // A waiter gets the lock once its whole range is free.
         let waits = spawn_waiter(b.clone(), (WRITE, 8, 2), &masters);
         set(&a, NONE, 0, 10).expect("unlock");
@@ -191,7 +187,7 @@ fn closing_an_inherited_file_releases_only_posix_locks() {
             let free = || Ok(set(&others[0], WRITE, 0, 0).is_ok());
             wait_for("the lock of a process that closed the file to go", Duration::from_secs(5), free).expect("free");
             for held in &others[1..] {
-                assert_eq!(set(held, WRITE, 0, 0), Err(Errno::EAGAIN), "the heir has the open file");
+                assert_eq!(set(held, WRITE, 0, 0), Err(Errno::EAGAIN), "the child still has the file open");
             }
             for mut heir in heirs {
                 heir.kill().and_then(|()| heir.wait()).expect("end");
@@ -231,7 +227,7 @@ fn concurrent_upgrades_succeed_with_flock_and_deadlock_with_fcntl() {
         masters.await_waiters(true);
         assert_eq!(wait(&second, WRITE, 0, 0), Err(Errno::EDEADLK));
         drop(second);
-        waits.join().expect("thread").expect("alone");
+        waits.join().expect("thread").expect("the upgrade succeeds after the other reader closes");
     });
     r.finish(&[]);
 }
@@ -249,7 +245,7 @@ fn a_deadlock_between_two_mounts_is_detected() {
         let waits = spawn_waiter(ay, (WRITE, 0, 1), &masters);
         let bx = open(&bx);
         assert_eq!(wait(&bx, WRITE, 0, 1), Err(Errno::EDEADLK));
-        set(&y, NONE, 0, 1).expect("b lets go");
+        set(&y, NONE, 0, 1).expect("b unlocks y");
         waits.join().expect("thread").1.expect("a has both");
     });
     r.finish(&[]);
@@ -266,11 +262,11 @@ fn a_signal_interrupts_a_lock_wait() {
         for signal in [nix::sys::signal::SIGTERM, nix::sys::signal::SIGKILL] {
             let mut child = Command::new("flock").arg(&b).arg("true").spawn().expect("flock(1)");
             masters.await_waiters(true);
-            assert!(child.try_wait().expect("wait").is_none(), "it waits");
+            assert!(child.try_wait().expect("wait").is_none(), "the waiter should still be blocked");
             nix::sys::signal::kill(nix::unistd::Pid::from_raw(child.id() as i32), signal).expect("kill");
             let end = Instant::now() + Duration::from_secs(5);
             while child.try_wait().expect("wait").is_none() {
-                assert!(Instant::now() < end, "{signal} does not end it");
+                assert!(Instant::now() < end, "{signal} did not interrupt the wait");
                 std::thread::sleep(Duration::from_millis(20));
             }
             masters.await_waiters(false);
@@ -300,7 +296,7 @@ fn locks_outlive_leaders_but_not_their_mounts() {
     let next = || Ok(r.cluster.leader().is_ok_and(|l| l != leader));
     wait_for("another leader", TIMEOUT, next).expect("elected");
     masters.await_waiters(true);
-    assert!(!waits.is_finished(), "the next leader knows whose it is");
+    assert!(!waits.is_finished(), "the lock must survive the leader change");
     r.mounts[0].kill();
     let (b, outcome) = within(TIMEOUT, move || waits.join().expect("thread"));
     outcome.expect("granted");

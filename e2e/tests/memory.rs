@@ -80,7 +80,7 @@ fn prefetch_and_streams_from_a_distant_store_fit_in_256_mib() -> Result<()> {
     let m = Mount::start("s3://data", &[&c.option(), &endpoint, "memory=256MiB"], &server.target().env())?;
 
     read_in_parallel(&m, 0..files / 100, SMALL, small_name)?;
-    assert_eq!(c.metric("efc_prefetch_bytes_total", "fetched")?, 0.0, "a 1% sample is not an epoch");
+    assert_eq!(c.metric("efc_prefetch_bytes_total", "fetched")?, 0.0, "reading 1% must not trigger prefetch");
     read_in_parallel(&m, files / 100..files, SMALL, small_name)?;
     assert!(c.metric("efc_prefetch_bytes_total", "used")? as u64 > files * SMALL / 2);
     read_in_parallel(&m, 0..STREAMS, large, |i| i.to_string())?;
@@ -174,7 +174,7 @@ fn stat_all(root: &Path, dirs: Range<u64>) -> Result<u64> {
         let mut seen = 0;
         for dir in dirs {
             for file in std::fs::read_dir(root.join(format!("d{dir}")))? {
-                ensure!(file?.metadata()?.is_file(), "no file");
+                ensure!(file?.metadata()?.is_file(), "not a regular file");
                 seen += 1;
             }
         }
@@ -207,7 +207,7 @@ fn names_are_part_of_the_budget() -> Result<()> {
     let each = (anonymous(m.pid())? - before) / ((SOME - 1) * PER_DIR);
     println!("{each} bytes for each name");
     assert!(each <= NAME_BYTES + NAME_BYTES / 10, "{each} bytes for each name");
-    assert!(known(&m)? > SOME * PER_DIR, "there is room for all");
+    assert!(known(&m)? > SOME * PER_DIR, "all names should fit in the budget");
     m.finish(&[])?;
 
     let budget = 32 << 20;
@@ -221,7 +221,7 @@ fn names_are_part_of_the_budget() -> Result<()> {
     }
     wait_for("names to be forgotten", TIMEOUT, || Ok(known(&m)? * NAME_BYTES <= budget))?;
     within(TIMEOUT, move || open.metadata().map(|meta| meta.len()))?;
-    assert_eq!(stat_all(&m.path, 0..DIRS)?, DIRS * PER_DIR, "what was forgotten is found again");
+    assert_eq!(stat_all(&m.path, 0..DIRS)?, DIRS * PER_DIR, "evicted names must be found again");
     m.finish(&[])?;
     c.check_logs(&[])
 }

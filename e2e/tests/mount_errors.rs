@@ -49,7 +49,7 @@ fn umount(mountpoint: &Path) -> Output {
 fn refused(what: &str, out: &Output, code: i32, words: &[&str], mountpoint: &Path) {
     let message = String::from_utf8_lossy(&out.stderr).into_owned();
     assert_eq!(out.status.code(), Some(code), "{what}: {message}");
-    assert_eq!(message.trim().lines().count(), 1, "{what}: one sentence, not: {message}");
+    assert_eq!(message.trim().lines().count(), 1, "{what}: expected one line, got: {message}");
     for word in words {
         assert!(message.contains(word), "{what}: `{word}` is not in: {message}");
     }

@@ -159,7 +159,7 @@ impl Writer {
             all.seek(SeekFrom::Start(0)).expect("seek");
             all.read_to_string(&mut text).expect("read");
             let expected: String = (0..n).map(|i| format!("record {i}\n")).collect();
-            assert!(text == expected, "records are lost or there twice");
+            assert!(text == expected, "records were lost or duplicated");
             let left = fs::read_dir(&dir).expect("list").count() as u64;
             assert_eq!(left, n / 2 + 1);
         };
@@ -172,7 +172,7 @@ impl Writer {
             anyhow::ensure!(!self.thread.is_finished(), "the writer has ended");
             Ok(self.count.load(Relaxed) > from + 20)
         })
-        .expect("goes on");
+        .expect("the writer should make progress");
     }
 
     fn finish(self) {
@@ -340,7 +340,7 @@ fn mounts_outlive_the_node_supervisor() {
         kill_all(&[parent(server)]);
         writer.advance();
         wait_for("another supervisor", TIMEOUT, || Ok(processes(node.run.path()).iter().any(|p| !before.contains(p))))
-            .expect("held");
+            .expect("a new supervisor");
         assert_eq!(node.server(&at), Some(server));
         kill_all(&[server]);
         wait_for("another process", TIMEOUT, || Ok(node.server(&at).is_some_and(|p| p != server))).expect("served");
@@ -370,7 +370,7 @@ fn kill_during_statfs(node: &SupervisedHost, at: &Path) -> u32 {
             return server;
         }
     }
-    panic!("the supervisor never waits");
+    panic!("the supervisor was never seen blocked in statfs");
 }
 
 #[test]
@@ -400,7 +400,7 @@ fn killing_both_processes_during_a_statfs_probe_does_not_hang_the_mount() {
     let asked = alone.join("f");
     let ends = move || {
         // A request that is in flight when the connection closes fails with ECONNABORTED.
-        let errno = fs::write(&asked, "lost").expect_err("nobody serves").raw_os_error();
+        let errno = fs::write(&asked, "lost").expect_err("the mount is dead").raw_os_error();
         assert!([Some(nix::libc::ENOTCONN), Some(nix::libc::ECONNABORTED)].contains(&errno), "{errno:?}");
         Ok(errno == Some(nix::libc::ENOTCONN))
     };

@@ -95,7 +95,7 @@ fn check(mut mount: impl FnMut() -> Result<Mount>, server: &OssServer) -> Result
     let missing: Vec<_> = want.keys().filter(|k| !found.contains_key(*k)).collect();
     let extra: Vec<_> = found.keys().filter(|k| !want.contains_key(*k)).collect();
     assert!(missing.is_empty() && extra.is_empty(), "missing {missing:?}, extra {extra:?}");
-    assert!(found == want, "other bytes");
+    assert!(found == want, "the file contents differ");
     m.finish(&[])?;
 
     // Look the files up by name, in a new mount that has listed nothing.
@@ -103,7 +103,7 @@ fn check(mut mount: impl FnMut() -> Result<Mount>, server: &OssServer) -> Result
     let root = m.path.clone();
     within(TIMEOUT, move || -> Result<()> {
         for (path, bytes) in &want {
-            ensure!(&open_below(&root, path)? == bytes, "{path:?}: other bytes");
+            ensure!(&open_below(&root, path)? == bytes, "{path:?}: wrong content");
         }
         for none in ["a%efc-file%efc-file", "plain%efc-file", "%efc-dot", "%efc-nul", "x%efc-dot", "none"] {
             let e = std::fs::symlink_metadata(root.join(none)).expect_err(none);

@@ -145,14 +145,14 @@ fn check_open_files_survive(kind: &str) {
         fs::write(there.join("d/new"), vec![b'n'; FILE_SIZE]).expect("write");
         fs::rename(there.join("d/new"), there.join("d/replaced")).expect("rename");
         fs::remove_file(there.join("d/removed")).expect("remove");
-        files.iter().for_each(|f| assert!(read_rest(f) == old, "the bytes it was opened with"));
+        files.iter().for_each(|f| assert!(read_rest(f) == old, "an open file must keep its content"));
         assert_eq!(fs::read(here.join("d/replaced")).expect("read"), vec![b'n'; FILE_SIZE]);
         assert!(!here.join("d/removed").exists());
 
         // The directory can be removed while its files are still open.
-        fs::remove_dir_all(there.join("d")).expect("removed whole");
+        fs::remove_dir_all(there.join("d")).expect("remove the directory");
         assert!(!here.join("d").exists());
-        files.iter().for_each(|f| assert!(read_rest(f) == old, "the same after that"));
+        files.iter().for_each(|f| assert!(read_rest(f) == old, "an open file must outlive its directory"));
     });
     if source.s3.is_none() {
         let root = source.dir.path().to_path_buf();
@@ -218,7 +218,7 @@ fn silly_renamed_files_of_a_dead_mount_are_removed() {
     fs::create_dir_all(&dead).expect("mkdir");
     fs::write(dead.join("7-0"), b"left behind").expect("write");
     let m = source.mount(&["rw"]);
-    assert_eq!(fs::read_dir(&m.path).expect("list").count(), 0, "it is not shown");
+    assert_eq!(fs::read_dir(&m.path).expect("list").count(), 0, "silly-renamed files must be hidden");
     let root = source.dir.path().to_path_buf();
     wait_for("the end of it", TIMEOUT, || Ok(fs::read_dir(&root)?.count() == 0)).expect("removed");
     m.finish(&[]).expect("log");

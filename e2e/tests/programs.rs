@@ -141,7 +141,7 @@ fn rsync(m: &Path, scratch_dir: &Path) {
         String::from_utf8_lossy(&sent).into_owned()
     };
     assert_ne!(sent(&["-a"]), "");
-    assert_eq!(sent(&["-a"]), "", "sent again");
+    assert_eq!(sent(&["-a"]), "", "rsync transferred unchanged files again");
     fs::write(scratch_dir.join("t/d000/f7"), "changed").expect("write");
     assert!(sent(&["-a", "--inplace"]).ends_with(" d000/f7\n"));
     run(scratch_dir, "diff", &["-r", "t", m.to_str().expect("utf8")]);

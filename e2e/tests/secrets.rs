@@ -161,7 +161,7 @@ fn a_secret_key_does_not_leak() -> Result<()> {
     }
 
     dump_core(mount.pid(), cluster.dir())?;
-    ensure!(std::fs::read_to_string(mount.path.join("file"))? == text, "another process goes on");
+    ensure!(std::fs::read_to_string(mount.path.join("file"))? == text, "wrong content after the core dump");
 
     let mut found = Vec::new();
     let own = mount.path.parent().context("directory")?;
@@ -174,7 +174,7 @@ fn a_secret_key_does_not_leak() -> Result<()> {
 
     stop.store(true, Relaxed);
     let seen = packets.join().ok().context("the listener panicked")??;
-    ensure!(seen.id, "the listener has heard nothing: each request to the store names the key");
+    ensure!(seen.id, "the packet capture missed the key id, which every request to the store contains");
     ensure!(!seen.secret, "the secret went over the network in the clear");
     second.unmount()?;
     mount.unmount()
@@ -202,7 +202,7 @@ fn the_disk_cache_is_encrypted_and_deleted_with_its_dataset() -> Result<()> {
         cluster.workers[0].replace()?;
         let mut found = Vec::new();
         find_files_with_secret(&cluster.dir().join("w1/disk"), Path::new(""), &mut found);
-        ensure!(found.is_empty() == encrypt, "encrypted: {encrypt}, and these show what is cached: {found:?}");
+        ensure!(found.is_empty() == encrypt, "encrypted: {encrypt}, files with plaintext: {found:?}");
 
         let mount = Mount::start("dataset://d", &[&cluster.option()], &[])?;
         ensure!(std::fs::read_to_string(mount.path.join("f"))? == text);

@@ -187,10 +187,10 @@ fn sources_can_be_added_and_removed_while_others_are_in_use() {
     wait_for("the complaint", RELOAD_TIMEOUT, || Ok(m.log()?.contains("cannot be followed"))).expect("log");
     assert_eq!(names(&m.path), ["one"]);
     let released = || Ok::<_, anyhow::Error>(m.log()?.matches("it has been stopped").count());
-    wait_for("the end of those that nobody uses", RELOAD_TIMEOUT, || Ok(released()? >= 5)).expect("let go");
+    wait_for("the end of those that nobody uses", RELOAD_TIMEOUT, || Ok(released()? >= 5)).expect("stopped");
     let before = released().expect("log");
     within(TIMEOUT, move || drop(open));
-    wait_for("the end of the last one", RELOAD_TIMEOUT, || Ok(released()? > before)).expect("let go");
+    wait_for("the end of the last one", RELOAD_TIMEOUT, || Ok(released()? > before)).expect("stopped");
     stop.store(true, Relaxed);
     within(TIMEOUT, move || worker.join().expect("no error"));
     assert!(done.load(Relaxed) > 0);
@@ -240,7 +240,7 @@ fn all_sources_outlive_the_mount_process() {
         wait_for("work on both after the takeover", TIMEOUT, || {
             Ok(workers.iter().zip(&before).all(|((_, done), before)| done.load(Relaxed) > before + 1))
         })
-        .expect("goes on");
+        .expect("both writers should make progress");
     }
     within(TIMEOUT, move || {
         unsynced.write_all(b"and after").expect("write");

@@ -58,11 +58,11 @@ async fn peers_without_a_valid_certificate_are_rejected() -> Result<()> {
         efc_common::Result::Ok((status.map(drop), ping.await))
     };
     let none = asked(&Trust::default()).await?;
-    ensure!(none.0.is_err_and(|e| e.to_string().contains("--pki")), "a client without a certificate is not told so");
+    ensure!(none.0.is_err_and(|e| e.to_string().contains("--pki")), "the error should mention --pki");
     for (who, trust) in [("in the clear", Trust::insecure()), ("from another authority", trust(&other, "admin")?)] {
         let (status, ping) = asked(&trust).await?;
-        ensure!(status.is_err(), "{who} was told the state of the cluster");
-        ensure!(ping.is_err(), "{who} was let in by a worker");
+        ensure!(status.is_err(), "a peer connecting {who} could read the cluster status");
+        ensure!(ping.is_err(), "a worker accepted a peer connecting {who}");
     }
     let (status, ping) = asked(&trust(pki, "client")?).await?;
     status?;
@@ -71,7 +71,7 @@ async fn peers_without_a_valid_certificate_are_rejected() -> Result<()> {
     let logged = logs::unexpected(cluster.dir(), &[]);
     for process in ["/master1.log", "/w1-0.log"] {
         let named = logged.iter().filter(|l| l.contains(process) && l.contains("refused a connection")).count();
-        ensure!((1..=3).contains(&named), "{process} names {named} strangers: {logged:#?}");
+        ensure!((1..=3).contains(&named), "{process} logged {named} refused connections: {logged:#?}");
     }
     Ok(())
 }
@@ -85,13 +85,13 @@ async fn each_role_has_only_its_own_permissions() -> Result<()> {
     for role in ["admin", "master", "worker", "client", "read-only"] {
         let master = MasterClient::new(masters.clone(), &trust(pki, role)?)?;
         master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
-        ensure!(refused(master.delete_dataset("x").await.map(drop)) == (role != "admin"), "{role} deletes datasets");
-        ensure!(refused(master.list_workers().await.map(drop)) == (role == "master"), "{role} looks at workers");
+        ensure!(refused(master.delete_dataset("x").await.map(drop)) == (role != "admin"), "delete_dataset as {role}");
+        ensure!(refused(master.list_workers().await.map(drop)) == (role == "master"), "list_workers as {role}");
         // Mounts send hints when they rename directories.
         let may_hint = ["admin", "master", "client"].contains(&role);
-        ensure!(refused(master.hint(&[]).await.map(drop)) != may_hint, "{role} tells of changes");
+        ensure!(refused(master.hint(&[]).await.map(drop)) != may_hint, "hint as {role}");
         let opened = master.open_session("test", "x", None, false).await.map(drop);
-        ensure!(refused(opened) == (role != "client"), "{role} opens a session");
+        ensure!(refused(opened) == (role != "client"), "open_session as {role}");
     }
     Ok(())
 }
@@ -235,7 +235,7 @@ async fn a_token_gets_a_certificate_of_its_role() -> Result<()> {
     ensure!(worker.delete_dataset("x").await.is_err_and(|e| e.is(Kind::PermissionDenied)), "a worker deletes datasets");
     let key = NewKey::new()?;
     let more = worker.certify(Some((Role::Admin, Vec::new())), "x", Duration::from_secs(60), key.public()).await;
-    ensure!(more.is_err_and(|e| e.is(Kind::PermissionDenied)), "a worker becomes an administrator");
+    ensure!(more.is_err_and(|e| e.is(Kind::PermissionDenied)), "a worker must not get an admin certificate");
 
     let before = Certificate::read(&to)?;
     let mut renew = Command::new(program("efc")?);
@@ -305,23 +305,23 @@ async fn a_tenant_gets_its_own_datasets_only() -> Result<()> {
     let master = MasterClient::new(vec![cluster.masters[0].addr.clone()], &trust)?;
     let refused = |r: efc_common::Result<()>| r.is_err_and(|e| e.is(Kind::PermissionDenied));
     master.get_dataset("a").await?;
-    ensure!(refused(master.get_dataset("ab").await.map(drop)), "it sees the dataset of others");
-    ensure!(refused(master.open_session("test", "ab", None, false).await.map(drop)), "it opens a session for it");
+    ensure!(refused(master.get_dataset("ab").await.map(drop)), "a tenant must not see other datasets");
+    ensure!(refused(master.open_session("test", "ab", None, false).await.map(drop)), "sessions on `ab` must fail");
     let others = MasterClient::new(vec![cluster.masters[0].addr.clone()], &self::trust(pki, "client")?)?;
     for (dataset, leases) in [("ab", false), ("a", true)] {
         let theirs = others.open_session("test", dataset, None, leases).await?;
         let id = SessionId(theirs.session);
         for incarnation in [0, theirs.incarnation] {
             let closed = master.close_session(id, Incarnation(incarnation)).await;
-            ensure!(closed.is_err_and(|e| e.is(Kind::NotFound)), "it closes the session of others");
+            ensure!(closed.is_err_and(|e| e.is(Kind::NotFound)), "a tenant must not close others' sessions");
         }
         let taken = master.open_session("test", "a", Some((id, Incarnation(theirs.incarnation))), false).await;
-        ensure!(taken.is_err_and(|e| e.is(Kind::NotFound)), "it takes the session of others");
+        ensure!(taken.is_err_and(|e| e.is(Kind::NotFound)), "a tenant must not resume others' sessions");
     }
     let own = master.open_session("test", "a", None, false).await?;
     master.keep_session(SessionId(own.session), Incarnation(own.incarnation)).await?;
     master.close_session(SessionId(own.session), Incarnation(own.incarnation)).await?;
-    ensure!(refused(master.open_session("test", "a", None, true).await.map(drop)), "it gets leases");
+    ensure!(refused(master.open_session("test", "a", None, true).await.map(drop)), "a reader must not get leases");
     Ok(())
 }
 
@@ -358,7 +358,7 @@ fn the_authority_can_be_replaced_without_downtime() -> Result<()> {
         let thief = MasterClient::new(masters, &Trust::load(&stolen)?)?.with_deadline(Duration::from_secs(1));
         thief.status().await
     });
-    ensure!(status.is_err(), "a certificate of the old authority is believed");
+    ensure!(status.is_err(), "a certificate from the old authority was accepted");
     mount.unmount()
 }
 

@@ -41,7 +41,7 @@ fn create_volume(source: &Source, mount: &Mount, limits: &[&str]) -> PathBuf {
     let url = format!("{}/team", source.address().0);
     volume(source, &[&["create", "team", &url], limits].concat());
     let size = df(&mount.path).0;
-    wait_for("the limit", UPDATE_TIMEOUT, || Ok(df(&dir).0 != size)).expect("known");
+    wait_for("the limit", UPDATE_TIMEOUT, || Ok(df(&dir).0 != size)).expect("the mount sees the limit");
     dir
 }
 
@@ -88,7 +88,7 @@ fn writers_stop_at_the_limit(kind: &str) {
     // The other mounts learn about the volume at their next poll.
     for mount in &mounts {
         let team = mount.path.join("team");
-        wait_for("the limit", UPDATE_TIMEOUT, || Ok(df(&team).0 == 100)).expect("known");
+        wait_for("the limit", UPDATE_TIMEOUT, || Ok(df(&team).0 == 100)).expect("the mount sees the limit");
     }
     let written = fill_together(&mounts, "team");
     assert!((99 * MIB..=100 * MIB).contains(&written), "{written}");
@@ -256,7 +256,7 @@ fn counts_survive_kills() {
     let tolerance = 8 * 3 * 10_000;
     let used = || volume(&source, &["show", "team"])["used"]["bytes"].as_u64().expect("used");
     wait_for("the count", UPDATE_TIMEOUT, || Ok(used().abs_diff(there) <= tolerance))
-        .unwrap_or_else(|e| panic!("{e}: {} counted, {there} there", used()));
+        .unwrap_or_else(|e| panic!("{e}: {} bytes counted, {there} at the origin", used()));
     println!("{} counted, {there} there", used());
     let counted = volume(&source, &["count", "team"]);
     assert_eq!(counted["used"]["bytes"], there);
@@ -293,12 +293,12 @@ fn each_mount_enforces_the_rate_limit_of_a_volume() {
     write("second");
     let limits = &volume(&source, &["set", "team", "--bandwidth", "4MiB", "--readahead", "1MiB"])["io_limits"];
     assert_eq!(limits["bandwidth"], 4 * MIB);
-    wait_for("the pace", UPDATE_TIMEOUT, || Ok(write("third") > THROTTLED_MIN)).expect("writers keep to it");
-    assert!(read("first") > THROTTLED_MIN, "so do readers");
+    wait_for("the pace", UPDATE_TIMEOUT, || Ok(write("third") > THROTTLED_MIN)).expect("writes are throttled");
+    assert!(read("first") > THROTTLED_MIN, "reads should be throttled too");
     let other = writer.path.join("other");
     assert!(
         time_of(move || fs::write(other, vec![7; 16 * MIB as usize]).expect("write")) < THROTTLED_MIN,
-        "others need not"
+        "writes outside the volume should not be throttled"
     );
     volume(&source, &["set", "team", "--bandwidth", "0"]);
     wait_for("no pace", UPDATE_TIMEOUT, || Ok(write("third") < THROTTLED_MIN)).expect("writers are free again");

@@ -111,7 +111,7 @@ fn names_and_attributes(m: &Path, behind: &OriginView) {
     let d = m.join("d");
     fs::create_dir(&d).expect("mkdir");
     fs::write(d.join("a"), b"hello").expect("write");
-    assert_eq!(behind.get("d/a").expect("behind"), b"hello");
+    assert_eq!(behind.get("d/a").expect("file at the origin"), b"hello");
     assert_eq!(fs::read(d.join("a")).expect("read"), b"hello");
     fs::rename(d.join("a"), m.join("b")).expect("rename");
     assert!(!d.join("a").exists() && behind.exists("b"));
@@ -126,7 +126,7 @@ fn names_and_attributes(m: &Path, behind: &OriginView) {
     fs::set_permissions(d.join("c"), fs::Permissions::from_mode(0o640)).expect("chmod");
     std::os::unix::fs::chown(d.join("c"), Some(1234), Some(4321)).expect("chown");
     let OriginView::Dir(dir) = behind else { panic!("not a directory") };
-    let meta = fs::metadata(dir.join("d/c")).expect("behind");
+    let meta = fs::metadata(dir.join("d/c")).expect("file at the origin");
     assert_eq!((meta.mode() & 0o7777, meta.uid(), meta.gid()), (0o640, 1234, 4321));
     assert_eq!(fs::metadata(d.join("c")).expect("c").mode() & 0o7777, 0o640);
     assert_eq!(fs::remove_dir(&d).expect_err("not empty").raw_os_error(), Some(39));
@@ -172,7 +172,7 @@ fn content(m: &Path, behind: &OriginView) {
     model.resize(1_500_000, 0);
     drop(f);
     assert!(fs::read(&path).expect("read") == model, "after the last close");
-    assert!(behind.get("f").expect("behind") == model, "at the origin");
+    assert!(behind.get("f").expect("file at the origin") == model, "at the origin");
     // Truncate on open, then replace by rename.
     fs::write(&path, b"short").expect("rewrite");
     assert_eq!(fs::read(&path).expect("read"), b"short");
@@ -302,7 +302,7 @@ fn mapped(m: &Path, behind: &OriginView) {
     drop(f);
     let mut model = bytes(100_000, 3);
     model[5000..65_000].fill(0xee);
-    assert!(behind.get("map").expect("behind") == model);
+    assert!(behind.get("map").expect("file at the origin") == model);
 }
 
 fn odd_flags(m: &Path, behind: &OriginView) {
@@ -324,7 +324,7 @@ fn object_names(m: &Path, behind: &OriginView) {
     fs::create_dir(&d).expect("mkdir");
     assert!(behind.exists("d/"));
     fs::write(d.join("a"), b"hello").expect("write");
-    assert_eq!(behind.get("d/a").expect("behind"), b"hello");
+    assert_eq!(behind.get("d/a").expect("file at the origin"), b"hello");
     assert_eq!(fs::read(d.join("a")).expect("read"), b"hello");
     fs::rename(d.join("a"), m.join("b")).expect("rename");
     assert!(!d.join("a").exists() && behind.exists("b") && !behind.exists("d/a"));
@@ -376,7 +376,7 @@ fn object_names(m: &Path, behind: &OriginView) {
         assert_eq!(fs::read_to_string(m.join(format!("n{i:02}"))).expect("read"), i.to_string());
     }
     let after = behind.store().stats();
-    assert!(after.of("head") - before.of("head") < 5, "what was written here is known: {before:?} {after:?}");
+    assert!(after.of("head") - before.of("head") < 5, "own writes should need no HEAD: {before:?} {after:?}");
 }
 
 /// Checks that a second mount sees the modes and symlinks that the first one wrote.
@@ -416,7 +416,7 @@ fn large_file(m: &Path, behind: &OriginView) {
     }
     wait_for("parts that are sent behind the writer", TIMEOUT, || Ok(behind.store().stats().of("part") >= 5))
         .expect("sent");
-    assert!(!behind.exists("long"), "and nothing is seen before the close");
+    assert!(!behind.exists("long"), "the object must not be visible before the close");
     // Set the times after the upload has started, as `cp -p` and tar do.
     let time = UNIX_EPOCH + Duration::from_secs(1_000_000_000);
     f.set_times(FileTimes::new().set_accessed(time).set_modified(time)).expect("times");
@@ -427,13 +427,13 @@ fn large_file(m: &Path, behind: &OriginView) {
         assert_eq!(kept, Some("1000000000"), "{headers:?}");
     }
     assert_eq!(fs::metadata(&path).expect("stat").modified().expect("mtime"), time);
-    assert!(behind.get("long").expect("behind") == model);
+    assert!(behind.get("long").expect("file at the origin") == model);
     let before = behind.store().stats();
     let f = OpenOptions::new().read(true).write(true).open(&path).expect("open");
     f.write_all_at(&[0xab; 4096], 33_000_000).expect("write");
     model[33_000_000..33_004_096].fill(0xab);
     f.sync_all().expect("fsync");
-    assert!(behind.get("long").expect("behind") == model);
+    assert!(behind.get("long").expect("file at the origin") == model);
     let stats = behind.store().stats();
     let more = |op| stats.of(op) - before.of(op);
     assert_eq!((more("part"), more("part_copy")), (1, 7), "{stats:?}");
@@ -453,7 +453,7 @@ fn closed_by_children(m: &Path, behind: &OriginView) {
     nix::fcntl::fcntl(&f, nix::fcntl::FcntlArg::F_SETFD(nix::fcntl::FdFlag::empty())).expect("inherited");
     let script = format!("printf ' and' >&{}", f.as_raw_fd());
     assert!(Command::new("bash").args(["-c", &script]).status().expect("sh").success());
-    assert!(!behind.exists("parent"), "the child has, its parent has not");
+    assert!(!behind.exists("parent"), "a close by the child must not flush the file");
     f.write_all(b" half").expect("write");
     drop(f);
     assert_eq!(behind.get("parent").as_deref(), Some(&b"half and half"[..]));
@@ -479,7 +479,7 @@ fn two_writers(m: &Path, behind: &OriginView) {
         let keys = behind.store().keys("b");
         let beside: Vec<_> = keys.iter().filter(|k| k.starts_with(b"raced.efc-conflict-")).collect();
         assert_eq!(beside.len(), 1, "{keys:?}");
-        assert!(behind.store().get("b", beside[0]).expect("beside") == vec![2; len]);
+        assert!(behind.store().get("b", beside[0]).expect("the conflict file") == vec![2; len]);
         assert_eq!(behind.get("raced").expect("theirs"), [3; 5]);
         for name in fs::read_dir(m).expect("list") {
             fs::remove_file(name.expect("entry").path()).expect("rm");

@@ -50,24 +50,24 @@ fn a_closed_file_is_readable_and_is_uploaded_in_the_background() {
         fs::write(path.join("f"), b"closed").expect("close does not wait");
         assert_eq!(fs::read(path.join("f")).expect("read"), b"closed");
         assert_eq!(fs::metadata(path.join("f")).expect("stat").len(), 6);
-        fs::rename(path.join("f"), path.join("g")).expect("what the store has nothing of is renamed here");
+        fs::rename(path.join("f"), path.join("g")).expect("rename a file that is not uploaded yet");
         fs::rename(path.join("g"), path.join("f")).expect("and back");
         let names: Vec<_> = fs::read_dir(&path).expect("list").map(|e| e.expect("entry").file_name()).collect();
         assert_eq!(names, ["f"]);
         assert!(s.get("b", "f").is_none());
         s.clear_faults();
-        wait_for("the object", TIMEOUT, || Ok(s.get("b", "f").is_some())).expect("it comes by itself");
+        wait_for("the object", TIMEOUT, || Ok(s.get("b", "f").is_some())).expect("background upload");
         assert_eq!(s.get("b", "f").expect("object"), &b"closed"[..]);
         fs::write(path.join("f"), b"again").expect("write again");
         wait_for("the second version", TIMEOUT, || Ok(s.get("b", "f").is_some_and(|b| b[..] == b"again"[..])))
-            .expect("it comes too");
+            .expect("background upload");
         fs::remove_file(path.join("f")).expect("unlink");
         assert!(s.get("b", "f").is_none() && !path.join("f").exists());
     });
     m.unmount().expect("unmount");
 }
 
-/// `fsync` reports a failed commit, and the dirty data is kept.
+/// `fsync` reports a failed upload, and the dirty data is kept.
 #[test]
 fn fsync_waits_for_the_upload_and_reports_errors() {
     let s = server();
@@ -139,7 +139,7 @@ fn umount_reports_rejected_uploads() {
     let message = String::from_utf8_lossy(&out.stderr);
     assert!(out.status.code() == Some(1) && message.contains("waiting for its process"), "{out:?}");
     assert!(message.contains("some writes did not reach the source") && message.contains("AccessDenied"), "{message}");
-    m.wait_for_exit().expect_err("so does its own exit status");
+    m.wait_for_exit().expect_err("the mount process should exit with an error too");
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn unmount_waits_for_pending_uploads() {
     within(TIMEOUT, move || {
         (0..300).for_each(|i| fs::write(path.join(format!("f{i}")), format!("{i}")).expect("write"))
     });
-    m.finish(&[]).expect("unmount, and nothing to warn of");
+    m.finish(&[]).expect("unmount without warnings");
     assert_eq!(s.keys("b").len(), 300);
     assert_eq!(s.get("b", "f299").expect("object"), &b"299"[..]);
 }
@@ -174,7 +174,7 @@ fn synced_files_survive_a_killed_mount() {
     for i in 0..50u8 {
         assert_eq!(s.get("b", format!("f{i}")).expect("synced"), vec![i; 5000]);
     }
-    assert!(s.get("b", "late").is_none(), "closed, not synced: lost, as SEMANTICS says");
+    assert!(s.get("b", "late").is_none(), "an unsynced file should be lost (see docs/SEMANTICS.md)");
 }
 
 /// A file that one mount has closed is readable on another, even if its upload is still pending.

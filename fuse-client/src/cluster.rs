@@ -141,7 +141,7 @@ impl ClusterLink {
         if ring.current().is_empty() {
             warn!("the cluster has no worker: reads go to the origin until one registers");
         }
-        // Spend about 2% of the memory budget on caching the locations of segments in a local
+        // Spend about 2% of the memory budget on remembering where file data is located in a local
         // worker's shared memory.
         let places = options.memory_bytes / 16_384;
         let peers = Peers::new(

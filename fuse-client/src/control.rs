@@ -27,8 +27,8 @@ use tracing::warn;
 const LINE_BYTES_MAX: u64 = 4 << 20;
 /// How long a client waits for each reply line.
 ///
-/// The longest legitimate silence is 150 s. It occurs when the object store rejects uploads during
-/// an unmount.
+/// A healthy mount can take up to 150 s to reply. This happens when the object store rejects
+/// uploads during an unmount.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a client may take to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

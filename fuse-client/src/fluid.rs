@@ -69,8 +69,8 @@ pub struct FluidMount {
 pub struct Component {
     /// The name prefix of the component's pods. Each pod appends its ordinal.
     pub name: String,
-    /// The merged options of the class, the runtime and the component. The component's options take
-    /// precedence.
+    /// The merged options of the runtime class, the runtime and the component. The component's
+    /// options take precedence.
     pub options: BTreeMap<String, String>,
     /// The desired number of pods.
     pub replicas: u32,
@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn cache_runtime_mounts_become_directories() {
         let config = Config::parse(CACHE).expect("config");
-        let places = config.submounts().expect("places");
+        let places = config.submounts().expect("submounts");
         let seen: Vec<_> = places.iter().map(|p| (p.path.as_str(), p.read_only, p.mounted.spec.url())).collect();
         assert_eq!(
             seen,

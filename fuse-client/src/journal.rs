@@ -85,8 +85,8 @@ pub type KeepJournalFn = Box<dyn Fn(BorrowedFd<'_>) -> Result<()> + Send + Sync>
 pub struct Snapshot {
     /// All state except the inodes in `nodes`.
     pub whole: state::Checkpoint,
-    /// Further inodes. There can be millions, so they are streamed rather than collected. Each
-    /// lookup after an inode's first takes an extra record.
+    /// Further inodes. There can be millions, so they are streamed rather than collected. An inode
+    /// with a lookup count of N takes N records.
     pub nodes: Box<dyn Iterator<Item = state::Inode>>,
 }
 
@@ -503,7 +503,7 @@ mod tests {
 
     fn contents(kept: &Mutex<Option<File>>) -> Vec<u8> {
         let file = kept.lock();
-        let file = file.as_ref().expect("kept");
+        let file = file.as_ref().expect("journal file");
         let mut bytes = vec![0; file.metadata().expect("length").len() as usize];
         file.read_exact_at(&mut bytes, 0).expect("read");
         bytes
@@ -557,7 +557,7 @@ mod tests {
             let longer = contents(&kept);
             let cut = longer.len() - cut.min(longer.len() - whole.len() - 1) - 1;
             if longer.starts_with(&whole) {
-                prop_assert_eq!(parse(&longer[..cut]).expect("cut off").inodes.len(), ns.all().len() - 1);
+                prop_assert_eq!(parse(&longer[..cut]).expect("parse a truncated journal").inodes.len(), ns.all().len() - 1);
             }
         }
 
@@ -582,8 +582,8 @@ mod tests {
     fn optional_records_and_trailing_bytes_are_ignored() {
         let record = |kind: u8, content: &[u8]| [&[kind][..], &(content.len() as u32).to_le_bytes(), content].concat();
         let plain = with_records(&[]).expect("parse");
-        assert_eq!(with_records(&record(200, b"what is this")).expect("left out"), plain);
-        assert_eq!(with_records(&record(CLEAN, &[7; 24])).expect("longer"), plain);
+        assert_eq!(with_records(&record(200, b"what is this")).expect("skip an optional record"), plain);
+        assert_eq!(with_records(&record(CLEAN, &[7; 24])).expect("ignore trailing bytes"), plain);
         assert!(with_records(&record(50, b"what is this")).is_err_and(|e| e.is(Kind::Corrupt)));
         assert!(with_records(&record(CLEAN, &[7; 4])).is_err_and(|e| e.is(Kind::Corrupt)));
         assert!(with_records(&record(200, b"what is this")[..9]).is_err_and(|e| e.is(Kind::Corrupt)));
@@ -596,7 +596,7 @@ mod tests {
         journal.commit().expect("commit");
         let old = kept.lock().take();
         journal.renew(|| ns.snapshot()).expect("renew");
-        assert!(read(&old.expect("kept")).is_err_and(|e| e.to_string().contains("another file")));
+        assert!(read(&old.expect("journal file")).is_err_and(|e| e.to_string().contains("another file")));
         ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), seen());
         journal.commit().expect("commit");
         assert_eq!(parse(&contents(&kept)).expect("parse").inodes, ns.checkpoint().inodes);
@@ -610,7 +610,7 @@ mod tests {
         ns.forget(d.id, 1);
         journal.commit().expect("commit");
         let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Versions).expect("restore");
-        assert_eq!(back.get(f.id).expect("known").locator(), f.locator());
+        assert_eq!(back.get(f.id).expect("restored inode").locator(), f.locator());
         // The restored namespace can itself be checkpointed and restored.
         assert!(Namespace::restore(&back.checkpoint(), InodeMode::Versions).expect("restore").get(f.id).is_some());
     }
@@ -641,7 +641,7 @@ mod tests {
         let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Follow { paths: true })
             .expect("restore");
         assert_eq!(back.checkpoint(), ns.checkpoint());
-        let again = |id| back.get(id).expect("known");
+        let again = |id| back.get(id).expect("restored inode");
         assert_eq!((again(f.id).path(), again(f.id).locator()), ("/h/f".into(), name("/h/f")));
         assert_eq!((again(old.id).path(), again(old.id).locator()), ("/h/e".into(), name("/h/e")));
         assert!(again(e.id).is_nameless() && !again(e.id).is_lost());
@@ -651,7 +651,7 @@ mod tests {
         journal.commit().expect("commit");
         let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Follow { paths: true })
             .expect("restore");
-        assert!(back.get(f.id).expect("known").is_lost());
+        assert!(back.get(f.id).expect("restored inode").is_lost());
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //!
 //! The masters decide who gets a lock (see [`efc_common::lock`]). For each file and lock owner,
 //! [`LockTracker`] sends them a versioned state with all held locks and pending requests. It
-//! resends the state until the masters have acknowledged it and decided every request. Each verdict
-//! is recorded before the caller continues, so the next state includes it.
+//! resends the state until the masters have acknowledged it and decided every request. Each
+//! decision (a *verdict*) is recorded before the caller continues, so the next state includes it.
 //!
 //! The tracker belongs to the mount's [`Leases`](crate::lease::Leases), and locks use the same
 //! session as leases. The mount reports both to a new leader and loses both when the session ends.

@@ -550,7 +550,7 @@ mod tests {
         assert_eq!(m.masters, ["a:1", "b:2"]);
         assert_eq!(m.source["endpoint"], "http://h:1");
         assert!(!m.allow_other);
-        assert_eq!(parse("data_dir=/x\\,y").expect("comma").data_dir, Some("/x,y".into()));
+        assert_eq!(parse("data_dir=/x\\,y").expect("an escaped comma should parse").data_dir, Some("/x,y".into()));
     }
 
     #[test]

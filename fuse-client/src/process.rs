@@ -2,8 +2,8 @@
 //!
 //! `efc mount` calls [`run`]. It resolves the source, connects to the origin, and joins or starts a
 //! cluster. It then creates a new mount, or takes over the mount of a predecessor that crashed or
-//! was upgraded. The supervisor makes a takeover possible by keeping the FUSE connection and the
-//! journals open.
+//! was upgraded. The supervisor, a separate process, makes a takeover possible by keeping the FUSE
+//! connection and the journals open.
 //!
 //! Serving ends in one of two ways. After an unmount, the process flushes its sources and cleans
 //! up. In a handover, it exits without cleanup so that a successor can resume the mount.
@@ -71,8 +71,8 @@ pub fn run(
     supervisor: Option<Arc<SupervisorLink>>,
     ready: impl FnOnce(),
 ) -> Result<()> {
-    // Set the allocator's mmap threshold between two sizes. Blocks of file data are below it. They
-    // are short-lived, so they should reuse heap memory.
+    // Set the allocator's mmap threshold to 16 MiB. Blocks of file data are below it. They are
+    // short-lived, so they should reuse heap memory.
     //
     // The per-thread buffers of `fuser` (16 MiB + 4 KiB) are above it. A request touches at most
     // 1 MiB of such a buffer, and the rest of a fresh mapping costs no memory. A buffer from the

@@ -201,7 +201,7 @@ pub(crate) async fn resolve(source: &str, options: &MountOptions) -> Result<Reso
     let usual = if read_write { Consistency::strict() } else { Consistency::default() };
     let consistency = options.consistency.or(offered).unwrap_or(usual);
     match (trust.own().filter(|own| own.is_tenant()), &mut tree) {
-        // A tenant's certificate only gives access to specific datasets. Workers enforce this by
+        // A tenant is a client that may only access specific datasets. Workers enforce this by
         // comparing the source's path with the dataset's, so the path must stay as it is.
         (Some(own), tree) => check_tenant(&own, tree, consistency, read_write)?,
         (None, MountLayout::One(mounted)) => mounted.spec.path = canonical_path(&mounted.spec),

@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
-/// How long a shared mount stays after its last bind mount is removed, in case a new user follows.
+/// How long a shared mount stays after its last bind mount is removed, in case a new user arrives.
 const LINGER: Duration = Duration::from_secs(1);
 /// How long a shared mount may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -258,13 +258,13 @@ mod tests {
             ),
             (&[("server", "x:/a/,y:/b"), ("volumeAs", "subpath"), ("mountProtocol", "efc")], "nfs://x/a", &[]),
         ] {
-            let found = translate(pairs).expect("known").expect("theirs");
+            let found = translate(pairs).expect("valid attributes").expect("an Alibaba volume");
             assert_eq!(
                 (found.source.as_str(), found.options),
                 (source, options.iter().map(|o| o.to_string()).collect())
             );
         }
-        assert!(translate(&[("source", "s3://b")]).expect("known").is_none());
+        assert!(translate(&[("source", "s3://b")]).expect("valid attributes").is_none());
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! The CSI controller service, which provisions volumes dynamically.
 //!
 //! A StorageClass names a *source*, which is a directory tree in a bucket or NFS export. Each claim
-//! gets its own directory there, with the claim's size as the quota. The masters store the volumes
-//! (see `efc volume list`), so the controller is stateless and any number of replicas may run. Slow
-//! work, such as deleting a large directory, continues after its call times out, and a retry finds
-//! it done.
+//! (PersistentVolumeClaim) gets its own directory there, with the claim's size as the quota. The
+//! masters store the volumes (see `efc volume list`), so the controller is stateless and any number
+//! of replicas may run. Slow work, such as deleting a large directory, continues after its call
+//! times out, and a retry finds it done.
 
 use crate::alibaba::translated;
 use crate::profile::{Profile, ProfileInputs};
@@ -239,7 +239,8 @@ impl ControllerService {
         Ok(ControllerService { master, in_flight: InFlight::default(), memory_limit: memory_limit.unwrap_or(0) })
     }
 
-    /// Collects the inputs from which a profile chooses this volume's mount options.
+    /// Collects the inputs from which the StorageClass's `profile` chooses this volume's mount
+    /// options.
     async fn facts(&self, volume: &Record) -> Result<ProfileInputs> {
         let all = self.master.list_workers().await?.workers;
         let live: Vec<u64> =
@@ -412,7 +413,7 @@ mod tests {
         for bad in ["/", "../x", "a/./b", "${pvc.uid}"] {
             assert_eq!(path(bad), Err(Kind::Invalid), "{bad}");
         }
-        let unknown = class(&[("source", "nfs://h/e"), ("pathPattern", "${pvc.name}")]).expect_err("not told");
+        let unknown = class(&[("source", "nfs://h/e"), ("pathPattern", "${pvc.name}")]).expect_err("no PVC name");
         assert!(unknown.message().contains("--extra-create-metadata"));
     }
 

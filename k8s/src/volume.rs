@@ -315,7 +315,7 @@ mod tests {
         ] {
             assert!(check(source, options).is_err_and(|e| e.is(Kind::PermissionDenied)), "{source} {options}");
         }
-        check("s3://b", "secret=role:reader,readahead=8MiB").expect("nothing of the node");
+        check("s3://b", "secret=role:reader,readahead=8MiB").expect("options that do not refer to the node");
     }
 
     #[test]

@@ -123,9 +123,9 @@ mod tests {
         assert_eq!(
             ask(0, 1, 0, 100, 500),
             AllowanceReply::Granted(bytes(212)),
-            "an eighth of what is free beyond the need"
+            "the mount should get what it needs plus an eighth of the rest"
         );
-        assert_eq!(ask(0, 2, 0, 789, 0), AllowanceReply::Later, "the first may not need its room");
+        assert_eq!(ask(0, 2, 0, 789, 0), AllowanceReply::Later, "mount 1 may still return its allowance");
         assert_eq!(ask(0, 2, 0, 788, 0), AllowanceReply::Granted(bytes(788)));
         assert_eq!(ask(200, 1, 12, 1, 0), AllowanceReply::Later);
         // The second mount has used up its allowance.

@@ -4,9 +4,9 @@
 //! time of each last heartbeat in memory, without replicating it. When a heartbeat is overdue, it
 //! proposes a Raft command that ends that incarnation (one lifetime of the worker or session).
 //!
-//! A worker or session may only expire if this leader could have received its heartbeats for the
-//! whole grace period. The timers therefore restart after an election, and after this process was
-//! paused or starved of CPU.
+//! A worker or session may only expire if this leader was listening for heartbeats throughout the
+//! grace period. The timers therefore restart after an election, and after this process was paused
+//! or starved of CPU.
 
 use crate::lease::LeaseServer;
 use crate::raft::RaftNode;

@@ -132,7 +132,7 @@ mod tests {
                 let text = |k: &Bytes| String::from_utf8_lossy(k).into_owned();
                 hints.into_iter().map(|h| (h.bucket, h.keys.iter().map(text).collect())).collect()
             }
-            Notification::Confirm(url) => panic!("{url}"),
+            Notification::Confirm(url) => panic!("expected changes, got a confirmation request: {url}"),
         }
     }
 

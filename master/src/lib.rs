@@ -284,8 +284,7 @@ impl Master {
     /// [`Kind::Io`] when Raft has stopped.
     pub async fn ready(&self) -> Result<()> {
         let named = |n: &RaftNode| n.read(|s| !s.cluster().is_empty());
-        // Naming the cluster applies a log entry, which changes the view and so re-evaluates the
-        // condition.
+        // Naming the cluster applies a log entry, which makes `wait` check the condition again.
         self.node
             .wait(|v| v.leader.is_some() && v.masters.iter().any(|m| m.node == v.node) && named(&self.node))
             .await?;

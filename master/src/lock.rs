@@ -343,7 +343,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn file(n: u8) -> LockFile {
-        LockFile::new(SourceId([0; 16]), &[n]).expect("short")
+        LockFile::new(SourceId([0; 16]), &[n]).expect("the file id should be short enough")
     }
 
     fn lock(start: u64, end: u64, exclusive: bool) -> Lock {
@@ -534,7 +534,7 @@ mod tests {
         let denied = Verdict::Denied { by: lock(0, 9, true), pid: 0 };
         let tried = sim.want(3, 0, lock(9, 9, false), WaitMode::Try);
         assert_eq!((sim.verdict(first), sim.verdict(tried)), (None, Some(denied)));
-        // The claim omits part of the old lock and also extends beyond it.
+        // The reported lock omits part of the old lock and also extends beyond it.
         sim.pass(LEASE / 2);
         sim.known.insert((1, 0), Default::default());
         sim.known.entry((1, 0)).or_default().0.set(lock(5, 20, true));
@@ -580,7 +580,7 @@ mod tests {
         sim.table.update(SessionId(1), state, &mut Vec::new());
         sim.begin_incarnation(1);
         let waits = sim.want(2, 0, lock(20, 20, true), WaitMode::Wait);
-        assert_eq!(sim.verdict(waits), None, "its session may have heard");
+        assert_eq!(sim.verdict(waits), None, "session 1 may have received the grant, so it must stay reserved");
         sim.send_state(1, 0);
         let tried = sim.want(2, 0, lock(0, 0, true), WaitMode::Try);
         let denied = Verdict::Denied { by: lock(0, 9, true), pid: 0 };
@@ -649,11 +649,11 @@ mod tests {
                 for ((s, f), (held, wants)) in &sim.known {
                     for ((t, g), (others, _)) in &sim.known {
                         let clash = f == g && s != t && held.locks().iter().any(|l| others.first_conflict(l).is_some());
-                        prop_assert!(!clash, "{s} and {t} on {f}");
+                        prop_assert!(!clash, "sessions {s} and {t} hold conflicting locks on file {f}");
                     }
                     for want in wants {
                         let blocked = sim.known.iter().any(|((t, g), (o, _))| g == f && t != s && o.first_conflict(&want.lock).is_some());
-                        prop_assert!(blocked, "{s} waits on {f} for nothing: {want:?}");
+                        prop_assert!(blocked, "session {s} waits on file {f} without a conflict: {want:?}");
                     }
                 }
                 let sums: usize = sim.table.files.values().flat_map(|f| f.owners.values()).map(OwnerLocks::entries).sum();

@@ -40,7 +40,7 @@ pub const MAY_CALL: &[(&str, &[Role])] = &[
     ("Cluster/GetSecrets",     &[Worker]),
     ("Cluster/GetVolume",      INSPECT),
     ("Cluster/ListVolumes",    INSPECT),
-    // An expired worker checks whether another worker has taken its name.
+    // A worker whose registration has expired checks whether another has taken its name.
     ("Cluster/ListWorkers",    &[Admin, ReadOnly, Client, Worker]),
     ("Cluster/RegisterWorker", &[Worker]),
     ("Cluster/Heartbeat",      &[Worker]),

@@ -438,7 +438,7 @@ mod tests {
         })
     }
 
-    /// Generates a scope with exceptions that are valid for it.
+    /// Generates a scope with exceptions (excluded files) that are valid for it.
     fn held() -> impl Strategy<Value = (Scope, Vec<FileKey>)> {
         (scope(), vec(file(), 0..4)).prop_map(|(s, f)| match s {
             Scope::Dir(_) => (s, f),
@@ -500,7 +500,7 @@ mod tests {
     fn down() -> impl Strategy<Value = ServerMessage> {
         prop_oneof![
             (any::<u64>(), 1u64..1_000_000, any::<u64>()).prop_map(|(term, lease, margin)| {
-                ServerMessage::Welcome(Welcome::new(term, lease, margin % lease).expect("possible"))
+                ServerMessage::Welcome(Welcome::new(term, lease, margin % lease).expect("valid timings"))
             }),
             any::<u64>().prop_map(|renewal| ServerMessage::Renewed { renewal }),
             (any::<u64>(), reason()).prop_map(|(renewal, reason)| ServerMessage::NotRenewed { renewal, reason }),
@@ -546,10 +546,10 @@ mod tests {
                 }
                 // Any message that is accepted must survive a round trip.
                 if let Some(up) = control::LeaseClientMessage::decode(&bytes[..]).ok().and_then(|m| up_from_wire(m).ok()) {
-                    prop_assert_eq!(up_from_wire(up_to_wire(&up)).expect("said again"), up);
+                    prop_assert_eq!(up_from_wire(up_to_wire(&up)).expect("round trip"), up);
                 }
                 if let Some(down) = control::LeaseServerMessage::decode(&bytes[..]).ok().and_then(|m| down_from_wire(m).ok()) {
-                    prop_assert_eq!(down_from_wire(down_to_wire(&down)).expect("said again"), down);
+                    prop_assert_eq!(down_from_wire(down_to_wire(&down)).expect("round trip"), down);
                 }
             }
         }

@@ -123,7 +123,7 @@ pub(crate) mod tests {
     use proptest::prelude::*;
 
     fn file() -> impl Strategy<Value = LockFile> {
-        (any::<[u8; 16]>(), vec(any::<u8>(), 0..40)).prop_map(|(s, k)| LockFile::new(SourceId(s), &k).expect("short"))
+        (any::<[u8; 16]>(), vec(any::<u8>(), 0..40)).prop_map(|(s, k)| LockFile::new(SourceId(s), &k).expect("valid"))
     }
 
     fn lock() -> impl Strategy<Value = Lock> {

@@ -142,7 +142,7 @@ mod tests {
         worker.break_seal(3);
         worker.break_seal(10);
         assert_eq!((client.get(3), client.get(2)), (Some(1), Some(0)));
-        assert!(rustix::io::pwrite(&file, &[1], 0).is_err(), "the client's descriptor is for reading");
+        assert!(rustix::io::pwrite(&file, &[1], 0).is_err(), "the client's descriptor should be read-only");
         assert!(Seals::map(&file, 10, ProtFlags::READ | ProtFlags::WRITE).is_err());
     }
 
@@ -151,7 +151,7 @@ mod tests {
         let file = memfd_create("plain", MemfdFlags::CLOEXEC).expect("memfd");
         ftruncate(&file, 4096).expect("size");
         assert!(Seals::open(&file).is_err_and(|e| e.is(Kind::Corrupt)));
-        let (zero, _) = Seals::create(0).expect("no slots");
+        let (zero, _) = Seals::create(0).expect("create with zero slots");
         assert_eq!(zero.get(0), Some(0));
     }
 }

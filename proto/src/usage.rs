@@ -65,9 +65,9 @@ impl UsageTable {
 
 /// Sums counters per workload in bounded memory.
 ///
-/// After [`UsageSums::ROWS_MAX`] rows or too much label text, new workloads are merged into one row
-/// per dataset. If there are also too many datasets, they are merged into a single unlabelled row.
-/// The grand total is always exact.
+/// Once there are [`UsageSums::ROWS_MAX`] rows or the labels use too much memory, new workloads are
+/// merged into one row per dataset. If there are also too many datasets, they are merged into a
+/// single unlabelled row. The grand total is always exact.
 #[derive(Debug, Default)]
 pub struct UsageSums {
     strings: Vec<String>,

@@ -11,5 +11,5 @@ fn generated_code_is_up_to_date() {
     let proto = Path::new(env!("CARGO_MANIFEST_DIR"));
     let generated = std::fs::read_to_string(proto.join("src/generated/fingerprint")).expect("read");
     let files = fingerprint::fingerprint(proto).expect("read");
-    assert!(generated == files, "old: run `cargo run --manifest-path proto/generate/Cargo.toml`");
+    assert!(generated == files, "generated code is stale: run `cargo run --manifest-path proto/generate/Cargo.toml`");
 }

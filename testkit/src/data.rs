@@ -471,7 +471,7 @@ mod tests {
         assert!(files.values().sum::<u64>() < 3 << 30);
         for path in files.keys() {
             let bytes = path.as_os_str().as_bytes();
-            assert!(bytes.len() <= 1024 && std::str::from_utf8(bytes).is_ok(), "{path:?} could be no object key");
+            assert!(bytes.len() <= 1024 && std::str::from_utf8(bytes).is_ok(), "{path:?} is not a valid object key");
             assert!(path.iter().all(|part| part.len() <= 255));
         }
     }

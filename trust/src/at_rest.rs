@@ -134,7 +134,7 @@ mod tests {
     fn a_secret_round_trips_and_is_never_printed() {
         let secret = Secret([7; 32]);
         assert_eq!(format!("{secret:?}"), "Secret");
-        let json = serde_json::to_string(&secret).expect("written");
+        let json = serde_json::to_string(&secret).expect("serialize");
         assert_eq!(serde_json::from_str::<Secret>(&json).expect("read"), secret);
         assert_eq!(Secret::from_bytes(secret.bytes()).expect("read"), secret);
         assert!(Secret::from_bytes(&[7; 31]).is_err());

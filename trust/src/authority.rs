@@ -438,7 +438,7 @@ mod tests {
         let made = issue(Role::Tenant, &["a", "b-1"]).expect("certificate");
         let dir = tempfile::tempdir().expect("directory");
         made.write(dir.path()).expect("written");
-        let own = Trust::load(dir.path()).expect("it is of use").own().expect("a certificate");
+        let own = Trust::load(dir.path()).expect("the certificate should load").own().expect("a certificate");
         assert!(own.check_dataset("b-1", false).is_ok() && own.check_dataset("c", false).is_err());
         for (role, datasets) in [(Role::Tenant, &[][..]), (Role::Client, &["a"]), (Role::Tenant, &["a.b"])] {
             assert!(issue(role, datasets).is_err_and(|e| e.is(Kind::Invalid)), "{role} {datasets:?}");

@@ -200,8 +200,8 @@ impl Trust {
     /// Checks that this process may listen on `addr`.
     ///
     /// # Errors
-    /// Returns [`Kind::Invalid`] if other hosts can reach the address, and this process neither has
-    /// a certificate nor is insecure.
+    /// Returns [`Kind::Invalid`] if other hosts can reach the address, and this process has no
+    /// certificate and is not in insecure mode.
     pub fn check_listener(&self, addr: SocketAddr) -> Result<()> {
         if !matches!(self.shared.mode, Mode::HostOnly) || is_local(addr.ip()) {
             return Ok(());

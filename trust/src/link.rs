@@ -253,11 +253,7 @@ mod tests {
 
     fn certificate_of(authority: &Authority, role: Role, validity: Duration) -> (TempDir, Trust) {
         let dir = TempDir::new().expect("directory");
-        authority
-            .issue(&Subject::new(role, "test"), validity)
-            .expect("certificate")
-            .write(dir.path())
-            .expect("written");
+        authority.issue(&Subject::new(role, "test"), validity).expect("certificate").write(dir.path()).expect("write");
         let trust = Trust::load(dir.path()).expect("trust");
         (dir, trust)
     }
@@ -289,7 +285,7 @@ mod tests {
     async fn expect(from: &mut (impl AsyncRead + Unpin), wanted: &[u8]) {
         let mut got = vec![0; wanted.len()];
         from.read_exact(&mut got).await.expect("read");
-        assert!(got == wanted, "{} bytes differ", wanted.len());
+        assert!(got == wanted, "the {} bytes received do not match those sent", wanted.len());
     }
 
     #[tokio::test]
@@ -355,12 +351,12 @@ mod tests {
         tokio::time::sleep(Duration::from_millis(1100)).await;
         for (who, what) in [(&expired, "expired"), (&untrusted, "authority")] {
             let (_, accepted) = handshake_pair(who, &server, Role::Worker).await;
-            let e = accepted.err().expect("refused");
+            let e = accepted.err().expect("the handshake should fail");
             assert!(e.is(Kind::PermissionDenied), "{what}: {e}");
         }
         // A client with a certificate cannot pretend to be a worker.
         let (connected, _) = handshake_pair(&client, &client, Role::Worker).await;
-        assert!(connected.err().expect("refused").is(Kind::PermissionDenied));
+        assert!(connected.err().expect("the handshake should fail").is(Kind::PermissionDenied));
         assert!(handshake_pair(&client, &server, Role::Worker).await.1.is_ok());
     }
 
@@ -370,7 +366,7 @@ mod tests {
         let (dir, server) = certificate_of(&old, Role::Worker, YEAR);
         let (_c, client) = certificate_of(&new, Role::Client, YEAR);
         assert!(handshake_pair(&client, &server, Role::Worker).await.1.is_err());
-        new.issue(&Subject::new(Role::Worker, "test"), YEAR).expect("certificate").write(dir.path()).expect("written");
+        new.issue(&Subject::new(Role::Worker, "test"), YEAR).expect("certificate").write(dir.path()).expect("write");
         assert!(handshake_pair(&client, &server, Role::Worker).await.1.is_ok());
         // An invalid replacement is ignored.
         std::fs::write(dir.path().join("tls.key"), "nonsense").expect("write");

@@ -256,7 +256,7 @@ mod tests {
         let tenant = Peer { standing: Standing::Certified(Role::Tenant), datasets, ..Peer::LOCAL };
         assert!(tenant.check_dataset("read", false).is_ok() && tenant.check_dataset("models", true).is_ok());
         assert!(tenant.check_dataset("models", false).is_ok());
-        let refused = tenant.check_dataset("read", true).expect_err("it may only read");
+        let refused = tenant.check_dataset("read", true).expect_err("the tenant has no write permission");
         assert!(refused.message().contains("only to read read, write models"), "{refused}");
         assert!(tenant.check_dataset("other", false).is_err());
         assert!(Peer::LOCAL.check_dataset("other", true).is_ok());

@@ -1,9 +1,9 @@
 //! Implements [`Tree`], the write interface, for local directories (`file` sources).
 //!
 //! No change may escape the source's root. Operations on names therefore use a descriptor for the
-//! parent directory and a name without `/`. Other operations use an `O_PATH` descriptor, which has
-//! no side effects on devices or FIFOs, and its `/proc/self/fd` entry. For a symbolic link, they
-//! affect the link itself and never its target.
+//! parent directory and a name without `/`. Other operations use an `O_PATH` descriptor or its
+//! `/proc/self/fd` entry, because such an open has no side effects on devices or FIFOs. For a
+//! symbolic link, they affect the link itself and never its target.
 //!
 //! Creating a node takes three steps: create it, set its owner, and set its mode. The mode comes
 //! last because chown(2) clears the set-id bits. If the owner or mode cannot be set, the node is

@@ -235,7 +235,7 @@ mod tests {
         let root = super::super::mount::mount("127.0.0.1", port, path, timeout).await.expect("mount").handle;
         let client = RpcClient::new(super::super::ops::NFS, &format!("127.0.0.1:{}", server.port()), 1, timeout);
         let first = create(&client, &root, b"file", [7; 8]).await.expect("create");
-        let again = create(&client, &root, b"file", [7; 8]).await.expect("the same again");
+        let again = create(&client, &root, b"file", [7; 8]).await.expect("repeat the create");
         assert_eq!(first.handle.expect("a handle"), again.handle.expect("a handle"));
         let other = create(&client, &root, b"file", [8; 8]).await;
         assert!(other.is_err_and(|e| e.is(Kind::AlreadyExists)));
@@ -250,25 +250,25 @@ mod tests {
         let spec = SourceSpec::parse(&server.url(), options, SecretRef::Anonymous).expect("a source");
         let origin = connect_counted(&spec, None).await.expect("connect");
         let (tree, root) = (origin.tree.expect("a tree"), origin.backend.root().await.expect("root").locator);
-        let doubt = tree.in_doubt().expect("a tree in doubt");
+        let doubt = tree.in_doubt().expect("a tree for retries");
         let client = RpcClient::new(super::super::ops::NFS, &spec.endpoint, 1, std::time::Duration::from_secs(5));
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("a clock").as_secs() as i64;
         for (name, mode, uid) in [(&b"root"[..], 0o600, 0), (b"user", 0o4711, 1234), (b"object", 0o444, 1234)] {
             let wanted = NewNode { kind: NewKind::File, mode, uid, gid: uid };
             let left = create(&client, &root, name, [7; 8]).await.expect("create").attributes.expect("attributes");
-            assert!((i64::from(left.mtime.seconds) - now).abs() > 3600, "the verifier: {:?}", left.mtime);
+            assert!((i64::from(left.mtime.seconds) - now).abs() > 3600, "no verifier in mtime: {:?}", left.mtime);
             assert!(tree.create(&root, name, &wanted).await.is_err_and(|e| e.is(Kind::AlreadyExists)));
             let made = doubt.create(&root, name, &wanted).await.expect("finished").attr;
             assert_eq!(made.fileid, left.fileid);
             assert_eq!((made.mode, made.uid, made.gid), (Some(mode), Some(uid), Some(uid)), "{left:?}");
             assert!((made.mtime.secs - now).abs() < 3600, "{:?}", made.mtime);
             // The file is now complete, and is recognized even though the verifier differs.
-            let again = doubt.create(&root, name, &wanted).await.expect("made already").attr;
+            let again = doubt.create(&root, name, &wanted).await.expect("retry the create").attr;
             assert_eq!(again.fileid, left.fileid);
             if uid != 0 {
                 let other = NewNode { uid: 99, ..wanted };
                 let refused = doubt.create(&root, name, &other).await;
-                assert!(refused.is_err_and(|e| e.is(Kind::AlreadyExists)), "it is somebody's");
+                assert!(refused.is_err_and(|e| e.is(Kind::AlreadyExists)), "the file belongs to another user");
             }
         }
     }

@@ -276,7 +276,7 @@ async fn the_client_reconnects_after_a_broken_or_malformed_reply() {
     let server = server.await;
     let nfs = server.client(&[("connections", "1")]);
     for i in 0..6 {
-        let e = nfs.getattr(&dir()).await.expect_err("broken");
+        let e = nfs.getattr(&dir()).await.expect_err("a broken reply should fail the call");
         assert_eq!((e.kind(), e.retry()), (Kind::Unavailable, Retry::Later), "{i}: {e}");
     }
     assert_eq!(nfs.getattr(&dir()).await.expect("good").attr.size, 1);
@@ -292,7 +292,7 @@ async fn a_missing_reply_causes_a_timeout_and_a_reconnect() {
     });
     let server = server.await;
     let nfs = server.client(&[("connections", "1")]);
-    let e = nfs.getattr(&dir()).await.expect_err("silence");
+    let e = nfs.getattr(&dir()).await.expect_err("the call should time out");
     assert_eq!((e.kind(), e.retry()), (Kind::Timeout, Retry::Later));
     assert!(e.message().contains(&server.address), "{e}");
     assert_eq!(nfs.getattr(&dir()).await.expect("good").attr.size, 1);
@@ -345,7 +345,7 @@ async fn listings_hide_invalid_names_and_look_up_incomplete_entries() {
     assert_eq!(got, want);
     let hidden: Vec<usize> = page.hidden.iter().map(|(name, _)| name.len()).collect();
     assert_eq!(hidden, [3, 4, 0, 256]);
-    assert_eq!(page.next.expect("not the last")[..], [0, 0, 0, 0, 0, 0, 0, 22, 0, 0, 0xab, 0xcd, 0, 0, 0, 0xef]);
+    assert_eq!(page.next.expect("a next page")[..], [0, 0, 0, 0, 0, 0, 0, 22, 0, 0, 0xab, 0xcd, 0, 0, 0, 0xef]);
 }
 
 #[tokio::test]
@@ -503,11 +503,11 @@ async fn writes_of_a_previous_process_are_committed_once() {
     assert!(open.descriptor().is_none());
     take_calls();
     assert!(open.close().await.expect("close").is_none());
-    assert!(take_calls().is_empty(), "nobody has told");
+    assert!(take_calls().is_empty(), "close should not commit before resumed() is called");
     open.resumed();
     disk.lock().busy = 1;
     open.close().await.expect("close").expect("attributes");
-    assert_eq!(take_calls(), [21, 21, 1], "once more after a failure");
+    assert_eq!(take_calls(), [21, 21, 1], "the failed COMMIT should be retried");
     assert!(disk.lock().stable == pattern(0, 5000));
     assert!(open.close().await.expect("close").is_none());
     open.sync(false).await.expect("sync");
@@ -515,7 +515,7 @@ async fn writes_of_a_previous_process_are_committed_once() {
     open.resumed();
     open.write(5000, Bytes::from(pattern(5000, 5000))).await.expect("write");
     open.sync(false).await.expect("sync");
-    assert_eq!(take_calls(), [7, 1, 21, 1], "one COMMIT for both");
+    assert_eq!(take_calls(), [7, 1, 21, 1], "one COMMIT should cover the inherited and the new writes");
     assert!(disk.lock().stable == pattern(0, 10_000));
 }
 
@@ -531,7 +531,7 @@ async fn sync_fails_if_the_server_keeps_restarting() {
         disk.restart();
         (disk.restart_every, disk.calls) = (Some(3), 0);
     }
-    let e = open.sync(false).await.expect_err("it forgets every time");
+    let e = open.sync(false).await.expect_err("sync should fail while the server keeps losing writes");
     assert_eq!((e.kind(), e.retry()), (Kind::Unavailable, Retry::Later), "{e}");
     disk.lock().restart_every = None;
     open.sync(false).await.expect("sync");
@@ -561,7 +561,7 @@ async fn uncommitted_data_stays_within_the_budget() {
     let first = nfs.open(&dir(), true).await.expect("open");
     for i in 0..65 {
         first.write(i << 20, piece.clone()).await.expect("write");
-        assert_eq!(count((21, false)), (i / 64) as usize, "full after 64 MiB: {i}");
+        assert_eq!(count((21, false)), (i / 64) as usize, "write {i}: COMMIT is due only after 64 MiB");
     }
     for i in 65..128 {
         first.write(i << 20, piece.clone()).await.expect("write");
@@ -572,7 +572,7 @@ async fn uncommitted_data_stays_within_the_budget() {
     assert_eq!((count((21, false)), count((7, true))), (1, 1));
     drop(first);
     second.write(0, piece.clone()).await.expect("write");
-    assert_eq!((count((7, true)), count((7, false))), (1, 129), "a closed file gives its room back");
+    assert_eq!((count((7, true)), count((7, false))), (1, 129), "closing a file should free its budget");
 }
 
 #[tokio::test]
@@ -622,7 +622,7 @@ async fn a_create_sent_again_has_the_same_verifier_and_times_are_set_last() {
     let other = NewNode { uid: 7, ..new };
     nfs.create(&dir(), b"x", &other).await.expect("create");
     let seen = seen.lock();
-    assert_eq!(seen[0], seen[1], "the same file");
-    assert_ne!(seen[0], seen[4], "another one");
+    assert_eq!(seen[0], seen[1], "a retried CREATE should reuse its verifier");
+    assert_ne!(seen[0], seen[4], "a different CREATE should have a different verifier");
     assert_eq!(seen[2..4], ["uid 5, gid 11, times 0 0", "mode 4711, times 1 1"]);
 }

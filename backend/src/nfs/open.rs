@@ -9,7 +9,7 @@
 //! changed. It is discarded with the last handle, so writes that were never synced can be lost.
 //!
 //! A mount buffers at most [`UNCOMMITTED_BYTES_MAX`]. At the limit, a writer first commits its own
-//! file. If other files still hold the budget, the writer uses stable WRITEs, which need no
+//! file. If other files still use up the buffer space, the writer uses stable WRITEs, which need no
 //! buffering.
 //!
 //! Resending must never overwrite newer data. It therefore never runs while other WRITEs to the
@@ -176,7 +176,7 @@ impl NfsFile {
     }
 
     /// Reserves `len` bytes of buffer space, committing this file first if necessary. Returns
-    /// `None` if other files hold the budget.
+    /// `None` if other files have used up the space.
     async fn reserve(&self, len: usize) -> Result<Option<OwnedSemaphorePermit>> {
         let budget = &self.shared.uncommitted.budget;
         if let Ok(budget) = budget.clone().try_acquire_many_owned(len as u32) {

@@ -192,10 +192,10 @@ mod tests {
     #[test]
     fn read_data_is_a_slice_of_the_frame() {
         let frame = words(&[0, 0, 4, 1, 4, 0x6162_6364]);
-        let piece = decode_read(&mut Reader(frame.clone()), 4).expect("piece");
+        let piece = decode_read(&mut Reader(frame.clone()), 4).expect("decode the READ reply");
         assert_eq!((&piece.data[..], piece.eof), (&b"abcd"[..], true));
         assert_eq!(piece.data.as_ptr(), frame[20..].as_ptr());
-        assert!(decode_read(&mut Reader(frame), 3).is_err(), "more than asked for");
+        assert!(decode_read(&mut Reader(frame), 3).is_err(), "a reply longer than requested should be rejected");
         assert!(decode_read(&mut Reader(words(&[0, 0, 5, 1, 4, 0])), 8).is_err(), "count and length differ");
     }
 

@@ -25,7 +25,7 @@ use moka::sync::Cache;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The maximum number of objects with cached attributes, which take about 32 MiB.
+/// The maximum number of objects with cached attributes. A full cache takes about 32 MiB.
 const CACHED_OBJECTS_MAX: u64 = 100_000;
 /// How long lookups in a directory reuse the result of checking its marker.
 const MARKER_TTL: Duration = Duration::from_secs(1);
@@ -34,8 +34,8 @@ const DIRS_MAX: u64 = 10_000;
 
 /// The cached results of HEAD requests for attributes.
 pub(super) struct AttributeCache {
-    /// Attributes by locator and the store's modification time. Every change updates that time, so
-    /// outdated entries are never found again.
+    /// Attributes, keyed by the object's locator and its modification time at the store. Every
+    /// change updates that time, so outdated entries are never found again.
     objects: Cache<ContentId, Arc<Metadata>>,
     /// Whether a directory's objects have attributes, for directories with recent lookups.
     dirs: Cache<Bytes, bool>,
@@ -141,8 +141,8 @@ impl ObjectBackend {
     }
 }
 
-/// Returns whether `e` means that a marker is missing. A marker that we may not read counts as
-/// missing.
+/// Returns whether `e` means that a marker is missing. A marker that we lack permission to read
+/// counts as missing.
 pub(super) fn is_absent(e: &Error) -> bool {
     e.is(Kind::NotFound) || e.is(Kind::PermissionDenied)
 }

@@ -157,7 +157,7 @@ mod tests {
         let size = total(&pieces);
         let written = WrittenRanges::default();
         let io = Recorder { written: Arc::clone(&written), expect: size as usize, responded: false };
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(io)).await.expect("hands");
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(io)).await.expect("connect");
         let request = http::Request::put("/k").body(RequestBody::new(&pieces)).expect("request");
         tokio::select! {
             answer = sender.send_request(request) => assert_eq!(answer.expect("answer").status(), 200),
@@ -165,7 +165,7 @@ mod tests {
         }
         let written = written.lock();
         let head: usize = written.iter().map(Range::len).sum::<usize>() - size as usize;
-        assert!(head < 200, "only the request's head is not ours: {head}");
+        assert!(head < 200, "too many bytes besides the payload: {head}");
         let ours = |w: &Range<usize>| {
             pieces.iter().any(|p| {
                 let start = p.as_ptr() as usize;
@@ -173,6 +173,6 @@ mod tests {
             })
         };
         let direct: usize = written.iter().filter(|w| ours(w)).map(Range::len).sum();
-        assert_eq!(direct as u64, size, "every byte of the payload was written from where the caller put it");
+        assert_eq!(direct as u64, size, "the whole payload must be written from the caller's buffers");
     }
 }

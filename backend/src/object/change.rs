@@ -179,7 +179,7 @@ mod tests {
     fn invalid_names_are_rejected() {
         let dir = Bytes::from_static(b"d/");
         for name in [&b"x%efc-y"[..], b"", b".", b"..", b"a/b", b"a\0b"] {
-            let e = child(&dir, name, false).expect_err("refused");
+            let e = child(&dir, name, false).expect_err("the name should be rejected");
             assert!(e.is(Kind::Invalid), "{e}");
         }
         assert!(child(&dir, b"a%efc-file", true).is_err_and(|e| e.is(Kind::Invalid)));

@@ -3,8 +3,8 @@
 //! An object up to [`SINGLE_BYTES_MAX`] is copied with one request. A larger object is copied with
 //! a multipart upload whose parts the store copies itself.
 //!
-//! [`by_parts`] accepts any [`Objects`], so that the retry decorator can pass itself. A transient
-//! failure then repeats one part instead of the whole copy.
+//! [`by_parts`] accepts any [`Objects`], so that the wrapper that retries requests can pass itself
+//! in. A transient failure then repeats one part instead of the whole copy.
 
 use super::ObjectBackend;
 use super::client::{Dialect, StoreRequest};

@@ -233,8 +233,8 @@ impl Credentials {
 }
 
 impl RefreshState {
-    /// Returns the current keys unless a refresh is due. Keys from `files` are checked
-    /// periodically.
+    /// Returns the current keys unless a refresh is due. If `files` is set, the keys come from
+    /// secret files, which are also rechecked periodically.
     fn fresh(&self, files: bool) -> Option<Arc<LoadedKeys>> {
         let held = self.current.as_ref().filter(|_| !self.refused)?;
         let now = SystemTime::now();

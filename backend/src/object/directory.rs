@@ -94,7 +94,8 @@ pub(crate) fn file_node(object: Object) -> Node {
     Node { locator: file_locator(object.key), version, attr: Attr::object(object.version.size, mtime) }
 }
 
-/// Builds the node for a prefix. `mtime_secs` is the time of its marker object, or 0 if unknown.
+/// Builds the node for a prefix. `mtime_secs` is the time of its marker (the empty object that
+/// represents the directory), or 0 if unknown.
 pub(crate) fn directory_node(prefix: Vec<u8>, mtime_secs: i64) -> Node {
     Node { locator: prefix.into(), version: Bytes::new(), attr: Attr::prefix(Time { secs: mtime_secs, nanos: 0 }) }
 }

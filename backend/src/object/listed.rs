@@ -84,8 +84,8 @@ impl ObjectBackend {
         listed
     }
 
-    /// Returns the version in the listing if its time matches `mtime_secs`. Some stores round
-    /// times up.
+    /// Returns the version in the listing if its time is within a second of `mtime_secs`. The
+    /// margin is for stores that round times up.
     async fn listed_version(&self, locator: &Bytes, mtime_secs: i64) -> Option<Version> {
         let ParsedLocator::File(key) = parse_locator(locator) else { return None };
         let listing = self.list_keys(key, true, LOOKUP_KEYS, "").await.ok()?;

@@ -229,7 +229,7 @@ mod tests {
                 assert_eq!(m.mtime, Some(Time { secs: 1, nanos: 0 }));
                 continue;
             }
-            assert_eq!((m.mode, m.uid, m.mtime, m.other.len()), (None, None, None, 1), "{text} is kept as it is");
+            assert_eq!((m.mode, m.uid, m.mtime, m.other.len()), (None, None, None, 1), "{text} should stay unparsed");
         }
     }
 

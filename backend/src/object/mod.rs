@@ -5,8 +5,8 @@
 //! object whose key is that prefix. Calls use a single request where the protocol allows, and never
 //! send a HEAD for information that a listing provides.
 //!
-//! This module does not retry transient errors, because a decorator does that. [`Backend::read`]
-//! yields bytes of exactly the requested version, or fails.
+//! This module does not retry transient errors, because a wrapper around the backend does.
+//! [`Backend::read`] yields bytes of exactly the requested version, or fails.
 //!
 //! - `client` sends signed requests, using `sign`, `body`, `proxy` and `credentials`. `error`
 //!   translates failures.
@@ -95,8 +95,8 @@ impl Signer {
     /// Returns the access keys that must be sent to workers, or `None` if each process loads its
     /// own.
     ///
-    /// Workers cannot load keys that were passed with the source or that come from this process's
-    /// environment or files.
+    /// Keys must be sent if they were passed with the source or come from this process's
+    /// environment or files, because workers cannot load those themselves.
     ///
     /// # Errors
     /// Fails if the keys cannot be loaded.

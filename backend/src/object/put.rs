@@ -53,7 +53,7 @@ impl ObjectBackend {
     }
 
     /// Adds the storage class and encryption from the mount options, unless `headers` already sets
-    /// them. AES256 in `headers` is an exception, which the mount's encryption replaces. Stores
+    /// them. As an exception, the mount's encryption setting replaces AES256 in `headers`. Stores
     /// apply AES256 by default, so it does not indicate a deliberate choice.
     pub(super) fn with_defaults(&self, key: &[u8], mut headers: Headers) -> Headers {
         let defaults = &self.client.defaults;

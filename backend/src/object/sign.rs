@@ -3,8 +3,8 @@
 //! We implement these ourselves because the `reqsign` signers cannot handle keys or list prefixes
 //! that are not UTF-8. The tests compare our signatures with theirs and with published examples.
 //!
-//! Only `client` signs requests. It passes exactly the data that it sends, so the signature always
-//! matches the request.
+//! Only the `client` module signs requests. It passes exactly the data that it sends, so the
+//! signature always matches the request.
 //!
 //! References:
 //!

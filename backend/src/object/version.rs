@@ -1,7 +1,7 @@
 //! The encoding of object versions and locators, which are opaque to all other code.
 //!
 //! Workers hash both into cache keys, so changing the encoding invalidates every cache. That is why
-//! a version starts with a layout byte.
+//! a version starts with a byte that identifies its layout.
 //!
 //! # Versions
 //!
@@ -132,7 +132,7 @@ mod tests {
             let v = Version { size, mtime_secs, etag };
             prop_assert!(v.encode().len() <= efc_common::node::VERSION_BYTES_MAX);
             let mtime_secs = if v.etag.is_empty() { v.mtime_secs } else { 0 };
-            prop_assert_eq!(Version::decode(&v.encode()).expect("own token"), Version { mtime_secs, ..v });
+            prop_assert_eq!(Version::decode(&v.encode()).expect("decode"), Version { mtime_secs, ..v });
         }
 
         #[test]

@@ -51,8 +51,8 @@ impl Limit {
     }
 }
 
-/// Returns how many requests a change may need. The first conditional change also probes the
-/// store's preconditions, as does the first copy.
+/// Returns how many requests a change may need. The first conditional change and the first copy
+/// also send probes to find out which preconditions the store supports.
 fn max_requests(condition: &Condition) -> u32 {
     if *condition == Condition::Any { 2 } else { 18 }
 }

@@ -13,8 +13,8 @@
 //!
 //! Calls that a crashed process may already have made are in doubt from the first attempt
 //! ([`Tree::in_doubt`]). That process used a different verifier, and may have created a node
-//! without setting its owner and mode. We recognize such a node by its initial attributes and
-//! finish it.
+//! without setting its owner and mode. We recognize such a node by its initial attributes and then
+//! set its owner and mode.
 
 use super::around::{Around, Decorated};
 use super::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, SetTime, Tree};

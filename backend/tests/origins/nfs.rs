@@ -105,7 +105,7 @@ async fn calls_time_out_on_a_hung_server_and_work_after_it_resumes() {
     rig.server.freeze().expect("freeze");
     let began = Instant::now();
     let (attributes, bytes) = tokio::join!(backend.getattr(&file.locator), rig.read(&backend, &file));
-    for e in [attributes.expect_err("silent"), bytes.expect_err("silent")] {
+    for e in [attributes.expect_err("the server is frozen"), bytes.expect_err("the server is frozen")] {
         assert_eq!(e.kind(), Kind::Timeout, "{e}");
         assert!(e.context("attempts").is_some(), "{e}");
     }
@@ -158,7 +158,7 @@ async fn mount_errors_explain_the_cause() {
 async fn crash(mut rig: NfsFixture) -> NfsFixture {
     let work = move || {
         rig.server.kill();
-        // Ganesha's verifier is its start time in seconds, so wait until it will differ.
+        // Ganesha's write verifier is its start time in seconds. Wait so that it gets a new one.
         std::thread::sleep(Duration::from_millis(1100));
         rig.server.restart().expect("restart");
         rig
@@ -203,12 +203,12 @@ async fn restarts_in_the_middle_of_writes_lose_nothing() {
     done.fetch_add(1, SeqCst);
     let synced = writer.await.expect("the writer");
     assert_eq!((synced.attr.size as usize, synced.attr.uid), (data.len(), Some(1234)));
-    assert!(std::fs::read(rig.dir.path().join("new")).expect("behind") == data, "the bytes differ");
+    assert!(std::fs::read(rig.dir.path().join("new")).expect("read the backing file") == data, "the bytes differ");
     let stats = origin.counters.stats();
     assert!(stats.bytes_sent as usize == data.len() && stats.retries > 0, "{stats:?}");
     let text = metrics.render();
     let resent = text.lines().find_map(|line| line.strip_prefix("efc_nfs_resent_total ")).expect("a counter");
-    assert!(resent.parse::<usize>().expect("a number") >= COUNT, "all was uncommitted at the last restart: {resent}");
+    assert!(resent.parse::<usize>().expect("a number") >= COUNT, "every uncommitted write must be resent: {resent}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -85,7 +85,7 @@ impl WriteFixture {
     async fn assert_is(&self, node: &Node, text: &str) {
         assert_eq!(self.server.get("bucket", &node.locator).as_deref(), Some(text.as_bytes()));
         let now = self.origin.backend.getattr(&node.locator).await.expect("getattr");
-        assert_eq!(now.version, node.version, "the version that everybody sees");
+        assert_eq!(now.version, node.version, "getattr must report the returned version");
     }
 }
 
@@ -93,11 +93,11 @@ impl WriteFixture {
 async fn a_conditional_put_with_a_lost_response_is_applied_once() {
     for r in both().await {
         r.lose("put");
-        let made = r.put("f", "one", Condition::Absent).await.expect("it was us");
+        let made = r.put("f", "one", Condition::Absent).await.expect("retry succeeds");
         r.assert_is(&made, "one").await;
         r.lose("put");
         let known = Condition::Version(made.version);
-        let made = r.put("f", "two", known.clone()).await.expect("it was us");
+        let made = r.put("f", "two", known.clone()).await.expect("retry succeeds");
         r.assert_is(&made, "two").await;
         // O_EXCL requires a conflict even if another writer's object has identical content.
         r.refuse("put");
@@ -116,7 +116,7 @@ async fn a_completion_with_a_lost_response_is_applied_once() {
             let upload = r.objects.begin(&f, &Metadata::default()).await.expect("begin");
             let part = r.objects.part(&f, &upload, 1, body("bytes")).await.expect("part");
             r.lose("complete");
-            let made = r.objects.complete(&f, &upload, &[part], &condition).await.expect("it was us");
+            let made = r.objects.complete(&f, &upload, &[part], &condition).await.expect("retry succeeds");
             r.assert_is(&made, "bytes").await;
             let (_, kept) = r.objects.head(&f).await.expect("head");
             assert!(kept.other.is_empty(), "{kept:?}");
@@ -139,7 +139,7 @@ async fn an_append_with_a_lost_response_is_applied_once() {
     let (log, none) = (key("log"), Metadata::default());
     for (at, text, all) in [(0, "one ", "one "), (4, "two", "one two")] {
         r.lose("append");
-        let node = r.objects.append(&log, at, body(text), &none).await.expect("it was us");
+        let node = r.objects.append(&log, at, body(text), &none).await.expect("retry succeeds");
         r.assert_is(&node, all).await;
     }
     r.refuse("append");
@@ -156,7 +156,7 @@ async fn a_copy_with_a_lost_response_is_applied_once() {
         for metadata in [None, Some(&changed)] {
             let target = key(if metadata.is_some() { "with" } else { "without" });
             r.lose("copy");
-            let made = r.objects.copy(from, &target, metadata, &Condition::Absent).await.expect("it was us");
+            let made = r.objects.copy(from, &target, metadata, &Condition::Absent).await.expect("retry succeeds");
             r.assert_is(&made, "bytes").await;
             let (_, kept) = r.objects.head(&target).await.expect("head");
             assert_eq!((kept.mode, kept.other.len()), (metadata.and(changed.mode), 0));
@@ -181,7 +181,7 @@ async fn content_md5_is_sent_once_the_bucket_requires_it() {
     let part = r.objects.part(&f, &upload, 1, body("bytes")).await.expect("part");
     let made = r.objects.complete(&f, &upload, &[part], &Condition::Any).await.expect("complete");
     r.assert_is(&made, "bytes").await;
-    assert_eq!((r.server.stats().of("put"), r.server.stats().of("part")), (2, 1), "it has to say so once");
+    assert_eq!((r.server.stats().of("put"), r.server.stats().of("part")), (2, 1), "only one PUT is rejected");
 }
 
 #[tokio::test]
@@ -236,7 +236,7 @@ async fn storage_settings_and_tags_survive_copies_and_overwrites() {
             let (_, found) = r.objects.head(&key(at)).await.expect("head");
             assert_eq!(found, wanted, "{what}");
         };
-        assert_kept("f", "as it was made").await;
+        assert_kept("f", "the initial put").await;
         let from = (&f, &node.version);
         r.objects.copy(from, &key("moved"), None, &any).await.expect("copy");
         assert_kept("moved", "a copy").await;
@@ -265,11 +265,11 @@ async fn options_set_the_default_storage_class_and_encryption() {
     assert_eq!(new["x-amz-server-side-encryption-aws-kms-key-id"], "alias/mount");
     let own = storage_metadata(&r);
     r.objects.put(&key("old"), body("x"), &own, &Condition::Any).await.expect("put");
-    assert_eq!(kept("old").await["x-amz-server-side-encryption-aws-kms-key-id"], "alias/team", "it has a key");
+    assert_eq!(kept("old").await["x-amz-server-side-encryption-aws-kms-key-id"], "alias/team", "keeps its key");
     let usual = [("x-amz-server-side-encryption".to_string(), "AES256".to_string())].into();
     let usual = Metadata { headers: usual, ..Metadata::default() };
     r.objects.put(&key("usual"), body("x"), &usual, &Condition::Any).await.expect("put");
-    assert_eq!(kept("usual").await, new, "every object of S3 has AES256");
+    assert_eq!(kept("usual").await, new, "the options must override S3's default of AES256");
 }
 
 #[tokio::test]
@@ -293,10 +293,10 @@ async fn writes_succeed_without_permission_for_tags() {
         let denied = Action::Status { status: 403, code: "AccessDenied".into() };
         r.server.fault(Fault::on("tagging", denied.clone()).times(1));
         let put = async || r.objects.put(&key("f"), body("two"), &storage_metadata(&r), &Condition::Any).await;
-        put().await.expect("tags may not be read");
+        put().await.expect("put without permission to read tags");
         r.server.tag("bucket", "f", "a", "b");
         r.server.fault(Fault::on("put", denied).times(1));
-        put().await.expect("tags may not be written");
+        put().await.expect("put without permission to write tags");
         assert_eq!(r.server.get("bucket", "f").as_deref(), Some(&b"two"[..]));
     }
 }
@@ -319,7 +319,7 @@ async fn the_probe_detects_that_versioned_oss_ignores_forbid_overwrite() {
     let objects = connect_counted(&source, Some(&keys())).await.expect("connect").objects.expect("objects");
     let limits = objects.limits().await.expect("limits");
     assert!(!limits.conditional && !limits.conditional_version, "{limits:?}");
-    assert!(server.keys("bucket").is_empty(), "nothing stays behind: {:?}", server.keys("bucket"));
+    assert!(server.keys("bucket").is_empty(), "the probe left objects behind: {:?}", server.keys("bucket"));
     let put = |text| {
         let objects = &objects;
         async move { objects.put(&key("dir/f"), body(text), &Metadata::default(), &Condition::Absent).await }
@@ -408,7 +408,7 @@ async fn open_uploads_are_paginated_and_limited_to_the_mounted_prefix() {
         let mut ids: Vec<_> = open.iter().map(|u| &u.id).collect();
         ids.sort_by(|a, b| a.0.cmp(&b.0));
         ids.dedup();
-        assert_eq!(ids.len(), 1100, "none twice");
+        assert_eq!(ids.len(), 1100, "an upload was listed twice");
     }
 }
 
@@ -482,7 +482,7 @@ async fn a_slow_upload_does_not_time_out_while_it_makes_progress() {
         reader.get_mut().write_all(b"HTTP/1.1 200 OK\r\nETag: \"e\"\r\nContent-Length: 0\r\n\r\n")
     });
     let began = Instant::now();
-    let node = put_large(&store, 32 << 20).await.expect("slow, but sure");
+    let node = put_large(&store, 32 << 20).await.expect("a slow upload should succeed");
     assert_eq!(node.attr.size, 32 << 20);
     assert!(began.elapsed() > Duration::from_secs(2), "{:?}", began.elapsed());
 }

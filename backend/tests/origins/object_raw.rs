@@ -84,7 +84,7 @@ fn server_config() -> Arc<rustls::ServerConfig> {
     #[expect(deprecated, reason = "the tests' server speaks TLS by ring, as the client does")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    Arc::new(config.expect("versions").with_no_client_auth().with_single_cert(chain, key).expect("a fitting key"))
+    Arc::new(config.expect("versions").with_no_client_auth().with_single_cert(chain, key).expect("a matching key"))
 }
 
 fn serve(stream: impl Read + Write, script: &Script) -> std::io::Result<()> {
@@ -197,8 +197,8 @@ async fn read_rejects_responses_for_the_wrong_range_or_version() {
 async fn whole_files_can_be_read_without_range_support() {
     let server = store("200 OK", "ETag: \"e\"\r\nContent-Length: 10\r\n", "0123456789");
     assert_eq!(read(&server.backend("http", &[]), 0..10).await.expect("whole"), b"0123456789");
-    assert_eq!(read(&server.backend("http", &[]), 3..3).await.expect("nothing is asked"), b"");
-    let e = read(&server.backend("http", &[]), 5..11).await.expect_err("behind the end");
+    assert_eq!(read(&server.backend("http", &[]), 3..3).await.expect("read an empty range"), b"");
+    let e = read(&server.backend("http", &[]), 5..11).await.expect_err("read past the end");
     assert!(e.is(Kind::Invalid), "{e}");
     let server = store("200 OK", "ETag: \"e\"\r\nContent-Length: 9\r\n", "012345678");
     assert!(read(&server.backend("http", &[]), 0..10).await.is_err_and(|e| e.is(Kind::Stale)));
@@ -209,16 +209,16 @@ async fn listings_are_bounded_and_must_advance() {
     let flood = "x".repeat(17 << 20);
     let server =
         Canned::start(false, move |_| response("200 OK", &format!("Content-Length: {}\r\n", flood.len()), &flood));
-    let e = server.backend("http", &[]).list(&Bytes::new(), None).await.expect_err("too much");
+    let e = server.backend("http", &[]).list(&Bytes::new(), None).await.expect_err("oversized listing");
     assert!(e.is(Kind::Corrupt) && e.message().contains("more than"), "{e}");
     let xml = "<ListBucketResult><IsTruncated>true</IsTruncated><NextContinuationToken>t</NextContinuationToken></ListBucketResult>";
     let server = Canned::start(false, move |_| response("200 OK", &format!("Content-Length: {}\r\n", xml.len()), xml));
     let backend = server.backend("http", &[]);
     let page = backend.list(&Bytes::new(), None).await.expect("the first page");
-    let e = backend.list(&Bytes::new(), page.next).await.expect_err("the same again");
+    let e = backend.list(&Bytes::new(), page.next).await.expect_err("repeated continuation token");
     assert!(e.is(Kind::Corrupt) && e.message().contains("advance"), "{e}");
     let server = Canned::start(false, |_| response("200 OK", "Content-Length: 15\r\n", "<html>hi</html>"));
-    let e = server.backend("http", &[]).list(&Bytes::new(), None).await.expect_err("a portal");
+    let e = server.backend("http", &[]).list(&Bytes::new(), None).await.expect_err("HTML instead of a listing");
     assert!(e.to_string().contains("is this an S3 or OSS endpoint"), "{e}");
 }
 
@@ -227,7 +227,7 @@ async fn a_redirect_error_names_the_region_of_the_bucket() {
     let server = Canned::start(false, |_| {
         response("301 Moved Permanently", "x-amz-bucket-region: eu-west-1\r\nContent-Length: 0\r\n", "")
     });
-    let e = server.backend("http", &[]).root().await.expect_err("elsewhere");
+    let e = server.backend("http", &[]).root().await.expect_err("the bucket is in another region");
     assert_error(&e, Kind::Invalid, Retry::Never, "region `eu-west-1`");
 }
 

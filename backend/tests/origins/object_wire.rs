@@ -236,7 +236,7 @@ async fn attributes_are_fetched_once_and_only_in_flagged_directories() {
         let secret = list(&backend, &d).await.remove(&b"secret"[..]).expect("listed");
         assert_eq!((secret.attr.mode, requests()), (Some(0o600), (before.0 + 1, before.1)));
         put("d/secret", "x", mode(0o100_640)).await;
-        assert!(list(&backend, &d).await[&b"secret"[..]].attr.partial, "the same bytes with another mode");
+        assert!(list(&backend, &d).await[&b"secret"[..]].attr.partial, "the cached mode must be invalidated");
     }
 }
 
@@ -318,7 +318,7 @@ async fn mount_errors_explain_the_cause() {
     {
         let options = BTreeMap::from([("endpoint".into(), endpoint.clone())]);
         let spec = SourceSpec::parse("s3://bucket", options, SecretRef::Anonymous).expect("a source");
-        let e = object::connect(&spec, None).expect("connect").root().await.expect_err("nobody is there");
+        let e = object::connect(&spec, None).expect("connect").root().await.expect_err("unreachable endpoint");
         assert_error(&e, Kind::Unavailable, Retry::Later, text);
         assert!(e.to_string().contains(&endpoint), "{e}");
     }

@@ -140,14 +140,14 @@ impl ObjectsSuite<'_> {
         let key = &node.locator[..];
         let shown = key.escape_ascii();
         assert_eq!(node.attr.size, data.len() as u64, "{shown}");
-        assert!(self.view.get(key).as_deref() == Some(data), "{shown}: other bytes at the store");
+        assert!(self.view.get(key).as_deref() == Some(data), "{shown}: the stored content differs");
         let (head, _) = self.objects.head(&node.locator).await.expect("head");
         assert_eq!((&head.version, head.attr.size), (&node.version, node.attr.size), "{shown}: version of HEAD");
         assert!((head.attr.mtime.secs - node.attr.mtime.secs).abs() <= 2, "{shown}: {head:?} {node:?}");
         let (dir, name) = key.split_at(key.iter().rposition(|b| *b == b'/').expect("a directory") + 1);
         let found = self.origin.backend.lookup(&Bytes::copy_from_slice(dir), name).await.expect("lookup");
         assert_eq!(found.version, node.version, "{shown}: version of LIST");
-        assert!(self.read(node).await == data, "{shown}: read under its version");
+        assert!(self.read(node).await == data, "{shown}: reading this version returned wrong data");
     }
 
     async fn whole_objects(&self) {
@@ -203,7 +203,7 @@ impl ObjectsSuite<'_> {
             let (objects, locator, any) = (&self.objects, &locator, &any);
             async move { objects.put(locator, whole(data), any, &c).await }
         };
-        let first = put(b"first", Condition::Absent).await.expect("nothing was there");
+        let first = put(b"first", Condition::Absent).await.expect("put to an unused key");
         assert_kind(put(b"late", Condition::Absent).await, Kind::Conflict);
         self.assert_written(&first, b"first").await;
         let second = put(b"second", Condition::Version(first.version.clone())).await.expect("the known version");
@@ -214,7 +214,7 @@ impl ObjectsSuite<'_> {
         assert_eq!(self.view.get(b"if/f"), None);
         let (_, kept) =
             self.objects.head(&put(b"x", Condition::Absent).await.expect("put").locator).await.expect("head");
-        assert!(kept.other.is_empty(), "marks are not shown: {kept:?}");
+        assert!(kept.other.is_empty(), "internal metadata must be hidden: {kept:?}");
         if self.limits.conditional {
             let race = self.file("if", "race");
             let runners = (0..8u8).map(|i| self.objects.put(&race, whole(&[i]), &any, &Condition::Absent));
@@ -401,7 +401,7 @@ impl ObjectsSuite<'_> {
         self.deletions().await;
         self.keys().await;
         let page = self.objects.keys_below(&Bytes::from_static(b".efc/"), None).await.expect("keys");
-        assert!(page.entries.is_empty(), "trials of conditions are removed: {page:?}");
+        assert!(page.entries.is_empty(), "probe objects were left behind: {page:?}");
     }
 }
 

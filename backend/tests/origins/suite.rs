@@ -190,7 +190,7 @@ impl Suite<'_> {
         let stream = self.backend.read(&node.locator, &node.version, range.clone()).await?;
         let pieces: Vec<Bytes> = stream.try_collect().await?;
         let data = pieces.concat();
-        assert_eq!(data.len() as u64, range.end - range.start, "a stream that ends well is complete");
+        assert_eq!(data.len() as u64, range.end - range.start, "a successful read must cover the whole range");
         Ok(data)
     }
 
@@ -204,7 +204,7 @@ impl Suite<'_> {
         let mut from = None;
         loop {
             let page = self.backend.list(&dir.locator, from).await.expect("list");
-            assert_eq!(page.hidden, [], "nothing was put there that cannot be shown");
+            assert_eq!(page.hidden, [], "no entry should be hidden");
             for entry in page.entries {
                 self.check_node(&entry.node);
                 let name = entry.name.to_vec();
@@ -246,7 +246,7 @@ impl Suite<'_> {
         let listed = self.list(&self.find("names/a/b").await).await;
         let entry = listed.get(&b"file"[..]).expect("listed");
         let node = Node { attr: Attr { atime: file.attr.atime, ..entry.node.attr.clone() }, ..entry.node.clone() };
-        assert_eq!(node, file, "a listing and a lookup say the same; reading moved the access time");
+        assert_eq!(node, file, "the listing and the lookup must agree, except for atime");
     }
 
     async fn paging(&self) {

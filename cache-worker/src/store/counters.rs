@@ -22,7 +22,7 @@ impl Removal {
             Removal::Capacity => "capacity",
             Removal::Ttl => "ttl",
             Removal::Corrupt => "corrupt",
-            Removal::Requested => "asked",
+            Removal::Requested => "requested",
             Removal::IoError => "io_error",
         }
     }

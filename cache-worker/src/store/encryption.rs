@@ -156,7 +156,7 @@ mod tests {
         drop(store);
 
         let store = Store::open(config).expect("reopen");
-        assert!(!store.has_secret(7) && store.get(&key(1)).is_none(), "the masters have not answered yet");
+        assert!(!store.has_secret(7) && store.get(&key(1)).is_none(), "must be unreadable until secrets arrive");
         // The masters have lost their state and now assign different dataset ids.
         assert!(store.set_secrets(vec![(0, secret(0)), (7, secret(9)), (1, secret(8))]));
         let found = [1, 2, 3].map(|n| store.get(&key(n)).is_some_and(|s| has_expected_content(&s, n)));
@@ -164,7 +164,7 @@ mod tests {
         assert_eq!(store.stats().corrupt, 0);
         assert!(
             !store.set_secrets(vec![(0, secret(0)), (7, secret(9)), (1, secret(8)), (2, secret(2))]),
-            "nothing has gone"
+            "no secret was removed"
         );
         assert!(store.set_secrets(vec![(0, secret(0))]));
         let segments = |store: &Store| store.stats().tiers[0].segments;

@@ -256,7 +256,7 @@ mod tests {
             let r = IndexRecord { key, len, pinned, encrypted, generation, expires_ms, secret, sums };
             let mut raw = encode(&r, slot);
             prop_assert_eq!(decode(&raw, slot), Some(Ok(r)));
-            prop_assert_eq!(decode(&raw, slot + 1), Some(Err(())), "a record in a slot that is not its own");
+            prop_assert_eq!(decode(&raw, slot + 1), Some(Err(())), "a record in the wrong slot must be rejected");
             raw[bit / 8] ^= 1 << (bit % 8);
             prop_assert_eq!(decode(&raw, slot), Some(Err(())));
         }

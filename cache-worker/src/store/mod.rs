@@ -2,8 +2,8 @@
 //! any number of disk tiers, and is keyed by [`SegmentKey`].
 //!
 //! The data under a key never changes and may be evicted at any time, so the store has to guarantee
-//! integrity but not freshness. Each 16 KiB granule has a CRC-32C that was computed when the data
-//! arrived from the origin.
+//! integrity but not freshness. Each granule (16 KiB of a segment) has a CRC-32C, computed when the
+//! data arrived from the origin.
 //!
 //! The service and the fetcher call this module. Lookups are synchronous and only access in-memory
 //! tables, whereas [`Store::insert`] and [`Segment::read`] do file I/O.

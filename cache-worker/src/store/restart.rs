@@ -36,12 +36,12 @@ fn restart_keeps_segments_pins_and_expiry_times() {
         drop(store);
         let store = open(config).expect("reopen");
         let after = store.stats().tiers[0].clone();
-        assert!(!store.get(&key(5)).expect("found").sendable(), "not verified since the start");
+        assert!(!store.get(&key(5)).expect("found").sendable(), "an unverified segment must not be sendable");
         assert_eq!(served(&store, 0..300), before, "{place:?}");
         assert!(
             before.len() as u64 >= 297 && store.get(&key(5)).expect("found").sendable() == (place == TierKind::Tmpfs)
         );
-        assert!(store.get(&key(300)).is_none(), "{place:?}: its time had passed");
+        assert!(store.get(&key(300)).is_none(), "{place:?}: the segment should have expired");
         assert_eq!(after.pinned_bytes, stats.pinned_bytes);
         assert!(after.used_bytes <= stats.used_bytes && store.stats().corrupt == 0, "{place:?}");
     }
@@ -96,7 +96,7 @@ fn damaged_index_records_are_dropped_and_counted_and_the_rest_is_served() {
         let left = served(&store, 0..100);
         assert_eq!(left.len(), 94, "{place:?}");
         for n in (0..100).filter(|n| !left.contains(n)) {
-            assert!(store.get(&key(n)).is_none(), "{place:?}: {n} is there and wrong");
+            assert!(store.get(&key(n)).is_none(), "{place:?}: segment {n} has the wrong content");
             assert!(matches!(insert(&store, n), Inserted::Stored(s) if has_expected_content(&s, n)));
         }
         drop(store);
@@ -124,7 +124,7 @@ fn damaged_data_is_dropped_and_counted_and_the_rest_is_served() {
             rustix::io::pwrite(file, &[last[0] ^ 1], at).expect("damage");
         }
         for n in 0..100 {
-            let s = store.get(&key(n)).expect("not noticed yet");
+            let s = store.get(&key(n)).expect("the corruption should go unnoticed until a read");
             match s.read(s.len() - 1..s.len()) {
                 Ok(_) => assert!(![7, 50, 99].contains(&n)),
                 Err(e) => assert!([7, 50, 99].contains(&n) && e.is(Kind::Corrupt), "{place:?} {n} {e}"),
@@ -146,11 +146,11 @@ fn recovery_discards_segments_of_a_truncated_or_missing_data_file() {
             insert(&store, n);
         }
         drop(store);
-        open_file(dir.path(), "data").set_len(20 * SEGMENT_BYTES as u64).expect("cut");
+        open_file(dir.path(), "data").set_len(20 * SEGMENT_BYTES as u64).expect("truncate");
         let store = open(place.config(dir.path(), 64 << 20)).expect("reopen");
         assert_eq!(served(&store, 0..40).len(), 20, "{place:?}");
         drop(store);
-        std::fs::remove_file(dir.path().join("data")).expect("lose");
+        std::fs::remove_file(dir.path().join("data")).expect("remove the data file");
         let store = open(place.config(dir.path(), 64 << 20)).expect("reopen");
         assert!(served(&store, 0..40).is_empty(), "{place:?}");
     }
@@ -173,7 +173,7 @@ const CHILD_QUOTA: u64 = 24 << 20;
 /// Runs in the child process until it is killed. Cycles through 300 keys in a tier that holds about
 /// 160, and prints its progress.
 fn insert_forever(dir: &Path) {
-    let store = open(TierKind::Disk.config(dir, CHILD_QUOTA)).expect("child opens");
+    let store = open(TierKind::Disk.config(dir, CHILD_QUOTA)).expect("open the store in the child");
     for n in (0..300).cycle() {
         if n % 17 == 0 {
             store.remove(&key(n / 2));
@@ -200,18 +200,18 @@ fn kill_9_in_mid_insert_leaves_a_cache_that_opens_and_is_right() {
         let mut child = KillOnDrop(child);
         let out = BufReader::new(child.0.stdout.take().expect("stdout"));
         let lines = out.lines().map_while(std::result::Result::ok).filter(|l| l.starts_with("inserted "));
-        assert_eq!(lines.take(150 + 61 * round).count(), 150 + 61 * round, "the child ended by itself");
+        assert_eq!(lines.take(150 + 61 * round).count(), 150 + 61 * round, "the child exited early");
         child.0.kill().expect("kill -9");
         child.0.wait().expect("reap");
         let store = open(TierKind::Disk.config(dir.path(), CHILD_QUOTA)).expect("reopen");
         let stats = store.stats();
         assert_eq!(stats.corrupt, 0, "round {round}");
-        assert_eq!(served(&store, 0..300).len() as u64, stats.tiers[0].segments, "round {round}: a wrong byte");
+        assert_eq!(served(&store, 0..300).len() as u64, stats.tiers[0].segments, "round {round}: wrong content");
         assert!(stats.tiers[0].segments > 80 && used(&store) <= CHILD_QUOTA, "round {round}: {stats:?}");
         let files = ["data", "index"].map(|f| std::fs::File::open(dir.path().join(f)).expect(f));
         files.iter().for_each(|f| f.sync_all().expect("sync"));
         let (on_disk, counted) = (occupied(dir.path()), used(&store));
-        assert!(on_disk <= counted + 65_536, "round {round}: {on_disk} on disk, {counted} counted: orphans");
+        assert!(on_disk <= counted + 65_536, "round {round}: {on_disk} bytes on disk, but only {counted} counted");
     }
 }
 
@@ -252,7 +252,7 @@ fn tier_shrinks_to_fit_a_file_system_smaller_than_its_quota() {
         }
         assert!(n < 300 && !store.stats().tiers[0].ejected, "ejected at {n}");
     }
-    assert!(reasons.contains(&BypassReason::IoError), "it was full");
+    assert!(reasons.contains(&BypassReason::IoError), "the full file system should cause an I/O error");
     let failed = reasons.iter().filter(|r| **r == BypassReason::IoError).count();
     assert!(failed < 10, "{failed} of {} failed", reasons.len());
     assert_eq!(served(&store, 0..300).len() as u64, store.stats().tiers[0].segments);
@@ -265,7 +265,7 @@ fn full_disk_is_ejected_and_memory_keeps_serving() {
     let mut config = TierKind::Memfd.config(fs.path(), 16 << 20);
     config.disks = TierKind::Disk.config(&fs.path().join("cache"), 64 << 20).disks;
     let store = open(config.clone()).expect("open");
-    std::fs::write(fs.path().join("others"), content(1, 6 << 20)).expect("half");
+    std::fs::write(fs.path().join("others"), content(1, 6 << 20)).expect("fill most of the disk");
     // Fill the remaining space. This write is expected to fail.
     let rest = std::fs::write(fs.path().join("more"), content(1, 8 << 20));
     assert!(rest.is_err_and(|e| e.kind() == std::io::ErrorKind::StorageFull));
@@ -279,7 +279,7 @@ fn full_disk_is_ejected_and_memory_keeps_serving() {
     drop(store);
     std::fs::remove_dir_all(fs.path().join("cache")).expect("remove");
     std::fs::write(fs.path().join("more2"), content(1, 1 << 20)).expect_err("still full");
-    let store = open(config).expect("a full disk is left out");
+    let store = open(config).expect("the store should open despite the full disk");
     assert!(store.stats().tiers[1].ejected && matches!(insert(&store, 1), Inserted::Stored(_)));
 }
 
@@ -287,7 +287,7 @@ fn full_disk_is_ejected_and_memory_keeps_serving() {
 fn invalid_configurations_fail_with_a_helpful_message() {
     let dir = TierKind::Disk.dir();
     let message = |config: StoreConfig| match open(config) {
-        Ok(_) => panic!("opened"),
+        Ok(_) => panic!("the invalid configuration was accepted"),
         Err(e) => (e.kind(), e.to_string()),
     };
     assert!(message(StoreConfig::default()).1.contains("no tier"));

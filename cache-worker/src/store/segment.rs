@@ -49,8 +49,8 @@ impl Tier {
 /// The resources that let local clients read a memory tier directly. See [`efc_proto::shared`].
 pub(super) struct MemoryShare {
     pub(super) seals: Seals,
-    /// Read-only descriptors of the data file, the seals file and the optional [`WholeFile`], in
-    /// that order.
+    /// Read-only descriptors of the data file, the seals file (per-slot reuse counters) and the
+    /// optional [`WholeFile`], in that order.
     pub(super) files: Vec<OwnedFd>,
 }
 
@@ -101,8 +101,8 @@ pub(super) struct SlabEntry {
     pub(super) pinned: AtomicBool,
     /// Whether this disk entry has had a hit. If so, the next hit may promote it to memory.
     pub(super) hit_before: AtomicBool,
-    /// For a memory entry, whether it has been offered to a disk. For a disk entry, whether it is
-    /// queued for promotion.
+    /// For a memory entry, whether a disk tier has been asked to store a copy. For a disk entry,
+    /// whether it is queued for promotion.
     pub(super) offered: AtomicBool,
     /// For a memory entry, whether the copy to disk has completed, failed or been declined.
     pub(super) copy_resolved: AtomicBool,

@@ -211,7 +211,7 @@ impl Slab {
         }
     }
 
-    /// Returns the resources for local clients, if the tier can be shared.
+    /// Returns what local clients need to read the tier directly, if it can be shared.
     pub(super) fn share(&self) -> Option<&MemoryShare> {
         self.shared.share.as_ref()
     }
@@ -281,8 +281,8 @@ impl Slab {
         s.policy.admit(c)
     }
 
-    /// Allocates a free slot and counts the claimed space as used. Returns the slot and its
-    /// generation. On failure, releases the claim.
+    /// Allocates a free slot and counts the space that `claim` set aside as used. Returns the slot
+    /// and its generation (a write sequence number). On failure, gives that space back.
     fn take_slot(&self, len: u32) -> Result<(u32, u64), BypassReason> {
         let bytes = cost(len);
         let mut s = self.state.lock();

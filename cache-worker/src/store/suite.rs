@@ -140,7 +140,7 @@ fn inserted_segments_can_be_read_back() {
             let (file, offset) = s.file();
             let mut raw = vec![0; want.len()];
             assert_eq!(rustix::io::pread(file, &mut raw[..], offset), Ok(want.len()));
-            assert_eq!(raw == want, place != TierKind::Encrypted, "{place:?} {n}: the raw file");
+            assert_eq!(raw == want, place != TierKind::Encrypted, "{place:?} {n}: must be plaintext unless encrypted");
         }
         let stats = store.stats();
         assert_eq!((stats.tiers[0].segments, stats.hits, stats.misses), (50, 50, 1), "{place:?}");
@@ -269,7 +269,7 @@ fn evicted_segment_stays_readable_and_counted_until_its_guard_is_dropped() {
         let guard = store.get(&key(3)).expect("stored");
         let before = used(&store);
         assert!(store.remove(&key(3)) && store.get(&key(3)).is_none());
-        assert_eq!(used(&store), before, "{place:?}: counted while a guard reads it");
+        assert_eq!(used(&store), before, "{place:?}: a removed segment must count as used while it is held");
         for n in 64..300 {
             insert(&store, n);
         }
@@ -287,7 +287,7 @@ fn bytes_in_flight_in_a_socket_survive_the_reuse_of_their_slot() {
     for place in TIER_KINDS.into_iter().filter(|place| *place != TierKind::Encrypted) {
         let dir = place.dir();
         let store = open(place.config(dir.path(), 4 << 20)).expect("open");
-        let n = (0..).find(|n| len_of(*n) == SEGMENT_BYTES as usize).expect("a whole one");
+        let n = (0..).find(|n| len_of(*n) == SEGMENT_BYTES as usize).expect("a full-size segment");
         insert(&store, n);
         let (mut from, to) = std::os::unix::net::UnixStream::pair().expect("pair");
         rustix::net::sockopt::set_socket_send_buffer_size(&to, 4 << 20).expect("buffer");
@@ -304,7 +304,7 @@ fn bytes_in_flight_in_a_socket_survive_the_reuse_of_their_slot() {
         }
         let mut got = vec![0; sent];
         std::io::Read::read_exact(&mut from, &mut got).expect("read");
-        assert!(got == content(n, len_of(n))[..sent], "{place:?}: pages under a socket changed");
+        assert!(got == content(n, len_of(n))[..sent], "{place:?}: data queued in the socket changed");
     }
 }
 
@@ -348,7 +348,7 @@ fn concurrent_readers_and_writers_see_only_correct_data() {
         assert!(hits.load(Relaxed) > 100 && store.stats().corrupt == 0, "{place:?}");
         let entries = store.stats().tiers[0].segments;
         assert_eq!(store.evict_all(), entries);
-        assert!(used(&store) < 200_000, "{place:?}: {} bytes lost", used(&store));
+        assert!(used(&store) < 200_000, "{place:?}: {} bytes leaked", used(&store));
     }
 }
 
@@ -425,15 +425,15 @@ fn check_against_model(place: TierKind, policy: Policy, ops: Vec<StoreOp>) -> st
                     let was =
                         store.content_segments(key(n).content, 1 << 40).into_iter().find(|i| i.index == key(n).index);
                     model.insert(n, was.is_some_and(|i| i.pinned));
-                    prop_assert!(!pinned || model[&n], "asked to pin {n}");
+                    prop_assert!(!pinned || model[&n], "{n} should be pinned");
                 }
-                Inserted::Bypassed(_) => prop_assert!(model.get(&n) != Some(&true), "pinned and yet bypassed"),
+                Inserted::Bypassed(_) => prop_assert!(model.get(&n) != Some(&true), "a pinned key was bypassed"),
             },
             StoreOp::Get(n) | StoreOp::Hold(n) => match store.get(&key(n)) {
                 Some(s) => {
                     prop_assert!(
                         model.contains_key(&n) && has_expected_content(&s, n),
-                        "{n} is there and should not be, or is wrong"
+                        "{n} is unexpectedly present or has the wrong content"
                     );
                     if matches!(op, StoreOp::Hold(_)) && held.len() < 4 {
                         held.push((n, s));
@@ -463,7 +463,7 @@ fn check_against_model(place: TierKind, policy: Policy, ops: Vec<StoreOp>) -> st
             }
             StoreOp::Resize(mib) => {
                 quota = mib << 20;
-                // Guarded segments could exceed the new quota.
+                // Held segments cannot be freed, so they could exceed the new quota.
                 held.clear();
                 store.resize(is_memory.then_some(quota), (!is_memory).then_some(quota)).expect("resize");
                 prop_assert_eq!(store.stats().tiers[0].capacity_bytes, quota);

@@ -51,7 +51,8 @@ pub(super) fn key_hash(key: &SegmentKey) -> u32 {
 
 pub(super) type KeyMap = HashMap<SegmentKey, u32, BuildHasherDefault<KeyHasher>>;
 
-/// Allocates slots, reusing freed (punched) ones before new ones.
+/// Allocates slots (numbered regions of the data file), reusing punched ones before new ones. A
+/// slot is *punched* once its space has been freed by punching a hole in the file.
 ///
 /// If the tier has a separate file for full-size segments ([`super::whole`]), the allocator is
 /// `split`. Full-size segments then get odd slots, and shorter ones get even slots.

@@ -84,7 +84,7 @@ fn disk_entry_is_promoted_on_its_second_hit() {
     store.flush();
     assert_eq!(tier_of(&store, 1), Some(Tier::Memory));
     assert!(store.get(&key(1)).expect("promoted").sendable());
-    assert!(store.remove(&key(1)) && tier_of(&store, 1).is_none(), "removed from both");
+    assert!(store.remove(&key(1)) && tier_of(&store, 1).is_none(), "the key should be removed from both tiers");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn full_disk_rejects_segments_that_it_would_soon_evict() {
         }
     }
     let stats = store.stats();
-    assert!(stats.evictions < 20, "{} segments written for nothing", stats.evictions);
+    assert!(stats.evictions < 20, "{} segments were written only to be evicted", stats.evictions);
     assert!(stats.bypassed > 200, "{stats:?}");
 }
 
@@ -193,7 +193,7 @@ fn keys_spread_over_disks_by_quota_and_a_failed_disk_loses_only_its_own() {
     // Break the second disk by replacing its index with a symlink loop.
     std::fs::remove_file(b.path().join("index")).expect("remove");
     std::os::unix::fs::symlink("index", b.path().join("index")).expect("a link to itself");
-    let store = open(config).expect("opens without it");
+    let store = open(config).expect("open despite the broken disk");
     let stats = store.stats();
     assert!(!stats.tiers[0].ejected && stats.tiers[1].ejected && stats.tiers[0].segments == parts[0], "{stats:?}");
     for n in 0..200 {

@@ -105,7 +105,7 @@ mod tests {
     fn whole() -> Option<WholeFile> {
         let made = WholeFile::create();
         let denied = made.is_err() && !rustix::process::geteuid().is_root();
-        (!denied).then(|| made.expect("a kernel with folios that keep to the rule"))
+        (!denied).then(|| made.expect("the kernel should keep each folio within one slot"))
     }
 
     /// Returns the space that the kernel has allocated to the file.

@@ -46,7 +46,7 @@ async fn read_raw(c: &Connection, read: data::Read, limit: Duration) -> Result<(
         let f = replies.next().await?;
         match f.message {
             Message::Data(d) => {
-                verify(&f.bulk, &d.sums).expect("sums of the worker");
+                verify(&f.bulk, &d.sums).expect("valid checksums");
                 bytes.extend_from_slice(&f.bulk);
                 let last = d.last;
                 heads.push(d);
@@ -301,7 +301,7 @@ async fn request_with_a_wrong_size_does_not_poison_the_cache() {
     let worker = start(config("w", memory(64 << 20)), &origin).await;
     let peers = peers(&[&worker]);
     let liar = FileRef { size: 50_000, ..file.clone() };
-    assert!(read(&peers, &liar, 0..50_000).await.expect("its own lie").0 == data.slice(..50_000));
+    assert!(read(&peers, &liar, 0..50_000).await.expect("read with the wrong size").0 == data.slice(..50_000));
     let (got, chunks) = read(&peers, &file, 0..file.size).await.expect("read");
     assert!(got == data && chunks.iter().all(|c| c.tier == Tier::Origin));
 }
@@ -370,7 +370,7 @@ async fn dataset_policy_sets_ttl_and_pinning() {
     assert!(origin.read_count() == 1 || began.elapsed() > Duration::from_millis(300));
     tokio::time::sleep(Duration::from_millis(400)).await;
     let before = origin.read_count();
-    read(&brief, &file, 0..MIB).await.expect("after its time");
+    read(&brief, &file, 0..MIB).await.expect("read after the TTL");
     assert_eq!(origin.read_count(), before + 1);
     let pinned = with(CachePolicy { ttl: None, pin: true, ..Default::default() });
     let other = origin.put("g", "1", pattern(12, MIB as usize));
@@ -380,7 +380,7 @@ async fn dataset_policy_sets_ttl_and_pinning() {
     assert_eq!((s.segments, s.pinned), (4, MIB), "{s:?}");
     let before = origin.read_count();
     read(&brief, &other, 0..MIB).await.expect("read");
-    assert_eq!(origin.read_count(), before, "what is pinned is there for all");
+    assert_eq!(origin.read_count(), before, "pinned data must be served to every client");
 }
 
 #[tokio::test]
@@ -506,7 +506,7 @@ async fn malformed_requests_are_rejected() {
     let mut rest = Vec::new();
     let _ = timeout(Duration::from_secs(5), s.read_to_end(&mut rest)).await.expect("closed");
     assert!(rest.is_empty());
-    // Using a slot without attaching it fails, but keeps the connection open.
+    // Reading from a slot that has no source attached fails, but keeps the connection open.
     let at = Endpoint::Tcp(worker.addr().into());
     let c = Connection::open(&at, &me(), Duration::from_secs(5)).await.expect("connect");
     assert!(read_raw(&c, read_request(&file, 0..10), Duration::from_secs(5)).await.is_err_and(|e| e.is(Kind::Invalid)));
@@ -736,14 +736,14 @@ async fn restarted_worker_is_used_again() {
     for _ in 0..100 {
         assert!(read(&peers, &file, 0..file.size).await.is_err());
     }
-    assert!(began.elapsed() < Duration::from_millis(200), "an open circuit costs nothing");
+    assert!(began.elapsed() < Duration::from_millis(200), "reads must fail fast while the worker is down");
     let _again = start(WorkerConfig { listen: addr, ..config("w", memory(64 << 20)) }, &origin).await;
     let back = async {
         while read(&peers, &file, 0..file.size).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(Duration::from_secs(10), back).await.expect("the probe finds it");
+    timeout(Duration::from_secs(10), back).await.expect("the client should detect the restart");
 }
 
 #[tokio::test]

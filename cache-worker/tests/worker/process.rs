@@ -241,7 +241,7 @@ async fn read_from_a_stalled_origin_times_out() {
     let short = PeersOptions { deadline: Duration::from_millis(700), ..options() };
     let peers = Peers::new(ring, files.spec.clone(), None, me(), short);
     let began = std::time::Instant::now();
-    let e = read(&peers, &file, 0..file.size).await.expect_err("no origin");
+    let e = read(&peers, &file, 0..file.size).await.expect_err("the origin is stalled");
     assert!(e.is(efc_common::Kind::Timeout), "{e}");
     assert!(began.elapsed() < Duration::from_secs(3));
     // Without the fault option, the source gets a separate backend on the same worker. Reading

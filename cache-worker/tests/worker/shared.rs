@@ -44,7 +44,7 @@ async fn repeated_reads_bypass_the_worker_and_are_reported_later() {
     let data = pattern(1, (5 * MIB + 777) as usize);
     let file = origin.put("f", "1", data.clone());
     let (_worker, _, peers) = local_worker(dir.path(), 64 << 20, &origin).await;
-    assert!(read_shared(&peers, &file, 0..10).is_none(), "nothing is known of it");
+    assert!(read_shared(&peers, &file, 0..10).is_none(), "the file's location cannot be known yet");
     read(&peers, &file, 0..file.size).await.expect("read");
     let served = |stats: Vec<(_, efc_common::Result<data::CacheStats>)>| {
         let s = stats[0].1.as_ref().expect("stats");
@@ -55,11 +55,11 @@ async fn repeated_reads_bypass_the_worker_and_are_reported_later() {
         [0..1, 16_383..16_385, SEG - 1..SEG + 1, 4 * MIB - 5..4 * MIB + 5, 0..file.size, file.size - 1..file.size];
     let mut sum = 0;
     for r in ranges {
-        let got = read_shared(&peers, &file, r.clone()).unwrap_or_else(|| panic!("{r:?} is not known"));
+        let got = read_shared(&peers, &file, r.clone()).unwrap_or_else(|| panic!("cannot read {r:?} directly"));
         assert!(got == data.slice(r.start as usize..r.end as usize), "{r:?}");
         sum += r.end - r.start;
     }
-    assert_eq!(served(peers.cache_stat().await).0, before.0, "the worker was asked for nothing");
+    assert_eq!(served(peers.cache_stat().await).0, before.0, "direct reads must bypass the worker");
     let end = Instant::now() + Duration::from_secs(10);
     loop {
         let now = served(peers.cache_stat().await);
@@ -70,7 +70,7 @@ async fn repeated_reads_bypass_the_worker_and_are_reported_later() {
         }
         assert!(
             Instant::now() < end && now.0 < before.0 + sum,
-            "the worker heard of {} of {sum} bytes",
+            "{} of {sum} bytes were reported to the worker",
             now.0 - before.0
         );
         sleep(Duration::from_millis(50)).await;
@@ -187,7 +187,7 @@ async fn memory_is_shared_over_the_unix_socket_only_and_only_as_long_as_the_work
     let end = Instant::now() + limit;
     // Even idle connections must release the memory of a stopped worker.
     while unix.shared().is_some() || memory_files() > 0 {
-        assert!(Instant::now() < end, "a dead worker's memory is kept");
+        assert!(Instant::now() < end, "the stopped worker's memory was not released");
         sleep(Duration::from_millis(20)).await;
     }
     assert!(read_shared(&peers, &file, 0..10).is_none());

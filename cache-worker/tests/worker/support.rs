@@ -156,7 +156,7 @@ impl Backend for Handle {
         if let Some(kind) = self.origin.fail_next.lock().take() {
             return Err(Error::new(kind, "injected"));
         }
-        let at = from.map_or(0, |f| String::from_utf8_lossy(&f).parse::<usize>().expect("ours"));
+        let at = from.map_or(0, |f| String::from_utf8_lossy(&f).parse::<usize>().expect("a page number"));
         let dirs = self.origin.dirs.lock();
         let pages = dirs.get(dir).ok_or_else(|| Error::new(Kind::NotFound, "no such directory"))?;
         let next = (at + 1 < pages.len()).then(|| Bytes::from((at + 1).to_string()));

@@ -352,7 +352,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("dir");
         let list = dir.path().join("list");
         std::fs::write(&list, "# all\ndataset://x/a b\r\n\ndataset://y\n").expect("write");
-        let targets = group_paths(&read_list(&list).expect("read")).expect("sort");
+        let targets = group_paths(&read_list(&list).expect("read")).expect("group");
         let shown: Vec<String> = targets.datasets.iter().map(ToString::to_string).collect();
         assert_eq!(shown, ["dataset://x/a b", "dataset://y/"]);
         assert!(group_paths(&[]).is_err_and(|e| e.is(Kind::Invalid)));

@@ -25,7 +25,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tracing::warn;
 
-/// The delay before the first count, which gives the client time to open its session.
+/// The delay before the files are first counted. It gives the client time to open its session.
 const INITIAL_DELAY: Duration = Duration::from_secs(5);
 /// The number of files to query concurrently.
 const CONCURRENT_FILES: usize = 32;

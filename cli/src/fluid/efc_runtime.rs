@@ -362,7 +362,7 @@ mod tests {
             "mount --foreground nfs://fs1-a.cn-hangzhou.nas.aliyuncs.com/data /efc/efc-fuse -o rw -o subtype=aliyun-alinas-efc \
              -o fsname=alifuse.aliyun-alinas-efc:fs1-a.cn-hangzhou.nas.aliyuncs.com/data/ -o master=10.0.0.7:7480 -o readahead=64MiB"
         );
-        Cli::try_parse_from(["efc".into()].iter().chain(&args)).expect("a command");
+        Cli::try_parse_from(["efc".into()].iter().chain(&args)).expect("the arguments should parse");
     }
 
     #[test]

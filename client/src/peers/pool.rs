@@ -68,7 +68,7 @@ impl Pool {
         self.settings.identity()
     }
 
-    /// Replaces the source and keys that connections attach.
+    /// Replaces the source and keys that new connections register with their workers.
     pub(super) fn replace_source(&self, source: SourceSpec, keys: Option<StaticKeys>) {
         *self.settings.source.write() = (source, keys);
         // Discard the pooled connections, so that the next request attaches the new source.

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 /// How long the slowest program may run, including all stalls.
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// How long a successor may take to start serving.
+/// How long a new mount process may take to start serving.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn programs(r: &WriteFixture, scratch_dir: &Path, stalls: &Arc<Mutex<Vec<(Instant, Duration)>>>) -> Load {

@@ -254,8 +254,8 @@ fn rate_limits_can_be_changed_at_runtime() {
     let pid = m.pid();
     refused(&m, "bandwidth=much", 2, "bandwidth");
     refused(&m, "request_rate=-1", 2, "request_rate");
-    // The burst is one second's worth, so a limited transfer takes at least `bytes / rate - 1`
-    // seconds.
+    // The rate limiter allows a burst of one second's worth of bytes, so a limited transfer takes
+    // at least `bytes / rate - 1` seconds.
     let read_of = |m: &Mount, name: &str, byte: u8| {
         let (path, began) = (m.path.join(name), Instant::now());
         within(TIMEOUT, move || assert!(fs::read(path).expect("read") == vec![byte; 4 * MIB]));
@@ -269,7 +269,7 @@ fn rate_limits_can_be_changed_at_runtime() {
         began.elapsed().as_secs_f64()
     };
     let (unlimited, limited) = (0.0..2.0, 2.9..30.0);
-    let checked = |took: f64, wanted: &Range<f64>| assert!(wanted.contains(&took), "{took} s, and not {wanted:?}");
+    let checked = |took: f64, wanted: &Range<f64>| assert!(wanted.contains(&took), "{took} s is not in {wanted:?}");
     checked(read(0), &unlimited);
     checked(written("w0"), &unlimited);
     // The mount process limits writes, and the worker limits reads.

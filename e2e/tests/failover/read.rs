@@ -100,9 +100,9 @@ fn a_killed_mount_process_is_replaced_without_errors() {
     assert_eq!(inode_numbers(path.clone()), before, "inode numbers are the same");
     within(TIMEOUT, move || {
         let mut got = Vec::new();
-        (&held).read_to_end(&mut got).expect("the open file goes on");
+        (&held).read_to_end(&mut got).expect("the open file should stay readable");
         assert_eq!(got, content(1));
-        let rest: Vec<_> = listing.by_ref().map(|e| e.expect("the open directory goes on").file_name()).collect();
+        let rest: Vec<_> = listing.by_ref().map(|e| e.expect("continue the open listing").file_name()).collect();
         assert_eq!(rest.len(), FILES - 1);
     });
     r.mount.finish(&["the mount process is gone", "no supervisor"]).expect("log");
@@ -130,7 +130,7 @@ fn a_signal_to_either_process_unmounts() {
         let mounted =
             || fs::read_to_string("/proc/self/mountinfo").expect("mounts").contains(&path.display().to_string());
         wait_for("the mount to go", TIMEOUT, || Ok(!mounted())).expect("unmounted");
-        r.mount.wait_for_exit().expect("a good end");
+        r.mount.wait_for_exit().expect("a clean exit");
     }
 }
 

@@ -25,8 +25,8 @@ fn takeover_tolerates_a_missing_silly_rename_directory() {
         assert_eq!(fs::read_dir(aside).expect("origin").count(), 1);
         drop(file);
     });
-    // The process has started to remove the silly-renamed file, but dies before it learns that the
-    // file is gone.
+    // Unlinking the open file only moved it to a hidden directory (a "silly rename"). The mount
+    // process has started to remove it from there, but dies before it learns that it is gone.
     std::thread::sleep(Duration::from_millis(200));
     fs::remove_dir_all(there).expect("remove at the origin");
     kill_and_await_successor(&r.mount);
@@ -59,7 +59,7 @@ fn sigterm_during_a_takeover_flushes_all_dirty_files() {
             // One may already have exited in response to the other's exit.
             let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM);
         }
-        m.wait_for_exit().expect("ends in order");
+        m.wait_for_exit().expect("a clean exit");
         let missing: Vec<u32> = (0..20)
             .filter(|i| server.get("b", format!("{delay_ms}-{i}")) != Some(format!("file {i}").into()))
             .collect();
@@ -88,7 +88,7 @@ fn open_files_of_a_lazily_unmounted_mount_survive_a_takeover() {
     });
     assert_ne!(r.mount.pid(), before);
     within(TIMEOUT, move || drop(file));
-    r.mount.wait_for_exit().expect("ends with its last user");
+    r.mount.wait_for_exit().expect("the mount should exit after the last close");
     let seen = r.other.path.join("f");
     assert_eq!(within(TIMEOUT, move || fs::read_to_string(seen).expect("read")), "before and after");
     r.other.finish(&[]).expect("log");

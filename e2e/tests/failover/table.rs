@@ -86,7 +86,7 @@ struct OpenHandles {
 }
 
 fn name(entry: std::io::Result<fs::DirEntry>) -> String {
-    entry.expect("the open directory goes on").file_name().into_string().expect("utf8")
+    entry.expect("continue the open listing").file_name().into_string().expect("utf8")
 }
 
 /// Creates the directory `list` with its entries, and the file `page`, at the origin.
@@ -301,8 +301,8 @@ fn a_read_only_mount_keeps_its_caches_across_failover() {
         drop(pinned);
         // The kernel kept its pages, so it sent no READ. A successor's counters start at 0.
         assert_eq!(reads(&m), if way == Disruption::Supervisor { before } else { 0 }, "{way:?}");
-        assert_eq!(number("/budget/1"), budget, "{way:?}: what was set goes on");
-        assert!(open().try_lock().is_err(), "{way:?}: the lock is the kernel's");
+        assert_eq!(number("/budget/1"), budget, "{way:?}: the changed option must persist");
+        assert!(open().try_lock().is_err(), "{way:?}: the kernel must still hold the lock");
         read(true);
         assert_eq!((embedded(&m), number("/workers/0/origin_bytes")), (cluster, fetched), "{way:?}");
     }

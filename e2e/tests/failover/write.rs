@@ -401,7 +401,7 @@ fn a_mount_process_that_hangs_is_replaced_and_its_locks_are_kept() {
     // The supervisor saved the stacks of the hung process.
     let event = history(&r.mount).pop().expect("an event");
     let text = event["text"].as_str().expect("text");
-    let (_, saved) = text.split_once("its stacks are in ").expect("where");
+    let (_, saved) = text.split_once("its stacks are in ").expect("the path of the stack dump");
     assert!(event["what"] == "hang" && fs::read_to_string(saved).expect("saved").contains("signal_stop"), "{event}");
     fs::remove_file(saved).expect("remove");
     r.finish(&["the mount process is gone", "does not answer"]);

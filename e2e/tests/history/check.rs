@@ -201,7 +201,7 @@ mod tests {
         use RegisterOp::{Read, Torn, Write};
         assert_eq!(ends(&[vec![op(0, 10, Write(1))], vec![op(11, 12, Read(1))]]), 1);
         assert_eq!(ends(&[vec![op(0, 10, Write(1))], vec![op(11, 12, Read(0))]]), 0);
-        assert_eq!(ends(&[vec![op(0, 10, Write(1))], vec![op(9, 12, Read(0))]]), 1, "at the same time: either");
+        assert_eq!(ends(&[vec![op(0, 10, Write(1))], vec![op(9, 12, Read(0))]]), 1, "the read is concurrent");
         // Once one reader has seen a value, no later reader may see an older one.
         let back = [vec![op(0, 100, Write(1))], vec![op(1, 2, Read(1))], vec![op(3, 4, Read(0))]];
         assert_eq!(ends(&back), 0);

@@ -161,7 +161,7 @@ async fn the_controller_conforms_to_the_csi_specification() {
         assert_eq!(code(p.modify(id, parameters).await), expected, "{id}");
     }
     let limits = &cluster.efc(&["volume", "show", "v"]).expect("volume")["io_limits"];
-    assert_eq!(limits["bandwidth"], MIB, "what is not named stays");
+    assert_eq!(limits["bandwidth"], MIB, "limits that a call omits must be kept");
     assert_eq!(limits["readahead"], MIB);
 
     assert_eq!(code(p.delete("").await), Code::InvalidArgument);
@@ -230,7 +230,7 @@ async fn run_claim_lifecycle(p: &Provisioner, kubelet: &Kubelet) -> PersistentVo
     assert!((99 * MIB / 10..=10 * MIB).contains(&written), "{written}");
     assert_eq!(p.expand("pvc-1", 15).await.expect("expand"), 15);
     let begun = Instant::now();
-    wait_for("the new limit", UPDATE_TIMEOUT, || Ok(fill(&other.join("more")) > 0)).expect("without another mount");
+    wait_for("the new limit", UPDATE_TIMEOUT, || Ok(fill(&other.join("more")) > 0)).expect("no remount needed");
     println!("the new limit held after {:?}", begun.elapsed());
     for pod in ["a", "b", "b"] {
         kubelet.unpublish(&volume, pod).await.expect("unpublish");
@@ -269,7 +269,7 @@ fn any_user_can_write_to_a_claim_on_a_bucket() {
     let server = OssServer::start_with(OssOptions::s3()).expect("server");
     server.create_bucket("claims");
     tokio::runtime::Runtime::new().expect("runtime").block_on(check_unprivileged_write(&server.target()));
-    assert!(server.keys("claims").is_empty(), "something is left");
+    assert!(server.keys("claims").is_empty(), "objects were left in the bucket");
 }
 
 #[test]

@@ -72,7 +72,7 @@ impl Container {
         let mut process = Guarded::spawn(&name, command, dir).expect("runc");
         let log = process.log_path().to_path_buf();
         let is_ready = || fs::read_to_string(&log).is_ok_and(|t| t.contains(ready));
-        process.wait_until(ready, TIMEOUT, is_ready).expect("it serves");
+        process.wait_until(ready, TIMEOUT, is_ready).expect("the container should become ready");
         Container { process, name, state }
     }
 
@@ -193,7 +193,7 @@ fn mounts_survive_deletion_of_the_image(dir: &Path) {
         run(Command::new("nsenter").args(["--mount", "--target", &node.pid().to_string()]).args(command));
     };
     in_node(&["umount", dir.join("merged").to_str().expect("utf8")]);
-    ["rootfs", "upper"].into_iter().for_each(|d| fs::remove_dir_all(dir.join(d)).expect("the image goes"));
+    ["rootfs", "upper"].into_iter().for_each(|d| fs::remove_dir_all(dir.join(d)).expect("delete the image"));
     let server = || {
         let processes = fs::read_dir("/proc").expect("proc").flatten().map(|e| e.path());
         let mut ours = processes.filter(|p| {

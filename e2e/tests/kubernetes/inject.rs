@@ -117,7 +117,7 @@ async fn the_webhook_adds_a_sidecar_to_pods_that_need_one() {
     let _ = server.await;
     let response = review(with(json!([claim("data")]))).await;
     assert!(changes(&response).is_none() && response["warnings"][0].as_str().is_some(), "{response}");
-    webhook.signal(Signal::SIGTERM).expect("told to end");
+    webhook.signal(Signal::SIGTERM).expect("send SIGTERM");
     assert!(webhook.wait_exit(TIMEOUT).is_some_and(|status| status.success()), "{}", webhook.log_tail());
 }
 

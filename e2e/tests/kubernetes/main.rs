@@ -113,7 +113,7 @@ async fn the_driver_conforms_to_the_csi_specification() {
     for _ in 0..3 {
         kubelet.publish(&volume, "a", false).await.expect("publish");
     }
-    let refused = kubelet.publish(&volume, "b", false).await.expect_err("for one pod");
+    let refused = kubelet.publish(&volume, "b", false).await.expect_err("a single-writer volume");
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     // The single-writer limit applies per volume, not per source.
     let other = PersistentVolume { id: "w".into(), ..volume.clone() };
@@ -233,7 +233,7 @@ async fn call_with_dead_store(mut server: OssServer) {
     println!("stats: {:?}", stats.expect("an answer"));
     for pod in ["p", "q"] {
         let gone = tokio::time::timeout(TIMEOUT, kubelet.unpublish(&volume, pod)).await.expect("an answer");
-        gone.expect("pods can end");
+        gone.expect("unpublish should succeed while the store is down");
     }
     kubelet.unstage(&volume).await.expect("unstage");
 }

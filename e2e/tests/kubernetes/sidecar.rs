@@ -78,7 +78,7 @@ impl SidecarPod {
 fn stop(sidecar: &mut Guarded) -> Duration {
     let begun = Instant::now();
     let first = server_of(sidecar.pid()).and_then(server_of).expect("the first process");
-    kill(first, Signal::SIGTERM).expect("told to end");
+    kill(first, Signal::SIGTERM).expect("send SIGTERM");
     assert!(sidecar.wait_exit(TIMEOUT).is_some_and(|status| status.success()), "{}", sidecar.log_tail());
     begun.elapsed()
 }

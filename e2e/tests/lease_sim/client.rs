@@ -108,7 +108,7 @@ impl SimClient {
         let Some(guard) = table.try_admit(now, &unit.read()) else { return false };
         let mut effects = Vec::new();
         table.done(now, guard, &mut effects);
-        assert!(effects.is_empty(), "a guard on what is not recalled had effects: {effects:?}");
+        assert!(effects.is_empty(), "releasing the guard of an unrecalled lease had effects: {effects:?}");
         true
     }
 }

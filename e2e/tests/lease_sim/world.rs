@@ -29,7 +29,7 @@ pub(crate) enum InjectedBug {
     NegativeMargin,
     /// A new leader does not wait for clients to reclaim their leases.
     NoClaims,
-    /// A leader fences a silent session without consensus, even after it was deposed.
+    /// A leader fences (ends) a silent session without consensus, even after it was deposed.
     FenceAlone,
     /// Clients do not invalidate their caches when they lose a lease.
     NoInvalidation,
@@ -91,7 +91,7 @@ enum OpStage {
     Cache,
     Apply,
     Reply,
-    /// The reply was lost, and no delayed copy of the request can still be in flight.
+    /// The reply was lost, and the client has waited until the request can no longer be in flight.
     Unknown,
 }
 
@@ -691,7 +691,7 @@ impl World {
             for other in (0..self.clients.len()).filter(|o| *o != c) {
                 let now = self.now;
                 if self.clients[other].has_valid_lease(now, unit) {
-                    self.fail(format!("client {c} changes {unit:?} while client {other} believes it"));
+                    self.fail(format!("client {c} changes {unit:?} while client {other} holds a lease on it"));
                 }
             }
         }

@@ -71,8 +71,8 @@ async fn misaddressed_and_malformed_raft_messages_are_rejected() {
             }
         }
     }
-    p.client().create_dataset(dataset("still-alive")).await.expect("serves on");
-    assert!(p.terminate().await, "SIGTERM ends it in good order");
+    p.client().create_dataset(dataset("still-alive")).await.expect("the master should keep serving");
+    assert!(p.terminate().await, "the master should exit cleanly on SIGTERM");
     p.start().await;
     assert_eq!(names(&p.client()).await.len(), 1);
 }
@@ -101,7 +101,7 @@ impl Writer {
     async fn advance(&mut self, n: usize) {
         let goal = self.acked.borrow().len() + n;
         let wait = self.acked.wait_for(|v| v.len() >= goal);
-        tokio::time::timeout(TIMEOUT, wait).await.expect("writes go on").expect("writer lives");
+        tokio::time::timeout(TIMEOUT, wait).await.expect("writes go on").expect("the writer is running");
     }
 
     async fn stop(self) -> BTreeSet<String> {
@@ -195,7 +195,7 @@ async fn masters_are_added_and_removed() {
     one.start().await;
     let c = one.client();
     c.create_dataset(dataset("a")).await.expect("create");
-    assert!(c.remove_master(1).await.is_err_and(|e| e.is(Kind::Invalid)), "the last one stays");
+    assert!(c.remove_master(1).await.is_err_and(|e| e.is(Kind::Invalid)), "the last master cannot be removed");
     let join = |id: u64| {
         let mut args = any().to_vec();
         args.extend(["--join".into(), one.grpc.clone()]);
@@ -225,7 +225,7 @@ async fn masters_are_added_and_removed() {
     let left = if leader == 1 { &two } else { &one };
     c.remove_master(leader).await.expect("remove the leader");
     let c = left.client();
-    c.create_dataset(dataset("b")).await.expect("goes on");
+    c.create_dataset(dataset("b")).await.expect("create on the remaining master");
     let s = c.status().await.expect("status");
     assert_eq!((voters(&s), s.leader_addr.as_str()), (1, left.grpc.as_str()));
     assert_eq!(names(&c).await.len(), 2);

@@ -65,14 +65,14 @@ impl ManualSession {
     async fn receive<T>(&mut self, mut pick: impl FnMut(&LinkEvent) -> Option<T>) -> T {
         let listen = async {
             loop {
-                let news = self.news.recv().await.expect("the link lives");
+                let news = self.news.recv().await.expect("the link is open");
                 if let Some(found) = pick(&news) {
                     return found;
                 }
                 assert!(!matches!(news, LinkEvent::Refused { .. }), "{news:?}");
             }
         };
-        timeout(TIMEOUT, listen).await.expect("said in time")
+        timeout(TIMEOUT, listen).await.expect("the event should arrive in time")
     }
 
     async fn renewed(&mut self) -> u64 {
@@ -182,7 +182,7 @@ async fn a_silent_session_is_fenced_and_loses_its_lease() {
     let open = g.client().list_sessions().await.expect("list");
     assert!(open.iter().all(|s| s.session != a.session.0) && open.len() == 2, "{open:?}");
     let again = g.client().open_session("c", "d", Some((a.session, a.incarnation)), true).await;
-    assert!(again.is_err_and(|e| e.is(Kind::NotFound)), "its life is over for good");
+    assert!(again.is_err_and(|e| e.is(Kind::NotFound)), "a fenced incarnation must not be resumable");
     assert!(g.nodes[0].http_get("/metrics").await.contains("efc_master_fences_total 1"));
 }
 
@@ -203,7 +203,7 @@ async fn a_session_without_leases_does_not_delay_a_new_leader() {
     up.send(up_to_wire(&ClientMessage::Lease(request))).await.expect("sent");
     let mut down = timeout(TIMEOUT, down).await.expect("in time").expect("ran").expect("welcome").into_inner();
     for _ in 0..2 {
-        timeout(LEASE, down.message()).await.expect("at once").expect("no error").expect("a word");
+        timeout(LEASE, down.message()).await.expect("at once").expect("no error").expect("a message");
     }
 }
 
@@ -275,7 +275,7 @@ async fn a_new_leader_waits_for_the_leases_of_silent_sessions_to_expire() {
             }
         }
     };
-    timeout(TIMEOUT, granting).await.expect("passes on");
+    timeout(TIMEOUT, granting).await.expect("the lease should pass to b");
     assert!(silent.elapsed() >= LEASE, "{:?}", silent.elapsed());
 }
 
@@ -416,7 +416,7 @@ async fn a_recall_waits_for_guards_then_flushes_and_invalidates() {
     assert!(gave_up.is_err() && b.leases.counts().waiting == 0);
     let (waiting, ()) = tokio::join!(b.guard(change.clone()), async {
         tokio::time::sleep(LEASE / 8).await;
-        assert_eq!(a.counted(), (0, 0, 0), "a guard is out");
+        assert_eq!(a.counted(), (0, 0, 0), "the recall must wait for the guard");
         drop(again);
     });
     assert_eq!(a.counted(), (1, 1, 0));
@@ -446,9 +446,9 @@ async fn an_exclusive_lease_stays_exclusive_across_leader_changes() {
         tasks.spawn(async move {
             loop {
                 let guard = leases.guard(vec![LeaseSpec::change(dir("x/"))]).await.expect("granted");
-                assert_eq!(inside.fetch_add(1, SeqCst), 0, "two at once");
+                assert_eq!(inside.fetch_add(1, SeqCst), 0, "two mounts hold the exclusive lease");
                 tokio::time::sleep(Duration::from_millis(2)).await;
-                assert_eq!(inside.fetch_sub(1, SeqCst), 1, "two at once");
+                assert_eq!(inside.fetch_sub(1, SeqCst), 1, "two mounts hold the exclusive lease");
                 turns.fetch_add(1, SeqCst);
                 drop(guard);
                 tokio::time::sleep(Duration::from_millis(10)).await;

@@ -127,7 +127,7 @@ async fn sessions_are_kept_resumed_and_expire() {
     let known = |i: u64| Some((SessionId(s.session), Incarnation(i)));
     let again = c.open_session("host:2:/mnt", "d", known(s.incarnation), false).await.expect("resume");
     let late = c.open_session("host:1:/mnt", "d", known(s.incarnation), false).await;
-    assert!(late.is_err_and(|e| e.is(Kind::Stale)), "a late copy begins nothing");
+    assert!(late.is_err_and(|e| e.is(Kind::Stale)), "a delayed duplicate must not start a new incarnation");
     assert!(again.session == s.session && again.incarnation > s.incarnation);
     let keep = |i: u64| c.keep_session(SessionId(s.session), Incarnation(i));
     assert!(keep(s.incarnation).await.is_err_and(|e| e.is(Kind::Stale)));

@@ -103,7 +103,7 @@ mod tests {
         let mut child = std::process::Command::new("sleep").arg("100").spawn().expect("sleep");
         let pid = child.id();
         let quiet = tokio::time::timeout(Duration::from_millis(300), interrupted(pid)).await;
-        assert!(quiet.is_err(), "nothing to take");
+        assert!(quiet.is_err(), "interrupted without a pending signal");
         child.kill().expect("kill");
         tokio::time::timeout(Duration::from_secs(5), interrupted(pid)).await.expect("killed");
         child.wait().expect("wait");
@@ -121,7 +121,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), asked).await.expect("it waits in flock(2)");
+        tokio::time::timeout(Duration::from_secs(20), asked).await.expect("the child should block in flock(2)");
         held.unlock().expect("unlock");
         waits.wait().expect("wait");
         assert_eq!(locking(waits.id()).await, None);
@@ -135,7 +135,7 @@ mod tests {
         let (sender, receiver) = std::sync::mpsc::channel::<()>();
         let (tx, rx) = std::sync::mpsc::channel();
         let living = std::thread::spawn(move || {
-            tx.send(nix::unistd::gettid().as_raw() as u32).expect("tell");
+            tx.send(nix::unistd::gettid().as_raw() as u32).expect("send the thread id");
             let _ = receiver.recv();
         });
         let tid = rx.recv().expect("tid");
@@ -143,7 +143,7 @@ mod tests {
         drop(sender);
         living.join().expect("thread");
         let gone = thread.join().expect("thread");
-        assert!(!in_different_processes(me, gone), "nothing is known of who is gone");
+        assert!(!in_different_processes(me, gone), "an exited thread must not count as another process");
         let mut child = std::process::Command::new("sleep").arg("100").spawn().expect("sleep");
         assert!(in_different_processes(me, child.id()));
         child.kill().expect("kill");

@@ -483,8 +483,9 @@ impl FsCore {
 
     /// Records a rename attempt for failover and returns the tree to run it on.
     ///
-    /// [`FsCore::was_renamed`] catches the renames that had taken effect at takeover. An attempt by
-    /// the previous process can still reach the origin later, so such a request remains in doubt.
+    /// [`FsCore::was_renamed`] detects renames that were complete when this process took over. An
+    /// attempt by the previous process can still reach the origin later, so such a request remains
+    /// in doubt.
     fn begin_rename(
         &self,
         request: &TrackedRequest,

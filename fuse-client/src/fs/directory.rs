@@ -10,7 +10,7 @@
 //!
 //! Object listings can lack modes, owners and symbolic link types. The mount fetches the missing
 //! attributes of an entry when its name is looked up. For read-only mounts, the workers have
-//! already completed most entries.
+//! already fetched these attributes for most entries.
 
 use crate::namespace::listing::Listing;
 use crate::namespace::{DirState, Freshness, Inode, ROOT_ID, Seen};

@@ -5,7 +5,8 @@
 //!
 //! A successful request ends in a fixed order. The journal is committed first, so that a successor
 //! process knows everything that the kernel knows. Then the reply is sent. The lease guards are
-//! dropped last, so that a recall also invalidates whatever the kernel cached from the reply.
+//! dropped last. Giving up a lease waits for its guards, so the invalidation that follows also
+//! covers whatever the kernel cached from the reply.
 
 use super::failover::TrackedRequest;
 use super::freshness::RequestGuards;

@@ -53,8 +53,9 @@ const ORIGIN_DRAIN_DELAY: Duration = Duration::from_millis(100);
 const RESEND_REPORT_DELAY: Duration = Duration::from_secs(1);
 /// How long to keep the predecessor's request records. No resend is expected after this time.
 const RESEND_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to wait after a FORGET before probing its inode. A lookup reply may have been on its
-/// way, and the kernel creates that inode only when the caller runs again.
+/// How long to wait after a FORGET before checking whether the kernel still holds the inode. A
+/// lookup may just have been answered, and the kernel only creates its inode once the calling
+/// thread is scheduled again.
 const PROBE_DELAY: Duration = Duration::from_secs(5);
 
 /// The state that lets the mount outlive this process.
@@ -223,7 +224,7 @@ impl EfcFs {
             let ResendCounters { taken, answered, in_doubt } = duplicates.resent();
             let (taken, answered, in_doubt) = (taken.load(Relaxed), answered.load(Relaxed), in_doubt.load(Relaxed));
             info!(taken, answered, in_doubt, "the kernel resent requests after the takeover");
-            for (how, count) in [("taken", taken), ("answered", answered), ("in_doubt", in_doubt)] {
+            for (how, count) in [("received", taken), ("answered", answered), ("in_doubt", in_doubt)] {
                 counter!("efc_failover_resent_total", "how" => how).absolute(count);
             }
             tokio::time::sleep(RESEND_TIMEOUT).await;

@@ -1,8 +1,9 @@
 //! Determines which leases a request needs, and acquires guards for them.
 //!
 //! A lease is the right to cache (shared) or change (exclusive) part of the file system. The
-//! masters recall it when another mount needs it, and the recall waits for all guards. Request
-//! handlers get their [`RequestGuards`] here and hold them until the reply is written.
+//! masters recall it when another mount needs it, and the recall waits until all guards, which mark
+//! the lease as in use, are dropped. Request handlers get their [`RequestGuards`] here and hold
+//! them until the reply is written.
 //!
 //! A directory's lease covers its names, its own attributes, and the attributes and content of its
 //! files. A file with several hard links has a lease key of its own. Separate *open leases* ensure
@@ -29,7 +30,7 @@ use std::time::{Duration, Instant};
 /// The maximum number of attempts to acquire a request's leases. A new link or a rename during the
 /// wait can change which leases are needed.
 const ATTEMPTS: usize = 16;
-/// The minimum size of the key index at which unused keys are swept.
+/// Unused keys are not removed from the key index until it exceeds this size.
 const KEYS_MIN: usize = 4096;
 
 /// A mount's leases, and the mapping between lease keys and inodes.
@@ -40,7 +41,8 @@ pub(super) struct LeaseContext {
     links: SourceId,
     /// The key space for open leases. `None` if open files survive an unlink at the origin.
     opens: Option<SourceId>,
-    /// The name of the bucket, if any. Change hints from object stores are matched against it.
+    /// The name of the bucket, if any. Notifications of changes at an object store are matched
+    /// against it.
     pub(super) bucket: Option<String>,
     /// Whether the origin's locators are paths.
     paths: bool,
@@ -480,9 +482,9 @@ impl FsCore {
             .with("path", inode.path()))
     }
 
-    /// Returns whether the attributes of a directory entry, fetched at grant count `since`, may be
-    /// cached. That requires the entry's lease to have been held ever since. If so, adds the guard
-    /// of that lease to `guards`.
+    /// Returns whether the attributes of a directory entry may be cached. `since` is the mount's
+    /// count of lease grants when they were fetched, and the entry's lease must have been held from
+    /// then on. If so, adds the guard of that lease to `guards`.
     pub(super) fn guard_entry(
         &self,
         guards: &RequestGuards,

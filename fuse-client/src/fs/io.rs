@@ -142,7 +142,7 @@ impl FsCore {
         self.tree().is_ok_and(|t| t.stages_changes())
     }
 
-    /// Acquires the guards for changing an inode, and verifies its name if necessary.
+    /// Acquires the lease guards for changing an inode, and verifies its name if necessary.
     pub(super) async fn guard_change(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
         self.guard_inode(inode, Mode::Exclusive).await
     }
@@ -201,7 +201,7 @@ impl FsCore {
             None => self.tree()?.open(&inode.locator(), write).await?,
         };
         let how = Opening { direct: guards.bypassing || self.is_direct(inode, how), ..how };
-        // The kernel never caches the size of a contended file.
+        // The kernel never caches the size of a file that several mounts contend for.
         if how.reads_directly()
             && !guards.bypassing
             && !self.is_contended(inode)
@@ -443,7 +443,7 @@ impl FsCore {
     /// Acquires the guards for a flush.
     ///
     /// Flushing staged data changes the origin, so it needs an exclusive lease. It does not need
-    /// [`RequestGuards::while_valid`], because the upload is conditional on the base version. Other
+    /// [`RequestGuards::while_valid`], because the upload fails if the object has changed. Other
     /// flushes need no lease, but the attributes that they return are cached only under a lease.
     async fn guard_flush(&self, handle: &Handle) -> Result<RequestGuards> {
         let inode = &handle.inode;
@@ -491,8 +491,8 @@ impl FsCore {
         let (handle, left) = self.files.remove(fh);
         let (Some(handle), Ok(tree)) = (handle, self.tree()) else { return };
         if !left.hidden.is_empty() || left.kept.is_some() {
-            // Journal the close before deleting the file. A successor would otherwise report an
-            // open file as lost.
+            // Journal the close before deleting the file. The next mount process would otherwise
+            // report an open file as lost.
             self.commit_journal();
         }
         for hidden in &left.hidden {

@@ -109,7 +109,7 @@ pub struct FsParts {
     pub ownership: Ownership,
     /// How long metadata may be cached.
     pub ttl: Duration,
-    /// The memory reserved for names, in bytes.
+    /// The memory budget for cached names, in bytes.
     pub names_bytes: u64,
     /// Owns the tasks that answer requests.
     pub tasks: TaskGroup,
@@ -275,7 +275,7 @@ impl EfcFs {
         self.shared.files.is_empty() && is_held.is_some_and(|held| held.is_ok_and(|held| !held))
     }
 
-    /// Sets the memory reserved for names.
+    /// Sets the memory budget for cached names.
     pub fn resize_names(&self, bytes: u64) {
         self.shared.names_bytes.store(bytes, Ordering::Relaxed);
     }
@@ -420,7 +420,7 @@ impl FsCore {
     fn attr_and_ttl(&self, inode: &Inode, dir_ttl: Duration) -> (NodeAttr, Duration) {
         let now = inode.current();
         let ttl = match (self.parts.namespace.follows(), inode.kind) {
-            // A direct reader can see a newer size than the one that the kernel has cached.
+            // A reader that bypasses the page cache can see a newer size than the kernel's.
             (true, FileKind::File) if self.files.is_read_directly(inode.id) || self.is_contended(inode) => {
                 Duration::ZERO
             }
@@ -432,7 +432,7 @@ impl FsCore {
         (self.node_attr(inode.id, &now.attr), ttl)
     }
 
-    /// Builds the reply to a lookup. The caller must commit the journal before sending it.
+    /// Builds the reply to a lookup. The caller must commit the failover journal before sending it.
     fn lookup_reply(&self, guards: &RequestGuards, dir: &Arc<Inode>, name: &Bytes, found: LookupResult) -> EntryOut {
         match found.node {
             Some(node) => self.entry(guards, dir, (name, &node), found.seen).1,

@@ -100,7 +100,8 @@ struct OpenNode {
     hidden: Vec<SillyRenamed>,
     /// Hidden names that may exist, because the attempt to create them had an unknown outcome.
     maybe_hidden: Vec<SillyRenamed>,
-    /// Whether the supervisor holds a descriptor of the file for a successor.
+    /// Whether the supervisor (the process that restarts the mount process) holds a descriptor of
+    /// the file for a successor.
     kept: bool,
 }
 
@@ -108,7 +109,8 @@ struct OpenNode {
 struct Tables {
     handles: HashMap<u64, Arc<Handle>>,
     nodes: HashMap<u64, OpenNode>,
-    /// Maps request ids to inherited handles, because the kernel may resend those open requests.
+    /// Maps request ids to the handles that the previous mount process opened, because the kernel
+    /// may resend those open requests.
     opened_by: HashMap<u64, u64>,
     /// The silly renames in flight, with their node ids. The renaming task is responsible for
     /// cleanup, even if the file is closed in the meantime.
@@ -221,7 +223,8 @@ impl OpenFiles {
     /// Returns the handle with number `fh`.
     ///
     /// # Errors
-    /// Returns [`Kind::Stale`] if the handle is not open, for example after a takeover.
+    /// Returns [`Kind::Stale`] if the handle is not open, for example after a new mount process has
+    /// taken over.
     pub fn get(&self, fh: u64) -> Result<Arc<Handle>> {
         let t = self.tables.lock();
         t.handles.get(&fh).cloned().ok_or_else(|| Error::new(Kind::Stale, "unknown file handle"))

@@ -1,10 +1,10 @@
 //! Flushes and invalidates the data that a lease covers before the lease is released.
 //!
 //! A lease is a mount's right to cache or change part of the file system. The masters recall it
-//! when another mount needs it. The lease driver calls [`RecallHandler`] on a recall, and when the
-//! mount loses its session with the masters. The handler flushes pending writes to the origin, and
-//! invalidates the caches of both this process and the kernel. A lease's *scope* is the directory,
-//! file or subtree that it covers.
+//! when another mount needs it. The lease driver, which manages this mount's leases, calls
+//! [`RecallHandler`] on a recall, and when the mount loses its session with the masters. The
+//! handler flushes pending writes to the origin, and invalidates the caches of both this process
+//! and the kernel. A lease's *scope* is the directory, file or subtree that it covers.
 //!
 //! Names, attributes and the pages of open files are invalidated individually. A closed file keeps
 //! its pages until the next open compares versions. On a read-write mount, the kernel caches no
@@ -244,8 +244,9 @@ impl FsCore {
         let mut invalidations = Invalidations::default();
         for inode in self.parts.namespace.all() {
             self.forget_names(&inode, &mut invalidations);
-            // Notify the kernel even if the inode is already invalid. A lost session runs this
-            // function twice, and a late reply may have refilled the kernel's cache in between.
+            // Notify the kernel even if the inode is already invalid. This function runs twice when
+            // the session with the masters is lost, and a late reply may have refilled the kernel's
+            // cache in between.
             self.invalidate_inode(inode, true, &mut invalidations);
         }
         if let Ok(tree) = self.tree() {
@@ -279,8 +280,8 @@ impl FsCore {
 
     /// Invalidates all of the kernel's pages of a file.
     ///
-    /// The kernel first writes back dirty mapped pages. `invalidating` lets those writes proceed
-    /// without a lease. A size change can still cause a deadlock:
+    /// The kernel first writes back dirty mapped pages. The inode's `invalidating` counter lets
+    /// those writes proceed without a lease. A size change can still cause a deadlock:
     ///
     /// 1. A truncation blocks the kernel's write-back and waits for the recalled lease.
     /// 2. The recall waits for this invalidation.

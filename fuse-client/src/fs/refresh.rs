@@ -28,8 +28,8 @@ impl EfcFs {
     /// kernel does not invalidate its cache in time.
     pub async fn forget_below(&self, path: &[u8]) -> Result<usize> {
         if let Some(volumes) = &self.shared.parts.volumes {
-            // A new volume may be about to be bind-mounted from this shared mount. The volume's
-            // limits must apply from the first byte.
+            // A new volume (a directory with a quota) may be about to be bind-mounted from this
+            // mount. Reload the quotas now, so that they apply to the volume's first write.
             volumes.refresh().await;
         }
         self.shared.forget_below(path).await
@@ -93,8 +93,8 @@ impl FsCore {
         self.invalidate_inodes(self.mark_listings_stale(path)?).await
     }
 
-    /// Marks listings as stale: those at and below `path`, and that of its parent. Returns the
-    /// affected inodes.
+    /// Marks the listings of `path`, its parent and all directories below `path` as stale. Returns
+    /// the affected inodes.
     fn mark_listings_stale(&self, path: &[u8]) -> Result<Vec<Arc<Inode>>> {
         let mut at = self.parts.namespace.root();
         for name in path.split(|b| *b == b'/').filter(|n| !n.is_empty()) {

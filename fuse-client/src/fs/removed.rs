@@ -34,7 +34,7 @@ use tracing::{debug, info, warn};
 pub(super) const HIDDEN_PREFIX: &[u8] = b".efc-removed-";
 /// The parent of the silly-rename directories of all mounts.
 const SILLY_ROOT: &[u8] = b".efc-removed-open";
-/// How often a mount touches its silly-rename directories and uses its open leases.
+/// How often a mount touches its silly-rename directories and marks its open leases as in use.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a silly-rename directory must be untouched before its mount is considered dead.
 const DEAD_AFTER: Duration = Duration::from_secs(60);
@@ -50,7 +50,7 @@ pub(super) struct SillyDirs {
     /// For each directory of another mount, its mtime and the local time when that mtime was first
     /// seen.
     others: parking_lot::Mutex<HashMap<Bytes, (Time, Instant)>>,
-    /// Whether this process or a predecessor may have left an empty directory behind.
+    /// Whether this or a previous mount process may have left an empty directory behind.
     needs_cleanup: AtomicBool,
 }
 
@@ -323,7 +323,8 @@ impl FsCore {
         }
     }
 
-    /// Uses each open lease so that it is not released as idle, and reacquires lost ones.
+    /// Marks each open lease as in use so that it is not released as idle, and reacquires lost
+    /// ones.
     async fn hold_open_leases(&self) {
         let Some(leasing) = &self.leasing else { return };
         for inode in self.files.inodes() {

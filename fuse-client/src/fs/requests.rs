@@ -332,7 +332,7 @@ impl FileSystem for EfcFs {
         if let Some(listing) = listing.filter(current) {
             return self.shared.fill_dir_reply(&dir, &listing, offset, reply);
         }
-        // The listing is outdated or was lost in a takeover, so fetch a new one.
+        // The listing is outdated or was lost with the previous mount process, so fetch a new one.
         self.spawn(|s| async move {
             let listed = async {
                 let guards = s.guard_names(&dir).await?;

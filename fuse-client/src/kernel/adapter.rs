@@ -44,8 +44,8 @@ impl Adapter {
     }
 
     /// Takes responsibility for a request from `fuser`. Returns `None` if the request must not run.
-    /// That happens if the session is draining for a handover, or if a reply recorded by the
-    /// previous mount process was sent instead.
+    /// That happens if the session is draining (finishing its requests before a new process takes
+    /// over), or if a reply recorded by the previous mount process was sent instead.
     fn take<R>(&self, req: &fuser::Request, op: FuseOp, reply: R) -> Option<(Caller, PendingRequest)> {
         std::mem::forget(reply);
         if !self.conn.serving() {

@@ -88,6 +88,6 @@ mod tests {
         let buffer = vec![0u8; BUFFER_BYTES];
         assert_eq!(prefaulted(), before + 1);
         let there = present(buffer.as_ptr() as usize);
-        assert!(there >= REQUEST_BYTES_MAX / 1024, "{there} kB");
+        assert!(there >= REQUEST_BYTES_MAX / 1024, "only {there} kB are resident");
     }
 }

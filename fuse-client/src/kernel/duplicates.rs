@@ -320,7 +320,7 @@ mod tests {
         a.finish(4, 0, &[IoSlice::new(b"an "), IoSlice::new(b"answer")]);
         a.finish(6, 17, &[]);
         a.release(6);
-        a.begin(8, b"eight").expect("in the slot of six");
+        a.begin(8, b"eight").expect("begin in the slot freed by request 6");
         a.finish(10, 0, &[]);
         let b = DuplicateRequestCache::new(Some(&file_of(&a))).expect("resume");
         let mut open: Vec<_> = b.unfinished().collect();

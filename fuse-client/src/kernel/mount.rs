@@ -78,7 +78,8 @@ pub enum Unmounted {
 }
 
 /// Mounts `fs` and starts serving it. `keep` receives the connection before mount(2) is called, so
-/// that it can pass a copy to the supervisor, which keeps the connection open if this process dies.
+/// that it can pass a copy to the supervisor process. That copy keeps the connection open if this
+/// process dies.
 ///
 /// # Errors
 /// Returns the errors of [`Mount::new`], `keep` and [`Session::start`]. Nothing stays mounted after

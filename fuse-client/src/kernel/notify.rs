@@ -247,7 +247,8 @@ impl Notifier {
     }
 }
 
-/// A mount's [`Notifier`] as seen by one of its sources. It accepts that source's own node numbers.
+/// A mount's [`Notifier`] as seen by one of its sources (such as a bucket or an NFS export). It
+/// accepts that source's own node numbers.
 pub struct SourceNotifier {
     session: Arc<Session>,
     space: NodeSpace,

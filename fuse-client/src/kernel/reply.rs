@@ -61,7 +61,8 @@ impl PendingRequest {
                 tracing::error!(op = self.op.name(), error = %e, "the kernel refused EIO as well; the caller hangs");
             }
         }
-        // A closed connection has not sent the reply, so keep its record for the successor.
+        // If the connection is closed, the reply was not sent, so keep its record for the
+        // successor.
         if let Some(duplicates) =
             self.conn.duplicates.as_ref().filter(|o| !self.conn.is_closed() && o.may_track(self.op))
         {

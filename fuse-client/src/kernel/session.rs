@@ -7,7 +7,8 @@
 //!
 //! All threads share one open /dev/fuse file, which must never be cloned with `FUSE_DEV_IOC_CLONE`.
 //! A clone would close when the process dies, and the requests read through it would fail. The
-//! supervisor keeps the original file open, so requests read through that file can be resent.
+//! original file stays open in the supervisor (the process that restarts a crashed mount process),
+//! so requests read through that file can be resent.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

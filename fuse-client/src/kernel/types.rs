@@ -67,8 +67,8 @@ pub struct Caller {
     pub resent: bool,
 }
 
-/// The owner of a new file. On an idmapped mount, these are the mapped ids rather than the caller's
-/// own, and the kernel sends them only when a file is created.
+/// The owner of a new file. On an idmapped mount, these are the caller's ids after mapping, which
+/// the kernel sends only when a file is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Owner {
     /// The user id.

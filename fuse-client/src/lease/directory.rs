@@ -18,8 +18,9 @@ use std::collections::{BTreeMap, VecDeque};
 pub(super) struct HeldLease {
     pub(super) mode: Mode,
     pub(super) number: GrantNumber,
-    /// The number of grants that the mount had accepted when this lease began. The count serves as
-    /// a clock: since then, no other mount can have changed anything that the lease covers.
+    /// The number of grants that the mount had accepted when this lease began. It serves as a
+    /// logical timestamp, after which no other mount can have changed anything that the lease
+    /// covers.
     pub(super) since: GrantCount,
 }
 

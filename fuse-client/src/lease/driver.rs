@@ -28,7 +28,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior};
 
 const TICK: Duration = Duration::from_millis(100);
-/// The capacity of the queue of change hints. Further hints are discarded.
+/// The maximum number of queued hints (reports of changed paths). Further hints are discarded.
 const HINT_QUEUE_LEN: usize = 1024;
 /// How long hints are collected into one batch.
 const HINT_BATCH_DELAY: Duration = Duration::from_millis(100);
@@ -104,7 +104,7 @@ struct LeaseDriver {
     cache: Arc<dyn LeasedCache>,
     hints: mpsc::Sender<Hint>,
     tasks: TaskGroup,
-    /// Needed to spawn tasks when a guard is dropped on a thread of the kernel session.
+    /// Needed to spawn tasks when a guard is dropped on a FUSE request thread.
     runtime: tokio::runtime::Handle,
     recall_slots: Semaphore,
     /// Signalled when a guard is dropped during shutdown.
@@ -182,9 +182,9 @@ impl Leases {
 
     /// Opens the session. Call this once invalidations can be sent to the kernel.
     ///
-    /// After a takeover, all caches are invalidated first. The kernel still caches data under the
-    /// leases of the previous process. Reopening the session ends those leases, and other mounts
-    /// may then change the data.
+    /// If this process replaced an earlier mount process, all caches are invalidated first. The
+    /// kernel still caches data under the leases of the previous process. Reopening the session
+    /// ends those leases, and other mounts may then change the data.
     pub fn begin(&self) {
         match self.shared.last {
             None => self.shared.link.open(),
@@ -394,7 +394,7 @@ impl LeaseDriver {
                 let _turn = self.recall_slots.acquire().await;
                 self.cache.invalidate(scope).await;
             }
-            // Skip the queue, because the leases have already expired.
+            // Bypass the concurrency limit, because the leases have already expired.
             InvalidationTarget::All => self.cache.invalidate_all().await,
         }
         let mut inner = self.inner.lock();

@@ -13,9 +13,9 @@ pub struct OpId(pub u64);
 
 /// The number of grants that a mount has accepted across all its sessions.
 ///
-/// It serves as a logical clock. Data cached at some count is still valid if its lease has been
-/// held continuously since that count. The masters' grant numbers cannot be used, because they
-/// restart if the masters lose their state.
+/// It serves as a logical clock. Data that was cached when the count was N is still valid if its
+/// lease has been held continuously since then. The masters' grant numbers cannot be used, because
+/// they restart if the masters lose their state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct GrantCount(pub u64);
 
@@ -99,7 +99,7 @@ pub enum Event {
     Tick,
 }
 
-/// The terms on which an operation is admitted.
+/// How an admitted operation may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
     /// The operation runs under leases until [`Event::Done`]. Its changes must finish before the

@@ -246,7 +246,8 @@ impl LeaseTable {
         }
     }
 
-    /// Releases a recalled lease if its data is invalidated and no reader is bypassing it.
+    /// Releases a recalled lease once its data is invalidated and the readers that bypassed the
+    /// recall (ran uncached instead of waiting) have finished.
     pub(super) fn release(&mut self, now: Moment, scope: &Scope, out: &mut Vec<Effect>) {
         let lease = self.dirs.get(&DirLeasesKey::of(scope)).and_then(|r| r.lease(scope));
         let Some(recall) = lease.and_then(|l| l.recall.as_ref()).filter(|r| r.invalidated && r.bypassing == 0) else {
@@ -291,10 +292,10 @@ impl LeaseTable {
 impl DirLeases {
     /// Returns the highest grant number to ignore for `scope`.
     ///
-    /// A new grant of a directory erases the older records of released files in `excluded`. If an
-    /// older grant of a file arrives afterwards, the table cannot tell whether it was already
-    /// released, and ignores it. Ignoring a valid grant is harmless: the mount asks again and gets
-    /// a newer one.
+    /// `excluded` records which file leases were released, but a new grant of the directory erases
+    /// the older records. If an older grant of a file arrives afterwards, the table cannot tell
+    /// whether it was already released, and ignores it. Ignoring a valid grant is harmless: the
+    /// mount asks again and gets a newer one.
     fn obsolete_up_to(&self, scope: &Scope) -> GrantNumber {
         let Scope::File(_, file) = scope else { return self.lease.floor };
         let dir = self.lease.held.map_or(self.lease.floor, |h| h.number.max(self.lease.floor));

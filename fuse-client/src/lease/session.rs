@@ -143,8 +143,8 @@ impl LeaseTable {
         self.bypass_without_session(out);
     }
 
-    /// Invalidates the data that the kernel cached under the previous mount process, before a new
-    /// incarnation opens.
+    /// Invalidates the data that the kernel cached under the previous mount process, before the
+    /// session is reopened with a new incarnation number.
     pub(super) fn inherited(&mut self, incarnation: Incarnation, out: &mut Vec<Effect>) {
         if self.phase == SessionPhase::None {
             let drop = self.invalidate_all(out);

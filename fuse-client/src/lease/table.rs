@@ -80,7 +80,7 @@ pub struct Counts {
     pub running: usize,
 }
 
-/// A waiting or running operation that did not take the fast path.
+/// A waiting or running operation that did not take the fast path, [`LeaseTable::try_admit`].
 #[derive(Debug)]
 pub(super) struct LeaseOp {
     /// The required leases, grouped by directory and sorted by key.
@@ -128,7 +128,7 @@ pub struct LeaseTable {
     pub(super) generation: u64,
     /// The number of the leader epoch (one period of leadership) that the table follows.
     pub(super) term: u64,
-    /// When the latest renewal expires.
+    /// When the session expires unless it is renewed again.
     pub(super) until: Moment,
     /// The expiry time under the previous leader, which applies while any lease is unconfirmed.
     pub(super) unconfirmed_until: Option<Moment>,

@@ -115,21 +115,25 @@ fn a_recall_waits_for_guards_then_flushes_invalidates_and_releases() {
     let guard = s.table.try_admit(s.now, &LeaseSpec::change_file(a.clone(), file("x"))).unwrap();
     assert_eq!(s.recall(scope.clone(), 1, false), []);
     assert!(s.table.try_admit(s.now, &LeaseSpec::read(a.clone())).is_none());
-    assert_eq!(admitted(&s.want(vec![LeaseSpec::read(a.clone())]).1), [(2, false)], "a reader goes past it");
+    assert_eq!(
+        admitted(&s.want(vec![LeaseSpec::read(a.clone())]).1),
+        [(2, false)],
+        "a read should run without a lease"
+    );
     let (_, waits) = s.want(vec![LeaseSpec::change(a.clone())]);
-    assert_eq!(waits, [], "a change waits, and does not ask yet");
+    assert_eq!(waits, [], "a change should wait without requesting a lease");
     let mut out = Vec::new();
     assert!(s.table.done(s.now, guard, &mut out));
     let [Effect::Flush { recall, .. }] = out[..] else { panic!("{out:?}") };
     let dropping = s.on(Event::Flushed { recall, scope: scope.clone() });
     assert_eq!(dropping, [Effect::Invalidate { recall, target: InvalidationTarget::Scope(scope.clone()) }]);
     let dropped = s.on(Event::Invalidated { recall, target: InvalidationTarget::Scope(scope.clone()) });
-    assert_eq!(dropped, [], "the reader is still going past it");
-    assert_eq!(s.want(vec![LeaseSpec::read(a)]).1, [], "who comes now waits");
+    assert_eq!(dropped, [], "the release should wait for the running read");
+    assert_eq!(s.want(vec![LeaseSpec::read(a)]).1, [], "new reads should wait once invalidation is done");
     let released = s.on(Event::Done { op: OpId(2) });
     assert_eq!(released[0], Effect::Send(LeaseRequest::Release { scope, number: number(1), keep_shared: false }));
     let asks = |e: &Effect| matches!(e, Effect::Send(LeaseRequest::Acquire { .. }));
-    assert!(released.len() == 3 && released[1..].iter().all(asks), "now they ask: {released:?}");
+    assert!(released.len() == 3 && released[1..].iter().all(asks), "expected two Acquires: {released:?}");
 }
 
 #[test]
@@ -140,7 +144,7 @@ fn a_downgrade_keeps_the_shared_lease() {
     let out = s.recall(scope.clone(), 1, true);
     let [Effect::Flush { recall, .. }] = out[..] else { panic!("{out:?}") };
     assert!(s.table.try_admit(s.now, &LeaseSpec::change(a.clone())).is_none());
-    assert!(s.table.try_admit(s.now, &LeaseSpec::read(a.clone())).is_some(), "readers stay");
+    assert!(s.table.try_admit(s.now, &LeaseSpec::read(a.clone())).is_some(), "reads should still be admitted");
     let out = s.on(Event::Flushed { recall, scope: scope.clone() });
     assert_eq!(out, [Effect::Send(LeaseRequest::Release { scope, number: number(1), keep_shared: true })]);
     assert!(s.table.try_admit(s.now, &LeaseSpec::change(a)).is_none());
@@ -160,7 +164,7 @@ fn one_file_can_be_recalled_from_a_directory_lease() {
     assert_eq!(out, [Effect::Send(LeaseRequest::Release { scope: x, number: number(1), keep_shared: false })]);
     assert!(s.table.try_admit(s.now, &LeaseSpec::read_file(a.clone(), file("x"))).is_none());
     s.grant(9, Scope::Dir(a.clone()), Mode::Exclusive, 2, &[]);
-    assert!(s.table.try_admit(s.now, &LeaseSpec::read_file(a, file("x"))).is_some(), "it has joined again");
+    assert!(s.table.try_admit(s.now, &LeaseSpec::read_file(a, file("x"))).is_some(), "x should be covered again");
 }
 
 #[test]
@@ -174,9 +178,9 @@ fn a_grant_that_arrives_after_its_recall_is_ignored() {
         [Effect::Send(LeaseRequest::Release { scope: scope.clone(), number: number(5), keep_shared: false })]
     );
     let again = s.grant(1, scope.clone(), Mode::Shared, 5, &[]);
-    assert!(matches!(&again[..], [Effect::Send(LeaseRequest::Acquire { .. })]), "it asks again: {again:?}");
+    assert!(matches!(&again[..], [Effect::Send(LeaseRequest::Acquire { .. })]), "expected another Acquire: {again:?}");
     assert_eq!(admitted(&s.grant(2, scope.clone(), Mode::Shared, 6, &[])), [(1, true)]);
-    assert_eq!(s.recall(scope, 5, false), [], "that one is over");
+    assert_eq!(s.recall(scope, 5, false), [], "a recall of an older grant should be ignored");
 }
 
 #[test]
@@ -194,20 +198,20 @@ fn expiry_counts_from_when_the_renewal_was_sent() {
     assert_eq!(
         s.on(Event::Invalidated { recall: first, target: InvalidationTarget::All }),
         [],
-        "an operation still runs"
+        "nothing should happen while an operation is still running"
     );
     let mut out = Vec::new();
-    assert!(!s.table.done(s.now, guard, &mut out), "not to be remembered");
+    assert!(!s.table.done(s.now, guard, &mut out), "the result must not be cached after expiry");
     let [Effect::Invalidate { recall, target: InvalidationTarget::All }] = out[..] else { panic!("{out:?}") };
     let (passing, out) = s.want(vec![want.clone()]);
-    assert_eq!(admitted(&out), [(passing.0, false)], "the drop may wait for a reader's pages");
+    assert_eq!(admitted(&out), [(passing.0, false)], "reads must run, because invalidation may wait for them");
     assert_eq!(s.on(Event::Invalidated { recall, target: InvalidationTarget::All }), []);
-    assert_eq!(s.want(vec![want]).1, [], "nothing is dropped any more: who comes now waits");
+    assert_eq!(s.want(vec![want]).1, [], "new reads should wait once invalidation is done");
     let lost = s.on(Event::Done { op: passing });
     assert_eq!(lost, [Effect::SessionLost { incarnation: Incarnation(1) }]);
     let sent = s.now;
     let asks = s.on(Event::SessionUp { incarnation: Incarnation(2), term: 1, sent });
-    assert!(matches!(&asks[..], [Effect::Send(LeaseRequest::Acquire { .. })]), "who waits is asked for again");
+    assert!(matches!(&asks[..], [Effect::Send(LeaseRequest::Acquire { .. })]), "expected an Acquire for the waiter");
 }
 
 #[test]
@@ -222,7 +226,7 @@ fn leases_keep_their_old_expiry_until_a_new_leader_confirms_them() {
     };
     assert_eq!((claims[0].scope.clone(), claims[0].mode), (Scope::Dir(dir("a/")), Mode::Exclusive));
     assert_eq!(s.table.valid_until(), old);
-    assert_eq!(s.recall(Scope::Dir(dir("a/")), 1, false), [], "the deposed leader is not listened to");
+    assert_eq!(s.recall(Scope::Dir(dir("a/")), 1, false), [], "the old leader's recall should be ignored");
     let (request, scope) = (*request, Scope::Dir(dir("a/")));
     let number = GrantNumber::before(2).next();
     let asked = scope.clone();
@@ -237,8 +241,8 @@ fn leases_keep_their_old_expiry_until_a_new_leader_confirms_them() {
     assert_eq!(s.table.valid_until(), sent + Duration::from_secs(8));
 }
 
-/// The origin cannot reject a mount whose lease has expired, so the mount would have to cancel the
-/// change halfway.
+/// The origin cannot reject a mount whose lease has expired, so a change that outlasted the lease
+/// would have to be cancelled halfway.
 #[test]
 fn no_change_starts_shortly_before_expiry() {
     let mut s = TableFixture::holding("a/", Mode::Exclusive);
@@ -247,7 +251,7 @@ fn no_change_starts_shortly_before_expiry() {
     assert!(s.table.try_admit(s.now, &LeaseSpec::read(dir("a/"))).is_some());
     assert!(s.table.try_admit(s.now, &LeaseSpec::change(dir("a/"))).is_none());
     let (op, out) = s.want(vec![LeaseSpec::change(dir("a/"))]);
-    assert_eq!(out, [], "it waits");
+    assert_eq!(out, [], "the change should wait for a renewal");
     assert_eq!(admitted(&s.on(Event::Renewed { incarnation: Incarnation(1), term: 1, sent })), [(op.0, true)]);
 }
 
@@ -291,7 +295,7 @@ fn idle_and_least_recently_used_leases_are_released() {
         s.now += Duration::from_secs(5);
         let sent = s.now;
         s.on(Event::Renewed { incarnation: Incarnation(1), term: 1, sent });
-        assert_eq!(s.on(Event::Tick).len(), usize::from(i == 11), "after a minute");
+        assert_eq!(s.on(Event::Tick).len(), usize::from(i == 11), "an idle lease should be dropped after a minute");
     }
     let config = Config { leases_max: 1, ..Config::default() };
     let mut s = TableFixture { table: LeaseTable::new(config), ..TableFixture::new() };
@@ -314,7 +318,7 @@ fn two_directories_are_taken_in_order_and_the_first_is_kept_for_a_while() {
     assert!(
         matches!(&out[..], [Effect::Send(LeaseRequest::Acquire { wants, .. })] if *wants == [LeaseSpec::change(dir("b/"))])
     );
-    assert_eq!(s.recall(Scope::Dir(dir("a/")), 1, false), [], "pinned");
+    assert_eq!(s.recall(Scope::Dir(dir("a/")), 1, false), [], "the first lease should be kept for now");
     assert!(s.advance_ms(999).iter().all(|e| !matches!(e, Effect::Flush { .. })));
-    assert!(s.advance_ms(1).iter().any(|e| matches!(e, Effect::Flush { .. })), "not for ever");
+    assert!(s.advance_ms(1).iter().any(|e| matches!(e, Effect::Flush { .. })), "the recall should start after 1 s");
 }

@@ -195,7 +195,8 @@ impl MultiSourceFs {
         let source_count = record.sources.len() as u64;
         let again = record.sources.iter().map(|(space, recorded)| {
             let saved = of.remove(space).unwrap_or_default();
-            // The record has no keys or cache policy, so take them from the current configuration.
+            // The record has no access keys or cache policy, so take them from the current
+            // configuration.
             let known = submounts.iter().map(|p| &p.mounted).find(|m| m.spec == recorded.spec).cloned();
             let mounted = known.unwrap_or_else(|| ResolvedSource {
                 session: recorded.spec.url(),
@@ -444,8 +445,8 @@ impl MultiSourceFs {
     /// Returns the source of `node`, the node's id within that source, and a reply that translates
     /// the source's ids back to the mount's.
     ///
-    /// If no source owns `node`, this fails the request and returns `None`. The errno is `own` for
-    /// a virtual directory, and ESTALE if the source no longer exists.
+    /// If no source owns `node`, this fails the request and returns `None`. The errno is the
+    /// argument `own` for a virtual directory, and ESTALE if the source no longer exists.
     fn route<R: RoutableReply>(&self, node: u64, own: Errno, reply: R) -> Option<(Arc<Source>, u64, R)> {
         let (space, id) = NodeSpace::split(node);
         if space == NodeSpace::default() {

@@ -1,7 +1,7 @@
 //! Updates the namespace after local changes and after replies from the origin.
 //!
-//! This mainly serves read-write mounts, where an inode follows its file across versions and
-//! renames.
+//! This mainly serves read-write mounts, where an inode *follows* its file: the file keeps the same
+//! inode when it is modified or renamed.
 //!
 //! Replies from the origin can arrive out of order, and an older reply must not undo a newer
 //! change. Each local change is therefore bracketed by [`Inode::begin_change`] and
@@ -187,7 +187,7 @@ impl Inode {
         fileid != 0 && fileid == node.attr.fileid && self.kind == node.attr.kind
     }
 
-    /// Replaces the locator.
+    /// Replaces the locator, which is the file's key, handle or path at the origin.
     fn relocate(&self, locator: Bytes) {
         let mut state = self.state.write();
         let now = state.content();
@@ -429,7 +429,7 @@ mod tests {
         let (f, _) = ns.intern(&root, &name("f"), &file("/o/f", "1"), seen());
         let asked_before = seen();
         let change = f.begin_change();
-        assert!(!ns.intern(&root, &name("f"), &file("/o/f", "old"), seen()).1, "while it runs");
+        assert!(!ns.intern(&root, &name("f"), &file("/o/f", "old"), seen()).1, "ignored during a change");
         change.finish(file("/o/f", "2"), TTL);
         assert!(!ns.intern(&root, &name("f"), &file("/o/f", "1"), asked_before).1);
         assert_eq!(f.current().version, "2");
@@ -453,7 +453,7 @@ mod tests {
         f.begin_change().finish(at("c", 30), TTL);
         assert!(f.current().fresh_until > Instant::now());
         drop(f.begin_change());
-        assert!(f.current().fresh_until <= Instant::now(), "a change that failed may have happened");
+        assert!(f.current().fresh_until <= Instant::now(), "a failed change should expire the attributes");
         assert!(f.is_racy(TTL) && !f.is_racy(Duration::ZERO));
     }
 

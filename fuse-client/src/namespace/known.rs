@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 /// The maximum number of absent names cached for one directory.
 const ABSENT_MAX: usize = 4096;
-/// The kernel starts a dentry's timeout when it handles the reply, which may be this much later.
+/// How long the kernel may take to handle a reply. A dentry's timeout only starts at that point.
 const REPLY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The next generation number. It is global, so that an inode that moves to another directory
@@ -39,7 +39,7 @@ pub(super) struct KnownNames {
     since: Option<Instant>,
     absent: HashSet<Bytes>,
     /// The names that the kernel may have cached as absent (negative dentries). The kernel knows
-    /// nothing of generations, so these names outlive them.
+    /// nothing of generations, so these names are kept when a generation ends.
     negative: HashSet<Bytes>,
     /// When the last of the negative dentries times out.
     negative_until: Option<Instant>,
@@ -85,8 +85,9 @@ impl super::DirState {
         }
     }
 
-    /// Caches that `name` did not exist at `asked`, and returns how long the kernel may cache that
-    /// too. The result is `kernel_ttl`, or zero if the directory has changed or the cache is full.
+    /// Records that a lookup sent at `asked` did not find `name`, and returns how long the kernel
+    /// may cache the absence. The result is `kernel_ttl`, or zero if the directory has changed or
+    /// the cache is full.
     pub fn cache_absent(&self, name: &Bytes, asked: Instant, ttl: Duration, kernel_ttl: Duration) -> Duration {
         let mut known = self.known.lock();
         known.current(ttl);

@@ -30,7 +30,8 @@ struct Entries {
     head: Bytes,
     /// The common suffix of all names.
     tail: Bytes,
-    /// The common locator prefix, which packed locators omit.
+    /// The common prefix of the entries' locators (their keys or paths at the origin). Packed
+    /// entries omit it.
     base: Bytes,
     packed: Box<[u8]>,
     /// The offset of each entry in `packed`. `u32` is enough, because a listing has at most two
@@ -216,7 +217,7 @@ mod tests {
         let seen = Seen::at(Instant::now(), Duration::ZERO);
         let all = Listing::new((0..100).map(entry).collect(), 1, seen);
         let mut first: Vec<_> = all.after(0, true).take(40).map(|(p, i)| (p, all.get(i).name)).collect();
-        let (position, _) = first.last().cloned().expect("forty");
+        let (position, _) = first.last().cloned().expect("the first page should not be empty");
         // The entries that were already read are removed before the second snapshot.
         let rest = (0..100).map(entry).filter(|e| !first.iter().any(|(_, n)| *n == e.name));
         let rest = Listing::new(rest.collect(), 2, seen);

@@ -684,13 +684,13 @@ pub(crate) mod tests {
         let all: Vec<_> = (0..2 * UNPACKED_MAX).map(|n| ns.intern(&d, &name(n), &node(n), seen()).0).collect();
         let change = all[0].begin_change();
         let whole = all[1].active().content.clone();
-        let _held = whole.try_write().expect("free");
+        let _held = whole.try_write().expect("the lock should be free");
         for inode in all.iter().chain(&all) {
             assert!(Arc::ptr_eq(&ns.in_use(inode.id).expect("known"), inode));
         }
         assert_eq!(all.iter().filter(|i| i.state.read().is_unpacked()).count(), UNPACKED_MAX);
         assert_eq!(all.iter().filter(|i| i.state.read().active.is_some()).count(), 2);
-        assert!(all[1].active().content.try_read().is_err(), "what somebody holds is not made anew");
+        assert!(all[1].active().content.try_read().is_err(), "packing must not replace a lock that is held");
         change.finish(file("d/f0", "new"), Duration::from_secs(60));
         assert_eq!((all[0].current().version.clone(), all[0].current().locator.clone()), ("new".into(), "d/f0".into()));
         for (n, inode) in all.iter().enumerate().skip(1) {

@@ -90,13 +90,13 @@ mod tests {
         let (one, other) = tokio::join!(capacity.get(), capacity.get());
         let (one, other) = (one.expect("space"), other.expect("space"));
         assert!(one.total_bytes > 0);
-        assert_eq!(one.total_bytes, other.total_bytes, "asked once, told to both");
+        assert_eq!(one.total_bytes, other.total_bytes, "concurrent calls should share one result");
         tokio::time::sleep(FRESH_AGE).await;
         let begun = Instant::now();
         assert_eq!(capacity.get().await.expect("space").total_bytes, one.total_bytes);
         assert!(begun.elapsed() < Duration::from_millis(400), "{:?}", begun.elapsed());
         drop(capacity.refreshing.lock().await);
-        let (at, _) = capacity.last.lock().expect("answered");
-        assert!(at > begun, "and the origin was asked");
+        let (at, _) = capacity.last.lock().expect("cached result");
+        assert!(at > begun, "the result should have been refreshed");
     }
 }

@@ -226,7 +226,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Starts loading the missing parts of `range`. Consecutive parts in a block share a request.
+    /// Starts loading the missing parts of `range`. Consecutive parts in the same 4 MiB block share
+    /// a request.
     fn load(&self, file: &File, range: Range<u64>, thread: u32) {
         let range = range.start..range.end.min(file.size);
         // An empty range at the end of the file would be rounded down and load the last part again.
@@ -272,7 +273,7 @@ impl Reader {
 struct PartialRead {
     thread: u32,
     pieces: Vec<Bytes>,
-    /// The trace of the fetch from the slowest tier that this read waited for.
+    /// Of the fetches that this read waited for, the trace of the one from the slowest tier.
     slowest: Option<FetchTrace>,
 }
 

@@ -266,7 +266,7 @@ mod tests {
     async fn waiters_get_the_data_and_a_fully_served_part_is_removed() {
         let parts = Arc::new(Parts::new(ByteBudget::new(4 << 20)));
         let part = parts.try_insert(key(0), PART_BYTES).expect("room");
-        assert!(parts.try_insert(key(0), PART_BYTES).is_none(), "loaded once");
+        assert!(parts.try_insert(key(0), PART_BYTES).is_none(), "a part must not be inserted twice");
         let waiter = tokio::spawn({
             let part = part.clone();
             async move { part.read(100..200).await }
@@ -297,7 +297,7 @@ mod tests {
         let a = parts.try_insert(key(0), PART_BYTES).expect("first");
         let _b = parts.try_insert(key(1), PART_BYTES).expect("second");
         drop(a.clone());
-        assert!(parts.try_insert(key(2), PART_BYTES).is_none(), "both are loading");
+        assert!(parts.try_insert(key(2), PART_BYTES).is_none(), "parts that are loading must not be evicted");
         a.complete(vec![Bytes::from(vec![0u8; PART_BYTES as usize])]);
         drop(a);
         assert!(parts.try_insert(key(2), PART_BYTES).is_some());
@@ -312,7 +312,7 @@ mod tests {
         first.complete(vec![Bytes::from(vec![0u8; PART_BYTES as usize])]);
         drop(first);
         let timeout = std::time::Duration::from_secs(10);
-        let hold = tokio::time::timeout(timeout, parts.reserve(PART_BYTES)).await.expect("the loaded part gives way");
+        let hold = tokio::time::timeout(timeout, parts.reserve(PART_BYTES)).await.expect("a part should be evicted");
         assert!(parts.get(&key(0)).is_none() && parts.get(&key(1)).is_some());
 
         // Nothing can be evicted until the second part has loaded.

@@ -29,7 +29,7 @@ const HIDDEN_LOGGED_MAX: usize = 10;
 pub struct File {
     /// The cache key of this version.
     pub content: ContentId,
-    /// The reference with which backends and workers find this version.
+    /// The reference that backends and workers use to find this version.
     pub reference: FileRef,
     /// The size of this version in bytes.
     pub size: u64,

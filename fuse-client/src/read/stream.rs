@@ -184,13 +184,13 @@ mod tests {
             match s.plan(at..at + step, file, 16 * MIB) {
                 ReadPlan::Sequential { ahead } => {
                     if !ahead.is_empty() {
-                        assert!(ahead.start >= ahead_end, "nothing is fetched twice");
+                        assert!(ahead.start >= ahead_end, "a range was fetched twice");
                         let whole = ahead.end.is_multiple_of(BLOCK_BYTES as u64);
-                        assert!(whole || i < 100, "a block is asked for in one piece: {ahead:?}");
+                        assert!(whole || i < 100, "read-ahead should end on a block boundary: {ahead:?}");
                         ahead_end = ahead.end;
                     }
-                    assert!(ahead_end <= at + step + 20 * MIB, "never a block beyond the window");
-                    assert!(i < 200 || ahead_end >= at + step + 12 * MIB, "at most one block of the window is empty");
+                    assert!(ahead_end <= at + step + 20 * MIB, "read-ahead is over a block beyond the window");
+                    assert!(i < 200 || ahead_end >= at + step + 12 * MIB, "over a block of the window is unfilled");
                 }
                 ReadPlan::Random => panic!("read {i} of a sequential reader taken as random"),
             }
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn the_window_follows_the_bandwidth_delay_product() {
         assert_eq!(window_for(1, 1000), 32);
-        assert_eq!(window_for(50, 20), 32, "a queue on a slow line is not distance");
+        assert_eq!(window_for(50, 20), 32, "queueing on a slow link should not enlarge the window");
         assert!((140..170).contains(&window_for(50, 1000)));
         assert_eq!(window_for(200, 1000), 256);
     }

@@ -89,7 +89,7 @@ pub enum SourceItem {
 }
 
 impl Item {
-    /// Returns whether the items for which `is_there` is true are sufficient for a takeover.
+    /// Returns whether all items that a takeover needs are present, according to `is_there`.
     pub fn are_enough(is_there: impl Fn(Item) -> bool) -> bool {
         let has_sources = is_there(Item::Of(0, SourceItem::Nodes)) || is_there(Item::Sources);
         is_there(Item::Connection) && is_there(Item::Init) && has_sources
@@ -353,9 +353,9 @@ mod tests {
         let mut text = String::new();
         File::from(fd.expect("fd")).read_to_string(&mut text).expect("read");
         assert_eq!(text, "hello");
-        assert!(b.has_more().expect("look"));
+        assert!(b.has_more().expect("poll"));
         assert!(matches!(b.receive(), Ok(Some((Message::Ready, None)))));
-        assert!(matches!(b.receive(), Ok(None)), "gone");
+        assert!(matches!(b.receive(), Ok(None)), "the channel should be closed");
         assert!(b.send(&Message::Ready, None).is_err_and(|e| e.is(Kind::Unavailable)));
     }
 

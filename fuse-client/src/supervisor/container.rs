@@ -3,8 +3,8 @@
 //!
 //! A container that provides a mount to other pods can be OOM-killed or replaced at any time. One
 //! example is the client container of Fluid, a Kubernetes operator. To shield the mount's users
-//! from errors, a service on the host (the node supervisor, `efc supervisor`) creates the mount. It
-//! uses a private directory that the container can also see ([`SharedMountDir`]).
+//! from errors, a service on the host (the node supervisor, `efc supervisor`) creates the mount.
+//! The mount is in a private directory that the container can also see ([`SharedMountDir`]).
 //!
 //! A supervisor process ([`super::pod`]) keeps the FUSE connection and the mount's state. This
 //! process serves the mount and bind-mounts it at the requested mount point. The next container

@@ -97,7 +97,7 @@ pub struct InheritedState {
 /// The inherited state of one source.
 #[derive(Debug, Default)]
 pub struct InheritedSource {
-    /// The journal.
+    /// The failover journal, which records inodes, open files and locks.
     pub nodes: Option<File>,
     /// The session with the masters.
     pub session: Option<String>,

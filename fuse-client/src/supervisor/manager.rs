@@ -329,7 +329,7 @@ mod tests {
     fn text_is_kept_in_memory() {
         assert_eq!(text_of(in_memory("kept").expect("memfd")).expect("read"), "kept");
         let fd = in_memory("").expect("memfd");
-        rustix::fs::ftruncate(&fd, TEXT_BYTES_MAX + 1).expect("longer");
+        rustix::fs::ftruncate(&fd, TEXT_BYTES_MAX + 1).expect("grow the memfd");
         assert!(text_of(fd).is_err_and(|e| e.is(Kind::Corrupt)));
     }
 }

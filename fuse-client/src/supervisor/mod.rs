@@ -175,7 +175,7 @@ struct Supervisor {
     /// The upgrade in progress, until the new program is ready or has failed.
     trial: Option<Upgrade>,
     history: FailoverHistory,
-    /// The time since which no process has served the mount.
+    /// When the current gap in service began, if there is one.
     idle_since: Option<Instant>,
     /// Whether the current mount process has reported that it is ready.
     is_ready: bool,
@@ -605,7 +605,7 @@ fn can_resume(kept: &KeptItems) -> bool {
 }
 
 /// Sends the history and all kept items over a new channel. `relay` is the socket for kernel
-/// notifications, which only a sidecar gets.
+/// notifications, which only a mount process in a sidecar container gets.
 fn send_state(
     channel: &Channel,
     kept: &KeptItems,

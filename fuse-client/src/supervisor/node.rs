@@ -249,7 +249,8 @@ impl ManagedMount {
             return Err(Error::new(Kind::Unsupported, text));
         }
         let name = socket_path(Path::new(mountpoint)).file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        // Never reuse the socket of an earlier service, whose supervisors may still send to it.
+        // Never reuse a socket path, because supervisors that an earlier instance of this service
+        // started may still send to it.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let notify_path = run_dir().join(format!("supervisor-{now:x}-{}.sock", COUNT.fetch_add(1, Relaxed)));
         let notify =

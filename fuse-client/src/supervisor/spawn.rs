@@ -110,8 +110,8 @@ pub(super) fn start_orphan_reaper() -> Result<()> {
     let reap = || {
         loop {
             std::thread::sleep(ORPHANS_INTERVAL);
-            // Leave children from `spawn` to `Spawned::wait`. Such a child ends this round, because
-            // `waitid` keeps returning the same child until it is reaped.
+            // Leave children from `spawn` to `Spawned::wait`. Stop the inner loop at such a child,
+            // because `waitid` keeps returning the same child until it is reaped.
             while let Ok(Some(pid)) =
                 waitid(Id::All, WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT).map(|s| s.pid())
                 && !STARTED.lock().contains(&(pid.as_raw() as u32))

@@ -189,8 +189,8 @@ mod tests {
     use efc_common::id::RingEpoch;
     use efc_common::ring::RingKey;
 
-    /// Diagnoses 100 fetches made after w2 has departed, leaving only w1 in the ring. `miss` is
-    /// told whether w2 owned the block.
+    /// Diagnoses 100 fetches made after w2 has departed, leaving only w1 in the ring. The argument
+    /// to `miss` says whether w2 owned the block.
     fn cause(miss_ms: u64, miss: impl Fn(bool) -> Option<Miss>) -> Option<String> {
         let w1 = member_of(&WorkerInfo { id: "w1".into(), ..Default::default() });
         let w2 = DepartedWorker { id: "w2".into(), ..Default::default() };

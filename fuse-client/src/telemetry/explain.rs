@@ -35,7 +35,7 @@ impl ControlHandler {
 
     /// Explains the reads of a file or a directory. `path` is relative to the root of the mount.
     pub(crate) async fn explain(&self, path: &str) -> Explanation {
-        // The masters' reply to a report updates the list of departed workers.
+        // Send a usage report, because the masters' reply lists the workers that have left.
         self.telemetry.flush(false).await;
         let (reporter, path) = (self.telemetry.reporter.clone(), format!("/{}", path.trim_matches('/')));
         let mut why = Explanation {

@@ -165,8 +165,8 @@ impl ControlHandler {
         }
     }
 
-    /// Applies rate limits from the dashboard. All other live options are rejected, because they
-    /// can name programs and files, which the masters must not control.
+    /// Applies rate limits from the dashboard. All other options are rejected, because they can
+    /// name programs and files, which the masters must not control.
     async fn limit(&self, rates: &str) -> Result<String> {
         let texts: Vec<String> = rates.split(',').map(Into::into).collect();
         if options::split(&texts).iter().any(|(name, _)| !RATES.contains(&name.as_str())) {

@@ -1,4 +1,4 @@
-//! Determines which Kubernetes pod a reading thread belongs to.
+//! Determines the Kubernetes pod of an application thread that reads from the mount.
 //!
 //! Several pods on a node can share one mount, so mount options cannot identify them. Instead, the
 //! CSI driver writes a [`PodNote`] file for each volume that it publishes. A thread is matched to a
@@ -23,8 +23,8 @@ pub struct PodLabels {
 }
 
 impl PodLabels {
-    /// Reads the labels from Fluid's environment variables. Fluid names a dataset's volume
-    /// `NAMESPACE-NAME`.
+    /// Reads the labels from the environment variables set by Fluid, a Kubernetes operator. Fluid
+    /// names a dataset's volume `NAMESPACE-NAME`.
     pub(crate) fn of_environment() -> PodLabels {
         let first = |names: [&str; 2]| names.into_iter().find_map(|name| std::env::var(name).ok());
         let namespace = first(["FLUID_DATASET_NAMESPACE", "FLUID_RUNTIME_NS"]).unwrap_or_default();

@@ -348,8 +348,8 @@ impl Volumes {
             count.number += 1;
             count.unacked = std::mem::take(&mut count.used);
         }
-        // Double the request each time a writer runs out. An idle mount returns its allowance,
-        // because other mounts may need it.
+        // Request twice the allowance each time a writer runs out. An idle mount returns its
+        // allowance, because other mounts may need it.
         let demand = if needs == Amount::ZERO { count.unacked } else { count.ahead.zip(needs, i64::max) };
         count.ahead =
             demand.zip(AHEAD_MIN, |demand, least| if demand > 0 { demand.saturating_mul(2).max(least) } else { 0 });

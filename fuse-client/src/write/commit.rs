@@ -137,8 +137,8 @@ fn conflict_name(name: &Bytes) -> Bytes {
 }
 
 impl Core {
-    /// Checks whether an earlier commit whose result is unknown succeeded. If so, its object
-    /// becomes the file's base.
+    /// Checks whether an earlier, unconfirmed commit actually succeeded. If so, its object becomes
+    /// the file's base.
     pub(super) async fn resolve_attempts(&self, inner: &mut FileInner) -> Result<()> {
         let attempts = inner.attempts.clone();
         self.adopt_attempt(inner, &attempts).await.map(drop)

@@ -192,9 +192,10 @@ impl FileInner {
             loaded: true,
             base: base(record),
             condition: condition(record),
-            // A base with a different key means that this file is an uncommitted copy. The journal
-            // does not say whether the copy was modified, so assume that it was. `copied` then has
-            // to differ from `edition`, which is never 0.
+            // If the base (the object that the changes apply to) has a different key, this file is
+            // an uncommitted copy. The journal does not say whether the copy was modified, so
+            // assume that it was. A copy counts as modified if `copied` differs from `edition`,
+            // which is never 0.
             copied: base(record).filter(|b| b.locator != record.locator).map(|_| 0),
             metadata: metadata(record),
             changed: time(record.changed),

@@ -51,8 +51,8 @@ pub(super) struct FileInner {
     pub(super) locator: Bytes,
     pub(super) dir: Bytes,
     pub(super) name: Bytes,
-    /// Whether the base, size and metadata are valid, because they were fetched from the store or
-    /// the file was created locally.
+    /// Whether the base, size and metadata are valid. True once they have been fetched from the
+    /// store, or if the file was created locally.
     pub(super) loaded: bool,
     pub(super) base: Option<Base>,
     /// The precondition for the commit if the file is new or a pending copy (see `copied`).

@@ -1,7 +1,8 @@
 //! Uploads the holes of large sparse files, such as the result of `truncate -s 30G`.
 //!
-//! One part of zeros is uploaded as a temporary object, and the store copies it into every part
-//! that is a hole. If the store refuses, each part is uploaded from a small static buffer.
+//! A temporary object of zeros is uploaded once, and the store copies it into each part of the
+//! multipart upload that is a hole. If the store refuses, each part is uploaded from a small static
+//! buffer.
 
 use super::Core;
 use super::extents::DirtyExtents;

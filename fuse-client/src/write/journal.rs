@@ -4,9 +4,10 @@
 //! mount can finish or undo it after a crash. These journals are unrelated to the local failover
 //! journal in [`crate::journal`].
 //!
-//! The owner rewrites its journal every few seconds as a heartbeat, conditional on the previous
-//! version. A journal without a recent heartbeat counts as abandoned. A recovering mount first
-//! claims it with the same conditional write, which makes the old owner's next write fail.
+//! The owner rewrites its journal every few seconds as a heartbeat. The write succeeds only if
+//! nobody else has changed the journal. A journal without a recent heartbeat counts as abandoned. A
+//! recovering mount first claims it with the same conditional write, which makes the old owner's
+//! next write fail.
 
 use super::{Core, RESERVED_PREFIX, absent_is_none, meta};
 use bytes::Bytes;

@@ -1,14 +1,14 @@
 //! Records a mount's open multipart uploads at the store, so that they can be aborted if the mount
 //! dies. Abandoned parts cost money and do not appear in listings.
 //!
-//! The *ledger* is the object `.efc/uploads-ID` in the mount's root. A key is added before its
-//! upload starts, and the upload id is added when the ledger is next written. While uploads are
-//! open, the ledger is rewritten every 15 seconds as a heartbeat, conditional on its previous
-//! version. If the heartbeat stops, another mount claims the ledger with the same conditional write
-//! and aborts its uploads.
+//! The *ledger* is the object `.efc/uploads-ID` in the mount's root. An object's key is added
+//! before its upload starts, and the upload id is added when the ledger is next written. While
+//! uploads are open, the ledger is rewritten every 15 seconds as a heartbeat, conditional on its
+//! previous version. If the heartbeat stops, another mount claims the ledger with the same
+//! conditional write and aborts its uploads.
 //!
-//! A mount that was only suspended loses its uploads this way, but no data. The data stays staged
-//! until the file is committed, and is uploaded again.
+//! If the mount was only suspended, its uploads are aborted too, but no data is lost. The data
+//! stays staged until the file is committed, and is uploaded again.
 
 use super::journal::{JournalStatus, dead_before};
 use super::{Core, ObjectTree};
@@ -250,6 +250,6 @@ pub(super) async fn leave_open(core: &Core, key: &Bytes, begun: bool) {
     core.begin_upload(key, &Metadata::default()).await.expect("begin");
     // Until the next heartbeat, the ledger has the key but not the upload id.
     if begun {
-        core.beat_ledger().await.expect("beat");
+        core.beat_ledger().await.expect("write the ledger heartbeat");
     }
 }

@@ -215,8 +215,8 @@ impl ObjectTree {
     /// Finishes a takeover after all inherited handles have been reopened.
     ///
     /// If `all` is set, every dirty file is committed now. This process has no leases yet, and
-    /// those of the predecessor will soon stop keeping other mounts away from the files. If `all`
-    /// is not set, only closed files are queued for a background commit.
+    /// other mounts can change the files once the predecessor's leases expire. If `all` is not set,
+    /// only closed files are queued for a background commit.
     pub async fn finish_resume(&self, all: bool) {
         let inherited = std::mem::take(&mut *self.core.inherited.lock());
         let (now, later): (Vec<_>, Vec<_>) = inherited.into_values().filter(|f| f.is_dirty()).partition(|_| all);

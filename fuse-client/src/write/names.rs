@@ -155,7 +155,8 @@ impl Overlay {
         })
     }
 
-    /// Returns the time before which listings of `dir` are stale, if there is one.
+    /// Returns when a subtree that contains `dir` was last invalidated, if known. Listings
+    /// requested before that time are stale.
     pub(super) fn floor(&self, dir: &[u8]) -> Option<Instant> {
         let inner = self.inner.lock();
         inner.floors.iter().filter(|(prefix, _)| dir.starts_with(prefix)).map(|(_, at)| *at).max()

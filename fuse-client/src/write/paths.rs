@@ -97,7 +97,7 @@ impl Core {
         matches!(self.names.find(&inner.dir, &inner.name, long_ago()), Some(Some(_)))
     }
 
-    /// Fails if a local dirty file has this name.
+    /// Fails if a dirty file (one with uncommitted local changes) has this name.
     ///
     /// Files that this mount has already committed are ignored, because another mount may have
     /// removed them since. If such a file still exists, the kernel's preceding lookup finds it, or
@@ -127,8 +127,9 @@ impl Core {
         Ok(state.node())
     }
 
-    /// Frees `locator` for a new file. The file table may still hold an old file whose object
-    /// another client has deleted. Fails if the old file is dirty or its object still exists.
+    /// Frees the object key `locator` for a new file. The file table may still hold an old file
+    /// whose object another client has deleted. Fails if the old file is dirty or its object still
+    /// exists.
     async fn detach_removed(self: &Arc<Self>, locator: &Bytes) -> Result<()> {
         if self.file(locator).is_none() {
             return Ok(());

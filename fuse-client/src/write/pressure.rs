@@ -77,7 +77,8 @@ impl Core {
             let Ok(mut inner) = state.inner.try_lock() else { continue };
             tracing::info!(key = %inner.locator.escape_ascii(), "committing an open file to free staging space \
                 for other writers");
-            // Other failures leave the file as it was, for the next attempt.
+            // Only a conflict is saved for the file's own writer. Any other failure leaves the file
+            // as it was, so a later commit can retry.
             if let Err(e) = self.open_again(&state).commit(&mut inner).await
                 && e.is(Kind::Conflict)
             {

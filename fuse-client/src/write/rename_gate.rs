@@ -142,9 +142,9 @@ mod tests {
         for is_moved in [true, false] {
             let (_, inside) = gate.enter([key("d/"), key("other/")]).await;
             let mut closing = Box::pin(gate.close(&source, &target));
-            assert!((&mut closing).now_or_never().is_none(), "somebody is inside");
+            assert!((&mut closing).now_or_never().is_none(), "the rename must wait for the running operation");
             let mut entering = Box::pin(gate.enter([key("d/sub/"), key("d2/")]));
-            assert!((&mut entering).now_or_never().is_none(), "somebody waits to close it");
+            assert!((&mut entering).now_or_never().is_none(), "a new operation must wait for the rename");
             assert!(gate.enter([key("d2/")]).now_or_never().is_some());
             drop(inside);
             let mut closed = closing.await;

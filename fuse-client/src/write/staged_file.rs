@@ -154,7 +154,7 @@ mod tests {
             // The next mount process reopens the file with the same secret.
             let next = StagedFile::new(raw.try_clone().expect("clone"), &secret, 7);
             prop_assert_eq!(&next.read(0..20_000).expect("read")[..], &model[..]);
-            let on_disk = read_whole(&raw, 0..20_000).expect("raw");
+            let on_disk = read_whole(&raw, 0..20_000).expect("read the encrypted bytes");
             let shown = model.windows(16).step_by(16).zip(on_disk.windows(16).step_by(16));
             prop_assert!(shown.into_iter().all(|(a, b)| a != b || a == [0; 16]));
         }

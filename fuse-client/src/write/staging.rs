@@ -45,7 +45,7 @@ const FULL_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct StagingSpace {
     dir: PathBuf,
-    /// The secret that encrypts staging files. It is preserved across takeovers.
+    /// The secret that encrypts staging files. The next mount process inherits it.
     secret: Secret,
     memory: Quota,
     disk: Quota,
@@ -222,7 +222,7 @@ impl StagingSpace {
         }
         let create = || {
             std::fs::create_dir_all(&self.dir)?;
-            let path = self.dir.join(format!("draft-{:016x}", rand::random::<u64>()));
+            let path = self.dir.join(format!("dirty-{:016x}", rand::random::<u64>()));
             let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
             std::fs::remove_file(&path)?;
             Ok::<_, std::io::Error>(file)

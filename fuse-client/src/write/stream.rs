@@ -49,7 +49,7 @@ struct SentPart {
 /// A multipart upload in progress.
 pub(super) struct StreamingUpload {
     pub(super) upload: Upload,
-    /// The metadata with which the upload was started, which the object will have.
+    /// The metadata that the finished object will have. It is fixed when the upload starts.
     pub(super) metadata: Metadata,
     sent: BTreeMap<u32, SentPart>,
     next: u32,
@@ -92,7 +92,7 @@ impl StreamingUpload {
 }
 
 impl Core {
-    /// Waits until `bytes` more may be in flight to the store.
+    /// Waits until the limit on in-flight uploads has room for another `bytes` bytes.
     pub(super) async fn upload_permit(&self, bytes: u64) -> Result<OwnedSemaphorePermit> {
         let units = bytes.div_ceil(UPLOAD_UNIT).clamp(1, super::UPLOAD_UNITS as u64) as u32;
         let permit = self.uploads.clone().acquire_many_owned(units).await;

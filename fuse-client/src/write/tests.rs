@@ -63,7 +63,7 @@ impl FakeSupervisor {
     }
 
     fn read_journal(&self) -> state::Checkpoint {
-        journal::read(self.nodes.lock().as_ref().expect("kept")).expect("read")
+        journal::read(self.nodes.lock().as_ref().expect("journal file")).expect("read")
     }
 }
 
@@ -77,7 +77,7 @@ impl FakeMountProcess {
     /// Simulates a crash just after a reply, when the journal has been committed. Returns the
     /// successor.
     async fn die(self, rig: &TreeFixture, files: Vec<Arc<dyn OpenFile>>) -> FakeMountProcess {
-        self.tree.core.space.journal().expect("kept").commit();
+        self.tree.core.space.journal().expect("journal").commit();
         let state = self.supervisor.read_journal();
         let next = self.start_successor(rig, &state).await;
         // A crashed process runs no destructors.
@@ -242,12 +242,12 @@ async fn run(rig: &TreeFixture, name: &str, ops: Vec<FileOp>) -> std::result::Re
             FileOp::Read(at, n) => {
                 let end = ((at + n) as usize).min(model.len());
                 let got = file.read(at..at + n).await.expect("read");
-                prop_assert!(got == *model.get(at as usize..end).unwrap_or(&[]), "{at} {n}");
+                prop_assert!(got == *model.get(at as usize..end).unwrap_or(&[]), "read {n} bytes at {at}");
             }
             FileOp::Sync => {
                 let node = file.sync(false).await.expect("sync");
                 prop_assert_eq!(node.attr.size, model.len() as u64);
-                prop_assert!(rig.stored(name).is_some_and(|b| b == model), "behind");
+                prop_assert!(rig.stored(name).is_some_and(|b| b == model), "wrong data after sync");
             }
             FileOp::Reopen => {
                 file.close().await.expect("close");
@@ -267,7 +267,7 @@ async fn run(rig: &TreeFixture, name: &str, ops: Vec<FileOp>) -> std::result::Re
         prop_assert_eq!(file.attr().await.expect("attr").attr.size, model.len() as u64);
     }
     file.close().await.expect("close");
-    prop_assert!(rig.stored(name).is_some_and(|b| b == model), "behind at the end");
+    prop_assert!(rig.stored(name).is_some_and(|b| b == model), "wrong data after close");
     Ok(())
 }
 
@@ -283,7 +283,7 @@ fn random_operations_match_a_byte_vector_model() {
             let name = format!("f{:x}", rand::random::<u64>());
             runtime.block_on(run(&rig, &name, ops))
         });
-        outcome.expect("as the model says");
+        outcome.expect("the file should match the model");
     }
 }
 
@@ -350,7 +350,7 @@ async fn a_commit_by_a_crashed_process_is_not_a_conflict() {
         let rig = rig(true).await;
         let process = FakeMountProcess::first(&rig).await;
         let file = rig.create_in(&process.tree, "f", &vec![7; len]).await;
-        file.sync(false).await.expect("an object");
+        file.sync(false).await.expect("first sync");
         file.write(0, Bytes::from(vec![8; len])).await.expect("write");
         // The store applies the commit but drops the reply, and the process dies during the retry.
         for what in ["put", "complete"] {
@@ -367,7 +367,7 @@ async fn a_commit_by_a_crashed_process_is_not_a_conflict() {
         again.write(1, Bytes::from_static(b"x")).await.expect("write");
         again.sync(false).await.expect("no conflict");
         std::mem::forget((process, file));
-        let now = rig.stored("f").expect("there");
+        let now = rig.stored("f").expect("stored object");
         assert!(now.len() == len && now[0] == 8 && now[1] == b'x' && now[2..].iter().all(|b| *b == 8));
         assert!(!rig.server.keys("b").iter().any(|k| k.windows(8).any(|w| w == b"conflict")));
     }
@@ -381,16 +381,16 @@ async fn a_create_that_is_resent_after_a_crash_finds_its_file() {
     process.tree.create(&root, b"f", &file).await.expect("create");
     let next = process.die(&rig, Vec::new()).await;
     next.tree.finish_resume(true).await;
-    assert_eq!(rig.stored("f").expect("brought to the store before others may come"), "");
+    assert_eq!(rig.stored("f").expect("resuming should commit the file"), "");
     next.tree.forget(&root, None).await;
     let again = next.tree.in_doubt().expect("a tree");
-    let node = again.create(&root, b"f", &file).await.expect("it is the one");
+    let node = again.create(&root, b"f", &file).await.expect("the resent create should succeed");
     let open = next.tree.open(&node.locator, true).await.expect("open");
     open.write(0, Bytes::from_static(b"content")).await.expect("write");
     open.close().await.expect("no conflict");
-    assert_eq!(rig.stored("f").expect("there"), "content");
+    assert_eq!(rig.stored("f").expect("stored object"), "content");
     next.tree.forget(&root, None).await;
-    let taken = again.create(&root, b"f", &file).await.expect_err("it is not the one that was being made");
+    let taken = again.create(&root, b"f", &file).await.expect_err("a later create should fail");
     assert!(taken.is(Kind::AlreadyExists), "{taken}");
 }
 
@@ -404,12 +404,12 @@ async fn a_failed_commit_keeps_the_data_for_a_retry() {
         assert!(file.close().await.is_err());
         drop(file);
         let locator = rig.tree.child(&rig.root, b"f").expect("child");
-        let node = rig.tree.getattr(&locator).await.expect("it is here");
+        let node = rig.tree.getattr(&locator).await.expect("the dirty file should still exist");
         assert_eq!(node.attr.size, len as u64);
         let file = rig.tree.open(&locator, true).await.expect("open again");
         assert!(file.sync(false).await.is_err() && rig.stored("f").is_none());
         rig.server.clear_faults();
-        file.sync(false).await.expect("now");
+        file.sync(false).await.expect("sync after the faults are cleared");
         assert!(rig.stored("f").is_some_and(|b| b == vec![7; len]));
     }
 }
@@ -428,8 +428,8 @@ async fn local_name_changes_are_visible_before_the_commit() {
     assert!(rig.stored("other").is_some() && rig.stored("new").is_none());
     rig.tree.remove(&rig.root, b"other", false).await.expect("remove");
     assert_eq!(rig.tree.find_overlay(&rig.root, b"other", requested_at), Some(None));
-    assert_eq!(rig.tree.find_overlay(&rig.root, b"other", Instant::now()), None, "a listing made now is right");
-    assert_eq!(&file.read(0..10).await.expect("held")[..], b"x");
+    assert_eq!(rig.tree.find_overlay(&rig.root, b"other", Instant::now()), None, "a new listing needs no overlay");
+    assert_eq!(&file.read(0..10).await.expect("read the removed file")[..], b"x");
     // A directory that is only a prefix outlives its last file.
     rig.server.put("b", "m/p/only", "x");
     let prefix = rig.tree.lookup(&rig.root, b"p").await.expect("p").locator;
@@ -439,15 +439,15 @@ async fn local_name_changes_are_visible_before_the_commit() {
     assert!(rig.tree.getattr(&prefix).await.is_err_and(|e| e.is(Kind::NotFound)));
     let dirty = rig.create("draft", b"never committed").await;
     rig.tree.remove(&rig.root, b"draft", false).await.expect("remove");
-    dirty.close().await.expect("nothing to do");
+    dirty.close().await.expect("close the removed file");
     assert!(rig.stored("draft").is_none());
     // The name of an open file can be reused after another client has removed its object.
     let kept = rig.create("kept", b"x").await;
     kept.close().await.expect("close");
     assert!(rig.tree.create(&rig.root, b"kept", &new(NewKind::File)).await.is_err_and(|e| e.is(Kind::AlreadyExists)));
     rig.server.remove("b", "m/kept");
-    rig.create("kept", b"y").await.close().await.expect("made again");
-    assert_eq!(&rig.stored("kept").expect("there")[..], b"y");
+    rig.create("kept", b"y").await.close().await.expect("close the recreated file");
+    assert_eq!(&rig.stored("kept").expect("stored object")[..], b"y");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -463,7 +463,7 @@ async fn a_directory_that_others_have_removed_does_not_come_back() {
     }
     // A second mount repeats the removals, based on a stale listing.
     for (dir, name, directory) in [(&e, "f", false), (&d, "e", true), (&d, "f", false)] {
-        other.remove(dir, name.as_bytes(), directory).await.expect("nothing to do");
+        other.remove(dir, name.as_bytes(), directory).await.expect("repeated remove");
     }
     assert_eq!(rig.server.keys("b"), Vec::<Vec<u8>>::new());
 }
@@ -484,7 +484,7 @@ async fn an_idle_file_is_committed_when_writers_need_staging_space() {
     for n in 0..6 {
         assert!(rig.stored(&format!("f{n}")).is_some_and(|b| b == vec![n; 12 * PIECE]), "f{n}");
     }
-    held.write(8 << 20, Bytes::from_static(b"end")).await.expect("it goes on");
+    held.write(8 << 20, Bytes::from_static(b"end")).await.expect("write after the commit");
     held.close().await.expect("close");
     let whole = [&vec![9; 8 << 20][..], b"end"].concat();
     assert!(rig.stored("held").is_some_and(|b| b == whole));
@@ -500,7 +500,7 @@ async fn a_large_hole_uploads_only_one_part() {
         rig.server.reset_stats();
         file.set_attr(&Change { size: Some(100 << 20), ..Change::default() }).await.expect("truncate");
         file.close().await.expect("close");
-        let behind = rig.stored("f").expect("there");
+        let behind = rig.stored("f").expect("stored object");
         assert!(behind.len() == 100 << 20 && behind.starts_with(b"begin") && behind[5..].iter().all(|b| *b == 0));
         let stats = rig.server.stats();
         assert_eq!((stats.of("part"), stats.of("part_copy")), (1, 12), "{stats:?}");
@@ -520,7 +520,7 @@ async fn sweep_aborts_only_the_uploads_of_dead_mounts() {
         let space = StagingSpace::new("/nonexistent".into(), 1 << 20, 0).expect("space");
         let next = tree(&rig.server, true, &OssOptions::s3().region, space).await;
         let own = next.core.begin_upload(&Bytes::from_static(b"m/own"), &Metadata::default()).await.expect("begin");
-        assert_eq!(next.sweep_uploads(rename::DEAD_AFTER).await.expect("sweep"), 1, "its owner may live");
+        assert_eq!(next.sweep_uploads(rename::DEAD_AFTER).await.expect("sweep"), 1, "a recent ledger should be kept");
         assert_eq!(next.core.objects.open_uploads().await.expect("list").len(), 3);
         assert_eq!(next.sweep_uploads(Duration::ZERO).await.expect("sweep"), 0);
         let mut left: Vec<_> =
@@ -529,19 +529,20 @@ async fn sweep_aborts_only_the_uploads_of_dead_mounts() {
         left.sort_by(|a, b| a.0.cmp(&b.0));
         wanted.sort_by(|a, b| a.0.cmp(&b.0));
         assert_eq!(left, wanted, "begun: {begun}");
-        // The first mount was only suspended. It notices the sweep and starts a new ledger.
+        // The first mount was only suspended. It notices the sweep and starts a new ledger (its
+        // record of open uploads).
         rig.tree.core.beat_ledger().await.expect("beat");
         let file = rig.create("big", &vec![7; 30 << 20]).await;
         let open = rig.tree.core.objects.open_uploads().await.expect("list");
-        let upload = open.into_iter().find(|u| u.locator == key).expect("it is sent behind the writer").id;
+        let upload = open.into_iter().find(|u| u.locator == key).expect("the upload should start before close").id;
         rig.tree.core.objects.abort(&key, &upload).await.expect("abort");
-        file.close().await.expect("sent again");
+        file.close().await.expect("close should upload the file again");
         assert!(rig.stored("big").is_some_and(|b| b == vec![7; 30 << 20]));
         next.core.forget_upload(&own);
         next.flush_all().await.expect("end");
         rig.tree.flush_all().await.expect("end");
         let journals = rig.server.keys("b").into_iter().filter(|k| k.starts_with(b"m/.efc/")).count();
-        assert_eq!(journals, 1, "of the first mount, which does not know that its upload was thrown away");
+        assert_eq!(journals, 1, "only the first mount's ledger, with the aborted upload, should remain");
     }
 }
 

@@ -5,8 +5,8 @@
 //! times, set its mode and rename it, and each step would cost a server-side copy. A short delay
 //! lets the timestamp change share one copy with the chmod or rename that follows.
 //!
-//! `fsync` and an unmount wait for these changes. So does a lease recall, with which another mount
-//! asks for access to the file. Only a host crash loses them. A failed commit is retried, and the
+//! `fsync`, an unmount and a lease recall (another mount's request for the file) all wait for the
+//! deferred changes. Only a host crash loses those changes. A failed commit is retried, and the
 //! next `fsync` reports the error. If the queue is full, callers commit their files themselves.
 
 use super::Core;

@@ -97,7 +97,7 @@ fn a_warm_small_file_costs_no_request() {
     });
     // After the listing, each file costs exactly one READ, which covers the whole file.
     assert_eq!(m.fs.count("read"), MANY as u64);
-    assert_eq!(m.fs.count("open"), 1, "answered ENOSYS once");
+    assert_eq!(m.fs.count("open"), 1, "the kernel should stop sending OPEN after ENOSYS");
     assert!(m.fs.count("flush") <= 1 && m.fs.count("lookup") <= 2, "attributes came with the names");
     // Another process on the machine may evict caches or scan all mounts for a while. It is
     // therefore enough that one of many passes causes no request.
@@ -111,7 +111,7 @@ fn a_warm_small_file_costs_no_request() {
             break;
         }
     }
-    assert!(asked.is_empty(), "a warm pass over {MANY} files asks {asked:?}");
+    assert!(asked.is_empty(), "a warm pass over {MANY} files caused requests: {asked:?}");
     assert_eq!(m.session().drain(LIMIT).expect("drains").left, 0);
 }
 
@@ -199,7 +199,7 @@ fn mounting_fails_with_a_reason_and_leaves_nothing() {
     assert!(Session::start(Arc::new(MemFs::new()), null.into(), &SessionConfig::default()).is_err());
     drop(fd);
     assert_eq!(mount.unmount(true).expect("unmounts"), Unmounted::Clean);
-    assert!(!mount.is_mounted().expect("asks"));
+    assert!(!mount.is_mounted().expect("mount state"));
     assert_eq!(Mount::existing(dir.path()).expect_err("gone").kind(), Kind::NotFound);
 }
 
@@ -210,9 +210,9 @@ fn a_mount_in_use_is_refused_detached_or_aborted() {
     let path = m.path("files/1");
     let mut open = m.guarded(move || File::open(path)).expect("opens");
     assert_eq!(m.mount.unmount(false).expect_err("in use").kind(), Kind::Busy);
-    assert!(m.mount.is_mounted().expect("asks"));
+    assert!(m.mount.is_mounted().expect("mount state"));
     assert_eq!(m.mount.unmount(true).expect("detaches"), Unmounted::Detached);
-    assert_eq!(m.mount.unmount(true).expect("asks"), Unmounted::NotMounted);
+    assert_eq!(m.mount.unmount(true).expect("mount state"), Unmounted::NotMounted);
     // A detached mount still serves its open files.
     let mut open = m.guarded(move || {
         assert_eq!(open.read(&mut [0u8; 8]).expect("reads"), 1);
@@ -231,7 +231,7 @@ fn a_mount_in_use_is_refused_detached_or_aborted() {
         tokio::time::timeout(Duration::from_secs(10), ended.wait_for(Option::is_some))
             .await
             .expect("ends")
-            .expect("told")
+            .expect("watch is open")
             .clone()
     });
     assert_eq!(end, Some(Ended::Unmounted));
@@ -303,7 +303,7 @@ fn requests_are_counted_by_operation() {
     at_least("efc_fuse_request_seconds_count{op=\"lookup\"}", 3);
     at_least("efc_fuse_read_bytes_total", 4096);
     at_least("efc_fuse_errors_total{op=\"read\",errno=\"EACCES\"}", 1);
-    assert!(!text.contains("op=\"lookup\",errno=\"ENOENT\""), "a missing name is no error");
+    assert!(!text.contains("op=\"lookup\",errno=\"ENOENT\""), "a missing name must not count as an error");
 }
 
 #[test]

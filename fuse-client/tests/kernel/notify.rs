@@ -30,19 +30,19 @@ fn invalidated_pages_are_read_again() {
     m.guarded(read.clone());
     assert_eq!(m.fs.count("read"), 1);
     assert_eq!(
-        notify(&m, Notification::InvalidateInode { node, offset: 0, length: 0 }).expect("tells"),
+        notify(&m, Notification::InvalidateInode { node, offset: 0, length: 0 }).expect("notify"),
         NotifyOutcome::Done
     );
     m.guarded(read);
     assert_eq!(m.fs.count("read"), 2);
     let nobody = Notification::InvalidateInode { node: 999_999, offset: 0, length: 0 };
-    assert_eq!(notify(&m, nobody).expect("tells"), NotifyOutcome::Unknown);
+    assert_eq!(notify(&m, nobody).expect("notify"), NotifyOutcome::Unknown);
 }
 
 #[test]
 fn holds_reports_which_nodes_the_kernel_has_cached() {
     let m = TestMount::new(MemFs::new());
-    let holds = |name: &str| m.session().notifier().holds(m.fs.node(name)).expect("says");
+    let holds = |name: &str| m.session().notifier().holds(m.fs.node(name)).expect("query the kernel");
     assert!(!holds("files") && !holds("files/4096"), "nobody has looked them up yet");
     let path = m.path("files/4096");
     m.guarded(move || fs::metadata(path).expect("stat"));
@@ -66,18 +66,18 @@ fn a_notification_blocked_on_a_page_does_not_delay_others() {
     };
     let direct_reader = read(libc::O_DIRECT);
     let (node, at, reply) = reads.recv_timeout(LIMIT).expect("a read");
-    assert!(!at.for_cache, "the kernel has no page of it");
+    assert!(!at.for_cache, "a direct read must bypass the page cache");
     answer_read(&m.fs, node, at, reply);
     m.guarded(move || direct_reader.join().expect("reads"));
     let readers = [read(0), read(0)];
     let (node, at, reply) = reads.recv_timeout(LIMIT).expect("a read");
-    assert!(at.for_cache, "pages are locked until it is answered");
+    assert!(at.for_cache, "a buffered read must go through the page cache");
     let all = |node| Notification::InvalidateInode { node, offset: 0, length: 0 };
     std::thread::scope(|s| {
         let blocked = s.spawn(|| notify(&m, all(node)));
         std::thread::sleep(Duration::from_millis(100));
-        assert_eq!(notify(&m, all(999_999)).expect("tells"), NotifyOutcome::Unknown);
-        assert!(!blocked.is_finished(), "it waits for the page");
+        assert_eq!(notify(&m, all(999_999)).expect("notify"), NotifyOutcome::Unknown);
+        assert!(!blocked.is_finished(), "the notification should block on the locked page");
         answer_read(&m.fs, node, at, reply);
         // The second reader may have to read the invalidated page again.
         while !readers.iter().all(|r| r.is_finished()) {
@@ -85,14 +85,14 @@ fn a_notification_blocked_on_a_page_does_not_delay_others() {
                 answer_read(&m.fs, node, at, reply);
             }
         }
-        assert_eq!(blocked.join().expect("joins").expect("tells"), NotifyOutcome::Done);
+        assert_eq!(blocked.join().expect("joins").expect("notify"), NotifyOutcome::Done);
     });
 }
 
 #[test]
 fn prune_makes_the_kernel_forget_unused_nodes() {
     let m = TestMount::new(MemFs::new());
-    let holds = |name: &str| m.session().notifier().holds(m.fs.node(name)).expect("says");
+    let holds = |name: &str| m.session().notifier().holds(m.fs.node(name)).expect("query the kernel");
     let (many, open) = (m.path("many"), m.path("files/1"));
     let (all, _open) = m.guarded(move || (names(&many), fs::File::open(open).expect("opens")));
     assert!(holds("files") && holds("files/1") && m.fs.lookups.load(SeqCst) >= MANY as u64);
@@ -101,7 +101,7 @@ fn prune_makes_the_kernel_forget_unused_nodes() {
     nodes.extend(["files", "files/1"].map(|name| m.fs.node(name)));
     match notify(&m, Notification::Prune { nodes }) {
         Err(e) if e.is(Kind::Unsupported) => return eprintln!("not tried: {e}"),
-        result => assert_eq!(result.expect("tells"), NotifyOutcome::Done),
+        result => assert_eq!(result.expect("notify"), NotifyOutcome::Done),
     }
     assert!(holds("files") && holds("files/1"));
     // The kernel sends FORGET requests asynchronously.
@@ -127,9 +127,9 @@ fn expired_names_are_looked_up_again_if_the_kernel_supports_it() {
     let exist = move || (old.exists(), new.exists());
     assert_eq!(m.guarded(exist.clone()), (true, false));
     m.fs.rename("files", "1", "one");
-    assert_eq!(m.guarded(exist.clone()), (true, false), "names are believed for a day");
-    expire("1").expect("tells");
-    expire("one").expect("tells");
+    assert_eq!(m.guarded(exist.clone()), (true, false), "names should stay cached for a day");
+    expire("1").expect("notify");
+    expire("one").expect("notify");
     assert_eq!(m.guarded(exist), (false, true));
 }
 
@@ -145,7 +145,7 @@ fn notifying_fails_if_the_queue_is_full_or_the_mount_is_gone() {
     let mut ended = m.session().ended();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("runtime");
     runtime.block_on(async {
-        tokio::time::timeout(SOON, ended.wait_for(Option::is_some)).await.expect("ends").expect("told").clone()
+        tokio::time::timeout(SOON, ended.wait_for(Option::is_some)).await.expect("ends").expect("watch is open").clone()
     });
     assert_eq!(notify(&m, one()).expect_err("gone").kind(), Kind::Unavailable);
 }

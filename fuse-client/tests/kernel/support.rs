@@ -227,7 +227,7 @@ impl FileSystem for MemFs {
 
     fn readdir(&self, _: &Caller, node: u64, fh: u64, offset: u64, mut reply: DirReply) {
         self.bump("readdir");
-        assert_eq!(fh, 7, "the handle of opendir comes back");
+        assert_eq!(fh, 7, "readdir should get the handle that opendir returned");
         if !reply.plus() {
             self.plain_pages.fetch_add(1, SeqCst);
         }

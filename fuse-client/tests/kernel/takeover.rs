@@ -99,7 +99,7 @@ impl Daemon {
         let deadline = Instant::now() + LIMIT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let line = self.lines.recv_timeout(left).unwrap_or_else(|e| panic!("daemon said no {word}: {e}"));
+            let line = self.lines.recv_timeout(left).unwrap_or_else(|e| panic!("daemon did not print {word}: {e}"));
             if let Some(rest) = line.strip_prefix(word) {
                 return rest.trim().to_string();
             }
@@ -258,7 +258,7 @@ fn unanswered_requests_reach_the_successor_marked_as_resent() {
     assert!(successor.negotiated().adopted);
     let data = reader.join().expect("joins").expect("reads");
     assert_eq!(data, content(m.fs.node("files/4095"), 4095));
-    assert_eq!(fs.count("resent read"), 1, "the read came marked as sent again");
+    assert_eq!(fs.count("resent read"), 1, "the read should be marked as resent");
     let path = m.path("files/1");
     assert_eq!(m.guarded(move || std::fs::read(path)).expect("reads").len(), 1);
 }
@@ -285,7 +285,7 @@ fn the_successor_fails_unanswered_requests_without_resend() {
     let left = File::from(duplicates.fd().try_clone_to_owned().expect("fd"));
     fs.duplicates = Some(Arc::new(DuplicateRequestCache::new(Some(&left)).expect("memory")));
     let successor = adopt(Arc::new(fs), fd, &record, &config).expect("adopts");
-    let error = reader.join().expect("joins").expect_err("nobody will answer");
+    let error = reader.join().expect("joins").expect_err("the unanswered read should fail");
     assert_eq!(error.raw_os_error(), Some(libc::EINTR));
     assert_eq!(m.guarded(read).expect("reads"), 4095);
     drop(successor);

@@ -119,8 +119,8 @@ impl Engine {
         true
     }
 
-    /// Gives the session an implied hold on each split file that its directory claim does not list
-    /// as an exception. An implied hold exists only through the directory lease.
+    /// Records the session as a holder of each split file that its directory claim covers. These
+    /// holds are *implied*: they follow from the directory lease and have no grant of their own.
     ///
     /// Sessions can disagree about which files are split. For example, session A gets a directory
     /// lease that excludes file F. The old leader then merges F back into the directory without

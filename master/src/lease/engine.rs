@@ -2,7 +2,8 @@
 //!
 //! The engine is a pure state machine. The lease server (`server.rs`) feeds it [`Event`]s and
 //! executes the resulting [`Effect`]s. The engine's state is not replicated. A new leader rebuilds
-//! the state from *claims*, in which sessions report the leases that they hold.
+//! the state from *claims*, in which sessions report the leases that they hold. This step is called
+//! the *reclaim*.
 //!
 //! A session is one mount's registration, and an *incarnation* is one lifetime of a session. To
 //! *fence* an incarnation is to end it so that others can get its leases. A *recall* asks a holder
@@ -71,8 +72,9 @@ pub enum Event {
     /// Raft has committed a new incarnation of a session.
     ///
     /// The new incarnation inherits no leases, but it may keep the session's advisory locks. After
-    /// a leader change, the engine waits for each session to report its leases and locks. If that
-    /// report is still outstanding, the engine keeps waiting because of those locks.
+    /// a leader change, the engine waits for each session to report its leases and locks. If the
+    /// old incarnation had not reported yet, the engine waits for the new one, which may still hold
+    /// locks.
     SessionUp {
         /// The session that has started.
         session: SessionId,

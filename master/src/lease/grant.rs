@@ -2,8 +2,8 @@
 //! handles releases. If a request conflicts with a lease, the engine *recalls* the lease, which
 //! asks its holder to release it.
 //!
-//! Each directory has a FIFO queue. A request is only overtaken if it is *barred* (blocked) by a
-//! subtree lease that another session holds or has requested.
+//! Each directory has a FIFO queue. Later requests may overtake a request only if it is *barred*
+//! (blocked) by a subtree lease that another session holds or has requested.
 //!
 //! Strict FIFO order could deadlock. Suppose that session A holds a subtree, and session B requests
 //! a directory in it. B waits for A. If A then needs the same directory to finish its work, A would

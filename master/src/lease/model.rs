@@ -163,7 +163,7 @@ impl Model {
         match effect {
             Effect::Notify { session, incarnation, notice } => {
                 let client = &self.clients[&session.0];
-                assert!(client.incarnation == incarnation && !client.gone, "a life that is over was told {notice:?}");
+                assert!(client.incarnation == incarnation && !client.gone, "an ended incarnation got {notice:?}");
                 self.receive(session.0, notice);
             }
             Effect::Prove { term } => self.on(Event::Proved { term }),
@@ -188,10 +188,10 @@ impl Model {
     fn receive(&mut self, s: u64, notice: LeaseNotice) {
         match notice {
             LeaseNotice::Grant { request, requested: asked, scope, mode, number, exceptions } => {
-                assert!(number > self.last, "numbers increase");
+                assert!(number > self.last, "grant numbers must increase");
                 self.last = number;
                 let at = self.waiting.iter().position(|w| w.0 == s && w.1 == request.0 && w.2.scope == asked);
-                let (_, _, want) = self.waiting.remove(at.expect("a grant that nobody waits for"));
+                let (_, _, want) = self.waiting.remove(at.expect("a grant should match a waiting request"));
                 assert!(mode.covers(want.mode));
                 let without: BTreeSet<FileKey> = exceptions.into_iter().collect();
                 let client = self.clients.get_mut(&s).unwrap();
@@ -229,7 +229,7 @@ impl Model {
                     _ => !contradicts(scope, cached, &as_want),
                 };
                 let clash = related(scope, other) && !cached.mode.compatible(its.mode) && !files_apart;
-                assert!(!clash, "{s} believes {scope:?} {cached:?}, {t} believes {other:?} {its:?}");
+                assert!(!clash, "conflicting leases: {s} holds {scope:?} {cached:?}, {t} holds {other:?} {its:?}");
             }
         }
     }
@@ -240,8 +240,8 @@ impl Model {
             let earlier = self.waiting[..i].iter().any(|w| related(&w.2.scope, &want.scope));
             let blocked = (self.clients.iter().filter(|(t, _)| *t != s))
                 .any(|(_, c)| c.leases.iter().any(|(scope, b)| contradicts(scope, b, want)));
-            // Once no client leases a file separately, it is part of its directory again, even for
-            // clients that still list it as an exception.
+            // Once no client leases a file separately, its directory's lease covers it again, even
+            // for clients that still list the file in `exceptions`.
             let split = self.clients.values().any(|c| c.leases.contains_key(&want.scope));
             let joined = matches!(want.scope, Scope::File(..)) && !split && {
                 let whole = LeaseSpec { scope: Scope::Dir(want.scope.dir().clone()), mode: want.mode };

@@ -301,8 +301,8 @@ impl LeaseServer {
         Ok(())
     }
 
-    /// Sends change hints to every session whose queue is less than half full. Returns the number
-    /// of recipients.
+    /// Sends hints (notices of changes at the origin) to every session whose queue is less than
+    /// half full. Returns the number of recipients.
     pub(crate) fn hint(&self, hints: &[Hint]) -> u64 {
         let mut inner = self.inner.lock();
         let Some(epoch) = inner.epoch.as_mut() else { return 0 };

@@ -149,8 +149,8 @@ impl Engine {
         }
     }
 
-    /// Stores a granted subtree lease. It replaces the session's active request and any earlier
-    /// hold on the prefix.
+    /// Stores a granted subtree lease. It replaces the session's active request and any subtree
+    /// lease that the session already holds on the prefix.
     pub(super) fn hold_subtree(&mut self, session: SessionId, prefix: &DirKey, hold: Hold) {
         let own = |s: &Subtree| s.session == session && s.prefix == *prefix;
         self.subtrees.retain(|s| !own(s) || s.held().is_none());

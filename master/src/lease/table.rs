@@ -18,7 +18,7 @@ pub(super) struct Recall {
     pub(super) next: Moment,
 }
 
-/// One session's lease on one directory, file or subtree.
+/// The lease that one session (mount) holds on one directory, file or subtree.
 #[derive(Debug, Clone)]
 pub(super) struct Hold {
     pub(super) mode: Mode,

@@ -25,8 +25,9 @@ pub(crate) async fn run_timers(server: Arc<LeaseServer>, tasks: TaskGroup) {
     }
 }
 
-/// Proves with a linearizable read that this master still leads. One proof serves all pending
-/// renewals and the engine. If a proof fails, the sessions or the engine request another.
+/// Proves with a linearizable read that this master still leads. One proof covers all pending
+/// session renewals and any request from the engine, the state machine that grants leases. If a
+/// proof fails, the sessions or the engine request another.
 pub(crate) async fn prove(server: Arc<LeaseServer>, node: Arc<RaftNode>) {
     loop {
         server.proofs.notified().await;

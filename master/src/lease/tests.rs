@@ -7,7 +7,7 @@
 //! - `1?a/` recalls a lease, and `1?ra/` asks for a downgrade to shared.
 //! - `1!Conflict` refuses a request or claim.
 //! - `1~` acknowledges a renewal, and `1~Fenced` refuses one.
-//! - `1#` fences the session.
+//! - `1#` fences the session, which starts its expiry.
 //! - `prove` requests a proof of leadership.
 
 use super::{Bounds, Effect, Engine, Event};
@@ -145,7 +145,7 @@ fn an_exclusive_lease_is_held_for_a_minimum_time() {
     s.acquire(1, LeaseSpec::change(dir("a/")));
     assert_eq!(s.acquire(2, LeaseSpec::change(dir("a/"))), "");
     assert_eq!((s.pass(4), s.pass(1)), (String::new(), "1?a/".into()));
-    assert_eq!(s.pass(1000), "1?a/", "said again until it is answered");
+    assert_eq!(s.pass(1000), "1?a/", "the recall is resent until it is answered");
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn a_subtree_waits_for_leases_below_it_and_blocks_later_requests() {
     s.acquire(1, LeaseSpec::read(dir("ab/")));
     assert_eq!(s.acquire(2, LeaseSpec::subtree(dir("a/"))), "1?a/b/");
     assert_eq!(s.acquire(3, LeaseSpec::read(dir("a/c/"))), "");
-    assert_eq!(s.acquire(2, LeaseSpec::change(dir("a/c/"))), "2:wa/c/", "its own session goes on below it");
+    assert_eq!(s.acquire(2, LeaseSpec::change(dir("a/c/"))), "2:wa/c/", "the subtree's requester is not blocked");
     assert_eq!(s.release(1, Scope::Dir(dir("a/b/")), false), "2:wa/*");
     assert_eq!(s.pass(5), "2?a/*");
     s.release(2, Scope::Dir(dir("a/c/")), false);
@@ -205,7 +205,7 @@ fn a_session_that_ignores_a_recall_is_fenced_after_its_last_renewal_expires() {
             }
         }
         if s.pass(1000).contains("1#") {
-            let refused = refused.expect("refused first");
+            let refused = refused.expect("a renewal should be refused before the session is fenced");
             assert!((30..=32).contains(&refused) && second - refused >= 8, "{refused} {second}");
             return;
         }
@@ -232,7 +232,7 @@ fn a_new_leader_collects_claims_before_it_grants() {
     assert_eq!(s.send(1, reclaim(vec![claim(Scope::Dir(dir("a/")), Mode::Exclusive)], 0)), "1:wa/");
     assert_eq!(s.send(2, reclaim(vec![claim(Scope::Dir(dir("a/")), Mode::Shared)], 0)), "2!Conflict");
     assert_eq!(s.send(2, reclaim(vec![claim(Scope::File(dir("a/"), file("x")), Mode::Shared)], 1)), "2!Conflict");
-    assert_eq!(s.send(1, reclaim(vec![], 1)), "prove", "all have claimed: no need to wait for the time");
+    assert_eq!(s.send(1, reclaim(vec![], 1)), "prove", "the wait ends once all sessions have sent their claims");
     assert_eq!(s.on(Event::Proved { term: 1 }), "");
     assert_eq!(s.on(Event::Proved { term: 2 }), "");
     assert_eq!(s.pass(5), "1?ra/");
@@ -261,7 +261,7 @@ fn a_duplicate_claim_does_not_restore_a_released_lease() {
     s.on(Event::Proved { term: 2 });
     s.release(1, scope.clone(), true);
     assert_eq!(s.acquire(2, LeaseSpec::read(dir("a/"))), "2:ra/");
-    assert_eq!(s.send(1, claim.clone()), "1:ra/", "it has it shared now");
+    assert_eq!(s.send(1, claim.clone()), "1:ra/", "the lease should stay shared after the downgrade");
     s.release(1, scope, false);
     assert_eq!(s.send(1, claim), "1!Conflict");
 }
@@ -289,7 +289,7 @@ fn a_new_incarnation_must_finish_the_pending_reclaim() {
         |n| LeaseRequest::Reclaim { request: RequestId(n), term: 2, claims: vec![], part: 0, parts: 1, locks: vec![] };
     assert_eq!(s.send(2, claim(9)), "");
     assert_eq!(s.on(Event::SessionUp { session: SessionId(1), incarnation: Incarnation(2) }), "");
-    assert_eq!(s.send(1, claim(9)), "", "the old life is not heard");
+    assert_eq!(s.send(1, claim(9)), "", "a claim from the old incarnation should be ignored");
     let received = |ask| Event::Received { session: SessionId(1), incarnation: Incarnation(2), message: ask };
     assert_eq!(s.on(received(claim(1))), "prove");
 }
@@ -315,7 +315,7 @@ fn limits_are_enforced() {
     assert_eq!(s.acquire(3, LeaseSpec::change(dir("a/"))), "3!QueueFull");
     assert_eq!(s.acquire(3, LeaseSpec::read(dir("b/"))), "3:rb/");
     assert_eq!(s.acquire(3, LeaseSpec::read(dir("c/"))), "3:rc/");
-    assert_eq!(s.acquire(3, LeaseSpec::read(dir("d/"))), "3:rd/ 3?b/", "the oldest goes");
+    assert_eq!(s.acquire(3, LeaseSpec::read(dir("d/"))), "3:rd/ 3?b/", "the oldest lease should be recalled");
     assert_eq!(s.acquire(3, LeaseSpec::read(dir("e/"))), "3:re/ 3?c/");
     assert_eq!(s.acquire(3, LeaseSpec::read(dir("f/"))), "3!TooMany");
     assert_eq!(s.acquire(2, LeaseSpec::subtree(dir("z/"))), "2:wz/*");

@@ -169,7 +169,7 @@ mod tests {
         assert!(Db::open(dir.path(), 1).is_err_and(|e| e.is(Kind::Busy)));
         drop(db);
         assert!(Db::open(dir.path(), 2).is_err_and(|e| e.is(Kind::Invalid)));
-        let (_db, again) = Db::open(dir.path(), 1).expect("again");
+        let (_db, again) = Db::open(dir.path(), 1).expect("reopen");
         assert_eq!(first, again);
     }
 }

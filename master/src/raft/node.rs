@@ -147,7 +147,8 @@ impl RaftNode {
         self.machine.epochs()
     }
 
-    /// Returns whether this node has a membership, either from creating the group or from a leader.
+    /// Returns whether this node has the group's member list, either because it created the group
+    /// or because a leader sent the list.
     ///
     /// Having voted is not enough. The group's creator may win this node's vote and then lose its
     /// own data before replicating the membership. No group exists in that case.

@@ -45,8 +45,8 @@ impl LeaseService {
         LeasesServer::new(LeaseService { node, server, heartbeats, tasks }).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Reads the initial `Hello`, and checks that it names the current incarnation of a session
-    /// with leases.
+    /// Reads the initial `Hello`, and checks that it names a session that was opened for leases and
+    /// carries that session's current incarnation number.
     async fn handshake(&self, incoming: &mut Streaming<LeaseClientMessage>) -> Result<(SessionId, Incarnation)> {
         self.node.require_leader()?;
         let first = timeout(HELLO_TIMEOUT, incoming.message()).await;

@@ -10,8 +10,7 @@ use super::command::RefusalKind;
 use super::{Command, CommandOutcome, Dataset, Registration, SessionChange, SessionRecord, State, WorkerRecord};
 use efc_common::id::{Incarnation, SessionId, WorkerId};
 
-/// This and the following limits keep the state small, because it is held in memory and sent whole
-/// in snapshots.
+/// These limits keep the state small. The state is held in memory and sent whole in snapshots.
 const WORKERS_MAX: usize = 10_000;
 const DATASETS_MAX: usize = 10_000;
 const SESSIONS_MAX: usize = 100_000;

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum Command {
     /// Sets the cluster id. Only the first such command has an effect.
     Found { cluster: String },
-    /// Registers a worker with a new incarnation, the number that identifies one of its lifetimes.
+    /// Registers a worker with a new incarnation, a number that changes each time it registers.
     RegisterWorker(Registration),
     /// Takes a worker out of the ring, or puts it back.
     ///
@@ -55,7 +55,7 @@ pub(crate) enum Command {
     CloseSession { session: SessionId, incarnation: Incarnation },
     /// Ends a session that has stopped responding.
     ///
-    /// For a session with leases, `leader_epoch` is the leader epoch that made the decision. The
+    /// For a session with leases, `leader_epoch` is the epoch in which the leader decided this. The
     /// command is refused if a later epoch has started. 0 skips this check.
     ExpireSession {
         session: SessionId,

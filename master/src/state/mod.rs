@@ -158,7 +158,7 @@ impl State {
         &self.cluster
     }
 
-    /// Returns the epoch of the worker ring.
+    /// Returns the version of the hash ring that assigns data to workers.
     pub(crate) fn epoch(&self) -> RingEpoch {
         self.epoch
     }

@@ -163,7 +163,7 @@ fn volumes_cannot_overlap() {
 #[test]
 fn a_repeated_report_counts_once() {
     let mut s = State::default();
-    let CommandOutcome::Volume(made) = s.apply(&Command::CreateVolume(volume(1, 0))) else { panic!("not made") };
+    let CommandOutcome::Volume(made) = s.apply(&Command::CreateVolume(volume(1, 0))) else { panic!("create failed") };
     let report =
         |mount, number, bytes| VolumeUsageReport { volume: made.id, mount, number, used: Amount { bytes, files: 1 } };
     for reports in [vec![report(1, 1, 10)], vec![report(1, 1, 10), report(2, 1, 5)], vec![report(1, 2, -3)]] {
@@ -219,7 +219,7 @@ fn an_administrators_drain_outlasts_restarts_and_a_shutdown_does_not() {
                 s.apply(&drain(Incarnation(0), true));
             }
             s.apply(&drain(first, true));
-            assert!(ring(&s).is_empty(), "it shuts down");
+            assert!(ring(&s).is_empty(), "a draining worker should leave the ring");
             end.iter().for_each(|end| drop(s.apply(end)));
             s.apply(&Command::RegisterWorker(registration(1, 1)));
             assert_eq!(ring(&s).is_empty(), ordered, "{end:?}");
@@ -232,7 +232,9 @@ fn an_administrators_drain_outlasts_restarts_and_a_shutdown_does_not() {
 #[test]
 fn creating_a_dataset_is_idempotent_and_deleting_a_mounted_one_fails() {
     let mut s = State::default();
-    let CommandOutcome::Dataset(first) = s.apply(&Command::CreateDataset(dataset(1, 0))) else { panic!("not made") };
+    let CommandOutcome::Dataset(first) = s.apply(&Command::CreateDataset(dataset(1, 0))) else {
+        panic!("create failed")
+    };
     let retry = Dataset { created_ms: 77, ..dataset(1, 0) };
     assert_eq!(s.apply(&Command::CreateDataset(retry)), CommandOutcome::Dataset(first.clone()));
     assert!(matches!(
@@ -276,7 +278,7 @@ fn every_leader_epoch_has_its_own_number() {
     assert_eq!(s.apply(&Command::StartEpoch), CommandOutcome::EpochStarted { leader_epoch: 1 });
     assert_eq!(s.apply(&Command::StartEpoch), CommandOutcome::EpochStarted { leader_epoch: 2 });
     assert_eq!(s.leader_epoch(), 2);
-    // An expiry proposed by an earlier epoch is refused.
+    // An expiry proposed in an earlier leader epoch is refused.
     s.apply(&open(0, 0));
     let expire =
         |leader_epoch| Command::ExpireSession { session: SessionId(1), incarnation: Incarnation(1), leader_epoch };

@@ -84,8 +84,8 @@ impl History {
                 let written = self.weights(detail(level), 0..now);
                 for parts in finer.chunk_by(|a, b| coarse.start_of(a.0) == coarse.start_of(b.0)) {
                     let (start, weight) = (coarse.start_of(parts[0].0), parts.iter().map(|(_, weight)| weight).sum());
-                    // Write the frame if it is missing or incomplete. However, a missing frame that
-                    // predates all stored frames of its level was evicted, and must not return.
+                    // Write the frame if it is missing or incomplete. Skip it if it is older than
+                    // all stored frames of its level, because that means it was evicted.
                     if written.get(&start) < Some(&weight) && written.keys().next() <= Some(&start) {
                         let frames = parts.iter().map(|(at, _)| (detail(level - 1), *at));
                         self.put(detail(level), start, weight, &self.add_up(frames, RowFilter::ALL)?.into_table())?;

@@ -135,7 +135,7 @@ impl HistoryIndex {
         let evictable = Series::all()
             .filter(|s| self.bytes() > budget && of(s).bytes > budget / 16 && starts_before(s, s.needed_from(now)));
         // The daily frames are the last copy of a workload's counts, so they should survive
-        // longest. Count the size of the finer per-workload frames four times.
+        // longest. The finer per-workload series therefore count as four times their size.
         let is_detail = |s: &Series| matches!(s, Series::Workloads(level) if level + 1 < LEVELS.len());
         expired.or_else(|| evictable.max_by_key(|s| of(s).bytes * if is_detail(s) { 4 } else { 1 }))
     }

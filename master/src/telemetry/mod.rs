@@ -195,8 +195,8 @@ impl Telemetry {
         (master.node, cursor, status)
     }
 
-    /// Records when workers leave the ring. Followers do this too, so that a new leader has the
-    /// information.
+    /// Records when workers leave the hash ring. Followers do this too, so that a new leader has
+    /// the information.
     async fn watch_ring(self: Arc<Self>) {
         // Skip the old changes that are replayed from the log at startup.
         let _ = self.node.wait(|view| view.leader.is_some() && view.applied >= view.last_log).await;

@@ -87,14 +87,14 @@ impl LatestReports {
     }
 }
 
-/// Returns the reporter id of a worker, to which dashboard orders are addressed.
+/// Returns the reporter id of a worker. The dashboard sends its commands to this id.
 pub(super) fn worker_address(worker: &str) -> String {
     format!("worker/{worker}")
 }
 
 /// Returns the id of a reporter. The id of a tenant (a client restricted to named datasets)
 /// includes the identity from its certificate. A tenant therefore cannot impersonate other mounts
-/// or receive their dashboard orders.
+/// or receive the dashboard's commands for them.
 pub(super) fn address(peer: &Peer, reporter: &Reporter) -> Result<String> {
     let Reporter { node, mountpoint, pod, worker } = reporter;
     if worker.is_empty() && peer.is_one_of(&[Role::Client, Role::Tenant]) {

@@ -31,9 +31,9 @@ pub(crate) fn any_bytes(bytes: &[u8]) {
                 assert!(read - HEADER_BYTES - f.bulk.len() <= META_BYTES_MAX as usize);
                 // Every decoded frame must survive a round trip.
                 let head =
-                    frame::encode_head(f.request, f.deadline_ms, &f.message, f.bulk.len()).expect("it came in a frame");
+                    frame::encode_head(f.request, f.deadline_ms, &f.message, f.bulk.len()).expect("re-encode a frame");
                 let again = [&head[..], &f.bulk[..]].concat();
-                assert_eq!(now(frame::read_frame(&mut again.as_slice())).expect("ours").expect("whole"), f);
+                assert_eq!(now(frame::read_frame(&mut again.as_slice())).expect("decode").expect("a frame"), f);
             }
         }
     }

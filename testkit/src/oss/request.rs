@@ -34,8 +34,8 @@ impl Req {
     /// Parses a request in path style or virtual-host style.
     ///
     /// `domain` is the server's own host name, and `BUCKET.domain` always addresses a bucket. A
-    /// proxy or `/etc/hosts` may also route other domains here. Their `BUCKET.` prefix only counts
-    /// if that bucket exists or is being created.
+    /// proxy or `/etc/hosts` may also route other domains here. For those, a `BUCKET.` prefix is
+    /// treated as a bucket name only if that bucket exists or is being created.
     pub(super) fn new(
         dialect: Dialect,
         domain: &str,

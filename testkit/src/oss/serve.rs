@@ -196,7 +196,7 @@ impl OssServer {
         self.shared.state.lock().entry(bucket.to_string()).or_default().locked.insert(key.as_ref().to_vec());
     }
 
-    /// Enables a quirk for a bucket.
+    /// Enables a quirk (a behavior that only some real buckets have) for a bucket.
     pub fn set(&self, bucket: &str, quirk: BucketQuirk) {
         self.shared.state.lock().entry(bucket.to_string()).or_default().quirks.insert(quirk);
     }

@@ -4,7 +4,7 @@
 //! for instance roles, OIDC federation and the SDKs' default chains (profiles, container
 //! credentials and roles).
 //!
-//! The standard SDK variables override the service endpoints, which the tests rely on:
+//! The tests override the service endpoints with the SDKs' standard environment variables:
 //! `AWS_EC2_METADATA_SERVICE_ENDPOINT`, `AWS_ENDPOINT_URL_STS`,
 //! `ALIBABA_CLOUD_ECS_METADATA_SERVICE_ENDPOINT` and `ALIBABA_CLOUD_STS_ENDPOINT`.
 
@@ -76,8 +76,8 @@ impl Loader {
                 Loader::RamOidc(AssumeRoleWithOidcCredentialProvider::new(), context(env)?)
             }
             (SecretRef::Oidc, _) => Loader::AwsOidc(AssumeRoleWithWebIdentityCredentialProvider::new(), context(env)?),
-            // The caller has already checked the key variables. Skip them here, because reqsign
-            // would accept empty values.
+            // The caller has already checked the environment variables that hold access keys. Skip
+            // them here, because reqsign would accept empty values.
             (SecretRef::Env, SourceKind::Oss) => {
                 let provider = reqsign_aliyun_oss::DefaultCredentialProvider::builder().no_env().build();
                 Loader::OssEnv(provider, context(env)?)

@@ -133,8 +133,8 @@ async fn keys_come_from_the_variables_of_the_matching_store() {
     let typo = make(SourceKind::S3, "env", &[("AWS_EC2_METADATA_DISABLED", "true"), ("AWS_PROFILE", "typo")]);
     let e = typo.expect("s3").get().await.expect_err("no such profile");
     assert!(e.is(Kind::Invalid) && e.message().contains("`typo` (AWS_PROFILE)"), "{e}");
-    assert!(make(SourceKind::S3, "keys", &aws).is_err(), "keys must come beside the source");
-    assert!(make(SourceKind::S3, "anonymous", &[]).expect("anonymous").get().await.expect("fine").is_none());
+    assert!(make(SourceKind::S3, "keys", &aws).is_err(), "`keys` requires keys to be passed in");
+    assert!(make(SourceKind::S3, "anonymous", &[]).expect("anonymous").get().await.expect("get").is_none());
 }
 
 #[tokio::test]
@@ -184,14 +184,14 @@ async fn concurrent_callers_share_one_run_of_the_program() {
     assert_eq!((count(), c.label()), (1, "process:/bin/sh"));
     // Rejected keys trigger one more run. Further runs are rate-limited.
     let held = c.get().await.expect("keys").expect("keys");
-    assert!(c.refused(&held, false) && c.refused(&held, false), "all who were refused may ask again");
+    assert!(c.refused(&held, false) && c.refused(&held, false), "every rejected caller may retry");
     let renewed = c.get().await.expect("keys").expect("keys");
     assert_eq!(count(), 2);
-    assert!(c.refused(&held, false), "renewed since");
-    assert!(!c.refused(&renewed, false), "the new keys are no better");
-    assert!(c.refused(&renewed, true), "expired keys are late, not wrong");
+    assert!(c.refused(&held, false), "should retry because the keys have been renewed");
+    assert!(!c.refused(&renewed, false), "should not retry if the renewed keys are rejected too");
+    assert!(c.refused(&renewed, true), "should retry if the keys have only expired");
     c.accepted(&renewed);
-    assert!(c.refused(&renewed, false), "keys that worked once will work again");
+    assert!(c.refused(&renewed, false), "should retry if the keys were accepted before");
     assert_eq!((triple(&c).await.0.as_str(), count()), ("a", 2), "the program is not run for each request");
 }
 
@@ -239,10 +239,10 @@ async fn keys_are_renewed_early_and_stay_in_use_if_renewal_fails() {
 
     let dir = tempfile::tempdir().expect("a directory");
     let c = make(SourceKind::S3, &program(dir.path(), "exit 1"), &[]).expect("credentials");
-    let KeySource::Renewed { state, .. } = &c.source else { panic!("a program renews") };
+    let KeySource::Renewed { state, .. } = &c.source else { panic!("keys from a program should be renewable") };
     state.lock().current = Some(Arc::new(held(56, 4)));
     assert_eq!(triple(&c).await.0, "old");
-    assert!(state.lock().next_check.is_some(), "the next try waits");
+    assert!(state.lock().next_check.is_some(), "the next renewal attempt should be delayed");
     *state.lock() = RefreshState {
         current: Some(Arc::new(LoadedKeys { expires: Some(now - minute), ..held(56, 4) })),
         ..RefreshState::default()
@@ -291,7 +291,7 @@ async fn profiles_and_container_credentials_provide_keys() {
     };
     assert_eq!(triple(&of_home(&[])).await, is("a", "s", ""));
     assert_eq!(triple(&of_home(&[("AWS_PROFILE", "lab")])).await, is("b", "t", ""));
-    let sent = of_home(&[]).keys_to_send().await.expect("keys").expect("workers cannot read our home");
+    let sent = of_home(&[]).keys_to_send().await.expect("keys").expect("profile keys should be sent to workers");
     assert_eq!(sent.id, "a");
 
     let keys = format!(r#"{{"AccessKeyId":"a","SecretAccessKey":"s","Token":"t","Expiration":"{}"}}"#, soon());

@@ -155,7 +155,7 @@ proptest! {
         let mut ours = HeaderMap::new();
         let resource = format!("/b/{key}");
         let t = Target { method: "GET", host: "h:1", path: &path, resource: resource.as_bytes(), query: &query, payload: EMPTY_SHA256 };
-        Signature::S3 { region: "r-1".into() }.sign(&keys, now, &t, &mut ours).expect("we sign");
+        Signature::S3 { region: "r-1".into() }.sign(&keys, now, &t, &mut ours).expect("sign");
         prop_assert_eq!(&ours[AUTHORIZATION], &theirs.headers[AUTHORIZATION]);
     }
 
@@ -185,7 +185,7 @@ proptest! {
         };
         let resource = format!("/b/{key}");
         let t = Target { method: "GET", host, path: &path, resource: resource.as_bytes(), query: &query, payload: EMPTY_SHA256 };
-        sign.sign(&keys, now, &t, &mut ours).expect("we sign");
+        sign.sign(&keys, now, &t, &mut ours).expect("sign");
         prop_assert_eq!(signature(&ours), signature(&theirs.headers));
     }
 }

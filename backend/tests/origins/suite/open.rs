@@ -50,7 +50,7 @@ impl Suite<'_> {
         assert_eq!((seen.attr.size, seen.locator), (10_000_003, first.locator), "others see it at once");
         assert_eq!(open.read(9_999_998..20_000_000).await.expect("read"), &b"\0\0end"[..]);
         assert!(open.read(5..1_000_000).await.expect("a hole").iter().all(|b| *b == 0));
-        assert_eq!(open.write(20_000_000, Bytes::new()).await.expect("nothing").attr.size, 10_000_003);
+        assert_eq!(open.write(20_000_000, Bytes::new()).await.expect("empty write").attr.size, 10_000_003);
         assert!(open.write(u64::MAX, Bytes::from_static(b"ab")).await.is_err());
 
         let large = Bytes::from(content(2, LARGE));
@@ -59,7 +59,7 @@ impl Suite<'_> {
         assert_eq!(synced.attr.size, LARGE as u64 + 3);
         assert!(self.read(&synced).await[3..] == large);
         assert!(open.read(0..u64::MAX).await.expect("read")[3..] == large);
-        assert!(std::fs::read(self.backing_dir.join("writes/file")).expect("behind")[3..] == large);
+        assert!(std::fs::read(self.backing_dir.join("writes/file")).expect("read the backing file")[3..] == large);
         for at in [0, 1, 4095, LARGE as u64 + 2, LARGE as u64 + 3, u64::MAX - 1] {
             let end = (at + 1).min(LARGE as u64 + 3);
             let want = if at < end {

@@ -340,7 +340,7 @@ impl Suite<'_> {
         assert_eq!(kind_of(remove("full", false).await), Kind::IsADirectory);
         assert_eq!(kind_of(remove("full", true).await), Kind::NotEmpty);
         self.tree.remove(&full.locator, b"inside", false).await.expect("remove");
-        remove("full", true).await.expect("an empty one");
+        remove("full", true).await.expect("remove an empty directory");
         remove("file", false).await.expect("a file");
         for (name, what) in
             [("link", NewKind::Symlink("full".into())), ("fifo", NewKind::Fifo), ("socket", NewKind::Socket)]
@@ -379,7 +379,7 @@ impl Suite<'_> {
         assert_eq!(
             (got.uid, got.gid, got.mode),
             (uid, gid, mode),
-            "set-id bits survive the change of owner beside them"
+            "set-id bits must survive an owner change in the same call"
         );
         let (atime, mtime) = (at(1_234_567_890, 123_456_789), at(987_654_321, 1));
         let got = set(Change { atime: Some(SetTime::At(atime)), ..none }).await.attr;
@@ -402,7 +402,7 @@ impl Suite<'_> {
         let got = set(all).await;
         let attr = &got.attr;
         assert_eq!((attr.mode, attr.uid, attr.gid, attr.size), (Some(0o600), Some(11), Some(12), 3));
-        assert_eq!((attr.atime, attr.mtime), (Some(atime), mtime), "times come last");
+        assert_eq!((attr.atime, attr.mtime), (Some(atime), mtime), "times must be applied after the size");
         assert_eq!(stable_attrs(&self.find(&dir, "file").await.attr), stable_attrs(attr));
         assert_eq!(self.read(&got).await, b"con");
         assert_eq!(set(none).await.attr.size, 3, "no change at all");
@@ -439,7 +439,7 @@ impl Suite<'_> {
             Ok(node) => assert_eq!(node.attr.mode, link.attr.mode),
             Err(e) => assert!(e.is(Kind::Unsupported), "{e:?}"),
         }
-        assert_eq!(self.find(&dir, "target").await, target, "what the link points to is as it was");
+        assert_eq!(self.find(&dir, "target").await, target, "the link's target must be unchanged");
     }
 
     async fn xattrs(&self) {
@@ -469,6 +469,6 @@ impl Suite<'_> {
         assert!(found.iter().all(|(name, _)| name != "user.efc.one"), "{found:?}");
         let fifo = self.create(&dir, "fifo", NewKind::Fifo).await;
         let answer = self.tree.set_xattr(&fifo.locator, b"user.efc.one", b"1", 0).await;
-        assert_eq!(kind_of(answer), Kind::NotPermitted, "as everywhere on Linux");
+        assert_eq!(kind_of(answer), Kind::NotPermitted, "Linux forbids user xattrs on a FIFO");
     }
 }

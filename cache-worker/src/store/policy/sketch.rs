@@ -154,6 +154,6 @@ mod tests {
         (0..200_000).for_each(|k| s.increment(k, 1024));
         assert!(s.memory_bytes() <= 1024 * WORDS_PER_ENTRY_MAX * 8, "{}", s.memory_bytes());
         let high = (200_000..210_000).filter(|k| s.estimate(*k) > 1).count();
-        assert!(high < 1000, "{high} of 10000 unknown keys look known");
+        assert!(high < 1000, "{high} of 10000 unseen keys have a count above 1");
     }
 }

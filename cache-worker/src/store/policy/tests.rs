@@ -172,8 +172,8 @@ fn many_reads_of_one_entry_in_a_row_count_once() {
         p.seen(id);
         p.insert(id, c(id));
     }
-    assert!(p.hit(1), "long after its insert");
-    assert!(!(0..15).any(|_| p.hit(1)), "one client reading on");
+    assert!(p.hit(1), "a hit long after the insert should count");
+    assert!(!(0..15).any(|_| p.hit(1)), "consecutive hits should count as one access");
     assert!((0..100).all(|i| p.hit(100 + i)));
     assert!(p.hit(1));
 }

@@ -27,7 +27,7 @@ impl Slab {
     }
 
     /// Changes the quota, in bytes, and immediately evicts any excess. An entry stays for now if it
-    /// is pinned, or if it is guarded and does not fit in limbo.
+    /// is pinned, or if a reader still holds it and the reserve has no room for it.
     pub(in super::super) fn resize(&self, quota: u64) {
         let mut out = Vec::new();
         let mut guard = self.state.lock();
@@ -36,7 +36,7 @@ impl Slab {
         s.limit = quota;
         s.policy.resize(quota.saturating_sub(self.reserve));
         let limit = self.resident_limit(s);
-        // The policy needs a candidate even though nothing is being inserted.
+        // The policy expects to be told which entry needs the space, so pass a placeholder.
         let anybody = Candidate { hash: 0, cost: 0, full: true, trial: false };
         while s.resident > limit && self.evict_one(s, anybody, &|_| true, &mut out) {}
         drop(guard);

@@ -7,11 +7,11 @@
 
 /// Parallel readers finish out of order, so a read this close to the last one is still in order.
 const NEAR: usize = 16;
-/// The number of reads in order (`ORDERED_MIN`) or in total (`READS_MIN`) before guessing starts.
+/// A window needs `ORDERED_MIN` reads in order. A sweep needs more than `READS_MIN` reads in total.
 const ORDERED_MIN: usize = 8;
 const READS_MIN: usize = 16;
-/// A sweep starts only after more than 1/N of the files were read. An application that reads fewer
-/// is probably just sampling the directory.
+/// A sweep starts only after more than one in this many files has been read. An application that
+/// reads fewer is probably just sampling the directory.
 const SAMPLE_SHARE: usize = 80;
 /// The maximum window size in files. The window grows by two files per read.
 pub(super) const WINDOW_MAX: usize = 256;
@@ -73,8 +73,8 @@ impl Guesser {
         self.streak >= ORDERED_MIN
     }
 
-    /// Calls `take` with the index of each next guess and the current `ahead_bytes`. `take` returns
-    /// the number of bytes that it will fetch, or `None` to stop for now.
+    /// Calls `take` for each new guess, passing the file's index and the current `ahead_bytes`.
+    /// `take` returns the number of bytes that it will fetch, or `None` to stop for now.
     pub(super) fn guess(&mut self, mut take: impl FnMut(usize, u64) -> Option<u64>) {
         let (count, is_ordered) = (self.files.len(), self.is_ordered());
         let mut offer = |index: &usize| {

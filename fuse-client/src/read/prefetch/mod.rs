@@ -40,7 +40,8 @@ const CONCURRENT_BATCHES: usize = 12;
 const LOADS_PER_BATCH: usize = 4;
 /// The pause after a worker has refused a batch, for example because its cache is full.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
-/// The memory limit for all guessers. A guesser needs one byte per file.
+/// The memory limit for all guessers. A guesser predicts the reads in one directory and needs one
+/// byte per file.
 const GUESSERS_BYTES: u64 = 8 << 20;
 
 const _: () = assert!(PREFETCH_FILE_BYTES_MAX <= PART_BYTES);
@@ -112,8 +113,8 @@ fn is_small(size: u64) -> bool {
 async fn send(reader: Arc<Reader>, mut batch: Vec<Guess>) {
     let files = Vec::from_iter(batch.iter().map(|guess| guess.file.clone()));
     let Err(e) = reader.source.peers().prefetch(&files).await else { return };
-    // A full window of guessed files must fit in half of the read budget. Otherwise, later files
-    // would evict earlier ones before they are read.
+    // `WINDOW_MAX` guessed files must fit in half of the memory budget for reads. Otherwise, later
+    // files would evict earlier ones before they are read.
     let size_max = reader.budget.total() / 2 / WINDOW_MAX as u64;
     batch.retain(|guess| e.is(Kind::NoSpace) && guess.is_imminent && guess.file.size <= size_max);
     if batch.is_empty() {

@@ -15,21 +15,21 @@ async fn a_directory_moves_with_everything_below() {
         let made = tree.create(&e, b"draft", &new(NewKind::File)).await.expect("create");
         let file = tree.open(&made.locator, true).await.expect("open");
         file.write(0, Bytes::from_static(b"draft")).await.expect("write");
-        let below = tree.rename((root, b"d"), (&d, b"x"), RenameMode::Replace).await.expect_err("below itself");
+        let below = tree.rename((root, b"d"), (&d, b"x"), RenameMode::Replace).await.expect_err("move into itself");
         assert!(below.is(Kind::Invalid), "{below}");
         tree.create(root, b"full", &new(NewKind::Directory)).await.expect("mkdir");
         rig.server.put("b", "m/full/x", "x");
         let full = tree.rename((root, b"d"), (root, b"full"), RenameMode::Replace).await.expect_err("not empty");
         assert!(full.is(Kind::NotEmpty), "{full}");
         tree.create(root, b"g", &new(NewKind::Directory)).await.expect("mkdir");
-        tree.rename((root, b"d"), (root, b"g"), RenameMode::Replace).await.expect("over an empty one");
+        tree.rename((root, b"d"), (root, b"g"), RenameMode::Replace).await.expect("rename over an empty directory");
         let keys: Vec<String> = rig.server.keys("b").into_iter().map(|k| String::from_utf8(k).expect("text")).collect();
         assert!(keys.iter().all(|k| !k.starts_with("m/d/") && !k.starts_with("m/.efc/")), "{keys:?}");
         assert_eq!(keys.iter().filter(|k| k.starts_with("m/g/")).count(), 43, "{keys:?}");
-        assert_eq!(rig.stored("g/e/draft").expect("draft")[..], b"draft"[..]);
-        file.write(5, Bytes::from_static(b"!")).await.expect("goes on");
+        assert_eq!(rig.stored("g/e/draft").expect("uploaded file")[..], b"draft"[..]);
+        file.write(5, Bytes::from_static(b"!")).await.expect("write after the rename");
         file.close().await.expect("close");
-        assert_eq!(rig.stored("g/e/draft").expect("draft")[..], b"draft!"[..]);
+        assert_eq!(rig.stored("g/e/draft").expect("uploaded file")[..], b"draft!"[..]);
         assert_eq!(tree.find_overlay(root, b"d", Instant::now() - Duration::from_millis(500)), Some(None));
     }
 }
@@ -84,7 +84,7 @@ async fn files_written_during_a_rename_move_with_the_directory() {
         };
         let (written, made, ()) = tokio::join!(writer, maker, rename);
         log.close().await.expect("close");
-        assert!(rig.stored("e/log").is_some_and(|b| b == written), "every line once");
+        assert!(rig.stored("e/log").is_some_and(|b| b == written), "each line should be stored exactly once");
         assert!(made > 1 && (0..made).all(|i| rig.stored(&format!("e/new{i}")).is_some_and(|b| b == "new")));
         // The root's directory marker, the object `m/`, is expected. It signals that the
         // directory's entries have attributes.
@@ -108,7 +108,7 @@ async fn an_open_file_follows_a_directory_that_another_mount_renames() {
     rig.tree.renamed_elsewhere(&d, &to);
     log.write(8, Bytes::from_static(b"after")).await.expect("write");
     log.close().await.expect("close");
-    assert_eq!(rig.stored("e/log").expect("there"), "before, after");
+    assert_eq!(rig.stored("e/log").expect("file at the new path"), "before, after");
     assert!(rig.stored("d/log").is_none());
 }
 
@@ -124,7 +124,7 @@ async fn an_interrupted_rename_leaves_the_old_tree_or_the_new_one() {
         rig.server.remove("b", if copied { "m/d/3" } else { "m/g/3" });
         // Another client creates a key after the crash.
         rig.server.put("b", if copied { "m/d/new" } else { "m/g/new" }, "n");
-        assert_eq!(rig.tree.recover_renames(rename::DEAD_AFTER).await.expect("recover"), 1, "it may be under way");
+        assert_eq!(rig.tree.recover_renames(rename::DEAD_AFTER).await.expect("recover"), 1, "too recent to recover");
         assert_eq!(rig.tree.recover_renames(Duration::ZERO).await.expect("recover"), 0);
         let (kept, gone) = if copied { ("m/g/", "m/d/") } else { ("m/d/", "m/g/") };
         let mut wanted: Vec<String> = (0..10).map(|i| format!("{kept}{i}")).collect();
@@ -150,6 +150,6 @@ async fn a_failed_directory_rename_rolls_back_and_can_be_retried() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(rig.server.keys("b").iter().all(|k| k.starts_with(b"m/d/")), "{:?}", rig.server.keys("b"));
     rig.server.clear_faults();
-    rename().await.expect("another time");
+    rename().await.expect("retry the rename");
     assert_eq!(rig.server.keys("b").iter().filter(|k| k.starts_with(b"m/g/")).count(), 20);
 }

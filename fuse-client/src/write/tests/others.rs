@@ -1,4 +1,5 @@
-//! Tests of delayed commits, including how they interact with other clients and with takeovers.
+//! Tests of delayed commits, including how they interact with other clients and with a successor,
+//! the process that takes over a mount after a crash.
 
 use super::*;
 use efc_backend::tree::SetTime;
@@ -42,7 +43,7 @@ async fn timestamps_of_a_new_file_are_committed_with_the_next_change() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), committed).await.expect("at the store");
+    tokio::time::timeout(Duration::from_secs(10), committed).await.expect("the mtime should reach the store");
     assert_eq!(tree.pending().len(), 0);
 
     // This mount may lack permission to change a file that it did not write, so the change is
@@ -67,12 +68,12 @@ async fn pending_timestamps_are_discarded_if_the_file_is_replaced() {
         } else {
             rig.server.remove("b", "m/removed");
         }
-        let refused = rig.tree.flush(&rig.root, Some(name.as_bytes())).await.expect_err("replaced");
+        let refused = rig.tree.flush(&rig.root, Some(name.as_bytes())).await.expect_err("flush should fail");
         assert!(refused.is(Kind::Conflict), "{refused}");
         assert_eq!(rig.tree.pending().len(), 0);
     }
     assert_eq!(rig.server.keys("b"), [&b"m/"[..], b"m/replaced"]);
-    assert_eq!(rig.stored("replaced").expect("theirs"), "theirs");
+    assert_eq!(rig.stored("replaced").expect("the other client's object"), "theirs");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -84,7 +85,7 @@ async fn a_successor_commits_pending_timestamps() {
     process.tree.set_attr(&locator, &times()).await.expect("times");
     let next = process.die(&rig, Vec::new()).await;
     next.tree.finish_resume(false).await;
-    next.tree.flush_all().await.expect("settle");
+    next.tree.flush_all().await.expect("flush");
     assert_eq!(rig.stored_mtime(&locator).await, Some(OLD));
 }
 
@@ -96,8 +97,8 @@ async fn a_successor_reattaches_a_file_that_was_not_replaced() {
         let rig = rig(true).await;
         let process = FakeMountProcess::first(&rig).await;
         let file = rig.create_in(&process.tree, "f", b"before").await;
-        process.tree.detach_file(&rig.root, b"f").await.expect("let go");
-        assert_eq!(rig.stored("f").expect("there"), "before");
+        process.tree.detach_file(&rig.root, b"f").await.expect("detach");
+        assert_eq!(rig.stored("f").expect("stored object"), "before");
         if is_taken {
             rig.server.put("b", "m/f", "theirs");
         }
@@ -107,7 +108,7 @@ async fn a_successor_reattaches_a_file_that_was_not_replaced() {
         assert_eq!(file.read(0..6).await.expect("read"), "before");
         file.write(0, Bytes::from_static(b"after!")).await.expect("write");
         file.close().await.expect("close");
-        assert_eq!(rig.stored("f").expect("there"), if is_taken { "theirs" } else { "after!" });
+        assert_eq!(rig.stored("f").expect("stored object"), if is_taken { "theirs" } else { "after!" });
     }
 }
 

@@ -28,7 +28,7 @@ pub struct Overview {
     pub usage: Usage,
     /// An estimate of what the origin would have charged for the cache hits.
     pub saved_dollars: f64,
-    /// The number of workers in the ring.
+    /// The number of workers in the ring, which assigns blocks of files to workers.
     pub workers: usize,
     /// The bytes cached on those workers.
     pub used_bytes: u64,
