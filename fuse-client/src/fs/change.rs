@@ -426,6 +426,9 @@ impl FsCore {
             _ => None,
         };
         let enter = |node: &Node| {
+            if let Some(state) = &to.dir.dir {
+                state.created(&to.name);
+            }
             if mode != RenameMode::Exchange {
                 self.parts.namespace.renamed((&from.dir, &from.name), (&to.dir, &to.name), node.locator.clone());
             }
