@@ -10,8 +10,8 @@
 //! Every call finishes within the source's `retry_timeout` option. Errors are final unless they are
 //! marked [`efc_common::Retry::Later`].
 //!
-//! `around` applies counters, limits and faults to a tree. `retry` retries changes without applying
-//! them twice.
+//! The `around` module wraps a tree to count its calls, limit them or inject faults. The `retry`
+//! module retries changes without applying them twice.
 
 pub(crate) mod around;
 pub(crate) mod retry;

@@ -93,8 +93,8 @@ pub(crate) struct Listings {
     budget: usize,
     deadline: Duration,
     tasks: TaskGroup,
-    /// The bytes held by running walks. They may use another `budget` bytes on top of the cached
-    /// listings.
+    /// The bytes held by running walks. Walks and cached listings are each limited to
+    /// `self.budget`, which is half of the total passed to [`Listings::new`].
     walking: AtomicU64,
     /// The number of pages requested from origins.
     pub(crate) requests: AtomicU64,

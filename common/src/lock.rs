@@ -134,8 +134,9 @@ impl LockSet {
         self.0 = kept;
     }
 
-    /// Takes back the grant of `lock`, but keeps the bytes that were already locked in `before`. A
-    /// downgrade stays in effect, because other owners may have locked those bytes since.
+    /// Takes back the grant of `lock`, but keeps the bytes that were already locked in `before`. If
+    /// the grant changed bytes from exclusive to shared, they stay shared, because other owners may
+    /// now hold shared locks on them.
     pub fn undo(&mut self, lock: Lock, before: &LockSet) {
         let kept: Vec<Lock> = before.parts_of(lock).flat_map(|part| self.parts_of(part)).collect();
         self.clear(lock.start, lock.end);

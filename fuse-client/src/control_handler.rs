@@ -58,8 +58,8 @@ pub struct ControlHandler {
 }
 
 impl ControlHandler {
-    /// Returns the inode count and (used bytes, total bytes, waits) of the memory budget for reads,
-    /// summed over all sources.
+    /// Returns `(inodes, (used bytes, total bytes, waits))`, summed over all sources. The inner
+    /// tuple describes the memory budget for reads.
     fn sums(&self) -> (u64, (u64, u64, u64)) {
         let mut sums = (0, (0, 0, 0));
         for (_, source) in self.sources.all() {

@@ -5,8 +5,8 @@
 //! afterwards. Each connection has its own thread, which sends bodies with `sendfile`. An optional
 //! delay before every response simulates a remote store.
 //!
-//! Requests must use path-style addressing, and signatures are not checked. `GET /-/stats` returns
-//! the counters as JSON, and `/-/reset` resets them.
+//! Requests name the bucket in the path or in the host (`BUCKET.s3.localhost`). Signatures are not
+//! checked. `GET /-/stats` returns the counters as JSON, and `/-/reset` resets them.
 
 use crate::listing::{Query, page};
 use crate::sign::{http_date, iso_date, sha256_hex};

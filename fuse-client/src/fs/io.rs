@@ -1,9 +1,9 @@
 //! Implements open, read, write, sync and the other operations on file handles.
 //!
 //! Most of this code serves read-write mounts, where an inode *follows* its file from one version
-//! to the next. Reads normally use the caches, which are keyed by version. A file that is being
-//! written is read through its open file instead. An object store's files are staged locally until
-//! they are flushed.
+//! to the next. Reads normally use the caches, which are keyed by version. While a file is being
+//! written, reads skip the caches and use the same [`OpenFile`] as the writes. An object store's
+//! files are staged locally until they are flushed.
 //!
 //! When the masters recall a lease (the right to cache a file), the mount must invalidate the
 //! file's pages. The kernel keeps pages locked until their READ or WRITE is answered, so such a
@@ -42,8 +42,8 @@ const CLOCK_TICK: Duration = Duration::from_secs(1);
 const VERSIONS_MAX: usize = 8;
 /// How long the kernel's write-back of memory-mapped pages waits for a lease.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait for the kernel to invalidate pages that were read while bypassing a recalled
-/// lease. The invalidation takes longer only if it is blocked by readers that wait for the lease.
+/// How long to wait for the kernel to invalidate pages that were read during a lease recall. A
+/// timeout means that another read has locked the pages and is waiting for the lease.
 const BYPASS_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How long to wait for the kernel to invalidate a file's size. This invalidation takes no lock.
@@ -163,8 +163,9 @@ impl FsCore {
 
     /// Invalidates pages filled by a read that bypassed a recall instead of waiting for the lease.
     ///
-    /// Does nothing if an overlapping read waits for the lease. That read shows that the kernel has
-    /// already dropped the old pages. The read also holds page locks, which would block this call.
+    /// Does nothing if an overlapping read is waiting for the lease. The kernel only requests pages
+    /// that are not cached, so the old pages are already gone. The waiting read also holds page
+    /// locks, which would block this call.
     pub(super) async fn invalidate_bypassed_pages(&self, inode: &Inode, range: Range<u64>) {
         if inode.active().waiting_reads.lock().iter().any(|r| r.start < range.end && range.start < r.end) {
             return;

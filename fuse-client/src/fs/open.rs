@@ -291,7 +291,8 @@ impl OpenFiles {
         });
     }
 
-    /// Records that a hidden name exists, or that it may exist if `is_there` is false.
+    /// Records a hidden name. Pass false for `is_there` if it is unknown whether the name exists,
+    /// for example because creating it failed.
     ///
     /// Returns false if the file was closed in the meantime. The caller must then remove the name.
     pub fn finish_silly_rename(&self, node: u64, hidden: &SillyRenamed, is_there: bool) -> bool {

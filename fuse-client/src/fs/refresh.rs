@@ -28,8 +28,8 @@ impl EfcFs {
     /// kernel does not invalidate its cache in time.
     pub async fn forget_below(&self, path: &[u8]) -> Result<usize> {
         if let Some(volumes) = &self.shared.parts.volumes {
-            // A new volume (a directory with a quota) may be about to be bind-mounted from this
-            // mount. Reload the quotas now, so that they apply to the volume's first write.
+            // A refresh also runs just before a subdirectory is bind-mounted. That directory may be
+            // a new volume, so reload the quotas in time for its first write.
             volumes.refresh().await;
         }
         self.shared.forget_below(path).await

@@ -178,8 +178,9 @@ impl FsCore {
         hidden
     }
 
-    /// Records that a hidden name exists, or that it may exist if `is_there` is false. Removes the
-    /// name if the file was closed in the meantime.
+    /// Records a hidden name. Pass false for `is_there` if it is unknown whether the name exists,
+    /// for example because creating it failed. Removes the name if the file was closed in the
+    /// meantime.
     pub(super) async fn finish_silly_rename(
         &self,
         tree: &DynTree,

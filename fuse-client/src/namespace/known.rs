@@ -31,8 +31,8 @@ const REPLY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// cannot match the generation there. Zero means that nothing is cached.
 static NEXT_GENERATION: AtomicU32 = AtomicU32::new(1);
 
-/// The name cache of one directory. An existing name is cached by storing the generation in its
-/// inode.
+/// The name cache of one directory. Only absent names are stored here. A name that exists counts as
+/// cached while its inode's `name_generation` equals the current `generation`.
 #[derive(Debug, Default)]
 pub(super) struct KnownNames {
     generation: u32,

@@ -6,9 +6,9 @@
 //! from errors, a service on the host (the node supervisor, `efc supervisor`) creates the mount.
 //! The mount is in a private directory that the container can also see ([`SharedMountDir`]).
 //!
-//! A supervisor process ([`super::pod`]) keeps the FUSE connection and the mount's state. This
-//! process serves the mount and bind-mounts it at the requested mount point. The next container
-//! resumes where this one stopped.
+//! The node supervisor starts a separate supervisor for the mount ([`super::pod`]), which keeps the
+//! FUSE connection and the mount's state. The process in the container serves the mount and
+//! bind-mounts it at the requested mount point. The next container resumes where this one stopped.
 //!
 //! When this process gets a stop signal, pods may be stopping too, and some write their most
 //! important data just then. The process therefore keeps serving until no pod uses the mount,
@@ -37,8 +37,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::{info, warn};
 
-/// How long to wait when checking for a dead mount. A closed connection fails immediately, whereas
-/// a live one may have no process to answer yet.
+/// How long to wait when checking for a dead mount. A dead mount returns an error immediately. A
+/// timeout means that the mount is alive, even if no process serves it yet.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the mount may take to answer its first request.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -239,9 +239,9 @@ impl Binding {
 
 /// Unmounts the mounts that dead client containers leave below `top`, until SIGTERM or SIGINT.
 ///
-/// Fluid passes the mount point to a CacheRuntime's client as a volume. Container runtimes cannot
-/// start a container whose volume does not respond, so the old mount would block the next client.
-/// Pods that already use the mount are unaffected.
+/// When Fluid runs EFC as a CacheRuntime resource, the mount point is a volume of the client
+/// container. Container runtimes cannot start a container whose volume does not respond, so the old
+/// mount would block the next client. Pods that already use the mount are unaffected.
 ///
 /// # Errors
 /// Fails if the mount table cannot be read.

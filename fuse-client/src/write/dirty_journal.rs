@@ -116,8 +116,8 @@ impl DirtyJournal {
         Ok(())
     }
 
-    /// Removes the record of a file that was committed or discarded. Its staged data may be freed
-    /// once this returns.
+    /// Removes the record of a file whose changes were uploaded or discarded. Its staged data may
+    /// be freed once this returns.
     pub(super) fn remove(&self, number: u64) {
         let (was_noted, has_file) = {
             let _changing = self.journal.changing();
@@ -194,8 +194,8 @@ impl FileInner {
             condition: condition(record),
             // If the base (the object that the changes apply to) has a different key, this file is
             // an uncommitted copy. The journal does not say whether the copy was modified, so
-            // assume that it was. A copy counts as modified if `copied` differs from `edition`,
-            // which is never 0.
+            // assume that it was. Only an unmodified copy has `copied == Some(edition)`. Editions
+            // start at 1, so `Some(0)` marks the copy as modified.
             copied: base(record).filter(|b| b.locator != record.locator).map(|_| 0),
             metadata: metadata(record),
             changed: time(record.changed),

@@ -12,7 +12,7 @@
 //! A request for a file is normally satisfied with a lease on its directory. If the request reaches
 //! the front of the queue and conflicts with a holder, the file is *split off*. The file then has
 //! its own holders and queue, so it no longer blocks the directory. The directory's holders keep an
-//! *implied* hold on the file until they release it.
+//! *implied* hold on the file until they release either the file or the directory.
 
 use super::engine::{Due, Engine, EventContext, Phase};
 use super::table::{Hold, Queue, Recall, Waiter, conflicting_holders, forbids};

@@ -25,8 +25,8 @@ const LEAD_MIN: u64 = 2;
 /// The number of counted accesses to other keys that must separate two hits on an entry for the
 /// second hit to count. Caches with few entries use a lower threshold.
 const CORRELATED_MAX: u32 = 64;
-/// The minimum size of the window, which leaves space for some read-ahead. The window is normally
-/// 1% of the capacity, and never more than a sixteenth.
+/// The window is normally 1% of the capacity. To leave space for read-ahead, a small window is
+/// enlarged to this size, but never beyond a sixteenth of the capacity.
 const WINDOW_BYTES_MIN: u64 = 16 << 20;
 
 /// The W-TinyLFU state of one tier.
