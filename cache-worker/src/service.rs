@@ -293,10 +293,10 @@ impl Service {
                     if !empty && !flight.is_ready(index) {
                         return Ok(false);
                     }
-                    if empty {
-                        // Mounts need a whole frame before they can use any of it, so smaller
-                        // frames would only add messages. If the fetch fails, the next call reports
-                        // that.
+                    // The first segment goes out at once, because mounts measure the origin's delay
+                    // by it. Later segments wait for a whole frame, which saves messages.
+                    if empty && index > w.first {
+                        // If the fetch fails, the next call reports that.
                         let end = (index + 1).next_multiple_of(FRAME_BYTES as u32 / SEGMENT_BYTES);
                         let _ = flight.ready(end.min(w.end()).min(flight.segments.end) - 1).await;
                     }
