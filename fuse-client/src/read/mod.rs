@@ -18,7 +18,6 @@ pub mod stream;
 use crate::namespace::Inode;
 use crate::telemetry::activity::{FetchTrace, Miss, ReadCall};
 use bytes::Bytes;
-use efc_client::peers::FileRef;
 use efc_common::block::split_blocks;
 use efc_common::id::ContentId;
 use efc_common::limit::ByteBudget;
@@ -30,6 +29,7 @@ use fetch::Fetch;
 use parking_lot::Mutex;
 use parts::{PART_BYTES, Parts, ReadAheadPart};
 use source::{DataSource, File};
+use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -52,6 +52,9 @@ pub struct ReadConfig {
 pub struct Reader {
     source: Arc<DataSource>,
     parts: Arc<Parts>,
+    /// The small files that the prefetcher may yet load into `parts`. A read removes its file, so
+    /// that a prefetcher that has fallen behind does not fetch the file a second time.
+    guessed: Mutex<HashSet<ContentId>>,
     budget: ByteBudget,
     tasks: TaskGroup,
     runtime: Handle,
@@ -63,7 +66,8 @@ impl Reader {
     /// which read-ahead should run.
     pub fn new(source: Arc<DataSource>, budget: ByteBudget, tasks: TaskGroup, config: ReadConfig) -> Self {
         let parts = Arc::new(Parts::new(budget.clone()));
-        Reader { source, parts, budget, tasks, runtime: Handle::current(), config: Mutex::new(config) }
+        let (guessed, config) = (Mutex::default(), Mutex::new(config));
+        Reader { source, parts, guessed, budget, tasks, runtime: Handle::current(), config }
     }
 
     /// Changes the settings for subsequent reads.
@@ -106,10 +110,13 @@ impl Reader {
             self.source.activity.delivered(call.thread, tier, bytes);
             self.source.activity.answered(call, tier, bytes);
         };
-        // The prefetcher may have loaded this small file, and must learn that its guess was used.
-        // Only `read` reports that, through `on_miss`, so make the caller fall back to `read`.
-        if range.start == 0 && size <= PART_BYTES && self.parts.get(&(file.content, 0)).is_some() {
-            return (None, ReadPlan::Sequential { ahead: 0..0 });
+        if range.start == 0 && size <= PART_BYTES {
+            self.guessed.lock().remove(&file.content);
+            // The prefetcher may have loaded this small file, and must learn that its guess was
+            // used. Only `read` reports that, through `on_miss`, so make the caller call `read`.
+            if self.parts.get(&(file.content, 0)).is_some() {
+                return (None, ReadPlan::Sequential { ahead: 0..0 });
+            }
         }
         if plan == ReadPlan::Random {
             return (
@@ -247,11 +254,14 @@ impl Reader {
         }
     }
 
-    /// Loads a whole small file into read-ahead memory, if the budget allows.
-    async fn load_small_file(&self, reference: FileRef, thread: u32) {
-        let content = ContentId::new(self.source.backend.source_id(), &reference.locator, &reference.version);
-        let file = File { content, size: reference.size, reference };
-        if let Some(part) = self.parts.try_insert((content, 0), file.size) {
+    /// Loads a guessed file into read-ahead memory, if it is still unread and the budget allows.
+    async fn load_guess(&self, file: File, thread: u32) {
+        // Insert the part under the lock, so that a read either cancels the guess or finds it.
+        let part = {
+            let mut guessed = self.guessed.lock();
+            guessed.take(&file.content).and_then(|content| self.parts.try_insert((content, 0), file.size))
+        };
+        if let Some(part) = part {
             let guard = LoadGuard { run: vec![part], done: 0, parts: self.parts.clone() };
             load_run(self.source.clone(), file, guard, thread).await;
         }

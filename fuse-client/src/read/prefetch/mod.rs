@@ -12,12 +12,13 @@ mod guess;
 
 use super::Reader;
 use super::parts::PART_BYTES;
+use super::source::File;
 use crate::namespace::Inode;
 use crate::namespace::listing::Listing;
 use crate::telemetry::activity::FetchTrace;
-use efc_client::peers::FileRef;
 use efc_common::Kind;
 use efc_common::block::PREFETCH_FILE_BYTES_MAX;
+use efc_common::id::ContentId;
 use efc_common::node::FileKind;
 use efc_common::task::TaskGroup;
 use futures::{StreamExt, stream};
@@ -48,7 +49,7 @@ const _: () = assert!(PREFETCH_FILE_BYTES_MAX <= PART_BYTES);
 
 /// A file that will probably be read.
 struct Guess {
-    file: FileRef,
+    file: File,
     /// Whether the application is reading in listing order and is about to reach this file.
     is_imminent: bool,
     /// The application thread whose read led to this guess.
@@ -57,6 +58,7 @@ struct Guess {
 
 /// Prefetches for one source.
 pub struct Prefetcher {
+    reader: Arc<Reader>,
     /// One guesser per directory, keyed by its inode number and entry count.
     guessers: Cache<(u64, usize), Arc<Mutex<Guesser>>>,
     queue: mpsc::Sender<Guess>,
@@ -68,9 +70,10 @@ impl Prefetcher {
     pub fn start(reader: Arc<Reader>, ahead_max: u64, tasks: &TaskGroup) -> Prefetcher {
         let (queue, mut queued) = mpsc::channel(QUEUE_FILES);
         let batches = stream::poll_fn(move |cx| queued.poll_recv(cx)).ready_chunks(BATCH_FILES);
-        tasks.spawn(batches.for_each_concurrent(CONCURRENT_BATCHES, move |batch| send(reader.clone(), batch)));
+        let sender = reader.clone();
+        tasks.spawn(batches.for_each_concurrent(CONCURRENT_BATCHES, move |batch| send(sender.clone(), batch)));
         let guessers = Cache::builder().weigher(|(_, files), _| *files as u32 + 512).max_capacity(GUESSERS_BYTES);
-        Prefetcher { guessers: guessers.time_to_idle(Duration::from_secs(600)).build(), queue, ahead_max }
+        Prefetcher { reader, guessers: guessers.time_to_idle(Duration::from_secs(600)).build(), queue, ahead_max }
     }
 
     /// Records that the start of a file was read from the origin, and queues new guesses.
@@ -92,6 +95,8 @@ impl Prefetcher {
         let guesser = self.guessers.get_with((dentry.parent.id, count), || Arc::new(Guesser::new(count).into()));
         let mut guesser = guesser.lock();
         guesser.read(index, inode.size(), fetch.stages.origin_us >= SLOW_US);
+        // A parallel reader may have caused a guess of this file while it was being read.
+        self.reader.guessed.lock().remove(&self.reader.source.file(inode).content);
         let is_imminent = guesser.is_ordered();
         guesser.guess(|index, ahead| {
             let (slot, node) = (self.queue.try_reserve().ok()?, listing.get(index).node);
@@ -99,8 +104,14 @@ impl Prefetcher {
             if node.attr.kind != FileKind::File || !is_small(size) {
                 return Some(0);
             }
-            let guess = Guess { file: node.into(), is_imminent, thread };
-            (ahead + size <= self.ahead_max).then(|| slot.send(guess)).map(|()| size)
+            if ahead + size > self.ahead_max {
+                return None;
+            }
+            let content = ContentId::new(self.reader.source.id(), &node.locator, &node.version);
+            let file = File { content, size, reference: node.into() };
+            self.reader.guessed.lock().insert(file.content);
+            slot.send(Guess { file, is_imminent, thread });
+            Some(size)
         });
     }
 }
@@ -110,17 +121,23 @@ fn is_small(size: u64) -> bool {
     (1..=PREFETCH_FILE_BYTES_MAX).contains(&size)
 }
 
-async fn send(reader: Arc<Reader>, mut batch: Vec<Guess>) {
-    let files = Vec::from_iter(batch.iter().map(|guess| guess.file.clone()));
-    let Err(e) = reader.source.peers().prefetch(&files).await else { return };
+/// Asks the workers to prefetch `batch`. If their caches are full, loads the imminent files itself.
+async fn send(reader: Arc<Reader>, batch: Vec<Guess>) {
+    let files = Vec::from_iter(batch.iter().map(|guess| guess.file.reference.clone()));
+    let refusal = reader.source.peers().prefetch(&files).await.err();
+    let is_full = refusal.as_ref().is_some_and(|e| e.is(Kind::NoSpace));
     // `WINDOW_MAX` guessed files must fit in half of the memory budget for reads. Otherwise, later
     // files would evict earlier ones before they are read.
     let size_max = reader.budget.total() / 2 / WINDOW_MAX as u64;
-    batch.retain(|guess| e.is(Kind::NoSpace) && guess.is_imminent && guess.file.size <= size_max);
-    if batch.is_empty() {
+    let (to_load, finished): (Vec<_>, Vec<_>) =
+        batch.into_iter().partition(|guess| is_full && guess.is_imminent && guess.file.size <= size_max);
+    for guess in finished {
+        reader.guessed.lock().remove(&guess.file.content);
+    }
+    if let Some(e) = refusal.filter(|_| to_load.is_empty()) {
         tracing::debug!(error = %e, "a prefetch was refused");
         return tokio::time::sleep(REFUSED_PAUSE).await;
     }
-    let load = |guess: Guess| reader.load_small_file(guess.file, guess.thread);
-    stream::iter(batch).for_each_concurrent(LOADS_PER_BATCH, load).await;
+    let load = |guess: Guess| reader.load_guess(guess.file, guess.thread);
+    stream::iter(to_load).for_each_concurrent(LOADS_PER_BATCH, load).await;
 }
