@@ -167,8 +167,8 @@ pub fn check_live(texts: &[String]) -> Result<()> {
 /// Parsed options of a mount.
 #[derive(Debug, Clone)]
 pub struct MountOptions {
-    /// The consistency level, if given. Otherwise the dataset's level applies. The final fallback
-    /// is strict for read-write mounts and [`Consistency::default`] for read-only mounts.
+    /// The consistency level, if given. The default depends on the dataset, and on whether the
+    /// mount is writable.
     pub consistency: Option<Consistency>,
     /// Whether the mount is writable.
     pub read_write: bool,

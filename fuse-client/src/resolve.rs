@@ -198,9 +198,9 @@ pub(crate) async fn resolve(source: &str, options: &MountOptions) -> Result<Reso
             MountLayout::of(places)?
         }
     };
-    let usual = if read_write { Consistency::strict() } else { Consistency::default() };
-    let consistency = options.consistency.or(offered).unwrap_or(usual);
-    match (trust.own().filter(|own| own.is_tenant()), &mut tree) {
+    let tenant = trust.own().filter(|own| own.is_tenant());
+    let consistency = options.consistency.unwrap_or(default_consistency(offered, read_write, tenant.is_some()));
+    match (tenant, &mut tree) {
         // A tenant is a client that may only access specific datasets. Workers enforce this by
         // comparing the source's path with the dataset's, so the path must stay as it is.
         (Some(own), tree) => check_tenant(&own, tree, consistency, read_write)?,
@@ -210,6 +210,18 @@ pub(crate) async fn resolve(source: &str, options: &MountOptions) -> Result<Reso
         }
     }
     Ok(Resolved { tree, consistency, watched_file, read_write })
+}
+
+/// Returns the consistency of a mount whose options do not set one. `offered` is the consistency of
+/// its dataset, if it has one.
+///
+/// Writers need leases to see each other's changes and locks. They therefore keep a dataset's TTL
+/// only for changes that bypass EFC. Tenants cannot hold leases.
+fn default_consistency(offered: Option<Consistency>, read_write: bool, is_tenant: bool) -> Consistency {
+    match offered.unwrap_or_default() {
+        Consistency::Ttl(ttl) if read_write && !is_tenant => Consistency::Strict(ttl),
+        other => other,
+    }
 }
 
 /// Fails early if the masters and workers would refuse this mount. A tenant is a client whose
@@ -299,6 +311,21 @@ mod tests {
         }
         for bad in [&["/", "/a"][..], &["/a", "/a/b"], &["/a", "/a"], &["/a//b"], &["/.."], &["a"]] {
             assert!(tree(bad).is_err_and(|e| e.is(Kind::Invalid)), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn a_read_write_mount_of_a_dataset_is_strict_by_default() {
+        for (offered, read_write, is_tenant, expected) in [
+            (None, false, false, "ttl=60"),
+            (None, true, false, "strict"),
+            (Some("ttl=5"), false, false, "ttl=5"),
+            (Some("ttl=5"), true, false, "strict=5"),
+            (Some("ttl=5"), true, true, "ttl=5"),
+            (Some("immutable"), true, false, "immutable"),
+        ] {
+            let parse = |text: &str| text.parse::<Consistency>().expect("a consistency level");
+            assert_eq!(default_consistency(offered.map(parse), read_write, is_tenant), parse(expected), "{offered:?}");
         }
     }
 
