@@ -45,6 +45,16 @@ impl Account {
         self.dir.path().join("api")
     }
 
+    /// Returns the environment in which `efc` uses this account with an API server at
+    /// `localhost:port`. Unlike [`Account::pod`], it needs no mount namespace.
+    pub fn env(&self, port: u16) -> Vec<(&'static str, String)> {
+        vec![
+            ("EFC_SERVICE_ACCOUNT_DIR", self.dir.path().join("account").display().to_string()),
+            ("KUBERNETES_SERVICE_HOST", "localhost".into()),
+            ("KUBERNETES_SERVICE_PORT", port.to_string()),
+        ]
+    }
+
     /// Returns a command that runs the shell `script` with the service account mounted as in a pod.
     /// Its environment points to an API server at `localhost:port`.
     pub fn pod(&self, port: u16, script: &str) -> Command {

@@ -3,11 +3,12 @@
 use efc_common::{Error, Kind, Result};
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Certificate, Client, Method, StatusCode};
-use serde_json::Value;
-use std::path::Path;
+use serde_json::{Value, json};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// Where kubelet puts the token and the certificate authority. The token is replaced every hour.
+/// Outside a pod, `EFC_SERVICE_ACCOUNT_DIR` can name another directory.
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// The timeout for one request. It is short because the admission webhook must reply within three
 /// seconds.
@@ -61,18 +62,30 @@ impl Api {
         self.request(Method::PATCH, path, Some(change)).await
     }
 
-    async fn request(&self, method: Method, path: &str, change: Option<&Value>) -> Result<Option<Value>> {
+    /// Submits a review, such as a TokenReview, to `path` and returns its `status`.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Unavailable`] if the server does not reply, or [`Kind::PermissionDenied`] if
+    /// the service account may not submit the review.
+    pub(crate) async fn review(&self, path: &str, spec: Value) -> Result<Value> {
+        let review = self.request(Method::POST, path, Some(&json!({"spec": spec}))).await?;
+        let missing = || Error::new(Kind::Unavailable, "the Kubernetes API has no such review").with("path", path);
+        review.and_then(|review| review.get("status").cloned()).ok_or_else(missing)
+    }
+
+    async fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Option<Value>> {
         let token = String::from_utf8_lossy(&read("token")?).trim().to_string();
         let failed = |e: reqwest::Error| {
             Error::new(Kind::Unavailable, "the Kubernetes API does not answer").with("path", path).caused_by(e)
         };
+        let content_type = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
         let mut request = self.http.request(method, format!("{}{path}", self.server)).bearer_auth(token);
-        if let Some(change) = change {
-            request = request.header(CONTENT_TYPE, "application/merge-patch+json").body(change.to_string());
+        if let Some(body) = body {
+            request = request.header(CONTENT_TYPE, content_type).body(body.to_string());
         }
         let response = request.send().await.map_err(failed)?;
         match response.status() {
-            StatusCode::OK => Ok(Some(response.json().await.map_err(failed)?)),
+            StatusCode::OK | StatusCode::CREATED => Ok(Some(response.json().await.map_err(failed)?)),
             StatusCode::NOT_FOUND => Ok(None),
             status => {
                 let denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
@@ -84,6 +97,6 @@ impl Api {
 }
 
 fn read(name: &str) -> Result<Vec<u8>> {
-    let path = Path::new(ACCOUNT).join(name);
+    let path = PathBuf::from(std::env::var_os("EFC_SERVICE_ACCOUNT_DIR").unwrap_or(ACCOUNT.into())).join(name);
     std::fs::read(&path).map_err(|e| Error::from(e).with("path", path.display()))
 }

@@ -4,6 +4,7 @@
 //! controller   creates a directory for each claim (dynamic provisioning)
 //! node         serves kubelet's calls to publish, unpublish and measure volumes
 //! volume       turns a volume's attributes, secrets and access mode into mount options
+//! access       checks that a pod may mount the dataset of its inline volume
 //! alibaba      translates volumes that were written for Alibaba Cloud's drivers
 //! certificate  provides the certificate that a node's mounts present to the cluster
 //! profile      chooses mount options for training, serving and checkpoints
@@ -18,6 +19,7 @@
 //! All volumes on a node with the same source and options share one mount ([`efc_fuse::shared`]).
 //! Each pod gets a bind mount of a directory in it.
 
+mod access;
 mod alibaba;
 pub mod api;
 mod certificate;

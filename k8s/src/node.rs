@@ -7,7 +7,7 @@
 //! calls after a timeout or after either side restarts.
 
 use crate::volume::{VolumeSpec, forget_key, key_in, save_key, saved_key};
-use crate::{InFlight, NodeArgs, certificate, required, status};
+use crate::{InFlight, NodeArgs, access, certificate, required, status};
 use efc_common::{Error, Kind, Result};
 use efc_fuse::cli::MountArgs;
 use efc_fuse::cli::mount::{mount, shared_location};
@@ -26,11 +26,13 @@ use efc_proto::csi::{
     NodeUnpublishVolumeResponse, NodeUnstageVolumeRequest, NodeUnstageVolumeResponse, VolumeUsage,
 };
 use nix::mount::MsFlags;
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::runtime::Handle;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
@@ -87,6 +89,25 @@ fn mount_args(args: &NodeArgs, volume: &VolumeSpec, target: &Path) -> MountArgs 
         fstype: None,
         daemon_child: false,
     }
+}
+
+/// Checks that the pod may mount the dataset that its inline volume names, if it names one.
+fn authorize_inline(
+    volume: &mut VolumeSpec,
+    attributes: &HashMap<String, String>,
+    target: &Path,
+    read_only: bool,
+) -> Result<()> {
+    let Some(dataset) = volume.dataset().map(String::from) else { return Ok(()) };
+    if read_only {
+        volume.options.push("ro".into());
+    }
+    // Kubelet publishes a volume again after it restarts. A running pod must keep its volume then,
+    // even if the API server is down.
+    if Mount::existing(target).is_ok() {
+        return Ok(());
+    }
+    Handle::current().block_on(access::check_pod(attributes, &dataset, volume.is_writable()))
 }
 
 fn publish(args: &MountArgs, mode: Mode, read_only: bool) -> Result<()> {
@@ -237,6 +258,9 @@ impl Node for NodeService {
         let args = self.args.clone();
         let mode = capability.access_mode.unwrap_or_default().mode();
         self.run_exclusive(target, move |target| {
+            if is_inline {
+                authorize_inline(&mut volume, &request.volume_context, target, request.readonly)?;
+            }
             let key = key.or_else(|| saved_key(&id)).or_else(|| volume.key.take());
             if let Some(key) = &key {
                 volume.use_key(key)?;

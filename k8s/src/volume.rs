@@ -15,6 +15,8 @@ use std::path::PathBuf;
 
 /// The valid `volumeAttributes`. `profile` is only a note that explains the volume's options.
 const ATTRIBUTES: [&str; 5] = ["source", "options", "subpath", "sidecar", "profile"];
+/// The options that decide whether a mount is writable. The last one wins.
+const ACCESS_OPTIONS: [&str; 3] = ["ro", "rw", "writable"];
 /// The options that are forbidden in inline volumes. They name either files on the node or the
 /// masters, which decide what the node mounts.
 const PRIVILEGED_OPTIONS: [&str; 8] =
@@ -104,7 +106,7 @@ impl VolumeSpec {
         let mode = capability.access_mode.unwrap_or_default().mode();
         if matches!(mode, Mode::MultiNodeReaderOnly | Mode::SingleNodeReaderOnly) {
             all.push("ro".into());
-        } else if !has_any(&all, &["ro", "rw", "writable"]) {
+        } else if !has_any(&all, &ACCESS_OPTIONS) {
             all.push("rw".into());
         }
         if !mount.volume_mount_group.is_empty() && !has_any(&all, &["gid", "fs_group"]) {
@@ -155,6 +157,17 @@ impl VolumeSpec {
             }
         }
         Ok(())
+    }
+
+    /// Returns the name of the dataset, if the source is a dataset or a part of one.
+    pub(crate) fn dataset(&self) -> Option<&str> {
+        self.source.strip_prefix("dataset://")?.split('/').next()
+    }
+
+    /// Returns whether the options make the mount writable.
+    pub(crate) fn is_writable(&self) -> bool {
+        let mut last_first = options::split(&self.options).into_iter().rev().map(|(name, _)| name);
+        last_first.find(|name| ACCESS_OPTIONS.contains(&name.as_str())).is_some_and(|name| name != "ro")
     }
 
     /// Adds an option unless the volume has one of this name.

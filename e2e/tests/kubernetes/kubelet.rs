@@ -76,6 +76,8 @@ pub(crate) struct Kubelet {
     driver: Mutex<Guarded>,
     master: String,
     pki: Option<PathBuf>,
+    /// Additional environment variables for the next driver.
+    pub(crate) driver_env: Vec<(&'static str, String)>,
     pub(crate) node: NodeClient<Channel>,
     pub(crate) identity: IdentityClient<Channel>,
 }
@@ -113,7 +115,13 @@ fn start_service(dir: &Path, program: &Path, group: Option<&Cgroup>) -> Result<G
     Ok(service)
 }
 
-fn start_driver(dir: &Path, program: &Path, master: &str, pki: Option<&Path>) -> Result<Guarded> {
+fn start_driver(
+    dir: &Path,
+    program: &Path,
+    master: &str,
+    pki: Option<&Path>,
+    env: &[(&str, String)],
+) -> Result<Guarded> {
     let mut command = Command::new(program);
     command.args(["csi", "node", "--node-id", "n1", "--master", master, "--endpoint"]).arg(dir.join("csi.sock"));
     command
@@ -124,7 +132,7 @@ fn start_driver(dir: &Path, program: &Path, master: &str, pki: Option<&Path>) ->
     if let Some(pki) = pki {
         command.arg("--pki").arg(pki);
     }
-    command.env("EFC_RUN_DIR", dir.join("run"));
+    command.env("EFC_RUN_DIR", dir.join("run")).envs(env.to_vec());
     Guarded::spawn("driver", command, dir)
 }
 
@@ -152,7 +160,7 @@ impl Kubelet {
         fs::create_dir(dir.path().join("plugins_registry"))?;
         let efc = program("efc")?;
         let service = start_service(dir.path(), &efc, group.as_ref())?;
-        let driver = Mutex::new(start_driver(dir.path(), &efc, master, pki.as_deref())?);
+        let driver = Mutex::new(start_driver(dir.path(), &efc, master, pki.as_deref(), &[])?);
         let registry = dir.path().join("plugins_registry");
         // The socket file appears shortly before the driver listens on it.
         let listens = |socket: fs::DirEntry| UnixStream::connect(socket.path()).is_ok();
@@ -161,7 +169,7 @@ impl Kubelet {
         let socket = find_driver(&registry).await?;
         let channel = Endpoint::from_shared(format!("unix:{}", socket.display()))?.connect_lazy();
         let (node, identity) = (NodeClient::new(channel.clone()), IdentityClient::new(channel));
-        Ok(Kubelet { dir, service, group, driver, master: master.into(), pki, node, identity })
+        Ok(Kubelet { dir, service, group, driver, master: master.into(), pki, driver_env: Vec::new(), node, identity })
     }
 
     /// Kills every process in the node supervisor's container and starts a new one.
@@ -183,7 +191,7 @@ impl Kubelet {
     pub(crate) fn replace_driver(&self, program: &Path) -> Result<()> {
         let mut driver = self.driver.lock().expect("lock");
         driver.kill_hard();
-        *driver = start_driver(self.dir.path(), program, &self.master, self.pki.as_deref())?;
+        *driver = start_driver(self.dir.path(), program, &self.master, self.pki.as_deref(), &self.driver_env)?;
         let socket = self.dir.path().join("csi.sock");
         wait_for("the driver", TIMEOUT, || Ok(UnixStream::connect(&socket).is_ok()))
     }

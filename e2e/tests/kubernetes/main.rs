@@ -1,6 +1,7 @@
 //! Tests the Kubernetes integration. The tests in this file call the CSI node driver
 //! (`efc csi node`) through a fake kubelet.
 
+mod access;
 mod chart;
 mod controller;
 mod image;

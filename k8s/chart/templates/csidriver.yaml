@@ -7,6 +7,8 @@ metadata:
 spec:
   attachRequired: false
   podInfoOnMount: true
+  # The driver checks this token before a pod mounts a dataset through an inline volume.
+  tokenRequests: [{audience: csi.efc.io}]
   # The driver applies fsGroup itself. Kubelet would do so by changing every file.
   fsGroupPolicy: None
   volumeLifecycleModes: [Persistent, Ephemeral]

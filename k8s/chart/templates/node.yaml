@@ -28,7 +28,11 @@ spec:
         cluster-autoscaler.kubernetes.io/enable-ds-eviction: "false"
     spec:
       priorityClassName: system-node-critical
+      {{- if $isMount }}
       automountServiceAccountToken: false
+      {{- else }}
+      serviceAccountName: {{ include "efc.name" $part }}
+      {{- end }}
       {{- with $root.Values.imagePullSecrets }}
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
@@ -96,3 +100,26 @@ spec:
           secret: {secretName: {{ include "efc.certificate" (dict "root" $root "role" "client") }}}
         {{- end }}
 {{- end }}
+{{- $csi := dict "root" $root "part" "csi" }}
+{{- $name := include "efc.name" $csi }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "efc.labels" $csi | nindent 4 }}
+---
+# The built-in role allows only TokenReviews and SubjectAccessReviews.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ .Release.Namespace }}-{{ $name }}
+  labels:
+    {{- include "efc.labels" $csi | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: system:auth-delegator
+subjects:
+  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }}}

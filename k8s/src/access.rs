@@ -1,0 +1,70 @@
+//! Decides whether a pod may mount a dataset through an inline volume.
+//!
+//! Anyone who can create pods can define an inline volume, and mounts present the node's
+//! certificate, which opens every dataset. The node service therefore checks the pod itself before
+//! it mounts. A TokenReview identifies the pod's service account, and a SubjectAccessReview checks
+//! that account against the cluster's RBAC rules.
+//!
+//! A PersistentVolume needs no check, because an administrator has bound it to the pod's namespace.
+
+use crate::DRIVER;
+use crate::api::Api;
+use efc_common::{Error, Kind, Result};
+use serde_json::{Value, json};
+use std::collections::HashMap;
+
+/// The attribute in which kubelet passes the pod's tokens, as JSON that is keyed by audience.
+const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
+/// The API group that RBAC rules name. No API server serves it.
+const GROUP: &str = "efc.io";
+
+/// Checks that the pod may read `dataset`, or write it if `writes` is set. `attributes` is the
+/// volume context from kubelet.
+///
+/// # Errors
+/// Returns [`Kind::PermissionDenied`] if the pod has no valid token or no rule grants it access.
+/// Fails with another kind if the API server cannot be asked.
+pub(crate) async fn check_pod(attributes: &HashMap<String, String>, dataset: &str, writes: bool) -> Result<()> {
+    let token = token_in(attributes).ok_or_else(|| {
+        denied(format!("kubelet sent no token for the pod: add the audience {DRIVER} to the CSIDriver's tokenRequests"))
+    })?;
+    let api = Api::in_cluster()?;
+    let user = identify(&api, &token).await?;
+    let verb = if writes { "write" } else { "read" };
+    // The review names no namespace, so that the owner of a namespace cannot grant itself access.
+    let resource = json!({"group": GROUP, "resource": "datasets", "name": dataset, "verb": verb});
+    let spec = json!({
+        "user": user["username"], "uid": user["uid"], "groups": user["groups"], "extra": user["extra"],
+        "resourceAttributes": resource,
+    });
+    if api.review("/apis/authorization.k8s.io/v1/subjectaccessreviews", spec).await?["allowed"] == true {
+        return Ok(());
+    }
+    let name = user["username"].as_str().unwrap_or_default();
+    let other_cure = if writes { ", or set readOnly: true on the volume" } else { "" };
+    Err(denied(format!(
+        "{name} may not {verb} dataset `{dataset}`: bind it to a ClusterRole with the verb `{verb}` on \
+         datasets.{GROUP}{other_cure}"
+    )))
+}
+
+fn token_in(attributes: &HashMap<String, String>) -> Option<String> {
+    let tokens: Value = serde_json::from_str(attributes.get(TOKENS)?).ok()?;
+    tokens[DRIVER]["token"].as_str().map(String::from)
+}
+
+/// Returns the `UserInfo` of the service account that `token` belongs to.
+async fn identify(api: &Api, token: &str) -> Result<Value> {
+    let spec = json!({"token": token, "audiences": [DRIVER]});
+    let status = api.review("/apis/authentication.k8s.io/v1/tokenreviews", spec).await?;
+    // An authenticator that does not know audiences accepts any token, and leaves this list empty.
+    let is_for_us = status["audiences"].as_array().is_some_and(|all| all.iter().any(|audience| audience == DRIVER));
+    if status["authenticated"] == true && is_for_us {
+        return Ok(status["user"].clone());
+    }
+    Err(denied(format!("the Kubernetes API does not accept the pod's token for the audience {DRIVER}")))
+}
+
+fn denied(text: String) -> Error {
+    Error::new(Kind::PermissionDenied, text)
+}
