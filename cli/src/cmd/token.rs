@@ -86,6 +86,13 @@ struct Token {
     token: String,
 }
 
+/// The JSON output of `efc token use` and `efc token renew`.
+#[derive(Debug, Serialize)]
+struct WrittenCertificate {
+    name: String,
+    directory: PathBuf,
+}
+
 pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<()> {
     match command {
         TokenCommand::Create { role, datasets, name, validity } => {
@@ -96,14 +103,15 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<()> 
             context.print(&Token { role: role.name(), token }, |t| t.token.clone())
         }
         TokenCommand::Use { name, token, to, validity } => {
-            // The token is itself a certificate, which authenticates the request. It stays in
-            // memory, so that a failed request leaves the certificate in `to` intact.
+            // The token is itself a certificate, which authenticates the request. Keep it in a
+            // memfd, because writing it to `to` would replace the certificate that is there.
             let mut file = File::from(memfd_create("efc-token", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?);
             file.write_all(Certificate::from_token(&token)?.text().as_bytes())?;
             let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
             request_certificate(context, &path, &name, validity).await?.write(&to)?;
-            println!("{} now contains a certificate for {name}. Pass it with --pki.", to.display());
-            Ok(())
+            context.print(&WrittenCertificate { name, directory: to }, |c| {
+                format!("{} now contains a certificate for {}. Pass it with --pki.", c.directory.display(), c.name)
+            })
         }
         TokenCommand::Renew { directory, validity } => {
             let own = Trust::load(&directory)?.own().map(|own| own.name.clone()).unwrap_or_default();
@@ -116,15 +124,17 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<()> 
             }
             // Keep the trusted authorities. Renewal runs unattended, so it must not change them.
             Certificate { authority: before.authority, ..new }.write(&directory)?;
-            println!("{} now contains a new certificate for {own}.", directory.display());
-            Ok(())
+            context.print(&WrittenCertificate { name: own, directory }, |c| {
+                format!("{} now contains a new certificate for {}.", c.directory.display(), c.name)
+            })
         }
     }
 }
 
-/// Requests a new certificate with the same role and permissions as the one in `dir`.
-async fn request_certificate(context: &Context, dir: &Path, name: &str, validity: Duration) -> Result<Certificate> {
+/// Requests a new certificate with the same role and permissions as the one at `pki`.
+/// That path is a certificate directory, or a single file with the same contents.
+async fn request_certificate(context: &Context, pki: &Path, name: &str, validity: Duration) -> Result<Certificate> {
     let key = NewKey::new()?;
-    let (authority, certificate) = context.master_with(dir)?.certify(None, name, validity, key.public()).await?;
+    let (authority, certificate) = context.master_with(pki)?.certify(None, name, validity, key.public()).await?;
     Ok(key.into_certificate(authority, certificate))
 }
