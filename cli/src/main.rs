@@ -121,9 +121,9 @@ fn expand_link_name(mut args: Vec<OsString>) -> Vec<OsString> {
         Some("entrypoint.sh") => &["fluid", "entrypoint"],
         _ => return args,
     };
-    // Use the name `efc`, so that the help shows a command line that users can type. Only the
-    // top-level command has `--version`.
+    // Use the name `efc`, so that the help shows a command line that users can type.
     args[0] = "efc".into();
+    // Only the top-level command has `--version`, so do not insert a subcommand before it.
     if args.get(1).is_some_and(|a| a == "--version" || a == "-V") {
         return args;
     }

@@ -4,6 +4,7 @@ use crate::{kill, wait_for};
 use nix::sys::signal::Signal;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -13,13 +14,14 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Cgroup(Vec<PathBuf>);
 
 impl Cgroup {
-    /// Creates a cgroup named after this process.
+    /// Creates a cgroup with a unique name. `cargo test` runs several tests in one process.
     ///
     /// # Panics
     /// Panics if the cgroup cannot be created.
     #[expect(clippy::new_without_default, reason = "creating a cgroup has side effects")]
     pub fn new() -> Cgroup {
-        Cgroup::named(&format!("efc-test-{}", std::process::id()))
+        static CREATED: AtomicU32 = AtomicU32::new(0);
+        Cgroup::named(&format!("efc-test-{}-{}", std::process::id(), CREATED.fetch_add(1, Relaxed)))
     }
 
     /// Creates a cgroup with the given name.
@@ -65,7 +67,7 @@ impl Cgroup {
 
 impl Drop for Cgroup {
     fn drop(&mut self) {
-        // This only fails if a failed test left processes in the cgroup.
+        // Ignore errors. The cgroup may be gone, or a failed test may have left processes in it.
         self.0.iter().for_each(|d| drop(fs::remove_dir(d)));
     }
 }

@@ -1,8 +1,8 @@
 //! Authentication and encryption for EFC.
 //!
-//! Connections between hosts use TLS 1.3, and both sides present a certificate from the cluster's
-//! own authority (CA). Loopback and Unix socket connections need no certificate. Over loopback,
-//! only root and the server's own user may administer the cluster.
+//! Unless `--insecure` is set, connections between hosts use TLS 1.3. Both sides present a
+//! certificate from the cluster's own authority (CA). Loopback and Unix socket connections need no
+//! certificate. Over loopback, only root and the server's own user may administer the cluster.
 //!
 //! - [`role`] defines what a certificate permits its holder to do.
 //! - [`files`] loads this process's certificate, and reloads it when it is replaced.

@@ -123,9 +123,7 @@ fn decode_exports(r: &mut Reader) -> Result<Vec<String>> {
 
 fn refusal(status: u32, host: &str, path: &str, exports: &[String]) -> Error {
     let (kind, what) = match status {
-        1 | 13 => {
-            (Kind::PermissionDenied, "refuses to export it to this machine; add its address to the export's clients")
-        }
+        1 | 13 => (Kind::PermissionDenied, "denies access; add this machine's address to the export's clients"),
         2 => (Kind::NotFound, "has no such export"),
         20 => (Kind::NotADirectory, "reports that it is not a directory"),
         63 => (Kind::NameTooLong, "reports that the path is too long"),
@@ -155,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn export_lists_are_bounded_by_the_frame() {
+    fn a_truncated_export_list_is_corrupt() {
         let endless = Bytes::from_static(&[0, 0, 0, 1, 0, 0, 0, 1, b'/', 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
         assert!(decode_exports(&mut Reader(endless)).is_err_and(|e| e.is(Kind::Corrupt)));
     }

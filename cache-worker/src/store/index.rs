@@ -77,7 +77,7 @@ impl Index {
     /// Opens or creates the file and reads every record.
     ///
     /// # Errors
-    /// Returns [`Kind::Busy`] if another process has the file open, or the file system's error.
+    /// Returns [`Kind::Busy`] if another worker has locked the file, or the file system's error.
     pub(super) fn open(path: &Path) -> Result<(Self, IndexContents)> {
         let file = OpenOptions::new()
             .read(true)
@@ -87,9 +87,14 @@ impl Index {
             .mode(0o600)
             .open(path)
             .context("open cache index")?;
-        rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive).map_err(|_| {
-            Error::new(Kind::Busy, "cache directory is in use by another worker; give each its own")
-                .with("index", path.display())
+        rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive).map_err(|errno| {
+            let e = match errno {
+                rustix::io::Errno::WOULDBLOCK => {
+                    Error::new(Kind::Busy, "cache directory is in use by another worker; give each its own")
+                }
+                _ => Error::new(Kind::Io, "cannot lock the cache index").caused_by(std::io::Error::from(errno)),
+            };
+            e.with("index", path.display())
         })?;
         let index = Index { file };
         let mut found = IndexContents::default();

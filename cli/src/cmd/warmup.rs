@@ -44,7 +44,7 @@ pub(crate) struct WarmupArgs {
     /// skipped.
     #[arg(long, value_name = "FILE")]
     list_from: Option<PathBuf>,
-    /// Number of 4 MiB blocks to load concurrently.
+    /// Number of 4 MiB blocks to load concurrently. Applies only to dataset:// paths.
     #[arg(long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=4096))]
     concurrency: u32,
     /// Only count files, bytes and the requests the origin would get.
@@ -329,7 +329,8 @@ fn report(p: &Progress, dry_run: bool, cancelled: bool, blocks_counted: bool) ->
 fn show(r: &WarmupReport) -> String {
     if r.dry_run {
         let gets = r.gets_max.unwrap_or_default();
-        return format!("{} files, {}; an empty cache takes {gets} GETs", r.files_total, show_bytes(r.bytes_total));
+        let (files, bytes) = (r.files_total, show_bytes(r.bytes_total));
+        return format!("{files} files, {bytes}; loading them into an empty cache needs at most {gets} GETs");
     }
     format!(
         "warmed {} of {} files, {}: {} from the origin, {} cached already, in {:.1} s ({}/s)",
@@ -379,6 +380,6 @@ mod tests {
         count_mounted(dir.path(), &["d".into(), "b".into(), "none".into()], &p);
         let r = report(&p, true, false, true);
         assert_eq!((r.files_total, r.bytes_total, r.gets_max, r.failed), (2, 5, Some(1), 1));
-        assert_eq!(show(&r), "2 files, 5 B; an empty cache takes 1 GETs");
+        assert_eq!(show(&r), "2 files, 5 B; loading them into an empty cache needs at most 1 GETs");
     }
 }

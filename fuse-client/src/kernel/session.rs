@@ -53,8 +53,9 @@ pub struct SessionConfig {
     /// Whether the mount has `default_permissions`. The kernel then checks permissions itself and
     /// allows idmapped mounts for containers.
     pub default_permissions: bool,
-    /// The relay for notifications, if a process outside this container created the mount. Requests
-    /// then carry pids from that process's namespace, so callers cannot be looked up in `/proc`.
+    /// Set if this process runs in a container, and a process outside created the mount. That
+    /// process then sends the notifications to the kernel. Requests carry pids from its namespace,
+    /// so callers cannot be looked up in `/proc`.
     pub relay: Option<NotifyRelay>,
     /// Whether to use RESEND. Without it, as before Linux 6.9, a successor fails the unfinished
     /// requests instead of repeating them.
@@ -88,8 +89,8 @@ pub enum Ended {
 /// The result of [`Session::drain`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Drained {
-    /// The number of requests that were not answered in time. The kernel resends them to the
-    /// successor.
+    /// The number of requests that were not answered in time. If RESEND is in use, the kernel
+    /// resends them to the successor.
     pub left: u64,
     /// How long the drain took.
     pub took: Duration,
