@@ -265,6 +265,7 @@ impl Service {
                 spent_us,
                 refetched,
                 prefetched,
+                stable: placed > 0 && self.store.is_memory_stable(run.tier == data::Tier::Origin),
             };
             self.served.add(run.tier, run.bytes);
             to.send(&head.into(), run.parts, bulk, run.holds).await?;

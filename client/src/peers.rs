@@ -17,11 +17,13 @@
 
 mod locations;
 mod many;
+mod payload;
 mod pool;
 mod prefetch;
 mod read;
 
 pub use many::{ManyStream, ReadItem};
+pub use payload::{Payload, SharedRun};
 pub use read::ReadStream;
 
 use crate::ring::RingWatch;
@@ -135,13 +137,13 @@ pub enum Tier {
     Origin,
 }
 
-/// A contiguous range of verified file data.
+/// A contiguous range of file data, and where it came from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Chunk {
+pub struct Chunk<D = Bytes> {
     /// The file offset of the first byte.
     pub offset: u64,
     /// The file data.
-    pub bytes: Bytes,
+    pub bytes: D,
     /// Where the worker found the data.
     pub tier: Tier,
     /// Whether the worker is on this host.
@@ -152,6 +154,14 @@ pub struct Chunk {
     pub refetched: bool,
     /// Whether the data was prefetched from the origin before this read requested it.
     pub prefetched: bool,
+}
+
+impl<D> Chunk<D> {
+    /// Converts the data, and keeps the other fields.
+    fn try_map<T>(self, convert: impl FnOnce(D) -> Result<T>) -> Result<Chunk<T>> {
+        let Chunk { offset, bytes, tier, local, spent, refetched, prefetched } = self;
+        Ok(Chunk { offset, bytes: convert(bytes)?, tier, local, spent, refetched, prefetched })
+    }
 }
 
 /// A directory listing served by a worker.

@@ -13,6 +13,8 @@ use efc_e2e::{Cluster, Mount, WorkerSpec, sized, wait_for, within};
 use efc_testkit::process::{Guarded, program, scratch};
 use efc_testkit::{Action, Fault, OssOptions, OssServer, Profile, S3Ro, data};
 use efc_trust::Trust;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -168,6 +170,38 @@ fn a_killed_worker_comes_back_warm_from_its_disk() -> Result<()> {
 }
 
 /// Fetches the current ring from the masters.
+/// Read-ahead leaves data in the memory of a local worker (decision 0020).
+#[test]
+fn a_stream_continues_when_its_read_ahead_is_evicted_or_the_worker_dies() -> Result<()> {
+    const STEP: usize = 16 << 20;
+    let dir = scratch("faults")?;
+    let mut content = vec![0; 6 * STEP];
+    data::fill(1, 0, &mut content);
+    std::fs::create_dir(dir.path().join("data"))?;
+    std::fs::write(dir.path().join("data/f"), &content)?;
+    let server = S3Ro::start(dir.path(), Duration::ZERO)?;
+    let mut c = Cluster::start(1, &[WorkerSpec { memory: "256MiB".into(), ..WorkerSpec::default() }])?;
+    let m = mount(&c, &server)?;
+    for (step, expected) in content.chunks(STEP).enumerate() {
+        match step {
+            1 => drop(c.efc(&["cache", "evict", "--all"])?),
+            4 => {
+                wait_for(
+                    "a second fetch of evicted data",
+                    TIMEOUT,
+                    || Ok(server.stats().bytes > content.len() as u64),
+                )?;
+                c.workers[0].kill();
+            }
+            _ => {}
+        }
+        let (path, mut got) = (m.path.join("f"), vec![0; STEP]);
+        let read = move || anyhow::Ok(File::open(path)?.read_exact_at(&mut got, (step * STEP) as u64).map(|()| got)?);
+        ensure!(within(TIMEOUT, read)? == expected, "wrong bytes in step {step}");
+    }
+    m.finish(&[CRASH_WARNINGS, &["reads bypass the workers and go to the origin"]].concat())
+}
+
 fn ring(c: &Cluster) -> Result<Ring> {
     let master = MasterClient::new(c.masters.iter().map(|m| m.addr.clone()).collect(), &Trust::default())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

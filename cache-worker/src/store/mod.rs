@@ -379,6 +379,12 @@ impl Store {
         last.map(|tier| tier.occupancy()).is_some_and(|(held, limit)| held + bytes <= limit - limit / 8)
     }
 
+    /// Returns whether a segment that was just served from memory will probably stay there for the
+    /// next seconds. Set `is_filling` if the segment was fetched rather than found.
+    pub fn is_memory_stable(&self, is_filling: bool) -> bool {
+        self.tiers.memory.as_ref().is_some_and(|memory| memory.is_stable(is_filling))
+    }
+
     /// Returns whether any tier contains `key`, without counting a hit or miss.
     pub fn contains(&self, key: &SegmentKey) -> bool {
         self.tiers.all().any(|s| s.peek(key).is_some())

@@ -127,6 +127,8 @@ pub(super) struct SlabTable {
     pub(super) limbo: u64,
     pub(super) pinned: u64,
     pub(super) generation: u64,
+    /// When an entry was last evicted to free space, on the store's clock.
+    pub(super) evicted_ms: u64,
 }
 
 /// Describes a key to the eviction policy.
@@ -148,6 +150,7 @@ impl SlabTable {
             limbo: 0,
             pinned: 0,
             generation: 0,
+            evicted_ms: 0,
         }
     }
 

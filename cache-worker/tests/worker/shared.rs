@@ -3,7 +3,7 @@
 
 use crate::support::*;
 use bytes::Bytes;
-use efc_client::peers::{FileRef, Peers};
+use efc_client::peers::{FileRef, Payload, Peers, ReadFlags};
 use efc_client::wire::{Connection, Endpoint};
 use efc_common::block::SEGMENT_BYTES;
 use efc_common::id::ContentId;
@@ -93,6 +93,38 @@ async fn evicted_segment_is_not_confused_with_the_next_one_in_its_slot() {
     assert!((0..4).all(|i| read_shared(&peers, &fa, i * SEG..i * SEG + 5000).is_none()));
     assert!(read_shared(&peers, &fb, 0..MIB).is_some_and(|got| got == b));
     assert!(read(&peers, &fa, 0..MIB).await.expect("read").0 == a);
+}
+
+/// Reads the first block of `file` as read-ahead does.
+async fn read_ahead(peers: &Peers, file: &FileRef) -> Vec<Payload> {
+    let mut stream = peers.read(file, 0..file.size.min(4 * MIB), ReadFlags::default()).expect("stream");
+    let mut payloads = Vec::new();
+    while let Some(chunk) = stream.next_payload(true).await.expect("read") {
+        payloads.push(chunk.bytes);
+    }
+    payloads
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_ahead_stays_in_the_worker_only_while_its_tier_has_space() {
+    let (dir, origin) = (tempfile::tempdir().expect("dir"), FakeOrigin::new());
+    let data = pattern(1, (3 * SEG + 777) as usize);
+    let file = origin.put("f", "1", data.clone());
+    let (worker, _, peers) = local_worker(dir.path(), 128 << 20, &origin).await;
+    assert!(read_ahead(&peers, &file).await.iter().all(|payload| matches!(payload, Payload::Shared(_))));
+    let [payload @ Payload::Shared(_)] = &read_ahead(&peers, &file).await[..] else { panic!("a hit was copied") };
+    let seg = SEG as usize;
+    for range in [0..data.len(), 5..5, 16_383..16_385, seg - 1..2 * seg + 1, data.len() - 1..data.len()] {
+        assert!(payload.slice(range.clone()).into_buffer() == Some(data.slice(range.clone())), "{range:?}");
+    }
+    assert!(payload.slice(100..seg).slice(10..20).into_buffer() == Some(data.slice(110..120)));
+    peers.evict_all().await;
+    read_ahead(&peers, &origin.put("other", "1", pattern(2, data.len()))).await;
+    assert!(payload.clone().into_buffer().is_none(), "the slots now hold another file");
+    worker.stop(Duration::from_secs(5)).await;
+
+    let (_worker, _, peers) = local_worker(dir.path(), 32 << 20, &origin).await;
+    assert!(read_ahead(&peers, &file).await.iter().all(|payload| matches!(payload, Payload::Buffer(_))));
 }
 
 /// The memory tier holds an eighth of the data, so slots are constantly reused while clients read

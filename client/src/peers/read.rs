@@ -4,12 +4,12 @@
 //! first owner. If that worker fails, the second owner serves the rest of the range. A local worker
 //! may reply with locations in its shared memory instead of data.
 
+use super::payload::{Payload, SharedRun};
 use super::pool::Remote;
 use super::{
     Chunk, FileRef, PeersState, ReadFlags, Tier, count_error, next_owner_may_help, no_worker, reply_bytes, wire_read,
 };
 use crate::wire::{Connection, Replies, unexpected};
-use bytes::Bytes;
 use efc_common::block::widen;
 use efc_common::checksum;
 use efc_common::{Error, Kind, Result};
@@ -67,6 +67,17 @@ impl ReadStream {
     /// - [`Kind::Timeout`] at the deadline.
     /// - The origin's error if the worker could not fetch the file.
     pub async fn next(&mut self) -> Result<Option<Chunk>> {
+        let evicted = || Error::new(Kind::Unavailable, "the worker no longer has the data");
+        let chunk = self.next_payload(false).await?;
+        chunk.map(|chunk| chunk.try_map(|payload| payload.into_buffer().ok_or_else(evicted))).transpose()
+    }
+
+    /// Like [`ReadStream::next`], but may leave the data in a local worker's memory if `may_defer`
+    /// is set.
+    ///
+    /// # Errors
+    /// See [`ReadStream::next`].
+    pub async fn next_payload(&mut self, may_defer: bool) -> Result<Option<Chunk<Payload>>> {
         while !self.left.is_empty() {
             let mut attempt = match self.current.take() {
                 Some(c) => c,
@@ -74,8 +85,12 @@ impl ReadStream {
             };
             let frame = self.peers.next_frame(&attempt.conn, &mut attempt.replies).await;
             let chunk = match frame {
-                Ok(Frame { message: Message::Data(d), .. }) if d.shared_len > 0 => self.read_shared(&d, &mut attempt),
-                other => other.and_then(|f| verify(f, &mut attempt.wide)).map(Some),
+                Ok(Frame { message: Message::Data(d), .. }) if d.shared_len > 0 => {
+                    self.read_shared(&d, &mut attempt, may_defer)
+                }
+                other => {
+                    other.and_then(|f| verify(f, &mut attempt.wide)?.try_map(|b| Ok(Payload::Buffer(b)))).map(Some)
+                }
             };
             match chunk {
                 Ok(None) => match self.request(attempt.remote, false).await {
@@ -147,6 +162,7 @@ impl ReadStream {
     async fn handle_failure(&mut self, attempt: ReadAttempt, e: Error) -> Result<()> {
         if attempt.conn.broken().is_some() {
             if !attempt.fresh {
+                self.failed_at = Some(Instant::now());
                 match self.request(attempt.remote, true).await {
                     Ok(c) => {
                         self.current = Some(c);
@@ -174,17 +190,26 @@ impl ReadStream {
         Ok(())
     }
 
-    /// Reads the shared-memory locations in a reply and caches them. Returns `None` if a segment
-    /// was evicted after the reply was sent, in which case the rest must be requested again.
-    fn read_shared(&mut self, d: &data::Data, attempt: &mut ReadAttempt) -> Result<Option<Chunk>> {
+    /// Returns the data at a reply's shared-memory locations, and remembers the locations. Returns
+    /// `None` if a segment has been evicted since, in which case the rest must be requested again.
+    fn read_shared(
+        &mut self,
+        d: &data::Data,
+        attempt: &mut ReadAttempt,
+        may_defer: bool,
+    ) -> Result<Option<Chunk<Payload>>> {
         let end = d.offset.saturating_add(d.shared_len as u64);
         check_run(d, end, &attempt.wide)?;
         if self.evicted.is_some() {
             return Err(Error::new(Kind::Corrupt, "worker sent memory locations instead of the requested data"));
         }
-        let read = match attempt.conn.shared() {
-            Some(shared) => shared.read_run(&d.locations, d.offset, d.shared_len as usize)?,
-            None => None,
+        let deferred = if may_defer { SharedRun::of(d, &attempt.conn) } else { None };
+        let read = match (attempt.conn.shared(), deferred) {
+            (Some(_), Some(run)) => Some(Payload::Shared(run)),
+            (Some(shared), None) => {
+                shared.read_run(&d.locations, d.offset, d.shared_len as usize)?.map(Payload::Buffer)
+            }
+            (None, _) => None,
         };
         let Some(bytes) = read else {
             self.evicted = Some((end, tier(d)));
@@ -196,8 +221,8 @@ impl ReadStream {
     }
 
     /// Trims a chunk to the remaining range, and advances that range.
-    fn cut(&mut self, mut chunk: Chunk, local: bool) -> Option<Chunk> {
-        let end = (chunk.offset + chunk.bytes.len() as u64).min(self.left.end);
+    fn cut(&mut self, mut chunk: Chunk<Payload>, local: bool) -> Option<Chunk<Payload>> {
+        let end = (chunk.offset + chunk.bytes.bytes() as u64).min(self.left.end);
         if end <= self.left.start {
             return None;
         }
@@ -240,7 +265,7 @@ fn check_run(d: &data::Data, end: u64, wide: &Range<u64>) -> Result<()> {
     Ok(())
 }
 
-fn chunk(d: &data::Data, bytes: Bytes) -> Chunk {
+fn chunk<D>(d: &data::Data, bytes: D) -> Chunk<D> {
     let spent = Duration::from_micros(d.spent_us.into());
     Chunk {
         offset: d.offset,

@@ -6,9 +6,8 @@
 
 use super::source::{DataSource, File};
 use crate::telemetry::activity::{FetchTrace, Miss};
-use bytes::Bytes;
 use efc_backend::ByteStream;
-use efc_client::peers::{Chunk, ReadFlags, ReadStream, Tier};
+use efc_client::peers::{Chunk, Payload, ReadFlags, ReadStream, Tier};
 use efc_common::ring::RingKey;
 use efc_common::usage::ReadTier;
 use efc_common::{Error, Kind, Result};
@@ -43,8 +42,9 @@ impl<'a> Fetch<'a> {
         Fetch { source, file, remaining: range, thread, step: FetchPhase::Start, traced_until: trace.begun, trace }
     }
 
-    /// Returns the next chunk, or `None` at the end of the range.
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>> {
+    /// Returns the next chunk, or `None` at the end of the range. With `may_defer`, the data may
+    /// stay in the memory of a local worker.
+    pub(super) async fn next(&mut self, may_defer: bool) -> Result<Option<Payload>> {
         let file = &self.file.reference;
         while !self.remaining.is_empty() {
             match &mut self.step {
@@ -52,7 +52,7 @@ impl<'a> Fetch<'a> {
                     let chunks = self.source.peers().read(file, self.remaining.clone(), ReadFlags::default())?;
                     self.step = FetchPhase::Workers(Box::new(chunks));
                 }
-                FetchPhase::Workers(chunks) => match (chunks.next().await, chunks.failed_at()) {
+                FetchPhase::Workers(chunks) => match (chunks.next_payload(may_defer).await, chunks.failed_at()) {
                     (Ok(Some(chunk)), failed_at) => return Ok(Some(self.take_chunk(chunk, failed_at))),
                     (Ok(None), _) => self.bypass(Error::new(Kind::Unavailable, "the workers' reply ended early"))?,
                     (Err(e), _) => self.bypass(e)?,
@@ -65,7 +65,7 @@ impl<'a> Fetch<'a> {
                     let short = || Error::new(Kind::Io, "the origin returned fewer bytes than requested");
                     let piece = bytes.next().await.ok_or_else(short)?.map_err(gone_is_stale)?;
                     self.trace.stages.origin_us += self.lap(Instant::now());
-                    return Ok(Some(self.deliver(ReadTier::Origin, piece)));
+                    return Ok(Some(self.deliver(ReadTier::Origin, Payload::Buffer(piece))));
                 }
             }
         }
@@ -79,7 +79,7 @@ impl<'a> Fetch<'a> {
         lap.as_micros() as u64
     }
 
-    fn take_chunk(&mut self, chunk: Chunk, failed_at: Option<Instant>) -> Bytes {
+    fn take_chunk(&mut self, chunk: Chunk<Payload>, failed_at: Option<Instant>) -> Payload {
         self.source.note_worker_reply();
         self.trace.stages.retries_us += failed_at.map_or(0, |at| self.lap(at));
         let lap = self.lap(Instant::now());
@@ -109,17 +109,17 @@ impl<'a> Fetch<'a> {
         });
     }
 
-    fn deliver(&mut self, tier: ReadTier, bytes: Bytes) -> Bytes {
+    fn deliver(&mut self, tier: ReadTier, payload: Payload) -> Payload {
         if self.trace.latency.is_zero() {
             self.trace.latency = self.traced_until - self.trace.begun;
         }
         self.trace.tier = self.trace.tier.max(tier);
-        self.remaining.start += bytes.len() as u64;
-        self.source.activity.delivered(self.thread, tier, bytes.len() as u64);
+        self.remaining.start += payload.bytes() as u64;
+        self.source.activity.delivered(self.thread, tier, payload.bytes() as u64);
         if self.remaining.is_empty() {
             self.source.activity.fetched(self.trace.clone());
         }
-        bytes
+        payload
     }
 
     /// Switches to the origin after the workers failed with `e`, if that is allowed.

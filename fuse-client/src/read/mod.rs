@@ -5,8 +5,9 @@
 //! *parts*, the 1 MiB units of read-ahead.
 //!
 //! One [`ByteBudget`] covers both the parts and the data being sent to the kernel. When it runs
-//! out, loaded parts are evicted. If that is not enough, reads wait and read-ahead stops. Results
-//! are slices of the buffers that first received the data, so this module makes no further copies.
+//! out, loaded parts are evicted. If that is not enough, reads wait and read-ahead stops. Data is
+//! copied into this process only once. If it comes from a worker on this host, that copy may wait
+//! until the kernel asks for the data.
 
 mod capacity;
 mod fetch;
@@ -18,6 +19,7 @@ pub mod stream;
 use crate::namespace::Inode;
 use crate::telemetry::activity::{FetchTrace, Miss, ReadCall};
 use bytes::Bytes;
+use efc_client::peers::Payload;
 use efc_common::block::split_blocks;
 use efc_common::id::ContentId;
 use efc_common::limit::ByteBudget;
@@ -119,10 +121,8 @@ impl Reader {
             }
         }
         if plan == ReadPlan::Random {
-            return (
-                self.source.peers().read_shared(file.content, &range).inspect(|_| count(ReadTier::LocalWorker)),
-                plan,
-            );
+            let buffers = self.source.peers().read_shared(file.content, &range);
+            return (buffers.inspect(|_| count(ReadTier::LocalWorker)), plan);
         }
         let mut pieces = Vec::new();
         let mut parts = Vec::new();
@@ -142,8 +142,14 @@ impl Reader {
         if let ReadPlan::Sequential { ahead } = &plan {
             self.load(&file, ahead.clone(), call.thread);
         }
-        count(ReadTier::Client);
-        (Some(pieces), plan)
+        match into_buffers(pieces) {
+            Some(data) => {
+                count(ReadTier::Client);
+                (Some(data), plan)
+            }
+            // The local worker has evicted the data since it was read ahead.
+            None => (None, ReadPlan::Random),
+        }
     }
 
     /// Reads `range`, which must be within the file. Calls `on_miss` if data came from the origin.
@@ -162,10 +168,16 @@ impl Reader {
         let file = self.source.file(inode);
         let mut read = PartialRead { thread: call.thread, pieces: Vec::with_capacity(1), slowest: None };
         let work = async {
-            match plan {
-                ReadPlan::Random => self.read_exact(&file, range.clone(), &mut read).await,
-                ReadPlan::Sequential { ahead } => self.read_sequential(&file, range.clone(), ahead, &mut read).await,
+            if let ReadPlan::Sequential { ahead } = plan {
+                self.read_sequential(&file, range.clone(), ahead, &mut read).await?;
+                // This fails if the local worker has evicted the data since it was read ahead.
+                if let Some(data) = into_buffers(std::mem::take(&mut read.pieces)) {
+                    return Ok(data);
+                }
             }
+            self.read_exact(&file, range.clone(), &mut read).await?;
+            into_buffers(std::mem::take(&mut read.pieces))
+                .ok_or_else(|| Error::new(Kind::Io, "fetched data is missing"))
         };
         let used = inode.active();
         let second = used.streams.lock().is_retry();
@@ -190,14 +202,14 @@ impl Reader {
             on_miss(fetch);
         }
         self.source.activity.waited(call, inode, range, read.slowest);
-        outcome.map(|()| read.pieces)
+        outcome
     }
 
     async fn read_exact(&self, file: &File, range: Range<u64>, read: &mut PartialRead) -> Result<()> {
         let _reservation = self.parts.reserve(range.end - range.start).await;
         for piece in split_blocks(range) {
             let mut fetch = Fetch::new(&self.source, file, piece, read.thread);
-            while let Some(chunk) = fetch.next().await? {
+            while let Some(chunk) = fetch.next(false).await? {
                 read.pieces.push(chunk);
             }
             read.waited_for(&fetch.trace);
@@ -282,7 +294,7 @@ impl Reader {
 /// The data that one read has received so far.
 struct PartialRead {
     thread: u32,
-    pieces: Vec<Bytes>,
+    pieces: Vec<Payload>,
     /// Of the fetches that this read waited for, the trace of the one from the slowest tier.
     slowest: Option<FetchTrace>,
 }
@@ -326,18 +338,19 @@ async fn load_run(source: Arc<DataSource>, file: File, mut guard: LoadGuard, thr
     let start = guard.run[0].key().1 as u64 * PART_BYTES;
     let len: u64 = guard.run.iter().map(|p| p.len()).sum();
     let mut fetch = Fetch::new(&source, &file, start..start + len, thread);
-    let mut have: Vec<Bytes> = Vec::new();
+    let mut have: Vec<Payload> = Vec::new();
     let mut have_len = 0u64;
-    while let Some(chunk) = fetch.next().await.transpose() {
+    while let Some(chunk) = fetch.next(true).await.transpose() {
         let mut chunk = match chunk {
             Ok(c) => c,
             Err(e) => return guard.fail(&e),
         };
-        while guard.done < guard.run.len() && !chunk.is_empty() {
+        while guard.done < guard.run.len() && chunk.bytes() > 0 {
             let want = guard.run[guard.done].len() - have_len;
-            let take = chunk.split_to((want as usize).min(chunk.len()));
-            have_len += take.len() as u64;
-            have.push(take);
+            let take = (want as usize).min(chunk.bytes());
+            have_len += take as u64;
+            have.push(chunk.slice(0..take));
+            chunk = chunk.slice(take..chunk.bytes());
             if have_len == guard.run[guard.done].len() {
                 guard.run[guard.done].trace.get_or_init(|| fetch.trace.clone());
                 guard.run[guard.done].complete(std::mem::take(&mut have));
@@ -347,6 +360,11 @@ async fn load_run(source: Arc<DataSource>, file: File, mut guard: LoadGuard, thr
             }
         }
     }
+}
+
+/// Returns the data of `payloads`, or `None` if a local worker no longer has some of it.
+fn into_buffers(payloads: Vec<Payload>) -> Option<Vec<Bytes>> {
+    payloads.into_iter().map(Payload::into_buffer).collect()
 }
 
 /// Splits a range at part boundaries. Yields each part's index and the range within that part.

@@ -5,7 +5,7 @@
 //! them by then. Unread parts are evicted, oldest first, when the budget runs out.
 
 use crate::telemetry::activity::FetchTrace;
-use bytes::Bytes;
+use efc_client::peers::Payload;
 use efc_common::id::ContentId;
 use efc_common::limit::{ByteBudget, Reservation};
 use efc_common::{Error, Kind, Result};
@@ -25,7 +25,7 @@ pub type PartKey = (ContentId, u32);
 #[derive(Debug, Clone)]
 enum PartState {
     Loading,
-    Ready(Arc<Vec<Bytes>>),
+    Ready(Arc<Vec<Payload>>),
     Failed(Kind, String),
 }
 
@@ -46,7 +46,7 @@ impl ReadAheadPart {
     ///
     /// # Errors
     /// Returns the error with which the load failed.
-    pub async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>> {
+    pub async fn read(&self, range: Range<u64>) -> Result<Vec<Payload>> {
         let mut rx = self.state.subscribe();
         let state = rx.wait_for(|s| !matches!(s, PartState::Loading)).await;
         match state.map(|s| s.clone()) {
@@ -62,19 +62,19 @@ impl ReadAheadPart {
     }
 
     /// Returns `range` if the part has been loaded.
-    pub fn try_read(&self, range: Range<u64>) -> Option<Vec<Bytes>> {
+    pub fn try_read(&self, range: Range<u64>) -> Option<Vec<Payload>> {
         match &*self.state.borrow() {
             PartState::Ready(pieces) => Some(self.slice(pieces, range)),
             _ => None,
         }
     }
 
-    fn slice(&self, pieces: &[Bytes], range: Range<u64>) -> Vec<Bytes> {
+    fn slice(&self, pieces: &[Payload], range: Range<u64>) -> Vec<Payload> {
         self.served.fetch_add(range.end - range.start, Relaxed);
         let mut out = Vec::with_capacity(1);
         let mut at = 0u64;
         for p in pieces {
-            let end = at + p.len() as u64;
+            let end = at + p.bytes() as u64;
             let (a, b) = (range.start.max(at), range.end.min(end));
             if a < b {
                 out.push(p.slice((a - at) as usize..(b - at) as usize));
@@ -86,8 +86,8 @@ impl ReadAheadPart {
 
     /// Stores the loaded data and wakes the readers. `pieces` must be in order and cover the part
     /// exactly.
-    pub fn complete(&self, pieces: Vec<Bytes>) {
-        debug_assert_eq!(pieces.iter().map(|p| p.len() as u64).sum::<u64>(), self.len);
+    pub fn complete(&self, pieces: Vec<Payload>) {
+        debug_assert_eq!(pieces.iter().map(|p| p.bytes() as u64).sum::<u64>(), self.len);
         self.state.send_replace(PartState::Ready(Arc::new(pieces)));
     }
 
@@ -258,6 +258,10 @@ impl PartTable {
 mod tests {
     use super::*;
 
+    fn buffer(bytes: Vec<u8>) -> Payload {
+        Payload::Buffer(bytes.into())
+    }
+
     fn key(i: u32) -> PartKey {
         (ContentId::of(&[b"x"]), i)
     }
@@ -271,9 +275,9 @@ mod tests {
             let part = part.clone();
             async move { part.read(100..200).await }
         });
-        part.complete(vec![Bytes::from(vec![1u8; 150]), Bytes::from(vec![2u8; PART_BYTES as usize - 150])]);
+        part.complete(vec![buffer(vec![1u8; 150]), buffer(vec![2u8; PART_BYTES as usize - 150])]);
         let got = waiter.await.expect("task").expect("bytes");
-        assert_eq!(got.iter().map(|b| b.len()).collect::<Vec<_>>(), [50, 50]);
+        assert_eq!(got.iter().map(|b| b.bytes()).collect::<Vec<_>>(), [50, 50]);
         parts.remove_if_done(&part);
         assert_eq!(parts.len(), 1);
         part.try_read(0..PART_BYTES).expect("ready");
@@ -298,7 +302,7 @@ mod tests {
         let _b = parts.try_insert(key(1), PART_BYTES).expect("second");
         drop(a.clone());
         assert!(parts.try_insert(key(2), PART_BYTES).is_none(), "parts that are loading must not be evicted");
-        a.complete(vec![Bytes::from(vec![0u8; PART_BYTES as usize])]);
+        a.complete(vec![buffer(vec![0u8; PART_BYTES as usize])]);
         drop(a);
         assert!(parts.try_insert(key(2), PART_BYTES).is_some());
         assert!(parts.get(&key(0)).is_none() && parts.get(&key(1)).is_some());
@@ -309,7 +313,7 @@ mod tests {
         let parts = Arc::new(Parts::new(ByteBudget::new(2 << 20)));
         let first = parts.try_insert(key(0), PART_BYTES).expect("first");
         let second = parts.try_insert(key(1), PART_BYTES).expect("second");
-        first.complete(vec![Bytes::from(vec![0u8; PART_BYTES as usize])]);
+        first.complete(vec![buffer(vec![0u8; PART_BYTES as usize])]);
         drop(first);
         let timeout = std::time::Duration::from_secs(10);
         let hold = tokio::time::timeout(timeout, parts.reserve(PART_BYTES)).await.expect("a part should be evicted");
@@ -322,7 +326,7 @@ mod tests {
         });
         tokio::task::yield_now().await;
         assert!(!waiter.is_finished());
-        second.complete(vec![Bytes::from(vec![0u8; PART_BYTES as usize])]);
+        second.complete(vec![buffer(vec![0u8; PART_BYTES as usize])]);
         drop(second);
         parts.notify_loaded();
         assert_eq!(tokio::time::timeout(timeout, waiter).await.expect("room").expect("task"), 4096);

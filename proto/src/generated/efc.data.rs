@@ -125,6 +125,10 @@ pub struct Data {
     /// The bytes came from the origin, but before this read requested them.
     #[prost(bool, tag = "11")]
     pub prefetched: bool,
+    /// The tier is not short of space, so `locations` will probably stay valid. The client can put off
+    /// reading them until it needs the data.
+    #[prost(bool, tag = "12")]
+    pub stable: bool,
 }
 /// The location of a whole segment in the worker's shared memory. It is valid as long as the seal of
 /// its memory slot equals `seal`.

@@ -13,7 +13,21 @@ use super::{INDEX_SLACK_SLOTS, PutRequest, SLOTS_MAX, Slab};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+/// A tier counts as short of space for this long after an eviction.
+const PRESSURE_MS: u64 = 2_000;
+/// The free space that a stable tier needs while it is being filled. It covers the read-ahead of a
+/// typical stream.
+const STABLE_FREE_BYTES: u64 = 64 << 20;
+
 impl Slab {
+    /// Returns whether an entry that was just used will probably stay for the next seconds.
+    /// `is_filling` means that the entry is new, so more inserts are likely to follow.
+    pub(in super::super) fn is_stable(&self, is_filling: bool) -> bool {
+        let s = self.state.lock();
+        let has_space = !is_filling || s.resident + STABLE_FREE_BYTES <= self.resident_limit(&s);
+        has_space && self.clock.now_ms() >= s.evicted_ms + PRESSURE_MS
+    }
+
     /// Returns the space available to entries in the table, after subtracting the reserve and the
     /// metadata.
     pub(super) fn resident_limit(&self, s: &SlabTable) -> u64 {
@@ -63,6 +77,7 @@ impl Slab {
         if let Some(entry) = s.slots[id as usize].take() {
             s.map.remove(&entry.key);
             s.forget(&entry);
+            s.evicted_ms = self.clock.now_ms();
             out.push(entry);
         }
         true
