@@ -6,12 +6,29 @@ kind: Secret
 metadata: {name: results-key, namespace: default}
 stringData: {akId: EDIT, akSecret: EDIT}
 ---
+# A sidecar receives the node's certificate, so its pod needs permission to read all datasets.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: read-all-datasets}
+rules: [{apiGroups: [efc.io], resources: [datasets], verbs: [read]}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: sidecar-reads-all-datasets}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: read-all-datasets}
+subjects: [{kind: ServiceAccount, name: sidecar, namespace: default}]
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: sidecar, namespace: default}
+---
 apiVersion: batch/v1
 kind: Job
 metadata: {name: sidecar, namespace: default}
 spec:
   template:
     spec:
+      serviceAccountName: sidecar
       restartPolicy: Never
       # Gives the sidecar time to flush all writes after the other containers have exited.
       terminationGracePeriodSeconds: 150

@@ -5,10 +5,14 @@
 //! it mounts. A TokenReview identifies the pod's service account, and a SubjectAccessReview checks
 //! that account against the cluster's RBAC rules.
 //!
+//! A sidecar receives the node's certificate, and the pod's author controls that container. A pod
+//! may therefore define a sidecar volume only if it may read every dataset.
+//!
 //! A PersistentVolume needs no check, because an administrator has bound it to the pod's namespace.
 
 use crate::DRIVER;
 use crate::api::Api;
+use crate::volume::VolumeSpec;
 use efc_common::{Error, Kind, Result};
 use serde_json::{Value, json};
 use std::collections::HashMap;
@@ -18,34 +22,47 @@ const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 /// The API group that RBAC rules name. No API server serves it.
 const GROUP: &str = "efc.io";
 
-/// Checks that the pod may read `dataset`, or write it if `writes` is set. `attributes` is the
-/// volume context from kubelet.
+/// Checks that the pod may use an inline `volume`. `attributes` is the volume context from kubelet.
 ///
 /// # Errors
 /// Returns [`Kind::PermissionDenied`] if the pod has no valid token or no rule grants it access.
 /// Fails with another kind if the API server cannot be asked.
-pub(crate) async fn check_pod(attributes: &HashMap<String, String>, dataset: &str, writes: bool) -> Result<()> {
+pub(crate) async fn check_pod(volume: &VolumeSpec, attributes: &HashMap<String, String>) -> Result<()> {
+    if volume.dataset().is_none() && !volume.by_sidecar {
+        return Ok(());
+    }
     let token = token_in(attributes).ok_or_else(|| {
         denied(format!("kubelet sent no token for the pod: add the audience {DRIVER} to the CSIDriver's tokenRequests"))
     })?;
     let api = Api::in_cluster()?;
     let user = identify(&api, &token).await?;
-    let verb = if writes { "write" } else { "read" };
+    let name = user["username"].as_str().unwrap_or_default();
+    if volume.by_sidecar && !is_allowed(&api, &user, "read", None).await? {
+        return Err(denied(format!(
+            "{name} may not read all datasets, as a sidecar could: bind it to a ClusterRole with the verb `read` on \
+             all datasets.{GROUP}, or use a PersistentVolume"
+        )));
+    }
+    let Some(dataset) = volume.dataset() else { return Ok(()) };
+    let (verb, other_cure) = if volume.is_writable() { ("write", ", or set readOnly: true") } else { ("read", "") };
+    if is_allowed(&api, &user, verb, Some(dataset)).await? {
+        return Ok(());
+    }
+    Err(denied(format!(
+        "{name} may not {verb} dataset `{dataset}`: bind it to a ClusterRole with the verb `{verb}` on \
+         datasets.{GROUP}{other_cure}"
+    )))
+}
+
+/// Returns whether `user` may apply `verb` to `dataset`. `None` stands for all datasets.
+async fn is_allowed(api: &Api, user: &Value, verb: &str, dataset: Option<&str>) -> Result<bool> {
     // The review names no namespace, so that the owner of a namespace cannot grant itself access.
     let resource = json!({"group": GROUP, "resource": "datasets", "name": dataset, "verb": verb});
     let spec = json!({
         "user": user["username"], "uid": user["uid"], "groups": user["groups"], "extra": user["extra"],
         "resourceAttributes": resource,
     });
-    if api.review("/apis/authorization.k8s.io/v1/subjectaccessreviews", spec).await?["allowed"] == true {
-        return Ok(());
-    }
-    let name = user["username"].as_str().unwrap_or_default();
-    let other_cure = if writes { ", or set readOnly: true on the volume" } else { "" };
-    Err(denied(format!(
-        "{name} may not {verb} dataset `{dataset}`: bind it to a ClusterRole with the verb `{verb}` on \
-         datasets.{GROUP}{other_cure}"
-    )))
+    Ok(api.review("/apis/authorization.k8s.io/v1/subjectaccessreviews", spec).await?["allowed"] == true)
 }
 
 fn token_in(attributes: &HashMap<String, String>) -> Option<String> {

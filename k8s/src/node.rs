@@ -26,7 +26,6 @@ use efc_proto::csi::{
     NodeUnpublishVolumeResponse, NodeUnstageVolumeRequest, NodeUnstageVolumeResponse, VolumeUsage,
 };
 use nix::mount::MsFlags;
-use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -91,33 +90,17 @@ fn mount_args(args: &NodeArgs, volume: &VolumeSpec, target: &Path) -> MountArgs 
     }
 }
 
-/// Checks that the pod may mount the dataset that its inline volume names, if it names one.
-fn authorize_inline(
-    volume: &mut VolumeSpec,
-    attributes: &HashMap<String, String>,
-    target: &Path,
-    read_only: bool,
-) -> Result<()> {
-    let Some(dataset) = volume.dataset().map(String::from) else { return Ok(()) };
-    if read_only {
-        volume.options.push("ro".into());
-    }
-    // Kubelet publishes a volume again after it restarts. A running pod must keep its volume then,
-    // even if the API server is down.
-    if Mount::existing(target).is_ok() {
+/// Mounts a volume for a pod if `authorize` succeeds. A working mount is kept without that check.
+fn publish(args: &MountArgs, mode: Mode, read_only: bool, authorize: impl FnOnce() -> Result<()>) -> Result<()> {
+    let target = &args.mountpoint;
+    let existing = Mount::existing(target).ok();
+    // Kubelet republishes volumes after it restarts. Running pods keep their mount, even if the
+    // volume's attributes have changed or the API server is down.
+    if existing.as_ref().is_some_and(|there| there.is_served_by_sidecar() || !there.is_dead()) {
         return Ok(());
     }
-    Handle::current().block_on(access::check_pod(attributes, &dataset, volume.is_writable()))
-}
-
-fn publish(args: &MountArgs, mode: Mode, read_only: bool) -> Result<()> {
-    let target = &args.mountpoint;
-    if let Ok(there) = Mount::existing(target) {
-        // Kubelet republishes volumes after it restarts. Running pods keep their mount, even if the
-        // volume's attributes have changed.
-        if there.is_served_by_sidecar() || !there.is_dead() {
-            return Ok(());
-        }
+    authorize()?;
+    if existing.is_some() {
         // Replace the dead mount. Containers only see the new one after they restart.
         detach_all(target)?;
     }
@@ -253,14 +236,15 @@ impl Node for NodeService {
         let mut volume = VolumeSpec::new(&request.volume_context, &capability).map_err(|e| status(&e))?;
         if is_inline {
             volume.check_inline().map_err(|e| status(&e))?;
+            // Such a pod needs only permission to read, so nothing may write on its behalf.
+            if request.readonly && volume.dataset().is_some() {
+                volume.options.push("ro".into());
+            }
         }
         let key = key_in(&request.secrets).map_err(|e| status(&e))?;
         let args = self.args.clone();
         let mode = capability.access_mode.unwrap_or_default().mode();
         self.run_exclusive(target, move |target| {
-            if is_inline {
-                authorize_inline(&mut volume, &request.volume_context, target, request.readonly)?;
-            }
             let key = key.or_else(|| saved_key(&id)).or_else(|| volume.key.take());
             if let Some(key) = &key {
                 volume.use_key(key)?;
@@ -283,7 +267,9 @@ impl Node for NodeService {
                 volume.options.push(format!("sidecar={}", options::escaped(&sidecar_socket(target)?)));
             }
             let args = mount_args(&args, &volume, target);
-            publish(&args, mode, request.readonly).map_err(|e| match key {
+            let check = access::check_pod(&volume, &request.volume_context);
+            let authorize = || if is_inline { Handle::current().block_on(check) } else { Ok(()) };
+            publish(&args, mode, request.readonly, authorize).map_err(|e| match key {
                 None if e.to_string().contains("no credentials from") => {
                     let text = "the volume has no access key: name a Secret that has one in its nodePublishSecretRef";
                     Error::new(e.kind(), text).caused_by(e)

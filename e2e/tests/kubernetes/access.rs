@@ -82,6 +82,13 @@ async fn an_inline_volume_opens_only_the_datasets_of_its_service_account() {
         assert!(!refusal.message().contains(TOKEN_PREFIX) && !kubelet.target(&volume, "refused").exists());
     }
 
+    let mut with_sidecar = inline("nfs://nas/export", Some("token-of-reader"));
+    with_sidecar.attributes.insert("sidecar".into(), "true".into());
+    let volumes = kubelet.dir.path().join("pods/refused/volumes");
+    fs::create_dir_all(volumes.join("kubernetes.io~empty-dir/efc-sidecar")).expect("mkdir");
+    let refusal = kubelet.publish(&with_sidecar, "refused", true).await.expect_err("a sidecar can read everything");
+    assert!(refusal.message().contains("reader may not read all datasets"), "{refusal:?}");
+
     let (reader, writer) =
         (inline("dataset://d", Some("token-of-reader")), inline("dataset://d", Some("token-of-writer")));
     let read_only = kubelet.publish(&reader, "reader", true).await.expect("publish");
