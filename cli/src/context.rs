@@ -72,7 +72,7 @@ impl Context {
     /// # Errors
     /// Fails like [`Context::master`], or if the certificate cannot be loaded.
     pub(crate) fn master_with(&self, pki: &Path) -> Result<MasterClient> {
-        MasterClient::new(self.addresses(), &Trust::load(pki)?)
+        MasterClient::new(self.addresses(), &Trust::load(pki)?.without_expiry_warning())
     }
 
     /// Returns whether human-readable output is going to a terminal.

@@ -222,7 +222,7 @@ async fn a_token_gets_a_certificate_of_its_role() -> Result<()> {
     let nonsense = fetch("efc1:nonsense")?;
     ensure!(nonsense.status.code() == Some(2) && !to.exists(), "{nonsense:?}");
     let out = fetch(token)?;
-    ensure!(out.status.success(), "{out:?}");
+    ensure!(out.status.success() && out.stderr.is_empty(), "{out:?}");
     let issued = Certificate::read(&to)?.text();
     let mut bad_name = Command::new(program("efc")?);
     bad_name.args(["token", "use", "not a name!", "--token", token, "--master", &cluster.master_addrs(), "--to"]);

@@ -197,6 +197,16 @@ impl Trust {
         }))
     }
 
+    /// Switches off today's warning that the certificate expires soon. This is for commands that
+    /// are about to replace it.
+    #[must_use]
+    pub fn without_expiry_warning(self) -> Trust {
+        if let Mode::Certificate { loaded, .. } = &self.shared.mode {
+            loaded.lock().warned = Some(Instant::now());
+        }
+        self
+    }
+
     /// Checks that this process may listen on `addr`.
     ///
     /// # Errors
@@ -291,16 +301,16 @@ impl Trust {
         })
     }
 
-    /// Records that a peer was refused. Every refusal is counted, but each combination of address
-    /// and reason is logged only once.
+    /// Records that a peer was refused. Every refusal is counted, but each combination of address,
+    /// certificate and reason is logged only once.
     pub fn refused(&self, ip: Option<IpAddr>, why: &Error) {
         counter!("efc_auth_refusals_total").increment(1);
         let mut logged = self.shared.logged_refusals.lock();
         if logged.len() >= LOGGED_REFUSALS_MAX {
             logged.clear();
         }
-        // Compare only the message, because the error's details may differ each time.
-        if logged.insert((ip, why.message().to_string())) {
+        // Leave out the error's other details, because they may differ each time.
+        if logged.insert((ip, format!("{} {}", why.context("peer").unwrap_or_default(), why.message()))) {
             let from = ip.map_or_else(|| "this host".to_string(), |ip| ip.to_string());
             tracing::warn!(from, error = %why, "refused a connection or a call");
             events::record(EventKind::Refusal, format!("Refused a caller from {from}: {}.", why.message()));
@@ -312,6 +322,7 @@ impl Trust {
     pub fn refused_role(&self, peer: &Peer, what: &str) -> Error {
         let text = match peer.standing {
             Standing::LocalUser => format!("on this host, {what} needs root or the server's own user; try sudo"),
+            Standing::Unauthenticated => format!("a caller without a certificate may not use {what}"),
             _ => format!("the role of this certificate does not allow {what}"),
         };
         let e = Error::new(Kind::PermissionDenied, text).with("peer", peer);

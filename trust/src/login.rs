@@ -59,7 +59,8 @@ impl Trust {
                 algorithms.iter().any(|a| holder.verify_signature(*a, claim.as_bytes(), &signature).is_ok());
             (is_signed && now.as_secs() < expires.parse().ok()?).then_some(certificate)
         };
-        let refused = || Error::new(Kind::PermissionDenied, "the token has expired or belongs to another cluster");
+        let refused =
+            || Error::new(Kind::PermissionDenied, "the token is invalid, has expired or belongs to another cluster");
         Peer::from_certificates(None, Some(&[verify().ok_or_else(refused)?]))
     }
 }
