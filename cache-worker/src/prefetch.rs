@@ -95,12 +95,12 @@ impl Service {
     /// eviction policy.
     ///
     /// # Errors
-    /// Returns [`Kind::NoSpace`] if the cache is full, and [`Kind::Busy`] if the source is
-    /// rate-limited. Errors from the origin are passed on.
+    /// Returns [`Kind::NoSpace`] if the cache is full or too many prefetched files are unread.
+    /// Returns [`Kind::Busy`] if the source is rate-limited. Errors from the origin are passed on.
     pub(crate) async fn prefetch(&self, file: FileVersion) -> Result<()> {
         let (all, file) = (&self.prefetches, Arc::new(file));
         if !(1..=PREFETCH_FILE_BYTES_MAX).contains(&file.size) {
-            return Err(Error::new(Kind::Invalid, "only files of up to 1 MiB are prefetched"));
+            return Err(Error::new(Kind::Invalid, "only non-empty files of up to 1 MiB are prefetched"));
         }
         if Rates::of(&file.source.spec)? != Rates::default() {
             return Err(Error::new(Kind::Busy, "prefetch is disabled for a source with a rate limit"));
@@ -118,7 +118,7 @@ impl Service {
             // file in `unread`.
             let mut unread = all.unread.lock();
             if !has_space || unread.young.len() >= UNREAD_MAX {
-                return Err(Error::new(Kind::NoSpace, "the cache has no free space for a prefetch"));
+                return Err(Error::new(Kind::NoSpace, "the cache is full, or too many prefetched files are unread"));
             }
             self.fetcher.fetch_missing(&file, 0, &mut pieces);
             if matches!(pieces[0], Some(SegmentSource::InFlight { started: true, .. })) {

@@ -61,8 +61,8 @@ fn work(r: &WriteFixture) -> Load {
     })
 }
 
-/// Runs a fixed workload and then takes a sample. The work must be the same each time, because
-/// read-ahead data stays in memory while there is space for it.
+/// Runs a fixed workload and then takes a sample. Read-ahead data stays in memory, so samples are
+/// comparable only after the same work.
 fn used_by_work(r: &WriteFixture) -> Sample {
     let load = work(r);
     load.advance(600);
