@@ -1,7 +1,7 @@
 //! The encoding of object versions and locators, which are opaque to all other code.
 //!
-//! Workers hash both into cache keys, so changing the encoding invalidates every cache. That is why
-//! a version starts with a byte that identifies its layout.
+//! Workers hash both into cache keys, so changing the encoding invalidates every cache. A version
+//! starts with a byte that identifies its layout, so that different encodings are never confused.
 //!
 //! # Versions
 //!
@@ -30,7 +30,7 @@ const HEAD_BYTES: usize = 17;
 /// The maximum length of an ETag in a version.
 pub(crate) const ETAG_BYTES_MAX: usize = 200;
 
-/// The maximum length of a key in S3 and OSS.
+/// The maximum length of a key in S3. OSS allows one byte less.
 pub(crate) const KEY_BYTES_MAX: usize = 1024;
 
 /// The decoded form of an object's version.

@@ -96,9 +96,12 @@ impl SlotAllocator {
         self.punched[self.kind(WholeFile::has(slot))].push(slot);
     }
 
-    /// Returns the number of slots that need space for an index record or a marker (a padding page
-    /// in [`super::whole`]). If `taking` is `Some(whole)`, the count includes any new slot that
-    /// [`SlotAllocator::take`] would add.
+    /// Returns the number of slots that take extra space. Normally that is every slot ever used,
+    /// for its index record. If the allocator is `split`, it is every odd slot ever used, for its
+    /// marker (a padding page in [`super::whole`]).
+    ///
+    /// If `taking` is `Some(whole)`, the count includes any new slot that [`SlotAllocator::take`]
+    /// would add.
     pub(super) fn charged(&self, taking: Option<bool>) -> u64 {
         let used = if self.split { self.next[1] / 2 } else { self.next[0] };
         used as u64 + taking.is_some_and(|whole| self.punched[self.kind(whole)].is_empty()) as u64
@@ -118,8 +121,8 @@ pub(super) struct SlabTable {
     pub(super) policy: Box<dyn EvictionPolicy>,
     /// The effective quota. It is lowered when the file system runs out of space.
     pub(super) limit: u64,
-    /// The bytes that the data file may occupy. This includes writes in progress, and removed
-    /// entries whose slots have not been punched yet.
+    /// An upper bound on the bytes that the data file occupies now. It includes writes in progress,
+    /// and removed entries whose slots have not been punched yet.
     pub(super) used: u64,
     /// The size of the entries in the table, plus the space claimed by inserts in progress.
     pub(super) resident: u64,

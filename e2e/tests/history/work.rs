@@ -74,7 +74,7 @@ fn record(v: u64) -> Vec<u8> {
 
 fn parse_value(bytes: &[u8]) -> Result<RegisterOp, String> {
     if bytes.len() != VALUE_BYTES {
-        return Err(format!("{} bytes", bytes.len()));
+        return Err(format!("read {} bytes instead of {VALUE_BYTES}", bytes.len()));
     }
     let words: HashSet<u64> =
         bytes.chunks_exact(8).filter_map(|w| Some(u64::from_le_bytes(w.try_into().ok()?))).collect();
@@ -86,7 +86,7 @@ fn parse_value(bytes: &[u8]) -> Result<RegisterOp, String> {
 
 fn parse_log(bytes: &[u8]) -> Result<Log, String> {
     if !bytes.len().is_multiple_of(RECORD_BYTES) {
-        return Err(format!("{} bytes are no whole records", bytes.len()));
+        return Err(format!("{} bytes is not a whole number of records", bytes.len()));
     }
     let mut log = Log::default();
     for (i, r) in bytes.chunks(RECORD_BYTES).enumerate() {

@@ -3,7 +3,7 @@
 //! Lock and close handling need facts that requests do not carry. For example, fuser does not
 //! deliver INTERRUPT, so a blocked lock request polls its thread for pending signals instead.
 //!
-//! A thread in another pid namespace has id 0 and cannot be inspected.
+//! A thread that is not visible in the mount's pid namespace has id 0 and cannot be inspected.
 
 use crate::lock::Descriptor;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub(super) async fn interrupted(thread: u32) {
     }
 }
 
-/// The kind of lock that a thread requested. FUSE delivers all three kinds in the same form.
+/// The kind of lock that a thread requested. `fuser` delivers all three kinds in the same form.
 #[derive(Debug, PartialEq)]
 pub(super) enum Locking {
     /// A POSIX `fcntl` lock, which the process loses when it closes the file.

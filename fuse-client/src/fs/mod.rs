@@ -420,7 +420,8 @@ impl FsCore {
     fn attr_and_ttl(&self, inode: &Inode, dir_ttl: Duration) -> (NodeAttr, Duration) {
         let now = inode.current();
         let ttl = match (self.parts.namespace.follows(), inode.kind) {
-            // A reader that bypasses the page cache can see a newer size than the kernel's.
+            // The kernel must not cache the size, because other mounts' writes can outdate it while
+            // the file is contended or is read with direct I/O.
             (true, FileKind::File) if self.files.is_read_directly(inode.id) || self.is_contended(inode) => {
                 Duration::ZERO
             }
@@ -452,7 +453,8 @@ impl FsCore {
             return inode.current().fresh_until > Instant::now();
         }
         // One version of a file never changes, but a NAS directory can. A directory in an object
-        // store has all its attributes after a lookup. Only the root is never looked up.
+        // store has all its attributes after a lookup. The root is never looked up, so its
+        // attributes may still be partial.
         inode.kind != FileKind::Directory || self.parts.source.shared_listing() && !inode.current().attr.partial
     }
 

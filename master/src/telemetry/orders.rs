@@ -110,7 +110,7 @@ impl Telemetry {
         let mount = mounts.filter(|m| !m.is_silent()).map(|m| m.id.clone()).max_by_key(is_polling);
         let runner = mount.or_else(|| workers.into_iter().choose(&mut rand::rng()));
         let runner = runner
-            .ok_or_else(|| Error::new(Kind::Unavailable, "the cluster has no worker; start one with `efc worker`"))?;
+            .ok_or_else(|| Error::new(Kind::Unavailable, "no worker is in the ring; start one with `efc worker`"))?;
         let mut job = self.update_job(job)?;
         if let Err(e) = self
             .send(&runner, Order { action: Action::RunJob.into(), job: Some(job.clone()), ..Order::default() })
@@ -159,7 +159,7 @@ impl Telemetry {
         for job in jobs.iter_mut().filter(|j| j.state() == State::Running && j.updated_us < now_us() - JOB_SILENCE_US) {
             job.set_state(State::Failed);
             job.progress.get_or_insert_default().errors =
-                vec!["Its process has stopped reporting. Start it again.".into()];
+                vec!["The process that ran this job has stopped reporting. Start the job again.".into()];
         }
         Ok(jobs)
     }
