@@ -56,9 +56,9 @@ pub struct Connected {
 
 /// Creates the backend for `spec`.
 ///
-/// This uses the network only if the credentials require it. An unreachable origin therefore shows
-/// up on the first call, which for a mount is [`Backend::root`](crate::Backend::root). The same
-/// backend keeps working after the origin recovers.
+/// This sends no requests, so an unreachable origin shows up only on the first call. For a mount,
+/// that call is [`Backend::root`](crate::Backend::root). The same backend keeps working after the
+/// origin recovers.
 ///
 /// # Errors
 /// Returns [`Kind::Invalid`] if an option or credential is invalid. The message names it.

@@ -5,7 +5,7 @@
 //!
 //! A call, or the next chunk of a stream, fails if it takes 25% longer than the source's `timeout`.
 //! Protocol clients enforce `timeout` themselves and report better errors. The fallback catches the
-//! cases that they miss, such as a hung file system or a stalled proxy.
+//! cases that they miss, such as a hung file system or a stalled proxy. It does not apply to syncs.
 
 use crate::count::Request;
 use crate::tree::around::Around;

@@ -1,9 +1,9 @@
 //! The write interface of object stores: whole objects, multipart uploads, server-side copies and
 //! metadata.
 //!
-//! The FUSE client (`fuse-client/src/write/`) translates POSIX writes into these calls. Each call
-//! corresponds to one request, or to one page of a batch. The submodules are decorators that add
-//! counters, faults, limits and retries.
+//! The FUSE client (`fuse-client/src/write/`) translates POSIX writes into these calls. Most calls
+//! correspond to one request. The submodules are decorators that add counters, faults, limits and
+//! retries.
 //!
 //! A node returned by a change has the same locator and version as in a later listing. If the store
 //! reports no modification time, the node uses the time of the response, which may be off by a

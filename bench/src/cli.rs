@@ -204,7 +204,7 @@ struct CompareArgs {
     /// Read the small files in a shuffled order instead of by name.
     #[arg(long)]
     shuffled: bool,
-    /// Skip the phase that reads through a second EFC node.
+    /// Skip the phase that reads through a second EFC mount.
     #[arg(long)]
     no_second: bool,
 }
@@ -213,7 +213,7 @@ struct CompareArgs {
 struct WarmVsTmpfsArgs {
     #[command(flatten)]
     common: CommonArgs,
-    /// Passes over the files on each side.
+    /// Number of passes over the files on each file system.
     #[arg(long, default_value_t = 9)]
     passes: usize,
 }
@@ -448,7 +448,7 @@ fn warm_vs_tmpfs(args: &WarmVsTmpfsArgs, bench: &Bench) -> Result<Value> {
 }
 
 fn measure_writes(args: &WritesArgs) -> Result<()> {
-    ensure!(args.creates > 0 && args.files > 0 && args.peer_files > 0 && args.large_mib > 0, "nothing to write");
+    ensure!(args.creates > 0 && args.files > 0 && args.peer_files > 0 && args.large_mib > 0, "a count or size is 0");
     let dir = prepare(&args.dir, false)?;
     let start_load = load();
     let plan = writes::WritePlan {

@@ -1,8 +1,8 @@
 //! Finds the processes that serve a mount, measures their CPU time, and stops them.
 //!
 //! The benchmark is a child subreaper (`PR_SET_CHILD_SUBREAPER`), so a daemon remains its
-//! descendant after detaching. Only one file system is mounted at a time, except for EFC's second
-//! node. All descendants therefore belong to that file system, however it started them.
+//! descendant after detaching. Only one file system is mounted at a time, although EFC may have two
+//! mounts. All descendants therefore belong to that file system, no matter how they were started.
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};

@@ -37,7 +37,7 @@ pub struct Row {
     pub lists: f64,
     /// Bytes fetched from the origin per byte read.
     pub fetched_per_byte: f64,
-    /// FUSE requests per file. Only EFC reports them.
+    /// FUSE requests per file, or per read in the random tests. Only EFC reports them.
     pub fuse_per_file: Option<f64>,
 }
 

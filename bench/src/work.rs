@@ -1,8 +1,8 @@
 //! The four read workloads that run on a mount.
 //!
 //! Each workload times itself, verifies every byte or size that it reads, and fails on the first
-//! mismatch. The measured time of a read includes verification (XXH3, about 0.1 s per GiB), which
-//! costs the same on every file system.
+//! mismatch. The total time of a workload includes verifying the bytes (XXH3, about 0.1 s per GiB),
+//! which costs the same on every file system. The latencies of single operations exclude it.
 //!
 //! The workloads have no timeouts. Callers run them under [`efc_testkit::FuseGuard::with_timeout`].
 

@@ -27,7 +27,7 @@ use std::time::Instant;
 async fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [unix, pid, dir, name, rest @ ..] = args.as_slice() else {
-        anyhow::bail!("usage: throughput UNIX_SOCKET WORKER_PID DIR FILE [DEPTH]")
+        anyhow::bail!("usage: data_plane_throughput UNIX_SOCKET WORKER_PID DIR FILE [DEPTH]")
     };
     let depth: usize = rest.first().map_or(Ok(4), |d| d.parse()).context("DEPTH")?;
     let spec = SourceSpec::parse(&format!("file://{dir}"), BTreeMap::new(), SecretRef::Anonymous)?;

@@ -5,11 +5,11 @@
 //! number, called a slot. Later requests refer to the source by its slot.
 //!
 //! Invariants:
-//! - Memory use is bounded by backpressure. The socket is not read while [`REQUESTS_MAX`] requests
-//!   are in flight, and at most [`REPLIES_MAX`] frames wait to be sent. Buffered reply data is
-//!   reserved from a per-connection budget, the window.
-//! - A peer that sends anything but a valid request is disconnected and counted in the metrics.
-//!   Lengths from the peer are checked before anything is allocated.
+//! - Memory use is bounded by backpressure. A request beyond the limit of [`REQUESTS_MAX`] blocks
+//!   the read loop until another request ends. At most [`REPLIES_MAX`] frames wait to be sent.
+//!   Buffered reply data is reserved from a per-connection budget, the window.
+//! - A peer that sends a malformed frame, or a reply instead of a request, is disconnected and
+//!   counted in the metrics. Lengths from the peer are checked before anything is allocated.
 //! - Closing a connection cancels its requests, but not the origin fetches that they started.
 
 use crate::flight::FileVersion;

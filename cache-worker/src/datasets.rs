@@ -50,10 +50,10 @@ impl Datasets {
 
     /// Returns the source and dataset id to attach when `peer` requests `source` and `dataset`.
     ///
-    /// A tenant always gets the options and credentials registered with its dataset. Of the
-    /// tenant's datasets that contain the source, `dataset` is preferred. If it is not one of them,
-    /// it is ignored. Otherwise, a tenant could have its data encrypted with another dataset's
-    /// secret, and that data would stay readable after the tenant's dataset is deleted.
+    /// A tenant always gets the options and credentials registered with its dataset. The returned
+    /// id always names one of the tenant's datasets that contain the source, preferably `dataset`.
+    /// If a tenant could pick any id, it could have its data encrypted with another dataset's
+    /// secret. That data would stay readable after the tenant's own dataset is deleted.
     ///
     /// # Errors
     /// Returns [`Kind::PermissionDenied`] if none of the tenant's datasets contains the source, or

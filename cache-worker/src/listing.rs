@@ -10,8 +10,9 @@
 //! - Once a client reports a change to a directory, older listings of it are never served.
 //! - A listing's version is a hash of its entries, so equal listings have equal versions. A client
 //!   that already has the current version gets a single small frame.
-//! - The memory budget is a hard limit. The least recently used listings are evicted first. A
-//!   directory that does not fit at all is refused, and clients then list it themselves.
+//! - The memory budget is a hard limit. The least recently used listings are evicted first. A walk
+//!   fails if the running walks together exceed their half of the budget, and clients then list the
+//!   directory themselves.
 
 use crate::source::AttachedSource;
 use bytes::{Bytes, BytesMut};

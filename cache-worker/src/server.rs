@@ -198,7 +198,7 @@ impl Server {
     async fn serve_tcp(self: Arc<Self>, mut s: TcpStream) {
         // Without this option, small replies wait for an acknowledgement. A failure is not fatal.
         let _ = s.set_nodelay(true);
-        // Give up if the peer has disconnected or too many handshakes are in progress.
+        // Give up if the peer has disconnected, or if its address has too many pending handshakes.
         let Ok(ip) = s.peer_addr().map(|a| a.ip()) else { return };
         let Some(arrival) = self.trust.admit(ip) else { return };
         let accepted = timeout(HANDSHAKE_TIMEOUT, self.trust.accept(&mut s)).await;
@@ -265,7 +265,7 @@ async fn pause(e: &io::Error) {
 
 /// Listens on `addr`, given as `host:port`. Port 0 picks a free port.
 pub(crate) async fn bind_tcp(addr: &str) -> Result<TcpListener> {
-    TcpListener::bind(addr).await.context(format!("cannot listen on {addr}; choose another --listen address"))
+    TcpListener::bind(addr).await.context(format!("cannot listen on {addr}; choose another --listen or --http address"))
 }
 
 /// The file of a Unix socket that only the worker's own user can open. The file is removed on drop.

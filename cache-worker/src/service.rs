@@ -6,7 +6,7 @@
 //!
 //! Data is copied as little as possible:
 //! - A memory hit is sent with `sendfile`, without a copy in user space. A local client that shares
-//!   the memory tier only receives the segment's location and reads the data itself.
+//!   the memory tier receives only the segment's location and reads the data itself.
 //! - A disk hit is copied once, to verify its checksums.
 //! - A miss is only copied inside the backend and by the write to the store.
 
@@ -88,7 +88,7 @@ pub(crate) struct Service {
     pub(crate) budget: ByteBudget,
     pub(crate) served: ServedCounters,
     pub(crate) prefetches: Prefetches,
-    /// The bytes and requests that were preloaded into the cache since the last dashboard report.
+    /// The bytes and origin requests spent on preloading the cache since the last dashboard report.
     pub(crate) preloaded: Mutex<Usage>,
     tier_reads: Arc<Semaphore>,
 }
@@ -297,7 +297,7 @@ impl Service {
                     // The first segment goes out at once, because mounts measure the origin's delay
                     // by it. Later segments wait for a whole frame, which saves messages.
                     if empty && index > w.first {
-                        // If the fetch fails, the next call reports that.
+                        // Ignore errors here. The `ready` call below reports any for this segment.
                         let end = (index + 1).next_multiple_of(FRAME_BYTES as u32 / SEGMENT_BYTES);
                         let _ = flight.ready(end.min(w.end()).min(flight.segments.end) - 1).await;
                     }

@@ -76,8 +76,8 @@ impl WriteHalf {
     }
 
     /// Frees the buffer of an encrypted connection after [`IDLE_AFTER`]. This future never
-    /// completes. A busy connection keeps its buffer, because a new one would have to be zeroed for
-    /// each reply.
+    /// completes. A busy connection keeps its buffer, so that it does not have to allocate and zero
+    /// one for each reply.
     pub(crate) async fn free_buffer_when_idle(&mut self) {
         if let WriteHalf::Sealed(_, sealer) = self {
             tokio::time::sleep(IDLE_AFTER).await;

@@ -17,8 +17,8 @@
 //!
 //! The other commands are in the crates `efc-fuse`, `efc-worker`, `efc-master` and `efc-k8s`.
 //!
-//! A command writes only its result to stdout, as a single JSON document with `-o json`. Everything
-//! else goes to stderr.
+//! A command writes only its result to stdout, and everything else to stderr. With `-o json`, the
+//! result is a single JSON document.
 
 mod cmd;
 mod context;
@@ -134,8 +134,8 @@ fn expand_link_name(mut args: Vec<OsString>) -> Vec<OsString> {
     args
 }
 
-/// Removes the `rw` option, which mount(8) adds whenever the user did not specify `ro`. To get a
-/// read-write mount through mount(8), users specify `writable`.
+/// Removes the `rw` option, which mount(8) adds whenever the user did not specify `ro`. EFC mounts
+/// are read-only by default. To get a read-write mount through mount(8), users specify `writable`.
 fn remove_rw(args: &mut [OsString]) {
     for i in 1..args.len() {
         if args[i - 1] == "-o"

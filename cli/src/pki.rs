@@ -13,7 +13,8 @@ const INIT_EXAMPLE: &str = "\
 Example: efc pki init /etc/efc/authority
 
 Anyone who can read ca.key in this directory can impersonate any member of the cluster, so keep it
-on one secure machine. `efc pki issue` needs the directory; masters, workers and mounts do not.";
+on one secure machine. `efc pki issue` needs the directory. Masters need it only to accept join
+tokens, and workers and mounts never do.";
 
 const ISSUE_EXAMPLE: &str = "\
 Examples:

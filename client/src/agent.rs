@@ -18,8 +18,8 @@ use tokio::time::sleep;
 
 /// The delay before retrying a failed call.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// The maximum number of concurrent orders. An order that starts a job counts only until the job
-/// has started.
+/// The maximum number of concurrent orders. An order that starts a job, such as a warm-up, counts
+/// only until the job has started.
 const ORDERS_MAX: usize = 4;
 
 /// The mount or worker that an [`Agent`] represents.

@@ -63,7 +63,7 @@ pub enum LinkEvent {
         /// Whether this incarnation continues the previous session. If so, the leader expects the
         /// mount to reclaim that session's advisory locks with [`LeaseRequest::Reclaim`].
         resumed: bool,
-        /// The leader's Raft term and lease timings.
+        /// The leader epoch and the lease timings.
         welcome: Welcome,
         /// When the open request was sent.
         sent: Instant,
@@ -72,7 +72,7 @@ pub enum LinkEvent {
     Renewed {
         /// The incarnation that was renewed.
         incarnation: Incarnation,
-        /// The leader's Raft term.
+        /// The leader epoch.
         term: u64,
         /// When the renewal was sent.
         sent: Instant,
@@ -156,7 +156,7 @@ impl LeaseLink {
     }
 
     /// Requests a new incarnation. The caller must already have invalidated everything cached under
-    /// the previous one, and must have none of its operations in flight.
+    /// the previous incarnation, and no operation of that incarnation may still be in flight.
     pub fn open(&self) {
         self.control.send_modify(|w| w.open_requests += 1);
     }

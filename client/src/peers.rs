@@ -310,8 +310,8 @@ impl Peers {
     }
 
     /// Invalidates the workers' listings of `dir` after a change. If `below` is set, this also
-    /// covers all its subdirectories. An unreachable worker keeps serving its old listing until its
-    /// age exceeds the `max_age` of a request.
+    /// covers all its subdirectories. An unreachable worker keeps serving its old listing until the
+    /// listing is older than the `max_age` of a request.
     pub async fn changed(&self, dir: &Bytes, below: bool) {
         let ring = self.inner.ring.current();
         let members = match below {

@@ -217,7 +217,7 @@ pub async fn track<T>(
         match master.update_job(&job).await {
             Ok(created) => job = created,
             // Tenants (clients restricted to named datasets) may warm their datasets, but may not
-            // create jobs.
+            // create jobs. If the job cannot be created, do the work without reporting it.
             Err(_) => return Some(work.await),
         }
     }

@@ -116,7 +116,7 @@ struct SendBuffer {
 }
 
 impl SendBuffer {
-    /// Returns `head`, encrypted if the connection requires it.
+    /// Returns the encoded message `head`, encrypted if the connection requires it.
     fn sealed(&mut self, head: BytesMut) -> io::Result<BytesMut> {
         let Some(sealer) = &mut self.sealer else { return Ok(head) };
         sealer.push(&head)?;
@@ -296,7 +296,7 @@ impl Connection {
     }
 
     /// Returns the worker's memory tier if it is shared and the connection is healthy. Hold the
-    /// result for one read only.
+    /// result for one read only, because it keeps the memory allocated even if the worker dies.
     pub fn shared(&self) -> Option<Arc<SharedMemory>> {
         self.inner.shared.load_full()
     }

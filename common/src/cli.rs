@@ -20,8 +20,8 @@ pub fn set_process_name(name: &std::ffi::CStr) {
 /// Keeps storage credentials out of core dumps of this process and its children (`core(5)`).
 ///
 /// Even a dump without memory contains the vector registers, where a memory copy can leave parts of
-/// a key. Dumps are therefore disabled entirely. The dump filter is a fallback in case someone
-/// raises the limit again.
+/// a key. Dumps are therefore disabled entirely. In case someone raises the core size limit again,
+/// `coredump_filter` also excludes all memory.
 pub fn keep_memory_out_of_core_dumps() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     // Unlike 0, a limit of 1 also stops dumps that are piped to a program.

@@ -53,7 +53,7 @@ pub enum Kind {
     Busy,
     /// The directory is not empty (ENOTEMPTY).
     NotEmpty,
-    /// The operation is not permitted for any caller (EPERM).
+    /// The operation is forbidden, or is reserved for the file's owner or root (EPERM).
     NotPermitted,
     /// The file would become larger than the origin permits (EFBIG).
     TooLarge,

@@ -45,7 +45,7 @@ impl ByteBudget {
     ///
     /// If more than `total` bytes are reserved, new reservations wait until the excess has been
     /// released. The new total must be at least as large as any reservation that is already
-    /// waiting.
+    /// waiting, or that reservation may wait forever.
     pub fn resize(&self, total: u64) {
         let units = units_of(total);
         let before = self.total.swap(units * UNIT, Relaxed) / UNIT;

@@ -61,7 +61,7 @@ fn parent_process() -> Result<AsyncFd<OwnedFd>> {
     }
     // SAFETY: the `AsyncFd` owns the `OwnedFd`, so the descriptor stays open and unchanged while it
     // is registered.
-    unsafe { AsyncFd::register(fd) }.map_err(|e| Error::new(Kind::Io, "--parent-death").caused_by(e))
+    unsafe { AsyncFd::register(fd) }.map_err(|e| Error::new(Kind::Io, "cannot watch the parent process").caused_by(e))
 }
 
 fn standard_input() -> Result<Receiver> {

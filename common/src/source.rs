@@ -17,7 +17,7 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SourceKind {
-    /// A local directory that is the same on every node.
+    /// A local directory that is the same on every host.
     File,
     /// NFSv3 in user space.
     Nfs,
@@ -401,7 +401,8 @@ impl SourceSpec {
     /// Decodes the JSON source of a dataset or a volume.
     ///
     /// Processes on other hosts load this source's credentials as root. The source's author could
-    /// abuse `process:` to run a program there, or `files:` to send any file to a store.
+    /// abuse `process:` to run a program there, or `files:` to send any file to a store. Both are
+    /// therefore rejected.
     ///
     /// # Errors
     /// [`Kind::Invalid`] if the JSON is malformed, or if the credentials are `keys`, `files:` or

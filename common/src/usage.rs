@@ -62,8 +62,8 @@ pub struct Usage {
     pub errors: u64,
     /// How many times the mount process was replaced.
     pub failovers: u64,
-    /// Bytes that workers fetched before they were first read. They still cost origin traffic, so
-    /// they do not count as savings.
+    /// Bytes that workers fetched before any application read them. These bytes still cost origin
+    /// traffic, so they do not count as savings.
     pub preloaded_bytes: u64,
     /// Requests that workers sent to the origin for those bytes.
     pub preloaded_requests: u64,

@@ -14,7 +14,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Cgroup(Vec<PathBuf>);
 
 impl Cgroup {
-    /// Creates a cgroup with a unique name. `cargo test` runs several tests in one process.
+    /// Creates a cgroup with a unique name. The pid alone would not be unique, because `cargo test`
+    /// runs several tests in one process.
     ///
     /// # Panics
     /// Panics if the cgroup cannot be created.

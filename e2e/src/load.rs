@@ -94,7 +94,7 @@ impl Load {
 
 fn run(dir: &Path, program: &Path, args: &[&str]) {
     let out = Command::new(program).args(args).current_dir(dir).env("HOME", dir).output();
-    // A missing working directory also causes this error, so include it in the message.
+    // A missing working directory also causes this error, so the message names the directory.
     let out = out.unwrap_or_else(|e| panic!("{} {args:?} in {}: {e}", program.display(), dir.display()));
     let text = [out.stdout, out.stderr].concat();
     assert!(out.status.success(), "{} {args:?}: {}", program.display(), String::from_utf8_lossy(&text));

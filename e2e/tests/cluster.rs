@@ -48,7 +48,8 @@ fn a_second_mount_reads_everything_from_the_cache() -> Result<()> {
     let tree = dir.path().join("data");
     std::fs::create_dir(&tree)?;
     let manifest = make_tree(&tree, sized(Profile::E2e, Profile::Small))?;
-    // Both sources fit on the disks, but not in memory.
+    // The tree is cached twice, once from S3 and once from NFS. Both copies fit on the workers'
+    // disks, but not in their memory.
     let (memory, disk) = sized(("256MiB", "3GiB"), ("16MiB", "256MiB"));
     let spec = WorkerSpec { memory: memory.into(), disk: disk.into(), ..WorkerSpec::default() };
     let c = Cluster::start(3, &[spec.clone(), spec.clone(), spec])?;

@@ -54,7 +54,7 @@ fn changes_are_seen_within_the_ttl() {
         time_until("changed content", limit, || read(&d.join("old")).as_deref() == Some(b"second"));
         time_until("new file", limit, || d.join("new").exists());
         time_until("removed file", limit, || !d.join("gone").exists());
-        assert_ne!(std::fs::metadata(d.join("old")).expect("stat").ino(), inode, "a new version is a new node");
+        assert_ne!(std::fs::metadata(d.join("old")).expect("stat").ino(), inode, "a new version is a new inode");
     });
     m.unmount().expect("unmount");
 }
@@ -84,7 +84,7 @@ fn a_new_mount_sees_everything_that_existed_when_it_started() {
     let second = mount("consistency=ttl=3600");
     assert_eq!(names(&second, ""), ["d", "next"]);
     assert_eq!((names(&second, "d"), names(&second, "next")), (vec!["new".into(), "old".into()], vec!["f".into()]));
-    // Once a writer has changed a directory, other mounts must not get its earlier listing.
+    // Once a writer has changed a directory, other mounts must not get the outdated listing.
     let writer = mount("rw");
     assert_eq!(names(&writer, "d"), ["new", "old"]);
     let path = writer.path.clone();
@@ -275,7 +275,7 @@ fn an_open_directory_keeps_its_snapshot() {
             s.remove("b", format!("d/{i:05}"));
             s.put("b", format!("d/new{i:05}"), "y");
         }
-        time_until("another process sees the new names", Duration::from_secs(5), || {
+        time_until("the new names in a fresh listing", Duration::from_secs(5), || {
             std::fs::read_dir(&path)
                 .expect("list")
                 .flatten()

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A mount namespace that simulates a Kubernetes node. It shares one directory and all mounts under
-/// it with its containers, as `mountPropagation: Bidirectional` does.
+/// A mount namespace that simulates a Kubernetes node. The node and its containers share one
+/// directory and all mounts below that directory, as with `mountPropagation: Bidirectional`.
 struct ContainerHost {
     dir: tempfile::TempDir,
     process: Guarded,
@@ -125,7 +125,8 @@ fn mounts_outlive_their_container_and_upgrade_to_the_next_containers_binary() {
     let limits = ["memory/efc/@/memory.limit_in_bytes", "efc/@/memory.max"].map(|f| f.replace('@', name));
     let limits = limits.map(|f| fs::read_to_string(Path::new("/sys/fs/cgroup").join(f)).unwrap_or_default());
     assert_eq!(limits.concat().trim(), (1u64 << 30).to_string());
-    // A container cannot terminate while an outside process holds its output open.
+    // A container cannot terminate while an outside process holds its output open. The
+    // supervisor must therefore write to a log file instead of the container's output.
     let output = fs::read_link(format!("/proc/{supervisor}/fd/2")).expect("fd");
     assert_eq!(output, node.path("host/log").join(name).with_extension("log"));
 
@@ -173,14 +174,15 @@ fn a_new_container_can_mount_after_the_old_one_was_killed() {
     assert_eq!(first.run("cat", &[&format!("{mountpoint}/f")]).stdout, b"there");
     let supervisor = *children(first.first).first().expect("a supervisor");
     for process in [supervisor, *children(supervisor).first().expect("a mount process")] {
-        // A container cannot terminate while an outside process holds its output open.
+        // A container cannot terminate while an outside process holds its output open. Both
+        // processes must therefore write to the log file instead of the container's output.
         let output = [1, 2].map(|fd| fs::read_link(format!("/proc/{process}/fd/{fd}")).expect("fd"));
         assert_eq!(output, [log.as_path(), &log]);
     }
     assert!(first.run("sh", &["-c", "sleep 1 & exit"]).status.success());
     let orphans = || children(first.first).iter().filter(|p| is_sleep(p)).count();
     wait_for("an orphan", TIMEOUT, || Ok(orphans() == 1)).expect("adopted");
-    wait_for("its end", TIMEOUT, || Ok(orphans() == 0)).expect("reaped");
+    wait_for("the orphan to exit", TIMEOUT, || Ok(orphans() == 0)).expect("reaped");
 
     first.process.kill_hard();
     let seen = PathBuf::from(format!("/proc/{}/root{mountpoint}", node.process.pid()));

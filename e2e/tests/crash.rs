@@ -293,7 +293,7 @@ fn kill_at_steps(victim: Victim, stride: u64, warnings: &[&str]) {
     assert_eq!(s.open_uploads("b"), 0, "uploads were left open");
 }
 
-/// The short run kills at every second step.
+/// Returns the number of steps between kills. Only a long run (`EFC_E2E_LONG`) kills at every step.
 fn stride() -> u64 {
     sized(1, 2)
 }

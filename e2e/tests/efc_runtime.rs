@@ -174,6 +174,7 @@ fn an_efc_runtime_serves_and_its_client_may_be_killed() {
     for _ in 0..sized(50, 5) {
         kill(server_of(client.pid()).expect("a process"), Signal::SIGKILL).expect("killed");
         // The supervisor gives up after ten consecutive processes that each ran for less than 2 s.
+        // A long run has more kills than that, so it waits longer between them.
         thread::sleep(Duration::from_millis(sized(2500, 500)));
     }
     stop.store(true, Relaxed);

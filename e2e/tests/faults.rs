@@ -52,7 +52,7 @@ const LOST_STATE: &[&str] = &[
     "the cluster has no worker: reads go to the origin until one registers",
 ];
 /// Warnings that are expected when the origin fails. After a worker fails to read from the origin,
-/// the mount tries it directly.
+/// the mount tries the origin itself.
 const ORIGIN_TROUBLE: &[&str] = &[
     "origin request failed, retrying",
     "reads bypass the workers and go to the origin error=s3://data/ did not respond within the deadline",
@@ -169,8 +169,8 @@ fn a_killed_worker_comes_back_warm_from_its_disk() -> Result<()> {
     c.check_logs(CRASH_WARNINGS)
 }
 
-/// Fetches the current ring from the masters.
-/// Read-ahead leaves data in the memory of a local worker (decision 0020).
+/// Read-ahead leaves data in the memory of a local worker (decision 0020), so the data can be gone
+/// by the time the kernel asks for it.
 #[test]
 fn a_stream_continues_when_its_read_ahead_is_evicted_or_the_worker_dies() -> Result<()> {
     const STEP: usize = 16 << 20;
@@ -202,6 +202,7 @@ fn a_stream_continues_when_its_read_ahead_is_evicted_or_the_worker_dies() -> Res
     m.finish(&[CRASH_WARNINGS, &["reads bypass the workers and go to the origin"]].concat())
 }
 
+/// Fetches the current ring from the masters.
 fn ring(c: &Cluster) -> Result<Ring> {
     let master = MasterClient::new(c.masters.iter().map(|m| m.addr.clone()).collect(), &Trust::default())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -392,7 +393,7 @@ fn mounts_and_workers_rejoin_masters_that_lost_their_state() -> Result<()> {
     })?;
     let (mut next, mut asked) = (0..100, None);
     wait_for("a read through the worker", TIMEOUT, || {
-        let path = reads.path.join(next.next().context("a file is left")?.to_string());
+        let path = reads.path.join(next.next().context("no unread file is left")?.to_string());
         within(TIMEOUT, move || std::fs::read(path))?;
         let before = asked.replace(reads.stats()?["origin_requests"]["get"].as_u64().unwrap_or(0));
         Ok(before == asked)

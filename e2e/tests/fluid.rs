@@ -332,6 +332,7 @@ fn kill_under_writers(client: u32, dirs: Vec<PathBuf>) {
     for _ in 0..sized(50, 3) {
         kill(server_of(client).expect("a process"), Signal::SIGKILL).expect("killed");
         // The supervisor gives up after ten consecutive processes that each ran for less than 2 s.
+        // A long run has more kills than that, so it waits longer between them.
         thread::sleep(Duration::from_millis(sized(2500, 500)));
         load.advance(1);
     }
@@ -570,7 +571,8 @@ fn applications_survive_restarts_of_the_client_container() {
     // The client restores the mount if it is unmounted externally.
     assert!(Command::new("umount").arg(&target).status().expect("umount").success());
     wait_for("the mount", TIMEOUT, is_there).expect("mounted again");
-    // After SIGTERM, the pod's mount keeps working. SIGKILL follows when the grace period ends.
+    // The application's bind mount keeps working after the client receives SIGTERM. SIGKILL follows
+    // when the grace period ends.
     let first = server_of(client.pid()).and_then(server_of).expect("the first process");
     kill(first, Signal::SIGTERM).expect("send SIGTERM");
     wait_for("the end of the mount for others", TIMEOUT, is_gone).expect("unmounted");

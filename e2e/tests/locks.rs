@@ -83,7 +83,7 @@ impl Masters {
     fn await_waiters(&self, anybody: bool) {
         // Ignore errors, because a master may have been killed.
         let waits = |http: &String| metric(http, "efc_master_lock_waits", "").is_ok_and(|n| n >= 1.0);
-        wait_for("word of who waits", TIMEOUT, || Ok(self.0.iter().any(waits) == anybody)).expect("waiter count");
+        wait_for("the lock waiter count", TIMEOUT, || Ok(self.0.iter().any(waits) == anybody)).expect("waiter count");
     }
 }
 
@@ -300,7 +300,7 @@ fn locks_outlive_leaders_but_not_their_mounts() {
     r.mounts[0].kill();
     let (b, outcome) = within(TIMEOUT, move || waits.join().expect("thread"));
     outcome.expect("granted");
-    // This mount's session is the first to start under the new leader.
+    // A mount whose session starts under the new leader must see the existing lock too.
     let source = format!("file://{}", r._dir.path().display());
     let third = Mount::start(&source, &["rw", &r.cluster.option()], &[]).expect("mount");
     let c = third.path.join("f");

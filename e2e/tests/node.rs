@@ -168,7 +168,7 @@ impl Writer {
 
     fn advance(&self) {
         let from = self.count.load(Relaxed);
-        wait_for("the writer goes on", TIMEOUT, || {
+        wait_for("the writer to make progress", TIMEOUT, || {
             anyhow::ensure!(!self.thread.is_finished(), "the writer has ended");
             Ok(self.count.load(Relaxed) > from + 20)
         })
@@ -236,7 +236,7 @@ fn supervisor_and_mount_process_may_both_be_killed() {
         let left = fs::read_dir(node.run.path())?.filter_map(|e| e.ok()?.file_name().into_string().ok());
         Ok(left.filter(|n| n.ends_with(".sock")).eq(["supervisor.sock"]))
     };
-    wait_for("the end of all sockets but that of the service", TIMEOUT, own_only).expect("removed");
+    wait_for("the mount's sockets to be removed", TIMEOUT, own_only).expect("removed");
 }
 
 /// A real `systemd --user`, in a mount namespace in which the machine appears to be booted by
@@ -348,11 +348,11 @@ fn mounts_outlive_the_node_supervisor() {
     }
     writer.finish();
     node.umount(&at);
-    wait_for("nothing is left", TIMEOUT, || Ok(processes(node.run.path()).is_empty())).expect("ended");
+    wait_for("all processes to exit", TIMEOUT, || Ok(processes(node.run.path()).is_empty())).expect("ended");
 }
 
-/// Kills a supervisor and its mount process while the supervisor is blocked in `statfs` on the
-/// mount. Returns the pid of the mount process.
+/// Kills a supervisor and its mount process while the supervisor's health check is blocked in
+/// `statfs` on the mount. Returns the pid of the mount process.
 ///
 /// The first `statfs` to a new mount process blocks, because that process has to ask the origin how
 /// much space is free.

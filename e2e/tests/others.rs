@@ -220,7 +220,7 @@ fn silly_renamed_files_of_a_dead_mount_are_removed() {
     let m = source.mount(&["rw"]);
     assert_eq!(fs::read_dir(&m.path).expect("list").count(), 0, "silly-renamed files must be hidden");
     let root = source.dir.path().to_path_buf();
-    wait_for("the end of it", TIMEOUT, || Ok(fs::read_dir(&root)?.count() == 0)).expect("removed");
+    wait_for("the leftover files to be removed", TIMEOUT, || Ok(fs::read_dir(&root)?.count() == 0)).expect("removed");
     m.finish(&[]).expect("log");
 }
 
@@ -319,7 +319,7 @@ fn check_create_enforces_permissions(kind: &str, options: &[&str]) {
         fs::set_permissions(&shared, PermissionsExt::from_mode(0o600)).expect("chmod");
         let output = as_nobody(&here.join("shared"), ">>");
         assert!(output.contains("Permission denied"), "`{output}`");
-        // The creator of a file may write to it regardless of its mode.
+        // O_CREAT still creates a new file, and its creator can write to it.
         let mine = here.join("mine");
         let made = OpenOptions::new().write(true).create(true).truncate(true).open(&mine).expect("create");
         made.write_all_at(b"mine", 0).expect("write");

@@ -58,7 +58,7 @@ fn an_epoch_is_prefetched_with_one_request_for_each_file() -> Result<()> {
     {
         let store = SlowBucket::start("64MiB")?;
         let from_origin = store.read("s3://data", option, order.into_iter())?;
-        assert_eq!(from_origin, FILES * BYTES, "a prefetched file is not a cache hit");
+        assert_eq!(from_origin, FILES * BYTES, "prefetched bytes must count as read from the origin");
         assert_eq!(store.s3.stats().bytes, FILES * BYTES);
         assert_eq!(store.cluster.metric("efc_origin_requests_total", "get")? as u64, FILES);
         let fetched = store.files("fetched")?;

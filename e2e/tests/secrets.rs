@@ -75,6 +75,7 @@ fn find_files_with_secret(dir: &Path, mounted: &Path, found: &mut Vec<PathBuf>) 
 
 /// Checks that a process has disabled core dumps, then forces one and moves it to `dir`.
 fn dump_core(pid: u32, dir: &Path) -> Result<()> {
+    // EFC sets the limit to 1 because, unlike 0, that also stops dumps that are piped to a program.
     let limits = std::fs::read_to_string(format!("/proc/{pid}/limits"))?;
     let limit = limits.lines().find_map(|l| l.strip_prefix("Max core file size")?.split_whitespace().next());
     ensure!(limit == Some("1"), "core dumps are not switched off: {limit:?}");
@@ -136,7 +137,7 @@ fn a_secret_key_does_not_leak() -> Result<()> {
     ensure!(cluster.metric("efc_cache_served_bytes_total", "")? > 0.0, "the worker has not used the key");
 
     let mut outputs = Vec::new();
-    let refused = Mount::start("s3://b", &[&options], &env(WRONG)).err().context("a wrong key is taken")?;
+    let refused = Mount::start("s3://b", &[&options], &env(WRONG)).err().context("a wrong key was accepted")?;
     outputs.push(("an error", format!("{refused:#}")));
     outputs.push(("statistics", mount.stats()?.to_string()));
     for args in [&["status"][..], &["sessions"], &["workers"], &["cache", "stat"], &["top"], &["why", "s3://b/file"]] {
@@ -212,7 +213,7 @@ fn the_disk_cache_is_encrypted_and_deleted_with_its_dataset() -> Result<()> {
 
         cluster.efc(&["dataset", "delete", "d", "--yes"])?;
         if encrypt {
-            efc_e2e::wait_for("the end of what was cached", Duration::from_secs(20), || {
+            efc_e2e::wait_for("the cached data to be deleted", Duration::from_secs(20), || {
                 Ok(cluster.efc(&["cache", "stat"])?["segments"] == 0)
             })?;
         }

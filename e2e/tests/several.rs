@@ -184,17 +184,17 @@ fn sources_can_be_added_and_removed_while_others_are_in_use() {
     });
     // An invalid configuration changes nothing.
     fs::write(data.dir.path().join("runtime.json"), "{").expect("write");
-    wait_for("the complaint", RELOAD_TIMEOUT, || Ok(m.log()?.contains("cannot be followed"))).expect("log");
+    wait_for("the complaint", RELOAD_TIMEOUT, || Ok(m.log()?.contains("cannot be applied"))).expect("log");
     assert_eq!(names(&m.path), ["one"]);
     let released = || Ok::<_, anyhow::Error>(m.log()?.matches("it has been stopped").count());
-    wait_for("the end of those that nobody uses", RELOAD_TIMEOUT, || Ok(released()? >= 5)).expect("stopped");
+    wait_for("unused sources to stop", RELOAD_TIMEOUT, || Ok(released()? >= 5)).expect("stopped");
     let before = released().expect("log");
     within(TIMEOUT, move || drop(open));
-    wait_for("the end of the last one", RELOAD_TIMEOUT, || Ok(released()? > before)).expect("stopped");
+    wait_for("the last source to stop", RELOAD_TIMEOUT, || Ok(released()? > before)).expect("stopped");
     stop.store(true, Relaxed);
     within(TIMEOUT, move || worker.join().expect("no error"));
     assert!(done.load(Relaxed) > 0);
-    m.finish(&["cannot be followed"]).expect("end");
+    m.finish(&["cannot be applied"]).expect("end");
 }
 
 #[test]

@@ -136,7 +136,7 @@ fn a_shared_mount_rejects_bad_subpaths_and_restarts_on_demand() {
     refused(&node.mount("out", &at, "ro"), "no such directory");
     refused(&node.mount("../..", &at, "ro"), "no such directory");
     assert_eq!(mounted(&at).len(), 0);
-    // The shared mount has just cached that this directory does not exist.
+    // Mounting a new directory must work, even though the shared mount has cached its absence.
     fs::create_dir(data.path().join("nothing")).expect("mkdir");
     assert_success(&node.mount("nothing", &at, "ro"));
     assert_success(&node.efc_fuse(&["umount", at.to_str().expect("utf8")]));

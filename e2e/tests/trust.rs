@@ -67,7 +67,7 @@ async fn peers_without_a_valid_certificate_are_rejected() -> Result<()> {
     let (status, ping) = asked(&trust(pki, "client")?).await?;
     status?;
     ping?;
-    // Each process logs an unauthenticated peer once, however often that peer retries.
+    // Each process logs a refused peer once per reason, however often that peer retries.
     let logged = logs::unexpected(cluster.dir(), &[]);
     for process in ["/master1.log", "/w1-0.log"] {
         let named = logged.iter().filter(|l| l.contains(process) && l.contains("refused a connection")).count();
@@ -232,7 +232,7 @@ async fn a_token_gets_a_certificate_of_its_role() -> Result<()> {
     let masters = vec![cluster.masters[0].addr.clone()];
     let worker = MasterClient::new(masters.clone(), &Trust::load(&to)?)?;
     worker.list_workers().await?;
-    ensure!(worker.delete_dataset("x").await.is_err_and(|e| e.is(Kind::PermissionDenied)), "a worker deletes datasets");
+    ensure!(worker.delete_dataset("x").await.is_err_and(|e| e.is(Kind::PermissionDenied)), "a worker may not delete");
     let key = NewKey::new()?;
     let more = worker.certify(Some((Role::Admin, Vec::new())), "x", Duration::from_secs(60), key.public()).await;
     ensure!(more.is_err_and(|e| e.is(Kind::PermissionDenied)), "a worker must not get an admin certificate");
@@ -278,7 +278,7 @@ async fn a_tenant_gets_its_own_datasets_only() -> Result<()> {
         (&source("a"), "ro", "only to read a"),
         ("dataset://a", "consistency=strict", "cannot be strict"),
     ] {
-        let refused = Mount::start(source, &[more, &options("reader")], &[]).err().context("it is mounted")?;
+        let refused = Mount::start(source, &[more, &options("reader")], &[]).err().context("the mount succeeded")?;
         ensure!(format!("{refused:#}").contains(why), "{source} {more}: {refused:#}");
     }
 
@@ -477,7 +477,7 @@ fn a_read_only_certificate_cannot_mount() -> Result<()> {
     let pki = cluster.pki.as_ref().context("certificates")?;
     let options = format!("master={},pki={}", cluster.masters[0].addr, pki.of("read-only"));
     let source = format!("file://{}", cluster.dir().display());
-    let refused = Mount::start(&source, &[&options], &[]).err().context("it is mounted")?;
+    let refused = Mount::start(&source, &[&options], &[]).err().context("the mount succeeded")?;
     ensure!(format!("{refused:#}").contains("role client or tenant"), "{refused:#}");
     Ok(())
 }

@@ -34,7 +34,7 @@ impl UserNamespacePod {
         let mut process = Guarded::spawn("pod", command, dir.path()).expect("pod");
         let proc = PathBuf::from(format!("/proc/{}", process.pid()));
         let is_apart = || fs::read_link(proc.join("ns/user")).ok() != fs::read_link("/proc/self/ns/user").ok();
-        process.wait_until("its users", TIMEOUT, is_apart).expect("up");
+        process.wait_until("a new user namespace", TIMEOUT, is_apart).expect("up");
         for map in ["uid_map", "gid_map"] {
             fs::write(proc.join(map), format!("0 {ROOT_OF_POD} 65536\n")).expect("map");
         }

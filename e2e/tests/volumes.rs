@@ -241,7 +241,7 @@ fn counts_survive_kills() {
         thread::sleep(Duration::from_millis(700));
         m.kill_server();
     }
-    // Wait for the last restarted mount process first, because it cannot start without the masters.
+    // A mount process cannot start without the masters, so wait until the last successor answers.
     df(&dir);
     source.cluster.masters[0].kill();
     thread::sleep(Duration::from_secs(5));
@@ -293,7 +293,7 @@ fn each_mount_enforces_the_rate_limit_of_a_volume() {
     write("second");
     let limits = &volume(&source, &["set", "team", "--bandwidth", "4MiB", "--readahead", "1MiB"])["io_limits"];
     assert_eq!(limits["bandwidth"], 4 * MIB);
-    wait_for("the pace", UPDATE_TIMEOUT, || Ok(write("third") > THROTTLED_MIN)).expect("writes are throttled");
+    wait_for("throttling", UPDATE_TIMEOUT, || Ok(write("third") > THROTTLED_MIN)).expect("writes are throttled");
     assert!(read("first") > THROTTLED_MIN, "reads should be throttled too");
     let other = writer.path.join("other");
     assert!(
@@ -301,7 +301,7 @@ fn each_mount_enforces_the_rate_limit_of_a_volume() {
         "writes outside the volume should not be throttled"
     );
     volume(&source, &["set", "team", "--bandwidth", "0"]);
-    wait_for("no pace", UPDATE_TIMEOUT, || Ok(write("third") < THROTTLED_MIN)).expect("writers are free again");
+    wait_for("full speed", UPDATE_TIMEOUT, || Ok(write("third") < THROTTLED_MIN)).expect("writers are free again");
     for mount in [writer, reader] {
         mount.finish(&[]).expect("clean end");
     }

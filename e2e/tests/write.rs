@@ -414,7 +414,7 @@ fn large_file(m: &Path, behind: &OriginView) {
     for piece in model.chunks(1 << 20) {
         f.write_all(piece).expect("write");
     }
-    wait_for("parts that are sent behind the writer", TIMEOUT, || Ok(behind.store().stats().of("part") >= 5))
+    wait_for("parts to be uploaded before the close", TIMEOUT, || Ok(behind.store().stats().of("part") >= 5))
         .expect("sent");
     assert!(!behind.exists("long"), "the object must not be visible before the close");
     // Set the times after the upload has started, as `cp -p` and tar do.

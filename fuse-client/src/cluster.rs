@@ -29,7 +29,7 @@ use tracing::{info, warn};
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a replacement mount process waits for the embedded worker to resize its cache tiers.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay before a failed session call is retried.
+/// Delay before a failed session call is retried. Also the timeout for closing the session.
 const SESSION_PAUSE: Duration = Duration::from_secs(2);
 
 /// The external or embedded cluster that a mount uses.
@@ -82,8 +82,8 @@ impl Cluster {
     }
 }
 
-/// Fails if this certificate may not open a session. Without this check, the mount would mistake
-/// the masters' refusals for an outage and bypass the cache.
+/// Fails if the certificate in `trust` may not open a session. Without this check, the mount would
+/// mistake the masters' refusals for an outage and bypass the cache.
 pub(crate) fn check_may_mount(trust: &Trust) -> Result<()> {
     let Some(own) = trust.own().filter(|own| !own.is_one_of(&[Role::Client, Role::Tenant])) else { return Ok(()) };
     let text = format!("the certificate of {own} cannot mount: pass one with the role client or tenant in -o pki=DIR");
@@ -142,7 +142,7 @@ impl ClusterLink {
             warn!("the cluster has no worker: reads go to the origin until one registers");
         }
         // Spend about 2% of the memory budget on remembering where file data is located in a local
-        // worker's shared memory.
+        // worker's shared memory. Each location takes about 350 bytes.
         let places = options.memory_bytes / 16_384;
         let peers = Peers::new(
             ring.clone(),

@@ -319,7 +319,8 @@ async fn send_to_socket(socket: &Path, request: &Request, mut each: impl FnMut(s
         |e| Error::new(Kind::NotFound, "no process is listening").caused_by(e).with("socket", socket.display());
     let ended = || Error::new(Kind::Unavailable, "the mount process exited before replying");
     let mut stream = UnixStream::connect(socket).await.map_err(nobody)?;
-    let mut line = serde_json::to_string(request).map_err(|e| Error::new(Kind::Invalid, "request").caused_by(e))?;
+    let mut line = serde_json::to_string(request)
+        .map_err(|e| Error::new(Kind::Invalid, "cannot encode the request").caused_by(e))?;
     line.push('\n');
     stream.write_all(line.as_bytes()).await.map_err(|e| ended().caused_by(e))?;
     let mut lines = BufReader::new(stream).lines();

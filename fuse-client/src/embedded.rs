@@ -225,7 +225,7 @@ impl EmbeddedProcess {
                 child.wait().await.map(|s| s.to_string()).unwrap_or_else(|e| e.to_string())
             }
             EmbeddedProcess::Adopted(process) => {
-                let ended = process.readable().await.map(|_| "not started by this process".to_string());
+                let ended = process.readable().await.map(|_| "unknown (adopted process)".to_string());
                 ended.unwrap_or_else(|e| e.to_string())
             }
         }
@@ -337,7 +337,7 @@ impl Embedded {
     }
 
     /// Stops both children gracefully. The worker stops first so that it can still deregister from
-    /// the master. A successor would have to start a new cluster.
+    /// the master. After this call, a successor has no cluster to adopt.
     pub async fn stop(&self) {
         for task in [&self.worker_task, &self.master_task] {
             if !task.shutdown(STOP_TIMEOUT * 2).await {

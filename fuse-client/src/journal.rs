@@ -4,7 +4,7 @@
 //!
 //! The journal is an in-memory file (memfd). The supervisor, which restarts the mount process,
 //! keeps it open. The file system must call [`Journal::commit`] before it sends a reply that
-//! reveals new state to the kernel. FORGET requests, in contrast, are recorded after they arrive.
+//! reveals new state to the kernel. FORGET has no reply, so its records may stay buffered.
 //! When the file grows to several times the size of its snapshot, it is replaced by a file that
 //! starts with a new snapshot.
 //!
@@ -333,8 +333,8 @@ fn parse(bytes: &[u8]) -> Result<state::Checkpoint> {
 struct ReplayState {
     format: Option<u32>,
     next_id: u64,
-    /// Each inode with its lookup count. The count is signed because a lookup can be recorded after
-    /// a FORGET that happened later.
+    /// Each inode with its lookup count. The count can be negative for a moment, because threads
+    /// may record a lookup and a FORGET out of order.
     nodes: BTreeMap<u64, (state::Inode, i128)>,
     handles: BTreeMap<u64, state::Handle>,
     silly_renamed: BTreeMap<u64, Vec<state::SillyRenamed>>,

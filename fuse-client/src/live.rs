@@ -30,8 +30,8 @@ const NAMES_SHARE: u64 = 8;
 /// Staged writes to an object store get 1/N of the budget.
 const STAGING_SHARE: u64 = 4;
 
-/// How often to check for renewed keys. This is frequent enough, because keys are renewed minutes
-/// before they expire.
+/// How often to check whether the object store's access keys were renewed. This is frequent enough,
+/// because keys are renewed minutes before they expire.
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The division of a memory budget, in bytes.
@@ -192,7 +192,7 @@ impl LiveOptions {
         Ok(())
     }
 
-    /// Sends the keys from this process's environment to the workers after each renewal.
+    /// Sends renewed access keys to the workers, if the workers cannot load the keys themselves.
     pub(crate) async fn share_keys(&self) {
         let Some(signer) = &self.targets.signer else { return };
         loop {

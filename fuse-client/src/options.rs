@@ -113,8 +113,8 @@ pub const OPTIONS: &[MountOption] = &[
     o("workers_only", "", "for testing only: never bypass the workers to read from the origin"),
 ];
 
-/// Generic options from mount(8) and /etc/fstab. They are ignored, because they either always apply
-/// to EFC or are meant for mount(8) itself.
+/// Generic options from mount(8) and /etc/fstab, which are accepted and ignored. Some are meant for
+/// mount(8) itself, and the others select behavior that is fixed in EFC.
 const IGNORED_OPTIONS: [&str; 21] = [
     "defaults",
     "auto",
@@ -154,7 +154,7 @@ pub fn check_live(texts: &[String]) -> Result<()> {
         if !all.contains(&name.as_str()) {
             let option = value.map_or(name.clone(), |v| format!("{name}={v}"));
             let text = format!(
-                "option `{name}` needs another process, which briefly pauses the mount; run efc upgrade \
+                "option `{name}` needs a new mount process, which briefly pauses the mount; run efc upgrade \
                  MOUNTPOINT --option {option} (live options: {})",
                 all.join(", ")
             );

@@ -116,7 +116,8 @@ pub fn preflight(args: &MountArgs, options: &MountOptions) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let source = runtime.block_on(async {
         let resolved = resolve(&args.source, options).await?;
-        // If the list of sources can change at run time, some of them may be unavailable.
+        // A mount whose list of sources can change tolerates unavailable sources, so only a fixed
+        // list is checked.
         if resolved.watched_file.is_none() {
             try_join_all(resolved.tree.sources().cloned().map(ConnectedSource::new)).await?;
         }

@@ -161,7 +161,7 @@ pub async fn resolve_single(source: &str, options: &MountOptions) -> Result<Sour
         MountLayout::One(mounted) => Ok(mounted.spec),
         MountLayout::Several(places) => {
             let paths: Vec<&str> = places.iter().map(|p| p.path.as_str()).collect();
-            let text = format!("`{source}` has several stores, at {}; select one with {source}/PATH", paths.join(", "));
+            let text = format!("`{source}` has several sources at {}; select one with {source}/PATH", paths.join(", "));
             Err(Error::new(Kind::Invalid, text))
         }
     }
@@ -215,8 +215,9 @@ pub(crate) async fn resolve(source: &str, options: &MountOptions) -> Result<Reso
 /// Returns the consistency of a mount whose options do not set one. `offered` is the consistency of
 /// its dataset, if it has one.
 ///
-/// Writers need leases to see each other's changes and locks. They therefore keep a dataset's TTL
-/// only for changes that bypass EFC. Tenants cannot hold leases.
+/// Writers need leases to see each other's changes and locks. A read-write mount therefore turns a
+/// TTL into `strict`, where the TTL applies only to changes that bypass EFC. Tenants are the
+/// exception, because they cannot hold leases.
 fn default_consistency(offered: Option<Consistency>, read_write: bool, is_tenant: bool) -> Consistency {
     match offered.unwrap_or_default() {
         Consistency::Ttl(ttl) if read_write && !is_tenant => Consistency::Strict(ttl),

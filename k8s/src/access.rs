@@ -74,7 +74,8 @@ fn token_in(attributes: &HashMap<String, String>) -> Option<String> {
 async fn identify(api: &Api, token: &str) -> Result<Value> {
     let spec = json!({"token": token, "audiences": [DRIVER]});
     let status = api.review("/apis/authentication.k8s.io/v1/tokenreviews", spec).await?;
-    // An authenticator that does not know audiences accepts any token, and leaves this list empty.
+    // An authenticator that does not support audiences also accepts tokens that are meant for other
+    // services. It leaves `audiences` empty, so check that the list names this driver.
     let is_for_us = status["audiences"].as_array().is_some_and(|all| all.iter().any(|audience| audience == DRIVER));
     if status["authenticated"] == true && is_for_us {
         return Ok(status["user"].clone());

@@ -34,7 +34,8 @@ const IGNORED: [&str; 19] = [
     "otherOpts",
     "umask",
 ];
-/// The attributes that are translated.
+/// The attributes that the "unknown attribute" error lists as valid. All except `secretRef` are
+/// translated or checked.
 const KNOWN: [&str; 16] = [
     "bucket",
     "path",

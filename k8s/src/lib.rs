@@ -215,8 +215,9 @@ fn stopped() -> Result<impl Future<Output = ()>> {
     })
 }
 
-/// Converts an error into a CSI status. Kubelet retries after `UNAVAILABLE`, `ABORTED` and
-/// `DEADLINE_EXCEEDED`, and treats any other code as final.
+/// Converts an error into a CSI status. After `UNAVAILABLE`, `ABORTED` or `DEADLINE_EXCEEDED`,
+/// kubelet assumes that the operation may still be running. After the other codes used here, it
+/// assumes that the operation has failed.
 fn status(e: &Error) -> Status {
     let code = match e.kind() {
         Kind::Invalid => Code::InvalidArgument,

@@ -116,7 +116,7 @@ fn publish(args: &MountArgs, mode: Mode, read_only: bool, authorize: impl FnOnce
     }
     let mounted = mount(args.clone()).and_then(|()| if read_only { make_read_only(target) } else { Ok(()) });
     mounted.inspect_err(|_| {
-        // Clean up now, because kubelet may not call again after an error.
+        // Clean up now, because kubelet might never unpublish a volume that failed to mount.
         if let Err(e) = unpublish(target) {
             warn!(target = %target.display(), error = %e, "cannot clean up a volume that failed to mount");
         }
@@ -236,7 +236,8 @@ impl Node for NodeService {
         let mut volume = VolumeSpec::new(&request.volume_context, &capability).map_err(|e| status(&e))?;
         if is_inline {
             volume.check_inline().map_err(|e| status(&e))?;
-            // Such a pod needs only permission to read, so nothing may write on its behalf.
+            // A pod that mounts a dataset read-only needs only permission to read it. The mount
+            // itself must then be read-only too, so that nothing can write on the pod's behalf.
             if request.readonly && volume.dataset().is_some() {
                 volume.options.push("ro".into());
             }

@@ -38,7 +38,7 @@ pub(crate) struct ProfileInputs {
     pub(crate) workers: u64,
     /// The total cache capacity of those workers, in bytes.
     pub(crate) cache: u64,
-    /// The memory limit for all processes of a mount combined, in bytes.
+    /// The memory limit for all processes of a mount combined, in bytes, or 0 if unknown.
     pub(crate) memory_limit: u64,
 }
 

@@ -1,8 +1,8 @@
 //! Handles leadership changes, and expires workers and sessions that stop sending heartbeats.
 //!
 //! Every master runs the coordinator task, but only the leader's task acts. The leader keeps the
-//! time of each last heartbeat in memory, without replicating it. When a heartbeat is overdue, it
-//! proposes a Raft command that ends that incarnation (one lifetime of the worker or session).
+//! time of each last heartbeat in memory, without replicating it. When a heartbeat is overdue, the
+//! leader proposes a Raft command that ends the sender's incarnation (its current lifetime).
 //!
 //! A worker or session may only expire if this leader was listening for heartbeats throughout the
 //! grace period. The timers therefore restart after an election, and after this process was paused
@@ -39,7 +39,8 @@ impl Grace {
         (self.worker.min(self.session) / 20).clamp(Duration::from_millis(10), Duration::from_millis(500))
     }
 
-    /// Returns the workers' heartbeat interval, which allows three heartbeats to be lost.
+    /// Returns the workers' heartbeat interval. It is short enough that a few heartbeats may be
+    /// lost within the grace period.
     pub(crate) fn heartbeat(&self) -> Duration {
         (self.worker / 4).max(Duration::from_millis(20))
     }

@@ -1,13 +1,14 @@
 //! The leader's table of advisory locks. It does no I/O and reads no clock.
 //!
 //! A session (a mount) sends the complete lock state of one owner on one file, as described in
-//! [`efc_common::lock`]. The lease server passes it to [`LockTable::update`] and delivers the
-//! resulting notices.
+//! [`efc_common::lock`]. An *owner* is a process or an open file. The lease server passes the state
+//! to [`LockTable::update`] and delivers the resulting notices.
 //!
 //! The table is not replicated, so a new leader starts with an empty one. During the *reclaim*,
-//! sessions report their leases and locks to the new leader. Nothing is granted until the reclaim
-//! has ended ([`LockTable::open`]). As with leases, two sessions therefore never hold conflicting
-//! locks, even if an old leader has not noticed that it was replaced.
+//! sessions report their leases and locks to the new leader. Nothing is granted until every session
+//! has reported or a lease period has passed ([`LockTable::open`]). As with leases, two sessions
+//! therefore never hold conflicting locks, even if an old leader has not noticed that it was
+//! replaced.
 //!
 //! When a mount process is replaced, its session starts a new lifetime, called an incarnation
 //! ([`LockTable::begin_incarnation`]). The session's locks stay reserved until their owners report

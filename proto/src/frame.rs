@@ -8,7 +8,7 @@
 //!  0  u32  magic "EFC1"              16  u32  remaining timeout in ms (0 in replies)
 //!  4  u8   format, 1                 20  u32  meta length, at most META_BYTES_MAX
 //!  5  u8   kind, see Message         24  u32  bulk length, at most BULK_BYTES_MAX
-//!  6  u16  0                         28  u32  CRC-32C of bytes 0..28 and of meta
+//!  6  u16  0                         28  u32  combined CRC-32Cs of bytes 0..28 and meta
 //!  8  u64  request number            32  meta, then bulk
 //! ```
 //!
@@ -138,7 +138,7 @@ pub fn encode_head(request: u64, deadline_ms: u32, message: &Message, bulk_len: 
     out.extend_from_slice(&(meta_len as u32).to_le_bytes());
     out.extend_from_slice(&(bulk_len as u32).to_le_bytes());
     out.extend_from_slice(&[0; 4]);
-    message.encode(&mut out).map_err(|e| corrupt("encode message").caused_by(e))?;
+    message.encode(&mut out).map_err(|e| corrupt("cannot encode a message").caused_by(e))?;
     let sum = head_sum(&out[..28], &out[HEADER_BYTES..]);
     out[28..32].copy_from_slice(&sum.to_le_bytes());
     Ok(out)

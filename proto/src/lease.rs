@@ -82,10 +82,10 @@ pub enum ServerMessage {
     Hint(Hint),
 }
 
-/// The leader's term and lease timings.
+/// The leader epoch and the lease timings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Welcome {
-    /// The leader's Raft term.
+    /// The leader epoch, which increases each time a master starts to lead.
     pub term: u64,
     /// How long a session may go without a renewal before the leader fences (ends) it.
     pub lease: Duration,

@@ -27,8 +27,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
-/// Returns whether `slot` is in the second data file, if the worker shares one. That file uses
-/// larger pages, and holds full-size segments in the odd-numbered slots.
+/// Returns whether `slot` belongs in the *whole file*, a second data file that a worker may share.
+/// That file uses larger pages, and holds whole (full-size) segments in the odd-numbered slots.
 pub fn in_whole_file(slot: u64) -> bool {
     slot % 2 == 1
 }

@@ -66,8 +66,8 @@ impl UsageTable {
 /// Sums counters per workload in bounded memory.
 ///
 /// Once there are [`UsageSums::ROWS_MAX`] rows or the labels use too much memory, new workloads are
-/// merged into one row per dataset. If there are also too many datasets, they are merged into a
-/// single unlabelled row. The grand total is always exact.
+/// merged into one row per dataset. If there are also too many datasets, further ones are merged
+/// into a single unlabelled row. The grand total is always exact.
 #[derive(Debug, Default)]
 pub struct UsageSums {
     strings: Vec<String>,

@@ -152,8 +152,8 @@ pub fn plan(profile: Profile) -> BTreeMap<PathBuf, u64> {
         deep.push(format!("level-{level:02}"));
         files.insert(deep.join("file"), 3000 + level);
     }
-    // `a-b` and `a0` sort on either side of `a/`, so listings with and without a delimiter disagree
-    // on the order.
+    // The name `a` sorts before `a-b`, but the key prefix `a/` sorts between `a-b` and `a0`. An
+    // object store therefore lists these entries in a different order than a sort by name gives.
     for name in ["a/1", "a-b", "a0", "a/b/2", "a.x"] {
         files.insert(Path::new("order").join(name), 10);
     }

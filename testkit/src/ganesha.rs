@@ -4,7 +4,7 @@
 //! ganesha exits unless it can register with rpcbind, so this module starts rpcbind if necessary.
 //! It leaves rpcbind running, because other servers share it.
 //!
-//! Tests must connect by port number. rpcbind only knows the instance that started last.
+//! Tests must connect by port number, because rpcbind only knows the instance that started last.
 
 use crate::port::Port;
 use crate::process::{Guarded, START_TIMEOUT, connects, scratch, scratch_root};
@@ -218,7 +218,8 @@ fn ensure_rpcbind() -> Result<()> {
     }
     fs::create_dir_all("/run/rpcbind")?;
     let log = File::create(scratch_root()?.join("rpcbind.log"))?;
-    // Without `-f`, rpcbind daemonizes and outlives us. `-h 127.0.0.1` crashes it on Debian 12.
+    // Omit `-f`, so that rpcbind daemonizes and outlives this process. It has to listen on all
+    // addresses, because `-h 127.0.0.1` crashes it on Debian 12.
     let status = Command::new("rpcbind")
         .arg("-w")
         .stdin(Stdio::null())

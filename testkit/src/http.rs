@@ -114,7 +114,7 @@ impl Connection {
             if line.is_empty() {
                 break;
             }
-            let (name, value) = line.split_once(':').context("a header without a colon")?;
+            let (name, value) = line.split_once(':').context("a response header has no colon")?;
             response.headers.push((name.to_ascii_lowercase(), value.trim().to_string()));
         }
         if head_only || status == 204 || status == 304 {
@@ -154,7 +154,7 @@ impl Connection {
 
     fn take(&mut self, size: usize, body: &mut Vec<u8>) -> Result<()> {
         if body.len() + size > BODY_LIMIT_BYTES {
-            bail!("a body of more than {BODY_LIMIT_BYTES} bytes");
+            bail!("the response body is larger than {BODY_LIMIT_BYTES} bytes");
         }
         let start = body.len();
         body.resize(start + size, 0);

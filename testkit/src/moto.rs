@@ -24,7 +24,7 @@ impl Moto {
     pub fn start() -> Result<Moto> {
         let dir = scratch("moto")?;
         let port = Port::lease()?;
-        // Call the interpreter directly, because the script's shebang breaks if the virtual
+        // Call the interpreter directly, because the shebang of `moto_server` breaks if the virtual
         // environment's path is long.
         let mut command = Command::new(venv::program("python")?);
         command.arg(venv::program("moto_server")?).args(["-H", "127.0.0.1", "-p", &port.number().to_string()]);

@@ -1,11 +1,11 @@
 //! Child processes that cannot outlive their test, and scratch directories that are cleaned up.
 //!
-//! Dropping a [`Guarded`] sends SIGTERM and then SIGKILL to the child's process group.
+//! Dropping a [`Guarded`] sends SIGTERM and, if needed, SIGKILL to the child's process group.
 //! `PR_SET_PDEATHSIG` also kills the child if the test process dies for any reason.
 //!
-//! The kernel sends that signal when the *thread* that forked the child exits, and a shared server
-//! may have to outlive a test thread. All children are therefore forked on one thread that lives as
-//! long as the process.
+//! `PR_SET_PDEATHSIG` takes effect when the *thread* that forked the child exits, but a shared
+//! server may have to outlive a test thread. All children are therefore forked on one thread that
+//! lives as long as the process.
 
 use anyhow::{Context, Result, anyhow, bail};
 use nix::sys::signal::{Signal, kill, killpg};

@@ -372,7 +372,7 @@ fn write_new(path: &Path, text: &str, mode: u32, old: Option<Metadata>) -> Resul
     let write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
         if let Some(old) = &old {
-            // Only root can change the owner. For other users, the file remains theirs.
+            // Ignore errors, because only root can change a file's owner.
             let _ = fchown(&file, Some(old.uid()), Some(old.gid()));
             file.set_permissions(old.permissions())?;
         }

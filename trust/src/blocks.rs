@@ -28,12 +28,12 @@ impl XtsCipher {
         XtsCipher { data: Aes256::new(&data.into()), tweak: Aes256::new(&tweak.into()) }
     }
 
-    /// Encrypts whole blocks in place. `first` is the index of the first block in the file.
+    /// Encrypts whole blocks in place. `data` starts at block number `first` of the file.
     pub fn encrypt(&self, first: u64, data: &mut [u8]) {
         self.each_unit(first, data, |blocks| self.data.encrypt_blocks(blocks));
     }
 
-    /// Decrypts whole blocks in place. `first` is the index of the first block in the file.
+    /// Decrypts whole blocks in place. `data` starts at block number `first` of the file.
     pub fn decrypt(&self, first: u64, data: &mut [u8]) {
         self.each_unit(first, data, |blocks| self.data.decrypt_blocks(blocks));
     }

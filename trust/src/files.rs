@@ -134,7 +134,7 @@ pub(crate) struct Configs {
     expires: u64,
     pub(crate) client: Arc<ClientConfig>,
     pub(crate) server: Arc<ServerConfig>,
-    /// Also accepts clients without a certificate, such as browsers.
+    /// Like `server`, but also accepts clients without a certificate, such as browsers.
     pub(crate) open_server: Arc<ServerConfig>,
     pub(crate) verifier: Arc<dyn ClientCertVerifier>,
 }
@@ -197,8 +197,8 @@ impl Trust {
         }))
     }
 
-    /// Switches off today's warning that the certificate expires soon. This is for commands that
-    /// are about to replace it.
+    /// Suppresses the certificate's expiry warning for one day. This is for commands that are about
+    /// to replace the certificate.
     #[must_use]
     pub fn without_expiry_warning(self) -> Trust {
         if let Mode::Certificate { loaded, .. } = &self.shared.mode {

@@ -313,7 +313,7 @@ mod tests {
         let (mut far_r, mut far_s) = theirs.expect("keys").split(far_r, 1 << 20).expect("split");
         expect(&mut far_r, b"hello").await;
 
-        // In tests, the key changes every 20 records, which is at most 320 KiB.
+        // In tests, a key lasts 20 records (at most 320 KiB), so the longest message renews it.
         for len in [1, 5, 16_383, 16_384, 16_385, 100_000, 3_000_000, 7] {
             let bytes: Vec<u8> = (0..len).map(|i: usize| (i * 31 + len) as u8).collect();
             near_s.push(&bytes).expect("push");
@@ -347,7 +347,7 @@ mod tests {
         let (_e, expired) = certificate_of(&ours, Role::Client, Duration::ZERO);
         let (_o, untrusted) = certificate_of(&other, Role::Client, YEAR);
         let (_c, client) = certificate_of(&ours, Role::Client, YEAR);
-        // Certificates expire at the end of a second.
+        // A certificate with zero validity stays valid until the end of the current second.
         tokio::time::sleep(Duration::from_millis(1100)).await;
         for (who, what) in [(&expired, "expired"), (&untrusted, "authority")] {
             let (_, accepted) = handshake_pair(who, &server, Role::Worker).await;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// How long a login lasts, unless its certificate expires earlier.
 pub const TICKET_VALIDITY: Duration = Duration::from_secs(12 * 3600);
-/// The prefix of every ticket. No TLS handshake message starts with it, so a ticket's signature
+/// The prefix of every ticket. Nothing that TLS signs starts with it, so a ticket's signature
 /// cannot be reused in a handshake, or vice versa.
 const PREFIX: &str = "efclogin1";
 

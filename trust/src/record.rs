@@ -29,7 +29,8 @@ const GAP_BYTES: usize = 1 + TAG_BYTES + HEADER_BYTES;
 const CONTENT_MAX: usize = 1 << 14;
 /// The maximum length after the header, covering content, type, padding and tag (section 5.2).
 const SEALED_MAX: usize = CONTENT_MAX + 256;
-/// AES-GCM may seal 2^24.5 full records with one key (section 5.5).
+/// The number of records after which the sending key is updated. AES-GCM may seal at most 2^24.5
+/// full records with one key (section 5.5).
 const RECORDS_PER_KEY: u64 = if cfg!(test) { 20 } else { 1 << 24 };
 
 /// The minimum free space in the caller's buffer for reading records directly into it. A direct

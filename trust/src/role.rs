@@ -133,7 +133,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// A peer on this host.
+    /// A peer on this host that may do everything.
     pub const LOCAL: Peer = Peer::without_certificate(None, Standing::Trusted);
 
     /// Returns a peer that presented no certificate.
@@ -181,7 +181,8 @@ impl Peer {
         Ok(Peer { ip, standing: Standing::Certified(role), name, datasets })
     }
 
-    /// Returns whether the peer has one of `roles`, or is trusted without a certificate.
+    /// Returns whether the peer has one of `roles`, or is trusted without a certificate. A local
+    /// user counts as having the roles client and read-only.
     pub fn is_one_of(&self, roles: &[Role]) -> bool {
         match self.standing {
             Standing::Trusted => true,

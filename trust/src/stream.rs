@@ -90,7 +90,8 @@ impl AsyncRead for Stream {
         {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        // In TLS 1.3, a client learns only on its first read that its certificate was rejected.
+        // In TLS 1.3, a client learns only on its first read that its certificate was rejected,
+        // so report TLS errors here as handshake errors.
         poll!(me, io => io.poll_read(cx, buf)).map_err(|e| match e.downcast::<rustls::Error>() {
             Ok(e) => io::Error::new(io::ErrorKind::PermissionDenied, handshake_error(e)),
             Err(e) => e,

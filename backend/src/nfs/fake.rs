@@ -1,8 +1,8 @@
 //! Tests the NFS client against a scripted server, which simulates failures that cannot be
 //! triggered on a real one.
 //!
-//! The scripts match on NFSv3 procedure numbers: 1 GETATTR, 2 SETATTR, 3 LOOKUP, 6 READ, 7 WRITE, 8
-//! CREATE, 17 READDIRPLUS, 19 FSINFO and 21 COMMIT.
+//! The scripts match on NFSv3 procedure numbers: 1 GETATTR, 2 SETATTR, 3 LOOKUP, 6 READ, 7 WRITE,
+//! 8 CREATE, 17 READDIRPLUS, 19 FSINFO and 21 COMMIT.
 
 use super::xdr::Reader;
 use super::{Nfs, node};

@@ -6,7 +6,7 @@
 //! This file implements [`Backend`]. A locator is a file handle, and a version consists of the
 //! fileid, ctime, mtime and size. NFSv3 has no conditional READ, so we compare the attributes in
 //! each reply with the version and fail the stream on a mismatch. Reading needs only a handle, so
-//! workers never call MOUNT.
+//! a worker does not call MOUNT to serve a cache miss.
 //!
 //! - `rpc` multiplexes calls over several TCP connections.
 //! - `mount` finds the export's root handle.

@@ -87,8 +87,8 @@ async fn mnt(service: &RpcClient, path: &str) -> Result<std::result::Result<Byte
     match r.u32()? {
         0 => {
             let handle = r.opaque(HANDLE_BYTES_MAX)?;
-            // Check the export's security flavors. We use AUTH_SYS (1). An empty list implies no
-            // restriction.
+            // Check the export's security flavors. We use AUTH_SYS (1). An empty list, or one with
+            // AUTH_NONE (0), implies no restriction.
             let flavors = (0..r.u32()?.min(64)).map(|_| r.u32()).collect::<Result<Vec<u32>>>()?;
             if !flavors.is_empty() && !flavors.contains(&1) && !flavors.contains(&0) {
                 return Err(Error::new(
@@ -125,7 +125,7 @@ fn refusal(status: u32, host: &str, path: &str, exports: &[String]) -> Error {
     let (kind, what) = match status {
         1 | 13 => (Kind::PermissionDenied, "denies access; add this machine's address to the export's clients"),
         2 => (Kind::NotFound, "has no such export"),
-        20 => (Kind::NotADirectory, "reports that it is not a directory"),
+        20 => (Kind::NotADirectory, "reports that the path is not a directory"),
         63 => (Kind::NameTooLong, "reports that the path is too long"),
         10004 => (Kind::Unsupported, "does not support MOUNT"),
         10006 => (Kind::Unavailable, "has a temporary fault"),

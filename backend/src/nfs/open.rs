@@ -1,12 +1,13 @@
 //! Open files of an NFSv3 export, and the buffering of their uncommitted writes.
 //!
 //! WRITEs are sent as UNSTABLE, so the server can lose them in a crash until we send a COMMIT.
-//! Every reply carries a verifier, which changes when the server restarts. We buffer each write
-//! with its verifier until a COMMIT returns the same one. If the verifiers differ, we resend all of
-//! the file's buffered writes in their original order and commit again.
+//! WRITE and COMMIT replies carry a verifier, which changes when the server restarts. We buffer
+//! each write with its verifier until a COMMIT returns the same one. If the verifiers differ, we
+//! resend all of the file's buffered writes in their original order and commit again.
 //!
-//! All open handles of a file share one buffer. The buffer is committed before the file's size is
-//! changed. It is discarded with the last handle, so writes that were never synced can be lost.
+//! All [`NfsFile`]s for the same file share one buffer. The buffer is committed before the file's
+//! size is changed. It is discarded when the last `NfsFile` is dropped, so writes that were never
+//! synced can be lost.
 //!
 //! A mount buffers at most [`UNCOMMITTED_BYTES_MAX`]. At the limit, a writer first commits its own
 //! file. If other files still use up the buffer space, the writer uses stable WRITEs, which need no

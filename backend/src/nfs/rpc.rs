@@ -15,7 +15,8 @@
 //! - A reply larger than [`REPLY_BYTES_MAX`] is rejected before memory is allocated for it.
 //! - A broken connection fails every call that was sent on it. Higher layers can retry all of them.
 //! - A cancelled caller leaves no entry in the table of waiting calls.
-//! - READ data is not copied. A large reply gets its own buffer, and callers receive a slice of it.
+//! - A large READ reply gets its own buffer, and callers receive a slice of it. Only the start of
+//!   the reply is copied (see [`SCRATCH_BYTES`]).
 //! - WRITE data is not copied. It stays separate from its frame, and one vectored write sends both.
 
 use super::outgoing::Outgoing;
@@ -64,7 +65,8 @@ pub(super) struct Program {
 struct QueuedCall {
     xid: u32,
     frame: BytesMut,
-    /// Opaque data that follows the frame. The frame contains its length but not its padding.
+    /// Opaque data that follows the frame. The frame ends with the length of this data. XDR padding
+    /// is added later, by [`Outgoing::put`].
     payload: Bytes,
     reply: oneshot::Sender<Result<Bytes>>,
 }

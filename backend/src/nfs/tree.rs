@@ -2,10 +2,10 @@
 //!
 //! # Creating nodes
 //!
-//! We authenticate as root (AUTH_SYS), so we must set each new node's owner ourselves, normally in
-//! the creating call. A follow-up SETATTR is needed if the reply shows a set-group-id parent
-//! directory, or if the change of owner cleared the set-id bits. If that fails permanently, the
-//! node is removed.
+//! Every call carries this process's identity (AUTH_SYS), usually root. We must therefore set each
+//! new node's owner ourselves, normally in the creating call. A follow-up SETATTR is needed if the
+//! reply shows a set-group-id parent directory, or if the change of owner cleared the set-id bits.
+//! If that SETATTR fails permanently, the node is removed.
 //!
 //! Regular files use CREATE EXCLUSIVE, which takes no attributes, so they always need a SETATTR.
 //! The CREATE carries a token, the verifier, which is a hash of the request with a random key per
@@ -111,7 +111,7 @@ impl Tree for Nfs {
         }
         changes::rename(client, (from.0, from.1), (to.0, to.1)).await.map_err(|e| match e.kind() {
             // Some servers report a non-empty target directory this way (RFC 1813 section 3.3.14).
-            Kind::AlreadyExists => Error::new(Kind::NotEmpty, "the target of the rename is in use").caused_by(e),
+            Kind::AlreadyExists => Error::new(Kind::NotEmpty, "the target of the rename is not empty").caused_by(e),
             _ => e,
         })?;
         self.shared.resolve(to.0, to.1).await.map_err(|e| e.share())

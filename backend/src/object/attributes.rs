@@ -1,8 +1,9 @@
 //! Fetches and caches the POSIX attributes of objects, which listings do not include.
 //!
-//! A directory's marker is the empty object at its prefix. The marker signals whether the
-//! directory's objects have attributes ([`Metadata::signals_attributes`]). The listing shows
-//! whether a marker exists, so directories without one need no extra requests.
+//! A directory's marker is the empty object at its prefix, or at `.efc/` for the bucket's root. The
+//! marker signals whether the directory's objects have attributes
+//! ([`Metadata::signals_attributes`]). A listing normally shows whether a marker exists, so listing
+//! a directory without one needs no extra requests.
 //!
 //! In a directory with attributes, each object needs one HEAD after each change, and the result is
 //! cached. Entries that are not in the cache are marked [`efc_common::node::Attr::partial`]. The

@@ -1,7 +1,7 @@
 //! A zero-copy HTTP request body that records its progress. `client` uses the progress to time out
 //! stalled uploads.
 //!
-//! Only the kernel and TLS may copy the payload. hyper's sockets support vectored writes, so it
+//! Only the kernel and TLS may copy the payload. The sockets support vectored writes, so hyper
 //! passes our chunks to `writev` unchanged. The test in this file verifies that.
 
 use bytes::Bytes;

@@ -14,10 +14,11 @@
 //!   first and each later chunk of the response.
 //! - Dropping the client closes its connections.
 //!
-//! OSS never signs the body. S3 signs either its SHA-256 or the placeholder UNSIGNED-PAYLOAD. Over
-//! https we use the placeholder, as the SDKs do, because TLS already protects the content. Over
-//! http we use the hash, because nothing else protects the content and some servers require it. The
-//! `payload_hash` option overrides this choice.
+//! An OSS signature never covers the body. An S3 signature covers either the body's SHA-256 or the
+//! placeholder UNSIGNED-PAYLOAD. Over https we use the placeholder, as the SDKs do, because TLS
+//! already protects the content. Over http we use the hash, because nothing else protects the
+//! content and some servers require it. The `payload_hash` option overrides this choice. Small
+//! bodies are always hashed.
 //!
 //! Buckets with a default retention period only accept uploads with a Content-MD5. The checksum is
 //! expensive to compute, so the client omits it until the store rejects an upload for that reason.
@@ -424,7 +425,7 @@ impl BucketClient {
         }
         headers.insert(USER_AGENT, HeaderValue::from_static(concat!("efc/", env!("CARGO_PKG_VERSION"))));
         if matches!(call.method, Method::PUT | Method::POST) {
-            // hyper omits this header for an empty body, which stores reject with 411.
+            // hyper omits this header for an empty body, but stores answer 411 if it is missing.
             headers.insert(CONTENT_LENGTH, HeaderValue::from(total(call.body)));
         }
         let mark = if query.is_empty() { "" } else { "?" };

@@ -215,8 +215,8 @@ impl Credentials {
 
     /// Records that the store rejected these keys as expired or unknown.
     ///
-    /// Returns whether a retry may succeed, because the keys have been refreshed, are about to be,
-    /// or are expected to arrive late.
+    /// Returns whether a retry may succeed. It may if the keys have been refreshed or are about to
+    /// be, or if the provider seems to be late with new ones.
     pub(crate) fn refused(&self, held: &Arc<LoadedKeys>, has_expired: bool) -> bool {
         let KeySource::Renewed { state, .. } = &self.source else { return false };
         let mut s = state.lock();

@@ -4,8 +4,8 @@
 //! stores them as mount options, because workers and later mount processes may have a different
 //! environment.
 //!
-//! `keys` returns access keys that are available without a network request. `credentials` tries it
-//! before other providers.
+//! `keys` returns access keys that are available without a network request. The `credentials`
+//! module tries these keys before it asks other providers.
 
 use super::client::{Dialect, host_name, region_in};
 use efc_common::source::{Secret, SourceKind, StaticKeys};

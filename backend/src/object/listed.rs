@@ -39,8 +39,8 @@ impl EtagMap {
 }
 
 impl ObjectBackend {
-    /// Returns the version to try next after GET refused `version`. `None` if the object has
-    /// really changed.
+    /// Returns the version to try next after GET refused `version`. Returns `None` if the object
+    /// has really changed, or if a request fails.
     pub(super) async fn find_get_version(&self, locator: &Bytes, version: &Bytes) -> Option<Bytes> {
         if self.client.has_consistent_etags() {
             return None;

@@ -5,8 +5,8 @@
 //! in seconds, with a fraction only if it is nonzero.
 //!
 //! We also read rclone's variants: fractions of any length, and an octal `mode`
-//! (`rclone --metadata`). A mode is read as octal if its decimal value has invalid type bits. At
-//! most one of the two readings has a valid type, and a mode without type bits (`420`) is decimal.
+//! (`rclone --metadata`). A mode is read as octal only if its decimal value has invalid type bits.
+//! The decimal reading therefore wins if both are valid, or if it has no type bits (`420`).
 //! Unparsable values stay in [`Metadata::other`], so that a copy preserves them.
 //!
 //! Stores do not carry an object's storage class and encryption over to a copy or a new version, so

@@ -18,8 +18,8 @@ use reqsign_core::time::Timestamp;
 use std::ops::Range;
 use std::time::Duration;
 
-/// The time allowed in addition to `timeout` for completing an upload. Stores assemble the object
-/// before they respond.
+/// The time allowed for completing an upload, in addition to the source's `timeout` option. Stores
+/// assemble the object before they respond.
 pub(crate) const COMPLETE_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
 /// The minimum expected speed of a server-side copy, in bytes per second. Slower copies time out.
 const COPY_RATE: u64 = 64 << 20;

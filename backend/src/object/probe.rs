@@ -5,10 +5,10 @@
 //! forbid-overwrite. Some servers (moto) ignore the source version of a copy, which makes it unsafe
 //! to assemble files from copied parts.
 //!
-//! The probe runs once, on the first conditional change or the first call to `limits`. It uses a
-//! temporary key and removes it afterwards. Amazon's own endpoints enforce everything and are not
-//! probed. If we may not write the key, or the server rejects a header, the precondition counts as
-//! unsupported.
+//! The probe runs once, when a conditional change, a copy or `limits` first needs its result. It
+//! uses a temporary key and removes it afterwards. Amazon's own endpoints enforce everything and
+//! are not probed. If the server rejects a header, that precondition counts as unsupported. If we
+//! may not write the key, all preconditions do.
 
 use super::ObjectBackend;
 use super::client::Dialect;

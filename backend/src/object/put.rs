@@ -90,6 +90,8 @@ impl ObjectBackend {
     /// Fetches the tags of the object `key` and returns a header that applies them to its next
     /// version. Stores preserve tags only when copying. Returns `None` if `m` indicates no tags or
     /// the credentials do not allow reading them.
+    ///
+    /// If `m` names another object in [`TAGS_OF`], the tags come from that object instead.
     pub(super) async fn tags(&self, key: &[u8], m: &Metadata) -> Result<Option<(HeaderName, HeaderValue)>> {
         if !m.headers.contains_key(metadata::tag_count(self.client.dialect)) {
             return Ok(None);

@@ -15,9 +15,9 @@
 //! | conditional copy that keeps the metadata | the source's version |
 //!
 //! The mark consists of 16 hexadecimal digits in the user metadata ([`MARK`]). It stays on the
-//! object, is hidden from callers and needs no extra request. ETags cannot replace it. They are MD5
-//! sums only for some stores and encryption modes, and two empty files created with O_EXCL look
-//! identical.
+//! object, is hidden from callers and needs no extra request. ETags cannot serve as evidence
+//! instead. We cannot predict them, because they are MD5 sums only for some stores and encryption
+//! modes. Also, two writers that create an empty file with O_EXCL would produce the same ETag.
 //!
 //! We do not know the mark of an upload that another process started. If the reply to its
 //! completion is lost, the caller gets the store's error and must check the object itself. A lost

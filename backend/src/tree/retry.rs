@@ -6,10 +6,12 @@
 //! requested state, and report success if it is.
 //!
 //! An attempt that certainly was not executed (see [`unsent`]) is not in doubt. If the next attempt
-//! finds that the name exists, the call fails as usual. Other EFC clients cannot interfere, because
-//! the caller holds an exclusive lease on the directory. However, if a writer outside EFC makes the
-//! same change between two attempts, we may mistake that change for ours. An NFS server also
-//! recognizes a repeated CREATE reliably, by a token in the request (the verifier).
+//! finds that the name exists, the call fails as usual.
+//!
+//! Other EFC clients cannot interfere between two attempts, because the caller holds an exclusive
+//! lease on the directory. However, if a writer outside EFC makes the same change, we may mistake
+//! that change for ours. For CREATE, an NFS server itself recognizes a repeated request by a token
+//! that the request contains (the verifier).
 //!
 //! Calls that a crashed process may already have made are in doubt from the first attempt
 //! ([`Tree::in_doubt`]). That process used a different verifier, and may have created a node
@@ -162,8 +164,8 @@ impl RetryTree {
         }
     }
 
-    /// Swaps two names. A repeated swap would undo the first, so each retry checks whether it has
-    /// already happened.
+    /// Swaps two names. A repeated swap would undo the first, so each retry checks whether the
+    /// names have already been swapped.
     async fn exchange(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8])) -> Result<Node> {
         let before = self.backend.lookup(from.0, from.1).await?;
         let again = AtomicBool::new(false);

@@ -225,7 +225,7 @@ async fn attributes_are_fetched_once_and_only_in_flagged_directories() {
         assert!(backend.readlink(&Bytes::from_static(b"d/secret")).await.is_err_and(|e| e.is(Kind::Invalid)));
         assert!(list(&backend, &Bytes::new()).await[&b"d"[..]].attr.partial);
 
-        // Attributes are cached only once the last change is more than a second old.
+        // Attributes are not cached until the object's last change is more than a second old.
         let mut all = list(&backend, &d).await;
         while all[&b"secret"[..]].attr.partial {
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
@@ -458,7 +458,8 @@ async fn requests_are_retried_until_expired_keys_are_renewed() {
     // getattr uses HEAD, whose response has no body to explain the error.
     let done = tokio::try_join!(backend.getattr(&node.locator), read, renewed);
     assert_eq!(done.expect("no error"), (node.clone(), b"content".to_vec(), ()));
-    // Here the problem disappears before the follow-up GET can diagnose the rejected HEAD.
+    // The client sends a GET to find out why a HEAD was rejected. Here that GET succeeds, because
+    // the problem has already disappeared.
     store.server.fault(Fault::on("head", Action::Status { status: 400, code: String::new() }).times(1));
     assert_eq!(backend.getattr(&node.locator).await.expect("no error"), node);
 }

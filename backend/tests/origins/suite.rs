@@ -97,7 +97,7 @@ impl BackingStore for DirStore {
 const LARGE: usize = 20 << 20;
 const MANY: usize = 3000;
 
-/// File sizes at and around the boundaries of segments, blocks and READs.
+/// File sizes at and around the boundaries of granules, segments, blocks and NFS READ calls.
 const SIZES: [(&str, usize); 6] = [
     ("empty", 0),
     ("one", 1),
@@ -222,7 +222,7 @@ impl Suite<'_> {
         assert_eq!(root.attr.kind, FileKind::Directory);
         self.check_node(&root);
         assert_eq!(self.backend.getattr(&root.locator).await.expect("getattr").attr.kind, FileKind::Directory);
-        assert!(self.list(&root).await.is_empty(), "the store is empty");
+        assert!(self.list(&root).await.is_empty(), "the store must start empty");
     }
 
     async fn names(&self) {
@@ -237,7 +237,7 @@ impl Suite<'_> {
         let absent = self.backend.lookup(&dir.locator, b"absent").await;
         assert!(absent.as_ref().is_err_and(|e| e.is(Kind::NotFound)), "{absent:?}");
         let prefix = self.backend.lookup(&dir.locator, b"b/file").await;
-        assert!(prefix.is_err(), "a name has no slash: {prefix:?}");
+        assert!(prefix.is_err(), "a name with a slash must be refused: {prefix:?}");
         let through = self.backend.lookup(&file.locator, b"x").await;
         assert!(through.as_ref().is_err_and(|e| e.is(Kind::NotADirectory) || e.is(Kind::NotFound)), "{through:?}");
         if self.store.mkdir(b"names/void") {

@@ -380,7 +380,7 @@ impl Store {
     }
 
     /// Returns whether a segment that was just served from memory will probably stay there for the
-    /// next seconds. Set `is_filling` if the segment was fetched rather than found.
+    /// next few seconds. Set `is_filling` if the segment was fetched rather than found.
     pub fn is_memory_stable(&self, is_filling: bool) -> bool {
         self.tiers.memory.as_ref().is_some_and(|memory| memory.is_stable(is_filling))
     }
@@ -416,7 +416,7 @@ impl Store {
         let slices: Vec<&[u8]> = pieces.iter().map(|p| &p[..]).collect();
         let put = match (&t.memory, self.request(key, &slices, sums, options)) {
             (_, Err(reason)) => Err(reason),
-            // Pinned data may exceed the memory tier, so it goes to disk if there is one.
+            // Pinned data might not fit in memory, so it goes to disk if there is one.
             (Some(memory), Ok(request)) if !(disk && options.pinned) => self.put_memory(memory, &request),
             (None, Ok(_)) if !disk => Err(BypassReason::Ejected),
             _ => return None,
@@ -466,7 +466,8 @@ impl Store {
 
     /// Stores a segment in memory and queues it to be copied to disk.
     ///
-    /// Entries that are waiting for that copy are not evicted unless the disks hang. Slow disks
+    /// Entries that are waiting for that copy are not evicted unless the disks hang. If such
+    /// entries fill the tier, this call fails and the caller writes to disk itself. Slow disks
     /// therefore throttle fetches instead of losing fetched data.
     fn put_memory(&self, memory: &Slab, request: &PutRequest<'_>) -> std::result::Result<Arc<SlabEntry>, BypassReason> {
         let copies = self.writer.is_copying();

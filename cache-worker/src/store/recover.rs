@@ -33,7 +33,8 @@ use super::{Clock, DiskTier, MemoryTier, check_quota};
 /// is a per-slot counter that tells a client whether the slot still holds the same segment.
 ///
 /// The tier can grow to the size of the machine's memory, and each slot uses at least one page. One
-/// seal per page of RAM is therefore enough. Unused seals cost no memory.
+/// seal per page of RAM is therefore enough. A [`WholeFile`] takes every other slot number, which
+/// doubles that count. Unused seals cost no memory.
 fn share(data: &File, whole: Option<&WholeFile>, quota: u64) -> Result<MemoryShare> {
     let machine = rustix::system::sysinfo();
     let most = quota.max(machine.totalram as u64 * machine.mem_unit as u64);

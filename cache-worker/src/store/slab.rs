@@ -13,8 +13,8 @@
 //! - No folio (a group of pages in the page cache) spans more than one slot. Otherwise, a punch
 //!   would zero part of a folio in place. Disabled read-ahead and `huge=never` on tmpfs keep folios
 //!   small. [`super::whole`] limits their size with padding pages, called markers.
-//! - The space used by the files, including the index, never exceeds the quota. Space is reused
-//!   only after it has been punched.
+//! - The space used by the files, including the index, never grows beyond the quota. Space is
+//!   reused only after it has been punched.
 //! - The state lock is never held during I/O.
 //! - A slot is not punched while a reader holds a guard on its entry. An entry that is removed
 //!   while guarded is *in limbo*, and counts against the quota until its last guard is dropped.

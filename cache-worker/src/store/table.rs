@@ -96,9 +96,9 @@ impl SlotAllocator {
         self.punched[self.kind(WholeFile::has(slot))].push(slot);
     }
 
-    /// Returns the number of slots that take extra space. Normally that is every slot ever used,
-    /// for its index record. If the allocator is `split`, it is every odd slot ever used, for its
-    /// marker (a padding page in [`super::whole`]).
+    /// Returns the number of slots whose overhead counts against the quota. Normally, every slot
+    /// ever used needs an index record. If the allocator is `split`, every odd slot ever used needs
+    /// a marker (a padding page in [`super::whole`]) instead.
     ///
     /// If `taking` is `Some(whole)`, the count includes any new slot that [`SlotAllocator::take`]
     /// would add.

@@ -112,7 +112,8 @@ fn a_scan_over_the_disk_does_not_churn_memory() {
         pass();
     });
     let before = store.stats().evictions;
-    // Memory holds 7 of the 32 MiB. The rest of its quota is reserved for the disk writer.
+    // Each pass reads 32 MiB. Memory holds 7 MiB of that, because 1 MiB of its quota is reserved
+    // for the disk writer.
     let rates: Vec<f64> = (0..4).map(|_| pass()).collect();
     let moved = store.stats().evictions - before;
     assert!(rates.iter().all(|r| *r >= 0.8 * 7.0 / 32.0), "{rates:?}");

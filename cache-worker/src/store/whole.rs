@@ -121,7 +121,8 @@ mod tests {
             f.prepare(slot).expect("markers");
             rustix::io::pwrite(f.file(), &segment(n), slot_offset(slot)).expect("write");
         };
-        // Scatter the writes, because the kernel would use a large folio for an empty 2 MiB range.
+        // Scatter the writes, so that they hit 2 MiB ranges that hold no segment yet. Without the
+        // markers, the kernel would fill such a range with one large folio.
         for slot in [33, 1, 17, 3, 15] {
             write(slot, slot as u8);
         }

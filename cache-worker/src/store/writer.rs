@@ -298,8 +298,8 @@ impl WriterState {
         self.work.notify_one();
     }
 
-    /// Copies one segment to `target`. The segment is skipped on failure. The `bypassed` counter
-    /// records failures to store it on disk, but not failed promotions.
+    /// Copies one segment to `target`. If the copy fails, it is abandoned. The `bypassed` counter
+    /// records failed writes to disk, but not failed promotions.
     fn copy(&self, job: &Job, target: &Slab, buffer: &mut Vec<u8>) {
         let entry = job.entry();
         let promote = matches!(job, Job::Promote(_));

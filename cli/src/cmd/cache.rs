@@ -108,7 +108,7 @@ struct WorkerCache {
     origin_requests: u64,
     /// Segments discarded because of a checksum mismatch.
     corrupt: u64,
-    /// Segments evicted to free space.
+    /// Segments removed from a tier for any reason.
     evictions: u64,
 }
 

@@ -288,7 +288,7 @@ impl DatasetMount {
     fn to_wire(&self) -> Result<control::Mount> {
         let spec = SourceSpec::parse(&self.source, self.options.clone(), self.secret.clone())?;
         let source_json = serde_json::to_string(&spec)
-            .map_err(|e| Error::new(Kind::Invalid, format!("source {}", self.source)).caused_by(e))?;
+            .map_err(|e| Error::new(Kind::Invalid, format!("cannot encode source {}", self.source)).caused_by(e))?;
         Ok(control::Mount { path: self.path.clone(), source_json, read_only: true })
     }
 }

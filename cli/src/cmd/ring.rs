@@ -1,7 +1,7 @@
 //! `efc ring show`: lists the members of the ring, or the owners of a path.
 //!
 //! The ring assigns each 4 MiB block of a file, and each directory listing of an object store, to
-//! the workers that *own* it. Its epoch increases with every change.
+//! the workers that *own* it. The ring's epoch increases with every change.
 
 use crate::context::{Cluster, Context};
 use crate::dataset::{DatasetPath, DatasetTree};

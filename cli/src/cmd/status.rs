@@ -54,7 +54,7 @@ pub(crate) struct MasterRow {
     /// `leader`, `voter` or `learner`.
     role: &'static str,
     /// The number of log entries by which this master trails the leader, according to the leader.
-    /// Null if there is no leader.
+    /// Null if no leader responded.
     lag: Option<u64>,
     /// The index of the last applied entry, according to this master. Null if it did not respond.
     applied: Option<u64>,

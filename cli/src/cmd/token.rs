@@ -103,8 +103,9 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<()> 
             context.print(&Token { role: role.name(), token }, |t| t.token.clone())
         }
         TokenCommand::Use { name, token, to, validity } => {
-            // The token is itself a certificate, which authenticates the request. Keep it in a
-            // memfd, because writing it to `to` would replace the certificate that is there.
+            // The token is itself a certificate, which authenticates the request and must be loaded
+            // from a path. Use a memfd, because writing the token to the directory `to` would
+            // replace the certificate that is there.
             let mut file = File::from(memfd_create("efc-token", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?);
             file.write_all(Certificate::from_token(&token)?.text().as_bytes())?;
             let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
@@ -118,7 +119,7 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<()> 
             let new = request_certificate(context, &directory, &own, validity).await?;
             let before = Certificate::read(&directory)?;
             if !before.trusts(&new.authority) {
-                let text = "the masters sign with another authority than this directory trusts, so the new \
+                let text = "the masters sign with an authority that this directory does not trust, so the new \
                     certificate would be rejected; restart them with the current authority";
                 return Err(Error::new(Kind::Invalid, text).with("directory", directory.display()));
             }

@@ -214,7 +214,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<Wire> {
     let spec = resolve_single(&args.source, &options).await?;
     let used = VolumeOrigin::connect(&spec, None).await?.count("").await?;
     let source_json = serde_json::to_string(&spec)
-        .map_err(|e| Error::new(Kind::Invalid, format!("source {}", args.source)).caused_by(e))?;
+        .map_err(|e| Error::new(Kind::Invalid, format!("cannot encode source {}", args.source)).caused_by(e))?;
     let volume = Wire {
         name: args.name,
         source_json,

@@ -247,8 +247,8 @@ impl WarmupTracker<'_> {
     }
 }
 
-/// Converts a failure reported by a mount process, which is a string or an object with `path` and
-/// `error`.
+/// Converts a failure that a mount process reported. The failure is a string, or an object with
+/// `path` and `error`.
 fn failure(mountpoint: &Path, reported: &serde_json::Value) -> Failure {
     let field = |name: &str| reported.get(name).and_then(|v| v.as_str());
     let path = field("path").map_or_else(|| mountpoint.to_path_buf(), |p| mountpoint.join(p.trim_start_matches('/')));

@@ -68,7 +68,7 @@ struct WorkerRow {
     /// The total capacity of all cache tiers.
     capacity_bytes: u64,
     used_bytes: u64,
-    /// The number of cached segments, which are pieces of files of up to 256 KiB each.
+    /// The number of cached segments. A segment holds up to 256 KiB of a file.
     segments: u64,
     /// Lookups that found their segment.
     hits: u64,

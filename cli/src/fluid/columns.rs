@@ -113,7 +113,8 @@ impl ColumnUpdater {
             let (backend, peers) = connect(cluster, &ring, spec, keys.as_ref(), CachePolicy::default()).await?;
             let stat = async |file| {
                 let found = peers.manage(&file, Action::Stat).await?;
-                // Two workers may hold the same segment after a worker has joined or left.
+                // Two workers may hold the same segment after a worker has joined or left, so cap
+                // the total at the size of the file.
                 Ok((amount(&file), found.bytes.min(file.size)))
             };
             let mut replies =

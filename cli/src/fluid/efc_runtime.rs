@@ -228,7 +228,7 @@ fn worker(raw_options: &str) -> Result<()> {
     let tier = match option(raw_options, "tmpfs") {
         // Avoid the host's tmpfs, where the cache would remain after the worker moves away.
         Some(_) => vec![format!("--memory={bytes}")],
-        // Fluid gives all workers on a host the same directory.
+        // Fluid gives all workers on a host the same directory, so each uses its own subdirectory.
         None => disk(&Path::new(&needed("cache_media")?).join(TIER).join(&name), bytes)?,
     };
     let master = rendezvous.wait();
@@ -270,7 +270,7 @@ fn find_master() -> Option<SocketAddr> {
                 let reply = request(&worker, "who").ok().and_then(|reply| reply.parse().ok());
                 // A worker keeps reporting a dead master until the next one announces itself.
                 if let Some(master) = reply.filter(|m| TcpStream::connect_timeout(m, RENDEZVOUS_TIMEOUT).is_ok()) {
-                    // Another worker may have been faster.
+                    // The receiver is gone if another worker replied first.
                     let _ = sender.send(master);
                 }
             });

@@ -66,7 +66,7 @@ pub(super) async fn load(config: &Config) -> Result<()> {
     };
     let cancelled = progress.drive(work).await?;
     let (files, bytes) = (progress.files.load(Relaxed), progress.bytes.load(Relaxed));
-    eprintln!("efc: {files} files of {} are cached", show_bytes(bytes));
+    eprintln!("efc: {files} files ({}) are cached", show_bytes(bytes));
     progress.verdict(cancelled, "loaded")
 }
 

@@ -116,8 +116,8 @@ fn config_path() -> PathBuf {
     there.unwrap_or_else(|| CONFIG_PATHS[0].into())
 }
 
-/// Returns the addresses of a CacheRuntime's masters. Each has a DNS name in their headless
-/// Service.
+/// Returns the addresses of a CacheRuntime's masters. Each master has a DNS name in the masters'
+/// headless Service.
 fn masters(config: &Config) -> Vec<String> {
     let of = |master: &Component| (0..master.replicas).map(|i| address(master, i)).collect();
     config.master.as_ref().map(of).unwrap_or_default()

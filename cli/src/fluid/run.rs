@@ -182,8 +182,8 @@ fn worker(
     let mut has_memory = false;
     for level in &component.tiered_store_levels {
         for (dir, quota) in level.mount_paths.iter().zip(&level.quotas) {
-            // Kubernetes writes GiB as Gi and GB as G. Raising a quota later does not resize the
-            // volume, so cap the quota at the size of the file system.
+            // Kubernetes writes GiB as Gi and GB as G, so append the missing B. Raising a quota
+            // later does not resize the volume, so cap the quota at the size of the file system.
             let quota = parse_bytes(&format!("{quota}B"))?;
             let bytes = fs_size(dir)?.filter(|fs_size| *fs_size > 0).map_or(quota, |fs_size| quota.min(fs_size));
             // A worker has only one memory tier, so further MEM levels are treated as disks.

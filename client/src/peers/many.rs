@@ -43,7 +43,7 @@ impl ManyStream {
         let mut alone = Vec::new();
         for (at, item) in items.into_iter().enumerate() {
             let owner = match check_range(&item.file, &item.range) {
-                // The individual read will report the same error.
+                // Read an invalid item individually, which reports the error for that item.
                 Err(_) => None,
                 Ok(()) => peers.owners(peers.block_key(&item.file, item.range.start)).into_iter().next(),
             };
@@ -174,7 +174,7 @@ impl Batch {
             Some(s) => s,
             None => {
                 let Some(remote) = &self.remote else {
-                    return Err(Error::new(Kind::Unavailable, "no owner"));
+                    return Err(Error::new(Kind::Unavailable, "the batch has no worker to send to"));
                 };
                 let bulk_max = self.pending.iter().flatten().map(|p| reply_bytes(&p.item.file, &p.item.range)).sum();
                 let message = data::ReadMany { prefetch: Vec::new(), items: std::mem::take(&mut self.reads) }.into();

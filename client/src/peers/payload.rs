@@ -1,8 +1,8 @@
 //! File data that has either been received, or is still in the memory of a worker on this host.
 //!
-//! Read-ahead leaves data in the worker's memory until the kernel asks for it. The copy is then
-//! still in the CPU's cache when the kernel reads it (decision 0020). The worker may evict the data
-//! in between, so the caller must be prepared to request it again.
+//! Read-ahead leaves data in the worker's memory and copies it only when the kernel asks for it.
+//! That way, the copy is still in the CPU's cache when the kernel reads it (decision 0020). The
+//! worker may evict the data before it is copied, so the caller must be ready to request it again.
 
 use crate::wire::Connection;
 use bytes::Bytes;

@@ -116,8 +116,8 @@ impl ReadStream {
         self.failed_at.map(Instant::into_std)
     }
 
-    /// Returns the range that has not been read yet. After an error, the caller must get it
-    /// elsewhere.
+    /// Returns the range that has not been read yet. After an error, the caller must read that
+    /// range from elsewhere.
     pub fn remaining(&self) -> Range<u64> {
         self.left.clone()
     }

@@ -50,7 +50,8 @@ fn the_history_survives_a_dead_leader_a_restart_of_all_masters_and_a_lost_disk()
     ensure!(overview["timeline"]["step"] == 10 && steps.len() >= 3, "{steps:?}");
     ensure!(steps.split(|step| !step.is_null()).all(|gap| gap.len() <= 2), "a gap of more than 20 s: {steps:?}");
 
-    // Finally, leave only the master that lost its disk running, so that it must use its own copy.
+    // Finally, wipe one master's disk and let that master copy the history back. Then kill the
+    // other masters, so that it must answer from its own copy.
     wait_for_copies(&cluster)?;
     cluster.masters[2].kill_and_wipe()?;
     cluster.start_masters()?;

@@ -86,9 +86,7 @@ fn chaos(origin: &str) {
     let mut stalls: Vec<Duration> = at.iter().map(stall).collect();
     stalls.sort();
     let (half, last) = (stalls[stalls.len() / 2], stalls[stalls.len() - 1]);
-    println!(
-        "{origin}: {kills} kills, {upgrades} upgrades, stood still {half:?} (half of the times), {last:?} at most"
-    );
+    println!("{origin}: {kills} kills, {upgrades} upgrades, median stall {half:?}, longest stall {last:?}");
     let mut warnings = vec!["the mount process is gone", "the supervisor of this mount died"];
     if versions[0] != versions[1] {
         // Versions before d950d06 log this for a file that was removed with its directory. The call

@@ -80,12 +80,12 @@ fn read_ahead_and_log_level_can_be_changed_at_runtime() {
     assert_eq!(traced(), 0);
     set(&m, &["readahead=0", "log_level=info,h2=trace"]);
     assert!(!is_read_ahead("two"));
-    wait_for("word of the session", TIMEOUT, || Ok(traced() > 0)).expect("traced");
+    wait_for("a new TRACE line in the log", TIMEOUT, || Ok(traced() > 0)).expect("traced");
     assert_eq!(m.pid(), pid);
     kill_and_await_successor(&m);
     let before = traced();
     assert!(!is_read_ahead("three"));
-    wait_for("word of the session", TIMEOUT, || Ok(traced() > before)).expect("traced");
+    wait_for("a new TRACE line in the log", TIMEOUT, || Ok(traced() > before)).expect("traced");
     // The options also survive a replacement of the supervisor.
     set(&m, &["readahead=16MiB", "log_level=info"]);
     m.kill_supervisor().expect("another supervisor");

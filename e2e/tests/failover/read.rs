@@ -97,7 +97,7 @@ fn a_killed_mount_process_is_replaced_without_errors() {
         }
     }
     println!("{KILLS} kills, longest step {:?}", load.finish());
-    assert_eq!(inode_numbers(path.clone()), before, "inode numbers are the same");
+    assert_eq!(inode_numbers(path.clone()), before, "inode numbers must not change");
     within(TIMEOUT, move || {
         let mut got = Vec::new();
         (&held).read_to_end(&mut got).expect("the open file should stay readable");
@@ -169,7 +169,7 @@ fn an_embedded_cluster_outlives_the_mount_process() {
     crate::upgrade::upgrade(&mount, &efc_e2e::program("efc").expect("program"));
     load.advance(20);
     println!("longest step {:?}", load.finish());
-    assert_eq!((embedded(&mount), fetched(&mount)), (cluster, bytes), "nothing is fetched again");
+    assert_eq!((embedded(&mount), fetched(&mount)), (cluster, bytes), "nothing may be fetched again");
     // A successor restarts the embedded processes even though it did not spawn them.
     for (n, pid) in cluster.into_iter().enumerate() {
         kill(Pid::from_raw(pid.expect("pid") as i32), Signal::SIGKILL).expect("kill");
@@ -180,5 +180,5 @@ fn an_embedded_cluster_outlives_the_mount_process() {
     within(TIMEOUT, move || (0..FILES).for_each(|i| step(0, i, &path)));
     // The embedded cluster exits once both the supervisor and the mount process are gone.
     mount.kill();
-    wait_for("their end", TIMEOUT, || Ok(embedded(&mount) == [None, None])).expect("ended");
+    wait_for("the embedded cluster to exit", TIMEOUT, || Ok(embedded(&mount) == [None, None])).expect("ended");
 }

@@ -26,7 +26,7 @@ fn takeover_tolerates_a_missing_silly_rename_directory() {
         drop(file);
     });
     // Unlinking the open file only moved it to a hidden directory (a "silly rename"). The mount
-    // process has started to remove it from there, but dies before it learns that it is gone.
+    // process has started to remove the file from there, but dies before it learns the result.
     std::thread::sleep(Duration::from_millis(200));
     fs::remove_dir_all(there).expect("remove at the origin");
     kill_and_await_successor(&r.mount);

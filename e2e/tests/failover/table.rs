@@ -184,7 +184,8 @@ fn check_open_handles_survive(origin: &str) {
             open
         });
         len += 1;
-        // The write needed a lease. A successor invalidates the old pages when it acquires one.
+        // The write in `check_usable` needed a lease. A successor invalidates the old pages when it
+        // acquires a lease, so the next read sends a READ unless only the supervisor was replaced.
         let before = reads(&r.mount);
         open = within(TIMEOUT, move || {
             open.read_page();
@@ -207,7 +208,7 @@ fn check_open_handles_survive(origin: &str) {
         open.held.sync_all().expect("sync");
         drop(open);
     });
-    wait_for("the end of what was removed", TIMEOUT, || Ok(r.origin.internal_files().is_empty())).expect("gone");
+    wait_for("the removed file to go", TIMEOUT, || Ok(r.origin.internal_files().is_empty())).expect("gone");
     assert_eq!(stored(&r.origin).map(|b| b.len()), Some(len));
     r.unmount(&EXPECTED_WARNINGS);
 }

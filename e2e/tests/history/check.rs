@@ -73,7 +73,7 @@ pub(crate) fn round<M: Model>(
             near.map(line).collect::<Vec<_>>().join("\n")
         };
         let lanes: Vec<String> = (0..threads.len()).map(shown).collect();
-        return Err(format!("an order is found up to {state:?}, and then none\n{}", lanes.join("\n")));
+        return Err(format!("no valid order continues from the state {state:?}\n{}", lanes.join("\n")));
     }
     Ok(ends)
 }

@@ -172,7 +172,7 @@ impl Kubelet {
         Ok(Kubelet { dir, service, group, driver, master: master.into(), pki, driver_env: Vec::new(), node, identity })
     }
 
-    /// Kills every process in the node supervisor's container and starts a new one.
+    /// Kills every process in the node supervisor's container and starts a new node supervisor.
     pub(crate) fn replace_service(&mut self, program: &Path) -> Result<()> {
         self.group.as_ref().context("the service has no container")?.kill();
         self.service = start_service(self.dir.path(), program, self.group.as_ref())?;

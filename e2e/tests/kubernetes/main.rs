@@ -170,7 +170,7 @@ async fn pods_share_a_volume_and_survive_a_driver_restart() {
     futures::future::join_all(pods.iter().map(publish)).await;
     assert!(targets.iter().all(|target| read(&target.join("f")) == "one two"));
     let [half, most, last] = [100, 198, 199].map(|i| took[i]);
-    println!("published within {half:?}, 99 of 100 within {most:?}, the slowest {last:?}");
+    println!("time to publish: median {half:?}, 99th percentile {most:?}, slowest {last:?}");
     for pod in pods.iter().map(String::as_str).chain(["reader", "writer"]) {
         kubelet.unpublish(&volume, pod).await.expect("unpublish");
     }

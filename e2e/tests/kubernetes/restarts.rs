@@ -98,7 +98,7 @@ async fn applications_survive_restarts_and_upgrades_of_efc_pods() {
     }
     load.finish_within(TIMEOUT * 3);
     let longest = stalls.lock().expect("lock").iter().map(|(_, took)| *took).max();
-    println!("{kills} ends of the driver, {ends} of the service, {upgrades} upgrades: longest pause {longest:?}");
+    println!("{kills} driver kills, {ends} node supervisor kills, {upgrades} upgrades: longest pause {longest:?}");
     for name in ["fsx", "fio", "git", "probe"] {
         kubelet.unpublish(&volume, name).await.expect("unpublish");
     }

@@ -222,7 +222,7 @@ async fn mounts_and_sidecars_have_the_certificate_of_the_node() {
     }
     let sidecar = pod.start(kubelet.dir.path());
 
-    // If the worker rejected its certificate, a mount would silently read from the origin.
+    // A mount would silently read from the origin if the worker rejected the mount's certificate.
     let served = |cluster: &Cluster| cluster.metric("efc_cache_served_bytes_total", "").expect("metric");
     let text = "x".repeat(3 << 20);
     let reads = |cluster: &Cluster, at: &Path, name: &str| {

@@ -139,8 +139,8 @@ pub(crate) fn choose(chance: &mut SimRng) -> (OpAction, Vec<LeaseSpec>) {
             (OpAction::Change(if a == b { vec![a] } else { vec![a, b] }), needs)
         }
         _ => {
-            // A directory rename changes the whole subtree and the parent's entries. Only the
-            // parent of `a/b/` is simulated.
+            // A directory rename changes the whole subtree and the parent's entries. The root is
+            // not simulated, so only `a/b/` has a parent to change.
             let prefix = dir(["a/b/", "a/", "d/"][chance.below(3) as usize]);
             let mut changed: Vec<Unit> = units.iter().filter(|u| u.dir.is_in(&prefix)).cloned().collect();
             let mut needs = vec![LeaseSpec::subtree(prefix.clone())];

@@ -143,7 +143,7 @@ async fn acknowledged_writes_survive_master_crashes() {
     for n in &mut g.nodes {
         n.kill().await;
     }
-    // One master out of three cannot lead, but it still serves reads from its own state.
+    // A lone master has no majority and cannot lead, but it still serves reads from its own state.
     let out = g.nodes[0].spawn();
     let alone = g.nodes[0].client();
     let shown = names(&alone).await;
@@ -170,7 +170,7 @@ async fn a_wiped_master_rejoins_as_a_voter() {
     g.start_all().await;
     let c = g.client();
     let voters = eventually(
-        "node 1 votes again",
+        "node 1's return as a voter",
         || c.status(),
         |s| s.as_ref().is_ok_and(|s| s.masters.iter().filter(|m| m.voter).count() == 3),
     )
@@ -243,13 +243,13 @@ async fn a_node_that_lags_behind_the_log_gets_a_snapshot() {
     g.start_all().await;
     let want = c.status().await.expect("status").last_log;
     let node = &g.nodes[lagging];
-    eventually("it catches up", || node.status(), |s| s.applied >= want && s.datasets == 90).await;
+    eventually("the lagging node's catch-up", || node.status(), |s| s.applied >= want && s.datasets == 90).await;
     assert!(node.log().contains("installed a snapshot"), "{}", node.log());
     // After another restart, it loads the snapshot from its own disk.
     g.nodes[lagging].kill().await;
     g.start_all().await;
     let node = &g.nodes[lagging];
-    eventually("it has all", || node.status(), |s| s.datasets == 90).await;
+    eventually("the reload of all datasets", || node.status(), |s| s.datasets == 90).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -391,7 +391,7 @@ async fn a_name_that_resolved_to_the_wrong_master_is_resolved_again() {
     group.nodes[last].kill().await;
     names.point_to(last, ports[other]);
     let reached = async || names.ports[last].1.load(Relaxed);
-    eventually("another master is reached", reached, |port| *port == ports[other]).await;
+    eventually("a connection to the wrong master", reached, |port| *port == ports[other]).await;
     names.point_to(last, ports[last]);
     group.nodes[last].start().await;
 }

@@ -482,7 +482,7 @@ async fn a_mount_that_loses_its_session_invalidates_everything_and_recovers() {
     drop(a.guard(want.clone()).await);
     g.nodes[0].kill().await;
     // The leases expire by the mount's own clock.
-    eventually("all is dropped", || async { a.counted().2 }, |n| *n == 1).await;
+    eventually("the invalidation of all cached data", || async { a.counted().2 }, |n| *n == 1).await;
     assert!(a.leases.try_guard(&want).is_none() && a.leases.valid_until() <= Instant::now());
     g.start_all().await;
     assert!(a.guard(want).await.holds());

@@ -71,7 +71,7 @@ async fn a_worker_registers_expires_drains_and_leaves() {
     assert_eq!(c.undrain_worker("a", Incarnation(0)).await.expect("undrain").epoch, 5);
     assert_eq!(ids(&*next(ring.epoch()).await), ["a"]);
 
-    // A worker must leave before it can be forgotten.
+    // Incarnation 0 asks the master to forget a worker. That fails until the worker has left.
     assert!(c.leave_worker("a", Incarnation(0)).await.is_err_and(|e| e.is(Kind::Busy)));
     assert_eq!(c.leave_worker("a", Incarnation(a2.incarnation)).await.expect("leave").epoch, 6);
     c.leave_worker("a", Incarnation(0)).await.expect("forget");

@@ -51,7 +51,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(150);
 pub enum StartupReport {
     /// The mount is serving requests.
     Ready {
-        /// The pid of the mount's supervisor.
+        /// The pid of the mount's supervisor, or of the mount process if there is no supervisor.
         pid: u32,
     },
     /// Startup failed, and nothing is mounted.
@@ -102,7 +102,7 @@ fn normalize_args(mut args: MountArgs) -> Result<(MountArgs, MountOptions)> {
         args.options.push(format!("master={}", masters.replace(',', ";")));
         options = MountOptions::parse(&args.options, who)?;
     }
-    // Later processes of the mount may have a different environment.
+    // The trust settings may come from `EFC_PKI` or `EFC_INSECURE`, so record them as an option.
     if !options.masters.is_empty() {
         let option = match &options.trust {
             TrustArgs { pki: Some(dir), .. } => Some(format!("pki={}", escaped(&dir.display().to_string()))),

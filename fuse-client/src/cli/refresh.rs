@@ -23,8 +23,8 @@ pub fn refresh(args: &RefreshArgs) -> Result<()> {
     Ok(())
 }
 
-/// Returns the EFC mountpoint that contains `path`, and `path` relative to it. This only compares
-/// paths, so it does not block on a hung mount.
+/// Returns the EFC mountpoint that contains `path`, and `path` relative to it. This never accesses
+/// the mount itself, so it does not block on a hung mount.
 fn mount_of(path: &Path) -> Result<(PathBuf, String)> {
     let found = path.ancestors().find(|p| control::is_mount(p));
     let mountpoint = found

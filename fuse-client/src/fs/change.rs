@@ -443,8 +443,8 @@ impl FsCore {
                 node
             }
             (Err(e), Some(hidden), Some(t)) => {
-                // The hidden link is no longer needed. If removing it fails, it stays until the
-                // file is closed.
+                // The rename failed, so the open target does not need the hidden link that
+                // `keep_replaced` added. If the removal fails, the link stays until the last close.
                 let _ = remove_silly_renamed(&tree, &hidden).await;
                 let _ = self.finish_silly_rename(&tree, t, &hidden, false).await;
                 return Err(e);

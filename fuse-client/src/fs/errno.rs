@@ -27,8 +27,8 @@ pub fn errno(kind: Kind) -> i32 {
         Kind::TooManyLinks => libc::EMLINK,
         Kind::CrossDevice => libc::EXDEV,
         Kind::NoQuota => libc::EDQUOT,
-        // No data was overwritten or lost, but the written data is not stored under the file's
-        // name.
+        // Another writer changed the file first, so this mount's data is not stored under the
+        // file's name. Nothing was overwritten.
         Kind::Conflict => libc::ESTALE,
         Kind::Deadlock => libc::EDEADLK,
         // The mount was disconnected for longer than its lease lasted.

@@ -43,8 +43,8 @@ use tracing::{debug, error, info, warn};
 
 /// The number of inherited files that are reopened concurrently.
 const CONCURRENT_OPENS: usize = 64;
-/// How long an append waits for the predecessor's unfinished append to the same file. The
-/// unfinished append is never resent if its caller has exited.
+/// How long an append waits for the predecessor's unfinished append to the same file. The wait
+/// needs a limit, because the unfinished append is never resent if its caller has exited.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to let the origin finish the predecessor's in-flight requests before checking or
 /// repeating them. This is nearly always enough.

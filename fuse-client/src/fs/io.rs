@@ -202,7 +202,8 @@ impl FsCore {
             None => self.tree()?.open(&inode.locator(), write).await?,
         };
         let how = Opening { direct: guards.bypassing || self.is_direct(inode, how), ..how };
-        // The kernel never caches the size of a file that several mounts contend for.
+        // A direct reader must not see a cached size. The kernel has no cached size if several
+        // mounts contend for the file, or if the file already has a direct reader.
         if how.reads_directly()
             && !guards.bypassing
             && !self.is_contended(inode)
@@ -323,6 +324,8 @@ impl FsCore {
     }
 
     /// Returns the open file to read from if current or recent writes rule out the caches.
+    ///
+    /// On a NAS, two writes within one [`CLOCK_TICK`] can produce the same version.
     fn uncached(&self, inode: &Inode) -> Option<Arc<dyn OpenFile>> {
         if self.stages_writes() {
             // Object versions do not depend on a clock, so only dirty files bypass the caches.

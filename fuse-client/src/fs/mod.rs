@@ -420,8 +420,8 @@ impl FsCore {
     fn attr_and_ttl(&self, inode: &Inode, dir_ttl: Duration) -> (NodeAttr, Duration) {
         let now = inode.current();
         let ttl = match (self.parts.namespace.follows(), inode.kind) {
-            // The kernel must not cache the size, because other mounts' writes can outdate it while
-            // the file is contended or is read with direct I/O.
+            // Other mounts' writes can outdate the size of a file that several mounts use, or that
+            // is read with direct I/O. The kernel must not cache that size.
             (true, FileKind::File) if self.files.is_read_directly(inode.id) || self.is_contended(inode) => {
                 Duration::ZERO
             }

@@ -23,7 +23,7 @@ use std::sync::Arc;
 pub struct Opening {
     /// `open(2)` flags.
     pub flags: i32,
-    /// The id of the opening thread, or 0 if it is in another pid namespace.
+    /// The id of the opening thread, or 0 if it is not visible in the mount's pid namespace.
     pub by: u32,
     /// Whether I/O bypasses the kernel's page cache.
     pub direct: bool,
@@ -40,8 +40,8 @@ impl Opening {
     /// Returns whether the kernel should send FLUSH on every close.
     ///
     /// A read-only handle would need FLUSH only to release POSIX locks. Few such handles are ever
-    /// locked, so the mount detects their close by polling `/proc` instead. A process in another
-    /// pid namespace cannot be polled and still needs FLUSH.
+    /// locked, so the mount detects their close by polling `/proc` instead. A process that is not
+    /// visible in the mount's pid namespace cannot be polled and still needs FLUSH.
     pub fn needs_flush(self) -> bool {
         self.writes() || self.by == 0
     }
@@ -223,8 +223,7 @@ impl OpenFiles {
     /// Returns the handle with number `fh`.
     ///
     /// # Errors
-    /// Returns [`Kind::Stale`] if the handle is not open, for example after a new mount process has
-    /// taken over.
+    /// Returns [`Kind::Stale`] if the handle is not open.
     pub fn get(&self, fh: u64) -> Result<Arc<Handle>> {
         let t = self.tables.lock();
         t.handles.get(&fh).cloned().ok_or_else(|| Error::new(Kind::Stale, "unknown file handle"))

@@ -20,8 +20,8 @@ use tracing::{debug, info};
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl EfcFs {
-    /// Invalidates the metadata at and below `path`, which is relative to the mount's root. Returns
-    /// the number of affected inodes.
+    /// Invalidates the metadata at and below `path`, which is relative to the source's root.
+    /// Returns the number of affected inodes.
     ///
     /// # Errors
     /// Returns [`Kind::Invalid`] if the path contains `.` or `..`, and [`Kind::Timeout`] if the
@@ -103,7 +103,8 @@ impl FsCore {
             }
             match self.parts.namespace.child(&at, name) {
                 Some(child) => at = child,
-                // The name has no inode, so only its parent can have cached anything about it.
+                // The name has no inode, so its parent is the only affected inode. Workers may
+                // still have listings below the name, so the mark includes descendants.
                 None => {
                     self.parts.directories.refresh(&at, true);
                     return Ok(vec![at]);

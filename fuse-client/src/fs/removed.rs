@@ -142,7 +142,8 @@ impl FsCore {
     }
 
     /// Chooses a fallback after a file could not be moved to `old`. Creates a new directory if
-    /// `old` was removed. Otherwise returns `None`, for example if `old` is on another file system.
+    /// `old` was removed. Otherwise, for example if `old` is on another file system, returns
+    /// `None`, which selects the file's own directory.
     async fn replace_silly_dir(&self, tree: &DynTree, old: Option<Bytes>) -> Option<Bytes> {
         let gone = self.parts.source.getattr(&old?).await.is_err();
         self.silly_dirs.own.lock().await.take_if(|_| gone)?;
@@ -294,7 +295,8 @@ impl FsCore {
                 }
                 tree.remove(&dir, &name, true).await?;
             } else {
-                // This directory gets no heartbeat, so the file is removed after a minute or two.
+                // The new silly-rename directory gets no heartbeat, so it is removed with the file
+                // after a minute or two.
                 let silly_dir = Bytes::from(format!("{:016x}", rand::random::<u64>()));
                 let silly_dir = ensure_directory(tree, self, &all, &silly_dir).await?;
                 move_aside(tree, (&dir, &name), (&silly_dir, &name)).await?;

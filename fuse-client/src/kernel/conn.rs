@@ -8,8 +8,8 @@
 //! - *Closed*: nothing is written, because the mount is gone or belongs to the next process.
 //!
 //! A connection returns to serving only if the request threads could not be stopped. Ignored
-//! requests are not lost. They stay in the kernel's processing list, and a `FUSE_NOTIFY_RESEND`
-//! notification delivers them to the next process.
+//! requests stay in the kernel's processing list, and a `FUSE_NOTIFY_RESEND` notification
+//! (Linux 6.9) delivers them to the next process.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, OwnedFd};

@@ -63,8 +63,8 @@ use std::sync::Arc;
 /// optional operations with ENOSYS, after which the kernel stops sending that operation.
 #[allow(clippy::too_many_arguments)] // The arguments mirror the FUSE protocol.
 pub trait FileSystem: Send + Sync + 'static {
-    /// Receives the result of the INIT handshake. This is called once before any other method, even
-    /// in a process that adopts a running mount.
+    /// Receives the result of the INIT handshake. This is called once before the first request,
+    /// even in a process that adopts a running mount.
     fn init(&self, negotiated: &Negotiated) {
         let _ = negotiated;
     }

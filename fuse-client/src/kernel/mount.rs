@@ -244,8 +244,8 @@ impl Mount {
         self.probe(PROBE_TIMEOUT).is_err_and(|e| e.is(Kind::Unavailable))
     }
 
-    /// Returns whether a pod's sidecar serves the mount. Sidecars are not trusted to reply, so a
-    /// process that accesses such a mount may block forever, even after SIGKILL.
+    /// Returns whether a pod's sidecar serves the mount. A sidecar is untrusted and may never
+    /// reply, so a process that accesses such a mount may block forever, even after SIGKILL.
     pub fn is_served_by_sidecar(&self) -> bool {
         self.by_sidecar
     }

@@ -53,9 +53,9 @@ pub struct SessionConfig {
     /// Whether the mount has `default_permissions`. The kernel then checks permissions itself and
     /// allows idmapped mounts for containers.
     pub default_permissions: bool,
-    /// Set if this process runs in a container, and a process outside created the mount. That
-    /// process then sends the notifications to the kernel. Requests carry pids from its namespace,
-    /// so callers cannot be looked up in `/proc`.
+    /// Set if this process runs in a container, and a process outside created the mount. The
+    /// outside process then sends the notifications to the kernel. Requests carry pids from outside
+    /// the container, so callers cannot be looked up in `/proc`.
     pub relay: Option<NotifyRelay>,
     /// Whether to use RESEND. Without it, as before Linux 6.9, a successor fails the unfinished
     /// requests instead of repeating them.

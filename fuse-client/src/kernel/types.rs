@@ -58,7 +58,7 @@ impl Errno {
 /// Identifies a request and the process that made it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Caller {
-    /// The caller's pid, or 0 if the caller is the kernel or is in another pid namespace.
+    /// The caller's pid, or 0 if the caller is the kernel or this process cannot look it up.
     pub pid: u32,
     /// The request id without the resend bit. It stays the same when a new process takes over.
     pub unique: u64,

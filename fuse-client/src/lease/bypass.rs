@@ -54,8 +54,8 @@ impl LeaseTable {
         }
     }
 
-    /// Admits readers as uncached if they are waiting for a session with the masters. Otherwise
-    /// they could block the invalidation of the whole cache.
+    /// Lets the readers that wait for a session with the masters run uncached. If they kept
+    /// waiting, their locked pages could block the invalidation of the whole cache.
     pub(super) fn bypass_without_session(&mut self, out: &mut Vec<Effect>) {
         for id in std::mem::take(&mut self.awaiting_session) {
             if !self.only_reads(id) {

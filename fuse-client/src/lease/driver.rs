@@ -418,7 +418,7 @@ impl LeaseDriver {
                 self.locks.opened(incarnation);
                 if resumed {
                     // A new leader waits for every surviving session to reclaim (report) its
-                    // leases.
+                    // leases. A new incarnation holds no leases, so it reports only its locks.
                     let (request, term) = (RequestId(0), welcome.term);
                     let message =
                         LeaseRequest::Reclaim { request, term, claims: vec![], part: 0, parts: 1, locks: vec![] };

@@ -26,9 +26,10 @@
 //!   data.
 //! - A scope is released only after the operations that use it have finished, its changes are
 //!   flushed, and its cached data is invalidated here and in the kernel.
-//! - The table follows the leader with the highest Raft term that has renewed this session. Leases
-//!   that this leader has not confirmed keep their old expiry time. A new session may start with a
-//!   lower term, because it may belong to a different cluster.
+//! - Of the leaders that have renewed this session, the table follows the one with the highest
+//!   *term*, which is the number of its leader epoch. Leases that this leader has not confirmed
+//!   keep their old expiry time. A new session may start with a lower term, because it may belong
+//!   to a different cluster.
 //! - No change starts shortly before the leases expire, because it could be cancelled halfway.
 
 mod bypass;

@@ -396,7 +396,7 @@ impl MultiSourceFs {
                 Err(e) => {
                     let errors = BTreeMap::from([(String::new(), e.to_string())]);
                     if failing != errors {
-                        error!(error = %e, "the configuration cannot be followed; keeping the current sources");
+                        error!(error = %e, "the new configuration cannot be applied; keeping the current sources");
                         failing = errors;
                     }
                     continue;

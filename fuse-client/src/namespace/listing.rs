@@ -181,7 +181,7 @@ fn common_affixes(entries: &[Entry]) -> (Bytes, Bytes) {
 /// Hashes a name to a position from 1 to 2^62, which leaves space to add the offsets of `.` and
 /// `..`.
 ///
-/// About one in 4 billion directories of 2^15 names has a collision. One of the two names is then
+/// About one in 8 billion directories of 2^15 names has a collision. One of the two names is then
 /// skipped if a READDIR reply ends between them.
 fn position_of(name: &[u8]) -> u64 {
     (xxhash_rust::xxh3::xxh3_64(name) >> 2) + 1

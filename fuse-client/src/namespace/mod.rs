@@ -6,7 +6,7 @@
 //! its old content or gets ESTALE.
 //!
 //! On a read-write mount ([`InodeMode::Follow`]), an inode *follows* the file across all its names
-//! and versions. In both modes, a directory's inode stands for its path.
+//! and versions. In both modes, a directory keeps its inode when its entries change.
 //!
 //! The file system calls [`Namespace::intern`] for each entry that it sends to the kernel, which
 //! increments the inode's lookup count. FORGET decrements the count, and the inode is removed at

@@ -1,8 +1,8 @@
 //! Caches the origin's `statfs` result.
 //!
 //! The supervisor (the process that restarts a failed mount process) calls `statfs` every second as
-//! a health check. The mount is busy while that call is in flight. The reply must therefore not
-//! depend on a slow or dead origin.
+//! a health check. While that call is in flight, an unmount fails with EBUSY. The reply must
+//! therefore not depend on a slow or dead origin.
 
 use efc_backend::{DynBackend, FsStats};
 use efc_common::Result;

@@ -21,8 +21,9 @@
 //!   left                      all state is recorded and the process is exiting
 //!   bye { code, text }        the process is exiting on request or after an error
 //! ```
-//! A pod's sidecar first receives `serve { source, options }` with the access key (see
-//! [`super::pod`]). Its `kept` message carries the socket for relaying kernel notifications (see
+//! Before `kept`, a pod's sidecar receives its `certificate`, if any, and then
+//! `serve { source, options }` with the access key (see [`super::pod`]). The `kept` message to a
+//! sidecar carries the socket for relaying kernel notifications (see
 //! [`crate::kernel::NotifyRelay`]).
 
 use efc_common::{Error, Kind, Result};

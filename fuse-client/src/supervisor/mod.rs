@@ -296,8 +296,8 @@ impl Supervisor {
                 }
                 ProcessExit::Died(status) if self.trial.is_some() => ("upgrade_failed", status),
                 // The error is final if the process was serving or no takeover is possible.
-                // Otherwise a successor failed to start, and the next arm retries. Its dying
-                // predecessor may still have held a resource that the successor needs.
+                // Otherwise a successor failed to start. The next arm retries, because the dying
+                // predecessor may still have held a resource that the successor needed.
                 ProcessExit::Reported(code, text) if self.is_ready || !self.can_resume() => {
                     return Err(error_from_exit(code, text));
                 }
@@ -471,8 +471,8 @@ impl Supervisor {
                     manager.ready();
                 }
                 ready();
-                // The predecessor received the stop signal but died before it finished
-                // unmounting.
+                // Repeat an earlier stop signal, because the predecessor that received it died
+                // before it finished unmounting.
                 if self.stopping {
                     terminate(process);
                 }
@@ -647,8 +647,7 @@ fn start<'a>(
     let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
     let (ours, theirs) = pair.map_err(std::io::Error::from)?;
     let options = options.flat_map(|o| ["-o".into(), o.into()]);
-    // The child must not inherit these variables. The supervisor reports to the service manager on
-    // its behalf.
+    // These variables are addressed to this process alone, so the child must not inherit them.
     let own = [ADOPT_PID_VAR, CHANNEL_FD_VAR, manager::LISTEN_FDS, manager::LISTEN_FDNAMES, host::CGROUP];
     let env = std::env::vars_os().filter(|(name, _)| own.iter().all(|o| name != o));
     let channel = (CHANNEL_FD_VAR.into(), CHANNEL_FD.to_string().into());

@@ -227,7 +227,7 @@ struct ManagedMount {
 
 impl Drop for ManagedMount {
     fn drop(&mut self) {
-        // The name is never reused, so a leftover socket is harmless.
+        // The socket's path is never reused, so a leftover socket is harmless.
         let _ = std::fs::remove_file(&self.notify_path);
         if let Some(host) = &self.host {
             host.remove_cgroup(&self.name);
@@ -412,7 +412,7 @@ impl ManagedMount {
         let is_ours = |name: &str| MANAGER_ENV_VARS.contains(&name) || name == CGROUP;
         let theirs: BTreeMap<&str, String> =
             self.request.env.iter().map(|(n, v)| (n.as_str(), v.clone())).filter(|(n, _)| !is_ours(n)).collect();
-        // The client's variables take precedence, because it may use a different CA bundle.
+        // The client's variables take precedence, because the client may use a different CA bundle.
         let env = ours.into_iter().chain(theirs).collect::<BTreeMap<_, _>>();
         let args = ["efc"].into_iter().chain(self.request.args.iter().map(String::as_str)).chain(["--foreground"]);
         let files: Vec<&OwnedFd> = self.stored.iter().map(|(_, fd)| fd).collect();

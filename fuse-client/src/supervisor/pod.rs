@@ -272,9 +272,9 @@ impl<'a> PodSupervisor<'a> {
     /// Starts relaying a sidecar's FUSE notifications to the kernel and returns the sidecar's end
     /// of the socket. The relay runs until that sidecar exits or is replaced.
     ///
-    /// Writing a notification can block until a pending READ is answered. A sidecar that was killed
-    /// during such a write could never exit. This process therefore writes the notifications, each
-    /// on its own thread.
+    /// Writing a notification can block until the sidecar answers a pending READ. A sidecar that
+    /// was killed during such a write would never answer, so it could never exit. This process
+    /// therefore writes the notifications, each on its own thread.
     fn start_relay(&mut self) -> Result<OwnedFd> {
         let Some((_, Some(connection))) = self.kept.get(&Item::Connection) else {
             return Err(Error::new(Kind::Unavailable, "the volume is not mounted any more"));
@@ -296,7 +296,7 @@ impl<'a> PodSupervisor<'a> {
                     let errno = notify(&connection, &message);
                     // The sidecar may have exited.
                     let _ = reply(&reply_socket, errno);
-                    // Closing may block, so it must count against the limit on threads.
+                    // Closing may block, so close while this thread still counts against the limit.
                     drop(reply_socket);
                     done.fetch_sub(1, Relaxed);
                 };
@@ -369,7 +369,7 @@ impl<'a> PodSupervisor<'a> {
     }
 
     /// Returns whether the item is within the limits and safe to keep. Closing a pod's descriptor
-    /// must never block, so it must refer to a file in memory or in the emptyDir.
+    /// must never block, so only files in memory or in the emptyDir are accepted.
     fn may_keep(&self, item: Item, text: &str, fd: Option<&OwnedFd>) -> bool {
         let others = self.kept.iter().filter(|(kept, _)| **kept != item);
         let (count, bytes) = others.fold((0, text.len()), |(count, bytes), (_, (t, _))| (count + 1, bytes + t.len()));

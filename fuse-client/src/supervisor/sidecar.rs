@@ -234,7 +234,7 @@ impl Sidecar {
     ) -> Result<Option<Spawned>> {
         let mountpoint = volume.with_extension("");
         let is_set: Vec<String> = split(&options).into_iter().map(|(name, _)| name).collect();
-        // The shared directory is the only one that a sidecar can write to.
+        // A sidecar can only write to the shared directory, so the default paths are in it.
         for (name, others) in [("staging", &[][..]), ("data_dir", &["master"])] {
             if !is_set.iter().any(|n| n == name || others.contains(&n.as_str())) {
                 options.push(format!("{name}={}.{name}", escaped(&mountpoint.to_string_lossy())));

@@ -27,7 +27,7 @@ pub(super) const THREADS_MAX: usize = 4096;
 /// One READ request from the kernel.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadCall {
-    /// The thread that reads, or 0 if it is in another pid namespace.
+    /// The thread that reads, or 0 if it is not visible in the mount's pid namespace.
     pub thread: u32,
     /// When this process received the request.
     pub begun: Instant,

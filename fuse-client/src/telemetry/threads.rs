@@ -94,8 +94,8 @@ pub(super) fn openers(mountpoint: &Path, device: (u32, u32), path: &Path) -> Vec
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     for pid in processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()) {
         let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().peekable();
-        // Skip kernel threads. Their mount table reads as empty, and caching it below would hide
-        // the mounts from other processes on the host.
+        // Skip kernel threads. Their mount table reads as empty. If it were cached below, other
+        // processes on the host would appear to have no mounts either.
         if descriptors.peek().is_none() {
             continue;
         }

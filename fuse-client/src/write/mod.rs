@@ -214,9 +214,9 @@ impl ObjectTree {
 
     /// Finishes a takeover after all inherited handles have been reopened.
     ///
-    /// If `all` is set, every dirty file is committed now. This process has no leases yet, and
-    /// other mounts can change the files once the predecessor's leases expire. If `all` is not set,
-    /// only closed files are queued for a background commit.
+    /// If `all` is set, every dirty file is committed now. A mount that uses leases needs this: the
+    /// new process holds none yet, so other mounts can change the files once the predecessor's
+    /// leases expire. If `all` is not set, only closed files are queued for a background commit.
     pub async fn finish_resume(&self, all: bool) {
         let inherited = std::mem::take(&mut *self.core.inherited.lock());
         let (now, later): (Vec<_>, Vec<_>) = inherited.into_values().filter(|f| f.is_dirty()).partition(|_| all);
@@ -438,7 +438,7 @@ impl Tree for ObjectTree {
             // The credentials may allow writing files but not this marker, so carry on without it.
             Err(e) if e.is(Kind::PermissionDenied) => {
                 let key = root.escape_ascii();
-                warn!(%key, error = %e, "this key may not be written, so mounts of parent directories will see \
+                warn!(%key, error = %e, "cannot write the directory marker, so mounts of parent directories will see \
                     this directory late");
                 Ok(())
             }

@@ -316,8 +316,8 @@ impl Core {
             // The credentials may allow writing files but not this marker, so carry on without it.
             Err(e) if e.is(Kind::PermissionDenied) => {
                 let key = locator.escape_ascii();
-                warn!(%key, error = %e, "this key may not be written, so read-only mounts will not show modes, \
-                    owners or links in its directory");
+                warn!(%key, error = %e, "cannot write the directory marker, so read-only mounts will not show \
+                    modes, owners or links in its directory");
                 self.metadata_cache.insert(&directory(&locator), &metadata, true);
             }
             Err(e) => return Err(e),
@@ -339,7 +339,7 @@ impl Core {
                 self.objects.put(locator, Vec::new(), &metadata, &Condition::Any).await?;
                 self.names.set_present(&dir, &name, meta::apply(directory(locator), &metadata));
             } else if change.mode.is_some() || change.uid.is_some() || change.gid.is_some() {
-                return Err(not_supported("attributes of a bucket's root: mount a directory of it"));
+                return Err(not_supported("attributes for a bucket's root; mount a subdirectory instead"));
             }
             there = true;
         }

@@ -111,8 +111,8 @@ fn moved_key(key: &Bytes, from: &[u8], to: &[u8]) -> Bytes {
 }
 
 impl Core {
-    /// Renames a directory. Returns its new node and a guard that blocks operations below it. Drop
-    /// the guard once the new location has been recorded.
+    /// Renames a directory. Returns its new node and a guard that blocks operations below its old
+    /// location. Drop the guard once the new location has been recorded.
     pub(super) async fn rename_directory(
         self: &Arc<Self>,
         from: (&Bytes, &[u8]),
@@ -325,7 +325,8 @@ impl Core {
 
     async fn copy_key(&self, node: &Node, to: &Bytes) -> Result<()> {
         let from = &node.locator;
-        // An empty object whose key ends with a slash is the marker of a directory.
+        // An empty object whose key ends with a slash is the marker of a directory. The locator of
+        // such an object is its key followed by a NUL byte.
         let dir = from.strip_suffix(b"\0").filter(|key| key.ends_with(b"/") && node.attr.size == 0);
         let Some(dir) = dir else {
             return self.objects.copy((from, &node.version), to, None, &Condition::Any).await.map(drop);

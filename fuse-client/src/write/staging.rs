@@ -444,7 +444,7 @@ impl Staging {
                 slot_offset(*slot) + range.start..slot_offset(*slot) + range.end,
             )?
             .into()),
-            Backing::None | Backing::Memory(..) => Err(Error::new(Kind::Corrupt, "not staged")),
+            Backing::None | Backing::Memory(..) => Err(Error::new(Kind::Corrupt, "the range to read is not staged")),
             Backing::File { file, .. } => {
                 let file = file.clone();
                 blocking(move || file.read(range)).await

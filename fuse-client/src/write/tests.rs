@@ -253,7 +253,7 @@ async fn run(rig: &TreeFixture, name: &str, ops: Vec<FileOp>) -> std::result::Re
                 file.close().await.expect("close");
                 let locator = rig.tree.child(&rig.root, name.as_bytes()).expect("child");
                 drop(file);
-                prop_assert!(process.tree.core.file(&locator).is_none(), "a clean file that is closed is forgotten");
+                prop_assert!(process.tree.core.file(&locator).is_none(), "a clean, closed file is still tracked");
                 prop_assert_eq!(process.tree.checkpoint(Default::default()).dirty_files.len(), 0);
                 prop_assert_eq!(process.supervisor.staged.lock().len(), 0);
                 file = process.tree.open(&locator, true).await.expect("open");

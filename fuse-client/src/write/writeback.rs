@@ -6,8 +6,9 @@
 //! lets the timestamp change share one copy with the chmod or rename that follows.
 //!
 //! `fsync`, an unmount and a lease recall (another mount's request for the file) all wait for the
-//! deferred changes. Only a host crash loses those changes. A failed commit is retried, and the
-//! next `fsync` reports the error. If the queue is full, callers commit their files themselves.
+//! deferred changes. With a supervisor, those changes survive a crash of the mount process, but not
+//! of the host. A failed commit is retried, and the next `fsync` reports the error. If the queue is
+//! full, callers commit their files themselves.
 
 use super::Core;
 use super::file::{FileState, ObjectHandle};

@@ -69,7 +69,7 @@ fn mmap_lseek_direct_io_statfs_and_xattrs_work() {
         assert_eq!(part, &expected[4096..4096 + (1 << 20)]);
     });
     let largest = m.fs.largest_read.load(std::sync::atomic::Ordering::SeqCst);
-    assert_eq!(largest, u64::from(m.session().negotiated().max_request_bytes), "a direct read of 1 MiB arrives whole");
+    assert_eq!(largest, u64::from(m.session().negotiated().max_request_bytes), "a direct read of 1 MiB was split");
     let root = m.path("");
     let (blocks, size) = m.guarded(move || {
         let s = nix::sys::statvfs::statvfs(&root).expect("statfs");
@@ -98,7 +98,7 @@ fn a_warm_small_file_costs_no_request() {
     // After the listing, each file costs exactly one READ, which covers the whole file.
     assert_eq!(m.fs.count("read"), MANY as u64);
     assert_eq!(m.fs.count("open"), 1, "the kernel should stop sending OPEN after ENOSYS");
-    assert!(m.fs.count("flush") <= 1 && m.fs.count("lookup") <= 2, "attributes came with the names");
+    assert!(m.fs.count("flush") <= 1 && m.fs.count("lookup") <= 2, "too many FLUSH or LOOKUP requests");
     // Another process on the machine may evict caches or scan all mounts for a while. It is
     // therefore enough that one of many passes causes no request.
     let mut asked = Vec::new();

@@ -138,7 +138,7 @@ fn notifying_fails_if_the_queue_is_full_or_the_mount_is_gone() {
     let m = TestMount::new(MemFs::new());
     let node = m.fs.node("files/1");
     let one = || Notification::InvalidateInode { node, offset: 0, length: 0 };
-    // Queue notifications much faster than the thread can send them. No call may block.
+    // Queue notifications much faster than the notifier's thread can send them. No call may block.
     let refused = (0..200_000).filter(|_| m.session().notifier().try_notify(one()).is_err()).count();
     assert!(refused > 0, "the queue has no bound");
     m.mount.abort().expect("aborts");

@@ -95,8 +95,8 @@ pub(super) fn sentence(message: &str) -> Markup {
     prose(&format!("{}{}.", first.to_uppercase(), rest.trim_end_matches('.')))
 }
 
-/// Quotes a word for the shell. This prevents injection, because names come from other hosts and
-/// operators paste the commands.
+/// Quotes a word for the shell. Names come from other hosts and operators paste the commands, so an
+/// unquoted name could inject shell code.
 pub(super) fn quoted(word: &str) -> String {
     if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "/:=._-".contains(c)) {
         return word.into();

@@ -240,8 +240,8 @@ impl Model {
             let earlier = self.waiting[..i].iter().any(|w| related(&w.2.scope, &want.scope));
             let blocked = (self.clients.iter().filter(|(t, _)| *t != s))
                 .any(|(_, c)| c.leases.iter().any(|(scope, b)| contradicts(scope, b, want)));
-            // Once no client leases a file separately, its directory's lease covers it again, even
-            // for clients that still list the file in `exceptions`.
+            // Once no client leases a file separately, the directory lease covers the file again,
+            // even for clients that still list it in `exceptions`.
             let split = self.clients.values().any(|c| c.leases.contains_key(&want.scope));
             let joined = matches!(want.scope, Scope::File(..)) && !split && {
                 let whole = LeaseSpec { scope: Scope::Dir(want.scope.dir().clone()), mode: want.mode };

@@ -126,7 +126,7 @@ struct LeaseServerState {
 pub(crate) struct LeaseServer {
     times: LeaseTimings,
     inner: Mutex<LeaseServerState>,
-    /// Wakes the timer task when a timer is due before its next tick.
+    /// Wakes the timer task when a timer is due before the task's next tick.
     pub(super) timers: Notify,
     /// Wakes the task that proves leadership.
     pub(super) proofs: Notify,

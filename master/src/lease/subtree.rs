@@ -1,12 +1,13 @@
-//! Subtree leases, which let one session (mount) move everything under a prefix. No other session
+//! Subtree leases, which let one session (mount) rename everything under a prefix. No other session
 //! may hold a lease there in the meantime.
 //!
 //! The number of subtree leases is small and bounded, so the engine keeps them in a list in order
 //! of arrival. Among overlapping requests of different sessions, only the first is *active*.
 //!
-//! An active request *recalls* (asks back) other sessions' leases under its prefix, and *bars*
-//! (blocks) later requests there. The request keeps a set of the directories that are still in use.
-//! A release then only has to update that set, instead of scanning the subtree again.
+//! An active request *recalls* other sessions' leases under its prefix, which asks the holders to
+//! release them. It also *bars* (blocks) other sessions' later requests there. The active request
+//! keeps a set of the directories that are still in use. A release then only has to update that
+//! set, instead of scanning the subtree again.
 
 use super::engine::{Engine, EventContext};
 use super::table::{Hold, Waiter};

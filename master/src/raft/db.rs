@@ -21,8 +21,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The family for unreplicated data. Every RocksDB database has it, so EFC versions that do not use
-/// it can still open the database.
+/// The family for unreplicated data. A RocksDB database can only be opened with all its families,
+/// so a new family would lock out older EFC versions. Every database already has this one.
 pub(super) const LOCAL_FAMILY: &str = "default";
 const FAMILIES: [&str; 4] = ["log", "meta", "snapshot", LOCAL_FAMILY];
 const WRITE_BUFFER_BYTES: usize = 4 << 20;

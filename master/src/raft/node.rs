@@ -197,8 +197,8 @@ impl RaftNode {
         let masters = membership.nodes().map(|(id, peer)| MasterNode {
             node: *id,
             addr: addr(*id, peer),
-            // During a membership change, a voter must be in both the old and the new
-            // configuration.
+            // During a membership change, a master counts as a voter only if it is in both the old
+            // and the new configuration.
             voter: configs.iter().all(|c| c.contains(id)),
             matched: matched(*id),
         });

@@ -301,7 +301,7 @@ impl MasterService {
         self.node.linearizable().await?;
         let missing = self.node.read(State::without_secret);
         if !missing.is_empty() {
-            // Workers look up secrets by id, so the ids must be unique.
+            // Workers look up a secret by its own id, so no two secrets may have the same id.
             let mut ids: HashSet<u32> = self.node.read(|s| s.secrets().values().map(Secret::id).collect());
             let mut fresh = std::iter::repeat_with(Secret::random).filter(|secret| ids.insert(secret.id()));
             let made = missing.into_iter().zip(&mut fresh).collect();

@@ -85,7 +85,7 @@ impl MasterService {
 
     /// Records a mount's usage and grants it new allowances. An allowance is the share of a quota
     /// that the mount may use without asking again. The reply also lists the volumes if the mount's
-    /// copy is outdated.
+    /// copy of that list is outdated.
     ///
     /// `access` is only set for tenants, which are clients restricted to named datasets.
     pub(super) async fn record_usage_and_grant(

@@ -48,8 +48,8 @@ pub(crate) struct WorkerRecord {
     pub(crate) metrics_addr: String,
     /// Whether the worker has left or expired.
     pub(crate) gone: bool,
-    /// Whether an administrator has drained the worker. This persists across its restarts until it
-    /// is undrained.
+    /// Whether an administrator has drained the worker. The worker stays drained across restarts,
+    /// until an administrator undrains it.
     pub(crate) draining: bool,
     /// Whether the worker is shutting down. The next incarnation resets this.
     #[serde(default)]
@@ -88,7 +88,7 @@ pub(crate) struct DatasetMount {
     /// An `efc_common::source::SourceSpec` as JSON, validated when the dataset was created. It is
     /// stored as text so that masters need not understand the options of newer clients.
     pub(crate) source_json: String,
-    /// Has no effect. Older masters cannot decode a dataset without this field.
+    /// Has no effect. The field remains because older masters cannot decode a dataset without it.
     pub(crate) read_only: bool,
 }
 
@@ -254,7 +254,7 @@ pub(crate) fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T> 
                 .caused_by(e)
         }),
         Some((other, _)) => {
-            Err(Error::new(Kind::Corrupt, format!("record format {other} is unknown to this version; upgrade it")))
+            Err(Error::new(Kind::Corrupt, format!("record format {other} is unknown to this version; upgrade EFC")))
         }
         None => Err(Error::new(Kind::Corrupt, "a record is empty")),
     }

@@ -29,8 +29,8 @@ pub(crate) struct VolumeRecord {
     pub(crate) source_json: String,
     /// The directory's path relative to the source. Empty for the root of the source.
     pub(crate) path: String,
-    /// `delete`, `archive` or `keep`. The masters only store this for the client that deletes the
-    /// volume.
+    /// What happens to the directory when the volume is deleted: `delete`, `archive` or `keep`. The
+    /// masters only store this value. The client that deletes the volume acts on it.
     pub(crate) on_delete: String,
     /// The quota. A field of 0 means unlimited.
     pub(crate) limit: Amount,

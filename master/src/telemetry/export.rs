@@ -1,8 +1,8 @@
 //! Exports the dashboard's counters in the Prometheus text format.
 //!
-//! The process-wide recorder never removes a series, so it would grow as pods come and go. This
-//! module writes the per-workload series itself, and drops a workload once it has been idle for an
-//! hour.
+//! The process-wide metrics recorder never removes a series, so it would grow as pods come and go.
+//! This module therefore writes the per-workload series itself, and drops a workload once it has
+//! been idle for an hour.
 
 use super::Telemetry;
 use super::frames::{HOUR_US, MINUTE_US};

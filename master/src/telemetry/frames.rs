@@ -26,7 +26,7 @@ pub(crate) const DAY_US: u64 = 24 * HOUR_US;
 pub struct Level {
     /// The time that one frame covers, in microseconds.
     pub span_us: u64,
-    /// How long its frames are kept, in microseconds.
+    /// How long this level's frames are kept, in microseconds.
     pub keep_us: u64,
 }
 
@@ -163,7 +163,8 @@ impl History {
         for (level, start, weight) in self.cover(detail, period, level) {
             let mut total = Usage::default();
             self.frame(detail(level), start)?.matching(filter).for_each(|(_, usage)| total += usage);
-            // A coarse frame gives its average rate to each point within it.
+            // A coarse frame may span several points. Each point gets the frame's whole usage and
+            // whole duration, and therefore shows the frame's average rate.
             for (_, point) in points.range_mut(step.start_of(start)..start + LEVELS[level].span_us) {
                 point.usage += total;
                 point.seconds += weight * LEVELS[0].span_us / SECOND_US;

@@ -25,8 +25,8 @@ use tokio::sync::oneshot;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
-/// The timeout for an order. A browser waits for the result, and the HTTP server closes a remote
-/// connection without a client certificate after ten seconds. The timeout must be shorter.
+/// The timeout for an order, whose result a browser waits for. If a remote browser has no client
+/// certificate, the HTTP server closes the connection after ten seconds, so this must be shorter.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(7);
 /// A job is shown as failed if it reports no progress for this long.
 const JOB_SILENCE_US: u64 = 30 * SECOND_US;
@@ -100,7 +100,7 @@ impl Telemetry {
     }
 
     /// Starts a job on a mount of the dataset, or on a worker if no mount is suitable. Mounts are
-    /// preferred because they are sure to have the credentials.
+    /// preferred because they are sure to have the origin's credentials.
     pub(crate) async fn start_job(&self, job: Job) -> Result<()> {
         self.node.require_leader()?;
         let mounts = self.mounts().into_iter().filter(|m| !m.is_tenant && m.has_all_of(&job.dataset));

@@ -11,8 +11,8 @@ use crate::xml::Xml;
 use serde::Deserialize;
 
 const S3_NAMESPACE: &str = " xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"";
-/// A continuation token is this prefix followed by the last name in hexadecimal. Keeping it opaque
-/// catches clients that construct their own tokens.
+/// A continuation token is this prefix followed by the page's last key or common prefix in
+/// hexadecimal. An opaque token exposes clients that construct their own.
 const TOKEN_PREFIX: &str = "efc1";
 
 fn namespace(dialect: Dialect) -> &'static str {

@@ -128,7 +128,7 @@ async fn keys_come_from_the_variables_of_the_matching_store() {
         .expect("s3")
         .get()
         .await
-        .expect_err("other store's variables do not count");
+        .expect_err("the other store's variables should be ignored");
     assert!(e.is(Kind::Invalid) && e.message().contains("AWS_ACCESS_KEY_ID"), "{e}");
     let typo = make(SourceKind::S3, "env", &[("AWS_EC2_METADATA_DISABLED", "true"), ("AWS_PROFILE", "typo")]);
     let e = typo.expect("s3").get().await.expect_err("no such profile");

@@ -47,7 +47,7 @@ impl Suite<'_> {
         assert_eq!(first.attr.size, 10_000_003);
         assert_ne!(first.version, node.version);
         let seen = self.backend.getattr(&node.locator).await.expect("getattr");
-        assert_eq!((seen.attr.size, seen.locator), (10_000_003, first.locator), "others see it at once");
+        assert_eq!((seen.attr.size, seen.locator), (10_000_003, first.locator), "must be visible at once");
         assert_eq!(open.read(9_999_998..20_000_000).await.expect("read"), &b"\0\0end"[..]);
         assert!(open.read(5..1_000_000).await.expect("a hole").iter().all(|b| *b == 0));
         assert_eq!(open.write(20_000_000, Bytes::new()).await.expect("empty write").attr.size, 10_000_003);

@@ -137,7 +137,7 @@ impl Suite<'_> {
                 assert_eq!(
                     stable_attrs(&self.find(&dir, &name).await.attr),
                     stable_attrs(attr),
-                    "{name} is left alone"
+                    "a refused create must not change {name}"
                 );
             }
         }
@@ -236,7 +236,7 @@ impl Suite<'_> {
         assert!(matches!(refused, Kind::NotPermitted | Kind::IsADirectory | Kind::Invalid), "{refused:?}");
         let symlink = self.create(&dir, "symlink", NewKind::Symlink("file".into())).await;
         let twin = self.tree.link(&symlink.locator, &dir.locator, b"twin").await.expect("link");
-        assert_eq!((twin.attr.kind, twin.attr.nlink), (FileKind::Symlink, 2), "the link itself, not what it points to");
+        assert_eq!((twin.attr.kind, twin.attr.nlink), (FileKind::Symlink, 2), "link must not follow a symbolic link");
         self.tree.remove(&dir.locator, b"file", false).await.expect("remove");
         let left = self.find(&other, "second").await;
         assert_eq!((left.attr.nlink, self.read(&left).await), (1, b"content".to_vec()));
@@ -405,7 +405,7 @@ impl Suite<'_> {
         assert_eq!((attr.atime, attr.mtime), (Some(atime), mtime), "times must be applied after the size");
         assert_eq!(stable_attrs(&self.find(&dir, "file").await.attr), stable_attrs(attr));
         assert_eq!(self.read(&got).await, b"con");
-        assert_eq!(set(none).await.attr.size, 3, "no change at all");
+        assert_eq!(set(none).await.attr.size, 3, "an empty change must keep the size");
         let open = self.open(&node).await;
         assert_eq!(
             open.set_attr(&Change { mode: Some(0o644), size: Some(1), ..none }).await.expect("open").attr.size,
@@ -429,7 +429,8 @@ impl Suite<'_> {
         for node in [&link, &fifo] {
             let got = self.tree.set_attr(&node.locator, &change).await.expect("set").attr;
             assert_eq!((got.uid, got.gid), (Some(5), Some(6)));
-            // Ganesha does not change the times of symbolic links, and its reply reflects that.
+            // The Ganesha NFS server does not change a symbolic link's times, and replies with the
+            // old ones.
             assert!(got.mtime == time || (got.kind == FileKind::Symlink && got.mtime == node.attr.mtime), "{got:?}");
         }
         let mode = Change { mode: Some(0o600), ..Change::default() };

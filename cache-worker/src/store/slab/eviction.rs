@@ -20,7 +20,7 @@ const PRESSURE_MS: u64 = 2_000;
 const STABLE_FREE_BYTES: u64 = 64 << 20;
 
 impl Slab {
-    /// Returns whether an entry that was just used will probably stay for the next seconds.
+    /// Returns whether an entry that was just used will probably stay for the next few seconds.
     /// `is_filling` means that the entry is new, so more inserts are likely to follow.
     pub(in super::super) fn is_stable(&self, is_filling: bool) -> bool {
         let s = self.state.lock();

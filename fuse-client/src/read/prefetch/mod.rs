@@ -95,7 +95,8 @@ impl Prefetcher {
         let guesser = self.guessers.get_with((dentry.parent.id, count), || Arc::new(Guesser::new(count).into()));
         let mut guesser = guesser.lock();
         guesser.read(index, inode.size(), fetch.stages.origin_us >= SLOW_US);
-        // A parallel reader may have caused a guess of this file while it was being read.
+        // A parallel reader may have caused a guess of this file while it was being read. Cancel
+        // that guess, so that the mount does not load the file again.
         self.reader.guessed.lock().remove(&self.reader.source.file(inode).content);
         let is_imminent = guesser.is_ordered();
         guesser.guess(|index, ahead| {

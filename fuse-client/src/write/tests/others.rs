@@ -47,7 +47,7 @@ async fn timestamps_of_a_new_file_are_committed_with_the_next_change() {
     assert_eq!(tree.pending().len(), 0);
 
     // This mount may lack permission to change a file that it did not write, so the change is
-    // committed immediately.
+    // committed immediately, while the caller can still get the error.
     rig.server.put("b", "m/theirs", "content");
     let theirs = Bytes::from_static(b"m/theirs");
     tree.set_attr(&theirs, &times()).await.expect("times");

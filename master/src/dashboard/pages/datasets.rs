@@ -73,6 +73,7 @@ fn rows<'a>(telemetry: &Telemetry, visit: &Visit, jobs: &'a [Job]) -> Result<Vec
     }
     for job in jobs {
         // Ignore jobs older than the dataset. They belong to a deleted dataset of the same name.
+        // A job's id is its start time in microseconds.
         let row =
             rows.get_mut(&job.dataset).filter(|row| row.dataset.as_ref().is_none_or(|d| d.created_ms <= job.id / 1000));
         row.into_iter().for_each(|row| row.jobs.push(job));
