@@ -5,7 +5,7 @@
 //! in seconds, with a fraction only if it is nonzero.
 //!
 //! We also read rclone's variants: fractions of any length, and an octal `mode`
-//! (`rclone --metadata`). A mode is read as octal only if its decimal value has invalid type bits.
+//! (`rclone --metadata`). A mode is read as octal only if its decimal value is not a valid mode.
 //! The decimal reading therefore wins if both are valid, or if it has no type bits (`420`).
 //! Unparsable values stay in [`Metadata::other`], so that a copy preserves them.
 //!
@@ -155,7 +155,10 @@ fn set<T>(slot: &mut Option<T>, value: Option<T>) -> bool {
 /// Parses a mode as decimal, or as octal if the decimal value is not a valid mode.
 fn mode_of(text: &str) -> Option<u32> {
     let is_mode = |m: &u32| matches!(m >> 12, 0 | 1 | 2 | 4 | 6 | 8 | 10 | 12);
-    let decimal = text.parse().ok().filter(is_mode);
+    // The octal mode of a setgid or sticky directory, such as 42755, looks like the decimal mode of
+    // a symbolic link with one of these bits. Real links never have them.
+    let is_odd_link = |m: &u32| m >> 12 == 10 && m & 0o7000 != 0;
+    let decimal = text.parse().ok().filter(|m| is_mode(m) && !is_odd_link(m));
     decimal.or_else(|| u32::from_str_radix(text, 8).ok().filter(is_mode))
 }
 
@@ -213,6 +216,9 @@ mod tests {
             ("16877", 0o40755),
             ("40755", 0o40755),
             ("120777", 0o120_777),
+            ("41471", 0o120_777),
+            ("42755", 0o42755),
+            ("41777", 0o41777),
             ("420", 0o644),
         ] {
             assert_eq!(read_one("x-amz-meta-mode", text).mode, Some(mode), "{text}");
