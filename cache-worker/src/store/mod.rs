@@ -581,10 +581,13 @@ impl Tiers {
     }
 }
 
+/// [`reserve`] takes at most one part in this many of the memory quota.
+const RESERVE_SHARE: u64 = 8;
+
 /// Returns how much of the memory quota is reserved for entries that have been evicted but are
 /// still in use by a reader or the background writer.
 fn reserve(memory: &MemoryTier, disks: bool) -> u64 {
-    if disks { (memory.quota_bytes / 8).min(64 << 20) } else { 0 }
+    if disks { (memory.quota_bytes / RESERVE_SHARE).min(64 << 20) } else { 0 }
 }
 
 /// Rejects a quota that is too small to hold a few segments.

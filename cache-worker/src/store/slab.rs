@@ -77,7 +77,7 @@ pub(super) struct Slab {
     name: String,
     /// Only modified while `state` is locked.
     quota: AtomicU64,
-    reserve: u64,
+    reserve_max: u64,
     index: Option<Index>,
     clock: Arc<Clock>,
     counters: Arc<Counters>,
@@ -122,7 +122,7 @@ impl Slab {
             }),
             name: spec.name,
             quota: AtomicU64::new(spec.quota),
-            reserve: spec.reserve,
+            reserve_max: spec.reserve,
             index: spec.index,
             clock: spec.clock,
             counters: spec.counters,
@@ -531,7 +531,7 @@ impl Slab {
             // eviction. Always allow one segment, so that writes are still attempted.
             let mut s = self.state.lock();
             let slots = s.free.charged(None);
-            let least = self.reserve + self.overhead_bytes(slots + INDEX_SLACK_SLOTS) + SEGMENT_BYTES as u64;
+            let least = self.reserve() + self.overhead_bytes(slots + INDEX_SLACK_SLOTS) + SEGMENT_BYTES as u64;
             s.limit = s.limit.min((s.used + self.overhead_bytes(slots)).max(least));
         }
         let n = self.shared.errors.fetch_add(1, Relaxed) + 1;

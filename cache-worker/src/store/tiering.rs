@@ -68,6 +68,15 @@ fn burst_that_fits_in_memory_eventually_reaches_the_disk() {
 }
 
 #[test]
+fn memory_still_caches_after_it_shrinks_below_its_original_reserve() {
+    let dir = TierKind::Disk.dir();
+    let store = open(two_tiers(dir.path(), 512 << 20, 64 << 20)).expect("open");
+    store.resize(Some(32 << 20), None).expect("resize");
+    insert(&store, 1);
+    assert_eq!(tier_of(&store, 1), Some(Tier::Memory));
+}
+
+#[test]
 fn disk_entry_is_promoted_on_its_second_hit() {
     let dir = TierKind::Disk.dir();
     let config = two_tiers(dir.path(), 16 << 20, 64 << 20);

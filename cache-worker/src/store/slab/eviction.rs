@@ -4,11 +4,11 @@
 //! its guard. Until then, the entry is *in limbo*. Such entries must fit in the slab's `reserve`,
 //! the part of the quota set aside for them.
 
-use super::super::BypassReason;
 use super::super::counters::Removal;
 use super::super::policy::Candidate;
 use super::super::segment::SlabEntry;
 use super::super::table::{SlabTable, candidate, cost};
+use super::super::{BypassReason, RESERVE_SHARE};
 use super::{INDEX_SLACK_SLOTS, PutRequest, SLOTS_MAX, Slab};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -28,10 +28,15 @@ impl Slab {
         has_space && self.clock.now_ms() >= s.evicted_ms + PRESSURE_MS
     }
 
+    /// Returns the part of the quota that entries in limbo may use. It shrinks with the quota.
+    pub(super) fn reserve(&self) -> u64 {
+        self.reserve_max.min(self.quota.load(Relaxed) / RESERVE_SHARE)
+    }
+
     /// Returns the space available to entries in the table, after subtracting the reserve and the
     /// metadata.
     pub(super) fn resident_limit(&self, s: &SlabTable) -> u64 {
-        s.limit.saturating_sub(self.reserve + self.overhead_bytes(s.free.charged(None) + INDEX_SLACK_SLOTS))
+        s.limit.saturating_sub(self.reserve() + self.overhead_bytes(s.free.charged(None) + INDEX_SLACK_SLOTS))
     }
 
     /// Returns the bytes that the tier holds, and the most that it can hold without evicting.
@@ -48,7 +53,7 @@ impl Slab {
         let s = &mut *guard;
         self.quota.store(quota, Relaxed);
         s.limit = quota;
-        s.policy.resize(quota.saturating_sub(self.reserve));
+        s.policy.resize(quota.saturating_sub(self.reserve()));
         let limit = self.resident_limit(s);
         // The policy expects to be told which entry needs the space, so pass a placeholder.
         let anybody = Candidate { hash: 0, cost: 0, full: true, trial: false };
@@ -71,7 +76,7 @@ impl Slab {
         let (slots, limbo) = (&s.slots, s.limbo);
         let mut usable = |id: u32| {
             let Some(e) = &slots[id as usize] else { return false };
-            can_evict(e) && (Arc::strong_count(e) == 1 || limbo + cost(e.len) <= self.reserve)
+            can_evict(e) && (Arc::strong_count(e) == 1 || limbo + cost(e.len) <= self.reserve())
         };
         let Some(id) = s.policy.victim(c, &mut usable) else { return false };
         if let Some(entry) = s.slots[id as usize].take() {
