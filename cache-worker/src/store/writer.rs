@@ -224,14 +224,13 @@ impl WriterState {
             // space.
             drop(job);
             let mut q = self.queue.lock();
+            // Stay busy until a cancelled copy is gone, so that `flush` waits for its removal.
+            if let Some(target) = target.filter(|_| q.cancelled) {
+                MutexGuard::unlocked(&mut q, || target.remove(&key, super::Removal::Requested));
+            }
             q.writes_bytes -= bytes;
             q.busy = None;
             q.busy_since = None;
-            let cancelled = q.cancelled;
-            drop(q);
-            if cancelled && let Some(target) = target {
-                target.remove(&key, super::Removal::Requested);
-            }
         }
     }
 
