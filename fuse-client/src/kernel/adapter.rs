@@ -48,10 +48,15 @@ impl Adapter {
     /// over), or if a reply recorded by the previous mount process was sent instead.
     fn take<R>(&self, req: &fuser::Request, op: FuseOp, reply: R) -> Option<(Caller, PendingRequest)> {
         std::mem::forget(reply);
+        let raw = req.unique().0;
         if !self.conn.serving() {
+            // A kernel without RESEND never delivers the request again. The successor must find it
+            // in the record, or its caller would wait forever.
+            if let Some(duplicates) = &self.conn.duplicates {
+                duplicates.record_received(raw & !RESENT);
+            }
             return None;
         }
-        let raw = req.unique().0;
         let caller = Caller { pid: self.visible_pid(req.pid()), unique: raw & !RESENT, resent: raw & RESENT != 0 };
         let slot = PendingRequest::new(self.conn.clone(), raw, op);
         let slot = if caller.resent { slot.replay_recorded_reply()? } else { slot };
