@@ -100,7 +100,8 @@ impl IoLimits {
         };
         let number = number.context(format!("{name} `{value}`"))?;
         if name == "bandwidth" && (1..BANDWIDTH_MIN).contains(&number) {
-            let text = format!("bandwidth `{value}` is less than 64KiB per second: did you mean {value}MiB?");
+            let digits = value.trim_end_matches(char::is_alphabetic);
+            let text = format!("bandwidth `{value}` is less than 64KiB per second: did you mean {digits}MiB?");
             return Err(Error::new(Kind::Invalid, text));
         }
         *field = number;

@@ -215,7 +215,7 @@ async fn connect(
         let id =
             conn.attach(SLOT, &source, keys.as_ref(), settings.options.cache, limit).await.context("attach source")?;
         if id != source.id() {
-            return Err(Error::new(Kind::Corrupt, "worker computed a different id for the source").with("worker", id));
+            return Err(Error::new(Kind::Corrupt, "worker computed a different id for the source").with("id", id));
         }
         Ok(conn)
     };
