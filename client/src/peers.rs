@@ -23,7 +23,7 @@ mod prefetch;
 mod read;
 
 pub use many::{ManyStream, ReadItem};
-pub use payload::{Payload, SharedRun};
+pub use payload::{Chunk, Payload, SharedRun, Tier};
 pub use read::ReadStream;
 
 use crate::ring::RingWatch;
@@ -124,44 +124,6 @@ pub fn host_name() -> String {
 pub struct ReadFlags {
     /// Whether a cache miss fails with [`Kind::NotFound`] instead of fetching from the origin.
     pub cached_only: bool,
-}
-
-/// Where a worker found the data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Tier {
-    /// The worker's memory tier.
-    Memory,
-    /// One of the worker's disk tiers.
-    Disk,
-    /// The origin, from which the worker had to fetch the data.
-    Origin,
-}
-
-/// A contiguous range of file data, and where it came from.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Chunk<D = Bytes> {
-    /// The file offset of the first byte.
-    pub offset: u64,
-    /// The file data.
-    pub bytes: D,
-    /// Where the worker found the data.
-    pub tier: Tier,
-    /// Whether the worker is on this host.
-    pub local: bool,
-    /// How long the worker waited for the tier.
-    pub spent: Duration,
-    /// Whether the worker had fetched this data before but no longer had it cached.
-    pub refetched: bool,
-    /// Whether the data was prefetched from the origin before this read requested it.
-    pub prefetched: bool,
-}
-
-impl<D> Chunk<D> {
-    /// Converts the data, and keeps the other fields.
-    fn try_map<T>(self, convert: impl FnOnce(D) -> Result<T>) -> Result<Chunk<T>> {
-        let Chunk { offset, bytes, tier, local, spent, refetched, prefetched } = self;
-        Ok(Chunk { offset, bytes: convert(bytes)?, tier, local, spent, refetched, prefetched })
-    }
 }
 
 /// A directory listing served by a worker.

@@ -1,4 +1,5 @@
-//! File data that has either been received, or is still in the memory of a worker on this host.
+//! The file data that reads return. It has either been received, or is still in the memory of a
+//! worker on this host.
 //!
 //! Read-ahead leaves data in the worker's memory and copies it only when the kernel asks for it.
 //! That way, the copy is still in the CPU's cache when the kernel reads it (decision 0020). The
@@ -6,14 +7,54 @@
 
 use crate::wire::Connection;
 use bytes::Bytes;
+use efc_common::Result;
 use efc_common::block::SEGMENT_BYTES;
 use efc_proto::data::{Data, Location};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 const SEGMENT: usize = SEGMENT_BYTES as usize;
 
-/// A contiguous range of file data.
+/// Where a worker found the data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Tier {
+    /// The worker's memory tier.
+    Memory,
+    /// One of the worker's disk tiers.
+    Disk,
+    /// The origin, from which the worker had to fetch the data.
+    Origin,
+}
+
+/// A contiguous range of file data, and where it came from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Chunk<D = Bytes> {
+    /// The file offset of the first byte.
+    pub offset: u64,
+    /// The file data.
+    pub bytes: D,
+    /// Where the worker found the data.
+    pub tier: Tier,
+    /// Whether the worker is on this host.
+    pub local: bool,
+    /// How long the worker waited for the tier.
+    pub spent: Duration,
+    /// Whether the worker had fetched this data before but no longer had it cached.
+    pub refetched: bool,
+    /// Whether the data was prefetched from the origin before this read requested it.
+    pub prefetched: bool,
+}
+
+impl<D> Chunk<D> {
+    /// Converts the data, and keeps the other fields.
+    pub(super) fn try_map<T>(self, convert: impl FnOnce(D) -> Result<T>) -> Result<Chunk<T>> {
+        let Chunk { offset, bytes, tier, local, spent, refetched, prefetched } = self;
+        Ok(Chunk { offset, bytes: convert(bytes)?, tier, local, spent, refetched, prefetched })
+    }
+}
+
+/// The data of a chunk that may not have been copied yet.
 #[derive(Debug, Clone)]
 pub enum Payload {
     /// Verified data in a buffer of this process.
