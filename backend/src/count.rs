@@ -1,8 +1,8 @@
 //! Counts the requests sent to an origin.
 //!
 //! The counts are exported as the `efc_origin_*` metrics, and are available without Prometheus as
-//! [`OriginStats`]. One trait call counts as one request, even if a streamed NAS read needs many
-//! READ calls.
+//! [`OriginStats`]. One call to a backend method counts as one request, even if a streamed NAS read
+//! needs many READ calls.
 //!
 //! Requests are labelled in the origin's own terms:
 //!

@@ -126,7 +126,12 @@ pub const TABLE: &[Metric] = &[
         "requests sent to an origin: get, head, list, lookup, getattr, readdir, read, create, link, remove, \
          rename, setattr, write, sync, put, part, complete, append, copy, delete, other",
     ),
-    m("efc_origin_errors_total", Series::Counter, "kind,error", "origin requests that failed, by error kind"),
+    m(
+        "efc_origin_errors_total",
+        Series::Counter,
+        "kind,error",
+        "failed origin requests, including lookups of missing names",
+    ),
     m("efc_origin_retries_total", Series::Counter, "kind", "origin requests that were retried"),
     m("efc_origin_bytes_total", Series::Counter, "", "content bytes received from an origin"),
     m(

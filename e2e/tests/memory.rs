@@ -1,8 +1,8 @@
 //! Tests that processes stay within their memory budgets without failing any request.
 //!
 //! A worker serves 2 GiB and a mount scans 100,000 files, each with a limit of 256 MiB. Their peak
-//! usage, as measured by the kernel, may exceed the limit by 10%. A cached name may use about 300
-//! bytes, and a mount must evict names that do not fit into its budget.
+//! usage, as measured by the kernel, may exceed the limit by 10%. Each file name that a mount
+//! remembers may use about 300 bytes. The mount must forget names that exceed its budget.
 
 use anyhow::{Context, Result, ensure};
 use efc_e2e::reader::{FileList, check_all};

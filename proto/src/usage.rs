@@ -199,7 +199,7 @@ mod tests {
         }
 
         #[test]
-        fn a_malformed_table_yields_only_its_own_labels(width in 0u32..40, cells in vec(0u64..3, 0..100)) {
+        fn rows_with_out_of_range_label_indexes_are_skipped(width in 0u32..40, cells in vec(0u64..3, 0..100)) {
             let table = UsageTable { strings: vec!["a".into(), "a".into()], width, cells };
             prop_assert!(table.rows().all(|(workload, _)| workload.labels() == [&"a"; 6]));
         }

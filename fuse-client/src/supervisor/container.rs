@@ -12,7 +12,7 @@
 //!
 //! When this process gets a stop signal, pods may be stopping too, and some write their most
 //! important data just then. The process therefore keeps serving until no pod uses the mount,
-//! unless it is killed first. The supervisor unmounts the mount once it is unused.
+//! unless it is killed first. The mount's own supervisor then unmounts it.
 
 use super::sidecar::{self, VOLUME};
 use super::{block, error_from_exit, node, signals};
@@ -68,8 +68,9 @@ pub fn is_kept(source: &str, target: &Path) -> bool {
 /// mount first responds.
 ///
 /// # Errors
-/// Returns [`Kind::Unavailable`] if no node supervisor listens at `service`, [`Kind::Busy`] if
-/// something else is mounted at the mount point, or the reason why serving failed.
+/// Returns [`Kind::Unavailable`] if no node supervisor listens at `service`, or the reason why
+/// serving failed. Exits the process if the bind mount fails, for example because something else
+/// is mounted at the mount point.
 pub(crate) fn run(
     args: &MountArgs,
     options: &MountOptions,

@@ -15,8 +15,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// A tier counts as short of space for this long after an eviction.
 const PRESSURE_MS: u64 = 2_000;
-/// The free space that a stable tier needs while it is being filled. It covers the read-ahead of a
-/// typical stream.
+/// While a tier is being filled, [`Slab::is_stable`] requires this much free space. That is enough
+/// for the read-ahead of a typical stream.
 const STABLE_FREE_BYTES: u64 = 64 << 20;
 
 impl Slab {
