@@ -329,8 +329,8 @@ impl Opener {
     /// Decrypts all complete records in `buffer[sealed..]`, and stores their content contiguously
     /// from offset `plain`. Returns the end of the content and the start of the unprocessed bytes.
     fn open_all(&mut self, buffer: &mut [u8], mut plain: usize, mut sealed: usize) -> io::Result<(usize, usize)> {
-        while let Some(len) = whole_record(&buffer[sealed..])?
-            && !self.ended
+        while !self.ended
+            && let Some(len) = whole_record(&buffer[sealed..])?
         {
             let header: [u8; HEADER_BYTES] = std::array::from_fn(|i| buffer[sealed + i]);
             let nonce = self.secret.nonce();
