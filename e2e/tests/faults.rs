@@ -1,5 +1,5 @@
 //! Tests that readers see only delays when workers, masters or the origin crash, leave, return or
-//! misbehave.
+//! misbehave. Reads fail only if the origin stays broken until they time out.
 //!
 //! The readers verify every byte and bypass the page cache (see [`efc_e2e::reader`]).
 
@@ -162,7 +162,7 @@ fn a_killed_worker_comes_back_warm_from_its_disk() -> Result<()> {
     println!(
         "the restarted worker had {stored} on its disk, served {memory} from memory, {disk} from disk, {origin} from the origin"
     );
-    // Every stored byte is read once. The stored size is rounded up slightly for each file.
+    // Every stored byte is read once. Allow some slack, because the tier rounds each size up.
     assert!(memory + disk >= 0.99 * stored - 524_288.0, "{stored} bytes on its disk, {memory} and {disk} served");
     assert!(stored > 0.0 && origin <= 0.01 * (memory + disk + origin), "{memory} {disk} {origin}");
     m.finish(&[])?;

@@ -5,7 +5,7 @@
 //! one metadata cache and one session with the masters.
 //!
 //! ```text
-//! /run/efc/shared/KEY/lock    locked (flock) while a process mounts, binds or unmounts
+//! /run/efc/shared/KEY/lock    locked (flock) to mount, bind or unmount, or by a serving container
 //! /run/efc/shared/KEY/used    locked while bind mounts exist (only if a container runs the mount)
 //! /run/efc/shared/KEY/mnt     the mount point
 //! ```

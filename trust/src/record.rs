@@ -187,7 +187,7 @@ impl Sealer {
     /// Seals the last record.
     ///
     /// # Errors
-    /// See [`Sealer::push`].
+    /// Fails if the record cannot be encrypted.
     pub fn finish(&mut self) -> io::Result<()> {
         match self.open.take() {
             Some(begin) => self.seal(begin, APPLICATION_DATA),

@@ -22,7 +22,7 @@ use std::path::PathBuf;
 pub enum MountCommand {
     /// Mount a bucket, an NFS export or a dataset
     Mount(MountArgs),
-    /// Unmount, and wait until all writes have reached the source
+    /// Unmount, and wait until all writes have reached the source (not with --lazy or subpath=)
     #[command(after_help = "Examples:\n  efc umount /mnt\n  efc umount /mnt --lazy     even if files are open\n  efc \
             umount /mnt --force    if the mount hangs")]
     Umount(UmountArgs),
@@ -45,7 +45,7 @@ pub enum MountCommand {
     #[command(after_help = "The new program is checked first: it must reach the source and the masters, and support \
             everything the mount was started with. Then the old one finishes its requests and exits. If the new \
             one is not ready within 4 s, the old one continues and this command fails.\n\nExamples:\n  efc \
-            upgrade /mnt                              the same path, after its file was replaced\n  efc upgrade \
+            upgrade /mnt                              after the executable was replaced in place\n  efc upgrade \
             /mnt --binary /opt/efc-1.2/efc\n  efc upgrade /mnt --option threads=8           the same program \
             with another option")]
     Upgrade(UpgradeArgs),
@@ -153,7 +153,7 @@ pub struct MountArgs {
     /// Serve Prometheus metrics on this address, for example 127.0.0.1:9568
     #[arg(long, value_name = "ADDR")]
     pub http: Option<String>,
-    /// Without --log-file, a background mount logs to mount.log in its data directory
+    /// The log options. Without a file, a background mount logs to mount.log in its data directory.
     #[command(flatten)]
     pub log: LogArgs,
     /// Ignored, for mount(8)

@@ -55,7 +55,8 @@ pub(super) struct FileInner {
     /// store, or if the file was created locally.
     pub(super) loaded: bool,
     pub(super) base: Option<Base>,
-    /// The precondition for the commit if the file is new or a pending copy (see `copied`).
+    /// For a new file or a pending copy (see `copied`), the condition that its commit sends to the
+    /// store.
     pub(super) condition: Condition,
     /// Set for a *pending copy*, an uncommitted file whose base is another file's object. Holds the
     /// value that `edition` had when the two were identical.

@@ -93,7 +93,7 @@ pub(in crate::dashboard) async fn page(dashboard: &Dashboard, visit: &Visit) -> 
             button.primary { "Explain" }
         }
         @if asked.is_empty() {
-            @if !path.is_empty() { p.banner.warning { "No mount has " code { (path) } ", so nobody reads it." } }
+            @if !path.is_empty() { p.banner.warning { code { (path) } " is not inside any mount." } }
             section.card {
                 h2 { "Or choose a mount" }
                 (ui::table("Mounts", &["Mount", "Source", "State"], choices, "Nothing is mounted.")) (ui::pager(visit, all.len()))
