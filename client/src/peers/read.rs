@@ -29,9 +29,9 @@ pub struct ReadStream {
     /// The range that has not been returned yet.
     left: Range<u64>,
     flags: ReadFlags,
-    /// Set if data was evicted from shared memory before it could be read. Holds the end offset of
-    /// that data and the tier that originally served it. From then on, the stream requests data
-    /// instead of locations.
+    /// Set if data was evicted from shared memory before it could be read. Holds the tier that first
+    /// served it, and the offset up to which chunks report that tier. From then on, the stream
+    /// requests data instead of locations.
     evicted: Option<(u64, Tier)>,
     deadline: Instant,
     owners: Option<vec::IntoIter<Arc<Remote>>>,
@@ -212,6 +212,9 @@ impl ReadStream {
             (None, _) => None,
         };
         let Some(bytes) = read else {
+            // A fetch continues after this frame. The retry finds that data cached too, although it
+            // was fetched for this read.
+            let end = if tier(d) == Tier::Origin { attempt.wide.end } else { end };
             self.evicted = Some((end, tier(d)));
             return Ok(None);
         };
