@@ -212,8 +212,8 @@ impl ReadStream {
             (None, _) => None,
         };
         let Some(bytes) = read else {
-            // A fetch continues after this frame. The retry finds that data cached too, although it
-            // was fetched for this read.
+            // A fetch continues after this frame. The retry finds that data cached too, although
+            // it was fetched for this read.
             let end = if tier(d) == Tier::Origin { attempt.wide.end } else { end };
             self.evicted = Some((end, tier(d)));
             return Ok(None);
