@@ -29,9 +29,9 @@ pub struct ReadStream {
     /// The range that has not been returned yet.
     left: Range<u64>,
     flags: ReadFlags,
-    /// Set if data was evicted from shared memory before it could be read. Holds the tier that first
-    /// served it, and the offset up to which chunks report that tier. From then on, the stream
-    /// requests data instead of locations.
+    /// Set if data was evicted from shared memory before it could be read. Holds the tier that
+    /// first served it, and the offset up to which chunks report that tier. From then on, the
+    /// stream requests data instead of locations.
     evicted: Option<(u64, Tier)>,
     deadline: Instant,
     owners: Option<vec::IntoIter<Arc<Remote>>>,
