@@ -5,7 +5,7 @@
 //! visible to the others. A change in flight is abandoned when its lease expires.
 
 use efc_e2e::{Cluster, EVENTS_TOKEN, Mount, WorkerSpec, metric, wait_for, within};
-use efc_testkit::oss::{OssOptions, OssServer};
+use efc_testkit::oss::{Action, Fault, OssOptions, OssServer};
 use efc_testkit::{Ganesha, scratch};
 use std::collections::BTreeMap;
 use std::fs;
@@ -112,6 +112,37 @@ fn a_directory_mounted_before_it_exists_appears_in_a_mount_of_its_parent() {
     for m in [whole, below] {
         m.finish(&[]).expect("log");
     }
+}
+
+/// A listing does not wait for a recall. The store can therefore answer it before the recall has
+/// uploaded a new file, and that answer can arrive after the recall has invalidated the directory.
+#[test]
+fn a_listing_that_overlaps_a_recall_includes_the_file_that_the_recall_uploads() {
+    let s = OssServer::start_with(OssOptions::s3()).expect("server");
+    s.create_bucket("b");
+    let cluster =
+        Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }]).expect("cluster");
+    let (masters, endpoint) = (cluster.option(), format!("endpoint={}", s.endpoint()));
+    let mount =
+        || Mount::start("s3://b", &["rw", &masters, &endpoint, "region=us-east-1"], &s.target().env()).expect("mount");
+    let mounts = [mount(), mount()];
+    let [here, there] = [0, 1].map(|i| mounts[i].path.join("d"));
+    let _server = within(TIMEOUT, move || {
+        fs::create_dir(&here).expect("mkdir");
+        let there = fs::File::open(there).expect("open the directory");
+        let listing = fs::read_dir(&here).expect("open the directory");
+        let _dirty = fs::File::create(here.join("new")).expect("create");
+        s.reset_stats();
+        s.fault(Fault::on("put", Action::Latency { ms: 1000 }).keys("d/new"));
+        s.fault(Fault::on("list", Action::Pause { after_bytes: 0, ms: 2500 }).times(1));
+        std::thread::scope(|scope| {
+            scope.spawn(|| there.set_modified(std::time::UNIX_EPOCH).expect("change the directory"));
+            wait_for("the recall to upload the file", TIMEOUT, || Ok(s.stats().of("put") > 0)).expect("recall");
+            assert_eq!(Vec::from_iter(listing.map(|e| e.expect("entry").file_name())), ["new"]);
+        });
+        s
+    });
+    mounts.into_iter().for_each(|m| m.finish(&[]).expect("log"));
 }
 
 /// Checks that a process keeps its working directory when another mount renames that directory or

@@ -522,9 +522,6 @@ impl Tree for ObjectTree {
     async fn forget(&self, dir: &Bytes, name: Option<&[u8]>) {
         let only = name.and_then(|name| self.child(dir, name));
         self.core.metadata_cache.invalidate(dir, only.clone());
-        if name.is_none() {
-            self.core.names.forget(dir);
-        }
         let files: Vec<_> = self.core.files.lock().iter().map(|(key, file)| (key.clone(), file.clone())).collect();
         for (_, file) in files.iter().filter(|(key, _)| only.as_ref().map_or(key.starts_with(dir), |o| o == key)) {
             file.invalidate().await;

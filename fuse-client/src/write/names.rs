@@ -5,6 +5,10 @@
 //! have its content. A change that has reached the store stays for as long as older listings may be
 //! cached. Each such change has a timestamp, and overrides only the listings that were requested
 //! earlier.
+//!
+//! A lease recall must not clear the overlay, because a listing that is still in flight may need
+//! it. Other mounts change the directory only after that listing has finished. Their changes are
+//! in later listings, which the overlay does not override.
 
 use super::file::FileState;
 use bytes::Bytes;
@@ -99,13 +103,6 @@ impl Overlay {
         let inner = self.inner.lock();
         let names = inner.dirs.get(dir).into_iter().flatten();
         names.filter_map(|(name, c)| Some((name.clone(), c.node(requested_at)?))).collect()
-    }
-
-    /// Forgets all entries of `dir` except for dirty files, because other mounts may now change it.
-    pub(super) fn forget(&self, dir: &[u8]) {
-        if let Some(names) = self.inner.lock().dirs.get_mut(dir) {
-            names.retain(|_, c| matches!(c.state, NameState::Dirty(_)));
-        }
     }
 
     /// Returns the dirty files directly in `dir`, or only the one called `name` if that is given.
