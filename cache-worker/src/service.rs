@@ -283,7 +283,8 @@ impl Service {
             match w.pieces[(index - w.first) as usize].clone() {
                 Some(SegmentSource::Stored(segment)) => {
                     let tier = wire_tier(segment.tier());
-                    match self.add_stored(run, w, segment, tier, &part, to).await {
+                    let location = w.by_location.then(|| segment.location()).flatten();
+                    match self.add_stored(run, segment, location, tier, &part, to).await {
                         Ok(added) => return Ok(added),
                         // The store has removed and counted the bad segment, so treat it as a miss.
                         Err(e) if e.is(Kind::Corrupt) || e.is(Kind::Io) => retries += 1,
@@ -314,7 +315,11 @@ impl Service {
                     }
                     match flight.get(index)? {
                         FetchedSegment::Stored(segment) => {
-                            match self.add_stored(run, w, segment, data::Tier::Origin, &part, to).await {
+                            // A location does not keep a segment cached. If the segment were lost
+                            // before the client copied it, it would have to be fetched again.
+                            let by_location = w.by_location && !self.store.may_lose(&w.file.key(index));
+                            let location = by_location.then(|| segment.location()).flatten();
+                            match self.add_stored(run, segment, location, data::Tier::Origin, &part, to).await {
                                 Ok(added) => return Ok(added),
                                 Err(e) if e.is(Kind::Corrupt) || e.is(Kind::Io) => retries += 1,
                                 Err(e) => return Err(e),
@@ -353,18 +358,17 @@ impl Service {
     }
 
     /// Adds a stored segment to the frame, or returns `false` if it must go in the next frame. In
-    /// order of preference, the frame gets a shared-memory location, a range for `sendfile`, or a
+    /// order of preference, the frame gets the shared-memory `location`, a range for `sendfile`, or a
     /// verified copy.
     async fn add_stored(
         &self,
         run: &mut FrameBuilder,
-        w: &ReadPlan,
         segment: Segment,
+        location: Option<data::Location>,
         tier: data::Tier,
         part: &Range<u32>,
         to: &Replier,
     ) -> Result<bool> {
-        let location = if w.by_location { segment.location() } else { None };
         if !run.accepts(tier, part.len(), location.is_some()) {
             return Ok(false);
         }

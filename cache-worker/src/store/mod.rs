@@ -385,6 +385,12 @@ impl Store {
         self.tiers.memory.as_ref().is_some_and(|memory| memory.is_stable(is_filling))
     }
 
+    /// Returns whether a new segment may soon be lost, because the memory tier is evicting and no
+    /// disk keeps a copy.
+    pub fn may_lose(&self, key: &SegmentKey) -> bool {
+        self.tiers.disk_for(key).is_none() && !self.is_memory_stable(false)
+    }
+
     /// Returns whether any tier contains `key`, without counting a hit or miss.
     pub fn contains(&self, key: &SegmentKey) -> bool {
         self.tiers.all().any(|s| s.peek(key).is_some())

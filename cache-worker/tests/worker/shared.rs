@@ -127,6 +127,30 @@ async fn read_ahead_stays_in_the_worker_only_while_its_tier_has_space() {
     assert!(read_ahead(&peers, &file).await.iter().all(|payload| matches!(payload, Payload::Buffer(_))));
 }
 
+/// If a client lost the race with an eviction, the worker would have to fetch the data again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_tier_without_a_disk_sends_the_data_that_it_has_just_fetched() {
+    let (dir, origin) = (tempfile::tempdir().expect("dir"), FakeOrigin::new());
+    let files = Vec::from_iter((0..60).map(|i| origin.put(&format!("f{i}"), "1", pattern(i, SEG as usize))));
+    let (_worker, path, peers) = local_worker(dir.path(), 4 << 20, &origin).await;
+    for file in &files[..30] {
+        read(&peers, file, 0..SEG).await.expect("read");
+    }
+    let limit = Duration::from_secs(5);
+    let unix = Connection::open(&Endpoint::Unix(path), &me(), limit).await.expect("unix");
+    unix.attach(1, &spec("/t"), None, CachePolicy::default(), limit).await.expect("attach");
+    for file in &files[30..] {
+        let frame = unix.request(by_location(file, SEG as u32), limit, 1 << 20).await.expect("ask").next().await;
+        assert_eq!(frame.expect("answer").bulk.len() as u64, SEG, "fetched data must be sent, not located");
+    }
+}
+
+/// Builds a request for the locations of the first `length` bytes of `file`.
+fn by_location(file: &FileRef, length: u32) -> Message {
+    let FileRef { locator, version, size } = file.clone();
+    data::Read { slot: 1, locator, version, size, length, by_location: true, ..Default::default() }.into()
+}
+
 /// The memory tier holds an eighth of the data, so slots are constantly reused while clients read
 /// both directly and through the worker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -192,17 +216,8 @@ async fn memory_is_shared_over_the_unix_socket_only_and_only_as_long_as_the_work
     assert!(tcp.shared().is_none() && unix.shared().is_some());
     for c in [&tcp, &unix] {
         c.attach(1, &spec("/t"), None, CachePolicy::default(), limit).await.expect("attach");
-        let read = data::Read {
-            slot: 1,
-            locator: file.locator.clone(),
-            version: file.version.clone(),
-            size: file.size,
-            offset: 0,
-            length: 100,
-            by_location: true,
-            ..Default::default()
-        };
-        let frame = c.request(read.into(), limit, 1 << 20).await.expect("ask").next().await.expect("answer");
+        let frame =
+            c.request(by_location(&file, 100), limit, 1 << 20).await.expect("ask").next().await.expect("answer");
         let Message::Data(d) = frame.message else { panic!("{:?}", frame.message) };
         match c.shared() {
             Some(shared) => {
