@@ -3,7 +3,8 @@
 //!
 //! Attribute names are case-insensitive, as in those drivers. Attributes that only tune those
 //! drivers are ignored. Attributes that affect which files are visible, or to whom, are translated
-//! or rejected. Unlike those drivers, EFC also rejects unknown attributes.
+//! or rejected. Unlike those drivers, EFC also rejects unknown attributes. Names that contain a
+//! slash belong to Kubernetes, and are skipped.
 
 use crate::volume::unknown;
 use efc_common::{Error, Kind, Result};
@@ -11,9 +12,9 @@ use efc_fuse::options;
 use std::collections::{BTreeMap, HashMap};
 use tracing::info;
 
-/// Attributes that are accepted in addition to [`KNOWN`]. Most of them only tune or select one of
-/// Alibaba's drivers. The "unknown attribute" error leaves them out of its list of valid names.
-const IGNORED: [&str; 19] = [
+/// Attributes that EFC recognises, but that the "unknown attribute" error does not list. Most only
+/// tune Alibaba's drivers and are ignored.
+const UNLISTED: [&str; 20] = [
     "fuseType",
     "fsType",
     "useSharedPath",
@@ -33,10 +34,10 @@ const IGNORED: [&str; 19] = [
     "options",
     "otherOpts",
     "umask",
+    "secretRef",
 ];
-/// The attributes that the "unknown attribute" error lists as valid. All except `secretRef` are
-/// translated or checked.
-const KNOWN: [&str; 16] = [
+/// The attributes that the "unknown attribute" error lists as valid.
+const KNOWN: [&str; 15] = [
     "bucket",
     "path",
     "url",
@@ -52,7 +53,6 @@ const KNOWN: [&str; 16] = [
     "server",
     "mountProtocol",
     "mountType",
-    "secretRef",
 ];
 /// The ossfs options that EFC also supports.
 const SHARED_OPTIONS: [&str; 6] = ["ro", "uid", "gid", "umask", "allow_other", "noexec"];
@@ -130,7 +130,7 @@ pub(crate) fn translated(attributes: &HashMap<String, String>) -> Result<Option<
     if all.get("source").is_some() || (all.get("bucket").is_none() && all.get("server").is_none()) {
         return Ok(None);
     }
-    let known = [&KNOWN[..], &IGNORED].concat();
+    let known = [&KNOWN[..], &UNLISTED].concat();
     if let Some(name) = all.0.keys().find(|name| !known.iter().any(|k| k.eq_ignore_ascii_case(name))) {
         return Err(unknown("attributes", name, &KNOWN));
     }
@@ -167,6 +167,13 @@ fn object_store(bucket: &str, all: &Attributes) -> Result<Translated> {
             return Err(refused("authType", other, "use a Secret with an access key, or `authType: sts`"));
         }
     }
+    if let Some(name) = all.get("secretRef") {
+        return Err(refused(
+            "secretRef",
+            name,
+            "put an access key in the Secret, and name it in `nodePublishSecretRef`",
+        ));
+    }
     // `otherOpts` uses the ossfs syntax, such as `-o a -o b=1,c`.
     let texts = all.get("otherOpts").unwrap_or_default().split_whitespace();
     let texts: Vec<String> = texts.map(|word| word.strip_prefix("-o").unwrap_or(word).to_string()).collect();
@@ -190,7 +197,7 @@ fn nas(all: &Attributes) -> Result<Translated> {
     let server = all.get("server").unwrap_or_default();
     for (name, good, cure) in [
         ("mountProtocol", &["nfs", "efc", "alinas", "cpfs-nfs"][..], "mount it over NFS"),
-        ("mountType", &["", "nfs"], "mount the directory itself; its size is still limited"),
+        ("mountType", &["", "nfs"], "remove it to mount the directory without a loop device; EFC limits its size"),
     ] {
         if let Some(value) = all.get(name).filter(|value| !good.contains(value)) {
             return Err(refused(name, value, cure));
@@ -274,6 +281,7 @@ mod tests {
         for (pairs, word) in [
             ([&bucket[..], &[("authType", "rrsa")]].concat(), "Secret"),
             ([&bucket[..], &[("containerNetworkFileSystem", "x")]].concat(), "containernetworkfilesystem"),
+            ([&bucket[..], &[("secretRef", "keys")]].concat(), "nodePublishSecretRef"),
             (vec![("bucket", "b")], "`url`"),
             (vec![("server", "h"), ("vers", "4.0")], "vers=3"),
             (vec![("server", "h"), ("mountType", "losetup")], "losetup"),
