@@ -108,6 +108,7 @@ def mount_tools(page):
     page.get_by_label("Origin bytes/s").fill("1GiB")
     click(page, "Set limits", "button")
     expect(page.locator(".options")).to_contain_text("bandwidth=1GiB")
+    expect(page.locator(".options")).not_to_contain_text("request_rate")
     click(page, "Refresh", "button")
     expect(page.locator(".banner")).to_contain_text("has forgotten")
     click(page, "Upgrade to the installed program", "button")

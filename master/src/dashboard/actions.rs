@@ -107,8 +107,12 @@ async fn order_mount(telemetry: &Telemetry, visit: &Visit) -> Result<()> {
         "refresh" => (Action::Refresh, visit.field("path").into(), "a refresh".into()),
         "upgrade" => (Action::Upgrade, String::new(), "an upgrade".into()),
         "limit" => {
-            RATES.iter().try_for_each(|name| parse_bytes(visit.field(name)).context(*name).map(drop))?;
-            let rates = RATES.map(|name| format!("{name}={}", visit.field(name))).join(",");
+            let given = Vec::from_iter(RATES.into_iter().filter(|name| !visit.field(name).is_empty()));
+            if given.is_empty() {
+                return Err(Error::new(Kind::Invalid, "enter at least one limit"));
+            }
+            given.iter().try_for_each(|name| parse_bytes(visit.field(name)).context(*name).map(drop))?;
+            let rates = Vec::from_iter(given.iter().map(|name| format!("{name}={}", visit.field(name)))).join(",");
             (Action::Limit, rates.clone(), rates)
         }
         other => return Err(Error::new(Kind::Invalid, format!("there is no action `{other}`"))),

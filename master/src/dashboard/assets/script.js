@@ -95,6 +95,7 @@
   function argument(input) {
     const value = input.value.trim();
     if (!value) return input.required ? input.name.toUpperCase() : "";
+    if (input.dataset.flag?.endsWith("=")) return input.dataset.flag + quoted(value);
     return input.dataset.flag ? value.split(/\s+/).map((word) => `${input.dataset.flag} ${quoted(word)}`).join(" ") : quoted(value);
   }
 

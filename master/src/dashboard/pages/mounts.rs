@@ -149,13 +149,16 @@ fn inspect(visit: &Visit, mount: &LiveMount) -> Markup {
 
 fn change(visit: &Visit, mount: &LiveMount) -> Markup {
     let (at, id) = (quoted(&mount.reporter.mountpoint), mount.id.as_str());
-    let current = |name: &str| mount.status.options.iter().rev().find_map(|o| o.strip_prefix(name)).unwrap_or("0");
+    let current = |name: &str| mount.status.options.iter().rev().find_map(|o| o.strip_prefix(name));
     let path = html! { label { "Path in the mount" input name="path" placeholder="everything"; } };
+    // A mount reports only its own options. An empty field keeps any limit from its dataset.
     let limits = html! {
-        label { "Origin bytes/s (0: no limit)" input name="bandwidth" value=(current("bandwidth=")) required; }
-        label { "Origin requests/s" input name="request_rate" value=(current("request_rate=")) required; }
+        @for (title, name) in [("Origin bytes/s (0: no limit)", "bandwidth"), ("Origin requests/s", "request_rate")] {
+            @let flag = format!("{name}=");
+            label { (title) input name=(name) value=[current(&flag)] placeholder="unchanged" data-flag=(flag); }
+        }
     };
-    let set = format!("efc set {at} bandwidth={{bandwidth}} request_rate={{request_rate}}");
+    let set = format!("efc set {at} {{bandwidth}} {{request_rate}}");
     html! {
         section.card.stack {
             h2 { "Change" }
