@@ -57,8 +57,8 @@ pub const TABLE: &[Metric] = &[
         "efc_failover_resent_total",
         Series::Counter,
         "how",
-        "requests that the kernel resent after a takeover: received (the total), answered (with the previous process's \
-         result), in_doubt (started by the previous process, repeated after checking the origin)",
+        "requests resent after a takeover; received counts all of them, answered those that reused the previous \
+         process's reply, and in_doubt those that needed a check at the origin",
     ),
     m(
         "efc_fuse_errors_total",

@@ -53,7 +53,7 @@ impl TierKind {
     }
 }
 
-/// Opens a store and sets the secret for data that belongs to no dataset.
+/// Opens a store and sets the encryption secret for dataset 0, which stands for "no dataset".
 pub(super) fn open(config: StoreConfig) -> Result<Arc<Store>> {
     let store = Store::open(config)?;
     assert_eq!(store.set_secrets(vec![(0, secret(0))]), store.encrypts());
@@ -501,7 +501,7 @@ proptest! {
 /// store.
 #[test]
 fn an_epoch_scan_over_four_times_the_quota_keeps_its_hit_rate() {
-    println!("hit rate of passes 3 to 6 over 4 times the quota, 4 KiB segments, memfd (best possible: 0.25)");
+    println!("hit rate in passes 3 to 6; the data is 4 times the quota, in 4 KiB segments (best possible: 0.25)");
     for policy in [Policy::ScanResistant, Policy::Arc, Policy::Lru] {
         let dir = TierKind::Memfd.dir();
         let store = open(StoreConfig { policy, ..TierKind::Memfd.config(dir.path(), 8 << 20) }).expect("open");

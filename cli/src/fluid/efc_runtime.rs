@@ -8,8 +8,8 @@
 //! - The master announces itself to every worker with `master HOST:PORT`.
 //! - A client sends `who` to any worker. The reply is the master's address or an empty line.
 //!
-//! If the master's address changes, each worker exits and Kubernetes restarts it. Each mount is
-//! handed over to a new process that uses the new address.
+//! If the master's address changes, each worker exits and Kubernetes restarts it. Each mount that uses
+//! the cluster's cache is handed over to a new process, which gets the new address.
 
 use super::run::{command, create_mountpoint};
 use efc_common::cli::set_process_name;
@@ -40,7 +40,7 @@ const MASTER_NAME: &str = "master.py";
 const RUN_DIR: &str = "/var/run/efc";
 /// Fluid's driver waits for this file on a node before it starts clients there.
 const SESSION_MANAGER: &str = "/var/run/efc/sessmgrd.sock";
-/// Fluid recognises a mount by this file system subtype, which also prefixes the mount's source.
+/// Fluid recognises a mount by this file system subtype, which also appears in the mount's source.
 const SUBTYPE: &str = "aliyun-alinas-efc";
 const MASTER_PORT: u16 = 7480;
 /// An internal verb that starts the process that watches for a new master address.
@@ -226,7 +226,8 @@ fn worker(raw_options: &str) -> Result<()> {
     let name = std::env::var("HOSTNAME").unwrap_or_else(|_| "worker".into());
     let bytes = capacity(&needed("cache_capacity_gb")?)?;
     let tier = match option(raw_options, "tmpfs") {
-        // Avoid the host's tmpfs, where the cache would remain after the worker moves away.
+        // Fluid asks for tmpfs, but files in the host's tmpfs would remain after the worker moves
+        // away. Use the worker's own memory instead.
         Some(_) => vec![format!("--memory={bytes}")],
         // Fluid gives all workers on a host the same directory, so each uses its own subdirectory.
         None => disk(&Path::new(&needed("cache_media")?).join(TIER).join(&name), bytes)?,
@@ -295,9 +296,9 @@ fn fuse(source: &str, mountpoint: &Path, raw_options: &str) -> Result<()> {
 /// Watches the master's address, and hands the mount over to a new process whenever it changes.
 /// Runs until the mount's supervisor, which is the parent process, exits.
 ///
-/// In a new runtime, Kubernetes takes about a minute to deliver the workers' addresses to the
-/// master. Until then, the master cannot announce itself, so the first client finds no master and
-/// uses a private cache.
+/// This also connects a mount that started without a master and has used a private cache so far.
+/// That happens in a new runtime, where the master cannot announce itself for about a minute,
+/// until Kubernetes has delivered the workers' addresses.
 fn follow(mountpoint: &Path, mut current: Option<SocketAddr>) -> Result<()> {
     set_pdeathsig(Signal::SIGKILL).map_err(std::io::Error::from)?;
     set_process_name(c"efc-follow");

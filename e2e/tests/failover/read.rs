@@ -125,7 +125,7 @@ fn a_signal_to_either_process_unmounts() {
         let r = rig();
         let (path, started) = (r.mount.path.clone(), r.mount.started());
         let pid = if server { r.mount.pid() } else { started };
-        assert_eq!(server, pid != started, "a supervisor and a mount process");
+        assert_eq!(server, pid != started, "the mount process and its supervisor must have different pids");
         kill(Pid::from_raw(pid as i32), Signal::SIGTERM).expect("signal");
         let mounted =
             || fs::read_to_string("/proc/self/mountinfo").expect("mounts").contains(&path.display().to_string());
@@ -173,7 +173,8 @@ fn an_embedded_cluster_outlives_the_mount_process() {
     // A successor restarts the embedded processes even though it did not spawn them.
     for (n, pid) in cluster.into_iter().enumerate() {
         kill(Pid::from_raw(pid.expect("pid") as i32), Signal::SIGKILL).expect("kill");
-        wait_for("another one", TIMEOUT, || Ok(embedded(&mount)[n].is_some_and(|p| Some(p) != pid))).expect("again");
+        let is_replaced = || Ok(embedded(&mount)[n].is_some_and(|p| Some(p) != pid));
+        wait_for("a replacement for the killed master or worker", TIMEOUT, is_replaced).expect("restart");
     }
     let path = mount.path.clone();
     wait_for("the worker", TIMEOUT, || Ok(mount.stats()?["workers"][0]["error"].is_null())).expect("serves");

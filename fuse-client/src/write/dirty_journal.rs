@@ -6,7 +6,8 @@
 //! keeps those descriptors open.
 //!
 //! The journal must never refer to missing data. Data is therefore staged before it is recorded,
-//! and only freed after the removal of its record has been committed.
+//! and freed only after [`DirtyJournal::commit`] has published the removal of its record. The
+//! exception is a file that can no longer be restored anyway.
 
 use super::extents::DirtyExtents;
 use super::file::{Base, FileInner};
@@ -193,9 +194,9 @@ impl FileInner {
             base: base(record),
             condition: condition(record),
             // If the base (the object that the changes apply to) has a different key, this file is
-            // an uncommitted copy. The journal does not say whether the copy was modified, so
-            // assume that it was. Only an unmodified copy has `copied == Some(edition)`. Editions
-            // start at 1, so `Some(0)` marks the copy as modified.
+            // an uncommitted copy. A copy is unmodified while `copied` equals the file's `edition`,
+            // which changes with each write. The journal stores neither, so assume that the copy
+            // was modified and use 0, which is never an edition.
             copied: base(record).filter(|b| b.locator != record.locator).map(|_| 0),
             metadata: metadata(record),
             changed: time(record.changed),

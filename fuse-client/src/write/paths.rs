@@ -63,15 +63,16 @@ fn conflict_is_exists(e: Error) -> Error {
     if e.is(Kind::Conflict) { exists().caused_by(e) } else { e }
 }
 
-/// Returns an instant one day ago, so that `names.find` also returns this mount's older changes.
+/// Returns an instant one day ago. With this cutoff, the overlay (`names.find`) returns the changes
+/// that this mount has committed, as well as its dirty files.
 fn long_ago() -> Instant {
     let now = Instant::now();
     now.checked_sub(Duration::from_secs(86400)).unwrap_or(now)
 }
 
 impl ObjectHandle {
-    /// Undoes `detach_file` if the file has uncommitted local changes and the store still has the
-    /// version that they are based on.
+    /// Undoes `detach_file` if the file was changed after it was detached, and the store still has
+    /// the version that the changes are based on.
     ///
     /// A file is detached when another mount is about to remove or replace it. If that operation
     /// fails, the file still has its name, and later writes must reach the store.
@@ -204,7 +205,7 @@ impl Core {
         Ok(())
     }
 
-    /// Runs `taking`, which deletes or overwrites the object of a detached file.
+    /// Runs the future `taking`, which deletes or overwrites a file's object. Call `detach` first.
     ///
     /// The file is journaled as removed first, so it stays removed if this process crashes midway.
     async fn unlink_with<T>(
@@ -223,8 +224,8 @@ impl Core {
         taken
     }
 
-    /// Marks a file as removed and takes it out of the file table, after its object was deleted or
-    /// replaced.
+    /// Marks a file as removed and takes it out of the file table, because its object has been or
+    /// is about to be deleted or replaced.
     fn mark_removed(&self, open: &ObjectHandle, inner: &mut FileInner) {
         inner.removed = true;
         open.state.publish(self, inner);
@@ -343,7 +344,7 @@ impl Core {
             }
             there = true;
         }
-        // Access times and the times of a bucket's root are only cached locally. The call must
+        // Any access time, and any time of a bucket's root, is only cached locally. The call must
         // still succeed, because tools that copy a tree set these times as their last step.
         self.metadata_cache.insert(&directory(locator), &metadata, there);
         Ok(meta::apply(directory(locator), &metadata))

@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 
 /// How long a writer waits for space before it commits another writer's file.
 const PAUSE: Duration = Duration::from_millis(100);
-/// A write fails with ENOSPC if no space is freed for this long.
+/// A write fails with ENOSPC if no file can be committed and no space is freed for this long.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl ObjectHandle {
-    /// Returns and clears the conflict, if any, that occurred when another writer committed this
-    /// file.
+    /// Returns and clears any conflict that occurred when this file was committed to free space for
+    /// another file.
     pub(super) fn take_deferred_error(&self) -> Result<()> {
         self.state.deferred_error.lock().take().map_or(Ok(()), Err)
     }
