@@ -358,8 +358,8 @@ impl Service {
     }
 
     /// Adds a stored segment to the frame, or returns `false` if it must go in the next frame. In
-    /// order of preference, the frame gets the shared-memory `location`, a range for `sendfile`, or a
-    /// verified copy.
+    /// order of preference, the frame gets the shared-memory `location`, a range for `sendfile`, or
+    /// a verified copy.
     async fn add_stored(
         &self,
         run: &mut FrameBuilder,

@@ -8,8 +8,8 @@
 //! - The master announces itself to every worker with `master HOST:PORT`.
 //! - A client sends `who` to any worker. The reply is the master's address or an empty line.
 //!
-//! If the master's address changes, each worker exits and Kubernetes restarts it. Each mount that uses
-//! the cluster's cache is handed over to a new process, which gets the new address.
+//! If the master's address changes, each worker exits and Kubernetes restarts it. Each mount that
+//! uses the cluster's cache is handed over to a new process, which gets the new address.
 
 use super::run::{command, create_mountpoint};
 use efc_common::cli::set_process_name;
