@@ -177,6 +177,11 @@ pub trait Tree: Send + Sync + 'static {
         None
     }
 
+    /// Waits while a rename of `dir` or one of its ancestors has left its entries incomplete.
+    async fn wait_for_renames(&self, dir: &Bytes) {
+        let _ = dir;
+    }
+
     /// Returns the time at which `dir` was replaced, if any. Older listings of it are entirely
     /// invalid.
     fn replaced(&self, dir: &Bytes) -> Option<Instant> {
@@ -222,6 +227,11 @@ pub trait Tree: Send + Sync + 'static {
     /// Flushes all dirty files, for example before shutdown.
     async fn flush_all(&self) -> Result<()> {
         Ok(())
+    }
+
+    /// Invalidates the cached attributes of one node, because other mounts may change them.
+    fn forget_attributes(&self, node: &Node) {
+        let _ = node;
     }
 
     /// Invalidates cached state for the files in `dir`, or only for the file `name`, because other

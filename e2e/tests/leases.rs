@@ -8,7 +8,9 @@ use efc_e2e::{Cluster, EVENTS_TOKEN, Mount, WorkerSpec, metric, wait_for, within
 use efc_testkit::oss::{Action, Fault, OssOptions, OssServer};
 use efc_testkit::{Ganesha, scratch};
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -102,7 +104,7 @@ fn a_directory_mounted_before_it_exists_appears_in_a_mount_of_its_parent() {
     let (whole, below) = (mount("s3://b"), mount("s3://b/new/deep"));
     let (w, b) = (whole.path.clone(), below.path.clone());
     within(TIMEOUT, move || {
-        let names = || fs::read_dir(&w).expect("list").map(|e| e.expect("entry").file_name()).collect::<Vec<_>>();
+        let names = || names(fs::read_dir(&w).expect("list"));
         assert!(names().is_empty() && !w.join("new").exists());
         fs::write(b.join("f"), "made").expect("write");
         assert_eq!((names(), fs::read(w.join("new/deep/f")).expect("read")), (vec!["new".into()], b"made".to_vec()));
@@ -114,10 +116,8 @@ fn a_directory_mounted_before_it_exists_appears_in_a_mount_of_its_parent() {
     }
 }
 
-/// A listing does not wait for a recall. The store can therefore answer it before the recall has
-/// uploaded a new file, and that answer can arrive after the recall has invalidated the directory.
-#[test]
-fn a_listing_that_overlaps_a_recall_includes_the_file_that_the_recall_uploads() {
+/// Mounts a bucket twice, and runs `test` with the paths of the directory `d` in both mounts.
+fn with_a_shared_directory(test: impl FnOnce(&OssServer, &Path, &Path) + Send + 'static) {
     let s = OssServer::start_with(OssOptions::s3()).expect("server");
     s.create_bucket("b");
     let cluster =
@@ -129,20 +129,103 @@ fn a_listing_that_overlaps_a_recall_includes_the_file_that_the_recall_uploads() 
     let [here, there] = [0, 1].map(|i| mounts[i].path.join("d"));
     let _server = within(TIMEOUT, move || {
         fs::create_dir(&here).expect("mkdir");
-        let there = fs::File::open(there).expect("open the directory");
-        let listing = fs::read_dir(&here).expect("open the directory");
-        let _dirty = fs::File::create(here.join("new")).expect("create");
-        s.reset_stats();
-        s.fault(Fault::on("put", Action::Latency { ms: 1000 }).keys("d/new"));
-        s.fault(Fault::on("list", Action::Pause { after_bytes: 0, ms: 2500 }).times(1));
-        std::thread::scope(|scope| {
-            scope.spawn(|| there.set_modified(std::time::UNIX_EPOCH).expect("change the directory"));
-            wait_for("the recall to upload the file", TIMEOUT, || Ok(s.stats().of("put") > 0)).expect("recall");
-            assert_eq!(Vec::from_iter(listing.map(|e| e.expect("entry").file_name())), ["new"]);
-        });
+        test(&s, &here, &there);
         s
     });
     mounts.into_iter().for_each(|m| m.finish(&[]).expect("log"));
+}
+
+/// Creates the file `here/new`, and changes the directory through the other mount. That recalls the
+/// lease of `here`. Runs `read` while the recall is uploading the file, which takes a second.
+fn during_a_recall(s: &OssServer, here: &Path, there: &fs::File, read: impl FnOnce()) {
+    let _dirty = fs::File::create(here.join("new")).expect("create");
+    s.reset_stats();
+    s.fault(Fault::on("put", Action::Latency { ms: 1000 }).keys("d/new").times(1));
+    std::thread::scope(|scope| {
+        scope.spawn(|| there.set_modified(std::time::UNIX_EPOCH).expect("change the directory"));
+        wait_for("the recall to upload the file", TIMEOUT, || Ok(s.stats().of("put") > 0)).expect("recall");
+        read();
+    });
+}
+
+/// Sends only a lookup. Unlike `stat`, this does not go on to acquire the file's lease.
+fn look_up(file: &Path) {
+    fs::File::options().read(true).custom_flags(libc::O_PATH).open(file).expect("look up");
+}
+
+fn chmod(file: &Path, mode: u32) {
+    fs::set_permissions(file, fs::Permissions::from_mode(mode)).expect("chmod");
+}
+
+fn mode(file: &Path) -> u32 {
+    fs::metadata(file).expect("stat").mode() & 0o777
+}
+
+fn names(listing: fs::ReadDir) -> Vec<OsString> {
+    listing.map(|e| e.expect("entry").file_name()).collect()
+}
+
+/// Readers do not wait for a recall. The store can therefore answer a listing before the recall has
+/// uploaded a new file, and that answer can arrive after the recall has invalidated the directory.
+#[test]
+fn a_listing_that_overlaps_a_recall_includes_the_file_that_the_recall_uploads() {
+    with_a_shared_directory(|s, here, there| {
+        let there = fs::File::open(there).expect("open the directory");
+        let listing = fs::read_dir(here).expect("open the directory");
+        during_a_recall(s, here, &there, || {
+            s.fault(Fault::on("list", Action::Pause { after_bytes: 0, ms: 2500 }).times(1));
+            assert_eq!(names(listing), ["new"]);
+        });
+    });
+}
+
+#[test]
+fn a_lookup_that_overlaps_a_recall_leaves_no_attributes_cached() {
+    with_a_shared_directory(|s, here, there| {
+        fs::write(here.join("f"), "same content").expect("write");
+        // Recall the file's lease, so that the mount must ask the store for its attributes.
+        chmod(&there.join("f"), 0o640);
+        during_a_recall(s, here, &fs::File::open(there).expect("open the directory"), || {
+            s.fault(Fault::on("head", Action::Latency { ms: 2500 }).keys("d/f").times(1));
+            look_up(&here.join("f"));
+        });
+        chmod(&there.join("f"), 0o600);
+        assert_eq!(mode(&here.join("f")), 0o600);
+    });
+}
+
+/// This mount never holds the lease of the entry, so the changes recall nothing from it.
+#[test]
+fn the_attributes_of_an_entry_are_not_cached_without_its_lease() {
+    with_a_shared_directory(|_, here, there| {
+        fs::write(here.join("f"), "same content").expect("write");
+        fs::create_dir(there.join("sub")).expect("mkdir");
+        for name in ["f", "sub"] {
+            chmod(&there.join(name), 0o750);
+            look_up(&here.join(name));
+            chmod(&there.join(name), 0o700);
+            assert_eq!(mode(&here.join(name)), 0o700, "{name}");
+        }
+        fs::create_dir(here.join("made")).expect("mkdir");
+        chmod(&there.join("made"), 0o700);
+        assert_eq!(mode(&here.join("made")), 0o700);
+    });
+}
+
+/// The rename of a directory deletes the old keys before it records the new location.
+#[test]
+fn a_directory_keeps_its_entries_while_its_parent_is_renamed() {
+    with_a_shared_directory(|s, here, _| {
+        fs::create_dir(here.join("sub")).expect("mkdir");
+        fs::write(here.join("sub/f"), "").expect("write");
+        let listing = fs::read_dir(here.join("sub")).expect("open the directory");
+        s.fault(Fault::on("delete_many", Action::Pause { after_bytes: 0, ms: 2000 }).times(1));
+        std::thread::scope(|scope| {
+            scope.spawn(|| fs::rename(here, here.with_file_name("e")).expect("rename"));
+            wait_for("the old key to be deleted", TIMEOUT, || Ok(s.get("b", "d/sub/f").is_none())).expect("delete");
+            assert_eq!(names(listing), ["f"]);
+        });
+    });
 }
 
 /// Checks that a process keeps its working directory when another mount renames that directory or

@@ -461,12 +461,12 @@ impl World {
     }
 
     fn invalidated(&mut self, c: usize, recall: RecallId, what: InvalidationTarget) {
-        let scope = match &what {
-            InvalidationTarget::Scope(scope) => Some(scope),
-            InvalidationTarget::All => None,
-        };
-        if self.broken != Some(InjectedBug::NoInvalidation) {
-            self.clients[c].invalidate(scope);
+        match &what {
+            _ if self.broken == Some(InjectedBug::NoInvalidation) => {}
+            InvalidationTarget::Scope(scope) => self.clients[c].invalidate(Some(scope)),
+            InvalidationTarget::All => self.clients[c].invalidate(None),
+            // Simulated readers load nothing while they bypass a recall.
+            InvalidationTarget::Bypassed(_) => {}
         }
         self.client(c, ClientEvent::Invalidated { recall, target: what });
     }

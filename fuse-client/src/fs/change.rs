@@ -426,6 +426,8 @@ impl FsCore {
             _ => None,
         };
         let enter = |node: &Node| {
+            // Do this first, so that a lookup in flight cannot cache the old name again.
+            self.parts.directories.changed(&from.dir);
             if let Some(state) = &to.dir.dir {
                 state.created(&to.name);
             }

@@ -216,6 +216,7 @@ impl Directories {
         let Some(state) = &dir.dir else {
             return Err(Error::new(Kind::NotADirectory, "not a directory").with("path", dir.path()));
         };
+        let leased = dir.locator();
         let cached = || self.cached(dir).filter(|_| !freshness.ttl.is_zero());
         if let Some(l) = cached() {
             return Ok(l);
@@ -224,25 +225,43 @@ impl Directories {
         if let Some(l) = cached() {
             return Ok(l);
         }
-        let locator = dir.locator();
-        let known = self.cache.read().get(&dir.id).filter(|(l, _)| *l == locator).map(|(_, listing)| listing);
-        let mut max_age = state.max_age(freshness.max_age);
-        if let Some(at) = self.tree.as_ref().and_then(|t| t.replaced(&locator)) {
-            max_age = max_age.min(at.elapsed());
-        }
-        if let Some(at) = self.refreshed(&locator) {
-            max_age = max_age.min(at.elapsed());
-        }
-        let listing = match self.source.list(&locator, freshness, max_age, known.as_deref()).await {
-            Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => {
-                return Err(Error::new(Kind::NotFound, "another client has removed the directory").caused_by(e));
+        // A rename of this directory or an ancestor deletes the old keys before it updates the
+        // locator. The listing is therefore valid only if no such rename overlapped it.
+        loop {
+            let begun = Instant::now();
+            if let Some(tree) = &self.tree {
+                tree.wait_for_renames(&dir.locator()).await;
             }
-            listing => Arc::new(listing?),
-        };
-        if !freshness.ttl.is_zero() {
-            self.cache.read().insert(dir.id, (locator, listing.clone()));
+            let locator = dir.locator();
+            // The caller's lease does not cover the new location of a renamed directory.
+            let freshness = if locator == leased { freshness } else { Freshness::NONE };
+            let listing = self.fetch(dir, state, &locator, freshness).await;
+            if self.tree.as_ref().and_then(|t| t.replaced(&locator)).is_none_or(|at| at < begun) {
+                let listing = Arc::new(listing?);
+                if !freshness.ttl.is_zero() {
+                    self.cache.read().insert(dir.id, (locator, listing.clone()));
+                }
+                return Ok(listing);
+            }
         }
-        Ok(listing)
+    }
+
+    /// Fetches a listing that is newer than all known changes to the directory.
+    async fn fetch(&self, dir: &Inode, state: &DirState, locator: &Bytes, freshness: Freshness) -> Result<Listing> {
+        let known = self.cache.read().get(&dir.id).filter(|(l, _)| l == locator).map(|(_, listing)| listing);
+        let mut max_age = state.max_age(freshness.max_age);
+        if let Some(at) = self.tree.as_ref().and_then(|t| t.replaced(locator)) {
+            max_age = max_age.min(at.elapsed());
+        }
+        if let Some(at) = self.refreshed(locator) {
+            max_age = max_age.min(at.elapsed());
+        }
+        match self.source.list(locator, freshness, max_age, known.as_deref()).await {
+            Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => {
+                Err(Error::new(Kind::NotFound, "another client has removed the directory").caused_by(e))
+            }
+            listing => listing,
+        }
     }
 
     /// Looks up a name, using a listing if possible.

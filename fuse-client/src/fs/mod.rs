@@ -339,6 +339,13 @@ impl FsCore {
         seen: Seen,
     ) -> (Arc<Inode>, EntryOut) {
         let cacheable = self.guard_entry(guards, dir, (name, node), seen.since);
+        // The tree caches an object's attributes too. If this request does not hold the entry's
+        // lease, no recall would invalidate them.
+        if let Some(tree) = self.parts.tree.as_ref().filter(|t| !cacheable && t.stages_changes())
+            && !self.guard_entry(guards, dir, (name, node), guards.freshness.since)
+        {
+            tree.forget_attributes(node);
+        }
         let of_attr = if cacheable { seen } else { seen.expired() };
         let (inode, moved) = self.parts.namespace.intern(dir, name, node, of_attr);
         if moved {

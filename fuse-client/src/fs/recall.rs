@@ -70,6 +70,13 @@ impl LeasedCache for RecallHandler {
         }
     }
 
+    async fn invalidate_bypassed(&self, scope: &Scope) {
+        let Some(shared) = self.shared.upgrade() else { return };
+        if let Some(leasing) = shared.leasing.as_ref().filter(|b| !b.is_open_lease(scope)) {
+            shared.invalidate_tree(leasing, scope).await;
+        }
+    }
+
     async fn apply_hints(&self, hints: Vec<Hint>) {
         if let Some(shared) = self.shared.upgrade() {
             shared.apply_hints(hints).await;
@@ -206,12 +213,16 @@ impl FsCore {
             let was_valid = inode.name_verified.load(Ordering::Acquire) || inode.current().fresh_until > Instant::now();
             self.invalidate_inode(inode, was_valid, &mut invalidations);
         }
-        if let Ok(tree) = self.tree() {
-            for (dir, name) in self.locations(leasing, scope) {
-                tree.forget(&dir, name.as_deref()).await;
-            }
-        }
+        self.invalidate_tree(leasing, scope).await;
         self.invalidate_in_kernel(invalidations).await;
+    }
+
+    /// Invalidates the metadata that the write path has cached for `scope`.
+    async fn invalidate_tree(&self, leasing: &LeaseContext, scope: &Scope) {
+        let Ok(tree) = self.tree() else { return };
+        for (dir, name) in self.locations(leasing, scope) {
+            tree.forget(&dir, name.as_deref()).await;
+        }
     }
 
     fn forget_names(&self, dir: &Inode, invalidations: &mut Invalidations) {

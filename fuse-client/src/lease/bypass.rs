@@ -9,9 +9,12 @@
 //!
 //! The lease is released only after all bypassing readers have finished. Once the cached data is
 //! invalidated, new readers wait instead of bypassing, so they cannot delay the release forever.
+//!
+//! On an object store, a bypassing reader still loads metadata into this process. A cleanup removes
+//! that metadata before the release. It does not involve the kernel, so it cannot deadlock.
 
 use super::directory::DirLeasesKey;
-use super::event::{Admission, Effect, OpId};
+use super::event::{Admission, Effect, OpId, RecallId};
 use super::table::{LeaseOp, LeaseTable};
 use efc_common::lease::{LeaseSpec, Moment, RequestId, Scope};
 
@@ -25,6 +28,7 @@ impl LeaseTable {
             for scope in recalled {
                 if let Some(recall) = &mut dir_leases.lease_mut(&scope).recall {
                     recall.bypassing += 1;
+                    recall.needs_cleanup = true;
                     bypassed.push((scope, recall.id));
                 }
             }
@@ -40,10 +44,7 @@ impl LeaseTable {
         match self.bypassing.remove(&id) {
             Some(Some(bypassed)) => {
                 for (scope, recall) in bypassed {
-                    if let Some(recall) = self.recall_mut(recall, &scope) {
-                        recall.bypassing -= 1;
-                        self.release(now, &scope, out);
-                    }
+                    self.leave_recall(now, recall, &scope, out);
                 }
             }
             Some(None) => {
@@ -51,6 +52,14 @@ impl LeaseTable {
                 self.advance_cleanup(out);
             }
             None => {}
+        }
+    }
+
+    /// Records that a bypassing reader, or the cleanup after such readers, has finished.
+    pub(super) fn leave_recall(&mut self, now: Moment, id: RecallId, scope: &Scope, out: &mut Vec<Effect>) {
+        if let Some(recall) = self.recall_mut(id, scope) {
+            recall.bypassing -= 1;
+            self.release(now, scope, out);
         }
     }
 

@@ -35,8 +35,11 @@ pub(super) struct Recall {
     pub(super) flushed: bool,
     pub(super) invalidating: bool,
     pub(super) invalidated: bool,
-    /// The number of uncached readers that must finish before the release.
+    /// The number of uncached readers, and of cleanups after them, that must finish before the
+    /// release.
     pub(super) bypassing: usize,
+    /// Whether an uncached reader has been admitted since the last cleanup began.
+    pub(super) needs_cleanup: bool,
 }
 
 /// The number of outstanding guards in each mode. A running operation holds a guard on each lease

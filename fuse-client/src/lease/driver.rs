@@ -43,6 +43,11 @@ pub trait LeasedCache: Send + Sync + 'static {
     async fn flush(&self, scope: &Scope);
     /// Invalidates the names, attributes and pages in `scope`.
     async fn invalidate(&self, scope: &Scope);
+    /// Invalidates what readers loaded while they bypassed the recall of `scope`. This must not
+    /// wait for the kernel.
+    async fn invalidate_bypassed(&self, scope: &Scope) {
+        let _ = scope;
+    }
     /// Invalidates the paths that an object store reports as changed.
     async fn apply_hints(&self, hints: Vec<Hint>) {
         drop(hints);
@@ -394,6 +399,7 @@ impl LeaseDriver {
                 let _turn = self.recall_slots.acquire().await;
                 self.cache.invalidate(scope).await;
             }
+            InvalidationTarget::Bypassed(scope) => self.cache.invalidate_bypassed(scope).await,
             // Bypass the concurrency limit, because the leases have already expired.
             InvalidationTarget::All => self.cache.invalidate_all().await,
         }

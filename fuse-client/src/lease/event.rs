@@ -118,6 +118,8 @@ pub enum Admission {
 pub enum InvalidationTarget {
     /// The data in one scope.
     Scope(Scope),
+    /// The data that readers loaded into this process while they bypassed the recall of a scope.
+    Bypassed(Scope),
     /// All cached data.
     All,
 }

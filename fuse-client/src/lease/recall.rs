@@ -13,7 +13,8 @@
 //! 2. When the exclusive guards are gone, changes are flushed.
 //! 3. If the recall is a downgrade, the lease becomes shared and the recall ends.
 //! 4. When the shared guards are gone too, cached data is invalidated.
-//! 5. When all readers that bypassed the recall have finished, the lease is released.
+//! 5. If readers bypassed the recall, the data that they loaded is invalidated once they finish.
+//! 6. The lease is released.
 //!
 //! Nothing here blocks. Each step ends with an event that starts the next one.
 
@@ -174,6 +175,7 @@ impl LeaseTable {
                     invalidating: false,
                     invalidated: false,
                     bypassing: 0,
+                    needs_cleanup: false,
                 });
             }
         }
@@ -253,7 +255,11 @@ impl LeaseTable {
         let Some(recall) = lease.and_then(|l| l.recall.as_ref()).filter(|r| r.invalidated && r.bypassing == 0) else {
             return;
         };
-        let number = recall.number;
+        let (id, number) = (recall.id, recall.number);
+        if let Some(recall) = self.recall_mut(id, scope).filter(|r| r.needs_cleanup) {
+            (recall.needs_cleanup, recall.bypassing) = (false, 1);
+            return out.push(Effect::Invalidate { recall: id, target: InvalidationTarget::Bypassed(scope.clone()) });
+        }
         let key = DirLeasesKey::of(scope);
         let Some(dir_leases) = self.dirs.get_mut(&key) else { return };
         let held = dir_leases.effective_lease(scope);

@@ -221,6 +221,9 @@ impl LeaseTable {
             Event::Invalidated { recall, target: InvalidationTarget::Scope(scope) } => {
                 self.on_invalidated(now, recall, &scope, out)
             }
+            Event::Invalidated { recall, target: InvalidationTarget::Bypassed(scope) } => {
+                self.leave_recall(now, recall, &scope, out)
+            }
             Event::Invalidated { recall, target: InvalidationTarget::All } => self.on_all_invalidated(recall, out),
             Event::Close => self.close(now, out),
             Event::Tick => self.tick(now, out),

@@ -130,7 +130,9 @@ fn a_recall_waits_for_guards_then_flushes_invalidates_and_releases() {
     let dropped = s.on(Event::Invalidated { recall, target: InvalidationTarget::Scope(scope.clone()) });
     assert_eq!(dropped, [], "the release should wait for the running read");
     assert_eq!(s.want(vec![LeaseSpec::read(a)]).1, [], "new reads should wait once invalidation is done");
-    let released = s.on(Event::Done { op: OpId(2) });
+    let target = InvalidationTarget::Bypassed(scope.clone());
+    assert_eq!(s.on(Event::Done { op: OpId(2) }), [Effect::Invalidate { recall, target: target.clone() }]);
+    let released = s.on(Event::Invalidated { recall, target });
     assert_eq!(released[0], Effect::Send(LeaseRequest::Release { scope, number: number(1), keep_shared: false }));
     let asks = |e: &Effect| matches!(e, Effect::Send(LeaseRequest::Acquire { .. }));
     assert!(released.len() == 3 && released[1..].iter().all(asks), "expected two Acquires: {released:?}");

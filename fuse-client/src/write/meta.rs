@@ -73,6 +73,10 @@ impl MetadataCache {
         }
     }
 
+    pub(super) fn invalidate_node(&self, node: &Node) {
+        self.cache.invalidate(&(node.locator.clone(), node.version.clone()));
+    }
+
     pub(super) fn invalidate_dir(&self, locator: &Bytes) {
         self.cache.invalidate(&(locator.clone(), Bytes::new()));
     }

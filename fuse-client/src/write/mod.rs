@@ -458,6 +458,10 @@ impl Tree for ObjectTree {
         self.core.names.find(dir, name, requested_at)
     }
 
+    async fn wait_for_renames(&self, dir: &Bytes) {
+        self.core.rename_gate.resolve(dir).await;
+    }
+
     fn replaced(&self, dir: &Bytes) -> Option<Instant> {
         self.core.names.floor(dir)
     }
@@ -517,6 +521,10 @@ impl Tree for ObjectTree {
 
     async fn detach_file(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
         self.core.detach_file(&self.core.objects.child(dir, name, false)?).await
+    }
+
+    fn forget_attributes(&self, node: &Node) {
+        self.core.metadata_cache.invalidate_node(node);
     }
 
     async fn forget(&self, dir: &Bytes, name: Option<&[u8]>) {
