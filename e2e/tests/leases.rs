@@ -10,7 +10,7 @@ use efc_testkit::{Ganesha, scratch};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -194,6 +194,22 @@ fn a_lookup_that_overlaps_a_recall_leaves_no_attributes_cached() {
     });
 }
 
+/// The file is excluded from the recalled lease, so its reader must not bypass that recall.
+#[test]
+fn a_read_that_overlaps_a_recall_sees_the_unflushed_write_of_another_mount() {
+    with_a_shared_directory(|s, here, there| {
+        fs::write(here.join("f"), "old").expect("write");
+        let reader = fs::File::open(here.join("f")).expect("open");
+        let writer = fs::File::options().write(true).open(there.join("f")).expect("open");
+        writer.write_all_at(b"new", 0).expect("write");
+        during_a_recall(s, here, &fs::File::open(there).expect("open the directory"), || {
+            let mut data = [0; 3];
+            reader.read_exact_at(&mut data, 0).expect("read");
+            assert_eq!(&data, b"new");
+        });
+    });
+}
+
 /// This mount never holds the lease of the entry, so the changes recall nothing from it.
 #[test]
 fn the_attributes_of_an_entry_are_not_cached_without_its_lease() {
@@ -295,7 +311,6 @@ fn a_reader_sees_what_a_writer_changes() {
     let reader = Mount::start(&source, &["ro", "consistency=strict", &masters], &[]).expect("mount");
     let (w, r) = (writer.path.clone(), reader.path.clone());
     within(TIMEOUT, move || {
-        use std::os::unix::fs::FileExt;
         fs::write(w.join("f"), b"0000").expect("write");
         let open = fs::File::open(r.join("f")).expect("open");
         for n in 1..50u32 {
@@ -388,7 +403,6 @@ fn a_change_does_not_outlive_its_lease() {
     server.freeze().expect("freeze");
     cluster.masters[0].kill();
     let (file, took) = within(TIMEOUT, move || {
-        use std::os::unix::fs::FileExt;
         let begun = std::time::Instant::now();
         file.write_all_at(b"during", 0).expect_err("the write must fail before the lease expires");
         (file, begun.elapsed())
@@ -397,7 +411,6 @@ fn a_change_does_not_outlive_its_lease() {
     server.thaw().expect("thaw");
     cluster.start_masters().expect("master");
     within(TIMEOUT, move || {
-        use std::os::unix::fs::FileExt;
         file.write_all_at(b"after.", 0).expect("with a new lease");
     });
     assert_eq!(fs::read(dir.path().join("f")).expect("origin"), b"after.");

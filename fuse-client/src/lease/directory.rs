@@ -172,7 +172,8 @@ impl DirLeases {
             if own.is_some_and(|l| l.refuses(want.mode)) {
                 recalled.push(want.scope.clone());
             }
-            whole = own.is_none_or(|l| l.held.is_none());
+            // Another mount may hold an excluded file, and have unflushed changes to it.
+            whole = own.is_none_or(|l| l.held.is_none()) && !self.excluded.contains_key(file);
         }
         if whole && self.lease.refuses(want.mode) {
             recalled.push(match &want.scope {
