@@ -275,14 +275,17 @@ pub trait Tree: Send + Sync + 'static {
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node>;
 
     /// Like [`Tree::rename`], but calls `then` on success, before other operations on the renamed
-    /// node resume.
+    /// node resume. `is_dir` says that `from` was a directory when it was looked up. That matters
+    /// in an object store, where a file can have the same name.
     async fn rename_then(
         &self,
         from: (&Bytes, &[u8]),
         to: (&Bytes, &[u8]),
         mode: RenameMode,
+        is_dir: bool,
         then: &(dyn for<'n> Fn(&'n Node) + Send + Sync),
     ) -> Result<Node> {
+        let _ = is_dir;
         let node = self.rename(from, to, mode).await?;
         then(&node);
         Ok(node)

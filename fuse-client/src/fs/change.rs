@@ -435,7 +435,7 @@ impl FsCore {
                 self.parts.namespace.renamed((&from.dir, &from.name), (&to.dir, &to.name), node.locator.clone());
             }
         };
-        let renamed = tree.rename_then((&from_dir, &from.name), (&to_dir, &to.name), mode, &enter);
+        let renamed = tree.rename_then((&from_dir, &from.name), (&to_dir, &to.name), mode, moved.is_some(), &enter);
         let renamed = guards.while_valid(renamed).await;
         self.dir_changed(&from.dir, &renamed);
         self.dir_changed(&to.dir, &renamed);

@@ -581,7 +581,7 @@ impl Tree for ObjectTree {
     }
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
-        self.rename_then(from, to, mode, &|_| ()).await
+        self.rename_then(from, to, mode, false, &|_| ()).await
     }
 
     async fn rename_then(
@@ -589,6 +589,7 @@ impl Tree for ObjectTree {
         from: (&Bytes, &[u8]),
         to: (&Bytes, &[u8]),
         mode: RenameMode,
+        is_dir: bool,
         then: &(dyn for<'n> Fn(&'n Node) + Send + Sync),
     ) -> Result<Node> {
         if mode == RenameMode::Exchange {
@@ -607,7 +608,7 @@ impl Tree for ObjectTree {
         if from_dir != to_dir {
             self.core.mark_dir(&to_dir).await?;
         }
-        let renamed = self.core.rename(from, to, mode == RenameMode::NoReplace, self.is_in_doubt).await;
+        let renamed = self.core.rename(from, to, mode == RenameMode::NoReplace, is_dir, self.is_in_doubt).await;
         drop(guard);
         let (node, _closed) = match renamed {
             Err(e) if self.is_in_doubt && e.is(Kind::NotFound) => (self.lookup(to.0, to.1).await.map_err(|_| e)?, None),

@@ -359,12 +359,13 @@ impl Core {
         from: (&Bytes, &[u8]),
         to: (&Bytes, &[u8]),
         no_replace: bool,
+        is_dir: bool,
         is_in_doubt: bool,
     ) -> Result<(Node, Option<RenameGuard<'_>>)> {
         if no_replace {
             self.check_name_free(to.0, to.1)?;
         }
-        if self.may_be_directory(from)? {
+        if is_dir {
             match self.rename_directory(from, to, no_replace).await {
                 Err(e) if e.is(Kind::NotFound) => {}
                 other => return other,
@@ -407,17 +408,6 @@ impl Core {
             self.names.set_present(&inner.dir, &inner.name, inner.node(self));
         }
         Ok((inner.node(self), None))
-    }
-
-    /// Returns whether cached state says that `name` is a directory. A file may have replaced it
-    /// since.
-    fn may_be_directory(&self, (dir, name): (&Bytes, &[u8])) -> Result<bool> {
-        if let Some(Some(node)) = self.names.find(dir, name, long_ago()) {
-            return Ok(node.attr.kind == FileKind::Directory);
-        }
-        // An escaped file name such as `a%efc-file` is never a directory.
-        let Ok(below) = self.objects.child(dir, name, true) else { return Ok(false) };
-        Ok(self.metadata_cache.dir(&below).is_some())
     }
 
     /// Moves a file's content to the key `target`. If `is_in_doubt` is set, a previous mount

@@ -80,7 +80,7 @@ async fn files_written_during_a_rename_move_with_the_directory() {
         };
         let moved = |node: &Node| *location.lock() = node.locator.clone();
         let rename = async {
-            tree.rename_then((root, b"d"), (root, b"e"), RenameMode::Replace, &moved).await.expect("rename");
+            tree.rename_then((root, b"d"), (root, b"e"), RenameMode::Replace, true, &moved).await.expect("rename");
         };
         let (written, made, ()) = tokio::join!(writer, maker, rename);
         log.close().await.expect("close");
