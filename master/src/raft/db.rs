@@ -21,8 +21,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The family for unreplicated data. A RocksDB database can only be opened with all its families,
-/// so a new family would lock out older EFC versions. Every database already has this one.
+/// The family for unreplicated data. It reuses `default`, which every database has. Adding a family
+/// would lock out older EFC versions, because a database must be opened with all its families.
 pub(super) const LOCAL_FAMILY: &str = "default";
 const FAMILIES: [&str; 4] = ["log", "meta", "snapshot", LOCAL_FAMILY];
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
@@ -84,7 +84,9 @@ impl Db {
             ColumnFamilyDescriptor::new(*name, o)
         };
         let db = DB::open_cf_descriptors(&options, path, FAMILIES.iter().map(family)).map_err(|e| {
-            let e = match e.to_string().contains("lock") {
+            // RocksDB reports a held lock as a general I/O error, so only the text identifies it.
+            let is_locked = ["While lock file", "lock hold by"].iter().any(|text| e.to_string().contains(text));
+            let e = match is_locked {
                 true => Error::new(Kind::Busy, "another `efc master` has this data directory open").caused_by(e),
                 false => failed("open", e),
             };
