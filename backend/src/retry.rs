@@ -1,12 +1,12 @@
 //! Retries transient origin errors and resumes broken streams.
 //!
-//! Only errors marked [`Retry::Later`](Verdict::Later) are retried, until the source's
-//! `retry_timeout` has passed. Errors returned from this layer are therefore never marked `Later`.
-//! Retries use exponential backoff with full jitter (AWS Architecture Blog, "Exponential Backoff
-//! And Jitter", 2015).
+//! Only errors marked [`Retry::Later`](Verdict::Later) are retried. Once the source's
+//! `retry_timeout` has passed, the call fails with a timeout marked `Never`, so this layer never
+//! returns `Later`. Retries use exponential backoff with full jitter (AWS Architecture Blog,
+//! "Exponential Backoff And Jitter", 2015).
 //!
-//! A broken stream resumes at the same offset and version, so no bytes are fetched twice. Its
-//! deadline is reset whenever data arrives.
+//! A broken stream resumes at the same offset and version, so no bytes are fetched twice. Its retry
+//! deadline starts at a failure, and is cleared when data arrives.
 //!
 //! [`Backend::root`] is retried only for the source's `timeout` rather than its `retry_timeout`,
 //! because a mount calls it at startup while a user waits for the result.

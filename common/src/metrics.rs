@@ -57,8 +57,8 @@ pub const TABLE: &[Metric] = &[
         "efc_failover_resent_total",
         Series::Counter,
         "how",
-        "requests resent after a takeover; received counts all of them, answered those that reused the previous \
-         process's reply, and in_doubt those that needed a check at the origin",
+        "requests resent after a takeover: `received` (all of them), `answered` (reused the previous process's \
+         reply), `in_doubt` (needed a check at the origin)",
     ),
     m(
         "efc_fuse_errors_total",

@@ -28,8 +28,8 @@ fn put_fault(key_prefix: &str, action: Action) -> Fault {
     Fault { op: "put".into(), key_prefix: key_prefix.into(), skip: 0, count: None, for_ms: None, action }
 }
 
-/// Returns a permanent error. A transient one would be retried for so long that readers would
-/// block.
+/// Returns a fault with a permanent error. After a transient error, the mount would keep retrying
+/// the upload, and reads of the file would wait for it.
 fn refused() -> Action {
     Action::Status { status: 403, code: "AccessDenied".into() }
 }

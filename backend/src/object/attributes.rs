@@ -1,9 +1,9 @@
 //! Fetches and caches the POSIX attributes of objects, which listings do not include.
 //!
-//! A directory's marker is the empty object at its prefix, or at `.efc/` for the bucket's root. The
-//! marker signals whether the directory's objects have attributes
-//! ([`Metadata::signals_attributes`]). A listing normally shows whether a marker exists, so listing
-//! a directory without one needs no extra requests.
+//! A directory's marker is an empty object whose key is the directory's prefix (`.efc/` for the
+//! bucket's root). The marker's metadata says whether the directory's objects have attributes
+//! ([`Metadata::signals_attributes`]). Without a marker, they are assumed to have none. A listing
+//! normally shows whether the marker exists, so that case needs no extra request.
 //!
 //! In a directory with attributes, each object needs one HEAD after each change, and the result is
 //! cached. Entries that are not in the cache are marked [`efc_common::node::Attr::partial`]. The
@@ -35,8 +35,8 @@ const DIRS_MAX: u64 = 10_000;
 
 /// The cached results of HEAD requests for attributes.
 pub(super) struct AttributeCache {
-    /// Attributes, keyed by the object's locator and its modification time at the store. Every
-    /// change updates that time, so outdated entries are never found again.
+    /// Attributes, keyed by the object's locator and its modification time at the store. An object
+    /// is cached only once that second has passed, so any later change gives it a new key.
     objects: Cache<ContentId, Arc<Metadata>>,
     /// Whether a directory's objects have attributes, for directories with recent lookups.
     dirs: Cache<Bytes, bool>,

@@ -26,7 +26,8 @@ pub(crate) enum RingCommand {
     /// List the members of the ring, or the workers that own KEY.
     #[command(
         after_help = "Examples:\n  efc ring show\n  efc ring show dataset://images/train/a.tar\n  efc ring show \
-dataset://images/train/a.tar@8388608\n\nIf a file name ends in @NUMBER, add an explicit offset: name@7@0."
+dataset://images/train/a.tar@8388608\n\nIf a file name ends in @NUMBER, add an explicit offset. For example, \
+name@7@0 is offset 0 of the file name@7."
     )]
     Show(ShowArgs),
 }
@@ -60,7 +61,7 @@ struct Member {
     zone: String,
     /// The worker's capacity in MiB.
     weight: u64,
-    /// The fraction of all keys that the worker owns, from 0 to 1.
+    /// The expected fraction of all keys that the worker owns, from 0 to 1.
     share: f64,
 }
 

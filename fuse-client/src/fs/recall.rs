@@ -28,7 +28,8 @@ use tracing::warn;
 
 /// How long to wait for the kernel to process one invalidation.
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time within which the kernel invalidates a file's pages if none of them is dirty.
+/// How long to wait for a page invalidation before a size change may cut the wait short. This is
+/// normally enough for a file without dirty pages.
 const CLEAN_INVALIDATION_TIME: Duration = Duration::from_millis(50);
 /// How long to retry a flush while the origin does not respond. The masters end the session of a
 /// mount that does not release a recalled lease within 30 s.
@@ -116,8 +117,8 @@ impl FsCore {
             changed |= inode.is_racy(CLOCK_TICK);
             while let Err(e) = self.flush_file(&inode, &*file).await {
                 if !self.files.is_open(inode.id) {
-                    // The close has already reported the outcome, and a removed file needs no
-                    // flush.
+                    // The file was either closed, which reported the outcome, or removed, which
+                    // makes a flush unnecessary.
                     break;
                 }
                 if e.retry() != Retry::Later || begun.elapsed() > FLUSH_TIMEOUT {
@@ -148,7 +149,8 @@ impl FsCore {
             return Ok(());
         }
         let change = inode.begin_change();
-        // Do not cache the attributes, because another lease on the file may be gone by now.
+        // Do not cache the attributes, because they may depend on a lease other than the recalled
+        // one, and that lease may be gone by now.
         change.finish(file.sync(true).await?, Duration::ZERO);
         Ok(())
     }
@@ -196,7 +198,7 @@ impl FsCore {
                 let below: Vec<_> = below.filter(|c| self.is_covered(leasing, c, scope)).collect();
                 of_key.into_iter().chain(below).collect()
             }
-            // A subtree lease only permits a move. Nothing is cached under it.
+            // A subtree lease only permits moving the subtree. It gives no right to cache.
             Scope::Subtree(_) => Vec::new(),
         }
     }
@@ -232,7 +234,7 @@ impl FsCore {
         self.parts.directories.forget(dir);
     }
 
-    /// Invalidates an inode. If it was valid, also queues the invalidation of the kernel's copy.
+    /// Invalidates an inode. If the kernel's copy can become stale, also queues its invalidation.
     fn invalidate_inode(&self, inode: Arc<Inode>, was_valid: bool, invalidations: &mut Invalidations) {
         inode.invalidate();
         if !self.parts.namespace.follows() && inode.dir.is_none() {

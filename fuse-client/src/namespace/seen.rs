@@ -1,7 +1,7 @@
 //! Describes how long metadata from the origin may be cached.
 //!
-//! [`Freshness`] is the caching rule for a request that is about to be sent. [`Seen`] is the
-//! resulting timestamp, which is stored with the reply.
+//! [`Freshness`] is the caching rule for a request that is about to be sent. [`Seen`] is stored
+//! with the reply, and records when the request was sent and how long the reply is valid.
 
 use crate::lease::GrantCount;
 use std::time::{Duration, Instant};

@@ -129,7 +129,7 @@ impl Faults {
         self.rules.clear();
     }
 
-    /// Returns the active rules.
+    /// Returns the rules, including those that have expired since the last request.
     pub(super) fn list(&self) -> Vec<Fault> {
         self.rules.iter().map(|(f, _, _)| f.clone()).collect()
     }
