@@ -13,7 +13,7 @@ use super::{Core, absent_is_none, directory, meta, not_supported, split};
 use bytes::Bytes;
 use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, Metadata, marker_of};
 use efc_backend::tree::{Change, NewKind, NewNode};
-use efc_common::node::{FileKind, Node};
+use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
