@@ -225,7 +225,7 @@ fn kill_at_steps(victim: Victim, stride: u64, warnings: &[&str]) {
     let mut cluster = Cluster::start(masters, &[worker]).expect("cluster");
     let (option, endpoint) = (cluster.option(), format!("endpoint={}", s.endpoint()));
     let m = Mount::start("s3://b", &["rw", &option, &endpoint, "region=us-east-1"], &s.target().env()).expect("mount");
-    let mut kills = 0;
+    let (mut kills, mut lost_ids) = (0, 0);
     for (offset, what) in (0..).zip(ALL) {
         for step in (offset % stride..).step_by(stride as usize) {
             assert!(step < STEPS_MAX, "{what:?} does not end");
@@ -267,6 +267,9 @@ fn kill_at_steps(victim: Victim, stride: u64, warnings: &[&str]) {
             wait_for("the end", TIMEOUT, || Ok(outcome.is_finished())).unwrap_or_else(|e| panic!("{at}: {e}"));
             outcome.join().expect("thread").unwrap_or_else(|e| panic!("{victim:?} killed at {at}: {e}"));
             assert_eq!(what.state(&s, &at), Ok(true), "{victim:?} killed at {at}: an acknowledged change is missing");
+            // If the reply that starts an upload is lost, the mount never learns that upload's id.
+            // It starts another upload, and the first one stays open and empty.
+            lost_ids += usize::from(victim == Victim::StoreAfter && s.stats().of("initiate") > 1);
             if what == BucketChange::Rename {
                 let log = s.get("b", format!("{at}/e/log"));
                 assert!(log.as_ref().is_some_and(|l| l == "before, after"), "{victim:?} killed at {at}: {log:?}");
@@ -281,7 +284,7 @@ fn kill_at_steps(victim: Victim, stride: u64, warnings: &[&str]) {
             }
         }
     }
-    println!("{victim:?}: {kills} kills");
+    println!("{victim:?}: {kills} kills, {lost_ids} upload ids lost, {} uploads open", s.open_uploads("b"));
     assert!(kills >= 28 / stride, "{kills} kills only");
     m.finish(warnings).expect("log");
     if victim == Victim::Process {
@@ -290,7 +293,8 @@ fn kill_at_steps(victim: Victim, stride: u64, warnings: &[&str]) {
     }
     let left: Vec<_> = s.keys("b").into_iter().filter(|k| k.starts_with(b".efc/")).collect();
     assert!(left.is_empty(), "{left:?}");
-    assert_eq!(s.open_uploads("b"), 0, "uploads were left open");
+    assert!(s.open_uploads("b") <= lost_ids, "uploads were left open");
+    assert_eq!(s.open_parts("b"), 0, "parts were left behind");
 }
 
 /// Returns the number of steps between kills. Only a long run (`EFC_E2E_LONG`) kills at every step.

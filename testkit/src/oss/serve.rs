@@ -223,6 +223,11 @@ impl OssServer {
         self.shared.state.lock().get(bucket).map_or(0, |b| b.uploads.len())
     }
 
+    /// Returns the number of parts in a bucket's unfinished multipart uploads.
+    pub fn open_parts(&self, bucket: &str) -> usize {
+        self.shared.state.lock().get(bucket).map_or(0, |b| b.uploads.values().map(|u| u.parts.len()).sum())
+    }
+
     /// Replaces the accepted credentials, to simulate key rotation or token expiry.
     pub fn set_identities(&self, identities: Vec<Identity>) {
         *self.shared.identities.lock() = identities;
