@@ -2,7 +2,7 @@
 //!
 //! Buffers are sent with vectored writes. Data in the cache's memory tier is sent from the tier's
 //! file with `sendfile`, so it never passes through user space. On an encrypted connection, the
-//! data is copied once into a TLS record, which is then encrypted ("sealed") in place.
+//! data is encrypted ("sealed") straight from a mapping of that file.
 //!
 //! Every write must make progress within the `stall` timeout, or the connection fails. This
 //! prevents a peer that stops reading from tying up the worker's memory.
@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use efc_common::limit::Reservation;
 use efc_trust::record::Sealer;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
-use std::io::{self, IoSlice, IoSliceMut};
+use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
@@ -76,8 +76,8 @@ impl WriteHalf {
     }
 
     /// Frees the buffer of an encrypted connection after [`IDLE_AFTER`]. This future never
-    /// completes. A busy connection keeps its buffer, so that it does not have to allocate and zero
-    /// one for each reply.
+    /// completes. A busy connection keeps its buffer, so that it does not have to allocate one for
+    /// each reply.
     pub(crate) async fn free_buffer_when_idle(&mut self) {
         if let WriteHalf::Sealed(_, sealer) = self {
             tokio::time::sleep(IDLE_AFTER).await;
@@ -157,20 +157,16 @@ async fn send_sealed(
     for frame in frames {
         sealer.push(&frame.head)?;
         for part in &frame.parts {
-            let len = match part {
-                PayloadPart::Bytes(bytes) => bytes.len(),
-                PayloadPart::Stored { len, .. } => *len as usize,
-            };
-            for from in (0..len).step_by(SEALED_BYTES) {
-                let to = len.min(from + SEALED_BYTES);
-                match part {
-                    PayloadPart::Bytes(bytes) => sealer.push(&bytes[from..to])?,
-                    PayloadPart::Stored { segment, from: first, .. } => {
-                        let (fd, start) = segment.file();
-                        let at = start + *first as u64 + from as u64;
-                        sealer.push_from(to - from, |done, into| read_exact(fd, at + done as u64, into))?;
-                    }
+            let stored;
+            let bytes = match part {
+                PayloadPart::Bytes(bytes) => &bytes[..],
+                PayloadPart::Stored { segment, from, len } => {
+                    stored = segment.view(*from..from + len)?;
+                    &stored
                 }
+            };
+            for piece in bytes.chunks(SEALED_BYTES) {
+                sealer.push(piece)?;
                 if sealer.sealed().len() >= SEALED_BYTES {
                     write_sealed(half, sealer, stall).await?;
                 }
@@ -188,21 +184,6 @@ async fn write_sealed(half: &mut tcp::OwnedWriteHalf, sealer: &mut Sealer, stall
         rest = &rest[n..];
     }
     sealer.clear();
-    Ok(())
-}
-
-fn read_exact(file: BorrowedFd<'_>, mut at: u64, mut into: &mut [IoSliceMut<'_>]) -> io::Result<()> {
-    while !into.is_empty() {
-        match rustix::io::preadv(file, into, at) {
-            Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "cache file ends inside a segment")),
-            Ok(n) => {
-                at += n as u64;
-                IoSliceMut::advance_slices(&mut into, n);
-            }
-            Err(rustix::io::Errno::INTR) => {}
-            Err(e) => return Err(e.into()),
-        }
-    }
     Ok(())
 }
 

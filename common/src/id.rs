@@ -77,7 +77,7 @@ macro_rules! hash_id {
             /// Hashes the length-prefixed parts with SHA-256 and keeps the first 16 bytes. The hash
             /// is cryptographic so that a user who chooses object names cannot cause a collision.
             pub fn of(parts: &[&[u8]]) -> Self {
-                let mut ctx = ring::digest::Context::new(&ring::digest::SHA256);
+                let mut ctx = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
                 ctx.update(stringify!($name).as_bytes());
                 for p in parts {
                     ctx.update(&(p.len() as u64).to_le_bytes());

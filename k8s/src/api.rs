@@ -34,7 +34,6 @@ impl Api {
         let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let authority = Certificate::from_pem(&read("ca.crt")?);
-        efc_trust::install_ring();
         let client =
             |authority| Client::builder().no_proxy().timeout(REQUEST_TIMEOUT).tls_certs_only([authority]).build();
         let http = authority

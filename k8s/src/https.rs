@@ -65,7 +65,7 @@ pub(crate) fn server_config(dir: &Path) -> Result<ServerConfig> {
     let chain = CertificateDer::pem_file_iter(dir.join("tls.crt")).and_then(Iterator::collect);
     let chain: Vec<_> = chain.map_err(|e| invalid("tls.crt", e.to_string()))?;
     let key = PrivateKeyDer::from_pem_file(dir.join("tls.key")).map_err(|e| invalid("tls.key", e.to_string()))?;
-    let config = ServerConfig::builder_with_provider(Arc::new(efc_trust::ring_provider()));
+    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
     let config = config.with_safe_default_protocol_versions();
     let config = config.and_then(|config| config.with_no_client_auth().with_single_cert(chain, key));
     config.map_err(|e| invalid("tls.crt", e.to_string()))

@@ -6,8 +6,8 @@
 
 use crate::sign::{encode, hex};
 use anyhow::{Context, Result, bail};
+use aws_lc_rs::digest;
 use percent_encoding::percent_decode_str;
-use ring::digest;
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};

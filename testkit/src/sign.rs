@@ -1,7 +1,7 @@
 //! Encodings, hashes, HMACs and date formats for S3 and OSS signatures. The test servers use them
 //! to verify requests, and test setup code uses them to sign.
 
-use ring::{digest, hmac};
+use aws_lc_rs::{digest, hmac};
 use std::fmt::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
 

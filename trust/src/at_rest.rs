@@ -4,10 +4,10 @@
 //! the secret and a salt (HKDF, RFC 5869). Any number of processes can therefore share a secret
 //! without ever reusing the same key and nonce.
 
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
 use efc_common::{Error, Kind, Result};
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-use ring::digest::{SHA256, digest};
-use ring::hkdf::{HKDF_SHA256, Prk};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 
@@ -103,7 +103,7 @@ impl Cipher {
     #[must_use]
     pub fn open(&self, nonce: [u8; 12], part: &mut [u8], tag: [u8; TAG_BYTES]) -> bool {
         let nonce = Nonce::assume_unique_for_key(nonce);
-        self.0.open_in_place_separate_tag(nonce, Aad::empty(), tag.into(), part, 0..).is_ok()
+        self.0.open_in_place_separate_tag(nonce, Aad::empty(), &tag, part).is_ok()
     }
 }
 

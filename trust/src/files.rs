@@ -452,7 +452,7 @@ fn expiry_of(certificate: &CertificateDer<'_>) -> Option<u64> {
 /// Returns a provider that prefers AES-128, which is the fastest cipher and strong enough for
 /// decades.
 fn provider() -> CryptoProvider {
-    let mut provider = crate::ring_provider();
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     provider.cipher_suites.sort_by_key(|s| s.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
     provider
 }

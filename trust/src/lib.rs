@@ -27,17 +27,3 @@ pub mod stream;
 
 pub use files::{Trust, TrustArgs};
 pub use role::{Peer, Role};
-
-/// Installs the `ring` crate as this process's TLS provider, unless one is already installed.
-pub fn install_ring() {
-    let _ = ring_provider().install_default();
-}
-
-/// Returns the TLS provider that is based on the `ring` crate.
-///
-/// rustls prefers aws-lc-rs, which adds post-quantum key exchange. We avoid it because compiling
-/// its C code adds two minutes to every build.
-#[expect(deprecated, reason = "deprecated only because it lacks post-quantum key exchange")]
-pub fn ring_provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
-}

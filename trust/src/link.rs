@@ -242,7 +242,6 @@ mod tests {
     use super::*;
     use crate::authority::{Authority, Subject};
     use crate::role::Standing;
-    use std::io::IoSliceMut;
     use std::path::Path;
     use std::time::Duration;
     use tempfile::TempDir;
@@ -322,17 +321,9 @@ mod tests {
             sent.expect("sent");
             near_s.clear();
 
-            far_s.push(&bytes[..len / 2]).expect("push");
-            let rest = &bytes[len / 2..];
-            let copy = |mut done: usize, into: &mut [IoSliceMut<'_>]| {
-                for slice in into {
-                    let n = slice.len();
-                    slice.copy_from_slice(&rest[done..done + n]);
-                    done += n;
-                }
-                Ok(())
-            };
-            far_s.push_from(rest.len(), copy).expect("push");
+            // Mix pieces that are collected with pieces that are encrypted directly.
+            let (small, large) = bytes.split_at(len / 2);
+            small.chunks(5_000).chain(large.chunks(40_000)).try_for_each(|piece| far_s.push(piece)).expect("push");
             far_s.finish().expect("finish");
             let (sent, ()) = tokio::join!(far_w.write_all(far_s.sealed()), expect(&mut near_r, &bytes));
             sent.expect("sent");

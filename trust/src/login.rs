@@ -27,7 +27,7 @@ impl Certificate {
     /// Returns [`Kind::Invalid`] if the certificate or its key is damaged.
     pub fn ticket(&self, validity: Duration) -> Result<String> {
         let sign = || {
-            let provider = crate::ring_provider();
+            let provider = rustls::crypto::aws_lc_rs::default_provider();
             let certificate = CertificateDer::from_pem_slice(self.certificate.as_bytes()).ok()?;
             let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes()).ok()?;
             let schemes = provider.signature_verification_algorithms.supported_schemes();
@@ -54,7 +54,7 @@ impl Trust {
             self.configs()?.verifier.verify_client_cert(&certificate, &[], now).ok()?;
             let (holder, signature) =
                 (webpki::EndEntityCert::try_from(&certificate).ok()?, BASE64.decode(signature).ok()?);
-            let algorithms = crate::ring_provider().signature_verification_algorithms.all;
+            let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.all;
             let is_signed =
                 algorithms.iter().any(|a| holder.verify_signature(*a, claim.as_bytes(), &signature).is_ok());
             (is_signed && now.as_secs() < expires.parse().ok()?).then_some(certificate)

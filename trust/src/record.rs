@@ -2,18 +2,18 @@
 //! between mounts and workers. It takes over once rustls has completed the handshake.
 //!
 //! rustls copies the data several times, which on these connections costs more than the encryption.
-//! With a [`Sealer`], a worker copies each byte once, from the cache into a record that is then
-//! *sealed* (encrypted) in place. An [`Opener`] reads the records of a large reply directly into
-//! the caller's buffer, and *opens* (decrypts) them there.
+//! Here, the cipher does the copying. A [`Sealer`] encrypts ("seals") data straight from the cache
+//! into the outgoing records. An [`Opener`] decrypts ("opens") records straight into the caller's
+//! buffer. The cipher's arithmetic then hides the time spent waiting for main memory.
 //!
 //! Both ends are always EFC processes. Each side decides when to update its own sending key, and
 //! never asks the peer to update. A `KeyUpdate` with such a request is treated as an error.
 
+use aws_lc_rs::aead::{AES_128_GCM, AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use parking_lot::Mutex;
-use ring::aead::{AES_128_GCM, AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, Tag, UnboundKey};
 use rustls::kernel::KernelConnection;
 use rustls::{AlertDescription, ConnectionTrafficSecrets};
-use std::io::{self, IoSliceMut};
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -22,9 +22,6 @@ use tokio::net::tcp::OwnedReadHalf;
 
 const HEADER_BYTES: usize = 5;
 const TAG_BYTES: usize = 16;
-/// The gap between the contents of two records: the first one's type and tag, and the second one's
-/// header.
-const GAP_BYTES: usize = 1 + TAG_BYTES + HEADER_BYTES;
 /// The maximum length of a record's content.
 const CONTENT_MAX: usize = 1 << 14;
 /// The maximum length after the header, covering content, type, padding and tag (section 5.2).
@@ -32,11 +29,6 @@ const SEALED_MAX: usize = CONTENT_MAX + 256;
 /// The number of records after which the sending key is updated. AES-GCM may seal at most 2^24.5
 /// full records with one key (section 5.5).
 const RECORDS_PER_KEY: u64 = if cfg!(test) { 20 } else { 1 << 24 };
-
-/// The minimum free space in the caller's buffer for reading records directly into it. A direct
-/// read usually ends in the middle of a record, and that partial record must be copied to the
-/// internal buffer. The read therefore pays off only if it covers several records.
-const DIRECT_MIN: usize = 4 * CONTENT_MAX;
 
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
@@ -104,165 +96,83 @@ fn header(sealed: usize) -> [u8; HEADER_BYTES] {
 
 /// Encrypts outgoing data into a buffer of records, which the caller writes to the socket.
 ///
-/// Pushed bytes accumulate in full-size records. [`Sealer::finish`] seals the last record. After
-/// any error, the connection is unusable.
+/// Small pieces of data are collected until they fill a record or [`Sealer::finish`] is called.
+/// After any error, the connection is unusable.
 pub struct Sealer {
     secret: TrafficKey,
     renewal: Renewal,
-    /// The records, which occupy `..end`. The rest is free space.
-    out: Vec<u8>,
-    end: usize,
-    /// The offset of the record that is still being filled.
-    open: Option<usize>,
+    records: Vec<u8>,
+    /// Data that has been pushed but not yet encrypted. It always fits in one record.
+    pending: Vec<u8>,
 }
 
 impl Sealer {
     pub(crate) fn new(secrets: (u64, ConnectionTrafficSecrets), renewal: Renewal) -> io::Result<Sealer> {
-        Ok(Sealer { secret: TrafficKey::new(secrets)?, renewal, out: Vec::new(), end: 0, open: None })
+        Ok(Sealer { secret: TrafficKey::new(secrets)?, renewal, records: Vec::new(), pending: Vec::new() })
     }
 
     /// Appends `bytes` to the outgoing data.
     ///
     /// # Errors
     /// Fails if a key update is due and the new key cannot be derived.
-    pub fn push(&mut self, mut bytes: &[u8]) -> io::Result<()> {
-        while !bytes.is_empty() {
-            let (now, rest) = bytes.split_at(bytes.len().min(self.ensure_space()?));
-            self.append(now);
-            bytes = rest;
+    pub fn push(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.pending.len() + bytes.len() >= CONTENT_MAX {
+            self.finish()?;
         }
-        Ok(())
-    }
-
-    /// Appends `len` bytes that `read` writes directly into the records.
-    ///
-    /// `read` may be called several times. It receives the number of bytes written so far, and must
-    /// fill all the slices.
-    ///
-    /// # Errors
-    /// Returns the error from `read`, or fails like [`Sealer::push`].
-    pub fn push_from(
-        &mut self,
-        len: usize,
-        mut read: impl FnMut(usize, &mut [IoSliceMut<'_>]) -> io::Result<()>,
-    ) -> io::Result<()> {
-        let mut done = 0;
-        while done < len {
-            // Fill the rest of the current record, and as many more as the current key allows.
-            let first = self.ensure_space()?.min(len - done);
-            let others = (len - done - first).div_ceil(CONTENT_MAX);
-            let others = others.min((RECORDS_PER_KEY - self.secret.next - 1) as usize);
-            let n = (first + others * CONTENT_MAX).min(len - done);
-            self.grow(n + (others + 1) * GAP_BYTES);
-
-            let (mut slices, mut left) = (Vec::with_capacity(others + 1), n);
-            let mut rest = &mut self.out[self.end..];
-            for record in 0..=others {
-                let content = if record == 0 { first } else { left.min(CONTENT_MAX) };
-                let (slice, behind) = std::mem::take(&mut rest).split_at_mut(content);
-                slices.push(IoSliceMut::new(slice));
-                left -= content;
-                rest = &mut behind[GAP_BYTES..];
-            }
-            read(done, &mut slices)?;
-            drop(slices);
-
-            self.end += first;
-            for record in 0..others {
-                self.finish()?;
-                self.open = Some(self.end);
-                self.end += HEADER_BYTES + (n - first - record * CONTENT_MAX).min(CONTENT_MAX);
-            }
-            done += n;
+        if bytes.len() < CONTENT_MAX {
+            self.pending.extend_from_slice(bytes);
+            return Ok(());
         }
-        Ok(())
+        bytes.chunks(CONTENT_MAX).try_for_each(|content| self.seal_data(content))
     }
 
     /// Returns the records that are ready to send. Call [`Sealer::finish`] first to include all
     /// pushed data.
     pub fn sealed(&self) -> &[u8] {
-        &self.out[..self.open.unwrap_or(self.end)]
+        &self.records
     }
 
-    /// Seals the last record.
+    /// Encrypts the data that has been collected so far.
     ///
     /// # Errors
-    /// Fails if the record cannot be encrypted.
+    /// See [`Sealer::push`].
     pub fn finish(&mut self) -> io::Result<()> {
-        match self.open.take() {
-            Some(begin) => self.seal(begin, APPLICATION_DATA),
-            None => Ok(()),
+        let mut pending = std::mem::take(&mut self.pending);
+        if !pending.is_empty() {
+            self.seal_data(&pending)?;
         }
+        pending.clear();
+        self.pending = pending;
+        Ok(())
     }
 
     /// Discards the records returned by [`Sealer::sealed`], after the caller has sent them.
     pub fn clear(&mut self) {
-        let sealed = self.sealed().len();
-        self.out.copy_within(sealed..self.end, 0);
-        self.end -= sealed;
-        self.open = self.open.map(|_| 0);
+        self.records.clear();
     }
 
-    /// Frees the buffer if everything has been sent. Most connections are idle most of the time.
+    /// Frees the unused parts of the buffers. Most connections are idle most of the time.
     pub fn release_buffer(&mut self) {
-        if self.end == 0 {
-            self.out = Vec::new();
-        }
+        self.records.shrink_to_fit();
+        self.pending.shrink_to_fit();
     }
 
-    /// Returns the free space in the current record. Starts a new record if necessary, after
-    /// updating the key if that is due.
-    fn ensure_space(&mut self) -> io::Result<usize> {
-        if let Some(begin) = self.open {
-            let has = self.end - begin - HEADER_BYTES;
-            if has < CONTENT_MAX {
-                return Ok(CONTENT_MAX - has);
-            }
-            self.finish()?;
-        }
+    /// Appends a record of application data, after updating the key if that is due.
+    fn seal_data(&mut self, content: &[u8]) -> io::Result<()> {
         if self.secret.next >= RECORDS_PER_KEY {
-            self.renew()?;
+            self.seal(&KEY_UPDATE, HANDSHAKE)?;
+            let secrets = self.renewal.lock().sending().map_err(io::Error::other)?;
+            self.secret = TrafficKey::new(secrets)?;
         }
-        self.open = Some(self.end);
-        self.append(&[0; HEADER_BYTES]);
-        Ok(CONTENT_MAX)
+        self.seal(content, APPLICATION_DATA)
     }
 
-    fn renew(&mut self) -> io::Result<()> {
-        let begin = self.end;
-        self.append(&[0; HEADER_BYTES]);
-        self.append(&KEY_UPDATE);
-        self.seal(begin, HANDSHAKE)?;
-        let secrets = self.renewal.lock().sending().map_err(io::Error::other)?;
-        self.secret = TrafficKey::new(secrets)?;
-        Ok(())
-    }
-
-    /// Ensures that the buffer has `bytes` of free space after `end`.
-    fn grow(&mut self, bytes: usize) {
-        if self.out.len() < self.end + bytes {
-            self.out.resize(self.end + bytes, 0);
-        }
-    }
-
-    fn append(&mut self, bytes: &[u8]) {
-        self.grow(bytes.len());
-        self.out[self.end..][..bytes.len()].copy_from_slice(bytes);
-        self.end += bytes.len();
-    }
-
-    /// Seals the record in `begin..self.end`.
-    fn seal(&mut self, begin: usize, kind: u8) -> io::Result<()> {
-        self.append(&[kind]);
-        let content = begin + HEADER_BYTES;
-        let header = header(self.end - content + TAG_BYTES);
-        self.out[begin..content].copy_from_slice(&header);
-        let nonce = self.secret.nonce();
-        let record = &mut self.out[content..self.end];
-        let sealed = self.secret.key.seal_in_place_separate_tag(nonce, Aad::from(header), record);
-        let tag: Tag = sealed.map_err(|_| broken("a record is too long to be encrypted"))?;
-        self.append(tag.as_ref());
-        Ok(())
+    fn seal(&mut self, content: &[u8], kind: u8) -> io::Result<()> {
+        let header = header(content.len() + 1 + TAG_BYTES);
+        self.records.extend_from_slice(&header);
+        let (nonce, aad) = (self.secret.nonce(), Aad::from(header));
+        let sealed = self.secret.key.seal_out_of_place_append(nonce, aad, content, &[kind], &mut self.records);
+        sealed.map_err(|_| broken("a TLS record cannot be encrypted"))
     }
 }
 
@@ -304,75 +214,39 @@ impl Opener {
         Ok(Opener { from, secret, renewal, buffer, sealed, plain, ended: false })
     }
 
-    /// Handles a decrypted record, given without its header. Returns the length of its application
-    /// data, which is 0 for a control message.
-    fn handle_record(&mut self, record: &[u8]) -> io::Result<usize> {
-        // The type byte follows the content, and may itself be followed by zero padding.
-        let Some(last) = record.iter().rposition(|b| *b != 0) else { return Err(broken("a TLS record has no type")) };
-        let (content, kind) = (&record[..last], record[last]);
-        match kind {
-            APPLICATION_DATA => return Ok(last),
-            HANDSHAKE if *content == KEY_UPDATE => {
+    /// Acts on a control message. Returns the length of the record's application data, if any.
+    fn handle(&mut self, content: Content) -> io::Result<usize> {
+        match content {
+            Content::Data(len) => return Ok(len),
+            Content::KeyUpdate => {
                 let secrets = self.renewal.lock().receiving().map_err(io::Error::other)?;
                 self.secret = TrafficKey::new(secrets)?;
             }
-            ALERT => match content {
-                [_, 0] => self.ended = true,
-                [_, alert] => return Err(alert_error((*alert).into())),
-                _ => return Err(broken("malformed TLS alert")),
-            },
-            _ => return Err(broken("unexpected TLS message")),
+            Content::Close => self.ended = true,
         }
         Ok(0)
     }
 
-    /// Decrypts all complete records in `buffer[sealed..]`, and stores their content contiguously
-    /// from offset `plain`. Returns the end of the content and the start of the unprocessed bytes.
-    fn open_all(&mut self, buffer: &mut [u8], mut plain: usize, mut sealed: usize) -> io::Result<(usize, usize)> {
-        while !self.ended
-            && let Some(len) = whole_record(&buffer[sealed..])?
-        {
-            let header: [u8; HEADER_BYTES] = std::array::from_fn(|i| buffer[sealed + i]);
-            let nonce = self.secret.nonce();
-            let into = &mut buffer[plain..sealed + len];
-            let opened = self.secret.key.open_within(nonce, Aad::from(header), into, sealed + HEADER_BYTES - plain..);
-            plain += self.handle_record(opened.map_err(|_| broken("a TLS record was modified in transit"))?)?;
-            sealed += len;
-        }
-        Ok((plain, sealed))
-    }
-
-    /// Reads records directly into the caller's buffer and decrypts them there. Returns the number
-    /// of bytes read from the socket. `buf` gains no data until a record is complete.
-    fn poll_direct(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<usize>> {
-        let begin = buf.filled().len();
-        buf.put_slice(&self.buffer[self.sealed.clone()]);
-        let had = buf.filled().len();
-        let read = Pin::new(&mut self.from).poll_read(cx, buf);
-        let end = buf.filled().len();
-        // Hide the bytes from the caller until they are decrypted.
-        buf.set_filled(begin);
-        ready!(read)?;
-        let all = &mut buf.initialized_mut()[begin..end];
-        let (plain, rest) = self.open_all(all, 0, 0)?;
-        // Ignore any data after the `close_notify` alert.
-        let rest = if self.ended { &[] } else { &all[rest..] };
-        self.buffer[..rest.len()].copy_from_slice(rest);
-        self.sealed = 0..rest.len();
-        buf.set_filled(begin + plain);
-        Poll::Ready(Ok(end - had))
-    }
-
-    /// Decrypts the next record in the internal buffer. Returns `false` if it is incomplete.
-    fn open_next(&mut self) -> io::Result<bool> {
-        let Some(len) = whole_record(&self.buffer[self.sealed.clone()])? else { return Ok(false) };
+    /// Decrypts the next record, which has `len` bytes. Its data goes to `buf` if it fits there,
+    /// and otherwise stays in the internal buffer.
+    fn open(&mut self, len: usize, buf: &mut ReadBuf<'_>) -> io::Result<()> {
+        let modified = |_| broken("a TLS record was modified in transit");
         let begin = self.sealed.start;
         self.sealed.start += len;
-        let mut buffer = std::mem::take(&mut self.buffer);
-        let opened = self.open_all(&mut buffer[..begin + len], begin, begin);
-        self.buffer = buffer;
-        self.plain = begin..opened?.0;
-        Ok(true)
+        let (header, rest) = self.buffer[begin..begin + len].split_at_mut(HEADER_BYTES);
+        let (body, tag) = rest.split_at_mut(rest.len() - TAG_BYTES);
+        let (nonce, aad) = (self.secret.nonce(), Aad::from(header));
+        if body.len() <= buf.remaining() {
+            let into = buf.initialize_unfilled_to(body.len());
+            self.secret.key.open_separate_gather(nonce, aad, body, tag, into).map_err(modified)?;
+            let content = parse(into)?;
+            buf.advance(self.handle(content)?);
+        } else {
+            self.secret.key.open_in_place_separate_tag(nonce, aad, tag, body).map_err(modified)?;
+            let content = parse(body)?;
+            self.plain = begin + HEADER_BYTES..begin + HEADER_BYTES + self.handle(content)?;
+        }
+        Ok(())
     }
 
     /// Reads more data into the internal buffer. Returns the number of bytes read, or 0 at the end
@@ -385,6 +259,28 @@ impl Opener {
         let n = into.filled().len();
         self.sealed.end += n;
         Poll::Ready(Ok(n))
+    }
+}
+
+/// What a record contains.
+enum Content {
+    /// This many bytes of application data, at the start of the record.
+    Data(usize),
+    KeyUpdate,
+    /// The `close_notify` alert.
+    Close,
+}
+
+/// Parses a decrypted record, given without its header and tag.
+fn parse(record: &[u8]) -> io::Result<Content> {
+    // The type byte follows the content, and may itself be followed by zero padding.
+    let Some(last) = record.iter().rposition(|b| *b != 0) else { return Err(broken("a TLS record has no type")) };
+    match (record[last], &record[..last]) {
+        (APPLICATION_DATA, _) => Ok(Content::Data(last)),
+        (HANDSHAKE, message) if *message == KEY_UPDATE => Ok(Content::KeyUpdate),
+        (ALERT, [_, 0]) => Ok(Content::Close),
+        (ALERT, [_, alert]) => Err(alert_error((*alert).into())),
+        _ => Err(broken("unexpected TLS message")),
     }
 }
 
@@ -415,22 +311,15 @@ pub(crate) fn alert_error(alert: AlertDescription) -> io::Error {
 impl AsyncRead for Opener {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let me = &mut *self;
-        while me.plain.is_empty() && !me.ended {
-            if me.open_next()? {
-                continue;
-            }
-            let had = buf.filled().len();
-            let read = match buf.remaining() >= DIRECT_MIN {
-                true => ready!(me.poll_direct(cx, buf))?,
-                false => ready!(me.poll_fill(cx))?,
-            };
-            if buf.filled().len() > had {
-                return Poll::Ready(Ok(()));
-            }
-            match read {
-                0 if me.sealed.is_empty() => me.ended = true,
-                0 => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
-                _ => {}
+        let had = buf.filled().len();
+        // Decrypt one record per call. An error then never follows data in the same call, which
+        // `AsyncRead` has no way to report.
+        while me.plain.is_empty() && !me.ended && buf.filled().len() == had {
+            match whole_record(&me.buffer[me.sealed.clone()])? {
+                Some(len) => me.open(len, buf)?,
+                None if ready!(me.poll_fill(cx))? > 0 => {}
+                None if me.sealed.is_empty() => me.ended = true,
+                None => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
             }
         }
         let n = me.plain.len().min(buf.remaining());

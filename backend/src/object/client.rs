@@ -33,7 +33,6 @@ use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
 use efc_common::task::TaskGroup;
 use efc_common::units::parse_duration;
 use efc_common::{Error, Kind, Result, Retry};
-use efc_trust::{install_ring, ring_provider};
 use http::header::{CONTENT_LENGTH, HOST, PROXY_AUTHORIZATION, RANGE, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri};
 use http_body_util::BodyExt;
@@ -572,7 +571,6 @@ fn connector(
     store: &Uri,
     timeout: Duration,
 ) -> Result<(HttpsConnector<StoreConnector>, Option<HeaderValue>)> {
-    install_ring();
     let mut http = HttpConnector::new();
     http.set_nodelay(true);
     http.set_keepalive(Some(Duration::from_secs(60)));
@@ -587,7 +585,7 @@ fn connector(
             return Err(invalid(format!("ca_file={path} contains no certificate")));
         }
     }
-    let provider = Arc::new(ring_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(|e| invalid("TLS cannot be set up".into()).caused_by(e))?;

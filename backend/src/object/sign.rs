@@ -13,6 +13,7 @@
 //! - Alibaba Cloud OSS, "Include a V1 signature in the Authorization header" and "Include a V4
 //!   signature in the Authorization header".
 
+use aws_lc_rs::{digest, hmac};
 use bytes::Bytes;
 use efc_common::source::StaticKeys;
 use efc_common::{Error, Kind, Result};
@@ -21,7 +22,6 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE, DATE, HeaderName, HeaderValue};
 use md5::{Digest as _, Md5};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use reqsign_core::time::Timestamp;
-use ring::{digest, hmac};
 use std::fmt::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
 

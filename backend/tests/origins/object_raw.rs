@@ -81,8 +81,7 @@ fn server_config() -> Arc<rustls::ServerConfig> {
         .collect::<std::result::Result<_, _>>()
         .expect("PEM");
     let key = PrivateKeyDer::from_pem_file(KEY).expect("key");
-    #[expect(deprecated, reason = "the test server uses ring for TLS, as the client does")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     Arc::new(config.expect("versions").with_no_client_auth().with_single_cert(chain, key).expect("a matching key"))
 }

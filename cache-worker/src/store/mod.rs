@@ -20,6 +20,7 @@
 mod counters;
 mod encryption;
 mod index;
+mod mapping;
 mod policy;
 mod recover;
 #[cfg(test)]

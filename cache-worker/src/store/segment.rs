@@ -7,6 +7,7 @@
 //! Dropping a guard never does I/O. The last guard of an evicted entry only queues the slot for the
 //! slab to reclaim.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::fs::File;
 use std::ops::{Deref, Range};
@@ -24,6 +25,7 @@ use efc_proto::shared::Seals;
 use parking_lot::Mutex;
 
 use super::encryption::Encryption;
+use super::mapping::Mapping;
 use super::slab::Slab;
 use super::whole::WholeFile;
 
@@ -62,6 +64,9 @@ pub(super) struct SlabStorage {
     /// If this file is present, the odd-numbered slots are stored here rather than in `data`.
     pub(super) whole: Option<WholeFile>,
     pub(super) share: Option<MemoryShare>,
+    /// Set if the files have no names. Other programs cannot truncate such files by accident, which
+    /// would turn an access to the mapping into SIGBUS.
+    pub(super) mapping: Option<Mapping>,
     pub(super) encryption: Option<Encryption>,
     /// Slots that have no guards left and are waiting to be punched. Never acquire the slab's state
     /// lock while holding this one.
@@ -226,6 +231,31 @@ impl Segment {
     /// Disks can corrupt data at any time, so disk segments always need [`Segment::read`].
     pub fn sendable(&self) -> bool {
         self.tier() == Tier::Memory && self.entry.verified.load(Relaxed)
+    }
+
+    /// Returns `range` of a [sendable](Segment::sendable) segment, without a copy if possible.
+    ///
+    /// # Errors
+    /// Fails if the tier's file cannot be read.
+    ///
+    /// # Panics
+    /// Panics if the range is outside the segment.
+    pub fn view(&self, range: Range<u32>) -> std::io::Result<Cow<'_, [u8]>> {
+        let e = self.entry.deref();
+        assert!(range.start <= range.end && range.end <= e.len, "{range:?} is outside the segment");
+        // Short segments are copied, because their page tables would cost too much memory.
+        if let Some(mapping) = e.shared.mapping.as_ref().filter(|_| e.len == SEGMENT_BYTES)
+            // SAFETY: The segment fills its slot, and this guard keeps the slot from changing.
+            && let Some(slot) = unsafe { mapping.slot(e.shared.file(e.slot), e.slot) }
+        {
+            return Ok(Cow::Borrowed(&slot[range.start as usize..range.end as usize]));
+        }
+        let mut out = Vec::new();
+        self.pread(range.clone(), &mut out)?;
+        if out.len() < range.len() {
+            return Err(std::io::Error::new(std::io::ErrorKind::UnexpectedEof, "cache file ends inside a segment"));
+        }
+        Ok(Cow::Owned(out))
     }
 
     /// Reads `range` of the segment and verifies every granule that it overlaps. This call blocks.

@@ -34,6 +34,7 @@ use parking_lot::Mutex;
 use super::counters::{Counters, Removal};
 use super::encryption::{Encryption, tags_bytes};
 use super::index::{Index, IndexRecord, index_bytes};
+use super::mapping::Mapping;
 use super::policy::{self, Candidate, Policy};
 use super::segment::{FreedSlot, MemoryShare, NewEntry, SlabEntry, SlabStorage, Tier, slot_offset, sum_count};
 use super::table::{SlabTable, SlotAllocator, candidate, cost, key_hash};
@@ -112,6 +113,7 @@ impl Slab {
         Arc::new_cyclic(|weak| Slab {
             shared: Arc::new(SlabStorage {
                 tier: spec.tier,
+                mapping: spec.index.is_none().then(Mapping::default),
                 data: spec.data,
                 whole: spec.whole,
                 share: spec.share,

@@ -230,6 +230,23 @@ fn pinned_entries_stay_and_are_listed() {
 }
 
 #[test]
+fn a_view_shows_the_current_content_of_a_reused_slot() {
+    for place in [TierKind::Memfd, TierKind::Tmpfs] {
+        let dir = place.dir();
+        let store = open(place.config(dir.path(), 4 << 20)).expect("open");
+        // About 35 MiB pass through the tier, so every slot is reused.
+        for n in 0..200 {
+            let Inserted::Stored(segment) = insert(&store, n) else { panic!("{place:?}: {n} was not stored") };
+            let (from, len) = (segment.len() / 3, segment.len());
+            let view = segment.view(from..len).expect("view");
+            assert!(*view == content(n, len_of(n))[from as usize..], "{place:?} {n}");
+            let is_mapped = matches!(view, std::borrow::Cow::Borrowed(_));
+            assert_eq!(is_mapped, place == TierKind::Memfd && len == SEGMENT_BYTES, "{place:?} {n}");
+        }
+    }
+}
+
+#[test]
 fn when_everything_is_pinned_or_held_inserts_are_bypassed() {
     for place in TIER_KINDS {
         let dir = place.dir();

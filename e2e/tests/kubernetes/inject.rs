@@ -77,7 +77,6 @@ async fn the_webhook_adds_a_sidecar_to_pods_that_need_one() {
     webhook.wait_port(port.number()).expect("serves");
 
     let authority = reqwest::Certificate::from_pem(&decoded("ca.crt")).expect("PEM");
-    efc_trust::install_ring();
     let client = reqwest::Client::builder().no_proxy().resolve(HOST, addr).tls_certs_only([authority]);
     let client = client.timeout(TIMEOUT).build().expect("client");
     let url = format!("https://{HOST}:{}", addr.port());

@@ -12,7 +12,6 @@ use super::LoadedKeys;
 use bytes::Bytes;
 use efc_common::source::{Secret, SecretRef, SourceKind, StaticKeys};
 use efc_common::{Error, Kind, Result, Retry};
-use efc_trust::install_ring;
 use reqsign_aliyun_oss::{AssumeRoleWithOidcCredentialProvider, EcsRamRoleCredentialProvider};
 use reqsign_aws_v4::{AssumeRoleWithWebIdentityCredentialProvider, IMDSv2CredentialProvider};
 use reqsign_core::time::Timestamp;
@@ -140,7 +139,6 @@ impl Loader {
 
 /// Builds the context through which reqsign accesses files, commands, the environment and HTTP.
 fn context(env: impl Env + Clone) -> Result<Context> {
-    install_ring();
     let send = Sender {
         // Metadata services are local and use plain http, so they must bypass any proxy.
         plain: ReqwestHttpSend::new(client(|builder| builder.no_proxy().tls_certs_only([]))?),
