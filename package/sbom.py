@@ -15,19 +15,12 @@ LINKED = ["librocksdb-dev", "libsnappy-dev", "liblz4-dev", "libzstd-dev", "libbz
 
 def crates(metadata):
     """Returns all packages that `efc` depends on, excluding build and test dependencies."""
-    packages = {p["id"]: p for p in metadata["packages"]}
-    nodes = {n["id"]: n for n in metadata["resolve"]["nodes"]}
-    todo = [i for i, p in packages.items() if p["name"] == "efc"]
-    seen = set()
-    while todo:
-        node = todo.pop()
-        if node in seen:
-            continue
-        seen.add(node)
-        for dep in nodes[node]["deps"]:
-            if any(kind["kind"] is None for kind in dep["dep_kinds"]):
-                todo.append(dep["pkg"])
-    return sorted((packages[i] for i in seen), key=lambda p: (p["name"], p["version"]))
+    # The graph in the metadata also contains optional dependencies that are never compiled.
+    command = ["cargo", "tree", "--locked", "-p", "efc", "-e", "normal", "--prefix", "none"]
+    tree = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    used = {tuple(line.split()[:2]) for line in tree.splitlines()}
+    packages = (p for p in metadata["packages"] if (p["name"], "v" + p["version"]) in used)
+    return sorted(packages, key=lambda p: (p["name"], p["version"]))
 
 
 def crate(package):

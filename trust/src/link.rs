@@ -329,6 +329,16 @@ mod tests {
             sent.expect("sent");
             far_s.clear();
         }
+
+        // A modified record fails, and the valid record behind it must stay out of reach.
+        far_s.push(&[7; 2 * 16_384]).expect("push");
+        let mut records = far_s.sealed().to_vec();
+        records[100] ^= 1;
+        far_w.write_all(&records).await.expect("write");
+        for len in [20_000, 10, 20_000] {
+            let e = near_r.read(&mut vec![0; len]).await.expect_err("the read should fail");
+            assert!(e.to_string().contains("modified in transit"), "{e}");
+        }
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@
 //! rustls copies the data several times, which on these connections costs more than the encryption.
 //! Here, the cipher does the copying. A [`Sealer`] encrypts ("seals") data straight from the cache
 //! into the outgoing records. An [`Opener`] decrypts ("opens") records straight into the caller's
-//! buffer. The cipher's arithmetic then hides the time spent waiting for main memory.
+//! buffer.
 //!
 //! Both ends are always EFC processes. Each side decides when to update its own sending key, and
 //! never asks the peer to update. A `KeyUpdate` with such a request is treated as an error.
@@ -232,7 +232,6 @@ impl Opener {
     fn open(&mut self, len: usize, buf: &mut ReadBuf<'_>) -> io::Result<()> {
         let modified = |_| broken("a TLS record was modified in transit");
         let begin = self.sealed.start;
-        self.sealed.start += len;
         let (header, rest) = self.buffer[begin..begin + len].split_at_mut(HEADER_BYTES);
         let (body, tag) = rest.split_at_mut(rest.len() - TAG_BYTES);
         let (nonce, aad) = (self.secret.nonce(), Aad::from(header));
@@ -246,6 +245,8 @@ impl Opener {
             let content = parse(body)?;
             self.plain = begin + HEADER_BYTES..begin + HEADER_BYTES + self.handle(content)?;
         }
+        // Advance only after success. A bad record then fails every later read too.
+        self.sealed.start += len;
         Ok(())
     }
 

@@ -1,9 +1,8 @@
 //! Maps the files of a memory tier, so that TLS can encrypt cached data without copying it first.
 //!
-//! The files are sparse and grow with the tier, so they are mapped in windows of 1 GiB as needed.
-//! A window stays mapped until the tier is dropped. Unmapping it sooner would interrupt every CPU
-//! that runs one of the worker's threads. Mapped pages appear in the worker's `RssShmem`, although
-//! they take no extra memory.
+//! The files are sparse and grow with the tier, so they are mapped in windows of 1 GiB as needed. A
+//! window stays mapped until the tier is dropped. Mapped pages appear in the worker's `RssShmem`,
+//! although they take no extra memory.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -55,12 +54,12 @@ impl Window {
         // SAFETY: This creates a new mapping, so no references into it exist.
         let at = unsafe { mmap(std::ptr::null_mut(), WINDOW_BYTES, ProtFlags::READ, MapFlags::SHARED, file, offset) }?;
         let window = Window(at);
-        // Keep cached data out of core dumps. Also keep khugepaged away, because it would merge
-        // several slots into one folio and fill the holes between them.
-        for advice in [Advice::LinuxDontDump, Advice::LinuxNoHugepage] {
-            // SAFETY: Neither advice changes the content of the mapping.
-            unsafe { madvise(at, WINDOW_BYTES, advice) }?;
-        }
+        // SAFETY: Neither of the two hints below changes the content of the mapping.
+        let advise = |advice| unsafe { madvise(at, WINDOW_BYTES, advice) };
+        advise(Advice::LinuxDontDump)?;
+        // khugepaged would merge several slots into one folio, and fill the holes between them. A
+        // kernel without huge pages rejects the hint.
+        advise(Advice::LinuxNoHugepage).or_else(|e| if e == rustix::io::Errno::INVAL { Ok(()) } else { Err(e) })?;
         Ok(window)
     }
 }
