@@ -29,10 +29,10 @@ pub struct Ballast {
 }
 
 impl Ballast {
-    /// Allocates and touches `bytes`, capped at half of the available memory. A background thread
-    /// then frees chunks as the rest of the system allocates memory.
+    /// Allocates and touches `bytes`, capped at four fifths of the available memory. A background
+    /// thread then frees chunks as the rest of the system allocates memory.
     pub fn new(bytes: u64) -> Ballast {
-        let bytes = bytes.min(meminfo("MemAvailable:") / 2) as usize;
+        let bytes = bytes.min(meminfo("MemAvailable:") / 5 * 4) as usize;
         let mut held: Vec<Vec<u8>> = (0..bytes / CHUNK_BYTES).map(|_| prefaulted_chunk()).collect();
         let stop = Arc::new(AtomicBool::new(false));
         let ended = stop.clone();

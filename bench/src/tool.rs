@@ -130,7 +130,8 @@ fn command(tool: &Tool, env: &MountEnv, mountpoint: &Path) -> Result<Command> {
             if !options.iter().any(|o| o.contains("cache_dir=") || o.contains("master=")) {
                 c.arg("-o").arg(format!("cache_dir={}", cache.display()));
             }
-            for option in options {
+            // An empty `cache_dir` means that the mount has no disk tier.
+            for option in options.iter().filter(|option| *option != "cache_dir=") {
                 c.arg("-o").arg(option);
             }
             c

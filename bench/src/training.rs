@@ -3,12 +3,14 @@
 //! The file sizes, batch sizes and compute times are those of MLPerf Storage. Accelerators are
 //! emulated by sleeping and the datasets are far smaller, so these are not MLPerf results.
 
+use crate::ballast::Ballast;
 use crate::data::BUCKET;
 use crate::proc::{cpu_seconds, drop_caches};
 use crate::tool::{MountEnv, Tool, ToolMount, mount};
 use anyhow::{Context, Result, ensure};
 use efc_testkit::S3Ro;
 use efc_testkit::data::fill;
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use rand::seq::SliceRandom;
 use serde::Serialize;
 use std::fs::{self, File};
@@ -89,7 +91,8 @@ fn content(index: usize, len: usize) -> Vec<u8> {
     bytes
 }
 
-fn verify(path: &Path, digest: u64) -> Result<()> {
+/// Reads and verifies a file, and returns it still open.
+fn verify(path: &Path, digest: u64) -> Result<File> {
     let (file, mut hash) = (File::open(path).with_context(|| format!("open {}", path.display()))?, Xxh3::new());
     let mut reader = BufReader::with_capacity(1 << 20, file);
     while !reader.fill_buf()?.is_empty() {
@@ -97,7 +100,13 @@ fn verify(path: &Path, digest: u64) -> Result<()> {
         reader.consume(reader.buffer().len());
     }
     ensure!(hash.digest() == digest, "wrong bytes in {}", path.display());
-    Ok(())
+    Ok(reader.into_inner())
+}
+
+/// Reads a sample and drops it from the page cache. MLPerf Storage gets the same effect by
+/// requiring a dataset that is five times as large as the host's memory.
+fn read_sample(path: &Path, digest: u64) -> Result<()> {
+    Ok(posix_fadvise(verify(path, digest)?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
 }
 
 /// Runs `work` on a new mount with an empty cache below `dir`.
@@ -144,15 +153,18 @@ impl Samples {
     /// # Errors
     /// Fails if the mount fails or returns wrong data.
     pub fn train(&self, dir: &Path, tool: &Tool, server: &S3Ro, accelerators: usize) -> Result<[Epoch; 2]> {
-        let measure = |mounted: &ToolMount| -> Result<Epoch> {
+        let bytes: usize = self.shape.file_bytes.iter().cycle().take(self.shape.files).sum();
+        let measure = |mounted: &ToolMount, ballast_bytes: usize| -> Result<Epoch> {
             drop_caches()?;
+            let _ballast = Ballast::new(ballast_bytes as u64);
             server.reset_stats();
             let (samples, path, cpu) = (self.clone(), mounted.path().to_path_buf(), cpu_seconds(&mounted.pids));
             let epoch = mounted.with_timeout(TIMEOUT, move || samples.epoch(&path, accelerators))?;
             let gets_per_file = server.stats().get as f64 / self.shape.files as f64;
             Ok(Epoch { daemon_cpu_s: cpu_seconds(&mounted.pids) - cpu, gets_per_file, ..epoch })
         };
-        on_fresh_mount(dir, tool, server.endpoint(), |mounted| Ok([measure(mounted)?, measure(mounted)?]))
+        // Only the first epoch needs new memory, which is for up to two cache tiers.
+        on_fresh_mount(dir, tool, server.endpoint(), |mounted| Ok([measure(mounted, 2 * bytes)?, measure(mounted, 0)?]))
     }
 
     /// Runs one epoch. The accelerators are data-parallel, so a step starts only when each of them
@@ -165,7 +177,7 @@ impl Samples {
         ensure!(fs::read_dir(root)?.count() == files, "the listing of {} is wrong", root.display());
         let read_next = || {
             let index = *order.get(next.fetch_add(1, Relaxed))?;
-            Some(verify(&root.join(name(index)), self.digests[index % self.digests.len()]))
+            Some(read_sample(&root.join(name(index)), self.digests[index % self.digests.len()]))
         };
         let compute_for = |files: usize| compute.mul_f64(files as f64 / step_files as f64);
         thread::scope(|scope| -> Result<()> {
@@ -208,7 +220,7 @@ pub fn checkpoint(dir: &Path, tool: &Tool, latency: Duration, shards: usize, sha
                 Ok(nix::unistd::close(file)?)
             })?;
             drop_caches()?;
-            Ok([write_s, time_in_parallel(shards, &|index| verify(&root.join(name(index)), digests[index]))?])
+            Ok([write_s, time_in_parallel(shards, &|index| verify(&root.join(name(index)), digests[index]).map(drop))?])
         })
     })
 }
