@@ -1,8 +1,8 @@
 //! Prefetches small files that mounts expect to read soon (decision 0019).
 //!
-//! Prefetching must not slow down real reads, so it only uses free cache space and half of the
-//! fetch slots. It is disabled for rate-limited sources, where it would compete with real reads for
-//! the limit.
+//! Prefetching must not slow down real reads, so it only uses free cache space and three quarters
+//! of the fetch slots. It is disabled for rate-limited sources, where it would compete with real
+//! reads for the limit.
 
 use crate::flight::{FileVersion, SegmentSource};
 use crate::service::Service;
@@ -58,7 +58,7 @@ impl Prefetches {
             ["fetched", "used", "wasted"].map(|outcome| counter!("efc_prefetch_bytes_total", "outcome" => outcome));
         let unread = Mutex::new(Unread { young: HashMap::new(), old: HashMap::new(), since: Instant::now() });
         Prefetches {
-            slots: Semaphore::new(concurrency.div_ceil(2)),
+            slots: Semaphore::new((concurrency * 3 / 4).max(1)),
             running_bytes: 0.into(),
             unread,
             fetched,

@@ -250,7 +250,7 @@ pub const OPTIONS: &[SourceOption] = &[
     SourceOption {
         name: "connections",
         kinds: REMOTE,
-        help: "connections to one server: NFS default 4, HTTP idle pool default 64",
+        help: "connections to one server: NFS default 4, HTTP idle pool default 128",
     },
     SourceOption {
         name: "prefetch",

@@ -52,7 +52,7 @@ use tokio::time::{Instant, timeout_at};
 use tracing::trace;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
-const DEFAULT_CONNECTIONS: usize = 64;
+const DEFAULT_CONNECTIONS: usize = 128;
 /// Stores close idle connections after 20 s (S3) to 60 s (OSS). We close them earlier, so that no
 /// request is sent on a closing connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);

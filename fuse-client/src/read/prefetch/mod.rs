@@ -36,9 +36,9 @@ const QUEUE_FILES: usize = 128;
 /// The maximum number of files per request. A connection allows only a limited number of concurrent
 /// requests, and batching leaves most of them for application reads.
 const BATCH_FILES: usize = 8;
-const CONCURRENT_BATCHES: usize = 12;
+const CONCURRENT_BATCHES: usize = 16;
 /// The number of files per batch that the mount loads concurrently. Each load is one request.
-const LOADS_PER_BATCH: usize = 4;
+const LOADS_PER_BATCH: usize = 3;
 /// The pause after a worker has refused a batch, for example because its cache is full.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 /// The memory limit for all guessers. A guesser predicts the reads in one directory and needs one
