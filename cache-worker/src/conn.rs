@@ -409,7 +409,7 @@ impl Conn {
     fn plan_read(&self, read: &data::Read, item: u32) -> Result<ReadPlan> {
         let (source, keep) = self.slot(read.slot, &read.locator)?;
         let wanted = self.server.service().plan_read(source, keep, read, item)?;
-        Ok(wanted.with_locations(read.by_location && self.shares_memory))
+        Ok(wanted.with_locations(read.by_location && read.knows_appended && self.shares_memory))
     }
 
     /// Returns the source attached under `slot`, after checking that the peer may access `locator`.

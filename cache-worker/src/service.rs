@@ -236,6 +236,7 @@ impl Service {
         }
         let still_cached = !matches!(w.pieces[0], Some(SegmentSource::InFlight { started: true, .. }));
         let is_first_use = self.prefetches.record_read(&w.file, still_cached);
+        let head_start = !w.pieces.iter().all(|p| matches!(p, Some(SegmentSource::InFlight { started: true, .. })));
         let mut at = w.first;
         while at < w.end() {
             let offset = segment_range(w.file.size, at).start + w.part_of(at).start as u64;
@@ -265,6 +266,7 @@ impl Service {
                 spent_us,
                 refetched,
                 prefetched,
+                head_start,
                 stable: placed > 0 && self.store.is_memory_stable(run.tier == data::Tier::Origin),
             };
             self.served.add(run.tier, run.bytes);
@@ -295,8 +297,8 @@ impl Service {
                     if !empty && !flight.is_ready(index) {
                         return Ok(false);
                     }
-                    // The first segment goes out at once, because mounts measure the origin's delay
-                    // by it. Later segments wait for a whole frame, which saves messages.
+                    // The first segment goes out at once, so that its arrival shows the origin's
+                    // latency. Later segments wait for a whole frame, which saves messages.
                     if empty && index > w.first {
                         // Ignore errors here. The `ready` call below reports any for this segment.
                         let end = (index + 1).next_multiple_of(FRAME_BYTES as u32 / SEGMENT_BYTES);

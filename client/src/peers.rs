@@ -542,6 +542,7 @@ fn wire_read(file: &FileRef, range: &Range<u64>, flags: ReadFlags) -> data::Read
         fill_only: false,
         cached_only: flags.cached_only,
         by_location: false,
+        knows_appended: true,
     }
 }
 

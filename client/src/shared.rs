@@ -1,8 +1,8 @@
 //! Reads segments directly from the memory tier of a worker on the same host.
 //!
-//! The worker sends a segment's location, which consists of its offset in a shared file, its
-//! checksums and its seal. The seal is a counter that the worker increments before it reuses that
-//! memory. A copy is valid only if the seal matches both before and after the read. See
+//! The worker sends a segment's location, which consists of its slot, its offset in a shared file,
+//! its checksums and its seal. The seal is a counter that the worker increments before it reuses
+//! that memory. A copy is valid only if the seal matches both before and after the read. See
 //! [`efc_proto::shared`] for the protocol.
 
 use bytes::Bytes;
@@ -45,7 +45,7 @@ impl SharedMemory {
         let sums = location.len.div_ceil(GRANULE_BYTES) as usize;
         let valid = location.len <= SEGMENT_BYTES
             && location.sums.len() == sums
-            && location.at.is_multiple_of(SEGMENT_BYTES as u64);
+            && [location.at, location.appended_at].iter().all(|at| at.is_multiple_of(SEGMENT_BYTES as u64));
         if !valid || part.is_empty() || part.end > location.len {
             return Err(Error::new(Kind::Corrupt, "worker sent an invalid memory location")
                 .with("at", location.at)
@@ -60,8 +60,8 @@ impl SharedMemory {
         }
         let start = out.len();
         let file = self.whole.as_ref().filter(|_| in_whole_file(slot)).unwrap_or(&self.data);
-        if !copy(file, location.at + wide.start as u64, wide.len(), out)? || self.seals.get(slot) != Some(location.seal)
-        {
+        let at = if location.appended_at == 0 { location.at } else { location.appended_at };
+        if !copy(file, at + wide.start as u64, wide.len(), out)? || self.seals.get(slot) != Some(location.seal) {
             out.truncate(start);
             return Ok(None);
         }
@@ -138,7 +138,7 @@ mod tests {
             // Store the segments in reverse order.
             let at = (2 - i as u64) * SLOT;
             rustix::io::pwrite(&file, bytes, at).expect("write");
-            data::Location { at, seal: 0, len: bytes.len() as u32, sums: granule_sums(bytes) }
+            data::Location { at, seal: 0, len: bytes.len() as u32, sums: granule_sums(bytes), appended_at: 0 }
         };
         let places = content.chunks(SLOT as usize).enumerate().map(place).collect();
         let shared = SharedMemory::new(read_only(&file).expect("reopen"), &seals_file, None).expect("shared");
@@ -173,7 +173,7 @@ mod tests {
         // The checksums always describe zeroes, so any garbage that passes the seal check causes an
         // error.
         let zero = vec![0u8; 4096];
-        let place = |seal| data::Location { at: 0, seal, len: 4096, sums: granule_sums(&zero) };
+        let place = |seal| data::Location { at: 0, seal, len: 4096, sums: granule_sums(&zero), appended_at: 0 };
         rustix::io::pwrite(&file, &zero, 0).expect("write");
         let stop = std::sync::atomic::AtomicBool::new(false);
         std::thread::scope(|s| {
@@ -206,6 +206,7 @@ mod tests {
         let p = &places[0];
         let bad = [
             data::Location { at: 1, ..p.clone() },
+            data::Location { appended_at: u64::MAX, ..p.clone() },
             data::Location { len: u32::MAX, ..p.clone() },
             data::Location { sums: vec![1], ..p.clone() },
         ];

@@ -19,8 +19,8 @@ use std::time::Duration;
 const LIMIT: u64 = 256 << 20;
 const TIMEOUT: Duration = Duration::from_secs(150);
 
-/// Returns the worker's peak resident memory plus the size of its memory tier. The tier is a memfd
-/// that is never mapped, so the resident set does not include it.
+/// Returns the worker's peak resident memory plus the size of its memory tier. Without TLS, the
+/// tier is never mapped, so the resident set does not include it.
 fn worker_peak(c: &Cluster) -> Result<u64> {
     let pid = c.workers[0].child.as_ref().map_or(0, |p| p.pid());
     let tier = c.workers[0].metric("efc_cache_used_bytes", "tier=\"memory\"")? as u64;

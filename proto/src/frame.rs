@@ -309,7 +309,7 @@ mod tests {
             (any::<u32>(), any::<u64>(), proptest::collection::vec(any::<u32>(), 0..16), any::<bool>()).prop_map(
                 |(item, offset, sums, last)| {
                     let (places, placed) =
-                        (vec![data::Location { at: offset, seal: 3, len: 7, sums: sums.clone() }], 5);
+                        (vec![data::Location { at: offset, seal: 3, len: 7, sums: sums.clone(), appended_at: 9 }], 5);
                     data::Data {
                         item,
                         offset,
@@ -349,6 +349,7 @@ mod tests {
                 fill_only,
                 cached_only: false,
                 by_location: fill_only,
+                knows_appended: fill_only,
             },
         )
     }

@@ -11,10 +11,11 @@
 //! copy only if both checks match. Neither side waits, so a dead or paused client cannot block the
 //! worker.
 //!
-//! The data file and the seals file are memfds. The worker passes read-only descriptors for them
-//! over its Unix socket, attached to its `Hello`. The seals file is an array of native-endian `u64`
-//! values, one per slot. Clients check that it cannot shrink (`F_SEAL_SHRINK`), which makes mapping
-//! it safe. They read the data file with `pread` and never map it.
+//! A short segment may be stored at another offset than that of its slot, which its location then
+//! names. The worker passes read-only descriptors for the data file and the seals file over its
+//! Unix socket, attached to its `Hello`. The seals file is an array of native-endian `u64` values,
+//! one per slot. Clients check that it cannot shrink (`F_SEAL_SHRINK`), which makes mapping it
+//! safe. They read the data file with `pread` and never map it.
 
 use efc_common::error::Context;
 use efc_common::{Error, Kind, Result};

@@ -10,13 +10,14 @@
 //!
 //! Segments move between the tiers as follows:
 //! - A fetched segment goes to memory. If the disk's policy admits it, a background writer
-//!   immediately copies it to disk, so that the cache is still warm after a crash.
+//!   soon copies it to disk, so that the cache is still warm after a crash.
 //! - The memory tier does not evict segments that are waiting to be copied. When such segments fill
 //!   the tier, new segments go straight to disk.
 //! - A second hit on disk promotes a segment to memory, if the memory tier's policy admits it.
 //!
 //! A failed or full disk causes cache misses, never errors for the caller.
 
+mod append;
 mod counters;
 mod encryption;
 mod index;
@@ -67,8 +68,8 @@ pub const QUOTA_BYTES_MIN: u64 = 4 << 20;
 pub struct MemoryTier {
     /// The hard limit on the tier's size.
     pub quota_bytes: u64,
-    /// A directory on tmpfs, whose contents survive a worker restart. If `None`, the tier uses a
-    /// memfd and always starts empty.
+    /// A directory on tmpfs, whose contents survive a worker restart. If `None`, the tier uses
+    /// unnamed files and always starts empty.
     pub path: Option<PathBuf>,
 }
 
@@ -373,10 +374,11 @@ impl Store {
     }
 
     /// Returns whether the slowest tier for `key` could store `bytes` more and still have an eighth
-    /// free. Prefetching leaves this margin for data that clients request and for pending copies
-    /// from memory to disk.
+    /// free. Pending copies from memory count as stored. Prefetching leaves this margin for data
+    /// that clients request.
     pub fn has_space(&self, key: &SegmentKey, bytes: u64) -> bool {
         let last = self.tiers.disk_for(key).or(self.tiers.memory.as_ref());
+        let bytes = bytes + self.writer.backlog_bytes() / self.tiers.disks.len().max(1) as u64;
         last.map(|tier| tier.occupancy()).is_some_and(|(held, limit)| held + bytes <= limit - limit / 8)
     }
 

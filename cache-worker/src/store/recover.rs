@@ -19,6 +19,7 @@ use efc_common::id::SegmentKey;
 use efc_common::{Error, Kind, Result};
 use efc_proto::shared::{Seals, read_only};
 
+use super::append::Appender;
 use super::counters::{Counters, Removal};
 use super::encryption::{Encryption, Secrets, tags_bytes};
 use super::index::{Index, IndexContents, IndexRecord, index_bytes};
@@ -66,12 +67,14 @@ impl Opener {
                     .map_err(std::io::Error::from)
                     .context("create the cache's memory file")?;
                 let mut spec = self.spec(Tier::Memory, "memory".into(), m.quota_bytes, reserve, File::from(fd), None);
-                spec.whole = WholeFile::create()
-                    .inspect_err(|e| {
-                        tracing::info!(error = %e, "large folios are unavailable, so the memory tier will \
-                            be slightly slower")
-                    })
-                    .ok();
+                match WholeFile::create().and_then(|whole| Ok((whole, Appender::create()?))) {
+                    Ok((whole, (appender, file))) => {
+                        (spec.whole, spec.appender, spec.data) = (Some(whole), Some(appender), file);
+                    }
+                    Err(e) => {
+                        tracing::info!(error = %e, "large folios are unavailable, so the memory tier will be slower");
+                    }
+                }
                 spec.share = share(&spec.data, spec.whole.as_ref(), m.quota_bytes)
                     .inspect_err(
                         |e| tracing::warn!(error = %e, "cannot share the memory tier with mounts on this host"),
@@ -112,6 +115,7 @@ impl Opener {
             policy: self.policy,
             data,
             whole: None,
+            appender: None,
             index,
             encryption: None,
             share: None,
@@ -235,7 +239,7 @@ fn repair(data: &File, index: &Index, plan: &RecoveryPlan) -> std::io::Result<()
     let mut next = 0;
     for slot in live {
         if slot > next {
-            punch(data, next..slot)?;
+            punch(data, slot_offset(next), slot - next)?;
         }
         next = slot + 1;
     }
@@ -245,7 +249,7 @@ fn repair(data: &File, index: &Index, plan: &RecoveryPlan) -> std::io::Result<()
 /// Checks that the file system supports hole punching.
 fn check_punch(data: &File, data_bytes: u64) -> Result<()> {
     let past_end = (data_bytes / slot_offset(1) + 1) as u32;
-    punch(data, past_end..past_end + 1).map_err(|e| match e.kind() {
+    punch(data, slot_offset(past_end), 1).map_err(|e| match e.kind() {
         std::io::ErrorKind::Unsupported => Error::new(
             Kind::Invalid,
             "the cache directory's file system cannot punch holes; use ext4, xfs, btrfs or tmpfs",

@@ -24,6 +24,7 @@ use efc_proto::data;
 use efc_proto::shared::Seals;
 use parking_lot::Mutex;
 
+use super::append::Appender;
 use super::encryption::Encryption;
 use super::mapping::Mapping;
 use super::slab::Slab;
@@ -32,7 +33,7 @@ use super::whole::WholeFile;
 /// Identifies a cache tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Tier {
-    /// The memory tier (memfd or a file on tmpfs).
+    /// The memory tier.
     Memory,
     /// The disk tier at this index in [`super::StoreConfig::disks`].
     Disk(u16),
@@ -63,9 +64,11 @@ pub(super) struct SlabStorage {
     pub(super) data: File,
     /// If this file is present, the odd-numbered slots are stored here rather than in `data`.
     pub(super) whole: Option<WholeFile>,
+    /// If this is present, the even-numbered slots are appended to `data`.
+    pub(super) appender: Option<Appender>,
     pub(super) share: Option<MemoryShare>,
-    /// Set if the files have no names. Other programs cannot truncate such files by accident, which
-    /// would turn an access to the mapping into SIGBUS.
+    /// A tier with a directory is never mapped. If another program truncated its file, reading the
+    /// mapping would raise SIGBUS.
     pub(super) mapping: Option<Mapping>,
     pub(super) encryption: Option<Encryption>,
     /// Slots that have no guards left and are waiting to be punched. Never acquire the slab's state
@@ -77,9 +80,19 @@ pub(super) struct SlabStorage {
 }
 
 impl SlabStorage {
-    /// Returns the file that contains `slot`. The slot starts at [`slot_offset`].
+    /// Returns the file that contains `slot`.
     pub(super) fn file(&self, slot: u32) -> &File {
         self.whole.as_ref().filter(|_| WholeFile::has(slot)).map_or(&self.data, WholeFile::file)
+    }
+
+    /// Returns the appender if it places the data of `slot`.
+    pub(super) fn appender_for(&self, slot: u32) -> Option<&Appender> {
+        self.appender.as_ref().filter(|_| !WholeFile::has(slot))
+    }
+
+    /// Returns the offset of the data of `slot` in its file.
+    pub(super) fn offset(&self, slot: u32) -> u64 {
+        self.appender_for(slot).map_or(slot_offset(slot), |appender| appender.offset(slot))
     }
 }
 
@@ -212,7 +225,7 @@ impl Segment {
     /// Returns the file and offset of the segment's data, for use with `sendfile` or `pread` while
     /// this guard exists. Such reads skip verification, so check [`Segment::sendable`] first.
     pub fn file(&self) -> (BorrowedFd<'_>, u64) {
-        (self.entry.shared.file(self.entry.slot).as_fd(), slot_offset(self.entry.slot))
+        (self.entry.shared.file(self.entry.slot).as_fd(), self.entry.shared.offset(self.entry.slot))
     }
 
     /// Returns the location at which a local client can read the segment. Returns `None` unless the
@@ -222,7 +235,9 @@ impl Segment {
         let slot = self.entry.slot as u64;
         // The seal (the slot's reuse counter) cannot change while this guard exists.
         let seal = share.seals.get(slot)?;
-        Some(data::Location { at: slot_offset(self.entry.slot), seal, len: self.len(), sums: self.sums().to_vec() })
+        let (at, sums) = (slot_offset(self.entry.slot), self.sums().to_vec());
+        let appended_at = self.entry.shared.appender_for(self.entry.slot).map_or(0, |a| a.offset(self.entry.slot));
+        Some(data::Location { at, seal, len: self.len(), sums, appended_at })
     }
 
     /// Returns whether the data may be sent without verifying its checksums.
@@ -243,7 +258,8 @@ impl Segment {
     pub fn view(&self, range: Range<u32>) -> std::io::Result<Cow<'_, [u8]>> {
         let e = self.entry.deref();
         assert!(range.start <= range.end && range.end <= e.len, "{range:?} is outside the segment");
-        // Short segments are copied, because their page tables would cost too much memory.
+        // Short segments are copied. They are far apart in the file, so mapping them would need up
+        // to a page table for each.
         if let Some(mapping) = e.shared.mapping.as_ref().filter(|_| e.len == SEGMENT_BYTES)
             // SAFETY: The segment fills its slot, and this guard keeps the slot from changing.
             && let Some(slot) = unsafe { mapping.slot(e.shared.file(e.slot), e.slot) }

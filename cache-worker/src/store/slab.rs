@@ -4,15 +4,16 @@
 //! slots, and a hard quota. The unused part of a slot is a hole, so a segment only takes its length
 //! rounded up to 4 KiB. A slot is freed by punching a hole over it.
 //!
-//! Memory tiers (memfd or tmpfs) and disk tiers share this code. A tier with a directory also keeps
-//! an index ([`super::index`]), from which it recovers after a restart ([`super::recover`]).
+//! Memory and disk tiers share this code. A memory tier may keep a slot's data at another offset
+//! ([`super::append`]). A tier with a directory also keeps an index ([`super::index`]), from which
+//! it recovers after a restart ([`super::recover`]).
 //!
 //! Invariants:
 //! - Pages are never overwritten in place, because a socket may still refer to them after
 //!   `sendfile`. A slot is punched before it is rewritten, and the socket keeps the old pages.
 //! - No folio (a group of pages in the page cache) spans more than one slot. Otherwise, a punch
 //!   would zero part of a folio in place. Disabled read-ahead and `huge=never` on tmpfs keep folios
-//!   small. [`super::whole`] limits their size with padding pages, called markers.
+//!   small. [`super::whole`] and [`super::append`] allow large folios that stay within a slot.
 //! - The space used by the files, including the index, never grows beyond the quota. Space is
 //!   reused only after it has been punched.
 //! - The state lock is never held during I/O.
@@ -31,12 +32,13 @@ use efc_common::block::{GRANULES_PER_SEGMENT, SEGMENT_BYTES};
 use efc_common::id::{ContentId, SegmentKey};
 use parking_lot::Mutex;
 
+use super::append::Appender;
 use super::counters::{Counters, Removal};
 use super::encryption::{Encryption, tags_bytes};
 use super::index::{Index, IndexRecord, index_bytes};
 use super::mapping::Mapping;
 use super::policy::{self, Candidate, Policy};
-use super::segment::{FreedSlot, MemoryShare, NewEntry, SlabEntry, SlabStorage, Tier, slot_offset, sum_count};
+use super::segment::{FreedSlot, MemoryShare, NewEntry, SlabEntry, SlabStorage, Tier, sum_count};
 use super::table::{SlabTable, SlotAllocator, candidate, cost, key_hash};
 use super::whole::{MARKER_BYTES, WholeFile};
 use super::{BypassReason, Clock, TierStats};
@@ -63,6 +65,7 @@ pub(super) struct SlabSpec {
     pub(super) policy: Policy,
     pub(super) data: File,
     pub(super) whole: Option<WholeFile>,
+    pub(super) appender: Option<Appender>,
     pub(super) index: Option<Index>,
     /// Set if the tier encrypts its data.
     pub(super) encryption: Option<Encryption>,
@@ -116,6 +119,7 @@ impl Slab {
                 mapping: spec.index.is_none().then(Mapping::default),
                 data: spec.data,
                 whole: spec.whole,
+                appender: spec.appender,
                 share: spec.share,
                 encryption: spec.encryption,
                 freed: Mutex::new(Vec::new()),
@@ -304,7 +308,8 @@ impl Slab {
     fn write(&self, slot: u32, generation: u64, r: &PutRequest<'_>, pieces: &[&[u8]]) -> std::io::Result<()> {
         let mut slices: Vec<IoSlice<'_>> = pieces.iter().map(|p| IoSlice::new(p)).collect();
         let mut rest = &mut slices[..];
-        let mut at = slot_offset(slot);
+        let _appending = self.shared.appender_for(slot).map(|appender| appender.next(slot));
+        let mut at = self.shared.offset(slot);
         if let Some(whole) = self.shared.whole.as_ref().filter(|_| WholeFile::has(slot)) {
             whole.prepare(slot)?;
         }
@@ -391,7 +396,7 @@ impl Slab {
                 share.seals.break_seal(f.slot as u64);
             }
             let cleared = self.index.as_ref().map_or(Ok(()), |i| i.clear(f.slot));
-            match cleared.and_then(|()| punch(self.shared.file(f.slot), f.slot..f.slot + 1)) {
+            match cleared.and_then(|()| punch(self.shared.file(f.slot), self.shared.offset(f.slot), 1)) {
                 Ok(()) => done.push(f),
                 // The file system did not free the space, so it still counts as used.
                 Err(e) => self.io_error(&e),
@@ -589,11 +594,11 @@ impl Slab {
     }
 }
 
-/// Frees a range of slots by punching a hole in the file.
-pub(super) fn punch(data: &File, slots: std::ops::Range<u32>) -> std::io::Result<()> {
+/// Frees the space of `slots` slots, starting at `offset`, by punching a hole in the file.
+pub(super) fn punch(data: &File, offset: u64, slots: u32) -> std::io::Result<()> {
     use rustix::fs::{FallocateFlags, fallocate};
-    let bytes = slots.len() as u64 * SEGMENT_BYTES as u64;
-    fallocate(data, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, slot_offset(slots.start), bytes)?;
+    let bytes = slots as u64 * SEGMENT_BYTES as u64;
+    fallocate(data, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes)?;
     Ok(())
 }
 

@@ -68,6 +68,33 @@ fn burst_that_fits_in_memory_eventually_reaches_the_disk() {
 }
 
 #[test]
+fn delayed_copies_reach_the_disk_without_a_flush() {
+    let dir = TierKind::Disk.dir();
+    let store = open(two_tiers(dir.path(), 256 << 20, 128 << 20)).expect("open");
+    // The burst is about 50 MiB. That overflows the writer's queue, but leaves room in memory.
+    (0..300).for_each(|n| assert!(matches!(insert(&store, n), Inserted::Stored(_))));
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while store.stats().tiers[1].segments < 300 {
+        assert!(Instant::now() < deadline, "{:?}", store.stats());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn delayed_copies_count_against_the_space_for_prefetching() {
+    let dir = TierKind::Disk.dir();
+    let store = open(two_tiers(dir.path(), 256 << 20, 32 << 20)).expect("open");
+    let mut stored = 0;
+    while store.has_space(&key(stored), 0) {
+        insert(&store, stored);
+        stored += 1;
+    }
+    store.flush();
+    let stats = store.stats();
+    assert_eq!((stats.tiers[1].segments, stats.evictions), (stored, 0), "{stats:?}");
+}
+
+#[test]
 fn memory_still_caches_after_it_shrinks_below_its_original_reserve() {
     let dir = TierKind::Disk.dir();
     let store = open(two_tiers(dir.path(), 512 << 20, 64 << 20)).expect("open");
@@ -221,6 +248,7 @@ fn table_uses_at_most_256_bytes_per_segment() {
             reserve: 0,
             policy: Policy::ScanResistant,
             whole: None,
+            appender: None,
             data: tempfile::tempfile().expect("file"),
             index: None,
             encryption: None,

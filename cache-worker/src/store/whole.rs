@@ -30,6 +30,24 @@ use super::slab::punch;
 /// The size of a marker, which is one page.
 pub(super) const MARKER_BYTES: u64 = 4096;
 
+/// Creates an unnamed file on a private tmpfs that uses large folios. This requires
+/// `CAP_SYS_ADMIN`.
+pub(super) fn large_folio_file() -> io::Result<File> {
+    let fs = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_set_string(&fs, "huge", "within_size")?;
+    // Size 0 means unlimited. The slab enforces the quota.
+    fsconfig_set_string(&fs, "size", "0")?;
+    fsconfig_set_string(&fs, "mode", "700")?;
+    fsconfig_create(&fs)?;
+    let root = fsmount(&fs, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
+    Ok(openat(&root, ".", OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+/// Returns the space that the kernel has allocated to `file`.
+pub(super) fn allocated_bytes(file: &File) -> io::Result<u64> {
+    Ok(rustix::fs::fstat(file)?.st_blocks as u64 * 512)
+}
+
 /// The tmpfs file that holds a memory tier's full-size segments.
 pub(super) struct WholeFile {
     file: File,
@@ -44,26 +62,18 @@ impl WholeFile {
     /// Fails if a private tmpfs cannot be created, which requires `CAP_SYS_ADMIN`, or if the folios
     /// are larger than a slot.
     pub(super) fn create() -> io::Result<WholeFile> {
-        let fs = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
-        fsconfig_set_string(&fs, "huge", "within_size")?;
-        // Size 0 means unlimited. The slab enforces the quota.
-        fsconfig_set_string(&fs, "size", "0")?;
-        fsconfig_set_string(&fs, "mode", "700")?;
-        fsconfig_create(&fs)?;
-        let root = fsmount(&fs, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-        let file = openat(&root, ".", OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?;
-        let whole = WholeFile { file: file.into(), markers: Mutex::new(0) };
+        let whole = WholeFile { file: large_folio_file()?, markers: Mutex::new(0) };
         whole.check()?;
         Ok(whole)
     }
 
     /// Checks that a segment allocates exactly 256 KiB, and that punching its slot frees all of it.
     fn check(&self) -> io::Result<()> {
-        let taken = || rustix::fs::fstat(&self.file).map(|s| s.st_blocks as u64 * 512);
+        let taken = || allocated_bytes(&self.file);
         self.prepare(1)?;
         rustix::io::pwrite(&self.file, &vec![0; SEGMENT_BYTES as usize], slot_offset(1))?;
         let full = taken()?;
-        punch(&self.file, 1..2)?;
+        punch(&self.file, slot_offset(1), 1)?;
         let (empty, want) = (taken()?, MARKER_BYTES + SEGMENT_BYTES as u64);
         if (full, empty) != (want, MARKER_BYTES) {
             return Err(io::Error::other(format!(
@@ -108,9 +118,8 @@ mod tests {
         (!denied).then(|| made.expect("the kernel should keep each folio within one slot"))
     }
 
-    /// Returns the space that the kernel has allocated to the file.
     fn taken(f: &WholeFile) -> u64 {
-        rustix::fs::fstat(f.file()).expect("stat").st_blocks as u64 * 512
+        allocated_bytes(f.file()).expect("stat")
     }
 
     #[test]
@@ -129,7 +138,7 @@ mod tests {
         let markers = 17 * MARKER_BYTES;
         assert_eq!(taken(&f), markers + 5 * SEGMENT_BYTES as u64);
         for slot in [1, 3, 33, 15] {
-            punch(f.file(), slot..slot + 1).expect("punch");
+            punch(f.file(), slot_offset(slot), 1).expect("punch");
         }
         assert_eq!(taken(&f), markers + SEGMENT_BYTES as u64);
         for slot in [3, 15, 31] {
@@ -153,7 +162,7 @@ mod tests {
         let flags = rustix::pipe::SpliceFlags::empty();
         let n = rustix::pipe::splice(f.file(), Some(&mut at), &into, None, 32768, flags).expect("splice");
         assert_eq!(n, 32768);
-        punch(f.file(), 1..2).expect("punch");
+        punch(f.file(), slot_offset(1), 1).expect("punch");
         rustix::io::pwrite(f.file(), &vec![2; SEGMENT_BYTES as usize], slot_offset(1)).expect("write again");
         let mut got = vec![0; n];
         let mut have = 0;

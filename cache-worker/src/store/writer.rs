@@ -7,6 +7,10 @@
 //! Reads must never wait for a cache disk, so a segment is skipped when the queue is full. Once the
 //! thread is idle, it sweeps the memory tier for skipped segments. Skipped segments are not evicted
 //! in the meantime ([`Writer::is_copying`]).
+//!
+//! A copy to disk costs about a fifth of the CPU time of a cold read. While segments keep arriving
+//! and the memory tier has room for them, the thread therefore delays its copies. This leaves the
+//! CPUs to a short burst of reads, such as loading a model. The total CPU time stays the same.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,6 +34,14 @@ const PROMOTIONS_MAX: usize = 64;
 const NICE: i32 = 10;
 /// A disk is considered hung if one copy takes longer than this.
 const HANG_TIMEOUT: Duration = Duration::from_secs(5);
+/// A burst of new segments has ended once none has arrived for this long.
+const BURST_GAP: Duration = Duration::from_millis(100);
+/// The longest time for which a burst delays its copies.
+const BURST_MAX: Duration = Duration::from_secs(5);
+/// The most bytes whose copies a burst delays. A stopping worker has a few seconds to write them.
+const BURST_BYTES_MAX: u64 = 1 << 30;
+/// During a burst, the thread checks the memory tier's free space after every so many bytes.
+const RECHECK_BYTES: u64 = 16 << 20;
 /// The number of slots that a sweep scans each time it locks the memory tier.
 const SWEEP_SLOTS: u32 = 4096;
 
@@ -51,6 +63,12 @@ struct Queue {
     busy_since: Option<Instant>,
     /// Whether the `busy` entry was removed from the store, so that its copy must be removed too.
     cancelled: bool,
+    /// When the first and the latest segment arrived since the thread was last idle.
+    burst: Option<(Instant, Instant)>,
+    /// An upper bound on the bytes that still have to be written, including skipped entries.
+    backlog_bytes: u64,
+    /// The number of callers that are waiting in [`Writer::flush`].
+    flushing: usize,
     stop: bool,
 }
 
@@ -103,8 +121,16 @@ impl Writer {
     /// consulted once per entry, and only when the queue has space.
     pub(super) fn offer(&self, entry: Arc<SlabEntry>) {
         if self.thread.is_some() {
+            if self.state.queue.lock().arrived(cost(entry.len), Instant::now()) {
+                self.state.work.notify_one();
+            }
             self.state.offer(entry);
         }
+    }
+
+    /// Returns an upper bound on the bytes that are waiting to be copied to the disks.
+    pub(super) fn backlog_bytes(&self) -> u64 {
+        self.state.queue.lock().backlog_bytes
     }
 
     /// Returns whether pending copies to disk can be expected to finish. This is false if there is
@@ -142,12 +168,15 @@ impl Writer {
         q.drop_where(|e| !e.pinned.load(Relaxed));
     }
 
-    /// Waits until there is no work.
+    /// Starts any delayed copies, and waits until there is no work.
     pub(super) fn flush(&self) {
         let mut q = self.state.queue.lock();
+        q.flushing += 1;
+        self.state.work.notify_one();
         while self.thread.is_some() && !q.is_idle() {
             self.state.idle.wait(&mut q);
         }
+        q.flushing -= 1;
     }
 }
 
@@ -180,8 +209,22 @@ impl Queue {
         self.promotions.retain(|e| !gone(e));
     }
 
-    fn next(&mut self) -> Option<Job> {
-        let job = match self.writes.pop_front() {
+    /// Adds a new segment to the current burst. Returns whether the thread should wake up.
+    fn arrived(&mut self, bytes: u64, now: Instant) -> bool {
+        let before = self.backlog_bytes;
+        self.backlog_bytes += bytes;
+        self.burst.get_or_insert((now, now)).1 = now;
+        before == 0 || before / RECHECK_BYTES != self.backlog_bytes / RECHECK_BYTES
+    }
+
+    /// Returns when the current burst stops delaying writes, or `None` if it does not delay them.
+    fn delayed_until(&self, now: Instant) -> Option<Instant> {
+        let (first, latest) = self.burst.filter(|_| self.flushing == 0 && self.backlog_bytes < BURST_BYTES_MAX)?;
+        Some((first + BURST_MAX).min(latest + BURST_GAP)).filter(|until| now < *until)
+    }
+
+    fn next(&mut self, may_write: bool) -> Option<Job> {
+        let job = match self.writes.pop_front_if(|_| may_write) {
             Some(e) => Job::Write(e),
             None => Job::Promote(self.promotions.pop_front()?),
         };
@@ -229,6 +272,7 @@ impl WriterState {
                 MutexGuard::unlocked(&mut q, || target.remove(&key, super::Removal::Requested));
             }
             q.writes_bytes -= bytes;
+            q.backlog_bytes = q.backlog_bytes.saturating_sub(bytes);
             q.busy = None;
             q.busy_since = None;
         }
@@ -240,8 +284,14 @@ impl WriterState {
             if q.stop {
                 return None;
             }
-            if let Some(job) = q.next() {
+            let has_room = || self.tiers.memory.as_ref().is_some_and(|memory| memory.is_stable(true));
+            let delay = q.delayed_until(Instant::now()).filter(|_| has_room());
+            if let Some(job) = q.next(delay.is_none()) {
                 return Some(job);
+            }
+            if let Some(until) = delay {
+                self.work.wait_until(&mut q, until);
+                continue;
             }
             if let Some(from) = q.sweep {
                 let next = MutexGuard::unlocked(&mut q, || self.sweep(from));
@@ -249,6 +299,7 @@ impl WriterState {
                 q.sweep = if again { Some(0) } else { next };
                 continue;
             }
+            (q.burst, q.backlog_bytes) = (None, 0);
             self.idle.notify_all();
             self.work.wait(&mut q);
         }
@@ -337,5 +388,22 @@ impl WriterState {
             Err(reason) if target.tier() != Tier::Memory => self.tiers.counters.bypassed(reason),
             Err(_) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_burst_delays_writes_until_it_pauses_or_grows_too_long_or_is_flushed() {
+        let start = Instant::now();
+        let burst = |length| Queue { burst: Some((start, start + length)), ..Queue::default() };
+        let short = BURST_MAX / 2;
+        assert_eq!(burst(short).delayed_until(start + short), Some(start + short + BURST_GAP));
+        assert_eq!(burst(short).delayed_until(start + short + BURST_GAP), None);
+        assert_eq!(burst(BURST_MAX).delayed_until(start + BURST_MAX), None);
+        assert_eq!(Queue { backlog_bytes: BURST_BYTES_MAX, ..burst(short) }.delayed_until(start + short), None);
+        assert_eq!(Queue { flushing: 1, ..burst(short) }.delayed_until(start + short), None);
     }
 }

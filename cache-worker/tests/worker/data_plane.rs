@@ -34,6 +34,7 @@ fn read_request(file: &FileRef, range: Range<u64>) -> data::Read {
         fill_only: false,
         cached_only: false,
         by_location: false,
+        knows_appended: true,
     }
 }
 
@@ -657,7 +658,13 @@ async fn scripted(script: Script) -> String {
                                 Script::Silence => continue,
                                 Script::WrongSums | Script::TooMuch => (data::Data { sums, ..head }.into(), bulk),
                                 Script::BogusLocations => {
-                                    let places = vec![data::Location { at: 0, seal: 0, len: SEGMENT_BYTES, sums }];
+                                    let places = vec![data::Location {
+                                        at: 0,
+                                        seal: 0,
+                                        len: SEGMENT_BYTES,
+                                        sums,
+                                        appended_at: 0,
+                                    }];
                                     let placed = (wide.end - wide.start) as u32;
                                     (data::Data { locations: places, shared_len: placed, ..head }.into(), Bytes::new())
                                 }

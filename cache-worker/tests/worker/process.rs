@@ -66,10 +66,16 @@ impl WorkerProcess {
     }
 
     /// Returns the resident set size. This excludes the memory tier, which is stored in a file.
+    ///
+    /// Code counts as at most 32 MiB. A debug build is far larger than a release, and the kernel
+    /// maps much more of it if the linker has just left it in the page cache.
     fn rss_bytes(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.pid())).expect("status");
-        let line = status.lines().find(|l| l.starts_with("VmRSS:")).expect("VmRSS");
-        line.split_whitespace().nth(1).expect("number").parse::<u64>().expect("kB") * 1024
+        let bytes = |name: &str| {
+            let line = status.lines().find(|l| l.starts_with(name)).expect(name);
+            line.split_whitespace().nth(1).expect("number").parse::<u64>().expect("kB") * 1024
+        };
+        bytes("RssAnon:") + bytes("RssShmem:") + bytes("RssFile:").min(32 * MIB)
     }
 }
 

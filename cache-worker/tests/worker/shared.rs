@@ -148,7 +148,17 @@ async fn a_full_tier_without_a_disk_sends_the_data_that_it_has_just_fetched() {
 /// Builds a request for the locations of the first `length` bytes of `file`.
 fn by_location(file: &FileRef, length: u32) -> Message {
     let FileRef { locator, version, size } = file.clone();
-    data::Read { slot: 1, locator, version, size, length, by_location: true, ..Default::default() }.into()
+    data::Read {
+        slot: 1,
+        locator,
+        version,
+        size,
+        length,
+        by_location: true,
+        knows_appended: true,
+        ..Default::default()
+    }
+    .into()
 }
 
 /// The memory tier holds an eighth of the data, so slots are constantly reused while clients read
@@ -200,7 +210,9 @@ async fn readers_never_see_wrong_data_while_slots_are_reused() {
 /// Counts the descriptors in this process that keep a memory tier alive.
 fn memory_files() -> usize {
     let files = std::fs::read_dir("/proc/self/fd").expect("fds").flatten();
-    files.filter(|f| std::fs::read_link(f.path()).is_ok_and(|l| l.to_string_lossy().contains("efc-cache"))).count()
+    // An unnamed file at the root of a private tmpfs appears as `/#INODE`.
+    let is_tier = |name: &str| name.contains("efc-cache") || name.starts_with("/#");
+    files.filter(|f| std::fs::read_link(f.path()).is_ok_and(|l| is_tier(&l.to_string_lossy()))).count()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -44,13 +44,15 @@ pub struct Chunk<D = Bytes> {
     pub refetched: bool,
     /// Whether the data was prefetched from the origin before this read requested it.
     pub prefetched: bool,
+    /// Whether part of the requested range was already cached or being fetched.
+    pub head_start: bool,
 }
 
 impl<D> Chunk<D> {
     /// Converts the data, and keeps the other fields.
     pub(super) fn try_map<T>(self, convert: impl FnOnce(D) -> Result<T>) -> Result<Chunk<T>> {
-        let Chunk { offset, bytes, tier, local, spent, refetched, prefetched } = self;
-        Ok(Chunk { offset, bytes: convert(bytes)?, tier, local, spent, refetched, prefetched })
+        let Chunk { offset, bytes, tier, local, spent, refetched, prefetched, head_start } = self;
+        Ok(Chunk { offset, bytes: convert(bytes)?, tier, local, spent, refetched, prefetched, head_start })
     }
 }
 

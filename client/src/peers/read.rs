@@ -278,6 +278,7 @@ fn chunk<D>(d: &data::Data, bytes: D) -> Chunk<D> {
         spent,
         refetched: d.refetched,
         prefetched: d.prefetched,
+        head_start: d.head_start,
     }
 }
 

@@ -8,6 +8,7 @@ use super::source::{DataSource, File};
 use crate::telemetry::activity::{FetchTrace, Miss};
 use efc_backend::ByteStream;
 use efc_client::peers::{Chunk, Payload, ReadFlags, ReadStream, Tier};
+use efc_common::block::BLOCK_BYTES;
 use efc_common::ring::RingKey;
 use efc_common::usage::ReadTier;
 use efc_common::{Error, Kind, Result};
@@ -29,6 +30,8 @@ pub(super) struct Fetch<'a> {
     remaining: Range<u64>,
     thread: u32,
     step: FetchPhase,
+    /// Whether the range is a whole block, none of which was already cached or being fetched.
+    is_full_miss: bool,
     /// Time up to this instant has been attributed to a stage of `trace`.
     traced_until: Instant,
     pub(super) trace: FetchTrace,
@@ -39,7 +42,8 @@ impl<'a> Fetch<'a> {
     pub(super) fn new(source: &'a DataSource, file: &'a File, range: Range<u64>, thread: u32) -> Fetch<'a> {
         let trace = FetchTrace::new(RingKey::block(file.content, range.start));
         source.activity.fetch_begins(trace.begun);
-        Fetch { source, file, remaining: range, thread, step: FetchPhase::Start, traced_until: trace.begun, trace }
+        let (step, is_full_miss) = (FetchPhase::Start, range.end - range.start == u64::from(BLOCK_BYTES));
+        Fetch { source, file, remaining: range, thread, step, is_full_miss, traced_until: trace.begun, trace }
     }
 
     /// Returns the next chunk, or `None` at the end of the range. With `may_defer`, the data may
@@ -81,6 +85,7 @@ impl<'a> Fetch<'a> {
 
     fn take_chunk(&mut self, chunk: Chunk<Payload>, failed_at: Option<Instant>) -> Payload {
         self.source.note_worker_reply();
+        self.is_full_miss &= chunk.tier == Tier::Origin && !chunk.head_start;
         self.trace.stages.retries_us += failed_at.map_or(0, |at| self.lap(at));
         let lap = self.lap(Instant::now());
         let (stages, at_worker) = (&mut self.trace.stages, lap.min(chunk.spent.as_micros() as u64));
@@ -117,6 +122,7 @@ impl<'a> Fetch<'a> {
         self.remaining.start += payload.bytes() as u64;
         self.source.activity.delivered(self.thread, tier, payload.bytes() as u64);
         if self.remaining.is_empty() {
+            self.trace.block_time = self.is_full_miss.then(|| self.traced_until - self.trace.begun);
             self.source.activity.fetched(self.trace.clone());
         }
         payload

@@ -126,7 +126,7 @@ impl Reader {
         }
         let mut pieces = Vec::new();
         let mut parts = Vec::new();
-        for (index, inside) in split_parts(range) {
+        for (index, inside) in split_parts(range.clone()) {
             // Check all parts before reading any, because reading counts their bytes as served.
             let part = self.parts.get(&(file.content, index)).filter(|part| part.is_loaded());
             let Some(part) = part else { return (None, plan) };
@@ -138,7 +138,10 @@ impl Reader {
                 None => return (None, plan),
             }
         }
-        parts.iter().for_each(|(p, _)| self.parts.remove_if_done(p));
+        for (part, _) in &parts {
+            self.parts.remove_if_done(part);
+            part.trace.get().inspect(|fetch| measure_origin(inode, range.start, fetch));
+        }
         if let ReadPlan::Sequential { ahead } = &plan {
             self.load(&file, ahead.clone(), call.thread);
         }
@@ -198,7 +201,7 @@ impl Reader {
             self.source.activity.fetched(read.slowest.insert(trace).clone());
         }
         if let Some(fetch) = read.slowest.as_ref().filter(|fetch| outcome.is_ok() && fetch.miss.is_some()) {
-            used.streams.lock().stalled(range.start, fetch.latency, Instant::now());
+            measure_origin(inode, range.start, fetch);
             on_miss(fetch);
         }
         self.source.activity.waited(call, inode, range, read.slowest);
@@ -288,6 +291,13 @@ impl Reader {
         // This also runs on kernel request threads, which are outside the runtime.
         let _entered = self.runtime.enter();
         self.tasks.spawn(load_run(source, file, guard, thread));
+    }
+}
+
+/// Tells the stream at `offset` how long the origin took, so that it can size its window.
+fn measure_origin(inode: &Inode, offset: u64, fetch: &FetchTrace) {
+    if let Some(block_time) = fetch.block_time {
+        inode.active().streams.lock().measured(offset, block_time, Instant::now());
     }
 }
 

@@ -7,8 +7,9 @@
 //! slightly out of order. A read that matches no stream fetches only the bytes it needs.
 //!
 //! A stream keeps an origin busy only if its read-ahead window covers the bandwidth-delay product.
-//! As in BBR (Cardwell et al., 2016), the estimate uses the shortest delay seen. Longer delays come
-//! from queues, which a larger window would only lengthen.
+//! The delay is the time for a whole 4 MiB block, because object stores limit the speed of each
+//! connection. As in BBR (Cardwell et al., 2016), the estimate uses the shortest delay seen. Longer
+//! delays come from queues, which a larger window would only lengthen.
 
 use super::parts::PART_BYTES;
 use efc_common::block::BLOCK_BYTES;
@@ -28,8 +29,11 @@ const RETRY_WINDOW: Duration = Duration::from_secs(1);
 const WINDOW_MIN_BYTES: u64 = PART_BYTES;
 /// The window grows to this size without any measurement.
 const WINDOW_BASE_BYTES: u64 = 32 << 20;
+/// If the origin sends a block within this time, the window may shrink to half of its base size.
+/// The data is then more likely to be in the CPU's cache when the application reads it.
+const FAST_BLOCK_TIME: Duration = Duration::from_millis(5);
 /// The window is this multiple of the bandwidth-delay product, so that the rate has room to rise.
-const WINDOW_GAIN: f64 = 3.0;
+const WINDOW_GAIN: f64 = 2.5;
 
 /// How much data to fetch for a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,7 +55,7 @@ struct SequentialStream {
     ahead: u64,
     /// The size of the read-ahead window. Zero until the stream is known to be sequential.
     window: u64,
-    /// Present once the stream has had to wait for the origin.
+    /// Present once the stream has read a whole block from the origin.
     estimate: Option<Box<WindowEstimate>>,
     /// The value of `Streams::clock` at the last read.
     used: u64,
@@ -117,10 +121,10 @@ impl Streams {
         Self::extend(s, window_max_bytes)
     }
 
-    /// Records that the read at `offset` waited for the origin until `now`. The fetch took `delay`.
+    /// Records that the read at `offset` got a block that took `delay` to fetch from the origin.
     ///
     /// The window size is re-estimated each time the stream has read a full window.
-    pub fn stalled(&mut self, offset: u64, delay: Duration, now: Instant) {
+    pub fn measured(&mut self, offset: u64, delay: Duration, now: Instant) {
         let nearest = self.list.iter_mut().min_by_key(|s| offset.abs_diff(s.next));
         let Some(stream) = nearest.filter(|s| s.window > WINDOW_MIN_BYTES) else { return };
         let first = || WindowEstimate { bytes: WINDOW_BASE_BYTES, shortest_delay: delay, since: (now, offset) };
@@ -129,7 +133,8 @@ impl Streams {
         let (elapsed, bytes) = (now - estimate.since.0, offset.saturating_sub(estimate.since.1));
         if bytes >= stream.window.max(WINDOW_BASE_BYTES) {
             let product = bytes as f64 * estimate.shortest_delay.div_duration_f64(elapsed);
-            estimate.bytes = WINDOW_BASE_BYTES.max((WINDOW_GAIN * product) as u64);
+            let least = WINDOW_BASE_BYTES / if estimate.shortest_delay < FAST_BLOCK_TIME { 2 } else { 1 };
+            estimate.bytes = least.max((WINDOW_GAIN * product) as u64);
             estimate.since = (now, offset);
         }
     }
@@ -171,6 +176,7 @@ impl Streams {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::HashMap;
 
     const MIB: u64 = 1 << 20;
 
@@ -197,23 +203,26 @@ mod tests {
         }
     }
 
-    /// Simulates a reader that is limited by its origin, and returns its final window in MiB.
-    fn window_for(latency_ms: u64, mib_per_s: u32) -> u64 {
+    /// Simulates a reader that is limited by its origin, and returns its final window in MiB. The
+    /// rates are in MiB/s, for the whole line and for each connection.
+    fn window_for(latency_ms: u64, line_rate: u32, connection_rate: u32) -> u64 {
+        const BLOCK: u64 = BLOCK_BYTES as u64;
+        let block_at = |rate: u32| Duration::from_secs(BLOCK / MIB) / rate;
         let (mut streams, mut now) = (Streams::default(), Instant::now());
         let mut line_free = now;
-        let mut fetches = vec![(now, Duration::ZERO); 2];
-        for mib in 0..4000 {
-            if let ReadPlan::Sequential { ahead } = streams.plan(mib * MIB..(mib + 1) * MIB, u64::MAX, 256 * MIB) {
-                for _ in ahead.step_by(MIB as usize) {
-                    line_free =
-                        line_free.max(now + Duration::from_millis(latency_ms)) + Duration::from_secs(1) / mib_per_s;
-                    fetches.push((line_free, line_free - now));
+        let mut fetches = HashMap::new();
+        for at in (0..4000 * MIB).step_by(MIB as usize) {
+            if let ReadPlan::Sequential { ahead } = streams.plan(at..at + MIB, u64::MAX, 256 * MIB) {
+                for block in (ahead.start.next_multiple_of(BLOCK)..ahead.end).step_by(BLOCK as usize) {
+                    let first_byte = now + Duration::from_millis(latency_ms);
+                    line_free = line_free.max(first_byte) + block_at(line_rate);
+                    let arrival = line_free.max(first_byte + block_at(connection_rate));
+                    fetches.insert(block, (arrival, arrival - now));
                 }
             }
-            let (arrival, delay) = fetches[mib as usize];
-            if arrival > now {
-                now = arrival;
-                streams.stalled(mib * MIB, delay, now);
+            if let Some((arrival, delay)) = fetches.remove(&(at / BLOCK * BLOCK)) {
+                now = now.max(arrival);
+                streams.measured(at, delay, now);
             }
         }
         streams.list[0].window / MIB
@@ -221,10 +230,16 @@ mod tests {
 
     #[test]
     fn the_window_follows_the_bandwidth_delay_product() {
-        assert_eq!(window_for(1, 1000), 32);
-        assert_eq!(window_for(50, 20), 32, "queueing on a slow link should not enlarge the window");
-        assert!((140..170).contains(&window_for(50, 1000)));
-        assert_eq!(window_for(200, 1000), 256);
+        assert_eq!(window_for(1, 2000, 2000), 16);
+        assert_eq!(window_for(50, 20, 20), 32, "queueing on a slow link should not enlarge the window");
+        assert!((125..150).contains(&window_for(50, 1000, 1000)));
+        assert_eq!(window_for(200, 1000, 1000), 256);
+    }
+
+    #[test]
+    fn the_window_grows_when_each_connection_is_slow() {
+        // A block takes 60 ms, so filling the line needs a window of 60 MiB.
+        assert!((135..165).contains(&window_for(10, 1000, 80)));
     }
 
     #[test]

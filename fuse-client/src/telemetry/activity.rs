@@ -63,6 +63,9 @@ pub struct FetchTrace {
     pub tier: ReadTier,
     /// The time until the first bytes arrived.
     pub latency: Duration,
+    /// The time until the last bytes arrived. It is only set if the origin sent a whole 4 MiB block
+    /// for this fetch.
+    pub block_time: Option<Duration>,
     /// The time spent in each stage.
     pub stages: Stages,
     /// The reason for the cache miss, if there was one.
@@ -73,7 +76,7 @@ impl FetchTrace {
     /// Starts the trace of a new fetch.
     pub fn new(key: RingKey) -> FetchTrace {
         let (tier, latency, stages, miss) = Default::default();
-        FetchTrace { begun: Instant::now(), key, tier, latency, stages, miss }
+        FetchTrace { begun: Instant::now(), key, tier, latency, block_time: None, stages, miss }
     }
 }
 

@@ -77,6 +77,9 @@ pub struct Read {
     /// Requests locations instead of bytes, if memory is shared.
     #[prost(bool, tag = "9")]
     pub by_location: bool,
+    /// The client understands `Location.appended_at`. Without this, `by_location` has no effect.
+    #[prost(bool, tag = "10")]
+    pub knows_appended: bool,
 }
 /// Batches many small reads into one round trip. The worker replies to the items in any order, with
 /// Data frames that have `item` set. The final frame of each item has `last` set. A failed item gets
@@ -129,6 +132,10 @@ pub struct Data {
     /// reading them until it needs the data.
     #[prost(bool, tag = "12")]
     pub stable: bool,
+    /// Part of the requested range was already cached or being fetched. The duration of this request
+    /// therefore says nothing about the origin's speed.
+    #[prost(bool, tag = "13")]
+    pub head_start: bool,
 }
 /// The location of a whole segment in the worker's shared memory. It is valid as long as the seal of
 /// its memory slot equals `seal`.
@@ -145,6 +152,9 @@ pub struct Location {
     /// The CRC-32C of each granule of the segment.
     #[prost(fixed32, repeated, tag = "4")]
     pub sums: ::prost::alloc::vec::Vec<u32>,
+    /// If nonzero, the data is at this offset instead of `at`, which then only identifies the slot.
+    #[prost(uint64, tag = "5")]
+    pub appended_at: u64,
 }
 /// Reports segments that the client recently read directly from shared memory, so that the worker
 /// counts them as hits. There is no reply.
