@@ -31,8 +31,9 @@ pub(super) struct Appender {
 impl Appender {
     /// Creates an empty data file, and checks that the kernel allocates its folios as expected.
     ///
-    /// # Errors Fails if a private tmpfs cannot be created, if the size of files is limited, or if
-    /// the folios do not fit the data.
+    /// # Errors
+    /// Fails if a private tmpfs cannot be created, if the size of files is limited, or if the
+    /// folios do not fit the data.
     pub(super) fn create() -> io::Result<(Appender, File)> {
         const TEST_BYTES: u32 = 115_000;
         if getrlimit(Resource::Fsize).current.is_some() {
