@@ -256,13 +256,15 @@ pub fn split(texts: &[String]) -> Vec<(String, Option<String>)> {
     out
 }
 
+/// The options whose value is a path on this host.
+const PATHS: [&str; 6] = ["data_dir", "cache_dir", "staging", "passwd_file", "sidecar", "pki"];
+
 /// Returns the options, one per element. Paths are made absolute, because the mount's other
 /// processes have a different working directory.
 ///
 /// # Errors
 /// Fails if the working directory no longer exists.
 pub fn with_absolute_paths(texts: &[String]) -> Result<Vec<String>> {
-    const PATHS: [&str; 6] = ["data_dir", "cache_dir", "staging", "passwd_file", "sidecar", "pki"];
     let absolute = |path: &str| Ok::<_, Error>(std::path::absolute(path)?.to_string_lossy().into_owned());
     let of = |(name, value): (String, Option<String>)| {
         let value = match value {
@@ -393,6 +395,8 @@ impl MountOptions {
             };
             return Err(Error::new(Kind::Invalid, format!("option `{name}` is unknown; {cure}")));
         };
+        // An empty path, often from an unset shell variable, would mean the working directory.
+        let value = value.filter(|v| !(v.is_empty() && PATHS.contains(&name)));
         match (known.value.is_empty(), value) {
             (true, None) => self.set_flag(name),
             (true, Some(_)) => return Err(invalid(name, "takes no value")),
@@ -595,6 +599,14 @@ mod tests {
         ] {
             let e = parse(text).expect_err(text);
             assert!(e.is(Kind::Invalid) && e.message().contains(names), "{text}: {e}");
+        }
+    }
+
+    #[test]
+    fn empty_paths_are_rejected() {
+        for name in PATHS {
+            let e = parse(&format!("{name}=")).expect_err(name);
+            assert!(e.message().contains(&format!("`{name}`: needs a value")), "{e}");
         }
     }
 
