@@ -8,7 +8,7 @@
 
 use crate::data::{BenchData, DataPlan};
 use crate::run::{Measurement, RunSettings, Test, load, mount_env, run};
-use crate::tool::{Kind, Tool, clean_up};
+use crate::tool::{Efc, Kind, Tool, clean_up};
 use crate::training::{Samples, Shape, checkpoint};
 use crate::{dashboard, juicefs, names, proc, report, tmpfs, writes};
 use anyhow::{Context, Result, bail, ensure};
@@ -81,9 +81,8 @@ struct TrainingArgs {
     /// Compare with s3fs, 'name=mount command' or 'name=-o EFC_OPTIONS'. May be repeated.
     #[arg(long = "peer", value_name = "PEER")]
     peers: Vec<String>,
-    /// Mount option for EFC; may be repeated.
-    #[arg(long = "efc-option", value_name = "NAME=VALUE")]
-    efc_options: Vec<String>,
+    #[command(flatten)]
+    efc: Efc,
     /// Write the result as JSON to this file.
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
@@ -142,9 +141,8 @@ struct WritesArgs {
     /// Size of the large file in MiB.
     #[arg(long, default_value_t = 1024)]
     large_mib: usize,
-    /// Mount option for EFC; may be repeated.
-    #[arg(long = "efc-option", value_name = "NAME=VALUE")]
-    efc_options: Vec<String>,
+    #[command(flatten)]
+    efc: Efc,
     /// Write the result as JSON to this file.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -170,9 +168,8 @@ struct CommonArgs {
     /// everything runs once for each delay, and the JSON result is an array.
     #[arg(long, value_delimiter = ',', default_value = "0")]
     latency_ms: Vec<f64>,
-    /// Mount option for EFC; may be repeated.
-    #[arg(long = "efc-option", value_name = "NAME=VALUE")]
-    efc_options: Vec<String>,
+    #[command(flatten)]
+    efc: Efc,
     /// Write the result as JSON to this file.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -268,7 +265,7 @@ fn with_data(common: &CommonArgs, factor: f64, work: impl Fn(&Bench) -> Result<V
         dir.path.display()
     );
     let data = Arc::new(BenchData::generate(&dir.path.join("origin"), plan)?);
-    let efc = Tool { name: "efc".into(), kind: Kind::Efc(common.efc_options.clone()) };
+    let efc = Tool::efc(&common.efc);
     let mut results = Vec::new();
     for &latency_ms in &common.latency_ms {
         println!("store latency {latency_ms} ms");
@@ -370,7 +367,7 @@ fn compare(args: &CompareArgs, bench: &Bench) -> Result<Value> {
     ensure!(args.rounds > 0 && args.readers > 0, "rounds and readers must be at least 1");
     let mut tools = vec![bench.efc.clone()];
     for peer in &args.peers {
-        let tool = Tool::peer(peer)?;
+        let tool = Tool::peer(peer, &args.common.efc)?;
         if tools.iter().any(|t| t.name == tool.name) {
             bail!("two tools are called `{}`", tool.name);
         }
@@ -413,7 +410,7 @@ fn compare(args: &CompareArgs, bench: &Bench) -> Result<Value> {
         "data": bench.data.plan,
         "settings": { "rounds": settings.rounds, "random_s": seconds, "readers": settings.readers,
                       "shuffled": settings.shuffled, "latency_ms": bench.latency_ms, "peers": args.peers,
-                      "efc_options": args.common.efc_options },
+                      "efc": args.common.efc },
         "versions": settings.tools.iter().map(|t| (t.name.clone(), t.version())).collect::<std::collections::BTreeMap<_, _>>(),
         "rows": rows,
         "ratios": ratios,
@@ -443,7 +440,7 @@ fn warm_vs_tmpfs(args: &WarmVsTmpfsArgs, bench: &Bench) -> Result<Value> {
     println!("  efc   {:>10.0} files/s, {:.3} of tmpfs (floor 0.9)", warm.mount_files_per_s, warm.ratio);
     println!("  FUSE requests per file after the first pass: {:.4} {:?}", warm.fuse_per_file, warm.fuse_requests);
     let result = json!({ "machine": machine(start_load), "data": bench.data.plan, "warm_vs_tmpfs": warm,
-                         "efc_options": args.common.efc_options });
+                         "efc": args.common.efc });
     Ok(result)
 }
 
@@ -453,8 +450,8 @@ fn measure_writes(args: &WritesArgs) -> Result<()> {
     let start_load = load();
     let plan = writes::WritePlan {
         dir: dir.path.clone(),
-        efc: Tool { name: "efc".into(), kind: Kind::Efc(args.efc_options.clone()) },
-        peers: args.peers.iter().map(|p| Tool::peer(p)).collect::<Result<_>>()?,
+        efc: Tool::efc(&args.efc),
+        peers: args.peers.iter().map(|p| Tool::peer(p, &args.efc)).collect::<Result<_>>()?,
         latency: Duration::from_millis(args.latency_ms),
         creates: args.creates,
         tar_files: args.files,
@@ -486,7 +483,7 @@ fn measure_writes(args: &WritesArgs) -> Result<()> {
     println!("{} MiB written sequentially and synced", args.large_mib);
     println!("  efc   {:>6.2?} s", w.large_efc_s);
     println!("  boto3 {:>6.2?} s; ratio of its best time to EFC's {:.2} (floor 0.8)", w.large_client_s, w.large_ratio);
-    let settings = json!({ "latency_ms": args.latency_ms, "efc_options": args.efc_options });
+    let settings = json!({ "latency_ms": args.latency_ms, "efc": args.efc });
     save(&args.json, &json!({ "machine": machine(start_load), "settings": settings, "writes": w }))
 }
 
@@ -523,9 +520,9 @@ fn measure_dashboard(args: &DashboardArgs) -> Result<()> {
 
 fn measure_training(args: &TrainingArgs) -> Result<()> {
     ensure!(args.files != Some(0) && !args.accelerators.contains(&0), "files and accelerators must be at least 1");
-    let efc = Tool { name: "efc".into(), kind: Kind::Efc(args.efc_options.clone()) };
+    let efc = Tool::efc(&args.efc);
     let tools: Vec<Tool> =
-        [Ok(efc)].into_iter().chain(args.peers.iter().map(|p| Tool::peer(p))).collect::<Result<_>>()?;
+        [Ok(efc)].into_iter().chain(args.peers.iter().map(|p| Tool::peer(p, &args.efc))).collect::<Result<_>>()?;
     ensure!(
         tools.iter().all(|tool| tool.kind != Kind::Juicefs),
         "JuiceFS cannot read this bucket; choose another peer"

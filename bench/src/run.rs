@@ -205,7 +205,7 @@ impl TestRun<'_> {
     fn second(&self, first: &ToolMount) -> Result<Measurement> {
         let env = self.fresh_env("node2")?;
         let mut options = match &self.tool.kind {
-            Kind::Efc(options) => options.clone(),
+            Kind::Efc(efc) => efc.options.clone(),
             _ => Vec::new(),
         };
         options.retain(|o| !o.starts_with("cache_") && !o.starts_with("data_dir"));

@@ -25,8 +25,8 @@ static MOUNTS: Mutex<Vec<Arc<FuseGuard>>> = Mutex::new(Vec::new());
 /// The file system that a tool mounts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Kind {
-    /// EFC with an embedded cluster and these additional mount options.
-    Efc(Vec<String>),
+    /// EFC with an embedded cluster.
+    Efc(Efc),
     /// Debian's s3fs with a local cache.
     S3fs,
     /// JuiceFS with SQLite metadata. Its data must be imported first.
@@ -34,6 +34,17 @@ pub enum Kind {
     /// A user-supplied command, which may contain the placeholders `{endpoint}`, `{bucket}`,
     /// `{mountpoint}`, `{cachedir}` and `{datadir}`.
     Command(String),
+}
+
+/// The settings of an EFC mount.
+#[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args, serde::Serialize)]
+pub struct Efc {
+    /// Mount option for EFC, and for peers of the form 'name=-o OPTIONS'. May be repeated.
+    #[arg(long = "efc-option", value_name = "NAME=VALUE")]
+    pub options: Vec<String>,
+    /// Run EFC with a memory tier only.
+    #[arg(long)]
+    pub no_disk_tier: bool,
 }
 
 /// A file system under test.
@@ -46,17 +57,22 @@ pub struct Tool {
 }
 
 impl Tool {
+    /// Returns EFC itself.
+    pub fn efc(settings: &Efc) -> Tool {
+        Tool { name: "efc".into(), kind: Kind::Efc(settings.clone()) }
+    }
+
     /// Parses a `--peer` value: `s3fs`, `juicefs`, `name=mount command`, or `name=-o OPTIONS` for
-    /// EFC.
+    /// EFC with the settings `efc` and additional options.
     ///
     /// # Errors
     /// Fails if `text` has none of these forms.
-    pub fn peer(text: &str) -> Result<Tool> {
+    pub fn peer(text: &str, efc: &Efc) -> Result<Tool> {
         let (name, kind) = match text.split_once('=') {
             None if text == "s3fs" => (text, Kind::S3fs),
             None if text == "juicefs" => (text, Kind::Juicefs),
             Some((name, options)) if !name.is_empty() && options.starts_with("-o ") => {
-                (name, Kind::Efc(vec![options["-o ".len()..].into()]))
+                (name, Tool::efc(efc).with(&[&options["-o ".len()..]]).kind)
             }
             Some((name, command)) if !name.is_empty() && !command.trim().is_empty() => {
                 (name, Kind::Command(command.into()))
@@ -69,8 +85,8 @@ impl Tool {
     /// Returns a copy with additional mount options. Tools other than EFC ignore them.
     pub fn with(&self, options: &[&str]) -> Tool {
         let mut tool = self.clone();
-        if let Kind::Efc(all) = &mut tool.kind {
-            all.extend(options.iter().map(ToString::to_string));
+        if let Kind::Efc(efc) = &mut tool.kind {
+            efc.options.extend(options.iter().map(ToString::to_string));
         }
         tool
     }
@@ -123,15 +139,14 @@ fn command(tool: &Tool, env: &MountEnv, mountpoint: &Path) -> Result<Command> {
     let keys = S3Target { endpoint: env.endpoint.clone(), ..S3Target::default() };
     let cache = env.create_subdir("cache")?;
     let mut command = match &tool.kind {
-        Kind::Efc(options) => {
+        Kind::Efc(Efc { options, no_disk_tier }) => {
             let mut c = Command::new(program("efc")?);
             c.arg("mount").arg("s3://data").arg(mountpoint).arg("-f").arg("--log-file").arg(env.dir.join("efc.log"));
             c.arg("-o").arg(format!("endpoint={},data_dir={}", env.endpoint, env.create_subdir("state")?.display()));
-            if !options.iter().any(|o| o.contains("cache_dir=") || o.contains("master=")) {
+            if !no_disk_tier && !options.iter().any(|o| o.contains("cache_dir=") || o.contains("master=")) {
                 c.arg("-o").arg(format!("cache_dir={}", cache.display()));
             }
-            // An empty `cache_dir` means that the mount has no disk tier.
-            for option in options.iter().filter(|option| *option != "cache_dir=") {
+            for option in options {
                 c.arg("-o").arg(option);
             }
             c
@@ -333,12 +348,15 @@ mod tests {
 
     #[test]
     fn peers_are_parsed() {
-        assert_eq!(Tool::peer("s3fs").unwrap().kind, Kind::S3fs);
-        let own = Tool::peer("x=mnt {bucket} -o a=b").unwrap();
+        let efc = Efc { options: vec!["c=d".into()], no_disk_tier: true };
+        let peer = |text| Tool::peer(text, &efc);
+        assert_eq!(peer("s3fs").unwrap().kind, Kind::S3fs);
+        let own = peer("x=mnt {bucket} -o a=b").unwrap();
         assert_eq!((own.name.as_str(), own.kind), ("x", Kind::Command("mnt {bucket} -o a=b".into())));
-        assert_eq!(Tool::peer("x=-o a=b").unwrap().kind, Kind::Efc(vec!["a=b".into()]));
+        let both = Efc { options: vec!["c=d".into(), "a=b".into()], no_disk_tier: true };
+        assert_eq!(peer("x=-o a=b").unwrap().kind, Kind::Efc(both));
         for bad in ["goofys", "=mount", "x=", ""] {
-            assert!(Tool::peer(bad).unwrap_err().to_string().contains("juicefs"), "{bad}");
+            assert!(peer(bad).unwrap_err().to_string().contains("juicefs"), "{bad}");
         }
     }
 
@@ -351,7 +369,7 @@ mod tests {
             origin: dir.path().into(),
             juicefs_meta: dir.path().join("x.db"),
         };
-        let tool = Tool::peer("bad=echo no such {bucket} >&2; exit 3").unwrap();
+        let tool = Tool::peer("bad=echo no such {bucket} >&2; exit 3", &Efc::default()).unwrap();
         let e = mount(&tool, &env).unwrap_err().to_string();
         assert!(e.contains("no such data") && e.contains('3'), "{e}");
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 fn settings(dir: &std::path::Path, peer: &str) -> RunSettings {
     RunSettings {
         dir: dir.into(),
-        tools: vec![Tool::peer(peer).unwrap()],
+        tools: vec![Tool::peer(peer, &Default::default()).unwrap()],
         tests: Test::ALL.to_vec(),
         rounds: 2,
         random: Duration::from_millis(50),
