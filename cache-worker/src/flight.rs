@@ -146,6 +146,16 @@ pub(crate) enum SegmentSource {
     InFlight { flight: Arc<Flight>, started: bool },
 }
 
+impl SegmentSource {
+    /// Returns the flight if this request started it.
+    pub(crate) fn own_flight(&self) -> Option<&Arc<Flight>> {
+        match self {
+            SegmentSource::InFlight { flight, started: true } => Some(flight),
+            _ => None,
+        }
+    }
+}
+
 /// The worker's active flights, indexed by segment.
 pub(crate) struct Flights {
     store: Arc<Store>,

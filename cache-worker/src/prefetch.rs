@@ -121,15 +121,13 @@ impl Service {
                 return Err(Error::new(Kind::NoSpace, "the cache is full, or too many prefetched files are unread"));
             }
             self.fetcher.fetch_missing(&file, 0, &mut pieces);
-            if matches!(pieces[0], Some(SegmentSource::InFlight { started: true, .. })) {
+            if pieces[0].as_ref().and_then(SegmentSource::own_flight).is_some() {
                 all.fetched.increment(file.size);
                 all.wasted.increment(unread.young.insert(file.content, file.size).unwrap_or(0));
             }
         }
-        for piece in pieces {
-            if let Some(SegmentSource::InFlight { flight, started: true }) = piece {
-                flight.ended().await.inspect_err(|_| _ = all.record_read(&file, false))?;
-            }
+        for flight in pieces.iter().flatten().filter_map(SegmentSource::own_flight) {
+            flight.ended().await.inspect_err(|_| _ = all.record_read(&file, false))?;
         }
         Ok(())
     }

@@ -234,9 +234,9 @@ impl Service {
         if w.pieces.iter().any(Option::is_none) {
             return Err(Error::new(Kind::NotFound, "not in the cache"));
         }
-        let still_cached = !matches!(w.pieces[0], Some(SegmentSource::InFlight { started: true, .. }));
-        let is_first_use = self.prefetches.record_read(&w.file, still_cached);
-        let head_start = !w.pieces.iter().all(|p| matches!(p, Some(SegmentSource::InFlight { started: true, .. })));
+        let existed = |piece: &Option<SegmentSource>| piece.as_ref().and_then(SegmentSource::own_flight).is_none();
+        let is_first_use = self.prefetches.record_read(&w.file, existed(&w.pieces[0]));
+        let head_start = w.pieces.iter().any(existed);
         let mut at = w.first;
         while at < w.end() {
             let offset = segment_range(w.file.size, at).start + w.part_of(at).start as u64;

@@ -7,14 +7,11 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::ffi::c_void;
-use std::fs::File;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 
 use efc_common::block::SEGMENT_BYTES;
 use parking_lot::Mutex;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
-
-use super::segment::slot_offset;
 
 const WINDOW_BYTES: usize = 1 << 30;
 
@@ -31,14 +28,15 @@ struct Window(*mut c_void);
 unsafe impl Send for Window {}
 
 impl Mapping {
-    /// Returns the content of `slot` in `file`, or `None` if the file cannot be mapped.
+    /// Returns the content of the slot at `offset`, or `None` if the file cannot be mapped.
     ///
     /// # Safety
     /// The whole slot must have been written, and must not change while the result is in use. The
     /// file must stay open for as long as `self` is used.
-    pub(super) unsafe fn slot(&self, file: &File, slot: u32) -> Option<&[u8]> {
-        let inside = slot_offset(slot) % WINDOW_BYTES as u64;
-        let offset = slot_offset(slot) - inside;
+    pub(super) unsafe fn slot(&self, file: BorrowedFd<'_>, offset: u64) -> Option<&[u8]> {
+        assert!(offset.is_multiple_of(SEGMENT_BYTES.into()), "no slot starts at {offset}");
+        let inside = offset % WINDOW_BYTES as u64;
+        let offset = offset - inside;
         let window = match self.windows.lock().entry((file.as_raw_fd(), offset)) {
             Entry::Occupied(known) => known.get().0,
             Entry::Vacant(new) => new.insert(Window::map(file, offset).ok()?).0,
@@ -50,7 +48,7 @@ impl Mapping {
 }
 
 impl Window {
-    fn map(file: &File, offset: u64) -> rustix::io::Result<Window> {
+    fn map(file: BorrowedFd<'_>, offset: u64) -> rustix::io::Result<Window> {
         // SAFETY: This creates a new mapping, so no references into it exist.
         let at = unsafe { mmap(std::ptr::null_mut(), WINDOW_BYTES, ProtFlags::READ, MapFlags::SHARED, file, offset) }?;
         let window = Window(at);

@@ -24,7 +24,7 @@ use super::counters::{Counters, Removal};
 use super::encryption::{Encryption, Secrets, tags_bytes};
 use super::index::{Index, IndexContents, IndexRecord, index_bytes};
 use super::policy::Policy;
-use super::segment::{MemoryShare, Tier, slot_offset};
+use super::segment::{LargeFolios, MemoryShare, Tier, slot_offset};
 use super::slab::{INDEX_SLACK_SLOTS, SLOTS_MAX, Slab, SlabSpec, punch};
 use super::table::cost;
 use super::whole::WholeFile;
@@ -57,25 +57,28 @@ pub(super) struct Opener {
     pub(super) secrets: Option<Arc<Secrets>>,
 }
 
+/// Creates the data file of a memory tier that has no directory, with large folios if possible.
+fn memory_files() -> Result<(File, Option<LargeFolios>)> {
+    match WholeFile::create().and_then(|whole| Ok((whole, Appender::create()?))) {
+        Ok((whole, (appender, data))) => Ok((data, Some(LargeFolios { whole, appender }))),
+        Err(e) => {
+            tracing::info!(error = %e, "large folios are unavailable, so the memory tier will be slower");
+            let fd = rustix::fs::memfd_create("efc-cache", rustix::fs::MemfdFlags::CLOEXEC);
+            Ok((fd.map_err(std::io::Error::from).context("create the cache's memory file")?.into(), None))
+        }
+    }
+}
+
 impl Opener {
     /// Opens the memory tier.
     pub(super) fn memory(&self, m: &MemoryTier, reserve: u64) -> Result<Arc<Slab>> {
         check_quota("memory", m.quota_bytes)?;
         match &m.path {
             None => {
-                let fd = rustix::fs::memfd_create("efc-cache", rustix::fs::MemfdFlags::CLOEXEC)
-                    .map_err(std::io::Error::from)
-                    .context("create the cache's memory file")?;
-                let mut spec = self.spec(Tier::Memory, "memory".into(), m.quota_bytes, reserve, File::from(fd), None);
-                match WholeFile::create().and_then(|whole| Ok((whole, Appender::create()?))) {
-                    Ok((whole, (appender, file))) => {
-                        (spec.whole, spec.appender, spec.data) = (Some(whole), Some(appender), file);
-                    }
-                    Err(e) => {
-                        tracing::info!(error = %e, "large folios are unavailable, so the memory tier will be slower");
-                    }
-                }
-                spec.share = share(&spec.data, spec.whole.as_ref(), m.quota_bytes)
+                let (data, folios) = memory_files()?;
+                let mut spec =
+                    SlabSpec { folios, ..self.spec(Tier::Memory, "memory".into(), m.quota_bytes, reserve, data, None) };
+                spec.share = share(&spec.data, spec.folios.as_ref().map(|folios| &folios.whole), m.quota_bytes)
                     .inspect_err(
                         |e| tracing::warn!(error = %e, "cannot share the memory tier with mounts on this host"),
                     )
@@ -114,8 +117,7 @@ impl Opener {
             reserve,
             policy: self.policy,
             data,
-            whole: None,
-            appender: None,
+            folios: None,
             index,
             encryption: None,
             share: None,

@@ -57,15 +57,20 @@ pub(super) struct MemoryShare {
     pub(super) files: Vec<OwnedFd>,
 }
 
+/// The layout of a memory tier that keeps its data in large folios (decision 0009).
+pub(super) struct LargeFolios {
+    /// Holds the odd-numbered slots.
+    pub(super) whole: WholeFile,
+    /// Places the even-numbered slots in the tier's data file.
+    pub(super) appender: Appender,
+}
+
 /// The files and state that a slab shares with its entries. It does not own any entries, which
 /// avoids a reference cycle.
 pub(super) struct SlabStorage {
     pub(super) tier: Tier,
     pub(super) data: File,
-    /// If this file is present, the odd-numbered slots are stored here rather than in `data`.
-    pub(super) whole: Option<WholeFile>,
-    /// If this is present, the even-numbered slots are appended to `data`.
-    pub(super) appender: Option<Appender>,
+    pub(super) folios: Option<LargeFolios>,
     pub(super) share: Option<MemoryShare>,
     /// A tier with a directory is never mapped. If another program truncated its file, reading the
     /// mapping would raise SIGBUS.
@@ -82,12 +87,17 @@ pub(super) struct SlabStorage {
 impl SlabStorage {
     /// Returns the file that contains `slot`.
     pub(super) fn file(&self, slot: u32) -> &File {
-        self.whole.as_ref().filter(|_| WholeFile::has(slot)).map_or(&self.data, WholeFile::file)
+        self.whole_for(slot).map_or(&self.data, WholeFile::file)
+    }
+
+    /// Returns the file of full-size segments if it contains `slot`.
+    pub(super) fn whole_for(&self, slot: u32) -> Option<&WholeFile> {
+        Some(&self.folios.as_ref()?.whole).filter(|_| WholeFile::has(slot))
     }
 
     /// Returns the appender if it places the data of `slot`.
     pub(super) fn appender_for(&self, slot: u32) -> Option<&Appender> {
-        self.appender.as_ref().filter(|_| !WholeFile::has(slot))
+        Some(&self.folios.as_ref()?.appender).filter(|_| !WholeFile::has(slot))
     }
 
     /// Returns the offset of the data of `slot` in its file.
@@ -258,11 +268,12 @@ impl Segment {
     pub fn view(&self, range: Range<u32>) -> std::io::Result<Cow<'_, [u8]>> {
         let e = self.entry.deref();
         assert!(range.start <= range.end && range.end <= e.len, "{range:?} is outside the segment");
+        let (file, offset) = self.file();
         // Short segments are copied. They are far apart in the file, so mapping them would need up
         // to a page table for each.
         if let Some(mapping) = e.shared.mapping.as_ref().filter(|_| e.len == SEGMENT_BYTES)
             // SAFETY: The segment fills its slot, and this guard keeps the slot from changing.
-            && let Some(slot) = unsafe { mapping.slot(e.shared.file(e.slot), e.slot) }
+            && let Some(slot) = unsafe { mapping.slot(file, offset) }
         {
             return Ok(Cow::Borrowed(&slot[range.start as usize..range.end as usize]));
         }

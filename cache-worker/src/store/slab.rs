@@ -32,15 +32,14 @@ use efc_common::block::{GRANULES_PER_SEGMENT, SEGMENT_BYTES};
 use efc_common::id::{ContentId, SegmentKey};
 use parking_lot::Mutex;
 
-use super::append::Appender;
 use super::counters::{Counters, Removal};
 use super::encryption::{Encryption, tags_bytes};
 use super::index::{Index, IndexRecord, index_bytes};
 use super::mapping::Mapping;
 use super::policy::{self, Candidate, Policy};
-use super::segment::{FreedSlot, MemoryShare, NewEntry, SlabEntry, SlabStorage, Tier, sum_count};
+use super::segment::{FreedSlot, LargeFolios, MemoryShare, NewEntry, SlabEntry, SlabStorage, Tier, sum_count};
 use super::table::{SlabTable, SlotAllocator, candidate, cost, key_hash};
-use super::whole::{MARKER_BYTES, WholeFile};
+use super::whole::MARKER_BYTES;
 use super::{BypassReason, Clock, TierStats};
 
 mod eviction;
@@ -64,8 +63,7 @@ pub(super) struct SlabSpec {
     pub(super) reserve: u64,
     pub(super) policy: Policy,
     pub(super) data: File,
-    pub(super) whole: Option<WholeFile>,
-    pub(super) appender: Option<Appender>,
+    pub(super) folios: Option<LargeFolios>,
     pub(super) index: Option<Index>,
     /// Set if the tier encrypts its data.
     pub(super) encryption: Option<Encryption>,
@@ -112,14 +110,13 @@ pub(super) struct PutRequest<'a> {
 impl Slab {
     /// Creates an empty slab. Use [`Slab::adopt`] to add recovered entries.
     pub(super) fn new(spec: SlabSpec) -> Arc<Self> {
-        let free = SlotAllocator::new(spec.whole.is_some());
+        let free = SlotAllocator::new(spec.folios.is_some());
         Arc::new_cyclic(|weak| Slab {
             shared: Arc::new(SlabStorage {
                 tier: spec.tier,
                 mapping: spec.index.is_none().then(Mapping::default),
                 data: spec.data,
-                whole: spec.whole,
-                appender: spec.appender,
+                folios: spec.folios,
                 share: spec.share,
                 encryption: spec.encryption,
                 freed: Mutex::new(Vec::new()),
@@ -310,7 +307,7 @@ impl Slab {
         let mut rest = &mut slices[..];
         let _appending = self.shared.appender_for(slot).map(|appender| appender.next(slot));
         let mut at = self.shared.offset(slot);
-        if let Some(whole) = self.shared.whole.as_ref().filter(|_| WholeFile::has(slot)) {
+        if let Some(whole) = self.shared.whole_for(slot) {
             whole.prepare(slot)?;
         }
         let file = self.shared.file(slot);
@@ -414,7 +411,7 @@ impl Slab {
 
     /// Returns the space that `slots` slots need for index records, encryption tags or markers.
     fn overhead_bytes(&self, slots: u64) -> u64 {
-        match (&self.index, &self.shared.whole) {
+        match (&self.index, &self.shared.folios) {
             (Some(_), _) if self.shared.encryption.is_some() => index_bytes(slots) + tags_bytes(slots),
             (Some(_), _) => index_bytes(slots),
             (None, Some(_)) => slots * MARKER_BYTES,

@@ -345,7 +345,10 @@ impl WriterState {
         let mut q = self.queue.lock();
         q.writes_bytes += bytes;
         q.writes.push_back(entry);
-        self.work.notify_one();
+        // With other writes queued, the thread is either working or delaying them on purpose.
+        if q.writes.len() == 1 {
+            self.work.notify_one();
+        }
     }
 
     /// Copies one segment to `target`. If the copy fails, it is abandoned. The `bypassed` counter
