@@ -27,6 +27,9 @@ const EAGER_BYTES: u64 = 128 << 10;
 const RETRY_WINDOW: Duration = Duration::from_secs(1);
 /// The initial size of the read-ahead window.
 const WINDOW_MIN_BYTES: u64 = PART_BYTES;
+/// The window grows by this many bytes for each byte read. A stream then has its base window after
+/// three round trips to the origin, while a short read fetches little that it does not need.
+const WINDOW_GROWTH: u64 = 4;
 /// The window grows to this size without any measurement.
 const WINDOW_BASE_BYTES: u64 = 32 << 20;
 /// If the origin sends a block within this time, the window may shrink to half of its base size.
@@ -114,11 +117,10 @@ impl Streams {
             return if s.window > 0 { ReadPlan::Sequential { ahead: 0..0 } } else { ReadPlan::Random };
         }
         s.next = read.end;
-        if s.window == 0 {
-            s.window = WINDOW_MIN_BYTES.min(window_max_bytes);
-            s.ahead = read.end;
-        }
-        Self::extend(s, window_max_bytes)
+        let needed = s.estimate.as_ref().map_or(WINDOW_BASE_BYTES, |estimate| estimate.bytes);
+        let grown = s.window.max(WINDOW_MIN_BYTES) + WINDOW_GROWTH * (read.end - read.start);
+        s.window = grown.min(needed).min(window_max_bytes);
+        Self::refill(s)
     }
 
     /// Records that the read at `offset` got a block that took `delay` to fetch from the origin.
@@ -154,16 +156,13 @@ impl Streams {
     }
 
     /// Refills the window once a 4 MiB block or half of the window is used up, so that a distant
-    /// origin always has requests to work on. Each refill doubles the window until it has its full
-    /// size.
-    fn extend(s: &mut SequentialStream, window_max_bytes: u64) -> ReadPlan {
+    /// origin always has requests to work on.
+    fn refill(s: &mut SequentialStream) -> ReadPlan {
         let left = s.ahead.saturating_sub(s.next);
         let step = (s.window / 2).min(BLOCK_BYTES as u64);
         if s.window == 0 || left + step > s.window {
             return ReadPlan::Sequential { ahead: 0..0 };
         }
-        let needed = s.estimate.as_ref().map_or(WINDOW_BASE_BYTES, |estimate| estimate.bytes);
-        s.window = (s.window * 2).min(needed).min(window_max_bytes);
         let from = s.ahead.max(s.next);
         // Align to parts, so that none is requested twice. Once the window is large enough, align
         // to blocks, so that each block takes one request.
@@ -201,6 +200,29 @@ mod tests {
                 ReadPlan::Random => panic!("read {i} of a sequential reader taken as random"),
             }
         }
+    }
+
+    /// Reads the first `bytes` of a large file in steps of 256 KiB. Returns how often the reader
+    /// waited for a round trip to the origin, and how many MiB it requested.
+    fn round_trips_and_mib(bytes: u64) -> (u32, u64) {
+        let (mut streams, mut requested, mut arrived, mut trips) = (Streams::default(), MIB, 0, 0);
+        for at in (0..bytes).step_by(MIB as usize / 4) {
+            if let ReadPlan::Sequential { ahead } = streams.plan(at..at + MIB / 4, u64::MAX, 256 * MIB) {
+                requested = requested.max(ahead.end);
+            }
+            if at >= arrived {
+                (arrived, trips) = (requested, trips + 1);
+            }
+        }
+        (trips, requested / MIB)
+    }
+
+    #[test]
+    fn a_new_stream_needs_few_round_trips_and_a_short_one_wastes_little() {
+        assert_eq!(round_trips_and_mib(32 * MIB).0, 3);
+        assert_eq!(round_trips_and_mib(MIB / 4).1, 1);
+        assert_eq!(round_trips_and_mib(MIB / 2).1, 3);
+        assert_eq!(round_trips_and_mib(MIB).1, 8);
     }
 
     /// Simulates a reader that is limited by its origin, and returns its final window in MiB. The
