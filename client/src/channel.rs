@@ -39,9 +39,7 @@ pub(crate) fn error_from_status(status: &Status) -> Error {
 fn authentication_error(status: &Status) -> Option<Error> {
     let mut cause = std::error::Error::source(status);
     while let Some(e) = cause {
-        // `io::Error::source` skips the wrapped error, so extract it explicitly.
-        let inner = e.downcast_ref::<std::io::Error>().and_then(|e| e.get_ref()?.downcast_ref::<Error>());
-        match inner.or_else(|| e.downcast_ref::<Error>()) {
+        match e.downcast_ref::<Error>() {
             Some(e) if matches!(e.kind(), Kind::PermissionDenied | Kind::Invalid) => return Some(e.share()),
             _ => cause = e.source(),
         }

@@ -508,9 +508,6 @@ impl MasterClient {
                 "no leading master answered in time; are the masters running, and do they use --insecure like \
                  this process?"
             }
-            false if self.shared.trust.own().is_some() => {
-                "no leading master answered in time; are the masters running, and do they accept this certificate?"
-            }
             false => "no leading master answered in time; are the masters running?",
         };
         Error::new(Kind::Unavailable, text).with("masters", self.addrs().join(",")).caused_by(last)

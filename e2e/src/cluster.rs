@@ -232,7 +232,11 @@ impl Pki {
         self.0.join(name).display().to_string()
     }
 
-    fn run(&self, args: &[&str]) -> Result<()> {
+    /// Runs `efc pki` with `args`.
+    ///
+    /// # Errors
+    /// Fails if the command fails.
+    pub fn run(&self, args: &[&str]) -> Result<()> {
         let out = Command::new(program("efc")?).arg("pki").args(args).output()?;
         ensure!(out.status.success(), "efc pki {args:?}: {}", String::from_utf8_lossy(&out.stderr));
         Ok(())

@@ -77,6 +77,26 @@ async fn peers_without_a_valid_certificate_are_rejected() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_client_learns_why_its_certificate_was_rejected() -> Result<()> {
+    let (_lan, cluster) = cluster()?;
+    let pki = cluster.pki.as_ref().context("certificates")?;
+    pki.run(&["issue", "admin", "test", "--authority", &pki.of("authority"), "--to", &pki.of("old"), "--for", "1s"])?;
+    // This client trusts the cluster's authority, so only the servers can notice the problem.
+    let other = Pki::new(&cluster.dir().join("other"))?;
+    std::fs::copy(pki.of("admin/ca.crt"), other.of("admin/ca.crt"))?;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    for (trust, why) in [(trust(pki, "old")?, "has expired"), (trust(&other, "admin")?, "from another authority")] {
+        let from_master = MasterClient::new(vec![cluster.masters[0].addr.clone()], &trust)?.status().await.err();
+        let (worker, me) = (Endpoint::Tcp(cluster.workers[0].addr.clone()), Identity { trust, ..Identity::default() });
+        for e in [from_master, Connection::open(&worker, &me, LIMIT).await.err()] {
+            let e = e.context("the certificate was accepted")?;
+            ensure!(e.is(Kind::PermissionDenied) && e.to_string().contains(why), "expected `{why}`, got: {e}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn each_role_has_only_its_own_permissions() -> Result<()> {
     let (_lan, cluster) = cluster()?;
     let pki = cluster.pki.as_ref().context("certificates")?;

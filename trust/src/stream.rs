@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::mpsc;
 use tokio::time::{Sleep, sleep, timeout};
@@ -90,12 +90,7 @@ impl AsyncRead for Stream {
         {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        // In TLS 1.3, a client learns only on its first read that its certificate was rejected,
-        // so report TLS errors here as handshake errors.
-        poll!(me, io => io.poll_read(cx, buf)).map_err(|e| match e.downcast::<rustls::Error>() {
-            Ok(e) => io::Error::new(io::ErrorKind::PermissionDenied, handshake_error(e)),
-            Err(e) => e,
-        })
+        poll!(me, io => io.poll_read(cx, buf))
     }
 }
 
@@ -218,7 +213,10 @@ impl Trust {
             return Ok(Stream { io: Io::Clear(socket), peer, unauthenticated: None });
         };
         let tls = TlsConnector::from(configs.client).connect(role.server_name()?, socket).await;
-        let tls = tls.map_err(convert_tls_error)?;
+        let mut tls = tls.map_err(convert_tls_error)?;
+        // In TLS 1.3, a client learns only on its first read that its certificate was rejected, and
+        // the HTTP/2 library would lose that error. So wait here for the server's first frame.
+        tls.fill_buf().await.map_err(convert_tls_error)?;
         let peer = Peer::from_certificates(Some(ip), tls.get_ref().1.peer_certificates())?;
         Ok(Stream { io: Io::Tls(Box::new(tls.into())), peer, unauthenticated: None })
     }
