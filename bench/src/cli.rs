@@ -397,8 +397,8 @@ fn compare(args: &CompareArgs, bench: &Bench) -> Result<Value> {
     let all = run(&settings, &server, &bench.data, |m| {
         let (test, phase) = (format!("{:?}", m.test).to_lowercase(), format!("{:?}", m.phase).to_lowercase());
         eprintln!(
-            "{test:<9}{phase:<8}{:<12}{:>8.2} s, CPU {:.2} s, load {:.1}",
-            m.tool, m.seconds, m.daemon_cpu_s, m.load
+            "{test:<9}{phase:<8}{:<12}{:>8.2} s, CPU {:.2} s, load {:.1}, stolen {:.2} s",
+            m.tool, m.seconds, m.daemon_cpu_s, m.load, m.stolen_s
         );
     })?;
     let rows = report::rows(&all);

@@ -56,9 +56,19 @@ pub fn descendants() -> BTreeSet<i32> {
 /// Returns the total user and system CPU time of `pids` in seconds. Processes that no longer exist
 /// count as zero.
 pub fn cpu_seconds(pids: &BTreeSet<i32>) -> f64 {
+    ticks_to_seconds(pids.iter().filter_map(|p| stat(*p)).map(|(_, _, ticks)| ticks).sum())
+}
+
+/// Returns how long this virtual machine's CPUs have waited for the host since boot, in seconds
+/// (`steal` in proc_stat(5)). Returns 0 if the kernel does not report it.
+pub fn stolen_seconds() -> f64 {
+    let text = fs::read_to_string("/proc/stat").unwrap_or_default();
+    ticks_to_seconds(text.split_whitespace().nth(8).and_then(|ticks| ticks.parse().ok()).unwrap_or(0))
+}
+
+fn ticks_to_seconds(ticks: u64) -> f64 {
     // SAFETY: sysconf only reads a constant of the system.
-    let per_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) }.max(1) as f64;
-    pids.iter().filter_map(|p| stat(*p)).map(|(_, _, ticks)| ticks as f64 / per_second).sum()
+    ticks as f64 / unsafe { libc::sysconf(libc::_SC_CLK_TCK) }.max(1) as f64
 }
 
 /// Waits for all `pids` to exit. After `timeout`, the remaining ones get SIGTERM and then SIGKILL.

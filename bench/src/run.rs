@@ -8,7 +8,7 @@
 
 use crate::ballast::Ballast;
 use crate::data::BenchData;
-use crate::proc::{cpu_seconds, descendants, drop_caches};
+use crate::proc::{cpu_seconds, descendants, drop_caches, stolen_seconds};
 use crate::tool::{Kind, MountEnv, Tool, ToolMount, mount, start};
 use crate::work::{self, Tally};
 use anyhow::{Context, Result};
@@ -96,6 +96,8 @@ pub struct Measurement {
     pub fuse_requests: Option<BTreeMap<String, u64>>,
     /// The one-minute load average at the start of the phase, as an indication of noise.
     pub load: f64,
+    /// CPU seconds that the host of this virtual machine withheld during the phase.
+    pub stolen_s: f64,
 }
 
 /// The settings of a benchmark run.
@@ -252,9 +254,9 @@ impl TestRun<'_> {
         let before = fuse()?;
         let load = load();
         self.server.reset_stats();
-        let cpu = cpu_seconds(&mounted.pids);
+        let (cpu, stolen) = (cpu_seconds(&mounted.pids), stolen_seconds());
         let tally = self.work(mounted, phase).with_context(|| format!("phase {phase:?}"))?;
-        let daemon_cpu_s = cpu_seconds(&mounted.pids) - cpu;
+        let (daemon_cpu_s, stolen_s) = (cpu_seconds(&mounted.pids) - cpu, stolen_seconds() - stolen);
         drop(ballast);
         let origin = self.server.stats();
         let fuse_requests = fuse()?.zip(before).map(|(after, before)| {
@@ -277,6 +279,7 @@ impl TestRun<'_> {
             origin,
             fuse_requests,
             load,
+            stolen_s,
         })
     }
 }
