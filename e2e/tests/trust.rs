@@ -107,6 +107,10 @@ async fn each_role_has_only_its_own_permissions() -> Result<()> {
         master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
         ensure!(refused(master.delete_dataset("x").await.map(drop)) == (role != "admin"), "delete_dataset as {role}");
         ensure!(refused(master.list_workers().await.map(drop)) == (role == "master"), "list_workers as {role}");
+        for changed in [master.drain_worker("x", Incarnation(0)).await, master.leave_worker("x", Incarnation(0)).await]
+        {
+            ensure!(refused(changed.map(drop)) == (role != "admin"), "drain or forget a worker as {role}");
+        }
         // Mounts send hints when they rename directories.
         let may_hint = ["admin", "master", "client"].contains(&role);
         ensure!(refused(master.hint(&[]).await.map(drop)) != may_hint, "hint as {role}");

@@ -128,7 +128,7 @@ impl ClusterLink {
     ) -> Result<ClusterLink> {
         let masters = &cluster.masters;
         let master = MasterClient::new(masters.clone(), &cluster.trust)?.with_deadline(CLUSTER_TIMEOUT);
-        let status = master.status().await.context(format!("no master of {} answers", masters.join(", ")))?;
+        let status = master.status().await.context(format!("contact the masters {}", masters.join(", ")))?;
         let host = host_name();
         let me = Identity {
             cluster: status.cluster.clone(),

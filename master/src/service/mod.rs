@@ -230,12 +230,17 @@ impl MasterService {
 
     async fn change_worker(
         &self,
-        author: &str,
-        r: WorkerRef,
+        r: Request<WorkerRef>,
         command: fn(WorkerId, Incarnation) -> Command,
     ) -> Result<RingReply> {
+        let (caller, r) = (caller(&r)?, r.into_inner());
+        // A worker that shuts down names its incarnation. Otherwise, the change is permanent.
+        if r.incarnation == 0 && !caller.is_one_of(&[Role::Admin]) {
+            let e = Error::new(Kind::PermissionDenied, "only an administrator may drain or forget a worker");
+            return Err(e.with("peer", caller));
+        }
         self.node.require_leader()?;
-        self.propose_worker(author, command(worker_id(r.id)?, Incarnation(r.incarnation))).await?;
+        self.propose_worker(&caller.to_string(), command(worker_id(r.id)?, Incarnation(r.incarnation))).await?;
         Ok(self.ring())
     }
 
@@ -396,12 +401,12 @@ impl Cluster for MasterService {
 
     async fn drain_worker(&self, r: Request<WorkerRef>) -> RpcResult<RingReply> {
         let command = |id, incarnation| Command::DrainWorker { id, incarnation, draining: true };
-        respond(self.change_worker(&author(&r), r.into_inner(), command).await)
+        respond(self.change_worker(r, command).await)
     }
 
     async fn undrain_worker(&self, r: Request<WorkerRef>) -> RpcResult<RingReply> {
         let command = |id, incarnation| Command::DrainWorker { id, incarnation, draining: false };
-        respond(self.change_worker(&author(&r), r.into_inner(), command).await)
+        respond(self.change_worker(r, command).await)
     }
 
     async fn leave_worker(&self, r: Request<WorkerRef>) -> RpcResult<RingReply> {
@@ -409,7 +414,7 @@ impl Cluster for MasterService {
             Incarnation(0) => Command::ForgetWorker { id },
             _ => Command::LeaveWorker { id, incarnation },
         };
-        respond(self.change_worker(&author(&r), r.into_inner(), command).await)
+        respond(self.change_worker(r, command).await)
     }
 
     async fn list_workers(&self, _: Request<ListWorkersRequest>) -> RpcResult<ListWorkersReply> {
