@@ -187,6 +187,7 @@ impl MasterClient {
     ///
     /// # Errors
     /// Returns [`Kind::NotFound`] for an unknown worker, or [`Kind::Stale`] for an old incarnation.
+    /// Returns [`Kind::PermissionDenied`] if anyone but an administrator passes incarnation 0.
     pub async fn drain_worker(&self, id: &str, incarnation: Incarnation) -> Result<RingReply> {
         let request = WorkerRef { id: id.into(), incarnation: incarnation.0 };
         self.call(Route::Leader, &request, |mut c, r| async move { c.drain_worker(r).await }).await
@@ -450,6 +451,8 @@ impl MasterClient {
         let end = Instant::now() + self.deadline;
         let mut pause = BACKOFF_MIN;
         let mut failures = 0;
+        // The masters that rejected the certificate, or whose own certificate was rejected.
+        let mut refusals = std::collections::BTreeMap::new();
         loop {
             let addr = self.target();
             let attempt_timeout = ATTEMPT_TIMEOUT.min(end - Instant::now()) + wait;
@@ -465,24 +468,27 @@ impl MasterClient {
             }
             let redirected = self.record_failure(&addr, &error);
             failures += 1;
+            if error.is(Kind::PermissionDenied) {
+                refusals.insert(addr, error.share());
+            }
             // Follow the first redirects immediately, but do not spin if two masters point at each
             // other.
             if redirected && failures <= 2 {
                 continue;
             }
-            if failures >= self.addrs().len() {
-                // Retrying will not fix a rejected certificate.
-                if error.is(Kind::PermissionDenied) {
-                    return Err(error.with("masters", self.addrs().join(",")));
-                }
-                let jitter = pause.mul_f64(rand::random_range(0.5..1.0));
-                if Instant::now() + jitter >= end {
-                    return Err(self.unavailable_error(error));
-                }
+            let masters = self.addrs().len();
+            let jitter = (failures >= masters).then(|| pause.mul_f64(rand::random_range(0.5..1.0)));
+            // One master may have outdated certificates while the others elect a leader, so give
+            // up early only if all of them refuse.
+            if refusals.len() >= masters || Instant::now() + jitter.unwrap_or_default() >= end {
+                return Err(match refusals.pop_first() {
+                    Some((master, refusal)) => refusal.with("master", master),
+                    None => self.unavailable_error(error),
+                });
+            }
+            if let Some(jitter) = jitter {
                 tokio::time::sleep(jitter).await;
                 pause = (pause * 2).min(BACKOFF_MAX);
-            } else if Instant::now() >= end {
-                return Err(self.unavailable_error(error));
             }
         }
     }

@@ -93,6 +93,11 @@ async fn a_client_learns_why_its_certificate_was_rejected() -> Result<()> {
             ensure!(e.is(Kind::PermissionDenied) && e.to_string().contains(why), "expected `{why}`, got: {e}");
         }
     }
+    // Another master might still accept the certificate, so the client waits for it.
+    let masters = vec!["127.0.0.1:1".to_string(), cluster.masters[0].addr.clone()];
+    let (client, begun) = (MasterClient::new(masters, &trust(pki, "old")?)?.with_deadline(LIMIT), Instant::now());
+    ensure!(client.status().await.is_err_and(|e| e.is(Kind::PermissionDenied)), "the refusal was not reported");
+    ensure!(begun.elapsed() > LIMIT / 2, "the client gave up after one master refused");
     Ok(())
 }
 

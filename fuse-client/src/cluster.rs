@@ -118,7 +118,8 @@ impl ClusterLink {
     /// Connects to the cluster on behalf of the source mounted at `mountpoint`.
     ///
     /// # Errors
-    /// Returns [`Kind::Unavailable`] or [`Kind::Timeout`] if no master replies.
+    /// Returns [`Kind::Unavailable`] or [`Kind::Timeout`] if no master replies, and
+    /// [`Kind::PermissionDenied`] if the certificate is rejected.
     pub async fn new(
         cluster: &Cluster,
         options: &MountOptions,

@@ -10,6 +10,7 @@
 
 use crate::raft::RaftNode;
 use efc_client::master::MasterClient;
+use efc_common::error::Retry;
 use efc_common::{Error, Kind, Result};
 use futures::future::join_all;
 use std::collections::BTreeMap;
@@ -121,7 +122,7 @@ async fn ask_to_be_added(node: &RaftNode, masters: &MasterClient) -> Result<()> 
     loop {
         match masters.add_master(node.identity().node, node.advertise()).await {
             Ok(_) => return Ok(()),
-            Err(e) if matches!(e.kind(), Kind::Invalid | Kind::Unsupported | Kind::PermissionDenied) => {
+            Err(e) if is_final(&e) => {
                 return Err(Error::new(e.kind(), "the masters refuse this node").caused_by(e));
             }
             Err(e) if !logged => {
@@ -132,6 +133,12 @@ async fn ask_to_be_added(node: &RaftNode, masters: &MasterClient) -> Result<()> 
         }
         pauses.next().await;
     }
+}
+
+/// Returns whether asking again cannot help. A certificate that fails in the TLS handshake may be
+/// renewed at any time, so that error is not final.
+fn is_final(e: &Error) -> bool {
+    matches!(e.kind(), Kind::Invalid | Kind::Unsupported) || (e.is(Kind::PermissionDenied) && e.retry() == Retry::Never)
 }
 
 /// Updates the group's record of this master's address if the host or port has changed.

@@ -44,8 +44,8 @@ pub const MAY_CALL: &[(&str, &[Role])] = &[
     ("Cluster/ListWorkers",    &[Admin, ReadOnly, Client, Worker]),
     ("Cluster/RegisterWorker", &[Worker]),
     ("Cluster/Heartbeat",      &[Worker]),
-    // A worker that shuts down drains and removes its own incarnation. The RPCs check that only an
-    // administrator omits the incarnation.
+    // A worker that shuts down drains and removes itself, naming its incarnation. Only an
+    // administrator may omit the incarnation.
     ("Cluster/DrainWorker",    &[Admin, Worker]),
     ("Cluster/LeaveWorker",    &[Admin, Worker]),
     ("Cluster/UndrainWorker",  MANAGE),

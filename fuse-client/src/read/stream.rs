@@ -28,7 +28,7 @@ const RETRY_WINDOW: Duration = Duration::from_secs(1);
 /// The initial size of the read-ahead window.
 const WINDOW_MIN_BYTES: u64 = PART_BYTES;
 /// The window grows by this many bytes for each byte read. A stream then has its base window after
-/// three round trips to the origin, while a short read fetches little that it does not need.
+/// three round trips to the origin, at the price that a reader of only 1 MiB fetches 8 MiB.
 const WINDOW_GROWTH: u64 = 4;
 /// The window grows to this size without any measurement.
 const WINDOW_BASE_BYTES: u64 = 32 << 20;

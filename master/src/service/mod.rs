@@ -234,7 +234,7 @@ impl MasterService {
         command: fn(WorkerId, Incarnation) -> Command,
     ) -> Result<RingReply> {
         let (caller, r) = (caller(&r)?, r.into_inner());
-        // A worker that shuts down names its incarnation. Otherwise, the change is permanent.
+        // A change without an incarnation outlasts restarts. Workers always name theirs.
         if r.incarnation == 0 && !caller.is_one_of(&[Role::Admin]) {
             let e = Error::new(Kind::PermissionDenied, "only an administrator may drain or forget a worker");
             return Err(e.with("peer", caller));
