@@ -268,10 +268,10 @@ impl Segment {
     pub fn view(&self, range: Range<u32>) -> std::io::Result<Cow<'_, [u8]>> {
         let e = self.entry.deref();
         assert!(range.start <= range.end && range.end <= e.len, "{range:?} is outside the segment");
-        let (file, offset) = self.file();
         // Short segments are copied. They are far apart in the file, so mapping them would need up
         // to a page table for each.
         if let Some(mapping) = e.shared.mapping.as_ref().filter(|_| e.len == SEGMENT_BYTES)
+            && let (file, offset) = self.file()
             // SAFETY: The segment fills its slot, and this guard keeps the slot from changing.
             && let Some(slot) = unsafe { mapping.slot(file, offset) }
         {

@@ -132,8 +132,8 @@ pub struct Data {
     /// reading them until it needs the data.
     #[prost(bool, tag = "12")]
     pub stable: bool,
-    /// Part of the requested range was already cached or being fetched. The duration of this request
-    /// therefore says nothing about the origin's speed.
+    /// Part of the requested range was already cached or being fetched. The duration of this
+    /// request therefore says nothing about the origin's speed.
     #[prost(bool, tag = "13")]
     pub head_start: bool,
 }
