@@ -68,12 +68,6 @@ impl MasterClient {
         Ok(self.client(addr)?.copy_history(self.timed(cursor)).await.map_err(|s| error_from_status(&s))?.into_inner())
     }
 
-    /// Discards the connection to `addr`, so that the next call resolves the name again. The name
-    /// may now point to a different host.
-    pub fn disconnect(&self, addr: &str) {
-        self.shared.known.lock().channels.remove(addr);
-    }
-
     fn timed<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(self.deadline);
