@@ -236,8 +236,7 @@ impl MasterService {
         let (caller, r) = (caller(&r)?, r.into_inner());
         // A change without an incarnation outlasts restarts. Workers always name theirs.
         if r.incarnation == 0 && !caller.is_one_of(&[Role::Admin]) {
-            let e = Error::new(Kind::PermissionDenied, "only an administrator may drain or forget a worker");
-            return Err(e.with("peer", caller));
+            return Err(self.node.trust().refused_role(&caller, "draining or forgetting another worker"));
         }
         self.node.require_leader()?;
         self.propose_worker(&caller.to_string(), command(worker_id(r.id)?, Incarnation(r.incarnation))).await?;
