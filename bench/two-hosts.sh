@@ -2,7 +2,7 @@
 # Runs a mount whose master and worker appear to be on another host. Use it as a peer in `efc-bench`
 # to measure the cost of encryption:
 #
-#   efc-bench --tests seq,small --rounds 5 --no-second \
+#   efc-bench --tests seq,small --rounds 5 --phases cold,warm,hot \
 #     --peer 'clear=bench/two-hosts.sh clear {datadir} {mountpoint} {cachedir}' \
 #     --peer 'tls=bench/two-hosts.sh tls {datadir} {mountpoint} {cachedir}'
 #

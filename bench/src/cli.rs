@@ -7,11 +7,12 @@
 //! must reach.
 
 use crate::data::{BenchData, DataPlan};
-use crate::run::{Measurement, RunSettings, Test, load, mount_env, run};
+use crate::floors::floors;
+use crate::run::{Measurement, Phase, RunSettings, Test, load, mount_env, run};
 use crate::tool::{Efc, Kind, Tool, clean_up};
 use crate::training::{Samples, Shape, checkpoint};
 use crate::{dashboard, juicefs, names, proc, report, tmpfs, writes};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
 use efc_testkit::S3Ro;
 use nix::sys::signal::{SigSet, Signal};
@@ -198,12 +199,9 @@ struct CompareArgs {
     /// Number of threads that read the small files.
     #[arg(long, default_value_t = 4)]
     readers: usize,
-    /// Read the small files in a shuffled order instead of by name.
-    #[arg(long)]
-    shuffled: bool,
-    /// Skip the phase that reads through a second EFC mount.
-    #[arg(long)]
-    no_second: bool,
+    /// Phases to measure. The cold phase always runs, because it fills the caches.
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "cold,second,warm,hot")]
+    phases: Vec<Phase>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -365,24 +363,15 @@ fn clean_up_on_signals(dir: &WorkDir) -> Result<()> {
 
 fn compare(args: &CompareArgs, bench: &Bench) -> Result<Value> {
     ensure!(args.rounds > 0 && args.readers > 0, "rounds and readers must be at least 1");
-    let mut tools = vec![bench.efc.clone()];
-    for peer in &args.peers {
-        let tool = Tool::peer(peer, &args.common.efc)?;
-        if tools.iter().any(|t| t.name == tool.name) {
-            bail!("two tools are called `{}`", tool.name);
-        }
-        tools.push(tool);
-    }
     let seconds = args.seconds.unwrap_or(if args.quick { 3.0 } else { 10.0 });
     let settings = RunSettings {
         dir: bench.dir.clone(),
-        tools,
+        tools: Tool::all(&args.common.efc, &args.peers)?,
         tests: if args.tests.is_empty() { Test::ALL.to_vec() } else { args.tests.clone() },
         rounds: args.rounds,
         random: Duration::try_from_secs_f64(seconds)?,
         readers: args.readers,
-        shuffled: args.shuffled,
-        second: !args.no_second,
+        phases: args.phases.clone(),
     };
     if settings.tools.iter().any(|t| t.kind == Kind::Juicefs) {
         eprintln!("juicefs: import");
@@ -403,14 +392,13 @@ fn compare(args: &CompareArgs, bench: &Bench) -> Result<Value> {
     })?;
     let rows = report::rows(&all);
     let ratios = report::ratios(&rows);
-    let floors = report::floors(&rows, &ratios);
+    let floors = floors(&rows, &ratios, bench.latency_ms);
     println!("{}", report::table(&rows, &ratios, &floors));
     let result = json!({
         "machine": machine(start_load),
         "data": bench.data.plan,
         "settings": { "rounds": settings.rounds, "random_s": seconds, "readers": settings.readers,
-                      "shuffled": settings.shuffled, "latency_ms": bench.latency_ms, "peers": args.peers,
-                      "efc": args.common.efc },
+                      "latency_ms": bench.latency_ms, "peers": args.peers, "efc": args.common.efc },
         "versions": settings.tools.iter().map(|t| (t.name.clone(), t.version())).collect::<std::collections::BTreeMap<_, _>>(),
         "rows": rows,
         "ratios": ratios,
@@ -429,8 +417,7 @@ fn warm_vs_tmpfs(args: &WarmVsTmpfsArgs, bench: &Bench) -> Result<Value> {
         rounds: 1,
         random: Duration::ZERO,
         readers: 1,
-        shuffled: false,
-        second: false,
+        phases: Vec::new(),
     };
     let server = bench.serve()?;
     let start_load = load();
@@ -451,7 +438,7 @@ fn measure_writes(args: &WritesArgs) -> Result<()> {
     let plan = writes::WritePlan {
         dir: dir.path.clone(),
         efc: Tool::efc(&args.efc),
-        peers: args.peers.iter().map(|p| Tool::peer(p, &args.efc)).collect::<Result<_>>()?,
+        peers: Tool::all(&args.efc, &args.peers)?.split_off(1),
         latency: Duration::from_millis(args.latency_ms),
         creates: args.creates,
         tar_files: args.files,
@@ -520,9 +507,7 @@ fn measure_dashboard(args: &DashboardArgs) -> Result<()> {
 
 fn measure_training(args: &TrainingArgs) -> Result<()> {
     ensure!(args.files != Some(0) && !args.accelerators.contains(&0), "files and accelerators must be at least 1");
-    let efc = Tool::efc(&args.efc);
-    let tools: Vec<Tool> =
-        [Ok(efc)].into_iter().chain(args.peers.iter().map(|p| Tool::peer(p, &args.efc))).collect::<Result<_>>()?;
+    let tools = Tool::all(&args.efc, &args.peers)?;
     ensure!(
         tools.iter().all(|tool| tool.kind != Kind::Juicefs),
         "JuiceFS cannot read this bucket; choose another peer"

@@ -8,6 +8,7 @@
 //! - [`work`] reads the files and verifies their content.
 //! - [`proc`] measures the CPU time of the tools' daemons.
 //! - [`report`] turns the measurements into tables, ratios and JSON.
+//! - [`floors`] checks them against EFC's targets.
 //!
 //! All tools must do the same work in the same run, and every byte read must be verified. Every
 //! access to a mount has a timeout. A run leaves nothing behind, even if it fails.
@@ -16,6 +17,7 @@ pub mod ballast;
 pub mod cli;
 pub mod dashboard;
 pub mod data;
+pub mod floors;
 pub mod juicefs;
 pub mod names;
 pub mod proc;

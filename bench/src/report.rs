@@ -5,6 +5,7 @@
 //!
 //! Each number is the median over all rounds. A ratio above 1 always means that EFC is better.
 
+use crate::floors::Floor;
 use crate::run::{Measurement, Phase, Test};
 use efc_testkit::S3RoStats;
 use serde::Serialize;
@@ -27,7 +28,7 @@ pub struct Row {
     pub mib_per_s: f64,
     /// The 99th percentile latency of an operation in microseconds.
     pub p99_us: f64,
-    /// Daemon CPU seconds per GiB read; for `find`, per 10,000 files.
+    /// Daemon CPU seconds per GiB of the large file, or per 10,000 files.
     pub cpu_s: f64,
     /// GETs per file.
     pub get_per_file: f64,
@@ -55,19 +56,6 @@ pub struct Ratio {
     /// The peer's CPU time divided by EFC's. Above 1, EFC uses less. `None` if EFC used less than
     /// one clock tick.
     pub cpu: Option<f64>,
-}
-
-/// A performance target from the acceptance criteria, with the measured result.
-#[derive(Debug, Clone, Serialize)]
-pub struct Floor {
-    /// A description of the target.
-    pub what: String,
-    /// The measured value.
-    pub measured: f64,
-    /// The required value.
-    pub bound: f64,
-    /// Whether EFC met the target.
-    pub reached: bool,
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
@@ -101,9 +89,9 @@ pub fn rows(all: &[Measurement]) -> Vec<Row> {
             rate: mid(&|m| if test == Test::Seq { mib(m) / m.seconds } else { m.ops as f64 / m.seconds }),
             mib_per_s: mid(&|m| mib(m) / m.seconds),
             p99_us: mid(&|m| m.p99_us as f64),
-            cpu_s: mid(&|m| match m.bytes {
-                0 => m.daemon_cpu_s * 10_000.0 / m.ops.max(1) as f64,
-                _ => m.daemon_cpu_s * 1024.0 / mib(m),
+            cpu_s: mid(&|m| match test == Test::Seq || test.is_random() {
+                true => m.daemon_cpu_s * 1024.0 / mib(m),
+                false => m.daemon_cpu_s * 10_000.0 / files(m),
             }),
             get_per_file: served(|s| s.get),
             head_per_file: served(|s| s.head),
@@ -134,44 +122,12 @@ pub fn ratios(rows: &[Row]) -> Vec<Ratio> {
     out
 }
 
-/// Evaluates the floors (issue 2, acceptance criterion 11) for which this run has data: the ratios
-/// to JuiceFS, and the read amplification.
-pub fn floors(rows: &[Row], ratios: &[Ratio]) -> Vec<Floor> {
-    let against = |test, phase, what: &str, bound: f64| {
-        let found = ratios.iter().find(|r| r.peer == "juicefs" && (r.test, r.phase) == (test, phase))?;
-        Some(Floor {
-            what: format!("{what}, against JuiceFS"),
-            measured: found.rate,
-            bound,
-            reached: found.rate >= bound,
-        })
-    };
-    let random = rows.iter().find(|r| r.tool == "efc" && (r.test, r.phase) == (Test::Rand4k, Phase::Cold));
-    let amplification = random.map(|r| Floor {
-        what: "random 4 KiB cold: bytes fetched per byte read, at most".into(),
-        measured: r.fetched_per_byte,
-        bound: 70.0,
-        reached: r.fetched_per_byte <= 70.0,
-    });
-    [
-        against(Test::Small, Phase::Cold, "small files cold", 2.0),
-        against(Test::Small, Phase::Warm, "small files from our cache", 2.0),
-        against(Test::Seq, Phase::Cold, "1 GiB cold", 1.0),
-        against(Test::Seq, Phase::Warm, "1 GiB from our cache", 1.2),
-        amplification,
-        against(Test::Rand4k, Phase::Cold, "random 4 KiB cold: reads/s", 1.0),
-        against(Test::Find, Phase::Cold, "find with sizes cold", 5.0),
-    ]
-    .into_iter()
-    .flatten()
-    .collect()
-}
-
 /// Returns a test's title, the unit of its rate, and the unit of its CPU cost.
 fn title(test: Test) -> (&'static str, &'static str, &'static str) {
     match test {
         Test::Seq => ("sequential read of the large file", "MiB/s", "CPU s/GiB"),
-        Test::Small => ("small files: open, read, close", "files/s", "CPU s/GiB"),
+        Test::Small => ("small files: open, read, close", "files/s", "CPU s/10k"),
+        Test::Shuffled => ("small files in shuffled order", "files/s", "CPU s/10k"),
         Test::Rand4k => ("random 4 KiB", "reads/s", "CPU s/GiB"),
         Test::Rand256k => ("random 256 KiB", "reads/s", "CPU s/GiB"),
         Test::Find => ("find with sizes, one directory", "files/s", "CPU s/10k"),
@@ -227,11 +183,11 @@ pub fn table(rows: &[Row], ratios: &[Ratio], floors: &[Floor]) -> String {
         ));
     }
     if !floors.is_empty() {
-        line("\nfloors (issue 2, acceptance 11)".into());
+        line("\nfloors".into());
     }
     for f in floors {
         let verdict = if f.reached { "reached" } else { "MISSED" };
-        line(format!("  {:<62}{:>8} of {:<6}{verdict}", f.what, number(f.measured), number(f.bound)));
+        line(format!("  {:<54}{:>8}  {:<15}{verdict}", f.what, number(f.measured), f.bound.to_string()));
     }
     t
 }
@@ -239,6 +195,7 @@ pub fn table(rows: &[Row], ratios: &[Ratio], floors: &[Floor]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::floors::floors;
 
     fn measured(tool: &str, round: usize, seconds: f64, cpu: f64) -> Measurement {
         Measurement {
@@ -270,14 +227,19 @@ mod tests {
         let rows = rows(&all);
         assert_eq!(rows.len(), 2);
         let efc = &rows[0];
-        assert_eq!((efc.rate, efc.rounds, efc.cpu_s), (1000.0, 3, 0.5));
+        assert_eq!((efc.rate, efc.rounds, efc.cpu_s), (1000.0, 3, 5.0));
         assert_eq!((efc.get_per_file, efc.head_per_file, efc.lists), (1.0, 2.0, 2.0));
         assert_eq!((efc.fetched_per_byte, efc.fuse_per_file, rows[1].fuse_per_file), (2.0, Some(3.0), None));
         let ratios = ratios(&rows);
         assert_eq!(ratios.len(), 1);
         assert!((ratios[0].rate - 3.0).abs() < 1e-9 && ratios[0].cpu == Some(4.0));
-        let floors = floors(&rows, &ratios);
-        assert!(floors.len() == 1 && floors[0].reached);
+        let floors = floors(&rows, &ratios, 1.0);
+        let verdicts = Vec::from_iter(floors.iter().map(|f| (f.what.as_str(), f.reached)));
+        let (rate, gets) = ("small cold: rate against juicefs", "small cold: GETs per file");
+        assert_eq!(
+            verdicts,
+            [(rate, true), (gets, true), ("small cold: HEADs per file", false), ("small cold: LISTs", true)]
+        );
         let text = table(&rows, &ratios, &floors);
         assert!(text.contains("3.00x, 4.00x") && text.contains("reached"), "{text}");
     }
@@ -286,7 +248,7 @@ mod tests {
     fn a_missed_floor_is_reported() {
         let rows = rows(&[measured("efc", 0, 2.0, 0.0), measured("juicefs", 0, 3.0, 2.0)]);
         let ratios = ratios(&rows);
-        let floors = floors(&rows, &ratios);
+        let floors = floors(&rows, &ratios, 0.0);
         assert!(!floors[0].reached && table(&rows, &ratios, &floors).contains("MISSED"));
     }
 }

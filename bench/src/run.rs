@@ -33,8 +33,10 @@ const PHASE_TIMEOUT: Duration = Duration::from_secs(900);
 pub enum Test {
     /// Read the large file sequentially with one reader.
     Seq,
-    /// Read all small files with several readers.
+    /// Read all small files in listing order with several readers.
     Small,
+    /// Read all small files in shuffled order with several readers.
+    Shuffled,
     /// Random 4 KiB reads by 4 jobs.
     Rand4k,
     /// Random 256 KiB reads by 4 jobs.
@@ -47,7 +49,8 @@ pub enum Test {
 
 impl Test {
     /// All tests, in the order in which they run.
-    pub const ALL: [Test; 6] = [Test::Seq, Test::Small, Test::Rand4k, Test::Rand256k, Test::Find, Test::Findtree];
+    pub const ALL: [Test; 7] =
+        [Test::Seq, Test::Small, Test::Shuffled, Test::Rand4k, Test::Rand256k, Test::Find, Test::Findtree];
 
     /// Returns whether the test reads at random offsets.
     pub fn is_random(self) -> bool {
@@ -56,7 +59,7 @@ impl Test {
 }
 
 /// A pass over a test's workload, named after the state of the caches when it starts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
     /// All caches are empty.
@@ -115,10 +118,8 @@ pub struct RunSettings {
     pub random: Duration,
     /// The number of threads that read the small files.
     pub readers: usize,
-    /// Whether to read the small files in shuffled order.
-    pub shuffled: bool,
-    /// Whether to measure [`Phase::Second`].
-    pub second: bool,
+    /// The phases to measure. [`Phase::Cold`] runs even if it is not listed.
+    pub phases: Vec<Phase>,
 }
 
 /// The size of a phase's [`Ballast`] (pre-faulted memory), as a multiple of the large file's size.
@@ -181,17 +182,18 @@ impl TestRun<'_> {
         drop_caches()?;
         let mounted = mount(self.tool, &env)?;
         let mut all = vec![self.measure(&mounted, Phase::Cold)?];
-        if self.test.is_random() {
-            self.fill(&mounted)?;
-        } else if self.tool.is_efc() && self.settings.second {
+        if self.settings.phases.contains(&Phase::Second) && self.tool.is_efc() && !self.test.is_random() {
             all.push(self.second(&mounted)?);
         }
-        drop_caches()?;
-        all.push(self.measure(&mounted, Phase::Warm)?);
-        if self.test.is_random() {
-            self.fill(&mounted)?;
+        for phase in [Phase::Warm, Phase::Hot].into_iter().filter(|phase| self.settings.phases.contains(phase)) {
+            if self.test.is_random() {
+                self.fill(&mounted)?;
+            }
+            if phase == Phase::Warm {
+                drop_caches()?;
+            }
+            all.push(self.measure(&mounted, phase)?);
         }
-        all.push(self.measure(&mounted, Phase::Hot)?);
         mounted.unmount()?;
         fs::remove_dir_all(&env.dir).with_context(|| format!("remove {}", env.dir.display()))?;
         Ok(all)
@@ -237,10 +239,10 @@ impl TestRun<'_> {
         let seed = 0x6566_6300 + phase as u64;
         let random = move |size| work::random(&path, &data, size, RANDOM_JOBS, settings.random, seed);
         let (path, data) = (mounted.path().to_path_buf(), self.data.clone());
-        let (readers, shuffled) = (self.settings.readers, self.settings.shuffled);
+        let readers = self.settings.readers;
         mounted.with_timeout(PHASE_TIMEOUT, move || match test {
             Test::Seq => work::sequential(&path, &data),
-            Test::Small => work::small(&path, &data, readers, shuffled),
+            Test::Small | Test::Shuffled => work::small(&path, &data, readers, test == Test::Shuffled),
             Test::Rand4k => random(4 << 10),
             Test::Rand256k => random(256 << 10),
             Test::Find => work::find(&path, &data, false),

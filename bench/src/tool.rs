@@ -82,6 +82,20 @@ impl Tool {
         Ok(Tool { name: name.into(), kind })
     }
 
+    /// Returns EFC with the settings `efc`, followed by the tools that `peers` describe.
+    ///
+    /// # Errors
+    /// Fails if [`Tool::peer`] rejects a peer, or if two tools have the same name.
+    pub fn all(efc: &Efc, peers: &[String]) -> Result<Vec<Tool>> {
+        let mut tools = vec![Tool::efc(efc)];
+        for peer in peers {
+            let tool = Tool::peer(peer, efc)?;
+            ensure!(tools.iter().all(|t| t.name != tool.name), "two tools are called `{}`", tool.name);
+            tools.push(tool);
+        }
+        Ok(tools)
+    }
+
     /// Returns a copy with additional mount options. Tools other than EFC ignore them.
     pub fn with(&self, options: &[&str]) -> Tool {
         let mut tool = self.clone();
@@ -358,6 +372,7 @@ mod tests {
         for bad in ["goofys", "=mount", "x=", ""] {
             assert!(peer(bad).unwrap_err().to_string().contains("juicefs"), "{bad}");
         }
+        assert!(Tool::all(&efc, &["efc=-o a=b".into()]).unwrap_err().to_string().contains("two tools"));
     }
 
     #[test]

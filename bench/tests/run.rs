@@ -18,8 +18,7 @@ fn settings(dir: &std::path::Path, peer: &str) -> RunSettings {
         rounds: 2,
         random: Duration::from_millis(50),
         readers: 4,
-        shuffled: false,
-        second: true,
+        phases: vec![Phase::Second, Phase::Warm, Phase::Hot],
     }
 }
 
@@ -31,10 +30,10 @@ fn a_peer_runs_every_test_and_leaves_nothing_behind() {
     let server = S3Ro::start(&dir.path().join("origin"), Duration::ZERO).unwrap();
     let settings = settings(dir.path(), "bound=mount --bind {datadir} {mountpoint}");
     let all = run(&settings, &server, &data, |_| {}).unwrap();
-    assert_eq!(all.len(), 2 * 6 * 3, "two rounds of six tests in three phases");
+    assert_eq!(all.len(), 2 * 7 * 3, "two rounds of seven tests in three phases");
     assert!(all.iter().all(|m| m.ops > 0 && m.seconds > 0.0 && m.origin.get == 0));
     let rows = report::rows(&all);
-    assert_eq!(rows.len(), 18);
+    assert_eq!(rows.len(), 21);
     let sequential = rows.iter().find(|r| r.test == Test::Seq && r.phase == Phase::Hot).unwrap();
     assert!(sequential.rate > 0.0 && sequential.rounds == 2);
     assert!(!dir.path().join("node").exists());

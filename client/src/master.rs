@@ -21,10 +21,9 @@ use efc_common::{Error, Kind, Result};
 use efc_proto::control::cluster_client::ClusterClient;
 use efc_proto::control::{
     CertifyRequest, Dataset, DatasetPermission, DatasetRef, GetRingRequest, GetSecretsReply, GetSecretsRequest,
-    HeartbeatReply, HeartbeatRequest, HintRequest, KeepSessionReply,
-    ListDatasetsRequest, ListSessionsRequest, ListWorkersReply, ListWorkersRequest, MasterNode, OpenSessionReply,
-    OpenSessionRequest, RegisterWorkerReply, RegisterWorkerRequest, RingReply, Session, SessionRef, StatusReply,
-    StatusRequest, WorkerLoad, WorkerRef,
+    HeartbeatReply, HeartbeatRequest, HintRequest, KeepSessionReply, ListDatasetsRequest, ListSessionsRequest,
+    ListWorkersReply, ListWorkersRequest, MasterNode, OpenSessionReply, OpenSessionRequest, RegisterWorkerReply,
+    RegisterWorkerRequest, RingReply, Session, SessionRef, StatusReply, StatusRequest, WorkerLoad, WorkerRef,
 };
 use efc_proto::lease::hint_to_wire;
 use efc_proto::status::from_status;
@@ -34,8 +33,8 @@ use parking_lot::Mutex;
 use routing::{KnownMasters, Route};
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::transport::Channel;
 use tonic::Request;
+use tonic::transport::Channel;
 
 /// The default timeout for a call, including all retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -350,7 +349,6 @@ impl MasterClient {
         let call = |mut c: ClusterClient<Channel>, r| async move { c.hint(r).await };
         Ok(self.call(Route::Leader, &request, call).await?.sessions)
     }
-
 }
 
 #[cfg(test)]
