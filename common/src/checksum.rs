@@ -1,14 +1,21 @@
-//! End-to-end checksums of file data.
+//! Checksums of file data.
 //!
 //! Each granule (16 KiB of a file) has a CRC-32C (Castagnoli), computed once when the data is
 //! fetched from the origin. The checksum is cached and sent along with the data, and the reader
-//! verifies it.
+//! verifies it. The exception is data that never leaves the memory of its host (decision 0021).
+
+#[cfg(target_arch = "x86_64")]
+mod avx2;
 
 use crate::block::GRANULE_BYTES;
 use crate::{Error, Kind, Result};
 
 /// Returns the CRC-32C of `bytes`.
 pub fn crc32c(bytes: &[u8]) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if let Some(sum) = avx2::crc32c(bytes) {
+        return sum;
+    }
     crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, bytes) as u32
 }
 
@@ -40,9 +47,14 @@ impl GranuleHasher {
     pub fn update(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let n = bytes.len().min(GRANULE_BYTES as usize - self.in_granule);
-            self.digest.update(&bytes[..n]);
+            let part;
+            (part, bytes) = bytes.split_at(n);
+            if n == GRANULE_BYTES as usize {
+                self.sums.push(crc32c(part));
+                continue;
+            }
+            self.digest.update(part);
             self.in_granule += n;
-            bytes = &bytes[n..];
             if self.in_granule == GRANULE_BYTES as usize {
                 self.end_granule();
             }
