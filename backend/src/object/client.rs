@@ -56,6 +56,9 @@ const DEFAULT_CONNECTIONS: usize = 128;
 /// Stores close idle connections after 20 s (S3) to 60 s (OSS). We close them earlier, so that no
 /// request is sent on a closing connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The most that one read takes from a socket. Fewer, larger reads cost less CPU time. A buffer
+/// only grows to this size on a connection whose responses fill it.
+const READ_BUFFER_BYTES: usize = 1 << 20;
 /// The maximum size of an error body.
 const ERROR_BYTES_MAX: usize = 64 << 10;
 /// S3 bodies up to this size are always hashed. They include the XML documents, and hashing them is
@@ -190,6 +193,7 @@ impl BucketClient {
         let engine = Engine::builder(Spawner(tasks.clone()))
             .pool_max_idle_per_host(connections)
             .pool_idle_timeout(IDLE_TIMEOUT)
+            .http1_max_buf_size(READ_BUFFER_BYTES)
             .pool_timer(TokioTimer::new())
             .build(connector);
         let about = StoreInfo {
