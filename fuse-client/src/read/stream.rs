@@ -107,7 +107,9 @@ impl Streams {
     pub fn plan(&mut self, read: Range<u64>, file_bytes: u64, window_max_bytes: u64) -> ReadPlan {
         self.clock += 1;
         let clock = self.clock;
-        let near = |s: &SequentialStream| read.start.abs_diff(s.next) <= TOLERANCE_BYTES.min(s.window.max(EAGER_BYTES));
+        // Scale the tolerance with the read, so that small random reads rarely look like a stream.
+        let least = EAGER_BYTES.min(2 * (read.end - read.start));
+        let near = |s: &SequentialStream| read.start.abs_diff(s.next) <= TOLERANCE_BYTES.min(s.window.max(least));
         let Some(s) = self.list.iter_mut().filter(|s| near(s)).min_by_key(|s| read.start.abs_diff(s.next)) else {
             return self.start(read, file_bytes, window_max_bytes);
         };
@@ -269,14 +271,14 @@ mod tests {
         let mut s = Streams::default();
         let mut x = 12345u64;
         let mut sequential = 0;
-        for _ in 0..1000 {
+        for _ in 0..10_000 {
             x = x.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
             let at = (x >> 20) % (1 << 30) / 4096 * 4096;
             if !matches!(s.plan(at..at + 4096, 1 << 30, 16 * MIB), ReadPlan::Random) {
                 sequential += 1;
             }
         }
-        assert!(sequential < 10, "{sequential} of 1000 random reads taken as sequential");
+        assert!(sequential < 10, "{sequential} of 10,000 random reads taken as sequential");
     }
 
     #[test]
