@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use tokio::sync::watch;
 
 /// One version of one file at its source.
@@ -76,19 +77,22 @@ struct FlightState {
 /// A range request to the origin that all readers of its segments share.
 pub(crate) struct Flight {
     pub(crate) file: Arc<FileVersion>,
-    /// The indexes of the segments being fetched.
+    /// The indexes of the segments being fetched, which are all in one 4 MiB block.
     pub(crate) segments: Range<u32>,
     /// Whether this worker has fetched any of these segments before.
     pub(crate) refetched: bool,
     state: Mutex<FlightState>,
     progress: watch::Sender<Progress>,
+    /// One bit for each segment that a reader has waited for. The others wake nobody.
+    awaited: AtomicU64,
 }
 
 impl Flight {
     fn new(file: Arc<FileVersion>, segments: Range<u32>, fetched: &FetchHistory) -> Arc<Self> {
         let refetched = segments.clone().any(|index| fetched.contains(&file.key(index)));
         let state = FlightState { filled: vec![None; segments.len()], error: None };
-        Arc::new(Flight { file, segments, refetched, state: Mutex::new(state), progress: watch::Sender::default() })
+        let (progress, awaited) = Default::default();
+        Arc::new(Flight { file, segments, refetched, state: Mutex::new(state), progress, awaited })
     }
 
     /// Returns the byte range of the file that this flight fetches.
@@ -100,6 +104,7 @@ impl Flight {
     /// Waits for segment `index`.
     pub(crate) async fn ready(&self, index: u32) -> Result<()> {
         let at = index - self.segments.start;
+        self.awaited.fetch_or(1 << at, SeqCst);
         // The sender lives as long as `self`, so this cannot fail.
         let _ = self.progress.subscribe().wait_for(|p| p.ready > at || p.ended).await;
         self.get(index).map(|_| ())
@@ -128,7 +133,10 @@ impl Flight {
     /// Publishes a segment and wakes its waiters. Segments must be published in order.
     pub(crate) fn put(&self, index: u32, filled: FetchedSegment) {
         self.replace(index, filled);
-        self.progress.send_modify(|p| p.ready = index - self.segments.start + 1);
+        self.progress.send_if_modified(|p| {
+            p.ready = index - self.segments.start + 1;
+            self.awaited.load(SeqCst) & 1 << (p.ready - 1) != 0
+        });
     }
 
     /// Replaces a segment's data. This releases the buffers once the segment has been stored.
