@@ -400,16 +400,25 @@ impl Conn {
         let fetches = files.into_iter().map(|read| async move {
             let (source, keep) = self.slot(read.slot, &read.locator)?;
             let file = FileVersion { keep, ..file_version(source, &read.locator, &read.version, read.size)? };
-            self.server.service().prefetch(file).await
+            let file = Arc::new(file);
+            let was_fetched = self.server.service().prefetch(&file).await?;
+            Ok((was_fetched && self.takes_locations(&read)).then_some(file))
         });
-        futures::future::join_all(fetches).await.into_iter().collect::<Result<()>>()?;
-        to.message(data::Data { last: true, ..Default::default() }).await
+        let fetched = futures::future::join_all(fetches).await.into_iter().collect::<Result<Vec<_>>>()?;
+        let locate = |file: Option<Arc<FileVersion>>| self.server.service().unread_location(&*file?);
+        let files = fetched.into_iter().map(|file| locate(file).unwrap_or_default()).collect();
+        to.message(data::Data { last: true, files, ..Default::default() }).await
     }
 
     fn plan_read(&self, read: &data::Read, item: u32) -> Result<ReadPlan> {
         let (source, keep) = self.slot(read.slot, &read.locator)?;
         let wanted = self.server.service().plan_read(source, keep, read, item)?;
-        Ok(wanted.with_locations(read.by_location && read.knows_appended && self.shares_memory))
+        Ok(wanted.with_locations(self.takes_locations(read)))
+    }
+
+    /// Returns whether the reply to `read` may contain locations in shared memory.
+    fn takes_locations(&self, read: &data::Read) -> bool {
+        read.by_location && read.knows_appended && self.shares_memory
     }
 
     /// Returns the source attached under `slot`, after checking that the peer may access `locator`.

@@ -11,6 +11,7 @@ use efc_common::block::{PREFETCH_FILE_BYTES_MAX, segments};
 use efc_common::id::ContentId;
 use efc_common::metrics::{Counter, counter};
 use efc_common::{Error, Kind, Result};
+use efc_proto::data::FileLocation;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -69,12 +70,9 @@ impl Prefetches {
 
     /// Records a read and returns whether it is the first read of a prefetched file. `still_cached`
     /// means that the read did not have to start its own fetch.
-    pub(crate) fn record_read(&self, file: &FileVersion, still_cached: bool) -> bool {
-        if file.size > PREFETCH_FILE_BYTES_MAX {
-            return false;
-        }
+    pub(crate) fn record_read(&self, content: &ContentId, still_cached: bool) -> bool {
         let mut unread = self.unread.lock();
-        let size = unread.young.remove(&file.content).or_else(|| unread.old.remove(&file.content));
+        let size = unread.young.remove(content).or_else(|| unread.old.remove(content));
         size.inspect(|size| if still_cached { &self.used } else { &self.wasted }.increment(*size)).is_some()
     }
 
@@ -91,14 +89,35 @@ impl Prefetches {
 }
 
 impl Service {
-    /// Fetches a whole small file unless it is cached. This does not count as a hit for the
-    /// eviction policy.
+    /// Records a read request, and returns whether it is the first read of a prefetched file. See
+    /// [`Prefetches::record_read`].
+    pub(crate) fn record_request(&self, file: &FileVersion, still_cached: bool) -> bool {
+        let is_first = file.size <= PREFETCH_FILE_BYTES_MAX && self.prefetches.record_read(&file.content, still_cached);
+        if is_first {
+            // The mount that prefetched the file may know its location, and would count its own
+            // read as the first one too.
+            segments(0..file.size).for_each(|index| self.store.revoke_location(&file.key(index)));
+        }
+        is_first
+    }
+
+    /// Returns the location of a prefetched file, if it is in shared memory and still unread.
+    pub(crate) fn unread_location(&self, file: &FileVersion) -> Option<FileLocation> {
+        let locate = |index| self.store.location(&file.key(index));
+        let locations = segments(0..file.size).map(locate).collect::<Option<_>>()?;
+        // Check last, so that a concurrent first read either is seen here or revokes the locations.
+        let is_unread = self.prefetches.unread.lock().young.contains_key(&file.content);
+        is_unread.then(|| FileLocation { locations, content: file.content.0.to_vec().into() })
+    }
+
+    /// Fetches a whole small file unless it is cached or being fetched, and returns whether it did.
+    /// This does not count as a hit for the eviction policy.
     ///
     /// # Errors
     /// Returns [`Kind::NoSpace`] if the cache is full or too many prefetched files are unread.
     /// Returns [`Kind::Busy`] if the source is rate-limited. Errors from the origin are passed on.
-    pub(crate) async fn prefetch(&self, file: FileVersion) -> Result<()> {
-        let (all, file) = (&self.prefetches, Arc::new(file));
+    pub(crate) async fn prefetch(&self, file: &Arc<FileVersion>) -> Result<bool> {
+        let all = &self.prefetches;
         if !(1..=PREFETCH_FILE_BYTES_MAX).contains(&file.size) {
             return Err(Error::new(Kind::Invalid, "only non-empty files of up to 1 MiB are prefetched"));
         }
@@ -107,7 +126,7 @@ impl Service {
         }
         let _slot = all.slots.acquire().await;
         if self.store.contains(&file.key(0)) {
-            return Ok(());
+            return Ok(false);
         }
         let running = all.running_bytes.fetch_add(file.size, Relaxed) + file.size;
         let _running = RunningPrefetch(&all.running_bytes, file.size);
@@ -120,15 +139,15 @@ impl Service {
             if !has_space || unread.young.len() >= UNREAD_MAX {
                 return Err(Error::new(Kind::NoSpace, "the cache is full, or too many prefetched files are unread"));
             }
-            self.fetcher.fetch_missing(&file, 0, &mut pieces);
+            self.fetcher.fetch_missing(file, 0, &mut pieces);
             if pieces[0].as_ref().and_then(SegmentSource::own_flight).is_some() {
                 all.fetched.increment(file.size);
                 all.wasted.increment(unread.young.insert(file.content, file.size).unwrap_or(0));
             }
         }
         for flight in pieces.iter().flatten().filter_map(SegmentSource::own_flight) {
-            flight.ended().await.inspect_err(|_| _ = all.record_read(&file, false))?;
+            flight.ended().await.inspect_err(|_| _ = all.record_read(&file.content, false))?;
         }
-        Ok(())
+        Ok(pieces[0].as_ref().and_then(SegmentSource::own_flight).is_some())
     }
 }

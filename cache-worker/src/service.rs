@@ -19,7 +19,10 @@ use crate::socket::PayloadPart;
 use crate::source::{AttachedSource, Sources};
 use crate::store::{InsertOptions, Segment, Store, Tier};
 use bytes::Bytes;
-use efc_common::block::{FILE_BYTES_MAX, GRANULE_BYTES, SEGMENT_BYTES, block_of, segment_range, segments, widen};
+use efc_common::block::{
+    BLOCK_BYTES, FILE_BYTES_MAX, GRANULE_BYTES, SEGMENT_BYTES, block_of, segment_range, segments, widen,
+};
+use efc_common::id::ContentId;
 use efc_common::limit::{ByteBudget, Reservation};
 use efc_common::metrics::{Counter, counter};
 use efc_common::node::{LOCATOR_BYTES_MAX, VERSION_BYTES_MAX};
@@ -30,13 +33,17 @@ use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 /// The maximum payload of a reply frame. It is smaller than a 4 MiB block, so that a reader gets
 /// the start of a block while the rest is being fetched.
 const FRAME_BYTES: usize = 1 << 20;
+/// How long a local client's read-ahead waits for the rest of a block, so that all its locations
+/// fit in one frame. Each frame wakes both processes.
+const BLOCK_WAIT: Duration = Duration::from_millis(20);
 /// The maximum number of concurrent blocking reads from the tiers.
 const TIER_READS_MAX: usize = 32;
 
@@ -104,6 +111,8 @@ pub(crate) struct ReadPlan {
     pieces: Vec<Option<SegmentSource>>,
     cached_only: bool,
     by_location: bool,
+    /// Whether the request is for a whole block, and its previous frame had stable locations.
+    is_local_read_ahead: bool,
 }
 
 impl ReadPlan {
@@ -141,19 +150,27 @@ struct FrameBuilder {
     holds: Vec<Arc<Reservation>>,
     bytes: usize,
     tier: data::Tier,
+    /// Whether the frame has locations, and all of them will probably stay valid.
+    is_stable: bool,
 }
 
 impl FrameBuilder {
-    /// Returns whether `bytes` more bytes from `tier` can be added to this frame.
-    fn accepts(&self, tier: data::Tier, bytes: usize, by_location: bool) -> bool {
-        let like = self.tier == tier && by_location != self.locations.is_empty();
-        self.bytes == 0 || (like && self.bytes + bytes <= FRAME_BYTES)
+    /// Returns whether `bytes` more bytes of data from `tier` can be added to this frame.
+    fn accepts(&self, tier: data::Tier, bytes: usize) -> bool {
+        self.bytes == 0 || (self.tier == tier && self.locations.is_empty() && self.bytes + bytes <= FRAME_BYTES)
     }
 
-    fn add_location(&mut self, tier: data::Tier, part: &Range<u32>, location: data::Location) {
-        self.tier = tier;
-        self.bytes += part.len();
-        self.locations.push(location);
+    /// Adds a location, or returns `false` if it must go in the next frame. Stable locations may
+    /// cover any number of bytes, because the client does not copy them at once.
+    fn try_add_location(&mut self, tier: data::Tier, part: &Range<u32>, at: data::Location, is_stable: bool) -> bool {
+        let is_alike = (self.tier, self.is_stable) == (tier, is_stable) && !self.locations.is_empty();
+        let fits = self.bytes == 0 || (is_alike && (is_stable || self.bytes + part.len() <= FRAME_BYTES));
+        if fits {
+            (self.tier, self.is_stable) = (tier, is_stable);
+            self.bytes += part.len();
+            self.locations.push(at);
+        }
+        fits
     }
 
     fn add(&mut self, tier: data::Tier, part: &Range<u32>, sums: &[u32]) {
@@ -218,6 +235,7 @@ impl Service {
             pieces,
             cached_only: read.cached_only,
             by_location: false,
+            is_local_read_ahead: false,
         })
     }
 
@@ -228,14 +246,14 @@ impl Service {
         }
     }
 
-    /// Sends the data of a read in order, in frames of up to 1 MiB.
+    /// Sends the data of a read in order, as it becomes available.
     pub(crate) async fn serve_read(&self, to: &Replier, mut w: ReadPlan) -> Result<()> {
         self.start(&mut w);
         if w.pieces.iter().any(Option::is_none) {
             return Err(Error::new(Kind::NotFound, "not in the cache"));
         }
         let existed = |piece: &Option<SegmentSource>| piece.as_ref().and_then(SegmentSource::own_flight).is_none();
-        let is_first_use = self.prefetches.record_read(&w.file, existed(&w.pieces[0]));
+        let is_first_use = self.record_request(&w.file, existed(&w.pieces[0]));
         let head_start = w.pieces.iter().any(existed);
         let mut at = w.first;
         while at < w.end() {
@@ -267,8 +285,10 @@ impl Service {
                 refetched,
                 prefetched,
                 head_start,
-                stable: placed > 0 && self.store.is_memory_stable(run.tier == data::Tier::Origin),
+                stable: run.is_stable,
+                files: Vec::new(),
             };
+            w.is_local_read_ahead = run.is_stable && w.wide.end - w.wide.start == u64::from(BLOCK_BYTES);
             self.served.add(run.tier, run.bytes);
             to.send(&head.into(), run.parts, bulk, run.holds).await?;
         }
@@ -301,6 +321,9 @@ impl Service {
                     // latency. Later segments wait for a whole frame, which saves messages.
                     if empty && index > w.first {
                         // Ignore errors here. The `ready` call below reports any for this segment.
+                        if w.is_local_read_ahead {
+                            let _ = timeout(BLOCK_WAIT, flight.ready(w.end().min(flight.segments.end) - 1)).await;
+                        }
                         let end = (index + 1).next_multiple_of(FRAME_BYTES as u32 / SEGMENT_BYTES);
                         let _ = flight.ready(end.min(w.end()).min(flight.segments.end) - 1).await;
                     }
@@ -328,7 +351,7 @@ impl Service {
                             }
                         }
                         FetchedSegment::Buffered { pieces, sums, hold } => {
-                            if !run.accepts(data::Tier::Origin, part.len(), false) {
+                            if !run.accepts(data::Tier::Origin, part.len()) {
                                 return Ok(false);
                             }
                             let Some(window) = reserve_for_frame(to.window(), part.len(), empty).await else {
@@ -371,12 +394,12 @@ impl Service {
         part: &Range<u32>,
         to: &Replier,
     ) -> Result<bool> {
-        if !run.accepts(tier, part.len(), location.is_some()) {
-            return Ok(false);
-        }
         if let Some(location) = location {
-            run.add_location(tier, part, location);
-            return Ok(true);
+            let is_stable = self.store.is_stable(&segment, tier == data::Tier::Origin);
+            return Ok(run.try_add_location(tier, part, location, is_stable));
+        }
+        if !run.accepts(tier, part.len()) {
+            return Ok(false);
         }
         if segment.sendable() {
             run.add(tier, part, segment.sums());
@@ -408,7 +431,7 @@ impl Service {
         self.start(&mut w);
         // If the file was prefetched, mark it as used now. Otherwise, the first read after this
         // warm-up would count as served from the origin instead of as a hit.
-        self.prefetches.record_read(&w.file, true);
+        self.record_request(&w.file, true);
         let (mut filled, mut tier) = (0u64, data::Tier::Memory);
         let mut before: Option<Arc<crate::flight::Flight>> = None;
         for piece in w.pieces.iter().flatten() {
@@ -437,7 +460,9 @@ impl Service {
     pub(crate) fn touched(&self, touches: &[data::Touch]) {
         for t in touches {
             self.store.touch(t.at, t.seal);
-            self.served.add(data::Tier::Memory, t.bytes as usize);
+            let prefetched = t.prefetched[..].try_into().ok().map(ContentId);
+            prefetched.inspect(|content| _ = self.prefetches.record_read(content, true));
+            self.served.add(prefetched.map_or(data::Tier::Memory, |_| data::Tier::Origin), t.bytes as usize);
         }
     }
 
@@ -449,7 +474,7 @@ impl Service {
             self.listings.invalidate(&source, &request.dir, request.below);
             return to.message(data::Listing { last: true, ..Default::default() }).await;
         }
-        let max_age = std::time::Duration::from_millis(request.max_age_ms);
+        let max_age = Duration::from_millis(request.max_age_ms);
         let (listing, origin) = self.listings.get(source, request.dir, max_age, request.attributes).await?;
         let mut head = listing.head();
         head.origin = origin;

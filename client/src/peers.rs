@@ -6,8 +6,8 @@
 //! worker.
 //!
 //! Invariants:
-//! - All returned data is verified against the checksums computed when it was fetched from the
-//!   origin. A mismatch is counted and causes a failover.
+//! - All data that is copied into this process is verified against the checksums computed when it
+//!   was fetched from the origin. A mismatch is counted and causes a failover.
 //! - A dead worker costs one timeout in total, not one per read. Its circuit breaker opens and
 //!   stays open until a background probe succeeds.
 //! - A slow origin does not cause a failover, which would fetch the data twice. A silent worker is
@@ -22,6 +22,7 @@ mod pool;
 mod prefetch;
 mod read;
 
+pub use locations::DirectRead;
 pub use many::{ManyStream, ReadItem};
 pub use payload::{Chunk, Payload, SharedRun, Tier};
 pub use read::ReadStream;
@@ -200,11 +201,24 @@ impl Peers {
         self.inner.pool.replace_source(source, keys);
     }
 
-    /// Reads and verifies `range` directly from a local worker's shared memory, without sending a
-    /// request. Returns `None` unless this client has read the segments before and they are still
-    /// in memory.
-    pub fn read_shared(&self, content: ContentId, range: &Range<u64>) -> Option<Vec<Bytes>> {
-        self.inner.locations.read(content, range)
+    /// Reads `range` directly from a local worker's shared memory, without sending a request.
+    /// `take` extracts the data from the payloads, or returns `None` if it has been evicted.
+    ///
+    /// Returns `None` unless this client has read or prefetched the segments before and they are
+    /// still in memory.
+    pub fn read_shared<T>(
+        &self,
+        content: ContentId,
+        range: &Range<u64>,
+        take: impl FnOnce(Vec<Payload>) -> Option<T>,
+    ) -> Option<DirectRead<T>> {
+        self.inner.locations.read(content, range, take)
+    }
+
+    /// Reports recent direct reads to the workers now. Call this before exiting, so that they do
+    /// not count prefetched files as unread.
+    pub fn report_reads(&self) {
+        self.inner.locations.report();
     }
 
     /// Returns the first owner of `key` if that worker is currently unreachable.
@@ -379,15 +393,18 @@ impl Peers {
 }
 
 impl PeersState {
-    /// Caches the locations of a file's segments in a local worker's memory.
-    fn remember(&self, file: &FileRef, offset: u64, locations: &[data::Location], conn: &Arc<Connection>) {
-        self.start_reporter.call_once(|| self.tasks.spawn(self.locations.clone().report_reads()));
-        let content = ContentId::new(self.source, &file.locator, &file.version);
-        self.locations.remember(content, offset, locations, conn);
+    /// Returns the cache of locations, after making sure that reads from it will be reported.
+    fn locations(&self) -> &LocationCache {
+        self.start_reporter.call_once(|| self.tasks.spawn(self.locations.clone().keep_reporting()));
+        &self.locations
+    }
+
+    fn content(&self, file: &FileRef) -> ContentId {
+        ContentId::new(self.source, &file.locator, &file.version)
     }
 
     fn block_key(&self, file: &FileRef, offset: u64) -> RingKey {
-        RingKey::block(ContentId::new(self.source, &file.locator, &file.version), offset)
+        RingKey::block(self.content(file), offset)
     }
 
     /// Returns the owners of `key` in order of preference, skipping any whose circuit breaker is
@@ -414,9 +431,19 @@ impl PeersState {
         Err(no_worker(last))
     }
 
-    /// Sends a request to one worker and returns all frames of the reply. Retries once on a new
-    /// connection if the pooled one was broken.
+    /// Sends a request to one worker and returns all frames of the reply.
     async fn request_one(&self, remote: &Arc<Remote>, message: &Message, bulk_max: usize) -> Result<Vec<Frame>> {
+        Ok(self.exchange(remote, message, bulk_max).await?.1)
+    }
+
+    /// Like `request_one`, but also returns the connection that carried the reply. Retries once on
+    /// a new connection if the pooled one was broken.
+    async fn exchange(
+        &self,
+        remote: &Arc<Remote>,
+        message: &Message,
+        bulk_max: usize,
+    ) -> Result<(Arc<Connection>, Vec<Frame>)> {
         let deadline = Instant::now() + self.options.deadline;
         let mut fresh = false;
         loop {
@@ -430,7 +457,7 @@ impl PeersState {
                     remote.trip(&e);
                     return Err(e);
                 }
-                other => return other,
+                other => return Ok((conn, other?)),
             }
         }
     }

@@ -11,8 +11,9 @@ use efc_common::checksum;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
 use efc_proto::shared::{Seals, in_whole_file};
+use rustix::pipe::{SpliceFlags, splice};
 use std::ops::Range;
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 
 /// A read-only view of a local worker's memory tier, received over one connection.
 #[derive(Debug)]
@@ -42,9 +43,52 @@ impl SharedMemory {
     /// # Errors
     /// Returns [`Kind::Corrupt`] if a checksum does not match or the location is invalid.
     pub fn read(&self, location: &data::Location, part: Range<u32>, out: &mut Vec<u8>) -> Result<Option<usize>> {
-        let sums = location.len.div_ceil(GRANULE_BYTES) as usize;
+        let (file, at) = self.locate(location, &part)?;
+        let first = part.start / GRANULE_BYTES;
+        let wide = first * GRANULE_BYTES..part.end.next_multiple_of(GRANULE_BYTES).min(location.len);
+        if !self.is_sealed(location) {
+            return Ok(None);
+        }
+        let start = out.len();
+        if !copy(file, at + wide.start as u64, wide.len(), out)? || !self.is_sealed(location) {
+            out.truncate(start);
+            return Ok(None);
+        }
+        checksum::verify(&out[start..], &location.sums[first as usize..wide.end.div_ceil(GRANULE_BYTES) as usize])?;
+        Ok(Some((part.start - wide.start) as usize))
+    }
+
+    /// Returns whether a segment is still in the tier, and the tier supports splicing.
+    ///
+    /// That needs a worker that frees a segment's pages without changing them. It has checked this
+    /// at startup for the file of whole segments and for appended segments. Elsewhere, the kernel
+    /// may have put several segments in one huge page, and would free one by zeroing it in place.
+    pub fn can_splice(&self, location: &data::Location) -> bool {
+        let is_isolated = in_whole_file(location.at / SEGMENT_BYTES as u64) || location.appended_at != 0;
+        self.whole.is_some() && is_isolated && self.is_sealed(location)
+    }
+
+    /// Adds references to the pages of `part` to `pipe`, without reading or verifying them. The
+    /// pages keep their content even if the worker evicts the segment afterwards.
+    ///
+    /// Returns `false` if the segment has been evicted, the location is invalid, the pipe is full,
+    /// or the tier does not [support this](Self::can_splice). The pipe may then hold wrong data.
+    pub fn splice(&self, location: &data::Location, part: Range<u32>, pipe: BorrowedFd<'_>) -> bool {
+        let Ok((file, start)) = self.locate(location, &part) else { return false };
+        let mut at = start + u64::from(part.start);
+        self.can_splice(location)
+            && splice(file, Some(&mut at), pipe, None, part.len(), SpliceFlags::NONBLOCK) == Ok(part.len())
+            && self.is_sealed(location)
+    }
+
+    fn is_sealed(&self, location: &data::Location) -> bool {
+        self.seals.get(location.at / SEGMENT_BYTES as u64) == Some(location.seal)
+    }
+
+    /// Returns the file and offset of a segment, after checking that it contains `part`.
+    fn locate(&self, location: &data::Location, part: &Range<u32>) -> Result<(&OwnedFd, u64)> {
         let valid = location.len <= SEGMENT_BYTES
-            && location.sums.len() == sums
+            && location.sums.len() == location.len.div_ceil(GRANULE_BYTES) as usize
             && [location.at, location.appended_at].iter().all(|at| at.is_multiple_of(SEGMENT_BYTES as u64));
         if !valid || part.is_empty() || part.end > location.len {
             return Err(Error::new(Kind::Corrupt, "worker sent an invalid memory location")
@@ -52,21 +96,8 @@ impl SharedMemory {
                 .with("bytes", location.len)
                 .with("part", format!("{}..{}", part.start, part.end)));
         }
-        let slot = location.at / SEGMENT_BYTES as u64;
-        let first = part.start / GRANULE_BYTES;
-        let wide = first * GRANULE_BYTES..part.end.next_multiple_of(GRANULE_BYTES).min(location.len);
-        if self.seals.get(slot) != Some(location.seal) {
-            return Ok(None);
-        }
-        let start = out.len();
-        let file = self.whole.as_ref().filter(|_| in_whole_file(slot)).unwrap_or(&self.data);
-        let at = if location.appended_at == 0 { location.at } else { location.appended_at };
-        if !copy(file, at + wide.start as u64, wide.len(), out)? || self.seals.get(slot) != Some(location.seal) {
-            out.truncate(start);
-            return Ok(None);
-        }
-        checksum::verify(&out[start..], &location.sums[first as usize..wide.end.div_ceil(GRANULE_BYTES) as usize])?;
-        Ok(Some((part.start - wide.start) as usize))
+        let whole = self.whole.as_ref().filter(|_| in_whole_file(location.at / SEGMENT_BYTES as u64));
+        Ok((whole.unwrap_or(&self.data), if location.appended_at == 0 { location.at } else { location.appended_at }))
     }
 
     /// Reads `bytes` bytes at file offset `offset` into one buffer. `locations` lists the

@@ -347,6 +347,7 @@ impl MountProcess {
         }
         let (tasks, source_watcher) = (TaskGroup::new(), TaskGroup::new());
         tasks.spawn(efc_common::alloc::trim_when_idle());
+        tasks.spawn(crate::kernel::close_idle_pipes());
         let Resolved { tree, consistency, watched_file: follows, read_write } = resolve(&args.source, &options).await?;
         if options.read_write && !read_write {
             (options.read_write, options.writeback) = (false, false);

@@ -305,6 +305,7 @@ impl Source {
     /// # Errors
     /// Fails if changes could not be flushed to the origin. Those changes are lost.
     pub(crate) async fn end(&self) -> Result<()> {
+        self.cluster.peers.report_reads();
         let flushed = self.fs.shut_down(STOP_TIMEOUT).await;
         if let Some(tree) = &self.object_tree {
             let report = report_changes(tree, &self.cluster.peers, Duration::ZERO);

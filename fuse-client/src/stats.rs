@@ -65,6 +65,9 @@ pub struct Stats {
     pub tiers: BTreeMap<String, TierStats>,
     /// Bytes that the kernel requested with READ. This excludes hits in the kernel's page cache.
     pub fuse_read_bytes: u64,
+    /// The part of `fuse_read_bytes` that went straight from a local worker's memory to the kernel.
+    #[serde(default)]
+    pub fuse_spliced_bytes: u64,
     /// The number of inodes that the kernel may reference.
     pub inodes: u64,
     /// The read memory budget, as (used bytes, total bytes, number of waits).
@@ -124,6 +127,7 @@ impl Stats {
                 "efc_read_hits_total" => self.tiers.entry(label("tier")).or_default().reads += n,
                 "efc_read_bytes_total" => self.tiers.entry(label("tier")).or_default().bytes += n,
                 "efc_fuse_read_bytes_total" => self.fuse_read_bytes = n,
+                "efc_fuse_spliced_bytes_total" => self.fuse_spliced_bytes = n,
                 "efc_origin_requests_total" => *self.origin_requests.entry(label("kind")).or_default() += n,
                 "efc_ring_epoch" => self.ring_epoch = n,
                 _ => {}

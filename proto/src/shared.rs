@@ -15,7 +15,7 @@
 //! names. The worker passes read-only descriptors for the data file and the seals file over its
 //! Unix socket, attached to its `Hello`. The seals file is an array of native-endian `u64` values,
 //! one per slot. Clients check that it cannot shrink (`F_SEAL_SHRINK`), which makes mapping it
-//! safe. They read the data file with `pread` and never map it.
+//! safe. They read the data file with `pread` or `splice`, and never map it.
 
 use efc_common::error::Context;
 use efc_common::{Error, Kind, Result};

@@ -27,6 +27,7 @@ mod recover;
 #[cfg(test)]
 mod restart;
 mod segment;
+mod sharing;
 mod slab;
 #[cfg(test)]
 mod suite;
@@ -36,7 +37,6 @@ mod tiering;
 mod whole;
 mod writer;
 
-use std::os::fd::{AsFd, BorrowedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -356,23 +356,6 @@ impl Store {
         None
     }
 
-    /// Returns the descriptors that let local clients read the memory tier directly, or `None` if
-    /// it cannot be shared.
-    pub fn shared_files(&self) -> Option<Vec<BorrowedFd<'_>>> {
-        let share = self.tiers.memory.as_ref()?.share()?;
-        Some(share.files.iter().map(|f| f.as_fd()).collect())
-    }
-
-    /// Counts a client's direct read from shared memory at offset `at` as a hit. Each memory slot
-    /// has a counter that changes when the slot is reused, and `seal` is the value that the client
-    /// saw. If the counter has changed since, the eviction policy ignores the hit.
-    pub fn touch(&self, at: u64, seal: u64) {
-        if let Some(memory) = &self.tiers.memory {
-            memory.touch(at, seal);
-            self.tiers.counters.looked_up(Tier::Memory, true);
-        }
-    }
-
     /// Returns whether the slowest tier for `key` could store `bytes` more and still have an eighth
     /// free. Pending copies from memory count as stored. Prefetching leaves this margin for data
     /// that clients request.
@@ -380,18 +363,6 @@ impl Store {
         let last = self.tiers.disk_for(key).or(self.tiers.memory.as_ref());
         let bytes = bytes + self.writer.backlog_bytes() / self.tiers.disks.len().max(1) as u64;
         last.map(|tier| tier.occupancy()).is_some_and(|(held, limit)| held + bytes <= limit - limit / 8)
-    }
-
-    /// Returns whether a segment that was just served from memory will probably stay there for the
-    /// next few seconds. Set `is_filling` if the segment was fetched rather than found.
-    pub fn is_memory_stable(&self, is_filling: bool) -> bool {
-        self.tiers.memory.as_ref().is_some_and(|memory| memory.is_stable(is_filling))
-    }
-
-    /// Returns whether a new segment may soon be lost, because the memory tier is evicting and no
-    /// disk keeps a copy.
-    pub fn may_lose(&self, key: &SegmentKey) -> bool {
-        self.tiers.disk_for(key).is_none() && !self.is_memory_stable(false)
     }
 
     /// Returns whether any tier contains `key`, without counting a hit or miss.

@@ -243,7 +243,7 @@ impl Segment {
     pub fn location(&self) -> Option<data::Location> {
         let share = self.entry.shared.share.as_ref().filter(|_| self.sendable())?;
         let slot = self.entry.slot as u64;
-        // The seal (the slot's reuse counter) cannot change while this guard exists.
+        // This guard keeps the slot from being reused, so the seal belongs to this segment.
         let seal = share.seals.get(slot)?;
         let (at, sums) = (slot_offset(self.entry.slot), self.sums().to_vec());
         let appended_at = self.entry.shared.appender_for(self.entry.slot).map_or(0, |a| a.offset(self.entry.slot));

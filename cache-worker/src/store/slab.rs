@@ -204,8 +204,8 @@ impl Slab {
         let slot = at / SEGMENT_BYTES as u64;
         let mut guard = self.state.lock();
         let s = &mut *guard;
-        // A seal is broken only after its entry has left the table. The lock keeps entries in the
-        // table, so a matching seal proves that `entry` is the segment that the client read.
+        // A slot is reused only after its entry has left the table and its seal has been broken.
+        // The lock keeps entries in the table, so a matching seal identifies the segment.
         if let Some(Some(entry)) = s.slots.get(slot as usize)
             && share.seals.get(slot) == Some(seal)
             && !entry.pinned.load(Relaxed)

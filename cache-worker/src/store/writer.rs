@@ -40,6 +40,8 @@ const BURST_GAP: Duration = Duration::from_millis(100);
 const BURST_MAX: Duration = Duration::from_secs(5);
 /// The most bytes whose copies a burst delays. A stopping worker has a few seconds to write them.
 const BURST_BYTES_MAX: u64 = 1 << 30;
+/// A backlog of this size outlasts all the read-ahead of a mount with the default memory budget.
+const LONG_BACKLOG_BYTES: u64 = 512 << 20;
 /// During a burst, the thread checks the memory tier's free space after every so many bytes.
 const RECHECK_BYTES: u64 = 16 << 20;
 /// The number of slots that a sweep scans each time it locks the memory tier.
@@ -55,8 +57,8 @@ struct Queue {
     promotions: VecDeque<Arc<SlabEntry>>,
     /// The slot at which the sweep for skipped entries resumes, or `None` if no sweep is needed.
     sweep: Option<u32>,
-    /// Whether the queue overflowed again during the sweep, so that another sweep must follow.
-    sweep_again: bool,
+    /// The size of the entries skipped since the sweep began. If there are any, another must follow.
+    skipped_bytes: u64,
     /// The key of the entry being copied, and whether it is pinned.
     busy: Option<(SegmentKey, bool)>,
     /// When the current copy started.
@@ -121,11 +123,25 @@ impl Writer {
     /// consulted once per entry, and only when the queue has space.
     pub(super) fn offer(&self, entry: Arc<SlabEntry>) {
         if self.thread.is_some() {
-            if self.state.queue.lock().arrived(cost(entry.len), Instant::now()) {
+            let (mut q, bytes) = (self.state.queue.lock(), cost(entry.len));
+            if q.arrived(bytes, Instant::now()) {
                 self.state.work.notify_one();
             }
+            // Do not overtake skipped entries. If the newest data were copied first, it would also
+            // be evicted first, before read-ahead has used it.
+            if q.sweep.is_some() && q.backlog_bytes > self.state.bytes_max {
+                q.skipped_bytes += bytes;
+                return;
+            }
+            drop(q);
             self.state.offer(entry);
         }
+    }
+
+    /// Returns whether a new memory entry waits behind so many copies that it will not become
+    /// evictable soon.
+    pub(super) fn keeps(&self, entry: &SlabEntry) -> bool {
+        !entry.offered.load(Relaxed) && self.backlog_bytes() >= LONG_BACKLOG_BYTES && self.is_copying()
     }
 
     /// Returns an upper bound on the bytes that are waiting to be copied to the disks.
@@ -223,6 +239,14 @@ impl Queue {
         Some((first + BURST_MAX).min(latest + BURST_GAP)).filter(|until| now < *until)
     }
 
+    /// Ends a sweep, and returns the slot at which the next one starts if one is needed.
+    fn end_sweep(&mut self) -> Option<u32> {
+        let skipped = std::mem::take(&mut self.skipped_bytes);
+        // The backlog still counts the entries that were declined or removed, so correct it.
+        self.backlog_bytes = self.backlog_bytes.min(self.writes_bytes + skipped);
+        (skipped > 0).then_some(0)
+    }
+
     fn next(&mut self, may_write: bool) -> Option<Job> {
         let job = match self.writes.pop_front_if(|_| may_write) {
             Some(e) => Job::Write(e),
@@ -294,9 +318,7 @@ impl WriterState {
                 continue;
             }
             if let Some(from) = q.sweep {
-                let next = MutexGuard::unlocked(&mut q, || self.sweep(from));
-                let again = next.is_none() && std::mem::take(&mut q.sweep_again);
-                q.sweep = if again { Some(0) } else { next };
+                q.sweep = MutexGuard::unlocked(&mut q, || self.sweep(from)).or_else(|| q.end_sweep());
                 continue;
             }
             (q.burst, q.backlog_bytes) = (None, 0);
@@ -321,7 +343,7 @@ impl WriterState {
             return true;
         }
         if q.sweep.is_some() {
-            q.sweep_again = true;
+            q.skipped_bytes += bytes;
         } else {
             q.sweep = Some(0);
         }
@@ -408,5 +430,12 @@ mod tests {
         assert_eq!(burst(BURST_MAX).delayed_until(start + BURST_MAX), None);
         assert_eq!(Queue { backlog_bytes: BURST_BYTES_MAX, ..burst(short) }.delayed_until(start + short), None);
         assert_eq!(Queue { flushing: 1, ..burst(short) }.delayed_until(start + short), None);
+    }
+
+    #[test]
+    fn a_finished_sweep_leaves_only_the_queued_and_skipped_entries_in_the_backlog() {
+        let mut queue = Queue { backlog_bytes: 1000, writes_bytes: 20, skipped_bytes: 3, ..Queue::default() };
+        assert_eq!((queue.end_sweep(), queue.backlog_bytes), (Some(0), 23));
+        assert_eq!((queue.end_sweep(), queue.backlog_bytes), (None, 20));
     }
 }

@@ -34,7 +34,8 @@ fn content(file: &FileRef) -> ContentId {
 }
 
 fn read_shared(peers: &Peers, file: &FileRef, range: Range<u64>) -> Option<Bytes> {
-    peers.read_shared(content(file), &range).map(|pieces| pieces.concat().into())
+    let copy = |payloads: Vec<Payload>| payloads.into_iter().map(Payload::into_buffer).collect::<Option<Vec<_>>>();
+    peers.read_shared(content(file), &range, copy).map(|read| read.data.concat().into())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -127,6 +128,64 @@ async fn read_ahead_stays_in_the_worker_only_while_its_tier_has_space() {
     assert!(read_ahead(&peers, &file).await.iter().all(|payload| matches!(payload, Payload::Buffer(_))));
 }
 
+/// Splices `payloads` into a new pipe, and returns its read end.
+fn splice(payloads: &[Payload]) -> Option<std::io::PipeReader> {
+    let (output, input) = std::io::pipe().expect("pipe");
+    rustix::pipe::fcntl_setpipe_size(&input, MIB as usize).expect("a large pipe");
+    payloads.iter().all(|payload| payload.splice(std::os::fd::AsFd::as_fd(&input))).then_some(output)
+}
+
+fn drain(mut pipe: std::io::PipeReader) -> Bytes {
+    let mut bytes = Vec::new();
+    std::io::Read::read_to_end(&mut pipe, &mut bytes).expect("read the pipe");
+    bytes.into()
+}
+
+/// Spliced data is not verified, so the pages in a pipe must outlive the segment unchanged.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn spliced_data_survives_its_eviction_and_evicted_data_is_not_spliced() {
+    let (dir, origin) = (tempfile::tempdir().expect("dir"), FakeOrigin::new());
+    let (_worker, _, peers) = local_worker(dir.path(), 128 << 20, &origin).await;
+    let mut spliced = Vec::new();
+    for (seed, size) in (0..).zip([1, 4097, 115_000, SEG - 1, SEG, 3 * SEG + 777]) {
+        let data = pattern(seed, size as usize);
+        let payloads = read_ahead(&peers, &origin.put(&format!("f{seed}"), "1", data.clone())).await;
+        spliced.push((splice(&payloads).expect("the tier should support splicing"), payloads, data));
+    }
+    peers.evict_all().await;
+    read_ahead(&peers, &origin.put("other", "1", pattern(9, 4 * MIB as usize - 1))).await;
+    for (pipe, payloads, data) in spliced {
+        assert!(drain(pipe) == data, "{} bytes changed in the pipe", data.len());
+        assert!(splice(&payloads).is_none(), "{} evicted bytes were spliced", data.len());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_prefetched_file_needs_no_request_and_only_its_first_read_counts_as_a_miss() {
+    let (dir, origin) = (tempfile::tempdir().expect("dir"), FakeOrigin::new());
+    let (_worker, _, peers) = local_worker(dir.path(), 128 << 20, &origin).await;
+    let data = pattern(1, (SEG + 777) as usize);
+    let [mine, taken] = ["mine", "taken"].map(|name| origin.put(name, "1", data.clone()));
+    peers.prefetch(&[mine.clone(), taken.clone()]).await.expect("prefetch");
+    let is_first = |file: &FileRef| peers.read_shared(content(file), &(0..file.size), Some).map(|read| read.prefetched);
+    assert_eq!([is_first(&mine), is_first(&mine)], [Some(true), Some(false)]);
+    assert!(read_shared(&peers, &mine, 0..mine.size) == Some(data));
+
+    // A warm-up stands in for another client, because it does not refresh this client's locations.
+    peers.fill(&taken, 0..taken.size).await.expect("fill");
+    assert!(read_shared(&peers, &taken, 0..10).is_none(), "another client's first read must revoke the location");
+
+    // The worker must learn of the first read even if it has evicted the file by then.
+    peers.evict_all().await;
+    peers.report_reads();
+    let end = Instant::now() + Duration::from_secs(10);
+    while peers.cache_stat().await[0].1.as_ref().expect("stats").served_origin_bytes != mine.size {
+        assert!(Instant::now() < end, "the first read was not counted as origin traffic");
+        sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!(origin.reads.lock().len(), 2);
+}
+
 /// If a client lost the race with an eviction, the worker would have to fetch the data again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_tier_without_a_disk_sends_the_data_that_it_has_just_fetched() {
@@ -186,7 +245,12 @@ async fn readers_never_see_wrong_data_while_slots_are_reused() {
                 let from = (state >> 20) % (file.size - 1);
                 let range = from..(from + 1 + (state >> 33) % 100_000).min(file.size);
                 let want = data.slice(range.start as usize..range.end as usize);
-                match read_shared(&peers, file, range.clone()) {
+                let piped = || peers.read_shared(content(file), &range, |payloads| splice(&payloads));
+                let got = match seed % 2 {
+                    0 => read_shared(&peers, file, range.clone()),
+                    _ => piped().map(|read| drain(read.data)),
+                };
+                match got {
                     Some(got) => {
                         assert!(got == want, "{range:?} read directly");
                         direct += 1;

@@ -8,8 +8,8 @@
 //! Direct reads are reported to the workers once per second, for their eviction policies and
 //! statistics.
 
+use super::payload::{Payload, SharedRun};
 use crate::wire::Connection;
-use bytes::Bytes;
 use efc_common::block::{SEGMENT_BYTES, segments};
 use efc_common::id::ContentId;
 use efc_proto::data;
@@ -20,17 +20,34 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 
 /// The interval between reports to the workers.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the report of a prefetched file's first read waits for other reads. Until it arrives,
+/// the worker would count another client's read as the first.
+const FIRST_READ_DELAY: Duration = Duration::from_millis(20);
 /// The maximum number of segments reported per interval. Reads of further segments are not counted
 /// as hits.
 const TOUCHED_MAX: usize = 4096;
 
+/// The result of a read that needed no request.
+#[derive(Debug)]
+pub struct DirectRead<T> {
+    /// What the caller extracted from the payloads.
+    pub data: T,
+    /// Whether this is the first read of data that was prefetched from the origin.
+    pub prefetched: bool,
+}
+
 /// The location of a segment in the memory that was shared over `conn`.
 struct CachedLocation {
     conn: Weak<Connection>,
-    location: data::Location,
+    /// The one location, in the form that a [`SharedRun`] shares.
+    location: Arc<[data::Location]>,
+    /// The worker's id for the file, if the segment was prefetched and has not been read yet.
+    prefetched: Mutex<Option<ContentId>>,
     /// The number of bytes read since the last report.
     unreported: AtomicU64,
 }
@@ -39,92 +56,118 @@ struct CachedLocation {
 pub(super) struct LocationCache {
     known: Cache<(ContentId, u32), Arc<CachedLocation>>,
     touched: Mutex<Vec<Arc<CachedLocation>>>,
+    /// The unreported first reads of prefetched segments. There is at most one for each entry.
+    first_reads: Mutex<Vec<(Weak<Connection>, data::Touch)>>,
+    first_read: Notify,
 }
 
 impl LocationCache {
     /// Creates a cache for up to `entries` segments.
     pub(super) fn new(entries: u64) -> Self {
-        LocationCache { known: Cache::new(entries), touched: Mutex::default() }
+        let (touched, first_reads, first_read) = Default::default();
+        LocationCache { known: Cache::new(entries), touched, first_reads, first_read }
     }
 
     /// Caches the locations of consecutive segments of `content`, starting with the one that
-    /// contains `offset`.
+    /// contains `offset`. If nobody has read them yet, `prefetched` is the worker's id for the file.
     pub(super) fn remember(
         &self,
         content: ContentId,
         offset: u64,
         locations: &[data::Location],
         conn: &Arc<Connection>,
+        prefetched: Option<ContentId>,
     ) {
         let first = (offset / SEGMENT_BYTES as u64) as u32;
         for (index, location) in (first..).zip(locations) {
             let known = CachedLocation {
                 conn: Arc::downgrade(conn),
-                location: location.clone(),
+                location: [location.clone()].into(),
+                prefetched: prefetched.into(),
                 unreported: AtomicU64::new(0),
             };
             self.known.insert((content, index), Arc::new(known));
         }
     }
 
-    /// Reads `range` from shared memory. Returns `None` if any segment's location is unknown or
-    /// stale.
-    pub(super) fn read(&self, content: ContentId, range: &Range<u64>) -> Option<Vec<Bytes>> {
-        let mut pieces = Vec::with_capacity(1);
-        for index in segments(range.clone()) {
-            let known = self.known.get(&(content, index))?;
+    /// See [`super::Peers::read_shared`].
+    pub(super) fn read<T>(
+        &self,
+        content: ContentId,
+        range: &Range<u64>,
+        take: impl FnOnce(Vec<Payload>) -> Option<T>,
+    ) -> Option<DirectRead<T>> {
+        let find = |index: u32| {
             let start = index as u64 * SEGMENT_BYTES as u64;
-            let part = range.start.max(start) - start..range.end.min(start + SEGMENT_BYTES as u64) - start;
-            let Some(bytes) = known.read(part.start as u32..part.end as u32) else {
-                self.known.invalidate(&(content, index));
-                return None;
-            };
-            pieces.push(bytes);
-            if known.unreported.fetch_add(part.end - part.start, Relaxed) == 0 {
-                let mut touched = self.touched.lock();
-                if touched.len() < TOUCHED_MAX {
-                    touched.push(known);
-                } else {
-                    // The report is full. Reset the count, so that the next read tries to queue the
-                    // segment again.
-                    known.unreported.store(0, Relaxed);
-                }
+            let (from, to) = (range.start.max(start), range.end.min(start + SEGMENT_BYTES as u64));
+            Some((self.known.get(&(content, index))?, (from - start) as usize..(to - start) as usize))
+        };
+        let parts: Vec<_> = segments(range.clone()).map(find).collect::<Option<_>>()?;
+        let payloads = parts.iter().map(|(known, part)| {
+            Payload::Shared(SharedRun::within(known.conn.clone(), known.location.clone(), part.clone()))
+        });
+        let Some(data) = take(payloads.collect()) else {
+            segments(range.clone()).for_each(|index| self.known.invalidate(&(content, index)));
+            return None;
+        };
+        let mut prefetched = false;
+        for (known, part) in parts {
+            prefetched |= self.count_read(known, part.len() as u64);
+        }
+        Some(DirectRead { data, prefetched })
+    }
+
+    /// Adds a read to the next report. Returns whether it is a prefetched segment's first read.
+    fn count_read(&self, known: Arc<CachedLocation>, bytes: u64) -> bool {
+        if let Some(id) = known.prefetched.lock().take() {
+            let touch = data::Touch { prefetched: id.0.to_vec().into(), ..known.touch(bytes) };
+            self.first_reads.lock().push((known.conn.clone(), touch));
+            self.first_read.notify_one();
+            return true;
+        }
+        if known.unreported.fetch_add(bytes, Relaxed) == 0 {
+            let mut touched = self.touched.lock();
+            if touched.len() < TOUCHED_MAX {
+                touched.push(known);
+            } else {
+                // The report is full. Reset the count, so that the next read tries to queue the
+                // segment again.
+                known.unreported.store(0, Relaxed);
             }
         }
-        Some(pieces)
+        false
     }
 
     /// Periodically reports direct reads to the workers. Never returns.
-    pub(super) async fn report_reads(self: Arc<Self>) {
+    pub(super) async fn keep_reporting(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(REPORT_INTERVAL).await;
-            let mut of: HashMap<*const Connection, (Arc<Connection>, Vec<data::Touch>)> = HashMap::new();
-            for known in std::mem::take(&mut *self.touched.lock()) {
-                let touch = data::Touch {
-                    at: known.location.at,
-                    seal: known.location.seal,
-                    bytes: known.unreported.swap(0, Relaxed),
-                };
-                if let Some(conn) = known.conn.upgrade() {
-                    of.entry(Arc::as_ptr(&conn)).or_insert_with(|| (conn, Vec::new())).1.push(touch);
-                }
+            if timeout(REPORT_INTERVAL, self.first_read.notified()).await.is_ok() {
+                sleep(FIRST_READ_DELAY).await;
             }
-            for (conn, touches) in of.into_values() {
-                // Reports are best effort, so ignore a broken connection.
-                let _ = conn.notify(data::Touched { touches });
+            self.report();
+        }
+    }
+
+    /// Tells the workers about the direct reads since the last report.
+    pub(super) fn report(&self) {
+        let touched = std::mem::take(&mut *self.touched.lock());
+        let touched = touched.iter().map(|known| (known.conn.clone(), known.touch(known.unreported.swap(0, Relaxed))));
+        let first_reads = std::mem::take(&mut *self.first_reads.lock());
+        let mut of: HashMap<*const Connection, (Arc<Connection>, Vec<data::Touch>)> = HashMap::new();
+        for (conn, touch) in first_reads.into_iter().chain(touched) {
+            if let Some(conn) = conn.upgrade() {
+                of.entry(Arc::as_ptr(&conn)).or_insert_with(|| (conn, Vec::new())).1.push(touch);
             }
+        }
+        for (conn, touches) in of.into_values() {
+            // Reports are best effort, so ignore a broken connection.
+            let _ = conn.notify(data::Touched { touches });
         }
     }
 }
 
 impl CachedLocation {
-    fn read(&self, part: Range<u32>) -> Option<Bytes> {
-        let conn = self.conn.upgrade()?;
-        let mut out = Vec::new();
-        let len = part.len();
-        // Treat a checksum mismatch as a miss. The caller then sends a normal request to the
-        // worker.
-        let at = conn.shared()?.read(&self.location, part, &mut out).ok()??;
-        Some(Bytes::from(out).slice(at..at + len))
+    fn touch(&self, bytes: u64) -> data::Touch {
+        data::Touch { at: self.location[0].at, seal: self.location[0].seal, bytes, ..Default::default() }
     }
 }

@@ -1,16 +1,18 @@
 //! The file data that reads return. It has either been received, or is still in the memory of a
 //! worker on this host.
 //!
-//! Read-ahead leaves data in the worker's memory and copies it only when the kernel asks for it.
-//! That way, the copy is still in the CPU's cache when the kernel reads it (decision 0020). The
-//! worker may evict the data before it is copied, so the caller must be ready to request it again.
+//! Reads leave data in the worker's memory until the kernel asks for it (decision 0020). The mount
+//! can then usually pass it on without a copy (decision 0021). The worker may evict the data in the
+//! meantime, so the caller must be ready to request it again.
 
+use crate::shared::SharedMemory;
 use crate::wire::Connection;
 use bytes::Bytes;
 use efc_common::Result;
 use efc_common::block::SEGMENT_BYTES;
 use efc_proto::data::{Data, Location};
 use std::ops::Range;
+use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -107,6 +109,19 @@ impl Payload {
             Payload::Shared(run) => run.copy(),
         }
     }
+
+    /// Returns whether the data is still in a memory tier that supports [`Payload::splice`].
+    pub fn can_splice(&self) -> bool {
+        let Payload::Shared(run) = self else { return false };
+        run.memory().is_some_and(|memory| run.parts().all(|(location, _)| memory.can_splice(location)))
+    }
+
+    /// Adds the data to `pipe` without copying or verifying it. Returns `false` if that fails, in
+    /// which case the pipe's content must be discarded. See [`SharedMemory::splice`].
+    pub fn splice(&self, pipe: BorrowedFd<'_>) -> bool {
+        let Payload::Shared(run) = self else { return false };
+        run.memory().is_some_and(|memory| run.parts().all(|(location, part)| memory.splice(location, part, pipe)))
+    }
 }
 
 impl SharedRun {
@@ -119,16 +134,29 @@ impl SharedRun {
         (reply.stable && fits).then(run)
     }
 
+    /// Returns `part` of a single segment.
+    pub(super) fn within(conn: Weak<Connection>, segment: Arc<[Location]>, part: Range<usize>) -> SharedRun {
+        SharedRun { conn, segments: segment, range: part }
+    }
+
+    /// Yields each segment that overlaps the range, with the part of it that is in the range.
+    fn parts(&self) -> impl Iterator<Item = (&Location, Range<u32>)> {
+        self.segments.iter().zip((0..).step_by(SEGMENT)).filter_map(|(location, start)| {
+            let (from, to) = (self.range.start.max(start), self.range.end.min(start + SEGMENT));
+            (from < to).then(|| (location, (from - start) as u32..(to - start) as u32))
+        })
+    }
+
+    fn memory(&self) -> Option<Arc<SharedMemory>> {
+        self.conn.upgrade()?.shared()
+    }
+
     fn copy(&self) -> Option<Bytes> {
-        let memory = self.conn.upgrade()?.shared()?;
+        let memory = self.memory()?;
         // The copy starts at a checksum boundary, which may be `skipped` bytes before the range.
         let (mut out, mut skipped) = (Vec::with_capacity(self.range.len()), None);
-        for (location, start) in self.segments.iter().zip((0..).step_by(SEGMENT)) {
-            let (from, to) = (self.range.start.max(start), self.range.end.min(start + SEGMENT));
-            if from < to {
-                let part = (from - start) as u32..(to - start) as u32;
-                skipped.get_or_insert(memory.read(location, part, &mut out).ok()??);
-            }
+        for (location, part) in self.parts() {
+            skipped.get_or_insert(memory.read(location, part, &mut out).ok()??);
         }
         let skipped = skipped.unwrap_or(0);
         Some(Bytes::from(out).slice(skipped..skipped + self.range.len()))

@@ -218,7 +218,7 @@ impl ReadStream {
             self.evicted = Some((end, tier(d)));
             return Ok(None);
         };
-        self.peers.remember(&self.file, d.offset, &d.locations, &attempt.conn);
+        self.peers.locations().remember(self.peers.content(&self.file), d.offset, &d.locations, &attempt.conn, None);
         attempt.wide.start = end;
         Ok(Some(chunk(d, bytes)))
     }

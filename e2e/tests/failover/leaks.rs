@@ -67,6 +67,8 @@ fn used_by_work(r: &WriteFixture) -> Sample {
     let load = work(r);
     load.advance(600);
     load.finish();
+    // The mount closes the pipes of its replies twice a second.
+    std::thread::sleep(std::time::Duration::from_secs(1));
     sample(&r.mount)
 }
 

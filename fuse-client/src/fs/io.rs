@@ -1,9 +1,7 @@
-//! Implements open, read, write, sync and the other operations on file handles.
+//! Implements open, write, sync and the other operations on file handles, except for reads.
 //!
 //! Most of this code serves read-write mounts, where an inode *follows* its file from one version
-//! to the next. Reads normally use the caches, which are keyed by version. While a file is being
-//! written, reads skip the caches and use the same [`OpenFile`] as the writes. An object store's
-//! files are staged locally until they are flushed.
+//! to the next. An object store's files are staged locally until they are flushed.
 //!
 //! When the masters recall a lease (the right to cache a file), the mount must invalidate the
 //! file's pages. The kernel keeps pages locked until their READ or WRITE is answered, so such a
@@ -18,9 +16,6 @@ use crate::fs::open::{Handle, Opening};
 use crate::kernel::{Errno, Notification, OpenOut, open_flags};
 use crate::namespace::change::Update;
 use crate::namespace::{Freshness, Inode};
-use crate::read::stream::ReadPlan;
-use crate::telemetry::activity::{FetchTrace, ReadCall};
-use crate::write::is_dirty_version;
 use bytes::Bytes;
 use efc_backend::tree::{Allocate, DynTree, OpenFile};
 use efc_common::lease::Mode;
@@ -34,12 +29,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::OwnedRwLockWriteGuard;
 use tracing::{debug, warn};
 
-/// An upper bound on the timestamp granularity of an origin, with a margin for scheduling delays.
-/// Linux NFS servers tick every 1 to 10 ms.
-const CLOCK_TICK: Duration = Duration::from_secs(1);
-
 /// The maximum number of attempts to read or refresh a file whose version keeps changing.
-const VERSIONS_MAX: usize = 8;
+pub(super) const VERSIONS_MAX: usize = 8;
 /// How long the kernel's write-back of memory-mapped pages waits for a lease.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for the kernel to invalidate pages that were read during a lease recall. A
@@ -257,121 +248,6 @@ impl FsCore {
             out |= open_flags::NOFLUSH;
         }
         OpenOut { fh, flags: out }
-    }
-
-    /// Handles READ for an inode that follows its file. `for_cache` means that the kernel has
-    /// locked pages for this read.
-    pub(super) async fn read_following(
-        &self,
-        call: ReadCall,
-        inode: &Arc<Inode>,
-        fh: u64,
-        range: Range<u64>,
-        for_cache: bool,
-    ) -> Result<(Vec<Bytes>, RequestGuards)> {
-        let active = inode.active();
-        if for_cache {
-            active.waiting_reads.lock().push(range.clone());
-        }
-        let guards = self.guard_inode(inode, Mode::Shared).await;
-        if for_cache {
-            let mut waiting = active.waiting_reads.lock();
-            if let Some(at) = waiting.iter().position(|r| *r == range) {
-                waiting.swap_remove(at);
-            }
-        }
-        let guards = guards?;
-        let direct = self.files.get(fh).is_ok_and(|h| h.opening.direct);
-        let _whole = if direct { Some(active.content.read().await) } else { None };
-        let pieces = self.read_now(call, inode, fh, range, guards.freshness).await?;
-        Ok((pieces, guards))
-    }
-
-    async fn read_now(
-        &self,
-        call: ReadCall,
-        inode: &Arc<Inode>,
-        fh: u64,
-        range: Range<u64>,
-        freshness: Freshness,
-    ) -> Result<Vec<Bytes>> {
-        if let Some(file) = self.uncached(inode) {
-            return Ok(vec![file.read(range).await?]);
-        }
-        for _ in 0..VERSIONS_MAX {
-            if self.stages_writes() && is_dirty_version(&inode.current().version) {
-                // The cached version is a local placeholder for a dirty file. Write-back or a
-                // previous mount process has flushed the file since.
-                self.refresh(inode, freshness).await?;
-            }
-            let end = range.end.min(inode.size());
-            if range.start >= end {
-                return Ok(Vec::new());
-            }
-            let (ready, plan) = self.try_read(call, inode, range.start..end);
-            let outcome = match ready {
-                Some(pieces) => Ok(pieces),
-                None => self.fetch(call, inode, range.start..end, plan).await,
-            };
-            match outcome {
-                Err(e) if e.is(Kind::Stale) => self.refresh(inode, freshness).await?,
-                other => return other,
-            }
-        }
-        // The file changes too fast to read a fixed version, so read it without the caches.
-        let handle = self.files.get(fh)?;
-        Ok(vec![handle.file.read(range).await?])
-    }
-
-    /// Returns the open file to read from if current or recent writes rule out the caches.
-    ///
-    /// On a NAS, two writes within one [`CLOCK_TICK`] can produce the same version.
-    fn uncached(&self, inode: &Inode) -> Option<Arc<dyn OpenFile>> {
-        if self.stages_writes() {
-            // Object versions do not depend on a clock, so only dirty files bypass the caches.
-            let any = || self.files.any(inode.id);
-            return self.files.direct(inode).or_else(any).filter(|f| !f.is_clean());
-        }
-        let racy = || inode.is_racy(CLOCK_TICK).then(|| self.files.any(inode.id)).flatten();
-        self.files.direct(inode).or_else(racy)
-    }
-
-    /// Calls [`crate::read::Reader::try_read`] with the read-ahead size of the file's volume.
-    pub(super) fn try_read(&self, call: ReadCall, inode: &Inode, range: Range<u64>) -> (Option<Vec<Bytes>>, ReadPlan) {
-        let readahead = self.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
-        self.parts.reader.try_read(call, inode, range, readahead)
-    }
-
-    /// Reads through the caches. A miss at the start of the file is reported to the prefetcher.
-    pub(super) async fn fetch(
-        &self,
-        call: ReadCall,
-        inode: &Inode,
-        range: Range<u64>,
-        plan: ReadPlan,
-    ) -> Result<Vec<Bytes>> {
-        let is_start = range.start == 0;
-        let on_miss = |fetch: &FetchTrace| {
-            if is_start {
-                self.parts.prefetcher.missed(inode, fetch, call.thread, |dir| self.parts.directories.latest(dir));
-            }
-        };
-        self.parts.reader.read(call, inode, range, plan, on_miss).await
-    }
-
-    /// Returns the data if it is already in memory and the file is not being written.
-    pub(super) fn read_ready(&self, call: ReadCall, inode: &Inode, range: Range<u64>) -> Option<Vec<Bytes>> {
-        if self.uncached(inode).is_some() {
-            return None;
-        }
-        let end = range.end.min(inode.size());
-        if range.start >= end {
-            return None;
-        }
-        match self.try_read(call, inode, range.start..end) {
-            (Some(pieces), ReadPlan::Random | ReadPlan::Sequential { .. }) => Some(pieces),
-            (None, _) => None,
-        }
     }
 
     /// Locks out direct readers during a content change, on mounts with leases.

@@ -27,6 +27,7 @@ mod locks;
 mod names;
 pub mod open;
 mod quota;
+mod reads;
 mod recall;
 pub mod refresh;
 mod removed;

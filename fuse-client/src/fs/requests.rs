@@ -205,7 +205,7 @@ impl FileSystem for EfcFs {
     }
 
     fn read(&self, ctx: &Caller, node: u64, fh: u64, at: ReadAt, reply: ReadReply) {
-        let call = ReadCall { thread: ctx.pid, begun: std::time::Instant::now(), resent: ctx.resent };
+        let call = ReadCall { id: reply.id(), thread: ctx.pid, begun: std::time::Instant::now(), resent: ctx.resent };
         let inode = match self.inode(node).map_err(|e| errno_of(&e)).and_then(regular) {
             Ok(i) => i,
             Err(errno) => return reply.error(errno),
@@ -431,22 +431,16 @@ impl EfcFs {
             return self.read_version(call, inode, range, reply);
         }
         if let Some(guards) = self.shared.try_guard_inode(&inode)
-            && let Some(pieces) = self.shared.read_ready(call, &inode, range.clone())
+            && let Some(data) = self.shared.read_ready(call, &inode, range.clone())
         {
-            reply.slices(&pieces);
+            reply.data(data);
             return drop(guards);
         }
         self.spawn(|s| async move {
             match s.read_following(call, &inode, fh, range.clone(), at.for_cache).await {
-                Ok((pieces, guards)) => {
-                    trace!(
-                        path = inode.path(),
-                        ?range,
-                        got = pieces.iter().map(Bytes::len).sum::<usize>(),
-                        size = inode.size(),
-                        "read"
-                    );
-                    reply.slices(&pieces);
+                Ok((data, guards)) => {
+                    trace!(path = inode.path(), ?range, got = data.bytes(), size = inode.size(), "read");
+                    reply.data(data);
                     if guards.bypassing {
                         // This read ran during a recall, so its data must not stay cached. Even a
                         // direct I/O handle fills the page cache if the file is memory-mapped.
@@ -469,12 +463,12 @@ impl EfcFs {
             return reply.bytes(&[]);
         }
         let (ready, plan) = self.shared.try_read(call, &inode, range.clone());
-        if let Some(pieces) = ready {
-            return reply.slices(&pieces);
+        if let Some(data) = ready {
+            return reply.data(data);
         }
         self.spawn(|s| async move {
             match s.fetch(call, &inode, range, plan).await {
-                Ok(pieces) => reply.slices(&pieces),
+                Ok(data) => reply.data(data),
                 Err(e) => {
                     s.report_failure("read", call.thread, &inode, &e);
                     if e.is(Kind::Stale) {

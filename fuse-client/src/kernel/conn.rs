@@ -25,13 +25,14 @@ use parking_lot::{Condvar, Mutex};
 use super::duplicates::DuplicateRequestCache;
 use super::metrics::Metrics;
 use super::relay::NotifyRelay;
+use super::splice::PipedReply;
 
 const SERVING: u8 = 0;
 const DRAINING: u8 = 1;
 const CLOSED: u8 = 2;
 
 /// The size of `fuse_out_header`.
-const HEADER_BYTES: usize = 16;
+pub(super) const HEADER_BYTES: usize = 16;
 
 /// The number of slices that can be written without allocating. A 1 MiB read of 256 KiB segments
 /// needs five.
@@ -138,10 +139,19 @@ impl Conn {
     /// Returns the error of writev(2). An interrupt, abort or unmount can remove the request or the
     /// connection. That counts as success, because no caller is waiting for the reply.
     pub(super) fn reply(&self, unique: u64, errno: i32, payload: &[IoSlice<'_>]) -> io::Result<()> {
+        self.reply_with(|| self.write_message(-errno, unique, payload))
+    }
+
+    /// Like [`Conn::reply`], but for a reply that is in a pipe.
+    pub(super) fn reply_piped(&self, reply: PipedReply) -> io::Result<()> {
+        self.reply_with(|| reply.send(&self.fd))
+    }
+
+    fn reply_with(&self, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         if self.is_closed() {
             return Ok(());
         }
-        match self.write_message(-errno, unique, payload) {
+        match send() {
             Err(e) if is_gone(&e) => Ok(()),
             other => other,
         }
@@ -159,15 +169,9 @@ impl Conn {
         self.write_message(code, 0, payload)
     }
 
-    /// Writes `fuse_out_header { len, error, unique }` and the payload in one atomic write.
-    /// Notifications have a `unique` of 0.
+    /// Writes the header and the payload atomically. Notifications have a `unique` of 0.
     fn write_message(&self, error: i32, unique: u64, payload: &[IoSlice<'_>]) -> io::Result<()> {
-        let len = HEADER_BYTES + payload.iter().map(|s| s.len()).sum::<usize>();
-        let len = u32::try_from(len).map_err(|_| io::Error::from_raw_os_error(libc::E2BIG))?;
-        let mut header = [0u8; HEADER_BYTES];
-        header[..4].copy_from_slice(&len.to_ne_bytes());
-        header[4..8].copy_from_slice(&error.to_ne_bytes());
-        header[8..].copy_from_slice(&unique.to_ne_bytes());
+        let header = out_header(error, unique, payload.iter().map(|s| s.len()).sum())?;
         if let Some(relay) = self.relay.as_ref().filter(|_| unique == 0) {
             return relay.write(&[&[IoSlice::new(&header)], payload].concat());
         }
@@ -188,6 +192,16 @@ impl Conn {
             writev(&self.fd, &[IoSlice::new(&whole)])
         }
     }
+}
+
+/// Encodes `fuse_out_header { len, error, unique }` for a payload of `bytes` bytes.
+pub(super) fn out_header(error: i32, unique: u64, bytes: usize) -> io::Result<[u8; HEADER_BYTES]> {
+    let len = u32::try_from(HEADER_BYTES + bytes).map_err(|_| io::Error::from_raw_os_error(libc::E2BIG))?;
+    let mut header = [0u8; HEADER_BYTES];
+    header[..4].copy_from_slice(&len.to_ne_bytes());
+    header[4..8].copy_from_slice(&error.to_ne_bytes());
+    header[8..].copy_from_slice(&unique.to_ne_bytes());
+    Ok(header)
 }
 
 fn writev(fd: impl AsFd, slices: &[IoSlice<'_>]) -> io::Result<()> {

@@ -64,6 +64,7 @@ pub(super) struct Metrics {
     per_op: Vec<(Counter, Histogram)>,
     errors: Mutex<HashMap<(FuseOp, i32), Counter>>,
     read_bytes: Counter,
+    spliced_bytes: Counter,
 }
 
 impl Metrics {
@@ -77,7 +78,12 @@ impl Metrics {
                 )
             })
             .collect();
-        Metrics { per_op, errors: Mutex::new(HashMap::new()), read_bytes: counter!("efc_fuse_read_bytes_total") }
+        Metrics {
+            per_op,
+            errors: Mutex::new(HashMap::new()),
+            read_bytes: counter!("efc_fuse_read_bytes_total"),
+            spliced_bytes: counter!("efc_fuse_spliced_bytes_total"),
+        }
     }
 
     /// Records a reply to a request that arrived at `since`.
@@ -98,6 +104,12 @@ impl Metrics {
     /// Counts the bytes returned by a READ.
     pub(super) fn read_bytes(&self, bytes: usize) {
         self.read_bytes.increment(bytes as u64);
+    }
+
+    /// Counts the bytes returned by a READ through a pipe.
+    pub(super) fn spliced_bytes(&self, bytes: usize) {
+        self.read_bytes(bytes);
+        self.spliced_bytes.increment(bytes as u64);
     }
 
     fn failed(&self, op: FuseOp, errno: Errno) {

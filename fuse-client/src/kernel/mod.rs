@@ -31,6 +31,7 @@ mod readers;
 mod relay;
 mod reply;
 mod session;
+mod splice;
 pub mod types;
 
 pub use adopt::adopt;
@@ -45,8 +46,9 @@ pub(crate) use mount::{efc_mounts, location_on_host};
 pub(crate) use mountinfo::{mounted_at, mounts_of};
 pub use notify::{Notification, Notifier, NotifyOutcome, SourceNotifier};
 pub use relay::NotifyRelay;
-pub use reply::{DirReply, ReadReply, Reply, ReplyPayload, RoutableReply, XattrReply};
+pub use reply::{DirReply, ReadData, ReadReply, Reply, ReplyPayload, RoutableReply, XattrReply};
 pub use session::{Drained, Ended, Session, SessionConfig};
+pub use splice::{PipedReply, ReadId, close_idle_pipes};
 pub use types::*;
 
 use bytes::Bytes;

@@ -17,6 +17,7 @@ use super::conn::Conn;
 use super::duplicates::RecordedReply;
 use super::encode::{self, DIRENT_BYTES, ENTRY_BYTES, StackBuf};
 use super::metrics::FuseOp;
+use super::splice::{PipedReply, ReadId};
 use super::types::{
     AttrOut, CreateOut, EntryOut, Errno, LockOut, LseekOut, NodeSpace, OpenOut, PollOut, StatfsOut, WriteOut,
 };
@@ -46,7 +47,6 @@ impl PendingRequest {
     }
 
     fn send(&mut self, error: Option<Errno>, payload: &[IoSlice<'_>]) {
-        self.answered = true;
         // The kernel would treat an out-of-range errno as success, or reject it and leave the
         // caller waiting forever.
         let errno = error.map(|e| if (1..=511).contains(&e.0) { e } else { Errno::EIO });
@@ -55,6 +55,12 @@ impl PendingRequest {
             duplicates.finish(self.unique & !RESENT, errno.map_or(0, |e| e.0), payload);
         }
         let sent = self.conn.reply(self.unique, errno.map_or(0, |e| e.0), payload);
+        self.finish(sent, errno);
+    }
+
+    /// Completes the request after an attempt to send its reply.
+    fn finish(&mut self, sent: std::io::Result<()>, errno: Option<Errno>) {
+        self.answered = true;
         if let Err(e) = sent {
             tracing::error!(op = self.op.name(), error = %e, "the kernel refused a reply; the caller gets EIO");
             if let Err(e) = self.conn.reply(self.unique, libc::EIO, &[]) {
@@ -232,6 +238,25 @@ impl sealed::Send for Bytes {
     }
 }
 
+/// The data with which a READ is answered.
+#[derive(Debug)]
+pub enum ReadData {
+    /// Consecutive pieces in this process's memory.
+    Buffers(Vec<Bytes>),
+    /// Pages of another file, which only the kernel will copy.
+    Piped(PipedReply),
+}
+
+impl ReadData {
+    /// Returns the length in bytes.
+    pub fn bytes(&self) -> usize {
+        match self {
+            ReadData::Buffers(pieces) => pieces.iter().map(Bytes::len).sum(),
+            ReadData::Piped(reply) => reply.bytes,
+        }
+    }
+}
+
 /// The reply to READ.
 pub struct ReadReply {
     slot: PendingRequest,
@@ -248,6 +273,27 @@ impl ReadReply {
     pub fn bytes(self, data: &[u8]) {
         self.slot.conn.metrics.read_bytes(data.len().min(self.size));
         self.slot.bytes(&data[..data.len().min(self.size)]);
+    }
+
+    /// Returns the id with which to create a [`PipedReply`] for this request.
+    pub fn id(&self) -> ReadId {
+        ReadId(self.slot.unique)
+    }
+
+    /// Replies with `data`.
+    ///
+    /// # Panics
+    /// Panics if `data` was piped for another request.
+    pub fn data(mut self, data: ReadData) {
+        match data {
+            ReadData::Buffers(pieces) => self.slices(&pieces),
+            ReadData::Piped(reply) => {
+                assert_eq!(reply.request, self.id(), "the reply belongs to another request");
+                self.slot.conn.metrics.spliced_bytes(reply.bytes);
+                let sent = self.slot.conn.reply_piped(reply);
+                self.slot.finish(sent, None);
+            }
+        }
     }
 
     /// Like [`ReadReply::bytes`], but sends several slices in one `writev` without copying them.

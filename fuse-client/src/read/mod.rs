@@ -6,8 +6,8 @@
 //!
 //! One [`ByteBudget`] covers both the parts and the data being sent to the kernel. When it runs
 //! out, loaded parts are evicted. If that is not enough, reads wait and read-ahead stops. Data is
-//! copied into this process only once. If it comes from a worker on this host, that copy may wait
-//! until the kernel asks for the data.
+//! copied into this process at most once. If it is in the memory of a worker on this host, it
+//! usually goes from there straight to the kernel (decision 0021).
 
 mod capacity;
 mod fetch;
@@ -16,10 +16,10 @@ pub mod prefetch;
 pub mod source;
 pub mod stream;
 
+use crate::kernel::{PipedReply, ReadData};
 use crate::namespace::Inode;
 use crate::telemetry::activity::{FetchTrace, Miss, ReadCall};
-use bytes::Bytes;
-use efc_client::peers::Payload;
+use efc_client::peers::{DirectRead, Payload};
 use efc_common::block::split_blocks;
 use efc_common::id::ContentId;
 use efc_common::limit::ByteBudget;
@@ -86,7 +86,7 @@ impl Reader {
     ///
     /// This never waits. Hit or miss, it records the read in order to detect sequential streams. On
     /// a miss, pass the returned plan to [`Reader::read`]. `readahead` overrides the configured
-    /// limit, in bytes.
+    /// limit, in bytes. Calls `on_miss` if this is the first read of prefetched data.
     ///
     /// Copies from shared memory are not charged to the budget. They only last for one reply, and
     /// each kernel thread handles one request at a time.
@@ -96,7 +96,8 @@ impl Reader {
         inode: &Inode,
         range: Range<u64>,
         readahead: Option<u64>,
-    ) -> (Option<Vec<Bytes>>, ReadPlan) {
+        on_miss: impl FnOnce(&FetchTrace),
+    ) -> (Option<ReadData>, ReadPlan) {
         let size = inode.size();
         let plan = {
             inode.note_read();
@@ -115,14 +116,25 @@ impl Reader {
         if range.start == 0 && size <= PART_BYTES {
             self.guessed.lock().remove(&file.content);
             // The prefetcher may have loaded this small file, and must learn that its guess was
-            // used. Only `read` reports that, through `on_miss`, so make the caller call `read`.
+            // used. Only `read` reports that for a part, so make the caller call `read`.
             if self.parts.get(&(file.content, 0)).is_some() {
                 return (None, ReadPlan::Sequential { ahead: 0..0 });
             }
         }
         if plan == ReadPlan::Random {
-            let buffers = self.source.peers().read_shared(file.content, &range);
-            return (buffers.inspect(|_| count(ReadTier::LocalWorker)), plan);
+            let direct = self.source.peers().read_shared(file.content, &range, |payloads| reply_data(call, payloads));
+            let Some(DirectRead { data, prefetched }) = direct else { return (None, plan) };
+            if prefetched {
+                let key = RingKey::block(file.content, range.start);
+                let fetch = FetchTrace { tier: ReadTier::Origin, miss: Some(Miss::Prefetched), ..FetchTrace::new(key) };
+                on_miss(&fetch);
+                self.source.activity.delivered(call.thread, ReadTier::Origin, bytes);
+                self.source.activity.fetched(fetch.clone());
+                self.source.activity.waited(call, inode, range, Some(fetch));
+            } else {
+                count(ReadTier::LocalWorker);
+            }
+            return (Some(data), plan);
         }
         let mut pieces = Vec::new();
         let mut parts = Vec::new();
@@ -145,7 +157,7 @@ impl Reader {
         if let ReadPlan::Sequential { ahead } = &plan {
             self.load(&file, ahead.clone(), call.thread);
         }
-        match into_buffers(pieces) {
+        match reply_data(call, pieces) {
             Some(data) => {
                 count(ReadTier::Client);
                 (Some(data), plan)
@@ -167,19 +179,20 @@ impl Reader {
         range: Range<u64>,
         plan: ReadPlan,
         on_miss: impl FnOnce(&FetchTrace),
-    ) -> Result<Vec<Bytes>> {
+    ) -> Result<ReadData> {
         let file = self.source.file(inode);
         let mut read = PartialRead { thread: call.thread, pieces: Vec::with_capacity(1), slowest: None };
         let work = async {
-            if let ReadPlan::Sequential { ahead } = plan {
-                self.read_sequential(&file, range.clone(), ahead, &mut read).await?;
-                // This fails if the local worker has evicted the data since it was read ahead.
-                if let Some(data) = into_buffers(std::mem::take(&mut read.pieces)) {
-                    return Ok(data);
-                }
+            match plan {
+                ReadPlan::Sequential { ahead } => self.read_sequential(&file, range.clone(), ahead, &mut read).await?,
+                ReadPlan::Random => self.read_exact(&file, range.clone(), true, &mut read).await?,
             }
-            self.read_exact(&file, range.clone(), &mut read).await?;
-            into_buffers(std::mem::take(&mut read.pieces))
+            if let Some(data) = reply_data(call, std::mem::take(&mut read.pieces)) {
+                return Ok(data);
+            }
+            // The local worker has evicted the data in the meantime.
+            self.read_exact(&file, range.clone(), false, &mut read).await?;
+            reply_data(call, std::mem::take(&mut read.pieces))
                 .ok_or_else(|| Error::new(Kind::Io, "fetched data is missing"))
         };
         let used = inode.active();
@@ -208,11 +221,12 @@ impl Reader {
         outcome
     }
 
-    async fn read_exact(&self, file: &File, range: Range<u64>, read: &mut PartialRead) -> Result<()> {
+    /// Fetches exactly `range`. With `may_defer`, the data may stay in a local worker's memory.
+    async fn read_exact(&self, file: &File, range: Range<u64>, may_defer: bool, read: &mut PartialRead) -> Result<()> {
         let _reservation = self.parts.reserve(range.end - range.start).await;
         for piece in split_blocks(range) {
             let mut fetch = Fetch::new(&self.source, file, piece, read.thread);
-            while let Some(chunk) = fetch.next(false).await? {
+            while let Some(chunk) = fetch.next(may_defer).await? {
                 read.pieces.push(chunk);
             }
             read.waited_for(&fetch.trace);
@@ -241,7 +255,7 @@ impl Reader {
                 // requested bytes.
                 None => {
                     let start = index as u64 * PART_BYTES;
-                    self.read_exact(file, start + inside.start..start + inside.end, read).await?;
+                    self.read_exact(file, start + inside.start..start + inside.end, false, read).await?;
                 }
             }
         }
@@ -372,9 +386,30 @@ async fn load_run(source: Arc<DataSource>, file: File, mut guard: LoadGuard, thr
     }
 }
 
-/// Returns the data of `payloads`, or `None` if a local worker no longer has some of it.
-fn into_buffers(payloads: Vec<Payload>) -> Option<Vec<Bytes>> {
-    payloads.into_iter().map(Payload::into_buffer).collect()
+/// Turns `payloads` into the reply to `call`. Returns `None` if a local worker no longer has some
+/// of the data.
+fn reply_data(call: ReadCall, payloads: Vec<Payload>) -> Option<ReadData> {
+    match piped(call, &payloads) {
+        Some(reply) => Some(ReadData::Piped(reply)),
+        None => payloads.into_iter().map(Payload::into_buffer).collect::<Option<_>>().map(ReadData::Buffers),
+    }
+}
+
+/// Builds the reply to `call` in a pipe, if all of `payloads` can be spliced.
+fn piped(call: ReadCall, payloads: &[Payload]) -> Option<PipedReply> {
+    if !payloads.iter().all(Payload::can_splice) {
+        return None;
+    }
+    let bytes = payloads.iter().map(Payload::bytes).sum();
+    let (mut head, mut tails) = (Vec::new(), Vec::with_capacity(payloads.len()));
+    for payload in payloads {
+        let split = payload.bytes().min(PipedReply::head_bytes(bytes) - head.len());
+        if split > 0 {
+            head.extend_from_slice(&payload.slice(0..split).into_buffer()?);
+        }
+        tails.push(payload.slice(split..payload.bytes()));
+    }
+    PipedReply::new(call.id, bytes, &head, |pipe| tails.iter().all(|tail| tail.splice(pipe)))
 }
 
 /// Splits a range at part boundaries. Yields each part's index and the range within that part.

@@ -89,7 +89,7 @@ pub struct ReadMany {
     #[prost(message, repeated, tag = "1")]
     pub items: ::prost::alloc::vec::Vec<Read>,
     /// Whole small files that will probably be read soon, sent instead of `items`. The worker replies
-    /// with one empty Data frame once all of them are cached.
+    /// with one Data frame without a bulk once all of them are cached.
     #[prost(message, repeated, tag = "2")]
     pub prefetch: ::prost::alloc::vec::Vec<Read>,
 }
@@ -136,6 +136,19 @@ pub struct Data {
     /// request therefore says nothing about the origin's speed.
     #[prost(bool, tag = "13")]
     pub head_start: bool,
+    /// In the reply to a prefetch, the location of each requested file, in the order of the request.
+    #[prost(message, repeated, tag = "14")]
+    pub files: ::prost::alloc::vec::Vec<FileLocation>,
+}
+/// The segments of a prefetched file in shared memory. There are none unless the request set
+/// `by_location` and started the fetch, and the file is in memory and still unread.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FileLocation {
+    #[prost(message, repeated, tag = "1")]
+    pub locations: ::prost::alloc::vec::Vec<Location>,
+    /// The worker's id for the file.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub content: ::prost::bytes::Bytes,
 }
 /// The location of a whole segment in the worker's shared memory. It is valid as long as the seal of
 /// its memory slot equals `seal`.
@@ -163,7 +176,7 @@ pub struct Touched {
     #[prost(message, repeated, tag = "1")]
     pub touches: ::prost::alloc::vec::Vec<Touch>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Touch {
     #[prost(uint64, tag = "1")]
     pub at: u64,
@@ -172,6 +185,9 @@ pub struct Touch {
     /// The bytes read since the previous report.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
+    /// If this is the first read of a prefetched segment, the `content` of its FileLocation.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub prefetched: ::prost::bytes::Bytes,
 }
 /// Requests a directory listing from a source whose listings the workers cache. The worker replies
 /// with Listing frames in order. The final frame has `last` set.

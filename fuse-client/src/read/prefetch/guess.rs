@@ -2,8 +2,9 @@
 //! the listing. This module does no I/O.
 //!
 //! If files are read in listing order, the guesses form a window ahead of the reader. If enough
-//! files are read in random order, the guesser assumes a shuffled training epoch and sweeps the
-//! whole directory. Only reads trigger guesses, so prefetching stops when reading stops.
+//! files are read in random order from a slow origin, the guesser assumes a shuffled training epoch
+//! and sweeps the whole directory. Only reads trigger guesses, so prefetching stops when reading
+//! stops.
 
 /// Parallel readers finish out of order, so a read this close to the last one is still in order.
 const NEAR: usize = 16;
@@ -35,8 +36,8 @@ pub(super) struct Guesser {
     reads: usize,
     slow_reads: usize,
     repeats: usize,
-    /// Whether the origin has proved slow enough for prefetching to pay off.
-    is_worthwhile: bool,
+    /// Whether the origin has proved slow enough for a sweep to pay off.
+    is_origin_slow: bool,
     last: usize,
     /// Increases by one for each read in order, and halves for each read out of order.
     streak: usize,
@@ -63,14 +64,17 @@ impl Guesser {
         }
         self.reads += 1;
         self.slow_reads += usize::from(was_slow);
-        self.is_worthwhile |= self.reads >= ORDERED_MIN && self.slow_reads * 8 >= self.reads * 7;
+        self.is_origin_slow |= self.reads >= ORDERED_MIN && self.slow_reads * 8 >= self.reads * 7;
         self.streak = if index.abs_diff(self.last) <= NEAR { WINDOW_MAX.min(self.streak + 1) } else { self.streak / 2 };
         self.last = index;
     }
 
-    /// Returns whether the recent reads follow the listing.
+    /// Returns whether the recent reads follow the listing. With a fast origin, a window only pays
+    /// off if they also skip few files.
     pub(super) fn is_ordered(&self) -> bool {
-        self.streak >= ORDERED_MIN
+        let recent = &self.files[self.last.saturating_sub(NEAR)..=self.last];
+        let is_dense = || recent.iter().filter(|file| **file == FileState::Read).count() * 4 >= recent.len() * 3;
+        self.streak >= ORDERED_MIN && (self.is_origin_slow || is_dense())
     }
 
     /// Calls `take` for each new guess, passing the file's index and the current `ahead_bytes`.
@@ -85,9 +89,9 @@ impl Guesser {
             }
             true
         };
-        if self.is_worthwhile && is_ordered {
+        if is_ordered {
             (self.last..count).take(WINDOW_MAX.min(2 * self.streak)).all(|index| offer(&index));
-        } else if self.is_worthwhile && self.reads > READS_MIN.max(count / SAMPLE_SHARE) {
+        } else if self.is_origin_slow && self.reads > READS_MIN.max(count / SAMPLE_SHARE) {
             let start = *self.sweep_start.get_or_insert(self.last);
             let next = (self.swept..count).map(|i| (start + i) % count);
             self.swept += next.take(GUESSES_PER_READ).take_while(offer).count();
@@ -133,7 +137,9 @@ mod tests {
     }
 
     #[test]
-    fn a_fast_origin_gets_no_guesses() {
-        assert_eq!(run(0..FILES, false, u64::MAX), (FILES, 0));
+    fn a_fast_origin_gets_a_window_but_no_sweep() {
+        assert_eq!(run(0..FILES, false, u64::MAX), (ORDERED_MIN, 0));
+        assert_eq!(run(shuffled(), false, u64::MAX), (FILES, 0));
+        assert_eq!(run((0..FILES).step_by(2), false, u64::MAX), (FILES / 2, 0));
     }
 }

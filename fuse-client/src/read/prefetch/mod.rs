@@ -19,7 +19,7 @@ use crate::telemetry::activity::FetchTrace;
 use efc_common::Kind;
 use efc_common::block::PREFETCH_FILE_BYTES_MAX;
 use efc_common::id::ContentId;
-use efc_common::node::FileKind;
+use efc_common::node::{FileKind, Node, Time};
 use efc_common::task::TaskGroup;
 use futures::{StreamExt, stream};
 use guess::{Guesser, WINDOW_MAX};
@@ -29,8 +29,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// The minimum origin latency at which prefetching pays off. With a faster origin, readers are
-/// limited by the CPU.
+/// The minimum origin latency at which prefetching a whole directory pays off. With a faster origin,
+/// readers are limited by the CPU.
 const SLOW_US: u64 = 2000;
 const QUEUE_FILES: usize = 128;
 /// The maximum number of files per request. A connection allows only a limited number of concurrent
@@ -99,10 +99,11 @@ impl Prefetcher {
         // that guess, so that the mount does not load the file again.
         self.reader.guessed.lock().remove(&self.reader.source.file(inode).content);
         let is_imminent = guesser.is_ordered();
+        let has_timed_versions = !self.reader.source.shared_listing();
         guesser.guess(|index, ahead| {
             let (slot, node) = (self.queue.try_reserve().ok()?, listing.get(index).node);
             let size = node.attr.size;
-            if node.attr.kind != FileKind::File || !is_small(size) {
+            if node.attr.kind != FileKind::File || !is_small(size) || (has_timed_versions && is_recent(&node)) {
                 return Some(0);
             }
             if ahead + size > self.ahead_max {
@@ -120,6 +121,12 @@ impl Prefetcher {
 /// Returns whether a file is small enough that its first read would fetch all of it anyway.
 fn is_small(size: u64) -> bool {
     (1..=PREFETCH_FILE_BYTES_MAX).contains(&size)
+}
+
+/// Returns whether a file on a NAS may still change without getting a new version, because the
+/// server's clock may not have ticked since its last change.
+fn is_recent(node: &Node) -> bool {
+    Time::now().secs.abs_diff(node.attr.ctime.secs) <= 1
 }
 
 /// Asks the workers to prefetch `batch`. If their caches are full, loads the imminent files itself.

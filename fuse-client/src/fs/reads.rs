@@ -1,0 +1,139 @@
+//! Decides where the data for a READ comes from.
+//!
+//! Reads normally use the caches, which are keyed by version. While a file is being written, reads
+//! skip the caches and use the same [`OpenFile`] as the writes.
+
+use super::FsCore;
+use super::freshness::RequestGuards;
+use super::io::VERSIONS_MAX;
+use crate::kernel::ReadData;
+use crate::namespace::{Freshness, Inode};
+use crate::read::stream::ReadPlan;
+use crate::telemetry::activity::{FetchTrace, ReadCall};
+use crate::write::is_dirty_version;
+use efc_backend::tree::OpenFile;
+use efc_common::lease::Mode;
+use efc_common::{Kind, Result};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// An upper bound on the timestamp granularity of an origin, with a margin for scheduling delays.
+/// Linux NFS servers tick every 1 to 10 ms.
+const CLOCK_TICK: Duration = Duration::from_secs(1);
+
+impl FsCore {
+    /// Handles READ for an inode that follows its file. `for_cache` means that the kernel has
+    /// locked pages for this read.
+    pub(super) async fn read_following(
+        &self,
+        call: ReadCall,
+        inode: &Arc<Inode>,
+        fh: u64,
+        range: Range<u64>,
+        for_cache: bool,
+    ) -> Result<(ReadData, RequestGuards)> {
+        let active = inode.active();
+        if for_cache {
+            active.waiting_reads.lock().push(range.clone());
+        }
+        let guards = self.guard_inode(inode, Mode::Shared).await;
+        if for_cache {
+            let mut waiting = active.waiting_reads.lock();
+            if let Some(at) = waiting.iter().position(|r| *r == range) {
+                waiting.swap_remove(at);
+            }
+        }
+        let guards = guards?;
+        let direct = self.files.get(fh).is_ok_and(|h| h.opening.direct);
+        let _whole = if direct { Some(active.content.read().await) } else { None };
+        Ok((self.read_now(call, inode, fh, range, guards.freshness).await?, guards))
+    }
+
+    async fn read_now(
+        &self,
+        call: ReadCall,
+        inode: &Arc<Inode>,
+        fh: u64,
+        range: Range<u64>,
+        freshness: Freshness,
+    ) -> Result<ReadData> {
+        if let Some(file) = self.uncached(inode) {
+            return Ok(ReadData::Buffers(vec![file.read(range).await?]));
+        }
+        for _ in 0..VERSIONS_MAX {
+            if self.stages_writes() && is_dirty_version(&inode.current().version) {
+                // The cached version is a local placeholder for a dirty file. Write-back or a
+                // previous mount process has flushed the file since.
+                self.refresh(inode, freshness).await?;
+            }
+            let end = range.end.min(inode.size());
+            if range.start >= end {
+                return Ok(ReadData::Buffers(Vec::new()));
+            }
+            let (ready, plan) = self.try_read(call, inode, range.start..end);
+            let outcome = match ready {
+                Some(data) => Ok(data),
+                None => self.fetch(call, inode, range.start..end, plan).await,
+            };
+            match outcome {
+                Err(e) if e.is(Kind::Stale) => self.refresh(inode, freshness).await?,
+                other => return other,
+            }
+        }
+        // The file changes too fast to read a fixed version, so read it without the caches.
+        let handle = self.files.get(fh)?;
+        Ok(ReadData::Buffers(vec![handle.file.read(range).await?]))
+    }
+
+    /// Returns the open file to read from if current or recent writes rule out the caches.
+    ///
+    /// On a NAS, two writes within one [`CLOCK_TICK`] can produce the same version.
+    fn uncached(&self, inode: &Inode) -> Option<Arc<dyn OpenFile>> {
+        if self.stages_writes() {
+            // Object versions do not depend on a clock, so only dirty files bypass the caches.
+            let any = || self.files.any(inode.id);
+            return self.files.direct(inode).or_else(any).filter(|f| !f.is_clean());
+        }
+        let racy = || inode.is_racy(CLOCK_TICK).then(|| self.files.any(inode.id)).flatten();
+        self.files.direct(inode).or_else(racy)
+    }
+
+    /// Calls [`crate::read::Reader::try_read`] with the read-ahead size of the file's volume.
+    pub(super) fn try_read(&self, call: ReadCall, inode: &Inode, range: Range<u64>) -> (Option<ReadData>, ReadPlan) {
+        let readahead = self.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
+        let start = range.start;
+        self.parts.reader.try_read(call, inode, range, readahead, |fetch| self.missed(call, inode, start, fetch))
+    }
+
+    /// Reads through the caches.
+    pub(super) async fn fetch(
+        &self,
+        call: ReadCall,
+        inode: &Inode,
+        range: Range<u64>,
+        plan: ReadPlan,
+    ) -> Result<ReadData> {
+        let start = range.start;
+        self.parts.reader.read(call, inode, range, plan, |fetch| self.missed(call, inode, start, fetch)).await
+    }
+
+    /// Tells the prefetcher about a miss, if it was at the start of the file.
+    fn missed(&self, call: ReadCall, inode: &Inode, offset: u64, fetch: &FetchTrace) {
+        if offset == 0 {
+            self.parts.prefetcher.missed(inode, fetch, call.thread, |dir| self.parts.directories.latest(dir));
+        }
+    }
+
+    /// Returns the data if it is already in memory and the file is not being written.
+    pub(super) fn read_ready(&self, call: ReadCall, inode: &Inode, range: Range<u64>) -> Option<ReadData> {
+        if self.uncached(inode).is_some() {
+            return None;
+        }
+        let end = range.end.min(inode.size());
+        if range.start >= end {
+            return None;
+        }
+        self.try_read(call, inode, range.start..end).0
+    }
+}
