@@ -188,6 +188,7 @@ fn names_are_part_of_the_budget() -> Result<()> {
     const SOME: u64 = 20;
     const PER_DIR: u64 = 2500;
     const NAME_BYTES: u64 = 300;
+    const OVER_BUDGET: &str = "cached names have filled";
     let dir = scratch("names")?;
     for d in 0..DIRS {
         std::fs::create_dir(dir.path().join(format!("d{d}")))?;
@@ -207,7 +208,8 @@ fn names_are_part_of_the_budget() -> Result<()> {
     let each = (anonymous(m.pid())? - before) / ((SOME - 1) * PER_DIR);
     println!("{each} bytes for each name");
     assert!(each <= NAME_BYTES + NAME_BYTES / 10, "{each} bytes for each name");
-    assert!(known(&m)? > SOME * PER_DIR, "all names should fit in the budget");
+    // The number of known names proves nothing, because the host may reclaim inodes at any time.
+    assert!(!m.log()?.contains(OVER_BUDGET), "all names should fit in the budget");
     m.finish(&[])?;
 
     let budget = 32 << 20;
@@ -220,6 +222,7 @@ fn names_are_part_of_the_budget() -> Result<()> {
         return m.finish(&[]);
     }
     wait_for("names to be forgotten", TIMEOUT, || Ok(known(&m)? * NAME_BYTES <= budget))?;
+    assert!(m.log()?.contains(OVER_BUDGET), "the mount should say that it forgets names");
     within(TIMEOUT, move || open.metadata().map(|meta| meta.len()))?;
     assert_eq!(stat_all(&m.path, 0..DIRS)?, DIRS * PER_DIR, "evicted names must be found again");
     m.finish(&[])?;

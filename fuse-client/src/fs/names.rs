@@ -37,12 +37,15 @@ impl FsCore {
 /// Keeps the names within the budget until the kernel session ends. The oldest are pruned first.
 pub(super) async fn keep_within_budget(shared: Weak<FsCore>) {
     let first = ROOT_ID + 1;
-    let (mut next, mut pause) = (first, CHECK_INTERVAL);
+    let (mut next, mut pause, mut has_logged) = (first, CHECK_INTERVAL, false);
     loop {
         tokio::time::sleep(std::mem::replace(&mut pause, CHECK_INTERVAL)).await;
         let Some(s) = shared.upgrade() else { return };
         let Some(notifier) = s.notifier() else { return };
         let mut surplus = s.surplus();
+        if surplus > 0 && !std::mem::replace(&mut has_logged, true) {
+            info!("cached names have filled the `memory` budget; the oldest will be looked up again when needed");
+        }
         while surplus > 0 {
             let (nodes, after) = s.parts.namespace.ids_from(next, BATCH);
             if after == next {
