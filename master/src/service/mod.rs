@@ -236,7 +236,10 @@ impl MasterService {
         let (caller, r) = (caller(&r)?, r.into_inner());
         // A change without an incarnation outlasts restarts. Workers always name theirs.
         if r.incarnation == 0 && !caller.is_one_of(&[Role::Admin]) {
-            return Err(self.node.trust().refused_role(&caller, "draining or forgetting another worker"));
+            let e = Error::new(Kind::PermissionDenied, "only an administrator may drain or forget a worker");
+            let e = e.with("peer", &caller);
+            self.node.trust().refused(caller.ip, &e);
+            return Err(e);
         }
         self.node.require_leader()?;
         self.propose_worker(&caller.to_string(), command(worker_id(r.id)?, Incarnation(r.incarnation))).await?;
