@@ -1,4 +1,4 @@
-//! Tests that a mount passes a local worker's data to the kernel without copying it (decision 0021).
+//! Tests that a local worker's data reaches the kernel without a copy in the mount (decision 0021).
 
 use anyhow::{Context, Result, ensure};
 use efc_e2e::{Mount, within};

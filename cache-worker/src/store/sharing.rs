@@ -45,8 +45,8 @@ impl Store {
         }
     }
 
-    /// Counts a client's direct read at offset `at` as a hit. The eviction policy ignores the hit if
-    /// the slot's seal is no longer `seal`.
+    /// Counts a client's direct read at offset `at` as a hit. The eviction policy ignores the hit
+    /// if the slot's seal is no longer `seal`.
     pub fn touch(&self, at: u64, seal: u64) {
         if let Some(memory) = &self.tiers.memory {
             memory.touch(at, seal);

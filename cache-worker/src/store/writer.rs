@@ -57,7 +57,7 @@ struct Queue {
     promotions: VecDeque<Arc<SlabEntry>>,
     /// The slot at which the sweep for skipped entries resumes, or `None` if no sweep is needed.
     sweep: Option<u32>,
-    /// The size of the entries skipped since the sweep began. If there are any, another must follow.
+    /// The size of the entries skipped during this sweep. If there are any, another must follow.
     skipped_bytes: u64,
     /// The key of the entry being copied, and whether it is pinned.
     busy: Option<(SegmentKey, bool)>,

@@ -69,7 +69,8 @@ impl LocationCache {
     }
 
     /// Caches the locations of consecutive segments of `content`, starting with the one that
-    /// contains `offset`. If nobody has read them yet, `prefetched` is the worker's id for the file.
+    /// contains `offset`. If nobody has read them yet, `prefetched` is the worker's id for the
+    /// file.
     pub(super) fn remember(
         &self,
         content: ContentId,

@@ -29,8 +29,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// The minimum origin latency at which prefetching a whole directory pays off. With a faster origin,
-/// readers are limited by the CPU.
+/// The minimum origin latency at which prefetching a whole directory pays off. With a faster
+/// origin, readers are limited by the CPU.
 const SLOW_US: u64 = 2000;
 const QUEUE_FILES: usize = 128;
 /// The maximum number of files per request. A connection allows only a limited number of concurrent
