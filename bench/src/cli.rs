@@ -190,6 +190,9 @@ struct CompareArgs {
     /// Tests to run (default: all).
     #[arg(long, value_enum, value_delimiter = ',')]
     tests: Vec<Test>,
+    /// Tests that only EFC runs. Peers can take minutes for the small files of a distant store.
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "TESTS")]
+    peers_skip: Vec<Test>,
     /// Number of times to run each test. The median is reported.
     #[arg(long, default_value_t = 1)]
     rounds: usize,
@@ -368,6 +371,7 @@ fn compare(args: &CompareArgs, bench: &Bench) -> Result<Value> {
         dir: bench.dir.clone(),
         tools: Tool::all(&args.common.efc, &args.peers)?,
         tests: if args.tests.is_empty() { Test::ALL.to_vec() } else { args.tests.clone() },
+        peers_skip: args.peers_skip.clone(),
         rounds: args.rounds,
         random: Duration::try_from_secs_f64(seconds)?,
         readers: args.readers,
@@ -414,6 +418,7 @@ fn warm_vs_tmpfs(args: &WarmVsTmpfsArgs, bench: &Bench) -> Result<Value> {
         dir: bench.dir.clone(),
         tools: Vec::new(),
         tests: Vec::new(),
+        peers_skip: Vec::new(),
         rounds: 1,
         random: Duration::ZERO,
         readers: 1,

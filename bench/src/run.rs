@@ -112,6 +112,8 @@ pub struct RunSettings {
     pub tools: Vec<Tool>,
     /// The tests to run.
     pub tests: Vec<Test>,
+    /// The tests that the tools after the first one skip.
+    pub peers_skip: Vec<Test>,
     /// The number of times to run each test.
     pub rounds: usize,
     /// The duration of a random read phase.
@@ -146,7 +148,11 @@ pub fn run(
     for round in 0..settings.rounds {
         for test in &settings.tests {
             for i in 0..settings.tools.len() {
-                let tool = &settings.tools[(i + round) % settings.tools.len()];
+                let index = (i + round) % settings.tools.len();
+                if index > 0 && settings.peers_skip.contains(test) {
+                    continue;
+                }
+                let tool = &settings.tools[index];
                 let mut test_run = TestRun { settings, server, data, tool, test: *test, round };
                 let measured = test_run.run().with_context(|| format!("{} in test {test:?}", tool.name))?;
                 measured.iter().for_each(&mut done);

@@ -15,6 +15,7 @@ fn settings(dir: &std::path::Path, peer: &str) -> RunSettings {
         dir: dir.into(),
         tools: vec![Tool::peer(peer, &Default::default()).unwrap()],
         tests: Test::ALL.to_vec(),
+        peers_skip: Vec::new(),
         rounds: 2,
         random: Duration::from_millis(50),
         readers: 4,
