@@ -11,28 +11,22 @@
 use super::failover::TrackedRequest;
 use super::freshness::RequestGuards;
 use super::locks::LockResult;
-use super::{EfcFs, FsCore, errno};
+use super::{EfcFs, FsCore, errno, inline};
 use crate::kernel::{Caller, Errno, Reply, ReplyPayload};
 use crate::namespace::Inode;
 use efc_common::{Error, Kind, Result};
 use futures::TryFutureExt;
 use std::sync::Arc;
-use std::task::{Context, Waker};
 use tracing::{debug, info, warn};
 
 impl EfcFs {
-    /// Polls a future once on this thread, and spawns it as a task only if it is not ready. Most
-    /// requests finish faster than a handoff to another thread would.
+    /// Starts a future on this thread, and continues it as a task if it has to wait.
     pub(super) fn spawn<F>(&self, make: impl FnOnce(Arc<FsCore>) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let _entered = self.shared.runtime.enter();
-        let mut work = Box::pin(make(self.shared.clone()));
-        // A no-op waker is enough, because the spawned task polls the future again.
-        if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-            self.shared.parts.tasks.spawn(work);
-        }
+        inline::start(Box::pin(make(self.shared.clone())), &self.shared.runtime, &self.shared.parts.tasks);
     }
 
     /// Runs `work` on the inode `node` and sends the reply. The guards that `work` returns are held

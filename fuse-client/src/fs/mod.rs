@@ -22,6 +22,7 @@ mod dispatch;
 pub mod errno;
 pub mod failover;
 mod freshness;
+mod inline;
 mod io;
 mod locks;
 mod names;
