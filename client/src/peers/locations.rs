@@ -5,8 +5,8 @@
 //! includes a seal, a counter that the worker changes before it reuses the memory. A read detects a
 //! stale entry by comparing the cached seal with the current one.
 //!
-//! Direct reads are reported to the workers once per second, for their eviction policies and
-//! statistics.
+//! Direct reads are reported to the workers at least once per second, for their eviction policies
+//! and statistics.
 
 use super::payload::{Payload, SharedRun};
 use crate::wire::Connection;
