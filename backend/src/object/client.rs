@@ -26,24 +26,26 @@
 use super::body::{Progress, RequestBody, total};
 use super::credentials::{Credentials, LoadedKeys};
 use super::error::{self, Label, StoreInfo};
-use super::proxy::{self, StoreConnector};
-use super::sign::{self, Signature, Target};
+use super::proxy::StoreConnector;
+use super::settings::{
+    check_bucket, connector, defaults, flag, host_name, invalid, path_style, signature, without_default_port,
+};
+use super::sign::{self, RequestSigner, Target};
 use bytes::Bytes;
 use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
 use efc_common::task::TaskGroup;
 use efc_common::units::parse_duration;
 use efc_common::{Error, Kind, Result, Retry};
 use http::header::{CONTENT_LENGTH, HOST, PROXY_AUTHORIZATION, RANGE, USER_AGENT};
+use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client as Engine;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioTimer;
 use parking_lot::RwLock;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
+use std::borrow::Cow;
 use std::fmt::{self, Display};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -59,6 +61,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The most that one read takes from a socket. Fewer, larger reads cost less CPU time. A buffer
 /// only grows to this size on a connection whose responses fill it.
 const READ_BUFFER_BYTES: usize = 1 << 20;
+/// The number of headers that the client adds to a typical request.
+const COMMON_HEADERS: usize = 6;
 /// The maximum size of an error body.
 const ERROR_BYTES_MAX: usize = 64 << 10;
 /// S3 bodies up to this size are always hashed. They include the XML documents, and hashing them is
@@ -125,11 +129,12 @@ pub(crate) struct BucketClient {
     /// The `Proxy-Authorization` header, if an HTTP proxy requires one.
     proxy_auth: Option<HeaderValue>,
     tasks: TaskGroup,
-    signature: Signature,
+    signer: RequestSigner,
     /// Replacing the credentials does not affect requests that are already in flight.
     credentials: RwLock<Arc<Credentials>>,
-    /// `http[s]://host[:port]`. The host includes the bucket unless `path_style` is set.
-    base: String,
+    /// The scheme, host and port. The host includes the bucket unless `path_style` is set.
+    base: Uri,
+    /// The value of the Host header.
     host: String,
     path_style: bool,
     hash_payload: bool,
@@ -185,10 +190,9 @@ impl BucketClient {
         let path_style = path_style(spec, scheme, service)?;
         let hash_payload = flag(spec, "payload_hash")?.unwrap_or(scheme != "https");
         let host = if path_style { service.to_string() } else { format!("{}.{service}", spec.bucket) };
-        let base = format!("{scheme}://{host}");
-        let store: Uri = (base.parse())
+        let base: Uri = (format!("{scheme}://{host}").parse())
             .map_err(|e| invalid(format!("endpoint `{}` is not a valid address", spec.endpoint)).caused_by(e))?;
-        let (connector, proxy_auth) = connector(spec, &store, timeout)?;
+        let (connector, proxy_auth) = connector(spec, &base, timeout)?;
         let tasks = TaskGroup::new();
         let engine = Engine::builder(Spawner(tasks.clone()))
             .pool_max_idle_per_host(connections)
@@ -201,12 +205,12 @@ impl BucketClient {
             endpoint: spec.endpoint.clone(),
             credentials: Label::new(credentials.label()),
         };
-        let signature = signature(spec, dialect, service)?;
+        let signer = RequestSigner::new(signature(spec, dialect, service)?);
         Ok(BucketClient {
             engine,
             proxy_auth,
             tasks,
-            signature,
+            signer,
             credentials: RwLock::new(Arc::new(credentials)),
             base,
             host: without_default_port(&host, scheme),
@@ -290,7 +294,7 @@ impl BucketClient {
     async fn exchange(&self, call: &StoreRequest<'_>, held: Option<&LoadedKeys>) -> Result<Response<Incoming>> {
         let payload = match held {
             Some(_) => self.payload(call.body).await?,
-            None => String::new(),
+            None => "".into(),
         };
         let md5 = match call.method {
             Method::PUT if self.wants_md5.load(Relaxed) => Some(hashed(call.body, sign::md5).await?),
@@ -345,13 +349,13 @@ impl BucketClient {
     }
 
     /// Returns the payload hash to sign. The module documentation explains the policy.
-    async fn payload(&self, body: &[Bytes]) -> Result<String> {
+    async fn payload(&self, body: &[Bytes]) -> Result<Cow<'static, str>> {
         let size = total(body);
         match self.dialect {
             Dialect::Oss => Ok(sign::UNSIGNED.into()),
             Dialect::S3 if size == 0 => Ok(sign::EMPTY_SHA256.into()),
             Dialect::S3 if size > HASH_ALWAYS_BYTES && !self.hash_payload => Ok(sign::UNSIGNED.into()),
-            Dialect::S3 => hashed(body, sign::hash).await,
+            Dialect::S3 => Ok(hashed(body, sign::hash).await?.into()),
         }
     }
 
@@ -396,11 +400,13 @@ impl BucketClient {
         md5: Option<String>,
     ) -> Result<http::Request<RequestBody>> {
         let key = sign::encode_path(call.key);
-        let path = if self.path_style { format!("/{}/{key}", self.about.bucket) } else { format!("/{key}") };
+        let mut path =
+            if self.path_style { ["/", &self.about.bucket, "/", &key].concat() } else { ["/", &key].concat() };
         let mut query: Vec<(String, String)> =
             call.query.iter().map(|(name, value)| ((*name).to_string(), sign::encode_query(value))).collect();
         query.sort();
-        let mut headers: HeaderMap = call.headers.iter().cloned().collect();
+        let mut headers = HeaderMap::with_capacity(call.headers.len() + COMMON_HEADERS);
+        call.headers.iter().for_each(|(name, value)| _ = headers.append(name, value.clone()));
         if let Some(md5) = md5 {
             headers.insert(sign::CONTENT_MD5, sign::header_value(&md5)?);
         }
@@ -418,7 +424,7 @@ impl BucketClient {
                 query: &query,
                 payload,
             };
-            self.signature.sign(&held.keys, SystemTime::now(), &target, &mut headers)?;
+            self.signer.sign(&held.keys, SystemTime::now(), &target, &mut headers)?;
         }
         let host = HeaderValue::from_str(&self.host)
             .map_err(|_| invalid(format!("`{}` is not a valid host name", self.host)))?;
@@ -431,13 +437,17 @@ impl BucketClient {
             // hyper omits this header for an empty body, but stores answer 411 if it is missing.
             headers.insert(CONTENT_LENGTH, HeaderValue::from(total(call.body)));
         }
-        let mark = if query.is_empty() { "" } else { "?" };
-        let uri = format!("{}{path}{mark}{}", self.base, sign::query(&query, false));
+        if !query.is_empty() {
+            path.extend(["?", &sign::query(&query, false)]);
+        }
+        let too_long = |e| invalid("the key is too long for a request".into()).caused_by(e);
+        let mut uri = self.base.clone().into_parts();
+        uri.path_and_query = Some(PathAndQuery::try_from(path).map_err(|e| too_long(http::Error::from(e)))?);
         let mut request = http::Request::builder()
             .method(call.method.clone())
             .uri(uri)
             .body(RequestBody::new(call.body))
-            .map_err(|e| invalid("the key is too long for a request".into()).caused_by(e))?;
+            .map_err(too_long)?;
         *request.headers_mut() = headers;
         Ok(request)
     }
@@ -453,163 +463,10 @@ async fn hashed(body: &[Bytes], hash: fn(&[Bytes]) -> String) -> Result<String> 
     hashed.map_err(|e| Error::new(Kind::Cancelled, "the process is stopping").caused_by(e))
 }
 
-fn invalid(message: String) -> Error {
-    Error::new(Kind::Invalid, message)
-}
-
-/// Parses a boolean option.
-fn flag(spec: &SourceSpec, name: &str) -> Result<Option<bool>> {
-    match spec.option(name) {
-        None => Ok(None),
-        Some("true") => Ok(Some(true)),
-        Some("false") => Ok(Some(false)),
-        Some(other) => Err(invalid(format!("{name}={other} must be true or false"))),
-    }
-}
-
-/// Returns the headers for the options that set storage class and encryption.
-fn defaults(spec: &SourceSpec, dialect: Dialect) -> Result<Vec<(HeaderName, HeaderValue)>> {
-    let key = spec.option("sse_kms_key");
-    let sse = spec.option("sse").or(key.map(|_| dialect.pick("aws:kms", "KMS")));
-    if let (Some(_), Some("AES256")) = (key, sse) {
-        return Err(invalid("sse_kms_key requires KMS encryption: remove either it or sse=AES256".into()));
-    }
-    let class = dialect.pick("x-amz-storage-class", "x-oss-storage-class");
-    let encryption = dialect.pick("x-amz-server-side-encryption", "x-oss-server-side-encryption");
-    let kms = dialect.pick("x-amz-server-side-encryption-aws-kms-key-id", "x-oss-server-side-encryption-key-id");
-    let given =
-        [("storage_class", class, spec.option("storage_class")), ("sse", encryption, sse), ("sse_kms_key", kms, key)];
-    let headers = given.into_iter().filter_map(|(option, header, value)| Some((option, header, value?)));
-    headers
-        .map(|(option, header, value)| match HeaderValue::from_str(value) {
-            Ok(v) if !value.is_empty() => Ok((HeaderName::from_static(header), v)),
-            _ => Err(invalid(format!("{option}={value} is not a valid HTTP header value"))),
-        })
-        .collect()
-}
-
-fn check_bucket(bucket: &str) -> Result<()> {
-    let fits = (1..=255).contains(&bucket.len())
-        && bucket.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
-        && bucket.bytes().any(|b| b != b'.');
-    if fits {
-        Ok(())
-    } else {
-        Err(invalid(format!("`{bucket}` is not a bucket name: use letters, digits, `-` and `.`")))
-    }
-}
-
-/// Strips the scheme's default port, as HTTP clients do for the Host header that the signature
-/// covers.
-fn without_default_port(host: &str, scheme: &str) -> String {
-    let port = if scheme == "https" { ":443" } else { ":80" };
-    host.strip_suffix(port).unwrap_or(host).to_string()
-}
-
-/// Returns the host without its port.
-pub(super) fn host_name(service: &str) -> &str {
-    match service.rsplit_once(':') {
-        Some((host, port)) if port.bytes().all(|b| b.is_ascii_digit()) => host,
-        _ => service,
-    }
-}
-
-/// Returns the region in the host name of one of Amazon's or Alibaba Cloud's own endpoints.
-pub(super) fn region_in(dialect: Dialect, host: &str) -> Option<&str> {
-    if dialect == Dialect::Oss {
-        let dual_stack = host.strip_suffix(".oss.aliyuncs.com");
-        let region = dual_stack.or_else(|| host.strip_prefix("oss-")?.split('.').next())?;
-        return Some(region.strip_suffix("-internal").unwrap_or(region)).filter(|r| r.contains('-'));
-    }
-    // For example s3.REGION, s3-REGION, s3.dualstack.REGION, s3-fips.REGION or
-    // vpce-1a.s3.REGION.vpce.
-    let service = host.strip_suffix(".amazonaws.com").or(host.strip_suffix(".amazonaws.com.cn"))?;
-    let is_region = |label: &&str| {
-        let (place, number) = label.rsplit_once('-').unwrap_or_default();
-        let is_word = |word: &str| !word.is_empty() && word.bytes().all(|b| b.is_ascii_lowercase());
-        number.parse::<u8>().is_ok() && place.contains('-') && place.split('-').all(is_word)
-    };
-    service.split('.').map(|label| label.strip_prefix("s3-").unwrap_or(label)).rfind(is_region)
-}
-
-/// Decides whether the bucket name goes in the URL's path instead of its host name.
-fn path_style(spec: &SourceSpec, scheme: &str, service: &str) -> Result<bool> {
-    let name = host_name(service);
-    match flag(spec, "path_style")? {
-        Some(given) => Ok(given),
-        // A bucket name cannot be prepended to `localhost` or an IP address.
-        None if name == "localhost" || name.starts_with('[') || name.parse::<std::net::Ipv4Addr>().is_ok() => Ok(true),
-        // A wildcard certificate does not match a bucket name that contains a dot.
-        None => Ok(spec.kind == SourceKind::S3
-            && (spec.option("endpoint").is_some() || (scheme == "https" && spec.bucket.contains('.')))),
-    }
-}
-
-fn signature(spec: &SourceSpec, dialect: Dialect, service: &str) -> Result<Signature> {
-    let name = host_name(service);
-    let sig = spec.option("sig").unwrap_or("v4");
-    match (dialect, sig) {
-        (Dialect::S3, "v4") => {
-            let region = spec.option("region").or(region_in(dialect, name)).unwrap_or("us-east-1");
-            Ok(Signature::S3 { region: region.to_string() })
-        }
-        (Dialect::Oss, "v1") => Ok(Signature::OssV1),
-        (Dialect::Oss, "v4") => {
-            let region = spec.option("region").map(|r| r.trim_start_matches("oss-")).or(region_in(dialect, name));
-            let region = region.ok_or_else(|| {
-                invalid(
-                    "OSS signature v4 needs the bucket's region: set region= (for example cn-hangzhou), or sig=v1"
-                        .into(),
-                )
-            })?;
-            Ok(Signature::OssV4 { region: region.to_string() })
-        }
-        (Dialect::S3, other) => Err(invalid(format!("sig={other} is not supported for s3://: use v4"))),
-        (Dialect::Oss, other) => Err(invalid(format!("sig={other} is unknown: use v4 or v1"))),
-    }
-}
-
-/// Returns the connector for `store`, and the header that authenticates each request to a proxy.
-fn connector(
-    spec: &SourceSpec,
-    store: &Uri,
-    timeout: Duration,
-) -> Result<(HttpsConnector<StoreConnector>, Option<HeaderValue>)> {
-    let mut http = HttpConnector::new();
-    http.set_nodelay(true);
-    http.set_keepalive(Some(Duration::from_secs(60)));
-    http.set_connect_timeout(Some(timeout));
-    http.enforce_http(false);
-    let mut extra = Vec::new();
-    if let Some(path) = spec.option("ca_file") {
-        let certificates =
-            CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<std::result::Result<Vec<_>, _>>);
-        extra = certificates.map_err(|e| invalid(format!("ca_file={path} cannot be read as PEM: {e}")))?;
-        if extra.is_empty() {
-            return Err(invalid(format!("ca_file={path} contains no certificate")));
-        }
-    }
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
-        .map_err(|e| invalid("TLS cannot be set up".into()).caused_by(e))?;
-    let config = if store.scheme_str() == Some("https") {
-        let verifier = rustls_platform_verifier::Verifier::new_with_extra_roots(extra, provider).map_err(|e| {
-            invalid("no certificate authorities on this machine: install ca-certificates, or set ca_file=".into())
-                .caused_by(e)
-        })?;
-        config.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()
-    } else {
-        // Plain http never uses this configuration.
-        config.with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth()
-    };
-    let (way, auth) = StoreConnector::to(store, http, &proxy::from_env())?;
-    Ok((HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1().wrap_connector(way), auth))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::object::sign::Signature;
     use efc_common::source::SecretRef;
 
     fn client(url: &str, options: &[(&str, &str)]) -> Result<BucketClient> {
@@ -630,7 +487,7 @@ mod tests {
             ("oss://b", &[("endpoint", "http://[::1]:80"), ("sig", "v1")], "http://[::1]:80", true),
         ] {
             let c = client(url, options).expect(url);
-            assert_eq!((c.base.as_str(), c.path_style), (base, path_style), "{url} {options:?}");
+            assert_eq!((c.base.to_string(), c.path_style), (format!("{base}/"), path_style), "{url} {options:?}");
         }
         assert_eq!(client("oss://b", &[("endpoint", "http://h:80"), ("sig", "v1")]).expect("c").host, "b.h");
     }
@@ -687,7 +544,7 @@ mod tests {
             ),
             ("oss://b", &[("endpoint", "http://h"), ("sig", "v1")], Signature::OssV1),
         ] {
-            assert_eq!(client(url, options).expect(url).signature, signature, "{options:?}");
+            assert_eq!(client(url, options).expect(url).signer.signature, signature, "{options:?}");
         }
     }
 

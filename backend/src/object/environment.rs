@@ -7,7 +7,8 @@
 //! `keys` returns access keys that are available without a network request. The `credentials`
 //! module tries these keys before it asks other providers.
 
-use super::client::{Dialect, host_name, region_in};
+use super::client::Dialect;
+use super::settings::{host_name, region_in};
 use efc_common::source::{Secret, SourceKind, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use futures::FutureExt;

@@ -15,14 +15,17 @@
 
 use aws_lc_rs::{digest, hmac};
 use bytes::Bytes;
+use efc_common::id::hex;
 use efc_common::source::StaticKeys;
 use efc_common::{Error, Kind, Result};
 use http::HeaderMap;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, DATE, HeaderName, HeaderValue};
 use md5::{Digest as _, Md5};
+use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use reqsign_core::time::Timestamp;
 use std::fmt::Write;
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The SHA-256 of an empty body.
@@ -55,7 +58,7 @@ const V1_SUBRESOURCES: [&str; 10] = [
 
 /// Percent-encodes raw bytes for a path, leaving slashes unchanged.
 pub(crate) fn encode_path(bytes: &[u8]) -> String {
-    percent_encode(bytes, PATH).to_string()
+    percent_encode(bytes, PATH).collect()
 }
 
 /// Percent-encodes raw bytes for a query.
@@ -67,7 +70,7 @@ pub(crate) fn encode_query(bytes: &[u8]) -> String {
 pub(crate) fn hash(pieces: &[Bytes]) -> String {
     let mut context = digest::Context::new(&digest::SHA256);
     pieces.iter().for_each(|p| context.update(p));
-    efc_common::id::hex(context.finish().as_ref())
+    hex(context.finish().as_ref())
 }
 
 /// Returns the MD5 of a body in Base64, as Content-MD5 requires.
@@ -104,7 +107,18 @@ pub(crate) struct Target<'a> {
     pub(crate) payload: &'a str,
 }
 
-impl Signature {
+/// Signs the requests to one bucket.
+pub(crate) struct RequestSigner {
+    pub(crate) signature: Signature,
+    /// Deriving a V4 key takes four HMACs, so requests within the same second share the result.
+    latest: Mutex<Option<Arc<V4Key>>>,
+}
+
+impl RequestSigner {
+    pub(crate) fn new(signature: Signature) -> RequestSigner {
+        RequestSigner { signature, latest: Mutex::default() }
+    }
+
     /// Adds the authentication headers. `headers` must already contain every header that needs to
     /// be signed.
     pub(crate) fn sign(
@@ -114,70 +128,102 @@ impl Signature {
         target: &Target<'_>,
         headers: &mut HeaderMap,
     ) -> Result<()> {
-        match self {
-            Signature::S3 { region } => sign_s3(region, keys, now, target, headers),
+        match &self.signature {
+            Signature::S3 { region } => sign_s3(&self.v4_key(&S3_V4, region, keys, now), target, headers),
             Signature::OssV1 => sign_oss_v1(keys, now, target, headers),
-            Signature::OssV4 { region } => sign_oss_v4(region, keys, now, target, headers),
+            Signature::OssV4 { region } => sign_oss_v4(&self.v4_key(&OSS_V4, region, keys, now), target, headers),
         }
     }
+
+    fn v4_key(&self, scheme: &V4Scheme, region: &str, keys: &StaticKeys, now: SystemTime) -> Arc<V4Key> {
+        let secs = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let mut latest = self.latest.lock();
+        latest.take_if(|key| key.secs != secs || key.keys != *keys);
+        latest.get_or_insert_with(|| Arc::new(V4Key::derive(scheme, region, keys, secs))).clone()
+    }
 }
 
-fn sign_s3(region: &str, keys: &StaticKeys, now: SystemTime, t: &Target<'_>, headers: &mut HeaderMap) -> Result<()> {
-    let time = SigningTime::at(now);
+/// The constants in which the V4 signatures of S3 and OSS differ.
+struct V4Scheme {
+    algorithm: &'static str,
+    secret_prefix: &'static str,
+    service: &'static str,
+    terminator: &'static str,
+}
+
+const S3_V4: V4Scheme =
+    V4Scheme { algorithm: "AWS4-HMAC-SHA256", secret_prefix: "AWS4", service: "s3", terminator: "aws4_request" };
+const OSS_V4: V4Scheme = V4Scheme {
+    algorithm: "OSS4-HMAC-SHA256",
+    secret_prefix: "aliyun_v4",
+    service: "oss",
+    terminator: "aliyun_v4_request",
+};
+
+/// The parts of a V4 signature that depend only on the access keys and the time.
+struct V4Key {
+    keys: StaticKeys,
+    /// The time in seconds since the Unix epoch.
+    secs: u64,
+    /// The time in ISO 8601 format.
+    timestamp: String,
+    /// The start of the Authorization header.
+    credential: String,
+    /// An HMAC with the signing key, which has already processed the start of the string to sign.
+    mac: hmac::Context,
+}
+
+impl V4Key {
+    fn derive(scheme: &V4Scheme, region: &str, keys: &StaticKeys, secs: u64) -> V4Key {
+        let time = Timestamp::from_second(i64::try_from(secs).unwrap_or(0)).unwrap_or_default();
+        let (timestamp, date) = (time.format_iso8601(), time.format_date());
+        let steps = [&date, region, scheme.service, scheme.terminator];
+        let key_of = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
+        let secret = key_of([scheme.secret_prefix, keys.secret.expose()].concat().as_bytes());
+        let key = steps.iter().fold(secret, |key, step| key_of(hmac::sign(&key, step.as_bytes()).as_ref()));
+        let (algorithm, scope, mut mac) = (scheme.algorithm, steps.join("/"), hmac::Context::with_key(&key));
+        mac.update(format!("{algorithm}\n{timestamp}\n{scope}\n").as_bytes());
+        let credential = format!("{algorithm} Credential={}/{scope}", keys.id);
+        V4Key { keys: keys.clone(), secs, timestamp, credential, mac }
+    }
+
+    /// Returns the signature of the canonical request that consists of `parts`, one per line.
+    fn sign(&self, parts: &[&[u8]]) -> String {
+        let mut mac = self.mac.clone();
+        mac.update(hex(digest::digest(&digest::SHA256, &parts.join(&b'\n')).as_ref()).as_bytes());
+        hex(mac.sign().as_ref())
+    }
+}
+
+fn sign_s3(key: &V4Key, t: &Target<'_>, headers: &mut HeaderMap) -> Result<()> {
     put(headers, "x-amz-content-sha256", t.payload)?;
-    put(headers, "x-amz-date", &time.long)?;
-    if !keys.token.expose().is_empty() {
-        put(headers, "x-amz-security-token", keys.token.expose())?;
+    put(headers, "x-amz-date", &key.timestamp)?;
+    if !key.keys.token.expose().is_empty() {
+        put(headers, "x-amz-security-token", key.keys.token.expose())?;
     }
-    let wanted = |name: &str| name.starts_with("x-amz-") || name == "content-type" || name == "content-md5";
-    let mut signed = canonical_headers(headers, wanted, Some(t.host));
-    for (_, value) in &mut signed {
-        // AWS collapses consecutive spaces before signing, but OSS does not.
-        value.dedup_by(|a, b| (*a, *b) == (b' ', b' '));
-    }
-    let names = signed.iter().map(|(n, _)| n.as_str()).collect::<Vec<_>>().join(";");
-    let mut request = format!("{}\n{}\n{}\n", t.method, t.path, query(t.query, true)).into_bytes();
-    push_headers(&mut request, &signed);
-    request.extend_from_slice(format!("\n{names}\n{}", t.payload).as_bytes());
-    let scope = format!("{}/{region}/s3/aws4_request", time.short);
-    let signature = v4_signature(
-        b"AWS4",
-        keys,
-        [&time.short, region, "s3", "aws4_request"],
-        "AWS4-HMAC-SHA256",
-        &time,
-        &scope,
-        &request,
-    );
-    authorize(
-        headers,
-        &format!("AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={signature}", keys.id),
-    )
+    let signed = signed_headers(headers, |name| name.starts_with("x-amz-") || is_about_content(name), Some(t.host));
+    let mut lines = header_lines(&signed);
+    // AWS collapses consecutive spaces before signing, but OSS does not.
+    lines.dedup_by(|a, b| (*a, *b) == (b' ', b' '));
+    let (names, query) = (Vec::from_iter(signed.iter().map(|(name, _)| *name)).join(";"), query(t.query, true));
+    let [method, path, query, payload] = [t.method, t.path, &query, t.payload].map(str::as_bytes);
+    let signature = key.sign(&[method, path, query, &lines, names.as_bytes(), payload]);
+    authorize(headers, &[&key.credential, ", SignedHeaders=", &names, ", Signature=", &signature].concat())
 }
 
-fn sign_oss_v4(
-    region: &str,
-    keys: &StaticKeys,
-    now: SystemTime,
-    t: &Target<'_>,
-    headers: &mut HeaderMap,
-) -> Result<()> {
-    let time = SigningTime::at(now);
+fn sign_oss_v4(key: &V4Key, t: &Target<'_>, headers: &mut HeaderMap) -> Result<()> {
     put(headers, "x-oss-content-sha256", UNSIGNED)?;
-    put(headers, "x-oss-date", &time.long)?;
-    if !keys.token.expose().is_empty() {
-        put(headers, "x-oss-security-token", keys.token.expose())?;
+    put(headers, "x-oss-date", &key.timestamp)?;
+    if !key.keys.token.expose().is_empty() {
+        put(headers, "x-oss-security-token", key.keys.token.expose())?;
     }
-    let default = |name: &str| name.starts_with("x-oss-") || name == "content-type" || name == "content-md5";
-    let signed = canonical_headers(headers, default, None);
-    let mut request = format!("{}\n{}\n{}\n", t.method, encode_path(t.resource), query(t.query, false)).into_bytes();
-    push_headers(&mut request, &signed);
+    let lines =
+        header_lines(&signed_headers(headers, |name| name.starts_with("x-oss-") || is_about_content(name), None));
+    let (path, query) = (encode_path(t.resource), query(t.query, false));
+    let [method, path, query, payload] = [t.method, &path, &query, UNSIGNED].map(str::as_bytes);
     // The empty line is the list of additional signed headers.
-    request.extend_from_slice(format!("\n\n{UNSIGNED}").as_bytes());
-    let scope = format!("{}/{region}/oss/aliyun_v4_request", time.short);
-    let steps = [time.short.as_str(), region, "oss", "aliyun_v4_request"];
-    let signature = v4_signature(b"aliyun_v4", keys, steps, "OSS4-HMAC-SHA256", &time, &scope, &request);
-    authorize(headers, &format!("OSS4-HMAC-SHA256 Credential={}/{scope},Signature={signature}", keys.id))
+    let signature = key.sign(&[method, path, query, &lines, b"", payload]);
+    authorize(headers, &[&key.credential, ",Signature=", &signature].concat())
 }
 
 fn sign_oss_v1(keys: &StaticKeys, now: SystemTime, t: &Target<'_>, headers: &mut HeaderMap) -> Result<()> {
@@ -189,7 +235,7 @@ fn sign_oss_v1(keys: &StaticKeys, now: SystemTime, t: &Target<'_>, headers: &mut
     let value = |name: &str| headers.get(name).map_or(&b""[..], HeaderValue::as_bytes);
     let mut text =
         [t.method.as_bytes(), value("content-md5"), value(CONTENT_TYPE.as_str()), date.as_bytes(), b""].join(&b'\n');
-    push_headers(&mut text, &canonical_headers(headers, |name| name.starts_with("x-oss-"), None));
+    text.extend(header_lines(&signed_headers(headers, |name| name.starts_with("x-oss-"), None)));
     text.extend_from_slice(t.resource);
     let mut mark = b'?';
     for (name, value) in t.query.iter().filter(|(n, _)| V1_SUBRESOURCES.contains(&n.as_str())) {
@@ -206,63 +252,29 @@ fn sign_oss_v1(keys: &StaticKeys, now: SystemTime, t: &Target<'_>, headers: &mut
     authorize(headers, &format!("OSS {}:{signature}", keys.id))
 }
 
-/// A time in the two formats that V4 signatures need: a full ISO 8601 timestamp and a date.
-struct SigningTime {
-    long: String,
-    short: String,
-}
-
-impl SigningTime {
-    fn at(now: SystemTime) -> SigningTime {
-        let secs = now.duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
-        let stamp = Timestamp::from_second(i64::try_from(secs).unwrap_or(0)).unwrap_or_default();
-        SigningTime { long: stamp.format_iso8601(), short: stamp.format_date() }
-    }
-}
-
-/// Computes a V4 signature. Derives the signing key from the secret with one HMAC per step, then
-/// signs a string that contains the hash of the canonical request.
-fn v4_signature(
-    first: &[u8],
-    keys: &StaticKeys,
-    steps: [&str; 4],
-    algorithm: &str,
-    time: &SigningTime,
-    scope: &str,
-    request: &[u8],
-) -> String {
-    let mut key = [first, keys.secret.expose().as_bytes()].concat();
-    for step in steps {
-        key = sha256_mac(&key, step.as_bytes()).as_ref().to_vec();
-    }
-    let hash = efc_common::id::hex(digest::digest(&digest::SHA256, request).as_ref());
-    let text = format!("{algorithm}\n{}\n{scope}\n{hash}", time.long);
-    efc_common::id::hex(sha256_mac(&key, text.as_bytes()).as_ref())
-}
-
-fn sha256_mac(key: &[u8], text: &[u8]) -> hmac::Tag {
-    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text)
+fn is_about_content(header: &str) -> bool {
+    header == "content-type" || header == "content-md5"
 }
 
 /// Returns the headers to sign, sorted by name and including `host` if given.
-fn canonical_headers(headers: &HeaderMap, wanted: impl Fn(&str) -> bool, host: Option<&str>) -> Vec<(String, Vec<u8>)> {
-    let mut out: Vec<(String, Vec<u8>)> = headers
-        .iter()
-        .filter(|(name, _)| wanted(name.as_str()))
-        .map(|(name, value)| (name.as_str().to_string(), value.as_bytes().trim_ascii().to_vec()))
-        .collect();
-    out.extend(host.map(|h| ("host".to_string(), h.as_bytes().to_vec())));
-    out.sort();
-    out
+fn signed_headers<'a>(
+    headers: &'a HeaderMap,
+    wanted: impl Fn(&str) -> bool,
+    host: Option<&'a str>,
+) -> Vec<(&'a str, &'a [u8])> {
+    let all = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes().trim_ascii()));
+    let mut signed = Vec::from_iter(all.filter(|(name, _)| wanted(name)).chain(host.map(|h| ("host", h.as_bytes()))));
+    signed.sort_unstable();
+    signed
 }
 
-fn push_headers(text: &mut Vec<u8>, headers: &[(String, Vec<u8>)]) {
+/// Returns one `name:value` line for each header.
+fn header_lines(headers: &[(&str, &[u8])]) -> Vec<u8> {
+    let mut text = Vec::with_capacity(headers.iter().map(|(name, value)| name.len() + value.len() + 2).sum());
     for (name, value) in headers {
-        text.extend_from_slice(name.as_bytes());
-        text.push(b':');
-        text.extend_from_slice(value);
-        text.push(b'\n');
+        [name.as_bytes(), b":", value, b"\n"].iter().for_each(|part| text.extend_from_slice(part));
     }
+    text
 }
 
 /// Builds a query string. An empty value is written as `name`, or as `name=` (the form that AWS

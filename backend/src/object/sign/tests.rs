@@ -47,9 +47,32 @@ fn s3_matches_the_published_examples() {
             query: &query,
             payload: EMPTY_SHA256,
         };
-        sign.sign(&keys, at(1_369_353_600), &t, &mut headers).expect("signs");
+        RequestSigner::new(sign.clone()).sign(&keys, at(1_369_353_600), &t, &mut headers).expect("signs");
         assert_eq!(signature(&headers), expected);
         assert_eq!(headers["x-amz-date"], "20130524T000000Z");
+    }
+}
+
+#[test]
+fn a_cached_key_is_not_used_with_another_time_or_other_access_keys() {
+    let t = Target { method: "GET", host: "h", path: "/k", resource: b"/b/k", query: &[], payload: EMPTY_SHA256 };
+    let signed = |signer: &RequestSigner, keys: &StaticKeys, secs| {
+        let mut headers = HeaderMap::new();
+        signer.sign(keys, at(secs), &t, &mut headers).expect("signs");
+        headers
+    };
+    for signature in [Signature::S3 { region: "r".into() }, Signature::OssV4 { region: "r".into() }] {
+        let reused = RequestSigner::new(signature.clone());
+        for (keys, secs) in [
+            (keys("a", "s", ""), 86_399),
+            (keys("a", "s", ""), 86_399),
+            (keys("a", "s", ""), 86_400),
+            (keys("a", "other", ""), 86_400),
+            (keys("b", "other", ""), 86_400),
+            (keys("b", "other", "token"), 86_400),
+        ] {
+            assert_eq!(signed(&reused, &keys, secs), signed(&RequestSigner::new(signature.clone()), &keys, secs));
+        }
     }
 }
 
@@ -71,7 +94,7 @@ fn oss_v1_matches_the_published_example() {
         query: &[],
         payload: EMPTY_SHA256,
     };
-    Signature::OssV1.sign(&keys, now, &t, &mut headers).expect("signs");
+    RequestSigner::new(Signature::OssV1).sign(&keys, now, &t, &mut headers).expect("signs");
     assert_eq!(headers[AUTHORIZATION], "OSS 44CF9590006BF252F707:26NBxoKdsyly4EDv6inkoDft/yA=");
 }
 
@@ -105,7 +128,7 @@ fn oss_v4_matches_the_published_example() {
         payload: EMPTY_SHA256,
     };
     let sign = Signature::OssV4 { region: "cn-hangzhou".into() };
-    sign.sign(&keys("ak", "sk", ""), at(1_702_743_657), &t, &mut headers).expect("signs");
+    RequestSigner::new(sign.clone()).sign(&keys("ak", "sk", ""), at(1_702_743_657), &t, &mut headers).expect("signs");
     assert_eq!(
         headers[AUTHORIZATION],
         "OSS4-HMAC-SHA256 Credential=ak/20231216/cn-hangzhou/oss/aliyun_v4_request,\
@@ -155,7 +178,7 @@ proptest! {
         let mut ours = HeaderMap::new();
         let resource = format!("/b/{key}");
         let t = Target { method: "GET", host: "h:1", path: &path, resource: resource.as_bytes(), query: &query, payload: EMPTY_SHA256 };
-        Signature::S3 { region: "r-1".into() }.sign(&keys, now, &t, &mut ours).expect("sign");
+        RequestSigner::new(Signature::S3 { region: "r-1".into() }).sign(&keys, now, &t, &mut ours).expect("sign");
         prop_assert_eq!(&ours[AUTHORIZATION], &theirs.headers[AUTHORIZATION]);
     }
 
@@ -185,7 +208,7 @@ proptest! {
         };
         let resource = format!("/b/{key}");
         let t = Target { method: "GET", host, path: &path, resource: resource.as_bytes(), query: &query, payload: EMPTY_SHA256 };
-        sign.sign(&keys, now, &t, &mut ours).expect("sign");
+        RequestSigner::new(sign.clone()).sign(&keys, now, &t, &mut ours).expect("sign");
         prop_assert_eq!(signature(&ours), signature(&theirs.headers));
     }
 }

@@ -1,0 +1,170 @@
+//! Turns the options of a source into the settings of its HTTP client.
+
+use super::client::Dialect;
+use super::proxy::{self, StoreConnector};
+use super::sign::Signature;
+use efc_common::source::{SourceKind, SourceSpec};
+use efc_common::{Error, Kind, Result};
+use http::{HeaderName, HeaderValue, Uri};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::connect::HttpConnector;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(super) fn invalid(message: String) -> Error {
+    Error::new(Kind::Invalid, message)
+}
+
+/// Parses a boolean option.
+pub(super) fn flag(spec: &SourceSpec, name: &str) -> Result<Option<bool>> {
+    match spec.option(name) {
+        None => Ok(None),
+        Some("true") => Ok(Some(true)),
+        Some("false") => Ok(Some(false)),
+        Some(other) => Err(invalid(format!("{name}={other} must be true or false"))),
+    }
+}
+
+/// Returns the headers for the options that set storage class and encryption.
+pub(super) fn defaults(spec: &SourceSpec, dialect: Dialect) -> Result<Vec<(HeaderName, HeaderValue)>> {
+    let key = spec.option("sse_kms_key");
+    let sse = spec.option("sse").or(key.map(|_| dialect.pick("aws:kms", "KMS")));
+    if let (Some(_), Some("AES256")) = (key, sse) {
+        return Err(invalid("sse_kms_key requires KMS encryption: remove either it or sse=AES256".into()));
+    }
+    let class = dialect.pick("x-amz-storage-class", "x-oss-storage-class");
+    let encryption = dialect.pick("x-amz-server-side-encryption", "x-oss-server-side-encryption");
+    let kms = dialect.pick("x-amz-server-side-encryption-aws-kms-key-id", "x-oss-server-side-encryption-key-id");
+    let given =
+        [("storage_class", class, spec.option("storage_class")), ("sse", encryption, sse), ("sse_kms_key", kms, key)];
+    let headers = given.into_iter().filter_map(|(option, header, value)| Some((option, header, value?)));
+    headers
+        .map(|(option, header, value)| match HeaderValue::from_str(value) {
+            Ok(v) if !value.is_empty() => Ok((HeaderName::from_static(header), v)),
+            _ => Err(invalid(format!("{option}={value} is not a valid HTTP header value"))),
+        })
+        .collect()
+}
+
+/// Checks that a bucket name can be part of a URL.
+pub(super) fn check_bucket(bucket: &str) -> Result<()> {
+    let fits = (1..=255).contains(&bucket.len())
+        && bucket.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
+        && bucket.bytes().any(|b| b != b'.');
+    if fits {
+        Ok(())
+    } else {
+        Err(invalid(format!("`{bucket}` is not a bucket name: use letters, digits, `-` and `.`")))
+    }
+}
+
+/// Strips the scheme's default port, as HTTP clients do for the Host header that the signature
+/// covers.
+pub(super) fn without_default_port(host: &str, scheme: &str) -> String {
+    let port = if scheme == "https" { ":443" } else { ":80" };
+    host.strip_suffix(port).unwrap_or(host).to_string()
+}
+
+/// Returns the host without its port.
+pub(super) fn host_name(service: &str) -> &str {
+    match service.rsplit_once(':') {
+        Some((host, port)) if port.bytes().all(|b| b.is_ascii_digit()) => host,
+        _ => service,
+    }
+}
+
+/// Returns the region in the host name of one of Amazon's or Alibaba Cloud's own endpoints.
+pub(super) fn region_in(dialect: Dialect, host: &str) -> Option<&str> {
+    if dialect == Dialect::Oss {
+        let dual_stack = host.strip_suffix(".oss.aliyuncs.com");
+        let region = dual_stack.or_else(|| host.strip_prefix("oss-")?.split('.').next())?;
+        return Some(region.strip_suffix("-internal").unwrap_or(region)).filter(|r| r.contains('-'));
+    }
+    // For example s3.REGION, s3-REGION, s3.dualstack.REGION, s3-fips.REGION or
+    // vpce-1a.s3.REGION.vpce.
+    let service = host.strip_suffix(".amazonaws.com").or(host.strip_suffix(".amazonaws.com.cn"))?;
+    let is_region = |label: &&str| {
+        let (place, number) = label.rsplit_once('-').unwrap_or_default();
+        let is_word = |word: &str| !word.is_empty() && word.bytes().all(|b| b.is_ascii_lowercase());
+        number.parse::<u8>().is_ok() && place.contains('-') && place.split('-').all(is_word)
+    };
+    service.split('.').map(|label| label.strip_prefix("s3-").unwrap_or(label)).rfind(is_region)
+}
+
+/// Decides whether the bucket name goes in the URL's path instead of its host name.
+pub(super) fn path_style(spec: &SourceSpec, scheme: &str, service: &str) -> Result<bool> {
+    let name = host_name(service);
+    match flag(spec, "path_style")? {
+        Some(given) => Ok(given),
+        // A bucket name cannot be prepended to `localhost` or an IP address.
+        None if name == "localhost" || name.starts_with('[') || name.parse::<std::net::Ipv4Addr>().is_ok() => Ok(true),
+        // A wildcard certificate does not match a bucket name that contains a dot.
+        None => Ok(spec.kind == SourceKind::S3
+            && (spec.option("endpoint").is_some() || (scheme == "https" && spec.bucket.contains('.')))),
+    }
+}
+
+/// Chooses the signature algorithm and its region. `service` is the endpoint's `host[:port]`.
+pub(super) fn signature(spec: &SourceSpec, dialect: Dialect, service: &str) -> Result<Signature> {
+    let name = host_name(service);
+    let sig = spec.option("sig").unwrap_or("v4");
+    match (dialect, sig) {
+        (Dialect::S3, "v4") => {
+            let region = spec.option("region").or(region_in(dialect, name)).unwrap_or("us-east-1");
+            Ok(Signature::S3 { region: region.to_string() })
+        }
+        (Dialect::Oss, "v1") => Ok(Signature::OssV1),
+        (Dialect::Oss, "v4") => {
+            let region = spec.option("region").map(|r| r.trim_start_matches("oss-")).or(region_in(dialect, name));
+            let region = region.ok_or_else(|| {
+                invalid(
+                    "OSS signature v4 needs the bucket's region: set region= (for example cn-hangzhou), or sig=v1"
+                        .into(),
+                )
+            })?;
+            Ok(Signature::OssV4 { region: region.to_string() })
+        }
+        (Dialect::S3, other) => Err(invalid(format!("sig={other} is not supported for s3://: use v4"))),
+        (Dialect::Oss, other) => Err(invalid(format!("sig={other} is unknown: use v4 or v1"))),
+    }
+}
+
+/// Returns the connector for `store`, and the header that authenticates each request to a proxy.
+pub(super) fn connector(
+    spec: &SourceSpec,
+    store: &Uri,
+    timeout: Duration,
+) -> Result<(HttpsConnector<StoreConnector>, Option<HeaderValue>)> {
+    let mut http = HttpConnector::new();
+    http.set_nodelay(true);
+    http.set_keepalive(Some(Duration::from_secs(60)));
+    http.set_connect_timeout(Some(timeout));
+    http.enforce_http(false);
+    let mut extra = Vec::new();
+    if let Some(path) = spec.option("ca_file") {
+        let certificates =
+            CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<std::result::Result<Vec<_>, _>>);
+        extra = certificates.map_err(|e| invalid(format!("ca_file={path} cannot be read as PEM: {e}")))?;
+        if extra.is_empty() {
+            return Err(invalid(format!("ca_file={path} contains no certificate")));
+        }
+    }
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))
+        .with_safe_default_protocol_versions()
+        .map_err(|e| invalid("TLS cannot be set up".into()).caused_by(e))?;
+    let config = if store.scheme_str() == Some("https") {
+        let verifier = rustls_platform_verifier::Verifier::new_with_extra_roots(extra, provider).map_err(|e| {
+            invalid("no certificate authorities on this machine: install ca-certificates, or set ca_file=".into())
+                .caused_by(e)
+        })?;
+        config.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()
+    } else {
+        // Plain http never uses this configuration.
+        config.with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth()
+    };
+    let (way, auth) = StoreConnector::to(store, http, &proxy::from_env())?;
+    Ok((HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1().wrap_connector(way), auth))
+}
