@@ -5,6 +5,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -15,7 +16,11 @@ type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A set of tasks with one stop signal. Clones share the set.
 #[derive(Debug, Clone, Default)]
-pub struct TaskGroup {
+pub struct TaskGroup(Arc<Group>);
+
+/// Cloning a token takes a lock, so the clones of a group share one token.
+#[derive(Debug, Default)]
+struct Group {
     tracker: TaskTracker,
     stop: CancellationToken,
 }
@@ -35,10 +40,10 @@ impl TaskGroup {
     }
 
     fn spawn_stoppable(&self, task: Task) {
-        let stop = self.stop.clone();
-        self.tracker.spawn(async move {
+        let group = self.clone();
+        self.0.tracker.spawn(async move {
             tokio::select! {
-                _ = stop.cancelled() => {}
+                _ = group.stopped() => {}
                 _ = task => {}
             }
         });
@@ -51,41 +56,40 @@ impl TaskGroup {
         F: Future<Output = ()> + Send + 'static,
     {
         let task: Task = Box::pin(future);
-        self.tracker.spawn(task);
+        self.0.tracker.spawn(task);
     }
 
     /// Waits for the stop signal.
     pub async fn stopped(&self) {
-        self.stop.cancelled().await;
+        self.0.stop.cancelled().await;
     }
 
     /// Returns whether the stop signal has been sent.
     pub fn is_stopped(&self) -> bool {
-        self.stop.is_cancelled()
+        self.0.stop.is_cancelled()
     }
 
     /// Returns the stop signal as a cancellation token.
     pub fn token(&self) -> CancellationToken {
-        self.stop.clone()
+        self.0.stop.clone()
     }
 
     /// Signals all tasks to stop, without waiting for them.
     pub fn cancel(&self) {
-        self.stop.cancel();
+        self.0.stop.cancel();
     }
 
     /// Signals all tasks to stop and waits up to `timeout`. Returns whether all of them finished.
     pub async fn shutdown(&self, timeout: Duration) -> bool {
-        self.stop.cancel();
-        self.tracker.close();
-        tokio::time::timeout(timeout, self.tracker.wait()).await.is_ok()
+        self.0.stop.cancel();
+        self.0.tracker.close();
+        tokio::time::timeout(timeout, self.0.tracker.wait()).await.is_ok()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
     #[tokio::test]

@@ -5,7 +5,7 @@
 //! would wake a runtime thread just to find that the future is still waiting.
 
 use efc_common::task::TaskGroup;
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::{BoxFuture, FutureExt, OptionFuture, Select, select};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
@@ -13,8 +13,8 @@ use tokio::runtime::Handle;
 
 #[derive(Default)]
 struct State {
-    /// The future, from the end of its first poll until its task takes it.
-    parked: Option<BoxFuture<'static, ()>>,
+    /// The future and the group's stop signal, from the end of the first poll until the task runs.
+    parked: Option<Select<BoxFuture<'static, ()>, BoxFuture<'static, ()>>>,
     is_woken: bool,
 }
 
@@ -54,18 +54,16 @@ impl Wake for Starter {
 
 /// Polls `work` once, and continues it as a task of `tasks` when it can make progress. Like any
 /// task, it is dropped when the group stops. The caller must have entered `runtime`.
-pub(super) fn start(work: BoxFuture<'static, ()>, runtime: &Handle, tasks: &TaskGroup) {
-    let stop = tasks.clone();
-    let mut work = Box::pin(async move {
-        tokio::select! {
-            biased;
-            () = work => {}
-            () = stop.stopped() => {}
-        }
-    });
+pub(super) fn start(mut work: BoxFuture<'static, ()>, runtime: &Handle, tasks: &TaskGroup) {
     let starter = Arc::new(Starter { state: Mutex::default(), runtime: runtime.clone(), tasks: tasks.clone() });
-    if work.as_mut().poll(&mut Context::from_waker(&Waker::from(starter.clone()))).is_pending() {
-        starter.update(|state| state.parked = Some(work));
+    let waker = Waker::from(starter.clone());
+    let mut context = Context::from_waker(&waker);
+    if work.poll_unpin(&mut context).is_ready() {
+        return;
+    }
+    let mut stopped = tasks.token().cancelled_owned().boxed();
+    if stopped.poll_unpin(&mut context).is_pending() {
+        starter.update(|state| state.parked = Some(select(work, stopped)));
     }
 }
 
@@ -102,5 +100,17 @@ mod tests {
         let outcome = started(&tasks, std::future::pending::<()>());
         tasks.cancel();
         assert!(!outcome.await);
+    }
+
+    /// The waking thread may hold a lock that the future's destructor needs.
+    #[test]
+    fn a_wake_after_the_runtime_has_shut_down_does_not_drop_the_future() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("runtime");
+        let (handle, alive) = (runtime.handle().clone(), Arc::new(()));
+        let ((wake, woken), held) = (oneshot::channel::<()>(), alive.clone());
+        start(Box::pin(woken.map(move |_| drop(held))), &handle, &TaskGroup::new());
+        drop(runtime);
+        drop(wake);
+        assert_eq!(Arc::strong_count(&alive), 2);
     }
 }
