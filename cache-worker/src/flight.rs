@@ -24,8 +24,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use tokio::sync::watch;
+use tokio::sync::Notify;
 
 /// One version of one file at its source.
 pub(crate) struct FileVersion {
@@ -61,16 +60,12 @@ pub(crate) enum FetchedSegment {
     Stored(Segment),
 }
 
-/// How many of a flight's segments are ready, and whether the flight has ended.
-#[derive(Debug, Clone, Copy, Default)]
-struct Progress {
-    ready: u32,
-    ended: bool,
-}
-
 #[derive(Default)]
 struct FlightState {
     filled: Vec<Option<FetchedSegment>>,
+    /// One bit for each segment that a reader has waited for. The others wake nobody.
+    awaited: u64,
+    has_ended: bool,
     error: Option<Error>,
 }
 
@@ -82,17 +77,14 @@ pub(crate) struct Flight {
     /// Whether this worker has fetched any of these segments before.
     pub(crate) refetched: bool,
     state: Mutex<FlightState>,
-    progress: watch::Sender<Progress>,
-    /// One bit for each segment that a reader has waited for. The others wake nobody.
-    awaited: AtomicU64,
+    progress: Notify,
 }
 
 impl Flight {
     fn new(file: Arc<FileVersion>, segments: Range<u32>, fetched: &FetchHistory) -> Arc<Self> {
         let refetched = segments.clone().any(|index| fetched.contains(&file.key(index)));
-        let state = FlightState { filled: vec![None; segments.len()], error: None };
-        let (progress, awaited) = Default::default();
-        Arc::new(Flight { file, segments, refetched, state: Mutex::new(state), progress, awaited })
+        let state = FlightState { filled: vec![None; segments.len()], ..FlightState::default() };
+        Arc::new(Flight { file, segments, refetched, state: Mutex::new(state), progress: Notify::new() })
     }
 
     /// Returns the byte range of the file that this flight fetches.
@@ -103,21 +95,31 @@ impl Flight {
 
     /// Waits for segment `index`.
     pub(crate) async fn ready(&self, index: u32) -> Result<()> {
-        let at = index - self.segments.start;
-        self.awaited.fetch_or(1 << at, SeqCst);
-        // The sender lives as long as `self`, so this cannot fail.
-        let _ = self.progress.subscribe().wait_for(|p| p.ready > at || p.ended).await;
+        let at = (index - self.segments.start) as usize;
+        self.state.lock().awaited |= 1 << at;
+        self.wait_for(|s| s.filled[at].is_some() || s.has_ended).await;
         self.get(index).map(|_| ())
     }
 
     /// Waits until the fetch has ended and its segments have been offered to the store.
     pub(crate) async fn ended(&self) -> Result<()> {
-        let _ = self.progress.subscribe().wait_for(|p| p.ended).await;
+        self.wait_for(|s| s.has_ended).await;
         self.state.lock().error.as_ref().map_or(Ok(()), |e| Err(e.share()))
     }
 
+    async fn wait_for(&self, condition: impl Fn(&FlightState) -> bool) {
+        loop {
+            // Subscribe first, so that a change right after the check is not missed.
+            let changed = self.progress.notified();
+            if condition(&self.state.lock()) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
     pub(crate) fn is_ready(&self, index: u32) -> bool {
-        self.progress.borrow().ready > index - self.segments.start
+        self.state.lock().filled[(index - self.segments.start) as usize].is_some()
     }
 
     /// Returns segment `index`. Call this only once the segment is ready or the flight has ended.
@@ -133,10 +135,9 @@ impl Flight {
     /// Publishes a segment and wakes its waiters. Segments must be published in order.
     pub(crate) fn put(&self, index: u32, filled: FetchedSegment) {
         self.replace(index, filled);
-        self.progress.send_if_modified(|p| {
-            p.ready = index - self.segments.start + 1;
-            self.awaited.load(SeqCst) & 1 << (p.ready - 1) != 0
-        });
+        if self.state.lock().awaited & 1 << (index - self.segments.start) != 0 {
+            self.progress.notify_waiters();
+        }
     }
 
     /// Replaces a segment's data. This releases the buffers once the segment has been stored.
@@ -253,6 +254,7 @@ impl Drop for FlightGuard {
             active.remove(&self.flight.file.key(index));
         }
         drop(active);
-        self.flight.progress.send_modify(|p| p.ended = true);
+        self.flight.state.lock().has_ended = true;
+        self.flight.progress.notify_waiters();
     }
 }

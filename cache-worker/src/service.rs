@@ -10,25 +10,26 @@
 //! - A disk hit is copied once, to verify its checksums.
 //! - A miss is only copied inside the backend and by the write to the store.
 
+mod frame;
+
 use crate::conn::Replier;
 use crate::fetch::Fetcher;
-use crate::flight::{FetchedSegment, FileVersion, SegmentSource};
+use crate::flight::{FetchedSegment, FileVersion, Flight, SegmentSource};
 use crate::listing::Listings;
 use crate::prefetch::Prefetches;
 use crate::socket::PayloadPart;
 use crate::source::{AttachedSource, Sources};
 use crate::store::{InsertOptions, Segment, Store, Tier};
 use bytes::Bytes;
-use efc_common::block::{
-    BLOCK_BYTES, FILE_BYTES_MAX, GRANULE_BYTES, SEGMENT_BYTES, block_of, segment_range, segments, widen,
-};
+use efc_common::block::{BLOCK_BYTES, FILE_BYTES_MAX, SEGMENT_BYTES, block_of, segment_range, segments, widen};
 use efc_common::id::ContentId;
-use efc_common::limit::{ByteBudget, Reservation};
+use efc_common::limit::ByteBudget;
 use efc_common::metrics::{Counter, counter};
 use efc_common::node::{LOCATOR_BYTES_MAX, VERSION_BYTES_MAX};
 use efc_common::usage::Usage;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
+use frame::{FRAME_BYTES, FrameBuilder, push_range, reserve_for_frame};
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
@@ -38,9 +39,6 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// The maximum payload of a reply frame. It is smaller than a 4 MiB block, so that a reader gets
-/// the start of a block while the rest is being fetched.
-const FRAME_BYTES: usize = 1 << 20;
 /// How long a local client's read-ahead waits for the rest of a block, so that all its locations
 /// fit in one frame. Each frame wakes both processes.
 const BLOCK_WAIT: Duration = Duration::from_millis(20);
@@ -111,8 +109,6 @@ pub(crate) struct ReadPlan {
     pieces: Vec<Option<SegmentSource>>,
     cached_only: bool,
     by_location: bool,
-    /// Whether the request is for a whole block, and its previous frame had stable locations.
-    is_local_read_ahead: bool,
 }
 
 impl ReadPlan {
@@ -137,47 +133,6 @@ impl ReadPlan {
 
     fn end(&self) -> u32 {
         self.first + self.pieces.len() as u32
-    }
-}
-
-/// A reply frame under construction. It covers consecutive segments from one tier, and contains
-/// either data or shared-memory locations, never both.
-#[derive(Default)]
-struct FrameBuilder {
-    parts: Vec<PayloadPart>,
-    locations: Vec<data::Location>,
-    sums: Vec<u32>,
-    holds: Vec<Arc<Reservation>>,
-    bytes: usize,
-    tier: data::Tier,
-    /// Whether the frame has locations, and all of them will probably stay valid.
-    is_stable: bool,
-}
-
-impl FrameBuilder {
-    /// Returns whether `bytes` more bytes of data from `tier` can be added to this frame.
-    fn accepts(&self, tier: data::Tier, bytes: usize) -> bool {
-        self.bytes == 0 || (self.tier == tier && self.locations.is_empty() && self.bytes + bytes <= FRAME_BYTES)
-    }
-
-    /// Adds a location, or returns `false` if it must go in the next frame. Stable locations may
-    /// cover any number of bytes, because the client does not copy them at once.
-    fn try_add_location(&mut self, tier: data::Tier, part: &Range<u32>, at: data::Location, is_stable: bool) -> bool {
-        let is_alike = (self.tier, self.is_stable) == (tier, is_stable) && !self.locations.is_empty();
-        let fits = self.bytes == 0 || (is_alike && (is_stable || self.bytes + part.len() <= FRAME_BYTES));
-        if fits {
-            (self.tier, self.is_stable) = (tier, is_stable);
-            self.bytes += part.len();
-            self.locations.push(at);
-        }
-        fits
-    }
-
-    fn add(&mut self, tier: data::Tier, part: &Range<u32>, sums: &[u32]) {
-        self.tier = tier;
-        self.bytes += part.len();
-        let first = part.start / GRANULE_BYTES;
-        self.sums.extend_from_slice(&sums[first as usize..part.end.div_ceil(GRANULE_BYTES) as usize]);
     }
 }
 
@@ -235,7 +190,6 @@ impl Service {
             pieces,
             cached_only: read.cached_only,
             by_location: false,
-            is_local_read_ahead: false,
         })
     }
 
@@ -255,12 +209,18 @@ impl Service {
         let existed = |piece: &Option<SegmentSource>| piece.as_ref().and_then(SegmentSource::own_flight).is_none();
         let is_first_use = self.record_request(&w.file, existed(&w.pieces[0]));
         let head_start = w.pieces.iter().any(existed);
-        let mut at = w.first;
+        let is_whole_block = w.wide.end - w.wide.start == u64::from(BLOCK_BYTES);
+        let (mut at, mut was_stable) = (w.first, false);
         while at < w.end() {
             let offset = segment_range(w.file.size, at).start + w.part_of(at).start as u64;
             let (mut run, begun) = (FrameBuilder::default(), Instant::now());
             let first = &w.pieces[(at - w.first) as usize];
             let refetched = matches!(first, Some(SegmentSource::InFlight { flight, .. }) if flight.refetched);
+            // The first segment goes out at once, so that its arrival shows the origin's latency.
+            // Later segments wait for a whole frame.
+            if let Some(SegmentSource::InFlight { flight, .. }) = first.as_ref().filter(|_| at > w.first) {
+                wait_for_frame(flight, at..w.end(), is_whole_block && was_stable).await;
+            }
             while at < w.end() && self.extend(&mut run, &mut w, at, to).await? {
                 at += 1;
             }
@@ -288,7 +248,7 @@ impl Service {
                 stable: run.is_stable,
                 files: Vec::new(),
             };
-            w.is_local_read_ahead = run.is_stable && w.wide.end - w.wide.start == u64::from(BLOCK_BYTES);
+            was_stable = run.is_stable;
             self.served.add(run.tier, run.bytes);
             to.send(&head.into(), run.parts, bulk, run.holds).await?;
         }
@@ -316,16 +276,6 @@ impl Service {
                 Some(SegmentSource::InFlight { flight, started }) => {
                     if !empty && !flight.is_ready(index) {
                         return Ok(false);
-                    }
-                    // The first segment goes out at once, so that its arrival shows the origin's
-                    // latency. Later segments wait for a whole frame, which saves messages.
-                    if empty && index > w.first {
-                        // Ignore errors here. The `ready` call below reports any for this segment.
-                        if w.is_local_read_ahead {
-                            let _ = timeout(BLOCK_WAIT, flight.ready(w.end().min(flight.segments.end) - 1)).await;
-                        }
-                        let end = (index + 1).next_multiple_of(FRAME_BYTES as u32 / SEGMENT_BYTES);
-                        let _ = flight.ready(end.min(w.end()).min(flight.segments.end) - 1).await;
                     }
                     match flight.ready(index).await {
                         Ok(()) => {}
@@ -433,7 +383,7 @@ impl Service {
         // warm-up would count as served from the origin instead of as a hit.
         self.record_request(&w.file, true);
         let (mut filled, mut tier) = (0u64, data::Tier::Memory);
-        let mut before: Option<Arc<crate::flight::Flight>> = None;
+        let mut before: Option<Arc<Flight>> = None;
         for piece in w.pieces.iter().flatten() {
             let SegmentSource::InFlight { flight, started } = piece else { continue };
             if before.as_ref().is_some_and(|b| Arc::ptr_eq(b, flight)) {
@@ -562,24 +512,15 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     spawn_blocking(work).await.map_err(|e| Error::new(Kind::Io, "cache task failed").caused_by(e))
 }
 
-/// Reserves memory for one part of a frame. The first part waits for memory. For later parts, this
-/// returns `None` instead of waiting, and the part goes in the next frame.
-async fn reserve_for_frame(budget: &ByteBudget, bytes: usize, first: bool) -> Option<Arc<Reservation>> {
-    let hold = if first { Some(budget.reserve(bytes as u64).await) } else { budget.try_reserve(bytes as u64) };
-    hold.map(Arc::new)
-}
-
-/// Appends the byte range `part` of the concatenated `pieces` to `out`, without copying.
-fn push_range(pieces: &[Bytes], part: &Range<u32>, out: &mut Vec<PayloadPart>) {
-    let (from, to) = (part.start as usize, part.end as usize);
-    let mut at = 0;
-    for p in pieces {
-        let (start, end) = (from.max(at), to.min(at + p.len()));
-        if start < end {
-            out.push(PayloadPart::Bytes(p.slice(start - at..end - at)));
-        }
-        at += p.len();
+/// Waits until `flight` has enough of `segments` to fill a frame, which saves messages. A local
+/// client's read-ahead can take all of them in one frame. The caller must check for errors itself.
+async fn wait_for_frame(flight: &Flight, segments: Range<u32>, is_local_read_ahead: bool) {
+    let end = segments.end.min(flight.segments.end);
+    if is_local_read_ahead {
+        let _ = timeout(BLOCK_WAIT, flight.ready(end - 1)).await;
     }
+    let frame_end = (segments.start + 1).next_multiple_of(FRAME_BYTES as u32 / SEGMENT_BYTES);
+    let _ = flight.ready(frame_end.min(end) - 1).await;
 }
 
 fn wire_tier(tier: Tier) -> data::Tier {
@@ -606,5 +547,3 @@ pub(crate) fn file_version(
     // Copy the locator and version, so that a fetch does not keep the whole request frame alive.
     Ok(FileVersion::new(source, Bytes::copy_from_slice(locator), Bytes::copy_from_slice(version), size))
 }
-
-const _: () = assert!(FRAME_BYTES >= SEGMENT_BYTES as usize);
