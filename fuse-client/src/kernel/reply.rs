@@ -297,7 +297,7 @@ impl ReadReply {
     }
 
     /// Like [`ReadReply::bytes`], but sends several slices in one `writev` without copying them.
-    pub fn slices(mut self, data: &[Bytes]) {
+    fn slices(mut self, data: &[Bytes]) {
         let mut left = self.size;
         let mut payload = Vec::with_capacity(data.len());
         for piece in data.iter().filter(|p| !p.is_empty()) {

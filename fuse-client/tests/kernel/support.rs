@@ -281,7 +281,7 @@ pub(crate) fn answer_read(fs: &MemFs, node: u64, at: ReadAt, reply: ReadReply) {
     let pieces: Vec<Bytes> = (begin..end).step_by(60_000).map(|at| data.slice(at..(at + 60_000).min(end))).collect();
     match &pieces[..] {
         [one] => reply.bytes(one),
-        _ => reply.slices(&pieces),
+        _ => reply.data(efc_fuse::kernel::ReadData::Buffers(pieces)),
     }
 }
 
