@@ -17,8 +17,9 @@ use std::time::Duration;
 
 const CHUNK_BYTES: usize = 64 << 20;
 const PAGE_BYTES: usize = 4096;
-/// How often to check the machine's free memory.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How often to check the machine's free memory. Checks every 2 ms took 2% of two cores away from
+/// the tool under test.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of chunks to free in addition to the memory that the phase has consumed.
 const HEADROOM_CHUNKS: usize = 6;
 
