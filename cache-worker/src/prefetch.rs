@@ -111,12 +111,13 @@ impl Service {
     }
 
     /// Fetches a whole small file unless it is cached or being fetched, and returns whether it did.
-    /// This does not count as a hit for the eviction policy.
+    /// This does not count as a hit for the eviction policy. With `needs_memory`, free disk space
+    /// is not enough.
     ///
     /// # Errors
     /// Returns [`Kind::NoSpace`] if the cache is full or too many prefetched files are unread.
     /// Returns [`Kind::Busy`] if the source is rate-limited. Errors from the origin are passed on.
-    pub(crate) async fn prefetch(&self, file: &Arc<FileVersion>) -> Result<bool> {
+    pub(crate) async fn prefetch(&self, file: &Arc<FileVersion>, needs_memory: bool) -> Result<bool> {
         let all = &self.prefetches;
         if !(1..=PREFETCH_FILE_BYTES_MAX).contains(&file.size) {
             return Err(Error::new(Kind::Invalid, "only non-empty files of up to 1 MiB are prefetched"));
@@ -131,8 +132,9 @@ impl Service {
         let running = all.running_bytes.fetch_add(file.size, Relaxed) + file.size;
         let _running = RunningPrefetch(&all.running_bytes, file.size);
         let mut pieces = vec![None; segments(0..file.size).len()];
-        let has_space = self.store.has_space(&file.key(0), running);
-        {
+        let has_space =
+            self.store.has_space(&file.key(0), running) && (!needs_memory || self.store.has_memory(running));
+        let is_started = {
             // Start the fetch under this lock, so that any reader joining the fetch also finds the
             // file in `unread`.
             let mut unread = all.unread.lock();
@@ -140,14 +142,16 @@ impl Service {
                 return Err(Error::new(Kind::NoSpace, "the cache is full, or too many prefetched files are unread"));
             }
             self.fetcher.fetch_missing(file, 0, &mut pieces);
-            if pieces[0].as_ref().and_then(SegmentSource::own_flight).is_some() {
+            let is_started = pieces[0].as_ref().and_then(SegmentSource::own_flight).is_some();
+            if is_started {
                 all.fetched.increment(file.size);
                 all.wasted.increment(unread.young.insert(file.content, file.size).unwrap_or(0));
             }
-        }
+            is_started
+        };
         for flight in pieces.iter().flatten().filter_map(SegmentSource::own_flight) {
             flight.ended().await.inspect_err(|_| _ = all.record_read(&file.content, false))?;
         }
-        Ok(pieces[0].as_ref().and_then(SegmentSource::own_flight).is_some())
+        Ok(is_started)
     }
 }

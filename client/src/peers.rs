@@ -21,14 +21,16 @@ mod payload;
 mod pool;
 mod prefetch;
 mod read;
+mod request;
 
 pub use locations::DirectRead;
 pub use many::{ManyStream, ReadItem};
 pub use payload::{Chunk, Payload, SharedRun, Tier};
+pub use prefetch::PrefetchItem;
 pub use read::ReadStream;
 
 use crate::ring::RingWatch;
-use crate::wire::{Connection, Identity, Replies, unexpected};
+use crate::wire::{Identity, unexpected};
 use bytes::{Bytes, BytesMut};
 use efc_common::block::block_of;
 use efc_common::checksum::crc32c;
@@ -44,15 +46,13 @@ use efc_common::{Error, Kind, Result};
 use efc_proto::convert::entry_from_wire;
 use efc_proto::data;
 use efc_proto::frame::{Frame, Message};
-use efc_proto::status::from_fail;
 use futures::future::join_all;
 use locations::LocationCache;
-use pool::{Pool, Remote};
+use pool::Pool;
 use prost::Message as _;
 use std::ops::Range;
 use std::sync::{Arc, Once};
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
 
 /// The number of owners to try before giving up on the cache.
 const OWNERS: usize = 2;
@@ -90,9 +90,8 @@ pub struct PeersOptions {
     pub connections_per_worker: usize,
     /// The name of this host. Workers on the same host are reached through their Unix socket.
     pub host: String,
-    /// How many segment locations to cache for direct reads from local workers' memory. Each takes
-    /// about 350 bytes.
-    pub locations: u64,
+    /// The memory for segment locations, which allow direct reads from local workers' memory.
+    pub location_bytes: u64,
     /// How workers should cache the data that this client reads.
     pub cache: CachePolicy,
     /// Whether workers should fetch the attributes that the origin's listings omit.
@@ -107,7 +106,7 @@ impl Default for PeersOptions {
             connect: Duration::from_secs(1),
             connections_per_worker: 2,
             host: host_name(),
-            locations: 16_384,
+            location_bytes: 4 << 20,
             cache: CachePolicy::default(),
             attributes: false,
         }
@@ -180,7 +179,7 @@ impl Peers {
         let tasks = TaskGroup::new();
         let id = source.id();
         let pool = Pool::new(ring.clone(), source, keys, me, options.clone(), tasks.clone());
-        let locations = Arc::new(LocationCache::new(options.locations));
+        let locations = Arc::new(LocationCache::new(options.location_bytes));
         Peers {
             inner: Arc::new(PeersState {
                 ring,
@@ -406,128 +405,6 @@ impl PeersState {
     fn block_key(&self, file: &FileRef, offset: u64) -> RingKey {
         RingKey::block(self.content(file), offset)
     }
-
-    /// Returns the owners of `key` in order of preference, skipping any whose circuit breaker is
-    /// open.
-    fn owners(&self, key: RingKey) -> Vec<Arc<Remote>> {
-        let ring = self.ring.current();
-        let owners = ring.owners(key, OWNERS).into_iter();
-        owners.map(|m| self.pool.remote(&ring, m)).filter(|r| r.check_circuit().is_ok()).collect()
-    }
-
-    /// Sends a request to each owner of `key` in turn until one serves it. Returns all frames of
-    /// the reply.
-    async fn request_owners(&self, key: RingKey, message: &Message, bulk_max: usize) -> Result<Vec<Frame>> {
-        let mut last = None;
-        for remote in self.owners(key) {
-            match self.request_one(&remote, message, bulk_max).await {
-                Err(e) if next_owner_may_help(&e) => {
-                    count_error(&e);
-                    last = Some(e);
-                }
-                other => return other,
-            }
-        }
-        Err(no_worker(last))
-    }
-
-    /// Sends a request to one worker and returns all frames of the reply.
-    async fn request_one(&self, remote: &Arc<Remote>, message: &Message, bulk_max: usize) -> Result<Vec<Frame>> {
-        Ok(self.exchange(remote, message, bulk_max).await?.1)
-    }
-
-    /// Like `request_one`, but also returns the connection that carried the reply. Retries once on
-    /// a new connection if the pooled one was broken.
-    async fn exchange(
-        &self,
-        remote: &Arc<Remote>,
-        message: &Message,
-        bulk_max: usize,
-    ) -> Result<(Arc<Connection>, Vec<Frame>)> {
-        let deadline = Instant::now() + self.options.deadline;
-        let mut fresh = false;
-        loop {
-            let (conn, mut replies) = self.send(remote, message, deadline, bulk_max, &mut fresh).await?;
-            match self.all_frames(&conn, &mut replies).await {
-                Err(e) if conn.broken().is_some() && !fresh => {
-                    tracing::debug!(error = %e, "pooled connection was stale; retrying on a new one");
-                    fresh = true;
-                }
-                Err(e) if conn.broken().is_some() => {
-                    remote.trip(&e);
-                    return Err(e);
-                }
-                other => return Ok((conn, other?)),
-            }
-        }
-    }
-
-    async fn all_frames(&self, conn: &Arc<Connection>, replies: &mut Replies) -> Result<Vec<Frame>> {
-        let mut frames = Vec::new();
-        loop {
-            let frame = self.next_frame(conn, replies).await?;
-            let last = match &frame.message {
-                Message::Fail(f) => return Err(from_fail(f)),
-                Message::Listing(l) => l.last,
-                Message::Data(d) => d.last,
-                _ => true,
-            };
-            frames.push(frame);
-            if last {
-                return Ok(frames);
-            }
-        }
-    }
-
-    /// Sends a request on a pooled connection, or on a new one if `fresh` is set. On return,
-    /// `fresh` indicates whether the connection is new. Opens the circuit breaker if the worker is
-    /// unreachable.
-    async fn send(
-        &self,
-        remote: &Arc<Remote>,
-        message: &Message,
-        deadline: Instant,
-        bulk_max: usize,
-        fresh: &mut bool,
-    ) -> Result<(Arc<Connection>, Replies)> {
-        loop {
-            let (conn, new) = remote.connection(*fresh).await?;
-            let left = deadline.saturating_duration_since(Instant::now());
-            let was_fresh = std::mem::replace(fresh, new);
-            match conn.request(message.clone(), left, bulk_max).await {
-                Ok(replies) => return Ok((conn, replies)),
-                // The pooled connection was already broken, so retry once on a new one.
-                Err(_) if conn.broken().is_some() && !was_fresh && !new => *fresh = true,
-                Err(e) => {
-                    if conn.broken().is_some() {
-                        remote.trip(&e);
-                    }
-                    return Err(e);
-                }
-            }
-        }
-    }
-
-    /// Waits for the next reply frame. Pings the worker once it has been silent for `hedge_after`.
-    /// If the ping fails too, closes the connection and fails the request.
-    async fn next_frame(&self, conn: &Arc<Connection>, replies: &mut Replies) -> Result<Frame> {
-        let max_silence = self.options.hedge_after;
-        loop {
-            match timeout(max_silence, replies.next()).await {
-                Ok(frame) => return frame,
-                Err(_) if conn.silent_for() < max_silence => {}
-                Err(_) => {
-                    if let Err(e) = conn.ping(&self.pool.identity(), max_silence).await {
-                        let e = Error::new(Kind::Unavailable, "worker is not responding")
-                            .with("worker", conn.worker())
-                            .caused_by(e);
-                        conn.close(e.share());
-                        return Err(e);
-                    }
-                }
-            }
-        }
-    }
 }
 
 /// Returns whether the worker caused the error, so that a failover could succeed. An origin error
@@ -570,6 +447,7 @@ fn wire_read(file: &FileRef, range: &Range<u64>, flags: ReadFlags) -> data::Read
         cached_only: flags.cached_only,
         by_location: false,
         knows_appended: true,
+        needs_memory: false,
     }
 }
 

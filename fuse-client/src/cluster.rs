@@ -115,7 +115,8 @@ pub(crate) fn visible_path(mountpoint: &Path, options: &MountOptions) -> PathBuf
 }
 
 impl ClusterLink {
-    /// Connects to the cluster on behalf of the source mounted at `mountpoint`.
+    /// Connects to the cluster on behalf of the source mounted at `mountpoint`. For
+    /// `location_bytes`, see [`PeersOptions::location_bytes`].
     ///
     /// # Errors
     /// Returns [`Kind::Unavailable`] or [`Kind::Timeout`] if no master replies, and
@@ -125,6 +126,7 @@ impl ClusterLink {
         options: &MountOptions,
         source: &ResolvedSource,
         mountpoint: &Path,
+        location_bytes: u64,
         tasks: &TaskGroup,
     ) -> Result<ClusterLink> {
         let masters = &cluster.masters;
@@ -142,9 +144,6 @@ impl ClusterLink {
         if ring.current().is_empty() {
             warn!("the cluster has no worker: reads go to the origin until one registers");
         }
-        // Spend about 2% of the memory budget on remembering where file data is located in a local
-        // worker's shared memory. Each location takes about 350 bytes.
-        let places = options.memory_bytes / 16_384;
         let peers = Peers::new(
             ring.clone(),
             source.spec.clone(),
@@ -152,12 +151,7 @@ impl ClusterLink {
             me,
             // A read-write mount can change attributes, which would make those in a worker's
             // listing stale. It fetches each file's attributes from the origin instead.
-            PeersOptions {
-                locations: places,
-                cache: source.cache,
-                attributes: !options.read_write,
-                ..Default::default()
-            },
+            PeersOptions { location_bytes, cache: source.cache, attributes: !options.read_write, ..Default::default() },
         );
         if let Some(embedded) = cluster.embedded.as_ref().filter(|e| e.found_worker)
             && tokio::time::timeout(RESIZE_TIMEOUT, resize_inherited_worker(&peers, embedded.sizes.get()))

@@ -27,6 +27,8 @@ use tokio::sync::Mutex;
 const LISTING_SHARE: u64 = 4;
 /// Inodes and dentries get at least 1/N of the budget.
 const NAMES_SHARE: u64 = 8;
+/// The locations of data in a local worker's memory get 1/N of the budget.
+const LOCATION_SHARE: u64 = 32;
 /// Staged writes to an object store get 1/N of the budget.
 const STAGING_SHARE: u64 = 4;
 
@@ -42,6 +44,8 @@ pub(crate) struct MemoryShares {
     /// For the inodes and dentries that the kernel knows. They may also use memory that listings
     /// and reads leave unused.
     pub(crate) names: u64,
+    /// For the locations of data in a local worker's memory. This part is fixed at mount time.
+    pub(crate) locations: u64,
     /// For the staged data of dirty files.
     pub(crate) staged: u64,
     /// For data that has been read but not yet delivered to the kernel.
@@ -51,9 +55,9 @@ pub(crate) struct MemoryShares {
 impl MemoryShares {
     /// Divides `memory` bytes. `stages` is true if the mount stages writes to an object store.
     pub(crate) fn of(memory: u64, stages: bool) -> MemoryShares {
-        let (listings, names) = (memory / LISTING_SHARE, memory / NAMES_SHARE);
+        let (listings, names, locations) = (memory / LISTING_SHARE, memory / NAMES_SHARE, memory / LOCATION_SHARE);
         let staged = if stages { memory / STAGING_SHARE } else { 0 };
-        MemoryShares { listings, names, staged, read: memory - listings - names - staged }
+        MemoryShares { listings, names, locations, staged, read: memory - listings - names - locations - staged }
     }
 }
 
@@ -244,7 +248,7 @@ mod tests {
     fn shares_add_up_to_the_budget() {
         for (memory, stages) in [(32 << 20, true), ((1 << 30) + 7, false), (1 << 40, true)] {
             let s = MemoryShares::of(memory, stages);
-            assert_eq!(s.listings + s.names + s.staged + s.read, memory);
+            assert_eq!(s.listings + s.names + s.locations + s.staged + s.read, memory);
             assert_eq!(s.staged > 0, stages);
         }
     }

@@ -169,7 +169,8 @@ impl Source {
         let strict = context.consistency.is_strict();
         let paths = backend.capabilities().path_locators;
         let nodes = if options.read_write { InodeMode::Follow { paths } } else { InodeMode::Versions };
-        let cluster = ClusterLink::new(context.cluster, options, &mounted, context.mountpoint, &tasks).await?;
+        let cluster =
+            ClusterLink::new(context.cluster, options, &mounted, context.mountpoint, shares.locations, &tasks).await?;
         if !strict {
             cluster.keep_session(&tasks);
         }

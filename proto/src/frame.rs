@@ -350,6 +350,7 @@ mod tests {
                 cached_only: false,
                 by_location: fill_only,
                 knows_appended: fill_only,
+                needs_memory: fill_only,
             },
         )
     }

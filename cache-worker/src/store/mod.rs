@@ -362,7 +362,12 @@ impl Store {
     pub fn has_space(&self, key: &SegmentKey, bytes: u64) -> bool {
         let last = self.tiers.disk_for(key).or(self.tiers.memory.as_ref());
         let bytes = bytes + self.writer.backlog_bytes() / self.tiers.disks.len().max(1) as u64;
-        last.map(|tier| tier.occupancy()).is_some_and(|(held, limit)| held + bytes <= limit - limit / 8)
+        last.is_some_and(|tier| tier.has_space(bytes))
+    }
+
+    /// Like [`Store::has_space`], but for the memory tier.
+    pub fn has_memory(&self, bytes: u64) -> bool {
+        self.tiers.memory.as_ref().is_some_and(|tier| tier.has_space(bytes))
     }
 
     /// Returns whether any tier contains `key`, without counting a hit or miss.

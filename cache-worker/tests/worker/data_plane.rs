@@ -35,6 +35,7 @@ fn read_request(file: &FileRef, range: Range<u64>) -> data::Read {
         cached_only: false,
         by_location: false,
         knows_appended: true,
+        needs_memory: false,
     }
 }
 

@@ -3,13 +3,15 @@
 
 use crate::support::*;
 use bytes::Bytes;
-use efc_client::peers::{FileRef, Payload, Peers, ReadFlags};
+use efc_client::peers::{FileRef, Payload, Peers, PeersOptions, PrefetchItem, ReadFlags};
 use efc_client::wire::{Connection, Endpoint};
+use efc_common::Kind;
 use efc_common::block::SEGMENT_BYTES;
 use efc_common::id::ContentId;
 use efc_common::policy::CachePolicy;
 use efc_proto::data;
 use efc_proto::frame::Message;
+use efc_worker::store::StoreConfig;
 use efc_worker::{Worker, WorkerConfig};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -24,9 +26,14 @@ const SEG: u64 = SEGMENT_BYTES as u64;
 async fn local_worker(dir: &Path, bytes: u64, origin: &Arc<FakeOrigin>) -> (Worker, PathBuf, Peers) {
     let path = dir.join("w.sock");
     let worker = start(WorkerConfig { unix: Some(path.clone()), ..config("w", memory(bytes)) }, origin).await;
+    let peers = local_peers(&path, options());
+    (worker, path, peers)
+}
+
+fn local_peers(socket: &Path, options: PeersOptions) -> Peers {
     let mut m = member("w0", "127.0.0.1:1");
-    (m.unix, m.host) = (path.display().to_string(), efc_client::peers::host_name());
-    (worker, path, peers_with(vec![m], options()))
+    (m.unix, m.host) = (socket.display().to_string(), efc_client::peers::host_name());
+    peers_with(vec![m], options)
 }
 
 fn content(file: &FileRef) -> ContentId {
@@ -160,13 +167,17 @@ async fn spliced_data_survives_its_eviction_and_evicted_data_is_not_spliced() {
     }
 }
 
+fn to_prefetch(file: &FileRef, needs_memory: bool) -> PrefetchItem {
+    PrefetchItem { file: file.clone(), content: content(file), needs_memory }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_prefetched_file_needs_no_request_and_only_its_first_read_counts_as_a_miss() {
     let (dir, origin) = (tempfile::tempdir().expect("dir"), FakeOrigin::new());
     let (_worker, _, peers) = local_worker(dir.path(), 128 << 20, &origin).await;
     let data = pattern(1, (SEG + 777) as usize);
     let [mine, taken] = ["mine", "taken"].map(|name| origin.put(name, "1", data.clone()));
-    peers.prefetch(&[mine.clone(), taken.clone()]).await.expect("prefetch");
+    peers.prefetch(&[to_prefetch(&mine, false), to_prefetch(&taken, false)]).await.expect("prefetch");
     let is_first = |file: &FileRef| peers.read_shared(content(file), &(0..file.size), Some).map(|read| read.prefetched);
     assert_eq!([is_first(&mine), is_first(&mine)], [Some(true), Some(false)]);
     assert!(read_shared(&peers, &mine, 0..mine.size) == Some(data));
@@ -184,6 +195,39 @@ async fn a_prefetched_file_needs_no_request_and_only_its_first_read_counts_as_a_
         sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(origin.reads.lock().len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_prefetch_that_needs_memory_is_refused_although_the_disk_has_space() {
+    let (dir, origin) = (tempfile::tempdir().expect("dir"), FakeOrigin::new());
+    let store = StoreConfig { disks: disk(dir.path(), 64 << 20).disks, ..memory(4 << 20) };
+    let worker = start(config("w", store), &origin).await;
+    let peers = peers(&[&worker]);
+    let mut refused = Vec::new();
+    for i in 0..20 {
+        let file = origin.put(&format!("f{i}"), "1", pattern(i, SEG as usize));
+        if let Err(e) = peers.prefetch(&[to_prefetch(&file, true)]).await {
+            assert!(e.is(Kind::NoSpace), "{e}");
+            refused.push(to_prefetch(&file, false));
+        }
+    }
+    assert!((4..20).contains(&refused.len()), "{} files were refused", refused.len());
+    assert_eq!(peers.cache_stat().await[0].1.as_ref().expect("stats").evictions, 0);
+    peers.prefetch(&refused).await.expect("the disk has space");
+    assert_eq!(origin.reads.lock().len(), 20);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_remembers_no_more_locations_than_its_limit() {
+    let (dir, origin) = (tempfile::tempdir().expect("dir"), FakeOrigin::new());
+    let (_worker, socket, _) = local_worker(dir.path(), 128 << 20, &origin).await;
+    let peers = local_peers(&socket, PeersOptions { location_bytes: 1500, ..options() });
+    let files = Vec::from_iter((0..20).map(|i| origin.put(&format!("f{i}"), "1", pattern(i, 1000))));
+    for file in files.iter().chain(&files[19..]) {
+        let (data, _) = read(&peers, file, 0..1000).await.expect("read");
+        assert_eq!(read_shared(&peers, file, 0..1000), Some(data));
+    }
+    assert_eq!(files.iter().filter_map(|file| read_shared(&peers, file, 0..1000)).count(), 5);
 }
 
 /// If a client lost the race with an eviction, the worker would have to fetch the data again.
@@ -215,6 +259,7 @@ fn by_location(file: &FileRef, length: u32) -> Message {
         length,
         by_location: true,
         knows_appended: true,
+        needs_memory: false,
         ..Default::default()
     }
     .into()

@@ -5,6 +5,9 @@
 //! includes a seal, a counter that the worker changes before it reuses the memory. A read detects a
 //! stale entry by comparing the cached seal with the current one.
 //!
+//! A full cache replaces a random entry. That needs no bookkeeping on reads, and still gives hits
+//! when repeated scans exceed the cache. A lost entry only costs one request.
+//!
 //! Direct reads are reported to the workers at least once per second, for their eviction policies
 //! and statistics.
 
@@ -13,8 +16,8 @@ use crate::wire::Connection;
 use efc_common::block::{SEGMENT_BYTES, segments};
 use efc_common::id::ContentId;
 use efc_proto::data;
-use moka::sync::Cache;
-use parking_lot::Mutex;
+use indexmap::IndexMap;
+use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -23,6 +26,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+/// The approximate memory use of one entry, including its checksums.
+const ENTRY_BYTES: u64 = 300;
 /// The interval between reports to the workers.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the report of a prefetched file's first read waits for other reads. Until it arrives,
@@ -54,7 +59,8 @@ struct CachedLocation {
 
 /// Segment locations, keyed by content id and segment index.
 pub(super) struct LocationCache {
-    known: Cache<(ContentId, u32), Arc<CachedLocation>>,
+    known: RwLock<IndexMap<(ContentId, u32), Arc<CachedLocation>, foldhash::fast::RandomState>>,
+    capacity: usize,
     touched: Mutex<Vec<Arc<CachedLocation>>>,
     /// The unreported first reads of prefetched segments. There is at most one for each entry.
     first_reads: Mutex<Vec<(Weak<Connection>, data::Touch)>>,
@@ -62,10 +68,16 @@ pub(super) struct LocationCache {
 }
 
 impl LocationCache {
-    /// Creates a cache for up to `entries` segments.
-    pub(super) fn new(entries: u64) -> Self {
-        let (touched, first_reads, first_read) = Default::default();
-        LocationCache { known: Cache::new(entries), touched, first_reads, first_read }
+    /// Creates a cache that uses about `bytes` of memory when it is full.
+    pub(super) fn new(bytes: u64) -> Self {
+        let (known, touched, first_reads, first_read) = Default::default();
+        LocationCache {
+            known,
+            capacity: usize::try_from(bytes / ENTRY_BYTES).unwrap_or(usize::MAX),
+            touched,
+            first_reads,
+            first_read,
+        }
     }
 
     /// Caches the locations of consecutive segments of `content`, starting with the one that
@@ -87,7 +99,12 @@ impl LocationCache {
                 prefetched: prefetched.into(),
                 unreported: AtomicU64::new(0),
             };
-            self.known.insert((content, index), Arc::new(known));
+            let mut all = self.known.write();
+            if all.len() >= self.capacity && !all.is_empty() && !all.contains_key(&(content, index)) {
+                let victim = rand::random_range(0..all.len());
+                all.swap_remove_index(victim);
+            }
+            all.insert((content, index), Arc::new(known));
         }
     }
 
@@ -101,14 +118,14 @@ impl LocationCache {
         let find = |index: u32| {
             let start = index as u64 * SEGMENT_BYTES as u64;
             let (from, to) = (range.start.max(start), range.end.min(start + SEGMENT_BYTES as u64));
-            Some((self.known.get(&(content, index))?, (from - start) as usize..(to - start) as usize))
+            Some((self.known.read().get(&(content, index))?.clone(), (from - start) as usize..(to - start) as usize))
         };
         let parts: Vec<_> = segments(range.clone()).map(find).collect::<Option<_>>()?;
         let payloads = parts.iter().map(|(known, part)| {
             Payload::Shared(SharedRun::within(known.conn.clone(), known.location.clone(), part.clone()))
         });
         let Some(data) = take(payloads.collect()) else {
-            segments(range.clone()).for_each(|index| self.known.invalidate(&(content, index)));
+            segments(range.clone()).for_each(|index| _ = self.known.write().swap_remove(&(content, index)));
             return None;
         };
         let mut prefetched = false;

@@ -12,6 +12,8 @@ use super::{
 use crate::wire::{Connection, Replies, unexpected};
 use efc_common::block::widen;
 use efc_common::checksum;
+use efc_common::id::ContentId;
+use efc_common::ring::RingKey;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
 use efc_proto::frame::{Frame, Message};
@@ -26,6 +28,7 @@ use tokio::time::Instant;
 pub struct ReadStream {
     peers: Arc<PeersState>,
     file: FileRef,
+    content: ContentId,
     /// The range that has not been returned yet.
     left: Range<u64>,
     flags: ReadFlags,
@@ -56,7 +59,20 @@ impl ReadStream {
     pub(super) fn new(peers: Arc<PeersState>, file: FileRef, range: Range<u64>, flags: ReadFlags) -> Self {
         let deadline = Instant::now() + peers.options.deadline;
         let (evicted, owners, current, last_error) = (None, None, None, None);
-        ReadStream { peers, file, left: range, flags, evicted, deadline, owners, current, last_error, failed_at: None }
+        let content = peers.content(&file);
+        ReadStream {
+            peers,
+            file,
+            content,
+            left: range,
+            flags,
+            evicted,
+            deadline,
+            owners,
+            current,
+            last_error,
+            failed_at: None,
+        }
     }
 
     /// Returns the next chunk, or `None` at the end of the range.
@@ -136,10 +152,8 @@ impl ReadStream {
 
     async fn try_next_owner(&mut self) -> Result<ReadAttempt> {
         loop {
-            let owners = self.owners.get_or_insert_with(|| {
-                let key = self.peers.block_key(&self.file, self.left.start);
-                self.peers.owners(key).into_iter()
-            });
+            let key = RingKey::block(self.content, self.left.start);
+            let owners = self.owners.get_or_insert_with(|| self.peers.owners(key).into_iter());
             let Some(remote) = owners.next() else { return Err(no_worker(self.last_error.take())) };
             match self.request(remote, false).await {
                 Ok(c) => return Ok(c),
@@ -218,7 +232,7 @@ impl ReadStream {
             self.evicted = Some((end, tier(d)));
             return Ok(None);
         };
-        self.peers.locations().remember(self.peers.content(&self.file), d.offset, &d.locations, &attempt.conn, None);
+        self.peers.locations().remember(self.content, d.offset, &d.locations, &attempt.conn, None);
         attempt.wide.start = end;
         Ok(Some(chunk(d, bytes)))
     }

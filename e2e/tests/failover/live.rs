@@ -131,13 +131,13 @@ fn memory_staging_and_cache_sizes_can_be_changed_at_runtime() {
         });
     };
     read_all();
-    // Listings and writes each get a quarter of `memory`, and names get an eighth. This budget is
-    // the remainder.
-    assert_eq!(number(&m, "/budget/1"), 24 * MIB);
+    // Listings and writes each get a quarter of `memory`, names an eighth, and locations 1/32. This
+    // budget is the remainder.
+    assert_eq!(number(&m, "/budget/1"), 22 * MIB);
     set(&m, &["memory=256MiB"]);
-    assert_eq!(number(&m, "/budget/1"), 96 * MIB);
+    assert_eq!(number(&m, "/budget/1"), 88 * MIB);
     set(&m, &["memory=64MiB"]);
-    assert_eq!(number(&m, "/budget/1"), 24 * MIB);
+    assert_eq!(number(&m, "/budget/1"), 22 * MIB);
     read_all();
     // When the staging space runs out, a file is uploaded before it is closed.
     let early = |name: &str| {

@@ -8,6 +8,7 @@ use super::freshness::RequestGuards;
 use super::io::VERSIONS_MAX;
 use crate::kernel::ReadData;
 use crate::namespace::{Freshness, Inode};
+use crate::read::CLOCK_TICK;
 use crate::read::stream::ReadPlan;
 use crate::telemetry::activity::{FetchTrace, ReadCall};
 use crate::write::is_dirty_version;
@@ -16,11 +17,6 @@ use efc_common::lease::Mode;
 use efc_common::{Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// An upper bound on the timestamp granularity of an origin, with a margin for scheduling delays.
-/// Linux NFS servers tick every 1 to 10 ms.
-const CLOCK_TICK: Duration = Duration::from_secs(1);
 
 impl FsCore {
     /// Handles READ for an inode that follows its file. `for_cache` means that the kernel has

@@ -38,6 +38,9 @@ use std::time::{Duration, Instant};
 use stream::ReadPlan;
 use tokio::runtime::Handle;
 
+/// An upper bound on the timestamp granularity of an origin, with a margin for scheduling delays.
+/// Linux NFS servers tick every 1 to 10 ms.
+pub const CLOCK_TICK: Duration = Duration::from_secs(1);
 /// When the kernel retries a failed read, the retry gets 1/N of the read timeout.
 const RETRY_TIMEOUT_DIVISOR: u32 = 10;
 
@@ -128,9 +131,7 @@ impl Reader {
                 let key = RingKey::block(file.content, range.start);
                 let fetch = FetchTrace { tier: ReadTier::Origin, miss: Some(Miss::Prefetched), ..FetchTrace::new(key) };
                 on_miss(&fetch);
-                self.source.activity.delivered(call.thread, ReadTier::Origin, bytes);
-                self.source.activity.fetched(fetch.clone());
-                self.source.activity.waited(call, inode, range, Some(fetch));
+                self.source.activity.fetched_at_once(call, inode, range, fetch);
             } else {
                 count(ReadTier::LocalWorker);
             }

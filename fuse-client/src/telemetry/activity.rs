@@ -198,6 +198,13 @@ impl Activity {
         total_us
     }
 
+    /// Counts a read whose `fetch` had all the data without sending a request.
+    pub fn fetched_at_once(&self, call: ReadCall, inode: &Inode, range: Range<u64>, fetch: FetchTrace) {
+        self.delivered(call.thread, fetch.tier, range.end - range.start);
+        self.fetched(fetch.clone());
+        self.waited(call, inode, range, Some(fetch));
+    }
+
     /// Counts a read that waited for `fetch`, and remembers it if it was slow or a miss.
     pub fn waited(&self, call: ReadCall, inode: &Inode, range: Range<u64>, fetch: Option<FetchTrace>) {
         let bytes = range.end - range.start;

@@ -80,6 +80,9 @@ pub struct Read {
     /// The client understands `Location.appended_at`. Without this, `by_location` has no effect.
     #[prost(bool, tag = "10")]
     pub knows_appended: bool,
+    /// In a prefetch, fails with `no_space` unless the memory tier has room to spare.
+    #[prost(bool, tag = "11")]
+    pub needs_memory: bool,
 }
 /// Batches many small reads into one round trip. The worker replies to the items in any order, with
 /// Data frames that have `item` set. The final frame of each item has `last` set. A failed item gets
@@ -136,7 +139,7 @@ pub struct Data {
     /// request therefore says nothing about the origin's speed.
     #[prost(bool, tag = "13")]
     pub head_start: bool,
-    /// In the reply to a prefetch, the location of each requested file, in the order of the request.
+    /// In the reply to a prefetch, the location of each requested file, in order.
     #[prost(message, repeated, tag = "14")]
     pub files: ::prost::alloc::vec::Vec<FileLocation>,
 }

@@ -39,10 +39,11 @@ impl Slab {
         s.limit.saturating_sub(self.reserve() + self.overhead_bytes(s.free.charged(None) + INDEX_SLACK_SLOTS))
     }
 
-    /// Returns the bytes that the tier holds, and the most that it can hold without evicting.
-    pub(in super::super) fn occupancy(&self) -> (u64, u64) {
+    /// Returns whether the tier could store `bytes` more and still have an eighth free.
+    pub(in super::super) fn has_space(&self, bytes: u64) -> bool {
         let s = self.state.lock();
-        (s.resident, self.resident_limit(&s))
+        let limit = self.resident_limit(&s);
+        s.resident + bytes <= limit - limit / 8
     }
 
     /// Changes the quota, in bytes, and immediately evicts any excess. An entry stays for now if it

@@ -10,37 +10,44 @@
 
 mod guess;
 
-use super::Reader;
 use super::parts::PART_BYTES;
 use super::source::File;
+use super::{CLOCK_TICK, Reader};
 use crate::namespace::Inode;
 use crate::namespace::listing::Listing;
-use crate::telemetry::activity::FetchTrace;
-use efc_common::Kind;
+use crate::telemetry::activity::{FetchTrace, Miss};
+use efc_client::peers::PrefetchItem;
 use efc_common::block::PREFETCH_FILE_BYTES_MAX;
 use efc_common::id::ContentId;
 use efc_common::node::{FileKind, Node, Time};
 use efc_common::task::TaskGroup;
+use efc_common::{Kind, Result};
+use futures::future::OptionFuture;
 use futures::{StreamExt, stream};
-use guess::{Guesser, WINDOW_MAX};
+use guess::{Guesser, Pattern, WINDOW_MAX};
 use moka::sync::Cache;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 
-/// The minimum origin latency at which prefetching a whole directory pays off. With a faster
-/// origin, readers are limited by the CPU.
+/// An origin is slow if it takes at least this long to answer. A faster origin is about as good as
+/// a cache disk, so a sweep only fills free memory from it.
 const SLOW_US: u64 = 2000;
-const QUEUE_FILES: usize = 128;
+/// The length of the queue of guesses. Sweeps leave half of it to ordered reads.
+const QUEUE_FILES: usize = 256;
 /// The maximum number of files per request. A connection allows only a limited number of concurrent
 /// requests, and batching leaves most of them for application reads.
 const BATCH_FILES: usize = 8;
 const CONCURRENT_BATCHES: usize = 16;
+/// The limit for a fast origin, which needs few requests to stay busy. More would only spread the
+/// work over more buffers than fit in the CPU's caches. With 16 batches, the worker used
+/// an eighth more CPU time.
+const FAST_CONCURRENT_BATCHES: usize = 4;
 /// The number of files per batch that the mount loads concurrently. Each load is one request.
 const LOADS_PER_BATCH: usize = 3;
-/// The pause after a worker has refused a batch, for example because its cache is full.
-const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+/// How long a failed batch delays the next one.
+const ERROR_PAUSE: Duration = Duration::from_secs(1);
 /// The memory limit for all guessers. A guesser predicts the reads in one directory and needs one
 /// byte per file.
 const GUESSERS_BYTES: u64 = 8 << 20;
@@ -50,15 +57,25 @@ const _: () = assert!(PREFETCH_FILE_BYTES_MAX <= PART_BYTES);
 /// A file that will probably be read.
 struct Guess {
     file: File,
-    /// Whether the application is reading in listing order and is about to reach this file.
-    is_imminent: bool,
+    /// The guesser of the file's directory, and the file's index in it.
+    guesser: Arc<Mutex<Guesser>>,
+    index: usize,
+    pattern: Pattern,
+    needs_memory: bool,
+    is_origin_fast: bool,
     /// The application thread whose read led to this guess.
     thread: u32,
 }
 
+/// Passes guesses on to the workers.
+struct Sender {
+    reader: Arc<Reader>,
+    fast_batches: Semaphore,
+}
+
 /// Prefetches for one source.
 pub struct Prefetcher {
-    reader: Arc<Reader>,
+    sender: Arc<Sender>,
     /// One guesser per directory, keyed by its inode number and entry count.
     guessers: Cache<(u64, usize), Arc<Mutex<Guesser>>>,
     queue: mpsc::Sender<Guess>,
@@ -70,10 +87,12 @@ impl Prefetcher {
     pub fn start(reader: Arc<Reader>, ahead_max: u64, tasks: &TaskGroup) -> Prefetcher {
         let (queue, mut queued) = mpsc::channel(QUEUE_FILES);
         let batches = stream::poll_fn(move |cx| queued.poll_recv(cx)).ready_chunks(BATCH_FILES);
-        let sender = reader.clone();
-        tasks.spawn(batches.for_each_concurrent(CONCURRENT_BATCHES, move |batch| send(sender.clone(), batch)));
+        let fast_batches = Semaphore::new(FAST_CONCURRENT_BATCHES);
+        let sender = Arc::new(Sender { reader, fast_batches });
+        let sending = sender.clone();
+        tasks.spawn(async move { batches.for_each_concurrent(CONCURRENT_BATCHES, |batch| sending.send(batch)).await });
         let guessers = Cache::builder().weigher(|(_, files), _| *files as u32 + 512).max_capacity(GUESSERS_BYTES);
-        Prefetcher { reader, guessers: guessers.time_to_idle(Duration::from_secs(600)).build(), queue, ahead_max }
+        Prefetcher { sender, guessers: guessers.time_to_idle(Duration::from_secs(600)).build(), queue, ahead_max }
     }
 
     /// Records that the start of a file was read from the origin, and queues new guesses.
@@ -91,28 +110,35 @@ impl Prefetcher {
         let Some(listing) = listing_of(&dentry.parent) else { return };
         let is_current = |index: &usize| listing.get(*index).node.version == inode.current().version;
         let Some(index) = listing.index_of(&dentry.name).filter(is_current) else { return };
-        let count = listing.count();
-        let guesser = self.guessers.get_with((dentry.parent.id, count), || Arc::new(Guesser::new(count).into()));
-        let mut guesser = guesser.lock();
-        guesser.read(index, inode.size(), fetch.stages.origin_us >= SLOW_US);
+        let (reader, count) = (&self.sender.reader, listing.count());
+        let shared = self.guessers.get_with((dentry.parent.id, count), || Arc::new(Guesser::new(count).into()));
+        let mut guesser = shared.lock();
+        let was_slow = (!matches!(fetch.miss, Some(Miss::Prefetched))).then_some(fetch.stages.origin_us >= SLOW_US);
+        guesser.read(index, inode.size(), was_slow);
         // A parallel reader may have caused a guess of this file while it was being read. Cancel
         // that guess, so that the mount does not load the file again.
-        self.reader.guessed.lock().remove(&self.reader.source.file(inode).content);
-        let is_imminent = guesser.is_ordered();
-        let has_timed_versions = !self.reader.source.shared_listing();
-        guesser.guess(|index, ahead| {
+        reader.guessed.lock().remove(&reader.source.file(inode).content);
+        let Some(pattern) = guesser.pattern() else {
+            return;
+        };
+        let (has_timed_versions, is_origin_fast) = (!reader.source.shared_listing(), guesser.is_origin_fast());
+        let needs_memory = pattern == Pattern::Shuffled && !guesser.is_origin_slow;
+        guesser.guess(pattern, |index, ahead| {
+            if pattern == Pattern::Shuffled && self.queue.capacity() <= QUEUE_FILES / 2 {
+                return None;
+            }
             let (slot, node) = (self.queue.try_reserve().ok()?, listing.get(index).node);
             let size = node.attr.size;
-            if node.attr.kind != FileKind::File || !is_small(size) || (has_timed_versions && is_recent(&node)) {
+            if !can_prefetch(&node, has_timed_versions) {
                 return Some(0);
             }
             if ahead + size > self.ahead_max {
                 return None;
             }
-            let content = ContentId::new(self.reader.source.id(), &node.locator, &node.version);
+            let content = ContentId::new(reader.source.id(), &node.locator, &node.version);
             let file = File { content, size, reference: node.into() };
-            self.reader.guessed.lock().insert(file.content);
-            slot.send(Guess { file, is_imminent, thread });
+            reader.guessed.lock().insert(file.content);
+            slot.send(Guess { file, guesser: shared.clone(), index, pattern, needs_memory, is_origin_fast, thread });
             Some(size)
         });
     }
@@ -123,29 +149,83 @@ fn is_small(size: u64) -> bool {
     (1..=PREFETCH_FILE_BYTES_MAX).contains(&size)
 }
 
-/// Returns whether a file on a NAS may still change without getting a new version, because the
-/// server's clock may not have ticked since its last change.
-fn is_recent(node: &Node) -> bool {
-    Time::now().secs.abs_diff(node.attr.ctime.secs) <= 1
+/// Returns whether `node` is a small file that cannot change without getting a new version. If
+/// versions are timestamps, a file can change unnoticed until the server's clock has ticked.
+fn can_prefetch(node: &Node, has_timed_versions: bool) -> bool {
+    let is_recent = || Time::now().secs.abs_diff(node.attr.ctime.secs) <= CLOCK_TICK.as_secs();
+    node.attr.kind == FileKind::File && is_small(node.attr.size) && !(has_timed_versions && is_recent())
 }
 
-/// Asks the workers to prefetch `batch`. If their caches are full, loads the imminent files itself.
-async fn send(reader: Arc<Reader>, batch: Vec<Guess>) {
-    let files = Vec::from_iter(batch.iter().map(|guess| guess.file.reference.clone()));
-    let refusal = reader.source.peers().prefetch(&files).await.err();
-    let is_full = refusal.as_ref().is_some_and(|e| e.is(Kind::NoSpace));
-    // `WINDOW_MAX` guessed files must fit in half of the memory budget for reads. Otherwise, later
-    // files would evict earlier ones before they are read.
-    let size_max = reader.budget.total() / 2 / WINDOW_MAX as u64;
-    let (to_load, finished): (Vec<_>, Vec<_>) =
-        batch.into_iter().partition(|guess| is_full && guess.is_imminent && guess.file.size <= size_max);
-    for guess in finished {
-        reader.guessed.lock().remove(&guess.file.content);
+impl Sender {
+    /// Sends sweeps and windows separately, because one refused file fails a whole request.
+    async fn send(&self, batch: Vec<Guess>) {
+        let (window, sweep) = batch.into_iter().partition(|guess| guess.pattern == Pattern::Ordered);
+        futures::join!(self.send_window(window), self.send_sweep(sweep));
     }
-    if let Some(e) = refusal.filter(|_| to_load.is_empty()) {
-        tracing::debug!(error = %e, "a prefetch was refused");
-        return tokio::time::sleep(REFUSED_PAUSE).await;
+
+    /// Asks the workers to prefetch files that are about to be read. If their caches are full,
+    /// loads the files into the mount's own memory.
+    async fn send_window(&self, batch: Vec<Guess>) {
+        let outcome = self.request(&batch).await;
+        let is_full = outcome.as_ref().is_err_and(|e| e.is(Kind::NoSpace));
+        // `WINDOW_MAX` guessed files must fit in half of the memory budget for reads. Otherwise,
+        // later files would evict earlier ones before they are read.
+        let size_max = self.reader.budget.total() / 2 / WINDOW_MAX as u64;
+        let (to_load, finished): (Vec<_>, Vec<_>) =
+            batch.into_iter().partition(|guess| is_full && guess.file.size <= size_max);
+        self.forget(&finished);
+        if outcome.is_err() && to_load.is_empty() {
+            tokio::time::sleep(ERROR_PAUSE).await;
+        }
+        let load = |guess: Guess| self.reader.load_guess(guess.file, guess.thread);
+        stream::iter(to_load).for_each_concurrent(LOADS_PER_BATCH, load).await;
     }
-    let load = |guess: Guess| reader.load_guess(guess.file, guess.thread);
-    stream::iter(to_load).for_each_concurrent(LOADS_PER_BATCH, load).await;
+
+    /// Asks the workers to prefetch files of a sweep. A refusal pauses only that sweep, because
+    /// other guesses may still succeed.
+    async fn send_sweep(&self, batch: Vec<Guess>) {
+        let outcome = self.request(&batch).await;
+        self.forget(&batch);
+        match outcome {
+            Ok(()) => {}
+            Err(e) if e.is(Kind::NoSpace) || e.is(Kind::Busy) => {
+                batch.iter().for_each(|guess| guess.guesser.lock().refused(guess.index, guess.file.size));
+            }
+            Err(_) => tokio::time::sleep(ERROR_PAUSE).await,
+        }
+    }
+
+    /// Notes that the mount will not load these files itself.
+    fn forget(&self, guesses: &[Guess]) {
+        guesses.iter().for_each(|guess| _ = self.reader.guessed.lock().remove(&guess.file.content));
+    }
+
+    async fn request(&self, batch: &[Guess]) -> Result<()> {
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let is_fast = batch.iter().all(|guess| guess.is_origin_fast);
+        let _turn = OptionFuture::from(is_fast.then(|| self.fast_batches.acquire())).await;
+        let item = |guess: &Guess| PrefetchItem {
+            file: guess.file.reference.clone(),
+            content: guess.file.content,
+            needs_memory: guess.needs_memory,
+        };
+        let outcome = self.reader.source.peers().prefetch(&Vec::from_iter(batch.iter().map(item))).await;
+        outcome.inspect_err(|e| tracing::debug!(error = %e, "a prefetch was refused"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_has_just_changed_on_a_nas_is_not_prefetched() {
+        let mut node = crate::namespace::tests::file("f", "1");
+        (node.attr.size, node.attr.ctime) = (1, Time::now());
+        assert!(!can_prefetch(&node, true) && can_prefetch(&node, false));
+        node.attr.ctime.secs -= 2;
+        assert!(can_prefetch(&node, true));
+    }
 }

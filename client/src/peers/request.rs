@@ -1,0 +1,140 @@
+//! Sends a request to a worker, and handles stale connections, silent workers and failover.
+
+use super::pool::Remote;
+use super::{OWNERS, PeersState, count_error, next_owner_may_help, no_worker};
+use crate::wire::{Connection, Replies};
+use efc_common::ring::RingKey;
+use efc_common::{Error, Kind, Result};
+use efc_proto::frame::{Frame, Message};
+use efc_proto::status::from_fail;
+use std::sync::Arc;
+use tokio::time::{Instant, timeout};
+
+impl PeersState {
+    /// Returns the owners of `key` in order of preference, skipping any whose circuit breaker is
+    /// open.
+    pub(super) fn owners(&self, key: RingKey) -> Vec<Arc<Remote>> {
+        let ring = self.ring.current();
+        let owners = ring.owners(key, OWNERS).into_iter();
+        owners.map(|m| self.pool.remote(&ring, m)).filter(|r| r.check_circuit().is_ok()).collect()
+    }
+
+    /// Sends a request to each owner of `key` in turn until one serves it. Returns all frames of
+    /// the reply.
+    pub(super) async fn request_owners(&self, key: RingKey, message: &Message, bulk_max: usize) -> Result<Vec<Frame>> {
+        let mut last = None;
+        for remote in self.owners(key) {
+            match self.request_one(&remote, message, bulk_max).await {
+                Err(e) if next_owner_may_help(&e) => {
+                    count_error(&e);
+                    last = Some(e);
+                }
+                other => return other,
+            }
+        }
+        Err(no_worker(last))
+    }
+
+    /// Sends a request to one worker and returns all frames of the reply.
+    pub(super) async fn request_one(
+        &self,
+        remote: &Arc<Remote>,
+        message: &Message,
+        bulk_max: usize,
+    ) -> Result<Vec<Frame>> {
+        Ok(self.exchange(remote, message, bulk_max).await?.1)
+    }
+
+    /// Like `request_one`, but also returns the connection that carried the reply. Retries once on
+    /// a new connection if the pooled one was broken.
+    pub(super) async fn exchange(
+        &self,
+        remote: &Arc<Remote>,
+        message: &Message,
+        bulk_max: usize,
+    ) -> Result<(Arc<Connection>, Vec<Frame>)> {
+        let deadline = Instant::now() + self.options.deadline;
+        let mut fresh = false;
+        loop {
+            let (conn, mut replies) = self.send(remote, message, deadline, bulk_max, &mut fresh).await?;
+            match self.all_frames(&conn, &mut replies).await {
+                Err(e) if conn.broken().is_some() && !fresh => {
+                    tracing::debug!(error = %e, "pooled connection was stale; retrying on a new one");
+                    fresh = true;
+                }
+                Err(e) if conn.broken().is_some() => {
+                    remote.trip(&e);
+                    return Err(e);
+                }
+                other => return Ok((conn, other?)),
+            }
+        }
+    }
+
+    async fn all_frames(&self, conn: &Arc<Connection>, replies: &mut Replies) -> Result<Vec<Frame>> {
+        let mut frames = Vec::new();
+        loop {
+            let frame = self.next_frame(conn, replies).await?;
+            let last = match &frame.message {
+                Message::Fail(f) => return Err(from_fail(f)),
+                Message::Listing(l) => l.last,
+                Message::Data(d) => d.last,
+                _ => true,
+            };
+            frames.push(frame);
+            if last {
+                return Ok(frames);
+            }
+        }
+    }
+
+    /// Sends a request on a pooled connection, or on a new one if `fresh` is set. On return,
+    /// `fresh` indicates whether the connection is new. Opens the circuit breaker if the worker is
+    /// unreachable.
+    pub(super) async fn send(
+        &self,
+        remote: &Arc<Remote>,
+        message: &Message,
+        deadline: Instant,
+        bulk_max: usize,
+        fresh: &mut bool,
+    ) -> Result<(Arc<Connection>, Replies)> {
+        loop {
+            let (conn, new) = remote.connection(*fresh).await?;
+            let left = deadline.saturating_duration_since(Instant::now());
+            let was_fresh = std::mem::replace(fresh, new);
+            match conn.request(message.clone(), left, bulk_max).await {
+                Ok(replies) => return Ok((conn, replies)),
+                // The pooled connection was already broken, so retry once on a new one.
+                Err(_) if conn.broken().is_some() && !was_fresh && !new => *fresh = true,
+                Err(e) => {
+                    if conn.broken().is_some() {
+                        remote.trip(&e);
+                    }
+                    return Err(e);
+                }
+            }
+        }
+    }
+
+    /// Waits for the next reply frame. Pings the worker once it has been silent for `hedge_after`.
+    /// If the ping fails too, closes the connection and fails the request.
+    pub(super) async fn next_frame(&self, conn: &Arc<Connection>, replies: &mut Replies) -> Result<Frame> {
+        let max_silence = self.options.hedge_after;
+        loop {
+            match timeout(max_silence, replies.next()).await {
+                Ok(frame) => return frame,
+                Err(_) if conn.silent_for() < max_silence => {}
+                Err(_) => {
+                    if let Err(e) = conn.ping(&self.pool.identity(), max_silence).await {
+                        let e = Error::new(Kind::Unavailable, "worker is not responding")
+                            .with("worker", conn.worker())
+                            .caused_by(e);
+                        conn.close(e.share());
+                        return Err(e);
+                    }
+                }
+            }
+        }
+    }
+}
