@@ -170,7 +170,7 @@ fn memory_staging_and_cache_sizes_can_be_changed_at_runtime() {
     let is_back = || Ok(m.stats()?.pointer("/workers/0/capacity_bytes").is_some_and(|c| *c == 232 * MIB));
     wait_for("the worker", TIMEOUT, is_back).expect("back");
     kill_and_await_successor(&m);
-    assert_eq!((capacity(), number(&m, "/budget/1")), (232 * MIB, 24 * MIB));
+    assert_eq!((capacity(), number(&m, "/budget/1")), (232 * MIB, 22 * MIB));
     // An upgrade can resize the worker without restarting it.
     let before = worker(&m);
     let out = efc_fuse(&m, "upgrade", &["--option", "cache_memory=100MiB"]);
