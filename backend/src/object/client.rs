@@ -135,7 +135,7 @@ pub(crate) struct BucketClient {
     /// The scheme, host and port. The host includes the bucket unless `path_style` is set.
     base: Uri,
     /// The value of the Host header.
-    host: String,
+    host: HeaderValue,
     path_style: bool,
     hash_payload: bool,
     /// Whether the store has rejected an upload for lacking a Content-MD5.
@@ -192,6 +192,8 @@ impl BucketClient {
         let host = if path_style { service.to_string() } else { format!("{}.{service}", spec.bucket) };
         let base: Uri = (format!("{scheme}://{host}").parse())
             .map_err(|e| invalid(format!("endpoint `{}` is not a valid address", spec.endpoint)).caused_by(e))?;
+        let host = HeaderValue::try_from(without_default_port(&host, scheme))
+            .map_err(|_| invalid(format!("`{host}` is not a valid host name")))?;
         let (connector, proxy_auth) = connector(spec, &base, timeout)?;
         let tasks = TaskGroup::new();
         let engine = Engine::builder(Spawner(tasks.clone()))
@@ -213,7 +215,7 @@ impl BucketClient {
             signer,
             credentials: RwLock::new(Arc::new(credentials)),
             base,
-            host: without_default_port(&host, scheme),
+            host,
             path_style,
             hash_payload,
             wants_md5: AtomicBool::new(false),
@@ -227,7 +229,7 @@ impl BucketClient {
 
     /// Returns whether the endpoint is Amazon S3 itself rather than a compatible store.
     pub(crate) fn is_amazon(&self) -> bool {
-        let host = host_name(&self.host);
+        let host = host_name(self.host.to_str().unwrap_or_default());
         self.dialect == Dialect::S3 && (host.ends_with(".amazonaws.com") || host.ends_with(".amazonaws.com.cn"))
     }
 
@@ -415,20 +417,18 @@ impl BucketClient {
             headers.insert(HeaderName::from_static(name), HeaderValue::from_static("requester"));
         }
         if let Some(held) = held {
-            let resource = [b"/", self.about.bucket.as_bytes(), b"/", call.key].concat();
             let target = Target {
                 method: call.method.as_str(),
-                host: &self.host,
+                host: self.host.as_bytes(),
                 path: &path,
-                resource: &resource,
+                bucket: &self.about.bucket,
+                key: call.key,
                 query: &query,
                 payload,
             };
             self.signer.sign(&held.keys, SystemTime::now(), &target, &mut headers)?;
         }
-        let host = HeaderValue::from_str(&self.host)
-            .map_err(|_| invalid(format!("`{}` is not a valid host name", self.host)))?;
-        headers.insert(HOST, host);
+        headers.insert(HOST, self.host.clone());
         if let Some(auth) = &self.proxy_auth {
             headers.insert(PROXY_AUTHORIZATION, auth.clone());
         }

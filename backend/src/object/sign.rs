@@ -14,6 +14,7 @@
 //!   signature in the Authorization header".
 
 use aws_lc_rs::{digest, hmac};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use efc_common::id::hex;
 use efc_common::source::StaticKeys;
@@ -77,7 +78,7 @@ pub(crate) fn hash(pieces: &[Bytes]) -> String {
 pub(crate) fn md5(pieces: &[Bytes]) -> String {
     let mut context = Md5::new();
     pieces.iter().for_each(|p| context.update(p));
-    base64(&context.finalize())
+    BASE64_STANDARD.encode(context.finalize())
 }
 
 /// A signature algorithm and, for V4, its signing region.
@@ -95,16 +96,24 @@ pub(crate) enum Signature {
 pub(crate) struct Target<'a> {
     /// The HTTP method.
     pub(crate) method: &'a str,
-    /// Value of the Host header.
-    pub(crate) host: &'a str,
-    /// Path as sent, percent-encoded.
+    /// The value of the Host header.
+    pub(crate) host: &'a [u8],
+    /// The percent-encoded path.
     pub(crate) path: &'a str,
-    /// The unencoded `/bucket/key`.
-    pub(crate) resource: &'a [u8],
-    /// Encoded names and values, sorted by name.
+    pub(crate) bucket: &'a str,
+    /// The unencoded object key.
+    pub(crate) key: &'a [u8],
+    /// The encoded names and values, sorted by name.
     pub(crate) query: &'a [(String, String)],
-    /// Hash of the body, or [`UNSIGNED`].
+    /// The hash of the body, or [`UNSIGNED`].
     pub(crate) payload: &'a str,
+}
+
+impl Target<'_> {
+    /// Returns the unencoded `/bucket/key`, which OSS signs instead of the path.
+    fn resource(&self) -> Vec<u8> {
+        [b"/", self.bucket.as_bytes(), b"/", self.key].concat()
+    }
 }
 
 /// Signs the requests to one bucket.
@@ -149,16 +158,38 @@ struct V4Scheme {
     secret_prefix: &'static str,
     service: &'static str,
     terminator: &'static str,
+    payload_header: &'static str,
+    date_header: &'static str,
+    token_header: &'static str,
 }
 
-const S3_V4: V4Scheme =
-    V4Scheme { algorithm: "AWS4-HMAC-SHA256", secret_prefix: "AWS4", service: "s3", terminator: "aws4_request" };
+const S3_V4: V4Scheme = V4Scheme {
+    algorithm: "AWS4-HMAC-SHA256",
+    secret_prefix: "AWS4",
+    service: "s3",
+    terminator: "aws4_request",
+    payload_header: "x-amz-content-sha256",
+    date_header: "x-amz-date",
+    token_header: "x-amz-security-token",
+};
 const OSS_V4: V4Scheme = V4Scheme {
     algorithm: "OSS4-HMAC-SHA256",
     secret_prefix: "aliyun_v4",
     service: "oss",
     terminator: "aliyun_v4_request",
+    payload_header: "x-oss-content-sha256",
+    date_header: "x-oss-date",
+    token_header: "x-oss-security-token",
 };
+
+impl V4Scheme {
+    /// Adds the headers that every signed request needs.
+    fn add_headers(&self, key: &V4Key, payload: &str, headers: &mut HeaderMap) -> Result<()> {
+        put(headers, self.payload_header, payload)?;
+        put(headers, self.date_header, &key.timestamp)?;
+        put_token(headers, self.token_header, &key.keys)
+    }
+}
 
 /// The parts of a V4 signature that depend only on the access keys and the time.
 struct V4Key {
@@ -196,11 +227,7 @@ impl V4Key {
 }
 
 fn sign_s3(key: &V4Key, t: &Target<'_>, headers: &mut HeaderMap) -> Result<()> {
-    put(headers, "x-amz-content-sha256", t.payload)?;
-    put(headers, "x-amz-date", &key.timestamp)?;
-    if !key.keys.token.expose().is_empty() {
-        put(headers, "x-amz-security-token", key.keys.token.expose())?;
-    }
+    S3_V4.add_headers(key, t.payload, headers)?;
     let signed = signed_headers(headers, |name| name.starts_with("x-amz-") || is_about_content(name), Some(t.host));
     let mut lines = header_lines(&signed);
     // AWS collapses consecutive spaces before signing, but OSS does not.
@@ -212,14 +239,10 @@ fn sign_s3(key: &V4Key, t: &Target<'_>, headers: &mut HeaderMap) -> Result<()> {
 }
 
 fn sign_oss_v4(key: &V4Key, t: &Target<'_>, headers: &mut HeaderMap) -> Result<()> {
-    put(headers, "x-oss-content-sha256", UNSIGNED)?;
-    put(headers, "x-oss-date", &key.timestamp)?;
-    if !key.keys.token.expose().is_empty() {
-        put(headers, "x-oss-security-token", key.keys.token.expose())?;
-    }
+    OSS_V4.add_headers(key, UNSIGNED, headers)?;
     let lines =
         header_lines(&signed_headers(headers, |name| name.starts_with("x-oss-") || is_about_content(name), None));
-    let (path, query) = (encode_path(t.resource), query(t.query, false));
+    let (path, query) = (encode_path(&t.resource()), query(t.query, false));
     let [method, path, query, payload] = [t.method, &path, &query, UNSIGNED].map(str::as_bytes);
     // The empty line is the list of additional signed headers.
     let signature = key.sign(&[method, path, query, &lines, b"", payload]);
@@ -229,14 +252,12 @@ fn sign_oss_v4(key: &V4Key, t: &Target<'_>, headers: &mut HeaderMap) -> Result<(
 fn sign_oss_v1(keys: &StaticKeys, now: SystemTime, t: &Target<'_>, headers: &mut HeaderMap) -> Result<()> {
     let date = httpdate::fmt_http_date(now);
     put(headers, DATE.as_str(), &date)?;
-    if !keys.token.expose().is_empty() {
-        put(headers, "x-oss-security-token", keys.token.expose())?;
-    }
+    put_token(headers, OSS_V4.token_header, keys)?;
     let value = |name: &str| headers.get(name).map_or(&b""[..], HeaderValue::as_bytes);
     let mut text =
         [t.method.as_bytes(), value("content-md5"), value(CONTENT_TYPE.as_str()), date.as_bytes(), b""].join(&b'\n');
     text.extend(header_lines(&signed_headers(headers, |name| name.starts_with("x-oss-"), None)));
-    text.extend_from_slice(t.resource);
+    text.extend(t.resource());
     let mut mark = b'?';
     for (name, value) in t.query.iter().filter(|(n, _)| V1_SUBRESOURCES.contains(&n.as_str())) {
         text.push(mark);
@@ -248,7 +269,7 @@ fn sign_oss_v1(keys: &StaticKeys, now: SystemTime, t: &Target<'_>, headers: &mut
         }
     }
     let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, keys.secret.expose().as_bytes());
-    let signature = base64(hmac::sign(&key, &text).as_ref());
+    let signature = BASE64_STANDARD.encode(hmac::sign(&key, &text));
     authorize(headers, &format!("OSS {}:{signature}", keys.id))
 }
 
@@ -260,10 +281,10 @@ fn is_about_content(header: &str) -> bool {
 fn signed_headers<'a>(
     headers: &'a HeaderMap,
     wanted: impl Fn(&str) -> bool,
-    host: Option<&'a str>,
+    host: Option<&'a [u8]>,
 ) -> Vec<(&'a str, &'a [u8])> {
     let all = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes().trim_ascii()));
-    let mut signed = Vec::from_iter(all.filter(|(name, _)| wanted(name)).chain(host.map(|h| ("host", h.as_bytes()))));
+    let mut signed = Vec::from_iter(all.filter(|(name, _)| wanted(name)).chain(host.map(|host| ("host", host))));
     signed.sort_unstable();
     signed
 }
@@ -298,6 +319,14 @@ fn put(headers: &mut HeaderMap, name: &'static str, value: &str) -> Result<()> {
     Ok(())
 }
 
+/// Adds the session token if the keys are temporary.
+fn put_token(headers: &mut HeaderMap, name: &'static str, keys: &StaticKeys) -> Result<()> {
+    match keys.token.expose() {
+        "" => Ok(()),
+        token => put(headers, name, token),
+    }
+}
+
 fn authorize(headers: &mut HeaderMap, value: &str) -> Result<()> {
     let mut value = header_value(value)?;
     value.set_sensitive(true);
@@ -313,19 +342,6 @@ pub(crate) fn header_value(value: &str) -> Result<HeaderValue> {
             "the access key id or token has characters that cannot be sent: check the credentials",
         )
     })
-}
-
-/// Encodes `bytes` as padded Base64.
-fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut out = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let word = chunk.iter().fold(0u32, |w, b| w << 8 | u32::from(*b)) << (8 * (3 - chunk.len()));
-        for i in 0..4 {
-            out.push(if i <= chunk.len() { char::from(DIGITS[(word >> (18 - 6 * i)) as usize & 63]) } else { '=' });
-        }
-    }
-    out
 }
 
 #[cfg(test)]

@@ -41,9 +41,10 @@ fn s3_matches_the_published_examples() {
         let host = "examplebucket.s3.amazonaws.com";
         let t = Target {
             method: "GET",
-            host,
+            host: host.as_bytes(),
             path: "/",
-            resource: b"/examplebucket/",
+            bucket: "examplebucket",
+            key: b"",
             query: &query,
             payload: EMPTY_SHA256,
         };
@@ -55,7 +56,7 @@ fn s3_matches_the_published_examples() {
 
 #[test]
 fn a_cached_key_is_not_used_with_another_time_or_other_access_keys() {
-    let t = Target { method: "GET", host: "h", path: "/k", resource: b"/b/k", query: &[], payload: EMPTY_SHA256 };
+    let t = Target { method: "GET", host: b"h", path: "/k", bucket: "b", key: b"k", query: &[], payload: EMPTY_SHA256 };
     let signed = |signer: &RequestSigner, keys: &StaticKeys, secs| {
         let mut headers = HeaderMap::new();
         signer.sign(keys, at(secs), &t, &mut headers).expect("signs");
@@ -88,9 +89,10 @@ fn oss_v1_matches_the_published_example() {
     let now = httpdate::parse_http_date("Thu, 17 Nov 2005 18:49:58 GMT").expect("date");
     let t = Target {
         method: "PUT",
-        host: "h",
+        host: b"h",
         path: "/nelson",
-        resource: b"/oss-example/nelson",
+        bucket: "oss-example",
+        key: b"nelson",
         query: &[],
         payload: EMPTY_SHA256,
     };
@@ -121,9 +123,10 @@ fn oss_v4_matches_the_published_example() {
     ]);
     let t = Target {
         method: "PUT",
-        host: "h",
+        host: b"h",
         path: "/",
-        resource: b"/bucket/1234+-/123/1.txt",
+        bucket: "bucket",
+        key: b"1234+-/123/1.txt",
         query: &query,
         payload: EMPTY_SHA256,
     };
@@ -176,8 +179,7 @@ proptest! {
         run(signer.sign_request(&Context::new(), &mut theirs, Some(&cred), None)).expect("reqsign signs");
         let now = moment(theirs.headers["x-amz-date"].to_str().expect("date"));
         let mut ours = HeaderMap::new();
-        let resource = format!("/b/{key}");
-        let t = Target { method: "GET", host: "h:1", path: &path, resource: resource.as_bytes(), query: &query, payload: EMPTY_SHA256 };
+        let t = Target { method: "GET", host: b"h:1", path: &path, bucket: "b", key: key.as_bytes(), query: &query, payload: EMPTY_SHA256 };
         RequestSigner::new(Signature::S3 { region: "r-1".into() }).sign(&keys, now, &t, &mut ours).expect("sign");
         prop_assert_eq!(&ours[AUTHORIZATION], &theirs.headers[AUTHORIZATION]);
     }
@@ -206,8 +208,7 @@ proptest! {
             let date = theirs.headers[DATE].to_str().expect("date");
             (httpdate::parse_http_date(date).expect("date"), Signature::OssV1)
         };
-        let resource = format!("/b/{key}");
-        let t = Target { method: "GET", host, path: &path, resource: resource.as_bytes(), query: &query, payload: EMPTY_SHA256 };
+        let t = Target { method: "GET", host: host.as_bytes(), path: &path, bucket: "b", key: key.as_bytes(), query: &query, payload: EMPTY_SHA256 };
         RequestSigner::new(sign.clone()).sign(&keys, now, &t, &mut ours).expect("sign");
         prop_assert_eq!(signature(&ours), signature(&theirs.headers));
     }
@@ -217,5 +218,4 @@ proptest! {
 fn keys_that_are_not_utf8_are_encoded_byte_by_byte() {
     assert_eq!(encode_path(b"a/\xff\n +~"), "a/%FF%0A%20%2B~");
     assert_eq!(encode_query(b"a/b"), "a%2Fb");
-    assert_eq!([base64(b""), base64(b"f"), base64(b"fo"), base64(b"foo")], ["", "Zg==", "Zm8=", "Zm9v"]);
 }
