@@ -69,6 +69,14 @@ struct FlightState {
     error: Option<Error>,
 }
 
+impl FlightState {
+    /// Returns the segment at position `at` of the flight, or the reason why it is missing.
+    fn segment(&self, at: usize) -> Result<&FetchedSegment> {
+        let cancelled = || Error::new(Kind::Cancelled, "the fetch was cancelled");
+        self.filled[at].as_ref().ok_or_else(|| self.error.as_ref().map_or_else(cancelled, Error::share))
+    }
+}
+
 /// A range request to the origin that all readers of its segments share.
 pub(crate) struct Flight {
     pub(crate) file: Arc<FileVersion>,
@@ -96,23 +104,24 @@ impl Flight {
     /// Waits for segment `index`.
     pub(crate) async fn ready(&self, index: u32) -> Result<()> {
         let at = (index - self.segments.start) as usize;
-        self.state.lock().awaited |= 1 << at;
-        self.wait_for(|s| s.filled[at].is_some() || s.has_ended).await;
-        self.get(index).map(|_| ())
+        let outcome = |s: &mut FlightState| {
+            s.awaited |= 1 << at;
+            (s.filled[at].is_some() || s.has_ended).then(|| s.segment(at).map(|_| ()))
+        };
+        self.wait_for(outcome).await
     }
 
     /// Waits until the fetch has ended and its segments have been offered to the store.
     pub(crate) async fn ended(&self) -> Result<()> {
-        self.wait_for(|s| s.has_ended).await;
-        self.state.lock().error.as_ref().map_or(Ok(()), |e| Err(e.share()))
+        self.wait_for(|s| s.has_ended.then(|| s.error.as_ref().map_or(Ok(()), |e| Err(e.share())))).await
     }
 
-    async fn wait_for(&self, condition: impl Fn(&FlightState) -> bool) {
+    async fn wait_for(&self, outcome: impl Fn(&mut FlightState) -> Option<Result<()>>) -> Result<()> {
         loop {
             // Subscribe first, so that a change right after the check is not missed.
             let changed = self.progress.notified();
-            if condition(&self.state.lock()) {
-                return;
+            if let Some(outcome) = outcome(&mut self.state.lock()) {
+                return outcome;
             }
             changed.await;
         }
@@ -124,18 +133,15 @@ impl Flight {
 
     /// Returns segment `index`. Call this only once the segment is ready or the flight has ended.
     pub(crate) fn get(&self, index: u32) -> Result<FetchedSegment> {
-        let s = self.state.lock();
-        match (&s.filled[(index - self.segments.start) as usize], &s.error) {
-            (Some(f), _) => Ok(f.clone()),
-            (None, Some(e)) => Err(e.share()),
-            (None, None) => Err(Error::new(Kind::Cancelled, "the fetch was cancelled")),
-        }
+        self.state.lock().segment((index - self.segments.start) as usize).cloned()
     }
 
     /// Publishes a segment and wakes its waiters. Segments must be published in order.
     pub(crate) fn put(&self, index: u32, filled: FetchedSegment) {
-        self.replace(index, filled);
-        if self.state.lock().awaited & 1 << (index - self.segments.start) != 0 {
+        let (at, mut state) = ((index - self.segments.start) as usize, self.state.lock());
+        state.filled[at] = Some(filled);
+        if state.awaited & 1 << at != 0 {
+            drop(state);
             self.progress.notify_waiters();
         }
     }

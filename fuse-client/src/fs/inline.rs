@@ -61,7 +61,8 @@ pub(super) fn start(mut work: BoxFuture<'static, ()>, runtime: &Handle, tasks: &
     if work.poll_unpin(&mut context).is_ready() {
         return;
     }
-    let mut stopped = tasks.token().cancelled_owned().boxed();
+    let tasks = tasks.clone();
+    let mut stopped = async move { tasks.stopped().await }.boxed();
     if stopped.poll_unpin(&mut context).is_pending() {
         starter.update(|state| state.parked = Some(select(work, stopped)));
     }
