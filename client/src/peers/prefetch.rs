@@ -19,8 +19,6 @@ use std::sync::Arc;
 pub struct PrefetchItem {
     /// The file. Its size must be at most 1 MiB.
     pub file: FileRef,
-    /// The id of `file`, under which [`Peers::read_shared`] will find it.
-    pub content: ContentId,
     /// Whether the file is only worth fetching if the worker has free memory for it.
     pub needs_memory: bool,
 }
@@ -34,17 +32,18 @@ impl Peers {
     pub async fn prefetch(&self, items: &[PrefetchItem]) -> Result<()> {
         let (ring, mut batches) = (self.inner.ring.current(), BTreeMap::new());
         for item in items {
-            let Some(owner) = ring.owners(RingKey::block(item.content, 0), 1).pop() else { continue };
+            let content = self.inner.content(&item.file);
+            let Some(owner) = ring.owners(RingKey::block(content, 0), 1).pop() else { continue };
             let new = || (self.inner.pool.remote(&ring, owner), Vec::new());
-            batches.entry(&owner.id).or_insert_with(new).1.push(item);
+            batches.entry(&owner.id).or_insert_with(new).1.push((item, content));
         }
         let sent = batches.values().map(|(remote, items)| self.prefetch_at(remote, items));
         join_all(sent).await.into_iter().collect()
     }
 
-    async fn prefetch_at(&self, remote: &Arc<Remote>, items: &[&PrefetchItem]) -> Result<()> {
+    async fn prefetch_at(&self, remote: &Arc<Remote>, items: &[(&PrefetchItem, ContentId)]) -> Result<()> {
         remote.check_circuit()?;
-        let read = |item: &&PrefetchItem| Read {
+        let read = |&(item, _): &(&PrefetchItem, _)| Read {
             by_location: true,
             needs_memory: item.needs_memory,
             ..wire_read(&item.file, &(0..item.file.size), ReadFlags::default())
@@ -53,9 +52,11 @@ impl Peers {
         let (conn, frames) = self.inner.exchange(remote, &request.into(), 0).await?;
         for frame in frames {
             let Message::Data(reply) = frame.message else { continue };
-            for (item, placed) in items.iter().zip(reply.files).filter(|(_, placed)| !placed.locations.is_empty()) {
+            for ((_, content), placed) in
+                items.iter().zip(reply.files).filter(|(_, placed)| !placed.locations.is_empty())
+            {
                 let id = placed.content[..].try_into().ok().map(ContentId);
-                self.inner.locations().remember(item.content, 0, &placed.locations, &conn, id);
+                self.inner.locations().remember(*content, 0, &placed.locations, &conn, id);
             }
         }
         Ok(())

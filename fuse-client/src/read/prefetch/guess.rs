@@ -47,6 +47,17 @@ pub(super) enum Pattern {
     Shuffled,
 }
 
+/// What the reads have shown about the origin's latency.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OriginSpeed {
+    /// Most timed reads were fast.
+    Fast,
+    /// There were too few timed reads, or they disagree.
+    Unclear,
+    /// Nearly all timed reads were slow at some point.
+    Slow,
+}
+
 /// The reads and guesses in one directory.
 #[derive(Debug, Default)]
 pub(super) struct Guesser {
@@ -57,7 +68,7 @@ pub(super) struct Guesser {
     slow_reads: usize,
     repeats: usize,
     /// Whether the origin has proved slow, because nearly all timed reads were.
-    pub(super) is_origin_slow: bool,
+    is_origin_slow: bool,
     /// The indexes of the latest reads, newest first.
     recent: [usize; RECENT_READS],
     jumps: usize,
@@ -109,9 +120,12 @@ impl Guesser {
         self.sweep_paused_until = self.reads + REFUSED_READS;
     }
 
-    /// Returns whether most timed reads were fast. An origin can be neither fast nor slow.
-    pub(super) fn is_origin_fast(&self) -> bool {
-        !self.is_origin_slow && self.slow_reads * 2 < self.timed_reads
+    pub(super) fn origin_speed(&self) -> OriginSpeed {
+        match self.is_origin_slow {
+            true => OriginSpeed::Slow,
+            false if self.slow_reads * 2 < self.timed_reads => OriginSpeed::Fast,
+            false => OriginSpeed::Unclear,
+        }
     }
 
     /// Returns the pattern of the reads, or `None` if they do not justify any guesses.
@@ -185,9 +199,9 @@ mod tests {
     fn files_that_another_mount_has_prefetched_do_not_make_the_origin_look_fast() {
         let mut guesser = Guesser::new(FILES);
         (0..100).for_each(|index| guesser.read(index, 1, None));
-        assert!(!guesser.is_origin_fast() && !guesser.is_origin_slow);
+        assert_eq!(guesser.origin_speed(), OriginSpeed::Unclear);
         (100..100 + ORDERED_MIN).for_each(|index| guesser.read(index, 1, Some(true)));
-        assert!(guesser.is_origin_slow);
+        assert_eq!(guesser.origin_speed(), OriginSpeed::Slow);
     }
 
     #[test]

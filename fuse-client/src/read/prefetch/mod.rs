@@ -24,7 +24,7 @@ use efc_common::task::TaskGroup;
 use efc_common::{Kind, Result};
 use futures::future::OptionFuture;
 use futures::{StreamExt, stream};
-use guess::{Guesser, Pattern, WINDOW_MAX};
+use guess::{Guesser, OriginSpeed, Pattern, WINDOW_MAX};
 use moka::sync::Cache;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -60,9 +60,9 @@ struct Guess {
     /// The guesser of the file's directory, and the file's index in it.
     guesser: Arc<Mutex<Guesser>>,
     index: usize,
+    /// What the guesser knew when it made this guess.
     pattern: Pattern,
-    needs_memory: bool,
-    is_origin_fast: bool,
+    origin: OriginSpeed,
     /// The application thread whose read led to this guess.
     thread: u32,
 }
@@ -121,8 +121,7 @@ impl Prefetcher {
         let Some(pattern) = guesser.pattern() else {
             return;
         };
-        let (has_timed_versions, is_origin_fast) = (!reader.source.shared_listing(), guesser.is_origin_fast());
-        let needs_memory = pattern == Pattern::Shuffled && !guesser.is_origin_slow;
+        let (has_timed_versions, origin) = (!reader.source.shared_listing(), guesser.origin_speed());
         guesser.guess(pattern, |index, ahead| {
             if pattern == Pattern::Shuffled && self.queue.capacity() <= QUEUE_FILES / 2 {
                 return None;
@@ -137,8 +136,10 @@ impl Prefetcher {
             }
             let content = ContentId::new(reader.source.id(), &node.locator, &node.version);
             let file = File { content, size, reference: node.into() };
-            reader.guessed.lock().insert(file.content);
-            slot.send(Guess { file, guesser: shared.clone(), index, pattern, needs_memory, is_origin_fast, thread });
+            if pattern == Pattern::Ordered {
+                reader.guessed.lock().insert(file.content);
+            }
+            slot.send(Guess { file, guesser: shared.clone(), index, pattern, origin, thread });
             Some(size)
         });
     }
@@ -173,7 +174,7 @@ impl Sender {
         let size_max = self.reader.budget.total() / 2 / WINDOW_MAX as u64;
         let (to_load, finished): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|guess| is_full && guess.file.size <= size_max);
-        self.forget(&finished);
+        finished.iter().for_each(|guess| _ = self.reader.guessed.lock().remove(&guess.file.content));
         if outcome.is_err() && to_load.is_empty() {
             tokio::time::sleep(ERROR_PAUSE).await;
         }
@@ -184,9 +185,7 @@ impl Sender {
     /// Asks the workers to prefetch files of a sweep. A refusal pauses only that sweep, because
     /// other guesses may still succeed.
     async fn send_sweep(&self, batch: Vec<Guess>) {
-        let outcome = self.request(&batch).await;
-        self.forget(&batch);
-        match outcome {
+        match self.request(&batch).await {
             Ok(()) => {}
             Err(e) if e.is(Kind::NoSpace) || e.is(Kind::Busy) => {
                 batch.iter().for_each(|guess| guess.guesser.lock().refused(guess.index, guess.file.size));
@@ -195,21 +194,15 @@ impl Sender {
         }
     }
 
-    /// Notes that the mount will not load these files itself.
-    fn forget(&self, guesses: &[Guess]) {
-        guesses.iter().for_each(|guess| _ = self.reader.guessed.lock().remove(&guess.file.content));
-    }
-
     async fn request(&self, batch: &[Guess]) -> Result<()> {
         if batch.is_empty() {
             return Ok(());
         }
-        let is_fast = batch.iter().all(|guess| guess.is_origin_fast);
+        let is_fast = batch.iter().all(|guess| guess.origin == OriginSpeed::Fast);
         let _turn = OptionFuture::from(is_fast.then(|| self.fast_batches.acquire())).await;
         let item = |guess: &Guess| PrefetchItem {
             file: guess.file.reference.clone(),
-            content: guess.file.content,
-            needs_memory: guess.needs_memory,
+            needs_memory: guess.pattern == Pattern::Shuffled && guess.origin != OriginSpeed::Slow,
         };
         let outcome = self.reader.source.peers().prefetch(&Vec::from_iter(batch.iter().map(item))).await;
         outcome.inspect_err(|e| tracing::debug!(error = %e, "a prefetch was refused"))
