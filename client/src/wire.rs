@@ -14,6 +14,8 @@
 //!   memory locations instead of data.
 //! - Dropping [`Replies`] cancels a request. Later replies to it are read and discarded.
 
+mod handshake;
+
 use crate::shared::SharedMemory;
 use arc_swap::ArcSwapOption;
 use bytes::{Buf, Bytes, BytesMut};
@@ -29,18 +31,16 @@ use efc_proto::frame::{self, BULK_BYTES_MAX, Frame, Message, PROTOCOL_VERSION};
 use efc_proto::status::from_fail;
 use efc_trust::record::Sealer;
 use efc_trust::{Role, Trust};
+use handshake::{first_bytes, greeting, hello};
 use parking_lot::Mutex;
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use std::collections::HashMap;
 use std::fmt;
-use std::io::{self, IoSliceMut};
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
+use std::io::{self};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpStream, UnixStream, tcp, unix};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -418,43 +418,6 @@ impl Connection {
             m => Err(unexpected(&Some(m))),
         }
     }
-}
-
-fn hello(me: &Identity, share: bool) -> data::Hello {
-    let Identity { cluster, peer, epoch, .. } = me.clone();
-    data::Hello { protocol: PROTOCOL_VERSION, cluster, peer, epoch, requests: 0, share }
-}
-
-fn greeting(me: &Identity, share: bool) -> Result<BytesMut> {
-    frame::encode_head(0, 0, &hello(me, share).into(), 0)
-}
-
-/// Receives the first bytes from a Unix socket, along with the worker's memory tier if its
-/// descriptors are attached.
-async fn first_bytes(s: &UnixStream) -> Result<(Vec<u8>, Option<SharedMemory>)> {
-    let mut bytes = vec![0; STAGE_BYTES];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
-    let receive = || {
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        let parts = &mut [IoSliceMut::new(&mut bytes)];
-        let got = rustix::net::recvmsg(s, parts, &mut control, RecvFlags::CMSG_CLOEXEC)?;
-        let mut files: Vec<OwnedFd> = Vec::new();
-        for message in control.drain() {
-            if let RecvAncillaryMessage::ScmRights(fds) = message {
-                files.extend(fds);
-            }
-        }
-        Ok((got.bytes, files))
-    };
-    let (n, files) = s.async_io(Interest::READABLE, receive).await.context("read the worker's handshake")?;
-    bytes.truncate(n);
-    let mut files = files.into_iter();
-    let shared = files.next().zip(files.next()).and_then(|(data, seals)| {
-        SharedMemory::new(data, &seals, files.next())
-            .inspect_err(|e| tracing::warn!(error = %e, "cannot read the local worker's memory directly"))
-            .ok()
-    });
-    Ok((bytes, shared))
 }
 
 /// Returns the error for a reply that is missing or has the wrong type.

@@ -2,7 +2,7 @@
 //!
 //! The kernel session calls [`EfcFs`] through [`requests`]. A request that needs no waiting is
 //! answered on the session's thread. Any other request moves to a task, together with its reply.
-//! This file holds the shared state and builds the replies for lookups, attributes and listings.
+//! This file holds the shared state and builds the replies for lookups and attributes.
 //! [`io`] handles open files, and [`change`] modifies names and attributes.
 //!
 //! Two settings affect most operations:
@@ -28,6 +28,7 @@ mod locks;
 mod names;
 pub mod open;
 mod quota;
+mod readdir;
 mod reads;
 mod recall;
 pub mod refresh;
@@ -37,9 +38,7 @@ pub(crate) mod requests;
 
 pub(crate) use callers::signals;
 
-use crate::kernel::{
-    AttrOut, DirReply, EntryOut, NodeAttr, NodeSpace, Notification, OpenOut, Reply, Session, SourceNotifier,
-};
+use crate::kernel::{AttrOut, EntryOut, NodeAttr, NodeSpace, Notification, Reply, Session, SourceNotifier};
 use crate::lease::{self, Leases};
 use crate::lock::InheritedLocks;
 use crate::namespace::listing::Listing;
@@ -65,7 +64,7 @@ use freshness::{LeaseContext, RequestGuards};
 use open::OpenFiles;
 use parking_lot::Mutex;
 use recall::RecallHandler;
-use removed::{HIDDEN_PREFIX, SillyDirs};
+use removed::SillyDirs;
 use renamed::RenameChannel;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -85,9 +84,6 @@ const FINAL_FLUSH_RETRY_DELAY: Duration = Duration::from_secs(2);
 const FALLBACK_NAME_TTL: Duration = Duration::from_secs(1);
 /// The preferred I/O size reported to applications, in bytes.
 const IO_BYTES: u32 = 1 << 20;
-/// The number of directory offsets that `.` and `..` occupy before the entries (see
-/// [`Listing::after`]).
-const DOTS: u64 = 2;
 
 /// The components and settings from which an [`EfcFs`] is built.
 pub struct FsParts {
@@ -509,59 +505,6 @@ impl FsCore {
         }
     }
 
-    fn open_dir(&self, listing: Arc<Listing>) -> OpenOut {
-        let fh = self.next_handle.fetch_add(1, Ordering::Relaxed);
-        self.open_dirs.lock().insert(fh, listing);
-        OpenOut { fh, flags: 0 }
-    }
-
-    /// Fills and sends one READDIR reply. Entries include attributes only if the listing is still
-    /// valid.
-    fn fill_dir_reply(&self, dir: &Arc<Inode>, listing: &Listing, offset: u64, mut reply: DirReply) {
-        let guards = self.try_guard_names_since(dir, listing.seen().since);
-        let parent = dir.dentry().map_or(dir.id, |d| d.parent.id);
-        let seen = listing.seen();
-        // `.` and `..` carry only an inode number and a type. Node id 0 keeps the kernel from
-        // counting them as lookups.
-        let dot = |ino| EntryOut {
-            attr: NodeAttr { ino, mode: libc::S_IFDIR, ..NodeAttr::default() },
-            ..EntryOut::default()
-        };
-        let dots = [(b".".as_slice(), dir.id), (b"..".as_slice(), parent)];
-        for (i, (name, id)) in dots.into_iter().enumerate().skip(offset.min(DOTS) as usize) {
-            if !reply.add(name, i as u64 + 1, &dot(id)) {
-                return reply.finish();
-            }
-        }
-        // An entry without attributes has a placeholder inode number. A later lookup returns the
-        // real one.
-        let hint =
-            |mode| EntryOut { attr: NodeAttr { ino: u64::MAX, mode, ..NodeAttr::default() }, ..EntryOut::default() };
-        let mut name = Vec::new();
-        for (next, index) in listing.after(offset.saturating_sub(DOTS), self.parts.namespace.follows()) {
-            let (kind, size, partial) = listing.peek(index, &mut name);
-            if name.starts_with(HIDDEN_PREFIX) {
-                continue;
-            }
-            // Check for space first, because a lookup must be counted only if the entry is sent.
-            if !reply.fits(&name) {
-                break;
-            }
-            let entry = if reply.plus() || self.parts.tree.is_some() {
-                let e = listing.get(index);
-                match (self.parts.directories.complete_now(e.node), &guards) {
-                    (Some(node), Some(guards)) if reply.plus() => self.entry(guards, dir, (&e.name, &node), seen).1,
-                    (whole, _) => hint(type_hint((kind, size), whole.map(|node| node.attr.kind))),
-                }
-            } else {
-                hint(type_hint((kind, size), (!partial).then_some(kind)))
-            };
-            reply.add(&name, next + DOTS, &entry);
-        }
-        self.commit_journal();
-        reply.finish();
-    }
-
     /// Invalidates the names cached in `inode` and in its parent after another client replaced
     /// `inode`. The kernel retries the path lookup before it reports ESTALE, and that retry must
     /// not hit the cache.
@@ -582,16 +525,6 @@ impl FsCore {
             self.parts.directories.invalidate_throttled(&d.parent);
             self.notify_kernel(Notification::ExpireEntry { parent: d.parent.id, name: d.name });
         }
-    }
-}
-
-/// Returns the type bits for an entry that is sent without attributes. `whole` is the confirmed
-/// type, if known. Otherwise a small object may be a symbolic link, so it gets type 0 (unknown).
-fn type_hint((kind, size): (FileKind, u64), whole: Option<FileKind>) -> u32 {
-    match whole {
-        Some(kind) => attr::type_bits(kind),
-        None if kind == FileKind::File && size <= libc::PATH_MAX as u64 => 0,
-        None => attr::type_bits(kind),
     }
 }
 

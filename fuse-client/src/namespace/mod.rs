@@ -21,27 +21,29 @@
 
 pub mod change;
 pub mod checkpoint;
+mod children;
 mod known;
 pub mod listing;
 mod seen;
 mod state;
 mod table;
+#[cfg(test)]
+pub(crate) mod tests;
 
 use crate::journal::Journal;
 use bytes::Bytes;
 use change::Update;
 use checkpoint::{wire, wire_new};
+use children::Children;
 use efc_common::lease::DirKey;
 use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 pub use seen::{Freshness, Seen};
 pub use state::{ActiveState, Content};
 use state::{InodeState, ParentDir};
-use std::collections::hash_map::RandomState;
 use std::collections::{HashMap, VecDeque};
-use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use table::InodeTable;
 
@@ -107,44 +109,6 @@ const STALE: u8 = 1;
 const LOST: u8 = 2;
 /// The file has been read, so the kernel may hold its pages.
 const READ: u8 = 4;
-
-/// Maps name hashes to the node ids of a directory's children. The inodes store the names
-/// themselves.
-///
-/// The hashes are keyed and have 64 bits, so collisions are negligible. A collision would only give
-/// one of the names a new inode on each lookup.
-#[derive(Debug, Default)]
-struct Children(HashMap<u64, u64>);
-
-impl Children {
-    fn key(name: &[u8]) -> u64 {
-        static KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        KEYS.hash_one(name)
-    }
-
-    fn get(&self, name: &[u8]) -> Option<u64> {
-        self.0.get(&Children::key(name)).copied()
-    }
-
-    fn insert(&mut self, name: &[u8], id: u64) -> Option<u64> {
-        self.0.insert(Children::key(name), id)
-    }
-
-    fn remove(&mut self, name: &[u8]) -> Option<u64> {
-        self.0.remove(&Children::key(name))
-    }
-
-    /// Removes a name if it still refers to inode `id`.
-    fn remove_node(&mut self, name: &[u8], id: u64) {
-        if self.get(name) == Some(id) {
-            self.remove(name);
-        }
-    }
-
-    fn ids(&self) -> Vec<u64> {
-        self.0.values().copied().collect()
-    }
-}
 
 /// The additional state of a directory's inode.
 #[derive(Debug, Default)]
@@ -610,118 +574,5 @@ impl Namespace {
         let mut all: Vec<_> = self.shards.iter().flat_map(|s| s.read().iter().cloned().collect::<Vec<_>>()).collect();
         all.sort_by_key(|i| i.id);
         all
-    }
-}
-
-#[cfg(test)]
-pub(crate) mod tests {
-    use super::*;
-    use efc_common::node::Time;
-    use proptest::prelude::*;
-
-    pub(crate) fn file(locator: &str, version: &str) -> Node {
-        Node {
-            locator: Bytes::copy_from_slice(locator.as_bytes()),
-            version: Bytes::copy_from_slice(version.as_bytes()),
-            attr: Attr::object(10, Time::default()),
-        }
-    }
-
-    pub(crate) fn seen() -> Seen {
-        Seen::at(Instant::now(), Duration::from_secs(1))
-    }
-
-    pub(crate) fn dir(locator: &str) -> Node {
-        Node {
-            locator: Bytes::copy_from_slice(locator.as_bytes()),
-            version: Bytes::new(),
-            attr: Attr::prefix(Time::default()),
-        }
-    }
-
-    #[test]
-    fn the_same_version_keeps_its_node_and_a_new_one_gets_another() {
-        let ns = Namespace::new(dir(""), InodeMode::Versions);
-        let root = ns.root();
-        let name = Bytes::from_static(b"f");
-        let a = ns.intern(&root, &name, &file("f", "1"), seen()).0;
-        assert_eq!(ns.intern(&root, &name, &file("f", "1"), seen()).0.id, a.id);
-        let b = ns.intern(&root, &name, &file("f", "2"), seen()).0;
-        assert_ne!(a.id, b.id);
-        // The old inode lives until the kernel forgets it. Its removal must not affect the new
-        // inode's name.
-        assert!(ns.get(a.id).is_some());
-        ns.forget(a.id, 2);
-        assert!(ns.get(a.id).is_none());
-        assert_eq!(ns.intern(&root, &name, &file("f", "2"), seen()).0.id, b.id);
-    }
-
-    #[test]
-    fn a_stale_node_is_replaced_even_if_the_listing_is_old() {
-        let ns = Namespace::new(dir(""), InodeMode::Versions);
-        let name = Bytes::from_static(b"f");
-        let a = ns.intern(&ns.root(), &name, &file("f", "1"), seen()).0;
-        assert!(ns.mark_stale(&a) && !ns.mark_stale(&a));
-        assert_ne!(ns.intern(&ns.root(), &name, &file("f", "1"), seen()).0.id, a.id);
-    }
-
-    #[test]
-    fn paths_start_at_the_mount_root() {
-        let ns = Namespace::new(dir(""), InodeMode::Versions);
-        let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
-        let f = ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), seen()).0;
-        assert_eq!((ns.root().path(), f.path()), ("/".into(), "/d/f".into()));
-    }
-
-    #[test]
-    fn only_recently_used_inodes_stay_unpacked() {
-        // Reference counts and the allocator add 24 bytes, and a typical name adds another 100.
-        assert!(size_of::<Inode>() <= 72);
-        let ns = Namespace::new(dir(""), InodeMode::Follow { paths: true });
-        let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
-        let name = |n: usize| Bytes::from(format!("f{n}"));
-        let node = |n: usize| file(&format!("d/f{n}"), &n.to_string());
-        let all: Vec<_> = (0..2 * UNPACKED_MAX).map(|n| ns.intern(&d, &name(n), &node(n), seen()).0).collect();
-        let change = all[0].begin_change();
-        let whole = all[1].active().content.clone();
-        let _held = whole.try_write().expect("the lock should be free");
-        for inode in all.iter().chain(&all) {
-            assert!(Arc::ptr_eq(&ns.in_use(inode.id).expect("known"), inode));
-        }
-        assert_eq!(all.iter().filter(|i| i.state.read().is_unpacked()).count(), UNPACKED_MAX);
-        assert_eq!(all.iter().filter(|i| i.state.read().active.is_some()).count(), 2);
-        assert!(all[1].active().content.try_read().is_err(), "packing must not replace a lock that is held");
-        change.finish(file("d/f0", "new"), Duration::from_secs(60));
-        assert_eq!((all[0].current().version.clone(), all[0].current().locator.clone()), ("new".into(), "d/f0".into()));
-        for (n, inode) in all.iter().enumerate().skip(1) {
-            let now = inode.current();
-            assert_eq!((now.node(), inode.dentry().map(|d| d.name)), (node(n), Some(name(n))));
-        }
-    }
-
-    proptest! {
-        /// Random look-ups and forgets leave exactly the nodes with a positive count.
-        #[test]
-        fn counts_balance(ops in proptest::collection::vec((0u8..6, 0u8..3, any::<bool>()), 0..200)) {
-            let ns = Namespace::new(dir(""), InodeMode::Versions);
-            let root = ns.root();
-            let mut held: HashMap<u64, u64> = HashMap::new();
-            for (n, version, forget) in ops {
-                if forget {
-                    if let Some((&id, &count)) = held.iter().next() {
-                        ns.forget(id, count);
-                        held.remove(&id);
-                    }
-                } else {
-                    let name = Bytes::from(vec![b'a' + n]);
-                    let i = ns.intern(&root, &name, &file(&format!("{n}"), &format!("{version}")), seen()).0;
-                    *held.entry(i.id).or_default() += 1;
-                }
-                prop_assert_eq!(ns.len(), held.len() as u64 + 1);
-                for id in held.keys() {
-                    prop_assert!(ns.get(*id).is_some());
-                }
-            }
-        }
     }
 }

@@ -8,8 +8,9 @@
 //! start a new one and send it the complete state.
 
 use super::channel::{Channel, Event, FailoverHistory, Item, Message, SourceItem, Upgrade};
+use super::child::{inherited_channel, reap_later, start};
 use super::sidecar::VolumeSocket;
-use super::{KeptItems, UPTIME_MIN, inherited_channel, manager, reap_later, send_state, start};
+use super::{KeptItems, UPTIME_MIN, manager, send_state};
 use crate::embedded::Orphaned;
 use crate::kernel::{NodeSpace, NotifyRelay};
 use crate::options;

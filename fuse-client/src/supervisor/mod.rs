@@ -11,6 +11,7 @@
 //! ([`manager`]) can keep a second copy of the items in case both processes die.
 
 pub mod channel;
+mod child;
 pub mod container;
 mod host;
 mod killed;
@@ -32,17 +33,17 @@ use crate::options;
 use crate::program;
 use crate::shared::UsageMonitor;
 use channel::{Channel, Event, FailoverHistory, Item, Message, Upgrade};
+use child::{inherited_channel, reap_later, signals, start, terminate};
 use efc_common::cli::set_process_name;
 use efc_common::{Error, Kind, Result};
 use manager::{Manager, SupervisorState};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::signal::{SigSet, Signal};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
-use spawn::{Spawned, spawn, start_orphan_reaper};
+use nix::sys::signal::Signal;
+use nix::sys::signalfd::SignalFd;
+use spawn::{Spawned, start_orphan_reaper};
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tracing::{debug, error, info, warn};
@@ -56,10 +57,6 @@ const TRIAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The environment variable that gives a replacement supervisor the pid of the running mount
 /// process.
 const ADOPT_PID_VAR: &str = "EFC_HELD_PID";
-/// The environment variable that gives a child the descriptor of its end of the channel.
-const CHANNEL_FD_VAR: &str = "EFC_SUPERVISOR_FD";
-/// The descriptor at which a child receives its end of the channel.
-const CHANNEL_FD: RawFd = 3;
 /// The interval between periodic checks.
 const TICK_MS: u16 = 200;
 /// A mount counts as hung if a probe takes this long. This leaves a successor time to resume the
@@ -570,35 +567,6 @@ impl Supervisor {
     }
 }
 
-/// Blocks signals in this thread and in the threads that it spawns later.
-fn block(all: &[Signal]) -> Result<SigSet> {
-    let set: SigSet = all.iter().copied().collect();
-    set.thread_block().map_err(std::io::Error::from)?;
-    Ok(set)
-}
-
-/// Blocks these signals and returns a descriptor from which they can be read.
-fn signals(all: &[Signal]) -> Result<SignalFd> {
-    let fd = SignalFd::with_flags(&block(all)?, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK);
-    Ok(fd.map_err(std::io::Error::from)?)
-}
-
-/// Reaps a child on a separate thread. A killed process may have a thread stuck in the kernel until
-/// a successor answers a request, so waiting inline could deadlock.
-fn reap_later(child: Spawned) -> Result<()> {
-    std::thread::Builder::new().name("efc-reap".into()).spawn(move || {
-        if let Err(e) = child.wait() {
-            warn!(error = %e, "cannot reap a child process");
-        }
-    })?;
-    Ok(())
-}
-
-/// Sends SIGTERM to a mount process. Errors are ignored, because it may have just exited.
-fn terminate(process: rustix::process::Pid) {
-    let _ = rustix::process::kill_process(process, rustix::process::Signal::TERM);
-}
-
 /// Returns whether `kept` is sufficient for a takeover.
 fn can_resume(kept: &KeptItems) -> bool {
     Item::are_enough(|item| kept.contains_key(&item))
@@ -624,36 +592,4 @@ fn send_or_log(channel: &Channel, message: &Message) {
     if let Err(e) = channel.send(message, None) {
         debug!(error = %e, "cannot send a message to the mount process");
     }
-}
-
-/// Takes the channel that this process inherited from its parent, if there is one.
-fn inherited_channel() -> Result<Option<Channel>> {
-    let Some(fd) = std::env::var(CHANNEL_FD_VAR).ok().and_then(|n| n.parse::<RawFd>().ok()) else { return Ok(None) };
-    // SAFETY: The parent opened this descriptor for this purpose only. It is taken once, before any
-    // threads exist.
-    let socket = unsafe { OwnedFd::from_raw_fd(fd) };
-    nix::fcntl::fcntl(&socket, nix::fcntl::FcntlArg::F_SETFD(nix::fcntl::FdFlag::FD_CLOEXEC))
-        .map_err(std::io::Error::from)?;
-    Ok(Some(Channel::new(socket)))
-}
-
-/// Starts `program` with this process's arguments plus `options`, and returns a channel to it. With
-/// `adopt_pid`, the child becomes the supervisor of that process.
-fn start<'a>(
-    program: &Path,
-    options: impl Iterator<Item = &'a String>,
-    adopt_pid: Option<u32>,
-) -> Result<(Spawned, Channel)> {
-    let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
-    let (ours, theirs) = pair.map_err(std::io::Error::from)?;
-    let options = options.flat_map(|o| ["-o".into(), o.into()]);
-    // These variables are addressed to this process alone, so the child must not inherit them.
-    let own = [ADOPT_PID_VAR, CHANNEL_FD_VAR, manager::LISTEN_FDS, manager::LISTEN_FDNAMES, host::CGROUP];
-    let env = std::env::vars_os().filter(|(name, _)| own.iter().all(|o| name != o));
-    let channel = (CHANNEL_FD_VAR.into(), CHANNEL_FD.to_string().into());
-    let adopt_pid = adopt_pid.map(|pid| (ADOPT_PID_VAR.into(), pid.to_string().into()));
-    let program = if program.exists() { program } else { Path::new(program::RUNNING) };
-    let args = std::env::args_os().chain(options);
-    let child = spawn(program, args, env.chain([channel]).chain(adopt_pid), &[&theirs], CHANNEL_FD, None, false)?;
-    Ok((child, Channel::new(ours)))
 }

@@ -7,8 +7,9 @@
 //! they exit.
 
 use super::channel::{Channel, Message};
+use super::child::{CHANNEL_FD, CHANNEL_FD_VAR, block};
 use super::spawn::{Spawned, describe_exit, spawn, start_orphan_reaper};
-use super::{CHANNEL_FD, CHANNEL_FD_VAR, RestartBackoff, block, error_from_exit};
+use super::{RestartBackoff, error_from_exit};
 use crate::control;
 use crate::options::{escaped, split};
 use crate::program;

@@ -1,0 +1,79 @@
+//! Builds the replies to OPENDIR, READDIR and READDIRPLUS from a directory's listing.
+
+use super::removed::HIDDEN_PREFIX;
+use super::{FsCore, attr};
+use crate::kernel::{DirReply, EntryOut, NodeAttr, OpenOut};
+use crate::namespace::Inode;
+use crate::namespace::listing::Listing;
+use efc_common::node::FileKind;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// The number of directory offsets that `.` and `..` occupy before the entries (see
+/// [`Listing::after`]).
+const DOTS: u64 = 2;
+
+impl FsCore {
+    pub(super) fn open_dir(&self, listing: Arc<Listing>) -> OpenOut {
+        let fh = self.next_handle.fetch_add(1, Ordering::Relaxed);
+        self.open_dirs.lock().insert(fh, listing);
+        OpenOut { fh, flags: 0 }
+    }
+
+    /// Fills and sends one READDIR reply. Entries include attributes only if the listing is still
+    /// valid.
+    pub(super) fn fill_dir_reply(&self, dir: &Arc<Inode>, listing: &Listing, offset: u64, mut reply: DirReply) {
+        let guards = self.try_guard_names_since(dir, listing.seen().since);
+        let parent = dir.dentry().map_or(dir.id, |d| d.parent.id);
+        let seen = listing.seen();
+        // `.` and `..` carry only an inode number and a type. Node id 0 keeps the kernel from
+        // counting them as lookups.
+        let dot = |ino| EntryOut {
+            attr: NodeAttr { ino, mode: libc::S_IFDIR, ..NodeAttr::default() },
+            ..EntryOut::default()
+        };
+        let dots = [(b".".as_slice(), dir.id), (b"..".as_slice(), parent)];
+        for (i, (name, id)) in dots.into_iter().enumerate().skip(offset.min(DOTS) as usize) {
+            if !reply.add(name, i as u64 + 1, &dot(id)) {
+                return reply.finish();
+            }
+        }
+        // An entry without attributes has a placeholder inode number. A later lookup returns the
+        // real one.
+        let hint =
+            |mode| EntryOut { attr: NodeAttr { ino: u64::MAX, mode, ..NodeAttr::default() }, ..EntryOut::default() };
+        let mut name = Vec::new();
+        for (next, index) in listing.after(offset.saturating_sub(DOTS), self.parts.namespace.follows()) {
+            let (kind, size, partial) = listing.peek(index, &mut name);
+            if name.starts_with(HIDDEN_PREFIX) {
+                continue;
+            }
+            // Check for space first, because a lookup must be counted only if the entry is sent.
+            if !reply.fits(&name) {
+                break;
+            }
+            let entry = if reply.plus() || self.parts.tree.is_some() {
+                let e = listing.get(index);
+                match (self.parts.directories.complete_now(e.node), &guards) {
+                    (Some(node), Some(guards)) if reply.plus() => self.entry(guards, dir, (&e.name, &node), seen).1,
+                    (whole, _) => hint(type_hint((kind, size), whole.map(|node| node.attr.kind))),
+                }
+            } else {
+                hint(type_hint((kind, size), (!partial).then_some(kind)))
+            };
+            reply.add(&name, next + DOTS, &entry);
+        }
+        self.commit_journal();
+        reply.finish();
+    }
+}
+
+/// Returns the type bits for an entry that is sent without attributes. `whole` is the confirmed
+/// type, if known. Otherwise a small object may be a symbolic link, so it gets type 0 (unknown).
+fn type_hint((kind, size): (FileKind, u64), whole: Option<FileKind>) -> u32 {
+    match whole {
+        Some(kind) => attr::type_bits(kind),
+        None if kind == FileKind::File && size <= libc::PATH_MAX as u64 => 0,
+        None => attr::type_bits(kind),
+    }
+}

@@ -1,0 +1,79 @@
+//! Starts a child with a channel to its parent, and handles the signals that control both.
+
+use super::channel::Channel;
+use super::spawn::{Spawned, spawn};
+use super::{ADOPT_PID_VAR, host, manager};
+use crate::program;
+use efc_common::Result;
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
+use std::os::fd::{FromRawFd, OwnedFd, RawFd};
+use std::path::Path;
+use tracing::warn;
+
+/// The environment variable that gives a child the descriptor of its end of the channel.
+pub(super) const CHANNEL_FD_VAR: &str = "EFC_SUPERVISOR_FD";
+/// The descriptor at which a child receives its end of the channel.
+pub(super) const CHANNEL_FD: RawFd = 3;
+
+/// Takes the channel that this process inherited from its parent, if there is one.
+pub(super) fn inherited_channel() -> Result<Option<Channel>> {
+    let Some(fd) = std::env::var(CHANNEL_FD_VAR).ok().and_then(|n| n.parse::<RawFd>().ok()) else { return Ok(None) };
+    // SAFETY: The parent opened this descriptor for this purpose only. It is taken once, before any
+    // threads exist.
+    let socket = unsafe { OwnedFd::from_raw_fd(fd) };
+    nix::fcntl::fcntl(&socket, nix::fcntl::FcntlArg::F_SETFD(nix::fcntl::FdFlag::FD_CLOEXEC))
+        .map_err(std::io::Error::from)?;
+    Ok(Some(Channel::new(socket)))
+}
+
+/// Starts `program` with this process's arguments plus `options`, and returns a channel to it. With
+/// `adopt_pid`, the child becomes the supervisor of that process.
+pub(super) fn start<'a>(
+    program: &Path,
+    options: impl Iterator<Item = &'a String>,
+    adopt_pid: Option<u32>,
+) -> Result<(Spawned, Channel)> {
+    let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
+    let (ours, theirs) = pair.map_err(std::io::Error::from)?;
+    let options = options.flat_map(|o| ["-o".into(), o.into()]);
+    // These variables are addressed to this process alone, so the child must not inherit them.
+    let own = [ADOPT_PID_VAR, CHANNEL_FD_VAR, manager::LISTEN_FDS, manager::LISTEN_FDNAMES, host::CGROUP];
+    let env = std::env::vars_os().filter(|(name, _)| own.iter().all(|o| name != o));
+    let channel = (CHANNEL_FD_VAR.into(), CHANNEL_FD.to_string().into());
+    let adopt_pid = adopt_pid.map(|pid| (ADOPT_PID_VAR.into(), pid.to_string().into()));
+    let program = if program.exists() { program } else { Path::new(program::RUNNING) };
+    let args = std::env::args_os().chain(options);
+    let child = spawn(program, args, env.chain([channel]).chain(adopt_pid), &[&theirs], CHANNEL_FD, None, false)?;
+    Ok((child, Channel::new(ours)))
+}
+
+/// Blocks signals in this thread and in the threads that it spawns later.
+pub(super) fn block(all: &[Signal]) -> Result<SigSet> {
+    let set: SigSet = all.iter().copied().collect();
+    set.thread_block().map_err(std::io::Error::from)?;
+    Ok(set)
+}
+
+/// Blocks these signals and returns a descriptor from which they can be read.
+pub(super) fn signals(all: &[Signal]) -> Result<SignalFd> {
+    let fd = SignalFd::with_flags(&block(all)?, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK);
+    Ok(fd.map_err(std::io::Error::from)?)
+}
+
+/// Reaps a child on a separate thread. A killed process may have a thread stuck in the kernel until
+/// a successor answers a request, so waiting inline could deadlock.
+pub(super) fn reap_later(child: Spawned) -> Result<()> {
+    std::thread::Builder::new().name("efc-reap".into()).spawn(move || {
+        if let Err(e) = child.wait() {
+            warn!(error = %e, "cannot reap a child process");
+        }
+    })?;
+    Ok(())
+}
+
+/// Sends SIGTERM to a mount process. Errors are ignored, because it may have just exited.
+pub(super) fn terminate(process: rustix::process::Pid) {
+    let _ = rustix::process::kill_process(process, rustix::process::Signal::TERM);
+}

@@ -1,0 +1,269 @@
+//! Implements the operations on an open object store file. The parent module holds its state.
+
+use super::{FILE_BYTES_MAX, FileInner, FileState, PRESERVE_BYTES_MAX, gone_is_stale, join, too_large};
+use crate::write::extents::ContentRange;
+use crate::write::meta::{self, now};
+use crate::write::{Core, absent_is_none};
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_backend::tree::{Allocate, Change, OpenFile};
+use efc_common::node::Node;
+use efc_common::{Error, Kind, Result};
+use std::any::Any;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// A handle that keeps a file in the file table, for a descriptor or for a single operation.
+pub(in crate::write) struct ObjectHandle {
+    pub(in crate::write) core: Arc<Core>,
+    pub(in crate::write) state: Arc<FileState>,
+}
+
+impl ObjectHandle {
+    /// Creates a handle. The caller must hold the lock on `Core::files`.
+    pub(in crate::write) fn new(core: Arc<Core>, state: Arc<FileState>) -> ObjectHandle {
+        state.opens.fetch_add(1, Relaxed);
+        ObjectHandle { core, state }
+    }
+
+    /// Loads the file's metadata from the store, unless it is already loaded.
+    pub(in crate::write) async fn ensure_loaded(&self) -> Result<()> {
+        let mut inner = self.state.inner.lock().await;
+        if inner.loaded { Ok(()) } else { self.load(&mut inner).await }
+    }
+
+    /// Reloads the file's metadata unless the file is dirty or removed, and returns its node.
+    pub(in crate::write) async fn refresh(&self) -> Result<Node> {
+        let mut inner = self.state.inner.lock().await;
+        if !inner.removed && !inner.is_dirty() {
+            self.load(&mut inner).await?;
+        }
+        Ok(inner.node(&self.core))
+    }
+
+    /// Discards all local changes. Returns true if the file had no object and therefore no longer
+    /// exists.
+    pub(in crate::write) async fn discard(&self) -> Result<bool> {
+        let mut inner = self.state.inner.lock().await;
+        self.core.abort_upload(&mut inner).await;
+        tracing::warn!(key = %inner.locator.escape_ascii(), "discarding the changes of a file");
+        if inner.base.is_some() && absent_is_none(self.load(&mut inner).await)?.is_some() {
+            return Ok(false);
+        }
+        inner.staging.clear();
+        inner.removed = true;
+        self.state.publish(&self.core, &inner);
+        Ok(true)
+    }
+
+    /// Resets the file to the store's current object, which discards any local changes.
+    pub(in crate::write) async fn load(&self, inner: &mut FileInner) -> Result<()> {
+        let (node, metadata) = self.core.head(&inner.locator).await?;
+        let same = inner.base.as_ref().is_some_and(|b| b.version == node.version);
+        if !same || inner.metadata != metadata {
+            inner.changed = None;
+        }
+        inner.reset_to(&node, metadata);
+        self.state.publish(&self.core, inner);
+        Ok(())
+    }
+
+    /// Locks the file, and loads its metadata if necessary.
+    pub(in crate::write) async fn lock_loaded(&self) -> Result<tokio::sync::MutexGuard<'_, FileInner>> {
+        let mut inner = self.state.inner.lock().await;
+        if !inner.loaded {
+            if inner.removed {
+                return Err(Error::new(Kind::Stale, "the file is removed"));
+            }
+            self.load(&mut inner).await.map_err(gone_is_stale)?;
+        }
+        Ok(inner)
+    }
+
+    /// Changes attributes.
+    ///
+    /// `by_path` means that the caller has no descriptor, so no `close` will follow. The change is
+    /// then committed or queued now, unless the file was already dirty and is open elsewhere.
+    pub(in crate::write) async fn change(&self, change: &Change, by_path: bool) -> Result<Node> {
+        let mut inner = self.lock_loaded().await?;
+        let defer_to_close = inner.is_dirty() || (!by_path && change.size.is_some());
+        let may_delay = meta::sets_only_times(change) && !inner.data_dirty && self.core.has_written(&inner);
+        if let Some(size) = change.size {
+            if size > FILE_BYTES_MAX {
+                return Err(too_large());
+            }
+            if size != inner.extents.size() || size == 0 && inner.base.is_none() {
+                inner.resize(size);
+            } else {
+                // Build tools rely on the new time even when the length stays the same.
+                inner.stamp();
+                inner.meta_dirty = true;
+            }
+        }
+        if meta::sets_custom_attributes(change) {
+            self.core.mark_dir(&inner.dir).await?;
+        }
+        if meta::change(&mut inner.metadata, libc::S_IFREG, change) {
+            (inner.meta_dirty, inner.changed) = (true, Some(now()));
+        }
+        self.state.publish(&self.core, &inner);
+        let try_queue =
+            || self.core.commit_later(&self.state) || may_delay && self.core.commit_times_later(&self.state);
+        if inner.is_dirty() && (!defer_to_close || by_path && !self.state.is_shared()) && !(by_path && try_queue()) {
+            self.commit(&mut inner).await?;
+        }
+        let node = self.state.publish(&self.core, &inner);
+        if !inner.is_dirty() {
+            self.core.metadata_cache.insert(&node, &inner.metadata, true);
+        }
+        Ok(node)
+    }
+
+    /// Copies the ranges that still come from the base into staging, so that the file stays
+    /// readable after its object is deleted.
+    pub(in crate::write) async fn preserve_content(&self, inner: &mut FileInner) -> Result<()> {
+        let range = 0..inner.extents.base_len();
+        if range.end > PRESERVE_BYTES_MAX {
+            tracing::info!(key = %inner.locator.escape_ascii(), "an unlinked open file is too large to keep a \
+                local copy");
+            return Ok(());
+        }
+        for piece in inner.extents.pieces(range) {
+            let ContentRange::Base(r) = piece else { continue };
+            let data = join(inner.content(&self.core, r.clone()).await?);
+            while let Err(e) = inner.stage(r.clone(), Some(data.clone())).await {
+                if !e.is(Kind::NoSpace) {
+                    return Err(e);
+                }
+                if !self.core.commit_largest(&self.state).await {
+                    tracing::warn!(key = %inner.locator.escape_ascii(), error = %e, "no staging space to keep a \
+                        local copy of an unlinked open file");
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for ObjectHandle {
+    fn drop(&mut self) {
+        let mut files = self.core.files.lock();
+        if self.state.opens.fetch_sub(1, Relaxed) > 1 || self.state.is_dirty() {
+            return;
+        }
+        let locator = self.state.node().locator;
+        if files.get(&locator).is_some_and(|s| Arc::ptr_eq(s, &self.state)) {
+            files.remove(&locator);
+        }
+    }
+}
+
+#[async_trait]
+impl OpenFile for ObjectHandle {
+    async fn read(&self, range: Range<u64>) -> Result<Bytes> {
+        let inner = self.lock_loaded().await?;
+        let range = range.start..range.end.min(inner.extents.size());
+        if range.is_empty() {
+            return Ok(Bytes::new());
+        }
+        Ok(join(inner.content(&self.core, range).await?))
+    }
+
+    async fn write(&self, offset: u64, data: Bytes) -> Result<Node> {
+        let mut inner = self.lock_loaded().await?;
+        match offset.checked_add(data.len() as u64) {
+            Some(end) if end <= FILE_BYTES_MAX => {}
+            _ => return Err(too_large()),
+        }
+        let range = offset..offset + data.len() as u64;
+        self.stage_or_wait(&mut inner, range.clone(), Some(data)).await?;
+        inner.touch();
+        self.advance(&mut inner).await;
+        Ok(self.state.publish_write(&self.core, &inner, &range))
+    }
+
+    async fn sync(&self, _data_only: bool) -> Result<Node> {
+        self.take_deferred_error()?;
+        let mut inner = self.lock_loaded().await?;
+        self.try_reattach(&mut inner).await?;
+        self.commit(&mut inner).await?;
+        Ok(self.state.publish(&self.core, &inner))
+    }
+
+    async fn close(&self) -> Result<Option<Node>> {
+        self.take_deferred_error()?;
+        let is_done = !self.state.is_dirty() || self.core.commit_later(&self.state);
+        if is_done && !self.state.snapshot.lock().presumed_removed {
+            return Ok(None);
+        }
+        self.sync(false).await.map(Some)
+    }
+
+    fn is_clean(&self) -> bool {
+        let shown = self.state.snapshot.lock();
+        !shown.dirty && shown.node.attr.nlink > 0
+    }
+
+    async fn attr(&self) -> Result<Node> {
+        match self.refresh().await {
+            // Another client deleted the object. Keep reporting the last known attributes.
+            Err(e) if e.is(Kind::NotFound) => {
+                let mut inner = self.state.inner.lock().await;
+                if !inner.loaded {
+                    return Err(e);
+                }
+                inner.removed = true;
+                Ok(self.state.publish(&self.core, &inner))
+            }
+            other => other,
+        }
+    }
+
+    async fn set_attr(&self, change: &Change) -> Result<Node> {
+        self.change(change, false).await
+    }
+
+    async fn allocate(&self, range: Range<u64>, how: Allocate) -> Result<Node> {
+        if range.end > FILE_BYTES_MAX {
+            return Err(too_large());
+        }
+        let mut inner = self.lock_loaded().await?;
+        let size = inner.extents.size();
+        let (zeros, new_size) = match how {
+            Allocate::Reserve { keep_size: true } => return Ok(self.state.publish(&self.core, &inner)),
+            Allocate::Reserve { keep_size: false } => (0..0, size.max(range.end)),
+            Allocate::PunchHole | Allocate::Zero { keep_size: true } => (range.start..range.end.min(size), size),
+            Allocate::Zero { keep_size: false } => (range.start..range.end.min(size), size.max(range.end)),
+        };
+        if zeros.start < zeros.end && zeros.end == size {
+            // Truncating and extending creates a hole, which needs no staging space.
+            inner.resize(zeros.start);
+            inner.resize(size);
+        } else if zeros.start < zeros.end {
+            self.stage_or_wait(&mut inner, zeros, None).await?;
+        }
+        if new_size != size {
+            inner.resize(new_size);
+        }
+        inner.touch();
+        Ok(self.state.publish(&self.core, &inner))
+    }
+
+    async fn copy(&self, source: &dyn OpenFile, from: Range<u64>, offset: u64) -> Result<(u64, Node)> {
+        self.copy_whole(source, from, offset).await
+    }
+
+    async fn seek(&self, _offset: u64, _hole: bool) -> Result<u64> {
+        Err(Error::new(Kind::Unsupported, "object stores do not track holes"))
+    }
+
+    fn number(&self) -> u64 {
+        self.state.number
+    }
+
+    fn as_any(&self) -> &dyn Any {
+        self
+    }
+}
