@@ -9,21 +9,22 @@ use tempfile::TempDir;
 
 const FILES: u64 = 600;
 const BYTES: u64 = 20_000;
+const SLOW: Duration = Duration::from_millis(10);
 
-struct SlowBucket {
+struct CachedBucket {
     cluster: Cluster,
     s3: S3Ro,
     dir: TempDir,
 }
 
-impl SlowBucket {
-    /// Starts a bucket with 10 ms of latency, and two workers with a memory tier of `memory` each.
-    fn start(memory: &str) -> Result<SlowBucket> {
+impl CachedBucket {
+    /// Starts a bucket and two workers with a memory tier of `memory` each.
+    fn start(latency: Duration, memory: &str) -> Result<CachedBucket> {
         let dir = scratch("prefetch")?;
         make_flat(&dir.path().join("data"), FILES, BYTES)?;
         let worker = WorkerSpec { memory: memory.into(), ..WorkerSpec::default() };
-        let s3 = S3Ro::start(dir.path(), Duration::from_millis(10))?;
-        Ok(SlowBucket { cluster: Cluster::start(1, &[worker.clone(), worker])?, s3, dir })
+        let s3 = S3Ro::start(dir.path(), latency)?;
+        Ok(CachedBucket { cluster: Cluster::start(1, &[worker.clone(), worker])?, s3, dir })
     }
 
     /// Reads and verifies files in the given order through a new mount. Returns the number of bytes
@@ -53,16 +54,21 @@ fn shuffled() -> impl Iterator<Item = u64> {
 
 #[test]
 fn an_epoch_is_prefetched_with_one_request_for_each_file() -> Result<()> {
-    for (option, order) in
-        [("ro", Vec::from_iter(0..FILES)), ("ro", shuffled().collect()), ("consistency=strict", shuffled().collect())]
-    {
-        let store = SlowBucket::start("64MiB")?;
+    for (latency, option, order) in [
+        (SLOW, "ro", Vec::from_iter(0..FILES)),
+        (SLOW, "ro", shuffled().collect()),
+        (SLOW, "consistency=strict", shuffled().collect()),
+        (Duration::ZERO, "ro", Vec::from_iter(0..FILES)),
+        (Duration::ZERO, "ro", shuffled().collect()),
+    ] {
+        let store = CachedBucket::start(latency, "64MiB")?;
         let from_origin = store.read("s3://data", option, order.into_iter())?;
         assert_eq!(from_origin, FILES * BYTES, "prefetched bytes must count as read from the origin");
         assert_eq!(store.s3.stats().bytes, FILES * BYTES);
         assert_eq!(store.cluster.metric("efc_origin_requests_total", "get")? as u64, FILES);
         let fetched = store.files("fetched")?;
-        ensure!(fetched > FILES / 2 && store.files("used")? == fetched, "{option}: {fetched} files were prefetched");
+        let is_used = store.files("used")? == fetched;
+        ensure!(fetched > FILES / 2 && is_used, "{option}, {latency:?}: {fetched} files were prefetched");
         store.cluster.check_logs(&[])?;
     }
     Ok(())
@@ -70,7 +76,7 @@ fn an_epoch_is_prefetched_with_one_request_for_each_file() -> Result<()> {
 
 #[test]
 fn prefetch_respects_sparse_access_rate_limits_and_its_option() -> Result<()> {
-    let store = SlowBucket::start("64MiB")?;
+    let store = CachedBucket::start(SLOW, "64MiB")?;
     let endpoint = format!("endpoint={}", store.s3.endpoint());
     store.cluster.efc(&["dataset", "create", "d", "s3://data", "-O", &endpoint, "-O", "prefetch=off"])?;
     store.read("s3://data", "ro", shuffled().take(FILES as usize / 100))?;
@@ -86,7 +92,7 @@ fn prefetch_respects_sparse_access_rate_limits_and_its_option() -> Result<()> {
 
 #[test]
 fn prefetch_does_not_evict_cached_data() -> Result<()> {
-    let store = SlowBucket::start("4MiB")?;
+    let store = CachedBucket::start(SLOW, "4MiB")?;
     store.read("s3://data", "ro", shuffled().take(40))?;
     ensure!(store.files("fetched")? > 40);
     assert_eq!(store.cluster.metric("efc_cache_evictions_total", "")?, 0.0);
@@ -95,7 +101,7 @@ fn prefetch_does_not_evict_cached_data() -> Result<()> {
 
 #[test]
 fn a_full_cache_still_reads_ahead_in_listing_order() -> Result<()> {
-    let store = SlowBucket::start("4MiB")?;
+    let store = CachedBucket::start(SLOW, "4MiB")?;
     store.read("s3://data", "prefetch=off", 0..480)?;
     store.s3.reset_stats();
     store.read("s3://data", "ro", 480..540)?;
