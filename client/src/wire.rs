@@ -35,7 +35,7 @@ use handshake::{first_bytes, greeting, hello};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fmt;
-use std::io::{self};
+use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};

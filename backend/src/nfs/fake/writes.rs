@@ -1,4 +1,4 @@
-//! Tests that writes survive a restart of the server.
+//! Tests writes and creates, including their behaviour when the server restarts.
 
 use super::*;
 
