@@ -121,14 +121,19 @@ fn gcd(a: usize, b: usize) -> usize {
     if b == 0 { a } else { gcd(b, a % b) }
 }
 
-/// Opens, reads and closes every small file. Each of `readers` threads repeatedly takes the next
-/// unread file.
+/// Lists the small files, as a data loader does, and then reads them. Each of `readers` threads
+/// repeatedly opens, reads and closes the next unread file. The total time includes the listing.
 ///
 /// # Errors
-/// Fails if a read fails or returns wrong data.
+/// Fails if the listing has the wrong length, or if a read fails or returns wrong data.
 pub fn small(mount: &Path, data: &BenchData, readers: usize, shuffled: bool) -> Result<Tally> {
+    let start = Instant::now();
+    let listed = std::fs::read_dir(mount.join(SMALL))
+        .and_then(|mut entries| entries.try_fold(0, |count, entry| entry.map(|_| count + 1)))
+        .with_context(|| format!("list {SMALL}"))?;
+    ensure!(listed == data.small.len(), "{SMALL} lists {listed} files instead of {}", data.small.len());
     let (next, failed) = (AtomicUsize::new(0), AtomicBool::new(false));
-    threads(readers, &failed, |_, latencies| {
+    let reads = threads(readers, &failed, |_, latencies| {
         let mut buffer = vec![0; SMALL_BUFFER_BYTES];
         let mut bytes = 0;
         while !failed.load(Relaxed) {
@@ -148,7 +153,8 @@ pub fn small(mount: &Path, data: &BenchData, readers: usize, shuffled: bool) -> 
             bytes += size as u64;
         }
         Ok(bytes)
-    })
+    })?;
+    Ok(Tally { seconds: start.elapsed().as_secs_f64(), ..reads })
 }
 
 /// Issues reads of `size` bytes at random aligned offsets in the large file. Runs on `jobs` threads
