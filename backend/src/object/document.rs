@@ -62,7 +62,7 @@ fn walk(
         match event {
             Element::Start([name]) => seen.clone_from(name),
             Element::Start(_) => {}
-            Element::End(path, value) => step(path, value),
+            Element::End(path, value) => step(path, value.into()),
         }
         Ok(())
     })?;

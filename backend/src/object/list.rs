@@ -38,16 +38,17 @@ pub(crate) struct ListResponse {
 #[derive(Default)]
 struct Fields {
     key: Option<String>,
-    size: Option<String>,
-    mtime: Option<String>,
-    etag: Option<String>,
+    size: Option<u64>,
+    mtime: Option<Timestamp>,
+    etag: Vec<u8>,
     symlink: bool,
     prefix: Option<String>,
 }
 
 /// Parses the body of a list response.
 pub(crate) fn parse(body: &[u8]) -> Result<ListResponse> {
-    let text = String::from_utf8_lossy(body);
+    // Validating is several times faster than the lossy conversion.
+    let text = str::from_utf8(body).map_or_else(|_| String::from_utf8_lossy(body), Cow::Borrowed);
     // If the server ignored the requested encoding, any bytes that are not UTF-8 have been lost.
     let lossy = matches!(text, Cow::Owned(_));
     let mut page = ListParser { lossy, ..ListParser::default() };
@@ -89,19 +90,20 @@ struct ListParser {
 }
 
 impl ListParser {
-    fn end(&mut self, path: &[String], value: String) {
-        let names: Vec<&str> = path.iter().skip(1).map(String::as_str).collect();
+    fn end(&mut self, path: &[String], value: &str) {
         let f = &mut self.fields;
-        match names.as_slice() {
+        let mut names = [""; DEPTH_MAX];
+        names.iter_mut().zip(&path[1..]).for_each(|(name, element)| *name = element);
+        match &names[..path.len() - 1] {
             ["EncodingType"] => self.encoded = value == "url",
             ["IsTruncated"] => self.truncated = value.trim() == "true",
-            ["NextContinuationToken"] => self.token = Some(value),
-            ["Contents", "Key"] => f.key = Some(value),
-            ["Contents", "Size"] => f.size = Some(value),
-            ["Contents", "LastModified"] => f.mtime = Some(value),
-            ["Contents", "ETag"] => f.etag = Some(value),
+            ["NextContinuationToken"] => self.token = Some(value.into()),
+            ["Contents", "Key"] => f.key = Some(value.into()),
+            ["Contents", "Size"] => f.size = value.trim().parse().ok(),
+            ["Contents", "LastModified"] => f.mtime = value.trim().parse().ok(),
+            ["Contents", "ETag"] => f.etag = version::bare_etag(value.as_bytes()).to_vec(),
             ["Contents", "Type"] => f.symlink = value == "Symlink",
-            ["CommonPrefixes", "Prefix"] => f.prefix = Some(value),
+            ["CommonPrefixes", "Prefix"] => f.prefix = Some(value.into()),
             ["Contents"] => {
                 let mut fields = std::mem::take(f);
                 if let Some(key) = fields.key.take() {
@@ -117,7 +119,7 @@ impl ListParser {
         if !self.encoded {
             return text.as_bytes().to_vec();
         }
-        percent_decode(text.replace('+', " ").as_bytes()).collect()
+        Cow::from(percent_decode(text.replace('+', " ").as_bytes())).into_owned()
     }
 
     /// Decodes a key. If invalid UTF-8 has damaged it, returns the key and the reason as an error.
@@ -128,7 +130,7 @@ impl ListParser {
         Ok(self.key(text))
     }
 
-    fn finish(self) -> Result<ListResponse> {
+    fn finish(mut self) -> Result<ListResponse> {
         let mut out = ListResponse::default();
         for prefix in &self.prefixes {
             match self.usable_key(prefix) {
@@ -136,8 +138,8 @@ impl ListParser {
                 Err(hidden) => out.unusable.push(hidden),
             }
         }
-        for (key, fields) in &self.objects {
-            let key = match self.usable_key(key) {
+        for (key, fields) in std::mem::take(&mut self.objects) {
+            let key = match self.usable_key(&key) {
                 Ok(key) => key,
                 Err(hidden) => {
                     out.unusable.push(hidden);
@@ -157,18 +159,13 @@ impl ListParser {
     }
 }
 
-fn version_of(fields: &Fields) -> std::result::Result<Version, &'static str> {
+fn version_of(fields: Fields) -> std::result::Result<Version, &'static str> {
     if fields.symlink {
         return Err("OSS symbolic links are not shown");
     }
-    let size = fields.size.as_deref().and_then(|s| s.trim().parse().ok()).ok_or("the server lists no size for it")?;
-    let mtime_secs = fields
-        .mtime
-        .as_deref()
-        .and_then(|t| t.trim().parse::<Timestamp>().ok())
-        .map(|t| t.as_second())
-        .ok_or("the server lists no modification time for it")?;
-    let etag = version::bare_etag(fields.etag.as_deref().unwrap_or_default().as_bytes()).to_vec();
+    let size = fields.size.ok_or("the server lists no size for it")?;
+    let mtime_secs = fields.mtime.ok_or("the server lists no modification time for it")?.as_second();
+    let etag = fields.etag;
     if etag.len() > ETAG_BYTES_MAX || etag.iter().any(u8::is_ascii_control) {
         return Err("its ETag cannot be used");
     }
@@ -181,7 +178,7 @@ pub(crate) enum Element<'a> {
     /// An element was opened.
     Start(&'a [String]),
     /// An element was closed. The string is its text.
-    End(&'a [String], String),
+    End(&'a [String], &'a str),
 }
 
 /// The maximum nesting depth.
@@ -206,12 +203,13 @@ pub(crate) fn each_element(text: &str, mut step: impl FnMut(Element<'_>) -> Resu
             Event::Empty(tag) => {
                 path.push(tag.local_name().as_ref().to_string());
                 step(Element::Start(&path))?;
-                step(Element::End(&path, String::new()))?;
+                step(Element::End(&path, ""))?;
                 path.pop();
                 value.clear();
             }
             Event::End(_) => {
-                step(Element::End(&path, std::mem::take(&mut value)))?;
+                step(Element::End(&path, &value))?;
+                value.clear();
                 path.pop();
             }
             Event::Text(t) => value.push_str(&t.xml10_content()),
