@@ -43,11 +43,10 @@ use super::whole::MARKER_BYTES;
 use super::{BypassReason, Clock, TierStats};
 
 mod eviction;
+mod failure;
 
 /// The maximum number of slots in a data file. ext4 limits a file to 16 TiB.
 pub(super) const SLOTS_MAX: u32 = (1 << 26) - 1;
-/// The number of consecutive I/O errors after which a tier is ejected (disabled).
-const ERRORS_MAX: u32 = 8;
 /// The maximum number of slots reclaimed in one batch.
 const RECLAIM_MAX: usize = 1024;
 /// The number of extra slots for which index (or marker) space is set aside, so that an insert does
@@ -497,67 +496,6 @@ impl Slab {
         } else {
             (0..segments).filter_map(|index| s.find(&SegmentKey { content, index })).for_each(|e| each(e));
         }
-    }
-
-    /// Removes and counts an entry that failed checksum verification.
-    pub(super) fn drop_corrupt(&self, entry: &Arc<SlabEntry>) {
-        if self.remove_exactly(entry) {
-            self.counters.corrupt(self.shared.tier, 1);
-            self.counters.removed(self.shared.tier, Removal::Corrupt, 1);
-            tracing::warn!(tier = self.name, content = %entry.key.content, segment = entry.key.index,
-                "cached segment does not match its checksum and will be fetched again");
-        }
-    }
-
-    /// Removes an entry that could not be read, and records the I/O error.
-    pub(super) fn read_failed(&self, entry: &Arc<SlabEntry>, e: &std::io::Error) {
-        if self.remove_exactly(entry) {
-            self.counters.removed(self.shared.tier, Removal::IoError, 1);
-        }
-        self.io_error(e);
-    }
-
-    /// Removes this exact entry, but not a newer entry with the same key.
-    fn remove_exactly(&self, entry: &Arc<SlabEntry>) -> bool {
-        let mut s = self.state.lock();
-        if !s.find(&entry.key).is_some_and(|e| Arc::ptr_eq(e, entry)) {
-            return false;
-        }
-        let gone = s.unlink(&entry.key);
-        drop(s);
-        gone.is_some()
-    }
-
-    /// Records an I/O error, and ejects the tier after [`ERRORS_MAX`] consecutive errors.
-    fn io_error(&self, e: &std::io::Error) {
-        if matches!(e.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded) {
-            // The file system filled up before the quota was reached, so lower the limit to trigger
-            // eviction. Always allow one segment, so that writes are still attempted.
-            let mut s = self.state.lock();
-            let slots = s.free.charged(None);
-            let least = self.reserve() + self.overhead_bytes(slots + INDEX_SLACK_SLOTS) + SEGMENT_BYTES as u64;
-            s.limit = s.limit.min((s.used + self.overhead_bytes(slots)).max(least));
-        }
-        let n = self.shared.errors.fetch_add(1, Relaxed) + 1;
-        if n == 1 {
-            tracing::warn!(tier = self.name, error = %e, "cache tier failed; the segment is bypassed");
-        }
-        if n >= ERRORS_MAX && !self.ejected.swap(true, Relaxed) {
-            tracing::error!(tier = self.name, errors = n, error = %e,
-                "cache tier disabled after repeated errors; replace the disk or free up space, then restart the \
-                 worker");
-            self.eject();
-        }
-    }
-
-    /// Disables the tier. It serves and stores nothing until the store is reopened.
-    pub(super) fn eject(&self) {
-        self.ejected.store(true, Relaxed);
-        let mut s = self.state.lock();
-        let keys: Vec<SegmentKey> = s.map.keys().copied().collect();
-        let gone: Vec<_> = keys.iter().filter_map(|k| s.unlink(k)).collect();
-        drop(s);
-        self.counters.removed(self.shared.tier, Removal::IoError, gone.len() as u64);
     }
 
     /// Returns whether the tier has been disabled.

@@ -1,12 +1,10 @@
-//! Starts a child with a channel to its parent, and handles the signals that control both.
+//! Starts a child with a channel to its parent, and later stops and reaps it.
 
 use super::channel::Channel;
 use super::spawn::{Spawned, spawn};
 use super::{ADOPT_PID_VAR, host, manager};
 use crate::program;
 use efc_common::Result;
-use nix::sys::signal::{SigSet, Signal};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 use std::path::Path;
@@ -47,19 +45,6 @@ pub(super) fn start<'a>(
     let args = std::env::args_os().chain(options);
     let child = spawn(program, args, env.chain([channel]).chain(adopt_pid), &[&theirs], CHANNEL_FD, None, false)?;
     Ok((child, Channel::new(ours)))
-}
-
-/// Blocks signals in this thread and in the threads that it spawns later.
-pub(super) fn block(all: &[Signal]) -> Result<SigSet> {
-    let set: SigSet = all.iter().copied().collect();
-    set.thread_block().map_err(std::io::Error::from)?;
-    Ok(set)
-}
-
-/// Blocks these signals and returns a descriptor from which they can be read.
-pub(super) fn signals(all: &[Signal]) -> Result<SignalFd> {
-    let fd = SignalFd::with_flags(&block(all)?, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK);
-    Ok(fd.map_err(std::io::Error::from)?)
 }
 
 /// Reaps a child on a separate thread. A killed process may have a thread stuck in the kernel until

@@ -14,8 +14,8 @@
 //! important data just then. The process therefore keeps serving until no pod uses the mount,
 //! unless it is killed first. The mount's own supervisor then unmounts it.
 
-use super::child::{block, signals};
 use super::sidecar::{self, VOLUME};
+use super::signal::{block, signals};
 use super::{error_from_exit, node};
 use crate::cli::MountArgs;
 use crate::cli::mount::StartupReport;

@@ -14,9 +14,10 @@
 //! as one line of JSON. Only root and the service's own user may send requests.
 
 use super::channel::{Item, is_readable, receive_packet};
-use super::child::{block, reap_later};
+use super::child::reap_later;
 use super::host::{CGROUP, Host};
 use super::manager::{FDSTORE, FIRST_FD, LISTEN_FDNAMES, LISTEN_FDS, MANAGER_ENV_VARS, NOTIFY_SOCKET, SERVER, item_of};
+use super::signal::block;
 use super::spawn::{Spawned, describe_exit, spawn, start_orphan_reaper};
 use super::{EARLY_EXITS_MAX, PAUSE, RestartBackoff, TICK_MS, watch};
 use crate::cli::MountArgs;

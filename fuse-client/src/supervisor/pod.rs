@@ -19,10 +19,10 @@
 //!   links.
 
 use super::channel::{Channel, Event, FailoverHistory, Item, Message, receive_packet};
-use super::child::signals;
 use super::killed::StuckProcessDetector;
 use super::manager::{Manager, in_memory};
 use super::sidecar::stamp;
+use super::signal::signals;
 use super::{KeptItems, PAUSE_MAX, RestartBackoff, can_resume, host, send_or_log, send_state};
 use crate::cli::MountArgs;
 use crate::kernel::{Mount, SIDECAR_SUBTYPE, SessionConfig};

@@ -7,7 +7,8 @@
 //! they exit.
 
 use super::channel::{Channel, Message};
-use super::child::{CHANNEL_FD, CHANNEL_FD_VAR, block};
+use super::child::{CHANNEL_FD, CHANNEL_FD_VAR};
+use super::signal::block;
 use super::spawn::{Spawned, describe_exit, spawn, start_orphan_reaper};
 use super::{RestartBackoff, error_from_exit};
 use crate::control;

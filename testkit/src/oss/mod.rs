@@ -16,6 +16,7 @@ mod fault;
 mod multipart;
 mod object;
 mod request;
+mod reset;
 mod serve;
 mod store;
 
