@@ -89,17 +89,15 @@ impl Fetcher {
         first: u32,
         pieces: &mut [Option<SegmentSource>],
     ) {
-        for (flight, guard) in self.flights.join(file, first, pieces) {
-            let me = self.clone();
-            self.tasks.spawn(async move { me.run(flight, guard).await });
-        }
+        self.flights.join(file, first, pieces).into_iter().for_each(|guard| self.tasks.spawn(self.clone().run(guard)));
     }
 
-    async fn run(&self, flight: Arc<Flight>, guard: FlightGuard) {
+    async fn run(self: Arc<Self>, guard: FlightGuard) {
+        let flight = &guard.flight;
         let range = flight.range();
         let Ok(_turn) = self.fetch_permits.acquire().await else { return };
         let hold = Arc::new(self.budget.reserve(range.end - range.start).await);
-        let outcome = match timeout(self.deadline, self.stream(&flight, hold)).await {
+        let outcome = match timeout(self.deadline, self.stream(flight, hold)).await {
             Ok(r) => r,
             Err(_) => Err(Error::new(Kind::Timeout, "the read from the origin timed out")),
         };
@@ -179,7 +177,7 @@ impl Fetcher {
             let write = spawn_blocking(move || {
                 let _turn = turn;
                 match store.insert_disk(flight.file.key(index), &pieces, &sums, flight.file.keep) {
-                    Inserted::Stored(segment) => flight.replace(index, FetchedSegment::Stored(segment)),
+                    Inserted::Stored(segment) => flight.put(index, FetchedSegment::Stored(segment)),
                     // The segment was not cached, so the flight keeps the buffers.
                     Inserted::Bypassed(_) => {}
                 }

@@ -101,9 +101,14 @@ impl Flight {
         first.start..segment_range(self.file.size, self.segments.end - 1).end
     }
 
+    /// Returns the position of segment `index` within this flight.
+    fn position(&self, index: u32) -> usize {
+        (index - self.segments.start) as usize
+    }
+
     /// Waits for segment `index`.
     pub(crate) async fn ready(&self, index: u32) -> Result<()> {
-        let at = (index - self.segments.start) as usize;
+        let at = self.position(index);
         let outcome = |s: &mut FlightState| {
             s.awaited |= 1 << at;
             (s.filled[at].is_some() || s.has_ended).then(|| s.segment(at).map(|_| ()))
@@ -128,27 +133,23 @@ impl Flight {
     }
 
     pub(crate) fn is_ready(&self, index: u32) -> bool {
-        self.state.lock().filled[(index - self.segments.start) as usize].is_some()
+        self.state.lock().filled[self.position(index)].is_some()
     }
 
     /// Returns segment `index`. Call this only once the segment is ready or the flight has ended.
     pub(crate) fn get(&self, index: u32) -> Result<FetchedSegment> {
-        self.state.lock().segment((index - self.segments.start) as usize).cloned()
+        self.state.lock().segment(self.position(index)).cloned()
     }
 
-    /// Publishes a segment and wakes its waiters. Segments must be published in order.
+    /// Publishes a segment and wakes its waiters. Segments must be published in order. Publishing
+    /// a segment again releases its buffers once it has been stored.
     pub(crate) fn put(&self, index: u32, filled: FetchedSegment) {
-        let (at, mut state) = ((index - self.segments.start) as usize, self.state.lock());
+        let (at, mut state) = (self.position(index), self.state.lock());
         state.filled[at] = Some(filled);
         if state.awaited & 1 << at != 0 {
             drop(state);
             self.progress.notify_waiters();
         }
-    }
-
-    /// Replaces a segment's data. This releases the buffers once the segment has been stored.
-    pub(crate) fn replace(&self, index: u32, filled: FetchedSegment) {
-        self.state.lock().filled[(index - self.segments.start) as usize] = Some(filled);
     }
 }
 
@@ -195,13 +196,13 @@ impl Flights {
     /// Fills every `None` in `pieces` with a stored segment, an existing flight or a new flight.
     /// `pieces` covers consecutive segments, starting at index `first`.
     ///
-    /// Returns the new flights, each with its [`FlightGuard`]. The caller must run them.
+    /// Returns the guards of the new flights. The caller must run those flights.
     pub(crate) fn join(
         self: &Arc<Self>,
         file: &Arc<FileVersion>,
         first: u32,
         pieces: &mut [Option<SegmentSource>],
-    ) -> Vec<(Arc<Flight>, FlightGuard)> {
+    ) -> Vec<FlightGuard> {
         let mut new = Vec::new();
         let mut active = self.active.lock();
         let mut run: Option<Range<u32>> = None;
@@ -232,7 +233,7 @@ impl Flights {
             }
         }
         drop(active);
-        new.into_iter().map(|f| (f.clone(), FlightGuard { flights: self.clone(), flight: f })).collect()
+        new.into_iter().map(|flight| FlightGuard { flights: self.clone(), flight }).collect()
     }
 }
 
@@ -240,7 +241,7 @@ impl Flights {
 /// the next request can start a new flight.
 pub(crate) struct FlightGuard {
     flights: Arc<Flights>,
-    flight: Arc<Flight>,
+    pub(crate) flight: Arc<Flight>,
 }
 
 impl FlightGuard {
