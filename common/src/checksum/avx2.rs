@@ -63,6 +63,10 @@ fn fold(granule: &[u8; GRANULE]) -> u32 {
     sums[0] = _mm256_xor_si256(sums[0], _mm256_set_epi64x(0, 0, 0, u32::MAX.into()));
     for step in 1..STEPS {
         for lane in 0..LANES {
+            // The hardware does not predict five short streams well, so fetch the next granule now.
+            // A prefetch of an invalid address has no effect.
+            let next = granule.as_ptr().wrapping_add(GRANULE + (step * LANES + lane) * 2 * STEP);
+            _mm_prefetch::<_MM_HINT_T0>(next.cast());
             let low = _mm256_clmulepi64_epi128::<0x00>(sums[lane], factors);
             let high = _mm256_clmulepi64_epi128::<0x11>(sums[lane], factors);
             sums[lane] = _mm256_xor_si256(_mm256_xor_si256(low, load(&vectors[step * LANES + lane])), high);
