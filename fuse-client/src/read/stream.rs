@@ -36,7 +36,8 @@ const WINDOW_BASE_BYTES: u64 = 32 << 20;
 /// The data is then more likely to be in the CPU's cache when the application reads it.
 const FAST_BLOCK_TIME: Duration = Duration::from_millis(5);
 /// The window is this multiple of the bandwidth-delay product, so that the rate has room to rise.
-const WINDOW_GAIN: f64 = 2.5;
+/// A larger window only opens more connections, which costs CPU time.
+const WINDOW_GAIN: f64 = 2.0;
 
 /// How much data to fetch for a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -256,14 +257,14 @@ mod tests {
     fn the_window_follows_the_bandwidth_delay_product() {
         assert_eq!(window_for(1, 2000, 2000), 16);
         assert_eq!(window_for(50, 20, 20), 32, "queueing on a slow link should not enlarge the window");
-        assert!((125..150).contains(&window_for(50, 1000, 1000)));
+        assert!((100..120).contains(&window_for(50, 1000, 1000)));
         assert_eq!(window_for(200, 1000, 1000), 256);
     }
 
     #[test]
     fn the_window_grows_when_each_connection_is_slow() {
         // A block takes 60 ms, so filling the line needs a window of 60 MiB.
-        assert!((135..165).contains(&window_for(10, 1000, 80)));
+        assert!((108..132).contains(&window_for(10, 1000, 80)));
     }
 
     #[test]
