@@ -34,7 +34,7 @@ async fn main() -> Result<()> {
     let backend = efc_backend::connect(&spec, None).await?;
     let root = backend.root().await?;
     let node = backend.lookup(&root.locator, name.as_bytes()).await?;
-    let file = FileRef { locator: node.locator, version: node.version, size: node.attr.size };
+    let file = FileRef::new(backend.source_id(), node);
     let member = Member {
         id: WorkerId("w".into()),
         addr: "127.0.0.1:1".into(),

@@ -62,6 +62,8 @@ const LISTING_BYTES_MAX: usize = 1 << 30;
 /// Identifies one version of a file for reads from a worker or the origin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileRef {
+    /// The hash of the source, `locator` and `version`. It decides which workers own the file.
+    pub content: ContentId,
     /// The opaque bytes with which the backend finds the file.
     pub locator: Bytes,
     /// The opaque bytes that identify the file's content.
@@ -70,9 +72,11 @@ pub struct FileRef {
     pub size: u64,
 }
 
-impl From<Node> for FileRef {
-    fn from(node: Node) -> FileRef {
-        FileRef { locator: node.locator, version: node.version, size: node.attr.size }
+impl FileRef {
+    /// Refers to the version of a file of `source` that `node` describes.
+    pub fn new(source: SourceId, node: Node) -> FileRef {
+        let content = ContentId::new(source, &node.locator, &node.version);
+        FileRef { content, locator: node.locator, version: node.version, size: node.attr.size }
     }
 }
 
@@ -193,6 +197,11 @@ impl Peers {
         }
     }
 
+    /// Returns the id of the source that this client reads.
+    pub fn source(&self) -> SourceId {
+        self.inner.source
+    }
+
     /// Changes the credentials and rate limits that workers use for the origin. `source` may only
     /// differ in its secret and its [`efc_common::source::RATES`] options. Requests in flight
     /// finish with the old values.
@@ -257,7 +266,7 @@ impl Peers {
     pub async fn fill(&self, file: &FileRef, range: Range<u64>) -> Result<u64> {
         check_range(file, &range)?;
         let message = data::Read { fill_only: true, ..wire_read(file, &range, ReadFlags::default()) };
-        let key = self.inner.block_key(file, range.start);
+        let key = RingKey::block(file.content, range.start);
         let frames = self.inner.request_owners(key, &message.into(), 0).await?;
         match frames.into_iter().next().map(|f| f.message) {
             Some(Message::Data(d)) => Ok(d.filled as u64),
@@ -396,14 +405,6 @@ impl PeersState {
     fn locations(&self) -> &LocationCache {
         self.start_reporter.call_once(|| self.tasks.spawn(self.locations.clone().keep_reporting()));
         &self.locations
-    }
-
-    fn content(&self, file: &FileRef) -> ContentId {
-        ContentId::new(self.source, &file.locator, &file.version)
-    }
-
-    fn block_key(&self, file: &FileRef, offset: u64) -> RingKey {
-        RingKey::block(self.content(file), offset)
     }
 }
 

@@ -172,7 +172,8 @@ impl Walk {
                 FileKind::File => {
                     self.found(node.attr.size);
                     // The receiver lives until this sender is dropped.
-                    let _ = queue.send(Queued { path, peers: tree.peers.clone(), file: node.into() }).await;
+                    let file = FileRef::new(tree.peers.source(), node);
+                    let _ = queue.send(Queued { path, peers: tree.peers.clone(), file }).await;
                 }
                 _ => {}
             }

@@ -23,6 +23,10 @@ use tokio::time::{Instant, timeout};
 
 const SEG: u64 = SEGMENT_BYTES as u64;
 
+fn with_version(file: &FileRef, version: &str) -> FileRef {
+    file_ref(str::from_utf8(&file.locator).expect("a name"), version, file.size)
+}
+
 fn read_request(file: &FileRef, range: Range<u64>) -> data::Read {
     data::Read {
         slot: 1,
@@ -185,8 +189,8 @@ async fn a_batch_of_128_small_files_is_one_request_and_bad_items_fail_alone() {
             (origin.put(&format!("f{i}"), "1", data.clone()), data)
         })
         .collect();
-    let gone = FileRef { locator: "gone".into(), version: "1".into(), size: 10 };
-    let changed = FileRef { version: "0".into(), ..files[3].0.clone() };
+    let gone = file_ref("gone", "1", 10);
+    let changed = with_version(&files[3].0, "0");
     let worker = start(config("w", memory(64 << 20)), &origin).await;
     let c = raw(&worker).await;
     let mut items: Vec<data::Read> = files.iter().map(|(f, _)| read_request(f, 0..f.size)).collect();
@@ -290,7 +294,7 @@ async fn origin_errors_keep_their_kind_and_are_not_cached() {
         let e = read(&peers, &file, 0..file.size).await.expect_err("injected");
         assert_eq!(e.kind(), kind);
     }
-    let old = FileRef { version: "1".into(), ..file.clone() };
+    let old = with_version(&file, "1");
     assert!(read(&peers, &old, 0..file.size).await.is_err_and(|e| e.is(Kind::Stale)));
     assert!(read(&peers, &file, 0..file.size).await.expect("read").0 == data);
 }

@@ -98,7 +98,7 @@ impl OriginDir {
         let backend = efc_backend::connect(&self.spec, None).await.expect("backend");
         let root = backend.root().await.expect("root");
         let node = backend.lookup(&root.locator, name.as_bytes()).await.expect("lookup");
-        FileRef { locator: node.locator, version: node.version, size: node.attr.size }
+        FileRef::new(backend.source_id(), node)
     }
 
     fn peers(&self, members: Vec<Member>) -> Peers {

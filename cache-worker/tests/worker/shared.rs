@@ -7,7 +7,6 @@ use efc_client::peers::{FileRef, Payload, Peers, PeersOptions, PrefetchItem, Rea
 use efc_client::wire::{Connection, Endpoint};
 use efc_common::Kind;
 use efc_common::block::SEGMENT_BYTES;
-use efc_common::id::ContentId;
 use efc_common::policy::CachePolicy;
 use efc_proto::data;
 use efc_proto::frame::Message;
@@ -36,13 +35,9 @@ fn local_peers(socket: &Path, options: PeersOptions) -> Peers {
     peers_with(vec![m], options)
 }
 
-fn content(file: &FileRef) -> ContentId {
-    ContentId::new(spec("/t").id(), &file.locator, &file.version)
-}
-
 fn read_shared(peers: &Peers, file: &FileRef, range: Range<u64>) -> Option<Bytes> {
     let copy = |payloads: Vec<Payload>| payloads.into_iter().map(Payload::into_buffer).collect::<Option<Vec<_>>>();
-    peers.read_shared(content(file), &range, copy).map(|read| read.data.concat().into())
+    peers.read_shared(file.content, &range, copy).map(|read| read.data.concat().into())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -178,7 +173,7 @@ async fn a_prefetched_file_needs_no_request_and_only_its_first_read_counts_as_a_
     let data = pattern(1, (SEG + 777) as usize);
     let [mine, taken] = ["mine", "taken"].map(|name| origin.put(name, "1", data.clone()));
     peers.prefetch(&[to_prefetch(&mine, false), to_prefetch(&taken, false)]).await.expect("prefetch");
-    let is_first = |file: &FileRef| peers.read_shared(content(file), &(0..file.size), Some).map(|read| read.prefetched);
+    let is_first = |file: &FileRef| peers.read_shared(file.content, &(0..file.size), Some).map(|read| read.prefetched);
     assert_eq!([is_first(&mine), is_first(&mine)], [Some(true), Some(false)]);
     assert!(read_shared(&peers, &mine, 0..mine.size) == Some(data));
 
@@ -250,7 +245,7 @@ async fn a_full_tier_without_a_disk_sends_the_data_that_it_has_just_fetched() {
 
 /// Builds a request for the locations of the first `length` bytes of `file`.
 fn by_location(file: &FileRef, length: u32) -> Message {
-    let FileRef { locator, version, size } = file.clone();
+    let FileRef { locator, version, size, .. } = file.clone();
     data::Read {
         slot: 1,
         locator,
@@ -290,7 +285,7 @@ async fn readers_never_see_wrong_data_while_slots_are_reused() {
                 let from = (state >> 20) % (file.size - 1);
                 let range = from..(from + 1 + (state >> 33) % 100_000).min(file.size);
                 let want = data.slice(range.start as usize..range.end as usize);
-                let piped = || peers.read_shared(content(file), &range, |payloads| splice(&payloads));
+                let piped = || peers.read_shared(file.content, &range, |payloads| splice(&payloads));
                 let got = match seed % 2 {
                     0 => read_shared(&peers, file, range.clone()),
                     _ => piped().map(|read| drain(read.data)),

@@ -8,7 +8,7 @@ use efc_client::peers::{Chunk, FileRef, Peers, PeersOptions, ReadFlags, concat};
 use efc_client::ring::RingWatch;
 use efc_client::wire::{Connection, Endpoint, Identity};
 use efc_common::block::split_blocks;
-use efc_common::id::{RingEpoch, SourceId, WorkerId};
+use efc_common::id::{ContentId, RingEpoch, SourceId, WorkerId};
 use efc_common::node::{Attr, Entry, Node, Time};
 use efc_common::policy::CachePolicy;
 use efc_common::ring::{Member, Ring};
@@ -77,10 +77,9 @@ impl FakeOrigin {
     }
 
     pub(crate) fn put(&self, name: &str, version: &str, data: Bytes) -> FileRef {
-        let (locator, version) = (Bytes::from(name.to_string()), Bytes::from(version.to_string()));
-        let size = data.len() as u64;
-        self.files.lock().insert(locator.clone(), (version.clone(), data));
-        FileRef { locator, version, size }
+        let file = file_ref(name, version, data.len() as u64);
+        self.files.lock().insert(file.locator.clone(), (file.version.clone(), data));
+        file
     }
 
     pub(crate) fn put_dir(&self, name: &str, pages: Vec<Vec<Entry>>) -> Bytes {
@@ -222,6 +221,11 @@ pub(crate) fn config(id: &str, store: StoreConfig) -> WorkerConfig {
 
 pub(crate) async fn start(config: WorkerConfig, origin: &Arc<FakeOrigin>) -> Worker {
     Worker::start(config, origin.connector(), None).await.expect("worker starts")
+}
+
+pub(crate) fn file_ref(name: &str, version: &str, size: u64) -> FileRef {
+    let (locator, version) = (Bytes::from(name.to_string()), Bytes::from(version.to_string()));
+    FileRef { content: ContentId::new(spec("/t").id(), &locator, &version), locator, version, size }
 }
 
 pub(crate) fn spec(path: &str) -> SourceSpec {

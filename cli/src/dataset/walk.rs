@@ -220,7 +220,7 @@ impl DatasetTree {
         match node.attr.kind {
             FileKind::Directory => todo.push(Directory { origin: origin.clone(), parts, locator: node.locator }),
             FileKind::File => {
-                let file = FileRef { locator: node.locator, version: node.version, size: node.attr.size };
+                let file = FileRef::new(origin.backend.source_id(), node);
                 out.progress.found(file.size);
                 // Sending fails if the receiver was dropped. The loop in `walk` then stops.
                 let _ = out.files.send(DatasetFile { path: self.url(&parts), origin: origin.clone(), file }).await;

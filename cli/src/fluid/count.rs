@@ -139,7 +139,7 @@ pub(super) async fn files(backend: &DynBackend) -> Result<impl Stream<Item = Res
                 match node.attr.kind {
                     FileKind::Directory => todo.push((node.locator, None)),
                     FileKind::File => {
-                        files.push(FileRef { locator: node.locator, version: node.version, size: node.attr.size });
+                        files.push(FileRef::new(backend.source_id(), node));
                     }
                     _ => {}
                 }

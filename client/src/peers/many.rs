@@ -11,6 +11,7 @@ use super::{
 };
 use crate::wire::{Connection, Replies, unexpected};
 use efc_common::block::widen;
+use efc_common::ring::RingKey;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
 use efc_proto::frame::{Frame, ITEMS_MAX, META_BYTES_MAX, Message};
@@ -45,7 +46,7 @@ impl ManyStream {
             let owner = match check_range(&item.file, &item.range) {
                 // Read an invalid item individually, which reports the error for that item.
                 Err(_) => None,
-                Ok(()) => peers.owners(peers.block_key(&item.file, item.range.start)).into_iter().next(),
+                Ok(()) => peers.owners(RingKey::block(item.file.content, item.range.start)).into_iter().next(),
             };
             match owner {
                 None => alone.push((at, item)),

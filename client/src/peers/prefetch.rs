@@ -32,18 +32,17 @@ impl Peers {
     pub async fn prefetch(&self, items: &[PrefetchItem]) -> Result<()> {
         let (ring, mut batches) = (self.inner.ring.current(), BTreeMap::new());
         for item in items {
-            let content = self.inner.content(&item.file);
-            let Some(owner) = ring.owners(RingKey::block(content, 0), 1).pop() else { continue };
+            let Some(owner) = ring.owners(RingKey::block(item.file.content, 0), 1).pop() else { continue };
             let new = || (self.inner.pool.remote(&ring, owner), Vec::new());
-            batches.entry(&owner.id).or_insert_with(new).1.push((item, content));
+            batches.entry(&owner.id).or_insert_with(new).1.push(item);
         }
         let sent = batches.values().map(|(remote, items)| self.prefetch_at(remote, items));
         join_all(sent).await.into_iter().collect()
     }
 
-    async fn prefetch_at(&self, remote: &Arc<Remote>, items: &[(&PrefetchItem, ContentId)]) -> Result<()> {
+    async fn prefetch_at(&self, remote: &Arc<Remote>, items: &[&PrefetchItem]) -> Result<()> {
         remote.check_circuit()?;
-        let read = |&(item, _): &(&PrefetchItem, _)| Read {
+        let read = |item: &&PrefetchItem| Read {
             by_location: true,
             needs_memory: item.needs_memory,
             ..wire_read(&item.file, &(0..item.file.size), ReadFlags::default())
@@ -52,11 +51,9 @@ impl Peers {
         let (conn, frames) = self.inner.exchange(remote, &request.into(), 0).await?;
         for frame in frames {
             let Message::Data(reply) = frame.message else { continue };
-            for ((_, content), placed) in
-                items.iter().zip(reply.files).filter(|(_, placed)| !placed.locations.is_empty())
-            {
+            for (item, placed) in items.iter().zip(reply.files).filter(|(_, placed)| !placed.locations.is_empty()) {
                 let id = placed.content[..].try_into().ok().map(ContentId);
-                self.inner.locations().remember(*content, 0, &placed.locations, &conn, id);
+                self.inner.locations().remember(item.file.content, 0, &placed.locations, &conn, id);
             }
         }
         Ok(())

@@ -12,7 +12,6 @@ use super::{
 use crate::wire::{Connection, Replies, unexpected};
 use efc_common::block::widen;
 use efc_common::checksum;
-use efc_common::id::ContentId;
 use efc_common::ring::RingKey;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
@@ -28,7 +27,6 @@ use tokio::time::Instant;
 pub struct ReadStream {
     peers: Arc<PeersState>,
     file: FileRef,
-    content: ContentId,
     /// The range that has not been returned yet.
     left: Range<u64>,
     flags: ReadFlags,
@@ -59,20 +57,7 @@ impl ReadStream {
     pub(super) fn new(peers: Arc<PeersState>, file: FileRef, range: Range<u64>, flags: ReadFlags) -> Self {
         let deadline = Instant::now() + peers.options.deadline;
         let (evicted, owners, current, last_error) = (None, None, None, None);
-        let content = peers.content(&file);
-        ReadStream {
-            peers,
-            file,
-            content,
-            left: range,
-            flags,
-            evicted,
-            deadline,
-            owners,
-            current,
-            last_error,
-            failed_at: None,
-        }
+        ReadStream { peers, file, left: range, flags, evicted, deadline, owners, current, last_error, failed_at: None }
     }
 
     /// Returns the next chunk, or `None` at the end of the range.
@@ -152,7 +137,7 @@ impl ReadStream {
 
     async fn try_next_owner(&mut self) -> Result<ReadAttempt> {
         loop {
-            let key = RingKey::block(self.content, self.left.start);
+            let key = RingKey::block(self.file.content, self.left.start);
             let owners = self.owners.get_or_insert_with(|| self.peers.owners(key).into_iter());
             let Some(remote) = owners.next() else { return Err(no_worker(self.last_error.take())) };
             match self.request(remote, false).await {
@@ -232,7 +217,7 @@ impl ReadStream {
             self.evicted = Some((end, tier(d)));
             return Ok(None);
         };
-        self.peers.locations().remember(self.content, d.offset, &d.locations, &attempt.conn, None);
+        self.peers.locations().remember(self.file.content, d.offset, &d.locations, &attempt.conn, None);
         attempt.wide.start = end;
         Ok(Some(chunk(d, bytes)))
     }

@@ -4,10 +4,10 @@
 //! A worker's error only fails the fetch if the file's version no longer exists or `workers_only`
 //! is set. Each fetch is traced, so that `efc why` can show where the time went.
 
-use super::source::{DataSource, File};
+use super::source::DataSource;
 use crate::telemetry::activity::{FetchTrace, Miss};
 use efc_backend::ByteStream;
-use efc_client::peers::{Chunk, Payload, ReadFlags, ReadStream, Tier};
+use efc_client::peers::{Chunk, FileRef, Payload, ReadFlags, ReadStream, Tier};
 use efc_common::block::BLOCK_BYTES;
 use efc_common::ring::RingKey;
 use efc_common::usage::ReadTier;
@@ -26,7 +26,7 @@ enum FetchPhase {
 /// Streams the bytes of a range in order. The range lies within one block.
 pub(super) struct Fetch<'a> {
     source: &'a DataSource,
-    file: &'a File,
+    file: &'a FileRef,
     remaining: Range<u64>,
     thread: u32,
     step: FetchPhase,
@@ -39,7 +39,7 @@ pub(super) struct Fetch<'a> {
 
 impl<'a> Fetch<'a> {
     /// Creates a fetch. Telemetry attributes its bytes to the application thread `thread`.
-    pub(super) fn new(source: &'a DataSource, file: &'a File, range: Range<u64>, thread: u32) -> Fetch<'a> {
+    pub(super) fn new(source: &'a DataSource, file: &'a FileRef, range: Range<u64>, thread: u32) -> Fetch<'a> {
         let trace = FetchTrace::new(RingKey::block(file.content, range.start));
         source.activity.fetch_begins(trace.begun);
         let (step, is_full_miss) = (FetchPhase::Start, range.end - range.start == u64::from(BLOCK_BYTES));
@@ -49,7 +49,7 @@ impl<'a> Fetch<'a> {
     /// Returns the next chunk, or `None` at the end of the range. With `may_defer`, the data may
     /// stay in the memory of a local worker.
     pub(super) async fn next(&mut self, may_defer: bool) -> Result<Option<Payload>> {
-        let file = &self.file.reference;
+        let file = self.file;
         while !self.remaining.is_empty() {
             match &mut self.step {
                 FetchPhase::Start => {

@@ -19,7 +19,7 @@ pub mod stream;
 use crate::kernel::{PipedReply, ReadData};
 use crate::namespace::Inode;
 use crate::telemetry::activity::{FetchTrace, Miss, ReadCall};
-use efc_client::peers::{DirectRead, Payload};
+use efc_client::peers::{DirectRead, FileRef, Payload};
 use efc_common::block::split_blocks;
 use efc_common::id::ContentId;
 use efc_common::limit::ByteBudget;
@@ -30,7 +30,7 @@ use efc_common::{Error, Kind, Result};
 use fetch::Fetch;
 use parking_lot::Mutex;
 use parts::{PART_BYTES, Parts, ReadAheadPart};
-use source::{DataSource, File};
+use source::DataSource;
 use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -223,7 +223,13 @@ impl Reader {
     }
 
     /// Fetches exactly `range`. With `may_defer`, the data may stay in a local worker's memory.
-    async fn read_exact(&self, file: &File, range: Range<u64>, may_defer: bool, read: &mut PartialRead) -> Result<()> {
+    async fn read_exact(
+        &self,
+        file: &FileRef,
+        range: Range<u64>,
+        may_defer: bool,
+        read: &mut PartialRead,
+    ) -> Result<()> {
         let _reservation = self.parts.reserve(range.end - range.start).await;
         for piece in split_blocks(range) {
             let mut fetch = Fetch::new(&self.source, file, piece, read.thread);
@@ -237,7 +243,7 @@ impl Reader {
 
     async fn read_sequential(
         &self,
-        file: &File,
+        file: &FileRef,
         range: Range<u64>,
         ahead: Range<u64>,
         read: &mut PartialRead,
@@ -265,7 +271,7 @@ impl Reader {
 
     /// Starts loading the missing parts of `range`. Consecutive parts in the same 4 MiB block share
     /// a request.
-    fn load(&self, file: &File, range: Range<u64>, thread: u32) {
+    fn load(&self, file: &FileRef, range: Range<u64>, thread: u32) {
         let range = range.start..range.end.min(file.size);
         // An empty range at the end of the file would be rounded down and load the last part again.
         if range.is_empty() {
@@ -285,7 +291,7 @@ impl Reader {
     }
 
     /// Loads a guessed file into read-ahead memory, if it is still unread and the budget allows.
-    async fn load_guess(&self, file: File, thread: u32) {
+    async fn load_guess(&self, file: FileRef, thread: u32) {
         // Insert the part under the lock, so that a read either cancels the guess or finds it.
         let part = {
             let mut guessed = self.guessed.lock();
@@ -297,7 +303,7 @@ impl Reader {
         }
     }
 
-    fn start(&self, file: &File, run: Vec<Arc<ReadAheadPart>>, thread: u32) {
+    fn start(&self, file: &FileRef, run: Vec<Arc<ReadAheadPart>>, thread: u32) {
         if run.is_empty() {
             return;
         }
@@ -359,7 +365,7 @@ impl Drop for LoadGuard {
 }
 
 /// Fetches consecutive parts with one request, and completes each part as its data arrives.
-async fn load_run(source: Arc<DataSource>, file: File, mut guard: LoadGuard, thread: u32) {
+async fn load_run(source: Arc<DataSource>, file: FileRef, mut guard: LoadGuard, thread: u32) {
     let start = guard.run[0].key().1 as u64 * PART_BYTES;
     let len: u64 = guard.run.iter().map(|p| p.len()).sum();
     let mut fetch = Fetch::new(&source, &file, start..start + len, thread);

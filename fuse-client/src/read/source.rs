@@ -11,7 +11,7 @@ use bytes::Bytes;
 use efc_backend::{DynBackend, FsStats, ListPage};
 use efc_client::peers::{FileRef, Peers};
 use efc_client::warm::DirReader;
-use efc_common::id::{ContentId, SourceId};
+use efc_common::id::SourceId;
 use efc_common::metrics::counter;
 use efc_common::node::{Entry, Node};
 use efc_common::{Error, Kind, Result};
@@ -23,17 +23,6 @@ use tracing::{info, warn};
 const ENTRIES_MAX: usize = 2_000_000;
 /// How many hidden names are logged per listing. The rest are only counted.
 const HIDDEN_LOGGED_MAX: usize = 10;
-
-/// Identifies one version of a file for read requests.
-#[derive(Debug, Clone)]
-pub struct File {
-    /// The cache key of this version.
-    pub content: ContentId,
-    /// The reference that backends and workers use to find this version.
-    pub reference: FileRef,
-    /// The size of this version in bytes.
-    pub size: u64,
-}
 
 /// Provides the metadata and file data of one source.
 pub struct DataSource {
@@ -77,14 +66,10 @@ impl DataSource {
     }
 
     /// Returns the file version to which `inode` currently refers.
-    pub fn file(&self, inode: &Inode) -> File {
+    pub fn file(&self, inode: &Inode) -> FileRef {
         let now = inode.current();
-        let size = now.attr.size;
-        File {
-            content: now.id(self.backend.source_id()),
-            reference: FileRef { locator: now.locator.clone(), version: now.version.clone(), size },
-            size,
-        }
+        let content = now.id(self.backend.source_id());
+        FileRef { content, locator: now.locator.clone(), version: now.version.clone(), size: now.attr.size }
     }
 
     /// Decides whether a read goes to the origin after the workers failed with `e`.

@@ -95,7 +95,7 @@ async fn locate(tree: &WarmTarget, why: &mut Explanation) -> Result<()> {
         return Ok(());
     }
     why.size = Some(node.attr.size);
-    for (worker, reply) in tree.peers.manage_each(&FileRef::from(node), Action::Stat).await {
+    for (worker, reply) in tree.peers.manage_each(&FileRef::new(tree.peers.source(), node), Action::Stat).await {
         let error = reply.as_ref().err().map(ToString::to_string).unwrap_or_default();
         let has = reply.unwrap_or_default();
         if has.bytes > 0 || !error.is_empty() {

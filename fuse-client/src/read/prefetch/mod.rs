@@ -11,14 +11,12 @@
 mod guess;
 
 use super::parts::PART_BYTES;
-use super::source::File;
 use super::{CLOCK_TICK, Reader};
 use crate::namespace::Inode;
 use crate::namespace::listing::Listing;
 use crate::telemetry::activity::{FetchTrace, Miss};
-use efc_client::peers::PrefetchItem;
+use efc_client::peers::{FileRef, PrefetchItem};
 use efc_common::block::PREFETCH_FILE_BYTES_MAX;
-use efc_common::id::ContentId;
 use efc_common::node::{FileKind, Node, Time};
 use efc_common::task::TaskGroup;
 use efc_common::{Kind, Result};
@@ -56,7 +54,7 @@ const _: () = assert!(PREFETCH_FILE_BYTES_MAX <= PART_BYTES);
 
 /// A file that will probably be read.
 struct Guess {
-    file: File,
+    file: FileRef,
     /// The guesser of the file's directory, and the file's index in it.
     guesser: Arc<Mutex<Guesser>>,
     index: usize,
@@ -108,7 +106,8 @@ impl Prefetcher {
     ) {
         let Some(dentry) = inode.dentry().filter(|_| self.ahead_max > 0 && is_small(inode.size())) else { return };
         let Some(listing) = listing_of(&dentry.parent) else { return };
-        let is_current = |index: &usize| listing.get(*index).node.version == inode.current().version;
+        let current = inode.current();
+        let is_current = |index: &usize| listing.get(*index).node.version == current.version;
         let Some(index) = listing.index_of(&dentry.name).filter(is_current) else { return };
         let (reader, count) = (&self.sender.reader, listing.count());
         let shared = self.guessers.get_with((dentry.parent.id, count), || Arc::new(Guesser::new(count).into()));
@@ -117,7 +116,7 @@ impl Prefetcher {
         guesser.read(index, inode.size(), was_slow);
         // A parallel reader may have caused a guess of this file while it was being read. Cancel
         // that guess, so that the mount does not load the file again.
-        reader.guessed.lock().remove(&reader.source.file(inode).content);
+        reader.guessed.lock().remove(&current.id(reader.source.id()));
         let Some(pattern) = guesser.pattern() else {
             return;
         };
@@ -134,8 +133,7 @@ impl Prefetcher {
             if ahead + size > self.ahead_max {
                 return None;
             }
-            let content = ContentId::new(reader.source.id(), &node.locator, &node.version);
-            let file = File { content, size, reference: node.into() };
+            let file = FileRef::new(reader.source.id(), node);
             if pattern == Pattern::Ordered {
                 reader.guessed.lock().insert(file.content);
             }
@@ -201,7 +199,7 @@ impl Sender {
         let is_fast = batch.iter().all(|guess| guess.origin == OriginSpeed::Fast);
         let _turn = OptionFuture::from(is_fast.then(|| self.fast_batches.acquire())).await;
         let item = |guess: &Guess| PrefetchItem {
-            file: guess.file.reference.clone(),
+            file: guess.file.clone(),
             needs_memory: guess.pattern == Pattern::Shuffled && guess.origin != OriginSpeed::Slow,
         };
         let outcome = self.reader.source.peers().prefetch(&Vec::from_iter(batch.iter().map(item))).await;
