@@ -362,12 +362,12 @@ impl Store {
     pub fn has_space(&self, key: &SegmentKey, bytes: u64) -> bool {
         let last = self.tiers.disk_for(key).or(self.tiers.memory.as_ref());
         let bytes = bytes + self.writer.backlog_bytes() / self.tiers.disks.len().max(1) as u64;
-        last.is_some_and(|tier| tier.has_space(bytes))
+        last.map(|tier| tier.space()).is_some_and(|space| bytes + space.total_bytes / 8 <= space.free_bytes)
     }
 
-    /// Like [`Store::has_space`], but for the memory tier.
+    /// Returns whether the memory tier could store `bytes` more without evicting anything.
     pub fn has_memory(&self, bytes: u64) -> bool {
-        self.tiers.memory.as_ref().is_some_and(|tier| tier.has_space(bytes))
+        self.tiers.memory.as_ref().is_some_and(|tier| bytes <= tier.space().free_bytes)
     }
 
     /// Returns whether any tier contains `key`, without counting a hit or miss.
@@ -555,6 +555,9 @@ impl Tiers {
     /// Chooses the disk for a new key by weighted rendezvous hashing over the healthy disks. When a
     /// disk fails, only its own keys move.
     fn disk_for(&self, key: &SegmentKey) -> Option<&Arc<Slab>> {
+        if let [only] = &self.disks[..] {
+            return Some(only).filter(|disk| !disk.ejected());
+        }
         let hash = table::key_hash(key) as u64;
         let score = |i: usize| {
             let mixed = (hash ^ (i as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -80,7 +80,7 @@ pub struct Read {
     /// The client understands `Location.appended_at`. Without this, `by_location` has no effect.
     #[prost(bool, tag = "10")]
     pub knows_appended: bool,
-    /// In a prefetch, fails with `no_space` unless the memory tier has room to spare.
+    /// In a prefetch, fails with `no_space` unless the memory tier has room for the file.
     #[prost(bool, tag = "11")]
     pub needs_memory: bool,
 }

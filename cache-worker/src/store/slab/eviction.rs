@@ -19,6 +19,13 @@ const PRESSURE_MS: u64 = 2_000;
 /// for the read-ahead of a typical stream.
 const STABLE_FREE_BYTES: u64 = 64 << 20;
 
+/// The space that a tier has for entries.
+pub(in super::super) struct Space {
+    pub(in super::super) total_bytes: u64,
+    /// How much the tier can store before it has to evict.
+    pub(in super::super) free_bytes: u64,
+}
+
 impl Slab {
     /// Returns whether an entry that was just used will probably stay for the next few seconds.
     /// `is_filling` means that the entry is new, so more inserts are likely to follow.
@@ -39,11 +46,10 @@ impl Slab {
         s.limit.saturating_sub(self.reserve() + self.overhead_bytes(s.free.charged(None) + INDEX_SLACK_SLOTS))
     }
 
-    /// Returns whether the tier could store `bytes` more and still have an eighth free.
-    pub(in super::super) fn has_space(&self, bytes: u64) -> bool {
+    pub(in super::super) fn space(&self) -> Space {
         let s = self.state.lock();
-        let limit = self.resident_limit(&s);
-        s.resident + bytes <= limit - limit / 8
+        let total_bytes = self.resident_limit(&s);
+        Space { total_bytes, free_bytes: total_bytes.saturating_sub(s.resident) }
     }
 
     /// Changes the quota, in bytes, and immediately evicts any excess. An entry stays for now if it
