@@ -92,10 +92,12 @@ struct ListParser {
 impl ListParser {
     fn end(&mut self, path: &[String], value: &str) {
         let f = &mut self.fields;
-        let Some((_root, inner)) = path.split_first() else { return };
-        let mut names = [""; DEPTH_MAX];
-        names.iter_mut().zip(inner).for_each(|(name, element)| *name = element);
-        match &names[..inner.len()] {
+        let names: &[&str] = match path {
+            [_root, name] => &[name],
+            [_root, parent, name] => &[parent, name],
+            _ => return,
+        };
+        match names {
             ["EncodingType"] => self.encoded = value == "url",
             ["IsTruncated"] => self.truncated = value.trim() == "true",
             ["NextContinuationToken"] => self.token = Some(value.into()),

@@ -555,9 +555,6 @@ impl Tiers {
     /// Chooses the disk for a new key by weighted rendezvous hashing over the healthy disks. When a
     /// disk fails, only its own keys move.
     fn disk_for(&self, key: &SegmentKey) -> Option<&Arc<Slab>> {
-        if let [only] = &self.disks[..] {
-            return Some(only).filter(|disk| !disk.ejected());
-        }
         let hash = table::key_hash(key) as u64;
         let score = |i: usize| {
             let mixed = (hash ^ (i as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

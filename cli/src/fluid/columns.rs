@@ -9,7 +9,7 @@ use super::count::{amount, files, recount_delay};
 use super::summary::{Summary, summary, worker_stats};
 use crate::context::{Cluster, Context};
 use crate::dataset::connect;
-use efc_client::peers::host_name;
+use efc_client::peers::{FileRef, host_name};
 use efc_common::Result;
 use efc_common::amount::Amount;
 use efc_common::policy::CachePolicy;
@@ -111,11 +111,12 @@ impl ColumnUpdater {
         for mount in Config::read(&self.config)?.sources() {
             let (spec, keys) = mount.source()?;
             let (backend, peers) = connect(cluster, &ring, spec, keys.as_ref(), CachePolicy::default()).await?;
-            let stat = async |file| {
+            let stat = async |node| {
+                let (amount, file) = (amount(&node), FileRef::new(backend.source_id(), node));
                 let found = peers.manage(&file, Action::Stat).await?;
                 // Two workers may hold the same segment after a worker has joined or left, so cap
                 // the total at the size of the file.
-                Ok((amount(&file), found.bytes.min(file.size)))
+                Ok((amount, found.bytes.min(file.size)))
             };
             let mut replies =
                 std::pin::pin!(files(&backend).await?.map_ok(stat).try_buffer_unordered(CONCURRENT_FILES));

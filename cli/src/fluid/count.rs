@@ -5,9 +5,8 @@
 //! `efc fluid report-summary` reads. For a ThinRuntime, [`super::columns`] uses the same walk.
 
 use efc_backend::DynBackend;
-use efc_client::peers::FileRef;
 use efc_common::amount::Amount;
-use efc_common::node::FileKind;
+use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::run_dir;
 use efc_fuse::fluid::{Config, FluidMount};
@@ -106,15 +105,16 @@ async fn count(backend: &DynBackend) -> Result<Amount> {
     files(backend).await?.try_fold(Amount::ZERO, async |sum, file| Ok(sum + amount(&file))).await
 }
 
-pub(super) fn amount(file: &FileRef) -> Amount {
-    Amount { files: 1, bytes: file.size as i64 }
+/// Returns what one file adds to a count.
+pub(super) fn amount(file: &Node) -> Amount {
+    Amount { files: 1, bytes: file.attr.size as i64 }
 }
 
 /// Streams all files of a source in arbitrary order.
 ///
 /// # Errors
 /// Fails if the root cannot be read. Later errors appear in the stream.
-pub(super) async fn files(backend: &DynBackend) -> Result<impl Stream<Item = Result<FileRef>>> {
+pub(super) async fn files(backend: &DynBackend) -> Result<impl Stream<Item = Result<Node>>> {
     // The directories left to list, each with the cursor of its next page.
     let todo = vec![(backend.root().await?.locator, None)];
     let pages = stream::try_unfold((todo, FuturesUnordered::new()), move |(mut todo, mut listings)| async move {
@@ -138,9 +138,7 @@ pub(super) async fn files(backend: &DynBackend) -> Result<impl Stream<Item = Res
             for node in page.into_iter().map(|entry| entry.node) {
                 match node.attr.kind {
                     FileKind::Directory => todo.push((node.locator, None)),
-                    FileKind::File => {
-                        files.push(FileRef::new(backend.source_id(), node));
-                    }
+                    FileKind::File => files.push(node),
                     _ => {}
                 }
             }

@@ -49,11 +49,10 @@ impl<'a> Fetch<'a> {
     /// Returns the next chunk, or `None` at the end of the range. With `may_defer`, the data may
     /// stay in the memory of a local worker.
     pub(super) async fn next(&mut self, may_defer: bool) -> Result<Option<Payload>> {
-        let file = self.file;
         while !self.remaining.is_empty() {
             match &mut self.step {
                 FetchPhase::Start => {
-                    let chunks = self.source.peers().read(file, self.remaining.clone(), ReadFlags::default())?;
+                    let chunks = self.source.peers().read(self.file, self.remaining.clone(), ReadFlags::default())?;
                     self.step = FetchPhase::Workers(Box::new(chunks));
                 }
                 FetchPhase::Workers(chunks) => match (chunks.next_payload(may_defer).await, chunks.failed_at()) {
@@ -62,7 +61,8 @@ impl<'a> Fetch<'a> {
                     (Err(e), _) => self.bypass(e)?,
                 },
                 FetchPhase::Origin(stream @ None) => {
-                    let bytes = self.source.backend.read(&file.locator, &file.version, self.remaining.clone()).await;
+                    let FileRef { locator, version, .. } = self.file;
+                    let bytes = self.source.backend.read(locator, version, self.remaining.clone()).await;
                     *stream = Some(bytes.map_err(gone_is_stale)?);
                 }
                 FetchPhase::Origin(Some(bytes)) => {
