@@ -254,7 +254,6 @@ impl Store {
         }
         let clock = Arc::new(Clock::new());
         let counters = Arc::new(Counters::new());
-        let queue_bytes = config.memory.as_ref().map_or(0, |m| reserve(m, !config.disks.is_empty()));
         let secrets = config.encrypt.then(Arc::<Secrets>::default);
         let opener = recover::Opener {
             policy: config.policy,
@@ -262,17 +261,14 @@ impl Store {
             counters: counters.clone(),
             secrets: secrets.clone(),
         };
-        let memory = match &config.memory {
-            Some(m) => Some(opener.memory(m, queue_bytes)?),
-            None => None,
-        };
+        let memory = config.memory.as_ref().map(|m| opener.memory(m)).transpose()?;
         let mut disks = Vec::new();
         for (i, d) in config.disks.iter().enumerate() {
             disks.push(opener.disk(d, i as u16)?);
         }
         let weights = config.disks.iter().map(|d| d.quota_bytes).collect();
         let tiers = Arc::new(Tiers { memory, disks, weights, clock, counters, secrets });
-        let writer = Writer::start(tiers.clone(), queue_bytes)?;
+        let writer = Writer::start(tiers.clone())?;
         Ok(Arc::new(Store { tiers, writer, ttl: config.ttl }))
     }
 
@@ -458,7 +454,7 @@ impl Store {
         let copies = self.writer.is_copying();
         let can_evict = |e: &SlabEntry| !copies || e.copy_resolved.load(Relaxed);
         let entry = memory.put(request, &can_evict)?;
-        self.writer.offer(entry.clone());
+        self.writer.offer(&entry);
         Ok(entry)
     }
 
@@ -564,15 +560,6 @@ impl Tiers {
         let usable = self.disks.iter().enumerate().filter(|(_, d)| !d.ejected());
         usable.max_by(|(a, _), (b, _)| score(*a).total_cmp(&score(*b))).map(|(_, d)| d)
     }
-}
-
-/// [`reserve`] takes at most one part in this many of the memory quota.
-const RESERVE_SHARE: u64 = 8;
-
-/// Returns how much of the memory quota is reserved for entries that have been evicted but are
-/// still in use by a reader or the background writer.
-fn reserve(memory: &MemoryTier, disks: bool) -> u64 {
-    if disks { (memory.quota_bytes / RESERVE_SHARE).min(64 << 20) } else { 0 }
 }
 
 /// Rejects a quota that is too small to hold a few segments.

@@ -71,13 +71,13 @@ fn memory_files() -> Result<(File, Option<LargeFolios>)> {
 
 impl Opener {
     /// Opens the memory tier.
-    pub(super) fn memory(&self, m: &MemoryTier, reserve: u64) -> Result<Arc<Slab>> {
+    pub(super) fn memory(&self, m: &MemoryTier) -> Result<Arc<Slab>> {
         check_quota("memory", m.quota_bytes)?;
         match &m.path {
             None => {
                 let (data, folios) = memory_files()?;
                 let mut spec =
-                    SlabSpec { folios, ..self.spec(Tier::Memory, "memory".into(), m.quota_bytes, reserve, data, None) };
+                    SlabSpec { folios, ..self.spec(Tier::Memory, "memory".into(), m.quota_bytes, data, None) };
                 spec.share = share(&spec.data, spec.folios.as_ref().map(|folios| &folios.whole), m.quota_bytes)
                     .inspect_err(
                         |e| tracing::warn!(error = %e, "cannot share the memory tier with mounts on this host"),
@@ -85,7 +85,7 @@ impl Opener {
                     .ok();
                 Ok(Slab::new(spec))
             }
-            Some(path) => self.directory(Tier::Memory, "memory".into(), path, m.quota_bytes, reserve),
+            Some(path) => self.directory(Tier::Memory, "memory".into(), path, m.quota_bytes),
         }
     }
 
@@ -95,12 +95,12 @@ impl Opener {
         let name = format!("disk:{}", d.path.display());
         check_quota(&name, d.quota_bytes)?;
         let tier = Tier::Disk(position);
-        match self.directory(tier, name.clone(), &d.path, d.quota_bytes, 0) {
+        match self.directory(tier, name.clone(), &d.path, d.quota_bytes) {
             Err(e) if e.is(Kind::Io) || e.is(Kind::NoSpace) => {
                 tracing::error!(tier = name, error = %e, "cannot open a cache disk and will not use it; repair \
                     it and restart the worker");
                 let nothing = File::open("/dev/null").context("open /dev/null")?;
-                let slab = Slab::new(self.spec(tier, name, d.quota_bytes, 0, nothing, None));
+                let slab = Slab::new(self.spec(tier, name, d.quota_bytes, nothing, None));
                 slab.eject();
                 Ok(slab)
             }
@@ -108,13 +108,12 @@ impl Opener {
         }
     }
 
-    fn spec(&self, tier: Tier, name: String, quota: u64, reserve: u64, data: File, index: Option<Index>) -> SlabSpec {
+    fn spec(&self, tier: Tier, name: String, quota: u64, data: File, index: Option<Index>) -> SlabSpec {
         let (clock, counters) = (self.clock.clone(), self.counters.clone());
         SlabSpec {
             tier,
             name,
             quota,
-            reserve,
             policy: self.policy,
             data,
             folios: None,
@@ -126,7 +125,7 @@ impl Opener {
         }
     }
 
-    fn directory(&self, tier: Tier, name: String, path: &Path, quota: u64, reserve: u64) -> Result<Arc<Slab>> {
+    fn directory(&self, tier: Tier, name: String, path: &Path, quota: u64) -> Result<Arc<Slab>> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path).context("create cache directory")?;
         // Open the index first, because its lock also protects the data file.
         let (index, found) = Index::open(&path.join("index"))?;
@@ -150,7 +149,7 @@ impl Opener {
         if encryption.is_none() && tags.exists() {
             std::fs::remove_file(&tags).context("remove the tags of a cache that was encrypted")?;
         }
-        let plan = self.plan(&found, data_bytes, quota.saturating_sub(reserve), encryption.is_some());
+        let plan = self.plan(&found, data_bytes, quota, encryption.is_some());
         if found.reset {
             tracing::warn!(tier = name, "cache index has an unknown format; the cache starts empty");
         }
@@ -169,7 +168,7 @@ impl Opener {
             encryption_changed = plan.encryption_changed,
             "cache tier opened"
         );
-        let spec = self.spec(tier, name, quota, reserve, data, Some(index));
+        let spec = self.spec(tier, name, quota, data, Some(index));
         let slab = Slab::new(SlabSpec { encryption, ..spec });
         slab.adopt(&plan.keep, plan.slots);
         Ok(slab)

@@ -110,7 +110,6 @@ impl SlabStorage {
 pub(super) struct FreedSlot {
     pub(super) slot: u32,
     pub(super) len: u32,
-    pub(super) in_limbo: bool,
 }
 
 /// The metadata of one stored segment. The slab's table holds a reference until the entry is
@@ -134,8 +133,6 @@ pub(super) struct SlabEntry {
     pub(super) offered: AtomicBool,
     /// For a memory entry, whether the copy to disk has completed, failed or been declined.
     pub(super) copy_resolved: AtomicBool,
-    /// Whether the entry was removed from the table while a guard still existed.
-    pub(super) in_limbo: AtomicBool,
     /// Whether all granules (16 KiB pieces) are known to match their checksums, because this
     /// process wrote or verified them.
     verified: AtomicBool,
@@ -169,7 +166,6 @@ impl SlabEntry {
             hit_before: AtomicBool::new(false),
             offered: AtomicBool::new(false),
             copy_resolved: AtomicBool::new(false),
-            in_limbo: AtomicBool::new(false),
             verified: AtomicBool::new(n.verified),
         }
     }
@@ -181,8 +177,7 @@ impl SlabEntry {
 
 impl Drop for SlabEntry {
     fn drop(&mut self) {
-        let freed = FreedSlot { slot: self.slot, len: self.len, in_limbo: *self.in_limbo.get_mut() };
-        self.shared.freed.lock().push(freed);
+        self.shared.freed.lock().push(FreedSlot { slot: self.slot, len: self.len });
     }
 }
 

@@ -17,8 +17,8 @@
 //! - The space used by the files, including the index, never grows beyond the quota. Space is
 //!   reused only after it has been punched.
 //! - The state lock is never held during I/O.
-//! - A slot is not punched while a reader holds a guard on its entry. An entry that is removed
-//!   while guarded is *in limbo*, and counts against the quota until its last guard is dropped.
+//! - A slot is not punched while a reader holds a guard on its entry. Eviction skips such an entry.
+//!   If it is removed for another reason, it counts against the quota until its last guard is gone.
 //! - In a shared memory tier, each slot has a counter called a seal. The seal is incremented
 //!   ("broken") before the slot is punched, which tells local clients that the data is no longer
 //!   valid ([`efc_proto::shared`]).
@@ -58,8 +58,6 @@ pub(super) struct SlabSpec {
     pub(super) tier: Tier,
     pub(super) name: String,
     pub(super) quota: u64,
-    /// The part of the quota that entries in limbo may use.
-    pub(super) reserve: u64,
     pub(super) policy: Policy,
     pub(super) data: File,
     pub(super) folios: Option<LargeFolios>,
@@ -78,7 +76,6 @@ pub(super) struct Slab {
     name: String,
     /// Only modified while `state` is locked.
     quota: AtomicU64,
-    reserve_max: u64,
     index: Option<Index>,
     clock: Arc<Clock>,
     counters: Arc<Counters>,
@@ -124,16 +121,11 @@ impl Slab {
             }),
             name: spec.name,
             quota: AtomicU64::new(spec.quota),
-            reserve_max: spec.reserve,
             index: spec.index,
             clock: spec.clock,
             counters: spec.counters,
             ejected: AtomicBool::new(false),
-            state: Mutex::new(SlabTable::new(
-                policy::build(spec.policy, spec.quota.saturating_sub(spec.reserve)),
-                spec.quota,
-                free,
-            )),
+            state: Mutex::new(SlabTable::new(policy::build(spec.policy, spec.quota), spec.quota, free)),
             reclaim: Mutex::new(()),
         })
     }
@@ -224,8 +216,7 @@ impl Slab {
     }
 
     /// Stores a segment. If space is needed, evicts entries that `can_evict` accepts. The segment
-    /// becomes visible only after it has been written. Evicted entries that are still guarded go
-    /// into limbo.
+    /// becomes visible only after it has been written.
     pub(super) fn put(
         &self,
         r: &PutRequest<'_>,
@@ -265,8 +256,8 @@ impl Slab {
         self.publish(slot, r)
     }
 
-    /// Returns whether the eviction policy would admit `key` directly, skipping its window for
-    /// provisional entries (see [`Candidate::trial`]).
+    /// Returns whether `key` is missing and the eviction policy would admit it directly, skipping
+    /// its window for provisional entries (see [`Candidate::trial`]).
     ///
     /// If `fetched` is true, this also counts an access to the key. Hits in other tiers are counted
     /// through `seen` instead.
@@ -361,7 +352,7 @@ impl Slab {
 
     /// Undoes `take_slot` after a failed write.
     fn release_slot(&self, slot: u32, len: u32) {
-        self.shared.freed.lock().push(FreedSlot { slot, len, in_limbo: false });
+        self.shared.freed.lock().push(FreedSlot { slot, len });
         self.state.lock().resident -= cost(len);
         self.reclaim();
     }
@@ -401,9 +392,6 @@ impl Slab {
         let mut s = self.state.lock();
         for f in done {
             s.used -= cost(f.len);
-            if f.in_limbo {
-                s.limbo -= cost(f.len);
-            }
             s.free.release(f.slot);
         }
     }
@@ -471,21 +459,9 @@ impl Slab {
         true
     }
 
-    /// Scans up to `slots` slots, starting at `from`, for entries that have not been offered to
-    /// another tier. Returns about `bytes` worth of them, and the slot at which to resume.
-    pub(super) fn not_offered(&self, from: u32, slots: u32, bytes: u64) -> (Vec<Arc<SlabEntry>>, Option<u32>) {
-        let s = self.state.lock();
-        let end = (s.slots.len() as u32).min(from.saturating_add(slots));
-        let (mut found, mut sum) = (Vec::new(), 0);
-        for at in from..end {
-            let Some(e) = s.slots[at as usize].as_ref().filter(|e| !e.offered.load(Relaxed)) else { continue };
-            sum += cost(e.len);
-            if sum > bytes && !found.is_empty() {
-                return (found, Some(at));
-            }
-            found.push(e.clone());
-        }
-        (found, (end < s.slots.len() as u32).then_some(end))
+    /// Returns all entries. The slab cannot evict them until the caller drops them.
+    pub(super) fn entries(&self) -> Vec<Arc<SlabEntry>> {
+        self.state.lock().slots.iter().flatten().cloned().collect()
     }
 
     /// Calls `each` for every entry of `content`, whose segments are `0..segments`.

@@ -126,8 +126,6 @@ pub(super) struct SlabTable {
     pub(super) used: u64,
     /// The size of the entries in the table, plus the space claimed by inserts in progress.
     pub(super) resident: u64,
-    /// The size of the removed entries that readers still hold.
-    pub(super) limbo: u64,
     pub(super) pinned: u64,
     pub(super) generation: u64,
     /// When an entry was last evicted to free space, on the store's clock.
@@ -150,7 +148,6 @@ impl SlabTable {
             limit,
             used: 0,
             resident: 0,
-            limbo: 0,
             pinned: 0,
             generation: 0,
             evicted_ms: 0,
@@ -167,17 +164,11 @@ impl SlabTable {
     }
 
     /// Updates the byte counts for an entry that was just removed from the table and the policy.
-    pub(super) fn forget(&mut self, entry: &Arc<SlabEntry>) {
+    pub(super) fn forget(&mut self, entry: &SlabEntry) {
         let bytes = cost(entry.len);
         self.resident -= bytes;
         if entry.pinned.load(Relaxed) {
             self.pinned -= bytes;
-        }
-        // The caller holds one reference, and any other belongs to a reader. New readers need the
-        // state lock to find the entry, so a count of one cannot rise after this check.
-        if Arc::strong_count(entry) > 1 {
-            entry.in_limbo.store(true, Relaxed);
-            self.limbo += bytes;
         }
     }
 

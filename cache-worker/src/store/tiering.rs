@@ -60,7 +60,6 @@ fn slow_disk_writer_loses_nothing_and_memory_stays_within_quota() {
 fn burst_that_fits_in_memory_eventually_reaches_the_disk() {
     let dir = TierKind::Disk.dir();
     let store = open(two_tiers(dir.path(), 32 << 20, 64 << 20)).expect("open");
-    // Insert a burst of about 20 MiB. The writer's queue holds only 4 MiB.
     (0..110).for_each(|n| assert!(matches!(insert(&store, n), Inserted::Stored(_))));
     store.flush();
     let stats = store.stats();
@@ -71,7 +70,6 @@ fn burst_that_fits_in_memory_eventually_reaches_the_disk() {
 fn delayed_copies_reach_the_disk_without_a_flush() {
     let dir = TierKind::Disk.dir();
     let store = open(two_tiers(dir.path(), 256 << 20, 128 << 20)).expect("open");
-    // The burst is about 50 MiB. That overflows the writer's queue, but leaves room in memory.
     (0..300).for_each(|n| assert!(matches!(insert(&store, n), Inserted::Stored(_))));
     let deadline = Instant::now() + Duration::from_secs(60);
     while store.stats().tiers[1].segments < 300 {
@@ -95,12 +93,28 @@ fn delayed_copies_count_against_the_space_for_prefetching() {
 }
 
 #[test]
-fn memory_still_caches_after_it_shrinks_below_its_original_reserve() {
+fn memory_holds_as_much_with_a_disk_as_without_one() {
     let dir = TierKind::Disk.dir();
-    let store = open(two_tiers(dir.path(), 512 << 20, 64 << 20)).expect("open");
-    store.resize(Some(32 << 20), None).expect("resize");
-    insert(&store, 1);
-    assert_eq!(tier_of(&store, 1), Some(Tier::Memory));
+    let free = |config| open(config).expect("open").tiers.memory.as_ref().expect("memory").space().free_bytes;
+    assert_eq!(free(two_tiers(dir.path(), 32 << 20, 64 << 20)), free(TierKind::Memfd.config(dir.path(), 32 << 20)));
+}
+
+#[test]
+fn a_recovered_memory_tier_is_copied_to_disk_and_takes_new_segments() {
+    let (shm, dir) = (TierKind::Tmpfs.dir(), TierKind::Disk.dir());
+    let mut config = TierKind::Tmpfs.config(shm.path(), 8 << 20);
+    let store = open(config.clone()).expect("open");
+    (0..100).for_each(|n| _ = insert(&store, n));
+    let kept = store.stats().tiers[0].segments;
+    drop(store);
+    config.disks = TierKind::Disk.config(dir.path(), 64 << 20).disks;
+    let store = open(config).expect("reopen");
+    store.flush();
+    assert_eq!(store.stats().tiers[1].segments, kept);
+    for n in 100..120 {
+        assert!(matches!(insert(&store, n), Inserted::Stored(s) if s.tier() == Tier::Memory), "{n}");
+        store.flush();
+    }
 }
 
 #[test]
@@ -148,11 +162,10 @@ fn a_scan_over_the_disk_does_not_churn_memory() {
         pass();
     });
     let before = store.stats().evictions;
-    // Each pass reads 32 MiB. Memory holds 7 MiB of that, because 1 MiB of its quota is reserved
-    // for the disk writer.
+    // Each pass reads 32 MiB, and memory holds about 8 MiB of that.
     let rates: Vec<f64> = (0..4).map(|_| pass()).collect();
     let moved = store.stats().evictions - before;
-    assert!(rates.iter().all(|r| *r >= 0.8 * 7.0 / 32.0), "{rates:?}");
+    assert!(rates.iter().all(|r| *r >= 0.8 * 8.0 / 32.0), "{rates:?}");
     assert!(moved < 4 * 2048 / 10, "{moved} entries moved in 4 passes");
 }
 
@@ -245,7 +258,6 @@ fn table_uses_at_most_256_bytes_per_segment() {
             tier: Tier::Memory,
             name: "memory".into(),
             quota: 1 << 40,
-            reserve: 0,
             policy: Policy::ScanResistant,
             folios: None,
             data: tempfile::tempfile().expect("file"),

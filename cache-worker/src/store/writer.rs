@@ -1,12 +1,9 @@
 //! The store's background thread. It copies new segments from memory to disk, and promotes
 //! frequently read segments from disk to memory.
 //!
-//! A queued entry keeps its memory allocated even if it is evicted. The queue is therefore limited
-//! to the part of the memory quota that is reserved for such entries ([`super::reserve`]).
-//!
-//! Reads must never wait for a cache disk, so a segment is skipped when the queue is full. Once the
-//! thread is idle, it sweeps the memory tier for skipped segments. Skipped segments are not evicted
-//! in the meantime ([`Writer::is_copying`]).
+//! The queue of writes holds keys rather than entries, so it keeps no data in memory and reads never
+//! wait for it. The memory tier does not evict an entry before its copy is made, unless a disk hangs
+//! ([`Writer::is_copying`]).
 //!
 //! A copy to disk costs about a fifth of the CPU time of a cold read. While segments keep arriving
 //! and the memory tier has room for them, the thread therefore delays its copies. This leaves the
@@ -30,6 +27,8 @@ use super::table::cost;
 
 /// The maximum number of queued promotions.
 const PROMOTIONS_MAX: usize = 64;
+/// An idle queue keeps room for this many writes, and frees the rest of its memory.
+const QUEUE_CAPACITY_IDLE: usize = 1024;
 /// The thread's `nice(2)` increment. On Linux, it only affects the calling thread.
 const NICE: i32 = 10;
 /// A disk is considered hung if one copy takes longer than this.
@@ -44,21 +43,15 @@ const BURST_BYTES_MAX: u64 = 1 << 30;
 const LONG_BACKLOG_BYTES: u64 = 512 << 20;
 /// During a burst, the thread checks the memory tier's free space after every so many bytes.
 const RECHECK_BYTES: u64 = 16 << 20;
-/// The number of slots that a sweep scans each time it locks the memory tier.
-const SWEEP_SLOTS: u32 = 4096;
 
 #[derive(Default)]
 struct Queue {
-    /// Memory entries to be written to disk.
-    writes: VecDeque<Arc<SlabEntry>>,
+    /// The keys and sizes of the memory entries to be written to disk, oldest first.
+    writes: VecDeque<(SegmentKey, u64)>,
     /// The total size of `writes` and of the write in progress.
-    writes_bytes: u64,
+    backlog_bytes: u64,
     /// Disk entries to be copied to memory.
     promotions: VecDeque<Arc<SlabEntry>>,
-    /// The slot at which the sweep for skipped entries resumes, or `None` if no sweep is needed.
-    sweep: Option<u32>,
-    /// The size of the entries skipped during this sweep. If there are any, another must follow.
-    skipped_bytes: u64,
     /// The key of the entry being copied, and whether it is pinned.
     busy: Option<(SegmentKey, bool)>,
     /// When the current copy started.
@@ -67,8 +60,6 @@ struct Queue {
     cancelled: bool,
     /// When the first and the latest segment arrived since the thread was last idle.
     burst: Option<(Instant, Instant)>,
-    /// An upper bound on the bytes that still have to be written, including skipped entries.
-    backlog_bytes: u64,
     /// The number of callers that are waiting in [`Writer::flush`].
     flushing: usize,
     stop: bool,
@@ -81,7 +72,6 @@ struct WriterState {
     work: Condvar,
     /// Signalled when no work is left.
     idle: Condvar,
-    bytes_max: u64,
 }
 
 /// Owns the background thread. Dropping it stops the thread after the current copy.
@@ -96,52 +86,52 @@ enum Job {
 }
 
 impl Writer {
-    /// Starts the thread if the store has both memory and disk tiers.
+    /// Starts the thread if the store has both memory and disk tiers. Queues the recovered memory
+    /// entries that no disk has.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub(super) fn start(tiers: Arc<Tiers>, bytes_max: u64) -> Result<Self> {
-        let needed = tiers.memory.is_some() && !tiers.disks.is_empty();
-        let state = Arc::new(WriterState {
-            tiers,
-            queue: Mutex::new(Queue::default()),
-            work: Condvar::new(),
-            idle: Condvar::new(),
-            bytes_max,
-        });
-        let thread = if needed {
-            let state = state.clone();
+    pub(super) fn start(tiers: Arc<Tiers>) -> Result<Self> {
+        let memory = tiers.memory.clone().filter(|_| !tiers.disks.is_empty());
+        let state = WriterState { tiers, queue: Mutex::default(), work: Condvar::new(), idle: Condvar::new() };
+        let mut writer = Writer { state: Arc::new(state), thread: None };
+        if let Some(memory) = memory {
+            let state = writer.state.clone();
             let spawned = std::thread::Builder::new().name("efc-store".into()).spawn(move || state.run());
-            Some(spawned.context("start the cache's disk writer")?)
-        } else {
-            None
-        };
-        Ok(Writer { state, thread })
+            writer.thread = Some(spawned.context("start the cache's disk writer")?);
+            memory.entries().iter().for_each(|entry| writer.offer(entry));
+        }
+        Ok(writer)
     }
 
-    /// Queues a new memory entry for writing if the disk's policy admits it. The policy is
-    /// consulted once per entry, and only when the queue has space.
-    pub(super) fn offer(&self, entry: Arc<SlabEntry>) {
-        if self.thread.is_some() {
-            let (mut q, bytes) = (self.state.queue.lock(), cost(entry.len));
-            if q.arrived(bytes, Instant::now()) {
-                self.state.work.notify_one();
-            }
-            // Do not overtake skipped entries. If the newest data were copied first, it would also
-            // be evicted first, before read-ahead has used it.
-            if q.sweep.is_some() && q.backlog_bytes > self.state.bytes_max {
-                q.skipped_bytes += bytes;
-                return;
-            }
-            drop(q);
-            self.state.offer(entry);
+    /// Queues a memory entry for writing, if it is new and the disk's policy admits it.
+    pub(super) fn offer(&self, entry: &SlabEntry) {
+        let tiers = &self.state.tiers;
+        let Some((memory, disk)) = tiers.memory.as_ref().zip(tiers.disk_for(&entry.key)) else { return };
+        if entry.offered.swap(true, Relaxed) {
+            return;
+        }
+        if !(disk.admits(&entry.key, entry.len, true) || entry.pinned.load(Relaxed)) {
+            return entry.copy_resolved.store(true, Relaxed);
+        }
+        let mut q = self.state.queue.lock();
+        if q.push(entry.key, cost(entry.len), Instant::now()) {
+            self.state.work.notify_one();
+        }
+        // While a disk hangs, queued entries are evicted and their keys would pile up.
+        while q.is_hung()
+            && q.backlog_bytes > memory.space().total_bytes
+            && let Some((key, bytes)) = q.writes.pop_front()
+        {
+            q.backlog_bytes -= bytes;
+            self.state.skip_write(&key);
         }
     }
 
     /// Returns whether a new memory entry waits behind so many copies that it will not become
     /// evictable soon.
     pub(super) fn keeps(&self, entry: &SlabEntry) -> bool {
-        !entry.offered.load(Relaxed) && self.backlog_bytes() >= LONG_BACKLOG_BYTES && self.is_copying()
+        !entry.copy_resolved.load(Relaxed) && self.backlog_bytes() >= LONG_BACKLOG_BYTES && self.is_copying()
     }
 
     /// Returns an upper bound on the bytes that are waiting to be copied to the disks.
@@ -154,7 +144,7 @@ impl Writer {
     pub(super) fn is_copying(&self) -> bool {
         self.thread.is_some()
             && self.state.tiers.disks.iter().any(|d| !d.ejected())
-            && self.state.queue.lock().busy_since.is_none_or(|t| t.elapsed() < HANG_TIMEOUT)
+            && !self.state.queue.lock().is_hung()
     }
 
     /// Queues a disk entry for promotion after a repeated hit, if the memory tier admits it.
@@ -174,14 +164,18 @@ impl Writer {
     pub(super) fn cancel(&self, key: &SegmentKey) {
         let mut q = self.state.queue.lock();
         q.cancelled |= q.busy.is_some_and(|(k, _)| k == *key);
-        q.drop_where(|e| e.key == *key);
+        q.promotions.retain(|e| e.key != *key);
+        // Searching the queue could take long, so the key stays in it until the thread skips it.
+        self.state.skip_write(key);
     }
 
     /// Cancels the queued and running copies of all unpinned entries.
     pub(super) fn cancel_all(&self) {
         let mut q = self.state.queue.lock();
         q.cancelled |= q.busy.is_some_and(|(_, pinned)| !pinned);
-        q.drop_where(|e| !e.pinned.load(Relaxed));
+        q.promotions.retain(|e| e.pinned.load(Relaxed));
+        let pending = q.writes.iter().filter_map(|(key, _)| self.state.pending(key));
+        pending.filter(|e| !e.pinned.load(Relaxed)).for_each(|e| e.copy_resolved.store(true, Relaxed));
     }
 
     /// Starts any delayed copies, and waits until there is no work.
@@ -210,24 +204,17 @@ impl Drop for Writer {
 
 impl Queue {
     fn is_idle(&self) -> bool {
-        self.writes.is_empty() && self.promotions.is_empty() && self.busy.is_none() && self.sweep.is_none()
+        self.writes.is_empty() && self.promotions.is_empty() && self.busy.is_none()
     }
 
-    fn drop_where(&mut self, gone: impl Fn(&SlabEntry) -> bool) {
-        let freed = &mut self.writes_bytes;
-        self.writes.retain(|e| {
-            let keep = !gone(e);
-            if !keep {
-                *freed -= cost(e.len);
-            }
-            keep
-        });
-        self.promotions.retain(|e| !gone(e));
+    fn is_hung(&self) -> bool {
+        self.busy_since.is_some_and(|since| since.elapsed() >= HANG_TIMEOUT)
     }
 
-    /// Adds a new segment to the current burst. Returns whether the thread should wake up.
-    fn arrived(&mut self, bytes: u64, now: Instant) -> bool {
+    /// Queues a write as part of the current burst. Returns whether the thread should wake up.
+    fn push(&mut self, key: SegmentKey, bytes: u64, now: Instant) -> bool {
         let before = self.backlog_bytes;
+        self.writes.push_back((key, bytes));
         self.backlog_bytes += bytes;
         self.burst.get_or_insert((now, now)).1 = now;
         before == 0 || before / RECHECK_BYTES != self.backlog_bytes / RECHECK_BYTES
@@ -237,25 +224,6 @@ impl Queue {
     fn delayed_until(&self, now: Instant) -> Option<Instant> {
         let (first, latest) = self.burst.filter(|_| self.flushing == 0 && self.backlog_bytes < BURST_BYTES_MAX)?;
         Some((first + BURST_MAX).min(latest + BURST_GAP)).filter(|until| now < *until)
-    }
-
-    /// Ends a sweep, and returns the slot at which the next one starts if one is needed.
-    fn end_sweep(&mut self) -> Option<u32> {
-        let skipped = std::mem::take(&mut self.skipped_bytes);
-        // The backlog still counts the entries that were declined or removed, so correct it.
-        self.backlog_bytes = self.backlog_bytes.min(self.writes_bytes + skipped);
-        (skipped > 0).then_some(0)
-    }
-
-    fn next(&mut self, may_write: bool) -> Option<Job> {
-        let job = match self.writes.pop_front_if(|_| may_write) {
-            Some(e) => Job::Write(e),
-            None => Job::Promote(self.promotions.pop_front()?),
-        };
-        self.busy = Some((job.entry().key, job.entry().pinned.load(Relaxed)));
-        self.busy_since = Some(Instant::now());
-        self.cancelled = false;
-        Some(job)
     }
 }
 
@@ -287,16 +255,14 @@ impl WriterState {
                 Job::Write(e) => e.copy_resolved.store(true, Relaxed),
                 Job::Promote(e) => e.offered.store(false, Relaxed),
             }
-            // Drop the entry first, so that its memory is released before the queue reports free
-            // space.
+            // Drop the entry first, so that it can be evicted by the time that `flush` returns.
             drop(job);
             let mut q = self.queue.lock();
             // Stay busy until a cancelled copy is gone, so that `flush` waits for its removal.
             if let Some(target) = target.filter(|_| q.cancelled) {
                 MutexGuard::unlocked(&mut q, || target.remove(&key, super::Removal::Requested));
             }
-            q.writes_bytes -= bytes;
-            q.backlog_bytes = q.backlog_bytes.saturating_sub(bytes);
+            q.backlog_bytes -= bytes;
             q.busy = None;
             q.busy_since = None;
         }
@@ -310,67 +276,43 @@ impl WriterState {
             }
             let has_room = || self.tiers.memory.as_ref().is_some_and(|memory| memory.is_stable(true));
             let delay = q.delayed_until(Instant::now()).filter(|_| has_room());
-            if let Some(job) = q.next(delay.is_none()) {
+            let write = if delay.is_none() { self.next_write(&mut q) } else { None };
+            if let Some(job) = write.map(Job::Write).or_else(|| q.promotions.pop_front().map(Job::Promote)) {
+                q.busy = Some((job.entry().key, job.entry().pinned.load(Relaxed)));
+                (q.busy_since, q.cancelled) = (Some(Instant::now()), false);
                 return Some(job);
             }
             if let Some(until) = delay {
                 self.work.wait_until(&mut q, until);
                 continue;
             }
-            if let Some(from) = q.sweep {
-                q.sweep = MutexGuard::unlocked(&mut q, || self.sweep(from)).or_else(|| q.end_sweep());
-                continue;
-            }
-            (q.burst, q.backlog_bytes) = (None, 0);
+            q.burst = None;
+            q.writes.shrink_to(QUEUE_CAPACITY_IDLE);
             self.idle.notify_all();
             self.work.wait(&mut q);
         }
     }
 
-    /// Offers one batch of skipped memory entries to the disks. Returns the slot at which to
-    /// resume.
-    fn sweep(&self, from: u32) -> Option<u32> {
-        let (entries, next) = self.tiers.memory.as_ref()?.not_offered(from, SWEEP_SLOTS, self.bytes_max / 2);
-        entries.into_iter().for_each(|e| self.offer(e));
-        next
+    /// Takes the oldest write that is still needed. The write stays in the backlog until it ends.
+    fn next_write(&self, q: &mut Queue) -> Option<Arc<SlabEntry>> {
+        loop {
+            let (key, bytes) = q.writes.pop_front()?;
+            q.backlog_bytes -= bytes;
+            if let Some(entry) = self.pending(&key) {
+                q.backlog_bytes += cost(entry.len);
+                return Some(entry);
+            }
+        }
     }
 
-    /// Returns whether the queue can take `bytes` more. If not, schedules a sweep to find the
-    /// skipped entry later.
-    fn has_space(&self, bytes: u64) -> bool {
-        let mut q = self.queue.lock();
-        if q.writes_bytes + bytes <= self.bytes_max {
-            return true;
-        }
-        if q.sweep.is_some() {
-            q.skipped_bytes += bytes;
-        } else {
-            q.sweep = Some(0);
-        }
-        false
+    /// Returns the memory entry of `key` if it still has to be copied to disk.
+    fn pending(&self, key: &SegmentKey) -> Option<Arc<SlabEntry>> {
+        self.tiers.memory.as_ref()?.peek(key).filter(|entry| !entry.copy_resolved.load(Relaxed))
     }
 
-    /// See [`Writer::offer`].
-    fn offer(&self, entry: Arc<SlabEntry>) {
-        let bytes = cost(entry.len);
-        let Some(disk) = self.tiers.disk_for(&entry.key) else { return };
-        if entry.offered.load(Relaxed) || !self.has_space(bytes) {
-            return;
-        }
-        if entry.offered.swap(true, Relaxed) {
-            return;
-        }
-        if !(disk.admits(&entry.key, entry.len, true) || entry.pinned.load(Relaxed)) {
-            entry.copy_resolved.store(true, Relaxed);
-            return;
-        }
-        let mut q = self.queue.lock();
-        q.writes_bytes += bytes;
-        q.writes.push_back(entry);
-        // With other writes queued, the thread is either working or delaying them on purpose.
-        if q.writes.len() == 1 {
-            self.work.notify_one();
-        }
+    /// Gives up the copy of a memory entry, which makes the entry evictable.
+    fn skip_write(&self, key: &SegmentKey) {
+        self.pending(key).inspect(|entry| entry.copy_resolved.store(true, Relaxed));
     }
 
     /// Copies one segment to `target`. If the copy fails, it is abandoned. The `bypassed` counter
@@ -378,7 +320,9 @@ impl WriterState {
     fn copy(&self, job: &Job, target: &Slab, buffer: &mut Vec<u8>) {
         let entry = job.entry();
         let promote = matches!(job, Job::Promote(_));
-        if target.peek(&entry.key).is_some() {
+        let pinned = !promote && entry.pinned.load(Relaxed);
+        // The target may have filled up since its policy admitted the entry, so ask it again.
+        if !(pinned || target.admits(&entry.key, entry.len, false)) {
             return;
         }
         let segment = Segment { entry: entry.clone() };
@@ -391,7 +335,7 @@ impl WriterState {
             pieces: &[buffer],
             len: entry.len,
             sums: entry.sums(),
-            pinned: !promote && entry.pinned.load(Relaxed),
+            pinned,
             expires_ms: entry.expires_ms,
             secret: entry.secret,
             trial: false,
@@ -430,12 +374,5 @@ mod tests {
         assert_eq!(burst(BURST_MAX).delayed_until(start + BURST_MAX), None);
         assert_eq!(Queue { backlog_bytes: BURST_BYTES_MAX, ..burst(short) }.delayed_until(start + short), None);
         assert_eq!(Queue { flushing: 1, ..burst(short) }.delayed_until(start + short), None);
-    }
-
-    #[test]
-    fn a_finished_sweep_leaves_only_the_queued_and_skipped_entries_in_the_backlog() {
-        let mut queue = Queue { backlog_bytes: 1000, writes_bytes: 20, skipped_bytes: 3, ..Queue::default() };
-        assert_eq!((queue.end_sweep(), queue.backlog_bytes), (Some(0), 23));
-        assert_eq!((queue.end_sweep(), queue.backlog_bytes), (None, 20));
     }
 }

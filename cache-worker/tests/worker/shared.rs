@@ -206,8 +206,8 @@ async fn a_prefetch_that_needs_memory_is_refused_although_the_disk_has_space() {
             refused.push(to_prefetch(&file, false));
         }
     }
-    // The tier has room for 14 files, or for 12 if it needs markers for large folios.
-    assert!([6, 8].contains(&refused.len()), "{} files were refused", refused.len());
+    // The quota equals 16 files, and the tier may spend a little of it on its own layout.
+    assert!((4..=6).contains(&refused.len()), "{} files were refused", refused.len());
     assert_eq!(peers.cache_stat().await[0].1.as_ref().expect("stats").evictions, 0);
     peers.prefetch(&refused).await.expect("the disk has space");
     assert_eq!(origin.reads.lock().len(), 20);

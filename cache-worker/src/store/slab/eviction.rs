@@ -1,14 +1,12 @@
 //! Evicts entries from a slab (one cache tier) when a new segment needs space or the tier shrinks.
 //!
-//! Eviction only removes an entry from the table. The slot is reclaimed after the last reader drops
-//! its guard. Until then, the entry is *in limbo*. Such entries must fit in the slab's `reserve`,
-//! the part of the quota set aside for them.
+//! Eviction skips the entries that readers hold, because their slots could not be reclaimed yet.
 
+use super::super::BypassReason;
 use super::super::counters::Removal;
 use super::super::policy::Candidate;
 use super::super::segment::SlabEntry;
 use super::super::table::{SlabTable, candidate, cost};
-use super::super::{BypassReason, RESERVE_SHARE};
 use super::{INDEX_SLACK_SLOTS, PutRequest, SLOTS_MAX, Slab};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -31,36 +29,34 @@ impl Slab {
     /// `is_filling` means that the entry is new, so more inserts are likely to follow.
     pub(in super::super) fn is_stable(&self, is_filling: bool) -> bool {
         let s = self.state.lock();
-        let has_space = !is_filling || s.resident + STABLE_FREE_BYTES <= self.resident_limit(&s);
+        let has_space = !is_filling || self.space_of(&s).free_bytes >= STABLE_FREE_BYTES;
         has_space && self.clock.now_ms() >= s.evicted_ms + PRESSURE_MS
     }
 
-    /// Returns the part of the quota that entries in limbo may use. It shrinks with the quota.
-    pub(super) fn reserve(&self) -> u64 {
-        self.reserve_max.min(self.quota.load(Relaxed) / RESERVE_SHARE)
-    }
-
-    /// Returns the space available to entries in the table, after subtracting the reserve and the
-    /// metadata.
+    /// Returns the space available to entries in the table, after subtracting the metadata.
     pub(super) fn resident_limit(&self, s: &SlabTable) -> u64 {
-        s.limit.saturating_sub(self.reserve() + self.overhead_bytes(s.free.charged(None) + INDEX_SLACK_SLOTS))
+        s.limit.saturating_sub(self.overhead_bytes(s.free.charged(None) + INDEX_SLACK_SLOTS))
     }
 
+    /// Returns the space that the tier has for entries, and how much of it is free.
     pub(in super::super) fn space(&self) -> Space {
-        let s = self.state.lock();
-        let total_bytes = self.resident_limit(&s);
+        self.space_of(&self.state.lock())
+    }
+
+    fn space_of(&self, s: &SlabTable) -> Space {
+        let total_bytes = self.resident_limit(s);
         Space { total_bytes, free_bytes: total_bytes.saturating_sub(s.resident) }
     }
 
     /// Changes the quota, in bytes, and immediately evicts any excess. An entry stays for now if it
-    /// is pinned, or if a reader still holds it and the reserve has no room for it.
+    /// is pinned or a reader holds it.
     pub(in super::super) fn resize(&self, quota: u64) {
         let mut out = Vec::new();
         let mut guard = self.state.lock();
         let s = &mut *guard;
         self.quota.store(quota, Relaxed);
         s.limit = quota;
-        s.policy.resize(quota.saturating_sub(self.reserve()));
+        s.policy.resize(quota);
         let limit = self.resident_limit(s);
         // The policy expects to be told which entry needs the space, so pass a placeholder.
         let anybody = Candidate { hash: 0, cost: 0, full: true, trial: false };
@@ -80,11 +76,10 @@ impl Slab {
         can_evict: &dyn Fn(&SlabEntry) -> bool,
         out: &mut Vec<Arc<SlabEntry>>,
     ) -> bool {
-        let (slots, limbo) = (&s.slots, s.limbo);
-        let mut usable = |id: u32| {
-            let Some(e) = &slots[id as usize] else { return false };
-            can_evict(e) && (Arc::strong_count(e) == 1 || limbo + cost(e.len) <= self.reserve())
-        };
+        // The table holds one reference, and any other belongs to a reader. New readers need the
+        // state lock to find the entry, so a count of one cannot rise after this check.
+        let mut usable =
+            |id: u32| s.slots[id as usize].as_ref().is_some_and(|e| can_evict(e) && Arc::strong_count(e) == 1);
         let Some(id) = s.policy.victim(c, &mut usable) else { return false };
         if let Some(entry) = s.slots[id as usize].take() {
             s.map.remove(&entry.key);

@@ -51,7 +51,7 @@ impl Slab {
             // eviction. Always allow one segment, so that writes are still attempted.
             let mut s = self.state.lock();
             let slots = s.free.charged(None);
-            let least = self.reserve() + self.overhead_bytes(slots + INDEX_SLACK_SLOTS) + SEGMENT_BYTES as u64;
+            let least = self.overhead_bytes(slots + INDEX_SLACK_SLOTS) + SEGMENT_BYTES as u64;
             s.limit = s.limit.min((s.used + self.overhead_bytes(slots)).max(least));
         }
         let n = self.shared.errors.fetch_add(1, Relaxed) + 1;
