@@ -4,86 +4,61 @@
 //! The next access to such a page faults on the host. These faults cost about two seconds of CPU
 //! per gigabyte of cold reads, and whichever tool runs first pays for them.
 //!
-//! Touching and freeing memory *before* a benchmark phase does not help, because the host reclaims
-//! it during the phase. A [`Ballast`] therefore keeps the touched memory and frees it chunk by
-//! chunk, as fast as the phase consumes memory. The kernel reuses the most recently freed pages
-//! first, so the phase gets pages that the host still backs.
+//! Touching and freeing memory before a phase does not help, because the host reclaims it during
+//! the phase. However, the kernel only reports free blocks of at least 2 MiB. A [`Ballast`]
+//! therefore touches its memory, and then frees all but one page of each such block. The kernel
+//! allocates from the smallest free blocks first, so the phase gets pages that the host backs.
 
 use std::fs;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::thread::JoinHandle;
-use std::time::Duration;
+use std::mem::MaybeUninit;
 
-const CHUNK_BYTES: usize = 64 << 20;
+/// The size of a huge page, which is also the smallest free block that the kernel reports.
+const BLOCK_BYTES: usize = 2 << 20;
 const PAGE_BYTES: usize = 4096;
-/// How often to check the machine's free memory. Checks every 2 ms took 2% of two cores away from
-/// the tool under test.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The number of chunks to free in addition to the memory that the phase has consumed.
-const HEADROOM_CHUNKS: usize = 6;
 
-/// Pre-faulted memory that is freed gradually. Dropping it frees the remainder.
+/// Keeps pre-faulted memory free for the phase, until it is dropped.
 pub struct Ballast {
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
+    _memory: Vec<u8>,
 }
 
 impl Ballast {
-    /// Allocates and touches `bytes`, capped at four fifths of the available memory. A background
-    /// thread then frees chunks as the rest of the system allocates memory.
+    /// Prepares `bytes` of memory, capped at four fifths of the available memory.
     pub fn new(bytes: u64) -> Ballast {
-        let bytes = bytes.min(meminfo("MemAvailable:") / 5 * 4) as usize;
-        let mut held: Vec<Vec<u8>> = (0..bytes / CHUNK_BYTES).map(|_| prefaulted_chunk()).collect();
-        let stop = Arc::new(AtomicBool::new(false));
-        let ended = stop.clone();
-        let floor = meminfo("MemFree:");
-        let run = move || {
-            let mut released = 0;
-            while !ended.load(Relaxed) && !held.is_empty() {
-                // Work out how much the rest of the system has allocated. Free memory has fallen by
-                // that amount, and risen by the chunks released so far.
-                let taken = (floor + (released * CHUNK_BYTES) as u64).saturating_sub(meminfo("MemFree:"));
-                while released * CHUNK_BYTES < taken as usize + HEADROOM_CHUNKS * CHUNK_BYTES && held.pop().is_some() {
-                    released += 1;
-                }
-                std::thread::sleep(POLL_INTERVAL);
-            }
-        };
-        let thread = std::thread::Builder::new().name("ballast".into()).spawn(run).ok();
-        Ballast { stop, thread }
-    }
-}
-
-impl Drop for Ballast {
-    fn drop(&mut self) {
-        self.stop.store(true, Relaxed);
-        if let Some(thread) = self.thread.take() {
-            // The thread exits within one poll interval.
-            let _ = thread.join();
+        let mut memory = Vec::<u8>::with_capacity(bytes.min(available_bytes() / 5 * 4) as usize);
+        let all = memory.spare_capacity_mut();
+        let start = all.as_ptr().align_offset(BLOCK_BYTES).min(all.len());
+        let aligned = &mut all[start..];
+        // A huge page is one block of physical memory, and is much faster to fault in.
+        advise(aligned, libc::MADV_HUGEPAGE);
+        aligned.chunks_mut(PAGE_BYTES).for_each(|page| _ = page[0].write(1));
+        std::hint::black_box(aligned.as_ptr());
+        // Otherwise, khugepaged would fill the blocks again.
+        advise(aligned, libc::MADV_NOHUGEPAGE);
+        for block in aligned.chunks_exact_mut(BLOCK_BYTES) {
+            let (kept, freed) = block.split_at_mut(PAGE_BYTES);
+            // This advice splits the huge page. Without it, the kernel would put off freeing it.
+            advise(kept, libc::MADV_COLD);
+            advise(freed, libc::MADV_DONTNEED);
         }
+        Ballast { _memory: memory }
     }
 }
 
-/// Allocates a chunk and writes to each of its pages. A chunk is large enough to get its own
-/// mapping from the allocator, so freeing it returns the memory to the kernel.
-fn prefaulted_chunk() -> Vec<u8> {
-    let mut chunk: Vec<u8> = Vec::with_capacity(CHUNK_BYTES);
-    // Use huge pages, because chunks are freed during the measurement. Freeing small pages took 5%
-    // of two cores away from the tool under test while it filled its cache.
-    let start = chunk.as_mut_ptr().map_addr(|at| at.next_multiple_of(PAGE_BYTES));
-    // SAFETY: The range is inside the chunk, and the advice does not change its contents.
-    unsafe { libc::madvise(start.cast(), CHUNK_BYTES - PAGE_BYTES, libc::MADV_HUGEPAGE) };
-    for page in chunk.spare_capacity_mut().chunks_mut(PAGE_BYTES) {
-        page[0].write(1);
-    }
-    std::hint::black_box(chunk.as_ptr());
-    chunk
+/// Calls `madvise(2)` on the whole pages at the start of `memory`. A failure only makes the
+/// benchmark noisier, so it is ignored.
+fn advise(memory: &mut [MaybeUninit<u8>], advice: libc::c_int) {
+    // SAFETY: The range is inside `memory`, which may hold any content.
+    unsafe { libc::madvise(memory.as_mut_ptr().cast(), memory.len() / PAGE_BYTES * PAGE_BYTES, advice) };
 }
 
-/// Returns a value from `/proc/meminfo` in bytes, or 0 if it is missing.
-fn meminfo(name: &str) -> u64 {
-    let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+/// Returns the machine's available memory, or 0 if it is unknown.
+fn available_bytes() -> u64 {
+    proc_bytes("/proc/meminfo", "MemAvailable:")
+}
+
+/// Returns the value of the line `name` in a file that gives sizes in KiB, or 0 if it is missing.
+fn proc_bytes(path: &str, name: &str) -> u64 {
+    let text = fs::read_to_string(path).unwrap_or_default();
     let kib = text.lines().find_map(|l| l.strip_prefix(name)?.split_whitespace().next()?.parse::<u64>().ok());
     kib.unwrap_or(0) * 1024
 }
@@ -92,21 +67,14 @@ fn meminfo(name: &str) -> u64 {
 mod tests {
     use super::*;
 
-    /// Returns the resident memory of this process in bytes.
-    fn resident() -> u64 {
-        let text = fs::read_to_string("/proc/self/status").expect("status");
-        let line = text.lines().find_map(|l| l.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse::<u64>().ok());
-        line.expect("VmRSS") * 1024
-    }
-
     #[test]
-    fn memory_is_resident_until_it_is_dropped() {
-        let before = resident();
-        let chunk = prefaulted_chunk();
-        assert!(resident() >= before + CHUNK_BYTES as u64 / 2, "the chunk's pages should be resident");
-        drop(chunk);
-        drop(Ballast::new(512 << 20));
-        assert!(resident() < before + CHUNK_BYTES as u64, "dropping should free the memory");
-        assert!(meminfo("MemFree:") > 0 && meminfo("Nonsense:") == 0);
+    fn a_ballast_touches_its_memory_and_keeps_almost_none_of_it() {
+        const BYTES: u64 = 256 << 20;
+        let status = |name| proc_bytes("/proc/self/status", name);
+        let before = status("VmRSS:");
+        let _ballast = Ballast::new(BYTES);
+        assert!(status("VmHWM:") >= BYTES * 7 / 8, "the memory should have been resident");
+        assert!(status("VmRSS:") < before + BYTES / 4, "the memory should be free again");
+        drop(Ballast::new(0));
     }
 }
