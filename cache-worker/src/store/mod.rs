@@ -269,6 +269,9 @@ impl Store {
         let weights = config.disks.iter().map(|d| d.quota_bytes).collect();
         let tiers = Arc::new(Tiers { memory, disks, weights, clock, counters, secrets });
         let writer = Writer::start(tiers.clone())?;
+        if !config.encrypt {
+            writer.offer_recovered();
+        }
         Ok(Arc::new(Store { tiers, writer, ttl: config.ttl }))
     }
 
@@ -307,7 +310,10 @@ impl Store {
     /// Replaces all secrets with the given pairs of dataset id and secret. Returns `true` if the
     /// caller should now run [`Store::remove_deleted`].
     pub fn set_secrets(&self, all: Vec<(u64, Secret)>) -> bool {
-        self.tiers.secrets.as_ref().is_some_and(|secrets| secrets.replace(all))
+        let Some(secrets) = &self.tiers.secrets else { return false };
+        let has_deleted = secrets.replace(all);
+        self.writer.offer_recovered();
+        has_deleted
     }
 
     /// Removes all segments whose dataset secret no longer exists, including pinned ones. Blocks

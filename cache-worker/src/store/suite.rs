@@ -53,6 +53,13 @@ impl TierKind {
     }
 }
 
+/// Returns a store with a memory tier and one disk, whose quotas are in bytes.
+pub(super) fn two_tiers(dir: &Path, memory: u64, disk: u64) -> StoreConfig {
+    let mut config = TierKind::Memfd.config(dir, memory);
+    config.disks = TierKind::Disk.config(dir, disk).disks;
+    config
+}
+
 /// Opens a store and sets the encryption secret for dataset 0, which stands for "no dataset".
 pub(super) fn open(config: StoreConfig) -> Result<Arc<Store>> {
     let store = Store::open(config)?;

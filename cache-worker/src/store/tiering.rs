@@ -5,12 +5,6 @@ use super::slab::SlabSpec;
 use super::suite::*;
 use super::*;
 
-fn two_tiers(dir: &std::path::Path, memory: u64, disk: u64) -> StoreConfig {
-    let mut config = TierKind::Memfd.config(dir, memory);
-    config.disks = TierKind::Disk.config(dir, disk).disks;
-    config
-}
-
 fn tier_of(store: &Store, n: u64) -> Option<Tier> {
     store.get(&key(n)).map(|s| {
         assert!(has_expected_content(&s, n), "{n}");
@@ -101,19 +95,21 @@ fn memory_holds_as_much_with_a_disk_as_without_one() {
 
 #[test]
 fn a_recovered_memory_tier_is_copied_to_disk_and_takes_new_segments() {
-    let (shm, dir) = (TierKind::Tmpfs.dir(), TierKind::Disk.dir());
-    let mut config = TierKind::Tmpfs.config(shm.path(), 8 << 20);
-    let store = open(config.clone()).expect("open");
-    (0..100).for_each(|n| _ = insert(&store, n));
-    let kept = store.stats().tiers[0].segments;
-    drop(store);
-    config.disks = TierKind::Disk.config(dir.path(), 64 << 20).disks;
-    let store = open(config).expect("reopen");
-    store.flush();
-    assert_eq!(store.stats().tiers[1].segments, kept);
-    for n in 100..120 {
-        assert!(matches!(insert(&store, n), Inserted::Stored(s) if s.tier() == Tier::Memory), "{n}");
+    for kind in [TierKind::Disk, TierKind::Encrypted] {
+        let (shm, dir) = (TierKind::Tmpfs.dir(), kind.dir());
+        let memory = TierKind::Tmpfs.config(shm.path(), 8 << 20).memory;
+        let config = StoreConfig { memory, ..kind.config(dir.path(), 64 << 20) };
+        let store = open(StoreConfig { disks: Vec::new(), ..config.clone() }).expect("open");
+        (0..100).for_each(|n| _ = insert(&store, n));
+        let kept = store.stats().tiers[0].segments;
+        drop(store);
+        let store = open(config).expect("reopen");
         store.flush();
+        assert_eq!((store.stats().tiers[1].segments, store.stats().bypassed), (kept, 0), "{kind:?}");
+        for n in 100..120 {
+            assert!(matches!(insert(&store, n), Inserted::Stored(s) if s.tier() == Tier::Memory), "{kind:?}: {n}");
+            store.flush();
+        }
     }
 }
 

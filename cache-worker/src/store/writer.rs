@@ -1,15 +1,15 @@
 //! The store's background thread. It copies new segments from memory to disk, and promotes
 //! frequently read segments from disk to memory.
 //!
-//! The queue of writes holds keys rather than entries, so it keeps no data in memory and reads never
-//! wait for it. The memory tier does not evict an entry before its copy is made, unless a disk hangs
+//! The queue of writes holds keys rather than entries, so it keeps no data in memory and needs no
+//! size limit. The memory tier does not evict an entry before its copy is made, unless a disk hangs
 //! ([`Writer::is_copying`]).
 //!
 //! A copy to disk costs about a fifth of the CPU time of a cold read. While segments keep arriving
 //! and the memory tier has room for them, the thread therefore delays its copies. This leaves the
 //! CPUs to a short burst of reads, such as loading a model. The total CPU time stays the same.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use efc_common::error::Context;
 use efc_common::id::SegmentKey;
 use efc_common::{Kind, Result};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex, MutexGuard, Once};
 
 use super::Tiers;
 use super::segment::{Segment, SlabEntry, Tier};
@@ -78,6 +78,7 @@ struct WriterState {
 pub(super) struct Writer {
     state: Arc<WriterState>,
     thread: Option<JoinHandle<()>>,
+    recovered: Once,
 }
 
 enum Job {
@@ -86,22 +87,30 @@ enum Job {
 }
 
 impl Writer {
-    /// Starts the thread if the store has both memory and disk tiers. Queues the recovered memory
-    /// entries that no disk has.
+    /// Starts the thread if the store has both memory and disk tiers.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
     pub(super) fn start(tiers: Arc<Tiers>) -> Result<Self> {
-        let memory = tiers.memory.clone().filter(|_| !tiers.disks.is_empty());
-        let state = WriterState { tiers, queue: Mutex::default(), work: Condvar::new(), idle: Condvar::new() };
-        let mut writer = Writer { state: Arc::new(state), thread: None };
-        if let Some(memory) = memory {
-            let state = writer.state.clone();
+        let needed = tiers.memory.is_some() && !tiers.disks.is_empty();
+        let state =
+            Arc::new(WriterState { tiers, queue: Mutex::default(), work: Condvar::new(), idle: Condvar::new() });
+        let thread = if needed {
+            let state = state.clone();
             let spawned = std::thread::Builder::new().name("efc-store".into()).spawn(move || state.run());
-            writer.thread = Some(spawned.context("start the cache's disk writer")?);
-            memory.entries().iter().for_each(|entry| writer.offer(entry));
+            Some(spawned.context("start the cache's disk writer")?)
+        } else {
+            None
+        };
+        Ok(Writer { state, thread, recovered: Once::new() })
+    }
+
+    /// Offers the memory entries that a previous process left, which makes them evictable in time.
+    /// Call this when the disks can be written. Only the first call has an effect.
+    pub(super) fn offer_recovered(&self) {
+        if let Some(memory) = self.state.tiers.memory.as_ref().filter(|_| self.thread.is_some()) {
+            self.recovered.call_once(|| memory.entries().iter().for_each(|entry| self.offer(entry)));
         }
-        Ok(writer)
     }
 
     /// Queues a memory entry for writing, if it is new and the disk's policy admits it.
@@ -119,12 +128,9 @@ impl Writer {
             self.state.work.notify_one();
         }
         // While a disk hangs, queued entries are evicted and their keys would pile up.
-        while q.is_hung()
-            && q.backlog_bytes > memory.space().total_bytes
-            && let Some((key, bytes)) = q.writes.pop_front()
-        {
-            q.backlog_bytes -= bytes;
-            self.state.skip_write(&key);
+        if q.is_hung() && q.backlog_bytes > 2 * memory.space().total_bytes {
+            let mut seen = HashSet::new();
+            q.retain_writes(|key| self.state.pending(key).is_some() && seen.insert(*key));
         }
     }
 
@@ -166,7 +172,7 @@ impl Writer {
         q.cancelled |= q.busy.is_some_and(|(k, _)| k == *key);
         q.promotions.retain(|e| e.key != *key);
         // Searching the queue could take long, so the key stays in it until the thread skips it.
-        self.state.skip_write(key);
+        self.state.pending(key).inspect(|entry| entry.copy_resolved.store(true, Relaxed));
     }
 
     /// Cancels the queued and running copies of all unpinned entries.
@@ -174,8 +180,12 @@ impl Writer {
         let mut q = self.state.queue.lock();
         q.cancelled |= q.busy.is_some_and(|(_, pinned)| !pinned);
         q.promotions.retain(|e| e.pinned.load(Relaxed));
-        let pending = q.writes.iter().filter_map(|(key, _)| self.state.pending(key));
-        pending.filter(|e| !e.pinned.load(Relaxed)).for_each(|e| e.copy_resolved.store(true, Relaxed));
+        q.retain_writes(|key| {
+            let Some(entry) = self.state.pending(key) else { return false };
+            let is_pinned = entry.pinned.load(Relaxed);
+            entry.copy_resolved.fetch_or(!is_pinned, Relaxed);
+            is_pinned
+        });
     }
 
     /// Starts any delayed copies, and waits until there is no work.
@@ -209,6 +219,14 @@ impl Queue {
 
     fn is_hung(&self) -> bool {
         self.busy_since.is_some_and(|since| since.elapsed() >= HANG_TIMEOUT)
+    }
+
+    fn retain_writes(&mut self, mut keep: impl FnMut(&SegmentKey) -> bool) {
+        self.writes.retain(|(key, bytes)| {
+            let is_kept = keep(key);
+            self.backlog_bytes -= if is_kept { 0 } else { *bytes };
+            is_kept
+        });
     }
 
     /// Queues a write as part of the current burst. Returns whether the thread should wake up.
@@ -310,13 +328,8 @@ impl WriterState {
         self.tiers.memory.as_ref()?.peek(key).filter(|entry| !entry.copy_resolved.load(Relaxed))
     }
 
-    /// Gives up the copy of a memory entry, which makes the entry evictable.
-    fn skip_write(&self, key: &SegmentKey) {
-        self.pending(key).inspect(|entry| entry.copy_resolved.store(true, Relaxed));
-    }
-
-    /// Copies one segment to `target`. If the copy fails, it is abandoned. The `bypassed` counter
-    /// records failed writes to disk, but not failed promotions.
+    /// Copies one segment to `target`. A copy that is declined or fails is abandoned. The
+    /// `bypassed` counter only records failed writes to disk.
     fn copy(&self, job: &Job, target: &Slab, buffer: &mut Vec<u8>) {
         let entry = job.entry();
         let promote = matches!(job, Job::Promote(_));
@@ -362,6 +375,8 @@ impl WriterState {
 
 #[cfg(test)]
 mod tests {
+    use super::super::Inserted;
+    use super::super::suite::{TierKind, insert, open, two_tiers};
     use super::*;
 
     #[test]
@@ -374,5 +389,23 @@ mod tests {
         assert_eq!(burst(BURST_MAX).delayed_until(start + BURST_MAX), None);
         assert_eq!(Queue { backlog_bytes: BURST_BYTES_MAX, ..burst(short) }.delayed_until(start + short), None);
         assert_eq!(Queue { flushing: 1, ..burst(short) }.delayed_until(start + short), None);
+    }
+
+    #[test]
+    fn a_hung_disk_neither_blocks_the_memory_tier_nor_grows_the_queue() {
+        const QUOTA: u64 = 8 << 20;
+        let dir = TierKind::Disk.dir();
+        let store = open(two_tiers(dir.path(), QUOTA, 64 << 20)).expect("open");
+        // A stopped thread stands in for one that is stuck in a write.
+        let mut queue = store.writer.state.queue.lock();
+        (queue.stop, queue.busy_since) = (true, Some(Instant::now() - HANG_TIMEOUT));
+        drop(queue);
+        for n in 0..400 {
+            assert!(matches!(insert(&store, n), Inserted::Stored(s) if s.tier() == Tier::Memory), "{n}");
+            assert!(store.writer.backlog_bytes() <= 2 * QUOTA);
+        }
+        let queue = store.writer.state.queue.lock();
+        let is_queued = |entry: &Arc<SlabEntry>| queue.writes.iter().any(|(key, _)| *key == entry.key);
+        assert!(store.tiers.memory.as_ref().expect("memory").entries().iter().all(is_queued));
     }
 }
