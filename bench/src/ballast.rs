@@ -9,8 +9,9 @@
 //! therefore touches its memory, and then frees all but one page of each such block. The kernel
 //! allocates from the smallest free blocks first, so the phase gets pages that the host backs.
 
-use std::fs;
 use std::mem::MaybeUninit;
+
+use efc_testkit::process::proc_bytes;
 
 /// The size of a huge page, which is also the smallest free block that the kernel reports.
 const BLOCK_BYTES: usize = 2 << 20;
@@ -24,7 +25,8 @@ pub struct Ballast {
 impl Ballast {
     /// Prepares `bytes` of memory, capped at four fifths of the available memory.
     pub fn new(bytes: u64) -> Ballast {
-        let mut memory = Vec::<u8>::with_capacity(bytes.min(available_bytes() / 5 * 4) as usize);
+        let available = proc_bytes("/proc/meminfo", "MemAvailable").unwrap_or(0);
+        let mut memory = Vec::<u8>::with_capacity(bytes.min(available / 5 * 4) as usize);
         let all = memory.spare_capacity_mut();
         let start = all.as_ptr().align_offset(BLOCK_BYTES).min(all.len());
         let aligned = &mut all[start..];
@@ -51,18 +53,6 @@ fn advise(memory: &mut [MaybeUninit<u8>], advice: libc::c_int) {
     unsafe { libc::madvise(memory.as_mut_ptr().cast(), memory.len() / PAGE_BYTES * PAGE_BYTES, advice) };
 }
 
-/// Returns the machine's available memory, or 0 if it is unknown.
-fn available_bytes() -> u64 {
-    proc_bytes("/proc/meminfo", "MemAvailable:")
-}
-
-/// Returns the value of the line `name` in a file that gives sizes in KiB, or 0 if it is missing.
-fn proc_bytes(path: &str, name: &str) -> u64 {
-    let text = fs::read_to_string(path).unwrap_or_default();
-    let kib = text.lines().find_map(|l| l.strip_prefix(name)?.split_whitespace().next()?.parse::<u64>().ok());
-    kib.unwrap_or(0) * 1024
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -70,11 +60,11 @@ mod tests {
     #[test]
     fn a_ballast_touches_its_memory_and_keeps_almost_none_of_it() {
         const BYTES: u64 = 256 << 20;
-        let status = |name| proc_bytes("/proc/self/status", name);
-        let before = status("VmRSS:");
+        let status = |name| proc_bytes("/proc/self/status", name).expect("status");
+        let before = status("VmRSS");
         let _ballast = Ballast::new(BYTES);
-        assert!(status("VmHWM:") >= BYTES * 7 / 8, "the memory should have been resident");
-        assert!(status("VmRSS:") < before + BYTES / 4, "the memory should be free again");
+        assert!(status("VmHWM") >= BYTES * 7 / 8, "the memory should have been resident");
+        assert!(status("VmRSS") < before + BYTES / 4, "the memory should be free again");
         drop(Ballast::new(0));
     }
 }

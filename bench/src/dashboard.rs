@@ -4,7 +4,7 @@
 //! It then starts a real master on that history, sends reports on behalf of all the mounts, and
 //! times each page over HTTP.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use efc_client::master::MasterClient;
 use efc_common::units::now_us;
 use efc_common::usage::{ReadTier, TierUsage, Usage, Workload};
@@ -12,7 +12,7 @@ use efc_master::telemetry::{History, LEVELS};
 use efc_proto::telemetry::{MountStatus, ReportRequest, Reporter};
 use efc_proto::usage::UsageSums;
 use efc_testkit::port::Port;
-use efc_testkit::process::{Guarded, START_TIMEOUT, program, scratch};
+use efc_testkit::process::{Guarded, START_TIMEOUT, peak_rss, program, scratch};
 use serde::Serialize;
 use std::path::Path;
 use std::process::Command;
@@ -97,12 +97,6 @@ fn get(http: &str, path: &str) -> Result<usize> {
     Ok(efc_testkit::http::request("GET", &format!("http://{http}{path}"), b"")?.ok()?.body.len())
 }
 
-fn peak_memory(master: &Guarded) -> Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", master.pid()))?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
-    Ok(kib.context("VmHWM")?.parse::<u64>()? << 10)
-}
-
 /// Sends reports and polls for the master's orders (tasks for the mount) over a dedicated
 /// connection, as a real mount does.
 async fn simulate_mount(grpc: String, workloads: Vec<Workload>) -> Result<()> {
@@ -138,7 +132,7 @@ fn paths() -> Vec<String> {
 pub fn run(mounts: usize, datasets: usize) -> Result<DashboardCost> {
     let (empty, full, ports) = (scratch("idle-master")?, scratch("busy-master")?, Port::lease_many::<2>()?);
     let [grpc, http] = ports.each_ref().map(|port| format!("127.0.0.1:{}", port.number()));
-    let idle_memory = peak_memory(&start_master(empty.path(), &grpc, &http)?)?;
+    let idle_memory = peak_rss(start_master(empty.path(), &grpc, &http)?.pid())?;
     let mounts: Vec<_> = (0..mounts).map(|mount| workloads(mount, datasets)).collect();
     let history_bytes = write_history(full.path(), &mounts)?;
 
@@ -159,5 +153,5 @@ pub fn run(mounts: usize, datasets: usize) -> Result<DashboardCost> {
     let page = efc_testkit::http::request("GET", &oldest, b"")?.ok()?.body;
     ensure!(String::from_utf8_lossy(&page).contains("trainer-"), "the history has lost its oldest workloads");
     reporting.into_iter().filter(|mount| mount.is_finished()).try_for_each(|mount| runtime.block_on(mount)?)?;
-    Ok(DashboardCost { history_bytes, extra_memory_bytes: peak_memory(&master)?.saturating_sub(idle_memory), pages })
+    Ok(DashboardCost { history_bytes, extra_memory_bytes: peak_rss(master.pid())?.saturating_sub(idle_memory), pages })
 }

@@ -31,17 +31,6 @@ use std::time::{Duration, Instant};
 /// How long a process may take to report that it is ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Returns the peak resident set size of a process, in bytes.
-///
-/// # Errors
-/// Fails if the process has exited.
-pub fn peak_rss(pid: u32) -> Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|l| l.strip_prefix("VmHWM:")).context("VmHWM")?;
-    let kib: u64 = line.trim().trim_end_matches("kB").trim().parse()?;
-    Ok(kib << 10)
-}
-
 /// Returns the pid of the mount process that runs under `supervisor`.
 ///
 /// Skips killed children that have not been reaped yet. Also skips the `efc-follow` child, which

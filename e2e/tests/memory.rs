@@ -6,8 +6,8 @@
 
 use anyhow::{Context, Result, ensure};
 use efc_e2e::reader::{FileList, check_all};
-use efc_e2e::{Cluster, Mount, WorkerSpec, peak_rss, sized, wait_for, within};
-use efc_testkit::process::scratch;
+use efc_e2e::{Cluster, Mount, WorkerSpec, sized, wait_for, within};
+use efc_testkit::process::{peak_rss, scratch};
 use efc_testkit::{OssOptions, OssServer, S3Ro};
 use std::fs::File;
 use std::io::Read;

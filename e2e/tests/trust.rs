@@ -476,9 +476,7 @@ async fn fuzzing_the_listeners_causes_no_crash_or_leak() -> Result<()> {
 
 /// Returns the resident memory of a process in MiB, or 0 if it has exited.
 fn rss(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:")).unwrap_or_default();
-    line.trim().trim_end_matches(" kB").parse::<u64>().map_or(0, |kib| kib >> 10)
+    efc_testkit::process::proc_bytes(&format!("/proc/{pid}/status"), "VmRSS").map_or(0, |bytes| bytes >> 20)
 }
 
 #[test]

@@ -237,6 +237,24 @@ impl Drop for Guarded {
     }
 }
 
+/// Returns the peak resident set size of a process, in bytes.
+///
+/// # Errors
+/// Fails if the process has exited.
+pub fn peak_rss(pid: u32) -> Result<u64> {
+    proc_bytes(&format!("/proc/{pid}/status"), "VmHWM")
+}
+
+/// Returns a field in bytes from a file that gives sizes in KiB, such as `/proc/meminfo`.
+///
+/// # Errors
+/// Fails if the file cannot be read or lacks the field.
+pub fn proc_bytes(path: &str, field: &str) -> Result<u64> {
+    let text = fs::read_to_string(path).with_context(|| format!("read {path}"))?;
+    let kib = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')?.split_whitespace().next());
+    Ok(kib.with_context(|| format!("{path} has no {field}"))?.parse::<u64>()? << 10)
+}
+
 /// Returns whether a loopback TCP port accepts connections.
 pub fn connects(port: u16) -> bool {
     TcpStream::connect_timeout(&SocketAddr::from(([127, 0, 0, 1], port)), Duration::from_secs(1)).is_ok()
