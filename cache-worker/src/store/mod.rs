@@ -11,8 +11,8 @@
 //! Segments move between the tiers as follows:
 //! - A fetched segment goes to memory. If the disk's policy admits it, a background writer
 //!   soon copies it to disk, so that the cache is still warm after a crash.
-//! - The memory tier does not evict segments that are waiting to be copied. When such segments fill
-//!   the tier, new segments go straight to disk.
+//! - The memory tier does not evict segments that are waiting to be copied. When only those and hot
+//!   segments are left, new segments go straight to disk.
 //! - A second hit on disk promotes a segment to memory, if the memory tier's policy admits it.
 //!
 //! A failed or full disk causes cache misses, never errors for the caller.
@@ -123,7 +123,7 @@ pub enum Inserted {
 /// Why a segment was not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum BypassReason {
-    /// No space can be freed, because all candidates are pinned or being read.
+    /// No space can be freed, because all candidates are pinned, being read or not yet on disk.
     Busy,
     /// The eviction policy prefers the existing entries.
     NotAdmitted,
@@ -448,18 +448,31 @@ impl Store {
         let expires_ms = ttl.map_or(0, |ttl| now_ms.saturating_add(ttl.as_millis() as u64).max(1));
         let secret = self.tiers.secrets.as_ref().map_or(0, |s| s.id_for(options.dataset));
         let pinned = options.pinned;
-        Ok(PutRequest { key, pieces, len, sums, pinned, expires_ms, secret, trial: true, admitted: false })
+        Ok(PutRequest {
+            key,
+            pieces,
+            len,
+            sums,
+            pinned,
+            expires_ms,
+            secret,
+            trial: true,
+            has_fallback: false,
+            admitted: false,
+        })
     }
 
     /// Stores a segment in memory and queues it to be copied to disk.
     ///
-    /// Entries that are waiting for that copy are not evicted unless the disks hang. If such
-    /// entries fill the tier, this call fails and the caller writes to disk itself. Slow disks
-    /// therefore throttle fetches instead of losing fetched data.
+    /// Entries that are waiting for that copy are not evicted unless the disks hang. If the tier
+    /// holds only those and hot entries, this call fails and the caller writes to disk itself. Slow
+    /// disks therefore throttle fetches instead of losing fetched data.
     fn put_memory(&self, memory: &Slab, request: &PutRequest<'_>) -> std::result::Result<Arc<SlabEntry>, BypassReason> {
         let copies = self.writer.is_copying();
         let can_evict = |e: &SlabEntry| !copies || e.copy_resolved.load(Relaxed);
-        let entry = memory.put(request, &can_evict)?;
+        let disk = self.tiers.disk_for(&request.key).filter(|_| copies && !request.pinned);
+        let has_fallback = disk.is_some_and(|disk| disk.admits(&request.key, request.len, false));
+        let entry = memory.put(&PutRequest { has_fallback, ..*request }, &can_evict)?;
         self.writer.offer(&entry);
         Ok(entry)
     }

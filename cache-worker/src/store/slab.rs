@@ -99,6 +99,8 @@ pub(super) struct PutRequest<'a> {
     pub(super) secret: u32,
     /// See [`Candidate::trial`].
     pub(super) trial: bool,
+    /// See [`Candidate::has_fallback`].
+    pub(super) has_fallback: bool,
     /// Whether [`Slab::admits`] has already accepted this key.
     pub(super) admitted: bool,
 }
@@ -459,9 +461,9 @@ impl Slab {
         true
     }
 
-    /// Returns all entries. The slab cannot evict them until the caller drops them.
-    pub(super) fn entries(&self) -> Vec<Arc<SlabEntry>> {
-        self.state.lock().slots.iter().flatten().cloned().collect()
+    /// Returns the keys of all entries.
+    pub(super) fn keys(&self) -> Vec<SegmentKey> {
+        self.state.lock().slots.iter().flatten().map(|entry| entry.key).collect()
     }
 
     /// Calls `each` for every entry of `content`, whose segments are `0..segments`.

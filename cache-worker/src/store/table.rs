@@ -134,7 +134,7 @@ pub(super) struct SlabTable {
 
 /// Describes a key to the eviction policy.
 pub(super) fn candidate(key: &SegmentKey, len: u32, trial: bool) -> Candidate {
-    Candidate { hash: key_hash(key), cost: cost(len) as u32, full: false, trial }
+    Candidate { hash: key_hash(key), cost: cost(len) as u32, trial, ..Candidate::default() }
 }
 
 impl SlabTable {

@@ -82,7 +82,8 @@ pub(super) struct Writer {
 }
 
 enum Job {
-    Write(Arc<SlabEntry>),
+    /// Carries the bytes that the write adds to the backlog.
+    Write(Arc<SlabEntry>, u64),
     Promote(Arc<SlabEntry>),
 }
 
@@ -108,9 +109,10 @@ impl Writer {
     /// Offers the memory entries that a previous process left, which makes them evictable in time.
     /// Call this when the disks can be written. Only the first call has an effect.
     pub(super) fn offer_recovered(&self) {
-        if let Some(memory) = self.state.tiers.memory.as_ref().filter(|_| self.thread.is_some()) {
-            self.recovered.call_once(|| memory.entries().iter().for_each(|entry| self.offer(entry)));
-        }
+        self.recovered.call_once(|| {
+            let keys = self.state.tiers.memory.iter().flat_map(|memory| memory.keys());
+            keys.filter_map(|key| self.state.pending(&key)).for_each(|entry| self.offer(&entry));
+        });
     }
 
     /// Queues a memory entry for writing, if it is new and the disk's policy admits it.
@@ -221,6 +223,11 @@ impl Queue {
         self.busy_since.is_some_and(|since| since.elapsed() >= HANG_TIMEOUT)
     }
 
+    fn begin(&mut self, entry: &SlabEntry) {
+        self.busy = Some((entry.key, entry.pinned.load(Relaxed)));
+        (self.busy_since, self.cancelled) = (Some(Instant::now()), false);
+    }
+
     fn retain_writes(&mut self, mut keep: impl FnMut(&SegmentKey) -> bool) {
         self.writes.retain(|(key, bytes)| {
             let is_kept = keep(key);
@@ -247,8 +254,22 @@ impl Queue {
 
 impl Job {
     fn entry(&self) -> &Arc<SlabEntry> {
-        let (Job::Write(e) | Job::Promote(e)) = self;
+        let (Job::Write(e, _) | Job::Promote(e)) = self;
         e
+    }
+
+    /// Releases the entry, and returns the bytes that leave the backlog.
+    fn finish(self) -> u64 {
+        match self {
+            Job::Write(entry, bytes) => {
+                entry.copy_resolved.store(true, Relaxed);
+                bytes
+            }
+            Job::Promote(entry) => {
+                entry.offered.store(false, Relaxed);
+                0
+            }
+        }
     }
 }
 
@@ -261,20 +282,15 @@ impl WriterState {
         let mut buffer = Vec::new();
         while let Some(job) = self.wait() {
             let target = match &job {
-                Job::Write(e) => self.tiers.disk_for(&e.key),
+                Job::Write(e, _) => self.tiers.disk_for(&e.key),
                 Job::Promote(_) => self.tiers.memory.as_ref(),
             };
             if let Some(target) = target {
                 self.copy(&job, target, &mut buffer);
             }
-            let bytes = matches!(job, Job::Write(_)) as u64 * cost(job.entry().len);
             let key = job.entry().key;
-            match &job {
-                Job::Write(e) => e.copy_resolved.store(true, Relaxed),
-                Job::Promote(e) => e.offered.store(false, Relaxed),
-            }
             // Drop the entry first, so that it can be evicted by the time that `flush` returns.
-            drop(job);
+            let bytes = job.finish();
             let mut q = self.queue.lock();
             // Stay busy until a cancelled copy is gone, so that `flush` waits for its removal.
             if let Some(target) = target.filter(|_| q.cancelled) {
@@ -295,9 +311,8 @@ impl WriterState {
             let has_room = || self.tiers.memory.as_ref().is_some_and(|memory| memory.is_stable(true));
             let delay = q.delayed_until(Instant::now()).filter(|_| has_room());
             let write = if delay.is_none() { self.next_write(&mut q) } else { None };
-            if let Some(job) = write.map(Job::Write).or_else(|| q.promotions.pop_front().map(Job::Promote)) {
-                q.busy = Some((job.entry().key, job.entry().pinned.load(Relaxed)));
-                (q.busy_since, q.cancelled) = (Some(Instant::now()), false);
+            if let Some(job) = write.or_else(|| q.promotions.pop_front().map(Job::Promote)) {
+                q.begin(job.entry());
                 return Some(job);
             }
             if let Some(until) = delay {
@@ -312,13 +327,12 @@ impl WriterState {
     }
 
     /// Takes the oldest write that is still needed. The write stays in the backlog until it ends.
-    fn next_write(&self, q: &mut Queue) -> Option<Arc<SlabEntry>> {
+    fn next_write(&self, q: &mut Queue) -> Option<Job> {
         loop {
             let (key, bytes) = q.writes.pop_front()?;
-            q.backlog_bytes -= bytes;
-            if let Some(entry) = self.pending(&key) {
-                q.backlog_bytes += cost(entry.len);
-                return Some(entry);
+            match self.pending(&key) {
+                Some(entry) => return Some(Job::Write(entry, bytes)),
+                None => q.backlog_bytes -= bytes,
             }
         }
     }
@@ -352,6 +366,7 @@ impl WriterState {
             expires_ms: entry.expires_ms,
             secret: entry.secret,
             trial: false,
+            has_fallback: false,
             admitted: true,
         };
         let can_evict = |e: &SlabEntry| !promote || e.copy_resolved.load(Relaxed);
@@ -405,7 +420,7 @@ mod tests {
             assert!(store.writer.backlog_bytes() <= 2 * QUOTA);
         }
         let queue = store.writer.state.queue.lock();
-        let is_queued = |entry: &Arc<SlabEntry>| queue.writes.iter().any(|(key, _)| *key == entry.key);
-        assert!(store.tiers.memory.as_ref().expect("memory").entries().iter().all(is_queued));
+        let is_queued = |key: &SegmentKey| queue.writes.iter().any(|(queued, _)| queued == key);
+        assert!(store.tiers.memory.as_ref().expect("memory").keys().iter().all(is_queued));
     }
 }

@@ -15,6 +15,8 @@ pub(super) struct ListNode {
     pub(super) hash: u32,
     /// The policy's logical time when an access to the entry was last counted.
     pub(super) stamp: u32,
+    /// The number of counted hits since the entry was added, up to 255.
+    pub(super) hits: u8,
     /// The list that contains the entry, or [`ABSENT`].
     pub(super) list: u8,
 }
@@ -73,10 +75,11 @@ impl<const N: usize> Lists<N> {
     pub(super) fn add(&mut self, id: u32, list: u8, hash: u32, cost: u32, stamp: u32) {
         self.unlink(id);
         let at = id as usize;
+        let node = ListNode { prev: NONE, next: NONE, cost, hash, stamp, hits: 0, list: ABSENT };
         if at >= self.nodes.len() {
-            self.nodes.resize(at + 1, ListNode { prev: NONE, next: NONE, cost: 0, hash: 0, stamp: 0, list: ABSENT });
+            self.nodes.resize(at + 1, node);
         }
-        self.nodes[at] = ListNode { prev: NONE, next: NONE, cost, hash, stamp, list: ABSENT };
+        self.nodes[at] = node;
         self.push(id, list);
     }
 

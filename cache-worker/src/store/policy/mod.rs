@@ -29,7 +29,7 @@ pub enum Policy {
 }
 
 /// A key that the tier is about to store.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Candidate {
     /// The hash of the key, which is the same in every tier of a process.
     pub(super) hash: u32,
@@ -40,6 +40,8 @@ pub(super) struct Candidate {
     /// Whether the policy may admit the entry provisionally, into a small window of recent entries.
     /// If not, the entry must be more valuable than the one it displaces.
     pub(super) trial: bool,
+    /// Whether a slower tier will store the entry if this tier does not.
+    pub(super) has_fallback: bool,
 }
 
 /// The interface between a tier and its eviction policy.

@@ -6,12 +6,14 @@
 //! cache is a segmented LRU, in which a hit moves an entry from the probation list to the protected
 //! list.
 //!
-//! This implementation differs from the paper in two ways:
+//! This implementation differs from the paper in three ways:
 //! - A candidate's access count must exceed the resident's by [`LEAD_MIN`]. During a pass over a
 //!   dataset, the visited keys are one count ahead of the rest, so a lead of one means nothing.
 //!   Because residents win ties and near-ties, a scan of any length leaves the main cache intact.
 //! - Closely spaced hits on an entry count once. A client that reads a segment in 16 pieces has
 //!   accessed it only once.
+//! - Entries cannot leave the window while they are being read or wait for their copy to disk. A
+//!   new entry then displaces a resident. It spares hot residents if a disk can store it instead.
 
 use super::list::{Lists, NONE};
 use super::sketch::Sketch;
@@ -22,6 +24,8 @@ const PROBATION: u8 = 1;
 const PROTECTED: u8 = 2;
 /// The margin by which a candidate's access count must exceed the resident's.
 const LEAD_MIN: u64 = 2;
+/// The number of hits that make an entry hot. A prefetched entry gets one from its first read.
+const HOT_HITS_MIN: u8 = 2;
 /// The number of counted accesses to other keys that must separate two hits on an entry for the
 /// second hit to count. Caches with few entries use a lower threshold.
 const CORRELATED_MAX: u32 = 64;
@@ -66,6 +70,11 @@ impl ScanResistant {
 
     fn beats(&self, candidate: u32, resident: u32) -> bool {
         self.sketch.estimate(candidate) >= self.sketch.estimate(resident) + LEAD_MIN
+    }
+
+    /// Returns whether an entry was read repeatedly, and its access count has not aged away.
+    fn is_hot(&self, id: u32) -> bool {
+        self.lists.get(id).is_some_and(|n| n.hits >= HOT_HITS_MIN && self.sketch.estimate(n.hash) > 0)
     }
 
     fn count(&mut self, hash: u32) {
@@ -119,6 +128,7 @@ impl EvictionPolicy for ScanResistant {
         let counted = now.wrapping_sub(node.stamp) >= period;
         if counted {
             node.stamp = now.wrapping_add(1);
+            node.hits = node.hits.saturating_add(1);
             self.count(hash);
         }
         let to = if list == PROBATION && counted { PROTECTED } else { list };
@@ -133,10 +143,11 @@ impl EvictionPolicy for ScanResistant {
 
     fn victim(&mut self, c: Candidate, usable: &mut dyn FnMut(u32) -> bool) -> Option<u32> {
         // Compare with half the window, because inserts in progress are not in the list yet.
-        if c.trial
-            && self.lists.bytes(WINDOW) + c.cost as u64 > self.window_bytes / 2
-            && let Some(leaving) = self.lists.oldest(WINDOW, VICTIM_SCAN_MAX, usable)
-        {
+        if c.trial && self.lists.bytes(WINDOW) + c.cost as u64 > self.window_bytes / 2 {
+            let Some(leaving) = self.lists.oldest(WINDOW, VICTIM_SCAN_MAX, usable) else {
+                let resident = self.main_tail(&mut |id| usable(id) && !(c.has_fallback && self.is_hot(id)))?;
+                return self.take(resident);
+            };
             let Some(resident) = self.main_tail(usable) else { return self.take(leaving) };
             let hash = |id| self.lists.get(id).map_or(0, |n| n.hash);
             if !self.beats(hash(leaving), hash(resident)) {

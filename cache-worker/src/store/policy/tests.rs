@@ -44,7 +44,7 @@ impl Sim {
             return true;
         }
         let full = self.used + cost as u64 > self.capacity;
-        let c = Candidate { hash: mix(key) as u32, cost, full, trial: self.trial };
+        let c = Candidate { hash: mix(key) as u32, cost, full, trial: self.trial, has_fallback: false };
         self.policy.seen(c.hash);
         if !self.policy.admit(c) {
             return false;
@@ -167,7 +167,7 @@ fn a_recency_bound_load_still_hits_through_the_window() {
 #[test]
 fn many_reads_of_one_entry_in_a_row_count_once() {
     let mut p = scan::ScanResistant::new(1 << 30);
-    let c = |n: u32| Candidate { hash: n, cost: UNIT, full: false, trial: false };
+    let c = |n: u32| Candidate { hash: n, cost: UNIT, ..Candidate::default() };
     for id in 0..1000 {
         p.seen(id);
         p.insert(id, c(id));
@@ -179,10 +179,38 @@ fn many_reads_of_one_entry_in_a_row_count_once() {
 }
 
 #[test]
+fn a_candidate_with_a_fallback_displaces_only_cold_residents_while_the_window_is_busy() {
+    const RESIDENTS: u32 = 64;
+    let mut p = scan::ScanResistant::new((2 * RESIDENTS * UNIT).into());
+    let c = |n: u32| Candidate { hash: n, cost: UNIT, full: true, trial: true, has_fallback: true };
+    for id in 0..2 * RESIDENTS {
+        p.seen(id);
+        p.insert(id, c(id));
+    }
+    // A prefetched entry gets one hit from its first read, which does not make it hot.
+    assert!((0..RESIDENTS).all(|id| p.hit(id)) && (0..RESIDENTS / 2).all(|id| p.hit(id)));
+    let victims = |p: &mut scan::ScanResistant, c| {
+        std::iter::from_fn(|| p.victim(c, &mut |id| id < RESIDENTS)).collect::<std::collections::BTreeSet<_>>()
+    };
+    assert_eq!(victims(&mut p, c(1000)), (RESIDENTS / 2..RESIDENTS).collect());
+    assert!(p.victim(Candidate { has_fallback: false, ..c(1000) }, &mut |id| id == 0).is_some());
+
+    // Hot entries cool down once the traffic has moved on to other keys.
+    (0..20).for_each(|_| (2000..2064).for_each(|hash| p.seen(hash)));
+    assert_eq!(victims(&mut p, c(1000)), (1..RESIDENTS / 2).collect());
+}
+
+#[test]
 fn victims_are_usable_and_never_chosen_twice() {
     for p in POLICIES {
         let mut policy = build(p, 1 << 20);
-        let c = |n: u32| Candidate { hash: mix(n as u64) as u32, cost: UNIT, full: true, trial: n.is_multiple_of(2) };
+        let c = |n: u32| Candidate {
+            hash: mix(n as u64) as u32,
+            cost: UNIT,
+            full: true,
+            trial: n.is_multiple_of(2),
+            has_fallback: false,
+        };
         for id in 0..200 {
             policy.insert(id, c(id));
         }

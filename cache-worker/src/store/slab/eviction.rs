@@ -59,7 +59,7 @@ impl Slab {
         s.policy.resize(quota);
         let limit = self.resident_limit(s);
         // The policy expects to be told which entry needs the space, so pass a placeholder.
-        let anybody = Candidate { hash: 0, cost: 0, full: true, trial: false };
+        let anybody = Candidate { full: true, ..Candidate::default() };
         while s.resident > limit && self.evict_one(s, anybody, &|_| true, &mut out) {}
         drop(guard);
         self.counters.removed(self.shared.tier, Removal::Capacity, out.len() as u64);
@@ -112,7 +112,7 @@ impl Slab {
         if s.pinned + bytes > limit {
             return Err(BypassReason::Busy);
         }
-        let c = Candidate { full, ..candidate(&r.key, r.len, r.trial) };
+        let c = Candidate { full, has_fallback: r.has_fallback, ..candidate(&r.key, r.len, r.trial) };
         if !r.admitted {
             s.policy.seen(c.hash);
             if !s.policy.admit(c) && !r.pinned {
