@@ -29,8 +29,8 @@ const INSERTS_MAX: usize = 4;
 /// The maximum number of concurrent disk writes, across all fetches, for segments that the memory
 /// tier did not accept.
 const DISK_WRITES_MAX: usize = 16;
-/// How long a fetch waits for a disk write permit. After that, the disks are considered hung and
-/// the segment is not cached. Later fetches do not wait at all until a disk write completes.
+/// How long a fetch waits for a disk write permit, and then for the write. After that, the disks
+/// are considered hung, and later fetches do not wait at all until a disk write completes.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs a worker's fetches within its concurrency and memory limits.
@@ -168,12 +168,16 @@ impl Fetcher {
         let (store, turns, hang) = (self.store.clone(), self.disk_writes.clone(), self.disks_hang.clone());
         async move {
             let max_wait = if hang.load(Relaxed) { Duration::ZERO } else { DISK_TIMEOUT };
-            let Ok(Ok(turn)) = timeout(max_wait, turns.acquire_owned()).await else {
-                if !hang.swap(true, Relaxed) {
+            let report_hang = || {
+                if !max_wait.is_zero() && !hang.swap(true, Relaxed) {
                     tracing::warn!("cache disks are not responding; fetched data is not cached until they recover");
                 }
+            };
+            let Ok(Ok(turn)) = timeout(max_wait, turns.acquire_owned()).await else {
+                report_hang();
                 return store.count_disk_backlog();
             };
+            let hang = hang.clone();
             let write = spawn_blocking(move || {
                 let _turn = turn;
                 match store.insert_disk(flight.file.key(index), &pieces, &sums, flight.file.keep) {
@@ -183,8 +187,11 @@ impl Fetcher {
                 }
                 hang.store(false, Relaxed);
             });
-            if let Err(e) = write.await {
-                tracing::error!(error = %e, "storing a segment failed");
+            match timeout(max_wait, write).await {
+                Ok(Ok(())) => {}
+                Ok(Err(e)) => tracing::error!(error = %e, "storing a segment failed"),
+                // The write goes on in the background, and readers get the flight's buffers.
+                Err(_) => report_hang(),
             }
         }
     }

@@ -2,6 +2,7 @@
 //! share one binary so that the support code is compiled only once.
 
 mod data_plane;
+mod frozen_disk;
 mod process;
 mod shared;
 mod support;
