@@ -1,8 +1,11 @@
 //! Prefetches small files that mounts expect to read soon (decision 0019).
 //!
-//! Prefetching must not slow down real reads, so it only uses free cache space and three quarters
-//! of the fetch slots. It is disabled for rate-limited sources, where it would compete with real
-//! reads for the limit.
+//! Prefetching must not slow down real reads, so it only uses free space in the slowest tier and
+//! three quarters of the fetch slots. It is disabled for rate-limited sources, where it would
+//! compete with real reads for the limit.
+//!
+//! On its way to a disk, a file passes through the memory tier like any other. The default eviction
+//! policy keeps hot data there, whereas `lru` moves it to the disk.
 
 use crate::flight::{FileVersion, SegmentSource};
 use crate::service::Service;

@@ -457,7 +457,7 @@ impl Store {
             expires_ms,
             secret,
             trial: true,
-            has_fallback: false,
+            spares_hot: false,
             admitted: false,
         })
     }
@@ -470,9 +470,9 @@ impl Store {
     fn put_memory(&self, memory: &Slab, request: &PutRequest<'_>) -> std::result::Result<Arc<SlabEntry>, BypassReason> {
         let copies = self.writer.is_copying();
         let can_evict = |e: &SlabEntry| !copies || e.copy_resolved.load(Relaxed);
-        let disk = self.tiers.disk_for(&request.key).filter(|_| copies && !request.pinned);
-        let has_fallback = disk.is_some_and(|disk| disk.admits(&request.key, request.len, false));
-        let entry = memory.put(&PutRequest { has_fallback, ..*request }, &can_evict)?;
+        let has_secret = self.tiers.secrets.as_ref().is_none_or(|secrets| secrets.has(request.secret));
+        let spares_hot = copies && has_secret && !request.pinned && self.writer.backlog_bytes() > 0;
+        let entry = memory.put(&PutRequest { spares_hot, ..*request }, &can_evict)?;
         self.writer.offer(&entry);
         Ok(entry)
     }

@@ -99,8 +99,8 @@ pub(super) struct PutRequest<'a> {
     pub(super) secret: u32,
     /// See [`Candidate::trial`].
     pub(super) trial: bool,
-    /// See [`Candidate::has_fallback`].
-    pub(super) has_fallback: bool,
+    /// See [`Candidate::spares_hot`].
+    pub(super) spares_hot: bool,
     /// Whether [`Slab::admits`] has already accepted this key.
     pub(super) admitted: bool,
 }

@@ -165,29 +165,32 @@ fn a_scan_over_the_disk_does_not_churn_memory() {
     assert!(moved < 4 * 2048 / 10, "{moved} entries moved in 4 passes");
 }
 
-/// Reads 100 segments repeatedly, and then stores `scan` while none of its segments can be evicted,
-/// as with a slow disk writer. Returns how many of the hot segments have left the memory tier.
-fn hot_segments_displaced(config: StoreConfig, scan: std::ops::Range<u64>) -> usize {
-    let (store, hot) = (open(config).expect("open"), 0..100);
+/// Opens a store and reads the segments `0..100` repeatedly.
+fn with_hot_segments(config: StoreConfig) -> Arc<Store> {
+    let store = open(config).expect("open");
     // The last segments push the hot ones out of the policy's window.
-    (0..hot.end + 20).for_each(|n| _ = insert(&store, n));
+    (0..120).for_each(|n| _ = insert(&store, n));
     store.flush();
-    (0..5).for_each(|_| hot.clone().for_each(|n| _ = store.get(&key(n))));
-    let guards = Vec::from_iter(scan.map(|n| insert(&store, n)));
-    assert!(guards.iter().all(|inserted| matches!(inserted, Inserted::Stored(_))));
-    hot.filter(|n| tier_of(&store, *n) != Some(Tier::Memory)).count()
+    (0..5).for_each(|_| (0..100).for_each(|n| _ = store.get(&key(n))));
+    store
 }
 
 #[test]
 fn a_scan_that_outruns_the_disk_writer_leaves_hot_data_in_memory() {
     let dir = TierKind::Disk.dir();
-    assert_eq!(hot_segments_displaced(two_tiers(dir.path(), 32 << 20, 256 << 20), 1000..1400), 0);
+    let store = with_hot_segments(two_tiers(dir.path(), 32 << 20, 256 << 20));
+    store.writer.stop();
+    (1000..1400).for_each(|n| assert!(matches!(insert(&store, n), Inserted::Stored(_)), "{n}"));
+    assert_eq!((0..100).filter(|n| tier_of(&store, *n) != Some(Tier::Memory)).count(), 0);
 }
 
 #[test]
-fn without_a_disk_a_stalled_reader_does_not_keep_new_data_out_of_memory() {
+fn a_stalled_reader_does_not_keep_new_data_out_of_a_hot_cache() {
     let dir = TierKind::Memfd.dir();
-    assert!(hot_segments_displaced(TierKind::Memfd.config(dir.path(), 32 << 20), 1000..1130) > 0);
+    let store = with_hot_segments(TierKind::Memfd.config(dir.path(), 32 << 20));
+    let guards = Vec::from_iter((1000..1130).map(|n| insert(&store, n)));
+    assert!(guards.iter().all(|inserted| matches!(inserted, Inserted::Stored(_))));
+    assert!((0..100).any(|n| !store.contains(&key(n))), "the new segments should have needed the space");
 }
 
 #[test]

@@ -200,12 +200,17 @@ impl Writer {
         }
         q.flushing -= 1;
     }
+
+    /// Tells the thread to exit after the current copy.
+    pub(super) fn stop(&self) {
+        self.state.queue.lock().stop = true;
+        self.state.work.notify_one();
+    }
 }
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        self.state.queue.lock().stop = true;
-        self.state.work.notify_one();
+        self.stop();
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
@@ -366,7 +371,7 @@ impl WriterState {
             expires_ms: entry.expires_ms,
             secret: entry.secret,
             trial: false,
-            has_fallback: false,
+            spares_hot: false,
             admitted: true,
         };
         let can_evict = |e: &SlabEntry| !promote || e.copy_resolved.load(Relaxed);
@@ -412,9 +417,8 @@ mod tests {
         let dir = TierKind::Disk.dir();
         let store = open(two_tiers(dir.path(), QUOTA, 64 << 20)).expect("open");
         // A stopped thread stands in for one that is stuck in a write.
-        let mut queue = store.writer.state.queue.lock();
-        (queue.stop, queue.busy_since) = (true, Some(Instant::now() - HANG_TIMEOUT));
-        drop(queue);
+        store.writer.stop();
+        store.writer.state.queue.lock().busy_since = Some(Instant::now() - HANG_TIMEOUT);
         for n in 0..400 {
             assert!(matches!(insert(&store, n), Inserted::Stored(s) if s.tier() == Tier::Memory), "{n}");
             assert!(store.writer.backlog_bytes() <= 2 * QUOTA);

@@ -15,7 +15,7 @@ pub(super) struct ListNode {
     pub(super) hash: u32,
     /// The policy's logical time when an access to the entry was last counted.
     pub(super) stamp: u32,
-    /// The number of counted hits since the entry was added, up to 255.
+    /// The number of counted hits on the entry, up to 255.
     pub(super) hits: u8,
     /// The list that contains the entry, or [`ABSENT`].
     pub(super) list: u8,

@@ -40,8 +40,8 @@ pub(super) struct Candidate {
     /// Whether the policy may admit the entry provisionally, into a small window of recent entries.
     /// If not, the entry must be more valuable than the one it displaces.
     pub(super) trial: bool,
-    /// Whether a slower tier will store the entry if this tier does not.
-    pub(super) has_fallback: bool,
+    /// Whether the entry should rather go to a slower tier than displace data that is read often.
+    pub(super) spares_hot: bool,
 }
 
 /// The interface between a tier and its eviction policy.

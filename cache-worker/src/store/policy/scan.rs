@@ -9,11 +9,11 @@
 //! This implementation differs from the paper in three ways:
 //! - A candidate's access count must exceed the resident's by [`LEAD_MIN`]. During a pass over a
 //!   dataset, the visited keys are one count ahead of the rest, so a lead of one means nothing.
-//!   Because residents win ties and near-ties, a scan of any length leaves the main cache intact.
+//!   Because residents win ties and near-ties, a scan does not flush the main cache.
 //! - Closely spaced hits on an entry count once. A client that reads a segment in 16 pieces has
 //!   accessed it only once.
 //! - Entries cannot leave the window while they are being read or wait for their copy to disk. A
-//!   new entry then displaces a resident. It spares hot residents if a disk can store it instead.
+//!   new entry then displaces a resident. It spares hot residents if it can go to a disk.
 
 use super::list::{Lists, NONE};
 use super::sketch::Sketch;
@@ -68,6 +68,21 @@ impl ScanResistant {
         [probation, protected].into_iter().flatten().min_by_key(count)
     }
 
+    /// Returns the main cache's next victim among the entries that are not hot.
+    fn cold_tail(&mut self, usable: &mut dyn FnMut(u32) -> bool) -> Option<u32> {
+        // Hot entries would otherwise gather at the tails and hide the cold ones from the search.
+        for list in [PROBATION, PROTECTED] {
+            for _ in 0..VICTIM_SCAN_MAX {
+                let id = self.lists.tail(list);
+                if !self.is_hot(id) {
+                    break;
+                }
+                self.lists.move_to(id, list);
+            }
+        }
+        self.main_tail(&mut |id| usable(id) && !self.is_hot(id))
+    }
+
     fn beats(&self, candidate: u32, resident: u32) -> bool {
         self.sketch.estimate(candidate) >= self.sketch.estimate(resident) + LEAD_MIN
     }
@@ -117,6 +132,10 @@ impl EvictionPolicy for ScanResistant {
     fn insert(&mut self, id: u32, c: Candidate) {
         let list = if c.trial { WINDOW } else { PROBATION };
         self.lists.add(id, list, c.hash, c.cost, self.now);
+        // An entry that skips the window has proved itself in another tier or an earlier process.
+        if let Some(node) = self.lists.get_mut(id).filter(|_| !c.trial) {
+            node.hits = HOT_HITS_MIN;
+        }
         self.spill(WINDOW, self.window_bytes);
     }
 
@@ -145,8 +164,8 @@ impl EvictionPolicy for ScanResistant {
         // Compare with half the window, because inserts in progress are not in the list yet.
         if c.trial && self.lists.bytes(WINDOW) + c.cost as u64 > self.window_bytes / 2 {
             let Some(leaving) = self.lists.oldest(WINDOW, VICTIM_SCAN_MAX, usable) else {
-                let resident = self.main_tail(&mut |id| usable(id) && !(c.has_fallback && self.is_hot(id)))?;
-                return self.take(resident);
+                let resident = if c.spares_hot { self.cold_tail(usable) } else { self.main_tail(usable) };
+                return self.take(resident?);
             };
             let Some(resident) = self.main_tail(usable) else { return self.take(leaving) };
             let hash = |id| self.lists.get(id).map_or(0, |n| n.hash);

@@ -44,7 +44,7 @@ impl Sim {
             return true;
         }
         let full = self.used + cost as u64 > self.capacity;
-        let c = Candidate { hash: mix(key) as u32, cost, full, trial: self.trial, has_fallback: false };
+        let c = Candidate { hash: mix(key) as u32, cost, full, trial: self.trial, spares_hot: false };
         self.policy.seen(c.hash);
         if !self.policy.admit(c) {
             return false;
@@ -179,10 +179,10 @@ fn many_reads_of_one_entry_in_a_row_count_once() {
 }
 
 #[test]
-fn a_candidate_with_a_fallback_displaces_only_cold_residents_while_the_window_is_busy() {
+fn a_candidate_can_spare_hot_residents_while_the_window_is_busy() {
     const RESIDENTS: u32 = 64;
     let mut p = scan::ScanResistant::new((2 * RESIDENTS * UNIT).into());
-    let c = |n: u32| Candidate { hash: n, cost: UNIT, full: true, trial: true, has_fallback: true };
+    let c = |n: u32| Candidate { hash: n, cost: UNIT, full: true, trial: true, spares_hot: true };
     for id in 0..2 * RESIDENTS {
         p.seen(id);
         p.insert(id, c(id));
@@ -193,11 +193,23 @@ fn a_candidate_with_a_fallback_displaces_only_cold_residents_while_the_window_is
         std::iter::from_fn(|| p.victim(c, &mut |id| id < RESIDENTS)).collect::<std::collections::BTreeSet<_>>()
     };
     assert_eq!(victims(&mut p, c(1000)), (RESIDENTS / 2..RESIDENTS).collect());
-    assert!(p.victim(Candidate { has_fallback: false, ..c(1000) }, &mut |id| id == 0).is_some());
+    assert!(p.victim(Candidate { spares_hot: false, ..c(1000) }, &mut |id| id == 0).is_some());
 
     // Hot entries cool down once the traffic has moved on to other keys.
     (0..20).for_each(|_| (2000..2064).for_each(|hash| p.seen(hash)));
     assert_eq!(victims(&mut p, c(1000)), (1..RESIDENTS / 2).collect());
+}
+
+#[test]
+fn hot_residents_do_not_hide_cold_ones() {
+    const HOT: u32 = 3 * VICTIM_SCAN_MAX as u32;
+    let mut p = scan::ScanResistant::new((2 * HOT * UNIT).into());
+    let c = |n: u32| Candidate { hash: n, cost: UNIT, full: true, trial: n >= HOT, spares_hot: true };
+    for id in 0..2 * HOT {
+        p.seen(id);
+        p.insert(id, c(id));
+    }
+    assert_eq!((0..3).find_map(|_| p.victim(c(2 * HOT), &mut |id| id <= HOT)), Some(HOT));
 }
 
 #[test]
@@ -209,7 +221,7 @@ fn victims_are_usable_and_never_chosen_twice() {
             cost: UNIT,
             full: true,
             trial: n.is_multiple_of(2),
-            has_fallback: false,
+            spares_hot: false,
         };
         for id in 0..200 {
             policy.insert(id, c(id));

@@ -112,7 +112,7 @@ impl Slab {
         if s.pinned + bytes > limit {
             return Err(BypassReason::Busy);
         }
-        let c = Candidate { full, has_fallback: r.has_fallback, ..candidate(&r.key, r.len, r.trial) };
+        let c = Candidate { full, spares_hot: r.spares_hot, ..candidate(&r.key, r.len, r.trial) };
         if !r.admitted {
             s.policy.seen(c.hash);
             if !s.policy.admit(c) && !r.pinned {
