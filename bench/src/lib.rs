@@ -14,6 +14,7 @@
 //! access to a mount has a timeout. A run leaves nothing behind, even if it fails.
 
 pub mod ballast;
+mod buffer;
 pub mod cli;
 pub mod dashboard;
 pub mod data;

@@ -3,6 +3,7 @@
 //! Both hold the same small files. Once the kernel has cached them, opening, reading and closing a
 //! file on the mount should not reach the mount process at all.
 
+use crate::buffer::ReadBuffer;
 use crate::data::BenchData;
 use crate::run::{RunSettings, mount_env};
 use crate::tool::{Tool, ToolMount, mount};
@@ -44,7 +45,7 @@ pub struct WarmReport {
 /// Opens, reads and closes every small file under `root` on one thread, and returns the elapsed
 /// seconds. Checks only the lengths, because the warm-up pass has verified the content.
 fn pass(root: &Path, data: &BenchData) -> Result<f64> {
-    let mut buffer = vec![0; 128 << 10];
+    let mut buffer = ReadBuffer::new(128 << 10);
     // Build the paths before starting the clock.
     let files: Vec<_> = data.small.iter().map(|f| (root.join(&f.path), f.size)).collect();
     let start = Instant::now();

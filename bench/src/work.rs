@@ -6,11 +6,11 @@
 //!
 //! The workloads have no timeouts. Callers run them under [`efc_testkit::FuseGuard::with_timeout`].
 
+use crate::buffer::ReadBuffer;
 use crate::data::{BIG, BenchData, SMALL, TREE, tree_file};
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -44,12 +44,12 @@ pub struct Tally {
 /// Fails if a read fails or returns wrong data.
 pub fn sequential(mount: &Path, data: &BenchData) -> Result<Tally> {
     let path = mount.join(BIG);
-    let mut buffer = vec![0; SEQUENTIAL_BYTES];
+    let mut buffer = ReadBuffer::new(SEQUENTIAL_BYTES);
     let start = Instant::now();
     let mut file = File::open(&path).with_context(|| format!("open {}", path.display()))?;
     let mut at = 0;
     loop {
-        let size = read_full(&mut file, &mut buffer).with_context(|| format!("read {BIG} at {at}"))?;
+        let size = buffer.read_from(&mut file).with_context(|| format!("read {BIG} at {at}"))?;
         if size == 0 {
             break;
         }
@@ -62,17 +62,6 @@ pub fn sequential(mount: &Path, data: &BenchData) -> Result<Tally> {
     }
     ensure!(at == data.plan.big_bytes, "{BIG} has {at} bytes instead of {}", data.plan.big_bytes);
     Ok(Tally { ops: 1, bytes: at, seconds: start.elapsed().as_secs_f64(), p99_us: 0 })
-}
-
-fn read_full(file: &mut File, buffer: &mut [u8]) -> std::io::Result<usize> {
-    let mut size = 0;
-    while size < buffer.len() {
-        match file.read(&mut buffer[size..])? {
-            0 => break,
-            n => size += n,
-        }
-    }
-    Ok(size)
 }
 
 /// Runs `job(index, latencies)` on `jobs` threads. Each job returns the number of bytes it read. An
@@ -134,7 +123,7 @@ pub fn small(mount: &Path, data: &BenchData, readers: usize, shuffled: bool) -> 
     ensure!(listed == data.small.len(), "{SMALL} lists {listed} files instead of {}", data.small.len());
     let (next, failed) = (AtomicUsize::new(0), AtomicBool::new(false));
     let reads = threads(readers, &failed, |_, latencies| {
-        let mut buffer = vec![0; SMALL_BUFFER_BYTES];
+        let mut buffer = ReadBuffer::new(SMALL_BUFFER_BYTES);
         let mut bytes = 0;
         while !failed.load(Relaxed) {
             let i = next.fetch_add(1, Relaxed);
@@ -145,7 +134,7 @@ pub fn small(mount: &Path, data: &BenchData, readers: usize, shuffled: bool) -> 
             let start = Instant::now();
             let mut file =
                 File::open(mount.join(&want.path)).with_context(|| format!("open {}", want.path.display()))?;
-            let size = read_full(&mut file, &mut buffer).with_context(|| format!("read {}", want.path.display()))?;
+            let size = buffer.read_from(&mut file).with_context(|| format!("read {}", want.path.display()))?;
             drop(file);
             latencies.push(start.elapsed().as_micros() as u32);
             let right = size as u64 == want.size && xxh3_64(&buffer[..size]) == want.digest;
@@ -169,7 +158,7 @@ pub fn random(mount: &Path, data: &BenchData, size: usize, jobs: usize, time: Du
     let deadline = Instant::now() + time;
     threads(jobs, &failed, |job, latencies| {
         let file = File::open(&path).with_context(|| format!("open {}", path.display()))?;
-        let mut buffer = vec![0; size];
+        let mut buffer = ReadBuffer::new(size);
         let mut state = seed ^ (job as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut bytes = 0;
         // Read at least once, even if the thread started after the deadline.
