@@ -216,13 +216,16 @@ fn names_are_part_of_the_budget() -> Result<()> {
     let m = Mount::start(&source, &[&c.option(), "memory=32MiB", "no_failover"], &[])?;
     let first = m.path.join("d0/sample-00000000-with-a-name-of-usual-length.jpg");
     let open = within(TIMEOUT, move || File::open(first))?;
-    assert_eq!(stat_all(&m.path, 0..DIRS)?, DIRS * PER_DIR);
+    // If the host reclaims inodes during a scan, that scan may never fill the budget.
+    wait_for("the mount to say that names have filled its budget", TIMEOUT, || {
+        assert_eq!(stat_all(&m.path, 0..DIRS)?, DIRS * PER_DIR);
+        Ok(m.log()?.contains(OVER_BUDGET))
+    })?;
     if m.log()?.contains("this kernel has no PRUNE") {
         println!("this kernel cannot be asked to forget names");
         return m.finish(&[]);
     }
     wait_for("names to be forgotten", TIMEOUT, || Ok(known(&m)? * NAME_BYTES <= budget))?;
-    assert!(m.log()?.contains(OVER_BUDGET), "the mount should say that it forgets names");
     within(TIMEOUT, move || open.metadata().map(|meta| meta.len()))?;
     assert_eq!(stat_all(&m.path, 0..DIRS)?, DIRS * PER_DIR, "evicted names must be found again");
     m.finish(&[])?;
