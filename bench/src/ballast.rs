@@ -13,9 +13,10 @@ use std::mem::MaybeUninit;
 
 use efc_testkit::process::proc_bytes;
 
+use crate::buffer::PAGE_BYTES;
+
 /// The size of a huge page, which is also the smallest free block that the kernel reports.
 const BLOCK_BYTES: usize = 2 << 20;
-const PAGE_BYTES: usize = 4096;
 
 /// Keeps pre-faulted memory free for the phase, until it is dropped.
 pub struct Ballast {

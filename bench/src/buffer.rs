@@ -4,10 +4,10 @@
 //! starts 16 bytes into a page. That is where glibc puts a large allocation, until the process has
 //! freed one of its size. With a plain `Vec`, only the first tool of a run would pay for this.
 
-use std::io::{self, Read};
 use std::ops::{Deref, DerefMut, Range};
 
-const PAGE_BYTES: usize = 4096;
+/// The size of a memory page.
+pub(crate) const PAGE_BYTES: usize = 4096;
 
 /// A byte slice that starts at a page boundary.
 pub(crate) struct ReadBuffer {
@@ -22,18 +22,6 @@ impl ReadBuffer {
         let address = storage.as_ptr().addr();
         let start = address.next_multiple_of(PAGE_BYTES) - address;
         ReadBuffer { storage, aligned: start..start + len }
-    }
-
-    /// Reads until the buffer is full or `source` ends, and returns the number of bytes read.
-    pub(crate) fn read_from(&mut self, source: &mut impl Read) -> io::Result<usize> {
-        let mut size = 0;
-        while size < self.len() {
-            match source.read(&mut self[size..])? {
-                0 => break,
-                n => size += n,
-            }
-        }
-        Ok(size)
     }
 }
 

@@ -9,6 +9,7 @@
 use crate::buffer::ReadBuffer;
 use crate::data::{BIG, BenchData, SMALL, TREE, tree_file};
 use anyhow::{Context, Result, bail, ensure};
+use efc_testkit::data::read_full;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -49,7 +50,7 @@ pub fn sequential(mount: &Path, data: &BenchData) -> Result<Tally> {
     let mut file = File::open(&path).with_context(|| format!("open {}", path.display()))?;
     let mut at = 0;
     loop {
-        let size = buffer.read_from(&mut file).with_context(|| format!("read {BIG} at {at}"))?;
+        let size = read_full(&mut file, &mut buffer).with_context(|| format!("read {BIG} at {at}"))?;
         if size == 0 {
             break;
         }
@@ -134,7 +135,7 @@ pub fn small(mount: &Path, data: &BenchData, readers: usize, shuffled: bool) -> 
             let start = Instant::now();
             let mut file =
                 File::open(mount.join(&want.path)).with_context(|| format!("open {}", want.path.display()))?;
-            let size = buffer.read_from(&mut file).with_context(|| format!("read {}", want.path.display()))?;
+            let size = read_full(&mut file, &mut buffer).with_context(|| format!("read {}", want.path.display()))?;
             drop(file);
             latencies.push(start.elapsed().as_micros() as u32);
             let right = size as u64 == want.size && xxh3_64(&buffer[..size]) == want.digest;

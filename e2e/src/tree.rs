@@ -1,8 +1,7 @@
 //! Lists directories and compares mounted files with their originals.
 
 use anyhow::{Context, Result, ensure};
-use efc_testkit::data::difference;
-use std::io::Read;
+use efc_testkit::data::{difference, read_full};
 use std::path::Path;
 
 /// Returns the sorted names in a directory, without calling `stat` on them.
@@ -28,8 +27,8 @@ pub fn same_bytes(want: &Path, got: &Path) -> Result<()> {
     let (mut x, mut y) = (vec![0; 1 << 20], vec![0; 1 << 20]);
     let mut at = 0u64;
     loop {
-        let n = fill(&mut a, &mut x)?;
-        let m = fill(&mut b, &mut y).with_context(|| format!("read {} at {at}", got.display()))?;
+        let n = read_full(&mut a, &mut x)?;
+        let m = read_full(&mut b, &mut y).with_context(|| format!("read {} at {at}", got.display()))?;
         if let Some(i) = difference(&x[..n], &y[..m]) {
             anyhow::bail!("{}: wrong byte at offset {}", got.display(), at + i as u64);
         }
@@ -39,15 +38,4 @@ pub fn same_bytes(want: &Path, got: &Path) -> Result<()> {
         }
         at += n as u64;
     }
-}
-
-fn fill(from: &mut std::fs::File, buf: &mut [u8]) -> std::io::Result<usize> {
-    let mut n = 0;
-    while n < buf.len() {
-        match from.read(&mut buf[n..])? {
-            0 => break,
-            k => n += k,
-        }
-    }
-    Ok(n)
 }

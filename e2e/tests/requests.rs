@@ -5,11 +5,10 @@
 
 use anyhow::{Result, ensure};
 use efc_e2e::{Cluster, Mount, WorkerSpec, sized, within};
-use efc_testkit::data::make_flat;
+use efc_testkit::data::{make_flat, read_full};
 use efc_testkit::process::scratch;
 use efc_testkit::{Manifest, S3Ro};
 use std::fs::File;
-use std::io::Read;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -38,13 +37,7 @@ fn read_all(dir: &Path) -> Result<Duration> {
         let mut buffer = vec![0; SIZE as usize + 1];
         for i in (reader as u64..files()).step_by(READERS) {
             let mut file = File::open(dir.join(format!("{i:05}.dat")))?;
-            let mut have = 0;
-            loop {
-                match file.read(&mut buffer[have..])? {
-                    0 => break,
-                    n => have += n,
-                }
-            }
+            let have = read_full(&mut file, &mut buffer)?;
             ensure!(have as u64 == SIZE, "{i:05}.dat: {have} bytes");
         }
         Ok(())

@@ -422,6 +422,21 @@ fn in_parallel<I: Sync, O: Send>(items: &[I], threads: usize, work: impl Fn(&I) 
     })
 }
 
+/// Reads until `buffer` is full or `file` ends, and returns the number of bytes read.
+///
+/// # Errors
+/// Fails if a read fails. Unlike [`Read::read_exact`], this does not retry an interrupted read.
+pub fn read_full(file: &mut File, buffer: &mut [u8]) -> std::io::Result<usize> {
+    let mut size = 0;
+    while size < buffer.len() {
+        match file.read(&mut buffer[size..])? {
+            0 => break,
+            n => size += n,
+        }
+    }
+    Ok(size)
+}
+
 /// Returns the sorted relative paths of all regular files under `dir`.
 ///
 /// # Errors
