@@ -17,6 +17,7 @@ use clap::{Parser, Subcommand};
 use efc_testkit::S3Ro;
 use nix::sys::signal::{SigSet, Signal};
 use serde_json::{Value, json};
+use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -537,14 +538,17 @@ fn train(args: &TrainingArgs, shape: Shape, tools: &[Tool], dir: &Path) -> Resul
     let samples = Samples::generate(dir, Shape { files: args.files.unwrap_or(shape.files), ..shape })?;
     let server = S3Ro::start(&dir.join("origin"), Duration::from_millis(args.latency_ms))?;
     let (cores, mut runs) = (std::thread::available_parallelism()?.get() as f64, Vec::new());
-    println!("tool        accelerators  epoch  utilisation  files/s  GET/file  CPU s");
+    // EFC runs first, so the map keeps its utilisation for each accelerator count and epoch.
+    let mut efc_utilisation = HashMap::new();
+    println!("tool        accelerators  epoch  utilisation  files/s  GET/file  CPU s  EFC/tool");
     for tool in tools {
         let (name, mut fed) = (&tool.name, [0.0_f64; 2]);
         for &accelerators in &args.accelerators {
             let epochs = samples.train(dir, tool, &server, accelerators)?;
             for (index, e) in epochs.iter().enumerate() {
+                let ratio = *efc_utilisation.entry((accelerators, index)).or_insert(e.utilisation) / e.utilisation;
                 println!(
-                    "{name:<12}{accelerators:>12}{:>7}{:>12.1}%{:>9.1}{:>10.2}{:>7.1}",
+                    "{name:<12}{accelerators:>12}{:>7}{:>12.1}%{:>9.1}{:>10.2}{:>7.1}{ratio:>9.2}x",
                     index + 1,
                     e.utilisation * 100.0,
                     e.files_per_s,
