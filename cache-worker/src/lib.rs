@@ -181,8 +181,8 @@ impl Worker {
         let fetcher = Fetcher::new(store.clone(), budget.clone(), config.fetch_concurrency, deadline, tasks.clone());
         let listings = Listings::new(config.listing_bytes, deadline, tasks.clone());
         let sources = Sources::new(connect, config.allow_local_sources);
-        let service =
-            Service::new(store.clone(), fetcher, sources, listings, budget, Prefetches::new(config.fetch_concurrency));
+        let prefetches = Prefetches::new(config.fetch_concurrency, config.inflight_bytes);
+        let service = Service::new(store.clone(), fetcher, sources, listings, budget, prefetches);
         let masters = config.masters.clone();
         let master = (!masters.is_empty()).then(|| MasterClient::new(masters, &config.trust)).transpose()?;
         let (id, limits, datasets) = (config.id.clone(), config.limits.clone(), Datasets::new(master.clone()));

@@ -1,8 +1,8 @@
 //! Prefetches small files that mounts expect to read soon (decision 0019).
 //!
-//! Prefetching must not slow down real reads, so it only uses free space in the slowest tier and
-//! three quarters of the fetch slots. It is disabled for rate-limited sources, where it would
-//! compete with real reads for the limit.
+//! Prefetching must not slow down real reads. It only uses free space in the slowest tier, and
+//! three quarters of the fetch slots and of the memory for data in flight. It is disabled for
+//! rate-limited sources, where it would compete with real reads for the limit.
 //!
 //! On its way to a disk, a file passes through the memory tier like any other. The default eviction
 //! policy keeps hot data there, whereas `lru` moves it to the disk.
@@ -12,6 +12,7 @@ use crate::service::Service;
 use efc_backend::limit::Rates;
 use efc_common::block::{PREFETCH_FILE_BYTES_MAX, segments};
 use efc_common::id::ContentId;
+use efc_common::limit::ByteBudget;
 use efc_common::metrics::{Counter, counter};
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::FileLocation;
@@ -38,6 +39,8 @@ struct Unread {
 /// The limits and statistics of a worker's prefetches.
 pub(crate) struct Prefetches {
     slots: Semaphore,
+    /// The share of the memory for data in flight that prefetches may use.
+    buffers: ByteBudget,
     running_bytes: AtomicU64,
     unread: Mutex<Unread>,
     fetched: Counter,
@@ -56,13 +59,14 @@ impl Drop for RunningPrefetch<'_> {
 
 impl Prefetches {
     /// Creates the state for a worker that sends up to `concurrency` concurrent requests to
-    /// origins.
-    pub(crate) fn new(concurrency: usize) -> Prefetches {
+    /// origins, and has `inflight_bytes` of memory for data in flight.
+    pub(crate) fn new(concurrency: usize, inflight_bytes: u64) -> Prefetches {
         let [fetched, used, wasted] =
             ["fetched", "used", "wasted"].map(|outcome| counter!("efc_prefetch_bytes_total", "outcome" => outcome));
         let unread = Mutex::new(Unread { young: HashMap::new(), old: HashMap::new(), since: Instant::now() });
         Prefetches {
             slots: Semaphore::new((concurrency * 3 / 4).max(1)),
+            buffers: ByteBudget::new(inflight_bytes / 4 * 3),
             running_bytes: 0.into(),
             unread,
             fetched,
@@ -129,6 +133,8 @@ impl Service {
             return Err(Error::new(Kind::Busy, "prefetch is disabled for a source with a rate limit"));
         }
         let _slot = all.slots.acquire().await;
+        // A file counts twice, because its connection keeps a read buffer of about the same size.
+        let _buffers = all.buffers.reserve(2 * file.size).await;
         if self.store.contains(&file.key(0)) {
             return Ok(false);
         }

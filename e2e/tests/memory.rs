@@ -63,15 +63,24 @@ fn read_in_parallel(m: &Mount, numbers: Range<u64>, size: u64, name: fn(u64) -> 
 
 #[test]
 fn prefetch_and_streams_from_a_distant_store_fit_in_256_mib() -> Result<()> {
+    // The sizes are those of the benchmark's small files, of retinanet's images, and of the largest
+    // files that are prefetched.
+    read_from_a_distant_store(sized(10_000, 3000), 112 << 10)?;
+    read_from_a_distant_store(sized(6000, 3000), 323_000)?;
+    read_from_a_distant_store(sized(2000, 1000), 1 << 20)
+}
+
+/// Reads `files` shuffled files of `small` bytes and then some large ones, and checks the memory
+/// use of the worker and the mount.
+fn read_from_a_distant_store(files: u64, small: u64) -> Result<()> {
     const STREAMS: u64 = 4;
-    const SMALL: u64 = 112 << 10;
-    let (files, large) = (sized(10_000, 3000), sized(256 << 20, 96 << 20));
+    let large = sized(256 << 20, 96 << 20);
     // The names are scattered, so that the files are not read in listing order.
     let small_name = |i: u64| format!("small/{:05}", i * 6181 % 10_000);
     let dir = scratch("memory")?;
     let data = dir.path().join("data");
     std::fs::create_dir_all(data.join("small"))?;
-    (0..files).try_for_each(|i| File::create(data.join(small_name(i)))?.set_len(SMALL))?;
+    (0..files).try_for_each(|i| File::create(data.join(small_name(i)))?.set_len(small))?;
     (0..STREAMS).try_for_each(|i| File::create(data.join(i.to_string()))?.set_len(large))?;
     let server = S3Ro::start(dir.path(), Duration::from_millis(20))?;
     let args = vec!["--memory-limit".into(), "256MiB".into()];
@@ -79,15 +88,15 @@ fn prefetch_and_streams_from_a_distant_store_fit_in_256_mib() -> Result<()> {
     let endpoint = format!("endpoint={}", server.endpoint());
     let m = Mount::start("s3://data", &[&c.option(), &endpoint, "memory=256MiB"], &server.target().env())?;
 
-    read_in_parallel(&m, 0..files / 100, SMALL, small_name)?;
+    read_in_parallel(&m, 0..files / 100, small, small_name)?;
     assert_eq!(c.metric("efc_prefetch_bytes_total", "fetched")?, 0.0, "reading 1% must not trigger prefetch");
-    read_in_parallel(&m, files / 100..files, SMALL, small_name)?;
-    assert!(c.metric("efc_prefetch_bytes_total", "used")? as u64 > files * SMALL / 2);
+    read_in_parallel(&m, files / 100..files, small, small_name)?;
+    assert!(c.metric("efc_prefetch_bytes_total", "used")? as u64 > files * small / 2);
     read_in_parallel(&m, 0..STREAMS, large, |i| i.to_string())?;
 
     for (process, peak) in [("worker", worker_peak(&c)?), ("mount", peak_rss(m.pid())?)] {
         println!("{process}: {} MiB at most", peak >> 20);
-        assert!(peak <= LIMIT + LIMIT / 10, "the {process} exceeded its limit");
+        assert!(peak <= LIMIT + LIMIT / 10, "the {process} exceeded its limit with files of {small} bytes");
     }
     m.finish(&[])?;
     c.check_logs(&[])

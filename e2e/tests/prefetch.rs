@@ -1,7 +1,7 @@
 //! Tests prefetching of small files. It must fetch each file only once and never evict other data.
 
 use anyhow::{Result, ensure};
-use efc_e2e::{Cluster, Mount, WorkerSpec, within};
+use efc_e2e::{Cluster, Mount, WorkerSpec, wait_for, within};
 use efc_testkit::data::make_flat;
 use efc_testkit::{S3Ro, scratch};
 use std::time::Duration;
@@ -109,4 +109,33 @@ fn a_full_cache_still_reads_ahead_in_listing_order() -> Result<()> {
     let files = store.s3.stats().bytes / BYTES;
     ensure!((90..=120).contains(&files), "reading 60 of the last 120 files fetched {files}");
     Ok(())
+}
+
+#[test]
+fn prefetches_from_a_hung_origin_do_not_block_reads_from_another() -> Result<()> {
+    const LARGE: u64 = 1 << 20;
+    let dir = scratch("prefetch")?;
+    make_flat(&dir.path().join("data"), 100, LARGE)?;
+    let args = vec!["--inflight".into(), "8MiB".into()];
+    let cluster = Cluster::start(1, &[WorkerSpec { memory: "256MiB".into(), args, ..WorkerSpec::default() }])?;
+    let healthy = S3Ro::start(dir.path(), Duration::ZERO)?;
+    let other = S3Ro::start(dir.path(), SLOW)?;
+    let mount = |s3: &S3Ro| {
+        let endpoint = format!("endpoint={}", s3.endpoint());
+        Mount::start("s3://data", &[&cluster.option(), &endpoint, "workers_only"], &s3.target().env())
+    };
+    let (victim, job) = (mount(&healthy)?, mount(&other)?);
+    let read = |mount: &Mount, index: u64| {
+        let path = mount.path.join(format!("{index:05}.dat"));
+        within(Duration::from_secs(10), move || Ok(std::fs::read(path)?))
+    };
+    // The origin hangs in `open` on a FIFO, so it never answers for the files after the eighth.
+    for path in (8..100).map(|index| dir.path().join(format!("data/{index:05}.dat"))) {
+        std::fs::remove_file(&path)?;
+        nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU)?;
+    }
+    (0..8).try_for_each(|index| read(&job, index).map(drop))?;
+    let fetched = || cluster.metric("efc_prefetch_bytes_total", "fetched");
+    wait_for("several prefetches", Duration::from_secs(10), || Ok(fetched()? as u64 >= 3 * LARGE))?;
+    (0..4).try_for_each(|index| read(&victim, index).map(drop))
 }
