@@ -139,3 +139,17 @@ fn prefetches_from_a_hung_origin_do_not_block_reads_from_another() -> Result<()>
     wait_for("several prefetches", Duration::from_secs(10), || Ok(fetched()? as u64 >= 3 * LARGE))?;
     (0..4).try_for_each(|index| read(&victim, index).map(drop))
 }
+
+#[test]
+fn skipped_files_are_prefetched_only_while_the_cache_has_space() -> Result<()> {
+    let store = CachedBucket::start(SLOW, "64MiB")?;
+    store.read("s3://data", "ro", (0..FILES).step_by(4))?;
+    ensure!(store.files("used")? > FILES / 8, "one of four ranks should get a window");
+
+    let store = CachedBucket::start(SLOW, "4MiB")?;
+    store.read("s3://data", "prefetch=off", 0..480)?;
+    store.s3.reset_stats();
+    store.read("s3://data", "ro", (480..FILES).step_by(4))?;
+    assert_eq!(store.s3.stats().bytes / BYTES, 30);
+    Ok(())
+}

@@ -21,7 +21,7 @@ const FAST_SAMPLE_SHARE: usize = 16;
 const RECENT_READS: usize = 8;
 /// A distance is far if it exceeds [`NEAR`] and 1/N of the directory.
 const FAR_SHARE: usize = 64;
-/// After a worker has refused a guess, the sweep pauses for this many reads.
+/// After a worker has refused a guess, all but ordered guesses pause for this many reads.
 const REFUSED_READS: usize = 512;
 /// The maximum window size in files. The window grows by two files per read.
 pub(super) const WINDOW_MAX: usize = 256;
@@ -43,6 +43,9 @@ enum FileState {
 pub(super) enum Pattern {
     /// The reads follow the listing, and will reach the guessed files within moments.
     Ordered,
+    /// The reads move through the listing but skip many files, like one rank of a distributed job.
+    /// Only other mounts will read the skipped files, so they belong in the workers' cache.
+    Strided,
     /// The reads are in random order, and will probably cover the directory.
     Shuffled,
 }
@@ -78,8 +81,8 @@ pub(super) struct Guesser {
     /// the same directory start their sweeps at different files.
     sweep_start: Option<usize>,
     swept: usize,
-    /// The number of reads at which a paused sweep resumes.
-    sweep_paused_until: usize,
+    /// The number of reads at which strided and shuffled guesses resume.
+    paused_until: usize,
     /// The total size of the files that were guessed but not yet read.
     pub(super) ahead_bytes: u64,
 }
@@ -111,13 +114,13 @@ impl Guesser {
         self.recent[0] = index;
     }
 
-    /// Withdraws a guess of a sweep that a worker has refused, and pauses the sweep.
+    /// Withdraws a strided or shuffled guess that a worker has refused, and pauses such guesses.
     pub(super) fn refused(&mut self, index: usize, bytes: u64) {
         if self.files[index] == FileState::Guessed {
             self.files[index] = FileState::Untouched;
             self.ahead_bytes = self.ahead_bytes.saturating_sub(bytes);
         }
-        self.sweep_paused_until = self.reads + REFUSED_READS;
+        self.paused_until = self.reads + REFUSED_READS;
     }
 
     pub(super) fn origin_speed(&self) -> OriginSpeed {
@@ -131,13 +134,19 @@ impl Guesser {
     /// Returns the pattern of the reads, or `None` if they do not justify any guesses.
     pub(super) fn pattern(&self) -> Option<Pattern> {
         let behind = &self.files[self.recent[0].saturating_sub(NEAR)..=self.recent[0]];
-        // With a fast origin, a window only pays off if the reads skip few files.
         let is_dense = || behind.iter().filter(|file| **file == FileState::Read).count() * 4 >= behind.len() * 3;
-        if self.streak >= ORDERED_MIN && (self.is_origin_slow || is_dense()) {
+        if self.streak >= ORDERED_MIN && is_dense() {
             return Some(Pattern::Ordered);
         }
+        if self.reads < self.paused_until {
+            return None;
+        }
+        // With a fast origin, fetching the skipped files costs more than the window saves.
+        if self.streak >= ORDERED_MIN && self.is_origin_slow {
+            return Some(Pattern::Strided);
+        }
         let share = if self.is_origin_slow { SAMPLE_SHARE } else { FAST_SAMPLE_SHARE };
-        let is_due = self.reads > READS_MIN.max(self.files.len() / share) && self.reads >= self.sweep_paused_until;
+        let is_due = self.reads > READS_MIN.max(self.files.len() / share);
         (is_due && (self.is_origin_slow || self.jumps * 2 > self.reads)).then_some(Pattern::Shuffled)
     }
 
@@ -153,7 +162,7 @@ impl Guesser {
             }
             true
         };
-        if pattern == Pattern::Ordered {
+        if pattern != Pattern::Shuffled {
             (self.recent[0]..count).take(WINDOW_MAX.min(2 * self.streak)).all(|index| offer(&index));
         } else {
             let start = *self.sweep_start.get_or_insert(self.recent[0]);

@@ -4,9 +4,9 @@
 //! path reports those cache misses here, but not the hits. This module guesses which files come
 //! next and asks the workers that own them to fetch many at once.
 //!
-//! A worker whose cache is full refuses to prefetch. If the application reads in listing order, it
-//! will need the refused files within moments. The mount then loads them into its own read-ahead
-//! memory.
+//! A worker whose cache is full refuses to prefetch. If the application reads nearly every file in
+//! listing order, it will need the refused files within moments. The mount then loads them into its
+//! own read-ahead memory.
 
 mod guess;
 
@@ -156,15 +156,15 @@ fn can_prefetch(node: &Node, has_timed_versions: bool) -> bool {
 }
 
 impl Sender {
-    /// Sends sweeps and windows separately, because one refused file fails a whole request.
+    /// Sends ordered guesses separately, because one refused file fails a whole request.
     async fn send(&self, batch: Vec<Guess>) {
-        let (window, sweep) = batch.into_iter().partition(|guess| guess.pattern == Pattern::Ordered);
-        futures::join!(self.send_window(window), self.send_sweep(sweep));
+        let (ordered, others) = batch.into_iter().partition(|guess| guess.pattern == Pattern::Ordered);
+        futures::join!(self.send_ordered(ordered), self.send_others(others));
     }
 
     /// Asks the workers to prefetch files that are about to be read. If their caches are full,
     /// loads the files into the mount's own memory.
-    async fn send_window(&self, batch: Vec<Guess>) {
+    async fn send_ordered(&self, batch: Vec<Guess>) {
         let outcome = self.request(&batch).await;
         let is_full = outcome.as_ref().is_err_and(|e| e.is(Kind::NoSpace));
         // `WINDOW_MAX` guessed files must fit in half of the memory budget for reads. Otherwise,
@@ -180,9 +180,9 @@ impl Sender {
         stream::iter(to_load).for_each_concurrent(LOADS_PER_BATCH, load).await;
     }
 
-    /// Asks the workers to prefetch files of a sweep. A refusal pauses only that sweep, because
-    /// other guesses may still succeed.
-    async fn send_sweep(&self, batch: Vec<Guess>) {
+    /// Asks the workers to prefetch files that this mount may need much later or not at all. A
+    /// refusal pauses only their directory, because other guesses may still succeed.
+    async fn send_others(&self, batch: Vec<Guess>) {
         match self.request(&batch).await {
             Ok(()) => {}
             Err(e) if e.is(Kind::NoSpace) || e.is(Kind::Busy) => {
