@@ -122,8 +122,9 @@ impl Service {
     /// is not enough.
     ///
     /// # Errors
-    /// Returns [`Kind::NoSpace`] if the cache is full or too many prefetched files are unread.
-    /// Returns [`Kind::Busy`] if the source is rate-limited. Errors from the origin are passed on.
+    /// Returns [`Kind::NoSpace`] if the cache is full, too many prefetched files are unread, or the
+    /// file would be pinned. Returns [`Kind::Busy`] if the source is rate-limited. Errors from the
+    /// origin are passed on.
     pub(crate) async fn prefetch(&self, file: &Arc<FileVersion>, needs_memory: bool) -> Result<bool> {
         let all = &self.prefetches;
         if !(1..=PREFETCH_FILE_BYTES_MAX).contains(&file.size) {
@@ -131,6 +132,9 @@ impl Service {
         }
         if Rates::of(&file.source.spec)? != Rates::default() {
             return Err(Error::new(Kind::Busy, "prefetch is disabled for a source with a rate limit"));
+        }
+        if file.keep.pinned {
+            return Err(Error::new(Kind::NoSpace, "a wrong guess in a pinned dataset could never be evicted"));
         }
         let _slot = all.slots.acquire().await;
         // A file counts twice, because its connection keeps a read buffer of about the same size.

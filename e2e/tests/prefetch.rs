@@ -153,3 +153,13 @@ fn skipped_files_are_prefetched_only_while_the_cache_has_space() -> Result<()> {
     assert_eq!(store.s3.stats().bytes / BYTES, 30);
     Ok(())
 }
+
+#[test]
+fn a_sample_of_a_pinned_dataset_pins_only_what_was_read() -> Result<()> {
+    let store = CachedBucket::start(SLOW, "64MiB")?;
+    let endpoint = format!("endpoint={}", store.s3.endpoint());
+    store.cluster.efc(&["dataset", "create", "d", "s3://data", "-O", &endpoint, "--pin"])?;
+    store.read("dataset://d", "ro", shuffled().take(60))?;
+    assert_eq!(store.s3.stats().bytes / BYTES, 60);
+    Ok(())
+}

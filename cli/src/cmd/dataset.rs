@@ -64,7 +64,7 @@ pub(crate) struct CreateArgs {
     /// Expire cached data after this time, for example 7d (default: never).
     #[arg(long, value_name = "TIME", conflicts_with = "from_file")]
     ttl: Option<String>,
-    /// Pin the files that `efc warmup` loads into the cache.
+    /// Never evict the dataset's cached files. Load them with `efc warmup`.
     #[arg(long, conflicts_with = "from_file")]
     pin: bool,
     /// Read the definition from a JSON file (`-` for stdin); NAME overrides the name in it.
