@@ -402,11 +402,14 @@ impl Conn {
             let file = FileVersion { keep, ..file_version(source, &read.locator, &read.version, read.size)? };
             let file = Arc::new(file);
             let was_fetched = self.server.service().prefetch(&file, read.needs_memory).await?;
-            Ok((was_fetched && self.takes_locations(&read)).then_some(file))
+            Ok((was_fetched, self.takes_locations(&read).then_some(file)))
         });
         let fetched = futures::future::join_all(fetches).await.into_iter().collect::<Result<Vec<_>>>()?;
-        let locate = |file: Option<Arc<FileVersion>>| self.server.service().unread_location(&*file?);
-        let files = fetched.into_iter().map(|file| locate(file).unwrap_or_default()).collect();
+        let describe = |(was_fetched, file): (bool, Option<Arc<FileVersion>>)| match was_fetched {
+            true => file.and_then(|file| self.server.service().unread_location(&file)).unwrap_or_default(),
+            false => data::FileLocation { was_cached: true, ..Default::default() },
+        };
+        let files = fetched.into_iter().map(describe).collect();
         to.message(data::Data { last: true, files, ..Default::default() }).await
     }
 

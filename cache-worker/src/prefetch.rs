@@ -114,7 +114,7 @@ impl Service {
         let locations = segments(0..file.size).map(locate).collect::<Option<_>>()?;
         // Check last, so that a concurrent first read either is seen here or revokes the locations.
         let is_unread = self.prefetches.unread.lock().young.contains_key(&file.content);
-        is_unread.then(|| FileLocation { locations, content: file.content.0.to_vec().into() })
+        is_unread.then(|| FileLocation { locations, content: file.content.0.to_vec().into(), was_cached: false })
     }
 
     /// Fetches a whole small file unless it is cached or being fetched, and returns whether it did.

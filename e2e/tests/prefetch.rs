@@ -163,3 +163,13 @@ fn a_sample_of_a_pinned_dataset_pins_only_what_was_read() -> Result<()> {
     assert_eq!(store.s3.stats().bytes / BYTES, 60);
     Ok(())
 }
+
+#[test]
+fn files_that_are_already_cached_do_not_use_up_the_size_limit() -> Result<()> {
+    let store = CachedBucket::start(SLOW, "64MiB")?;
+    store.read("s3://data", "prefetch=off", (0..FILES).step_by(10))?;
+    store.read("s3://data", "prefetch=200KB", 0..FILES)?;
+    let used = store.files("used")?;
+    ensure!(used > FILES / 2, "only {used} files were prefetched");
+    Ok(())
+}

@@ -24,38 +24,41 @@ pub struct PrefetchItem {
 }
 
 impl Peers {
-    /// Asks the worker that owns each file to fetch it. Accepts up to 128 files.
+    /// Asks the worker that owns each file to fetch it. Accepts up to 128 files. Returns the
+    /// indexes of the items that were already cached or being fetched.
     ///
     /// # Errors
     /// Returns [`efc_common::Kind::NoSpace`] if a worker's cache is full, and
     /// [`efc_common::Kind::Busy`] if the source is rate-limited. Can also fail like a read.
-    pub async fn prefetch(&self, items: &[PrefetchItem]) -> Result<()> {
+    pub async fn prefetch(&self, items: &[PrefetchItem]) -> Result<Vec<usize>> {
         let (ring, mut batches) = (self.inner.ring.current(), BTreeMap::new());
-        for item in items {
+        for (index, item) in items.iter().enumerate() {
             let Some(owner) = ring.owners(RingKey::block(item.file.content, 0), 1).pop() else { continue };
             let new = || (self.inner.pool.remote(&ring, owner), Vec::new());
-            batches.entry(&owner.id).or_insert_with(new).1.push(item);
+            batches.entry(&owner.id).or_insert_with(new).1.push((index, item));
         }
         let sent = batches.values().map(|(remote, items)| self.prefetch_at(remote, items));
-        join_all(sent).await.into_iter().collect()
+        Ok(join_all(sent).await.into_iter().collect::<Result<Vec<_>>>()?.concat())
     }
 
-    async fn prefetch_at(&self, remote: &Arc<Remote>, items: &[&PrefetchItem]) -> Result<()> {
+    async fn prefetch_at(&self, remote: &Arc<Remote>, items: &[(usize, &PrefetchItem)]) -> Result<Vec<usize>> {
         remote.check_circuit()?;
-        let read = |item: &&PrefetchItem| Read {
+        let read = |(_, item): &(usize, &PrefetchItem)| Read {
             by_location: true,
             needs_memory: item.needs_memory,
             ..wire_read(&item.file, &(0..item.file.size), ReadFlags::default())
         };
         let request = ReadMany { prefetch: items.iter().map(read).collect(), ..ReadMany::default() };
         let (conn, frames) = self.inner.exchange(remote, &request.into(), 0).await?;
+        let mut cached = Vec::new();
         for frame in frames {
             let Message::Data(reply) = frame.message else { continue };
-            for (item, placed) in items.iter().zip(reply.files).filter(|(_, placed)| !placed.locations.is_empty()) {
+            for ((index, item), placed) in items.iter().zip(reply.files) {
+                cached.extend(placed.was_cached.then_some(*index));
                 let id = placed.content[..].try_into().ok().map(ContentId);
                 self.inner.locations().remember(item.file.content, 0, &placed.locations, &conn, id);
             }
         }
-        Ok(())
+        Ok(cached)
     }
 }

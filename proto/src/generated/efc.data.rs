@@ -152,6 +152,9 @@ pub struct FileLocation {
     /// The worker's id for the file.
     #[prost(bytes = "bytes", tag = "2")]
     pub content: ::prost::bytes::Bytes,
+    /// The file was already cached or being fetched.
+    #[prost(bool, tag = "3")]
+    pub was_cached: bool,
 }
 /// The location of a whole segment in the worker's shared memory. It is valid as long as the seal of
 /// its memory slot equals `seal`.

@@ -35,6 +35,8 @@ const REPEATS_MAX: usize = 64;
 enum FileState {
     Untouched,
     Guessed,
+    /// The file was guessed but needed no fetch, so its read will probably not be reported.
+    Cached,
     Read,
 }
 
@@ -99,6 +101,7 @@ impl Guesser {
             FileState::Read if self.repeats == REPEATS_MAX => return *self = Guesser::new(self.files.len()),
             FileState::Read => return self.repeats += 1,
             FileState::Guessed => self.ahead_bytes = self.ahead_bytes.saturating_sub(bytes),
+            FileState::Cached => {}
             FileState::Untouched => {
                 self.timed_reads += usize::from(was_slow.is_some());
                 self.slow_reads += usize::from(was_slow == Some(true));
@@ -116,11 +119,20 @@ impl Guesser {
 
     /// Withdraws a strided or shuffled guess that a worker has refused, and pauses such guesses.
     pub(super) fn refused(&mut self, index: usize, bytes: u64) {
+        self.withdraw(index, bytes, FileState::Untouched);
+        self.paused_until = self.reads + REFUSED_READS;
+    }
+
+    /// Withdraws the guess of a file that a worker already had.
+    pub(super) fn was_cached(&mut self, index: usize, bytes: u64) {
+        self.withdraw(index, bytes, FileState::Cached);
+    }
+
+    fn withdraw(&mut self, index: usize, bytes: u64, state: FileState) {
         if self.files[index] == FileState::Guessed {
-            self.files[index] = FileState::Untouched;
+            self.files[index] = state;
             self.ahead_bytes = self.ahead_bytes.saturating_sub(bytes);
         }
-        self.paused_until = self.reads + REFUSED_READS;
     }
 
     pub(super) fn origin_speed(&self) -> OriginSpeed {

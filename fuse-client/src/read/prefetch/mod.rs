@@ -203,7 +203,11 @@ impl Sender {
             needs_memory: guess.pattern == Pattern::Shuffled && guess.origin != OriginSpeed::Slow,
         };
         let outcome = self.reader.source.peers().prefetch(&Vec::from_iter(batch.iter().map(item))).await;
-        outcome.inspect_err(|e| tracing::debug!(error = %e, "a prefetch was refused"))
+        for index in outcome.inspect_err(|e| tracing::debug!(error = %e, "a prefetch was refused"))? {
+            let guess = &batch[index];
+            guess.guesser.lock().was_cached(guess.index, guess.file.size);
+        }
+        Ok(())
     }
 }
 
