@@ -210,7 +210,10 @@ fn config(args: &WorkerArgs) -> Result<WorkerConfig> {
         let available = limit - BASE_BYTES;
         inflight = inflight.min(available / 8);
         listings = listings.min(available / 8);
-        let rest = available - inflight - listings;
+        // Idle connections to origins keep read buffers as large as their last responses, which
+        // together were once in flight.
+        let idle_buffers = inflight;
+        let rest = available - inflight - idle_buffers - listings;
         if memory.0 == 0 && disks.is_empty() {
             return Err(invalid("no tier is configured; set --memory or --disk".into()));
         }

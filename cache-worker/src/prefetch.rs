@@ -137,7 +137,7 @@ impl Service {
             return Err(Error::new(Kind::NoSpace, "a wrong guess in a pinned dataset could never be evicted"));
         }
         let _slot = all.slots.acquire().await;
-        // A file counts twice, because its connection keeps a read buffer of about the same size.
+        // A file counts twice, because its connection's read buffer is up to twice as large.
         let _buffers = all.buffers.reserve(2 * file.size).await;
         if self.store.contains(&file.key(0)) {
             return Ok(false);
