@@ -1,8 +1,8 @@
 //! Prefetches small files that mounts expect to read soon (decision 0019).
 //!
-//! Prefetching must not slow down real reads. It only uses free space in the slowest tier, and
-//! three quarters of the fetch slots and of the memory for data in flight. It is disabled for
-//! rate-limited sources, where it would compete with real reads for the limit.
+//! Prefetching must not slow down real reads. It only uses free space in the slowest tier, three
+//! quarters of the fetch slots, and three eighths of the memory for data in flight. It is disabled
+//! for rate-limited sources, where it would compete with real reads for the limit.
 //!
 //! On its way to a disk, a file passes through the memory tier like any other. The default eviction
 //! policy keeps hot data there, whereas `lru` moves it to the disk.
