@@ -89,10 +89,23 @@ impl Fetcher {
         first: u32,
         pieces: &mut [Option<SegmentSource>],
     ) {
-        self.flights.join(file, first, pieces).into_iter().for_each(|guard| self.tasks.spawn(self.clone().run(guard)));
+        self.fetch_missing_holding(file, first, pieces, ());
     }
 
-    async fn run(self: Arc<Self>, guard: FlightGuard) {
+    /// Like [`Fetcher::fetch_missing`], but keeps `permits` until the new flights have ended.
+    pub(crate) fn fetch_missing_holding(
+        self: &Arc<Self>,
+        file: &Arc<FileVersion>,
+        first: u32,
+        pieces: &mut [Option<SegmentSource>],
+        permits: impl Clone + Send + 'static,
+    ) {
+        for guard in self.flights.join(file, first, pieces) {
+            self.tasks.spawn(self.clone().run(guard, permits.clone()));
+        }
+    }
+
+    async fn run(self: Arc<Self>, guard: FlightGuard, _permits: impl Send) {
         let flight = &guard.flight;
         let range = flight.range();
         let Ok(_turn) = self.fetch_permits.acquire().await else { return };

@@ -38,7 +38,7 @@ struct Unread {
 
 /// The limits and statistics of a worker's prefetches.
 pub(crate) struct Prefetches {
-    slots: Semaphore,
+    slots: Arc<Semaphore>,
     /// The share of the memory for data in flight that prefetches may use.
     buffers: ByteBudget,
     running_bytes: AtomicU64,
@@ -65,7 +65,7 @@ impl Prefetches {
             ["fetched", "used", "wasted"].map(|outcome| counter!("efc_prefetch_bytes_total", "outcome" => outcome));
         let unread = Mutex::new(Unread { young: HashMap::new(), old: HashMap::new(), since: Instant::now() });
         Prefetches {
-            slots: Semaphore::new((concurrency * 3 / 4).max(1)),
+            slots: Arc::new(Semaphore::new((concurrency * 3 / 4).max(1))),
             buffers: ByteBudget::new(inflight_bytes / 4 * 3),
             running_bytes: 0.into(),
             unread,
@@ -136,9 +136,9 @@ impl Service {
         if file.keep.pinned {
             return Err(Error::new(Kind::NoSpace, "a wrong guess in a pinned dataset could never be evicted"));
         }
-        let _slot = all.slots.acquire().await;
+        let slot = all.slots.clone().acquire_owned().await.ok();
         // A file counts twice, because its connection's read buffer is up to twice as large.
-        let _buffers = all.buffers.reserve(2 * file.size).await;
+        let buffers = all.buffers.reserve(2 * file.size).await;
         if self.store.contains(&file.key(0)) {
             return Ok(false);
         }
@@ -154,7 +154,8 @@ impl Service {
             if !has_space || unread.young.len() >= UNREAD_MAX {
                 return Err(Error::new(Kind::NoSpace, "the cache is full, or too many prefetched files are unread"));
             }
-            self.fetcher.fetch_missing(file, 0, &mut pieces);
+            // A fetch outlives this request if the client gives up, so it must own the permits.
+            self.fetcher.fetch_missing_holding(file, 0, &mut pieces, Arc::new((slot, buffers)));
             let is_started = pieces[0].as_ref().and_then(SegmentSource::own_flight).is_some();
             if is_started {
                 all.fetched.increment(file.size);
