@@ -1,7 +1,7 @@
 //! Tests prefetching of small files. It must fetch each file only once and never evict other data.
 
 use anyhow::{Result, ensure};
-use efc_e2e::{Cluster, Mount, WorkerSpec, wait_for, within};
+use efc_e2e::{Cluster, Mount, WorkerSpec, within};
 use efc_testkit::data::make_flat;
 use efc_testkit::{S3Ro, scratch};
 use std::time::Duration;
@@ -114,30 +114,33 @@ fn a_full_cache_still_reads_ahead_in_listing_order() -> Result<()> {
 #[test]
 fn prefetches_from_a_hung_origin_do_not_block_reads_from_another() -> Result<()> {
     const LARGE: u64 = 1 << 20;
+    const JOBS: u64 = 3;
     let dir = scratch("prefetch")?;
-    make_flat(&dir.path().join("data"), 100, LARGE)?;
+    let name = |job: u64, index: u64| format!("{job}/{index:05}.dat");
+    (0..JOBS).try_for_each(|job| make_flat(&dir.path().join(format!("data/{job}")), 24, LARGE).map(drop))?;
     let args = vec!["--inflight".into(), "8MiB".into()];
     let cluster = Cluster::start(1, &[WorkerSpec { memory: "256MiB".into(), args, ..WorkerSpec::default() }])?;
-    let healthy = S3Ro::start(dir.path(), Duration::ZERO)?;
-    let other = S3Ro::start(dir.path(), SLOW)?;
-    let mount = |s3: &S3Ro| {
+    let (healthy, hung) = (S3Ro::start(dir.path(), Duration::ZERO)?, S3Ro::start(dir.path(), SLOW)?);
+    let read_first_half = |s3: &S3Ro, job: u64| {
         let endpoint = format!("endpoint={}", s3.endpoint());
-        Mount::start("s3://data", &[&cluster.option(), &endpoint, "workers_only"], &s3.target().env())
+        let mount = Mount::start("s3://data", &[&cluster.option(), &endpoint, "workers_only"], &s3.target().env())?;
+        let paths = Vec::from_iter((0..12).map(|index| mount.path.join(name(job, index))));
+        within(Duration::from_secs(30), move || paths.iter().try_for_each(|path| std::fs::read(path).map(drop)))?;
+        mount.finish(&[])
     };
-    let (victim, job) = (mount(&healthy)?, mount(&other)?);
-    let read = |mount: &Mount, index: u64| {
-        let path = mount.path.join(format!("{index:05}.dat"));
-        within(Duration::from_secs(10), move || Ok(std::fs::read(path)?))
-    };
-    // The origin hangs in `open` on a FIFO, so it never answers for the files after the eighth.
-    for path in (8..100).map(|index| dir.path().join(format!("data/{index:05}.dat"))) {
-        std::fs::remove_file(&path)?;
-        nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU)?;
+    // Each job leaves hung prefetches behind. Together, they would exceed the worker's memory.
+    for job in 0..JOBS {
+        // The server hangs when it opens a FIFO, so it never answers for the second half.
+        for path in (12..24).map(|index| dir.path().join("data").join(name(job, index))) {
+            std::fs::remove_file(&path)?;
+            nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU)?;
+        }
+        read_first_half(&hung, job)?;
     }
-    (0..8).try_for_each(|index| read(&job, index).map(drop))?;
-    let fetched = || cluster.metric("efc_prefetch_bytes_total", "fetched");
-    wait_for("several prefetches", Duration::from_secs(10), || Ok(fetched()? as u64 >= 3 * LARGE))?;
-    (0..4).try_for_each(|index| read(&victim, index).map(drop))
+    let in_flight =
+        cluster.metric("efc_prefetch_bytes_total", "fetched")? - cluster.metric("efc_prefetch_bytes_total", "used")?;
+    ensure!(in_flight as u64 == 3 * LARGE, "{in_flight} bytes of prefetches hang, but their share is 3 MiB");
+    read_first_half(&healthy, 0)
 }
 
 #[test]
@@ -171,5 +174,19 @@ fn files_that_are_already_cached_do_not_use_up_the_size_limit() -> Result<()> {
     store.read("s3://data", "prefetch=200KB", 0..FILES)?;
     let used = store.files("used")?;
     ensure!(used > FILES / 2, "only {used} files were prefetched");
+    Ok(())
+}
+
+#[test]
+fn cache_hits_do_not_look_like_skipped_files() -> Result<()> {
+    let store = CachedBucket::start(SLOW, "64MiB")?;
+    let endpoint = format!("endpoint={}", store.s3.endpoint());
+    // Workers refuse to prefetch a pinned dataset, so only the mount can read ahead.
+    store.cluster.efc(&["dataset", "create", "d", "s3://data", "-O", &endpoint, "--pin"])?;
+    store.read("dataset://d", "prefetch=off", (0..200).step_by(2))?;
+    store.s3.reset_stats();
+    store.read("dataset://d", "prefetch=400KB", 0..200)?;
+    let files = store.s3.stats().bytes / BYTES;
+    ensure!((105..=120).contains(&files), "100 misses and a window of 20 fetched {files} files");
     Ok(())
 }

@@ -98,8 +98,15 @@ impl FsCore {
     /// Calls [`crate::read::Reader::try_read`] with the read-ahead size of the file's volume.
     pub(super) fn try_read(&self, call: ReadCall, inode: &Inode, range: Range<u64>) -> (Option<ReadData>, ReadPlan) {
         let readahead = self.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
-        let start = range.start;
-        self.parts.reader.try_read(call, inode, range, readahead, |fetch| self.missed(call, inode, start, fetch))
+        let (start, mut is_hit) = (range.start, true);
+        let (data, plan) = self.parts.reader.try_read(call, inode, range, readahead, |fetch| {
+            is_hit = false;
+            self.missed(call, inode, start, fetch);
+        });
+        if is_hit && data.is_some() {
+            self.hit(inode, start);
+        }
+        (data, plan)
     }
 
     /// Reads through the caches.
@@ -110,8 +117,23 @@ impl FsCore {
         range: Range<u64>,
         plan: ReadPlan,
     ) -> Result<ReadData> {
-        let start = range.start;
-        self.parts.reader.read(call, inode, range, plan, |fetch| self.missed(call, inode, start, fetch)).await
+        let (start, mut is_hit) = (range.start, true);
+        let on_miss = |fetch: &FetchTrace| {
+            is_hit = false;
+            self.missed(call, inode, start, fetch);
+        };
+        let data = self.parts.reader.read(call, inode, range, plan, on_miss).await?;
+        if is_hit {
+            self.hit(inode, start);
+        }
+        Ok(data)
+    }
+
+    /// Tells the prefetcher about a cache hit, if it was at the start of the file.
+    fn hit(&self, inode: &Inode, offset: u64) {
+        if offset == 0 {
+            self.parts.prefetcher.hit(inode, |dir| self.parts.directories.latest(dir));
+        }
     }
 
     /// Tells the prefetcher about a miss, if it was at the start of the file.

@@ -35,7 +35,7 @@ const REPEATS_MAX: usize = 64;
 enum FileState {
     Untouched,
     Guessed,
-    /// The file was guessed but needed no fetch, so its read will probably not be reported.
+    /// The file was guessed but needed no fetch. The page cache may hide its read.
     Cached,
     Read,
 }
@@ -115,6 +115,12 @@ impl Guesser {
         self.jumps += usize::from(self.recent.iter().all(|other| index.abs_diff(*other) > far));
         self.recent.rotate_right(1);
         self.recent[0] = index;
+    }
+
+    /// Records a read that a cache served.
+    pub(super) fn hit(&mut self, index: usize, bytes: u64) {
+        self.withdraw(index, bytes, FileState::Read);
+        self.files[index] = FileState::Read;
     }
 
     /// Withdraws a strided or shuffled guess that a worker has refused, and pauses such guesses.

@@ -1,8 +1,8 @@
 //! Prefetches the small files of a directory before they are opened (decision 0019).
 //!
 //! An application that reads many small files waits one round trip to the origin for each. The read
-//! path reports those cache misses here, but not the hits. This module guesses which files come
-//! next and asks the workers that own them to fetch many at once.
+//! path reports those cache misses here. This module guesses which files come next and asks the
+//! workers that own them to fetch many at once. Cache hits are recorded, but cause no guesses.
 //!
 //! A worker whose cache is full refuses to prefetch. If the application reads nearly every file in
 //! listing order, it will need the refused files within moments. The mount then loads them into its
@@ -12,8 +12,8 @@ mod guess;
 
 use super::parts::PART_BYTES;
 use super::{CLOCK_TICK, Reader};
-use crate::namespace::Inode;
 use crate::namespace::listing::Listing;
+use crate::namespace::{Dentry, Inode};
 use crate::telemetry::activity::{FetchTrace, Miss};
 use efc_client::peers::{FileRef, PrefetchItem};
 use efc_common::block::PREFETCH_FILE_BYTES_MAX;
@@ -93,6 +93,20 @@ impl Prefetcher {
         Prefetcher { sender, guessers: guessers.time_to_idle(Duration::from_secs(600)).build(), queue, ahead_max }
     }
 
+    /// Records that the start of a file was read from a cache, so that it does not look skipped.
+    pub fn hit(&self, inode: &Inode, listing_of: impl FnOnce(&Inode) -> Option<Arc<Listing>>) {
+        let Some(dentry) = self.dentry_if_eligible(inode) else { return };
+        let Some(listing) = listing_of(&dentry.parent) else { return };
+        let Some(guesser) = self.guessers.get(&(dentry.parent.id, listing.count())) else { return };
+        if let Some(index) = listing.index_of(&dentry.name) {
+            guesser.lock().hit(index, inode.size());
+        }
+    }
+
+    fn dentry_if_eligible(&self, inode: &Inode) -> Option<Dentry> {
+        (self.ahead_max > 0 && is_small(inode.size())).then(|| inode.dentry())?
+    }
+
     /// Records that the start of a file was read from the origin, and queues new guesses.
     ///
     /// `listing_of` returns a directory's listing. A stale listing is harmless, because versions
@@ -104,7 +118,7 @@ impl Prefetcher {
         thread: u32,
         listing_of: impl FnOnce(&Inode) -> Option<Arc<Listing>>,
     ) {
-        let Some(dentry) = inode.dentry().filter(|_| self.ahead_max > 0 && is_small(inode.size())) else { return };
+        let Some(dentry) = self.dentry_if_eligible(inode) else { return };
         let Some(listing) = listing_of(&dentry.parent) else { return };
         let current = inode.current();
         let is_current = |index: &usize| listing.get(*index).node.version == current.version;
