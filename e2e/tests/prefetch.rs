@@ -43,6 +43,12 @@ impl CachedBucket {
         mount.finish(&[]).map(|()| bytes)
     }
 
+    /// Creates `dataset://d` for the bucket, with additional arguments for `efc dataset create`.
+    fn create_dataset(&self, args: &[&str]) -> Result<()> {
+        let endpoint = format!("endpoint={}", self.s3.endpoint());
+        self.cluster.efc(&[&["dataset", "create", "d", "s3://data", "-O", &endpoint], args].concat()).map(drop)
+    }
+
     fn files(&self, outcome: &str) -> Result<u64> {
         Ok(self.cluster.metric("efc_prefetch_bytes_total", outcome)? as u64 / BYTES)
     }
@@ -77,8 +83,7 @@ fn an_epoch_is_prefetched_with_one_request_for_each_file() -> Result<()> {
 #[test]
 fn prefetch_respects_sparse_access_rate_limits_and_its_option() -> Result<()> {
     let store = CachedBucket::start(SLOW, "64MiB")?;
-    let endpoint = format!("endpoint={}", store.s3.endpoint());
-    store.cluster.efc(&["dataset", "create", "d", "s3://data", "-O", &endpoint, "-O", "prefetch=off"])?;
+    store.create_dataset(&["-O", "prefetch=off"])?;
     store.read("s3://data", "ro", shuffled().take(FILES as usize / 100))?;
     store.read("s3://data", "prefetch=off", 0..40)?;
     store.read("s3://data", "request_rate=1000", 100..140)?;
@@ -160,8 +165,7 @@ fn skipped_files_are_prefetched_only_while_the_cache_has_space() -> Result<()> {
 #[test]
 fn a_sample_of_a_pinned_dataset_pins_only_what_was_read() -> Result<()> {
     let store = CachedBucket::start(SLOW, "64MiB")?;
-    let endpoint = format!("endpoint={}", store.s3.endpoint());
-    store.cluster.efc(&["dataset", "create", "d", "s3://data", "-O", &endpoint, "--pin"])?;
+    store.create_dataset(&["--pin"])?;
     store.read("dataset://d", "ro", shuffled().take(60))?;
     assert_eq!(store.s3.stats().bytes / BYTES, 60);
     Ok(())
@@ -180,9 +184,8 @@ fn files_that_are_already_cached_do_not_use_up_the_size_limit() -> Result<()> {
 #[test]
 fn cache_hits_do_not_look_like_skipped_files() -> Result<()> {
     let store = CachedBucket::start(SLOW, "64MiB")?;
-    let endpoint = format!("endpoint={}", store.s3.endpoint());
     // Workers refuse to prefetch a pinned dataset, so only the mount can read ahead.
-    store.cluster.efc(&["dataset", "create", "d", "s3://data", "-O", &endpoint, "--pin"])?;
+    store.create_dataset(&["--pin"])?;
     store.read("dataset://d", "prefetch=off", (0..200).step_by(2))?;
     store.s3.reset_stats();
     store.read("dataset://d", "prefetch=400KB", 0..200)?;
