@@ -1,4 +1,4 @@
-//! Counts the requests that reading a directory of small files causes.
+//! Counts the requests that reads cause, mostly for a directory of small files.
 //!
 //! Cold reads are measured in origin requests, for one mount and for two concurrent mounts. Warm
 //! reads are measured in FUSE requests. With `EFC_E2E_LONG=1`, the directory has 10,000 files.
@@ -8,7 +8,9 @@ use efc_e2e::{Cluster, Mount, WorkerSpec, sized, within};
 use efc_testkit::data::{make_flat, read_full};
 use efc_testkit::process::scratch;
 use efc_testkit::{Manifest, S3Ro};
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -116,4 +118,23 @@ fn two_concurrent_mounts_fetch_each_file_only_once() -> Result<()> {
         m.finish(&[])?;
     }
     c.check_logs(&[])
+}
+
+#[test]
+fn small_neighbouring_reads_of_a_large_file_fetch_only_their_segment() -> Result<()> {
+    const PLACES: u64 = 8;
+    const SPACING: u64 = 8 << 20;
+    let dir = scratch("requests")?;
+    make_flat(&dir.path().join("data"), 1, PLACES * SPACING)?;
+    let (server, c) = (S3Ro::start(dir.path(), Duration::ZERO)?, Cluster::start(1, &[worker()])?);
+    let m = mount(&c, &server)?;
+    let path = m.path.join("00000.dat");
+    within(TIMEOUT, move || -> Result<()> {
+        let file = File::open(path)?;
+        posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM)?;
+        let mut offsets = (0..PLACES).flat_map(|place| [0, 2, 3, 5].map(|page| place * SPACING + page * 4096));
+        Ok(offsets.try_for_each(|offset| file.read_exact_at(&mut [0; 4096], offset))?)
+    })?;
+    assert_eq!(server.stats().bytes, PLACES * u64::from(efc_common::block::SEGMENT_BYTES));
+    m.finish(&[])
 }

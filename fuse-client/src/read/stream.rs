@@ -20,9 +20,9 @@ use std::time::{Duration, Instant};
 const STREAMS_MAX: usize = 8;
 /// How far a read may be from the expected offset and still belong to the stream.
 const TOLERANCE_BYTES: u64 = 2 << 20;
-/// A first read of at least this size at offset 0 counts as sequential immediately, because the
-/// kernel is evidently reading ahead too.
-const EAGER_BYTES: u64 = 128 << 10;
+/// A stream must read this much before it counts as sequential. A few adjacent requests prove
+/// nothing, because the kernel splits one random read around the pages that it already has.
+const EVIDENCE_BYTES: u64 = 128 << 10;
 /// A read that starts this soon after a failure is assumed to be the kernel's retry.
 const RETRY_WINDOW: Duration = Duration::from_secs(1);
 /// The initial size of the read-ahead window.
@@ -55,6 +55,8 @@ pub enum ReadPlan {
 struct SequentialStream {
     /// Where the next read is expected.
     next: u64,
+    /// The total size of the reads that advanced the stream.
+    read_bytes: u64,
     /// The offset up to which read-ahead has been requested.
     ahead: u64,
     /// The size of the read-ahead window. Zero until the stream is known to be sequential.
@@ -109,7 +111,7 @@ impl Streams {
         self.clock += 1;
         let clock = self.clock;
         // Scale the tolerance with the read, so that small random reads rarely look like a stream.
-        let least = EAGER_BYTES.min(2 * (read.end - read.start));
+        let least = EVIDENCE_BYTES.min(2 * (read.end - read.start));
         let near = |s: &SequentialStream| read.start.abs_diff(s.next) <= TOLERANCE_BYTES.min(s.window.max(least));
         let Some(s) = self.list.iter_mut().filter(|s| near(s)).min_by_key(|s| read.start.abs_diff(s.next)) else {
             return self.start(read, file_bytes, window_max_bytes);
@@ -120,6 +122,10 @@ impl Streams {
             return if s.window > 0 { ReadPlan::Sequential { ahead: 0..0 } } else { ReadPlan::Random };
         }
         s.next = read.end;
+        s.read_bytes += read.end - read.start;
+        if s.window == 0 && s.read_bytes < EVIDENCE_BYTES {
+            return ReadPlan::Random;
+        }
         let needed = s.estimate.as_ref().map_or(WINDOW_BASE_BYTES, |estimate| estimate.bytes);
         let grown = s.window.max(WINDOW_MIN_BYTES) + WINDOW_GROWTH * (read.end - read.start);
         s.window = grown.min(needed).min(window_max_bytes);
@@ -147,14 +153,15 @@ impl Streams {
     fn start(&mut self, read: Range<u64>, file_bytes: u64, window_max_bytes: u64) -> ReadPlan {
         // An application that reads the header of a small file will probably read the rest, so
         // fetch all of it.
-        let eager = read.start == 0 && (read.end >= EAGER_BYTES || file_bytes <= PART_BYTES);
+        let eager = read.start == 0 && (read.end >= EVIDENCE_BYTES || file_bytes <= PART_BYTES);
         let window = if eager { WINDOW_MIN_BYTES.min(window_max_bytes) } else { 0 };
         if self.list.len() == STREAMS_MAX
             && let Some(oldest) = self.list.iter().enumerate().min_by_key(|(_, s)| s.used).map(|(i, _)| i)
         {
             self.list.swap_remove(oldest);
         }
-        self.list.push(SequentialStream { next: read.end, ahead: read.end, window, estimate: None, used: self.clock });
+        let (next, read_bytes) = (read.end, read.end - read.start);
+        self.list.push(SequentialStream { next, read_bytes, ahead: next, window, estimate: None, used: self.clock });
         if window == 0 || read.end >= file_bytes { ReadPlan::Random } else { ReadPlan::Sequential { ahead: 0..0 } }
     }
 
@@ -280,6 +287,22 @@ mod tests {
             }
         }
         assert!(sequential < 10, "{sequential} of 10,000 random reads taken as sequential");
+    }
+
+    #[test]
+    fn a_small_read_that_the_kernel_splits_around_cached_pages_is_not_a_stream() {
+        let mut streams = Streams::default();
+        // A trace of the requests for one random read of a mostly cached file, in pages.
+        for (page, pages) in [(15_552, 5), (15_560, 2), (15_563, 1), (15_567, 1), (15_571, 1), (15_574, 2)] {
+            assert_eq!(streams.plan(page * 4096..(page + pages) * 4096, 1 << 30, 16 * MIB), ReadPlan::Random);
+        }
+    }
+
+    #[test]
+    fn small_sequential_reads_start_read_ahead_within_the_first_segment() {
+        let mut streams = Streams::default();
+        let is_stream = |at: &u64| streams.plan(*at..at + 4096, 1 << 30, 16 * MIB) != ReadPlan::Random;
+        assert_eq!((0..MIB).step_by(4096).find(is_stream), Some(EVIDENCE_BYTES - 4096));
     }
 
     #[test]
