@@ -8,14 +8,14 @@
 //! policy keeps hot data there, whereas `lru` moves it to the disk.
 
 use crate::flight::{FileVersion, SegmentSource};
-use crate::service::Service;
+use crate::service::{Service, Total};
 use efc_backend::limit::Rates;
 use efc_common::block::{PREFETCH_FILE_BYTES_MAX, segments};
 use efc_common::id::ContentId;
 use efc_common::limit::ByteBudget;
-use efc_common::metrics::{Counter, counter};
+use efc_common::metrics::counter;
 use efc_common::{Error, Kind, Result};
-use efc_proto::data::FileLocation;
+use efc_proto::data::{FileLocation, PrefetchStats};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -43,9 +43,9 @@ pub(crate) struct Prefetches {
     buffers: ByteBudget,
     running_bytes: AtomicU64,
     unread: Mutex<Unread>,
-    fetched: Counter,
-    used: Counter,
-    wasted: Counter,
+    fetched: Total,
+    used: Total,
+    wasted: Total,
 }
 
 /// Subtracts a file's size from `running_bytes` when its prefetch ends.
@@ -61,8 +61,8 @@ impl Prefetches {
     /// Creates the state for a worker that sends up to `concurrency` concurrent requests to
     /// origins, and has `inflight_bytes` of memory for data in flight.
     pub(crate) fn new(concurrency: usize, inflight_bytes: u64) -> Prefetches {
-        let [fetched, used, wasted] =
-            ["fetched", "used", "wasted"].map(|outcome| counter!("efc_prefetch_bytes_total", "outcome" => outcome));
+        let total = |outcome: &'static str| Total::new(counter!("efc_prefetch_bytes_total", "outcome" => outcome));
+        let [fetched, used, wasted] = ["fetched", "used", "wasted"].map(total);
         let unread = Mutex::new(Unread { young: HashMap::new(), old: HashMap::new(), since: Instant::now() });
         Prefetches {
             slots: Arc::new(Semaphore::new((concurrency * 3 / 4).max(1))),
@@ -72,6 +72,14 @@ impl Prefetches {
             fetched,
             used,
             wasted,
+        }
+    }
+
+    pub(crate) fn stats(&self) -> PrefetchStats {
+        PrefetchStats {
+            fetched_bytes: self.fetched.get(),
+            used_bytes: self.used.get(),
+            wasted_bytes: self.wasted.get(),
         }
     }
 

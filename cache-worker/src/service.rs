@@ -45,21 +45,37 @@ const BLOCK_WAIT: Duration = Duration::from_millis(20);
 /// The maximum number of concurrent blocking reads from the tiers.
 const TIER_READS_MAX: usize = 32;
 
+/// A metric whose value the worker can also read, for its own statistics.
+pub(crate) struct Total {
+    exported: Counter,
+    value: AtomicU64,
+}
+
+impl Total {
+    pub(crate) fn new(exported: Counter) -> Total {
+        Total { exported, value: AtomicU64::new(0) }
+    }
+
+    pub(crate) fn increment(&self, amount: u64) {
+        self.exported.increment(amount);
+        self.value.fetch_add(amount, Relaxed);
+    }
+
+    pub(crate) fn get(&self) -> u64 {
+        self.value.load(Relaxed)
+    }
+}
+
 /// Counts the bytes served from each tier.
 pub(crate) struct ServedCounters {
-    exported: [Counter; 3],
-    bytes: [AtomicU64; 3],
+    bytes: [Total; 3],
     frames: AtomicU64,
 }
 
 impl ServedCounters {
     fn new() -> Self {
-        let of = |tier: &'static str| counter!("efc_cache_served_bytes_total", "tier" => tier);
-        ServedCounters {
-            exported: [of("memory"), of("disk"), of("origin")],
-            bytes: Default::default(),
-            frames: AtomicU64::new(0),
-        }
+        let of = |tier: &'static str| Total::new(counter!("efc_cache_served_bytes_total", "tier" => tier));
+        ServedCounters { bytes: ["memory", "disk", "origin"].map(of), frames: AtomicU64::new(0) }
     }
 
     fn add(&self, tier: data::Tier, bytes: usize) {
@@ -68,8 +84,7 @@ impl ServedCounters {
             data::Tier::Origin => 2,
             data::Tier::Memory | data::Tier::Unknown => 0,
         };
-        self.exported[i].increment(bytes as u64);
-        self.bytes[i].fetch_add(bytes as u64, Relaxed);
+        self.bytes[i].increment(bytes as u64);
         self.frames.fetch_add(1, Relaxed);
     }
 
@@ -80,7 +95,7 @@ impl ServedCounters {
 
     /// Returns the bytes served from memory, disk and the origin, in that order.
     pub(crate) fn bytes(&self) -> [u64; 3] {
-        [0, 1, 2].map(|i| self.bytes[i].load(Relaxed))
+        self.bytes.each_ref().map(Total::get)
     }
 }
 
@@ -503,6 +518,8 @@ impl Service {
             origin_requests: self.fetcher.requests.load(Relaxed) + self.listings.requests.load(Relaxed),
             corrupt: stats.corrupt,
             evictions: stats.evictions,
+            origin_bytes: Some(self.fetcher.bytes.load(Relaxed)),
+            prefetch: Some(self.prefetches.stats()),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Tests prefetching of small files. It must fetch each file only once and never evict other data.
 
 use anyhow::{Result, ensure};
-use efc_e2e::{Cluster, Mount, WorkerSpec, within};
+use efc_e2e::{Cluster, Mount, WorkerSpec, wait_for, within};
 use efc_testkit::data::make_flat;
 use efc_testkit::{S3Ro, scratch};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use tempfile::TempDir;
 const FILES: u64 = 600;
 const BYTES: u64 = 20_000;
 const SLOW: Duration = Duration::from_millis(10);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct CachedBucket {
     cluster: Cluster,
@@ -96,6 +97,25 @@ fn prefetch_respects_sparse_access_rate_limits_and_its_option() -> Result<()> {
 }
 
 #[test]
+fn the_stats_of_a_mount_include_prefetched_files_that_nobody_has_read() -> Result<()> {
+    const READ: u64 = 60;
+    let dir = scratch("prefetch")?;
+    make_flat(&dir.path().join("data"), FILES, BYTES)?;
+    let s3 = S3Ro::start(dir.path(), SLOW)?;
+    let mount = Mount::start("s3://data", &[&format!("endpoint={}", s3.endpoint())], &s3.target().env())?;
+    let paths = Vec::from_iter((0..READ).map(|index| mount.path.join(format!("{index:05}.dat"))));
+    within(TIMEOUT, move || paths.iter().try_for_each(|path| std::fs::read(path).map(drop)))?;
+    // The last prefetches are still running, and the mount reports its reads in batches.
+    wait_for("the stats to account for all bytes", TIMEOUT, || {
+        let (stats, sent) = (mount.stats()?, s3.stats().bytes);
+        let [origin, fetched, used] = ["origin_bytes", "prefetch/fetched_bytes", "prefetch/used_bytes"]
+            .map(|name| stats.pointer(&format!("/workers/0/{name}")).and_then(|n| n.as_u64()).unwrap_or(0));
+        Ok(origin == sent && 0 < used && used < fetched && sent == READ * BYTES + fetched - used)
+    })?;
+    mount.finish(&[])
+}
+
+#[test]
 fn prefetch_does_not_evict_cached_data() -> Result<()> {
     let store = CachedBucket::start(SLOW, "4MiB")?;
     store.read("s3://data", "ro", shuffled().take(40))?;
@@ -130,7 +150,7 @@ fn prefetches_from_a_hung_origin_do_not_block_reads_from_another() -> Result<()>
         let endpoint = format!("endpoint={}", s3.endpoint());
         let mount = Mount::start("s3://data", &[&cluster.option(), &endpoint, "workers_only"], &s3.target().env())?;
         let paths = Vec::from_iter((0..12).map(|index| mount.path.join(name(job, index))));
-        within(Duration::from_secs(30), move || paths.iter().try_for_each(|path| std::fs::read(path).map(drop)))?;
+        within(TIMEOUT, move || paths.iter().try_for_each(|path| std::fs::read(path).map(drop)))?;
         mount.finish(&[])
     };
     // Each job leaves hung prefetches behind. Together, they would exceed the worker's memory.

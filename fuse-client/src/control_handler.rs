@@ -9,7 +9,7 @@ use crate::fs::refresh::Dirty;
 use crate::process::Sources;
 use crate::program;
 use crate::source::Source;
-use crate::stats::{Stats, WorkerStats};
+use crate::stats::{PrefetchStats, Stats, WorkerStats};
 use crate::supervisor::SupervisorLink;
 use crate::supervisor::channel::Upgrade;
 use crate::telemetry::Telemetry;
@@ -262,7 +262,12 @@ fn worker_stats(id: String, reply: Result<efc_proto::data::CacheStats>) -> Worke
             hits: s.hits,
             misses: s.misses,
             origin_requests: s.origin_requests,
-            origin_bytes: s.served_origin_bytes,
+            origin_bytes: s.origin_bytes.unwrap_or(s.served_origin_bytes),
+            prefetch: s.prefetch.map_or_else(PrefetchStats::default, |p| PrefetchStats {
+                fetched_bytes: p.fetched_bytes,
+                used_bytes: p.used_bytes,
+                wasted_bytes: p.wasted_bytes,
+            }),
             error: None,
         },
         Err(e) => WorkerStats { id, error: Some(e.to_string()), ..WorkerStats::default() },

@@ -42,10 +42,25 @@ pub struct WorkerStats {
     pub misses: u64,
     /// Requests sent to the origin.
     pub origin_requests: u64,
-    /// Bytes fetched from the origin and served.
+    /// Bytes fetched from origins, including those that nobody has read yet.
     pub origin_bytes: u64,
+    /// The worker's prefetches of small files.
+    #[serde(default)]
+    pub prefetch: PrefetchStats,
     /// The error, if the worker could not be queried.
     pub error: Option<String>,
+}
+
+/// What became of the small files that a worker prefetched.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct PrefetchStats {
+    /// The total size of the files whose prefetch has started.
+    pub fetched_bytes: u64,
+    /// The part of `fetched_bytes` that has been read. Mounts report their reads with a delay.
+    pub used_bytes: u64,
+    /// The part of `fetched_bytes` that failed, was read after its eviction, or stayed unread for
+    /// 30 to 60 minutes.
+    pub wasted_bytes: u64,
 }
 
 /// Statistics of a mount.
@@ -183,6 +198,11 @@ impl Stats {
                     w.origin_requests,
                     show_bytes(w.origin_bytes)
                 )),
+            }
+            let PrefetchStats { fetched_bytes, used_bytes, wasted_bytes } = w.prefetch;
+            if fetched_bytes > 0 {
+                let [fetched, used, wasted] = [fetched_bytes, used_bytes, wasted_bytes].map(show_bytes);
+                line(format!("  prefetch: {fetched} fetched, {used} used, {wasted} wasted"));
             }
         }
         let origin: Vec<String> =

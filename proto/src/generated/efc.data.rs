@@ -395,6 +395,21 @@ pub struct CacheStats {
     pub corrupt: u64,
     #[prost(uint64, tag = "9")]
     pub evictions: u64,
+    /// Bytes received from origins, whether or not anyone has read them. Older workers omit it.
+    #[prost(uint64, optional, tag = "10")]
+    pub origin_bytes: ::core::option::Option<u64>,
+    #[prost(message, optional, tag = "11")]
+    pub prefetch: ::core::option::Option<PrefetchStats>,
+}
+/// The values of the metric `efc_prefetch_bytes_total`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrefetchStats {
+    #[prost(uint64, tag = "1")]
+    pub fetched_bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub used_bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub wasted_bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TierStats {
