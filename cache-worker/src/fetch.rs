@@ -83,17 +83,9 @@ impl Fetcher {
 
     /// Fills every `None` in `pieces` with a stored segment or a flight, starting new flights as
     /// needed. `pieces` covers consecutive segments of `file`, starting at index `first`.
+    ///
+    /// The new flights keep `permits` until they end.
     pub(crate) fn fetch_missing(
-        self: &Arc<Self>,
-        file: &Arc<FileVersion>,
-        first: u32,
-        pieces: &mut [Option<SegmentSource>],
-    ) {
-        self.fetch_missing_holding(file, first, pieces, ());
-    }
-
-    /// Like [`Fetcher::fetch_missing`], but keeps `permits` until the new flights have ended.
-    pub(crate) fn fetch_missing_holding(
         self: &Arc<Self>,
         file: &Arc<FileVersion>,
         first: u32,

@@ -163,7 +163,7 @@ impl Service {
                 return Err(Error::new(Kind::NoSpace, "the cache is full, or too many prefetched files are unread"));
             }
             // A fetch outlives this request if the client gives up, so it must own the permits.
-            self.fetcher.fetch_missing_holding(file, 0, &mut pieces, Arc::new((slot, buffers)));
+            self.fetcher.fetch_missing(file, 0, &mut pieces, Arc::new((slot, buffers)));
             let is_started = pieces[0].as_ref().and_then(SegmentSource::own_flight).is_some();
             if is_started {
                 all.fetched.increment(file.size);

@@ -211,7 +211,7 @@ impl Service {
     /// Starts fetching the missing segments of a read, without waiting for them.
     pub(crate) fn start(&self, w: &mut ReadPlan) {
         if !w.cached_only {
-            self.fetcher.fetch_missing(&w.file, w.first, &mut w.pieces);
+            self.fetcher.fetch_missing(&w.file, w.first, &mut w.pieces, ());
         }
     }
 
@@ -343,7 +343,7 @@ impl Service {
         let piece = &mut w.pieces[(index - w.first) as usize];
         *piece = None;
         if !w.cached_only {
-            self.fetcher.fetch_missing(&w.file, index, std::slice::from_mut(piece));
+            self.fetcher.fetch_missing(&w.file, index, std::slice::from_mut(piece), ());
         }
     }
 
