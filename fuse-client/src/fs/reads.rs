@@ -98,15 +98,8 @@ impl FsCore {
     /// Calls [`crate::read::Reader::try_read`] with the read-ahead size of the file's volume.
     pub(super) fn try_read(&self, call: ReadCall, inode: &Inode, range: Range<u64>) -> (Option<ReadData>, ReadPlan) {
         let readahead = self.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
-        let (start, mut is_hit) = (range.start, true);
-        let (data, plan) = self.parts.reader.try_read(call, inode, range, readahead, |fetch| {
-            is_hit = false;
-            self.missed(call, inode, start, fetch);
-        });
-        if is_hit && data.is_some() {
-            self.hit(inode, start);
-        }
-        (data, plan)
+        let start = range.start;
+        self.parts.reader.try_read(call, inode, range, readahead, |miss| self.tell_prefetcher(call, inode, start, miss))
     }
 
     /// Reads through the caches.
@@ -117,29 +110,19 @@ impl FsCore {
         range: Range<u64>,
         plan: ReadPlan,
     ) -> Result<ReadData> {
-        let (start, mut is_hit) = (range.start, true);
-        let on_miss = |fetch: &FetchTrace| {
-            is_hit = false;
-            self.missed(call, inode, start, fetch);
-        };
-        let data = self.parts.reader.read(call, inode, range, plan, on_miss).await?;
-        if is_hit {
-            self.hit(inode, start);
-        }
-        Ok(data)
+        let start = range.start;
+        self.parts.reader.read(call, inode, range, plan, |miss| self.tell_prefetcher(call, inode, start, miss)).await
     }
 
-    /// Tells the prefetcher about a cache hit, if it was at the start of the file.
-    fn hit(&self, inode: &Inode, offset: u64) {
-        if offset == 0 {
-            self.parts.prefetcher.hit(inode, |dir| self.parts.directories.latest(dir));
+    /// Tells the prefetcher about a hit or miss, if it was at the start of the file.
+    fn tell_prefetcher(&self, call: ReadCall, inode: &Inode, offset: u64, miss: Option<&FetchTrace>) {
+        if offset > 0 {
+            return;
         }
-    }
-
-    /// Tells the prefetcher about a miss, if it was at the start of the file.
-    fn missed(&self, call: ReadCall, inode: &Inode, offset: u64, fetch: &FetchTrace) {
-        if offset == 0 {
-            self.parts.prefetcher.missed(inode, fetch, call.thread, |dir| self.parts.directories.latest(dir));
+        let listing_of = |dir: &Inode| self.parts.directories.latest(dir);
+        match miss {
+            Some(fetch) => self.parts.prefetcher.missed(inode, fetch, call.thread, listing_of),
+            None => self.parts.prefetcher.hit(inode, listing_of),
         }
     }
 

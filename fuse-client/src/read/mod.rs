@@ -89,7 +89,8 @@ impl Reader {
     ///
     /// This never waits. Hit or miss, it records the read in order to detect sequential streams. On
     /// a miss, pass the returned plan to [`Reader::read`]. `readahead` overrides the configured
-    /// limit, in bytes. Calls `on_miss` if this is the first read of prefetched data.
+    /// limit, in bytes. If there is data, calls `on_served` as [`Reader::read`] does. The first
+    /// read of prefetched data counts as a miss.
     ///
     /// Copies from shared memory are not charged to the budget. They only last for one reply, and
     /// each kernel thread handles one request at a time.
@@ -99,7 +100,7 @@ impl Reader {
         inode: &Inode,
         range: Range<u64>,
         readahead: Option<u64>,
-        on_miss: impl FnOnce(&FetchTrace),
+        on_served: impl FnOnce(Option<&FetchTrace>),
     ) -> (Option<ReadData>, ReadPlan) {
         let size = inode.size();
         let plan = {
@@ -130,10 +131,11 @@ impl Reader {
             if prefetched {
                 let key = RingKey::block(file.content, range.start);
                 let fetch = FetchTrace { tier: ReadTier::Origin, miss: Some(Miss::Prefetched), ..FetchTrace::new(key) };
-                on_miss(&fetch);
+                on_served(Some(&fetch));
                 self.source.activity.fetched_at_once(call, inode, range, fetch);
             } else {
                 count(ReadTier::LocalWorker);
+                on_served(None);
             }
             return (Some(data), plan);
         }
@@ -161,6 +163,7 @@ impl Reader {
         match reply_data(call, pieces) {
             Some(data) => {
                 count(ReadTier::Client);
+                on_served(None);
                 (Some(data), plan)
             }
             // The local worker has evicted the data since it was read ahead.
@@ -168,7 +171,8 @@ impl Reader {
         }
     }
 
-    /// Reads `range`, which must be within the file. Calls `on_miss` if data came from the origin.
+    /// Reads `range`, which must be within the file. On success, calls `on_served` with the trace
+    /// of the miss if data came from the origin, and with `None` after a cache hit.
     ///
     /// # Errors
     /// Returns [`Kind::Stale`] if the file has changed at the origin, [`Kind::Timeout`] if the read
@@ -179,7 +183,7 @@ impl Reader {
         inode: &Inode,
         range: Range<u64>,
         plan: ReadPlan,
-        on_miss: impl FnOnce(&FetchTrace),
+        on_served: impl FnOnce(Option<&FetchTrace>),
     ) -> Result<ReadData> {
         let file = self.source.file(inode);
         let mut read = PartialRead { thread: call.thread, pieces: Vec::with_capacity(1), slowest: None };
@@ -214,9 +218,9 @@ impl Reader {
             trace.stages.retries_us = trace.latency.as_micros() as u64;
             self.source.activity.fetched(read.slowest.insert(trace).clone());
         }
-        if let Some(fetch) = read.slowest.as_ref().filter(|fetch| outcome.is_ok() && fetch.miss.is_some()) {
-            measure_origin(inode, range.start, fetch);
-            on_miss(fetch);
+        if outcome.is_ok() {
+            let miss = read.slowest.as_ref().filter(|fetch| fetch.miss.is_some());
+            on_served(miss.inspect(|fetch| measure_origin(inode, range.start, fetch)));
         }
         self.source.activity.waited(call, inode, range, read.slowest);
         outcome
