@@ -4,7 +4,7 @@
 //! the cache. With `EFC_E2E_LONG=1`, the data set has more than 10,000 files of up to 1 GiB.
 
 use anyhow::{Context, Result};
-use efc_e2e::{Cluster, Mount, WorkerSpec, sized, within};
+use efc_e2e::{Cluster, Mount, WorkerSpec, sized, wait_for, within};
 use efc_testkit::process::scratch;
 use efc_testkit::{Ganesha, GaneshaOptions, Manifest, Profile, S3Ro, make_tree};
 use std::time::Duration;
@@ -42,6 +42,15 @@ fn from_origin(m: &Mount) -> Result<u64> {
     Ok(m.stats()?["tiers"]["origin"]["bytes"].as_u64().unwrap_or(0))
 }
 
+/// Waits until the workers know that all prefetched files have been read. A mount reports its reads
+/// with a delay. Until then, another mount's read would count as the first, and so as a miss.
+fn wait_for_read_reports(c: &Cluster) -> Result<()> {
+    let prefetched = |outcome| c.metric("efc_prefetch_bytes_total", outcome);
+    wait_for("the reports of all reads", TIMEOUT, || {
+        Ok(prefetched("used")? + prefetched("wasted")? == prefetched("fetched")?)
+    })
+}
+
 #[test]
 fn a_second_mount_reads_everything_from_the_cache() -> Result<()> {
     let dir = scratch("cluster-data")?;
@@ -65,6 +74,7 @@ fn a_second_mount_reads_everything_from_the_cache() -> Result<()> {
     let before = (s3.stats().get, origin_bytes(&c, &a)?);
     assert_eq!(before.1, manifest.bytes());
     assert_eq!(from_origin(&a)?, manifest.bytes(), "{}", a.stats()?);
+    wait_for_read_reports(&c)?;
     let b = Mount::start("s3://data", &options, &keys.env())?;
     read_all(&b, &manifest)?;
     assert_eq!((s3.stats().get, s3.stats().bytes), (before.0, manifest.bytes()));
@@ -80,6 +90,7 @@ fn a_second_mount_reads_everything_from_the_cache() -> Result<()> {
     let after_a = (bytes_read(nas.pid())?, origin_bytes(&c, &a)?);
     assert_eq!(after_a.1, 2 * manifest.bytes());
     assert!(after_a.0 > manifest.bytes(), "{after_a:?}");
+    wait_for_read_reports(&c)?;
     let b = Mount::start(&nas.url(), &options, &[])?;
     read_all(&b, &manifest)?;
     assert_eq!((origin_bytes(&c, &b)?, from_origin(&b)?), (after_a.1, 0));
