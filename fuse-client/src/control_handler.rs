@@ -263,7 +263,7 @@ fn worker_stats(id: String, reply: Result<efc_proto::data::CacheStats>) -> Worke
             misses: s.misses,
             origin_requests: s.origin_requests,
             origin_bytes: s.origin_bytes.unwrap_or(s.served_origin_bytes),
-            prefetch: s.prefetch.map_or_else(PrefetchStats::default, |p| PrefetchStats {
+            prefetch: s.prefetch.map(|p| PrefetchStats {
                 fetched_bytes: p.fetched_bytes,
                 used_bytes: p.used_bytes,
                 wasted_bytes: p.wasted_bytes,

@@ -44,15 +44,14 @@ pub struct WorkerStats {
     pub origin_requests: u64,
     /// Bytes fetched from origins, including those that nobody has read yet.
     pub origin_bytes: u64,
-    /// The worker's prefetches of small files.
-    #[serde(default)]
-    pub prefetch: PrefetchStats,
+    /// The worker's prefetches of small files. Older versions do not report them.
+    pub prefetch: Option<PrefetchStats>,
     /// The error, if the worker could not be queried.
     pub error: Option<String>,
 }
 
 /// What became of the small files that a worker prefetched.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PrefetchStats {
     /// The total size of the files whose prefetch has started.
     pub fetched_bytes: u64,
@@ -199,9 +198,8 @@ impl Stats {
                     show_bytes(w.origin_bytes)
                 )),
             }
-            let PrefetchStats { fetched_bytes, used_bytes, wasted_bytes } = w.prefetch;
-            if fetched_bytes > 0 {
-                let [fetched, used, wasted] = [fetched_bytes, used_bytes, wasted_bytes].map(show_bytes);
+            if let Some(p) = w.prefetch.as_ref().filter(|p| p.fetched_bytes > 0) {
+                let [fetched, used, wasted] = [p.fetched_bytes, p.used_bytes, p.wasted_bytes].map(show_bytes);
                 line(format!("  prefetch: {fetched} fetched, {used} used, {wasted} wasted"));
             }
         }
