@@ -12,7 +12,7 @@
 //! delays come from queues, which a larger window would only lengthen.
 
 use super::parts::PART_BYTES;
-use efc_common::block::BLOCK_BYTES;
+use efc_common::block::{BLOCK_BYTES, SEGMENT_BYTES};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -20,9 +20,13 @@ use std::time::{Duration, Instant};
 const STREAMS_MAX: usize = 8;
 /// How far a read may be from the expected offset and still belong to the stream.
 const TOLERANCE_BYTES: u64 = 2 << 20;
-/// A stream must read this much before it counts as sequential. A few adjacent requests prove
-/// nothing, because the kernel splits one random read around the pages that it already has.
-const EVIDENCE_BYTES: u64 = 128 << 10;
+/// A stream may skip this much, because it then still needs every segment from the origin.
+const SKIP_BYTES: u64 = SEGMENT_BYTES as u64;
+/// A stream must advance this far before it counts as sequential. A few adjacent requests prove
+/// nothing, because the kernel enlarges a random read and splits it around the pages that it has.
+const EVIDENCE_BYTES: u64 = 512 << 10;
+/// Replaces [`EVIDENCE_BYTES`] at the start of a file, where most sequential readers begin.
+const EAGER_BYTES: u64 = 128 << 10;
 /// A read that starts this soon after a failure is assumed to be the kernel's retry.
 const RETRY_WINDOW: Duration = Duration::from_secs(1);
 /// The initial size of the read-ahead window.
@@ -55,8 +59,8 @@ pub enum ReadPlan {
 struct SequentialStream {
     /// Where the next read is expected.
     next: u64,
-    /// The total size of the reads that advanced the stream.
-    read_bytes: u64,
+    /// The offset that the stream must reach to count as sequential.
+    proven_at: u64,
     /// The offset up to which read-ahead has been requested.
     ahead: u64,
     /// The size of the read-ahead window. Zero until the stream is known to be sequential.
@@ -111,8 +115,11 @@ impl Streams {
         self.clock += 1;
         let clock = self.clock;
         // Scale the tolerance with the read, so that small random reads rarely look like a stream.
-        let least = EVIDENCE_BYTES.min(2 * (read.end - read.start));
-        let near = |s: &SequentialStream| read.start.abs_diff(s.next) <= TOLERANCE_BYTES.min(s.window.max(least));
+        let least = EAGER_BYTES.min(2 * (read.end - read.start));
+        let near = |s: &SequentialStream| {
+            let tolerance = TOLERANCE_BYTES.min(s.window.max(least));
+            (s.next.saturating_sub(tolerance)..=s.next + tolerance.max(SKIP_BYTES)).contains(&read.start)
+        };
         let Some(s) = self.list.iter_mut().filter(|s| near(s)).min_by_key(|s| read.start.abs_diff(s.next)) else {
             return self.start(read, file_bytes, window_max_bytes);
         };
@@ -122,8 +129,7 @@ impl Streams {
             return if s.window > 0 { ReadPlan::Sequential { ahead: 0..0 } } else { ReadPlan::Random };
         }
         s.next = read.end;
-        s.read_bytes += read.end - read.start;
-        if s.window == 0 && s.read_bytes < EVIDENCE_BYTES {
+        if window_max_bytes == 0 || (s.window == 0 && s.next < s.proven_at) {
             return ReadPlan::Random;
         }
         let needed = s.estimate.as_ref().map_or(WINDOW_BASE_BYTES, |estimate| estimate.bytes);
@@ -153,15 +159,15 @@ impl Streams {
     fn start(&mut self, read: Range<u64>, file_bytes: u64, window_max_bytes: u64) -> ReadPlan {
         // An application that reads the header of a small file will probably read the rest, so
         // fetch all of it.
-        let eager = read.start == 0 && (read.end >= EVIDENCE_BYTES || file_bytes <= PART_BYTES);
+        let eager = read.start == 0 && (read.end >= EAGER_BYTES || file_bytes <= PART_BYTES);
         let window = if eager { WINDOW_MIN_BYTES.min(window_max_bytes) } else { 0 };
         if self.list.len() == STREAMS_MAX
             && let Some(oldest) = self.list.iter().enumerate().min_by_key(|(_, s)| s.used).map(|(i, _)| i)
         {
             self.list.swap_remove(oldest);
         }
-        let (next, read_bytes) = (read.end, read.end - read.start);
-        self.list.push(SequentialStream { next, read_bytes, ahead: next, window, estimate: None, used: self.clock });
+        let (next, proven_at) = (read.end, if read.start == 0 { EAGER_BYTES } else { read.start + EVIDENCE_BYTES });
+        self.list.push(SequentialStream { next, proven_at, ahead: next, window, estimate: None, used: self.clock });
         if window == 0 || read.end >= file_bytes { ReadPlan::Random } else { ReadPlan::Sequential { ahead: 0..0 } }
     }
 
@@ -299,10 +305,20 @@ mod tests {
     }
 
     #[test]
-    fn small_sequential_reads_start_read_ahead_within_the_first_segment() {
-        let mut streams = Streams::default();
-        let is_stream = |at: &u64| streams.plan(*at..at + 4096, 1 << 30, 16 * MIB) != ReadPlan::Random;
-        assert_eq!((0..MIB).step_by(4096).find(is_stream), Some(EVIDENCE_BYTES - 4096));
+    fn a_scan_becomes_a_stream_unless_it_skips_segments() {
+        let kib_until_stream = |start: u64, stride_kib: usize| {
+            let mut streams = Streams::default();
+            let is_stream = |at: &u64| streams.plan(*at..at + 4096, 1 << 30, 16 * MIB) != ReadPlan::Random;
+            (start..start + 64 * MIB).step_by(stride_kib << 10).find(is_stream).map(|at| (at - start) >> 10)
+        };
+        assert_eq!(
+            [4, 32, 256, 512].map(|stride| kib_until_stream(0, stride)),
+            [Some(124), Some(128), Some(256), None]
+        );
+        assert_eq!(
+            [4, 32, 256, 512].map(|stride| kib_until_stream(MIB, stride)),
+            [Some(508), Some(512), Some(512), None]
+        );
     }
 
     #[test]
@@ -337,10 +353,7 @@ mod tests {
     fn window_zero_switches_read_ahead_off() {
         let mut s = Streams::default();
         for i in 0..20u64 {
-            match s.plan(i * 131072..(i + 1) * 131072, 1 << 30, 0) {
-                ReadPlan::Sequential { ahead } => assert!(ahead.is_empty()),
-                ReadPlan::Random => {}
-            }
+            assert_eq!(s.plan(i * 131072..(i + 1) * 131072, 1 << 30, 0), ReadPlan::Random);
         }
     }
 }
