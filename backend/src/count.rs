@@ -17,7 +17,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::events::{self, EventKind};
 use efc_common::id::SourceId;
-use efc_common::metrics::{counter, histogram};
+use efc_common::metrics::{Total, counter, histogram};
 use efc_common::node::Node;
 use efc_common::{Error, Result};
 use futures::StreamExt;
@@ -125,8 +125,7 @@ pub struct OriginStats {
 /// Counters of one request kind.
 struct Series {
     label: &'static str,
-    sent: AtomicU64,
-    requests: Counter,
+    requests: Total,
     retries: Counter,
     seconds: Histogram,
 }
@@ -136,10 +135,8 @@ pub struct Counters {
     series: [Series; REQUESTS.len()],
     errors: AtomicU64,
     retries: AtomicU64,
-    received: AtomicU64,
-    bytes: Counter,
-    written: AtomicU64,
-    sent_bytes: Counter,
+    received_bytes: Total,
+    sent_bytes: Total,
 }
 
 impl Counters {
@@ -149,8 +146,7 @@ impl Counters {
             let label = request.label(capabilities.shared_listing);
             Series {
                 label,
-                sent: AtomicU64::new(0),
-                requests: counter!("efc_origin_requests_total", "kind" => label),
+                requests: Total::new(counter!("efc_origin_requests_total", "kind" => label)),
                 retries: counter!("efc_origin_retries_total", "kind" => label),
                 seconds: histogram!("efc_origin_request_seconds", "kind" => label),
             }
@@ -160,10 +156,8 @@ impl Counters {
             series,
             errors: zero(),
             retries: zero(),
-            received: zero(),
-            bytes: counter!("efc_origin_bytes_total"),
-            written: zero(),
-            sent_bytes: counter!("efc_origin_sent_bytes_total"),
+            received_bytes: Total::new(counter!("efc_origin_bytes_total")),
+            sent_bytes: Total::new(counter!("efc_origin_sent_bytes_total")),
         }
     }
 
@@ -171,7 +165,7 @@ impl Counters {
     pub fn stats(&self) -> OriginStats {
         let mut requests = BTreeMap::new();
         for s in &self.series {
-            let sent = s.sent.load(Relaxed);
+            let sent = s.requests.get();
             if sent > 0 {
                 *requests.entry(s.label).or_default() += sent;
             }
@@ -180,8 +174,8 @@ impl Counters {
             requests,
             errors: self.errors.load(Relaxed),
             retries: self.retries.load(Relaxed),
-            bytes: self.received.load(Relaxed),
-            bytes_sent: self.written.load(Relaxed),
+            bytes: self.received_bytes.get(),
+            bytes_sent: self.sent_bytes.get(),
         }
     }
 
@@ -192,9 +186,7 @@ impl Counters {
     }
 
     fn sent(&self, request: Request) {
-        let s = &self.series[request as usize];
-        s.sent.fetch_add(1, Relaxed);
-        s.requests.increment(1);
+        self.series[request as usize].requests.increment(1);
     }
 
     fn record_latency(&self, request: Request, began: Instant) {
@@ -214,13 +206,11 @@ impl Counters {
     }
 
     fn received(&self, bytes: u64) {
-        self.received.fetch_add(bytes, Relaxed);
-        self.bytes.increment(bytes);
+        self.received_bytes.increment(bytes);
     }
 
     /// Records content bytes that the origin accepted.
     pub(crate) fn wrote(&self, bytes: u64) {
-        self.written.fetch_add(bytes, Relaxed);
         self.sent_bytes.increment(bytes);
     }
 

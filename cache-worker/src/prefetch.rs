@@ -8,12 +8,12 @@
 //! policy keeps hot data there, whereas `lru` moves it to the disk.
 
 use crate::flight::{FileVersion, SegmentSource};
-use crate::service::{Service, Total};
+use crate::service::Service;
 use efc_backend::limit::Rates;
 use efc_common::block::{PREFETCH_FILE_BYTES_MAX, segments};
 use efc_common::id::ContentId;
 use efc_common::limit::ByteBudget;
-use efc_common::metrics::counter;
+use efc_common::metrics::{Total, counter};
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::{FileLocation, PrefetchStats};
 use parking_lot::Mutex;

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use efc_common::block::{BLOCK_BYTES, FILE_BYTES_MAX, SEGMENT_BYTES, block_of, segment_range, segments, widen};
 use efc_common::id::ContentId;
 use efc_common::limit::ByteBudget;
-use efc_common::metrics::{Counter, counter};
+use efc_common::metrics::{Total, counter};
 use efc_common::node::{LOCATOR_BYTES_MAX, VERSION_BYTES_MAX};
 use efc_common::usage::Usage;
 use efc_common::{Error, Kind, Result};
@@ -44,27 +44,6 @@ use tokio::time::timeout;
 const BLOCK_WAIT: Duration = Duration::from_millis(20);
 /// The maximum number of concurrent blocking reads from the tiers.
 const TIER_READS_MAX: usize = 32;
-
-/// A metric whose value the worker can also read, for its own statistics.
-pub(crate) struct Total {
-    exported: Counter,
-    value: AtomicU64,
-}
-
-impl Total {
-    pub(crate) fn new(exported: Counter) -> Total {
-        Total { exported, value: AtomicU64::new(0) }
-    }
-
-    pub(crate) fn increment(&self, amount: u64) {
-        self.exported.increment(amount);
-        self.value.fetch_add(amount, Relaxed);
-    }
-
-    pub(crate) fn get(&self) -> u64 {
-        self.value.load(Relaxed)
-    }
-}
 
 /// Counts the bytes served from each tier.
 pub(crate) struct ServedCounters {

@@ -6,8 +6,33 @@
 pub use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 pub use metrics_exporter_prometheus::PrometheusHandle;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::{Error, Kind, Result};
+
+/// A counter whose owner can also read it, which a [`Counter`] does not allow.
+pub struct Total {
+    exported: Counter,
+    value: AtomicU64,
+}
+
+impl Total {
+    /// Creates a total of zero that also adds its increments to `exported`.
+    pub fn new(exported: Counter) -> Total {
+        Total { exported, value: AtomicU64::new(0) }
+    }
+
+    /// Adds `amount` to the total and to the metric.
+    pub fn increment(&self, amount: u64) {
+        self.exported.increment(amount);
+        self.value.fetch_add(amount, Relaxed);
+    }
+
+    /// Returns the sum of this total's increments. The metric may also include those of others.
+    pub fn get(&self) -> u64 {
+        self.value.load(Relaxed)
+    }
+}
 
 /// The Prometheus type of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
