@@ -34,7 +34,9 @@ def write(step):
     assert path.read_bytes() == content(step, PIECE), "wrong bytes"
 
 
-def count(_):
+def count(step):
+    if os.path.exists("/out/no-locks"):
+        return REPORT.write(f"count {POD} {step}\n")
     with open("/data/lock", "a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         with open(os.open("/data/counter", os.O_RDWR | os.O_CREAT), "r+") as file:

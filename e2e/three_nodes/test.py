@@ -7,8 +7,10 @@ installs what this needs and runs it.
 import base64
 import hashlib
 import json
+import os
 import pathlib
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -111,6 +113,21 @@ def check_load(nodes=NODES):
     return len(lines)
 
 
+def mount_processes():
+    """Returns the pids of the mount processes on all nodes."""
+    found = subprocess.run("grep -lsx efc-mount /proc/[0-9]*/comm", shell=True, capture_output=True, text=True)
+    return {int(path.split("/")[2]) for path in found.stdout.split()}
+
+
+def refused(word, *arguments):
+    try:
+        efc(*arguments)
+    except AssertionError as error:
+        assert word in str(error), error
+    else:
+        raise AssertionError(f"{arguments} was accepted")
+
+
 class Test:
     def __init__(self):
         self.cluster = Cluster()
@@ -133,6 +150,13 @@ class Test:
         for name, content in get("-n", "efc", "secret", "efc-pki-admin")["data"].items():
             (STATE / "admin" / name).write_bytes(base64.b64decode(content))
         wait_for_pods()
+
+    def run_a_script_like_fluids_in_the_image_for_root(self):
+        script = """function log() { echo -e ">>> $(date '+%Y') $1"; }
+            n=0; while [[ 3 -gt $n ]]; do n=`expr $n + 1`; done; time log "user $(id -u) counted $n"
+        """
+        run("kubectl", "run", "script", "--image=efc.io/efc:old-root", "--restart=Never", "--command", "--", "bash", "-ec", script)
+        wait_for("the script", TIMEOUT, lambda: "user 0 counted 3" in run("kubectl", "logs", "script"))
 
     def start_applications_with_a_secret_a_dataset_and_a_role(self):
         efc("dataset", "create", "data", "s3://data", "-O", ENDPOINT)
@@ -172,6 +196,16 @@ class Test:
         wait_for_pods()
         assert homes() == before
         check_load()
+
+    def kill_the_mounts_whose_containers_are_gone(self):
+        killed = mount_processes()
+        assert len(killed) == len(NODES), killed
+        for pid in killed:
+            os.kill(pid, signal.SIGKILL)
+        check_load()
+        for pid in mount_processes() - killed:
+            environment = dict(entry.split("=", 1) for entry in pathlib.Path(f"/proc/{pid}/environ").read_text().split("\0") if entry)
+            assert "BEGIN CERTIFICATE" in pathlib.Path(f"/proc/{pid}/root{environment['SSL_CERT_FILE']}").read_text()
 
     def drain_a_node(self):
         drain = ["drain", "--ignore-daemonsets", "--pod-selector=app.kubernetes.io/component=master"]
@@ -228,12 +262,19 @@ class Test:
         print(f"the applications have counted to {check_load()}")
 
     def restore_the_scheduled_backup(self):
-        # New masters know of no locks, so the counter proves nothing from here on.
+        # New masters know of no locks, so the applications stop taking them.
+        (STATE / "out/no-locks").touch()
+        check_load()
         self.lose_disks(MASTERS)
         wait_for("a new cluster", TIMEOUT, lambda: efc("sessions") is not None and not definitions()[1])
         [name] = [json.loads(line)["key"] for line in run("mc", "ls", "--json", "store/backups").splitlines()]
+        empty = definitions()
+        (STATE / "damaged").write_text(run("mc", "cat", f"store/backups/{name}").replace("data", "date"))
+        refused("is damaged", "restore", STATE / "damaged")
+        assert definitions() == empty
         efc("restore", f"s3://backups/{name}", "-O", ENDPOINT)
         self.check_masters()
+        check_load()
 
 
 def main():
@@ -241,10 +282,12 @@ def main():
     for step in [
         test.start_kubernetes,
         test.install_the_chart,
+        test.run_a_script_like_fluids_in_the_image_for_root,
         test.start_applications_with_a_secret_a_dataset_and_a_role,
         test.change_the_secret,
         test.delete_two_masters,
         test.delete_every_pod,
+        test.kill_the_mounts_whose_containers_are_gone,
         test.drain_a_node,
         test.revoke_the_old_key,
         test.upgrade_while_a_node_is_down,
