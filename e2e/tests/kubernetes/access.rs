@@ -6,7 +6,6 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use axum::{Json, Router};
 use efc_e2e::account::Account;
-use efc_e2e::program;
 use serde_json::{Value, json};
 use std::fs;
 use tonic::Code;
@@ -61,7 +60,7 @@ async fn an_inline_volume_opens_only_the_datasets_of_its_service_account() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listen");
     let account = Account::new().expect("account");
     kubelet.driver_env = account.env(listener.local_addr().expect("address").port());
-    kubelet.replace_driver(&program("efc").expect("program")).expect("driver");
+    kubelet.replace_driver().expect("driver");
     let certificate = account.certificate();
     let server = tokio::spawn(async move { efc_k8s::https::serve(listener, &certificate, api()).await });
     // The first call may still use the connection to the previous driver.

@@ -103,7 +103,7 @@ async fn a_changed_secret_reaches_mounts_sidecars_and_workers() {
     };
     check(keys[0]);
 
-    kubelet.replace_driver(&program("efc").expect("program")).expect("another driver");
+    kubelet.replace_driver().expect("another driver");
     // The first call may still use the connection to the previous driver.
     let _ = kubelet.identity.clone().probe(efc_proto::csi::ProbeRequest {}).await;
     accept(&store, &keys[..2]);

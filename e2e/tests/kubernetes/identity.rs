@@ -13,7 +13,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use efc_e2e::{program, wait_for};
+use efc_e2e::wait_for;
 use efc_testkit::Minio;
 use efc_testkit::oss::{Identity, OssServer};
 use serde_json::json;
@@ -76,7 +76,7 @@ fn of_pod(volume: &PersistentVolume, account: &str, audience: &str, token: &str)
 
 async fn restart_driver(kubelet: &mut Kubelet, env: Vec<(&'static str, String)>) {
     kubelet.driver_env = env;
-    kubelet.replace_driver(&program("efc").expect("program")).expect("driver");
+    kubelet.replace_driver().expect("driver");
     // The first call may still use the connection to the previous driver.
     let _ = kubelet.identity.probe(efc_proto::csi::ProbeRequest {}).await;
 }

@@ -2,7 +2,6 @@
 //! same order and with the same paths as the real one.
 
 use anyhow::{Context, Result};
-use efc_e2e::cgroup::Cgroup;
 use efc_e2e::{program, wait_for};
 use efc_proto::csi::identity_client::IdentityClient;
 use efc_proto::csi::node_client::NodeClient;
@@ -70,9 +69,7 @@ impl PersistentVolume {
 pub(crate) struct Kubelet {
     pub(crate) dir: tempfile::TempDir,
     /// The node supervisor (`efc supervisor`).
-    service: Guarded,
-    /// The cgroup of the node supervisor's container, if it runs in one.
-    group: Option<Cgroup>,
+    _service: Guarded,
     driver: Mutex<Guarded>,
     master: String,
     pki: Option<PathBuf>,
@@ -94,35 +91,17 @@ impl Drop for Kubelet {
     }
 }
 
-/// Starts the node supervisor. In a cgroup it gets `--host-dir` as in the chart, so that its mounts
-/// outlive the container.
-fn start_service(dir: &Path, program: &Path, group: Option<&Cgroup>) -> Result<Guarded> {
-    let mut command = match group {
-        Some(group) => {
-            let mut sh = Command::new("sh");
-            sh.args(["-c", &format!("{} && exec \"$0\" \"$@\"", group.enter())]).arg(program);
-            sh
-        }
-        None => Command::new(program),
-    };
+fn start_service(dir: &Path) -> Result<Guarded> {
+    let mut command = Command::new(program("efc")?);
     command.args(["supervisor", "--listen"]).arg(dir.join("supervisor.sock"));
-    if group.is_some() {
-        command.arg("--host-dir").arg(dir.join("host"));
-    }
     command.env("EFC_RUN_DIR", dir.join("run"));
     let mut service = Guarded::spawn("supervisor", command, dir)?;
     service.wait_until("listening", TIMEOUT, || UnixStream::connect(dir.join("supervisor.sock")).is_ok())?;
     Ok(service)
 }
 
-fn start_driver(
-    dir: &Path,
-    program: &Path,
-    master: &str,
-    pki: Option<&Path>,
-    env: &[(&str, String)],
-) -> Result<Guarded> {
-    let mut command = Command::new(program);
+fn start_driver(dir: &Path, master: &str, pki: Option<&Path>, env: &[(&str, String)]) -> Result<Guarded> {
+    let mut command = Command::new(program("efc")?);
     command.args(["csi", "node", "--node-id", "n1", "--master", master, "--endpoint"]).arg(dir.join("csi.sock"));
     command
         .arg("--registration")
@@ -153,14 +132,13 @@ async fn find_driver(registry: &Path) -> Result<PathBuf> {
 }
 
 impl Kubelet {
-    /// Starts the node supervisor and the driver, and registers the driver. `group` is the cgroup
-    /// of the node supervisor's container, and `pki` is the node's certificate directory.
-    pub(crate) async fn start(master: &str, group: Option<Cgroup>, pki: Option<PathBuf>) -> Result<Kubelet> {
+    /// Starts the node supervisor and the driver, and registers the driver. `pki` is the node's
+    /// certificate directory.
+    pub(crate) async fn start(master: &str, pki: Option<PathBuf>) -> Result<Kubelet> {
         let dir = scratch("kubelet")?;
         fs::create_dir(dir.path().join("plugins_registry"))?;
-        let efc = program("efc")?;
-        let service = start_service(dir.path(), &efc, group.as_ref())?;
-        let driver = Mutex::new(start_driver(dir.path(), &efc, master, pki.as_deref(), &[])?);
+        let _service = start_service(dir.path())?;
+        let driver = Mutex::new(start_driver(dir.path(), master, pki.as_deref(), &[])?);
         let registry = dir.path().join("plugins_registry");
         // The socket file appears shortly before the driver listens on it.
         let listens = |socket: fs::DirEntry| UnixStream::connect(socket.path()).is_ok();
@@ -169,14 +147,7 @@ impl Kubelet {
         let socket = find_driver(&registry).await?;
         let channel = Endpoint::from_shared(format!("unix:{}", socket.display()))?.connect_lazy();
         let (node, identity) = (NodeClient::new(channel.clone()), IdentityClient::new(channel));
-        Ok(Kubelet { dir, service, group, driver, master: master.into(), pki, driver_env: Vec::new(), node, identity })
-    }
-
-    /// Kills every process in the node supervisor's container and starts a new node supervisor.
-    pub(crate) fn replace_service(&mut self, program: &Path) -> Result<()> {
-        self.group.as_ref().context("the service has no container")?.kill();
-        self.service = start_service(self.dir.path(), program, self.group.as_ref())?;
-        Ok(())
+        Ok(Kubelet { dir, _service, driver, master: master.into(), pki, driver_env: Vec::new(), node, identity })
     }
 
     /// Stops the driver as an uninstall does. It must remove its sockets, so that kubelet
@@ -188,10 +159,10 @@ impl Kubelet {
     }
 
     /// Kills the driver, and starts another.
-    pub(crate) fn replace_driver(&self, program: &Path) -> Result<()> {
+    pub(crate) fn replace_driver(&self) -> Result<()> {
         let mut driver = self.driver.lock().expect("lock");
         driver.kill_hard();
-        *driver = start_driver(self.dir.path(), program, &self.master, self.pki.as_deref(), &self.driver_env)?;
+        *driver = start_driver(self.dir.path(), &self.master, self.pki.as_deref(), &self.driver_env)?;
         let socket = self.dir.path().join("csi.sock");
         wait_for("the driver", TIMEOUT, || Ok(UnixStream::connect(&socket).is_ok()))
     }

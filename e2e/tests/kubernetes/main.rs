@@ -6,14 +6,13 @@ mod chart;
 mod controller;
 mod credentials;
 mod identity;
-mod image;
 mod inject;
 mod kubelet;
 mod restarts;
 mod sidecar;
 
 use efc_e2e::cgroup::Cgroup;
-use efc_e2e::{Cluster, WorkerSpec, program, within};
+use efc_e2e::{Cluster, WorkerSpec, within};
 use efc_proto::csi::volume_capability::access_mode::Mode;
 use efc_proto::csi::volume_usage::Unit;
 use efc_proto::csi::{
@@ -32,16 +31,11 @@ use tonic::Code;
 
 /// Starts a cluster and a node. Also returns a directory to mount and its source URL.
 pub(crate) async fn rig() -> (Cluster, tempfile::TempDir, Kubelet, String) {
-    rig_in(None).await
-}
-
-/// Like [`rig`], but can run the node supervisor in a container's cgroup.
-pub(crate) async fn rig_in(group: Option<Cgroup>) -> (Cluster, tempfile::TempDir, Kubelet, String) {
     let spec = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
     let cluster = Cluster::start(1, &[spec]).expect("cluster");
     let data = scratch("volume").expect("dir");
     let source = format!("file://{}", data.path().display());
-    let kubelet = Kubelet::start(&cluster.master_addrs(), group, None).await.expect("kubelet");
+    let kubelet = Kubelet::start(&cluster.master_addrs(), None).await.expect("kubelet");
     (cluster, data, kubelet, source)
 }
 
@@ -148,7 +142,7 @@ async fn pods_share_a_volume_and_survive_a_driver_restart() {
     let reader = kubelet.publish(&volume, "reader", true).await.expect("publish");
     let mut open = fs::File::create(writer.join("f")).expect("create");
     open.write_all(b"one ").expect("write");
-    kubelet.replace_driver(&program("efc").expect("program")).expect("another driver");
+    kubelet.replace_driver().expect("another driver");
     open.write_all(b"two").expect("write");
     drop(open);
     assert_eq!(read(&reader.join("f")), "one two");

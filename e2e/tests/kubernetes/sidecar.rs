@@ -143,7 +143,7 @@ async fn write_to_bucket(server: &OssServer) {
     let worker = WorkerSpec { memory: "64MiB".into(), remote: true, ..WorkerSpec::default() };
     let cluster = Cluster::start_at(&lan.host(), 1, &[worker]).expect("cluster");
     let certificate = cluster.pki.as_ref().map(|pki| pki.of("client").into());
-    let kubelet = Kubelet::start(&cluster.master_addrs(), None, certificate).await.expect("kubelet");
+    let kubelet = Kubelet::start(&cluster.master_addrs(), certificate).await.expect("kubelet");
     let target = server.target();
     let mut volume = PersistentVolume::new("v", "s3://b");
     volume.attributes.insert("sidecar".into(), "true".into());
@@ -244,7 +244,7 @@ async fn mounts_and_sidecars_have_the_certificate_of_the_node() {
     let worker = WorkerSpec { memory: "64MiB".into(), remote: true, args, ..WorkerSpec::default() };
     let mut cluster = Cluster::start_at(&lan.host(), 1, &[worker]).expect("cluster");
     let pki = cluster.pki.take().expect("certificates");
-    let kubelet = Kubelet::start(&cluster.master_addrs(), None, Some(pki.of("client").into())).await.expect("kubelet");
+    let kubelet = Kubelet::start(&cluster.master_addrs(), Some(pki.of("client").into())).await.expect("kubelet");
     let data = scratch("volume").expect("dir");
     let source = format!("file://{}", data.path().display());
 
