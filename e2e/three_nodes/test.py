@@ -153,9 +153,9 @@ class Test:
 
     def run_a_script_like_fluids_in_the_image_for_root(self):
         script = """function log() { echo -e ">>> $(date '+%Y') $1"; }
-            n=0; while [[ 3 -gt $n ]]; do n=`expr $n + 1`; done; time log "user $(id -u) counted $n"
+            n=0; while [[ 3 -gt $n ]]; do n=`expr $n + 1`; done; log "user $(id -u) counted $n"
         """
-        run("kubectl", "run", "script", "--image=efc.io/efc:old-root", "--restart=Never", "--command", "--", "bash", "-ec", script)
+        run("kubectl", "run", "script", "--image=efc.io/efc:old-root", "--restart=Never", "--command", "--", "bash", "-c", 'time bash -ec "$0"', script)
         wait_for("the script", TIMEOUT, lambda: "user 0 counted 3" in run("kubectl", "logs", "script"))
 
     def start_applications_with_a_secret_a_dataset_and_a_role(self):
