@@ -218,7 +218,8 @@ fn usage_tracks_every_change_in_a_bucket() {
     check_usage_accounting("s3");
 }
 
-/// The usage count survives kills of the mount process and an outage of the masters.
+/// The usage count survives kills of the mount process and an outage of the masters. The writers
+/// see no error, although the outage outlasts their leases.
 #[test]
 fn counts_survive_kills() {
     let mut source = Source::new("file");
@@ -244,7 +245,8 @@ fn counts_survive_kills() {
     // A mount process cannot start without the masters, so wait until the last successor answers.
     df(&dir);
     source.cluster.masters[0].kill();
-    thread::sleep(Duration::from_secs(5));
+    let lost = "the session with the masters was lost";
+    wait_for("the end of the lease", TIMEOUT, || Ok(m.log()?.contains(lost))).expect("outage");
     source.cluster.start_masters().expect("masters");
     thread::sleep(Duration::from_secs(1));
     stop.store(true, Relaxed);
@@ -261,7 +263,7 @@ fn counts_survive_kills() {
     let counted = volume(&source, &["count", "team"]);
     assert_eq!(counted["used"]["bytes"], there);
     let killed_at_its_start = "did not receive the state kept for it";
-    m.finish(&["starting a successor", "masters do not answer", "no master is reachable", killed_at_its_start])
+    m.finish(&["starting a successor", "masters do not answer", "no master is reachable", killed_at_its_start, lost])
         .expect("clean end");
 }
 

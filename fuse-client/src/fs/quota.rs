@@ -15,9 +15,13 @@ use efc_common::amount::Amount;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The usage of one empty file or directory.
 pub(super) const ONE_FILE: Amount = Amount { bytes: 0, files: 1 };
+/// The part of a lease that is kept for the change itself.
+const TIME_FOR_CHANGE: Duration = Duration::from_secs(1);
 
 /// Returns the quota that removing one name of `inode` frees.
 fn freed_usage(inode: &Inode) -> Amount {
@@ -47,10 +51,16 @@ impl FsCore {
         Some(self.volume(inode)?.1.usage())
     }
 
+    /// Returns how long a change may wait for quota. It holds a lease, which runs out while the
+    /// masters are down, and would then fail.
+    fn quota_deadline(&self) -> Option<Instant> {
+        self.leasing.as_ref()?.leases.valid_until().checked_sub(TIME_FOR_CHANGE)
+    }
+
     /// Reserves quota for a new entry in `dir`. Commit the reservation with [`ONE_FILE`].
     pub(super) async fn reserve_entry(&self, dir: &Inode) -> Result<QuotaReservation> {
         match self.volume(dir) {
-            Some((volumes, volume)) => volumes.reserve(volume, ONE_FILE).await,
+            Some((volumes, volume)) => volumes.reserve(volume, ONE_FILE, || self.quota_deadline()).await,
             None => Ok(QuotaReservation::NOTHING),
         }
     }
@@ -60,7 +70,7 @@ impl FsCore {
         let taken = match self.volume(inode) {
             Some((volumes, volume)) if !inode.is_nameless() => {
                 let bytes = size.saturating_sub(before) as i64;
-                volumes.reserve(volume, Amount { bytes, files: 0 }).await?
+                volumes.reserve(volume, Amount { bytes, files: 0 }, || self.quota_deadline()).await?
             }
             _ => QuotaReservation::NOTHING,
         };

@@ -40,8 +40,9 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 /// How often usage is reported.
@@ -252,45 +253,57 @@ impl Volumes {
         self.table.read().by_path.iter().find(|(at, _)| is_below(at)).map(|(_, volume)| volume.clone())
     }
 
-    /// Reserves `amount`, and requests a larger allowance from the masters if necessary.
+    /// Reserves `amount`, and requests a larger allowance from the masters if necessary. If they
+    /// have not answered by `deadline`, the amount is reserved anyway.
     ///
     /// # Errors
     /// Returns [`Kind::NoQuota`] if the volume has too little quota left.
-    pub async fn reserve(self: &Arc<Self>, volume: Arc<VolumeAccount>, amount: Amount) -> Result<QuotaReservation> {
-        let taken = |wants| Ok(QuotaReservation(Some((self.clone(), volume.clone(), wants))));
-        let wants = volume.limited(amount);
-        if volume.try_reserve(wants) {
-            return taken(wants);
+    pub async fn reserve(
+        self: &Arc<Self>,
+        volume: Arc<VolumeAccount>,
+        amount: Amount,
+        deadline: impl FnOnce() -> Option<Instant>,
+    ) -> Result<QuotaReservation> {
+        let mut wants = volume.limited(amount);
+        if !volume.try_reserve(wants) {
+            let asking = self.ask(&volume, amount);
+            let granted = match deadline() {
+                Some(deadline) => tokio::time::timeout_at(deadline, asking).await.unwrap_or(Ok(None))?,
+                None => asking.await?,
+            };
+            match granted {
+                Some(granted) => wants = granted,
+                None => volume.force_reserve(wants),
+            }
         }
+        Ok(QuotaReservation(Some((self.clone(), volume, wants))))
+    }
+
+    /// Asks the masters until `amount` can be reserved. Returns the part of it that has a limit, or
+    /// `None` if they do not answer.
+    async fn ask(&self, volume: &Arc<VolumeAccount>, amount: Amount) -> Result<Option<Amount>> {
         let begun = Instant::now();
-        loop {
+        // If the last report failed, skip the masters, or every write would wait for a timeout. The
+        // periodic report detects when they are back.
+        while !self.without_masters.load(Relaxed) {
             let turn = volume.report_lock.clone().lock_owned().await;
-            // The previous report may have raised the allowance or changed the limit.
+            // The previous report may have raised the allowance, changed the limit or failed.
             let wants = volume.limited(amount);
             if volume.try_reserve(wants) {
-                return taken(wants);
+                return Ok(Some(wants));
+            } else if self.without_masters.load(Relaxed) {
+                break;
             }
-            // If the last report failed, skip the masters, or every write would wait for a timeout.
-            // The periodic report detects when they are back.
-            let verdict = match self.without_masters.load(Relaxed) {
-                true => None,
-                false => self.report(vec![(volume.clone(), turn)], wants).await,
-            };
-            match verdict {
-                _ if volume.try_reserve(wants) => return taken(wants),
+            match self.report(vec![(volume.clone(), turn)], wants).await {
+                _ if volume.try_reserve(wants) => return Ok(Some(wants)),
                 Some(Verdict::Later) if begun.elapsed() < ALLOWANCE_TIMEOUT => tokio::time::sleep(RETRY_DELAY).await,
                 // Other writers used the new allowance first.
                 Some(Verdict::Enough) if begun.elapsed() < ALLOWANCE_TIMEOUT => {}
-                None => {
-                    volume.force_reserve(wants);
-                    return taken(wants);
-                }
-                _ => {
-                    let text = format!("volume `{}` has reached its limit", volume.name);
-                    return Err(Error::new(Kind::NoQuota, text));
-                }
+                None => break,
+                _ => return Err(Error::new(Kind::NoQuota, format!("volume `{}` has reached its limit", volume.name))),
             }
         }
+        Ok(None)
     }
 
     /// Records a removal. The freed quota becomes available after it is reported to the masters.
