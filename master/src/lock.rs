@@ -90,11 +90,16 @@ impl FileLocks {
     /// any was granted.
     fn grant_some(&mut self, name: &LockFile, out: Outbox<'_>) -> bool {
         let (mut left, mut some) = (VecDeque::new(), false);
+        // Most of the queue waits for the same owner, so check that one first.
+        let mut blocker = None;
         for (who, id) in std::mem::take(&mut self.queue) {
             let waits = self.owners.get(&who).and_then(|o| o.waits.iter().find(|w| w.id == id)).copied();
             // Skip a request that has been cancelled.
             let Some(want) = waits else { continue };
-            if self.first_conflict(who, &want.lock).is_some() {
+            let blocks =
+                |other: &OwnerId| *other != who && self.owners[other].effective.first_conflict(&want.lock).is_some();
+            blocker = blocker.filter(blocks).or_else(|| Some(self.first_conflict(who, &want.lock)?.0));
+            if blocker.is_some() {
                 left.push_back((who, id));
                 continue;
             }
@@ -140,7 +145,7 @@ impl LockTable {
         let who = (session, owner);
         let file = self.files.entry(name.clone()).or_default();
         let owned = file.owners.entry(who).or_default();
-        let before = owned.entries();
+        let (before, had) = (owned.entries(), owned.effective.clone());
         let known = match self.open {
             true => held.into_iter().flat_map(|l| owned.effective.parts_of(l)).collect(),
             false => held,
@@ -155,10 +160,12 @@ impl LockTable {
         owned.recompute_effective();
         let waits: BTreeSet<u64> = owned.waits.iter().map(|w| w.id).collect();
         let granted: BTreeSet<u64> = owned.granted.iter().map(|(id, _)| *id).collect();
-        let after = owned.entries();
+        let (after, is_same) = (owned.entries(), owned.effective == had);
         let sum = self.entries.entry(session).or_default();
         *sum = *sum + after - before;
         self.by_owner.entry(who).or_default().insert(name.clone());
+        // Every waiter repeats its state each second, which must not cost a pass over the queue.
+        let is_repeated = is_same && after > 0 && after == before && wants.iter().all(|want| waits.contains(&want.id));
         for want in wants {
             if granted.contains(&want.id) {
                 // The grant may have been lost, so resend it.
@@ -168,7 +175,9 @@ impl LockTable {
             }
         }
         out.push((session, LockNotice::Acknowledged { file: name.clone(), owner, version }));
-        self.progress(&name, out);
+        if !is_repeated {
+            self.progress(&name, out);
+        }
     }
 
     /// Starts granting requests. Called once the sessions have reclaimed their locks.
