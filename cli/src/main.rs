@@ -100,8 +100,10 @@ impl TopLevelCommand {
             TopLevelCommand::Pki(command) => command.run(),
             TopLevelCommand::Admin(command) => command.run(),
             TopLevelCommand::Completion { shell } => {
-                clap_complete::generate(shell, &mut command(), "efc", &mut std::io::stdout());
-                Ok(())
+                let mut script = Vec::new();
+                clap_complete::generate(shell, &mut command(), "efc", &mut script);
+                std::io::Write::write_all(&mut std::io::stdout(), &script)
+                    .map_err(|e| efc_common::Error::from(e).with("path", "stdout"))
             }
             TopLevelCommand::Man { directory } => Ok(clap_mangen::generate_to(command(), directory)?),
         }

@@ -48,6 +48,8 @@ backup:
   options: ""
   # The name of a Secret in the release's namespace, with the keys akId and akSecret.
   secret: ""
+  # Instead of a Secret: a service account with a cloud role (IRSA or RRSA). Add secret=oidc above.
+  serviceAccount: ""
 
 workers:
   # The cache sizes on each node.

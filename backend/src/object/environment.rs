@@ -49,7 +49,7 @@ fn host_of(endpoint: &str) -> &str {
 fn of_aws(env: impl Env) -> Result<(Option<String>, Option<String>)> {
     let s3_only = variable(&env, "AWS_ENDPOINT_URL_S3");
     let ignores_endpoints = variable(&env, "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS").is_some_and(|v| v == "true");
-    let context = Context::new().with_file_read(SyncFileReader).with_env(env);
+    let context = Context::new().with_file_read(FileReader).with_env(env);
     // Files are read synchronously, so the future completes immediately.
     let profile = SharedConfig::new().load(&context).now_or_never().transpose().map_err(|e| {
         let text = "the AWS configuration (~/.aws/config, ~/.aws/credentials) cannot be parsed: fix it, or set \
@@ -114,11 +114,11 @@ impl Ossutil {
     }
 }
 
-/// Reads files without a runtime.
+/// Reads small local files without a runtime. Its errors name the path.
 #[derive(Debug)]
-struct SyncFileReader;
+pub(super) struct FileReader;
 
-impl FileRead for SyncFileReader {
+impl FileRead for FileReader {
     async fn file_read(&self, path: &str) -> reqsign_core::Result<Vec<u8>> {
         fs_err::read(path).map_err(|e| reqsign_core::Error::unexpected("the file cannot be read").with_source(e))
     }

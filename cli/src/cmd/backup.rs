@@ -185,6 +185,17 @@ pub(crate) async fn save(context: &Context, args: BackupArgs) -> Result<()> {
         dir if dir.ends_with('/') => format!("{dir}efc-{}.backup", created_ms / 1000),
         path => path.into(),
     };
+    // A scheduled backup may run after the masters have lost their disks, and before the restore.
+    if datasets + volumes == 0
+        && (path.contains("://") || Path::new(&path).is_file())
+        && let Ok(Ok((old, _))) = args.store.read(&path).await.as_deref().map(decode)
+        && old.cluster != header.cluster
+        && old.datasets + old.volumes > 0
+    {
+        let text = "the masters are empty, and this would replace the backup of an earlier cluster; restore it \
+            with `efc restore`, or choose another name";
+        return Err(Error::new(Kind::AlreadyExists, text).with("backup", &path));
+    }
     args.store.write(&path, bytes).await.map_err(|e| e.with("backup", &path))?;
     let report = Report { path: &path, header: &header };
     context.print(&report, |_| format!("saved {datasets} datasets and {volumes} volumes to {path}"))

@@ -72,7 +72,8 @@ async fn survivor(master: &MasterClient) -> Result<String> {
     let _ = ask_all().await;
     let with_data = ask_all().await.filter(|(status, _)| !status.cluster.is_empty());
     let newest = with_data.max_by_key(|(status, _)| (status.applied, status.last_log));
-    let text = "no master with data answers; start it, or start all masters anew and run `efc restore`";
+    let text = "none of these masters has data; name every master in --master, because an empty one may not know \
+        the others. Only if all disks are lost, start the masters anew and run `efc restore`";
     newest
         .map(|(_, addr)| addr)
         .ok_or_else(|| Error::new(Kind::Unavailable, text).with("masters", master.addrs().join(",")))

@@ -141,6 +141,7 @@ fn a_damaged_or_foreign_backup_changes_nothing_and_a_good_one_keeps_revocations(
 
     ours.masters[0].kill_and_wipe()?;
     ours.start_masters()?;
+    refused(ours.efc(&["backup", &path("ours")]), "an earlier cluster");
     let (empty, good) = (definitions(&ours)?, fs::read_to_string(path("ours"))?);
     fs::write(path("changed"), good.replace("/usr", "/use"))?;
     fs::write(path("cut"), &good[..good.len() / 2])?;

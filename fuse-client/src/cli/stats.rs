@@ -39,7 +39,7 @@ pub fn print(mountpoint: &Path, request: &Request) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let text: String = runtime.block_on(control::query(&super::mount::absolute(mountpoint)?, request))?;
     match writeln!(std::io::stdout(), "{}", text.trim_end()) {
-        Err(e) if e.kind() != ErrorKind::BrokenPipe => Err(e.into()),
+        Err(e) if e.kind() != ErrorKind::BrokenPipe => Err(Error::from(e).with("path", "stdout")),
         _ => Ok(()),
     }
 }

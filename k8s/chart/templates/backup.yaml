@@ -21,6 +21,9 @@ spec:
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
+          {{- with $backup.serviceAccount }}
+          serviceAccountName: {{ quote . }}
+          {{- end }}
           {{- with .Values.imagePullSecrets }}
           imagePullSecrets:
             {{- toYaml . | nindent 12 }}
@@ -61,6 +64,6 @@ spec:
               secret: {secretName: {{ include "efc.certificate" (dict "root" . "role" "admin") }}, defaultMode: 288}
             {{- with $backup.secret }}
             - name: key
-              secret: {secretName: {{ . }}, defaultMode: 288}
+              secret: {secretName: {{ quote . }}, defaultMode: 288}
             {{- end }}
 {{- end }}

@@ -9,6 +9,7 @@
 //! `ALIBABA_CLOUD_ECS_METADATA_SERVICE_ENDPOINT` and `ALIBABA_CLOUD_STS_ENDPOINT`.
 
 use super::LoadedKeys;
+use crate::object::environment::FileReader;
 use bytes::Bytes;
 use efc_common::source::{Secret, SecretRef, SourceKind, StaticKeys};
 use efc_common::{Error, Kind, Result, Retry};
@@ -16,7 +17,6 @@ use reqsign_aliyun_oss::{AssumeRoleWithOidcCredentialProvider, EcsRamRoleCredent
 use reqsign_aws_v4::{AssumeRoleWithWebIdentityCredentialProvider, IMDSv2CredentialProvider};
 use reqsign_core::time::Timestamp;
 use reqsign_core::{CommandExecute, CommandOutput, Context, Env, HttpSend, ProvideCredential};
-use reqsign_file_read_tokio::TokioFileRead;
 use reqsign_http_send_reqwest::ReqwestHttpSend;
 use serde::Deserialize;
 use std::os::unix::fs::MetadataExt;
@@ -156,7 +156,7 @@ pub(super) fn context(env: impl Env + Clone) -> Result<Context> {
         https: OnceLock::new(),
         aws_sts: env.var("AWS_ENDPOINT_URL_STS").filter(|u| !u.is_empty()),
     };
-    let context = Context::new().with_file_read(TokioFileRead).with_command_execute(Commands);
+    let context = Context::new().with_file_read(FileReader).with_command_execute(Commands);
     Ok(context.with_env(env).with_http_send(send))
 }
 
