@@ -29,7 +29,8 @@ pub struct Master {
     pub http: String,
     /// The running process, or `None` after it was killed.
     pub child: Option<Guarded>,
-    args: Vec<String>,
+    /// The arguments for the next start.
+    pub args: Vec<String>,
     dir: PathBuf,
     _ports: [Port; 2],
 }

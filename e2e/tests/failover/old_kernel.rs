@@ -52,14 +52,15 @@ fn linux_6_1_keeps_the_same_promises() {
 fn in_guest() {
     let kernel = KernelFeatures::probe().expect("FUSE");
     assert!(!kernel.resend && !kernel.direct_mmap, "{kernel:?}");
-    let source = Source::new("file");
-    let strict = source.mount(&["rw"]);
-    let path = strict.path.clone();
+    // An emulated takeover can outlast the default lease.
+    let mut source = Source::new("file");
+    source.cluster.masters[0].kill_and_wipe().expect("wipe");
+    source.cluster.masters[0].args.push("--lease=60s".into());
+    source.cluster.start_masters().expect("master");
+    let m = source.mount(&["rw"]);
+    let path = m.path.clone();
     within(TIMEOUT * 10, move || conform(&path));
-    strict.finish(&[]).expect("log");
 
-    // An emulated takeover can outlast a lease, so this mount takes none.
-    let m = source.mount(&["rw", "consistency=ttl=60"]);
     let path = m.path.clone();
     let load = Load::start(3, move |thread| match thread {
         0 => appends(path.clone()),
