@@ -7,6 +7,7 @@
 use efc_e2e::{Cluster, EVENTS_TOKEN, Mount, Source, WorkerSpec, metric, wait_for, within};
 use efc_testkit::oss::{Action, Fault, OssOptions, OssServer};
 use efc_testkit::{Ganesha, scratch};
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
@@ -457,6 +458,28 @@ fn read_behind_an_appender([a, b]: [&Path; 2]) {
 fn a_cached_reader_never_misses_a_finished_append() {
     with_one_file("file", "rw", read_behind_an_appender);
     with_one_file("s3", "baseline_kernel", read_behind_an_appender);
+}
+
+fn switch_to_appending_and_back([a, b]: [&Path; 2]) {
+    let set = |file: &fs::File, flags| fcntl(file, FcntlArg::F_SETFL(flags)).map(drop).expect("fcntl");
+    fs::write(a, "").expect("create");
+    let files = [a, b].map(|path| fs::OpenOptions::new().read(true).write(true).open(path).expect("open"));
+    files.iter().for_each(|file| set(file, OFlag::O_APPEND));
+    for (digit, file) in (b'0'..=b'5').zip(files.iter().cycle()) {
+        file.write_all_at(&[digit], 0).expect("append");
+    }
+    let opened_to_append = fs::OpenOptions::new().append(true).open(a).expect("open");
+    set(&opened_to_append, OFlag::empty());
+    opened_to_append.write_all_at(b"x", 1).expect("write");
+    for path in [a, b] {
+        assert_eq!(fs::read_to_string(path).expect("read"), "0x2345");
+    }
+}
+
+#[test]
+fn a_write_appends_if_its_descriptor_has_the_flag_at_that_time() {
+    with_one_file("file", "rw", switch_to_appending_and_back);
+    with_one_file("s3", "baseline_kernel", switch_to_appending_and_back);
 }
 
 /// Each mount counts in its own part of the file, and a reader on each mount checks both counters.

@@ -293,7 +293,10 @@ fn removed_twice(m: &Path, behind: &OriginView) {
 fn mapped(m: &Path, behind: &OriginView) {
     let path = m.join("map");
     fs::write(&path, bytes(100_000, 3)).expect("write");
-    let f = OpenOptions::new().read(true).write(true).open(&path).expect("open");
+    // A mapping ignores `O_APPEND`. Strict mounts on old kernels refuse the combination.
+    let append = std::env::var_os("EFC_E2E_BASELINE").is_none()
+        && efc_fuse::kernel::KernelFeatures::probe().expect("FUSE").direct_mmap;
+    let f = OpenOptions::new().read(true).write(true).append(append).open(&path).expect("open");
     // SAFETY: only this process changes the file, and the mapping is removed below.
     let at = unsafe {
         libc::mmap(

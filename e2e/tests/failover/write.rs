@@ -10,7 +10,7 @@ use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs::{self, File, OpenOptions};
-use std::io::{ErrorKind, Write};
+use std::io::{ErrorKind, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
@@ -357,6 +357,35 @@ fn files_that_are_open_across_a_kill_keep_their_content_without_leases() {
             }
         });
         m.finish(&["the mount process is gone"]).expect("log");
+    }
+}
+
+/// The successor invalidates the file while the kernel waits for its size.
+#[test]
+fn a_seek_during_a_takeover_finds_what_another_mount_has_appended() {
+    for (origin, option) in [("file", "rw"), ("s3", "baseline_kernel")] {
+        let r = rig(origin, &[option]);
+        for round in 0..3 {
+            let paths = [&r.other, &r.mount].map(|m| m.path.join(round.to_string()));
+            let (theirs, mut ours) = within(TIMEOUT, move || {
+                fs::write(&paths[0], "0000").expect("write");
+                let [theirs, ours] =
+                    paths.map(|path| OpenOptions::new().read(true).write(true).open(path).expect("open"));
+                assert_eq!(ours.metadata().expect("stat").len(), 4);
+                theirs.write_all_at(b"1111", 4).expect("write");
+                (theirs, ours)
+            });
+            r.mount.wait_until_stable().expect("alive");
+            r.mount.kill_server();
+            within(TIMEOUT, move || {
+                assert_eq!(ours.seek(SeekFrom::End(0)).expect("seek"), 8, "{origin}");
+                let mut content = [0; 8];
+                ours.read_exact_at(&mut content, 0).expect("read");
+                assert_eq!(&content, b"00001111");
+                drop(theirs);
+            });
+        }
+        r.unmount(&["the mount process is gone"]);
     }
 }
 

@@ -14,7 +14,7 @@ use super::removed::remove_silly_renamed;
 use super::replaced::gone;
 use super::{FsCore, errno_of, log};
 use crate::fs::open::{Handle, Opening};
-use crate::kernel::{Errno, Notification, OpenOut, open_flags};
+use crate::kernel::{Errno, Notification, OpenOut, WriteAt, open_flags};
 use crate::namespace::change::Update;
 use crate::namespace::{Freshness, Inode};
 use bytes::Bytes;
@@ -255,7 +255,6 @@ impl FsCore {
         if guards.bypassing {
             self.hold_open_lease_later(inode);
         }
-        let _no_push = if write && self.may_lose_size(inode) { self.lock_content(inode).await } else { None };
         Ok((self.register_handle(inode, how, file), guards))
     }
 
@@ -305,7 +304,7 @@ impl FsCore {
     pub(super) async fn write(
         &self,
         handle: &Handle,
-        offset: u64,
+        WriteAt { offset, appends, .. }: WriteAt,
         data: Bytes,
         freshness: Freshness,
         request: &TrackedRequest,
@@ -315,12 +314,12 @@ impl FsCore {
         }
         let len = data.len() as u64;
         let inode = &handle.inode;
-        if handle.appends() {
+        if appends {
             self.wait_for_inherited_appends(request, inode.id).await;
         }
-        let _only_one = if handle.appends() { Some(handle.append.lock().await) } else { None };
+        let _only_one = if appends { Some(handle.append.lock().await) } else { None };
         let _content_lock = self.lock_content(inode).await;
-        if !handle.appends() {
+        if !appends {
             let reservation = self.reserve_growth(inode, inode.size(), offset + len).await?;
             let change = inode.begin_change();
             let node = handle.file.write(offset, data).await?;

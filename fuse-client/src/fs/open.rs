@@ -72,11 +72,6 @@ impl Handle {
     pub fn writes(&self) -> bool {
         self.opening.writes()
     }
-
-    /// Returns whether the handle was opened with `O_APPEND`.
-    pub fn appends(&self) -> bool {
-        self.opening.flags & libc::O_APPEND != 0
-    }
 }
 
 /// The hidden location of a file that was unlinked while open. Without a name, the origin would
@@ -298,11 +293,6 @@ impl OpenFiles {
     /// Returns whether the inode is open, and reads may be served from the page cache.
     pub fn uses_pages(&self, node: u64) -> bool {
         self.tables.lock().nodes.get(&node).is_some_and(|n| n.uses_pages)
-    }
-
-    /// Returns whether the inode is open for writing.
-    pub fn has_writer(&self, node: u64) -> bool {
-        self.tables.lock().nodes.get(&node).is_some_and(|n| n.writers > 0)
     }
 
     /// Returns whether the inode has an open handle.

@@ -113,32 +113,37 @@ impl FsCore {
         }
     }
 
-    /// Returns whether a recall could make the kernel discard the size in a reply, and then cut a
-    /// read off at the old size.
+    /// Returns whether an invalidation could make the kernel discard the size in a reply. It would
+    /// then use the old size for reads, mappings and `SEEK_END`.
     pub(super) fn may_lose_size(&self, inode: &Inode) -> bool {
         self.leasing.is_some()
-            && self.files.uses_pages(inode.id)
+            && self.files.is_open(inode.id)
             && (inode.pages_stale.load(SeqCst) || self.is_contended(inode))
     }
 
-    /// Raises the kernel's size of a file to the current one, which no invalidation can undo. This
-    /// stores the file's last byte, so it does nothing if a local writer may have changed that.
+    /// Raises the kernel's size of a file to the current one, which no invalidation can undo.
     pub(super) async fn push_size(&self, inode: &Inode) {
+        let Some(notifier) = self.notifier() else { return };
         let active = inode.active();
-        let _no_new_writer = active.content.read().await;
-        let (size, reader) = (inode.size(), self.files.any(inode.id).filter(|_| !self.files.has_writer(inode.id)));
-        let (Some(reader), Some(notifier)) = (reader, self.notifier()) else { return };
-        if size == 0 || active.pushed_size.load(SeqCst) == size {
+        let no_truncation = active.content.read().await;
+        let writing = || active.write.lock().as_ref().map(drop);
+        // The old last page may still be cached, and would show zeros in place of this write.
+        if writing().is_some() && self.files.uses_pages(inode.id) {
             return;
         }
-        let push = async {
-            let data = reader.read(size - 1..size).await?;
-            self.filling_pages(inode, &(size - 1..size));
-            notifier.notify(Notification::Store { node: inode.id, offset: size - 1, data }, KERNEL_TIMEOUT).await
+        let raise = notifier.notify(Notification::RaiseSize { node: inode.id, size: inode.size() }, KERNEL_TIMEOUT);
+        // A request that has locked the last page may be waiting for this one.
+        let held_up = async {
+            tokio::time::sleep(CLEAN_INVALIDATION_TIME).await;
+            drop(no_truncation);
+            self.wait_for(writing).await;
         };
-        match push.await {
-            Ok(_) => active.pushed_size.store(size, SeqCst),
-            Err(e) => debug!(path = inode.path(), error = %e, "cannot raise the kernel's file size"),
+        tokio::select! {
+            biased;
+            raised = raise => if let Err(e) = raised {
+                debug!(path = inode.path(), error = %e, "cannot raise the kernel's file size");
+            },
+            () = held_up => {}
         }
     }
 
@@ -158,7 +163,6 @@ impl FsCore {
         let active = inode.active();
         active.invalidating.fetch_add(1, SeqCst);
         active.has_no_pages.store(true, SeqCst);
-        active.pushed_size.store(0, SeqCst);
         self.page_activity.notify_waiters();
         let resize_waits = self.wait_for(|| (active.waiting_resizes.load(SeqCst) > 0).then_some(()));
         let around_write = async {

@@ -264,6 +264,10 @@ impl FsCore {
         let mut invalidations = Invalidations::default();
         for inode in self.parts.namespace.all() {
             self.forget_names(&inode, &mut invalidations);
+            if self.files.is_open(inode.id) {
+                // The kernel will discard the size in the reply to a GETATTR that is waiting now.
+                inode.pages_stale.store(true, Ordering::SeqCst);
+            }
             // Notify the kernel even if the inode is already invalid. This function runs twice when
             // the session with the masters is lost, and a late reply may have refilled the kernel's
             // cache in between.

@@ -229,7 +229,7 @@ impl FileSystem for EfcFs {
             let (handle, length) = (s.files.get(fh)?, data.len() as u32);
             let write = async |guards: &RequestGuards| {
                 s.check_locks(fh)?;
-                guards.while_valid(s.write(&handle, at.offset, data, guards.freshness, &request)).await
+                guards.while_valid(s.write(&handle, at, data, guards.freshness, &request)).await
             };
             let guards = if at.from_cache {
                 let guards = s.guard_page_writeback(&inode).await?;

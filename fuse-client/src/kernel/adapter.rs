@@ -305,11 +305,12 @@ impl fuser::Filesystem for Adapter {
         offset: u64,
         data: &[u8],
         write_flags: fuser::WriteFlags,
-        _flags: OpenFlags,
+        flags: OpenFlags,
         _lock_owner: Option<LockOwner>,
         reply: fuser::ReplyWrite,
     ) {
-        let at = WriteAt { offset, from_cache: write_flags.contains(fuser::WriteFlags::FUSE_WRITE_CACHE) };
+        let from_cache = write_flags.contains(fuser::WriteFlags::FUSE_WRITE_CACHE);
+        let at = WriteAt { offset, from_cache, appends: !from_cache && flags.0 & libc::O_APPEND != 0 };
         let inherited = self.conn.requests.take_data(req.request_id().0);
         let data = inherited.unwrap_or_else(|| Bytes::copy_from_slice(data));
         // A change may be waiting for the kernel's write-back, so never delay that.

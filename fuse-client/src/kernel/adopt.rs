@@ -77,7 +77,7 @@ pub fn adopt(
     if record.has_resend() {
         replace_fd(conn.fd(), session.as_fd().as_raw_fd())?;
         // After an unmount, the session ends at once, and its process stores the dirty files.
-        if let Err(e) = conn.notify(NOTIFY_RESEND, &[])
+        if let Err(e) = conn.notify(NOTIFY_RESEND, &[], false)
             && !conn.is_disconnected()
         {
             return Err(Error::new(Kind::Io, "the kernel does not resend the unanswered requests").caused_by(e));

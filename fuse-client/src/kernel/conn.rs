@@ -12,7 +12,7 @@
 //! [`super::adopt`]).
 
 use std::io::{self, IoSlice};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{
     AtomicU8, AtomicU64,
@@ -220,24 +220,28 @@ impl Conn {
         }
     }
 
-    /// Sends a notification with the given `fuse_notify_code`.
+    /// Sends a notification with the given `fuse_notify_code`. With `faults`, an unreadable byte
+    /// follows the payload.
     ///
     /// # Errors
     /// Returns ENOENT if the kernel does not know the node, ENOTCONN if the connection is closed,
     /// or another error of writev(2).
-    pub(super) fn notify(&self, code: i32, payload: &[IoSlice<'_>]) -> io::Result<()> {
+    pub(super) fn notify(&self, code: i32, payload: &[IoSlice<'_>], faults: bool) -> io::Result<()> {
         if self.is_closed() {
             return Err(io::Error::from_raw_os_error(libc::ENOTCONN));
         }
-        self.write_message(code, 0, payload)
+        let length = payload.iter().map(|s| s.len()).sum::<usize>() + usize::from(faults);
+        let mut message = out_header(code, 0, length)?.to_vec();
+        payload.iter().for_each(|s| message.extend_from_slice(s));
+        match &self.relay {
+            Some(relay) => relay.write(&[IoSlice::new(&message)]),
+            None => write_notification(&self.fd, &message),
+        }
     }
 
-    /// Writes the header and the payload atomically. Notifications have a `unique` of 0.
+    /// Writes the header and the payload atomically.
     fn write_message(&self, error: i32, unique: u64, payload: &[IoSlice<'_>]) -> io::Result<()> {
         let header = out_header(error, unique, payload.iter().map(|s| s.len()).sum())?;
-        if let Some(relay) = self.relay.as_ref().filter(|_| unique == 0) {
-            return relay.write(&[&[IoSlice::new(&header)], payload].concat());
-        }
         if payload.len() < SLICES_INLINE {
             let mut slices = [IoSlice::new(&[]); SLICES_INLINE];
             slices[0] = IoSlice::new(&header);
@@ -254,6 +258,24 @@ impl Conn {
             payload.iter().for_each(|s| whole.extend_from_slice(s));
             writev(&self.fd, &[IoSlice::new(&whole)])
         }
+    }
+}
+
+/// Writes a notification to the connection `fd`. If its header announces one more byte than it has,
+/// an unreadable byte follows (see [`super::Notification::RaiseSize`]).
+///
+/// # Errors
+/// Returns the error of writev(2), except for the fault that was asked for.
+pub fn write_notification(fd: impl AsFd, message: &[u8]) -> io::Result<()> {
+    let faults = message.first_chunk().is_some_and(|length| u32::from_ne_bytes(*length) as usize == message.len() + 1);
+    let parts = [
+        libc::iovec { iov_base: message.as_ptr().cast_mut().cast(), iov_len: message.len() },
+        libc::iovec { iov_base: std::ptr::null_mut(), iov_len: usize::from(faults) },
+    ];
+    // SAFETY: the kernel only reads these addresses, and reports one that is not mapped.
+    match nix::errno::Errno::result(unsafe { libc::writev(fd.as_fd().as_raw_fd(), parts.as_ptr(), 2) }) {
+        Err(nix::errno::Errno::EFAULT) if faults => Ok(()),
+        written => Ok(written.map(drop)?),
     }
 }
 

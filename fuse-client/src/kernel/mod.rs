@@ -40,6 +40,7 @@ pub mod types;
 
 pub use adopt::{Predecessor, adopt};
 pub use block::pin_mount_namespace;
+pub use conn::write_notification;
 pub use duplicates::{DuplicateRequestCache, ResendCounters};
 pub use features::KernelFeatures;
 pub(crate) use init::page_bytes;

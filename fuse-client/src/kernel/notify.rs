@@ -65,15 +65,17 @@ pub enum Notification {
         /// The name in that directory.
         name: Bytes,
     },
-    /// Copies data into a file's pages, and extends the file to its end. Without data, it only
-    /// reveals whether the kernel knows the node (see [`Notifier::holds`]).
-    Store {
+    /// Raises the size of a file, if the kernel knows a smaller one. This waits for the lock of the
+    /// last page, but only after the size has changed.
+    ///
+    /// FUSE has no such message. This is a STORE of the file's last byte, from an address that
+    /// cannot be read. The kernel extends the file before it copies, so no page changes (see
+    /// `fuse_notify_store` in `fs/fuse/dev.c`).
+    RaiseSize {
         /// The node id.
         node: u64,
-        /// Where the data starts in the file.
-        offset: u64,
-        /// The data.
-        data: Bytes,
+        /// The size in bytes. A size of 0 stores nothing.
+        size: u64,
     },
     /// Makes the kernel forget the nodes that are unused. It keeps open files, mount points, and
     /// directories with entries in use. Requires Linux 6.18.
@@ -93,7 +95,7 @@ impl Notification {
             Notification::ExpireEntry { parent, name } => {
                 Notification::ExpireEntry { parent: space.node(parent), name }
             }
-            Notification::Store { node, offset, data } => Notification::Store { node: space.node(node), offset, data },
+            Notification::RaiseSize { node, size } => Notification::RaiseSize { node: space.node(node), size },
             Notification::Prune { nodes } => {
                 Notification::Prune { nodes: nodes.into_iter().map(|id| space.node(id)).collect() }
             }
@@ -191,7 +193,7 @@ impl Notifier {
     /// # Errors
     /// Returns [`Kind::Unavailable`] if the connection is gone, or any other error from the kernel.
     pub fn holds(&self, node: u64) -> Result<bool> {
-        let nothing = Notification::Store { node, offset: 0, data: Bytes::new() };
+        let nothing = Notification::RaiseSize { node, size: 0 };
         match send(&self.sending.conn, &nothing) {
             Err(e) if e.raw_os_error() == Some(libc::EINVAL) => Ok(true),
             sent => Ok(to_outcome(&nothing, sent)? == NotifyOutcome::Done),
@@ -352,7 +354,7 @@ fn kind_name(n: &Notification) -> &'static str {
     match n {
         Notification::InvalidateInode { .. } => "inval_inode",
         Notification::ExpireEntry { .. } => "expire_entry",
-        Notification::Store { .. } => "store",
+        Notification::RaiseSize { .. } => "store",
         Notification::Prune { .. } => "prune",
     }
 }
@@ -374,12 +376,12 @@ fn send(conn: &Conn, n: &Notification) -> io::Result<()> {
             head.u32(EXPIRE_ONLY);
             (INVAL_ENTRY, &[IoSlice::new(name), IoSlice::new(b"\0")])
         }
-        Notification::Store { node, offset, data } => {
+        Notification::RaiseSize { node, size } => {
             head.u64(*node);
-            head.u64(*offset);
-            head.u32(length(data)?);
+            head.u64(size.saturating_sub(1));
+            head.u32(u32::from(*size > 0));
             head.u32(0);
-            (STORE, &[IoSlice::new(data)])
+            return conn.notify(STORE, &[IoSlice::new(head.as_slice())], *size > 0);
         }
         Notification::Prune { nodes } => {
             head.u32(nodes.len() as u32);
@@ -391,5 +393,5 @@ fn send(conn: &Conn, n: &Notification) -> io::Result<()> {
     };
     let mut payload = vec![IoSlice::new(head.as_slice())];
     payload.extend_from_slice(tail);
-    conn.notify(code, &payload)
+    conn.notify(code, &payload, false)
 }

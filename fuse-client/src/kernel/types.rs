@@ -229,6 +229,9 @@ pub struct WriteAt {
     /// Whether the kernel is writing back pages that were changed through a memory mapping. It
     /// holds those pages until the write completes.
     pub from_cache: bool,
+    /// Whether the data belongs at the end of the file. The flags of the OPEN do not tell, because
+    /// `fcntl` can change `O_APPEND`, and a mapping ignores it.
+    pub appends: bool,
 }
 
 /// The reply to CREATE.

@@ -13,7 +13,7 @@ use efc_common::node::{Attr, Entry, Node};
 use efc_common::packed::{base_of, pack, put, put_bytes, take, take_bytes, unpack};
 use parking_lot::Mutex;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -121,8 +121,6 @@ pub struct ActiveState {
     pub invalidating: AtomicUsize,
     /// Whether the kernel has cached no data since its pages were last invalidated.
     pub has_no_pages: AtomicBool,
-    /// The file size that the kernel has been forced to adopt since then, or 0.
-    pub pushed_size: AtomicU64,
     /// The write in progress, on mounts with leases.
     pub write: Mutex<Option<PendingWrite>>,
     /// The inode's names other than the primary one.

@@ -440,7 +440,8 @@ fn notify(connection: &OwnedFd, message: &[u8]) -> i32 {
     if message.get(8..16) != Some(&[0; 8]) {
         return nix::errno::Errno::EINVAL as i32;
     }
-    nix::unistd::write(connection, message).map_or_else(|errno| errno as i32, |_| 0)
+    crate::kernel::write_notification(connection, message)
+        .map_or_else(|e| e.raw_os_error().unwrap_or(libc::EIO), |()| 0)
 }
 
 /// Sends the result of a notification without blocking. The pod chose the descriptor, so anything
