@@ -242,8 +242,9 @@ fn counts_survive_kills() {
         thread::sleep(Duration::from_millis(700));
         m.kill_server();
     }
-    // A mount process cannot start without the masters, so wait until the last successor answers.
-    df(&dir);
+    // A mount process cannot start without the masters, so wait for the last successor's lease.
+    let ready = dir.join("ready");
+    within(TIMEOUT, move || File::create(ready).map(drop).expect("create"));
     source.cluster.masters[0].kill();
     let lost = "the session with the masters was lost";
     wait_for("the end of the lease", TIMEOUT, || Ok(m.log()?.contains(lost))).expect("outage");

@@ -446,6 +446,11 @@ impl MountProcess {
                 info!(mountpoint = %args.mountpoint.display(), source = args.source, "mounted");
                 Ok(())
             }
+            // Applications use this mount. It may only be waiting for the masters or the origin.
+            Err(e) if self.session.negotiated().adopted => {
+                warn!(error = %e, "took the mount over, but cannot read its root directory yet");
+                Ok(())
+            }
             Err(e) => {
                 self.unmount(true);
                 Err(e).context("the new mount does not answer")
