@@ -31,6 +31,8 @@ use std::time::{Duration, Instant};
 /// The maximum number of attempts to acquire a request's leases. A new link or a rename during the
 /// wait can change which leases are needed.
 const ATTEMPTS: usize = 16;
+/// How often a request checks whether the cleanup of a session has ended.
+const CLEANUP_POLL: Duration = Duration::from_millis(20);
 /// Unused keys are not removed from the key index until it exceeds this size.
 const KEYS_MIN: usize = 4096;
 
@@ -442,6 +444,26 @@ impl FsCore {
     /// stale attributes, whereas a change only verifies the file's name.
     pub(super) async fn guard_inode(&self, inode: &Arc<Inode>, mode: Mode) -> Result<RequestGuards> {
         self.guard_inode_with(inode, mode, |_| None).await
+    }
+
+    /// Acquires the guards for reading an inode, for a request that holds no locked page.
+    ///
+    /// Readers bypass the leases while a lost or inherited session is cleaned up. On a bucket, they
+    /// would miss another mount's unflushed writes. This request cannot block the cleanup, so it
+    /// waits for the next session instead.
+    pub(super) async fn guard_without_pages(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
+        let begun = tokio::time::Instant::now();
+        loop {
+            let guards = self.guard_inode(inode, Mode::Shared).await?;
+            let is_cleaning =
+                |b: &LeaseContext| b.leases.valid_until() <= tokio::time::Instant::now() && begun.elapsed() < b.timeout;
+            let may_miss_writes = guards.bypassing && self.stages_writes() && inode.dir.is_none();
+            if !may_miss_writes || !self.leasing.as_ref().is_some_and(is_cleaning) {
+                return Ok(guards);
+            }
+            drop(guards);
+            tokio::time::sleep(CLEANUP_POLL).await;
+        }
     }
 
     /// Acquires the guards for reading an inode, together with its open lease.

@@ -61,7 +61,6 @@ use efc_backend::tree::DynTree;
 use efc_client::lease::SessionIdentity;
 use efc_client::master::MasterClient;
 use efc_common::id::{Incarnation, SessionId};
-use efc_common::lease::Mode;
 use efc_common::node::{Attr, FileKind, Node};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
@@ -488,7 +487,7 @@ impl FsCore {
     async fn getattr(&self, inode: &Arc<Inode>) -> Result<(AttrOut, RequestGuards)> {
         let guards = tokio::select! {
             biased;
-            guards = self.guard_inode(inode, Mode::Shared) => guards,
+            guards = self.guard_without_pages(inode) => guards,
             attr = self.attributes_without_lease(inode) => return Ok((attr, RequestGuards::none())),
         };
         let guards = match guards {

@@ -33,7 +33,10 @@ impl FsCore {
         if for_cache {
             active.waiting_reads.lock().push(range.clone());
         }
-        let guards = self.guard_inode(inode, Mode::Shared).await;
+        let guards = match for_cache {
+            true => self.guard_inode(inode, Mode::Shared).await,
+            false => self.guard_without_pages(inode).await,
+        };
         if for_cache {
             let mut waiting = active.waiting_reads.lock();
             if let Some(at) = waiting.iter().position(|r| *r == range) {
