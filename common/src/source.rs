@@ -220,7 +220,7 @@ pub struct SourceOption {
     pub name: &'static str,
     /// The kinds of source that accept the option.
     pub kinds: &'static [SourceKind],
-    /// One line for `--help`.
+    /// One line for `--help`. It is empty for an option that only tests use, which `--help` omits.
     pub help: &'static str,
 }
 
@@ -301,11 +301,8 @@ pub const OPTIONS: &[SourceOption] = &[
         kinds: &[SourceKind::Nfs],
         help: "port of the MOUNT service (default: from the portmapper)",
     },
-    SourceOption {
-        name: "fault",
-        kinds: ANY,
-        help: "testing only: injected faults, for example latency=5ms,error=0.01",
-    },
+    // Injects faults, for example `latency=5ms,error=0.01`.
+    SourceOption { name: "fault", kinds: ANY, help: "" },
 ];
 
 /// Marks a `ca_file` option that holds the certificates themselves, instead of their path.

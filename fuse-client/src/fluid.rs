@@ -206,7 +206,7 @@ fn unknown(name: &str) -> Error {
              CacheRuntime, or of `fuse` in the ThinRuntime"
         )
     } else {
-        let all: Vec<&str> = source::OPTIONS.iter().map(|o| o.name).collect();
+        let all: Vec<&str> = source::OPTIONS.iter().filter(|o| !o.help.is_empty()).map(|o| o.name).collect();
         format!(
             "option `{name}` is unknown; valid options are access-key, secret-key, session-token, {}",
             all.join(", ")

@@ -25,7 +25,7 @@ pub struct MountOption {
     pub name: &'static str,
     /// The placeholder for the value in help text. Empty for a flag.
     pub value: &'static str,
-    /// One line of help.
+    /// One line of help. It is empty for an option that only tests use, which `--help` omits.
     pub help: &'static str,
     /// Whether the option can be changed on a running mount.
     live: bool,
@@ -117,7 +117,8 @@ pub const OPTIONS: &[MountOption] = &[
          oidc, anonymous",
     ),
     live("passwd_file", "FILE", "file with KEY_ID:KEY_SECRET[:TOKEN], mode 0600; reread when it changes"),
-    o("workers_only", "", "for testing only: never bypass the workers to read from the origin"),
+    // Makes a read fail where it would bypass the workers.
+    o("workers_only", "", ""),
 ];
 
 /// Generic options from mount(8) and /etc/fstab, which are accepted and ignored. Some are meant for

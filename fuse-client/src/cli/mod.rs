@@ -336,8 +336,8 @@ fn mount_options_help() -> String {
             writeln!(text, "  {left:24} {help}")
         };
     };
-    options::OPTIONS.iter().for_each(|o| line(o.name, o.value, o.help));
-    source::OPTIONS.iter().for_each(|o| {
+    options::OPTIONS.iter().filter(|o| !o.help.is_empty()).for_each(|o| line(o.name, o.value, o.help));
+    source::OPTIONS.iter().filter(|o| !o.help.is_empty()).for_each(|o| {
         let kinds: Vec<&str> = o.kinds.iter().map(|k| k.scheme()).collect();
         line(o.name, "VALUE", &format!("{} [{}]", o.help, kinds.join(" ")));
     });
@@ -349,10 +349,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_help_lists_every_option() {
+    fn the_help_lists_every_option_that_is_meant_for_users() {
         let help = mount_options_help();
         for o in options::OPTIONS.iter().map(|o| o.name).chain(source::OPTIONS.iter().map(|o| o.name)) {
-            assert!(help.contains(o), "{o}");
+            let is_listed = [" ", "="].iter().any(|end| help.contains(&format!("\n  {o}{end}")));
+            assert_eq!(is_listed, !["workers_only", "fault"].contains(&o), "{o}");
         }
     }
 }
