@@ -1,12 +1,16 @@
 //! The error type used throughout EFC.
 //!
 //! An [`Error`] has a [`Kind`], a [`Retry`] verdict, a message, key-value context and an optional
-//! cause.
+//! cause. No code may branch on the message. If the kind is too coarse, add a [`Reason`].
 //!
 //! Only `fuse-client/src/fs/errno.rs` maps a [`Kind`] to an errno, and only `proto/src/status.rs`
 //! maps it to a wire code. Log an error where it is *handled*, not where it is propagated.
 
+use serde::{Deserialize, Serialize};
 use std::fmt;
+
+/// The context keys whose values differ between two attempts that fail in the same way.
+const INCIDENTAL: [&str; 3] = ["request_id", "attempts", "elapsed"];
 
 /// A result whose error type is [`Error`].
 pub type Result<T> = std::result::Result<T, Error>;
@@ -137,6 +141,26 @@ pub enum Retry {
     Later,
 }
 
+/// A stable code for a failure that some caller treats specially.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    /// No access key for an object store could be loaded.
+    NoCredentials,
+    /// A code from a newer version.
+    #[serde(other)]
+    Unknown,
+}
+
+/// What an error keeps, beside its text, when it is copied or sent to another process.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gist {
+    /// See [`Error::reason`].
+    reason: Option<Reason>,
+    /// See [`Error::summary`].
+    summary: Option<String>,
+}
+
 /// An error with a kind, a retry verdict, a message, key-value context and an optional cause.
 pub struct Error {
     inner: Box<ErrorDetails>,
@@ -146,6 +170,8 @@ struct ErrorDetails {
     kind: Kind,
     retry: Retry,
     message: String,
+    /// Its summary stands for `message` alone.
+    gist: Gist,
     context: Vec<(&'static str, String)>,
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
@@ -160,9 +186,30 @@ impl Error {
             Kind::Timeout | Kind::Unavailable | Kind::Exhausted | Kind::NotLeader => Retry::Later,
             _ => Retry::Never,
         };
-        Error {
-            inner: Box::new(ErrorDetails { kind, retry, message: message.into(), context: Vec::new(), source: None }),
-        }
+        let (message, gist) = (message.into(), Gist::default());
+        Error { inner: Box::new(ErrorDetails { kind, retry, message, gist, context: Vec::new(), source: None }) }
+    }
+
+    /// Reconstructs another process's error from its exit code, text and [`Error::gist`].
+    pub fn from_exit(code: u8, text: impl Into<String>, gist: Gist) -> Self {
+        let kind = match code {
+            2 => Kind::Invalid,
+            3 => Kind::NotFound,
+            4 => Kind::PermissionDenied,
+            5 => Kind::Unavailable,
+            6 => Kind::Busy,
+            7 => Kind::Unsupported,
+            _ => Kind::Io,
+        };
+        let mut error = Error::new(kind, text);
+        error.inner.gist = gist;
+        error
+    }
+
+    /// Sets the reason code.
+    pub fn because(mut self, reason: Reason) -> Self {
+        self.inner.gist.reason = Some(reason);
+        self
     }
 
     /// Overrides the retry verdict.
@@ -183,10 +230,27 @@ impl Error {
         self
     }
 
-    /// Returns a copy for another task that waits for the same result. The copy keeps the kind and
-    /// the retry verdict. The context and the causes become part of its message.
+    /// Returns a copy for another task that waits for the same result. The copy keeps the kind, the
+    /// retry verdict and the gist. The context and the causes become part of its message.
     pub fn share(&self) -> Self {
-        Error::new(self.kind(), self.to_string()).with_retry(self.retry())
+        let mut copy = Error::new(self.kind(), self.to_string()).with_retry(self.retry());
+        copy.inner.gist = self.gist();
+        copy
+    }
+
+    /// Returns the reason code of this error or of one of its causes.
+    pub fn reason(&self) -> Option<Reason> {
+        self.inner.gist.reason.or_else(|| self.inner.source.as_ref()?.downcast_ref::<Error>()?.reason())
+    }
+
+    /// Returns the text without the details that differ between attempts, such as request ids.
+    pub fn summary(&self) -> String {
+        fmt::from_fn(|f| self.write(f, true)).to_string()
+    }
+
+    /// Returns the reason code and the summary, for [`Error::from_exit`] in another process.
+    pub fn gist(&self) -> Gist {
+        Gist { reason: self.reason(), summary: Some(self.summary()) }
     }
 
     /// Returns the category of the error.
@@ -213,28 +277,31 @@ impl Error {
     pub fn is(&self, kind: Kind) -> bool {
         self.inner.kind == kind
     }
+
+    fn write(&self, f: &mut fmt::Formatter<'_>, as_summary: bool) -> fmt::Result {
+        let ErrorDetails { message, gist, context, source, .. } = &*self.inner;
+        f.write_str(gist.summary.as_ref().filter(|_| as_summary).unwrap_or(message))?;
+        let shown = context.iter().filter(|(key, _)| !(as_summary && INCIDENTAL.contains(key)));
+        let shown: Vec<String> = shown.map(|(key, value)| format!("{key}={value}")).collect();
+        if !shown.is_empty() {
+            write!(f, " ({})", shown.join(", "))?;
+        }
+        let mut next = source.as_deref().map(|s| s as &dyn std::error::Error);
+        while let Some(cause) = next {
+            f.write_str(": ")?;
+            if let Some(ours) = cause.downcast_ref::<Error>() {
+                return ours.write(f, as_summary);
+            }
+            write!(f, "{cause}")?;
+            next = cause.source();
+        }
+        Ok(())
+    }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.inner.message)?;
-        if !self.inner.context.is_empty() {
-            f.write_str(" (")?;
-            for (i, (k, v)) in self.inner.context.iter().enumerate() {
-                if i > 0 {
-                    f.write_str(", ")?;
-                }
-                write!(f, "{k}={v}")?;
-            }
-            f.write_str(")")?;
-        }
-        let mut next = self.inner.source.as_deref().map(|s| s as &dyn std::error::Error);
-        while let Some(s) = next {
-            write!(f, ": {s}")?;
-            // Our own Display already prints its causes.
-            next = if s.is::<Error>() { None } else { s.source() };
-        }
-        Ok(())
+        self.write(f, false)
     }
 }
 
@@ -311,6 +378,20 @@ mod tests {
         assert_eq!(e.to_string(), "connect to worker (addr=h:1): refused");
         assert_eq!((e.kind(), e.retry()), (Kind::Unavailable, Retry::Later));
         assert_eq!(e.context("addr"), Some("h:1"));
+    }
+
+    #[test]
+    fn the_reason_and_the_summary_survive_a_copy_and_another_process() {
+        let cause = Error::new(Kind::PermissionDenied, "denied").because(Reason::NoCredentials);
+        let cause = cause.with("request_id", "A1").with("status", 403).with("attempts", 2).caused_by("why");
+        let e = Error::new(Kind::PermissionDenied, "cannot mount").with("elapsed", "1.5s").caused_by(cause.share());
+        let gist = serde_json::from_value(serde_json::json!(e.gist())).expect("a gist");
+        let e = Error::from_exit(e.kind().exit_code(), e.to_string(), gist);
+        assert_eq!((e.kind(), e.reason()), (Kind::PermissionDenied, Some(Reason::NoCredentials)));
+        assert_eq!(e.summary(), "cannot mount: denied (status=403): why");
+        assert_eq!(e.to_string(), "cannot mount (elapsed=1.5s): denied (request_id=A1, status=403, attempts=2): why");
+        let newer: Gist = serde_json::from_str(r#"{"reason":"too_new"}"#).expect("a gist");
+        assert_eq!(newer.reason, Some(Reason::Unknown));
     }
 
     #[test]

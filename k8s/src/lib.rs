@@ -240,25 +240,8 @@ fn status(e: &Error) -> Status {
         Kind::OutOfRange => Code::OutOfRange,
         _ => Code::Internal,
     };
-    Status::new(code, without_details(e.to_string()))
-}
-
-/// Removes the details that differ between attempts, so that Kubernetes can merge repeated errors
-/// into one event.
-fn without_details(mut text: String) -> String {
-    for detail in ["request_id=", "attempts=", "elapsed="] {
-        while let Some(at) = text.find(detail) {
-            let end = text[at..].find([',', ')']).map_or(text.len(), |length| at + length);
-            // Remove the adjacent separator too.
-            let range = match text[..at].strip_suffix(", ") {
-                Some(before) => before.len()..end,
-                None if text[end..].starts_with(", ") => at..end + 2,
-                None => at..end,
-            };
-            text.replace_range(range, "");
-        }
-    }
-    text.replace(" ()", "")
+    // Kubernetes merges repeated errors into one event only if their texts are equal.
+    Status::new(code, e.summary())
 }
 
 /// Returns `value`, or an error if this required field is empty.
@@ -339,22 +322,5 @@ impl Identity for Plugin {
 
     async fn probe(&self, _: Request<ProbeRequest>) -> std::result::Result<Response<ProbeResponse>, Status> {
         Ok(Response::new(ProbeResponse { ready: Some(true) }))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn errors_of_two_attempts_are_equal() {
-        for (text, expected) in [
-            ("denied (status=403, request_id=A1, attempts=2, elapsed=1.5s): why", "denied (status=403): why"),
-            ("denied (request_id=A1, status=403)", "denied (status=403)"),
-            ("denied (elapsed=1.5s)", "denied"),
-            ("denied, attempts=2", "denied"),
-        ] {
-            assert_eq!(without_details(text.into()), expected);
-        }
     }
 }

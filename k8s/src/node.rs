@@ -9,6 +9,7 @@
 use crate::keys::{self, Credential};
 use crate::volume::{VolumeSpec, key_in};
 use crate::{InFlight, NodeArgs, access, certificate, required, status};
+use efc_common::error::Reason;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::cli::MountArgs;
 use efc_fuse::cli::mount::{mount, shared_location};
@@ -199,7 +200,7 @@ impl Publication<'_> {
             if let Err(e) = unpublish(target) {
                 warn!(target = %target.display(), error = %e, "cannot clean up a volume that failed to mount");
             }
-            if credential.is_some() || !e.to_string().contains("no credentials from") {
+            if credential.is_some() || e.reason() != Some(Reason::NoCredentials) {
                 return Err(e);
             }
             let text = "the volume has no access key: name a Secret that has one in its nodePublishSecretRef, or a \

@@ -20,6 +20,7 @@ mod load;
 pub use identity::{AssumedRole, WebIdentity};
 
 use super::environment;
+use efc_common::error::Reason;
 use efc_common::source::{SecretRef, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result, Retry};
 use futures::FutureExt;
@@ -197,7 +198,8 @@ impl Credentials {
                 Some(held) => Ok(Some(held)),
                 None => {
                     let verdict = if s.has_worked { Retry::Later } else { e.retry() };
-                    Err(Error::new(e.kind(), format!("no credentials from {}: {e}", self.label)).with_retry(verdict))
+                    let error = Error::new(e.kind(), format!("no credentials from {}: {e}", self.label));
+                    Err(error.because(Reason::NoCredentials).with_retry(verdict))
                 }
             },
         }

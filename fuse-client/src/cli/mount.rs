@@ -13,7 +13,7 @@ use crate::embedded::default_data_dir;
 use crate::kernel::{self, Mount};
 use crate::options::{MountOptions, all_but, escaped, with_absolute_paths};
 use crate::shared::SharedMountDir;
-use crate::supervisor::{self, SupervisorLink, node};
+use crate::supervisor::{self, StartupReport, SupervisorLink, node};
 use crate::upgrade;
 use crate::{process, program, resolve};
 use efc_backend::object::options_from_env;
@@ -25,7 +25,6 @@ use efc_trust::TrustArgs;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigHandler, Signal, signal};
-use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -46,31 +45,6 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const PROGRESS_DELAY: Duration = Duration::from_secs(2);
 /// How long the mount process may take to exit after its final flush.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The result that a daemon reports to the command that started it.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum StartupReport {
-    /// The mount is serving requests.
-    Ready {
-        /// The pid of the mount's supervisor, or of the mount process if there is no supervisor.
-        pid: u32,
-    },
-    /// Startup failed, and nothing is mounted.
-    Failed {
-        /// The exit code, as returned by [`Kind::exit_code`].
-        code: u8,
-        /// The error message.
-        message: String,
-    },
-}
-
-impl StartupReport {
-    /// Creates the report for an error.
-    pub fn failed(e: &Error) -> StartupReport {
-        StartupReport::Failed { code: e.kind().exit_code(), message: e.to_string() }
-    }
-}
 
 /// Makes `path` absolute and resolves symbolic links in its parent.
 ///
@@ -181,10 +155,7 @@ fn start(args: &MountArgs, options: &MountOptions) -> Result<()> {
     if !options.failover {
         return Err(Error::new(Kind::Invalid, "no_failover cannot be combined with --supervisor; remove one of them"));
     }
-    match node::mount(socket, args)? {
-        StartupReport::Ready { .. } => Ok(()),
-        StartupReport::Failed { code, message } => Err(supervisor::error_from_exit(code, Some(message))),
-    }
+    node::mount(socket, args)
 }
 
 /// Returns the command line for another process of the same mount.
@@ -243,16 +214,11 @@ fn serve_supervised(args: &MountArgs, options: MountOptions, link: SupervisorLin
     link.spawn_monitor(&args.mountpoint)?;
     let ready = || link.ready();
     let done = process::run(args, options, Some(link.clone()), ready);
-    let (code, text) = match &done {
-        Ok(()) => (0, None),
-        Err(e) => (e.kind().exit_code(), Some(e.to_string())),
-    };
-    if let Some(text) = text.as_ref().filter(|_| link.is_sidecar()) {
+    if let (Err(e), true) = (&done, link.is_sidecar()) {
         // The supervisor is outside the pod, so also write the error to the container's log.
-        eprintln!("efc: {text}");
+        eprintln!("efc: {e}");
     }
-    link.report_exit(code, text);
-    std::process::exit(i32::from(code));
+    link.exit(done.err())
 }
 
 /// Sends `report` to the parent process through stdout.
@@ -291,12 +257,8 @@ fn daemon(args: &MountArgs, options: &MountOptions) -> Result<()> {
     let stdout = child.stdout.take().ok_or_else(|| Error::new(Kind::Io, "daemon without stdout"))?;
     let mut line = String::new();
     BufReader::new(stdout).read_line(&mut line)?;
-    match serde_json::from_str(&line) {
-        Ok(StartupReport::Ready { .. }) => Ok(()),
-        Ok(StartupReport::Failed { code, message }) => {
-            let _ = child.wait();
-            Err(supervisor::error_from_exit(code, Some(message)))
-        }
+    match serde_json::from_str::<StartupReport>(&line) {
+        Ok(report) => report.into_result().inspect_err(|_| drop(child.wait())),
         Err(_) => {
             let status = child.wait()?;
             let text = fs_err::read_to_string(&log).unwrap_or_default();

@@ -19,13 +19,14 @@
 //!   upgrade { ... }           replace this process with another program
 //!   options                   start successors with these options as well
 //!   left                      all state is recorded and the process is exiting
-//!   bye { code, text }        the process is exiting on request or after an error
+//!   bye { code, text, gist }  the process is exiting on request or after an error
 //! ```
 //! Before `kept`, a pod's sidecar receives its `certificate`, if any, and then
 //! `serve { source, options }` with the access key (see [`super::pod`]). The `kept` message to a
 //! sidecar carries the socket for relaying kernel notifications (see
 //! [`crate::kernel::NotifyRelay`]).
 
+use efc_common::error::Gist;
 use efc_common::{Error, Kind, Result};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -230,6 +231,9 @@ pub enum Message {
         code: u8,
         /// The error message, if the process failed.
         text: Option<String>,
+        /// Older versions send none.
+        #[serde(default)]
+        gist: Gist,
     },
 }
 

@@ -14,11 +14,10 @@
 //! important data just then. The process therefore keeps serving until no pod uses the mount,
 //! unless it is killed first. The mount's own supervisor then unmounts it.
 
+use super::node;
 use super::sidecar::{self, VOLUME};
 use super::signal::{block, signals};
-use super::{error_from_exit, node};
 use crate::cli::MountArgs;
-use crate::cli::mount::StartupReport;
 use crate::control::run_dir;
 use crate::embedded::default_data_dir;
 use crate::kernel::{self, Mount};
@@ -174,10 +173,7 @@ fn start(
     all.push(format!("sidecar={}", escaped(&socket(&mountpoint).to_string_lossy())));
     let log = LogArgs { log_file: None, ..args.log.clone() };
     let args = MountArgs { mountpoint, options: all, foreground: false, memory_limit: None, log, ..args.clone() };
-    match node::mount(service, &args)? {
-        StartupReport::Ready { .. } => Ok(()),
-        StartupReport::Failed { code, message } => Err(error_from_exit(code, Some(message))),
-    }
+    node::mount(service, &args)
 }
 
 /// The bind mount of the supervisor's private mount (`kept`) at the requested mount point

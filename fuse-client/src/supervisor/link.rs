@@ -469,10 +469,13 @@ impl SupervisorLink {
         }
     }
 
-    /// Reports that this process is exiting deliberately, with its exit code and error message.
-    pub fn report_exit(&self, code: u8, text: Option<String>) {
+    /// Reports that this process is exiting deliberately, possibly after an error, and exits.
+    pub fn exit(&self, error: Option<Error>) -> ! {
         self.exiting.store(true, SeqCst);
+        let code = error.as_ref().map_or(0, |e| e.kind().exit_code());
+        let (text, gist) = error.map(|e| (e.to_string(), e.gist())).unzip();
         // The error can be ignored, because a dead supervisor cannot mistake the exit for a crash.
-        let _ = self.channel.lock().send(&Message::Bye { code, text }, None);
+        let _ = self.channel.lock().send(&Message::Bye { code, text, gist: gist.unwrap_or_default() }, None);
+        std::process::exit(code.into())
     }
 }

@@ -40,6 +40,8 @@ pub const MANAGER_ENV_VARS: [&str; 5] = [NOTIFY_SOCKET, LISTEN_FDS, LISTEN_FDNAM
 pub(super) const FIRST_FD: RawFd = 3;
 /// The key that reports the pid of the mount process. It is an EFC extension that systemd ignores.
 pub(super) const SERVER: &str = "X_EFC_SERVER";
+/// The key that reports the [`efc_common::error::Gist`] of an error, as JSON. systemd ignores it.
+pub(super) const GIST: &str = "X_EFC_GIST";
 /// The maximum length of a text item. Valid items are shorter, because each arrived in one message.
 const TEXT_BYTES_MAX: u64 = 1 << 20;
 
@@ -278,7 +280,8 @@ impl Manager {
 
     /// Reports the error with which the mount failed.
     pub(super) fn failed(&self, e: &Error) {
-        self.notify(&format!("STATUS={}", e.to_string().replace('\n', " ")), None);
+        let (status, gist) = (e.to_string().replace('\n', " "), serde_json::json!(e.gist()));
+        self.notify(&format!("STATUS={status}\n{GIST}={gist}"), None);
     }
 
     fn notify(&self, text: &str, fd: Option<BorrowedFd<'_>>) {

@@ -19,6 +19,7 @@ mod link;
 mod manager;
 pub mod node;
 pub(crate) mod pod;
+mod report;
 pub mod sidecar;
 mod signal;
 mod spawn;
@@ -27,6 +28,7 @@ mod watch;
 pub(crate) use link::MountFile;
 pub use link::{InheritedSource, InheritedState, SourceLink, SupervisorLink, SupervisorRequest};
 pub use manager::{MANAGER_ENV_VARS, has_inherited_mount};
+pub(crate) use report::StartupReport;
 
 use crate::cli::MountArgs;
 use crate::control;
@@ -82,8 +84,8 @@ struct ProcessRun {
     /// `pid` in the form needed to send signals.
     process: rustix::process::Pid,
     begun: Instant,
-    /// The exit code and error message, once the process has reported them.
-    bye: Option<(u8, Option<String>)>,
+    /// The result with which the process exits, once it has reported that.
+    bye: Option<Result<()>>,
     handed_over: bool,
     /// Whether the supervisor has already sent SIGKILL.
     killed: bool,
@@ -91,8 +93,8 @@ struct ProcessRun {
 
 /// The way in which a mount process exited.
 enum ProcessExit {
-    /// The process reported its exit code and, on failure, an error message.
-    Reported(u8, Option<String>),
+    /// The process reported its result.
+    Reported(Result<()>),
     /// The process handed the mount over for an upgrade.
     HandedOver,
     /// The process crashed or was killed. The string describes its exit status.
@@ -123,20 +125,6 @@ pub fn run_replacement(args: &MountArgs) -> Option<Result<()>> {
         Supervisor::new(args, Some((pid, channel)))?.supervise(|| {})
     };
     Some(again())
-}
-
-/// Reconstructs another process's error from its exit code and message.
-pub(crate) fn error_from_exit(code: u8, text: Option<String>) -> Error {
-    let kind = match code {
-        2 => Kind::Invalid,
-        3 => Kind::NotFound,
-        4 => Kind::PermissionDenied,
-        5 => Kind::Unavailable,
-        6 => Kind::Busy,
-        7 => Kind::Unsupported,
-        _ => Kind::Io,
-    };
-    Error::new(kind, text.unwrap_or_else(|| "the mount process exited with an error".into()))
 }
 
 /// Counts consecutive early exits to slow down, and eventually stop, a crash loop.
@@ -280,7 +268,7 @@ impl Supervisor {
                 }
             })?;
             let (reason, text) = match end {
-                ProcessExit::Reported(0, _) => return Ok(()),
+                ProcessExit::Reported(Ok(())) => return Ok(()),
                 // A stop was requested before the process had any state for a successor to flush.
                 _ if self.stopping && !self.can_resume() => {
                     // Close the connection first, because the unmount may wait for a reply.
@@ -292,7 +280,7 @@ impl Supervisor {
                 }
                 ProcessExit::HandedOver => ("upgrade", String::new()),
                 // The new program never served, so the previous process's state is intact.
-                ProcessExit::Reported(_, text) if self.trial.is_some() => ("upgrade_failed", text.unwrap_or_default()),
+                ProcessExit::Reported(Err(e)) if self.trial.is_some() => ("upgrade_failed", e.to_string()),
                 ProcessExit::Died(_) if self.trial.is_some() && self.hung.take().is_some() => {
                     ("upgrade_failed", format!("it did not serve within {} s", TRIAL_TIMEOUT.as_secs()))
                 }
@@ -300,10 +288,8 @@ impl Supervisor {
                 // The error is final if the process was serving or no takeover is possible.
                 // Otherwise a successor failed to start. The next arm retries, because the dying
                 // predecessor may still have held a resource that the successor needed.
-                ProcessExit::Reported(code, text) if self.is_ready || !self.can_resume() => {
-                    return Err(error_from_exit(code, text));
-                }
-                ProcessExit::Reported(_, text) => ("failed", text.unwrap_or_default()),
+                ProcessExit::Reported(Err(e)) if self.is_ready || !self.can_resume() => return Err(e),
+                ProcessExit::Reported(Err(e)) => ("failed", e.to_string()),
                 ProcessExit::Died(status) if !self.can_resume() => {
                     let text =
                         format!("the mount process is gone and did not save enough state for a takeover ({status})");
@@ -382,7 +368,7 @@ impl Supervisor {
             Some((pid, channel)) => (pid, None, channel),
             None => match self.start() {
                 Ok((child, channel)) => (child.pid, Some(child), channel),
-                Err(e) if self.can_resume() => return Ok(ProcessExit::Reported(1, Some(e.to_string()))),
+                Err(e) if self.can_resume() => return Ok(ProcessExit::Reported(Err(e))),
                 Err(e) => return Err(e),
             },
         };
@@ -488,7 +474,11 @@ impl Supervisor {
                 self.save();
             }
             Message::Left => run.handed_over = true,
-            Message::Bye { code, text } => run.bye = Some((code, text)),
+            Message::Bye { code: 0, .. } => run.bye = Some(Ok(())),
+            Message::Bye { code, text, gist } => {
+                let text = text.unwrap_or_else(|| "the mount process exited with an error".into());
+                run.bye = Some(Err(Error::from_exit(code, text, gist)));
+            }
             // An adopted process passes on the history of its previous supervisor.
             Message::Kept { past, .. } => self.history = past,
             Message::Event(_) | Message::Leave | Message::Certificate | Message::Serve { .. } => {}
@@ -506,7 +496,7 @@ impl Supervisor {
             None => "it was not started by this supervisor".into(),
         };
         Ok(match run.bye {
-            Some((code, text)) => ProcessExit::Reported(code, text),
+            Some(result) => ProcessExit::Reported(result),
             // Dying during a handover is equivalent to completing it.
             None if run.handed_over || self.is_ready && self.trial.is_some() => ProcessExit::HandedOver,
             None => ProcessExit::Died(status),

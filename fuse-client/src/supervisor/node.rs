@@ -16,16 +16,19 @@
 use super::channel::{Item, is_readable, receive_packet};
 use super::child::reap_later;
 use super::host::{CGROUP, Host};
-use super::manager::{FDSTORE, FIRST_FD, LISTEN_FDNAMES, LISTEN_FDS, MANAGER_ENV_VARS, NOTIFY_SOCKET, SERVER, item_of};
+use super::manager::{
+    FDSTORE, FIRST_FD, GIST, LISTEN_FDNAMES, LISTEN_FDS, MANAGER_ENV_VARS, NOTIFY_SOCKET, SERVER, item_of,
+};
 use super::signal::block;
 use super::spawn::{Spawned, describe_exit, spawn, start_orphan_reaper};
-use super::{EARLY_EXITS_MAX, PAUSE, RestartBackoff, TICK_MS, watch};
+use super::{EARLY_EXITS_MAX, PAUSE, RestartBackoff, StartupReport, TICK_MS, watch};
 use crate::cli::MountArgs;
-use crate::cli::mount::{StartupReport, child_args};
+use crate::cli::mount::child_args;
 use crate::control::{run_dir, socket_path};
 use crate::options::split;
 use crate::program;
 use efc_common::cli::absolute_path;
+use efc_common::error::Gist;
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -72,7 +75,8 @@ pub struct MountRequest {
 ///
 /// # Errors
 /// Returns [`Kind::Unavailable`] if the service is not running or exits before it replies.
-pub fn mount(socket: &Path, args: &MountArgs) -> Result<StartupReport> {
+/// Otherwise returns the mount's error.
+pub fn mount(socket: &Path, args: &MountArgs) -> Result<()> {
     let memory_limit = args.memory_limit.as_deref().map(parse_bytes).transpose()?;
     let text =
         |s: OsString| s.into_string().map_err(|s| Error::new(Kind::Invalid, format!("{} is not UTF-8", s.display())));
@@ -90,10 +94,11 @@ pub fn mount(socket: &Path, args: &MountArgs) -> Result<StartupReport> {
     stream.write_all(format!("{line}\n").as_bytes())?;
     let mut reply = String::new();
     BufReader::new(stream).take(REQUEST_BYTES_MAX).read_line(&mut reply)?;
-    serde_json::from_str(&reply).map_err(|e| {
+    let report: StartupReport = serde_json::from_str(&reply).map_err(|e| {
         let text = format!("the service at {} exited before the mount was ready", socket.display());
         Error::new(Kind::Unavailable, text).caused_by(e)
-    })
+    })?;
+    report.into_result()
 }
 
 /// Runs the service until SIGTERM or SIGINT. The mounts keep running afterwards.
@@ -227,6 +232,8 @@ struct ManagedMount {
     is_ready: bool,
     /// The last status that the supervisor reported.
     status: String,
+    /// The gist of the error in `status`.
+    gist: Gist,
 }
 
 impl Drop for ManagedMount {
@@ -270,6 +277,7 @@ impl ManagedMount {
             server,
             is_ready: false,
             status: String::new(),
+            gist: Gist::default(),
         })
     }
 
@@ -290,7 +298,7 @@ impl ManagedMount {
                         }
                         error_text => error_text,
                     };
-                    report(stream, &StartupReport::Failed { code: code as u8, message });
+                    report(stream, &StartupReport::Failed { code: code as u8, message, gist: self.gist.clone() });
                     return Ok(());
                 }
                 WaitStatus::Exited(_, code) => {
@@ -396,6 +404,7 @@ impl ManagedMount {
         }
         if let Some(status) = field("STATUS") {
             self.status = status.into();
+            self.gist = field(GIST).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();
         }
         self.is_ready |= field("READY") == Some("1");
         Ok(())

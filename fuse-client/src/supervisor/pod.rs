@@ -350,7 +350,7 @@ impl<'a> PodSupervisor<'a> {
                 }
             }
             Ok(Some((Message::Left, _))) => self.idle = Some((Instant::now(), RESTART)),
-            Ok(Some((Message::Bye { code, text }, _))) if code != 0 => {
+            Ok(Some((Message::Bye { code, text, .. }, _))) if code != 0 => {
                 let text: String = text.unwrap_or_default().chars().take(LOGGED_CHARS_MAX).collect();
                 warn!(code, text, "the sidecar cannot serve");
                 return false;

@@ -6,16 +6,16 @@
 //! restarts it if it dies. On shutdown, the mount processes flush written data to the origin before
 //! they exit.
 
+use super::RestartBackoff;
 use super::channel::{Channel, Message};
 use super::child::{CHANNEL_FD, CHANNEL_FD_VAR};
 use super::signal::block;
 use super::spawn::{Spawned, describe_exit, spawn, start_orphan_reaper};
-use super::{RestartBackoff, error_from_exit};
 use crate::control;
 use crate::options::{escaped, split};
 use crate::program;
 use efc_common::cli::LogArgs;
-use efc_common::error::Context as _;
+use efc_common::error::{Context as _, Gist};
 use efc_common::{Error, Kind, Result};
 use nix::sys::signal::Signal;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
@@ -195,10 +195,8 @@ impl Sidecar {
             }
             if !backoff.wait_before_restart(begun.elapsed()) {
                 let code = if let WaitStatus::Exited(_, code) = status { code as u8 } else { 1 };
-                return Err(error_from_exit(
-                    code,
-                    Some("its mount process keeps exiting immediately; see the messages above".into()),
-                ));
+                let text = "its mount process keeps exiting immediately; see the messages above";
+                return Err(Error::from_exit(code, text, Gist::default()));
             }
         }
         Ok(())
