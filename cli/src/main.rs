@@ -90,7 +90,7 @@ enum TopLevelCommand {
 impl TopLevelCommand {
     fn run(self) -> Result<()> {
         match self {
-            TopLevelCommand::Mount(command) => command.run(),
+            TopLevelCommand::Mount(command) => command.run(&efc_fuse::fluid::Fluid),
             TopLevelCommand::Master(args) => efc_master::cli::run(*args),
             TopLevelCommand::Worker(args) => efc_worker::cli::run(*args),
             TopLevelCommand::Csi(command) => command.run(),

@@ -8,8 +8,8 @@
 use crate::embedded::{Embedded, EmbeddedConfig, Orphaned, TierSizes, default_data_dir};
 use crate::options::MountOptions;
 use crate::remembered::Remembered;
-use crate::resolve::ResolvedSource;
 use crate::shared::SharedMountDir;
+use crate::spec::ResolvedSource;
 use crate::supervisor::SupervisorLink;
 use efc_client::lease::SessionIdentity;
 use efc_client::master::MasterClient;

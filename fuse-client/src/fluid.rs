@@ -7,9 +7,9 @@
 //! describe mounts in the same way, except that a ThinRuntime lists the paths of secrets among the
 //! options and omits `path` if it is `/NAME`.
 
-use crate::resolve::{ResolvedSource, Submount};
+use crate::options::PodLabels;
+use crate::spec::{Orchestrator, ResolvedSource, Submount};
 use efc_client::warm::part_of;
-use efc_common::policy::CachePolicy;
 use efc_common::source::{self, Secret, SecretRef, SourceKind, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use serde::Deserialize;
@@ -26,6 +26,28 @@ const FLUID_OPTION_PREFIX: &str = "fluid.";
 const KEY_ID: [&str; 4] = ["accesskey", "accesskeyid", "awsaccesskeyid", "akid"];
 const KEY_SECRET: [&str; 5] = ["secretkey", "accesskeysecret", "secretaccesskey", "awssecretaccesskey", "aksecret"];
 const TOKEN: [&str; 3] = ["sessiontoken", "securitytoken", "awssessiontoken"];
+
+/// Gives a mount the sources in a configuration file, as `fluid:///PATH/OF/THE/FILE`.
+#[derive(Debug)]
+pub struct Fluid;
+
+impl Orchestrator for Fluid {
+    fn scheme(&self) -> &'static str {
+        "fluid"
+    }
+
+    fn sources(&self, file: &Path) -> Result<Vec<Submount>> {
+        Config::read(file)?.submounts()
+    }
+
+    /// Fluid names a dataset's volume `NAMESPACE-NAME`.
+    fn labels(&self) -> PodLabels {
+        let first = |names: [&str; 2]| names.into_iter().find_map(|name| std::env::var(name).ok());
+        let namespace = first(["FLUID_DATASET_NAMESPACE", "FLUID_RUNTIME_NS"]).unwrap_or_default();
+        let pv = first(["FLUID_DATASET_NAME", "FLUID_RUNTIME_NAME"]).map(|name| format!("{namespace}-{name}"));
+        PodLabels { namespace, pod: String::new(), pv: pv.unwrap_or_default() }
+    }
+}
 
 /// The configuration of a Fluid runtime.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
@@ -135,8 +157,7 @@ impl Config {
     pub(crate) fn submounts(&self) -> Result<Vec<Submount>> {
         let submount = |mount: &FluidMount| {
             let (spec, keys) = mount.source().map_err(|e| e.with("mount", &mount.name))?;
-            let session = spec.url();
-            let mounted = ResolvedSource { spec, keys, cache: CachePolicy::default(), session };
+            let mounted = ResolvedSource::new(spec, keys);
             Ok(Submount { path: mount.dataset_path(), read_only: mount.read_only, mounted })
         };
         self.sources().map(submount).collect()

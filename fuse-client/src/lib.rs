@@ -9,7 +9,8 @@
 //!
 //! Starting and running a mount:
 //!
-//! - [`cli`] defines the command line, and [`resolve`] interprets its SOURCE argument.
+//! - [`cli`] defines the command line, and [`spec`] turns it into a validated description.
+//! - [`launch`] starts a mount in the background, and [`resolve`] finds the sources to serve.
 //! - `source` assembles the components that serve one source. `multi_source` combines several
 //!   sources into one mount, and [`process`] runs the mount.
 //! - [`cluster`] connects a source to the masters and workers. [`embedded`] starts a private
@@ -34,6 +35,7 @@ pub mod fluid;
 pub mod fs;
 pub mod journal;
 pub mod kernel;
+pub mod launch;
 pub mod lease;
 mod live;
 mod lock;
@@ -47,6 +49,7 @@ pub mod remembered;
 pub mod resolve;
 pub mod shared;
 mod source;
+pub mod spec;
 pub mod stats;
 pub mod supervisor;
 pub mod telemetry;

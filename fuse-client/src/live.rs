@@ -5,11 +5,11 @@
 //! passes it to the affected components. This module also divides the memory budget among those
 //! components.
 
-use crate::cli::MountArgs;
 use crate::embedded::TierSizes;
 use crate::fs::EfcFs;
 use crate::options::{self, MountOptions};
 use crate::resolve::{MountLayout, resolve};
+use crate::spec::{MountSpec, SourceArg, parse_source};
 use crate::write::ObjectTree;
 use efc_backend::connect::connect_counted;
 use efc_backend::limit::{Limits, Rates};
@@ -79,7 +79,8 @@ pub(crate) struct LiveTargets {
 
 /// The changeable options of one source of a mount.
 pub(crate) struct LiveOptions {
-    args: MountArgs,
+    /// The `SOURCE` argument, if it names an origin. Other sources bring their own credentials.
+    url: Option<String>,
     /// The lock is held for a whole change, which serializes changes.
     current: Mutex<CurrentSettings>,
     targets: LiveTargets,
@@ -95,16 +96,17 @@ struct CurrentSettings {
 }
 
 impl LiveOptions {
-    /// Creates the live options for one `source` of a mount that was started with `args`.
+    /// Creates the live options for one `source` of a mount that was started with `spec`.
     pub(crate) fn new(
-        args: &MountArgs,
+        spec: &MountSpec,
         source: SourceSpec,
         keys: Option<StaticKeys>,
         source_count: u64,
         targets: LiveTargets,
     ) -> LiveOptions {
-        let current = Mutex::new(CurrentSettings { options: args.options.clone(), source, keys, source_count });
-        LiveOptions { args: args.clone(), current, targets }
+        let current = Mutex::new(CurrentSettings { options: spec.option_texts.clone(), source, keys, source_count });
+        let url = matches!(spec.parsed_source, SourceArg::Store(_)).then(|| spec.source.clone());
+        LiveOptions { url, current, targets }
     }
 
     /// Resizes this source's budgets after the number of sources in the mount has changed.
@@ -223,13 +225,14 @@ impl LiveOptions {
         if self.targets.signer.is_none() {
             return Err(without_keys());
         }
-        if ["dataset://", "fluid://"].iter().any(|scheme| self.args.source.starts_with(scheme)) {
+        let Some(url) = &self.url else {
             return Err(not_applicable(
                 "secret` and `passwd_file",
                 "come from the dataset; change them with efc dataset, then run efc upgrade on the mount",
             ));
-        }
-        let MountLayout::One(mounted) = resolve(&self.args.source, options, &Default::default()).await?.tree else {
+        };
+        let MountLayout::One(mounted) = resolve(&parse_source(url, options)?, options, &Default::default()).await?.tree
+        else {
             return Err(without_keys());
         };
         let origin = connect_counted(&mounted.spec, mounted.keys.as_ref()).await?;

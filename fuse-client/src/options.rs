@@ -6,7 +6,6 @@
 use crate::fs::attr::Ownership;
 use crate::kernel::buffers::THREADS_MAX;
 use crate::kernel::is_efc;
-use crate::telemetry::pods::PodLabels;
 use efc_common::cli::absolute_path;
 use efc_common::error::Context as _;
 use efc_common::policy::Consistency;
@@ -14,6 +13,7 @@ use efc_common::source::{self, SecretRef, StaticKeys};
 use efc_common::units::{parse_bytes, parse_duration, show_bytes};
 use efc_common::{Error, Kind, Result};
 use efc_trust::TrustArgs;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -240,6 +240,36 @@ pub struct MountOptions {
     pub source: BTreeMap<String, String>,
 }
 
+/// The Kubernetes labels of a workload. Unknown ones are empty.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodLabels {
+    /// The namespace of the pod.
+    pub namespace: String,
+    /// The name of the pod.
+    pub pod: String,
+    /// The name of the PersistentVolume.
+    pub pv: String,
+}
+
+impl PodLabels {
+    /// Sets one label from the value of the `label` mount option.
+    fn set(&mut self, label: &str) -> Result<()> {
+        match label.split_once('=') {
+            Some(("namespace", value)) => self.namespace = value.into(),
+            Some(("pod", value)) => self.pod = value.into(),
+            Some(("pv", value)) => self.pv = value.into(),
+            _ => return Err(Error::new(Kind::Invalid, "write label=pod=NAME, label=namespace=NAME or label=pv=NAME")),
+        }
+        Ok(())
+    }
+
+    /// Returns the mount options that set these labels.
+    pub fn options(&self) -> [String; 3] {
+        let labels = [("namespace", &self.namespace), ("pod", &self.pod), ("pv", &self.pv)];
+        labels.map(|(name, value)| format!("label={name}={}", escaped(value)))
+    }
+}
+
 /// Splits `-o` arguments at commas into names and values. `\,` escapes a comma.
 pub fn split(texts: &[String]) -> Vec<(String, Option<String>)> {
     let mut out = Vec::new();
@@ -367,7 +397,7 @@ impl MountOptions {
             fsname: None,
             subtype: "efc".into(),
             known_as: None,
-            labels: PodLabels::of_environment(),
+            labels: PodLabels::default(),
             writeback: false,
             source: BTreeMap::new(),
         };

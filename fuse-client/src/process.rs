@@ -11,7 +11,6 @@
 //! The process may run as a *sidecar*, in an unprivileged container of an application's pod. A
 //! supervisor on the host then creates the mount and passes the connection in.
 
-use crate::cli::MountArgs;
 use crate::cluster::Cluster;
 use crate::control::{self, SocketFile};
 use crate::control_handler::ControlHandler;
@@ -21,11 +20,11 @@ use crate::kernel::{
     SessionConfig, adopt, serve,
 };
 use crate::multi_source::{self, MultiSourceFs};
-use crate::options::MountOptions;
 use crate::remembered::Remembered;
-use crate::resolve::{MountLayout, Resolved, Submount, resolve};
+use crate::resolve::{MountLayout, Resolved, resolve};
 use crate::shared::SharedMountDir;
 use crate::source::{ConnectedSource, Source, SourceContext};
+use crate::spec::{MountSpec, SourceArg, Submount};
 use crate::supervisor::channel::Item;
 use crate::supervisor::{InheritedState, MountFile, SupervisorLink, SupervisorRequest};
 use crate::telemetry::Telemetry;
@@ -70,19 +69,14 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Fails if the mount cannot be started, in which case nothing stays mounted, or if serving fails.
-pub fn run(
-    args: &MountArgs,
-    options: MountOptions,
-    supervisor: Option<Arc<SupervisorLink>>,
-    ready: impl FnOnce(),
-) -> Result<()> {
+pub fn run(spec: &MountSpec, supervisor: Option<Arc<SupervisorLink>>, ready: impl FnOnce()) -> Result<()> {
     // Set the allocator's mmap threshold to 16 MiB. Blocks of file data are below it. They are
     // short-lived, so they should reuse heap memory. The handshake's buffer in `fuser` is above it,
     // because a buffer from the heap would be zeroed in full and so become resident.
     efc_common::alloc::tune(Some(16 << 20), 32 << 20);
     set_process_name(c"efc-mount");
-    args.log.install()?;
-    if let Some(level) = &options.log_level {
+    spec.log.install()?;
+    if let Some(level) = &spec.options.log_level {
         log::set_level(level)?;
     }
     let exposition = metrics::install()?;
@@ -94,8 +88,8 @@ pub fn run(
             Some(supervisor) if supervisor.can_resume() => Some(StopSignals::new()?),
             _ => None,
         };
-        let has_masters = !options.masters.is_empty();
-        let process = MountProcess::start(args, options, exposition, supervisor.clone()).await?;
+        let has_masters = !spec.options.masters.is_empty();
+        let process = MountProcess::start(spec.clone(), exposition, supervisor.clone()).await?;
         let stop = early.map_or_else(StopSignals::new, Ok)?;
         ready();
         // A predecessor without the `master` option started its own (embedded) master and worker.
@@ -114,7 +108,8 @@ pub fn run(
 ///
 /// # Errors
 /// Returns the reason why this program could not serve the mount.
-pub fn preflight(args: &MountArgs, options: &MountOptions) -> Result<()> {
+pub fn preflight(spec: &MountSpec) -> Result<()> {
+    let options = &spec.options;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let source = runtime.block_on(async {
         if !options.masters.is_empty() {
@@ -125,10 +120,10 @@ pub fn preflight(args: &MountArgs, options: &MountOptions) -> Result<()> {
                 return Err(Error::new(Kind::Unavailable, "the masters have no leader"));
             }
         }
-        let resolved = resolve(&args.source, options, &Remembered::default()).await?;
+        let resolved = resolve(&spec.parsed_source, options, &Remembered::default()).await?;
         // A mount whose list of sources can change tolerates unavailable sources, so only a fixed
         // list is checked.
-        if resolved.watched_file.is_none() {
+        if !matches!(spec.parsed_source, SourceArg::List(_)) {
             try_join_all(resolved.tree.sources().map(|source| ConnectedSource::new(source.clone(), false))).await?;
         }
         Ok::<_, Error>(resolved)
@@ -216,8 +211,7 @@ struct MountProcess {
 
 /// The settings that the steps of [`MountProcess::start`] share.
 struct MountStartup<'a> {
-    args: &'a MountArgs,
-    options: &'a MountOptions,
+    spec: &'a MountSpec,
     consistency: Consistency,
     supervisor: Option<&'a Arc<SupervisorLink>>,
     begun: Instant,
@@ -229,7 +223,7 @@ type OpenedLayout = Either<ConnectedSource, Vec<Submount>>;
 impl MountStartup<'_> {
     /// Connects to the source, if there is only one, and checks that it supports the options.
     async fn open_layout(&self, tree: MountLayout, resumes: bool) -> Result<OpenedLayout> {
-        let options = self.options;
+        let options = &self.spec.options;
         let tree = match tree {
             MountLayout::One(mounted) => Either::Left(ConnectedSource::new(*mounted, resumes).await?),
             MountLayout::Several(entries) => Either::Right(entries),
@@ -243,16 +237,14 @@ impl MountStartup<'_> {
         Ok(tree)
     }
 
-    /// Starts the sources, each with its part of the `inherited` state. `is_watched` means that the
-    /// list of sources can change later.
+    /// Starts the sources, each with its part of the `inherited` state.
     async fn start_sources(
         &self,
         tree: OpenedLayout,
         cluster: &Arc<Cluster>,
-        is_watched: bool,
         inherited: &mut Option<InheritedState>,
     ) -> Result<Sources> {
-        let MountStartup { args, options, consistency, supervisor, .. } = *self;
+        let MountStartup { spec, consistency, supervisor, .. } = *self;
         let duplicates = supervisor.map(|supervisor| {
             let duplicates = DuplicateRequestCache::new(inherited.as_ref().and_then(|l| l.duplicates.as_ref()))?;
             supervisor.keep(Item::Duplicates, "", Some(duplicates.fd()))?;
@@ -262,8 +254,7 @@ impl MountStartup<'_> {
         Ok(match tree {
             Either::Right(entries) => {
                 let mount = multi_source::MountContext {
-                    args: args.clone(),
-                    options: options.clone(),
+                    spec: spec.clone(),
                     consistency,
                     cluster: cluster.clone(),
                     supervisor: supervisor.cloned(),
@@ -271,17 +262,17 @@ impl MountStartup<'_> {
                 };
                 let inherited =
                     inherited.as_mut().and_then(|l| Some((l.sources.take()?, std::mem::take(&mut l.by_source))));
+                let is_watched = matches!(spec.parsed_source, SourceArg::List(_));
                 Sources::Several(MultiSourceFs::start(mount, entries, is_watched, inherited).await?)
             }
             Either::Left(opened) => {
                 let setting = SourceContext {
-                    args,
-                    options,
+                    spec,
                     consistency,
                     cluster,
                     supervisor: supervisor.cloned(),
                     duplicates,
-                    mountpoint: &args.mountpoint,
+                    mountpoint: &spec.mountpoint,
                     space: NodeSpace::default(),
                     source_count: 1,
                 };
@@ -294,7 +285,8 @@ impl MountStartup<'_> {
     /// Starts the FUSE session on the predecessor's connection, on a connection that the supervisor
     /// provides, or on a new mount.
     fn start_session(&self, sources: &Sources, inherited: Option<InheritedState>) -> Result<(Session, Mount)> {
-        let MountStartup { args, options, consistency, supervisor, begun } = *self;
+        let MountStartup { spec, consistency, supervisor, begun } = *self;
+        let options = &spec.options;
         let config = SessionConfig {
             threads: options.threads,
             no_open: !options.read_write,
@@ -311,8 +303,8 @@ impl MountStartup<'_> {
             (Some(inherited), _) => {
                 let record = InitRecord::from_bytes(inherited.init.as_bytes())?;
                 let mount = match record.device {
-                    Some(device) => Mount::with_device(&args.mountpoint, device)?,
-                    None => Mount::existing(&args.mountpoint)?,
+                    Some(device) => Mount::with_device(&spec.mountpoint, device)?,
+                    None => Mount::existing(&spec.mountpoint)?,
                 };
                 let from = Predecessor { connection: inherited.connection, record, request_log: inherited.request_log };
                 let session = adopt(sources.file_system(), from, &config, keep_log)?;
@@ -323,7 +315,7 @@ impl MountStartup<'_> {
             }
             (None, Some(connection)) => {
                 let session = Session::start(sources.file_system(), connection, &config)?;
-                (session, Mount::with_device(&args.mountpoint, UNKNOWN_DEVICE)?)
+                (session, Mount::with_device(&spec.mountpoint, UNKNOWN_DEVICE)?)
             }
             (None, None) => {
                 let keep = |fd: BorrowedFd<'_>| match supervisor {
@@ -331,9 +323,8 @@ impl MountStartup<'_> {
                     None => Ok(()),
                 };
                 // The supervisor unmounts a shared mount itself, and must not block while it does.
-                let is_awaited = options.writeback && SharedMountDir::from_mountpoint(&args.mountpoint).is_none();
-                let mount =
-                    MountConfig { block_scratch: is_awaited.then(control::run_dir), ..mount_config(args, options) };
+                let is_awaited = options.writeback && SharedMountDir::from_mountpoint(&spec.mountpoint).is_none();
+                let mount = MountConfig { block_scratch: is_awaited.then(control::run_dir), ..spec.mount_config() };
                 serve(sources.file_system(), &mount, &config, keep)?
             }
         };
@@ -349,8 +340,7 @@ impl MountStartup<'_> {
 
 impl MountProcess {
     async fn start(
-        args: &MountArgs,
-        mut options: MountOptions,
+        mut spec: MountSpec,
         exposition: metrics::PrometheusHandle,
         supervisor: Option<Arc<SupervisorLink>>,
     ) -> Result<MountProcess> {
@@ -359,42 +349,37 @@ impl MountProcess {
         let (tasks, source_watcher) = (TaskGroup::new(), TaskGroup::new());
         tasks.spawn(efc_common::alloc::trim_when_idle());
         tasks.spawn(crate::kernel::close_idle_pipes());
-        let known = Arc::new(Remembered::inherit(supervisor.clone(), &options.masters));
-        let Resolved { tree, consistency, watched_file: follows, read_write } =
-            resolve(&args.source, &options, &known).await?;
-        if options.read_write && !read_write {
-            (options.read_write, options.writeback) = (false, false);
+        let known = Arc::new(Remembered::inherit(supervisor.clone(), &spec.options.masters));
+        let Resolved { tree, consistency, read_write } = resolve(&spec.parsed_source, &spec.options, &known).await?;
+        if spec.options.read_write && !read_write {
+            (spec.options.read_write, spec.options.writeback) = (false, false);
         }
+        let (spec, options) = (&spec, &spec.options);
         let mut inherited = supervisor.as_ref().map(|h| h.inherited_state()).transpose()?.flatten();
-        let startup = MountStartup { args, options: &options, consistency, supervisor: supervisor.as_ref(), begun };
+        let startup = MountStartup { spec, consistency, supervisor: supervisor.as_ref(), begun };
         // Open the source first, so that a bad source fails before a cluster is started.
         let tree = startup.open_layout(tree, inherited.is_some()).await?;
         let is_sidecar = supervisor.as_ref().is_some_and(|h| h.is_sidecar());
         // A master and worker that a sidecar starts exit with its container. No successor could
         // adopt them, so they are not registered with the supervisor.
         let orphaned = (supervisor.clone().filter(|_| !is_sidecar), inherited.as_mut().and_then(|l| l.cluster.take()));
-        let cluster = Arc::new(Cluster::start(&options, &args.mountpoint, &args.log.log_level, orphaned, known).await?);
-        let sources = startup.start_sources(tree, &cluster, follows.is_some(), &mut inherited).await?;
+        let cluster = Arc::new(Cluster::start(options, &spec.mountpoint, &spec.log.log_level, orphaned, known).await?);
+        let sources = startup.start_sources(tree, &cluster, &mut inherited).await?;
         let (session, mount) = startup.start_session(&sources, inherited)?;
         let session = Arc::new(session);
         sources.set_session(&session);
-        if let (Sources::Several(several), Some(file)) = (&sources, follows) {
-            source_watcher.spawn(several.clone().follow(file));
+        if let (Sources::Several(several), SourceArg::List(list)) = (&sources, &spec.parsed_source) {
+            source_watcher.spawn(several.clone().follow(list.clone()));
         }
         let sources = Arc::new(sources);
         let control_handler = Arc::new(ControlHandler {
-            mountpoint: args.mountpoint.clone(),
-            source: args.source.clone(),
+            mountpoint: spec.mountpoint.clone(),
+            source: spec.source.clone(),
             started: Instant::now(),
             exposition,
             sources: sources.clone(),
             masters: cluster.masters.clone(),
-            telemetry: Telemetry::new(
-                args,
-                &options,
-                mount.device(),
-                supervisor.as_ref().and_then(|h| h.takeovers().1),
-            ),
+            telemetry: Telemetry::new(spec, mount.device(), supervisor.as_ref().and_then(|h| h.takeovers().1)),
             supervisor: supervisor.clone(),
             agreed: MountContract::new(options.read_write, consistency.is_strict()),
             ended: watch::Sender::default(),
@@ -402,7 +387,7 @@ impl MountProcess {
         let is_attached = is_sidecar || mount.is_mounted()?;
         let process = MountProcess {
             control: is_attached
-                .then(|| control::listen(&args.mountpoint, control_handler.clone(), &tasks))
+                .then(|| control::listen(&spec.mountpoint, control_handler.clone(), &tasks))
                 .transpose()?,
             sync_socket: (options.writeback && !is_sidecar)
                 .then(|| control::listen_for_sync(supervisor.as_deref(), control_handler.clone(), &tasks))
@@ -416,7 +401,7 @@ impl MountProcess {
             tasks,
             source_watcher,
         };
-        process.check(args).await?;
+        process.check(spec).await?;
         if is_attached {
             let master = MasterClient::new(process.cluster.masters.clone(), &process.cluster.trust)?;
             process.control_handler.start_reporting(master, &process.tasks);
@@ -426,16 +411,16 @@ impl MountProcess {
 
     /// Starts the HTTP listener, if any, and verifies that the mount responds before it is reported
     /// as ready.
-    async fn check(&self, args: &MountArgs) -> Result<()> {
-        if let Some(http) = &args.http {
+    async fn check(&self, spec: &MountSpec) -> Result<()> {
+        if let Some(http) = &spec.http {
             self.control_handler.clone().serve_http(http, self.cluster.http_trust.clone(), &self.tasks).await?;
         }
         if self.control.is_none() {
-            info!(mountpoint = %args.mountpoint.display(), "serving the remaining open files of a detached mount");
+            info!(mountpoint = %spec.mountpoint.display(), "serving the remaining open files of a detached mount");
             return Ok(());
         }
         if self.is_sidecar() {
-            info!(source = args.source, "serving a volume of this pod");
+            info!(source = spec.source, "serving a volume of this pod");
             return Ok(());
         }
         let mount = self.mount.clone();
@@ -443,7 +428,7 @@ impl MountProcess {
         match result.unwrap_or_else(|e| Err(Error::new(Kind::Io, "the task that checks the mount failed").caused_by(e)))
         {
             Ok(()) => {
-                info!(mountpoint = %args.mountpoint.display(), source = args.source, "mounted");
+                info!(mountpoint = %spec.mountpoint.display(), source = spec.source, "mounted");
                 Ok(())
             }
             Err(e) => {
@@ -570,18 +555,5 @@ impl MountProcess {
         drop((self.control, self.session));
         self.cluster.stop().await;
         outcome.and(flushed)
-    }
-}
-
-pub(crate) fn mount_config(args: &MountArgs, options: &MountOptions) -> MountConfig {
-    MountConfig {
-        mountpoint: args.mountpoint.clone(),
-        source: options.fsname.clone().unwrap_or_else(|| args.source.clone()),
-        subtype: options.subtype.clone(),
-        read_only: !options.read_write,
-        allow_other: options.allow_other,
-        default_permissions: options.default_permissions,
-        no_exec: options.no_exec,
-        block_scratch: None,
     }
 }

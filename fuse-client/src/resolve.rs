@@ -1,93 +1,20 @@
 //! Resolves the `SOURCE` argument of `efc mount` into the sources to serve.
 //!
-//! The argument is the URL of an origin, a dataset registered with the masters, or a configuration
-//! file written by Fluid (a Kubernetes operator). The last two may contain several sources, each of
-//! which becomes a directory of the mount.
+//! The argument is the URL of an origin, a dataset registered with the masters, or a file with a
+//! list of sources. The last two may contain several sources, each of which becomes a directory of
+//! the mount.
 
-use crate::fluid;
 use crate::options::MountOptions;
 use crate::remembered::Remembered;
+use crate::spec::{ResolvedSource, SourceArg, Submount, parse_source};
 use efc_client::master::MasterClient;
 use efc_common::error::Context as _;
-use efc_common::policy::{CachePolicy, Consistency};
-use efc_common::source::{self, SourceKind, SourceSpec, StaticKeys};
+use efc_common::policy::Consistency;
+use efc_common::source::{SourceKind, SourceSpec};
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::Dataset;
 use efc_proto::convert::cache_policy;
 use efc_trust::{Peer, Trust};
-use std::path::PathBuf;
-
-/// A parsed `SOURCE` argument.
-#[derive(Debug, Clone, PartialEq)]
-pub enum SourceArg {
-    /// The URL of an origin.
-    Store(SourceSpec),
-    /// A dataset registered with the masters, or one source within that dataset.
-    Dataset {
-        /// The name of the dataset.
-        name: String,
-        /// The path of one source within the dataset, or `/` for all of them.
-        path: String,
-    },
-    /// A Fluid configuration file, which may change while mounted.
-    Fluid(PathBuf),
-}
-
-/// Parses the SOURCE argument.
-///
-/// # Errors
-/// Returns [`Kind::Invalid`] if the argument is malformed or conflicts with `options`.
-pub fn parse_source(text: &str, options: &MountOptions) -> Result<SourceArg> {
-    if let Some(path) = text.strip_prefix("fluid://") {
-        return match path.starts_with('/') {
-            true => Ok(SourceArg::Fluid(path.into())),
-            false => Err(Error::new(Kind::Invalid, format!("source `{text}` must be fluid:///PATH/OF/THE/FILE"))),
-        };
-    }
-    let Some(dataset) = text.strip_prefix("dataset://") else {
-        return Ok(SourceArg::Store(SourceSpec::parse(text, options.source.clone(), options.secret.clone())?));
-    };
-    let (name, path) = dataset.split_once('/').unwrap_or((dataset, ""));
-    if name.is_empty() {
-        return Err(Error::new(Kind::Invalid, format!("source `{text}` has no dataset; write dataset://name")));
-    }
-    let is_per_mount = |name: &str| name == "prefetch" || source::RATES.contains(&name);
-    if let Some(option) = options.source.keys().find(|name| !is_per_mount(name)) {
-        let text = format!("option `{option}` is set by the dataset; remove it (see efc dataset show {name})");
-        return Err(Error::new(Kind::Invalid, text));
-    }
-    if options.masters.is_empty() {
-        return Err(Error::new(
-            Kind::Invalid,
-            format!("source `{text}` is a dataset and needs a cluster; pass `-o master=HOST:PORT` or set EFC_MASTER"),
-        ));
-    }
-    Ok(SourceArg::Dataset { name: name.into(), path: format!("/{}", path.trim_matches('/')) })
-}
-
-/// A source to mount, together with its credentials and cache policy.
-#[derive(Debug, Clone)]
-pub struct ResolvedSource {
-    /// The URL and options of the source.
-    pub spec: SourceSpec,
-    /// The keys to send to workers along with the source.
-    pub keys: Option<StaticKeys>,
-    /// How workers cache the source's data.
-    pub cache: CachePolicy,
-    /// The dataset name or source URL that the mount's session reports to the masters. A dataset
-    /// cannot be deleted while a session uses it.
-    pub session: String,
-}
-
-/// A source that appears at a given path within the mount.
-#[derive(Debug, Clone)]
-pub(crate) struct Submount {
-    /// The absolute path within the mount, such as `/a/b`.
-    pub(crate) path: String,
-    /// Whether the source is read-only even on a read-write mount.
-    pub(crate) read_only: bool,
-    pub(crate) mounted: ResolvedSource,
-}
 
 /// How the sources of a mount are arranged.
 #[derive(Debug, Clone)]
@@ -146,9 +73,7 @@ pub(crate) fn check_submounts(submounts: Vec<Submount>) -> Result<Vec<Submount>>
 pub(crate) struct Resolved {
     pub(crate) tree: MountLayout,
     pub(crate) consistency: Consistency,
-    /// The Fluid configuration file to watch for changes to the list of sources.
-    pub(crate) watched_file: Option<PathBuf>,
-    /// Whether the mount is writable. A read-only Fluid source at `/` overrides `-o rw`.
+    /// Whether the mount is writable. A read-only source at `/` overrides `-o rw`.
     pub(crate) read_write: bool,
 }
 
@@ -158,7 +83,7 @@ pub(crate) struct Resolved {
 /// Returns [`Kind::NotFound`] for an unknown dataset. Returns [`Kind::Invalid`] if the argument or
 /// options are invalid, or if there are several sources.
 pub async fn resolve_single(source: &str, options: &MountOptions) -> Result<SourceSpec> {
-    match resolve(source, options, &Remembered::default()).await?.tree {
+    match resolve(&parse_source(source, options)?, options, &Remembered::default()).await?.tree {
         MountLayout::One(mounted) => Ok(mounted.spec),
         MountLayout::Several(places) => {
             let paths: Vec<&str> = places.iter().map(|p| p.path.as_str()).collect();
@@ -168,38 +93,33 @@ pub async fn resolve_single(source: &str, options: &MountOptions) -> Result<Sour
     }
 }
 
-/// Resolves a `SOURCE` argument, querying the masters or reading Fluid's file if necessary. A
+/// Resolves a `SOURCE` argument, querying the masters or reading the list if necessary. A
 /// dataset never changes, so a `remembered` one is used without a query.
 ///
 /// # Errors
 /// Returns [`Kind::NotFound`] for an unknown dataset, or [`Kind::Invalid`] if the argument or
 /// options are invalid.
-pub(crate) async fn resolve(source: &str, options: &MountOptions, remembered: &Remembered) -> Result<Resolved> {
-    let (mut offered, mut watched_file) = (None, None);
+pub(crate) async fn resolve(source: &SourceArg, options: &MountOptions, remembered: &Remembered) -> Result<Resolved> {
+    let mut offered = None;
     let mut read_write = options.read_write;
     // A mount without masters needs no certificate.
     let trust = if options.masters.is_empty() { Trust::default() } else { options.trust.load()? };
-    let mut tree = match parse_source(source, options)? {
-        SourceArg::Store(spec) => {
-            let session = spec.url();
-            let mounted = ResolvedSource { spec, keys: None, cache: CachePolicy::default(), session };
-            MountLayout::One(Box::new(mounted))
-        }
+    let mut tree = match source {
+        SourceArg::Store(spec) => MountLayout::One(Box::new(ResolvedSource::new(spec.clone(), None))),
         SourceArg::Dataset { name, path } => {
             let master = MasterClient::new(options.masters.clone(), &trust)?;
             let dataset = match remembered.dataset() {
                 Some(dataset) => dataset,
-                None => master.get_dataset(&name).await.context(format!("dataset `{name}` cannot be found"))?,
+                None => master.get_dataset(name).await.context(format!("dataset `{name}` cannot be found"))?,
             };
             remembered.set_dataset(&dataset);
             if !dataset.consistency.is_empty() {
                 offered = Some(dataset.consistency.parse()?);
             }
-            dataset_layout(dataset, &path, options)?
+            dataset_layout(dataset, path, options)?
         }
-        SourceArg::Fluid(file) => {
-            let places = fluid::Config::read(&file)?.submounts()?;
-            watched_file = Some(file);
+        SourceArg::List(list) => {
+            let places = list.read()?;
             read_write &= !places.iter().any(|place| place.path == "/" && place.read_only);
             MountLayout::of(places)?
         }
@@ -215,7 +135,7 @@ pub(crate) async fn resolve(source: &str, options: &MountOptions, remembered: &R
             places.iter_mut().for_each(|p| p.mounted.spec.path = canonical_path(&p.mounted.spec));
         }
     }
-    Ok(Resolved { tree, consistency, watched_file, read_write })
+    Ok(Resolved { tree, consistency, read_write })
 }
 
 /// Returns the consistency of a mount whose options do not set one. `offered` is the consistency of
@@ -300,13 +220,17 @@ fn canonical_path(spec: &SourceSpec) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::options::PodLabels;
+    use crate::spec::{MountSpec, Orchestrator};
+    use efc_common::cli::LogArgs;
     use std::collections::BTreeMap;
+    use std::path::Path;
 
     #[test]
     fn submount_paths_must_be_valid_and_disjoint() {
         let tree = |paths: &[&str]| {
             let spec = SourceSpec::parse("file:///x", BTreeMap::new(), Default::default()).expect("source");
-            let mounted = ResolvedSource { spec, keys: None, cache: CachePolicy::default(), session: "x".into() };
+            let mounted = ResolvedSource::new(spec, None);
             let place = |path: &&str| Submount { path: (*path).into(), read_only: false, mounted: mounted.clone() };
             MountLayout::of(paths.iter().map(place).collect())
         };
@@ -337,18 +261,34 @@ mod tests {
         }
     }
 
+    /// Lists one source, with this path and this `read_only` flag.
+    #[derive(Debug)]
+    struct OneSource(&'static str, bool);
+
+    impl Orchestrator for OneSource {
+        fn scheme(&self) -> &'static str {
+            "list"
+        }
+
+        fn sources(&self, _: &Path) -> Result<Vec<Submount>> {
+            let spec = SourceSpec::parse("nfs://n/e", BTreeMap::new(), Default::default())?;
+            Ok(vec![Submount { path: self.0.into(), read_only: self.1, mounted: ResolvedSource::new(spec, None) }])
+        }
+
+        fn labels(&self) -> PodLabels {
+            PodLabels::default()
+        }
+    }
+
     #[tokio::test]
-    async fn a_read_only_fluid_source_at_the_root_makes_the_mount_read_only() {
-        let file = tempfile::NamedTempFile::new().expect("file");
-        let options = MountOptions::parse(&["rw".to_string()], (0, 0)).expect("options");
-        for (path, read_only, writable) in [("/", true, false), ("/", false, true), ("/a", true, true)] {
-            let config =
-                format!(r#"{{"mounts":[{{"mountPoint":"nfs://n/e","path":"{path}","readOnly":{read_only}}}]}}"#);
-            std::fs::write(file.path(), config).expect("write");
-            let resolved = resolve(&format!("fluid://{}", file.path().display()), &options, &Remembered::default())
-                .await
-                .expect("resolved");
-            assert_eq!(resolved.read_write, writable, "{path} {read_only}");
+    async fn a_read_only_listed_source_at_the_root_makes_the_mount_read_only() {
+        let log = LogArgs { log_level: "info".into(), log_format: efc_common::log::Format::Text, log_file: None };
+        for (list, writable) in
+            [(&OneSource("/", true), false), (&OneSource("/", false), true), (&OneSource("/a", true), true)]
+        {
+            let spec = MountSpec::new("list:///f", Path::new("/mnt"), &["rw".into()], log.clone(), list).expect("spec");
+            let resolved = resolve(&spec.parsed_source, &spec.options, &Remembered::default()).await.expect("resolved");
+            assert_eq!(resolved.read_write, writable, "{list:?}");
         }
     }
 }

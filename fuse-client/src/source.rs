@@ -7,7 +7,6 @@
 //! After a crash or an upgrade, a source starts from the state that the previous mount process (the
 //! predecessor) stored with the supervisor.
 
-use crate::cli::MountArgs;
 use crate::cluster::{Cluster, ClusterLink};
 use crate::fs::directory::Directories;
 use crate::fs::failover::{Failover, Inherited, session_from};
@@ -21,7 +20,7 @@ use crate::options::MountOptions;
 use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
 use crate::read::{ReadConfig, Reader};
-use crate::resolve::ResolvedSource;
+use crate::spec::{MountSpec, ResolvedSource};
 use crate::supervisor::channel::SourceItem;
 use crate::supervisor::{InheritedSource, SourceLink, SupervisorLink};
 use crate::volumes::Volumes;
@@ -85,8 +84,7 @@ impl ConnectedSource {
 
 /// The settings and shared components that a source gets from its mount.
 pub(crate) struct SourceContext<'a> {
-    pub(crate) args: &'a MountArgs,
-    pub(crate) options: &'a MountOptions,
+    pub(crate) spec: &'a MountSpec,
     pub(crate) consistency: Consistency,
     pub(crate) cluster: &'a Cluster,
     pub(crate) supervisor: Option<Arc<SupervisorLink>>,
@@ -104,7 +102,7 @@ impl SourceContext<'_> {
     /// protect open files from other mounts. Tenants get no leases.
     fn takes_leases(&self, tree: Option<&DynTree>) -> bool {
         let is_tenant = self.cluster.trust.own().is_some_and(|own| own.is_tenant());
-        let is_shared = !self.options.masters.is_empty() && !is_tenant;
+        let is_shared = !self.spec.options.masters.is_empty() && !is_tenant;
         self.consistency.is_strict() || is_shared && tree.is_some_and(needs_open_leases)
     }
 }
@@ -162,7 +160,7 @@ impl Source {
         saved: Option<InheritedSource>,
         tasks: TaskGroup,
     ) -> Result<Source> {
-        let options = context.options;
+        let options = &context.spec.options;
         let ConnectedSource { mounted, origin, root } = opened;
         let root_locator = root.locator.clone();
         let ttl = context.consistency.ttl();
@@ -270,13 +268,14 @@ impl Source {
         tasks: TaskGroup,
     ) -> Result<Source> {
         let SourceParts { mounted, shares, tree, cluster, volumes, data, namespace, failover, targets } = parts;
-        let (options, ttl, strict) = (context.options, context.consistency.ttl(), context.consistency.is_strict());
+        let (options, ttl, strict) =
+            (&context.spec.options, context.consistency.ttl(), context.consistency.is_strict());
         let (object_tree, budget) = (targets.object_tree.clone(), targets.budget.clone());
         let (namespace, takes_leases) = (Arc::new(namespace), context.takes_leases(tree.as_ref()));
         let last = saved.session.as_deref().map(session_from).transpose()?;
         let locks = inherited.iter().flat_map(|s| &s.locks).map(InheritedLocks::new).collect::<Result<_>>()?;
         let live = Arc::new(LiveOptions::new(
-            context.args,
+            context.spec,
             mounted.spec.clone(),
             mounted.keys.clone(),
             context.source_count,

@@ -9,14 +9,17 @@
 use crate::keys::{self, Credential};
 use crate::volume::{VolumeSpec, key_in};
 use crate::{InFlight, NodeArgs, access, certificate, required, status};
+use efc_common::cli::LogArgs;
 use efc_common::error::Reason;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::cli::MountArgs;
-use efc_fuse::cli::mount::{mount, shared_location};
+use efc_fuse::fluid::Fluid;
 use efc_fuse::kernel::{Mount, detach_all, usage};
-use efc_fuse::options;
+use efc_fuse::launch;
+use efc_fuse::options::{self, PodLabels};
+use efc_fuse::spec::MountSpec;
+use efc_fuse::supervisor::node::NodeSupervisor;
 use efc_fuse::supervisor::sidecar::VOLUME;
-use efc_fuse::telemetry::pods::{PodLabels, PodNote};
+use efc_fuse::telemetry::pods::PodNote;
 use efc_proto::csi::node_server::Node;
 use efc_proto::csi::node_service_capability::{Rpc, Type, rpc};
 use efc_proto::csi::volume_capability::access_mode::Mode;
@@ -73,25 +76,6 @@ impl NodeService {
             done.map_err(|e| Error::new(Kind::Io, "the driver failed").caused_by(e))?
         };
         self.in_flight.run(key, CALL_TIMEOUT, work).await
-    }
-}
-
-/// Builds the `efc mount` arguments for a volume.
-fn mount_args(args: &NodeArgs, volume: &VolumeSpec, target: &Path) -> MountArgs {
-    MountArgs {
-        source: volume.source.clone(),
-        mountpoint: target.into(),
-        options: volume.options.clone(),
-        foreground: false,
-        supervisor: Some(args.supervisor.clone()),
-        memory_limit: args.memory_limit.clone(),
-        http: None,
-        log: efc_common::cli::LogArgs { log_file: None, ..args.log.clone() },
-        no_mtab: false,
-        verbose: false,
-        sloppy: false,
-        fstype: None,
-        daemon_child: false,
     }
 }
 
@@ -194,8 +178,7 @@ impl Publication<'_> {
             let file = credential.install(&volume, self.pod, target)?;
             volume.default_option("passwd_file", &file.to_string_lossy());
         }
-        let args = mount_args(self.node, &volume, target);
-        if let Err(e) = self.mount(&args, is_dead) {
+        if let Err(e) = self.mount(&volume, is_dead) {
             // Clean up now, because kubelet might never unpublish a volume that failed to mount.
             if let Err(e) = unpublish(target) {
                 warn!(target = %target.display(), error = %e, "cannot clean up a volume that failed to mount");
@@ -207,37 +190,43 @@ impl Publication<'_> {
                         role in `roleArn`";
             return Err(Error::new(e.kind(), text).caused_by(e));
         }
-        if !volume.by_sidecar
-            && let Err(e) = note_pod(args, self.pod.attribute(POD_UID).into(), self.labels())
-        {
-            warn!(target = %target.display(), error = %e, "the dashboard will not know the pod of this volume");
-        }
         info!(volume = self.request.volume_id, source = volume.source, target = %target.display(), "published");
         Ok(())
     }
 
-    fn mount(&self, args: &MountArgs, is_dead: bool) -> Result<()> {
-        let target = self.target;
+    fn mount(&self, volume: &VolumeSpec, is_dead: bool) -> Result<()> {
+        let (node, target) = (self.node, self.target);
         if is_dead {
             detach_all(target)?;
         }
+        let log = LogArgs { log_file: None, ..node.log.clone() };
+        let spec = MountSpec::new(&volume.source, target, &volume.options, log, &Fluid)?;
+        let mountpoint = spec.shared_dir().mountpoint();
         if self.capability.access_mode.unwrap_or_default().mode() == Mode::SingleNodeSingleWriter
-            && let Ok(shared) = Mount::existing(&shared_location(args.clone())?.mountpoint())
+            && let Ok(shared) = Mount::existing(&mountpoint)
             && shared.mountpoints()?.iter().any(|(place, _)| volume_of(place) == volume_of(target))
         {
             return Err(Error::new(Kind::Unsupported, "the volume is ReadWriteOncePod and another pod is using it"));
         }
         match fs_err::create_dir(target) {
-            Err(e) if e.kind() != ErrorKind::AlreadyExists => Err(Error::from(e).with("target", target.display())),
-            _ => mount(args.clone()).and_then(|()| if self.request.readonly { make_read_only(target) } else { Ok(()) }),
+            Err(e) if e.kind() != ErrorKind::AlreadyExists => {
+                return Err(Error::from(e).with("target", target.display()));
+            }
+            _ => {}
         }
+        let supervisor = NodeSupervisor { socket: node.supervisor.clone(), memory_limit: node.memory_limit.clone() };
+        launch::mount(&spec, Some(&supervisor))?;
+        if self.request.readonly {
+            make_read_only(target)?;
+        }
+        if !volume.by_sidecar {
+            let note = PodNote { uid: self.pod.attribute(POD_UID).into(), mountpoint, labels: self.labels() };
+            if let Err(e) = note.write(target) {
+                warn!(target = %target.display(), error = %e, "the dashboard will not know the pod of this volume");
+            }
+        }
+        Ok(())
     }
-}
-
-/// Records which pod uses the volume's shared mount, for the dashboard.
-fn note_pod(args: MountArgs, uid: String, labels: PodLabels) -> Result<()> {
-    let target = args.mountpoint.clone();
-    Ok(PodNote { uid, mountpoint: shared_location(args)?.mountpoint(), labels }.write(&target)?)
 }
 
 /// Extracts the PersistentVolume name from a target path of the form

@@ -6,7 +6,7 @@
 use super::DoctorArgs;
 use crate::kernel::KernelFeatures;
 use crate::options::MountOptions;
-use crate::resolve::{SourceArg, parse_source};
+use crate::spec::{SourceArg, parse_source};
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::object::options_from_env;

@@ -11,6 +11,7 @@ pub mod upgrade;
 
 use crate::control::Request;
 use crate::options;
+use crate::spec::Orchestrator;
 use crate::supervisor::{node, sidecar};
 use clap::{Args, Subcommand};
 use efc_common::cli::{LogArgs, Output};
@@ -98,9 +99,9 @@ impl MountCommand {
     ///
     /// # Errors
     /// Returns the error of the subcommand.
-    pub fn run(self) -> Result<()> {
+    pub fn run(self, orchestrator: &'static dyn Orchestrator) -> Result<()> {
         match self {
-            MountCommand::Mount(a) => mount::mount(a),
+            MountCommand::Mount(a) => mount::mount(&a, orchestrator),
             MountCommand::Umount(a) => mount::umount(&a.mountpoint, a.lazy, a.force),
             MountCommand::Stats(a) => stats::stats(&a),
             MountCommand::Dirty(a) => dirty::dirty(&a),
@@ -126,7 +127,7 @@ impl MountCommand {
 }
 
 /// Arguments of `efc mount`.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Args)]
 #[command(
     long_about = "Mount SOURCE at MOUNTPOINT, read-only by default or read-write with -o rw.\n\nSOURCE is \
         s3://bucket/prefix, oss://bucket/prefix, nfs://host[:port]/export/path, file:///dir or, with -o \

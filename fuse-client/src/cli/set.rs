@@ -1,9 +1,9 @@
 //! `efc set`, which changes the options of a running mount.
 
 use super::SetArgs;
-use super::mount::absolute;
 use crate::control::{self, Request};
 use crate::options::{self, MountOptions};
+use crate::spec::absolute;
 use efc_common::Result;
 use efc_common::cli::Output;
 

@@ -1,10 +1,10 @@
 //! `efc upgrade`, which replaces the process of a running mount, and `efc history`, which lists
 //! past replacements.
 
-use super::mount::absolute;
 use super::{HistoryArgs, UpgradeArgs};
 use crate::control::{self, Request};
 use crate::options::with_absolute_paths;
+use crate::spec::absolute;
 use crate::supervisor::channel::Event;
 use efc_common::cli::{Output, absolute_path};
 use efc_common::{Error, Kind, Result};

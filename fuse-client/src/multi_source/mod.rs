@@ -5,19 +5,17 @@
 //! Space 0 holds the *virtual directories*, which are the root and any other directories above the
 //! sources. Renames and links between sources fail with EXDEV, as they do between mounts.
 //!
-//! Sources can be added and removed at run time, because Fluid (a Kubernetes operator) edits
-//! datasets that way. A removed source disappears from its directory immediately, but it is served
-//! until none of its files are in use.
+//! Sources can be added and removed at run time, because an orchestrator may edit their list.
+//! A removed source disappears from its directory immediately, but it is served until none of its
+//! files are in use.
 
 mod requests;
 
-use crate::cli::MountArgs;
 use crate::cluster::Cluster;
-use crate::fluid::Config;
 use crate::kernel::{DuplicateRequestCache, Errno, NodeAttr, NodeSpace, RoutableReply, Session, drop_thread_fds};
-use crate::options::MountOptions;
-use crate::resolve::{ResolvedSource, Submount, check_submounts};
+use crate::resolve::check_submounts;
 use crate::source::{ConnectedSource, Source, SourceContext};
+use crate::spec::{MountSpec, ResolvedSource, SourceList, Submount};
 use crate::supervisor::channel::Item;
 use crate::supervisor::{InheritedSource, SourceLink, SupervisorLink};
 use efc_common::node::Time;
@@ -28,7 +26,6 @@ use futures::future::{join_all, try_join_all};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::runtime::Handle;
@@ -45,8 +42,7 @@ const ORIGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The settings and components that all sources of the mount share.
 pub(crate) struct MountContext {
-    pub(crate) args: MountArgs,
-    pub(crate) options: MountOptions,
+    pub(crate) spec: MountSpec,
     pub(crate) consistency: Consistency,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) supervisor: Option<Arc<SupervisorLink>>,
@@ -206,12 +202,7 @@ impl MultiSourceFs {
             // The record has no access keys or cache policy, so take them from the current
             // configuration.
             let known = submounts.iter().map(|p| &p.mounted).find(|m| recorded.is(&m.spec)).cloned();
-            let mounted = known.unwrap_or_else(|| ResolvedSource {
-                session: recorded.spec.url(),
-                spec: recorded.spec.clone(),
-                keys: None,
-                cache: Default::default(),
-            });
+            let mounted = known.unwrap_or_else(|| ResolvedSource::new(recorded.spec.clone(), None));
             let path = recorded.path.clone().unwrap_or_default();
             async move {
                 let opened = ConnectedSource::new(mounted, true).await?;
@@ -236,13 +227,12 @@ impl MultiSourceFs {
     ) -> Result<Source> {
         let mount = &self.mount;
         let context = SourceContext {
-            args: &mount.args,
-            options: &mount.options,
+            spec: &mount.spec,
             consistency: mount.consistency,
             cluster: &mount.cluster,
             supervisor: mount.supervisor.clone(),
             duplicates: mount.duplicates.clone(),
-            mountpoint: &mount.args.mountpoint.join(path.trim_start_matches('/')),
+            mountpoint: &mount.spec.mountpoint.join(path.trim_start_matches('/')),
             space: NodeSpace(space),
             source_count,
         };
@@ -353,7 +343,7 @@ impl MultiSourceFs {
     /// Looks up a removed path after its cache entry has expired. The failed lookup makes the
     /// kernel forget the unused inodes below that path.
     fn trigger_lookup(&self, path: &str) {
-        let path = self.mount.args.mountpoint.join(path.trim_start_matches('/'));
+        let path = self.mount.spec.mountpoint.join(path.trim_start_matches('/'));
         let look = move || {
             std::thread::sleep(2 * NAME_TTL);
             // This process answers the lookup itself. If the process is killed first, this thread
@@ -392,15 +382,14 @@ impl MultiSourceFs {
         }
     }
 
-    /// Polls the configuration file and applies its changes until the mount stops.
-    pub(crate) async fn follow(self: Arc<Self>, file: PathBuf) {
-        let mut seen: Option<Config> = None;
+    /// Polls the list of sources and applies its changes until the mount stops.
+    pub(crate) async fn follow(self: Arc<Self>, list: SourceList) {
+        let mut seen = None;
         let mut failing: BTreeMap<String, String> = BTreeMap::new();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             self.stop_unused_sources().await;
-            let places = Config::read(&file).and_then(|config| Ok((check_submounts(config.submounts()?)?, config)));
-            let (places, config) = match places {
+            let places = match list.read().and_then(check_submounts) {
                 Ok(read) => read,
                 Err(e) => {
                     let errors = BTreeMap::from([(String::new(), e.to_string())]);
@@ -411,10 +400,10 @@ impl MultiSourceFs {
                     continue;
                 }
             };
-            if seen.as_ref() == Some(&config) && failing.is_empty() {
+            if seen.as_ref() == Some(&places) && failing.is_empty() {
                 continue;
             }
-            seen = Some(config);
+            seen = Some(places.clone());
             let missing = self.reconcile(places).await;
             let errors: BTreeMap<String, String> = missing.into_iter().map(|(path, e)| (path, e.to_string())).collect();
             for (path, e) in errors.iter().filter(|(path, e)| failing.get(*path) != Some(*e)) {

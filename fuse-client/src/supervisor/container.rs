@@ -14,16 +14,15 @@
 //! important data just then. The process therefore keeps serving until no pod uses the mount,
 //! unless it is killed first. The mount's own supervisor then unmounts it.
 
-use super::node;
+use super::node::NodeSupervisor;
 use super::sidecar::{self, VOLUME};
 use super::signal::{block, signals};
-use crate::cli::MountArgs;
 use crate::control::run_dir;
 use crate::embedded::default_data_dir;
 use crate::kernel::{self, Mount};
 use crate::options::{MountOptions, all_but, escaped};
 use crate::shared::SharedMountDir;
-use efc_common::cli::LogArgs;
+use crate::spec::MountSpec;
 use efc_common::{Error, Kind, Result};
 use efc_trust::authority::CertificateWatcher;
 use nix::mount::{MsFlags, mount};
@@ -71,17 +70,12 @@ pub fn is_kept(source: &str, target: &Path) -> bool {
 /// Returns [`Kind::Unavailable`] if no node supervisor listens at `service`, or the reason why
 /// serving failed. Exits the process if the bind mount fails, for example because something else
 /// is mounted at the mount point.
-pub(crate) fn run(
-    args: &MountArgs,
-    options: &MountOptions,
-    service: &Path,
-    ready: impl FnOnce() + Send + 'static,
-) -> Result<()> {
-    if args.http.is_some() {
+pub(crate) fn run(spec: &MountSpec, service: &Path, ready: impl FnOnce() + Send + 'static) -> Result<()> {
+    if spec.http.is_some() {
         let text = "--http cannot be combined with both --foreground and --supervisor: remove one of them";
         return Err(Error::new(Kind::Invalid, text));
     }
-    let shared = shared_dir(&args.source, &args.mountpoint)?;
+    let shared = shared_dir(&spec.source, &spec.mountpoint)?;
     // Two processes that served one connection would assign conflicting inode numbers. The lock
     // also keeps the supervisor from unmounting.
     let _alone = match shared.try_acquire()? {
@@ -91,9 +85,9 @@ pub(crate) fn run(
             shared.acquire()?
         }
     };
-    let certificate = CertificateCopy::create(options, &shared)?;
+    let certificate = CertificateCopy::create(&spec.options, &shared)?;
     if !is_alive(&shared) {
-        start(args, options, &shared, service, certificate.as_ref()).inspect_err(|_| {
+        start(spec, &shared, service, certificate.as_ref()).inspect_err(|_| {
             // There is no supervisor that would remove the copy.
             let _ = fs_err::remove_dir_all(shared.certificate());
         })?;
@@ -101,7 +95,7 @@ pub(crate) fn run(
     // Block the signals before spawning a thread, which would otherwise receive them.
     block(&[Signal::SIGTERM, Signal::SIGINT])?;
     let binding =
-        Arc::new(Binding { target: args.mountpoint.clone(), kept: shared.mountpoint(), stopped: Mutex::default() });
+        Arc::new(Binding { target: spec.mountpoint.clone(), kept: shared.mountpoint(), stopped: Mutex::default() });
     let bound = binding.clone();
     std::thread::Builder::new().name("efc-bind".into()).spawn(move || {
         if let Err(e) = bound.maintain(ready, certificate) {
@@ -110,7 +104,7 @@ pub(crate) fn run(
             std::process::exit(e.kind().exit_code().into());
         }
     })?;
-    sidecar::run(shared.dir(), &args.log, || {
+    sidecar::run(shared.dir(), &spec.log, || {
         binding.stop();
         !shared.is_used()
     })
@@ -147,8 +141,7 @@ impl CertificateCopy {
 
 /// Requests a new mount from the node supervisor at `service`.
 fn start(
-    args: &MountArgs,
-    options: &MountOptions,
+    spec: &MountSpec,
     shared: &SharedMountDir,
     service: &Path,
     certificate: Option<&CertificateCopy>,
@@ -159,21 +152,21 @@ fn start(
     }
     // The user's options come after these defaults and override them.
     let mut all = vec![format!("staging={STAGING}")];
-    if options.masters.is_empty() {
-        all.push(format!("data_dir={}", escaped(&default_data_dir(&args.mountpoint).to_string_lossy())));
+    if spec.options.masters.is_empty() {
+        all.push(format!("data_dir={}", escaped(&default_data_dir(&spec.mountpoint).to_string_lossy())));
     }
-    all.push(format!("known_as={}", escaped(&args.mountpoint.to_string_lossy())));
+    all.push(format!("known_as={}", escaped(&spec.mountpoint.to_string_lossy())));
     match certificate {
-        None => all.extend(args.options.iter().cloned()),
+        None => all.extend(spec.option_texts.iter().cloned()),
         Some(copied) => {
-            all.extend(all_but(&args.options, "pki"));
+            all.extend(all_but(&spec.option_texts, "pki"));
             all.push(format!("pki={}", escaped(&copied.to.to_string_lossy())));
         }
     }
     all.push(format!("sidecar={}", escaped(&socket(&mountpoint).to_string_lossy())));
-    let log = LogArgs { log_file: None, ..args.log.clone() };
-    let args = MountArgs { mountpoint, options: all, foreground: false, memory_limit: None, log, ..args.clone() };
-    node::mount(service, &args)
+    let mut kept = spec.moved_to(&mountpoint, &all)?;
+    kept.log.log_file = None;
+    NodeSupervisor { socket: service.into(), memory_limit: None }.mount(&kept)
 }
 
 /// The bind mount of the supervisor's private mount (`kept`) at the requested mount point

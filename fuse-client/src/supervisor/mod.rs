@@ -30,12 +30,12 @@ pub use link::{InheritedSource, InheritedState, SourceLink, SupervisorLink, Supe
 pub use manager::{MANAGER_ENV_VARS, has_inherited_mount};
 pub(crate) use report::StartupReport;
 
-use crate::cli::MountArgs;
 use crate::control;
 use crate::kernel::Mount;
 use crate::options;
 use crate::program;
 use crate::shared::UsageMonitor;
+use crate::spec::MountSpec;
 use channel::{Channel, Event, FailoverHistory, Item, Message, Upgrade};
 use child::{inherited_channel, reap_later, start, terminate};
 use efc_common::cli::set_process_name;
@@ -106,8 +106,8 @@ enum ProcessExit {
 ///
 /// # Errors
 /// Returns the error that the mount process reported, or an error if it keeps crashing.
-pub fn run(args: &MountArgs, ready: impl FnOnce()) -> Result<()> {
-    Supervisor::new(args, None)?.supervise(ready)
+pub(crate) fn run(spec: &MountSpec, ready: impl FnOnce()) -> Result<()> {
+    Supervisor::new(spec, None)?.supervise(ready)
 }
 
 /// Runs a replacement supervisor for a mount process whose supervisor has died. Returns `None` if
@@ -115,14 +115,14 @@ pub fn run(args: &MountArgs, ready: impl FnOnce()) -> Result<()> {
 ///
 /// # Errors
 /// See [`run`].
-pub fn run_replacement(args: &MountArgs) -> Option<Result<()>> {
+pub(crate) fn run_replacement(spec: &MountSpec) -> Option<Result<()>> {
     let pid = std::env::var(ADOPT_PID_VAR).ok()?.parse().ok()?;
     let again = || {
-        args.log.install()?;
+        spec.log.install()?;
         let channel = inherited_channel()?.ok_or_else(|| {
             Error::new(Kind::Invalid, "the replacement supervisor has no channel to its mount process")
         })?;
-        Supervisor::new(args, Some((pid, channel)))?.supervise(|| {})
+        Supervisor::new(spec, Some((pid, channel)))?.supervise(|| {})
     };
     Some(again())
 }
@@ -185,7 +185,7 @@ struct Supervisor {
 }
 
 impl Supervisor {
-    fn new(args: &MountArgs, adopted: Option<(u32, Channel)>) -> Result<Supervisor> {
+    fn new(spec: &MountSpec, adopted: Option<(u32, Channel)>) -> Result<Supervisor> {
         set_process_name(c"efc-supervisor");
         host::enter()?;
         let signals = signals(&[Signal::SIGTERM, Signal::SIGINT, Signal::SIGUSR2])?;
@@ -195,7 +195,7 @@ impl Supervisor {
         let program = program::to_start();
         let (manager, kept) = Manager::of_this_process()?.unzip();
         let mut supervisor = Supervisor {
-            mountpoint: args.mountpoint.clone(),
+            mountpoint: spec.mountpoint.clone(),
             adopted,
             program,
             running: None,
@@ -212,7 +212,7 @@ impl Supervisor {
             watch: None,
             hung: None,
             stopping: false,
-            users: UsageMonitor::for_mountpoint(&args.mountpoint)?,
+            users: UsageMonitor::for_mountpoint(&spec.mountpoint)?,
         };
         supervisor.restore()?;
         Ok(supervisor)

@@ -22,11 +22,10 @@ use super::manager::{
 use super::signal::block;
 use super::spawn::{Spawned, describe_exit, spawn, start_orphan_reaper};
 use super::{EARLY_EXITS_MAX, PAUSE, RestartBackoff, StartupReport, TICK_MS, watch};
-use crate::cli::MountArgs;
-use crate::cli::mount::child_args;
 use crate::control::{run_dir, socket_path};
 use crate::options::split;
 use crate::program;
+use crate::spec::MountSpec;
 use efc_common::cli::absolute_path;
 use efc_common::error::Gist;
 use efc_common::units::parse_bytes;
@@ -71,34 +70,47 @@ pub struct MountRequest {
     memory_limit: Option<u64>,
 }
 
-/// Requests a mount from the service at `socket`, and waits until it is ready or has failed.
-///
-/// # Errors
-/// Returns [`Kind::Unavailable`] if the service is not running or exits before it replies.
-/// Otherwise returns the mount's error.
-pub fn mount(socket: &Path, args: &MountArgs) -> Result<()> {
-    let memory_limit = args.memory_limit.as_deref().map(parse_bytes).transpose()?;
-    let text =
-        |s: OsString| s.into_string().map_err(|s| Error::new(Kind::Invalid, format!("{} is not UTF-8", s.display())));
-    let args = child_args(args).into_iter().map(text).collect::<Result<_>>()?;
-    let env =
-        std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let request = MountRequest { args, env: env.collect(), memory_limit };
-    let none = |e: std::io::Error| {
-        let text = format!("no `efc supervisor --listen {0}` answers at {0}", socket.display());
-        Error::new(Kind::Unavailable, text).caused_by(e)
-    };
-    let mut stream = UnixStream::connect(socket).map_err(none)?;
-    let line = serde_json::to_string(&request)
-        .map_err(|e| Error::new(Kind::Invalid, "cannot encode the mount request").caused_by(e))?;
-    stream.write_all(format!("{line}\n").as_bytes())?;
-    let mut reply = String::new();
-    BufReader::new(stream).take(REQUEST_BYTES_MAX).read_line(&mut reply)?;
-    let report: StartupReport = serde_json::from_str(&reply).map_err(|e| {
-        let text = format!("the service at {} exited before the mount was ready", socket.display());
-        Error::new(Kind::Unavailable, text).caused_by(e)
-    })?;
-    report.into_result()
+/// How to reach the service, and what to ask of it.
+#[derive(Debug, Clone)]
+pub struct NodeSupervisor {
+    /// The service's socket.
+    pub socket: PathBuf,
+    /// The memory limit for all processes of a mount combined, such as `4GiB`.
+    pub memory_limit: Option<String>,
+}
+
+impl NodeSupervisor {
+    /// Requests a mount, and waits until it is ready or has failed.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Unavailable`] if the service is not running or exits before it replies.
+    /// Otherwise returns the mount's error.
+    pub(crate) fn mount(&self, spec: &MountSpec) -> Result<()> {
+        let socket = &self.socket;
+        let memory_limit = self.memory_limit.as_deref().map(parse_bytes).transpose()?;
+        let text = |s: OsString| {
+            s.into_string().map_err(|s| Error::new(Kind::Invalid, format!("{} is not UTF-8", s.display())))
+        };
+        let args = spec.command_line().into_iter().map(text).collect::<Result<_>>()?;
+        let env =
+            std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+        let request = MountRequest { args, env: env.collect(), memory_limit };
+        let none = |e: std::io::Error| {
+            let text = format!("no `efc supervisor --listen {0}` answers at {0}", socket.display());
+            Error::new(Kind::Unavailable, text).caused_by(e)
+        };
+        let mut stream = UnixStream::connect(socket).map_err(none)?;
+        let line = serde_json::to_string(&request)
+            .map_err(|e| Error::new(Kind::Invalid, "cannot encode the mount request").caused_by(e))?;
+        stream.write_all(format!("{line}\n").as_bytes())?;
+        let mut reply = String::new();
+        BufReader::new(stream).take(REQUEST_BYTES_MAX).read_line(&mut reply)?;
+        let report: StartupReport = serde_json::from_str(&reply).map_err(|e| {
+            let text = format!("the service at {} exited before the mount was ready", socket.display());
+            Error::new(Kind::Unavailable, text).caused_by(e)
+        })?;
+        report.into_result()
+    }
 }
 
 /// Runs the service until SIGTERM or SIGINT. The mounts keep running afterwards.
@@ -211,7 +223,7 @@ fn handle_client(stream: &UnixStream, host: Option<Arc<Host>>) -> Result<()> {
     mount.supervise(stream)
 }
 
-/// Extracts `--log-file` from the arguments that [`child_args`] built.
+/// Extracts `--log-file` from the arguments that [`MountSpec::command_line`] built.
 fn log_file(args: &[String]) -> Option<PathBuf> {
     args.iter().position(|a| a == "--log-file").and_then(|at| args.get(at + 1)).map(PathBuf::from)
 }

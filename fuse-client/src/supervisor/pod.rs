@@ -24,11 +24,10 @@ use super::manager::{Manager, in_memory};
 use super::sidecar::stamp;
 use super::signal::signals;
 use super::{KeptItems, PAUSE_MAX, RestartBackoff, can_resume, host, send_or_log, send_state};
-use crate::cli::MountArgs;
 use crate::kernel::{Mount, SIDECAR_SUBTYPE, SessionConfig};
-use crate::options::{self, MountOptions, all_but};
-use crate::process::mount_config;
+use crate::options::{self, all_but};
 use crate::shared::{SharedMountDir, UsageMonitor};
+use crate::spec::MountSpec;
 use efc_common::cli::set_process_name;
 use efc_common::source::SecretRef;
 use efc_common::{Error, Kind, Result};
@@ -83,26 +82,26 @@ const NOTIFICATIONS_MAX: usize = 256;
 ///
 /// # Errors
 /// Fails if mounting or listening fails.
-pub(crate) fn run(args: &MountArgs, options: &MountOptions, socket: &Path, ready: impl FnOnce()) -> Result<()> {
+pub(crate) fn run(spec: &MountSpec, socket: &Path, ready: impl FnOnce()) -> Result<()> {
     set_process_name(c"efc-supervisor");
     host::enter()?;
     let signals = signals(&[Signal::SIGTERM, Signal::SIGINT])?;
     // Only the pod can reach its emptyDir, so a socket there can be open to all users. The socket
     // of a shared mount is restricted to its owner.
-    let mask = if SharedMountDir::from_mountpoint(&args.mountpoint).is_some() {
+    let mask = if SharedMountDir::from_mountpoint(&spec.mountpoint).is_some() {
         Mode::RWXG | Mode::RWXO
     } else {
         Mode::empty()
     };
     let (listener, device) = listen_at(socket, mask)?;
     let ours = stamp(socket);
-    let mut pod = PodSupervisor::new(args, options, device)?;
+    let mut pod = PodSupervisor::new(spec, device)?;
     if let Some(manager) = &pod.manager {
         manager.ready();
     }
     ready();
     pod.supervise(&listener, &signals)?;
-    info!(mountpoint = %args.mountpoint.display(), "unmounted");
+    info!(mountpoint = %spec.mountpoint.display(), "unmounted");
     // The pod may have removed the socket, and another mount may now use its path.
     if stamp(socket) == ours {
         let _ = fs_err::remove_file(socket);
@@ -119,8 +118,7 @@ pub(crate) fn run(args: &MountArgs, options: &MountOptions, socket: &Path, ready
 
 /// A mount and the state that is kept for its next sidecar.
 struct PodSupervisor<'a> {
-    args: &'a MountArgs,
-    options: &'a MountOptions,
+    spec: &'a MountSpec,
     /// The options that were changed at run time.
     changed: Vec<String>,
     mount: Mount,
@@ -149,16 +147,15 @@ struct PodSupervisor<'a> {
 impl<'a> PodSupervisor<'a> {
     /// Creates the mount, or resumes it from the items that a previous supervisor stored with the
     /// service manager.
-    fn new(args: &'a MountArgs, options: &'a MountOptions, device: (u32, u32)) -> Result<PodSupervisor<'a>> {
-        let users = UsageMonitor::for_mountpoint(&args.mountpoint)?;
+    fn new(spec: &'a MountSpec, device: (u32, u32)) -> Result<PodSupervisor<'a>> {
+        let users = UsageMonitor::for_mountpoint(&spec.mountpoint)?;
         let (mut manager, kept) = Manager::of_this_process()?.unzip();
         let (mount, kept) = match kept.filter(|kept| kept.contains_key(&Item::Connection)) {
-            Some(kept) => (Mount::existing(&args.mountpoint)?, kept),
-            None => create_mount(args, options, manager.as_mut())?,
+            Some(kept) => (Mount::existing(&spec.mountpoint)?, kept),
+            None => create_mount(spec, manager.as_mut())?,
         };
         Ok(PodSupervisor {
-            args,
-            options,
+            spec,
             changed: Vec::new(),
             mount,
             kept,
@@ -256,21 +253,21 @@ impl<'a> PodSupervisor<'a> {
         // SAFETY: accept4 has just created this descriptor, so it has no other owner.
         let channel = Channel::new(unsafe { OwnedFd::from_raw_fd(fd) });
         let who = getsockopt(channel.socket(), sockopt::PeerCredentials).map_err(std::io::Error::from)?;
-        let mut options = all_but(&all_but(&self.args.options, "sidecar"), "passwd_file");
+        let mut options = all_but(&all_but(&self.spec.option_texts, "sidecar"), "passwd_file");
         options::replace(&mut options, &self.changed);
         // The container that serves a shared mount has its own certificate.
-        if let Some(dir) = self.options.trust.pki.as_ref().filter(|_| self.device.is_some()) {
+        if let Some(dir) = self.spec.options.trust.pki.as_ref().filter(|_| self.device.is_some()) {
             options = all_but(&options, "pki");
             let given = SidecarCertificate::new(dir, who)?;
             channel.send(&Message::Certificate, Some(given.file.as_fd()))?;
             self.certificate = Some(given);
         }
-        if let SecretRef::Passwd(path) = &self.options.secret {
+        if let SecretRef::Passwd(path) = &self.spec.options.secret {
             let mut key = SidecarKey { path: path.clone(), text: String::new(), file: private_memfd(who, "")?.into() };
             key.follow()?;
             self.key = Some(key);
         }
-        let serve = Message::Serve { source: self.args.source.clone(), options };
+        let serve = Message::Serve { source: self.spec.source.clone(), options };
         channel.send(&serve, self.key.as_ref().map(|key| key.file.as_fd()))?;
         let relay = self.start_relay()?;
         send_state(&channel, &self.kept, &self.history, Some(relay.as_fd()))?;
@@ -408,22 +405,22 @@ impl<'a> PodSupervisor<'a> {
                 manager.drop_item(*item);
             }
         }
-        (self.mount, self.kept) = create_mount(self.args, self.options, self.manager.as_mut())?;
+        (self.mount, self.kept) = create_mount(self.spec, self.manager.as_mut())?;
         self.idle = None;
         Ok(())
     }
 }
 
 /// Creates a mount that no process serves yet.
-fn create_mount(args: &MountArgs, options: &MountOptions, manager: Option<&mut Manager>) -> Result<(Mount, KeptItems)> {
+fn create_mount(spec: &MountSpec, manager: Option<&mut Manager>) -> Result<(Mount, KeptItems)> {
     let keep = |fd: BorrowedFd<'_>| {
         if let Some(manager) = manager {
             manager.keep(Item::Connection, "", Some(fd));
         }
         Ok(())
     };
-    let mut config = mount_config(args, options);
-    if SharedMountDir::from_mountpoint(&args.mountpoint).is_none() {
+    let mut config = spec.mount_config();
+    if SharedMountDir::from_mountpoint(&spec.mountpoint).is_none() {
         config.subtype = SIDECAR_SUBTYPE.into();
     }
     let (mount, connection) = Mount::new(&config, keep)?;

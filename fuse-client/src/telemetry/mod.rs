@@ -11,10 +11,10 @@ mod explain;
 pub mod pods;
 mod threads;
 
-use crate::cli::MountArgs;
 use crate::cluster::visible_path;
 use crate::control_handler::ControlHandler;
-use crate::options::{self, MountOptions};
+use crate::options::{self, PodLabels};
+use crate::spec::MountSpec;
 use crate::supervisor::channel::Event;
 use async_trait::async_trait;
 use efc_client::agent::{Agent, Subject};
@@ -29,7 +29,6 @@ use efc_common::{Error, Kind, Result, log};
 use efc_proto::telemetry::order::Action;
 use efc_proto::telemetry::{DepartedWorker, Job, MountStatus, ReportReply, ReportRequest, Reporter};
 use parking_lot::Mutex;
-use pods::PodLabels;
 use serde_json::json;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
@@ -64,22 +63,17 @@ pub(crate) struct Telemetry {
 impl Telemetry {
     /// Creates the state for the mount whose device number is `device`. `takeover` is the latest
     /// takeover by an earlier process, which must not be reported again.
-    pub(crate) fn new(
-        args: &MountArgs,
-        options: &MountOptions,
-        device: (u32, u32),
-        takeover: Option<Event>,
-    ) -> Telemetry {
-        let (node, mountpoint) = (host_name(), visible_path(&args.mountpoint, options).display().to_string());
-        let PodLabels { namespace, pod, pv } = options.labels.clone();
+    pub(crate) fn new(spec: &MountSpec, device: (u32, u32), takeover: Option<Event>) -> Telemetry {
+        let (node, mountpoint) = (host_name(), visible_path(&spec.mountpoint, &spec.options).display().to_string());
+        let PodLabels { namespace, pod, pv } = spec.options.labels.clone();
         let workload =
             Workload { dataset: String::new(), node: node.clone(), mountpoint: mountpoint.clone(), namespace, pod, pv };
         let pod = if workload.pod.is_empty() { String::new() } else { workload.title() };
         Telemetry {
             reporter: Reporter { node, mountpoint, pod, ..Reporter::default() },
             device,
-            options: Mutex::new(args.options.clone()),
-            attribution: Arc::new(Mutex::new(Attribution::new(workload, args.mountpoint.clone()))),
+            options: Mutex::new(spec.option_texts.clone()),
+            attribution: Arc::new(Mutex::new(Attribution::new(workload, spec.mountpoint.clone()))),
             departed: Mutex::new((Vec::new(), Instant::now())),
             takeover: Mutex::new(takeover),
             is_diagnosed: AtomicBool::new(false),

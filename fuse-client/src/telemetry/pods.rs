@@ -5,50 +5,11 @@
 //! note by the pod UID in its cgroup path.
 
 use crate::control::run_dir;
+use crate::options::PodLabels;
 use efc_common::id::{ContentId, hex};
-use efc_common::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-
-/// The Kubernetes labels of a workload. Unknown ones are empty.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PodLabels {
-    /// The namespace of the pod.
-    pub namespace: String,
-    /// The name of the pod.
-    pub pod: String,
-    /// The name of the PersistentVolume.
-    pub pv: String,
-}
-
-impl PodLabels {
-    /// Reads the labels from the environment variables set by Fluid, a Kubernetes operator. Fluid
-    /// names a dataset's volume `NAMESPACE-NAME`.
-    pub(crate) fn of_environment() -> PodLabels {
-        let first = |names: [&str; 2]| names.into_iter().find_map(|name| std::env::var(name).ok());
-        let namespace = first(["FLUID_DATASET_NAMESPACE", "FLUID_RUNTIME_NS"]).unwrap_or_default();
-        let pv = first(["FLUID_DATASET_NAME", "FLUID_RUNTIME_NAME"]).map(|name| format!("{namespace}-{name}"));
-        PodLabels { namespace, pod: String::new(), pv: pv.unwrap_or_default() }
-    }
-
-    /// Sets one label from the value of the `label` mount option.
-    pub(crate) fn set(&mut self, label: &str) -> Result<()> {
-        match label.split_once('=') {
-            Some(("namespace", value)) => self.namespace = value.into(),
-            Some(("pod", value)) => self.pod = value.into(),
-            Some(("pv", value)) => self.pv = value.into(),
-            _ => return Err(Error::new(Kind::Invalid, "write label=pod=NAME, label=namespace=NAME or label=pv=NAME")),
-        }
-        Ok(())
-    }
-
-    /// Returns the mount options that set these labels.
-    pub fn options(&self) -> [String; 3] {
-        let labels = [("namespace", &self.namespace), ("pod", &self.pod), ("pv", &self.pv)];
-        labels.map(|(name, value)| format!("label={name}={}", crate::options::escaped(value)))
-    }
-}
 
 /// A record that a pod uses a shared mount.
 #[derive(Debug, Serialize, Deserialize)]

@@ -1,0 +1,139 @@
+//! [`MountSpec`], the validated description of a mount.
+//!
+//! The command line and the CSI driver each build one, and everything below them takes it. A mount
+//! consists of several processes, so a spec can also be turned back into a command line.
+
+mod source;
+
+pub use source::{Orchestrator, ResolvedSource, Submount};
+pub(crate) use source::{SourceArg, SourceList, parse_source};
+
+use crate::kernel::MountConfig;
+use crate::options::{MountOptions, all_but, escaped, split, with_absolute_paths};
+use crate::shared::SharedMountDir;
+use efc_backend::object::options_from_env;
+use efc_common::Result;
+use efc_common::cli::{LogArgs, absolute_path};
+use efc_common::error::Context as _;
+use efc_common::log::Format;
+use efc_trust::TrustArgs;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+/// What to mount, where, and how. It does not depend on the working directory or on the caller's
+/// choice of cluster in the environment, which later processes of the mount do not share.
+#[derive(Debug, Clone)]
+pub struct MountSpec {
+    /// The `SOURCE` argument as the user gave it.
+    pub(crate) source: String,
+    pub(crate) parsed_source: SourceArg,
+    pub(crate) mountpoint: PathBuf,
+    /// The options in `-o` syntax, one per element.
+    pub(crate) option_texts: Vec<String>,
+    pub(crate) options: MountOptions,
+    pub(crate) log: LogArgs,
+    /// The address on which to serve metrics.
+    pub(crate) http: Option<String>,
+    orchestrator: &'static dyn Orchestrator,
+}
+
+impl MountSpec {
+    /// Validates a mount. `options` are `-o` arguments.
+    ///
+    /// # Errors
+    /// Names the invalid source or option, or the missing parent of the mountpoint.
+    pub fn new(
+        source: &str,
+        mountpoint: &Path,
+        options: &[String],
+        mut log: LogArgs,
+        orchestrator: &'static dyn Orchestrator,
+    ) -> Result<MountSpec> {
+        let mountpoint = absolute(mountpoint)?;
+        let mut option_texts = with_absolute_paths(options)?;
+        log.log_file = log.log_file.map(absolute_path).transpose()?;
+        option_texts.extend(masters_from_env(options).map(|masters| format!("master={}", masters.replace(',', ";"))));
+        let who = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
+        let mut options = MountOptions::parse(&[&orchestrator.labels().options()[..], &option_texts].concat(), who)?;
+        // The trust settings may come from `EFC_PKI` or `EFC_INSECURE`. Record them as an option.
+        if !options.masters.is_empty() {
+            let option = match &options.trust {
+                TrustArgs { pki: Some(dir), .. } => Some(format!("pki={}", escaped(&dir.display().to_string()))),
+                TrustArgs { insecure: true, .. } => Some("insecure".into()),
+                _ => None,
+            };
+            option_texts.extend(option.filter(|o| !option_texts.contains(o)));
+        }
+        for (name, value) in options_from_env(source, &options.source)? {
+            option_texts.push(format!("{name}={}", escaped(&value)));
+            options.source.insert(name, value);
+        }
+        let parsed_source = match SourceList::parse(source, orchestrator)? {
+            Some(list) => SourceArg::List(list),
+            None => parse_source(source, &options)?,
+        };
+        let source = source.into();
+        Ok(MountSpec { source, parsed_source, mountpoint, option_texts, options, log, http: None, orchestrator })
+    }
+
+    /// Describes a mount of the same source at another place, with other options.
+    pub(crate) fn moved_to(&self, mountpoint: &Path, options: &[String]) -> Result<MountSpec> {
+        let moved = MountSpec::new(&self.source, mountpoint, options, self.log.clone(), self.orchestrator)?;
+        // A shared mount is recognised by its path, so links in the path must stay.
+        Ok(MountSpec { mountpoint: mountpoint.into(), http: self.http.clone(), ..moved })
+    }
+
+    /// Returns the directory of the shared mount. All `subpath=` mounts with the same source and
+    /// options are bind mounts of that one mount.
+    pub fn shared_dir(&self) -> SharedMountDir {
+        SharedMountDir::for_source(&self.source, &all_but(&self.option_texts, "subpath"))
+    }
+
+    /// Returns the command line for another process of the same mount.
+    pub(crate) fn command_line(&self) -> Vec<OsString> {
+        let mut all: Vec<OsString> = vec!["mount".into(), self.source.clone().into(), self.mountpoint.clone().into()];
+        let mut with = |name: &str, value: OsString| all.extend([name.into(), value]);
+        with("--log-level", self.log.log_level.clone().into());
+        with("--log-format", if self.log.log_format == Format::Json { "json" } else { "text" }.into());
+        self.log.log_file.iter().for_each(|file| with("--log-file", file.into()));
+        self.http.iter().for_each(|address| with("--http", address.into()));
+        self.option_texts.iter().for_each(|o| with("-o", o.into()));
+        all
+    }
+
+    /// Returns what the kernel needs to know about the mount.
+    pub(crate) fn mount_config(&self) -> MountConfig {
+        let options = &self.options;
+        MountConfig {
+            mountpoint: self.mountpoint.clone(),
+            source: options.fsname.clone().unwrap_or_else(|| self.source.clone()),
+            subtype: options.subtype.clone(),
+            read_only: !options.read_write,
+            allow_other: options.allow_other,
+            default_permissions: options.default_permissions,
+            no_exec: options.no_exec,
+            block_scratch: None,
+        }
+    }
+}
+
+/// Returns the value of `EFC_MASTER` if it names the mount's cluster, because no option does.
+pub(crate) fn masters_from_env(options: &[String]) -> Option<String> {
+    let has_option = split(options).iter().any(|(name, _)| name == "master");
+    std::env::var("EFC_MASTER").ok().filter(|masters| !has_option && !masters.trim().is_empty())
+}
+
+/// Makes `path` absolute and resolves symbolic links in its parent.
+///
+/// The last component is never accessed, because it may be a dead mount.
+pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
+    let path = absolute_path(path)?;
+    match (path.parent(), path.file_name()) {
+        (Some(parent), Some(name)) => {
+            let parent =
+                fs_err::canonicalize(parent).context(format!("mountpoint {} cannot be found", path.display()))?;
+            Ok(parent.join(name))
+        }
+        _ => Ok(path),
+    }
+}
