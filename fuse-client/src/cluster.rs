@@ -5,12 +5,13 @@
 //! has a [`ClusterLink`], which holds its connections and can keep its session with the masters
 //! alive.
 
-use crate::embedded::{Embedded, EmbeddedConfig, Orphaned, TierSizes, default_data_dir};
+use crate::dirs::default_data_dir;
+use crate::embedded::{Embedded, EmbeddedConfig, TierSizes};
 use crate::options::MountOptions;
 use crate::remembered::Remembered;
 use crate::shared::SharedMountDir;
 use crate::spec::ResolvedSource;
-use crate::supervisor::SupervisorLink;
+use crate::supervisor::{Orphaned, SupervisorLink};
 use efc_client::lease::SessionIdentity;
 use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions, host_name};

@@ -9,14 +9,12 @@
 
 use crate::dirs::system_or_own;
 use crate::kernel::Mount;
-use crate::shared::SharedMountDir;
-use crate::supervisor::{MountFile, SupervisorLink};
 use efc_common::id::{ContentId, hex};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
-use std::os::fd::AsFd;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -126,6 +124,13 @@ pub fn run_dir() -> PathBuf {
     std::env::var_os("EFC_RUN_DIR").map_or_else(|| system_or_own("/run/efc", "run"), PathBuf::from)
 }
 
+/// Returns the directory of the shared mount whose private mount point is `mountpoint`, if it is
+/// one (see [`crate::shared`]).
+pub(crate) fn shared_dir_of(mountpoint: &Path) -> Option<&Path> {
+    let dir = mountpoint.parent()?;
+    (mountpoint.file_name()? == "mnt" && dir.parent()? == run_dir().join("shared")).then_some(dir)
+}
+
 /// Returns the control socket of `mountpoint`, which must be absolute and free of symbolic links.
 pub fn socket_path(mountpoint: &Path) -> PathBuf {
     use std::os::unix::ffi::OsStrExt;
@@ -179,34 +184,24 @@ pub fn listen(mountpoint: &Path, handler: Arc<dyn Handler>, tasks: &TaskGroup) -
     Ok(file)
 }
 
-/// Serves the socket of `efc sync` in the background, and returns its path.
-///
-/// Uploads can outlast both the mount point and this process. The socket therefore has a name of
-/// its own, and the supervisor keeps it open, so that a client waits for the successor.
-///
-/// # Errors
-/// Fails if the socket cannot be created.
-pub(crate) fn listen_for_sync(
-    supervisor: Option<&SupervisorLink>,
-    handler: Arc<dyn Handler>,
-    tasks: &TaskGroup,
-) -> Result<PathBuf> {
-    let create = || {
-        let path = run_dir().join(format!("{:016x}.{SYNC_EXTENSION}", rand::random::<u64>()));
-        let bind = || {
-            fs_err::create_dir_all(run_dir())?;
-            let listener = std::os::unix::net::UnixListener::bind(&path)?;
-            fs_err::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
-            listener.set_nonblocking(true).map(|()| listener)
-        };
-        let listener = bind().map_err(|e| Error::from(e).with("socket", path.display()))?;
-        supervisor.map(|link| link.keep_file(MountFile::SyncSocket, listener.as_fd())).transpose()?;
-        Ok::<_, Error>(listener)
+/// Creates a socket for `efc sync`. Uploads can outlast the mount point, so the socket has a name
+/// of its own.
+pub(crate) fn bind_for_sync() -> Result<OwnedFd> {
+    let path = run_dir().join(format!("{:016x}.{SYNC_EXTENSION}", rand::random::<u64>()));
+    let bind = || {
+        fs_err::create_dir_all(run_dir())?;
+        let listener = std::os::unix::net::UnixListener::bind(&path)?;
+        fs_err::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
+        listener.set_nonblocking(true).map(|()| listener.into())
     };
-    let inherited = supervisor.map(|link| link.kept_file(MountFile::SyncSocket)).transpose()?.flatten();
-    let listener = inherited.map_or_else(create, |fd| Ok(fd.into()))?;
+    bind().map_err(|e| Error::from(e).with("socket", path.display()))
+}
+
+/// Serves a socket from [`bind_for_sync`] in the background, and returns its path.
+pub(crate) fn listen_for_sync(socket: OwnedFd, handler: Arc<dyn Handler>, tasks: &TaskGroup) -> Result<PathBuf> {
+    let listener = UnixListener::from_std(socket.into())?;
     let path = listener.local_addr()?.as_pathname().map(PathBuf::from).unwrap_or_default();
-    accept(UnixListener::from_std(listener)?, handler, tasks);
+    accept(listener, handler, tasks);
     Ok(path)
 }
 
@@ -292,7 +287,7 @@ fn find_shared_mount(mountpoint: &Path) -> Option<(PathBuf, PathBuf)> {
     }
     let places = Mount::existing(mountpoint).ok()?.mountpoints().ok()?;
     let (_, root) = places.iter().rev().find(|(place, _)| place == mountpoint)?;
-    let mount = places.iter().map(|(place, _)| place).find(|place| SharedMountDir::from_mountpoint(place).is_some())?;
+    let mount = places.iter().map(|(place, _)| place).find(|place| shared_dir_of(place).is_some())?;
     Some((mount.clone(), root.clone()))
 }
 

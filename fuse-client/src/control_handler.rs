@@ -4,14 +4,14 @@
 //! [`ControlHandler`], which applies them to the mount's sources. The handler can also serve
 //! metrics over HTTP.
 
-use crate::control::{Handler, Request};
+use crate::control::{self, Handler, Request};
 use crate::fs::refresh::Dirty;
-use crate::process::Sources;
+use crate::multi_source::Sources;
 use crate::program;
 use crate::source::Source;
 use crate::stats::{PrefetchStats, Stats, WorkerStats};
-use crate::supervisor::SupervisorLink;
 use crate::supervisor::channel::Upgrade;
+use crate::supervisor::{MountFile, SupervisorLink};
 use crate::telemetry::Telemetry;
 use crate::upgrade::{self, MountContract};
 use axum::Router;
@@ -227,6 +227,16 @@ impl ControlHandler {
         self.telemetry.flush(false).await;
         let program = program.display().to_string();
         supervisor.upgrade(Upgrade { id, program, options })
+    }
+
+    /// Serves the socket of `efc sync`, and returns its path. Uploads can outlast this process, so
+    /// the supervisor keeps the socket open, and a client waits for the successor.
+    pub(crate) fn listen_for_sync(self: &Arc<Self>, tasks: &TaskGroup) -> Result<PathBuf> {
+        let socket = match &self.supervisor {
+            Some(link) => link.inherit_or_create(MountFile::SyncSocket, control::bind_for_sync)?,
+            None => control::bind_for_sync()?,
+        };
+        control::listen_for_sync(socket, self.clone(), tasks)
     }
 
     /// Serves `/metrics` and `/stats` over HTTP.

@@ -1,7 +1,9 @@
 //! Chooses default directories that the mounting user can write to.
 
+use efc_common::id::{ContentId, hex};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// Returns `system` if this process may use it. Otherwise returns a directory of the user, which is
@@ -17,4 +19,11 @@ pub(crate) fn system_or_own(system: &str, name: &str) -> PathBuf {
         Some(own) if access(decisive, Access::WRITE_OK) == Err(Errno::ACCESS) => own.join("efc").join(name),
         _ => system.into(),
     }
+}
+
+/// Returns the default data directory for a mount point: `/var/lib/efc/NAME-HASH` for root.
+pub(crate) fn default_data_dir(mountpoint: &Path) -> PathBuf {
+    let hash = ContentId::of(&[b"mountpoint", mountpoint.as_os_str().as_bytes()]);
+    let name = mountpoint.file_name().map_or("root".into(), |n| n.to_string_lossy().into_owned());
+    system_or_own("/var/lib/efc", "data").join(format!("{name}-{}", hex(&hash.0[..4])))
 }

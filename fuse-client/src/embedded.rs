@@ -12,10 +12,9 @@
 //! with the memory cache intact.
 
 use crate::program;
-use crate::supervisor::SupervisorLink;
 use crate::supervisor::channel::Item;
+use crate::supervisor::{Orphaned, SupervisorLink};
 use efc_common::error::Context as _;
-use efc_common::id::hex;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
@@ -45,7 +44,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The configuration of an embedded cluster.
 #[derive(Debug, Clone)]
 pub struct EmbeddedConfig {
-    /// The directory for the cluster's state and logs. See [`default_data_dir`].
+    /// The directory for the cluster's state and logs.
     pub data_dir: PathBuf,
     /// The size of the memory tier in bytes.
     pub cache_memory_bytes: u64,
@@ -109,17 +108,6 @@ pub struct Embedded {
     pub sizes: Arc<TierSizes>,
     /// Whether an earlier mount process started the worker, possibly with different tier sizes.
     pub found_worker: bool,
-}
-
-/// An embedded cluster that has outlived the mount process that started it.
-#[derive(Debug)]
-pub struct Orphaned {
-    /// The write end of the pipe that keeps the children running.
-    pub lifeline: OwnedFd,
-    /// The lock file of the data directory, still locked.
-    pub lock: OwnedFd,
-    /// The master's address and the children's process ids, as JSON.
-    pub running: String,
 }
 
 /// The master's address and the children's process ids.
@@ -255,14 +243,6 @@ impl EmbeddedProcess {
 #[derive(Debug, Deserialize)]
 struct MasterReady {
     grpc: String,
-}
-
-/// Returns the default data directory for a mount point: `/var/lib/efc/NAME-HASH` for root.
-pub fn default_data_dir(mountpoint: &Path) -> PathBuf {
-    use std::os::unix::ffi::OsStrExt;
-    let hash = efc_common::id::ContentId::of(&[b"mountpoint", mountpoint.as_os_str().as_bytes()]);
-    let name = mountpoint.file_name().map_or("root".into(), |n| n.to_string_lossy().into_owned());
-    crate::dirs::system_or_own("/var/lib/efc", "data").join(format!("{name}-{}", hex(&hash.0[..4])))
 }
 
 impl Embedded {

@@ -4,7 +4,7 @@
 //! daemon, with a pipe as its stdout. Both send a report when the mount is ready or has failed, so
 //! the caller only succeeds if the mount works.
 
-use crate::embedded::default_data_dir;
+use crate::dirs::default_data_dir;
 use crate::options::all_but;
 use crate::spec::MountSpec;
 use crate::supervisor::node::NodeSupervisor;

@@ -16,10 +16,10 @@ use crate::control::{self, SocketFile};
 use crate::control_handler::ControlHandler;
 use crate::embedded;
 use crate::kernel::{
-    DuplicateRequestCache, Ended, FileSystem, InitRecord, Mount, MountConfig, NodeSpace, Predecessor, Session,
-    SessionConfig, adopt, serve,
+    DuplicateRequestCache, Ended, InitRecord, Mount, MountConfig, NodeSpace, Predecessor, Session, SessionConfig,
+    adopt, serve,
 };
-use crate::multi_source::{self, MultiSourceFs};
+use crate::multi_source::{self, MultiSourceFs, Sources};
 use crate::remembered::Remembered;
 use crate::resolve::{MountLayout, Resolved, resolve};
 use crate::shared::SharedMountDir;
@@ -154,39 +154,6 @@ impl StopSignals {
         tokio::select! {
             _ = self.term.recv() => {}
             _ = self.int.recv() => {}
-        }
-    }
-}
-
-/// The sources that a mount process serves.
-pub(crate) enum Sources {
-    /// A single source at the root of the mount.
-    One(Arc<Source>),
-    /// Several sources, each in its own directory.
-    Several(Arc<MultiSourceFs>),
-}
-
-impl Sources {
-    fn file_system(&self) -> Arc<dyn FileSystem> {
-        match self {
-            Sources::One(source) => source.fs.clone(),
-            Sources::Several(several) => several.clone(),
-        }
-    }
-
-    fn set_session(&self, session: &Arc<Session>) {
-        match self {
-            Sources::One(source) => source.fs.set_session(session),
-            Sources::Several(several) => several.set_session(session),
-        }
-    }
-
-    /// Returns the sources with their paths in the mount. A source without a path has been removed
-    /// but is still in use.
-    pub(crate) fn all(&self) -> Vec<(Option<String>, Arc<Source>)> {
-        match self {
-            Sources::One(source) => vec![(Some(String::new()), source.clone())],
-            Sources::Several(several) => several.sources(),
         }
     }
 }
@@ -390,7 +357,7 @@ impl MountProcess {
                 .then(|| control::listen(&spec.mountpoint, control_handler.clone(), &tasks))
                 .transpose()?,
             sync_socket: (options.writeback && !is_sidecar)
-                .then(|| control::listen_for_sync(supervisor.as_deref(), control_handler.clone(), &tasks))
+                .then(|| control_handler.listen_for_sync(&tasks))
                 .transpose()?,
             control_handler,
             supervisor,

@@ -55,9 +55,7 @@ impl SharedMountDir {
     /// Returns the directory that contains `mountpoint`, if that is the private mount point of a
     /// shared mount.
     pub fn from_mountpoint(mountpoint: &Path) -> Option<SharedMountDir> {
-        let dir = mountpoint.parent()?;
-        let is_ours = mountpoint.file_name()? == "mnt" && dir.parent()? == control::run_dir().join("shared");
-        is_ours.then(|| SharedMountDir { dir: dir.into() })
+        control::shared_dir_of(mountpoint).map(|dir| SharedMountDir { dir: dir.into() })
     }
 
     /// Returns the private mount point.

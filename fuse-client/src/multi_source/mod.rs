@@ -12,7 +12,9 @@
 mod requests;
 
 use crate::cluster::Cluster;
-use crate::kernel::{DuplicateRequestCache, Errno, NodeAttr, NodeSpace, RoutableReply, Session, drop_thread_fds};
+use crate::kernel::{
+    DuplicateRequestCache, Errno, FileSystem, NodeAttr, NodeSpace, RoutableReply, Session, drop_thread_fds,
+};
 use crate::resolve::check_submounts;
 use crate::source::{ConnectedSource, Source, SourceContext};
 use crate::spec::{MountSpec, ResolvedSource, SourceList, Submount};
@@ -39,6 +41,39 @@ const NAME_TTL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for connecting to a new source, so that it cannot delay other sources for long.
 const ORIGIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The sources that a mount process serves.
+pub(crate) enum Sources {
+    /// A single source at the root of the mount.
+    One(Arc<Source>),
+    /// Several sources, each in its own directory.
+    Several(Arc<MultiSourceFs>),
+}
+
+impl Sources {
+    pub(crate) fn file_system(&self) -> Arc<dyn FileSystem> {
+        match self {
+            Sources::One(source) => source.fs.clone(),
+            Sources::Several(several) => several.clone(),
+        }
+    }
+
+    pub(crate) fn set_session(&self, session: &Arc<Session>) {
+        match self {
+            Sources::One(source) => source.fs.set_session(session),
+            Sources::Several(several) => several.set_session(session),
+        }
+    }
+
+    /// Returns the sources with their paths in the mount. A source without a path has been removed
+    /// but is still in use.
+    pub(crate) fn all(&self) -> Vec<(Option<String>, Arc<Source>)> {
+        match self {
+            Sources::One(source) => vec![(Some(String::new()), source.clone())],
+            Sources::Several(several) => several.sources(),
+        }
+    }
+}
 
 /// The settings and components that all sources of the mount share.
 pub(crate) struct MountContext {

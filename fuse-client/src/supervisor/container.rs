@@ -18,7 +18,7 @@ use super::node::NodeSupervisor;
 use super::sidecar::{self, VOLUME};
 use super::signal::{block, signals};
 use crate::control::run_dir;
-use crate::embedded::default_data_dir;
+use crate::dirs::default_data_dir;
 use crate::kernel::{self, Mount};
 use crate::options::{MountOptions, all_but, escaped};
 use crate::shared::SharedMountDir;

@@ -10,7 +10,7 @@
 //! the host. The C library needs no copy, because all processes of the mounts keep it open.
 
 use super::container;
-use crate::cli::upgrade::replace_program;
+use super::replace::replace_program;
 use crate::kernel::mounts_of;
 use crate::{control, program};
 use efc_common::cli::absolute_path;

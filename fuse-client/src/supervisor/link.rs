@@ -11,7 +11,6 @@ use super::channel::{Channel, Event, FailoverHistory, Item, Message, SourceItem,
 use super::child::{inherited_channel, reap_later, start};
 use super::sidecar::VolumeSocket;
 use super::{KeptItems, UPTIME_MIN, manager, send_state};
-use crate::embedded::Orphaned;
 use crate::kernel::{NodeSpace, NotifyRelay};
 use crate::options;
 use crate::program;
@@ -116,6 +115,17 @@ pub struct InheritedState {
     pub by_source: BTreeMap<u16, InheritedSource>,
     /// The embedded cluster, if the mount has one.
     pub cluster: Option<Orphaned>,
+}
+
+/// An embedded cluster that has outlived the mount process that started it.
+#[derive(Debug)]
+pub struct Orphaned {
+    /// The write end of the pipe that keeps the children running.
+    pub lifeline: OwnedFd,
+    /// The lock file of the data directory, still locked.
+    pub lock: OwnedFd,
+    /// The master's address and the children's process ids, as JSON.
+    pub running: String,
 }
 
 /// The inherited state of one source.
@@ -389,10 +399,14 @@ impl SupervisorLink {
         self.keep(MASTERS_ANSWERS, "", Some(manager::in_memory(text)?.as_fd()))
     }
 
-    /// Returns the descriptor that was last passed to [`Self::keep_file`].
-    pub(crate) fn kept_file(&self, file: MountFile) -> Result<Option<OwnedFd>> {
-        let kept = self.kept.lock();
-        Ok(kept.get(&file.item()).and_then(|(_, fd)| fd.as_ref()).map(OwnedFd::try_clone).transpose()?)
+    /// Returns a predecessor's descriptor, or else creates one and asks the supervisor to keep it.
+    pub(crate) fn inherit_or_create(&self, file: MountFile, create: fn() -> Result<OwnedFd>) -> Result<OwnedFd> {
+        if let Some((_, Some(fd))) = self.kept.lock().get(&file.item()) {
+            return Ok(fd.try_clone()?);
+        }
+        let fd = create()?;
+        self.keep_file(file, fd.as_fd())?;
+        Ok(fd)
     }
 
     /// Asks the supervisor to keep a descriptor for the next process.

@@ -19,6 +19,7 @@ mod link;
 mod manager;
 pub mod node;
 pub(crate) mod pod;
+pub mod replace;
 mod report;
 pub mod sidecar;
 mod signal;
@@ -26,7 +27,7 @@ mod spawn;
 mod watch;
 
 pub(crate) use link::MountFile;
-pub use link::{InheritedSource, InheritedState, SourceLink, SupervisorLink, SupervisorRequest};
+pub use link::{InheritedSource, InheritedState, Orphaned, SourceLink, SupervisorLink, SupervisorRequest};
 pub use manager::{MANAGER_ENV_VARS, has_inherited_mount};
 pub(crate) use report::StartupReport;
 
