@@ -12,13 +12,11 @@
 
 use crate::DRIVER;
 use crate::api::Api;
-use crate::node::Pod;
+use crate::pod::Pod;
 use crate::volume::VolumeSpec;
 use efc_common::{Error, Kind, Result};
 use serde_json::{Value, json};
 
-/// The attribute in which kubelet passes the pod's tokens, as JSON that is keyed by audience.
-pub(crate) const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 /// The API group that RBAC rules name. No API server serves it.
 const GROUP: &str = "efc.io";
 
@@ -31,7 +29,7 @@ pub(crate) async fn check_pod(volume: &VolumeSpec, pod: Pod<'_>) -> Result<()> {
     if volume.dataset().is_none() && !volume.by_sidecar {
         return Ok(());
     }
-    let token = token_for(pod, DRIVER)?;
+    let token = pod.token(DRIVER)?;
     let api = Api::in_cluster()?;
     let user = identify(&api, &token).await?;
     let name = user["username"].as_str().unwrap_or_default();
@@ -61,19 +59,6 @@ async fn is_allowed(api: &Api, user: &Value, verb: &str, dataset: Option<&str>) 
         "resourceAttributes": resource,
     });
     Ok(api.review("/apis/authorization.k8s.io/v1/subjectaccessreviews", spec).await?["allowed"] == true)
-}
-
-/// Returns the pod's token for `audience`.
-///
-/// # Errors
-/// Returns [`Kind::PermissionDenied`] if kubelet has sent none.
-pub(crate) fn token_for(pod: Pod<'_>, audience: &str) -> Result<String> {
-    let tokens: Value = serde_json::from_str(pod.attribute(TOKENS)).unwrap_or_default();
-    tokens[audience]["token"].as_str().map(String::from).ok_or_else(|| {
-        denied(format!(
-            "kubelet sent no token for the pod: add the audience {audience} to the CSIDriver's tokenRequests"
-        ))
-    })
 }
 
 /// Returns the `UserInfo` of the service account that `token` belongs to.

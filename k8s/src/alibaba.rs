@@ -6,8 +6,8 @@
 //! or rejected. Unlike those drivers, EFC also rejects unknown attributes. Names that contain a
 //! slash belong to Kubernetes, and are skipped.
 
+use crate::attributes::unknown;
 use crate::identity::{CloudRole, PROVIDER, ROLE};
-use crate::volume::unknown;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::options;
 use std::collections::{BTreeMap, HashMap};

@@ -7,9 +7,10 @@
 //! times out, and a retry finds it done.
 
 use crate::alibaba::translated;
+use crate::attributes::{KUBERNETES_PREFIXES, unknown};
 use crate::identity::{CloudRole, PROVIDER, ROLE};
 use crate::profile::{Profile, ProfileInputs};
-use crate::volume::{KUBERNETES_PREFIXES, key_in, mount_of, mount_options, unknown, with_key};
+use crate::volume::{key_in, mount_of, mount_options, with_key};
 use crate::{ControllerArgs, InFlight, required, status};
 use efc_client::master::MasterClient;
 use efc_common::amount::{Amount, IoLimits};

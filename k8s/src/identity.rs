@@ -3,8 +3,7 @@
 //! The token service (STS) decides which service accounts may assume a role, so anyone may name
 //! one. Only the driver sees the token. Mounts, sidecars and workers get the role's temporary keys.
 
-use crate::access::token_for;
-use crate::node::Pod;
+use crate::pod::Pod;
 use efc_backend::object::{AssumedRole, WebIdentity};
 use efc_common::error::Context;
 use efc_common::source::Secret;
@@ -47,7 +46,7 @@ impl CloudRole {
     pub(crate) async fn assume(&self, pod: Pod<'_>) -> Result<AssumedRole> {
         let (role, provider) = self.arns(std::env::var(PROVIDER_VARIABLE).ok())?;
         let audience = if provider.is_some() { "sts.aliyuncs.com" } else { "sts.amazonaws.com" };
-        let token = Secret::new(token_for(pod, audience)?);
+        let token = Secret::new(pod.token(audience)?);
         let (namespace, account) = (pod.namespace(), pod.account());
         let session = format!("efc-{namespace}-{account}").chars().take(SESSION_CHARS_MAX).collect();
         let failure = format!("the service account {namespace}/{account} cannot assume the role {role}");

@@ -17,14 +17,14 @@
 //! Only root can read the files, and they never reach a disk because `/run` is a tmpfs.
 
 use crate::identity::CloudRole;
-use crate::node::Pod;
+use crate::pod::Pod;
 use crate::volume::{VolumeSpec, with_key};
 use efc_backend::object::{AssumedRole, options_from_env};
 use efc_common::error::Context;
 use efc_common::id::{ContentId, hex};
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::run_dir;
-use efc_fuse::options::{MountOptions, all_but};
+use efc_fuse::options::{MountOptions, all_but, split};
 use efc_fuse::resolve::resolve_single;
 use fs_err as fs;
 use parking_lot::Mutex;
@@ -55,6 +55,15 @@ pub(crate) enum Credential {
 }
 
 impl Credential {
+    /// Returns what opens the volume's store: its role, the key from its Secret, or the key in its
+    /// attributes. Returns `None` if the source takes no key or `passwd_file` is set.
+    pub(crate) fn of(volume: &VolumeSpec, from_secret: Option<String>) -> Option<Credential> {
+        if !volume.takes_key() || split(&volume.options).iter().any(|(name, _)| name == "passwd_file") {
+            return None;
+        }
+        volume.role.clone().map(Credential::Role).or(from_secret.or(volume.key.clone()).map(Credential::Key))
+    }
+
     /// Returns the `passwd_file` for the new volume at `target`. Blocks.
     ///
     /// # Errors

@@ -4,6 +4,8 @@
 //! controller   creates a directory for each claim (dynamic provisioning)
 //! node         serves kubelet's calls to publish, unpublish and measure volumes
 //! volume       turns a volume's attributes, secrets and access mode into mount options
+//! attributes   has what the parsers of attributes share
+//! pod          reads what kubelet says about a volume's pod
 //! keys         keeps the access keys that mounts read, and renews them
 //! identity     exchanges a pod's token for the keys of a cloud role
 //! access       checks that a pod may mount the dataset of its inline volume
@@ -27,6 +29,7 @@
 mod access;
 mod alibaba;
 pub mod api;
+mod attributes;
 mod certificate;
 mod controller;
 pub mod https;
@@ -35,6 +38,7 @@ mod inject;
 mod keys;
 mod node;
 mod place;
+mod pod;
 mod profile;
 mod register;
 mod volume;

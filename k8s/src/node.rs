@@ -7,6 +7,7 @@
 //! calls after a timeout or after either side restarts.
 
 use crate::keys::{self, Credential};
+use crate::pod::{Pod, TOKENS};
 use crate::volume::{VolumeSpec, key_in};
 use crate::{InFlight, NodeArgs, access, certificate, required, status};
 use efc_common::cli::LogArgs;
@@ -31,7 +32,6 @@ use efc_proto::csi::{
     NodeUnpublishVolumeResponse, NodeUnstageVolumeRequest, NodeUnstageVolumeResponse, VolumeCapability, VolumeUsage,
 };
 use nix::mount::MsFlags;
-use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -76,30 +76,6 @@ impl NodeService {
             done.map_err(|e| Error::new(Kind::Io, "the driver failed").caused_by(e))?
         };
         self.in_flight.run(key, CALL_TIMEOUT, work).await
-    }
-}
-
-/// What kubelet says about a volume's pod. It overwrites volume attributes of the same names.
-#[derive(Clone, Copy)]
-pub(crate) struct Pod<'a>(&'a HashMap<String, String>);
-
-impl<'a> Pod<'a> {
-    /// Returns an attribute, which is empty if it is missing.
-    pub(crate) fn attribute(self, name: &str) -> &'a str {
-        self.0.get(name).map_or("", String::as_str)
-    }
-
-    pub(crate) fn namespace(self) -> &'a str {
-        self.attribute("csi.storage.k8s.io/pod.namespace")
-    }
-
-    /// Returns the name of the pod's service account.
-    pub(crate) fn account(self) -> &'a str {
-        self.attribute("csi.storage.k8s.io/serviceAccount.name")
-    }
-
-    fn has_inline_volume(self) -> bool {
-        self.attribute("csi.storage.k8s.io/ephemeral") == "true"
     }
 }
 
@@ -160,7 +136,8 @@ impl Publication<'_> {
             volume.options.extend(self.labels().options());
             volume.options.push(format!("sidecar={}", options::escaped(&sidecar_socket(self.target)?)));
         }
-        let credential = volume.credential(key_in(&self.request.secrets)?.or(keys::staged(&self.request.volume_id)));
+        let credential =
+            Credential::of(&volume, key_in(&self.request.secrets)?.or(keys::staged(&self.request.volume_id)));
         Ok((volume, credential))
     }
 
@@ -334,7 +311,7 @@ impl Node for NodeService {
             return Err(Status::failed_precondition("staging_target_path is missing: the volume was not staged"));
         }
         // The tokens are among the secrets if the CSIDriver has `serviceAccountTokenInSecrets`.
-        request.volume_context.extend(request.secrets.remove_entry(access::TOKENS));
+        request.volume_context.extend(request.secrets.remove_entry(TOKENS));
         let node = self.args.clone();
         self.run_exclusive(&target, move |target| {
             let pod = Pod(&request.volume_context);

@@ -1,8 +1,8 @@
 //! Turns the attributes of a PersistentVolume or an inline volume into a source and mount options.
 
 use crate::alibaba::{Translated, translated, without_kernel_nfs};
+use crate::attributes::{KUBERNETES_PREFIXES, unknown};
 use crate::identity::{CloudRole, PROVIDER, ROLE};
-use crate::keys::Credential;
 use efc_common::source::{SecretRef, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use efc_fuse::options;
@@ -19,8 +19,6 @@ const ACCESS_OPTIONS: [&str; 3] = ["ro", "rw", "writable"];
 /// masters, which decide what the node mounts.
 const PRIVILEGED_OPTIONS: [&str; 8] =
     ["passwd_file", "ca_file", "data_dir", "cache_dir", "staging", "sidecar", "master", "pki"];
-/// The prefixes of the attributes that Kubernetes adds itself.
-pub(crate) const KUBERNETES_PREFIXES: [&str; 2] = ["csi.storage.k8s.io/", "storage.kubernetes.io/"];
 /// The accepted field names in a Secret, as [key id, key secret, optional session token].
 const KEY_NAMES: [[&str; 3]; 5] = [
     ["akId", "akSecret", "securityToken"],
@@ -29,14 +27,6 @@ const KEY_NAMES: [[&str; 3]; 5] = [
     ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"],
     ["key_id", "access_key", "session_token"],
 ];
-
-/// Returns the error for a `name` that is not in `known`, with a suggestion.
-pub(crate) fn unknown(section: &str, name: &str, known: &[&str]) -> Error {
-    let meant = known.iter().find(|k| k.eq_ignore_ascii_case(name));
-    let cure =
-        meant.map_or_else(|| format!("valid names are {}", known.join(", ")), |k| format!("did you mean `{k}`?"));
-    Error::new(Kind::Invalid, format!("{section}: `{name}` is unknown; {cure}"))
-}
 
 /// Returns the options needed to resolve `source`. The `masters` option is only added for a
 /// dataset.
@@ -165,6 +155,11 @@ impl VolumeSpec {
         self.source.strip_prefix("dataset://")?.split('/').next()
     }
 
+    /// Returns whether the source may need an access key.
+    pub(crate) fn takes_key(&self) -> bool {
+        ["s3://", "oss://", "dataset://"].iter().any(|scheme| self.source.starts_with(scheme))
+    }
+
     /// Returns whether the options make the mount writable.
     pub(crate) fn is_writable(&self) -> bool {
         let mut last_first = options::split(&self.options).into_iter().rev().map(|(name, _)| name);
@@ -176,16 +171,6 @@ impl VolumeSpec {
         if !options::split(&self.options).iter().any(|(n, _)| n == name) {
             self.options.push(format!("{name}={}", options::escaped(value)));
         }
-    }
-
-    /// Returns what opens the volume's store: its role, the key from its Secret, or the key in its
-    /// attributes. Returns `None` if the source takes no key or `passwd_file` is set.
-    pub(crate) fn credential(&self, from_secret: Option<String>) -> Option<Credential> {
-        let takes_key = ["s3://", "oss://", "dataset://"].iter().any(|scheme| self.source.starts_with(scheme));
-        if !takes_key || options::split(&self.options).iter().any(|(name, _)| name == "passwd_file") {
-            return None;
-        }
-        self.role.clone().map(Credential::Role).or(from_secret.or(self.key.clone()).map(Credential::Key))
     }
 }
 
