@@ -9,7 +9,7 @@
 //! know no datasets, and that must not empty the caches.
 
 use efc_common::id::{ContentId, SourceId};
-use efc_common::source::{SourceKind, SourceSpec};
+use efc_common::source::SourceSpec;
 use efc_proto::control::Dataset;
 use std::collections::{HashMap, HashSet};
 
@@ -58,9 +58,9 @@ impl Catalog {
     /// Returns the label for a file that is read through `source`.
     pub(crate) fn label(&mut self, store: SourceId, source: &SourceSpec, locator: &[u8]) -> u64 {
         // An NFS file handle has no path, so the source's own path has to do.
-        let has_file = |k: &&mut Known| match source.kind {
-            SourceKind::Nfs => contains(&k.spec, source),
-            _ => k.spec.has_locator(locator),
+        let has_file = |k: &&mut Known| match source.kind.is_nas() {
+            true => contains(&k.spec, source),
+            false => k.spec.has_locator(locator),
         };
         let known = self.stores.get_mut(&store).into_iter().flatten().filter(|k| !k.is_deleted).filter(has_file);
         if let Some(innermost) = known.max_by_key(|k| k.spec.path.len()) {
@@ -96,7 +96,7 @@ impl Catalog {
             for mut gone in deleted.into_iter().filter(|k| k.is_used) {
                 gone.is_loose &= !live.iter().any(|k| contains(&k.spec, &gone.spec));
                 // Over NFS, a source's label also covers the sources inside it.
-                let may_mix = gone.is_mixed || gone.spec.kind == SourceKind::Nfs;
+                let may_mix = gone.is_mixed || gone.spec.kind.is_nas();
                 let covers = |k: &Known| contains(&k.spec, &gone.spec) || may_mix && contains(&gone.spec, &k.spec);
                 if !gone.is_loose && !live.iter().any(covers) {
                     freed.insert(gone.label);

@@ -7,7 +7,7 @@
 
 use efc_backend::DynBackend;
 use efc_common::id::{ContentId, SourceId};
-use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
+use efc_common::source::{SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -57,7 +57,7 @@ impl Sources {
             let malformed = |_| Error::new(Kind::Invalid, "attach: malformed keys");
             Some(serde_json::from_str(keys_json).map_err(malformed)?)
         };
-        if spec.kind == SourceKind::File && !own_user && !self.trust_network {
+        if spec.kind.is_local() && !own_user && !self.trust_network {
             return Err(Error::new(
                 Kind::PermissionDenied,
                 "sources that read files on the worker's host must use its unix socket; start `efc worker` with \

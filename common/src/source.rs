@@ -43,6 +43,27 @@ impl SourceKind {
     pub fn is_object_store(self) -> bool {
         matches!(self, SourceKind::Oss | SourceKind::S3)
     }
+
+    /// Returns whether this is a file server, whose file handles reveal no path.
+    pub fn is_nas(self) -> bool {
+        self == SourceKind::Nfs
+    }
+
+    /// Returns whether a process that opens such a source reads the files of its own host.
+    pub fn is_local(self) -> bool {
+        self == SourceKind::File
+    }
+}
+
+/// Returns the kind of origin that `url` names, or `None` if its scheme is not that of an origin.
+pub fn kind_of(url: &str) -> Option<SourceKind> {
+    let (scheme, _) = url.split_once("://")?;
+    ANY.iter().copied().find(|kind| kind.scheme() == scheme)
+}
+
+/// Splits `dataset://NAME[/PATH]` into the name and the path. Returns `None` for other schemes.
+pub fn dataset_of(url: &str) -> Option<(&str, &str)> {
+    url.strip_prefix("dataset://").map(|rest| rest.split_once('/').unwrap_or((rest, "")))
 }
 
 /// Specifies where the credentials of a source come from. Each variant shows its text form in
@@ -331,12 +352,8 @@ impl SourceSpec {
         let Some((scheme, rest)) = url.split_once("://") else {
             return invalid(format!("source `{url}` has no scheme; use oss://, s3://, nfs://, file:// or dataset://"));
         };
-        let kind = match scheme {
-            "file" => SourceKind::File,
-            "nfs" => SourceKind::Nfs,
-            "oss" => SourceKind::Oss,
-            "s3" => SourceKind::S3,
-            _ => return invalid(format!("source scheme `{scheme}` is unknown; use oss, s3, nfs, file or dataset")),
+        let Some(kind) = kind_of(url) else {
+            return invalid(format!("source scheme `{scheme}` is unknown; use oss, s3, nfs, file or dataset"));
         };
         for name in options.keys() {
             match OPTIONS.iter().find(|o| o.name == name) {
@@ -483,6 +500,30 @@ impl SourceSpec {
     /// Returns the components of the path, starting at the root of the store.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.path.split('/').filter(|name| !name.is_empty())
+    }
+
+    /// Returns the canonical path. Quotas and rate limits are looked up by path, so a mount could
+    /// otherwise evade them with `..` or a symbolic link.
+    pub fn canonical_path(&self) -> String {
+        match self.kind {
+            // A missing directory is reported later, with the path that the user gave.
+            SourceKind::File => fs_err::canonicalize(&self.path)
+                .ok()
+                .and_then(|path| path.into_os_string().into_string().ok())
+                .unwrap_or_else(|| self.path.clone()),
+            SourceKind::Nfs => {
+                let mut names = Vec::new();
+                for name in self.path.split('/') {
+                    match name {
+                        "" | "." => {}
+                        ".." => drop(names.pop()),
+                        name => names.push(name),
+                    }
+                }
+                format!("/{}", names.join("/"))
+            }
+            SourceKind::Oss | SourceKind::S3 => self.path.clone(),
+        }
     }
 
     /// Returns the source as a URL, without options.

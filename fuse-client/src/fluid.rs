@@ -10,7 +10,7 @@
 use crate::options::PodLabels;
 use crate::spec::{Orchestrator, ResolvedSource, Submount};
 use efc_client::warm::part_of;
-use efc_common::source::{self, Secret, SecretRef, SourceKind, SourceSpec, StaticKeys};
+use efc_common::source::{self, Secret, SecretRef, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -212,10 +212,7 @@ impl FluidMount {
             }
         };
         let spec = SourceSpec::parse(&self.mount_point, options, SecretRef::Env)?;
-        match spec.kind {
-            SourceKind::Oss | SourceKind::S3 => Ok((SourceSpec { secret: reference, ..spec }, keys)),
-            SourceKind::File | SourceKind::Nfs => Ok((spec, None)),
-        }
+        Ok(if spec.kind.is_object_store() { (SourceSpec { secret: reference, ..spec }, keys) } else { (spec, None) })
     }
 }
 

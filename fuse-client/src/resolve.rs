@@ -10,7 +10,7 @@ use crate::spec::{ResolvedSource, SourceArg, Submount, parse_source};
 use efc_client::master::MasterClient;
 use efc_common::error::Context as _;
 use efc_common::policy::Consistency;
-use efc_common::source::{SourceKind, SourceSpec};
+use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::Dataset;
 use efc_proto::convert::cache_policy;
@@ -130,9 +130,9 @@ pub(crate) async fn resolve(source: &SourceArg, options: &MountOptions, remember
         // A tenant is a client that may only access specific datasets. Workers enforce this by
         // comparing the source's path with the dataset's, so the path must stay as it is.
         (Some(own), tree) => check_tenant(&own, tree, consistency, read_write)?,
-        (None, MountLayout::One(mounted)) => mounted.spec.path = canonical_path(&mounted.spec),
+        (None, MountLayout::One(mounted)) => mounted.spec.path = mounted.spec.canonical_path(),
         (None, MountLayout::Several(places)) => {
-            places.iter_mut().for_each(|p| p.mounted.spec.path = canonical_path(&p.mounted.spec));
+            places.iter_mut().for_each(|p| p.mounted.spec.path = p.mounted.spec.canonical_path());
         }
     }
     Ok(Resolved { tree, consistency, read_write })
@@ -191,30 +191,6 @@ fn dataset_layout(dataset: Dataset, path: &str, options: &MountOptions) -> Resul
         Error::new(Kind::NotFound, text)
     })?;
     Ok(MountLayout::One(Box::new(found.mounted)))
-}
-
-/// Returns the canonical path of a source. Quotas and rate limits are looked up by path, so a mount
-/// could otherwise evade them with `..` or a symbolic link.
-fn canonical_path(spec: &SourceSpec) -> String {
-    match spec.kind {
-        // A missing directory is reported later, with the path that the user gave.
-        SourceKind::File => fs_err::canonicalize(&spec.path)
-            .ok()
-            .and_then(|path| path.into_os_string().into_string().ok())
-            .unwrap_or_else(|| spec.path.clone()),
-        SourceKind::Nfs => {
-            let mut names = Vec::new();
-            for name in spec.path.split('/') {
-                match name {
-                    "" | "." => {}
-                    ".." => drop(names.pop()),
-                    name => names.push(name),
-                }
-            }
-            format!("/{}", names.join("/"))
-        }
-        SourceKind::Oss | SourceKind::S3 => spec.path.clone(),
-    }
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use crate::{ControllerArgs, InFlight, required, status};
 use efc_client::master::MasterClient;
 use efc_common::amount::{Amount, IoLimits};
 use efc_common::error::Context;
+use efc_common::source::kind_of;
 use efc_common::source::{SecretRef, SourceSpec};
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
@@ -85,8 +86,9 @@ impl ClassParameters {
                 found.map(|(_, value)| value.as_str())
             };
             let is_shared = matches!(value("volumeAs"), Some("sharepath" | "direct"));
+            let is_nas = kind_of(&theirs.source).is_some_and(|kind| kind.is_nas());
             // Like Alibaba's drivers, archive NAS directories by default but delete objects.
-            let archives = theirs.source.starts_with("nfs://") && value("archiveOnDelete") != Some("false");
+            let archives = is_nas && value("archiveOnDelete") != Some("false");
             return Ok(ClassParameters {
                 source: theirs.source,
                 options: theirs.options,
@@ -107,7 +109,7 @@ impl ClassParameters {
             invalid("the StorageClass has no parameter `source`: set it to a URL such as nfs://server/export".into())
         })?;
         let on_delete = value("onDelete").unwrap_or("delete");
-        if on_delete == "archive" && (source.starts_with("s3://") || source.starts_with("oss://")) {
+        if on_delete == "archive" && kind_of(source).is_some_and(|kind| kind.is_object_store()) {
             return Err(no_archive());
         }
         let files = value("files").unwrap_or("0");

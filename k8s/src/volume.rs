@@ -3,7 +3,7 @@
 use crate::alibaba::{Translated, translated, without_kernel_nfs};
 use crate::attributes::{KUBERNETES_PREFIXES, unknown};
 use crate::identity::{CloudRole, PROVIDER, ROLE};
-use efc_common::source::{SecretRef, SourceSpec, StaticKeys};
+use efc_common::source::{SecretRef, SourceSpec, StaticKeys, dataset_of, kind_of};
 use efc_common::{Error, Kind, Result};
 use efc_fuse::options;
 use efc_proto::csi::VolumeCapability;
@@ -31,7 +31,7 @@ const KEY_NAMES: [[&str; 3]; 5] = [
 /// Returns the options needed to resolve `source`. The `masters` option is only added for a
 /// dataset.
 pub(crate) fn mount_options(source: &str, options: &[String], masters: &str) -> Vec<String> {
-    let masters = source.starts_with("dataset://").then(|| masters.to_string());
+    let masters = dataset_of(source).map(|_| masters.to_string());
     options.iter().cloned().chain(masters).collect()
 }
 
@@ -87,7 +87,7 @@ impl VolumeSpec {
             None => parse_native(attributes)?,
         };
         let mount = mount_of(capability)?;
-        if source.starts_with("nfs://") {
+        if kind_of(&source).is_some_and(|kind| kind.is_nas()) {
             all.extend(without_kernel_nfs(&mount.mount_flags)?);
         } else {
             all.extend(mount.mount_flags.iter().cloned());
@@ -136,7 +136,7 @@ impl VolumeSpec {
             let text = format!("{what} is not allowed in an inline volume; use a PersistentVolume");
             Err(Error::new(Kind::PermissionDenied, text))
         };
-        if !["s3://", "oss://", "nfs://", "dataset://"].iter().any(|scheme| self.source.starts_with(scheme)) {
+        if self.dataset().is_none() && kind_of(&self.source).is_none_or(|kind| kind.is_local()) {
             return refused("a source on the node (file://, fluid://) or of an unknown kind");
         }
         for (name, value) in options::split(&self.options) {
@@ -152,12 +152,12 @@ impl VolumeSpec {
 
     /// Returns the name of the dataset, if the source is a dataset or a part of one.
     pub(crate) fn dataset(&self) -> Option<&str> {
-        self.source.strip_prefix("dataset://")?.split('/').next()
+        dataset_of(&self.source).map(|(name, _)| name)
     }
 
     /// Returns whether the source may need an access key.
     pub(crate) fn takes_key(&self) -> bool {
-        ["s3://", "oss://", "dataset://"].iter().any(|scheme| self.source.starts_with(scheme))
+        self.dataset().is_some() || kind_of(&self.source).is_some_and(|kind| kind.is_object_store())
     }
 
     /// Returns whether the options make the mount writable.

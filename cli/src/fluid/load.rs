@@ -10,7 +10,6 @@ use bytes::Bytes;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_client::warm::{Walk, WarmTarget};
 use efc_common::node::{Attr, Node, Time};
-use efc_common::source::SourceKind;
 use efc_common::task::TaskGroup;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
@@ -43,10 +42,7 @@ pub(super) async fn load(config: &Config) -> Result<()> {
         for (mount, below) in config.sources().filter_map(|mount| Some((mount, mount.part_of(path)?))) {
             let (spec, keys) = mount.source()?;
             let backend = efc_backend::connect(&spec, keys.as_ref()).await?;
-            let root = match spec.kind {
-                SourceKind::Oss | SourceKind::S3 => directory(spec.path.clone()),
-                SourceKind::Nfs | SourceKind::File => backend.root().await?,
-            };
+            let root = if spec.kind.is_object_store() { directory(spec.path.clone()) } else { backend.root().await? };
             let peers = Peers::new(ring.clone(), spec, keys, cluster.me.clone(), PeersOptions::default());
             let names = Arc::new(DataSource::new(backend, peers.clone(), true));
             trees.push(WarmTarget { names, peers, root, at: mount.dataset_path(), path: below });

@@ -69,10 +69,9 @@ pub(crate) enum SourceArg {
 /// # Errors
 /// Returns [`Kind::Invalid`] if the argument is malformed or conflicts with `options`.
 pub(crate) fn parse_source(text: &str, options: &MountOptions) -> Result<SourceArg> {
-    let Some(dataset) = text.strip_prefix("dataset://") else {
+    let Some((name, path)) = source::dataset_of(text) else {
         return Ok(SourceArg::Store(SourceSpec::parse(text, options.source.clone(), options.secret.clone())?));
     };
-    let (name, path) = dataset.split_once('/').unwrap_or((dataset, ""));
     if name.is_empty() {
         return Err(Error::new(Kind::Invalid, format!("source `{text}` has no dataset; write dataset://name")));
     }

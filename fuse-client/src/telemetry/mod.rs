@@ -22,7 +22,7 @@ use efc_client::master::MasterClient;
 use efc_client::peers::host_name;
 use efc_client::warm::WarmTarget;
 use efc_common::events::{self, EventKind};
-use efc_common::source::RATES;
+use efc_common::source::{RATES, dataset_of};
 use efc_common::task::TaskGroup;
 use efc_common::usage::Workload;
 use efc_common::{Error, Kind, Result, log};
@@ -218,7 +218,7 @@ impl Subject for ControlHandler {
     }
 
     async fn trees(&self, job: &Job, _: &TaskGroup) -> Result<Vec<WarmTarget>> {
-        if self.source.starts_with("dataset://") {
+        if dataset_of(&self.source).is_some() {
             return Ok(self.trees_at(&job.path));
         }
         // The job names one source by its URL, and its path is relative to that source.
