@@ -43,7 +43,7 @@ pub struct Lan {
     /// The namespaces.
     pub nodes: Vec<NetNamespace>,
     bridge: String,
-    net: u32,
+    net: i32,
 }
 
 impl Lan {
@@ -52,7 +52,9 @@ impl Lan {
     /// # Errors
     /// Fails without root privileges or iproute2.
     pub fn new(n: usize) -> Result<Lan> {
-        let (id, net) = (std::process::id(), (std::process::id() % 200) + 20);
+        // Tests may share a process, but each has its own thread.
+        let id = nix::unistd::gettid().as_raw();
+        let net = id % 200 + 20;
         let mut lan = Lan { nodes: Vec::new(), bridge: format!("efc{id}"), net };
         let bridge = lan.bridge.clone();
         ip(&format!("link add {bridge} type bridge"))?;

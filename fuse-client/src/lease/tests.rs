@@ -1,7 +1,7 @@
 //! Unit tests for the lease table. Each test feeds it events on a simulated clock and checks the
 //! effects.
 //!
-//! `e2e/tests/lease_sim` tests the table together with the masters' lease engine.
+//! `e2e/tests/all/lease_sim` tests the table together with the masters' lease engine.
 
 use super::{Admission, Config, Effect, Event, InvalidationTarget, LeaseTable, OpId};
 use efc_common::id::{Incarnation, SourceId};

@@ -1,0 +1,41 @@
+//! The end-to-end tests. They form one program, because linking dominates the time to build them.
+//!
+//! `cargo test` runs them as threads of one process. A test must therefore not change the process's
+//! environment, or assume that the pid identifies the test.
+
+mod admin;
+mod cluster;
+mod conformance;
+mod consistency;
+mod containers;
+mod crash;
+mod dashboard;
+mod efc_runtime;
+mod environment;
+mod failover;
+mod faults;
+mod fluid;
+mod history;
+mod kubernetes;
+mod lease_sim;
+mod leases;
+mod locks;
+mod masters;
+mod memory;
+mod mount_errors;
+mod node;
+mod oddities;
+mod others;
+mod prefetch;
+mod programs;
+mod requests;
+mod rolling;
+mod secrets;
+mod several;
+mod shared;
+mod splice;
+mod trust;
+mod users;
+mod volumes;
+mod write;
+mod writeback;
