@@ -19,6 +19,7 @@ use crate::tree::around::Around;
 use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, progress};
 use async_trait::async_trait;
 use bytes::Bytes;
+use efc_common::backoff::Backoff;
 use efc_common::id::SourceId;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result, Retry as Verdict};
@@ -70,6 +71,7 @@ pub(crate) struct Outage {
     end: Instant,
     patience: Duration,
     attempts: u32,
+    backoff: Backoff,
     last: Option<Error>,
 }
 
@@ -77,7 +79,8 @@ impl Outage {
     /// Starts a series of attempts that may last up to `deadline` without progress.
     pub(crate) fn new(deadline: Duration) -> Outage {
         let now = Instant::now();
-        Outage { began: now, end: now + deadline, patience: deadline, attempts: 0, last: None }
+        let backoff = Backoff::new(PAUSE_START, PAUSE_MAX);
+        Outage { began: now, end: now + deadline, patience: deadline, attempts: 0, backoff, last: None }
     }
 
     /// Runs one attempt, and cancels it if the deadline passes and it makes no progress.
@@ -110,8 +113,7 @@ impl Outage {
         }
         policy.warn(&e);
         policy.counters.retried(request);
-        let most = PAUSE_MAX.min(PAUSE_START * 2u32.pow(self.attempts.saturating_sub(1).min(10)));
-        let pause = most.mul_f64(rand::random::<f64>()).min(self.end - now);
+        let pause = self.backoff.pause().mul_f64(rand::random::<f64>()).min(self.end - now);
         self.last = Some(e);
         sleep(pause).await;
         Ok(())

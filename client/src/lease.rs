@@ -19,6 +19,7 @@
 
 use crate::channel::error_from_status;
 use crate::master::MasterClient;
+use efc_common::backoff::Backoff;
 use efc_common::hint::Hint;
 use efc_common::id::{Incarnation, SessionId};
 use efc_common::lease::{LeaseNotice, LeaseRequest};
@@ -237,24 +238,6 @@ struct LeaseTask {
     unrecorded: u32,
 }
 
-/// Exponential backoff with jitter. A new leader only waits one lease duration for sessions to
-/// reconnect. Once that duration is known, the delay is capped at a fraction of it.
-struct Backoff {
-    next: Duration,
-    max: Duration,
-}
-
-impl Backoff {
-    fn new(max: Duration) -> Backoff {
-        Backoff { next: BACKOFF_MIN, max: max.clamp(BACKOFF_MIN, BACKOFF_MAX) }
-    }
-
-    async fn wait(&mut self) {
-        sleep(self.next.mul_f64(rand::random_range(0.5..1.0))).await;
-        self.next = (self.next * 2).min(self.max);
-    }
-}
-
 /// An open lease stream to the leader.
 struct LeaderStream {
     up: mpsc::Sender<LeaseClientMessage>,
@@ -273,7 +256,7 @@ impl LeaseTask {
             if self.control_rx.borrow_and_update().close {
                 return self.close_session().await;
             }
-            let mut pause = Backoff::new(BACKOFF_MAX);
+            let mut pause = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
             let mut warned = false;
             let current = loop {
                 match self.open().await {
@@ -287,7 +270,7 @@ impl LeaseTask {
                             tracing::warn!(error = %e, "cannot open a session with the masters; retrying");
                         }
                         tokio::select! {
-                            () = pause.wait() => {}
+                            () = sleep(pause.jittered()) => {}
                             () = interrupted(&self.control_rx) => break None,
                         }
                     }
@@ -342,11 +325,13 @@ impl LeaseTask {
 
     /// Keeps a stream open to the current leader until the incarnation ends.
     async fn stay_connected(&mut self, current: SessionIncarnation) {
-        let mut pause = Backoff::new(current.lease / 20);
+        // A new leader waits only one lease duration for sessions to reconnect.
+        let pause_max = (current.lease / 20).clamp(BACKOFF_MIN, BACKOFF_MAX);
+        let mut pause = Backoff::new(BACKOFF_MIN, pause_max);
         loop {
             let ended = match self.connect(current).await {
                 Ok(stream) => {
-                    pause = Backoff::new(current.lease / 20);
+                    pause = Backoff::new(BACKOFF_MIN, pause_max);
                     self.exchange(current, stream).await
                 }
                 Err(end) => end,
@@ -360,7 +345,7 @@ impl LeaseTask {
                 StreamEnd::Failed(e) => tracing::debug!(error = %e, "the lease stream failed; reconnecting"),
             }
             tokio::select! {
-                () = pause.wait() => {}
+                () = sleep(pause.jittered()) => {}
                 _ = interrupted(&self.control_rx) => return,
             }
         }

@@ -9,6 +9,7 @@
 pub mod access;
 pub mod alloc;
 pub mod amount;
+pub mod backoff;
 pub mod block;
 pub mod checksum;
 pub mod cli;

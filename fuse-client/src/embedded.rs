@@ -14,6 +14,7 @@
 use crate::program;
 use crate::supervisor::channel::Item;
 use crate::supervisor::{Orphaned, SupervisorLink};
+use efc_common::backoff::Backoff;
 use efc_common::error::Context as _;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
@@ -412,7 +413,7 @@ impl Supervised {
         let group = tasks.clone();
         let role = self.role;
         tasks.spawn_graceful(async move {
-            let mut pause = Duration::from_millis(500);
+            let mut backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
             loop {
                 tokio::select! {
                     _ = group.stopped() => return process.stop(role).await,
@@ -423,9 +424,8 @@ impl Supervised {
                 process = loop {
                     tokio::select! {
                         _ = group.stopped() => return,
-                        _ = tokio::time::sleep(pause) => {}
+                        _ = tokio::time::sleep(backoff.pause()) => {}
                     }
-                    pause = (pause * 2).min(Duration::from_secs(30));
                     match self.spawn().await {
                         Ok((process, _)) => break process,
                         Err(e) => error!(role, error = %e, "cannot restart the embedded process"),

@@ -12,6 +12,7 @@
 
 use crate::raft::RaftNode;
 use efc_client::master::{MasterClient, NO_LEADER_CURE};
+use efc_common::backoff::Backoff;
 use efc_common::error::Retry;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::HelloReply;
@@ -62,7 +63,7 @@ pub(crate) async fn form(node: &RaftNode, formation: &Formation) -> Result<()> {
 
 /// Returns once this master is a voter under its current address.
 async fn enter(node: &RaftNode, formation: &Formation, outage: &mut Outage) -> Result<()> {
-    let (mut pauses, mut said, mut led_since) = (Backoff::new(), BTreeSet::new(), None);
+    let (mut pauses, mut said, mut led_since) = (Backoff::new(PAUSE_MIN, PAUSE_MAX), BTreeSet::new(), None);
     loop {
         let answers = greet(node, formation).await?;
         let (has_data, has_contact) = (node.is_initialised().await?, node.view().leader.is_some());
@@ -94,7 +95,7 @@ async fn enter(node: &RaftNode, formation: &Formation, outage: &mut Outage) -> R
             tracing::info!(answering = answers.len(), "waiting for the other masters");
         }
         outage.report(node).await;
-        pauses.next().await;
+        tokio::time::sleep(pauses.jittered()).await;
     }
 }
 
@@ -172,20 +173,6 @@ impl Outage {
 fn own_member(node: &RaftNode) -> (u64, (String, u64)) {
     let identity = node.identity();
     (identity.node, (node.advertise().to_string(), identity.store))
-}
-
-/// Exponential backoff with jitter.
-struct Backoff(Duration);
-
-impl Backoff {
-    fn new() -> Self {
-        Backoff(PAUSE_MIN)
-    }
-
-    async fn next(&mut self) {
-        tokio::time::sleep(self.0.mul_f64(rand::random_range(0.5..1.0))).await;
-        self.0 = (self.0 * 2).min(PAUSE_MAX);
-    }
 }
 
 /// Creates the group if all peers have answered that they have no data, and this master has the

@@ -3,6 +3,7 @@
 
 use super::{ATTEMPT_TIMEOUT, MasterClient};
 use crate::channel::{endpoint, error_from_status, to_master};
+use efc_common::backoff::Backoff;
 use efc_common::{Error, Kind, Result, Retry};
 use efc_proto::control::cluster_client::ClusterClient;
 use efc_proto::control::leases_client::LeasesClient;
@@ -119,7 +120,7 @@ impl MasterClient {
         Fu: Future<Output = std::result::Result<Response<A>, Status>>,
     {
         let end = Instant::now() + self.deadline;
-        let mut pause = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut failures = 0;
         // The masters that rejected the certificate, or whose own certificate was rejected.
         let mut refusals = BTreeMap::new();
@@ -147,7 +148,7 @@ impl MasterClient {
                 continue;
             }
             let masters = self.addrs().len();
-            let jitter = (failures >= masters).then(|| pause.mul_f64(rand::random_range(0.5..1.0)));
+            let jitter = (failures >= masters).then(|| backoff.jittered());
             // One master may have outdated certificates while the others elect a leader, so give
             // up early only if all of them refuse.
             if refusals.len() >= masters || Instant::now() + jitter.unwrap_or_default() >= end {
@@ -158,7 +159,6 @@ impl MasterClient {
             }
             if let Some(jitter) = jitter {
                 tokio::time::sleep(jitter).await;
-                pause = (pause * 2).min(BACKOFF_MAX);
             }
         }
     }

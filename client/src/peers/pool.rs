@@ -7,6 +7,7 @@
 use super::PeersOptions;
 use crate::ring::RingWatch;
 use crate::wire::{Connection, Endpoint, Identity};
+use efc_common::backoff::Backoff;
 use efc_common::error::Context;
 use efc_common::id::{RingEpoch, WorkerId};
 use efc_common::ring::{Member, Ring};
@@ -225,9 +226,9 @@ async fn connect(
 
 /// Retries connecting and closes the circuit on success. Stops if the [`Remote`] is dropped.
 async fn probe(remote: Weak<Remote>) {
-    let mut pause = PROBE_DELAY_MIN;
+    let mut backoff = Backoff::new(PROBE_DELAY_MIN, PROBE_DELAY_MAX);
     loop {
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(backoff.pause()).await;
         let Some(r) = remote.upgrade() else { return };
         match connect(r.settings.clone(), r.member.clone(), r.unix.clone()).await {
             Ok(c) => {
@@ -238,6 +239,5 @@ async fn probe(remote: Weak<Remote>) {
             }
             Err(e) => tracing::debug!(worker = %r.member.id, error = %e, "cache worker is still unreachable"),
         }
-        pause = (pause * 2).min(PROBE_DELAY_MAX);
     }
 }

@@ -10,6 +10,7 @@
 //! either executed or, if the session is draining, left for the successor. Replies use a
 //! different descriptor, so in-flight requests are unaffected.
 
+use efc_common::backoff::Backoff;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::sync::OnceLock;
@@ -67,15 +68,14 @@ impl Readers {
             return Err(e);
         }
         let deadline = Instant::now() + timeout;
-        let mut pause = Duration::from_micros(100);
+        let mut backoff = Backoff::new(Duration::from_micros(100), Duration::from_millis(5));
         while !thread.is_finished() {
             if Instant::now() >= deadline {
                 return Ok(false);
             }
             wake_threads();
             // Poll, because `JoinHandle` cannot join with a timeout.
-            std::thread::sleep(pause);
-            pause = (pause * 2).min(Duration::from_millis(5));
+            std::thread::sleep(backoff.pause());
         }
         let panicked = thread.join().is_err();
         if panicked {

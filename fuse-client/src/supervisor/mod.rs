@@ -39,6 +39,7 @@ use crate::shared::UsageMonitor;
 use crate::spec::MountSpec;
 use channel::{Channel, Event, FailoverHistory, Item, Message, Upgrade};
 use child::{inherited_channel, reap_later, start, terminate};
+use efc_common::backoff::Backoff;
 use efc_common::cli::set_process_name;
 use efc_common::{Error, Kind, Result};
 use manager::{Manager, SupervisorState};
@@ -140,8 +141,9 @@ impl RestartBackoff {
         if self.0 >= EARLY_EXITS_MAX {
             return false;
         }
-        if self.0 > 1 {
-            std::thread::sleep(PAUSE_MAX.min(PAUSE * (1 << (self.0 - 2))));
+        let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
+        if let Some(pause) = (1..self.0).map(|_| backoff.pause()).last() {
+            std::thread::sleep(pause);
         }
         true
     }

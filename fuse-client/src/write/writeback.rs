@@ -15,6 +15,7 @@ use super::order::{Ahead, CloseOrder, SMALL_BYTES_MAX};
 use super::{Core, ObjectTree};
 use bytes::Bytes;
 use efc_backend::tree::OpenFile;
+use efc_common::backoff::Backoff;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use futures::future::ready;
@@ -172,7 +173,7 @@ impl Core {
 async fn commit_in_background(core: Arc<Core>, state: Arc<FileState>, delay: Duration) {
     let queue = &core.writeback;
     tokio::time::sleep(delay).await;
-    let mut pause = PAUSE_MIN;
+    let (mut backoff, mut is_logged) = (Backoff::new(PAUSE_MIN, PAUSE_MAX), false);
     loop {
         let closes = state.closes.load(SeqCst);
         match commit_in_turn(&core, &state).await {
@@ -181,14 +182,14 @@ async fn commit_in_background(core: Arc<Core>, state: Arc<FileState>, delay: Dur
             // Another writer changed the object. The commit has already saved any local content
             // under another name and logged it, so there is nothing to retry.
             Err(e) if e.is(Kind::Conflict) && try_dequeue(&state, closes) => break,
-            Err(e) if pause == PAUSE_MIN => {
+            Err(e) if !is_logged => {
+                is_logged = true;
                 let key = state.node().locator;
                 warn!(key = %key.escape_ascii(), error = %e, "a closed file is not at the store yet; retrying");
             }
             Err(_) => {}
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        tokio::time::sleep(backoff.pause()).await;
     }
     queue.waiting.fetch_sub(1, Relaxed);
 }
