@@ -4,9 +4,9 @@
 //!
 //! ```text
 //! Retry     retries transient errors from all lower layers and resumes broken streams
-//! Limit     applies rate limits and a timeout to each attempt
-//! Count     records the requests, errors, latency and bytes of each attempt
-//! Fault     injects faults, if the `fault` option is set
+//! Limits    applies rate limits and a timeout to each attempt
+//! Counters  records the requests, errors, latency and bytes of each attempt
+//! Faults    injects faults, if the `fault` option is set
 //! (client)  talks to the directory, NFS server or object store, and never retries
 //! ```
 //!
@@ -15,21 +15,21 @@
 //!
 //! The write interfaces, [`Tree`](crate::tree::Tree) and [`Objects`](crate::objects::Objects), get
 //! the same layers and share the same counters, limits and faults. Their retry layers (`RetryTree`
-//! and `objects::retry::Retry`) also check whether a change took effect when its reply was lost, so
+//! and `retry::objects::Retry`) also check whether a change took effect when its reply was lost, so
 //! that it is not applied twice.
 
 use crate::DynBackend;
-use crate::count::{Count, Counters};
-use crate::fault::{Fault, FaultOptions};
+use crate::around::{Around, Decorated};
+use crate::count::Counters;
+use crate::fault::{FaultOptions, Faults};
 use crate::file::File;
-use crate::limit::{Limit, Limits, Rates};
+use crate::limit::{Limits, Rates};
 use crate::nfs::Nfs;
 use crate::object;
-use crate::objects::{self, DynObjects};
-use crate::retry::{Policy, Retry};
+use crate::objects::DynObjects;
+use crate::retry::tree::RetryTree;
+use crate::retry::{self, Policy, Retry};
 use crate::tree::DynTree;
-use crate::tree::around::Decorated;
-use crate::tree::retry::RetryTree;
 use efc_common::error::Context;
 use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
 use efc_common::units::parse_duration;
@@ -78,7 +78,7 @@ pub async fn connect_counted(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Re
     };
     let raw = protocol_client(spec, keys, settings.timeout)?;
     let raw = match spec.option("fault") {
-        Some(text) => raw.with_faults(|backend| Ok(Fault::new(backend, FaultOptions::parse(text)?)))?,
+        Some(text) => raw.wrap(Arc::new(Faults::new(FaultOptions::parse(text)?))),
         None => raw,
     };
     Ok(stack(raw, spec.url(), &settings))
@@ -100,12 +100,14 @@ pub(crate) struct RawOrigin {
 }
 
 impl RawOrigin {
-    /// Wraps every interface in the fault injector that `make` returns.
-    fn with_faults(self, make: impl FnOnce(DynBackend) -> Result<Fault>) -> Result<RawOrigin> {
-        let fault = make(self.backend)?;
-        let tree = self.tree.map(|tree| fault.tree(tree));
-        let objects = self.objects.map(|objects| fault.objects(objects));
-        Ok(RawOrigin { backend: Arc::new(fault), tree, objects, signer: self.signer })
+    /// Sends the calls of every interface through `policy`.
+    fn wrap<P: Around>(self, policy: Arc<P>) -> RawOrigin {
+        RawOrigin {
+            tree: self.tree.map(|tree| Arc::new(Decorated::new(tree, policy.clone())) as DynTree),
+            objects: self.objects.map(|objects| Arc::new(Decorated::new(objects, policy.clone())) as DynObjects),
+            backend: Arc::new(Decorated::new(self.backend, policy)),
+            signer: self.signer,
+        }
     }
 }
 
@@ -114,19 +116,10 @@ pub(crate) fn stack(raw: RawOrigin, source: String, s: &DecoratorSettings) -> Co
     let counters = Arc::new(Counters::new(raw.backend.capabilities()));
     let limits = Arc::new(Limits::new(s.rates, s.timeout));
     let policy = Arc::new(Policy::new(source, s.deadline, counters.clone()));
-    let counted = Arc::new(Count::new(raw.backend, counters.clone()));
-    let limited = Arc::new(Limit::new(counted, limits.clone()));
-    let backend: DynBackend = Arc::new(Retry::new(limited, policy.clone(), s.timeout));
-    let tree = raw.tree.map(|tree| -> DynTree {
-        let counted = Arc::new(Decorated::new(tree, counters.clone()));
-        let limited = Arc::new(Decorated::new(counted, limits.clone()));
-        Arc::new(RetryTree::new(limited, backend.clone(), policy.clone()))
-    });
-    let objects = raw.objects.map(|objects| -> DynObjects {
-        let counted = Arc::new(objects::count::Count::new(objects, counters.clone()));
-        let limited = Arc::new(objects::limit::Limit::new(counted, limits.clone()));
-        Arc::new(objects::retry::Retry::new(limited, policy))
-    });
+    let raw = raw.wrap(counters.clone()).wrap(limits.clone());
+    let backend: DynBackend = Arc::new(Retry::new(raw.backend, policy.clone(), s.timeout));
+    let tree = raw.tree.map(|tree| Arc::new(RetryTree::new(tree, backend.clone(), policy.clone())) as DynTree);
+    let objects = raw.objects.map(|objects| Arc::new(retry::objects::Retry::new(objects, policy)) as DynObjects);
     Connected { backend, tree, objects, signer: raw.signer, limits, counters }
 }
 
@@ -160,7 +153,7 @@ fn duration(spec: &SourceSpec, name: &str, default: Duration) -> Result<Duration
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fault::{Script, StreamFault};
+    use crate::fault::script::{Script, StreamFault};
     use crate::tree::{NewKind, NewNode, RenameMode};
     use efc_common::Retry as Verdict;
     use efc_common::node::Node;
@@ -186,13 +179,8 @@ mod tests {
         std::fs::write(dir.path().join("f"), &data).expect("a file");
         let url = format!("file://{}", dir.path().display());
         let spec = SourceSpec::parse(&url, Default::default(), SecretRef::Anonymous).expect("a source");
-        let mut script = Script::default();
-        let scripted = |backend| {
-            let (fault, ordered) = Fault::scripted(backend);
-            script = ordered;
-            Ok(fault)
-        };
-        let raw = protocol_client(&spec, None, settings.timeout).expect("plain").with_faults(scripted).expect("faults");
+        let script = Script::default();
+        let raw = protocol_client(&spec, None, settings.timeout).expect("plain").wrap(Arc::new(script.clone()));
         DecoratorFixture { _dir: dir, script, origin: stack(raw, spec.url(), &settings), data }
     }
 

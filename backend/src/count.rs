@@ -1,8 +1,8 @@
 //! Counts the requests sent to an origin.
 //!
 //! The counts are exported as the `efc_origin_*` metrics, and are available without Prometheus as
-//! [`OriginStats`]. One call to a backend method counts as one request, even if a streamed NAS read
-//! needs many READ calls.
+//! [`OriginStats`]. One call to an interface counts as one request, even if it needs several, as a
+//! streamed NAS read does.
 //!
 //! Requests are labelled in the origin's own terms:
 //!
@@ -11,14 +11,10 @@
 //! - A NAS uses `read`, `lookup`, `getattr`, `readdir`, `write` and so on.
 //! - All remaining requests are labelled `other`.
 
-use crate::tree::around::Around;
-use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage};
-use async_trait::async_trait;
-use bytes::Bytes;
+use crate::around::{Around, Call, Effort, Request};
+use crate::{ByteStream, Capabilities};
 use efc_common::events::{self, EventKind};
-use efc_common::id::SourceId;
 use efc_common::metrics::{Total, counter, histogram};
-use efc_common::node::Node;
 use efc_common::{Error, Result};
 use futures::StreamExt;
 use metrics::{Counter, Histogram};
@@ -27,29 +23,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
-
-/// A kind of request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Request {
-    Lookup,
-    Getattr,
-    List,
-    Read,
-    Create,
-    Link,
-    Remove,
-    Rename,
-    Setattr,
-    Write,
-    Sync,
-    Put,
-    Part,
-    Complete,
-    Append,
-    Copy,
-    Delete,
-    Other,
-}
 
 /// All variants of [`Request`] in declaration order, because they index `Counters::series`.
 const REQUESTS: [Request; 18] = [
@@ -99,11 +72,6 @@ impl Request {
             (Request::Delete, _) => "delete",
             (Request::Other, _) => "other",
         }
-    }
-
-    /// Returns whether the request changes the origin.
-    pub(crate) fn changes(self) -> bool {
-        !matches!(self, Request::Lookup | Request::Getattr | Request::List | Request::Read | Request::Other)
     }
 }
 
@@ -204,117 +172,50 @@ impl Counters {
             );
         }
     }
-
-    fn received(&self, bytes: u64) {
-        self.received_bytes.increment(bytes);
-    }
-
-    /// Records content bytes that the origin accepted.
-    pub(crate) fn wrote(&self, bytes: u64) {
-        self.sent_bytes.increment(bytes);
-    }
-
-    /// Runs `call` and records the request, its latency and any error.
-    pub(crate) async fn count<T>(&self, request: Request, call: impl Future<Output = Result<T>>) -> Result<T> {
-        let began = Instant::now();
-        self.sent(request);
-        let answer = call.await;
-        self.record_latency(request, began);
-        answer.inspect_err(|e| self.failed(request, e))
-    }
 }
 
 impl Around for Counters {
-    async fn around<T, F, C>(&self, request: Request, mut call: F) -> Result<T>
-    where
-        T: Send,
-        F: FnMut() -> C + Send,
-        C: Future<Output = Result<T>> + Send,
-    {
-        self.count(request, call()).await
-    }
-
-    async fn transferred(&self, request: Request, bytes: u64) {
-        if request == Request::Read {
-            self.received(bytes);
-        } else {
-            self.wrote(bytes);
-        }
-    }
-}
-
-/// A [`Backend`] decorator that records every call in [`Counters`].
-pub(crate) struct Count {
-    inner: DynBackend,
-    counters: Arc<Counters>,
-}
-
-impl Count {
-    pub(crate) fn new(inner: DynBackend, counters: Arc<Counters>) -> Count {
-        Count { inner, counters }
-    }
-}
-
-#[async_trait]
-impl Backend for Count {
-    fn source_id(&self) -> SourceId {
-        self.inner.source_id()
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
-    }
-
-    async fn root(&self) -> Result<Node> {
-        self.counters.count(Request::Other, self.inner.root()).await
-    }
-
-    async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
-        self.counters.count(Request::Lookup, self.inner.lookup(dir, name)).await
-    }
-
-    async fn getattr(&self, locator: &Bytes) -> Result<Node> {
-        self.counters.count(Request::Getattr, self.inner.getattr(locator)).await
-    }
-
-    async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
-        self.counters.count(Request::List, self.inner.list(dir, from)).await
-    }
-
-    async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
+    async fn around<T: Send>(&self, request: Request, mut call: impl Call<T>) -> Result<T> {
         let began = Instant::now();
-        self.counters.sent(Request::Read);
-        let counters = self.counters.clone();
-        let stream = match self.inner.read(locator, version, range).await {
+        self.sent(request);
+        let answer = call().await;
+        self.record_latency(request, began);
+        answer.inspect_err(|e| self.failed(request, e))
+    }
+
+    async fn around_objects<T: Send>(&self, request: Request, effort: Effort, call: impl Call<T>) -> Result<T> {
+        self.around(request, call).await.inspect(|_| self.sent_bytes.increment(effort.bytes))
+    }
+
+    async fn around_stream(self: Arc<Self>, _range: Range<u64>, mut open: impl Call<ByteStream>) -> Result<ByteStream> {
+        let began = Instant::now();
+        self.sent(Request::Read);
+        let stream = match open().await {
             Ok(stream) => stream,
             Err(e) => {
-                counters.record_latency(Request::Read, began);
-                counters.failed(Request::Read, &e);
+                self.record_latency(Request::Read, began);
+                self.failed(Request::Read, &e);
                 return Err(e);
             }
         };
         let mut first = true;
         let counted = stream.inspect(move |piece| {
             if std::mem::take(&mut first) {
-                counters.record_latency(Request::Read, began);
+                self.record_latency(Request::Read, began);
             }
             match piece {
-                Ok(bytes) => counters.received(bytes.len() as u64),
-                Err(e) => counters.failed(Request::Read, e),
+                Ok(bytes) => self.received_bytes.increment(bytes.len() as u64),
+                Err(e) => self.failed(Request::Read, e),
             }
         });
         Ok(counted.boxed())
     }
 
-    async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
-        self.counters.count(Request::Other, self.inner.readlink(locator)).await
-    }
-
-    async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
-        self.counters.count(Request::Other, self.inner.xattrs(locator)).await
-    }
-
-    async fn statfs(&self) -> Result<FsStats> {
-        self.counters.count(Request::Other, self.inner.statfs()).await
+    async fn transferred(&self, request: Request, bytes: u64) {
+        if request == Request::Read {
+            self.received_bytes.increment(bytes);
+        } else {
+            self.sent_bytes.increment(bytes);
+        }
     }
 }

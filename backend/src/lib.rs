@@ -6,16 +6,17 @@
 //! and [`objects`].
 //!
 //! The implementations are plain protocol clients. Retries, limits, counters and fault injection
-//! are decorators that implement the same trait, and [`connect()`] stacks them.
+//! are decorators around them, and [`connect()`] stacks them.
 //!
 //! One test suite (`tests/origins/suite.rs`) runs every implementation against a real server. It
 //! selects tests by the declared [`Capabilities`].
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+mod around;
 pub mod connect;
 pub mod count;
-pub mod fault;
+mod fault;
 mod file;
 pub mod limit;
 pub mod names;

@@ -7,15 +7,10 @@
 //! `timeout`. Protocol clients enforce `timeout` themselves and report better errors. The fallback
 //! catches the cases that they miss, such as a hung file system. It does not apply to syncs.
 
-use crate::count::Request;
-use crate::tree::around::Around;
-use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, progress};
-use async_trait::async_trait;
-use bytes::Bytes;
+use crate::around::{Around, Call, Effort, Request};
+use crate::{ByteStream, progress};
 use efc_common::error::Context;
-use efc_common::id::SourceId;
 use efc_common::limit::RateLimit;
-use efc_common::node::Node;
 use efc_common::source::SourceSpec;
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
@@ -24,18 +19,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// A [`Backend`] decorator that applies [`Limits`] to every call.
-pub(crate) struct Limit {
-    inner: DynBackend,
-    limits: Arc<Limits>,
-}
-
-impl Limit {
-    pub(crate) fn new(inner: DynBackend, limits: Arc<Limits>) -> Limit {
-        Limit { inner, limits }
-    }
-}
 
 /// The maximum rates for an origin. Zero means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -59,9 +42,9 @@ impl Rates {
 
 /// The limits that all interfaces of one origin share.
 pub struct Limits {
-    pub(crate) requests: RateLimit,
-    pub(crate) bytes: RateLimit,
-    pub(crate) timeout: Duration,
+    requests: RateLimit,
+    bytes: RateLimit,
+    timeout: Duration,
 }
 
 impl Limits {
@@ -76,71 +59,26 @@ impl Limits {
         self.requests.set(rates.requests);
         self.bytes.set(rates.bytes);
     }
-
-    async fn limit<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
-        self.requests.take(1).await;
-        within(self.timeout, call).await
-    }
 }
 
 impl Around for Limits {
-    async fn around<T, F, C>(&self, request: Request, mut call: F) -> Result<T>
-    where
-        T: Send,
-        F: FnMut() -> C + Send,
-        C: Future<Output = Result<T>> + Send,
-    {
-        if request == Request::Sync {
-            // A sync waits for the origin's disks and can be slow, so only the caller's deadline
-            // bounds it.
-            self.requests.take(1).await;
-            return call().await;
-        }
-        self.limit(call()).await
+    async fn around<T: Send>(&self, request: Request, mut call: impl Call<T>) -> Result<T> {
+        self.requests.take(1).await;
+        // A sync waits for the origin's disks and can be slow, so only the caller's deadline bounds
+        // it.
+        if request == Request::Sync { call().await } else { within(self.timeout, call()).await }
     }
 
-    async fn transferred(&self, _request: Request, bytes: u64) {
-        progress::throttled(self.bytes.take(bytes)).await;
-    }
-}
-
-/// Runs `call` until it has made no progress for `timeout`.
-pub(crate) async fn within<T>(timeout: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
-    let answer = progress::watch(&mut (Instant::now() + timeout), timeout, call).await;
-    answer.unwrap_or_else(|| Err(Error::new(Kind::Timeout, format!("the origin sent nothing for {timeout:?}"))))
-}
-
-#[async_trait]
-impl Backend for Limit {
-    fn source_id(&self) -> SourceId {
-        self.inner.source_id()
+    async fn around_objects<T: Send>(&self, _request: Request, effort: Effort, mut call: impl Call<T>) -> Result<T> {
+        progress::throttled(self.requests.take(1)).await;
+        progress::throttled(self.bytes.take(effort.bytes)).await;
+        within(self.timeout * effort.requests + effort.extra, call()).await
     }
 
-    fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
-    }
-
-    async fn root(&self) -> Result<Node> {
-        self.limits.limit(self.inner.root()).await
-    }
-
-    async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
-        self.limits.limit(self.inner.lookup(dir, name)).await
-    }
-
-    async fn getattr(&self, locator: &Bytes) -> Result<Node> {
-        self.limits.limit(self.inner.getattr(locator)).await
-    }
-
-    async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
-        self.limits.limit(self.inner.list(dir, from)).await
-    }
-
-    async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
-        let pieces = self.limits.limit(self.inner.read(locator, version, range)).await?;
-        let limits = self.limits.clone();
+    async fn around_stream(self: Arc<Self>, _range: Range<u64>, open: impl Call<ByteStream>) -> Result<ByteStream> {
+        let pieces = self.around(Request::Read, open).await?;
         let limited = stream::unfold(Some(pieces), move |pieces| {
-            let limits = limits.clone();
+            let limits = self.clone();
             async move {
                 let mut pieces = pieces?;
                 let next = within(limits.timeout, async { pieces.next().await.transpose() }).await;
@@ -156,15 +94,13 @@ impl Backend for Limit {
         Ok(limited.boxed())
     }
 
-    async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
-        self.limits.limit(self.inner.readlink(locator)).await
+    async fn transferred(&self, _request: Request, bytes: u64) {
+        progress::throttled(self.bytes.take(bytes)).await;
     }
+}
 
-    async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
-        self.limits.limit(self.inner.xattrs(locator)).await
-    }
-
-    async fn statfs(&self) -> Result<FsStats> {
-        self.limits.limit(self.inner.statfs()).await
-    }
+/// Runs `call` until it has made no progress for `timeout`.
+async fn within<T>(timeout: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
+    let answer = progress::watch(&mut (Instant::now() + timeout), timeout, call).await;
+    answer.unwrap_or_else(|| Err(Error::new(Kind::Timeout, format!("the origin sent nothing for {timeout:?}"))))
 }

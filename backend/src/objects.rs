@@ -2,8 +2,7 @@
 //! metadata.
 //!
 //! The FUSE client (`fuse-client/src/write/`) translates POSIX writes into these calls. Most calls
-//! correspond to one request. The submodules are decorators that add counters, faults, limits and
-//! retries.
+//! correspond to one request.
 //!
 //! A node returned by a change has the same locator and version as in a later listing. If the store
 //! reports no modification time, the node uses the time of the response, which may be off by a
@@ -11,11 +10,6 @@
 //!
 //! Errors are final unless they are marked [`efc_common::Retry::Later`].
 //! [`efc_common::Kind::Conflict`] means that a condition failed and nothing was changed.
-
-pub(crate) mod count;
-pub(crate) mod fault;
-pub(crate) mod limit;
-pub(crate) mod retry;
 
 use async_trait::async_trait;
 use bytes::Bytes;

@@ -14,8 +14,12 @@
 //! [`Backend::root`] is retried only for the source's `timeout` rather than its `retry_timeout`,
 //! because a mount calls it at startup while a user waits for the result.
 
-use crate::count::{Counters, Request};
-use crate::tree::around::Around;
+pub(crate) mod objects;
+pub(crate) mod tree;
+
+use crate::around::{Around, Call, Request};
+use crate::count::Counters;
+use crate::object::{AFTER_BREAK, is_break};
 use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, progress};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -39,16 +43,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const POSTPONING_ATTEMPTS: u32 = 3;
 /// The minimum interval between warnings about one source.
 const WARN_EVERY: Duration = Duration::from_secs(60);
-
-tokio::task_local! {
-    /// Whether the current attempt follows a broken connection.
-    pub(crate) static AFTER_BREAK: bool;
-}
-
-/// Returns whether a request failed in the network, without any answer from the origin.
-pub(crate) fn is_break(e: &Error) -> bool {
-    e.is(Kind::Unavailable) && e.context("status").is_none()
-}
 
 /// A [`Backend`] decorator that retries transient errors.
 pub(crate) struct Retry {
@@ -162,12 +156,7 @@ impl Policy {
 }
 
 impl Around for Policy {
-    async fn around<T, F, C>(&self, request: Request, call: F) -> Result<T>
-    where
-        T: Send,
-        F: FnMut() -> C + Send,
-        C: Future<Output = Result<T>> + Send,
-    {
+    async fn around<T: Send>(&self, request: Request, call: impl Call<T>) -> Result<T> {
         self.retry(request, call).await
     }
 }

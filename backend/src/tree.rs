@@ -9,17 +9,11 @@
 //! (docs/design/leases.md). Only writers outside EFC can therefore change a directory concurrently.
 //! Every call finishes within the source's `retry_timeout` option. Errors are final unless they are
 //! marked [`efc_common::Retry::Later`].
-//!
-//! The `around` module wraps a tree to count its calls, limit them or inject faults. The `retry`
-//! module retries changes without applying them twice.
-
-pub(crate) mod around;
-pub(crate) mod retry;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_common::Result;
 use efc_common::node::{Node, Time};
+use efc_common::{Error, Result};
 use std::ops::Range;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -218,7 +212,7 @@ pub trait Tree: Send + Sync + 'static {
     /// changes.
     async fn discard(&self, path: &[u8]) -> Result<()> {
         let _ = path;
-        Err(efc_common::Error::new(
+        Err(Error::new(
             efc_common::Kind::NotFound,
             "this source is written through, so there are no local changes to discard",
         ))
@@ -330,6 +324,17 @@ pub trait Tree: Send + Sync + 'static {
         let _ = (fd, locator);
         None
     }
+}
+
+/// Marks an error to show that the call was not executed. Either it was never sent, or the origin
+/// reported that it did nothing.
+pub(crate) fn unsent(e: Error) -> Error {
+    e.with("executed", "no")
+}
+
+/// Returns whether the origin may have executed the failed call.
+pub(crate) fn in_doubt(e: &Error) -> bool {
+    e.retry() == efc_common::Retry::Later && e.context("executed") != Some("no")
 }
 
 /// A tree shared by many callers.

@@ -22,7 +22,7 @@
 use super::outgoing::Outgoing;
 use super::xdr::{Reader, garbled};
 use crate::progress::{SendMeter, while_sending};
-use crate::tree::retry::unsent;
+use crate::tree::unsent;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result, Retry};

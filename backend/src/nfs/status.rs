@@ -2,7 +2,7 @@
 //! table.
 
 use super::xdr::Reader;
-use crate::tree::retry::unsent;
+use crate::tree::unsent;
 use efc_common::{Error, Kind, Result, Retry};
 
 /// Returns the name, error kind and retry policy for a status other than NFS3_OK.

@@ -46,6 +46,7 @@ mod version;
 
 pub use credentials::{AssumedRole, WebIdentity};
 pub use environment::options_from_env;
+pub(crate) use route::{AFTER_BREAK, is_break};
 
 use crate::objects::{is_forbidden, with_private_mode};
 use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, names};

@@ -13,9 +13,9 @@
 use super::ObjectBackend;
 use super::client::Dialect;
 use super::put::{Headers, if_match, map_condition_error};
+use super::route::{AFTER_BREAK, is_break};
 use super::version::Version;
 use crate::objects::{Condition, Metadata, ObjectLimits, UploadId, UploadedPart};
-use crate::retry::{AFTER_BREAK, is_break};
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result, Retry};
 use http::header;

@@ -8,10 +8,9 @@ use super::body::RequestBody;
 use super::proxy::StoreConnector;
 use super::settings::{connector, invalid, request_timeout, without_default_port};
 use super::sign::encode_path;
-use crate::retry::AFTER_BREAK;
-use efc_common::Result;
 use efc_common::source::SourceSpec;
 use efc_common::task::TaskGroup;
+use efc_common::{Error, Kind, Result};
 use http::header::LOCATION;
 use http::{HeaderValue, Response, Uri};
 use hyper_rustls::HttpsConnector;
@@ -31,6 +30,16 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const READ_BUFFER_BYTES: usize = 1 << 20;
 /// The maximum number of hosts whose connections are kept.
 const HOSTS_MAX: u64 = 64;
+
+tokio::task_local! {
+    /// Whether the current attempt follows a broken connection.
+    pub(crate) static AFTER_BREAK: bool;
+}
+
+/// Returns whether a request failed in the network, without any answer from the origin.
+pub(crate) fn is_break(e: &Error) -> bool {
+    e.is(Kind::Unavailable) && e.context("status").is_none()
+}
 
 type Engine = Client<HttpsConnector<StoreConnector>, RequestBody>;
 

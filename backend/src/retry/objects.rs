@@ -23,8 +23,9 @@
 //! completion is lost, the caller gets the store's error and must check the object itself. A lost
 //! reply to `begin` leaves an upload behind, which the cleanup of abandoned uploads removes.
 
+use super::{Outage, Policy};
 use crate::ListPage;
-use crate::count::Request;
+use crate::around::Request;
 use crate::object::copy;
 use crate::object::delete::BATCH_KEYS;
 use crate::object::multipart::{COMPLETE_EXTRA_TIMEOUT, copy_extra_timeout};
@@ -32,7 +33,6 @@ use crate::objects::{
     Body, Condition, DynObjects, MARK, Metadata, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart, body_bytes,
     new_mark,
 };
-use crate::retry::{Outage, Policy};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::node::Node;

@@ -5,8 +5,8 @@
 //! name already exists or is already gone. In that case we check whether the origin is in the
 //! requested state, and report success if it is.
 //!
-//! An attempt that certainly was not executed (see [`unsent`]) is not in doubt. If the next attempt
-//! finds that the name exists, the call fails as usual.
+//! An attempt that certainly was not executed (see [`crate::tree::unsent`]) is not in doubt. If the
+//! next attempt finds that the name exists, the call fails as usual.
 //!
 //! Other EFC clients cannot interfere between two attempts, because the caller holds an exclusive
 //! lease on the directory. However, if a writer outside EFC makes the same change, we may mistake
@@ -18,11 +18,10 @@
 //! without setting its owner and mode. We recognize such a node by its initial attributes and then
 //! set its owner and mode.
 
-use super::around::{Around, Decorated};
-use super::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, SetTime, Tree};
+use super::{Outage, Policy};
 use crate::DynBackend;
-use crate::count::Request;
-use crate::retry::{Outage, Policy};
+use crate::around::{Around, Decorated, Request};
+use crate::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, SetTime, Tree, in_doubt};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::node::{FileKind, Node};
@@ -38,17 +37,6 @@ const ROOT: u32 = 0;
 /// The permission bits that an NFS server may choose for CREATE EXCLUSIVE, which takes no mode.
 const EXCLUSIVE_MODE: u32 = 0o600;
 
-/// Marks an error to show that the call was not executed. Either it was never sent, or the origin
-/// reported that it did nothing.
-pub(crate) fn unsent(e: Error) -> Error {
-    e.with("executed", "no")
-}
-
-/// Returns whether the origin may have executed the failed call.
-fn in_doubt(e: &Error) -> bool {
-    e.retry() == Retry::Later && e.context("executed") != Some("no")
-}
-
 /// The outermost decorator of a tree. It retries all calls and verifies those that are in doubt.
 ///
 /// The inner tree must write directly to the origin, because the methods for staged (locally
@@ -56,7 +44,7 @@ fn in_doubt(e: &Error) -> bool {
 pub(crate) struct RetryTree {
     inner: DynTree,
     /// `inner` with plain retries, for idempotent calls.
-    repeated: Decorated<Policy>,
+    repeated: Decorated<dyn Tree, Policy>,
     backend: DynBackend,
     policy: Arc<Policy>,
     /// Whether a previous process may already have made each call.

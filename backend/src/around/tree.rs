@@ -1,11 +1,10 @@
-//! A generic decorator for a [`Tree`] and its open files.
+//! Applies a policy to a [`Tree`] and its open files.
 //!
-//! Counters, limits, faults and retries each implement [`Around`], which wraps a single call.
-//! [`Decorated`] applies such a policy to the tree's calls, so the policies do not have to
-//! implement [`Tree`] themselves. `connect` uses it for `file` and `nfs` origins.
+//! The inner tree must write directly to the origin, because the methods for staged (locally
+//! buffered) changes are not forwarded.
 
-use super::{Allocate, Change, DynTree, NewNode, OpenFile, RenameMode, Tree};
-use crate::count::Request;
+use super::{Around, Decorated, Request};
+use crate::tree::{Allocate, Change, NewNode, OpenFile, RenameMode, Tree};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::node::Node;
@@ -15,43 +14,8 @@ use std::ops::Range;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
-/// A policy that wraps calls to an origin, to count, limit, retry or inject faults into them.
-pub(crate) trait Around: Send + Sync + 'static {
-    /// Runs `call` under the policy, which may run it more than once. `request` is the kind of
-    /// call.
-    fn around<T, F, C>(&self, request: Request, call: F) -> impl Future<Output = Result<T>> + Send
-    where
-        T: Send,
-        F: FnMut() -> C + Send,
-        C: Future<Output = Result<T>> + Send;
-
-    /// Notifies the policy that content was read or written.
-    fn transferred(&self, _request: Request, _bytes: u64) -> impl Future<Output = ()> + Send {
-        std::future::ready(())
-    }
-}
-
-/// A tree whose calls go through the policy `P`.
-///
-/// The inner tree must write directly to the origin, because the methods for staged (locally
-/// buffered) changes are not forwarded.
-pub(crate) struct Decorated<P> {
-    inner: DynTree,
-    policy: Arc<P>,
-}
-
-impl<P: Around> Decorated<P> {
-    pub(crate) fn new(inner: DynTree, policy: Arc<P>) -> Decorated<P> {
-        Decorated { inner, policy }
-    }
-
-    fn decorate(&self, inner: Arc<dyn OpenFile>) -> Arc<dyn OpenFile> {
-        Arc::new(DecoratedFile { inner, policy: self.policy.clone() })
-    }
-}
-
 #[async_trait]
-impl<P: Around> Tree for Decorated<P> {
+impl<P: Around> Tree for Decorated<dyn Tree, P> {
     fn keeps_removed(&self) -> bool {
         self.inner.keeps_removed()
     }
@@ -90,22 +54,16 @@ impl<P: Around> Tree for Decorated<P> {
 
     async fn open(&self, locator: &Bytes, write: bool) -> Result<Arc<dyn OpenFile>> {
         let inner = self.policy.around(Request::Other, || self.inner.open(locator, write)).await?;
-        Ok(self.decorate(inner))
+        Ok(Arc::new(Decorated::new(inner, self.policy.clone())))
     }
 
     fn reopen(&self, fd: OwnedFd, locator: &Bytes) -> Option<Arc<dyn OpenFile>> {
-        self.inner.reopen(fd, locator).map(|inner| self.decorate(inner))
+        Some(Arc::new(Decorated::new(self.inner.reopen(fd, locator)?, self.policy.clone())))
     }
 }
 
-/// An open file whose calls go through the policy `P`.
-struct DecoratedFile<P> {
-    inner: Arc<dyn OpenFile>,
-    policy: Arc<P>,
-}
-
 #[async_trait]
-impl<P: Around> OpenFile for DecoratedFile<P> {
+impl<P: Around> OpenFile for Decorated<dyn OpenFile, P> {
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
         let data = self.policy.around(Request::Read, || self.inner.read(range.clone())).await?;
         self.policy.transferred(Request::Read, data.len() as u64).await;
@@ -147,7 +105,7 @@ impl<P: Around> OpenFile for DecoratedFile<P> {
     }
 
     async fn copy(&self, source: &dyn OpenFile, from: Range<u64>, offset: u64) -> Result<(u64, Node)> {
-        let Some(source) = source.as_any().downcast_ref::<DecoratedFile<P>>() else {
+        let Some(source) = source.as_any().downcast_ref::<Self>() else {
             return Err(Error::new(Kind::Unsupported, "the files belong to different origins"));
         };
         self.policy.around(Request::Write, || self.inner.copy(&*source.inner, from.clone(), offset)).await

@@ -1,0 +1,53 @@
+//! Applies a policy to a [`Backend`].
+
+use super::{Around, Decorated, Request};
+use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage};
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_common::Result;
+use efc_common::id::SourceId;
+use efc_common::node::Node;
+use std::ops::Range;
+
+#[async_trait]
+impl<P: Around> Backend for Decorated<dyn Backend, P> {
+    fn source_id(&self) -> SourceId {
+        self.inner.source_id()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.inner.capabilities()
+    }
+
+    async fn root(&self) -> Result<Node> {
+        self.policy.around(Request::Other, || self.inner.root()).await
+    }
+
+    async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
+        self.policy.around(Request::Lookup, || self.inner.lookup(dir, name)).await
+    }
+
+    async fn getattr(&self, locator: &Bytes) -> Result<Node> {
+        self.policy.around(Request::Getattr, || self.inner.getattr(locator)).await
+    }
+
+    async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
+        self.policy.around(Request::List, || self.inner.list(dir, from.clone())).await
+    }
+
+    async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
+        self.policy.clone().around_stream(range.clone(), || self.inner.read(locator, version, range.clone())).await
+    }
+
+    async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
+        self.policy.around(Request::Other, || self.inner.readlink(locator)).await
+    }
+
+    async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
+        self.policy.around(Request::Other, || self.inner.xattrs(locator)).await
+    }
+
+    async fn statfs(&self) -> Result<FsStats> {
+        self.policy.around(Request::Other, || self.inner.statfs()).await
+    }
+}
