@@ -25,7 +25,7 @@ use std::sync::Arc;
 ///
 /// The retry layer adds a mark so that it can recognize its own change after a lost reply. It
 /// strips the mark from the [`Metadata`] that it returns. A caller that must recognize a change
-/// even after a crash supplies its own mark ([`new_mark`]) and checks it with [`Objects::made_by`].
+/// even after a crash supplies its own mark ([`new_mark`]) and checks it with `made_by`.
 pub const MARK: &str = "efc-write";
 
 /// A pseudo-header in [`Metadata::headers`] for multipart copies. Its value is the percent-encoded
@@ -309,16 +309,6 @@ pub trait Objects: Send + Sync + 'static {
         Ok((node, metadata, mark))
     }
 
-    /// Returns the object if it was created by a change with one of these write marks. See
-    /// [`MARK`].
-    async fn made_by(&self, locator: &Bytes, marks: &[String]) -> Result<Option<(Node, Metadata)>> {
-        match self.head_marked(locator).await {
-            Ok((node, metadata, mark)) => Ok(mark.is_some_and(|m| marks.contains(&m)).then_some((node, metadata))),
-            Err(e) if e.is(Kind::NotFound) => Ok(None),
-            Err(e) => Err(e),
-        }
-    }
-
     /// Returns one page of a recursive listing in the store's order, for renaming or removing a
     /// directory.
     ///
@@ -326,6 +316,18 @@ pub trait Objects: Send + Sync + 'static {
     /// An entry's name is only the last segment of its key, so locators are unique but names are
     /// not.
     async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<crate::ListPage>;
+}
+
+impl dyn Objects {
+    /// Returns the object if it was created by a change with one of these write marks. See
+    /// [`MARK`].
+    pub async fn made_by(&self, locator: &Bytes, marks: &[String]) -> Result<Option<(Node, Metadata)>> {
+        match self.head_marked(locator).await {
+            Ok((node, metadata, mark)) => Ok(mark.is_some_and(|m| marks.contains(&m)).then_some((node, metadata))),
+            Err(e) if e.is(Kind::NotFound) => Ok(None),
+            Err(e) => Err(e),
+        }
+    }
 }
 
 /// An object store shared by many callers.

@@ -83,7 +83,7 @@ impl Objects for ObjectBackend {
         condition: &Condition,
     ) -> Result<Node> {
         if copy::size_of(source.1)? > copy::SINGLE_BYTES_MAX {
-            return copy::by_parts(self, source, target, metadata, condition, copy::part_bytes()).await;
+            return copy::by_parts(self, source, target, metadata, condition, copy::PART_BYTES).await;
         }
         let expected = self.listed.version_for_get(source.0, source.1);
         let refusal = match self.copy_object((source.0, &expected), target, metadata, condition).await {

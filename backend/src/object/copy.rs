@@ -25,7 +25,7 @@ use std::sync::atomic::Ordering::Relaxed;
 /// much, but would take minutes to respond.
 pub(crate) const SINGLE_BYTES_MAX: u64 = 1 << 30;
 /// The default size of a copied part.
-const PART_BYTES: u64 = 512 << 20;
+pub(crate) const PART_BYTES: u64 = 512 << 20;
 /// The maximum number of parts in an upload.
 const PARTS_MAX: u64 = 10_000;
 /// The number of parts that are copied concurrently.
@@ -55,7 +55,7 @@ impl ObjectBackend {
             Some(m) => {
                 self.check_source(source, version).await?;
                 headers.push((directive, HeaderValue::from_static("REPLACE")));
-                headers.extend(self.metadata_headers(target, m)?);
+                headers.extend(self.client.metadata_headers(target, m)?);
             }
             None => {
                 // The store copies all metadata except storage settings, such as the storage class
@@ -68,11 +68,11 @@ impl ObjectBackend {
         self.check(target, condition).await?;
         let (key, extra_timeout) = (key_of(target)?, copy_extra_timeout(wanted.size));
         let mut call = StoreRequest::new(Method::PUT, key);
-        (call.headers, call.extra_timeout) = (self.with_defaults(key, headers), extra_timeout);
+        (call.headers, call.extra_timeout) = (self.client.with_defaults(key, headers), extra_timeout);
         // The HEAD above misses a writer that comes while the copy is in flight.
         let is_guarded = *condition == Condition::Absent && !self.rejects_copy_condition.load(Relaxed);
         if is_guarded {
-            call.headers.push(self.absent_header());
+            call.headers.push(self.client.absent_header());
         }
         let answer = match self.client.send(&call).await {
             // A failed condition, a replaced source and a store that does not know the header all
@@ -107,7 +107,7 @@ fn http_date(secs: i64) -> Option<HeaderValue> {
 ///
 /// # Errors
 /// Fails in the same cases as [`Objects::copy`], and then aborts the upload.
-pub(crate) async fn by_parts(
+pub async fn by_parts(
     objects: &dyn Objects,
     source: (&Bytes, &Bytes),
     target: &Bytes,
@@ -156,9 +156,4 @@ async fn copy_parts(
         objects.part_copy(target, upload, number, source, range)
     });
     stream::iter(copies).buffered(CONCURRENT_PARTS).try_collect().await
-}
-
-/// Returns the default size of a copied part.
-pub(crate) fn part_bytes() -> u64 {
-    PART_BYTES
 }

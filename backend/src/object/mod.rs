@@ -44,6 +44,7 @@ mod settings;
 mod sign;
 mod version;
 
+pub use copy::by_parts as copy_by_parts;
 pub use credentials::{AssumedRole, WebIdentity};
 pub use environment::options_from_env;
 pub(crate) use route::{AFTER_BREAK, is_break};
@@ -333,21 +334,6 @@ impl ObjectBackend {
         let body = self.client.collect(answer.into_body(), LIST_BYTES_MAX).await?;
         list::parse(&body)
     }
-}
-
-/// Performs a multipart copy with a custom part size, so that tests do not need huge objects.
-///
-/// # Errors
-/// Fails in the same cases as [`crate::objects::Objects::copy`].
-pub async fn copy_by_parts(
-    objects: &dyn crate::objects::Objects,
-    source: (&Bytes, &Bytes),
-    target: &Bytes,
-    metadata: Option<&crate::objects::Metadata>,
-    condition: &crate::objects::Condition,
-    part_bytes: u64,
-) -> Result<Node> {
-    copy::by_parts(objects, source, target, metadata, condition, part_bytes).await
 }
 
 fn not_a_directory() -> Error {

@@ -30,10 +30,10 @@ impl ObjectBackend {
     /// See [`crate::objects::Objects::begin`].
     pub(super) async fn begin_upload(&self, locator: &Bytes, m: &Metadata) -> Result<UploadId> {
         let key = key_of(locator)?;
-        let headers = self.with_defaults(key, self.metadata_headers(locator, m)?);
+        let headers = self.client.with_defaults(key, self.client.metadata_headers(locator, m)?);
         let call =
             |headers| StoreRequest { query: &[("uploads", b"")], headers, ..StoreRequest::new(Method::POST, key) };
-        let answer = match self.tags(key, m).await? {
+        let answer = match self.client.tags(key, m).await? {
             None => self.client.send(&call(headers)).await?,
             Some(tags) => match self.client.send(&call([headers.clone(), vec![tags]].concat())).await {
                 Err(e) if loses_tags(&e) => self.client.send(&call(headers)).await?,

@@ -94,10 +94,10 @@ impl ObjectBackend {
         let other = Condition::Version(Bytes::new());
         let put = |headers: Headers| {
             let body = &body;
-            resent(move || self.put_raw(locator, headers.clone(), body))
+            resent(move || self.client.put_raw(locator, headers.clone(), body))
         };
         let first = put(Vec::new()).await?;
-        let again = put(vec![self.absent_header()]).await;
+        let again = put(vec![self.client.absent_header()]).await;
         let mut found = Conditions {
             absent: refuses(again.map_err(|e| map_condition_error(e, &Condition::Absent)))?,
             ..Conditions::default()
@@ -115,9 +115,10 @@ impl ObjectBackend {
         let version = Version { size: BODY.len() as u64, mtime_secs: 0, etag: OTHER_ETAG.to_vec() };
         let copied = resent(|| self.copy_part_raw(locator, &id, 1, (locator, &version), 0..version.size)).await;
         found.source = refuses(copied.map_err(|e| map_condition_error(e, &other)))?;
-        for (honoured, header) in
-            [(&mut found.absent, self.absent_header()), (&mut found.version, if_match(header::IF_MATCH, OTHER_ETAG)?)]
-        {
+        for (honoured, header) in [
+            (&mut found.absent, self.client.absent_header()),
+            (&mut found.version, if_match(header::IF_MATCH, OTHER_ETAG)?),
+        ] {
             if *honoured {
                 let (id, part) = self.trial_upload(locator, uploads).await?;
                 let parts = [part];

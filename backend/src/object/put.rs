@@ -9,7 +9,7 @@
 //! the ETag (see `version`), and the PUT response contains the ETag.
 
 use super::body::total;
-use super::client::{Dialect, StoreRequest};
+use super::client::{BucketClient, Dialect, StoreRequest};
 use super::directory::{directory_node, file_node};
 use super::list::Object;
 use super::metadata::{self, DIRECTORY_TYPE};
@@ -30,42 +30,13 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 pub(super) type Headers = Vec<(HeaderName, HeaderValue)>;
 
-impl ObjectBackend {
-    /// See [`crate::objects::Objects::put`].
-    pub(super) async fn put_object(
-        &self,
-        locator: &Bytes,
-        body: Body,
-        m: &Metadata,
-        condition: &Condition,
-    ) -> Result<Node> {
-        let key = key_of(locator)?;
-        let mut headers = self.metadata_headers(locator, m)?;
-        headers.extend(self.condition(locator, condition).await?);
-        let answer = match self.tags(key, m).await? {
-            None => self.put_raw(key, headers, &body).await,
-            Some(tags) => match self.put_raw(key, [headers.clone(), vec![tags]].concat(), &body).await {
-                Err(e) if loses_tags(&e) => self.put_raw(key, headers, &body).await,
-                answer => answer,
-            },
-        };
-        let answer = answer.map_err(|e| map_condition_error(e, condition))?;
-        let drops_metadata = answer.get(header::SERVER).is_some_and(|name| name.as_bytes().starts_with(b"SeaweedFS"));
-        if drops_metadata
-            && matches!(parse_locator(locator), ParsedLocator::Directory(_))
-            && let Some(content_type) = metadata::in_content_type(self.client.dialect, m)?
-        {
-            self.put_raw(key, vec![(header::CONTENT_TYPE, content_type)], &body).await?;
-        }
-        self.written(locator, &answer, None, total(&body)).await
-    }
-
+impl BucketClient {
     /// Adds the storage class and encryption from the mount options, unless `headers` already sets
     /// them. As an exception, the mount's encryption setting replaces AES256 in `headers`. Stores
     /// apply AES256 by default, so it does not indicate a deliberate choice.
     pub(super) fn with_defaults(&self, key: &[u8], mut headers: Headers) -> Headers {
-        let defaults = &self.client.defaults;
-        let encryption = self.client.dialect.pick("x-amz-server-side-encryption", "x-oss-server-side-encryption");
+        let defaults = &self.defaults;
+        let encryption = self.dialect.pick("x-amz-server-side-encryption", "x-oss-server-side-encryption");
         if defaults.iter().any(|(name, _)| name == encryption) {
             headers.retain(|(name, value)| name != encryption || value != "AES256");
         }
@@ -85,13 +56,10 @@ impl ObjectBackend {
     /// Sends one PUT and returns the response headers.
     pub(super) async fn put_raw(&self, key: &[u8], headers: Headers, body: &[Bytes]) -> Result<HeaderMap> {
         let headers = self.with_defaults(key, headers);
-        let (head, rest) = self
-            .client
-            .send(&StoreRequest { headers, body, ..StoreRequest::new(Method::PUT, key) })
-            .await?
-            .into_parts();
+        let (head, rest) =
+            self.send(&StoreRequest { headers, body, ..StoreRequest::new(Method::PUT, key) }).await?.into_parts();
         // Drain the body so that the connection can be reused.
-        self.client.collect(rest, RESPONSE_BYTES_MAX).await?;
+        self.collect(rest, RESPONSE_BYTES_MAX).await?;
         Ok(head.headers)
     }
 
@@ -101,13 +69,12 @@ impl ObjectBackend {
     ///
     /// If `m` names another object in [`TAGS_OF`], the tags come from that object instead.
     pub(super) async fn tags(&self, key: &[u8], m: &Metadata) -> Result<Option<(HeaderName, HeaderValue)>> {
-        if !m.headers.contains_key(metadata::tag_count(self.client.dialect)) {
+        if !m.headers.contains_key(metadata::tag_count(self.dialect)) {
             return Ok(None);
         }
         let other: Option<Vec<u8>> = m.headers.get(TAGS_OF).map(|text| percent_decode_str(text).collect());
         let key = other.as_deref().unwrap_or(key);
         let answer = match self
-            .client
             .send(&StoreRequest { query: &[("tagging", b"")], ..StoreRequest::new(Method::GET, key) })
             .await
         {
@@ -115,7 +82,7 @@ impl ObjectBackend {
             answer => answer?,
         };
         let mut text = String::new();
-        document::elements(&self.client, answer, "Tagging", |path, value| {
+        document::elements(self, answer, "Tagging", |path, value| {
             let start = match path.last().map(String::as_str) {
                 Some("Key") if text.is_empty() => "",
                 Some("Key") => "&",
@@ -126,17 +93,56 @@ impl ObjectBackend {
             text.push_str(&sign::encode_query(value.as_bytes()));
         })
         .await?;
-        let name = HeaderName::from_static(self.client.dialect.pick("x-amz-tagging", "x-oss-tagging"));
+        let name = HeaderName::from_static(self.dialect.pick("x-amz-tagging", "x-oss-tagging"));
         Ok(Some((name, sign::header_value(&text)?)))
     }
 
     /// Encodes metadata as headers. A directory marker gets the directory content type by default.
     pub(super) fn metadata_headers(&self, locator: &[u8], m: &Metadata) -> Result<Headers> {
-        let mut headers = metadata::headers(self.client.dialect, m)?;
+        let mut headers = metadata::headers(self.dialect, m)?;
         if m.content_type.is_none() && matches!(parse_locator(locator), ParsedLocator::Directory(_)) {
             headers.push((header::CONTENT_TYPE, HeaderValue::from_static(DIRECTORY_TYPE)));
         }
         Ok(headers)
+    }
+
+    /// Returns the header that enforces [`Condition::Absent`].
+    pub(super) fn absent_header(&self) -> (HeaderName, HeaderValue) {
+        self.dialect.pick(
+            (header::IF_NONE_MATCH, HeaderValue::from_static("*")),
+            (HeaderName::from_static("x-oss-forbid-overwrite"), HeaderValue::from_static("true")),
+        )
+    }
+}
+
+impl ObjectBackend {
+    /// See [`crate::objects::Objects::put`].
+    pub(super) async fn put_object(
+        &self,
+        locator: &Bytes,
+        body: Body,
+        m: &Metadata,
+        condition: &Condition,
+    ) -> Result<Node> {
+        let key = key_of(locator)?;
+        let mut headers = self.client.metadata_headers(locator, m)?;
+        headers.extend(self.condition(locator, condition).await?);
+        let answer = match self.client.tags(key, m).await? {
+            None => self.client.put_raw(key, headers, &body).await,
+            Some(tags) => match self.client.put_raw(key, [headers.clone(), vec![tags]].concat(), &body).await {
+                Err(e) if loses_tags(&e) => self.client.put_raw(key, headers, &body).await,
+                answer => answer,
+            },
+        };
+        let answer = answer.map_err(|e| map_condition_error(e, condition))?;
+        let drops_metadata = answer.get(header::SERVER).is_some_and(|name| name.as_bytes().starts_with(b"SeaweedFS"));
+        if drops_metadata
+            && matches!(parse_locator(locator), ParsedLocator::Directory(_))
+            && let Some(content_type) = metadata::in_content_type(self.client.dialect, m)?
+        {
+            self.client.put_raw(key, vec![(header::CONTENT_TYPE, content_type)], &body).await?;
+        }
+        self.written(locator, &answer, None, total(&body)).await
     }
 
     /// Returns the headers that make the store enforce `condition`. If the store cannot, checks the
@@ -144,7 +150,7 @@ impl ObjectBackend {
     pub(super) async fn condition(&self, locator: &Bytes, condition: &Condition) -> Result<Headers> {
         match condition {
             Condition::Any => Ok(Vec::new()),
-            Condition::Absent if self.conditions().await?.absent => Ok(vec![self.absent_header()]),
+            Condition::Absent if self.conditions().await?.absent => Ok(vec![self.client.absent_header()]),
             Condition::Version(version) => {
                 let etag = Version::decode(version)?.etag;
                 if !etag.is_empty() && self.client.dialect == Dialect::S3 && self.conditions().await?.version {
@@ -157,14 +163,6 @@ impl ObjectBackend {
             }
             Condition::Absent => self.check(locator, condition).await.map(|()| Vec::new()),
         }
-    }
-
-    /// Returns the header that enforces [`Condition::Absent`].
-    pub(super) fn absent_header(&self) -> (HeaderName, HeaderValue) {
-        self.client.dialect.pick(
-            (header::IF_NONE_MATCH, HeaderValue::from_static("*")),
-            (HeaderName::from_static("x-oss-forbid-overwrite"), HeaderValue::from_static("true")),
-        )
     }
 
     /// Checks `condition` with HEAD, and fails with [`Kind::Conflict`] if it does not hold.
@@ -211,7 +209,7 @@ impl ObjectBackend {
             return Err(Error::new(Kind::Unsupported, "S3 cannot append to objects"));
         }
         let key = key_of(locator)?;
-        let headers = if position == 0 { self.metadata_headers(locator, m)? } else { Vec::new() };
+        let headers = if position == 0 { self.client.metadata_headers(locator, m)? } else { Vec::new() };
         let at = position.to_string();
         let query: &[(&'static str, &[u8])] = &[("append", b""), ("position", at.as_bytes())];
         let call = StoreRequest { query, headers, body: &body, ..StoreRequest::new(Method::POST, key) };

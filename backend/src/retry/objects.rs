@@ -115,7 +115,7 @@ impl Retry {
     /// Returns the object if it has `mark`.
     async fn marked(&self, locator: &Bytes, mark: Option<&str>) -> Result<Option<Node>> {
         let Some(mark) = mark else { return Ok(None) };
-        Ok(self.made_by(locator, &[mark.into()]).await?.map(|(node, _)| node))
+        Ok(<dyn Objects>::made_by(self, locator, &[mark.into()]).await?.map(|(node, _)| node))
     }
 
     /// Deletes one version of an object, and returns the reason if it stays. Each attempt checks
@@ -265,7 +265,7 @@ impl Objects for Retry {
     ) -> Result<Node> {
         let size = copy::size_of(source.1)?;
         if size > copy::SINGLE_BYTES_MAX {
-            return copy::by_parts(self, source, target, metadata, condition, copy::part_bytes()).await;
+            return copy::by_parts(self, source, target, metadata, condition, copy::PART_BYTES).await;
         }
         let extra = copy_extra_timeout(size);
         if *condition == Condition::Any && source.0 != target {
