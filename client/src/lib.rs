@@ -11,6 +11,7 @@ pub mod channel;
 pub mod lease;
 pub mod master;
 pub mod peers;
+pub mod placement;
 pub mod ring;
 pub mod shared;
 pub mod warm;

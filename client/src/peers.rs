@@ -29,6 +29,7 @@ pub use payload::{Chunk, Payload, SharedRun, Tier};
 pub use prefetch::PrefetchItem;
 pub use read::ReadStream;
 
+use crate::placement;
 use crate::ring::RingWatch;
 use crate::wire::{Identity, unexpected};
 use bytes::{Bytes, BytesMut};
@@ -54,8 +55,6 @@ use std::ops::Range;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-/// The number of owners to try before giving up on the cache.
-const OWNERS: usize = 2;
 /// The maximum size of a directory listing from a worker.
 const LISTING_BYTES_MAX: usize = 1 << 30;
 
@@ -232,7 +231,7 @@ impl Peers {
     /// Returns the first owner of `key` if that worker is currently unreachable.
     pub fn unreachable_owner(&self, key: RingKey) -> Option<WorkerId> {
         let ring = self.inner.ring.current();
-        let owner = ring.owners(key, 1).pop()?;
+        let owner = placement::first_owner(&ring, key)?;
         self.inner.pool.remote(&ring, owner).check_circuit().is_err().then(|| owner.id.clone())
     }
 
@@ -316,7 +315,7 @@ impl Peers {
         let ring = self.inner.ring.current();
         let members = match below {
             true => ring.members().iter().collect(),
-            false => ring.owners(RingKey::directory(self.inner.source, dir), OWNERS),
+            false => placement::owners(&ring, RingKey::directory(self.inner.source, dir)),
         };
         let message = data::List { slot: pool::SLOT, dir: dir.clone(), changed: true, below, ..Default::default() };
         let message = Message::from(message);

@@ -8,6 +8,7 @@ use crate::dataset::{DatasetPath, DatasetTree};
 use crate::output::{fields, percent};
 use crate::table::TextTable;
 use clap::{Args, Subcommand};
+use efc_client::placement;
 use efc_client::ring::RingWatch;
 use efc_common::block::{BLOCK_BYTES, split_blocks};
 use efc_common::id::ContentId;
@@ -17,9 +18,6 @@ use efc_common::{Error, Kind, Result};
 use serde::Serialize;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-
-/// The number of owners that a client tries before it falls back to the origin.
-const OWNERS: usize = 2;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RingCommand {
@@ -195,7 +193,7 @@ async fn key(cluster: &Cluster, path: &DatasetPath, offset: Option<u64>) -> Resu
 }
 
 fn owners(ring: &Ring, key: RingKey) -> Vec<Owner> {
-    ring.owners(key, OWNERS).into_iter().map(|m| Owner { id: m.id.0.clone(), addr: m.addr.clone() }).collect()
+    placement::owners(ring, key).into_iter().map(|m| Owner { id: m.id.0.clone(), addr: m.addr.clone() }).collect()
 }
 
 fn members_table(r: &RingReport) -> String {

@@ -5,6 +5,7 @@
 
 use super::pool::Remote;
 use super::{FileRef, Peers, ReadFlags, wire_read};
+use crate::placement;
 use efc_common::Result;
 use efc_common::id::ContentId;
 use efc_common::ring::RingKey;
@@ -33,7 +34,7 @@ impl Peers {
     pub async fn prefetch(&self, items: &[PrefetchItem]) -> Result<Vec<usize>> {
         let (ring, mut batches) = (self.inner.ring.current(), BTreeMap::new());
         for (index, item) in items.iter().enumerate() {
-            let Some(owner) = ring.owners(RingKey::block(item.file.content, 0), 1).pop() else { continue };
+            let Some(owner) = placement::first_owner(&ring, RingKey::block(item.file.content, 0)) else { continue };
             let new = || (self.inner.pool.remote(&ring, owner), Vec::new());
             batches.entry(&owner.id).or_insert_with(new).1.push((index, item));
         }

@@ -1,7 +1,8 @@
 //! Sends a request to a worker, and handles stale connections, silent workers and failover.
 
 use super::pool::Remote;
-use super::{OWNERS, PeersState, count_error, next_owner_may_help, no_worker};
+use super::{PeersState, count_error, next_owner_may_help, no_worker};
+use crate::placement;
 use crate::wire::{Connection, Replies};
 use efc_common::ring::RingKey;
 use efc_common::{Error, Kind, Result};
@@ -15,7 +16,7 @@ impl PeersState {
     /// open.
     pub(super) fn owners(&self, key: RingKey) -> Vec<Arc<Remote>> {
         let ring = self.ring.current();
-        let owners = ring.owners(key, OWNERS).into_iter();
+        let owners = placement::owners(&ring, key).into_iter();
         owners.map(|m| self.pool.remote(&ring, m)).filter(|r| r.check_circuit().is_ok()).collect()
     }
 

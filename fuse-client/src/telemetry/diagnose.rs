@@ -46,7 +46,7 @@ impl FormerRing {
     /// them as first reads, so those misses are attributed to the departed worker instead.
     pub(super) fn reason(&self, fetch: &FetchTrace) -> Option<Miss> {
         let lost_with = || {
-            let owner = &self.ring.owners(fetch.key, 1).pop()?.id;
+            let owner = &efc_client::placement::first_owner(&self.ring, fetch.key)?.id;
             let had_left = self.departed.iter().any(|(id, at)| id == owner && *at <= Some(fetch.begun));
             had_left.then(|| Miss::OwnerDown(owner.clone()))
         };
