@@ -6,7 +6,7 @@
 use crate::dashboard::{Dashboard, web};
 use crate::events::{self, Notification};
 use crate::raft::RaftNode;
-use crate::service::status_reply;
+use crate::status::status_reply;
 use axum::body::Body;
 use axum::extract::{Query, State};
 use axum::http::{HeaderMap, StatusCode};

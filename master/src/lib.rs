@@ -28,6 +28,7 @@ mod raft;
 mod roles;
 mod service;
 mod state;
+mod status;
 pub mod telemetry;
 
 use coordinator::{Grace, Heartbeats};

@@ -8,6 +8,14 @@ use efc_common::node::{Attr, Entry, FileKind, LOCATOR_BYTES_MAX, Node, Time, VER
 use efc_common::policy::CachePolicy;
 use efc_common::{Error, Kind, Result};
 
+pub(crate) fn corrupt<T>(what: &'static str) -> Result<T> {
+    Err(Error::new(Kind::Corrupt, what))
+}
+
+pub(crate) fn required<T>(part: Option<T>, what: &'static str) -> Result<T> {
+    part.ok_or_else(|| Error::new(Kind::Corrupt, what))
+}
+
 /// Returns the policy with which workers cache a dataset's data.
 pub fn cache_policy(dataset: &control::Dataset) -> CachePolicy {
     let p = dataset.cache.unwrap_or_default();

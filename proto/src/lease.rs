@@ -9,11 +9,12 @@
 //! `_in` decode, and helpers that end in `_out` encode.
 
 use crate::control;
-use crate::convert::valid_name;
+use crate::convert::{corrupt, required, valid_name};
 use crate::lock;
 use bytes::Bytes;
 use control::lease_client_message::Kind as ClientMessageKind;
 use control::lease_server_message::Kind as ServerMessageKind;
+use efc_common::Result;
 use efc_common::hint::{HINT_KEYS_MAX, Hint, Renamed};
 use efc_common::id::{Incarnation, SessionId, SourceId};
 use efc_common::lease::{
@@ -22,7 +23,6 @@ use efc_common::lease::{
 };
 use efc_common::lock::{LockNotice, LockState};
 use efc_common::node::LOCATOR_BYTES_MAX;
-use efc_common::{Error, Kind, Result};
 use std::time::Duration;
 
 /// The maximum number of leases requested, cancelled or reclaimed in one message.
@@ -97,7 +97,8 @@ impl Welcome {
     /// Validates the values received in a message.
     ///
     /// # Errors
-    /// Returns [`Kind::Corrupt`] if the lease is too long, or is not longer than the margin.
+    /// Returns [`efc_common::Kind::Corrupt`] if the lease is too long, or does not exceed
+    /// the margin.
     pub fn new(term: u64, lease_ms: u64, margin_ms: u64) -> Result<Welcome> {
         let (lease, margin) = (Duration::from_millis(lease_ms), Duration::from_millis(margin_ms));
         if lease > LEASE_MAX || margin >= lease {
@@ -113,14 +114,6 @@ impl Welcome {
         let again = defaults.resend_interval.min(self.lease / 4);
         LeaseTimings { lease: self.lease, margin: self.margin, resend_interval: again, ..defaults }
     }
-}
-
-pub(crate) fn corrupt<T>(what: &'static str) -> Result<T> {
-    Err(Error::new(Kind::Corrupt, what))
-}
-
-pub(crate) fn required<T>(part: Option<T>, what: &'static str) -> Result<T> {
-    part.ok_or_else(|| Error::new(Kind::Corrupt, what))
 }
 
 fn millis(d: Duration) -> u64 {

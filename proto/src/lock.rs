@@ -4,7 +4,7 @@
 //! Functions that end in `_out` encode. Functions that end in `_in` decode and validate.
 
 use crate::control;
-use crate::lease::{corrupt, required};
+use crate::convert::{corrupt, required};
 use control::lease_server_message::Kind as ServerMessageKind;
 use efc_common::Result;
 use efc_common::lock::{LOCKS_MAX, Lock, LockFile, LockNotice, LockOwner, LockRequest, LockState, Verdict, WaitMode};

@@ -5,7 +5,7 @@
 //! its own, encoded as text together with its key.
 
 use crate::files::{AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE};
-use crate::revocation::Issuance;
+use crate::issuance::Issuance;
 use crate::role::{DOMAIN, Peer, Permission, Role};
 use efc_common::error::Context;
 use efc_common::units::now_us;

@@ -165,8 +165,28 @@ impl Trust {
         Trust { shared: Arc::new(TrustState { mode, logged_refusals, unauthenticated, revocations }) }
     }
 
-    pub(crate) fn revocations(&self) -> &watch::Sender<Revocations> {
-        &self.shared.revocations
+    /// Learns revocations, each given as a role's name, a holder and a time. Connections with the
+    /// revoked peers then fail. Nothing is ever unlearned, so an outdated list does no harm.
+    pub fn revoke<'a>(&self, revocations: impl IntoIterator<Item = (&'a str, &'a str, u64)>) {
+        self.shared.revocations.send_if_modified(|known| {
+            revocations.into_iter().filter(|(role, name, at_us)| known.add(role, name, *at_us)).count() > 0
+        });
+    }
+
+    /// Returns the time of the latest revocation that this process knows, or 0.
+    pub fn last_revocation_us(&self) -> u64 {
+        self.shared.revocations.borrow().last_us
+    }
+
+    /// Returns whether the certificate of `peer` is revoked.
+    pub(crate) fn is_revoked(&self, peer: &Peer) -> bool {
+        self.shared.revocations.borrow().covers(peer)
+    }
+
+    /// Completes when the certificate of `peer` is revoked.
+    pub(crate) async fn until_revoked(self, peer: Peer) {
+        // The sender lives as long as `self`.
+        let _ = self.shared.revocations.subscribe().wait_for(|known| known.covers(&peer)).await;
     }
 
     /// Returns a policy without a certificate that only allows connections within this host.

@@ -1,20 +1,35 @@
 //! The TLS handshakes of all connections, and the errors that explain a failed one.
 //!
 //! One port accepts both TLS and plaintext, because root and the server's own user need no
-//! certificate on the same host.
+//! certificate on the same host. gRPC and HTTP servers get their connections from
+//! [`Trust::listen`], and gRPC clients use [`Trust::channel`].
 
-use crate::files::{Configs, Trust};
+use crate::files::{Configs, Trust, UnauthenticatedPermit};
 use crate::role::{Peer, Role, Standing};
-use crate::stream::Stream;
+use crate::stream::{Stream, explain_alert};
 use efc_common::error::Context;
+use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result, Retry};
-use rustls::AlertDescription;
+use http::Uri;
+use hyper_util::rt::TokioIo;
 use std::io;
-use tokio::net::TcpStream;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::task::{self, Poll};
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tonic::transport::{Channel, Endpoint};
 
 /// The first byte of a TLS handshake. None of our plaintext protocols starts with it.
 const TLS_FIRST_BYTE: u8 = 22;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The total time for trying all of a server's addresses.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause after `accept` fails, typically because file descriptors or memory ran out.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 impl Trust {
     /// Secures `socket` if the server's address requires it, and checks that the server has `role`.
@@ -77,11 +92,123 @@ impl Trust {
         let n = socket.peek(&mut first).await.context("read from the peer")?;
         Ok(Some(configs).filter(|_| n == 1 && first[0] == TLS_FIRST_BYTE))
     }
+
+    /// Spawns a task in `tasks` that accepts connections, and yields each one after its handshake.
+    ///
+    /// Peers on other hosts that lack a required certificate are refused, unless
+    /// `allow_unauthenticated` is set.
+    pub fn listen(
+        &self,
+        listener: TcpListener,
+        allow_unauthenticated: bool,
+        tasks: &TaskGroup,
+    ) -> mpsc::Receiver<Stream> {
+        // The server takes each connection immediately, so no queue is needed.
+        let (known, accepted) = mpsc::channel(1);
+        let (trust, group) = (self.clone(), tasks.clone());
+        tasks.spawn(async move {
+            loop {
+                let socket = match listener.accept().await {
+                    Ok((socket, _)) => socket,
+                    Err(e) => {
+                        tracing::warn!(error = %e, "cannot accept a connection; are file descriptors exhausted?");
+                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                        continue;
+                    }
+                };
+                // The peer may already have disconnected.
+                let Ok(ip) = socket.peer_addr().map(|a| a.ip()) else { continue };
+                let Some(permit) = trust.admit(ip) else { continue };
+                let (trust, known) = (trust.clone(), known.clone());
+                group.spawn(async move {
+                    match timeout(HANDSHAKE_TIMEOUT, trust.accept_stream(socket, allow_unauthenticated, permit)).await {
+                        // Sending fails only if the server is shutting down.
+                        Ok(Ok(stream)) => drop(known.send(stream).await),
+                        Ok(Err(e)) if e.is(Kind::PermissionDenied) => trust.refused(Some(ip), &e),
+                        Ok(Err(e)) => tracing::debug!(%ip, error = %e, "a connection failed during its handshake"),
+                        Err(_) => tracing::debug!(%ip, "a connection timed out during its handshake"),
+                    }
+                });
+            }
+        });
+        accepted
+    }
+
+    async fn accept_stream(
+        &self,
+        socket: TcpStream,
+        allow_unauthenticated: bool,
+        permit: UnauthenticatedPermit,
+    ) -> Result<Stream> {
+        // This is best effort. Without `TCP_NODELAY`, small replies wait for an acknowledgement.
+        let _ = socket.set_nodelay(true);
+        let mut stream = self.accept(socket, allow_unauthenticated).await?;
+        if stream.peer().standing == Standing::Unauthenticated && !allow_unauthenticated {
+            return Err(Error::new(Kind::PermissionDenied, "no certificate was presented"));
+        }
+        if matches!(stream.peer().standing, Standing::Unauthenticated | Standing::Revoked) {
+            stream.limit_unauthenticated(permit);
+        }
+        Ok(stream)
+    }
+
+    /// Returns a gRPC channel to a server that must have `role`. It connects on first use.
+    pub fn channel(&self, endpoint: &Endpoint, role: Role) -> Channel {
+        endpoint.connect_with_connector_lazy(Connector { trust: self.clone(), role })
+    }
+
+    async fn connect_stream(&self, uri: Uri, role: Role) -> Result<Stream> {
+        let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
+        let socket = connect_any(host, uri.port_u16().unwrap_or_default()).await?;
+        socket.set_nodelay(true)?;
+        let mut stream = self.connect(socket, role).await?;
+        // In TLS 1.3, a client learns only on its first read that its certificate was rejected, and
+        // the HTTP/2 library would lose that error. So wait for the server's first frame.
+        stream.await_tls_data().await.map_err(handshake_error)?;
+        Ok(stream)
+    }
+}
+
+/// Connects to the first address of `host` that accepts. The timeout is split evenly between the
+/// addresses, so that a dead one cannot use it all.
+async fn connect_any(host: &str, port: u16) -> io::Result<TcpStream> {
+    let addrs: Vec<SocketAddr> = lookup_host((host, port)).await?.collect();
+    let share = CONNECT_TIMEOUT / u32::try_from(addrs.len()).unwrap_or(u32::MAX).max(1);
+    let mut last = io::ErrorKind::NotFound.into();
+    for addr in addrs {
+        match timeout(share, TcpStream::connect(addr)).await {
+            Ok(Ok(socket)) => return Ok(socket),
+            Ok(Err(e)) => last = e,
+            Err(_) => last = io::ErrorKind::TimedOut.into(),
+        }
+    }
+    Err(last)
+}
+
+#[derive(Clone)]
+struct Connector {
+    trust: Trust,
+    role: Role,
+}
+
+impl tower_service::Service<Uri> for Connector {
+    type Response = TokioIo<Stream>;
+    type Error = Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut task::Context<'_>) -> Poll<Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let Connector { trust, role } = self.clone();
+        Box::pin(async move { trust.connect_stream(uri, role).await.map(TokioIo::new) })
+    }
 }
 
 /// Converts a handshake failure to an EFC error. The error is retryable, because another server may
 /// accept the connection, or the certificates may be replaced soon.
-pub(crate) fn handshake_error(e: io::Error) -> Error {
+fn handshake_error(e: io::Error) -> Error {
     use rustls::CertificateError as Bad;
     let e = match explain_alert(e).downcast::<rustls::Error>() {
         Ok(e) => e,
@@ -107,22 +234,6 @@ pub(crate) fn handshake_error(e: io::Error) -> Error {
     };
     let error = Error::new(Kind::PermissionDenied, format!("the peer is not trusted: {why}")).caused_by(e);
     error.with_retry(Retry::Later)
-}
-
-/// Replaces a TLS alert from the peer with an error that explains its cause.
-pub(crate) fn explain_alert(e: io::Error) -> io::Error {
-    let Some(rustls::Error::AlertReceived(alert)) = e.get_ref().and_then(|inner| inner.downcast_ref()) else {
-        return e;
-    };
-    let why = match alert {
-        AlertDescription::CertificateExpired => "our certificate has expired, or the clocks differ",
-        AlertDescription::UnknownCA | AlertDescription::DecryptError => "our certificate is from another authority",
-        AlertDescription::CertificateRequired => "it requires a certificate",
-        AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => "it does not accept our certificate",
-        AlertDescription::AccessDenied => "the role of our certificate is not allowed",
-        other => return io::Error::other(format!("the peer closed the TLS connection: {other:?}")),
-    };
-    io::Error::new(io::ErrorKind::PermissionDenied, format!("the peer refused the connection: {why}"))
 }
 
 #[cfg(test)]

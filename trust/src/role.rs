@@ -11,7 +11,7 @@
 //! The first DNS name outside this domain is the holder's name. A certificate without one is
 //! *shared*, like the one that all workers of a DaemonSet get from a single Secret.
 
-use crate::revocation::Issuance;
+use crate::issuance::Issuance;
 use efc_common::{Error, Kind, Result};
 use rustls::pki_types::{CertificateDer, ServerName};
 use std::fmt;

@@ -19,6 +19,7 @@ use crate::dashboard::Dashboard;
 use crate::lease::LeaseServer;
 use crate::raft::RaftNode;
 use crate::state::{Command, CommandOutcome, State};
+use crate::status::status_reply;
 use crate::telemetry::Telemetry;
 use convert::{check_text, dataset, dataset_wire, registration, worker_id, worker_info};
 use efc_common::id::{Incarnation, SessionId, WorkerId};
@@ -77,29 +78,6 @@ pub(crate) fn ring_reply(s: &State) -> RingReply {
         members: s.workers().filter(|w| w.in_ring()).map(worker_info).collect(),
         cluster: s.cluster().to_string(),
     }
-}
-
-/// Returns the status of this master and its group.
-pub(crate) fn status_reply(node: &RaftNode) -> StatusReply {
-    let view = node.view();
-    node.read(|s| StatusReply {
-        cluster: s.cluster().to_string(),
-        node: view.node,
-        leader: view.leads,
-        leader_node: view.leader.unwrap_or(0),
-        leader_addr: view.leader_addr.unwrap_or_default(),
-        term: view.term,
-        last_log: view.last_log,
-        applied: view.applied,
-        snapshot: view.snapshot,
-        http: String::new(),
-        masters: view.masters,
-        ring_epoch: s.epoch().0,
-        workers: s.workers().filter(|w| w.in_ring()).count() as u64,
-        datasets: s.datasets().len() as u64,
-        sessions: s.sessions().len() as u64,
-        version: env!("CARGO_PKG_VERSION").into(),
-    })
 }
 
 impl MasterService {

@@ -4,8 +4,8 @@
 use crate::dashboard::query::Visit;
 use crate::dashboard::ui::{self, action, cell, count, percent, quoted};
 use crate::dashboard::{Dashboard, Rendered};
-use crate::service::status_reply;
 use crate::state::WorkerRecord;
+use crate::status::status_reply;
 use crate::telemetry::Telemetry;
 use efc_common::units::show_bytes;
 use efc_proto::data::CacheStats;
