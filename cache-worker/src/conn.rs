@@ -14,13 +14,14 @@
 
 use crate::flight::FileVersion;
 use crate::grant::{SourceGrant, is_own_user};
-use crate::server::Server;
+use crate::reply::Replier;
+use crate::server::{REQUESTS_MAX, Server};
 use crate::service::{ReadPlan, file_version};
-use crate::socket::{Outgoing, PayloadPart, WriteHalf};
+use crate::socket::{Outgoing, WriteHalf};
 use crate::source::AttachedSource;
 use crate::store::InsertOptions;
 use bytes::Bytes;
-use efc_common::limit::{ByteBudget, Reservation};
+use efc_common::limit::ByteBudget;
 use efc_common::metrics::counter;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
@@ -37,8 +38,6 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// The maximum number of concurrent requests per connection.
-pub(crate) const REQUESTS_MAX: usize = 64;
 /// The maximum number of reply frames queued for the socket.
 const REPLIES_MAX: usize = 16;
 /// The maximum amount of buffered reply data per connection.
@@ -53,49 +52,6 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for requests that do not specify one.
 const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);
-
-/// Sends the replies to one request.
-#[derive(Clone)]
-pub(crate) struct Replier {
-    out: mpsc::Sender<Outgoing>,
-    request: u64,
-    window: ByteBudget,
-}
-
-impl Replier {
-    /// Queues a reply frame, waiting while the queue is full. `bulk` is the total length of
-    /// `parts`.
-    pub(crate) async fn send(
-        &self,
-        message: &Message,
-        parts: Vec<PayloadPart>,
-        bulk: usize,
-        holds: Vec<Arc<Reservation>>,
-    ) -> Result<()> {
-        let head = frame::encode_head(self.request, 0, message, bulk)?;
-        let gone = |_| Error::new(Kind::Cancelled, "the client has disconnected");
-        self.out.send(Outgoing { head, parts, _holds: holds }).await.map_err(gone)
-    }
-
-    pub(crate) async fn message(&self, message: impl Into<Message>) -> Result<()> {
-        self.send(&message.into(), Vec::new(), 0, Vec::new()).await
-    }
-
-    pub(crate) async fn bulk(&self, message: impl Into<Message>, bulk: Bytes) -> Result<()> {
-        let len = bulk.len();
-        self.send(&message.into(), vec![PayloadPart::Bytes(bulk)], len, Vec::new()).await
-    }
-
-    /// Sends an error reply. Does nothing if the client has disconnected.
-    pub(crate) async fn fail(&self, e: &Error, item: u32) {
-        let _ = self.message(to_fail(e, item)).await;
-    }
-
-    /// Returns the connection's budget for reply data that is buffered until it can be sent.
-    pub(crate) fn window(&self) -> &ByteBudget {
-        &self.window
-    }
-}
 
 /// An attached source, with the terms of its [`SourceGrant`].
 struct GrantedSource {
@@ -262,7 +218,7 @@ impl Conn {
 
     /// Handles a request inline or spawns a task for it. An error closes the connection.
     async fn dispatch(self: &Arc<Self>, head: Head) -> Result<()> {
-        let to = Replier { out: self.out.clone(), request: head.request, window: self.window.clone() };
+        let to = Replier::new(self.out.clone(), head.request, self.window.clone());
         let requested = Duration::from_millis(head.deadline_ms as u64);
         let request_timeout =
             if requested.is_zero() { REQUEST_TIMEOUT_DEFAULT } else { requested.min(REQUEST_TIMEOUT_MAX) };
@@ -327,7 +283,7 @@ impl Conn {
                 let grant = SourceGrant::decide(self.server.datasets(), &self.peer, &a).await?;
                 let source = service.sources.attach(grant.spec, &grant.keys_json, is_own_user(&self.peer)).await?;
                 let source_id = Bytes::copy_from_slice(&source.id.0);
-                self.server.datasets().learn(grant.keep.dataset, &self.server).await;
+                self.server.datasets().learn(grant.keep.dataset, service).await;
                 self.assign_slot(a.slot, GrantedSource { source, keep: grant.keep, is_confined: grant.is_confined })?;
                 to.message(data::Attached { source_id }).await
             }

@@ -5,7 +5,7 @@
 //! each dataset's secret, to encrypt cached data on disk. Finally, it follows the list of datasets
 //! to free the data of those that are deleted.
 
-use crate::server::Server;
+use crate::service::Service;
 use crate::store::{InsertOptions, Store};
 use efc_client::master::MasterClient;
 use efc_common::access::Access;
@@ -137,18 +137,17 @@ impl Datasets {
 
     /// Fetches the list of datasets if the masters' count of `changes` differs from last time.
     /// Cached data that belonged only to deleted datasets is then removed in the background.
-    pub(crate) async fn follow_list(&self, server: &Server, changes: u64) {
-        let (mut listed, latest) = (self.listed.lock().await, Some((server.cluster(), changes)));
-        if *listed != latest && self.fetch_list(server).await {
+    pub(crate) async fn follow_list(&self, service: &Service, cluster: String, changes: u64) {
+        let (mut listed, latest) = (self.listed.lock().await, Some((cluster, changes)));
+        if *listed != latest && self.fetch_list(service).await {
             *listed = latest;
         }
     }
 
     /// Updates the catalog and returns whether that worked. The caller must hold `listed`, so that
     /// an old reply cannot overwrite a newer one.
-    async fn fetch_list(&self, server: &Server) -> bool {
+    async fn fetch_list(&self, service: &Service) -> bool {
         let Some(master) = &self.master else { return false };
-        let service = server.service();
         let list = async {
             let datasets = master.list_datasets().await?;
             // Ask for the cluster afterwards. If the masters have just lost their state, their
@@ -173,13 +172,12 @@ impl Datasets {
     }
 
     /// Learns what the worker needs to cache the data of `dataset`, if the dataset is new to it.
-    pub(crate) async fn learn(&self, dataset: u64, server: &Server) {
-        let service = server.service();
+    pub(crate) async fn learn(&self, dataset: u64, service: &Service) {
         let is_new = || dataset != 0 && !service.fetcher.catalog.lock().has_dataset(dataset);
         let list = async {
             if is_new() {
                 let _turn = self.listed.lock().await;
-                let _ = is_new() && self.fetch_list(server).await;
+                let _ = is_new() && self.fetch_list(service).await;
             }
         };
         let _ = tokio::join!(timeout(MASTER_TIMEOUT, list), self.ensure_secret(dataset, &service.store));

@@ -1,6 +1,6 @@
 //! The cache worker, which stores immutable segments of origin files and serves them to clients.
 //!
-//! - `server` accepts connections, and `conn` reads their requests and writes the replies.
+//! - `listener` accepts connections, and `conn` reads their requests and writes the replies.
 //! - `grant` decides which sources and credentials a caller may use.
 //! - `service` serves each request from the cache or from the origin.
 //! - `flight` and `fetch` fetch missing segments, and `store` caches them in memory and on disk.
@@ -21,9 +21,10 @@ mod fetched;
 mod flight;
 mod grant;
 mod http;
+mod listener;
 mod listing;
 mod membership;
-mod prefetch;
+mod reply;
 mod server;
 mod service;
 mod socket;
@@ -48,11 +49,11 @@ use efc_proto::control::WorkerInfo;
 use efc_proto::telemetry::Reporter;
 use efc_trust::Trust;
 use fetch::Fetcher;
+use listener::{UnixSocketFile, bind_tcp, bind_unix};
 use listing::Listings;
 use membership::Membership;
-use prefetch::Prefetches;
-use server::{Server, UnixSocketFile, bind_tcp, bind_unix};
-use service::Service;
+use server::Server;
+use service::{Prefetches, Service};
 use source::Sources;
 use std::net::SocketAddr;
 use std::path::PathBuf;

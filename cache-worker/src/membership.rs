@@ -102,7 +102,7 @@ impl Membership {
                     // The revocations arrive with the ring.
                     self.master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
                 }
-                self.server.datasets().follow_list(&self.server, reply.datasets).await;
+                self.server.datasets().follow_list(self.server.service(), self.server.cluster(), reply.datasets).await;
                 self.refresh_secrets(|seen| seen != Some(reply.datasets)).await
             }
             Err(e) if e.is(Kind::Stale) || e.is(Kind::NotFound) => {

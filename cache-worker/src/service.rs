@@ -12,12 +12,14 @@
 
 mod fill;
 mod frame;
+mod prefetch;
 
-use crate::conn::Replier;
+pub(crate) use prefetch::Prefetches;
+
 use crate::fetch::Fetcher;
 use crate::flight::{FetchedSegment, FileVersion, Flight, SegmentSource};
 use crate::listing::Listings;
-use crate::prefetch::Prefetches;
+use crate::reply::Replier;
 use crate::socket::PayloadPart;
 use crate::source::{AttachedSource, Sources};
 use crate::store::{InsertOptions, Segment, Store, Tier};

@@ -1,8 +1,8 @@
 //! Loads ranges into the cache for a warm-up. A range counts as loaded only if it is then cached.
 
 use super::{ReadPlan, Service, blocking, file_version};
-use crate::conn::Replier;
 use crate::flight::{FileVersion, Flight, SegmentSource};
+use crate::reply::Replier;
 use crate::source::AttachedSource;
 use crate::store::InsertOptions;
 use efc_common::block::{BLOCK_BYTES, segments};

@@ -7,8 +7,8 @@
 //! On its way to a disk, a file passes through the memory tier like any other. The default eviction
 //! policy keeps hot data there, whereas `lru` moves it to the disk.
 
+use super::Service;
 use crate::flight::{FileVersion, SegmentSource};
-use crate::service::Service;
 use efc_backend::limit::Rates;
 use efc_common::block::{PREFETCH_FILE_BYTES_MAX, segments};
 use efc_common::id::ContentId;
