@@ -20,8 +20,6 @@ pub const BLOCK_BYTES: u32 = 4 * 1024 * 1024;
 pub const PREFETCH_FILE_BYTES_MAX: u64 = 1 << 20;
 /// Granules in a full segment.
 pub const GRANULES_PER_SEGMENT: usize = (SEGMENT_BYTES / GRANULE_BYTES) as usize;
-/// Segments in a full block.
-pub const SEGMENTS_PER_BLOCK: u32 = BLOCK_BYTES / SEGMENT_BYTES;
 /// The maximum file size, about 1 PiB. It follows from 32-bit segment indexes.
 pub const FILE_BYTES_MAX: u64 = SEGMENT_BYTES as u64 * u32::MAX as u64;
 

@@ -50,16 +50,6 @@ pub fn hex(bytes: &[u8]) -> String {
     text
 }
 
-/// Decodes hexadecimal in either case. Returns `None` unless `text` consists of pairs of hex
-/// digits.
-pub fn unhex(text: &str) -> Option<Vec<u8>> {
-    let t = text.as_bytes();
-    if !t.len().is_multiple_of(2) {
-        return None;
-    }
-    t.chunks(2).map(|p| Some((char::from(p[0]).to_digit(16)? * 16 + char::from(p[1]).to_digit(16)?) as u8)).collect()
-}
-
 macro_rules! hash_id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -133,8 +123,6 @@ mod tests {
     #[test]
     fn hex_round_trip() {
         let id = SourceId::of(&[b"x"]);
-        assert_eq!(unhex(&id.to_string()), Some(id.0.to_vec()));
-        assert_eq!(unhex("0"), None);
-        assert_eq!(unhex("zz"), None);
+        assert_eq!(id.to_string(), id.0.map(|byte| format!("{byte:02x}")).concat());
     }
 }
