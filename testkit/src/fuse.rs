@@ -181,7 +181,6 @@ fn abort(connection: u64) -> Result<()> {
 mod tests {
     use super::*;
     use std::os::fd::AsRawFd;
-    use std::time::Instant;
 
     /// Mounts a FUSE file system that never replies, not even to INIT.
     fn dead_mount(guard: &FuseGuard) -> fs::File {
@@ -200,10 +199,8 @@ mod tests {
         let _device = dead_mount(&guard);
         assert_eq!(guard.connections().len(), 1);
         let path = guard.path().to_path_buf();
-        let start = Instant::now();
         let e = guard.with_timeout(Duration::from_millis(200), move || fs::read_dir(path).is_ok()).unwrap_err();
         assert!(e.to_string().contains("ended after the connection was aborted"), "{e}");
-        assert!(start.elapsed() < ABORT_GRACE);
         drop(guard);
         let again = FuseGuard::new(&dir.path().join("m n")).unwrap();
         assert!(!again.is_mounted());

@@ -11,7 +11,7 @@ use efc_common::source::{SecretRef, SourceSpec};
 use efc_common::{Kind, Result};
 use efc_testkit::ganesha::GaneshaOptions;
 use efc_testkit::port::Port;
-use efc_testkit::{Ganesha, scratch};
+use efc_testkit::{Ganesha, assert_in_time, scratch};
 use futures::TryStreamExt;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -109,7 +109,8 @@ async fn calls_time_out_on_a_hung_server_and_work_after_it_resumes() {
         assert_eq!(e.kind(), Kind::Timeout, "{e}");
         assert!(e.context("attempts").is_some(), "{e}");
     }
-    assert!(began.elapsed() >= Duration::from_secs(3) && began.elapsed() < Duration::from_secs(8));
+    assert!(began.elapsed() >= Duration::from_secs(3));
+    assert_in_time("giving up after retry_timeout", began.elapsed(), Duration::from_secs(8));
     rig.server.thaw().expect("thaw");
     assert!(rig.read(&backend, &file).await.expect("read") == rig.data);
 }
@@ -149,7 +150,7 @@ async fn mount_errors_explain_the_cause() {
     let began = Instant::now();
     let e = open(&rig.server.url(), closed.number(), &quick).await.root().await.expect_err("closed");
     assert!(e.is(Kind::Timeout) && e.to_string().contains(&closed.number().to_string()), "{e}");
-    assert!(began.elapsed() < Duration::from_secs(5));
+    assert_in_time("giving up after timeout", began.elapsed(), Duration::from_secs(5));
     let e = open("nfs://no-such-host.invalid/x", 1, &quick).await.root().await.expect_err("no host");
     assert!(e.to_string().contains("no-such-host.invalid"), "{e}");
 }

@@ -9,7 +9,7 @@ use efc_backend::objects::{Condition, DynObjects, Metadata, Objects, UploadId, U
 use efc_common::node::Node;
 use efc_common::source::{Secret, SecretRef, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind};
-use efc_testkit::{Action, BucketQuirk, Fault, OssOptions, OssServer};
+use efc_testkit::{Action, BucketQuirk, Fault, OssOptions, OssServer, assert_in_time};
 use futures::TryStreamExt;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -462,7 +462,8 @@ async fn a_stalled_upload_times_out() {
     let began = Instant::now();
     let e = put_large(&store, 64 << 20).await.expect_err("stalled");
     assert!(e.is(Kind::Timeout), "{e}");
-    assert!((0.9..3.0).contains(&began.elapsed().as_secs_f64()), "{:?}", began.elapsed());
+    assert!(began.elapsed() >= Duration::from_millis(900), "{:?}", began.elapsed());
+    assert_in_time("giving up after timeout", began.elapsed(), Duration::from_secs(3));
 }
 
 #[tokio::test]

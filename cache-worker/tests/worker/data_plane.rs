@@ -11,8 +11,10 @@ use efc_common::{Error, Kind};
 use efc_proto::data;
 use efc_proto::frame::{self, Frame, HEADER_BYTES, Message, PROTOCOL_VERSION};
 use efc_proto::status::from_fail;
+use efc_testkit::assert_in_time;
 use efc_worker::WorkerConfig;
 use efc_worker::store::StoreConfig;
+use futures::FutureExt;
 use std::ops::Range;
 
 use crate::support::*;
@@ -343,7 +345,7 @@ async fn request_times_out_while_the_origin_stalls() {
         Err(e) => e,
     };
     assert!(e.is(Kind::Timeout), "{e}");
-    assert!(began.elapsed() < Duration::from_secs(3));
+    assert_in_time("the request's timeout", began.elapsed(), Duration::from_secs(3));
     // The stall does not block other requests on the connection, so the worker still appears alive.
     c.ping(&me(), Duration::from_secs(3)).await.expect("alive");
     origin.release();
@@ -756,7 +758,7 @@ async fn reads_fail_over_quickly_from_a_misbehaving_owner() {
         }
         // Detecting a silent worker takes twice `hedge_after`. That delay must not apply to each of
         // the 40 reads.
-        assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
+        assert_in_time("failing over for 40 reads", began.elapsed(), Duration::from_secs(3));
         assert_eq!(origin.read_count(), 40);
     }
 }
@@ -792,11 +794,10 @@ async fn restarted_worker_is_used_again() {
     read(&peers, &file, 0..file.size).await.expect("read");
     worker.stop(Duration::ZERO).await;
     assert!(read(&peers, &file, 0..file.size).await.is_err_and(|e| e.is(Kind::Unavailable)));
-    let began = Instant::now();
     for _ in 0..100 {
-        assert!(read(&peers, &file, 0..file.size).await.is_err());
+        let at_once = tokio::task::unconstrained(read(&peers, &file, 0..file.size)).now_or_never();
+        assert!(at_once.is_some_and(|r| r.is_err()), "reads must fail without waiting while the worker is down");
     }
-    assert!(began.elapsed() < Duration::from_millis(200), "reads must fail fast while the worker is down");
     let _again = start(WorkerConfig { listen: addr, ..config("w", memory(64 << 20)) }, &origin).await;
     let back = async {
         while read(&peers, &file, 0..file.size).await.is_err() {

@@ -8,7 +8,7 @@ use efc_common::id::RingEpoch;
 use efc_common::ring::{Member, Ring};
 use efc_common::source::SourceSpec;
 use efc_testkit::process::program;
-use efc_testkit::{Guarded, scratch};
+use efc_testkit::{Guarded, assert_in_time, scratch};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::io::{Read, Write};
@@ -172,7 +172,7 @@ async fn reads_succeed_when_an_owner_is_killed() {
     a.child.kill_hard();
     for r in readers {
         let longest = r.await.expect("reader");
-        assert!(longest < Duration::from_secs(6), "{longest:?}");
+        assert_in_time("the longest read", longest, Duration::from_secs(6));
     }
 }
 
@@ -249,7 +249,7 @@ async fn read_from_a_stalled_origin_times_out() {
     let began = std::time::Instant::now();
     let e = read(&peers, &file, 0..file.size).await.expect_err("the origin is stalled");
     assert!(e.is(efc_common::Kind::Timeout), "{e}");
-    assert!(began.elapsed() < Duration::from_secs(3));
+    assert_in_time("the read's timeout", began.elapsed(), Duration::from_secs(3));
     // Without the fault option, the source gets a separate backend on the same worker. Reading
     // another file through it is not affected by the stalled fetch.
     files.spec.options.clear();

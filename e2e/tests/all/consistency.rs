@@ -1,6 +1,7 @@
 //! Tests the freshness guarantees of docs/SEMANTICS.md while another program changes the bucket.
 
 use efc_e2e::{Cluster, Mount, Source, WorkerSpec, within};
+use efc_testkit::assert_in_time;
 use efc_testkit::oss::{OssOptions, OssServer};
 use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -24,7 +25,7 @@ fn mount(s: &OssServer, consistency: &str) -> Mount {
 fn time_until(what: &str, limit: Duration, mut seen: impl FnMut() -> bool) -> Duration {
     let begun = Instant::now();
     while !seen() {
-        assert!(begun.elapsed() < limit, "{what}: not seen within {limit:?}");
+        assert_in_time(&format!("seeing {what}"), begun.elapsed(), limit);
         std::thread::sleep(Duration::from_millis(20));
     }
     begun.elapsed()
@@ -309,9 +310,9 @@ fn an_open_file_never_mixes_versions() {
     within(TIMEOUT, move || {
         let stale = read_across_a_change(path.clone(), || s.put("b", "big", version(2)));
         assert!(stale, "expected ESTALE, because the old version is neither at the origin nor cached");
-        let begun = Instant::now();
-        time_until("the new version", Duration::from_secs(4), || read(&path).as_deref() == Some(version(2).as_slice()));
-        assert!(begun.elapsed() < Duration::from_secs(4));
+        let limit = Duration::from_secs(4);
+        let took = time_until("the new version", limit, || read(&path).as_deref() == Some(version(2).as_slice()));
+        assert_in_time("reading the new version", took, limit);
     });
     m.unmount().expect("unmount");
 }

@@ -8,7 +8,7 @@ use efc_e2e::tree::listed;
 use efc_e2e::{kill, program, server_of, sized, wait_for, within};
 use efc_testkit::ganesha::GaneshaOptions;
 use efc_testkit::process::Guarded;
-use efc_testkit::{Ganesha, scratch};
+use efc_testkit::{Ganesha, assert_in_time, scratch};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -189,7 +189,7 @@ fn an_efc_runtime_serves_and_its_client_may_be_killed() {
     // The mount process may already have exited after losing its supervisor.
     let _ = kill(server, Signal::SIGKILL);
     let (mut client, took) = r.start_client();
-    assert!(took < REMOUNT_LIMIT, "the mount was back after {took:?}");
+    assert_in_time("mounting again", took, REMOUNT_LIMIT);
     let stopped =
         r.exec(&client, &r.dir.path().join("entrypoint.sh"), &["stop_fuse", &r.mountpoint().display().to_string()]);
     assert!(stopped.status.success(), "{}", String::from_utf8_lossy(&stopped.stderr));

@@ -11,7 +11,7 @@ use efc_common::ring::{Ring, RingKey};
 use efc_e2e::reader::{FileList, ReadLoop, check_all, check_file};
 use efc_e2e::{Cluster, Mount, WorkerSpec, sized, wait_for, within};
 use efc_testkit::process::{Guarded, program, scratch};
-use efc_testkit::{Action, Fault, OssOptions, OssServer, Profile, S3Ro, data};
+use efc_testkit::{Action, Fault, OssOptions, OssServer, Profile, S3Ro, assert_in_time, data};
 use efc_trust::Trust;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -336,7 +336,7 @@ fn reads_time_out_and_succeed_again_when_the_origin_recovers() -> Result<()> {
             // One application read causes up to two kernel reads. If the read-ahead fails, the
             // kernel immediately requests the page itself. Both must fit into one timeout.
             let most = READ_TIMEOUT + READ_TIMEOUT / 10 + Duration::from_secs(1);
-            assert!(begun.elapsed() < most, "{action:?}: EIO after {:?}", begun.elapsed());
+            assert_in_time(&format!("EIO after {action:?}"), begun.elapsed(), most);
         }
         server.clear_faults();
         let (root, list) = (m.path.clone(), files.clone());

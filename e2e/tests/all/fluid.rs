@@ -18,7 +18,7 @@ use efc_e2e::{Cluster, Mount, Pki, WorkerSpec, kill, program, server_of, sized, 
 use efc_testkit::ganesha::GaneshaOptions;
 use efc_testkit::oss::{Identity, OssOptions, OssServer};
 use efc_testkit::process::Guarded;
-use efc_testkit::{Ganesha, scratch};
+use efc_testkit::{Ganesha, assert_in_time, scratch};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -287,7 +287,7 @@ fn a_cache_runtime_serves_loads_scales_and_reports() {
         .expect(name);
         let begun = Instant::now();
         let message = r.exec_json(name, &["fluid", "report-summary"]).expect("summary");
-        assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+        assert_in_time("the summary", begun.elapsed(), Duration::from_secs(1));
         let total = format!("{:.2}MiB", all as f64 / f64::from(1 << 20));
         assert_eq!(
             (&message["fileNum"], &message["ufsTotal"]),

@@ -6,7 +6,7 @@
 
 use efc_e2e::{Cluster, EVENTS_TOKEN, Mount, Source, WorkerSpec, metric, wait_for, within};
 use efc_testkit::oss::{Action, Fault, OssOptions, OssServer};
-use efc_testkit::{Ganesha, scratch};
+use efc_testkit::{Ganesha, assert_in_time, scratch};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
@@ -572,7 +572,7 @@ fn a_change_does_not_outlive_its_lease() {
         file.write_all_at(b"during", 0).expect_err("the write must fail before the lease expires");
         (file, begun.elapsed())
     });
-    assert!(took < Duration::from_secs(10), "the lease lasts 10 s, but the write took {took:?}");
+    assert_in_time("failing a write within its lease", took, Duration::from_secs(10));
     server.thaw().expect("thaw");
     cluster.start_masters().expect("master");
     within(TIMEOUT, move || {

@@ -2,7 +2,7 @@
 //! each user gets a bind mount of a subdirectory.
 
 use efc_e2e::{Cluster, WorkerSpec, program, sized, wait_for, within};
-use efc_testkit::scratch;
+use efc_testkit::{assert_in_time, scratch};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -203,7 +203,7 @@ fn a_shared_mount_is_not_duplicated_and_does_not_block_new_users() {
     wait_for("the end", TIMEOUT, || Ok(mounted(node.run.path()).is_empty())).expect("unmounted");
     let begun = Instant::now();
     assert_success(&node.mount("/", &one, "ro"));
-    assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
+    assert_in_time("mounting beside a private copy", begun.elapsed(), Duration::from_secs(15));
     read(&one);
     drop(copy);
 

@@ -79,6 +79,7 @@ mod tests {
     use super::*;
     use efc_backend::connect::connect_counted;
     use efc_common::source::{SecretRef, SourceSpec};
+    use futures::FutureExt;
 
     #[tokio::test]
     async fn cached_result_is_returned_during_a_refresh() {
@@ -93,8 +94,8 @@ mod tests {
         assert_eq!(one.total_bytes, other.total_bytes, "concurrent calls should share one result");
         tokio::time::sleep(FRESH_AGE).await;
         let begun = Instant::now();
-        assert_eq!(capacity.get().await.expect("space").total_bytes, one.total_bytes);
-        assert!(begun.elapsed() < Duration::from_millis(400), "{:?}", begun.elapsed());
+        let at_once = capacity.get().now_or_never().expect("the call should not wait for the origin");
+        assert_eq!(at_once.expect("space").total_bytes, one.total_bytes);
         drop(capacity.refreshing.lock().await);
         let (at, _) = capacity.last.lock().expect("cached result");
         assert!(at > begun, "the result should have been refreshed");

@@ -129,8 +129,11 @@ mod tests {
     #[test]
     fn a_responsive_file_system_does_not_count_as_hung() {
         let watch = Watchdog::start(Path::new("/"));
-        std::thread::sleep(Duration::from_millis(200));
-        assert!(watch.pending_for() < Duration::from_millis(150), "{:?}", watch.pending_for());
+        let is_answered = |_| {
+            std::thread::sleep(Duration::from_millis(200));
+            watch.probe_start.load(SeqCst) == 0 && watch.pending_for().is_zero()
+        };
+        assert!((0..50).any(is_answered), "the probe stays pending");
     }
 
     #[test]

@@ -7,7 +7,7 @@ use super::write::KEYS;
 use efc_e2e::load::TIMEOUT;
 use efc_e2e::{Cluster, Mount, WorkerSpec, wait_for, within};
 use efc_testkit::oss::{Identity, OssOptions, OssServer};
-use efc_testkit::scratch;
+use efc_testkit::{assert_in_time, scratch};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs::{self, File};
@@ -269,7 +269,10 @@ fn rate_limits_can_be_changed_at_runtime() {
         began.elapsed().as_secs_f64()
     };
     let (unlimited, limited) = (0.0..2.0, 2.9..30.0);
-    let checked = |took: f64, wanted: &Range<f64>| assert!(wanted.contains(&took), "{took} s is not in {wanted:?}");
+    let checked = |took: f64, wanted: &Range<f64>| {
+        assert!(took >= wanted.start, "{took} s is too fast for the limit");
+        assert_in_time("moving 4 MiB", Duration::from_secs_f64(took), Duration::from_secs_f64(wanted.end));
+    };
     checked(read(0), &unlimited);
     checked(written("w0"), &unlimited);
     // The mount process limits writes, and the worker limits reads.

@@ -2,6 +2,7 @@
 
 use efc_e2e::load::{Load, TIMEOUT};
 use efc_e2e::{Cluster, Mount, WorkerSpec, wait_for, within};
+use efc_testkit::assert_in_time;
 use efc_testkit::oss::{OssOptions, OssServer};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -115,7 +116,7 @@ fn a_mount_process_that_hangs_is_replaced() {
     load.advance(20);
     let begun = load.hang(&r.mount, 20);
     println!("replaced after {:?}, longest step {:?}", begun.elapsed(), load.finish());
-    assert!(begun.elapsed() < Duration::from_secs(12), "{:?}", begun.elapsed());
+    assert_in_time("replacing a hung process", begun.elapsed(), Duration::from_secs(12));
     r.mount.finish(&["the mount process is gone", "does not answer"]).expect("log");
 }
 

@@ -7,7 +7,7 @@ use super::upgrade::{efc_fuse, upgrade};
 use super::write::{TestOrigin, WriteFixture, rig};
 use efc_e2e::load::TIMEOUT;
 use efc_e2e::{Mount, program, wait_for, within};
-use efc_testkit::scratch;
+use efc_testkit::{assert_in_time, scratch};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::libc;
 use nix::sys::signal::Signal;
@@ -200,7 +200,7 @@ fn check_open_handles_survive(origin: &str) {
             fs::write(other.join(format!("{way:?}")), "leases pass on").expect("write");
             begun.elapsed()
         });
-        assert!(took < LEASE_OVER, "{way:?}: {took:?}");
+        assert_in_time(&format!("passing on the lease after {way:?}"), took, LEASE_OVER);
     }
     within(TIMEOUT, move || {
         open.listed.extend(open.listing.by_ref().map(name));
@@ -245,7 +245,7 @@ fn check_loss_of_both_processes(origin: &str) {
             std::thread::sleep(Duration::from_millis(100));
             took = begun.elapsed();
         }
-        assert!(took < LEASE_OVER, "{took:?}");
+        assert_in_time("passing on the leases and locks", took, LEASE_OVER);
     });
     let wanted = (!matches!(r.origin, TestOrigin::Bucket(_))).then(|| b"before".to_vec());
     assert_eq!(stored(&r.origin).filter(|b| !b.is_empty()), wanted);

@@ -5,7 +5,7 @@ use super::upgrade::history;
 use efc_e2e::load::{Load, LoadStep, TIMEOUT};
 use efc_e2e::{Cluster, Mount, Source, WorkerSpec, sized, within};
 use efc_testkit::oss::{OssOptions, OssServer};
-use efc_testkit::{Ganesha, scratch};
+use efc_testkit::{Ganesha, assert_in_time, scratch};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -417,7 +417,7 @@ fn mapped(origin: &str, more: &[&str]) {
     r.mount.kill_server();
     within(TIMEOUT, move || {
         let shortened = shortened.join().expect("no error");
-        assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
+        assert_in_time("the interrupted truncation", begun.elapsed(), Duration::from_secs(3));
         kept.close();
         shortened.close();
         Mapped::check(&others.join("kept"), Mapped::LEN);
@@ -440,7 +440,7 @@ fn a_mount_process_that_hangs_is_replaced_and_its_locks_are_kept() {
     load.advance(50);
     let begun = load.hang(&r.mount, 50);
     println!("replaced after {:?}, longest step {:?}", begun.elapsed(), load.finish());
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+    assert_in_time("replacing a hung process", begun.elapsed(), Duration::from_secs(10));
     // The supervisor saved the stacks of the hung process.
     let event = history(&r.mount).pop().expect("an event");
     let text = event["text"].as_str().expect("text");

@@ -28,18 +28,19 @@ fn newer(dir: &Path) -> PathBuf {
 
 /// Retries a call as kubelet does while the driver or the node supervisor is unavailable.
 async fn until_done<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> T {
-    let begun = std::time::Instant::now();
-    loop {
-        match call().await {
-            Ok(done) => return done,
-            Err(e) => {
-                let is_transient =
-                    matches!(e.code(), Code::Unavailable | Code::Aborted | Code::Unknown | Code::Cancelled);
-                assert!(is_transient && begun.elapsed() < TIMEOUT, "{e}");
-            }
+    let mut last = None;
+    let retries = async {
+        loop {
+            let e = match call().await {
+                Ok(done) => return done,
+                Err(e) => last.insert(e),
+            };
+            assert!(matches!(e.code(), Code::Unavailable | Code::Aborted | Code::Unknown | Code::Cancelled), "{e}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    };
+    let done = tokio::time::timeout(TIMEOUT, retries).await;
+    done.unwrap_or_else(|_| panic!("the call never succeeded: {last:?}"))
 }
 
 /// Publishes and unpublishes a volume while the driver is killed at a random moment.

@@ -9,7 +9,7 @@ use efc_e2e::net::Lan;
 use efc_e2e::{Caller, Cluster, Pki, WorkerSpec, kill, program, server_of, sized, wait_for, within};
 use efc_testkit::oss::{OssOptions, OssServer};
 use efc_testkit::process::Guarded;
-use efc_testkit::{Ganesha, scratch};
+use efc_testkit::{Ganesha, assert_in_time, scratch};
 use nix::sys::signal::Signal;
 use rand::Rng;
 use std::collections::HashMap;
@@ -122,7 +122,7 @@ async fn programs_do_not_notice_that_their_sidecar_is_killed() {
     let last = at.join("last");
     within(TIMEOUT, move || fs::write(last, "written at the end").expect("write"));
     let took = stop(&mut sidecar);
-    assert!(took < EXIT_LIMIT, "the sidecar took {took:?} to end");
+    assert_in_time("the sidecar's exit", took, EXIT_LIMIT);
     assert_eq!(fs::read_to_string(data.path().join("last")).expect("at the source"), "written at the end");
     kubelet.unpublish(&volume, pod.name).await.expect("unpublish");
     kubelet.unstage(&volume).await.expect("unstage");
@@ -157,7 +157,7 @@ async fn write_to_bucket(server: &OssServer) {
     within(TIMEOUT, move || fs::write(file, vec![7; 3 << 20]).expect("write"));
     // With `writeback`, the upload may still be pending when the sidecar is stopped.
     let took = stop(&mut sidecar);
-    assert!(took < EXIT_LIMIT, "the sidecar took {took:?} to end");
+    assert_in_time("the sidecar's exit", took, EXIT_LIMIT);
     assert_eq!(server.get("b", b"f").map(|bytes| bytes.len()), Some(3 << 20));
 
     // If the container was only restarted, the pod's mount must still work.

@@ -13,6 +13,7 @@ use efc_proto::control::LeaseClientMessage;
 use efc_proto::control::leases_client::LeasesClient;
 use efc_proto::lease::{ClientMessage, up_to_wire};
 use efc_proto::status::from_status;
+use efc_testkit::assert_in_time;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
@@ -160,7 +161,7 @@ async fn an_exclusive_lease_blocks_others_until_it_is_released() {
     let began = Instant::now();
     b.link.close().await;
     a.granted().await;
-    assert!(began.elapsed() < LEASE / 2, "{:?}", began.elapsed());
+    assert_in_time("passing on a closed session's lease", began.elapsed(), LEASE / 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -178,7 +179,8 @@ async fn a_silent_session_is_fenced_and_loses_its_lease() {
     assert!(a.tasks.shutdown(TIMEOUT).await);
     b.granted().await;
     let took = began.elapsed();
-    assert!(took > LEASE / 2 && took < 3 * LEASE, "{took:?}");
+    assert!(took > LEASE / 2, "{took:?}");
+    assert_in_time("the expiry of a silent session's lease", took, 3 * LEASE);
     let open = g.client().list_sessions().await.expect("list");
     assert!(open.iter().all(|s| s.session != a.session.0) && open.len() == 2, "{open:?}");
     let again = g.client().open_session("c", "d", Some((a.session, a.incarnation)), true).await;

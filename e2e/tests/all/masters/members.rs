@@ -7,6 +7,7 @@ use efc_common::Kind;
 use efc_common::id::{Incarnation, RingEpoch, SessionId};
 use efc_common::task::TaskGroup;
 use efc_proto::control::{RegisterWorkerReply, RegisterWorkerRequest, WorkerLoad, WorkerState};
+use efc_testkit::assert_in_time;
 use std::time::Duration;
 
 async fn register(c: &MasterClient, id: &str) -> RegisterWorkerReply {
@@ -165,5 +166,5 @@ async fn a_ring_poll_waits_for_a_change() {
     assert_eq!((r.epoch, r.cluster), (1, cluster.clone()));
     let (r, _) = tokio::join!(c.get_ring(RingEpoch(1), &cluster, Duration::from_secs(20)), register(&c, "b"));
     assert_eq!(r.expect("ring").epoch, 2);
-    assert!(began.elapsed() < Duration::from_secs(10));
+    assert_in_time("answering the polls that need not wait", began.elapsed(), Duration::from_secs(10));
 }
