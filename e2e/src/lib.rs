@@ -20,14 +20,15 @@ pub mod tree;
 pub use caller::Caller;
 pub use cluster::{Cluster, EVENTS_TOKEN, Master, Pki, Worker, WorkerSpec, metric};
 pub use mount::Mount;
-pub use source::Source;
+pub use source::{Source, s3_with_bucket};
 
 pub use efc_testkit::process::program;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 /// How long a process may take to report that it is ready.
@@ -84,6 +85,33 @@ pub fn wait_for(what: &str, timeout: Duration, mut done: impl FnMut() -> Result<
 /// Panics if the tool is missing.
 pub fn tool(name: &str) -> PathBuf {
     efc_testkit::venv::tool(name).expect("a test tool")
+}
+
+/// Runs a command that must succeed, and returns its output.
+///
+/// # Panics
+/// Panics if the command cannot start or fails. The message includes its output.
+#[track_caller]
+pub fn run(command: &mut Command) -> Output {
+    // A missing working directory also prevents the start, and the message shows that directory.
+    let out = command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"));
+    let (stdout, stderr) = (String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
+    assert!(out.status.success(), "{command:?}: {}\n{stdout}{stderr}", out.status);
+    out
+}
+
+/// Like [`run`], with `dir` as the working directory and the home directory.
+#[track_caller]
+pub fn run_in(dir: &Path, program: impl AsRef<std::ffi::OsStr>, args: &[&str]) -> Output {
+    run(Command::new(program).args(args).current_dir(dir).env("HOME", dir))
+}
+
+/// Lazily unmounts everything below `dir`, to clean up after a test. Ignores errors.
+pub fn unmount_below(dir: &Path) {
+    let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    for mountpoint in table.lines().filter_map(|l| l.split(' ').nth(4)).filter(|p| Path::new(p).starts_with(dir)) {
+        let _ = Command::new("timeout").args(["10", "umount", "-l", mountpoint]).output();
+    }
 }
 
 /// Runs `work` on a new thread and panics if it takes longer than `timeout`.

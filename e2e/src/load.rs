@@ -1,12 +1,11 @@
 //! Workloads that keep running on a mount while a test kills EFC processes.
 
-use crate::{Mount, tool, wait_for, within};
+use crate::{Mount, run_in, tool, wait_for, within};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -92,21 +91,13 @@ impl Load {
     }
 }
 
-fn run(dir: &Path, program: &Path, args: &[&str]) {
-    let out = Command::new(program).args(args).current_dir(dir).env("HOME", dir).output();
-    // A missing working directory also causes this error, so the message names the directory.
-    let out = out.unwrap_or_else(|e| panic!("{} {args:?} in {}: {e}", program.display(), dir.display()));
-    let text = [out.stdout, out.stderr].concat();
-    assert!(out.status.success(), "{} {args:?}: {}", program.display(), String::from_utf8_lossy(&text));
-}
-
 /// Returns a step that runs `fsx`, a tool that reads, writes, truncates and maps one file at random
 /// and compares the file with a copy.
 pub fn fsx(path: PathBuf, seed: u32) -> LoadStep {
     let mut seed = seed;
     Box::new(move || {
         seed += 1;
-        run(&path, &tool("fsx"), &["-N", "1500", "-S", &seed.to_string(), "fsx"]);
+        run_in(&path, tool("fsx"), &["-N", "1500", "-S", &seed.to_string(), "fsx"]);
     })
 }
 
@@ -114,7 +105,7 @@ pub fn fsx(path: PathBuf, seed: u32) -> LoadStep {
 pub fn fio(path: PathBuf) -> LoadStep {
     Box::new(move || {
         let args = "--name=v --rw=randrw --bs=4k-64k --size=2m --numjobs=2 --verify=crc32c --verify_fatal=1 --end_fsync=1 --do_verify=1 --group_reporting";
-        run(&path, Path::new("fio"), &args.split(' ').collect::<Vec<_>>());
+        run_in(&path, "fio", &args.split(' ').collect::<Vec<_>>());
     })
 }
 
@@ -127,7 +118,7 @@ pub fn git(path: PathBuf) -> LoadStep {
         fs::create_dir(&repo).expect("mkdir");
         let git = |args: &[&str]| {
             let who = ["-c", "user.name=efc", "-c", "user.email=efc@localhost", "-c", "init.defaultBranch=main"];
-            run(&repo, Path::new("git"), &[&who[..], args].concat());
+            run_in(&repo, "git", &[&who[..], args].concat());
         };
         git(&["init", "-q"]);
         for i in 0..30 {
@@ -151,10 +142,10 @@ pub fn tar(path: PathBuf, scratch_dir: PathBuf) -> LoadStep {
     for i in 0..150 {
         fs::write(scratch_dir.join(format!("t/f{i}")), vec![i as u8; i * 40]).expect("write");
     }
-    run(&scratch_dir, Path::new("tar"), &["cf", "t.tar", "t"]);
+    run_in(&scratch_dir, "tar", &["cf", "t.tar", "t"]);
     Box::new(move || {
-        run(&path, Path::new("tar"), &["xf", scratch_dir.join("t.tar").to_str().expect("utf8")]);
-        run(&scratch_dir, Path::new("diff"), &["-r", "t", path.join("t").to_str().expect("utf8")]);
+        run_in(&path, "tar", &["xf", scratch_dir.join("t.tar").to_str().expect("utf8")]);
+        run_in(&scratch_dir, "diff", &["-r", "t", path.join("t").to_str().expect("utf8")]);
         fs::remove_dir_all(path.join("t")).expect("rm -r");
     })
 }

@@ -5,6 +5,16 @@ use efc_testkit::oss::{OssOptions, OssServer};
 use efc_testkit::{Ganesha, S3Target, scratch};
 use tempfile::TempDir;
 
+/// Starts an S3 server with the empty bucket `b`.
+///
+/// # Panics
+/// Panics if the server does not start.
+pub fn s3_with_bucket() -> OssServer {
+    let server = OssServer::start_with(OssOptions::s3()).expect("server");
+    server.create_bucket("b");
+    server
+}
+
 /// A directory, NFS export or bucket, together with the cluster that coordinates its mounts.
 pub struct Source {
     /// A cluster of one master and one worker.
@@ -24,11 +34,7 @@ impl Source {
     /// Panics if a server does not start.
     pub fn new(kind: &str) -> Source {
         let dir = scratch("source").expect("scratch");
-        let s3 = (kind == "s3").then(|| {
-            let server = OssServer::start_with(OssOptions::s3()).expect("server");
-            server.create_bucket("b");
-            server
-        });
+        let s3 = (kind == "s3").then(s3_with_bucket);
         let worker = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
         Source {
             cluster: Cluster::start(1, &[worker]).expect("cluster"),

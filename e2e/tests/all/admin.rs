@@ -1,7 +1,7 @@
 //! Tests the administrative commands of `efc` against real masters and workers.
 
 use anyhow::{Context, Result};
-use efc_e2e::{Cluster, Mount, WorkerSpec, program, wait_for, within};
+use efc_e2e::{Cluster, Mount, WorkerSpec, program, s3_with_bucket, wait_for, within};
 use efc_testkit::data::make_flat;
 use efc_testkit::process::scratch;
 use efc_testkit::{OssOptions, OssServer};
@@ -299,8 +299,7 @@ fn a_dataset_is_ready_only_if_its_source_opens() -> Result<()> {
 
 #[test]
 fn warming_a_bucket_costs_one_list_per_directory_and_one_get_per_block() -> Result<()> {
-    let store = OssServer::start_with(OssOptions::s3())?;
-    store.create_bucket("b");
+    let store = s3_with_bucket();
     for i in 0..50 {
         store.put("b", format!("dir/f{i:02}"), vec![i as u8; 100]);
     }

@@ -4,8 +4,7 @@
 //! failures must match exactly, so a listed test that passes is an error too. The table in
 //! `docs/SEMANTICS.md` is checked against the same results.
 
-use efc_e2e::{Mount, sized, tool, within};
-use efc_testkit::oss::{OssOptions, OssServer};
+use efc_e2e::{Mount, s3_with_bucket, sized, tool, within};
 use efc_testkit::{Ganesha, scratch};
 use std::path::Path;
 use std::process::Command;
@@ -37,8 +36,7 @@ fn rig(origin: &str) -> ConformanceFixture {
 }
 
 fn rig_s3() -> ConformanceFixture {
-    let server = OssServer::start_with(OssOptions::s3()).expect("server");
-    server.create_bucket("b");
+    let server = s3_with_bucket();
     let endpoint = format!("endpoint={}", server.endpoint());
     let options = ["rw", "cache_memory=64MiB", "umask=000", &endpoint];
     let mount = Mount::start("s3://b/top", &options, &server.target().env()).expect("mount");

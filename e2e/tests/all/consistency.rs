@@ -1,19 +1,13 @@
 //! Tests the freshness guarantees of docs/SEMANTICS.md while another program changes the bucket.
 
-use efc_e2e::{Cluster, Mount, Source, WorkerSpec, within};
+use efc_e2e::{Cluster, Mount, Source, WorkerSpec, s3_with_bucket, within};
 use efc_testkit::assert_in_time;
-use efc_testkit::oss::{OssOptions, OssServer};
+use efc_testkit::oss::OssServer;
 use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-fn server() -> OssServer {
-    let s = OssServer::start_with(OssOptions::s3()).expect("server");
-    s.create_bucket("b");
-    s
-}
 
 fn mount(s: &OssServer, consistency: &str) -> Mount {
     let (endpoint, consistency) = (format!("endpoint={}", s.endpoint()), format!("consistency={consistency}"));
@@ -37,7 +31,7 @@ fn read(path: &Path) -> Option<Vec<u8>> {
 
 #[test]
 fn changes_are_seen_within_the_ttl() {
-    let s = server();
+    let s = s3_with_bucket();
     s.put("b", "d/old", "one");
     s.put("b", "d/gone", "x");
     let m = mount(&s, "ttl=2");
@@ -63,7 +57,7 @@ fn changes_are_seen_within_the_ttl() {
 /// A new mount must not use a listing that the worker cached for another mount just before.
 #[test]
 fn a_new_mount_sees_everything_that_existed_when_it_started() {
-    let s = server();
+    let s = s3_with_bucket();
     s.put("b", "d/old", "x");
     let cluster =
         Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }]).expect("cluster");
@@ -102,7 +96,7 @@ fn a_new_mount_sees_everything_that_existed_when_it_started() {
 
 #[test]
 fn a_read_only_mount_shows_the_attributes_that_others_store() {
-    let s = server();
+    let s = s3_with_bucket();
     for i in 0..200 {
         s.put("b", format!("uploaded/{i}"), "x");
     }
@@ -153,7 +147,7 @@ fn a_read_only_mount_shows_the_attributes_that_others_store() {
 /// `efc refresh` makes external changes visible long before the TTL expires.
 #[test]
 fn refresh_shows_external_changes() {
-    let s = server();
+    let s = s3_with_bucket();
     s.put("b", "d/f", "one");
     s.put("b", "d/sub/g", "one");
     let m = mount(&s, "ttl=3600");
@@ -181,7 +175,7 @@ fn refresh_shows_external_changes() {
 
 #[test]
 fn refresh_expires_absent_names_after_the_directory_has_changed() {
-    let s = server();
+    let s = s3_with_bucket();
     s.put("b", "d/f", "one");
     let m = mount(&s, "ttl=3600,rw");
     let dir = m.path.join("d");
@@ -198,7 +192,7 @@ fn refresh_expires_absent_names_after_the_directory_has_changed() {
 
 #[test]
 fn refresh_shows_a_new_mode_of_unchanged_content() {
-    let s = server();
+    let s = s3_with_bucket();
     s.put("b", "d/f", "same");
     let (m, other) = (mount(&s, "ttl=3600,rw"), mount(&s, "ttl=3600,rw"));
     let (here, there) = (m.path.join("d"), other.path.join("d"));
@@ -254,7 +248,7 @@ fn the_time_of_a_listed_directory_moves_with_its_names() {
 
 #[test]
 fn an_immutable_mount_never_revalidates() {
-    let s = server();
+    let s = s3_with_bucket();
     s.put("b", "f", "one");
     let m = mount(&s, "immutable");
     let path = m.path.join("f");
@@ -300,7 +294,7 @@ fn read_across_a_change(path: PathBuf, change: impl FnOnce()) -> bool {
 
 #[test]
 fn an_open_file_never_mixes_versions() {
-    let s = server();
+    let s = s3_with_bucket();
     s.put("b", "big", version(1));
     // Disable read-ahead, so that most of the file is still uncached when it changes.
     let (endpoint, keys) = (format!("endpoint={}", s.endpoint()), s.target());
@@ -319,7 +313,7 @@ fn an_open_file_never_mixes_versions() {
 
 #[test]
 fn an_open_directory_keeps_its_snapshot() {
-    let s = server();
+    let s = s3_with_bucket();
     for i in 0..3000 {
         s.put("b", format!("d/{i:05}"), "x");
     }

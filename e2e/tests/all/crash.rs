@@ -12,8 +12,8 @@
 //!
 //! The last tests kill the application instead, while the store does not respond.
 
-use efc_e2e::{Caller, Cluster, Mount, WorkerSpec, sized, wait_for, within};
-use efc_testkit::oss::{OssOptions, OssServer};
+use efc_e2e::{Caller, Cluster, Mount, WorkerSpec, s3_with_bucket, sized, wait_for, within};
+use efc_testkit::oss::OssServer;
 use efc_testkit::{Action, Fault};
 use nix::sys::signal::Signal;
 use std::fs::{self, File, OpenOptions};
@@ -136,8 +136,7 @@ struct InterruptedChange {
 
 #[test]
 fn killing_a_mount_at_any_step_leaves_the_old_or_the_new_state() {
-    let s = OssServer::start_with(OssOptions::s3()).expect("server");
-    s.create_bucket("b");
+    let s = s3_with_bucket();
     let worker = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
     let cluster = Cluster::start(1, &[worker]).expect("cluster");
     let (masters, endpoint) = (cluster.option(), format!("endpoint={}", s.endpoint()));
@@ -221,8 +220,7 @@ const KILL_WINDOW: Duration = Duration::from_millis(700);
 
 /// Kills `victim` at every `stride`-th step of each kind of change.
 fn kill_at_steps(victim: Victim, stride: u64, warnings: &[&str]) {
-    let mut s = OssServer::start_with(OssOptions::s3()).expect("server");
-    s.create_bucket("b");
+    let mut s = s3_with_bucket();
     let worker = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
     let masters = if victim == Victim::Leader { 3 } else { 1 };
     let mut cluster = Cluster::start(masters, &[worker]).expect("cluster");
@@ -339,8 +337,7 @@ fn writes_survive_a_leader_crash_at_any_step() {
 
 /// Mounts a bucket in which each of `dirs` has a file `f`.
 fn mount_with_files(dirs: &[&str], options: &[&str]) -> (OssServer, Mount) {
-    let s = OssServer::start_with(OssOptions::s3()).expect("server");
-    s.create_bucket("b");
+    let s = s3_with_bucket();
     dirs.iter().for_each(|dir| s.put("b", format!("{dir}/f"), "old"));
     let endpoint = format!("endpoint={}", s.endpoint());
     let options = [&[&endpoint, "rw", "prefetch=off", "cache_memory=64MiB"], options].concat();

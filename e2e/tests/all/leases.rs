@@ -4,8 +4,8 @@
 //! one grant per directory and sends no requests once its caches are warm. Changes by one mount are
 //! visible to the others. A change in flight is abandoned when its lease expires.
 
-use efc_e2e::{Cluster, EVENTS_TOKEN, Mount, Source, WorkerSpec, metric, wait_for, within};
-use efc_testkit::oss::{Action, Fault, OssOptions, OssServer};
+use efc_e2e::{Cluster, EVENTS_TOKEN, Mount, Source, WorkerSpec, metric, s3_with_bucket, wait_for, within};
+use efc_testkit::oss::{Action, Fault, OssServer};
 use efc_testkit::{Ganesha, assert_in_time, scratch};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -56,8 +56,7 @@ fn warm(m: &Mount) -> BTreeMap<String, u64> {
 
 #[test]
 fn warm_reads_are_served_from_the_kernel_cache() {
-    let s = OssServer::start_with(OssOptions::s3()).expect("server");
-    s.create_bucket("b");
+    let s = s3_with_bucket();
     for d in 0..DIRS {
         (0..FILES).for_each(|f| s.put("b", format!("d{d}/f{f}"), content(d, f)));
     }
@@ -94,8 +93,7 @@ fn warm_reads_are_served_from_the_kernel_cache() {
 /// the new directory immediately, even if the parent's listing is already cached.
 #[test]
 fn a_directory_mounted_before_it_exists_appears_in_a_mount_of_its_parent() {
-    let s = OssServer::start_with(OssOptions::s3()).expect("server");
-    s.create_bucket("b");
+    let s = s3_with_bucket();
     let cluster =
         Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }]).expect("cluster");
     let (masters, endpoint) = (cluster.option(), format!("endpoint={}", s.endpoint()));
@@ -119,8 +117,7 @@ fn a_directory_mounted_before_it_exists_appears_in_a_mount_of_its_parent() {
 
 /// Mounts a bucket twice, and runs `test` with the paths of the directory `d` in both mounts.
 fn with_a_shared_directory(test: impl FnOnce(&OssServer, &Path, &Path) + Send + 'static) {
-    let s = OssServer::start_with(OssOptions::s3()).expect("server");
-    s.create_bucket("b");
+    let s = s3_with_bucket();
     let cluster =
         Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }]).expect("cluster");
     let (masters, endpoint) = (cluster.option(), format!("endpoint={}", s.endpoint()));
@@ -379,8 +376,7 @@ fn a_working_directory_follows_renames_over_nfs() {
 
 #[test]
 fn a_working_directory_follows_renames_over_s3() {
-    let s = OssServer::start_with(OssOptions::s3()).expect("server");
-    s.create_bucket("b");
+    let s = s3_with_bucket();
     follow_a_renamed_directory(
         "s3://b",
         &[&format!("endpoint={}", s.endpoint()), "region=us-east-1"],
@@ -502,8 +498,7 @@ fn buffered_writers_on_two_mounts_see_each_other() {
 /// External changes to a bucket take up to a minute to appear, unless the store sends an event.
 #[test]
 fn bucket_events_make_external_changes_visible_immediately() {
-    let s = OssServer::start_with(OssOptions::s3()).expect("server");
-    s.create_bucket("b");
+    let s = s3_with_bucket();
     s.put("b", "m/d/old", "one");
     let worker = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
     let cluster = Cluster::start(3, &[worker]).expect("cluster");

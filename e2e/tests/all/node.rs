@@ -4,7 +4,7 @@
 //! Such a mount survives even if its own supervisor and its mount process die together. It also
 //! survives the death of the node supervisor.
 
-use efc_e2e::{Cluster, WorkerSpec, program, wait_for, within};
+use efc_e2e::{Cluster, WorkerSpec, program, unmount_below, wait_for, within};
 use efc_testkit::process::Guarded;
 use efc_testkit::scratch;
 use nix::sys::signal::{Signal, kill};
@@ -30,12 +30,7 @@ struct SupervisedHost {
 impl Drop for SupervisedHost {
     fn drop(&mut self) {
         // After a panic, detach all remaining mounts so that nothing blocks on them.
-        let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        for mountpoint in
-            text.lines().filter_map(|l| l.split(' ').nth(4)).filter(|p| Path::new(p).starts_with(self.run.path()))
-        {
-            let _ = Command::new("timeout").args(["10", "umount", "-l", mountpoint]).output();
-        }
+        unmount_below(self.run.path());
         for pid in processes(self.run.path()) {
             let _ = Command::new("kill").args(["-9", &pid.to_string()]).output();
         }

@@ -1,12 +1,11 @@
 //! Runs real programs such as Git, SQLite, tar and rsync on read-write mounts of each kind of
 //! origin.
 
-use efc_e2e::{Mount, sized, within};
-use efc_testkit::oss::{OssOptions, OssServer};
+use efc_e2e::{Mount, run_in, s3_with_bucket, sized, within};
 use efc_testkit::{Ganesha, scratch};
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Command;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(900);
@@ -36,21 +35,13 @@ fn over(origin: &str, work: fn(&Path, &Path)) {
 }
 
 fn over_bucket(scratch_dir: &Path, work: fn(&Path, &Path)) {
-    let server = OssServer::start_with(OssOptions::s3()).expect("server");
-    server.create_bucket("b");
+    let server = s3_with_bucket();
     let (endpoint, keys) = (format!("endpoint={}", server.endpoint()), server.target());
     let m = Mount::start("s3://b", &["rw", "cache_memory=64MiB", &endpoint], &keys.env()).expect("mount");
     let (path, scratch_dir) = (m.path.clone(), scratch_dir.to_path_buf());
     within(TIMEOUT, move || work(&path, &scratch_dir));
     println!("requests: {:?}", server.stats().requests);
     m.finish(&[]).expect("log");
-}
-
-fn run(dir: &Path, program: &str, args: &[&str]) -> Output {
-    let out = Command::new(program).args(args).current_dir(dir).env("HOME", dir).output().expect(program);
-    let text = || [&out.stdout[..], &out.stderr[..]].concat();
-    assert!(out.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&text()));
-    out
 }
 
 /// Creates `n` small files, 100 per directory.
@@ -69,7 +60,7 @@ fn git(m: &Path, scratch_dir: &Path) {
     tree(&repo, size(5000));
     let git = |dir: &Path, args: &[&str]| {
         let who = ["-c", "user.name=efc", "-c", "user.email=efc@localhost", "-c", "init.defaultBranch=main"];
-        run(dir, "git", &[&who[..], args].concat())
+        run_in(dir, "git", &[&who[..], args].concat())
     };
     git(&repo, &["init", "-q"]);
     git(&repo, &["add", "-A"]);
@@ -106,7 +97,7 @@ fn sqlite(m: &Path, scratch_dir: &Path) {
     for mode in ["wal", "delete"] {
         let db = m.join(format!("{mode}.db"));
         let db_name = db.to_str().expect("utf8");
-        run(m, "python3", &[script.to_str().expect("utf8"), db_name, mode, "first"]);
+        run_in(m, "python3", &[script.to_str().expect("utf8"), db_name, mode, "first"]);
         let both: Vec<_> = ["a", "b"]
             .map(|who| {
                 let mut c = Command::new("python3");
@@ -118,7 +109,7 @@ fn sqlite(m: &Path, scratch_dir: &Path) {
             assert!(child.wait().expect("wait").success(), "{mode}");
         }
         let check = "import sqlite3,sys; d=sqlite3.connect(sys.argv[1]); print(d.execute('pragma integrity_check').fetchone()[0], d.execute('select count(*), count(distinct who||i) from t').fetchone())";
-        let out = run(m, "python3", &["-c", check, db_name]);
+        let out = run_in(m, "python3", &["-c", check, db_name]);
         assert_eq!(String::from_utf8_lossy(&out.stdout).trim(), "ok (200, 200)", "{mode}");
     }
 }
@@ -126,9 +117,9 @@ fn sqlite(m: &Path, scratch_dir: &Path) {
 fn tar(m: &Path, scratch_dir: &Path) {
     let n = size(20_000);
     tree(&scratch_dir.join("t"), n);
-    run(scratch_dir, "tar", &["cf", "t.tar", "t"]);
-    run(m, "tar", &["xf", scratch_dir.join("t.tar").to_str().expect("utf8")]);
-    run(scratch_dir, "diff", &["-r", "t", m.join("t").to_str().expect("utf8")]);
+    run_in(scratch_dir, "tar", &["cf", "t.tar", "t"]);
+    run_in(m, "tar", &["xf", scratch_dir.join("t.tar").to_str().expect("utf8")]);
+    run_in(scratch_dir, "diff", &["-r", "t", m.join("t").to_str().expect("utf8")]);
     fs::remove_dir_all(m.join("t")).expect("rm -r");
     assert_eq!(fs::read_dir(m).expect("list").count(), 0);
 }
@@ -137,14 +128,14 @@ fn rsync(m: &Path, scratch_dir: &Path) {
     tree(&scratch_dir.join("t"), 1000);
     let (from, to) = (format!("{}/", scratch_dir.join("t").display()), format!("{}/", m.display()));
     let sent = |how: &[&str]| {
-        let sent = run(scratch_dir, "rsync", &[how, &["--itemize-changes", &from, &to]].concat()).stdout;
+        let sent = run_in(scratch_dir, "rsync", &[how, &["--itemize-changes", &from, &to]].concat()).stdout;
         String::from_utf8_lossy(&sent).into_owned()
     };
     assert_ne!(sent(&["-a"]), "");
     assert_eq!(sent(&["-a"]), "", "rsync transferred unchanged files again");
     fs::write(scratch_dir.join("t/d000/f7"), "changed").expect("write");
     assert!(sent(&["-a", "--inplace"]).ends_with(" d000/f7\n"));
-    run(scratch_dir, "diff", &["-r", "t", m.to_str().expect("utf8")]);
+    run_in(scratch_dir, "diff", &["-r", "t", m.to_str().expect("utf8")]);
 }
 
 fn fio(m: &Path, scratch_dir: &Path) {
@@ -162,14 +153,14 @@ fn fio(m: &Path, scratch_dir: &Path) {
         "--do_verify=1",
         "--group_reporting",
     ];
-    run(scratch_dir, "fio", &args);
+    run_in(scratch_dir, "fio", &args);
 }
 
 /// Writes checkpoints as a training job does, by syncing a temporary file and renaming it over the
 /// previous checkpoint.
 fn checkpoint(m: &Path, scratch_dir: &Path) {
     let script = "import os,sys\nfor i in range(5):\n d=os.urandom(1<<20)*8\n t=sys.argv[1]+'.tmp'\n f=open(t,'wb'); f.write(d); f.flush(); os.fsync(f.fileno()); f.close()\n os.rename(t,sys.argv[1])\n assert open(sys.argv[1],'rb').read()==d\n";
-    run(scratch_dir, "python3", &["-c", script, m.join("model.pt").to_str().expect("utf8")]);
+    run_in(scratch_dir, "python3", &["-c", script, m.join("model.pt").to_str().expect("utf8")]);
     assert_eq!(fs::read_dir(m).expect("list").count(), 1);
 }
 
@@ -178,13 +169,13 @@ fn checkpoint(m: &Path, scratch_dir: &Path) {
 fn rewound(m: &Path, _beside: &Path) {
     tree(m, 100);
     let script = "import os,sys\nd=sys.argv[1]\nwhile True:\n n=os.listdir(d)\n if not n: break\n os.unlink(os.path.join(d,n[0]))\n";
-    run(m, "python3", &["-c", script, m.join("d000").to_str().expect("utf8")]);
+    run_in(m, "python3", &["-c", script, m.join("d000").to_str().expect("utf8")]);
     fs::remove_dir(m.join("d000")).expect("rmdir");
 }
 
 fn locks(m: &Path, _beside: &Path) {
     let script = "import fcntl,sys,subprocess\nf=open(sys.argv[1],'w')\nother='import fcntl,sys\\nf=open(sys.argv[1],\"r+\")\\ntry: fcntl.%s(f,fcntl.LOCK_EX|fcntl.LOCK_NB)\\nexcept BlockingIOError: sys.exit(7)\\n'\nfor how in ('flock','lockf'):\n getattr(fcntl,how)(f,fcntl.LOCK_EX)\n assert subprocess.run([sys.executable,'-c',other%how,sys.argv[1]]).returncode==7, how\n getattr(fcntl,how)(f,fcntl.LOCK_UN)\n assert subprocess.run([sys.executable,'-c',other%how,sys.argv[1]]).returncode==0, how\n";
-    run(m, "python3", &["-c", script, m.join("lock").to_str().expect("utf8")]);
+    run_in(m, "python3", &["-c", script, m.join("lock").to_str().expect("utf8")]);
 }
 
 macro_rules! on {

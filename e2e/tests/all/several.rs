@@ -2,8 +2,8 @@
 //! removed while others are in use. All of them survive a takeover, in which a new mount process
 //! replaces the old one.
 
-use efc_e2e::{Cluster, Mount, WorkerSpec, tree, wait_for, within};
-use efc_testkit::oss::{OssOptions, OssServer};
+use efc_e2e::{Cluster, Mount, WorkerSpec, s3_with_bucket, tree, wait_for, within};
+use efc_testkit::oss::OssServer;
 use efc_testkit::scratch;
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -30,8 +30,7 @@ struct Dataset {
 impl Dataset {
     fn new() -> Dataset {
         let worker = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
-        let store = OssServer::start_with(OssOptions::s3()).expect("server");
-        store.create_bucket("b");
+        let store = s3_with_bucket();
         let dir = scratch("dataset").expect("scratch");
         for name in ["one", "two"] {
             fs::create_dir(dir.path().join(name)).expect("mkdir");

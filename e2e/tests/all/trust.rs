@@ -9,12 +9,11 @@ use efc_common::id::{Incarnation, RingEpoch, SessionId};
 use efc_common::policy::CachePolicy;
 use efc_common::source::SourceSpec;
 use efc_e2e::net::Lan;
-use efc_e2e::{Cluster, Mount, Pki, WorkerSpec, logs, program, sized, wait_for};
+use efc_e2e::{Cluster, Mount, Pki, WorkerSpec, logs, program, s3_with_bucket, sized, wait_for};
 use efc_proto::control::{RegisterWorkerRequest, WorkerInfo};
 use efc_proto::data::{self, manage::Action};
 use efc_proto::frame::Message;
 use efc_proto::status::from_fail;
-use efc_testkit::oss::{OssOptions, OssServer};
 use efc_trust::authority::{Certificate, NewKey};
 use efc_trust::{Role, Trust};
 use rand::rngs::StdRng;
@@ -377,8 +376,7 @@ async fn open_worker(cluster: &Cluster, trust: &Trust) -> efc_common::Result<Arc
 fn a_worker_lends_its_credentials_and_pins_only_as_a_dataset_says() -> Result<()> {
     let (_lan, cluster) = cluster()?;
     let pki = cluster.pki.as_ref().context("certificates")?;
-    let store = OssServer::start_with(OssOptions::s3())?;
-    store.create_bucket("b");
+    let store = s3_with_bucket();
     let keys = cluster.dir().join("keys");
     std::fs::create_dir(&keys)?;
     std::fs::write(keys.join("akId"), "efckey")?;

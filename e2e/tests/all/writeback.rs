@@ -1,8 +1,8 @@
 //! Tests `-o writeback`. With this option, `close` does not wait for the upload. An `fsync`, an
 //! unmount and an access by another mount still do.
 
-use efc_e2e::{Cluster, Mount, WorkerSpec, kill, program, wait_for, within};
-use efc_testkit::oss::{Action, Fault, OssOptions, OssServer};
+use efc_e2e::{Cluster, Mount, WorkerSpec, kill, program, s3_with_bucket, wait_for, within};
+use efc_testkit::oss::{Action, Fault, OssServer};
 use nix::sys::signal::Signal;
 use std::fs::{self, File};
 use std::io::Write;
@@ -11,12 +11,6 @@ use std::process::Command;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
-
-fn server() -> OssServer {
-    let server = OssServer::start_with(OssOptions::s3()).expect("server");
-    server.create_bucket("b");
-    server
-}
 
 fn mount(server: &OssServer, more: &[&str]) -> Mount {
     let endpoint = format!("endpoint={}", server.endpoint());
@@ -44,7 +38,7 @@ fn mount_refused(server: &OssServer) -> Mount {
 
 #[test]
 fn a_closed_file_is_readable_and_is_uploaded_in_the_background() {
-    let s = server();
+    let s = s3_with_bucket();
     let m = mount_refused(&s);
     let path = m.path.clone();
     within(TIMEOUT, move || {
@@ -71,7 +65,7 @@ fn a_closed_file_is_readable_and_is_uploaded_in_the_background() {
 /// `fsync` reports a failed upload, and the dirty data is kept.
 #[test]
 fn fsync_waits_for_the_upload_and_reports_errors() {
-    let s = server();
+    let s = s3_with_bucket();
     let m = mount(&s, &[]);
     s.fault(put_fault("bad", refused()));
     let path = m.path.clone();
@@ -98,7 +92,7 @@ fn fsync_waits_for_the_upload_and_reports_errors() {
 /// `efc dirty` lists rejected files with the reason and can discard them.
 #[test]
 fn rejected_files_are_listed_and_can_be_discarded() {
-    let s = server();
+    let s = s3_with_bucket();
     s.put("b", "old", "as it was");
     let m = mount_refused(&s);
     let dirty = |more: &[&str]| {
@@ -132,7 +126,7 @@ fn rejected_files_are_listed_and_can_be_discarded() {
 /// The mount retries rejected uploads for two minutes, and then `efc umount` reports them.
 #[test]
 fn umount_reports_rejected_uploads() {
-    let s = server();
+    let s = s3_with_bucket();
     let m = mount(&s, &[]);
     s.fault(put_fault("refused", refused()));
     let path = m.path.clone();
@@ -153,7 +147,7 @@ fn umount_reports_rejected_uploads() {
 
 #[test]
 fn unmount_waits_for_pending_uploads() {
-    let s = server();
+    let s = s3_with_bucket();
     let m = mount(&s, &[]);
     s.fault(put_fault("", Action::Latency { ms: 200 }));
     let path = m.path.clone();
@@ -167,7 +161,7 @@ fn unmount_waits_for_pending_uploads() {
 
 #[test]
 fn synced_files_survive_a_killed_mount() {
-    let s = server();
+    let s = s3_with_bucket();
     let mut m = mount(&s, &[]);
     s.fault(put_fault("late", Action::Latency { ms: 3_600_000 }));
     let path = m.path.clone();
@@ -189,7 +183,7 @@ fn synced_files_survive_a_killed_mount() {
 /// A file that one mount has closed is readable on another, even if its upload is still pending.
 #[test]
 fn reads_on_another_mount_wait_for_pending_uploads() {
-    let s = server();
+    let s = s3_with_bucket();
     let cluster =
         Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }]).expect("cluster");
     let masters = cluster.option();
@@ -232,7 +226,7 @@ fn await_retry(m: &Mount, s: &OssServer) {
 
 #[test]
 fn the_standard_tools_wait_for_pending_uploads() {
-    let s = server();
+    let s = s3_with_bucket();
     let run_dir = efc_testkit::scratch("run").expect("dir");
     let run_dir = run_dir.path().to_str().expect("UTF-8");
     let target = s.target();
@@ -256,7 +250,7 @@ fn the_standard_tools_wait_for_pending_uploads() {
 
 #[test]
 fn an_unmount_keeps_waiting_through_a_takeover() {
-    let s = server();
+    let s = s3_with_bucket();
     let m = mount_refused(&s);
     assert!(shell(&m, "echo closed > $0/f"));
     let mut umount = Command::new("sh").args(["-c", "umount $0 || umount $0"]).arg(&m.path).spawn().expect("umount");
@@ -280,7 +274,7 @@ fn an_unmount_keeps_waiting_through_a_takeover() {
 /// A forced unmount ends the connection at once, like that of a mount without a loop device.
 #[test]
 fn a_successor_finishes_the_uploads_of_a_mount_that_is_gone() {
-    let s = server();
+    let s = s3_with_bucket();
     let m = mount_refused(&s);
     assert!(shell(&m, "echo closed > $0/f; $1 umount --force --lazy $0"));
     wait_for("the final flush", TIMEOUT, || Ok(m.log()?.contains("before the mount"))).expect("flushing");
@@ -294,7 +288,7 @@ fn a_successor_finishes_the_uploads_of_a_mount_that_is_gone() {
 /// The mount is detached and its process dies, so neither the path nor the process lasts.
 #[test]
 fn efc_sync_keeps_waiting_through_a_takeover() {
-    let s = server();
+    let s = s3_with_bucket();
     let run_dir = efc_testkit::scratch("run").expect("dir");
     let run_dir = ("EFC_RUN_DIR", run_dir.path().to_str().expect("UTF-8"));
     let (target, endpoint) = (s.target(), format!("endpoint={}", s.endpoint()));
@@ -323,7 +317,7 @@ fn efc_sync_keeps_waiting_through_a_takeover() {
 /// The last process of a mount namespace unmounts it, and must not wait for its own reply.
 #[test]
 fn a_killed_container_with_a_write_back_mount_exits() {
-    let s = server();
+    let s = s3_with_bucket();
     let dir = efc_testkit::scratch("container").expect("dir");
     let script = "mkdir $1/m; exec $0 mount -f s3://b $1/m -o rw,writeback,no_failover,master=$2,endpoint=$3";
     let cluster = Cluster::start(1, &[]).expect("cluster");
@@ -340,7 +334,7 @@ fn a_killed_container_with_a_write_back_mount_exits() {
 
 #[test]
 fn a_mount_outlives_its_terminal() {
-    let s = server();
+    let s = s3_with_bucket();
     let m = mount_refused(&s);
     assert!(shell(&m, "echo closed > $0/f"));
     let pid = m.pid();
@@ -356,7 +350,7 @@ fn a_mount_outlives_its_terminal() {
 #[test]
 fn nothing_overtakes_a_large_file() {
     for consistency in ["consistency=strict", "consistency=ttl=60"] {
-        let s = server();
+        let s = s3_with_bucket();
         s.put("b", "old", "the last checkpoint");
         let m = mount(&s, &[consistency]);
         s.fault(put_fault("shard", refused()));
@@ -378,7 +372,7 @@ fn nothing_overtakes_a_large_file() {
 
 #[test]
 fn only_an_empty_file_or_a_rename_waits_for_a_small_file() {
-    let s = server();
+    let s = s3_with_bucket();
     let m = mount(&s, &[]);
     s.fault(put_fault("part", refused()));
     assert!(shell(&m, "cd $0; echo 1 > part; echo 2 > other; sync other; mkdir d; : > _SUCCESS"));
@@ -395,7 +389,7 @@ fn only_an_empty_file_or_a_rename_waits_for_a_small_file() {
 /// file. Neither may a change to a large file let those that wait for it go first.
 #[test]
 fn changing_a_queued_file_keeps_the_order() {
-    let s = server();
+    let s = s3_with_bucket();
     let m = mount(&s, &[]);
     s.fault(put_fault("first", refused()));
     s.fault(put_fault("shard", refused()));
@@ -413,7 +407,7 @@ fn changing_a_queued_file_keeps_the_order() {
 /// A recall flushes one directory, but the large file may be in another.
 #[test]
 fn a_recall_keeps_the_order() {
-    let s = server();
+    let s = s3_with_bucket();
     let cluster = Cluster::start(1, &[]).expect("cluster");
     let (a, b) = (mount(&s, &[&cluster.option()]), mount(&s, &[&cluster.option()]));
     assert!(shell(&a, "mkdir $0/data $0/state"));

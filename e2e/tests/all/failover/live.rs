@@ -5,8 +5,8 @@ use super::read::embedded;
 use super::upgrade::efc_fuse;
 use super::write::KEYS;
 use efc_e2e::load::TIMEOUT;
-use efc_e2e::{Cluster, Mount, WorkerSpec, wait_for, within};
-use efc_testkit::oss::{Identity, OssOptions, OssServer};
+use efc_e2e::{Cluster, Mount, WorkerSpec, s3_with_bucket, wait_for, within};
+use efc_testkit::oss::Identity;
 use efc_testkit::{assert_in_time, scratch};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -116,8 +116,7 @@ fn worker(m: &Mount) -> u32 {
 #[test]
 fn memory_staging_and_cache_sizes_can_be_changed_at_runtime() {
     const MIB: u64 = 1 << 20;
-    let s = OssServer::start_with(OssOptions::s3()).expect("server");
-    s.create_bucket("b");
+    let s = s3_with_bucket();
     (0..12u8).for_each(|i| s.put("b", format!("f{i}"), vec![i; 4 << 20]));
     let disk = scratch("disk").expect("scratch");
     let cache_dir = format!("cache_dir={}", disk.path().display());
@@ -183,8 +182,7 @@ fn memory_staging_and_cache_sizes_can_be_changed_at_runtime() {
 
 #[test]
 fn credentials_can_be_changed_at_runtime() {
-    let s = OssServer::start_with(OssOptions::s3()).expect("server");
-    s.create_bucket("b");
+    let s = s3_with_bucket();
     (0..8u8).for_each(|i| s.put("b", format!("f{i}"), vec![i; 100_000]));
     let dir = scratch("keys").expect("scratch");
     let keys = |name: &str, text: &str| -> PathBuf {
@@ -243,8 +241,7 @@ fn credentials_can_be_changed_at_runtime() {
 #[test]
 fn rate_limits_can_be_changed_at_runtime() {
     const MIB: usize = 1 << 20;
-    let s = OssServer::start_with(OssOptions::s3()).expect("server");
-    s.create_bucket("b");
+    let s = s3_with_bucket();
     (0..4u8).for_each(|i| s.put("b", format!("f{i}"), vec![i; 4 * MIB]));
     (0..80).for_each(|i| s.put("b", format!("d{i}/f"), vec![1]));
     let cluster =

@@ -1,9 +1,9 @@
 //! Tests failover of read-only mounts.
 
 use efc_e2e::load::{Load, TIMEOUT};
-use efc_e2e::{Cluster, Mount, WorkerSpec, wait_for, within};
+use efc_e2e::{Cluster, Mount, WorkerSpec, s3_with_bucket, wait_for, within};
 use efc_testkit::assert_in_time;
-use efc_testkit::oss::{OssOptions, OssServer};
+use efc_testkit::oss::OssServer;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs::{self, File};
@@ -55,8 +55,7 @@ struct ReadFixture {
 }
 
 fn rig() -> ReadFixture {
-    let s = OssServer::start_with(OssOptions::s3()).expect("server");
-    s.create_bucket("b");
+    let s = s3_with_bucket();
     (0..FILES).for_each(|i| s.put("b", format!("d/f{i:03}"), content(i)));
     let worker = WorkerSpec { memory: "128MiB".into(), ..WorkerSpec::default() };
     let cluster = Cluster::start(1, &[worker]).expect("cluster");
@@ -151,8 +150,7 @@ pub(super) fn embedded(mount: &Mount) -> [Option<u32>; 2] {
 /// upgraded.
 #[test]
 fn an_embedded_cluster_outlives_the_mount_process() {
-    let s = OssServer::start_with(OssOptions::s3()).expect("server");
-    s.create_bucket("b");
+    let s = s3_with_bucket();
     (0..FILES).for_each(|i| s.put("b", format!("d/f{i:03}"), content(i)));
     let options = [&format!("endpoint={}", s.endpoint())[..], "region=us-east-1", "cache_memory=128MiB"];
     let mut mount = Mount::start("s3://b", &options, &s.target().env()).expect("mount");

@@ -3,8 +3,8 @@
 
 use super::upgrade::history;
 use efc_e2e::load::{Load, LoadStep, TIMEOUT};
-use efc_e2e::{Cluster, Mount, Source, WorkerSpec, sized, within};
-use efc_testkit::oss::{OssOptions, OssServer};
+use efc_e2e::{Cluster, Mount, Source, WorkerSpec, s3_with_bucket, sized, within};
+use efc_testkit::oss::OssServer;
 use efc_testkit::{Ganesha, assert_in_time, scratch};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
@@ -48,8 +48,7 @@ impl TestOrigin {
                 TestOrigin::Nfs(dir, server)
             }
             _ => {
-                let server = OssServer::start_with(OssOptions::s3()).expect("server");
-                server.create_bucket("b");
+                let server = s3_with_bucket();
                 TestOrigin::Bucket(Box::new(server))
             }
         }

@@ -12,9 +12,8 @@ mod check;
 mod work;
 
 use efc_e2e::net::Lan;
-use efc_e2e::{Cluster, Mount, WorkerSpec, sized};
+use efc_e2e::{Cluster, Mount, WorkerSpec, s3_with_bucket, sized};
 use efc_testkit::ganesha::Ganesha;
-use efc_testkit::oss::{OssOptions, OssServer};
 use efc_testkit::process::scratch;
 use std::time::{Duration, Instant};
 use work::Workload;
@@ -136,8 +135,7 @@ fn two_mounts_of_an_nfs_export_are_linearizable() {
 
 #[test]
 fn two_mounts_of_a_bucket_are_linearizable() {
-    let server = OssServer::start_with(OssOptions::s3()).expect("server");
-    server.create_bucket("b");
+    let server = s3_with_bucket();
     let endpoint = format!("endpoint={}", server.endpoint());
     let keys = server.target();
     run(Scene::new(false), "s3://b", &[&endpoint, "region=us-east-1"], &keys.env(), 5_000);

@@ -1,6 +1,6 @@
 //! Tests the container image under runc with a read-only root file system, as Kubernetes runs it.
 
-use efc_e2e::{program, wait_for, within};
+use efc_e2e::{program, run, wait_for, within};
 use efc_testkit::process::Guarded;
 use efc_testkit::scratch;
 use serde_json::{Value, json};
@@ -10,12 +10,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::kubelet::TIMEOUT;
-
-fn run(command: &mut Command) -> Vec<u8> {
-    let out = command.output().expect("run");
-    assert!(out.status.success(), "{command:?}: {}", String::from_utf8_lossy(&out.stderr));
-    out.stdout
-}
 
 fn read(path: &Path) -> Value {
     serde_json::from_slice(&fs::read(path).expect("read")).expect("json")
@@ -78,7 +72,7 @@ impl Container {
 
     /// Returns the pid of the container's first process, as seen from the host.
     fn first(&self) -> u32 {
-        let out = run(Command::new("runc").arg("--root").arg(&self.state).args(["state", &self.name]));
+        let out = run(Command::new("runc").arg("--root").arg(&self.state).args(["state", &self.name])).stdout;
         let state: Value = serde_json::from_slice(&out).expect("json");
         state["pid"].as_u64().expect("pid") as u32
     }
@@ -122,7 +116,7 @@ fn fluid_scripts_run(root: &Path) {
         while [[ 3 -gt $n ]]; do n=`expr $n + 1`; done\nlog \"$1 $n\"\n";
     fs::write(&script, text).expect("write");
     run(Command::new("chmod").arg("+x").arg(&script));
-    let output = run(Command::new("chroot").arg(root).args(["bash", "-c", "time /check.sh mounted"]));
+    let output = run(Command::new("chroot").arg(root).args(["bash", "-c", "time /check.sh mounted"])).stdout;
     assert!(String::from_utf8_lossy(&output).contains("mounted 3"), "{}", String::from_utf8_lossy(&output));
     fs::remove_file(script).expect("remove");
 }

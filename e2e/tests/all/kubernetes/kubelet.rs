@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result};
 use efc_e2e::cgroup::Cgroup;
-use efc_e2e::{program, wait_for};
+use efc_e2e::{program, unmount_below, wait_for};
 use efc_proto::csi::identity_client::IdentityClient;
 use efc_proto::csi::node_client::NodeClient;
 use efc_proto::csi::volume_capability::access_mode::Mode;
@@ -85,12 +85,7 @@ pub(crate) struct Kubelet {
 impl Drop for Kubelet {
     fn drop(&mut self) {
         // Detach any mounts that a panic left behind.
-        let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        let mountpoints =
-            text.lines().filter_map(|l| l.split(' ').nth(4)).filter(|p| Path::new(p).starts_with(self.dir.path()));
-        for mountpoint in mountpoints {
-            let _ = Command::new("timeout").args(["10", "umount", "-l", mountpoint]).output();
-        }
+        unmount_below(self.dir.path());
     }
 }
 

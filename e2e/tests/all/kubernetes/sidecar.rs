@@ -6,7 +6,7 @@ use super::{read, rig};
 use efc_e2e::cgroup::Cgroup;
 use efc_e2e::load::{Load, fio, fsx, git};
 use efc_e2e::net::Lan;
-use efc_e2e::{Caller, Cluster, Pki, WorkerSpec, kill, program, server_of, sized, wait_for, within};
+use efc_e2e::{Caller, Cluster, Pki, WorkerSpec, kill, program, s3_with_bucket, server_of, sized, wait_for, within};
 use efc_testkit::oss::{OssOptions, OssServer};
 use efc_testkit::process::Guarded;
 use efc_testkit::{Ganesha, assert_in_time, scratch};
@@ -132,8 +132,7 @@ async fn programs_do_not_notice_that_their_sidecar_is_killed() {
 #[test]
 fn a_sidecar_writes_to_a_bucket_with_the_key_of_the_volume() {
     // The server has its own Tokio runtime, so it must be started outside of ours.
-    let server = OssServer::start_with(OssOptions::s3()).expect("server");
-    server.create_bucket("b");
+    let server = s3_with_bucket();
     tokio::runtime::Runtime::new().expect("runtime").block_on(write_to_bucket(&server));
 }
 
