@@ -16,6 +16,8 @@
 //! has no origin operations in flight. The masters resume a session only if the request names its
 //! latest incarnation. That incarnation may belong to a predecessor, an earlier mount process that
 //! crashed. If the session has ended or is unknown, the task opens a new session.
+//!
+//! A mount that takes no leases needs no stream. It calls [`SessionIdentity::keep_session`].
 
 use crate::channel::error_from_status;
 use crate::master::MasterClient;
@@ -51,6 +53,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// the maximum number of consecutive incarnations that can be missed in that way.
 const UNRECORDED_MAX: u32 = 3;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a mount without leases waits before it repeats a failed session call.
+const SESSION_PAUSE: Duration = Duration::from_secs(2);
 
 /// An event from the lease task. The mount receives events in order.
 #[derive(Debug, Clone)]
@@ -108,6 +112,57 @@ pub struct SessionIdentity {
     pub client: String,
     /// The mounted dataset.
     pub dataset: String,
+}
+
+impl SessionIdentity {
+    /// Opens the session of a mount that takes no leases, and renews it until `tasks` stops.
+    ///
+    /// Reads do not depend on the session, so a failure is only logged, once per outage.
+    pub async fn keep_session(self, master: MasterClient, tasks: TaskGroup) {
+        let mut session: Option<(SessionId, Incarnation, Duration)> = None;
+        let mut failing = false;
+        loop {
+            let outcome = match session {
+                None => master.open_session(&self.client, &self.dataset, None, false).await.map(|s| {
+                    // Allow three renewal attempts before the session expires.
+                    let every = Duration::from_millis(s.expire_ms.max(300)) / 3;
+                    Some((SessionId(s.session), Incarnation(s.incarnation), every))
+                }),
+                Some((id, incarnation, _)) => match master.keep_session(id, incarnation).await {
+                    // The session expired while the masters were unreachable. Open a new one.
+                    Err(e) if matches!(e.kind(), Kind::Stale | Kind::NotFound) => Ok(None),
+                    renewed => renewed.map(|_| session),
+                },
+            };
+            let pause = match outcome {
+                Ok(current) => {
+                    if std::mem::take(&mut failing) {
+                        tracing::info!("the masters are reachable again");
+                    }
+                    session = current;
+                    session.map_or(Duration::ZERO, |(_, _, every)| every)
+                }
+                Err(e) => {
+                    if !std::mem::replace(&mut failing, true) {
+                        tracing::warn!(error = %e, "masters do not answer; reads continue");
+                    }
+                    SESSION_PAUSE
+                }
+            };
+            tokio::select! {
+                _ = tasks.stopped() => break,
+                _ = sleep(pause) => {}
+            }
+        }
+        close_session(&master, session.map(|(id, incarnation, _)| (id, incarnation))).await;
+    }
+}
+
+/// Closes a session, if there is one. If the call is lost, the session expires later.
+async fn close_session(master: &MasterClient, session: Option<(SessionId, Incarnation)>) {
+    if let Some((session, incarnation)) = session {
+        let _ = timeout(CLOSE_TIMEOUT, master.close_session(session, incarnation)).await;
+    }
 }
 
 /// A mount's handle to its lease task.
@@ -254,7 +309,7 @@ impl LeaseTask {
     async fn run(mut self) {
         while self.control_rx.changed().await.is_ok() && !self.events.is_closed() {
             if self.control_rx.borrow_and_update().close {
-                return self.close_session().await;
+                return close_session(&self.master, self.last).await;
             }
             let mut pause = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
             let mut warned = false;
@@ -279,12 +334,6 @@ impl LeaseTask {
             let Some(current) = current else { continue };
             self.last = Some((current.session, current.incarnation));
             self.stay_connected(current).await;
-        }
-    }
-
-    async fn close_session(&self) {
-        if let Some((session, incarnation)) = self.last {
-            let _ = timeout(CLOSE_TIMEOUT, self.master.close_session(session, incarnation)).await;
         }
     }
 

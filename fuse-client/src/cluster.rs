@@ -18,21 +18,19 @@ use efc_client::peers::{Peers, PeersOptions, host_name};
 use efc_client::ring::{RingWatch, ring_of};
 use efc_client::wire::Identity;
 use efc_common::error::Context as _;
-use efc_common::id::{Incarnation, RingEpoch, SessionId};
+use efc_common::id::RingEpoch;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_trust::{Role, Trust};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tracing::{info, warn};
+use tracing::warn;
 
 /// Timeout for calls to the masters while mounting.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a replacement mount process waits for the embedded worker to resize its cache tiers.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay before a failed session call is retried. Also the timeout for closing the session.
-const SESSION_PAUSE: Duration = Duration::from_secs(2);
 
 /// The external or embedded cluster that a mount uses.
 pub struct Cluster {
@@ -204,7 +202,7 @@ impl ClusterLink {
     /// Spawns a task that keeps this mount's session alive. A mount that takes leases does not
     /// call this, because the task that manages its leases also renews the session.
     pub fn keep_session(&self, tasks: &TaskGroup) {
-        tasks.spawn_graceful(keep_session(self.master.clone(), self.who.clone(), tasks.clone()));
+        tasks.spawn_graceful(self.who.clone().keep_session(self.master.clone(), tasks.clone()));
     }
 }
 
@@ -224,54 +222,4 @@ async fn resize_inherited_worker(peers: &Peers, (memory, disk): (u64, u64)) {
             warn!(worker = id.0, error = %e, "cannot resize the embedded worker");
         }
     }
-}
-
-/// Opens a session and renews it until the mount stops.
-///
-/// Reads do not depend on the session, so a failure is only logged, once per outage.
-async fn keep_session(master: MasterClient, who: SessionIdentity, tasks: TaskGroup) {
-    let mut session: Option<(SessionId, Incarnation, Duration)> = None;
-    let mut failing = false;
-    loop {
-        let outcome = match session {
-            None => open(&master, &who).await.map(Some),
-            Some((id, incarnation, every)) => match master.keep_session(id, incarnation).await {
-                Ok(_) => Ok(Some((id, incarnation, every))),
-                // The session expired while the masters were unreachable. Open a new one.
-                Err(e) if matches!(e.kind(), Kind::Stale | Kind::NotFound) => Ok(None),
-                Err(e) => Err(e),
-            },
-        };
-        let pause = match outcome {
-            Ok(s) => {
-                if std::mem::take(&mut failing) {
-                    info!("the masters are reachable again");
-                }
-                session = s;
-                session.map_or(Duration::ZERO, |(_, _, every)| every)
-            }
-            Err(e) => {
-                if !std::mem::replace(&mut failing, true) {
-                    warn!(error = %e, "masters do not answer; reads continue");
-                }
-                SESSION_PAUSE
-            }
-        };
-        tokio::select! {
-            _ = tasks.stopped() => break,
-            _ = tokio::time::sleep(pause) => {}
-        }
-    }
-    if let Some((id, incarnation, _)) = session {
-        // If this call is lost, the session simply expires later.
-        let _ = tokio::time::timeout(SESSION_PAUSE, master.close_session(id, incarnation)).await;
-    }
-}
-
-/// Opens a session and returns its id, incarnation and renewal interval.
-async fn open(master: &MasterClient, who: &SessionIdentity) -> Result<(SessionId, Incarnation, Duration)> {
-    let s = master.open_session(&who.client, &who.dataset, None, false).await?;
-    // Allow three renewal attempts before the session expires.
-    let every = Duration::from_millis(s.expire_ms.max(300)) / 3;
-    Ok((SessionId(s.session), Incarnation(s.incarnation), every))
 }
