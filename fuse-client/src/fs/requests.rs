@@ -21,7 +21,7 @@ use crate::kernel::{
 };
 use crate::namespace::Inode;
 use crate::namespace::listing::Listing;
-use crate::telemetry::activity::ReadCall;
+use crate::read::activity::ReadCall;
 use crate::write::Ahead;
 use bytes::Bytes;
 use efc_backend::FsStats;

@@ -4,8 +4,8 @@
 //! A worker's error only fails the fetch if the file's version no longer exists or `workers_only`
 //! is set. Each fetch is traced, so that `efc why` can show where the time went.
 
+use super::activity::{FetchTrace, Miss};
 use super::source::DataSource;
-use crate::telemetry::activity::{FetchTrace, Miss};
 use efc_backend::ByteStream;
 use efc_client::peers::{Chunk, FileRef, Payload, ReadFlags, ReadStream, Tier};
 use efc_common::block::BLOCK_BYTES;

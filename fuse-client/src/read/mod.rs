@@ -9,6 +9,7 @@
 //! copied into this process at most once. If it is in the memory of a worker on this host, it
 //! usually goes from there straight to the kernel (decision 0021).
 
+pub mod activity;
 mod capacity;
 mod fetch;
 pub mod parts;
@@ -18,7 +19,7 @@ pub mod stream;
 
 use crate::kernel::{PipedReply, ReadData};
 use crate::namespace::Inode;
-use crate::telemetry::activity::{FetchTrace, Miss, ReadCall};
+use activity::{FetchTrace, Miss, ReadCall};
 use efc_client::peers::{DirectRead, FileRef, Payload};
 use efc_common::block::split_blocks;
 use efc_common::id::ContentId;

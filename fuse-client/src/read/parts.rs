@@ -4,7 +4,7 @@
 //! part is removed as soon as all its bytes have been served, because the kernel's page cache has
 //! them by then. Unread parts are evicted, oldest first, when the budget runs out.
 
-use crate::telemetry::activity::FetchTrace;
+use super::activity::FetchTrace;
 use efc_client::peers::Payload;
 use efc_common::id::ContentId;
 use efc_common::limit::{ByteBudget, Reservation};

@@ -3,10 +3,10 @@
 //! File data and object store listings come from the workers, with the origin as a fallback. All
 //! other metadata comes directly from the origin.
 
+use super::activity::Activity;
 use super::capacity::Capacity;
 use crate::namespace::listing::Listing;
 use crate::namespace::{Freshness, Inode, Seen};
-use crate::telemetry::activity::Activity;
 use bytes::Bytes;
 use efc_backend::{DynBackend, FsStats, ListPage};
 use efc_client::peers::{FileRef, Peers};

@@ -3,7 +3,7 @@
 //! A slow origin, a small cache and a dead worker have the same symptom: reads wait for the origin.
 //! They differ in why each fetch missed the cache, so the rules count those reasons.
 
-use super::activity::{FetchTrace, Miss};
+use crate::read::activity::{FetchTrace, Miss};
 use efc_client::ring::member_of;
 use efc_common::id::WorkerId;
 use efc_common::ring::Ring;

@@ -1,10 +1,10 @@
 //! Builds the replies to `efc why`, which explains slow reads, and `efc bundle`, which collects
 //! diagnostics. Both work even if the masters are down.
 
-use super::activity::RememberedRead;
 use super::diagnose::{FormerRing, describe, diagnose};
 use super::threads::openers;
 use crate::control_handler::ControlHandler;
+use crate::read::activity::RememberedRead;
 use crate::source::Source;
 use efc_client::peers::FileRef;
 use efc_client::warm::WarmTarget;

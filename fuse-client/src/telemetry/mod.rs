@@ -5,7 +5,6 @@
 //! *orders*, which are commands from the dashboard. `diagnose` and `explain` determine why reads
 //! are slow.
 
-pub mod activity;
 mod diagnose;
 mod explain;
 pub mod pods;
@@ -14,6 +13,7 @@ mod threads;
 use crate::cluster::visible_path;
 use crate::control_handler::ControlHandler;
 use crate::options::{self, PodLabels};
+use crate::read::activity;
 use crate::spec::MountSpec;
 use crate::supervisor::channel::Event;
 use async_trait::async_trait;

@@ -3,10 +3,10 @@
 //!
 //! All of this reads `/proc`, which can block, so it never runs on the read path.
 
-use super::activity::{THREADS_MAX, ThreadUsage};
 use super::pods::{PodNote, pod_of};
 use crate::kernel::mounts_of;
 use crate::options::PodLabels;
+use crate::read::activity::{THREADS_MAX, ThreadUsage};
 use efc_common::usage::{ReadTier, Usage, Workload};
 use efc_proto::telemetry::Opener;
 use efc_proto::usage::UsageSums;

@@ -14,7 +14,7 @@ use super::parts::PART_BYTES;
 use super::{CLOCK_TICK, Reader};
 use crate::namespace::listing::Listing;
 use crate::namespace::{Dentry, Inode};
-use crate::telemetry::activity::{FetchTrace, Miss};
+use crate::read::activity::{FetchTrace, Miss};
 use efc_client::peers::{FileRef, PrefetchItem};
 use efc_common::block::PREFETCH_FILE_BYTES_MAX;
 use efc_common::node::{FileKind, Node, Time};

@@ -26,7 +26,7 @@ const UNRELATED_AFTER: Duration = Duration::from_secs(30);
 const FETCHES_MAX: usize = 256;
 const SAMPLES_MAX: usize = 32;
 /// The maximum number of tracked threads. Any others count as thread 0, which belongs to no pod.
-pub(super) const THREADS_MAX: usize = 4096;
+pub const THREADS_MAX: usize = 4096;
 
 /// One READ request from the kernel.
 #[derive(Debug, Clone, Copy)]
@@ -88,19 +88,22 @@ impl FetchTrace {
 
 /// A read that was sampled because it was slow or missed the cache.
 #[derive(Debug, Clone)]
-pub(super) struct RememberedRead {
-    pub(super) call: ReadCall,
-    pub(super) fetch: Option<FetchTrace>,
+pub struct RememberedRead {
+    /// The request.
+    pub call: ReadCall,
+    /// The fetch that the read waited for.
+    pub fetch: Option<FetchTrace>,
     /// The stages and the miss reason are only filled in when the sample is shown.
-    pub(super) sample: ReadSample,
+    pub sample: ReadSample,
 }
 
 /// The counters of one thread since the last call to `take_threads`.
 #[derive(Debug, Default, Clone, Copy)]
-pub(super) struct ThreadUsage {
-    pub(super) usage: Usage,
+pub struct ThreadUsage {
+    /// The requests, bytes and waits of each tier.
+    pub usage: Usage,
     /// The bytes returned to the kernel for this thread.
-    pub(super) served_bytes: u64,
+    pub served_bytes: u64,
     /// The end of the last counted wait. The kernel sends a thread's reads concurrently, and
     /// overlapping waits must only count once.
     waited_until: Option<Instant>,
@@ -180,7 +183,7 @@ impl Activity {
     }
 
     /// Returns how long fetches have been in flight without any of them finishing.
-    pub(super) fn stalled_for(&self) -> Duration {
+    pub fn stalled_for(&self) -> Duration {
         self.recent.lock().progress.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
@@ -243,7 +246,7 @@ impl Activity {
     }
 
     /// Returns and resets the counters of all threads, and expires old fetches and slow reads.
-    pub(super) fn take_threads(&self) -> Vec<(u32, ThreadUsage)> {
+    pub fn take_threads(&self) -> Vec<(u32, ThreadUsage)> {
         let mut recent = self.recent.lock();
         recent.fetches.retain(|f| f.begun.elapsed() < RECENT);
         recent.slowest.retain(|r| r.call.begun.elapsed() < RECENT);
@@ -255,18 +258,18 @@ impl Activity {
     }
 
     /// Returns whether a fetch is running or has just ended.
-    pub(super) fn is_reading(&self) -> bool {
+    pub fn is_reading(&self) -> bool {
         let recent = self.recent.lock();
         recent.running > 0 || recent.fetched_at.is_some_and(|at| at.elapsed() < ENDED_AFTER)
     }
 
     /// Returns the latest fetches, newest first.
-    pub(super) fn fetches(&self) -> Vec<FetchTrace> {
+    pub fn fetches(&self) -> Vec<FetchTrace> {
         self.recent.lock().fetches.iter().cloned().collect()
     }
 
     /// Returns the slowest reads and the latest misses.
-    pub(super) fn samples(&self) -> [Vec<RememberedRead>; 2] {
+    pub fn samples(&self) -> [Vec<RememberedRead>; 2] {
         let recent = self.recent.lock();
         [recent.slowest.clone(), recent.misses.iter().cloned().collect()]
     }
