@@ -3,7 +3,7 @@
 //! An [`Error`] has a [`Kind`], a [`Retry`] verdict, a message, key-value context and an optional
 //! cause. No code may branch on the message. If the kind is too coarse, add a [`Reason`].
 //!
-//! Only `fuse-client/src/fs/errno.rs` maps a [`Kind`] to an errno, and only `proto/src/status.rs`
+//! Only `fuse-client/src/fuse/errno.rs` maps a [`Kind`] to an errno, and only `proto/src/status.rs`
 //! maps it to a wire code. Log an error where it is *handled*, not where it is propagated.
 
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@
 //! metrics over HTTP.
 
 use crate::control::{self, Handler, Request};
-use crate::fs::refresh::Dirty;
+use crate::fs::{Dirty, Vfs};
 use crate::multi_source::Sources;
 use crate::program;
 use crate::source::Source;
@@ -19,7 +19,6 @@ use axum::routing::get;
 use efc_client::warm::{Walk, WarmTarget, part_of};
 use efc_common::error::Context as _;
 use efc_common::metrics::{PrometheusHandle, counter, gauge};
-use efc_common::node::Node;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_trust::Trust;
@@ -64,17 +63,18 @@ impl ControlHandler {
         let mut sums = (0, (0, 0, 0));
         for (_, source) in self.sources.all() {
             let (nodes, (used, total, waits)) = &mut sums;
-            *nodes += source.namespace.len();
-            *used += source.budget.used();
-            *total += source.budget.total();
-            *waits += source.budget.waits();
+            let budget = source.vfs.reader().budget();
+            *nodes += source.vfs.inode_count();
+            *used += budget.used();
+            *total += budget.total();
+            *waits += budget.waits();
         }
         sums
     }
 
     /// Returns the number of held leases and of waiting operations, if the mount uses leases.
     pub(crate) fn leases(&self) -> Option<(u64, u64)> {
-        let counts = self.sources.all().into_iter().filter_map(|(_, source)| source.fs.leases());
+        let counts = self.sources.all().into_iter().filter_map(|(_, source)| source.vfs.leases());
         counts.map(|c| (c.leases as u64, c.waiting as u64)).reduce(|a, b| (a.0 + b.0, a.1 + b.1))
     }
 
@@ -133,7 +133,7 @@ impl ControlHandler {
         let mut refused = None;
         let mut taken = false;
         for (_, source) in self.sources.all() {
-            match source.live.set(&texts, &source.fs).await {
+            match source.live.set(&texts).await {
                 Ok(()) => taken = true,
                 Err(e) => drop(refused.get_or_insert(e)),
             }
@@ -160,10 +160,12 @@ impl ControlHandler {
 
     /// Returns the trees that a warm-up of `path` must walk.
     pub(crate) fn trees_at(&self, path: &str) -> Vec<WarmTarget> {
-        let trees = self.sources_at(path).into_iter().map(|(at, source, path)| {
-            let now = source.namespace.root().current();
-            let root = Node { locator: now.locator.clone(), version: now.version.clone(), attr: now.attr.clone() };
-            WarmTarget { names: source.data.clone(), peers: source.cluster.peers.clone(), root, at, path }
+        let trees = self.sources_at(path).into_iter().map(|(at, source, path)| WarmTarget {
+            names: source.vfs.source().clone(),
+            peers: source.cluster.peers.clone(),
+            root: source.vfs.root(),
+            at,
+            path,
         });
         trees.collect()
     }
@@ -184,7 +186,7 @@ impl ControlHandler {
     pub(crate) async fn refresh(&self, path: &str) -> Result<usize> {
         let mut forgotten = 0;
         for (_, source, path) in self.sources_at(path) {
-            forgotten += source.fs.forget_below(path.as_bytes()).await?;
+            forgotten += source.vfs.forget_below(path.as_bytes()).await?;
         }
         Ok(forgotten)
     }
@@ -193,7 +195,7 @@ impl ControlHandler {
     async fn dirty(&self, discard: Option<&str>) -> Result<Vec<Dirty>> {
         if let Some(path) = discard {
             for (_, source, path) in self.sources_at(path) {
-                source.fs.dirty(Some(&path)).await?;
+                source.vfs.dirty(Some(&path)).await?;
             }
         }
         let mut files = Vec::new();
@@ -203,7 +205,7 @@ impl ControlHandler {
                 "" => file,
                 _ => Dirty { path: format!("{below}/{}", file.path), ..file },
             };
-            files.extend(source.fs.dirty(None).await?.into_iter().map(shown));
+            files.extend(source.vfs.dirty(None).await?.into_iter().map(shown));
         }
         Ok(files)
     }
@@ -332,8 +334,8 @@ impl Handler for ControlHandler {
                     }
                 }
                 Request::Sync => {
-                    let sources: Vec<_> = self.sources.all().into_iter().map(|(_, s)| s.fs.clone()).collect();
-                    match keep_alive(&out, crate::fs::EfcFs::upload_closed(&sources)).await {
+                    let sources: Vec<_> = self.sources.all().into_iter().map(|(_, s)| s.vfs.clone()).collect();
+                    match keep_alive(&out, Vfs::upload_closed(&sources)).await {
                         Some(Err(e)) => json!({ "error": format!("{}: {e}", self.mountpoint.display()) }),
                         _ => json!({ "done": true }),
                     }

@@ -2,7 +2,7 @@
 //!
 //! The request path:
 //!
-//! - [`kernel`] talks to `/dev/fuse`, and [`fs`] has one function per FUSE operation.
+//! - [`kernel`] talks to `/dev/fuse`, `fuse` translates its requests, and [`fs`] executes them.
 //! - [`namespace`] stores inodes and directory listings.
 //! - [`read`] fetches file data, and [`mod@write`] stages writes to object stores.
 //! - [`lease`] tracks what the mount may cache and change, and [`volumes`] enforces quotas.
@@ -33,6 +33,7 @@ mod dirs;
 pub mod embedded;
 pub mod fluid;
 pub mod fs;
+mod fuse;
 pub mod journal;
 pub mod kernel;
 pub mod launch;

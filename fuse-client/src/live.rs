@@ -2,71 +2,34 @@
 //!
 //! A live option is one that can change without a new mount process (see
 //! [`crate::options::all_live`]). Each source has a [`LiveOptions`], which validates a change and
-//! passes it to the affected components. This module also divides the memory budget among those
-//! components.
+//! passes it to the affected components.
 
 use crate::embedded::TierSizes;
-use crate::fs::EfcFs;
+use crate::fs::Vfs;
 use crate::options::{self, MountOptions};
 use crate::resolve::{MountLayout, resolve};
 use crate::spec::{MountSpec, SourceArg, parse_source};
-use crate::write::ObjectTree;
 use efc_backend::connect::connect_counted;
 use efc_backend::limit::{Limits, Rates};
 use efc_backend::object::Signer;
 use efc_client::peers::Peers;
 use efc_common::error::Context as _;
-use efc_common::limit::ByteBudget;
 use efc_common::source::{SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result, log};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// Directory listings get 1/N of the `memory` budget.
-const LISTING_SHARE: u64 = 4;
-/// Inodes and dentries get at least 1/N of the budget.
-const NAMES_SHARE: u64 = 8;
-/// The locations of data in a local worker's memory get 1/N of the budget.
-const LOCATION_SHARE: u64 = 32;
-/// Staged writes to an object store get 1/N of the budget.
-const STAGING_SHARE: u64 = 4;
-
 /// How often to check whether the object store's access keys have changed. Once the old ones are
 /// revoked, reads bypass the workers until the next check.
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The division of a memory budget, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct MemoryShares {
-    /// For directory listings.
-    pub(crate) listings: u64,
-    /// For the inodes and dentries that the kernel knows. They may also use memory that listings
-    /// and reads leave unused.
-    pub(crate) names: u64,
-    /// For the locations of data in a local worker's memory. This part is fixed at mount time.
-    pub(crate) locations: u64,
-    /// For the staged data of dirty files.
-    pub(crate) staged: u64,
-    /// For data that has been read but not yet delivered to the kernel.
-    pub(crate) read: u64,
-}
-
-impl MemoryShares {
-    /// Divides `memory` bytes. `stages` is true if the mount stages writes to an object store.
-    pub(crate) fn of(memory: u64, stages: bool) -> MemoryShares {
-        let (listings, names, locations) = (memory / LISTING_SHARE, memory / NAMES_SHARE, memory / LOCATION_SHARE);
-        let staged = if stages { memory / STAGING_SHARE } else { 0 };
-        MemoryShares { listings, names, locations, staged, read: memory - listings - names - locations - staged }
-    }
-}
-
 /// The components that live options affect.
 pub(crate) struct LiveTargets {
-    /// The write path, if this is a read-write mount of an object store.
-    pub(crate) object_tree: Option<ObjectTree>,
-    /// The memory budget for reads.
-    pub(crate) budget: ByteBudget,
+    /// The file system.
+    pub(crate) vfs: Vfs,
+    /// Whether this is a read-write mount of an object store.
+    pub(crate) has_staging: bool,
     /// The client for the workers.
     pub(crate) peers: Peers,
     /// Signs this process's own requests to an object store.
@@ -113,23 +76,17 @@ impl LiveOptions {
     ///
     /// # Errors
     /// Fails if the current options no longer parse.
-    pub(crate) async fn set_source_count(&self, source_count: u64, fs: &EfcFs) -> Result<()> {
+    pub(crate) async fn set_source_count(&self, source_count: u64) -> Result<()> {
         let mut current = self.current.lock().await;
         if current.source_count != source_count {
             current.source_count = source_count;
-            self.resize(&MountOptions::parse(&current.options, (0, 0))?, source_count, fs);
+            self.resize(&MountOptions::parse(&current.options, (0, 0))?, source_count);
         }
         Ok(())
     }
 
-    fn resize(&self, options: &MountOptions, source_count: u64, fs: &EfcFs) {
-        let shares = MemoryShares::of(options.memory_bytes / source_count, self.targets.object_tree.is_some());
-        self.targets.budget.resize(shares.read);
-        fs.directories().resize(shares.listings);
-        fs.resize_names(shares.names);
-        if let Some(tree) = &self.targets.object_tree {
-            tree.space().resize(shares.staged, options.staging_bytes);
-        }
+    fn resize(&self, options: &MountOptions, source_count: u64) {
+        self.targets.vfs.resize(options.memory_bytes / source_count, options.staging_bytes);
     }
 
     /// Applies either all of the options or none. New credentials are first tested at the origin.
@@ -137,7 +94,7 @@ impl LiveOptions {
     /// # Errors
     /// Fails if [`options::check_live`] fails, or if the origin or the worker rejects the change.
     /// Returns [`Kind::Invalid`] for an option that does not apply to this mount.
-    pub(crate) async fn set(&self, texts: &[String], fs: &EfcFs) -> Result<()> {
+    pub(crate) async fn set(&self, texts: &[String]) -> Result<()> {
         options::check_live(texts)?;
         let is_set = |name| texts.iter().any(|t| t.starts_with(&format!("{name}=")));
         let targets = &self.targets;
@@ -154,7 +111,7 @@ impl LiveOptions {
         }
         source.take_rates(&now.source);
         let rates = Rates::of(&source)?;
-        if is_set("staging_size") && targets.object_tree.is_none() {
+        if is_set("staging_size") && !targets.has_staging {
             return Err(not_applicable("staging_size", "is for read-write mounts of object stores"));
         }
         let (memory, disk) = (is_set("cache_memory"), is_set("cache_size"));
@@ -187,9 +144,9 @@ impl LiveOptions {
             log::set_level(level)?;
         }
         if is_set("memory") || is_set("staging_size") {
-            self.resize(&now, current.source_count, fs);
+            self.resize(&now, current.source_count);
         }
-        fs.reader().configure(|c| {
+        targets.vfs.reader().configure(|c| {
             c.readahead_bytes = now.readahead_bytes;
             c.deadline = now.read_timeout;
         });
@@ -245,18 +202,4 @@ impl LiveOptions {
 
 fn not_applicable(name: &str, why: &str) -> Error {
     Error::new(Kind::Invalid, format!("option `{name}` {why}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn shares_add_up_to_the_budget() {
-        for (memory, stages) in [(32 << 20, true), ((1 << 30) + 7, false), (1 << 40, true)] {
-            let s = MemoryShares::of(memory, stages);
-            assert_eq!(s.listings + s.names + s.locations + s.staged + s.read, memory);
-            assert_eq!(s.staged > 0, stages);
-        }
-    }
 }

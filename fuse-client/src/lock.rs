@@ -111,14 +111,14 @@ impl InheritedLocks {
 
 /// A file descriptor in another process, and the inode number of the file that it refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Descriptor {
+pub struct Descriptor {
     number: u32,
     inode: u64,
 }
 
 impl Descriptor {
     /// Inspects descriptor `number` of `thread`. Returns `None` if `/proc` does not show its inode.
-    pub(crate) fn of(thread: u32, number: u32) -> Option<Descriptor> {
+    pub fn of(thread: u32, number: u32) -> Option<Descriptor> {
         let inode = inode_of(&PathBuf::from(format!("/proc/{thread}")), number).ok()?;
         (inode != 0).then_some(Descriptor { number, inode })
     }

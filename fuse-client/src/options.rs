@@ -3,7 +3,7 @@
 //! Both `--help` and the parser read the [`OPTIONS`] table. Options marked as live can be changed
 //! on a running mount. Changing any other option requires a new mount process.
 
-use crate::fs::attr::Ownership;
+use crate::fs::Ownership;
 use crate::kernel::buffers::THREADS_MAX;
 use crate::kernel::is_efc;
 use efc_common::cli::absolute_path;

@@ -275,7 +275,7 @@ impl MountStartup<'_> {
                 };
                 let from = Predecessor { connection: inherited.connection, record, request_log: inherited.request_log };
                 let session = adopt(sources.file_system(), from, &config, keep_log)?;
-                let nodes: u64 = sources.all().iter().map(|(_, source)| source.namespace.len()).sum();
+                let nodes: u64 = sources.all().iter().map(|(_, source)| source.vfs.inode_count()).sum();
                 let took_ms = begun.elapsed().as_millis() as u64;
                 info!(nodes, took_ms, "took the mount over from the previous process");
                 (session, mount)
@@ -438,7 +438,7 @@ impl MountProcess {
     async fn hand_over(self) -> Result<()> {
         let session = self.session.clone();
         let drained = tokio::task::spawn_blocking(move || session.drain(DRAIN_TIMEOUT)).await;
-        self.sources.all().iter().for_each(|(_, source)| source.fs.commit_journal());
+        self.sources.all().iter().for_each(|(_, source)| source.vfs.commit_journal());
         info!(?drained, "handing the mount over to another process");
         if let Some(supervisor) = &self.supervisor {
             supervisor.report_handover()?;
@@ -459,7 +459,7 @@ impl MountProcess {
         // Kubelet signals the sidecar and, at the same moment, kills any programs that have not
         // exited in time. Those programs cannot exit until their last requests are answered.
         let (mut request_count, mut since) = (self.session.total_requests(), begun);
-        while since.elapsed() < QUIET_PERIOD || sources.iter().any(|source| source.fs.has_open_files()) {
+        while since.elapsed() < QUIET_PERIOD || sources.iter().any(|source| source.vfs.has_open_files()) {
             if begun.elapsed() > CLOSE_TIMEOUT {
                 info!("the mount is in use; the next sidecar will resume it");
                 return self.hand_over().await;
@@ -473,7 +473,8 @@ impl MountProcess {
         let session = self.session.clone();
         self.session.finish_abandoned_changes().await;
         let drained = tokio::task::spawn_blocking(move || session.drain(DRAIN_TIMEOUT)).await;
-        let flushed = join_all(sources.iter().map(|source| source.end())).await.into_iter().collect::<Result<()>>();
+        let flushed =
+            join_all(sources.iter().map(|source| source.vfs.shut_down())).await.into_iter().collect::<Result<()>>();
         info!(?drained, took_ms = begun.elapsed().as_millis() as u64, "finished flushing to the origin");
         self.control_handler.telemetry.flush(true).await;
         flushed.context("some written data could not be flushed to the origin")?;
@@ -510,7 +511,8 @@ impl MountProcess {
         self.source_watcher.shutdown(STOP_TIMEOUT).await;
         self.session.finish_abandoned_changes().await;
         let sources: Vec<Arc<Source>> = self.sources.all().into_iter().map(|(_, source)| source).collect();
-        let flushed = join_all(sources.iter().map(|source| source.end())).await.into_iter().collect::<Result<()>>();
+        let flushed =
+            join_all(sources.iter().map(|source| source.vfs.shut_down())).await.into_iter().collect::<Result<()>>();
         self.control_handler.ended.send_replace(Some(flushed.as_ref().map(|_| ()).map_err(ToString::to_string)));
         self.session.allow_unmount();
         // Give waiting control clients time to receive the result.

@@ -2,7 +2,7 @@
 
 use super::DirtyArgs;
 use crate::control::{self, Request};
-use crate::fs::refresh::Dirty;
+use crate::fs::Dirty;
 use efc_common::cli::{Output, absolute_path};
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};

@@ -5,7 +5,7 @@
 use efc_common::node::{Attr, FileKind};
 
 /// Owner and mode options of a mount.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ownership {
     /// `uid=`: the owner of all files. Defaults to the origin's value, then to `mount_uid`.
     pub uid: Option<u32>,
@@ -51,7 +51,7 @@ impl Ownership {
 }
 
 /// Returns the `st_mode` type bits for `kind`.
-pub fn type_bits(kind: FileKind) -> u32 {
+pub(crate) fn type_bits(kind: FileKind) -> u32 {
     match kind {
         FileKind::File => libc::S_IFREG,
         FileKind::Directory => libc::S_IFDIR,
@@ -65,7 +65,7 @@ pub fn type_bits(kind: FileKind) -> u32 {
 
 /// Returns `st_blocks` in 512-byte units. Uses the file size if the origin does not report the
 /// allocated space.
-pub fn blocks(attr: &Attr) -> u64 {
+pub(crate) fn blocks(attr: &Attr) -> u64 {
     attr.used.unwrap_or(attr.size).div_ceil(512)
 }
 

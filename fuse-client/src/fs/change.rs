@@ -16,11 +16,11 @@ use super::open::Opening;
 use super::quota::ONE_FILE;
 use super::removed::remove_silly_renamed;
 use super::replaced::gone;
-use crate::kernel::{AttrOut, CreateOut, EntryOut, SetAttr, SetTime};
+use crate::fs::{AttrOut, CreateOut, EntryOut};
 use crate::namespace::{Inode, ROOT_ID};
 use crate::write::{Ahead, split};
 use bytes::Bytes;
-use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode, SetTime as OriginTime};
+use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode};
 use efc_common::amount::Amount;
 use efc_common::lease::LeaseSpec;
 use efc_common::node::{FileKind, Node};
@@ -399,10 +399,9 @@ impl FsCore {
         &self,
         from: NameInDir,
         to: NameInDir,
-        flags: u32,
+        mode: RenameMode,
         request: TrackedRequest,
     ) -> Result<((), RequestGuards)> {
-        let mode = Self::rename_mode(flags)?;
         self.upload_ahead(Ahead::All, Some((&from.dir, &from.name))).await?;
         if self.was_renamed(&request) {
             let guards = self.guard_rename(&from, &to).await?;
@@ -476,16 +475,6 @@ impl FsCore {
         Ok(((), guards))
     }
 
-    /// Converts the flags of `renameat2` to a mode.
-    fn rename_mode(flags: u32) -> Result<RenameMode> {
-        Ok(match flags {
-            0 => RenameMode::Replace,
-            libc::RENAME_NOREPLACE => RenameMode::NoReplace,
-            libc::RENAME_EXCHANGE => RenameMode::Exchange,
-            _ => return Err(Error::new(Kind::Invalid, "unsupported rename flags")),
-        })
-    }
-
     /// Invalidates the attributes of a rename's previous target and of the node that is now at
     /// `to`.
     fn invalidate_renamed(&self, target: Option<Arc<Inode>>, to: &NameInDir) {
@@ -525,17 +514,10 @@ impl FsCore {
     pub(super) async fn set_attr(
         &self,
         inode: &Arc<Inode>,
-        set: SetAttr,
+        change: Change,
+        fh: Option<u64>,
         request: TrackedRequest,
     ) -> Result<(AttrOut, RequestGuards)> {
-        let change = Change {
-            mode: set.mode.map(|m| m & 0o7777),
-            uid: set.uid,
-            gid: set.gid,
-            size: set.size,
-            atime: set.atime.map(origin_time),
-            mtime: set.mtime.map(origin_time),
-        };
         if change == Change::default() {
             return self.getattr(inode).await;
         }
@@ -546,7 +528,7 @@ impl FsCore {
         let guards = self.guard_change(inode).await;
         active.waiting_resizes.fetch_sub(waits, SeqCst);
         let guards = guards?;
-        set.fh.map_or(Ok(()), |fh| self.check_locks(fh))?;
+        fh.map_or(Ok(()), |fh| self.check_locks(fh))?;
         let _content_lock = if change.size.is_some() { self.lock_content(inode).await } else { None };
         let reservation = match change.size {
             Some(size) => Some(self.reserve_growth(inode, inode.size(), size).await?),
@@ -588,11 +570,4 @@ fn already_exists() -> Error {
 /// Returns whether a change must go through the open file to stay ordered with its writes.
 fn needs_open_file(change: &Change) -> bool {
     change.size.is_some() || change.mtime.is_some()
-}
-
-fn origin_time(t: SetTime) -> OriginTime {
-    match t {
-        SetTime::At(t) => OriginTime::At(t),
-        SetTime::Now => OriginTime::Now,
-    }
 }

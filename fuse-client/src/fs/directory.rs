@@ -32,15 +32,15 @@ const RELIST_PAUSE: Duration = Duration::from_secs(1);
 const REFRESHED_MAX: usize = 1024;
 
 /// The result of a lookup.
-pub struct LookupResult {
+pub(super) struct LookupResult {
     /// The node, or `None` if the name does not exist.
-    pub node: Option<Node>,
+    pub(super) node: Option<Node>,
     /// When the result was fetched and how long it is valid.
-    pub seen: Seen,
+    pub(super) seen: Seen,
 }
 
 /// The cache of directory listings.
-pub struct Directories {
+pub(super) struct Directories {
     source: Arc<DataSource>,
     tree: Option<DynTree>,
     /// Listings by inode id. A resize replaces the whole cache. Every access holds the lock, so an
@@ -76,7 +76,7 @@ fn cache(bytes: u64) -> Cache<u64, CachedListing> {
 impl Directories {
     /// Creates a cache for up to `bytes` of listings, each valid for `ttl` after it was fetched.
     /// `tree` is `None` on a read-only mount.
-    pub fn new(source: Arc<DataSource>, tree: Option<DynTree>, bytes: u64, ttl: Duration) -> Self {
+    pub(super) fn new(source: Arc<DataSource>, tree: Option<DynTree>, bytes: u64, ttl: Duration) -> Self {
         // A new mount must not use older listings that workers fetched for other mounts.
         let begun = Refreshed { locator: Bytes::new(), below: true, at: Instant::now() };
         // Only a tree that keeps changes in this process has anything to add to listings.
@@ -90,7 +90,7 @@ impl Directories {
     }
 
     /// Sets the capacity in bytes. Changing it discards all cached listings.
-    pub fn resize(&self, bytes: u64) {
+    pub(super) fn resize(&self, bytes: u64) {
         let mut current = self.cache.write();
         if current.policy().max_capacity() != Some(bytes) {
             *current = cache(bytes);
@@ -98,7 +98,7 @@ impl Directories {
     }
 
     /// Returns the unused capacity in bytes.
-    pub fn free_bytes(&self) -> u64 {
+    pub(super) fn free_bytes(&self) -> u64 {
         let cache = self.cache.read();
         cache.policy().max_capacity().unwrap_or_default().saturating_sub(cache.weighted_size())
     }
@@ -110,7 +110,7 @@ impl Directories {
     }
 
     /// Returns whether a listing of `dir` has neither expired nor been invalidated.
-    pub fn is_valid(&self, dir: &Inode, seen: Seen) -> bool {
+    pub(super) fn is_valid(&self, dir: &Inode, seen: Seen) -> bool {
         let (current, asked) = (dir.locator(), seen.requested_at);
         let replaced = self.tree.as_ref().and_then(|t| t.replaced(&current));
         seen.fresh_until > Instant::now()
@@ -120,7 +120,7 @@ impl Directories {
     }
 
     /// Returns the cached listing of a directory, even if it is stale.
-    pub fn latest(&self, dir: &Inode) -> Option<Arc<Listing>> {
+    pub(super) fn latest(&self, dir: &Inode) -> Option<Arc<Listing>> {
         self.cache.read().get(&dir.id).map(|(_, listing)| listing)
     }
 
@@ -162,7 +162,7 @@ impl Directories {
 
     /// Looks up a name without I/O. Returns `None` if there is no valid listing or attributes are
     /// missing.
-    pub fn find_cached(&self, dir: &Inode, name: &[u8]) -> Option<LookupResult> {
+    pub(super) fn find_cached(&self, dir: &Inode, name: &[u8]) -> Option<LookupResult> {
         let found = self.find_in(dir, name, &*self.cached(dir)?);
         let node = match found.node {
             Some(node) => Some(self.complete_now(node)?),
@@ -172,19 +172,19 @@ impl Directories {
     }
 
     /// Returns the cached listing with the overlay applied, if it is still valid.
-    pub fn snapshot(&self, dir: &Inode) -> Option<Arc<Listing>> {
+    pub(super) fn snapshot(&self, dir: &Inode) -> Option<Arc<Listing>> {
         Some(self.with_overlay(dir, self.cached(dir)?))
     }
 
     /// Returns whether a listing requested at `asked` includes all known changes. Always false if
     /// there is an overlay.
-    pub fn is_current(&self, dir: &Inode, asked: Instant) -> bool {
+    pub(super) fn is_current(&self, dir: &Inode, asked: Instant) -> bool {
         self.tree.is_none() && dir.dir.as_ref().is_some_and(|d| d.is_newer_than_changes(asked))
     }
 
     /// Like [`Directories::complete_now`], for an entry of a snapshot that may lack this mount's
     /// latest changes.
-    pub fn complete_listed(&self, dir: &Inode, entry: Entry, seen: Seen) -> Option<Node> {
+    pub(super) fn complete_listed(&self, dir: &Inode, entry: Entry, seen: Seen) -> Option<Node> {
         let ours = self.tree.as_ref().and_then(|t| t.find_overlay(&dir.locator(), &entry.name, seen.requested_at));
         let is_dir = |node: &Node| node.attr.kind == FileKind::Directory;
         let node = match ours {
@@ -221,7 +221,7 @@ impl Directories {
     /// # Errors
     /// Returns the error of the worker or origin, or [`Kind::Exhausted`] if the directory is too
     /// large to list.
-    pub async fn list(&self, dir: &Inode, freshness: Freshness) -> Result<Arc<Listing>> {
+    pub(super) async fn list(&self, dir: &Inode, freshness: Freshness) -> Result<Arc<Listing>> {
         let listing = self.get_or_fetch(dir, freshness).await?;
         Ok(self.with_overlay(dir, listing))
     }
@@ -282,7 +282,7 @@ impl Directories {
     ///
     /// # Errors
     /// Fails like [`Directories::list`]. A missing name is not an error.
-    pub async fn find(&self, dir: &Inode, name: &[u8], freshness: Freshness) -> Result<LookupResult> {
+    pub(super) async fn find(&self, dir: &Inode, name: &[u8], freshness: Freshness) -> Result<LookupResult> {
         if !freshness.ttl.is_zero()
             && let Some(found) = self.find_cached(dir, name)
         {
@@ -303,7 +303,7 @@ impl Directories {
     ///
     /// # Errors
     /// Returns the origin's error. A missing name is not an error.
-    pub async fn find_at_origin(&self, dir: &Inode, name: &[u8], freshness: Freshness) -> Result<LookupResult> {
+    pub(super) async fn find_at_origin(&self, dir: &Inode, name: &[u8], freshness: Freshness) -> Result<LookupResult> {
         let seen = freshness.seen();
         match self.source.lookup(&dir.locator(), name).await {
             Ok(node) => Ok(LookupResult { node: Some(node), seen }),
@@ -318,7 +318,7 @@ impl Directories {
     ///
     /// A removed directory has no entries. For a replaced one, callers return ESTALE, which makes
     /// the kernel look the name up again.
-    pub async fn is_removed(&self, dir: &Inode) -> bool {
+    pub(super) async fn is_removed(&self, dir: &Inode) -> bool {
         let mut at = dir.dentry();
         while let Some(d) = at {
             match self.source.lookup(&d.parent.locator(), &d.name).await {
@@ -333,7 +333,7 @@ impl Directories {
     /// listings of its descendants are marked too.
     ///
     /// The mark is stored by locator, so it still applies if the directory later gets a new inode.
-    pub fn refresh(&self, dir: &Inode, below: bool) {
+    pub(super) fn refresh(&self, dir: &Inode, below: bool) {
         let new = Refreshed { locator: dir.locator(), below, at: Instant::now() };
         let mut all = self.refreshed.lock();
         all.retain(|old| old.at.elapsed() < self.ttl && !(new.covers(&old.locator) && new.below >= old.below));
@@ -354,7 +354,7 @@ impl Directories {
 
     /// Invalidates the listing of `dir` after this mount changed it, unless the overlay covers the
     /// change.
-    pub fn changed(&self, dir: &Inode) {
+    pub(super) fn changed(&self, dir: &Inode) {
         if self.tree.is_none()
             && let Some(state) = &dir.dir
         {
@@ -363,7 +363,7 @@ impl Directories {
     }
 
     /// Invalidates the listing and the individually cached names of `dir`.
-    pub fn forget(&self, dir: &Inode) {
+    pub(super) fn forget(&self, dir: &Inode) {
         if let Some(state) = &dir.dir {
             state.forget_names();
             self.forget_listing(dir, state);
@@ -377,7 +377,7 @@ impl Directories {
 
     /// Invalidates `dir` because one of its files no longer has the listed version. This takes
     /// effect at most once per [`RELIST_PAUSE`].
-    pub fn invalidate_throttled(&self, dir: &Inode) {
+    pub(super) fn invalidate_throttled(&self, dir: &Inode) {
         if let Some(state) = &dir.dir
             && state.invalidate_throttled(RELIST_PAUSE)
         {

@@ -10,31 +10,27 @@
 //! attempt explains any error. For example, a repeated MKDIR may find the directory that the first
 //! attempt created (see [`efc_backend::tree::Tree::in_doubt`]).
 
+use super::FsCore;
 use super::open::SillyRenamed;
 use super::removed::remove_silly_renamed;
 use super::replaced::LostFile;
-use super::{EfcFs, FsCore};
+use crate::fs::{Caller, Keeper, SourceItem};
 use crate::journal::{Journal, Snapshot};
-use crate::kernel::{Caller, DuplicateRequestCache, ResendCounters};
 use crate::lease::Succession;
 use crate::lock::InheritedLocks;
 use crate::namespace::change::Update;
-use crate::namespace::{Freshness, Inode};
-use crate::supervisor::SourceLink;
-use crate::supervisor::channel::SourceItem;
-use crate::write::ObjectTree;
+use crate::namespace::{Freshness, Inode, Namespace};
+use crate::write::{DirtyJournal, ObjectTree};
 use bytes::Bytes;
 use efc_backend::tree::{DynTree, OpenFile};
 use efc_common::id::{Incarnation, SessionId};
-use efc_common::metrics::counter;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::{self, attempt};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
-use prost::Message as _;
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed, Ordering::Release};
 use std::time::{Duration, Instant};
@@ -49,33 +45,16 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to let the origin finish the predecessor's in-flight requests before checking or
 /// repeating them. This is nearly always enough.
 const ORIGIN_DRAIN_DELAY: Duration = Duration::from_millis(100);
-/// The delay before reporting the number of resent requests. The kernel resends them immediately.
-const RESEND_REPORT_DELAY: Duration = Duration::from_secs(1);
-/// How long to keep the predecessor's request records. No resend is expected after this time.
-const RESEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait after a FORGET before checking whether the kernel still holds the inode. A
 /// lookup may just have been answered, and the kernel only creates its inode once the calling
 /// thread is scheduled again.
 const PROBE_DELAY: Duration = Duration::from_secs(5);
 
 /// The state that lets the mount outlive this process.
-pub struct Failover {
+pub(super) struct Journaling {
     /// Records inodes, open files and locks.
-    pub journal: Arc<Journal>,
-    /// Records the requests that must not run twice.
-    pub duplicates: Arc<DuplicateRequestCache>,
-    /// The tree that holds the dirty files, if the origin is an object store.
-    pub object_tree: Option<ObjectTree>,
-    /// Passes state and descriptors to the supervisor, which keeps them for a successor.
-    pub supervisor: SourceLink,
-}
-
-/// The state that a successor inherits from its predecessor.
-pub struct Inherited {
-    /// The state recovered from the journal.
-    pub state: state::Checkpoint,
-    /// The descriptors of open files that were unlinked, by node id.
-    pub files: HashMap<u64, OwnedFd>,
+    pub(super) journal: Arc<Journal>,
+    keeper: Arc<dyn Keeper>,
 }
 
 /// Tracks the work that the predecessor left unfinished.
@@ -124,20 +103,49 @@ impl TrackedRequest {
     pub(super) fn begin(&self, shared: &FsCore, what: Option<attempt::What>) -> Result<DynTree> {
         let tree = shared.tree()?;
         if let Some(failover) = &shared.parts.failover {
-            let attempt = state::Attempt { what, source: shared.parts.space.0.into() };
-            failover.duplicates.begin(self.unique, &attempt.encode_to_vec())?;
+            failover.keeper.begin(self.unique, state::Attempt { what, ..Default::default() })?;
         }
         let doubtful = if self.is_in_doubt() { tree.in_doubt() } else { None };
         Ok(doubtful.unwrap_or_else(|| tree.clone()))
     }
 }
 
-impl Failover {
+impl Journaling {
+    /// Starts the journal of `namespace` and `tree`. After a takeover, it continues from `inherited`,
+    /// and `staged` holds the predecessor's staging files.
+    pub(super) fn start(
+        keeper: Arc<dyn Keeper>,
+        namespace: &mut Namespace,
+        tree: Option<&ObjectTree>,
+        inherited: Option<&state::Checkpoint>,
+        staged: HashMap<u64, OwnedFd>,
+    ) -> Result<Journaling> {
+        let (state, staged) = match (inherited, tree) {
+            (Some(state), _) => (state, staged),
+            (None, Some(tree)) => (&tree.checkpoint(namespace.checkpoint()), HashMap::new()),
+            (None, None) => (&namespace.checkpoint(), HashMap::new()),
+        };
+        let nodes = keeper.clone();
+        let keep = move |fd: BorrowedFd<'_>| nodes.keep(SourceItem::Nodes, "", Some(fd));
+        let journal = Arc::new(Journal::new(state, Box::new(keep))?);
+        if let Some(tree) = tree {
+            keeper.keep(SourceItem::Staging, "", Some(tree.staging()))?;
+            let files = keeper.clone();
+            let keep_file = move |number, file: Option<BorrowedFd<'_>>| match file {
+                Some(_) => files.keep(SourceItem::Staged(number), "", file),
+                None => files.discard(SourceItem::Staged(number)),
+            };
+            tree.start_journal(Arc::new(DirtyJournal::new(journal.clone(), Box::new(keep_file))), state, staged);
+        }
+        namespace.set_journal(journal.clone());
+        Ok(Journaling { journal, keeper })
+    }
+
     /// Returns the state and callback that carry the lease session across takeovers.
     pub(super) fn succession(&self, last: Option<(SessionId, Incarnation)>, locks: Vec<InheritedLocks>) -> Succession {
-        let supervisor = self.supervisor.clone();
+        let keeper = self.keeper.clone();
         let keep = move |session: SessionId, incarnation: Incarnation| {
-            if let Err(e) = supervisor.keep(SourceItem::Session, &session_text(session, incarnation), None) {
+            if let Err(e) = keeper.keep(SourceItem::Session, &session_text(session, incarnation), None) {
                 warn!(error = %e, "cannot save the session in the supervisor; a successor would have to open a \
                     new one");
             }
@@ -155,85 +163,57 @@ fn session_text(session: SessionId, incarnation: Incarnation) -> String {
 ///
 /// # Errors
 /// Returns [`Kind::Corrupt`] if the text is malformed.
-pub fn session_from(text: &str) -> Result<(SessionId, Incarnation)> {
+pub(super) fn session_from(text: &str) -> Result<(SessionId, Incarnation)> {
     let numbers = text.split_once(' ').and_then(|(s, i)| Some((s.parse().ok()?, i.parse().ok()?)));
     let (session, incarnation) =
         numbers.ok_or_else(|| Error::new(Kind::Corrupt, "cannot parse the session of the previous mount process"))?;
     Ok((SessionId(session), Incarnation(incarnation)))
 }
 
-impl EfcFs {
-    /// Starts tracking the request of `ctx`. For a resent request, loads the predecessor's attempt.
-    pub(super) fn track(&self, ctx: &Caller) -> TrackedRequest {
-        let failover = self.shared.parts.failover.as_ref().filter(|_| ctx.resent);
-        let before = failover.and_then(|f| f.duplicates.begun_before(ctx.unique));
-        TrackedRequest {
-            unique: ctx.unique,
-            prior_attempt: before.map(|text| state::Attempt::decode(text).unwrap_or_default()),
-        }
+impl FsCore {
+    /// Starts tracking a request. For a resent request, loads the predecessor's attempt.
+    pub(super) fn track(&self, by: &Caller) -> TrackedRequest {
+        let failover = self.parts.failover.as_ref().filter(|_| by.resent);
+        TrackedRequest { unique: by.unique, prior_attempt: failover.and_then(|f| f.keeper.begun_before(by.unique)) }
     }
 
-    /// Commits the journal for a successor, after this process has stopped answering requests.
-    pub fn commit_journal(&self) {
-        self.shared.commit_journal();
-    }
-
-    /// Recovers the predecessor's unfinished requests and open files. Call this before reading
-    /// requests from the kernel.
+    /// Recovers the predecessor's unfinished requests and open files. `files` holds the descriptors
+    /// of open files that were unlinked, by node id.
     ///
     /// # Errors
     /// Fails if the origin does not respond.
-    pub async fn restore(&self, inherited: Inherited) -> Result<()> {
-        let shared = &self.shared;
-        let Some(failover) = &shared.parts.failover else { return Ok(()) };
-        let space = shared.parts.space;
+    pub(super) async fn restore(&self, state: state::Checkpoint, files: HashMap<u64, OwnedFd>) -> Result<()> {
+        let Some(failover) = &self.parts.failover else { return Ok(()) };
         // `forget_lost_nodes` later removes the inodes that the kernel does not hold. Exempt the
         // inodes in recorded replies, because the kernel may be about to receive them.
-        let to_give = failover.duplicates.first_words();
-        let held = inherited.state.inodes.iter().filter(|i| !to_give.contains(&space.node(i.id)));
-        let nodes = held.map(|i| (i.id, i.lookups));
-        *shared.recovery.nodes.lock() = nodes.collect();
-        let last = inherited.state.inodes.iter().map(|inode| inode.id).max();
-        shared.recovery.last_inherited.store(last.unwrap_or(0), Relaxed);
-        let is_remote = failover.object_tree.is_some() || shared.tree().is_ok_and(|t| !t.keeps_removed());
-        let begun = failover.duplicates.unfinished().map(|(unique, text)| (unique, state::Attempt::decode(text)));
-        let begun = begun.filter_map(|(unique, attempt)| Some((unique, attempt.ok()?)));
-        let begun: Vec<_> = begun.filter(|(_, attempt)| attempt.source == u32::from(space.0)).collect();
+        let to_give = failover.keeper.promised_nodes();
+        let held = state.inodes.iter().filter(|i| !to_give.contains(&i.id));
+        *self.recovery.nodes.lock() = held.map(|i| (i.id, i.lookups)).collect();
+        let last = state.inodes.iter().map(|inode| inode.id).max();
+        self.recovery.last_inherited.store(last.unwrap_or(0), Relaxed);
+        let is_remote = self.parts.object_tree.is_some() || self.tree().is_ok_and(|t| !t.keeps_removed());
+        let begun = failover.keeper.unfinished();
         if is_remote && !begun.is_empty() {
             tokio::time::sleep(ORIGIN_DRAIN_DELAY).await;
         }
-        let begun: Vec<_> = begun.into_iter().filter_map(|(unique, attempt)| Some((unique, attempt.what?))).collect();
-        for (unique, what) in begun {
-            match what {
-                attempt::What::Rename(r) => shared.recover_rename(unique, &r).await?,
-                attempt::What::Append(a) => drop(shared.recovery.appends.lock().insert(unique, a.node)),
+        for (unique, attempt) in begun {
+            match attempt.what {
+                Some(attempt::What::Rename(r)) => self.recover_rename(unique, &r).await?,
+                Some(attempt::What::Append(a)) => drop(self.recovery.appends.lock().insert(unique, a.node)),
+                None => {}
             }
         }
-        shared.restore_files(inherited).await;
-        if let Some(object_tree) = &failover.object_tree {
-            object_tree.finish_resume(shared.leasing.is_some()).await;
+        self.restore_files(state, files).await;
+        if let Some(object_tree) = &self.parts.object_tree {
+            object_tree.finish_resume(self.leasing.is_some()).await;
         }
-        let duplicates = failover.duplicates.clone();
-        shared.parts.tasks.spawn(async move {
-            tokio::time::sleep(RESEND_REPORT_DELAY).await;
-            let ResendCounters { taken, answered, in_doubt } = duplicates.resent();
-            let (taken, answered, in_doubt) = (taken.load(Relaxed), answered.load(Relaxed), in_doubt.load(Relaxed));
-            info!(taken, answered, in_doubt, "the kernel resent requests after the takeover");
-            for (how, count) in [("received", taken), ("answered", answered), ("in_doubt", in_doubt)] {
-                counter!("efc_failover_resent_total", "how" => how).absolute(count);
-            }
-            tokio::time::sleep(RESEND_TIMEOUT).await;
-            duplicates.discard_inherited();
-        });
         Ok(())
     }
-}
 
-impl FsCore {
     /// Removes the inherited inodes that the kernel no longer holds. The kernel does not resend a
     /// FORGET that the predecessor read but did not journal.
     ///
-    /// This never removes a live inode. [`EfcFs::restore`] left out the inodes that the kernel is
+    /// This never removes a live inode. [`FsCore::restore`] left out the inodes that the kernel is
     /// about to receive in a recorded reply. An inode that was looked up since the takeover has a
     /// different lookup count, and also stays.
     pub(super) fn forget_lost_nodes(self: &Arc<Self>) {
@@ -289,10 +269,9 @@ impl FsCore {
     pub(super) fn snapshot(&self) -> Snapshot {
         let (handles, hidden) = self.files.checkpoint();
         let locks = self.leasing.as_ref().map(|b| b.leases.locks().checkpoint()).unwrap_or_default();
-        let tree = self.parts.failover.as_ref().and_then(|f| f.object_tree.as_ref());
         let Snapshot { whole, nodes } = self.parts.namespace.snapshot();
         let whole = state::Checkpoint { handles, silly_renamed: hidden, locks, ..whole };
-        let whole = match tree {
+        let whole = match &self.parts.object_tree {
             Some(tree) => tree.checkpoint(whole),
             None => whole,
         };
@@ -317,7 +296,7 @@ impl FsCore {
     async fn recover_rename(&self, unique: u64, r: &attempt::Rename) -> Result<()> {
         let namespace = &self.parts.namespace;
         let (Some(from), Some(to)) = (namespace.get(r.from), namespace.get(r.to)) else { return Ok(()) };
-        if let Some(object_tree) = self.parts.failover.as_ref().and_then(|f| f.object_tree.as_ref()) {
+        if let Some(object_tree) = &self.parts.object_tree {
             object_tree.recover_own_renames(&from.locator(), &to.locator()).await?;
         }
         // A rename can change an object's file id, so it is enough that only the new name exists.
@@ -389,7 +368,7 @@ impl FsCore {
         let (Some(failover), Some(file)) = (&self.parts.failover, self.files.any(node)) else { return };
         if let Some(fd) = file.descriptor()
             && self.files.keep(node)
-            && let Err(e) = failover.supervisor.keep(SourceItem::File(node), "", Some(fd))
+            && let Err(e) = failover.keeper.keep(SourceItem::File(node), "", Some(fd))
         {
             warn!(node, error = %e, "cannot pass an unlinked open file to the supervisor; it would not survive \
                 a takeover");
@@ -399,14 +378,13 @@ impl FsCore {
     /// Asks the supervisor to close the descriptor that [`FsCore::keep_file`] passed to it.
     pub(super) fn drop_file(&self, node: u64) {
         if let Some(failover) = &self.parts.failover
-            && let Err(e) = failover.supervisor.drop_part(SourceItem::File(node))
+            && let Err(e) = failover.keeper.discard(SourceItem::File(node))
         {
             warn!(node, error = %e, "a removed file stays open in the supervisor");
         }
     }
 
-    async fn restore_files(&self, inherited: Inherited) {
-        let Inherited { state, mut files } = inherited;
+    async fn restore_files(&self, state: state::Checkpoint, mut files: HashMap<u64, OwnedFd>) {
         let mut by_node: BTreeMap<u64, Vec<state::Handle>> = BTreeMap::new();
         state.handles.into_iter().for_each(|h| by_node.entry(h.node).or_default().push(h));
         let last = by_node.values().flatten().map(|h| h.fh).max().unwrap_or(0);
@@ -458,7 +436,7 @@ impl FsCore {
 
     /// Resumes the dirty file that the predecessor journaled under `number`.
     fn resume_dirty_file(&self, number: u64) -> Option<Arc<dyn OpenFile>> {
-        self.parts.failover.as_ref()?.object_tree.as_ref()?.resume(number)
+        self.parts.object_tree.as_ref()?.resume(number)
     }
 
     /// Reopens an inherited file, using the descriptor from the supervisor if there is one.

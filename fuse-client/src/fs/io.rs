@@ -7,20 +7,19 @@
 //! file's pages. The kernel keeps pages locked until their READ or WRITE is answered, so such a
 //! request would deadlock if it waited for the recall. See `pages.rs` for how that is avoided.
 
-use super::callers::in_different_processes;
 use super::failover::TrackedRequest;
 use super::freshness::RequestGuards;
+use super::open::{Handle, Opening};
 use super::removed::remove_silly_renamed;
 use super::replaced::gone;
-use super::{FsCore, errno_of, log};
-use crate::fs::open::{Handle, Opening};
-use crate::kernel::{Errno, Notification, OpenOut, open_flags};
+use super::{FsCore, log};
+use crate::fs::{Notification, OpenOut};
 use crate::namespace::change::Update;
 use crate::namespace::{Freshness, Inode};
 use bytes::Bytes;
 use efc_backend::tree::{Allocate, DynTree, OpenFile};
 use efc_common::lease::Mode;
-use efc_common::node::{FileKind, Node};
+use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::attempt;
 use std::ops::Range;
@@ -40,9 +39,6 @@ const BYPASS_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How long to wait for the kernel to invalidate a file's size. This invalidation takes no lock.
 const SIZE_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A result whose error goes to the application unchanged.
-type ErrnoResult<T> = std::result::Result<T, Errno>;
 
 /// The most bytes that one COPY_FILE_RANGE copies, so that it cannot starve other requests.
 const COPY_BYTES_MAX: u64 = 64 << 20;
@@ -194,7 +190,7 @@ impl FsCore {
             // Another read is refilling the pages, so their old content is gone.
             Err(e) if e.is(Kind::Timeout) => debug!(path = inode.path(), "pages are held by another reader"),
             Err(e) => warn!(path = inode.path(), error = %e, "cannot invalidate the kernel's pages; they may be stale"),
-            Ok(_) => {}
+            Ok(()) => {}
         }
     }
 
@@ -280,17 +276,8 @@ impl FsCore {
                 (fh, how)
             }
         };
-        let mut out = 0;
         let pages_old = inode.pages_stale.swap(false, Ordering::AcqRel);
-        if how.direct {
-            out |= open_flags::DIRECT_IO;
-        } else if !pages_old {
-            out |= open_flags::KEEP_CACHE;
-        }
-        if !how.needs_flush() {
-            out |= open_flags::NOFLUSH;
-        }
-        OpenOut { fh, flags: out }
+        OpenOut { fh, direct: how.direct, keeps_pages: !how.direct && !pages_old, skips_flush: !how.needs_flush() }
     }
 
     /// Locks out direct readers during a content change, on mounts with leases.
@@ -385,7 +372,8 @@ impl FsCore {
     /// its parent is still writing, which must not upload a partial file. As long as the opener is
     /// alive, closes by other processes are therefore ignored. RELEASE reports the final close.
     pub(super) async fn closed_by(&self, handle: &Handle, by: u32) -> Result<((), RequestGuards)> {
-        if self.stages_writes() && !handle.file.is_clean() && in_different_processes(handle.opening.by, by) {
+        let is_inherited = || self.parts.downstream.is_same_process(handle.opening.by, by) == Some(false);
+        if self.stages_writes() && !handle.file.is_clean() && is_inherited() {
             return Ok(((), RequestGuards::none()));
         }
         self.close(handle).await
@@ -440,21 +428,9 @@ impl FsCore {
         &self,
         handle: &Handle,
         range: Range<u64>,
-        mode: i32,
+        how: Allocate,
         freshness: Freshness,
     ) -> Result<()> {
-        const KEEP: i32 = libc::FALLOC_FL_KEEP_SIZE;
-        const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | KEEP;
-        const ZERO: i32 = libc::FALLOC_FL_ZERO_RANGE;
-        const ZERO_KEEP: i32 = ZERO | KEEP;
-        let how = match mode {
-            0 => Allocate::Reserve { keep_size: false },
-            KEEP => Allocate::Reserve { keep_size: true },
-            PUNCH => Allocate::PunchHole,
-            ZERO => Allocate::Zero { keep_size: false },
-            ZERO_KEEP => Allocate::Zero { keep_size: true },
-            _ => return Err(Error::new(Kind::Unsupported, "unsupported fallocate mode")),
-        };
         let _content_lock = self.lock_content(&handle.inode).await;
         let grows = matches!(how, Allocate::Reserve { keep_size: false } | Allocate::Zero { keep_size: false });
         let reservation =
@@ -486,12 +462,12 @@ impl FsCore {
     }
 
     /// Handles LSEEK with SEEK_DATA or SEEK_HOLE.
-    pub(super) async fn seek(&self, handle: &Handle, offset: u64, hole: bool) -> ErrnoResult<u64> {
+    pub(super) async fn seek(&self, handle: &Handle, offset: u64, hole: bool) -> Result<Option<u64>> {
         match handle.file.seek(offset, hole).await {
-            Ok(at) => Ok(at),
-            Err(e) if e.is(Kind::NotFound) => Err(Errno::ENXIO),
-            Err(e) if e.is(Kind::Unsupported) => seek_by_size(handle.inode.size(), offset, hole),
-            Err(e) => Err(errno_of(&e)),
+            Ok(at) => Ok(Some(at)),
+            Err(e) if e.is(Kind::NotFound) => Ok(None),
+            Err(e) if e.is(Kind::Unsupported) => Ok(seek_by_size(handle.inode.size(), offset, hole)),
+            Err(e) => Err(e),
         }
     }
 }
@@ -510,19 +486,6 @@ async fn can_repeat_append(file: &dyn OpenFile, at: u64, data: &Bytes, end: u64)
 }
 
 /// Implements SEEK_DATA and SEEK_HOLE for a file without holes.
-pub(super) fn seek_by_size(size: u64, offset: u64, hole: bool) -> ErrnoResult<u64> {
-    match (offset < size, hole) {
-        (true, false) => Ok(offset),
-        (true, true) => Ok(size),
-        (false, _) => Err(Errno::ENXIO),
-    }
-}
-
-/// Returns the inode if it is a regular file, and otherwise the errno for reading it.
-pub(super) fn regular(inode: Arc<Inode>) -> ErrnoResult<Arc<Inode>> {
-    match inode.kind {
-        FileKind::File => Ok(inode),
-        FileKind::Directory => Err(Errno::EISDIR),
-        _ => Err(Errno::ENXIO),
-    }
+pub(super) fn seek_by_size(size: u64, offset: u64, hole: bool) -> Option<u64> {
+    (offset < size).then_some(if hole { size } else { offset })
 }

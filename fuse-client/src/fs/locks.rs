@@ -9,9 +9,7 @@
 //! lock tracker polls its descriptor to detect the close.
 
 use super::FsCore;
-use super::callers::{Locking, in_one_process, locking};
-use super::errno::LockRefusal;
-use crate::kernel::{Caller, LockOut, LockRange};
+use crate::fs::{Caller, LockRange, LockRefusal, LockResult, Locking};
 use crate::lock::Requester;
 use crate::namespace::Inode;
 use efc_common::lock::{Lock, LockFile, LockOwner, Verdict, WaitMode};
@@ -47,7 +45,7 @@ impl FsCore {
         fh: u64,
         owner: u64,
         range: LockRange,
-    ) -> Result<LockResult<LockOut>> {
+    ) -> Result<LockResult<LockRange>> {
         let Some(leasing) = self.leasing.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
         let lock = lock_from_range(range);
         let by = self.requester(inode, owner, fh, range.pid)?;
@@ -55,10 +53,10 @@ impl FsCore {
         Ok(match asked {
             Err(_) | Ok(Ok(Verdict::TooMany | Verdict::Deadlock)) => Err(LockRefusal::Unavailable),
             Ok(Err(e)) => return Err(e),
-            Ok(Ok(Verdict::Granted)) => Ok(LockOut { kind: libc::F_UNLCK, ..range }),
+            Ok(Ok(Verdict::Granted)) => Ok(LockRange { kind: libc::F_UNLCK, ..range }),
             Ok(Ok(Verdict::Denied { by, pid })) => {
                 let kind = if by.exclusive { libc::F_WRLCK } else { libc::F_RDLCK };
-                Ok(LockOut { start: by.start, end: by.end, kind, pid })
+                Ok(LockRange { start: by.start, end: by.end, kind, pid })
             }
         })
     }
@@ -84,7 +82,7 @@ impl FsCore {
         // Finding the kind of lock requires reading `/proc`, so do it only when it matters.
         let skips_flush = self.files.get(fh).is_ok_and(|handle| !handle.opening.needs_flush());
         if skips_flush || leasing.leases.locks().is_upgrade(&by, &lock) {
-            match locking(caller.pid).await {
+            match self.parts.downstream.locking(caller.pid).await {
                 Some(Locking::Process(descriptor)) => by.watched = Some(descriptor).filter(|_| skips_flush),
                 Some(Locking::Flock) => by.release_first = leasing.leases.locks().is_upgrade(&by, &lock),
                 Some(Locking::OpenFile) | None => {}
@@ -112,7 +110,9 @@ impl FsCore {
         let mut lost = self.leasing.as_ref().map(|l| l.leases.locks().lost_handles()).unwrap_or_default();
         lost.retain(|other| {
             let (Ok(a), Ok(b)) = (self.files.get(fh), self.files.get(*other)) else { return false };
-            a.fh == b.fh || a.inode.id == b.inode.id && in_one_process(a.opening.by, b.opening.by)
+            a.fh == b.fh
+                || a.inode.id == b.inode.id
+                    && self.parts.downstream.is_same_process(a.opening.by, b.opening.by) == Some(true)
         });
         lost
     }
@@ -151,6 +151,3 @@ impl FsCore {
 fn lock_from_range(range: LockRange) -> Lock {
     Lock { start: range.start, end: range.end, exclusive: range.kind == libc::F_WRLCK }
 }
-
-/// The result of a lock request, or the reason why it was refused.
-pub(super) type LockResult<T> = std::result::Result<T, LockRefusal>;

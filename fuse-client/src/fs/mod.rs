@@ -1,51 +1,60 @@
-//! Implements the FUSE operations for one source (a directory tree at an origin) of a mount.
+//! Implements the operations of a file system.
 //!
-//! The kernel session calls [`EfcFs`] through [`requests`]. A request that needs no waiting is
-//! answered on the session's thread. Any other request moves to a task, together with its reply.
+//! [`start`] builds a [`Vfs`], and [`requests`] has one method for each of its operations.
 //! This file holds the shared state and builds the replies for lookups and attributes.
 //! [`io`] handles open files, and [`change`] modifies names and attributes.
 //!
 //! Two settings affect most operations:
 //!
-//! - A read-only mount has no [`FsParts::tree`]. It rejects changes with EROFS and needs no OPEN
-//!   requests. Its inodes normally stand for one version of a file, whereas the inodes of a
+//! - A read-only mount has no [`FsParts::tree`]. It rejects changes and needs no open
+//!   handles. Its inodes normally stand for one version of a file, whereas the inodes of a
 //!   read-write mount *follow* a file across versions (see [`crate::namespace`]).
 //! - With leases, cached metadata is valid only while the masters grant the right to cache it. Each
 //!   request holds [`RequestGuards`] until its reply is written, which delays a recall of those
 //!   leases. Without leases, only the `ttl` limits caching.
 
-pub mod attr;
-mod callers;
-pub mod change;
-pub mod directory;
+mod answer;
+mod attr;
+mod change;
+mod config;
+mod directory;
 mod dispatch;
-pub mod errno;
-pub mod failover;
+mod downstream;
+mod failover;
 mod freshness;
 mod inline;
 mod io;
+mod keeper;
 mod locks;
 mod names;
-pub mod open;
+mod open;
 mod open_leases;
 mod pages;
 mod quota;
 mod readdir;
 mod reads;
 mod recall;
-pub mod refresh;
+mod refresh;
 mod removed;
 mod renamed;
 mod replaced;
-pub(crate) mod requests;
+mod requests;
+mod start;
 mod times;
+mod types;
 mod uploads;
 
-pub(crate) use open_leases::needs_open_leases;
+pub use crate::lock::Descriptor;
+pub use crate::read::{Buffers, ReadTarget};
+pub use answer::Answer;
+pub use attr::Ownership;
+pub use config::{Cluster, Config, MemoryShares, Origin};
+pub use downstream::{Abilities, Downstream, Locking, Notification};
+pub use keeper::{Failover, InheritedSource, Keeper, SourceItem};
+pub use refresh::Dirty;
+pub use types::*;
 
-use crate::kernel::{AttrOut, EntryOut, NodeAttr, NodeSpace, Notification, Reply, Session, SourceNotifier};
-use crate::lease::{self, Leases};
-use crate::lock::InheritedLocks;
+use crate::lease;
 use crate::namespace::listing::Listing;
 use crate::namespace::{Inode, Namespace, ROOT_ID, Seen};
 use crate::read::Reader;
@@ -53,30 +62,23 @@ use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
 use crate::volumes::Volumes;
 use crate::write::ObjectTree;
-use attr::Ownership;
 use bytes::Bytes;
 use directory::{Directories, LookupResult};
-use dispatch::{errno_of, log};
+use dispatch::log;
 use efc_backend::tree::DynTree;
-use efc_client::lease::SessionIdentity;
-use efc_client::master::MasterClient;
-use efc_common::id::{Incarnation, SessionId};
 use efc_common::lease::Mode;
 use efc_common::node::{Attr, FileKind, Node};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
-use failover::{Failover, Recovery};
+use failover::{Journaling, Recovery};
 use freshness::{LeaseContext, RequestGuards};
 use open::OpenFiles;
 use parking_lot::Mutex;
-use recall::RecallHandler;
 use removed::SillyDirs;
-use renamed::RenameChannel;
 use std::collections::HashMap;
-use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OnceCell};
 use tracing::warn;
 
@@ -85,74 +87,49 @@ use tracing::warn;
 const FILE_ATTR_TTL: Duration = Duration::from_secs(30 * 86400);
 /// The name TTL for kernels that cannot expire a cached name on request (before Linux 6.2).
 const FALLBACK_NAME_TTL: Duration = Duration::from_secs(1);
-/// The preferred I/O size reported to applications, in bytes.
-const IO_BYTES: u32 = 1 << 20;
 
-/// The components and settings from which an [`EfcFs`] is built.
-pub struct FsParts {
-    /// The range of kernel node ids that belongs to this source.
-    pub space: NodeSpace,
+/// The components and settings from which a [`Vfs`] is built.
+struct FsParts {
     /// The inodes, either new or restored from the previous mount process.
-    pub namespace: Arc<Namespace>,
+    namespace: Arc<Namespace>,
     /// Fetches metadata and file data.
-    pub source: Arc<DataSource>,
+    source: Arc<DataSource>,
     /// Caches directory listings.
-    pub directories: Directories,
+    directories: Directories,
     /// Serves file reads.
-    pub reader: Arc<Reader>,
+    reader: Arc<Reader>,
     /// Fetches small files before they are read.
-    pub prefetcher: Prefetcher,
+    prefetcher: Prefetcher,
     /// Enforces volume limits. `None` with an embedded cluster, which has no volumes.
-    pub volumes: Option<Arc<Volumes>>,
+    volumes: Option<Arc<Volumes>>,
     /// Applies changes to the origin. `None` on a read-only mount.
-    pub tree: Option<DynTree>,
+    tree: Option<DynTree>,
+    /// The same tree, if the origin is an object store.
+    object_tree: Option<ObjectTree>,
     /// The same tree, if it uploads closed files in the background.
-    pub write_back: Option<ObjectTree>,
+    write_back: Option<ObjectTree>,
     /// Owner and mode options.
-    pub ownership: Ownership,
+    ownership: Ownership,
     /// How long metadata may be cached.
-    pub ttl: Duration,
-    /// The memory budget for cached names, in bytes.
-    pub names_bytes: u64,
+    ttl: Duration,
     /// Owns the tasks that answer requests.
-    pub tasks: TaskGroup,
-    /// The lease settings, or `None` if the mount takes no leases.
-    pub leases: Option<LeaseSetup>,
+    tasks: TaskGroup,
+    /// The cache that must follow every invalidation.
+    downstream: Arc<dyn Downstream>,
     /// Lets another process take over if this one dies. `None` disables failover.
-    pub failover: Option<Failover>,
+    failover: Option<Journaling>,
 }
 
-/// The settings of a mount that uses leases.
-pub struct LeaseSetup {
-    /// Whether caching needs leases. If not, they only protect open files.
-    pub strict: bool,
-    /// The client for the masters.
-    pub master: MasterClient,
-    /// Identifies this mount when it opens a session.
-    pub who: SessionIdentity,
-    /// The name of the bucket, if the source is an object store.
-    pub bucket: Option<String>,
-    /// How long an operation waits for a lease before it fails.
-    pub timeout: Duration,
-    /// The session and last incarnation of the previous mount process.
-    pub last: Option<(SessionId, Incarnation)>,
-    /// The advisory locks that the previous mount process held.
-    pub locks: Vec<InheritedLocks>,
-    /// The mount point.
-    pub mountpoint: PathBuf,
-}
-
-/// The file system for one source of a mount.
-pub struct EfcFs {
+/// The file system of one source, which is a directory tree at an origin. Clones share their state.
+#[derive(Clone)]
+pub struct Vfs {
     shared: Arc<FsCore>,
 }
 
-/// The state that [`EfcFs`] shares with its tasks. Submodules implement the operations on it.
+/// The state that [`Vfs`] shares with its tasks. Submodules implement the operations on it.
 struct FsCore {
     parts: FsParts,
     runtime: tokio::runtime::Handle,
-    /// The kernel session. The reference is weak, because the session owns the file system.
-    session: OnceLock<Weak<Session>>,
     open_dirs: Mutex<HashMap<u64, Arc<Listing>>>,
     files: OpenFiles,
     next_handle: AtomicU64,
@@ -169,107 +146,23 @@ struct FsCore {
     root_exists: OnceCell<()>,
 }
 
-impl EfcFs {
-    /// Creates the file system. Requests that have to wait run on `runtime`.
-    pub fn new(mut parts: FsParts, runtime: tokio::runtime::Handle) -> Self {
-        let (setup, names_bytes) = (parts.leases.take(), parts.names_bytes);
-        let is_strict = setup.as_ref().is_some_and(|s| s.strict);
-        let shared = Arc::new_cyclic(|shared| {
-            let mut context = setup.map(|s| {
-                let _entered = runtime.enter();
-                let holder = Arc::new(RecallHandler::new(shared.clone()));
-                let succession = parts.failover.as_ref().map(|f| f.succession(s.last, s.locks));
-                let others = RenameChannel::new(s.master.clone(), s.mountpoint);
-                let leases = Leases::start(s.master, s.who, lease::Config::default(), holder, &parts.tasks, succession);
-                let opens = parts.tree.as_ref().is_some_and(needs_open_leases);
-                LeaseContext::new(
-                    leases,
-                    parts.source.id(),
-                    s.bucket,
-                    parts.source.path_locators(),
-                    opens,
-                    s.timeout,
-                    others,
-                )
-            });
-            FsCore {
-                leasing: context.take_if(|_| is_strict),
-                opens_only: context,
-                files: OpenFiles::new(parts.failover.as_ref().map(|f| f.journal.clone())),
-                parts,
-                runtime,
-                session: OnceLock::new(),
-                open_dirs: Mutex::default(),
-                recovery: Recovery::default(),
-                page_activity: Notify::new(),
-                silly_dirs: SillyDirs::default(),
-                root_exists: OnceCell::new(),
-                names_bytes: AtomicU64::new(names_bytes),
-                next_handle: AtomicU64::new(first_handle()),
-            }
-        });
-        EfcFs { shared }
+impl Vfs {
+    /// The node id of the top directory.
+    pub const ROOT: u64 = ROOT_ID;
+
+    /// Returns whether all changes are refused.
+    pub fn is_read_only(&self) -> bool {
+        self.shared.parts.tree.is_none()
     }
 
-    /// Flushes all dirty files and then releases the leases. Call this after the kernel session has
-    /// ended. `timeout` limits the wait for operations that still use a lease.
-    ///
-    /// # Errors
-    /// Returns the flush error if it persists. The unflushed changes are then lost.
-    pub async fn shut_down(&self, timeout: Duration) -> Result<()> {
-        let flushed = self.shared.flush_before_exit().await;
-        if let Some(tree) = self.shared.parts.tree.as_ref().filter(|_| self.shared.needs_silly_rename()) {
-            self.shared.remove_empty_silly_dirs(tree).await;
-        }
-        if let Some(leasing) = self.shared.any_leasing() {
-            leasing.leases.close(timeout).await;
-        }
-        flushed
-    }
-
-    /// Returns whether any file is open. Always false on a read-only mount, which gets no OPEN.
-    pub(crate) fn has_open_files(&self) -> bool {
+    /// Returns whether any file has a handle.
+    pub fn has_open_files(&self) -> bool {
         !self.shared.files.inodes().is_empty()
-    }
-
-    /// Returns the lease statistics, or `None` if the mount does not use leases.
-    pub fn leases(&self) -> Option<lease::Counts> {
-        self.shared.leasing.as_ref().map(|b| b.leases.counts())
-    }
-
-    /// Attaches the kernel session, which carries notifications, and starts the background tasks.
-    /// Call this once, when the session is running.
-    pub fn set_session(&self, session: &Arc<Session>) {
-        if self.shared.session.set(Arc::downgrade(session)).is_err() {
-            warn!("ignoring a second kernel session");
-        }
-        self.shared.forget_lost_nodes();
-        let _entered = self.shared.runtime.enter();
-        self.shared.parts.tasks.spawn(names::keep_within_budget(Arc::downgrade(&self.shared)));
-        if let Some(leasing) = self.shared.any_leasing() {
-            leasing.leases.begin();
-        }
-        if !self.read_only() {
-            self.shared.parts.tasks.spawn(FsCore::maintain_open_files(Arc::downgrade(&self.shared)));
-        }
-    }
-
-    /// Answers a lookup of this source's root, which is a subdirectory in a multi-source mount. The
-    /// kernel may cache the name for `ttl`.
-    pub(crate) fn lookup_root(&self, ttl: Duration, reply: Reply<EntryOut>) {
-        self.dispatch("lookup", ROOT_ID, reply, move |s, root| async move {
-            let (AttrOut { attr, ttl: attr_ttl }, guards) =
-                match s.try_guard_inode(&root).filter(|_| s.attr_is_known(&root)) {
-                    Some(guards) => (s.attr_out(&root, &guards), guards),
-                    None => s.getattr(&root).await?,
-                };
-            Ok((EntryOut { node: ROOT_ID, generation: 0, attr, entry_ttl: ttl, attr_ttl }, guards))
-        });
     }
 
     /// Returns whether no file is open and the kernel has forgotten the root. No process can then
     /// have its working directory in this source.
-    pub(crate) fn is_unused(&self) -> bool {
+    pub fn is_unused(&self) -> bool {
         let Some(notifier) = self.shared.notifier().filter(|_| self.shared.files.is_empty()) else { return false };
         // A file that was open when the source was removed stays cached, and keeps the root.
         let nodes =
@@ -278,14 +171,25 @@ impl EfcFs {
         notifier.holds(ROOT_ID).is_ok_and(|held| !held)
     }
 
-    /// Sets the memory budget for cached names.
-    pub fn resize_names(&self, bytes: u64) {
-        self.shared.names_bytes.store(bytes, Ordering::Relaxed);
+    /// Returns the lease statistics, or `None` without strict consistency.
+    pub fn leases(&self) -> Option<lease::Counts> {
+        self.shared.leasing.as_ref().map(|b| b.leases.counts())
     }
 
-    /// Returns the cache of directory listings.
-    pub fn directories(&self) -> &Directories {
-        &self.shared.parts.directories
+    /// Returns the number of inodes that have not been forgotten.
+    pub fn inode_count(&self) -> u64 {
+        self.shared.parts.namespace.len()
+    }
+
+    /// Returns the top directory as the origin describes it.
+    pub fn root(&self) -> Node {
+        let now = self.shared.parts.namespace.root().current();
+        Node { locator: now.locator.clone(), version: now.version.clone(), attr: now.attr.clone() }
+    }
+
+    /// Returns the way to the workers and the origin, which bypasses this file system's caches.
+    pub fn source(&self) -> &Arc<DataSource> {
+        &self.shared.parts.source
     }
 
     /// Returns the reader that serves file data.
@@ -293,20 +197,16 @@ impl EfcFs {
         &self.shared.parts.reader
     }
 
-    fn inode(&self, id: u64) -> Result<Arc<Inode>> {
-        self.shared.inode(id)
-    }
-
-    fn read_only(&self) -> bool {
-        self.shared.parts.tree.is_none()
+    /// Commits the journal for a successor, after this process has stopped answering requests.
+    pub fn commit_journal(&self) {
+        self.shared.commit_journal();
     }
 }
 
 impl FsCore {
-    /// Returns the sender for kernel notifications, or `None` if the kernel session is not running.
-    fn notifier(&self) -> Option<SourceNotifier> {
-        let session = self.session.get().and_then(Weak::upgrade)?;
-        Some(SourceNotifier::new(session, self.parts.space))
+    /// Returns the downstream, or `None` if it has no cache to notify.
+    fn notifier(&self) -> Option<&dyn Downstream> {
+        self.parts.downstream.abilities().map(|_| &*self.parts.downstream)
     }
 
     fn inode(&self, id: u64) -> Result<Arc<Inode>> {
@@ -397,7 +297,7 @@ impl FsCore {
     fn entry_out(&self, inode: &Inode, cacheable: bool, fresh_until: Instant) -> EntryOut {
         let (attr, attr_ttl) = self.attr_and_ttl(inode, time_left(fresh_until));
         let attr_ttl = if cacheable { attr_ttl } else { Duration::ZERO };
-        EntryOut { node: inode.id, generation: 0, attr, entry_ttl: self.name_ttl(fresh_until), attr_ttl }
+        EntryOut { node: inode.id, attr, entry_ttl: self.name_ttl(fresh_until), attr_ttl }
     }
 
     /// Returns how long the kernel may cache a name. `namespace/known.rs` explains the cases.
@@ -411,7 +311,8 @@ impl FsCore {
 
     /// Returns whether the kernel can be asked to expire a name without risking a deadlock.
     fn can_expire_names(&self) -> bool {
-        (self.leasing.is_none() || self.parts.tree.is_none()) && self.notifier().is_some_and(|n| n.has_expire_only())
+        (self.leasing.is_none() || self.parts.tree.is_none())
+            && self.parts.downstream.abilities().is_some_and(|can| can.expires_names)
     }
 
     /// Returns whether lookups use individually cached names. Sources whose listings are shared
@@ -559,16 +460,6 @@ impl FsCore {
             self.notify_kernel(Notification::ExpireEntry { parent: d.parent.id, name: d.name });
         }
     }
-}
-
-/// Returns the first handle number, which is the current time in microseconds.
-///
-/// The kernel may still send RELEASE for any handle of a previous mount process, so those numbers
-/// must not be reused. That process also counted up from its start time. It opened fewer than one
-/// file per microsecond, so its counter never caught up with the clock.
-fn first_handle() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_micros()).unwrap_or(1)
 }
 
 /// Returns the time that remains before `until`.

@@ -6,7 +6,7 @@
 //! on demand.
 
 use super::FsCore;
-use crate::kernel::Notification;
+use crate::fs::Notification;
 use crate::namespace::ROOT_ID;
 use efc_common::Kind;
 use std::sync::Weak;

@@ -20,20 +20,20 @@ use std::sync::Arc;
 
 /// How a file is opened, and by whom.
 #[derive(Debug, Clone, Copy)]
-pub struct Opening {
+pub(super) struct Opening {
     /// `open(2)` flags.
-    pub flags: i32,
+    pub(super) flags: i32,
     /// The id of the opening thread, or 0 if it is not visible in the mount's pid namespace.
-    pub by: u32,
+    pub(super) by: u32,
     /// Whether I/O bypasses the kernel's page cache.
-    pub direct: bool,
+    pub(super) direct: bool,
     /// The kernel's id for the request that opened the file.
-    pub unique: u64,
+    pub(super) unique: u64,
 }
 
 impl Opening {
     /// Returns whether the file is opened for writing.
-    pub fn writes(self) -> bool {
+    pub(super) fn writes(self) -> bool {
         self.flags & libc::O_ACCMODE != libc::O_RDONLY
     }
 
@@ -42,39 +42,39 @@ impl Opening {
     /// A read-only handle would need FLUSH only to release POSIX locks. Few such handles are ever
     /// locked, so the mount detects their close by polling `/proc` instead. A process that is not
     /// visible in the mount's pid namespace cannot be polled and still needs FLUSH.
-    pub fn needs_flush(self) -> bool {
+    pub(super) fn needs_flush(self) -> bool {
         self.writes() || self.by == 0
     }
 
     /// Returns whether reads bypass the kernel's cached pages and file size.
-    pub fn reads_directly(self) -> bool {
+    pub(super) fn reads_directly(self) -> bool {
         self.direct && self.flags & libc::O_ACCMODE != libc::O_WRONLY
     }
 }
 
 /// A handle the kernel holds.
-pub struct Handle {
+pub(super) struct Handle {
     /// The handle number.
-    pub fh: u64,
+    pub(super) fh: u64,
     /// The inode that was opened.
-    pub inode: Arc<Inode>,
+    pub(super) inode: Arc<Inode>,
     /// How the file was opened, and by whom.
-    pub opening: Opening,
+    pub(super) opening: Opening,
     /// The open file at the origin.
-    pub file: Arc<dyn OpenFile>,
+    pub(super) file: Arc<dyn OpenFile>,
     /// Serializes appends to the inode, so that its size cannot change between the query and the
     /// write.
-    pub append: Arc<tokio::sync::Mutex<()>>,
+    pub(super) append: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Handle {
     /// Returns whether the handle is open for writing.
-    pub fn writes(&self) -> bool {
+    pub(super) fn writes(&self) -> bool {
         self.opening.writes()
     }
 
     /// Returns whether the handle was opened with `O_APPEND`.
-    pub fn appends(&self) -> bool {
+    pub(super) fn appends(&self) -> bool {
         self.opening.flags & libc::O_APPEND != 0
     }
 }
@@ -82,11 +82,11 @@ impl Handle {
 /// The hidden location of a file that was unlinked while open. Without a name, the origin would
 /// delete the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SillyRenamed {
+pub(super) struct SillyRenamed {
     /// The locator of the directory.
-    pub dir: Bytes,
+    pub(super) dir: Bytes,
     /// The hidden name in that directory.
-    pub name: Bytes,
+    pub(super) name: Bytes,
 }
 
 /// The state that all handles of one inode share.
@@ -149,23 +149,23 @@ impl Tables {
 
 /// The cleanup that is due after the last handle of an inode was closed.
 #[derive(Debug, Default)]
-pub struct Leftover {
+pub(super) struct Leftover {
     /// The hidden names to remove.
-    pub hidden: Vec<SillyRenamed>,
+    pub(super) hidden: Vec<SillyRenamed>,
     /// The node id, if the supervisor holds a descriptor that must be closed.
-    pub kept: Option<u64>,
+    pub(super) kept: Option<u64>,
 }
 
 /// All handles of a mount.
 #[derive(Default)]
-pub struct OpenFiles {
+pub(super) struct OpenFiles {
     tables: Mutex<Tables>,
     journal: Option<Arc<Journal>>,
 }
 
 impl OpenFiles {
     /// Creates an empty table that records its changes in `journal`.
-    pub fn new(journal: Option<Arc<Journal>>) -> OpenFiles {
+    pub(super) fn new(journal: Option<Arc<Journal>>) -> OpenFiles {
         OpenFiles { tables: Mutex::default(), journal }
     }
 
@@ -174,27 +174,27 @@ impl OpenFiles {
     /// A handle's journal record refers to its dirty file by [`OpenFile::number`], and `file` has a
     /// new number in this process. The handle is therefore journaled again. Otherwise the next
     /// successor would resolve the old number to the wrong file.
-    pub fn restore(&self, handle: &state::Handle, inode: Arc<Inode>, file: Arc<dyn OpenFile>) {
+    pub(super) fn restore(&self, handle: &state::Handle, inode: Arc<Inode>, file: Arc<dyn OpenFile>) {
         let state::Handle { fh, flags, by, direct, unique, .. } = *handle;
         self.insert(fh, inode, Opening { flags, by, direct, unique }, file);
         self.tables.lock().opened_by.insert(unique, fh);
     }
 
     /// Restores a hidden name that the previous mount process created or was about to create.
-    pub fn restore_silly_renamed(&self, hidden: &state::SillyRenamed) {
+    pub(super) fn restore_silly_renamed(&self, hidden: &state::SillyRenamed) {
         if let Some(node) = self.tables.lock().nodes.get_mut(&hidden.node) {
             node.hidden.push(hidden.into());
         }
     }
 
     /// Returns the handle that the previous mount process opened for request `unique`.
-    pub fn opened_by(&self, unique: u64) -> Option<Arc<Handle>> {
+    pub(super) fn opened_by(&self, unique: u64) -> Option<Arc<Handle>> {
         let t = self.tables.lock();
         t.handles.get(t.opened_by.get(&unique)?).cloned()
     }
 
     /// Returns the journal records for all handles and hidden names.
-    pub fn checkpoint(&self) -> (Vec<state::Handle>, Vec<state::SillyRenamed>) {
+    pub(super) fn checkpoint(&self) -> (Vec<state::Handle>, Vec<state::SillyRenamed>) {
         let t = self.tables.lock();
         let handles = t.handles.values().map(|h| wire(h)).collect();
         let hidden = t.nodes.iter().flat_map(|(node, n)| n.hidden.iter().chain(&n.maybe_hidden).map(|p| p.wire(*node)));
@@ -202,13 +202,13 @@ impl OpenFiles {
     }
 
     /// Returns the inode's open file for use by a new handle, if it allows the required access.
-    pub fn share(&self, node: u64, write: bool) -> Option<Arc<dyn OpenFile>> {
+    pub(super) fn share(&self, node: u64, write: bool) -> Option<Arc<dyn OpenFile>> {
         let t = self.tables.lock();
         t.nodes.get(&node).filter(|n| n.writable || !write).map(|n| n.file.clone())
     }
 
     /// Adds a handle. If it is the inode's first writer, `file` becomes the inode's shared file.
-    pub fn insert(&self, fh: u64, inode: Arc<Inode>, opening: Opening, file: Arc<dyn OpenFile>) {
+    pub(super) fn insert(&self, fh: u64, inode: Arc<Inode>, opening: Opening, file: Arc<dyn OpenFile>) {
         let handle = Handle { fh, inode, opening, file, append: Arc::default() };
         self.change(|t, journal| {
             if let Some(journal) = journal {
@@ -219,7 +219,7 @@ impl OpenFiles {
     }
 
     /// Makes all handles of an inode use `file` from now on.
-    pub fn replace(&self, node: u64, file: Arc<dyn OpenFile>) {
+    pub(super) fn replace(&self, node: u64, file: Arc<dyn OpenFile>) {
         self.change(|t, journal| {
             for handle in t.handles.values_mut().filter(|h| h.inode.id == node) {
                 let (inode, append) = (handle.inode.clone(), handle.append.clone());
@@ -244,46 +244,46 @@ impl OpenFiles {
     ///
     /// # Errors
     /// Returns [`Kind::Stale`] if the handle is not open.
-    pub fn get(&self, fh: u64) -> Result<Arc<Handle>> {
+    pub(super) fn get(&self, fh: u64) -> Result<Arc<Handle>> {
         let t = self.tables.lock();
         t.handles.get(&fh).cloned().ok_or_else(|| Error::new(Kind::Stale, "unknown file handle"))
     }
 
     /// Returns the open file if operations must go through it, because the inode has a writer or
     /// was unlinked.
-    pub fn direct(&self, inode: &Inode) -> Option<Arc<dyn OpenFile>> {
+    pub(super) fn direct(&self, inode: &Inode) -> Option<Arc<dyn OpenFile>> {
         let t = self.tables.lock();
         let node = t.nodes.get(&inode.id)?;
         (node.writers > 0 || !node.hidden.is_empty() || inode.is_nameless()).then(|| node.file.clone())
     }
 
     /// Returns the number of hidden names of an inode, which its reported link count must exclude.
-    pub fn hidden_names(&self, node: u64) -> u32 {
+    pub(super) fn hidden_names(&self, node: u64) -> u32 {
         self.tables.lock().nodes.get(&node).map_or(0, |n| n.hidden.len() as u32)
     }
 
     /// Returns the locators of the silly-rename directories that may contain this mount's open
     /// files.
-    pub fn silly_dirs(&self) -> BTreeSet<Bytes> {
+    pub(super) fn silly_dirs(&self) -> BTreeSet<Bytes> {
         let t = self.tables.lock();
         let hidden = t.nodes.values().flat_map(|n| n.hidden.iter().chain(&n.maybe_hidden));
         hidden.chain(t.moving.iter().map(|(_, p)| p)).filter(|p| p.is_in_silly_dir()).map(|p| p.dir.clone()).collect()
     }
 
     /// Returns all open inodes.
-    pub fn inodes(&self) -> Vec<Arc<Inode>> {
+    pub(super) fn inodes(&self) -> Vec<Arc<Inode>> {
         let t = self.tables.lock();
         let mut seen = HashSet::new();
         t.handles.values().filter(|h| seen.insert(h.inode.id)).map(|h| h.inode.clone()).collect()
     }
 
     /// Returns the inode's open file, regardless of its access mode.
-    pub fn any(&self, node: u64) -> Option<Arc<dyn OpenFile>> {
+    pub(super) fn any(&self, node: u64) -> Option<Arc<dyn OpenFile>> {
         self.tables.lock().nodes.get(&node).map(|n| n.file.clone())
     }
 
     /// Returns the inodes that are open for writing, with their open files.
-    pub fn writers(&self) -> Vec<(Arc<Inode>, Arc<dyn OpenFile>)> {
+    pub(super) fn writers(&self) -> Vec<(Arc<Inode>, Arc<dyn OpenFile>)> {
         let t = self.tables.lock();
         let mut seen = HashSet::new();
         let writers = t.handles.values().filter(|h| h.writes() && seen.insert(h.inode.id));
@@ -291,27 +291,27 @@ impl OpenFiles {
     }
 
     /// Returns whether any handle reads the inode with direct I/O.
-    pub fn is_read_directly(&self, node: u64) -> bool {
+    pub(super) fn is_read_directly(&self, node: u64) -> bool {
         self.tables.lock().nodes.get(&node).is_some_and(|n| n.direct_readers > 0)
     }
 
     /// Returns whether the inode is open, and reads may be served from the page cache.
-    pub fn uses_pages(&self, node: u64) -> bool {
+    pub(super) fn uses_pages(&self, node: u64) -> bool {
         self.tables.lock().nodes.get(&node).is_some_and(|n| n.uses_pages)
     }
 
     /// Returns whether the inode is open for writing.
-    pub fn has_writer(&self, node: u64) -> bool {
+    pub(super) fn has_writer(&self, node: u64) -> bool {
         self.tables.lock().nodes.get(&node).is_some_and(|n| n.writers > 0)
     }
 
     /// Returns whether the inode has an open handle.
-    pub fn is_open(&self, node: u64) -> bool {
+    pub(super) fn is_open(&self, node: u64) -> bool {
         self.tables.lock().nodes.contains_key(&node)
     }
 
     /// Records a hidden name before it is created. [`OpenFiles::finish_silly_rename`] must follow.
-    pub fn begin_silly_rename(&self, node: u64, hidden: &SillyRenamed) {
+    pub(super) fn begin_silly_rename(&self, node: u64, hidden: &SillyRenamed) {
         self.change(|t, journal| {
             t.moving.push((node, hidden.clone()));
             if let Some(journal) = journal {
@@ -324,7 +324,7 @@ impl OpenFiles {
     /// for example because creating it failed.
     ///
     /// Returns false if the file was closed in the meantime. The caller must then remove the name.
-    pub fn finish_silly_rename(&self, node: u64, hidden: &SillyRenamed, is_there: bool) -> bool {
+    pub(super) fn finish_silly_rename(&self, node: u64, hidden: &SillyRenamed, is_there: bool) -> bool {
         let mut t = self.tables.lock();
         t.moving.retain(|(_, p)| p != hidden);
         let Some(n) = t.nodes.get_mut(&node) else { return false };
@@ -335,13 +335,13 @@ impl OpenFiles {
 
     /// Records that the supervisor is about to get a descriptor of the inode. Returns false if the
     /// supervisor already has a descriptor or the inode is not open.
-    pub fn keep(&self, node: u64) -> bool {
+    pub(super) fn keep(&self, node: u64) -> bool {
         self.tables.lock().nodes.get_mut(&node).is_some_and(|n| !std::mem::replace(&mut n.kept, true))
     }
 
     /// Removes and returns a handle. The [`Leftover`] is empty unless it was the inode's last
     /// handle.
-    pub fn remove(&self, fh: u64) -> (Option<Arc<Handle>>, Leftover) {
+    pub(super) fn remove(&self, fh: u64) -> (Option<Arc<Handle>>, Leftover) {
         self.change(|t, journal| {
             let Some(handle) = t.handles.remove(&fh) else { return (None, Leftover::default()) };
             t.opened_by.remove(&handle.opening.unique);
@@ -366,19 +366,19 @@ impl OpenFiles {
     }
 
     /// Journals that the hidden names of an inode have been removed.
-    pub fn cleared(&self, node: u64) {
+    pub(super) fn cleared(&self, node: u64) {
         if let Some(journal) = &self.journal {
             journal.unused(node);
         }
     }
 
     /// Returns the number of open handles.
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.tables.lock().handles.len()
     }
 
     /// Returns whether no handle is open.
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }

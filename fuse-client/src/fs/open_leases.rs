@@ -13,7 +13,6 @@ use super::FsCore;
 use super::freshness::{LeaseContext, RequestGuards};
 use crate::lease::CacheAccess;
 use crate::namespace::Inode;
-use efc_backend::tree::DynTree;
 use efc_common::lease::{LeaseSpec, Mode, Scope};
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,11 +23,6 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait when reacquiring a lost open lease.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-
-/// Returns whether the origin loses an open file when its last name is removed.
-pub(crate) fn needs_open_leases(tree: &DynTree) -> bool {
-    tree.stages_changes() || !tree.keeps_removed()
-}
 
 impl FsCore {
     /// Returns the mount's leases, whether or not it is strict.

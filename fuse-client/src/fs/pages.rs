@@ -16,7 +16,7 @@
 use super::FsCore;
 use super::freshness::RequestGuards;
 use super::open::Opening;
-use crate::kernel::{Notification, SourceNotifier, page_bytes};
+use crate::fs::{Downstream, Notification};
 use crate::namespace::{ActiveState, Inode, PendingWrite};
 use efc_common::Result;
 use std::ops::Range;
@@ -42,7 +42,7 @@ impl Drop for Registration {
 
 impl FsCore {
     fn maps_direct_files(&self) -> bool {
-        self.notifier().is_none_or(|notifier| notifier.maps_direct_files())
+        self.parts.downstream.abilities().is_none_or(|can| can.maps_direct_files)
     }
 
     /// Returns whether a handle must bypass the kernel's page cache. This applies only with leases.
@@ -150,7 +150,7 @@ impl FsCore {
     ///
     /// - A size change blocks the kernel's write-back. This function returns early.
     /// - A buffered write locks a page that holds nothing else. This function skips its range.
-    pub(super) async fn invalidate_all_pages(&self, notifier: &SourceNotifier, inode: &Inode) -> Result<()> {
+    pub(super) async fn invalidate_all_pages(&self, notifier: &dyn Downstream, inode: &Inode) -> Result<()> {
         let invalidate = |offset: u64, length: u64| {
             let pages = Notification::InvalidateInode { node: inode.id, offset: offset as i64, length: length as i64 };
             notifier.notify(pages, KERNEL_TIMEOUT)
@@ -163,11 +163,12 @@ impl FsCore {
         let resize_waits = self.wait_for(|| (active.waiting_resizes.load(SeqCst) > 0).then_some(()));
         let around_write = async {
             let write = || active.write.lock().as_ref().filter(|w| w.blocks_recalls).map(|w| w.range.clone());
-            let (write, page) = (self.wait_for(write).await, u64::from(page_bytes()));
+            let (write, page) =
+                (self.wait_for(write).await, notifier.abilities().map_or(1, |can| can.page_bytes.into()));
             if write.start >= page {
                 invalidate(0, write.start / page * page).await?;
             }
-            invalidate(write.end.next_multiple_of(page), 0).await.map(drop)
+            invalidate(write.end.next_multiple_of(page), 0).await
         };
         let held_up = async {
             tokio::time::sleep(CLEAN_INVALIDATION_TIME).await;
@@ -178,7 +179,7 @@ impl FsCore {
         };
         let result = tokio::select! {
             biased;
-            result = invalidate(0, 0) => result.map(drop),
+            result = invalidate(0, 0) => result,
             result = held_up => result,
         };
         active.invalidating.fetch_sub(1, SeqCst);

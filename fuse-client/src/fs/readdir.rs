@@ -1,8 +1,9 @@
 //! Builds the replies to OPENDIR, READDIR and READDIRPLUS from a directory's listing.
 
+use super::freshness::RequestGuards;
 use super::removed::HIDDEN_PREFIX;
 use super::{FsCore, attr};
-use crate::kernel::{DirReply, EntryOut, NodeAttr, OpenOut};
+use crate::fs::{DirPage, EntryOut, NodeAttr, OpenOut};
 use crate::namespace::Inode;
 use crate::namespace::listing::Listing;
 use efc_common::node::FileKind;
@@ -20,12 +21,18 @@ impl FsCore {
     pub(super) fn open_dir(&self, listing: Arc<Listing>) -> OpenOut {
         let fh = self.next_handle.fetch_add(1, Ordering::Relaxed);
         self.open_dirs.lock().insert(fh, listing);
-        OpenOut { fh, flags: 0 }
+        OpenOut { fh, ..OpenOut::default() }
     }
 
-    /// Fills and sends one READDIR reply. Entries include attributes only if the listing is still
-    /// valid.
-    pub(super) fn fill_dir_reply(&self, dir: &Arc<Inode>, listing: &Listing, offset: u64, mut reply: DirReply) {
+    /// Fills one page and commits the journal. Entries include attributes only if the listing is
+    /// still valid.
+    pub(super) fn fill_page(
+        &self,
+        dir: &Arc<Inode>,
+        listing: &Listing,
+        offset: u64,
+        page: &mut dyn DirPage,
+    ) -> RequestGuards {
         let seen = listing.seen();
         let is_outdated = dir.dir.as_ref().is_some_and(|state| state.outdates(seen));
         let guards = self.try_guard_names_since(dir, seen.since).filter(|_| !is_outdated);
@@ -41,9 +48,10 @@ impl FsCore {
         };
         let dots = [(b".".as_slice(), dir.id), (b"..".as_slice(), parent)];
         for (i, (name, id)) in dots.into_iter().enumerate().skip(offset.min(DOTS) as usize) {
-            if !reply.add(name, i as u64 + 1, &dot(id)) {
-                return reply.finish();
+            if !page.fits(name) {
+                return guards.unwrap_or_else(RequestGuards::none);
             }
+            page.add(name, i as u64 + 1, &dot(id));
         }
         let hint = |name: &[u8], mode| {
             let ino = self.parts.namespace.child(dir, name).map_or(UNKNOWN_INO, |known| known.id);
@@ -56,22 +64,22 @@ impl FsCore {
                 continue;
             }
             // Check for space first, because a lookup must be counted only if the entry is sent.
-            if !reply.fits(&name) {
+            if !page.fits(&name) {
                 break;
             }
-            let entry = if reply.plus() || self.parts.tree.is_some() {
+            let entry = if page.plus() || self.parts.tree.is_some() {
                 let e = listing.get(index);
                 match (self.parts.directories.complete_listed(dir, e.clone(), seen), &guards) {
-                    (Some(node), Some(guards)) if reply.plus() => self.entry(guards, dir, (&e.name, &node), seen).1,
+                    (Some(node), Some(guards)) if page.plus() => self.entry(guards, dir, (&e.name, &node), seen).1,
                     (whole, _) => hint(&name, type_hint((kind, size), whole.map(|node| node.attr.kind))),
                 }
             } else {
                 hint(&name, type_hint((kind, size), (!partial).then_some(kind)))
             };
-            reply.add(&name, next + DOTS, &entry);
+            page.add(&name, next + DOTS, &entry);
         }
         self.commit_journal();
-        reply.finish();
+        guards.unwrap_or_else(RequestGuards::none)
     }
 }
 

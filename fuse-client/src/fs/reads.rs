@@ -4,31 +4,91 @@
 //! skip the caches and use the same [`OpenFile`] as the writes.
 
 use super::FsCore;
+use super::answer::{Answer, Held};
 use super::freshness::RequestGuards;
 use super::io::VERSIONS_MAX;
-use crate::kernel::ReadData;
+use crate::fs::ReadAt;
 use crate::namespace::{Freshness, Inode};
-use crate::read::CLOCK_TICK;
 use crate::read::activity::{FetchTrace, ReadCall};
 use crate::read::stream::ReadPlan;
+use crate::read::{CLOCK_TICK, ReadTarget};
 use crate::write::is_dirty_version;
 use efc_backend::tree::OpenFile;
 use efc_common::lease::Mode;
 use efc_common::{Kind, Result};
+use futures::FutureExt;
 use std::ops::Range;
 use std::sync::Arc;
+use tracing::trace;
 
 impl FsCore {
+    /// Handles READ for a regular file.
+    pub(super) fn read<R: ReadTarget>(
+        self: &Arc<Self>,
+        call: (ReadCall, R),
+        inode: Arc<Inode>,
+        fh: u64,
+        at: ReadAt,
+    ) -> Answer<R::Data> {
+        let range = at.offset..at.offset + at.size as u64;
+        if !self.parts.namespace.follows() {
+            return self.read_version(call, inode, range);
+        }
+        if let Some(guards) = self.try_guard_inode(&inode)
+            && self.check_locks(fh).is_ok()
+            && let Some(data) = self.read_ready(call, &inode, range.clone(), at.for_cache)
+        {
+            return Answer::now(data, guards);
+        }
+        Answer::later(self, |s| async move {
+            let read = s.read_following(call, &inode, fh, range.clone(), at.for_cache).await;
+            let read = read.and_then(|read| s.check_locks(fh).map(|()| read));
+            let (value, guards) = read.inspect_err(|e| s.report_failure("read", call.0.thread, &inode, e))?;
+            trace!(path = inode.path(), ?range, size = inode.size(), "read");
+            // A read that ran during a recall must not leave its data cached. Even a direct I/O
+            // handle fills the page cache if the file is memory-mapped. `guards` delays the release
+            // of the lease until this invalidation ends.
+            let invalidate = || async move { s.invalidate_bypassed_pages(&inode, range).await }.boxed();
+            Ok(Held { value, afterwards: guards.bypassing.then(invalidate), guards })
+        })
+    }
+
+    /// Handles READ for an inode that stands for one immutable version of a file.
+    fn read_version<R: ReadTarget>(
+        self: &Arc<Self>,
+        call: (ReadCall, R),
+        inode: Arc<Inode>,
+        range: Range<u64>,
+    ) -> Answer<R::Data> {
+        let range = range.start..range.end.min(inode.size());
+        if range.is_empty() {
+            return Answer::unguarded(R::copied(Vec::new()));
+        }
+        let (ready, plan) = self.try_read(call, &inode, range.clone());
+        if let Some(data) = ready {
+            return Answer::unguarded(data);
+        }
+        Answer::later(self, |s| async move {
+            let data = s.fetch(call, &inode, range, plan).await.inspect_err(|e| {
+                s.report_failure("read", call.0.thread, &inode, e);
+                if e.is(Kind::Stale) {
+                    s.expire_stale_inode(&inode);
+                }
+            })?;
+            Ok(Held::new(data, RequestGuards::none()))
+        })
+    }
+
     /// Handles READ for an inode that follows its file. `for_cache` means that the kernel has
     /// locked pages for this read.
-    pub(super) async fn read_following(
+    async fn read_following<R: ReadTarget>(
         &self,
-        call: ReadCall,
+        call: (ReadCall, R),
         inode: &Arc<Inode>,
         fh: u64,
         range: Range<u64>,
         for_cache: bool,
-    ) -> Result<(ReadData, RequestGuards)> {
+    ) -> Result<(R::Data, RequestGuards)> {
         let active = inode.active();
         if for_cache {
             active.waiting_reads.lock().push(range.clone());
@@ -51,16 +111,16 @@ impl FsCore {
         Ok((data, guards))
     }
 
-    async fn read_now(
+    async fn read_now<R: ReadTarget>(
         &self,
-        call: ReadCall,
+        call: (ReadCall, R),
         inode: &Arc<Inode>,
         fh: u64,
         range: Range<u64>,
         freshness: Freshness,
-    ) -> Result<ReadData> {
+    ) -> Result<R::Data> {
         if let Some(file) = self.uncached(inode) {
-            return Ok(ReadData::Buffers(vec![file.read(range).await?]));
+            return Ok(R::copied(vec![file.read(range).await?]));
         }
         for _ in 0..VERSIONS_MAX {
             if self.stages_writes() && is_dirty_version(&inode.current().version) {
@@ -70,7 +130,7 @@ impl FsCore {
             }
             let end = range.end.min(inode.size());
             if range.start >= end {
-                return Ok(ReadData::Buffers(Vec::new()));
+                return Ok(R::copied(Vec::new()));
             }
             let fileid = inode.current().attr.fileid;
             let (ready, plan) = self.try_read(call, inode, range.start..end);
@@ -87,7 +147,7 @@ impl FsCore {
         }
         // The file changes too fast to read a fixed version, so read it without the caches.
         let handle = self.files.get(fh)?;
-        Ok(ReadData::Buffers(vec![handle.file.read(range).await?]))
+        Ok(R::copied(vec![handle.file.read(range).await?]))
     }
 
     /// Returns the open file to read from if current or recent writes rule out the caches.
@@ -104,22 +164,29 @@ impl FsCore {
     }
 
     /// Calls [`crate::read::Reader::try_read`] with the read-ahead size of the file's volume.
-    pub(super) fn try_read(&self, call: ReadCall, inode: &Inode, range: Range<u64>) -> (Option<ReadData>, ReadPlan) {
+    fn try_read<R: ReadTarget>(
+        &self,
+        call: (ReadCall, R),
+        inode: &Inode,
+        range: Range<u64>,
+    ) -> (Option<R::Data>, ReadPlan) {
         let readahead = self.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
         let start = range.start;
-        self.parts.reader.try_read(call, inode, range, readahead, |miss| self.tell_prefetcher(call, inode, start, miss))
+        self.parts
+            .reader
+            .try_read(call, inode, range, readahead, |miss| self.tell_prefetcher(call.0, inode, start, miss))
     }
 
     /// Reads through the caches.
-    pub(super) async fn fetch(
+    async fn fetch<R: ReadTarget>(
         &self,
-        call: ReadCall,
+        call: (ReadCall, R),
         inode: &Inode,
         range: Range<u64>,
         plan: ReadPlan,
-    ) -> Result<ReadData> {
+    ) -> Result<R::Data> {
         let start = range.start;
-        self.parts.reader.read(call, inode, range, plan, |miss| self.tell_prefetcher(call, inode, start, miss)).await
+        self.parts.reader.read(call, inode, range, plan, |miss| self.tell_prefetcher(call.0, inode, start, miss)).await
     }
 
     /// Tells the prefetcher about a hit or miss, if it was at the start of the file.
@@ -135,13 +202,13 @@ impl FsCore {
     }
 
     /// Returns the data if it is already in memory and the file is not being written.
-    pub(super) fn read_ready(
+    fn read_ready<R: ReadTarget>(
         &self,
-        call: ReadCall,
+        call: (ReadCall, R),
         inode: &Inode,
         range: Range<u64>,
         for_cache: bool,
-    ) -> Option<ReadData> {
+    ) -> Option<R::Data> {
         if self.uncached(inode).is_some() {
             return None;
         }

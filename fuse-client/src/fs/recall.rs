@@ -13,7 +13,7 @@
 use super::freshness::{LeaseContext, LeaseTarget};
 use super::pages::KERNEL_TIMEOUT;
 use super::{FileKind, FsCore};
-use crate::kernel::Notification;
+use crate::fs::Notification;
 use crate::lease::LeasedCache;
 use crate::namespace::Inode;
 use async_trait::async_trait;
@@ -280,19 +280,19 @@ impl FsCore {
         if self.can_expire_names() {
             for (parent, name) in invalidations.names {
                 let name = Notification::ExpireEntry { parent, name };
-                if is_unmounted(notifier.notify(name, KERNEL_TIMEOUT).await.map(drop)) {
+                if is_unmounted(notifier.notify(name, KERNEL_TIMEOUT).await) {
                     return;
                 }
             }
         }
         for inode in &invalidations.attributes {
             let attributes = Notification::InvalidateInode { node: inode.id, offset: -1, length: 0 };
-            if is_unmounted(notifier.notify(attributes, KERNEL_TIMEOUT).await.map(drop)) {
+            if is_unmounted(notifier.notify(attributes, KERNEL_TIMEOUT).await) {
                 return;
             }
         }
         for inode in &invalidations.pages {
-            if is_unmounted(self.invalidate_all_pages(&notifier, inode).await) {
+            if is_unmounted(self.invalidate_all_pages(notifier, inode).await) {
                 return;
             }
         }

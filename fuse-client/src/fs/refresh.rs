@@ -4,8 +4,8 @@
 //! then become visible before the `ttl` expires. A hint is a notice that some objects have changed,
 //! and has the same effect on their paths. `efc dirty` lists the files with unflushed changes.
 
-use super::{EfcFs, FALLBACK_NAME_TTL, FsCore};
-use crate::kernel::Notification;
+use super::{FALLBACK_NAME_TTL, FsCore, Vfs};
+use crate::fs::Notification;
 use crate::namespace::{Inode, ROOT_ID};
 use efc_backend::tree::Pending;
 use efc_common::hint::Hint;
@@ -20,7 +20,7 @@ use tracing::{debug, info};
 /// How long to wait for the kernel to process one invalidation.
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl EfcFs {
+impl Vfs {
     /// Invalidates the metadata at and below `path`, which is relative to the source's root.
     /// Returns the number of affected inodes.
     ///

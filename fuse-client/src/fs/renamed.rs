@@ -13,19 +13,16 @@
 use super::FsCore;
 use super::change::NameInDir;
 use super::freshness::{LeaseContext, RequestGuards};
-use crate::kernel::{AttrOut, drop_thread_fds};
-use crate::namespace::{Inode, Namespace, ROOT_ID};
+use crate::fs::AttrOut;
+use crate::namespace::{Inode, ROOT_ID};
 use bytes::Bytes;
 use efc_client::master::MasterClient;
 use efc_common::Result;
 use efc_common::hint::{Hint, Renamed};
 use efc_common::lease::LeaseSpec;
-use fs_err::File;
-use fs_err::os::unix::fs::OpenOptionsExt;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 use tracing::{debug, warn};
 
@@ -39,12 +36,11 @@ pub(super) struct RenameChannel {
     master: MasterClient,
     /// A random id with which this mount recognizes its own messages.
     me: u64,
-    mountpoint: PathBuf,
 }
 
 impl RenameChannel {
-    pub(super) fn new(master: MasterClient, mountpoint: PathBuf) -> RenameChannel {
-        RenameChannel { master, me: rand::random(), mountpoint }
+    pub(super) fn new(master: MasterClient) -> RenameChannel {
+        RenameChannel { master, me: rand::random() }
     }
 }
 
@@ -123,13 +119,14 @@ impl FsCore {
         let Some(moved) = moved else { return };
         namespace.moved_away(&moved, renamed.to.clone());
         if let Some(above) = self.path_of(&renamed.dir) {
-            let above = leasing.others.mountpoint.join(above);
+            let path = above.join(OsStr::from_bytes(&renamed.name));
             let (namespace, renamed) = (namespace.clone(), renamed.clone());
-            // The lookup blocks until this same process answers it, so it needs its own thread.
-            let look = move || look_up(&namespace, &moved, &above, &renamed);
-            if let Err(e) = std::thread::Builder::new().name("efc-lookup".into()).spawn(look) {
-                warn!(error = %e, "cannot start a thread to look up a renamed directory");
-            }
+            let rename = move || {
+                if let (Some(old), Some(parent)) = (moved.dentry(), namespace.dir_at(&renamed.dir)) {
+                    namespace.renamed((&old.parent, &old.name), (&parent, &renamed.name), renamed.to);
+                }
+            };
+            self.parts.downstream.follow_rename(path, Box::new(rename));
         }
     }
 
@@ -142,16 +139,4 @@ impl FsCore {
         let below = Path::new(OsStr::from_bytes(locator)).strip_prefix(OsStr::from_bytes(&root)).ok()?;
         self.parts.source.path_locators().then(|| below.into())
     }
-}
-
-/// Looks up the new name through the mount, which makes the kernel move its dentry. Until then,
-/// `getcwd` returns the old name.
-fn look_up(namespace: &Namespace, moved: &Arc<Inode>, above: &Path, renamed: &Renamed) -> std::io::Result<()> {
-    drop_thread_fds()?;
-    // Keep the new parent open, so that the kernel cannot forget its inode.
-    let _open = File::options().read(true).custom_flags(libc::O_PATH | libc::O_DIRECTORY).open(above)?;
-    if let (Some(old), Some(parent)) = (moved.dentry(), namespace.dir_at(&renamed.dir)) {
-        namespace.renamed((&old.parent, &old.name), (&parent, &renamed.name), renamed.to.clone());
-    }
-    fs_err::symlink_metadata(above.join(OsStr::from_bytes(&renamed.name))).map(drop)
 }

@@ -8,7 +8,7 @@
 //! time. This module handles the rest, where the old content survives only in caches.
 
 use super::FsCore;
-use crate::kernel::Notification;
+use crate::fs::Notification;
 use crate::namespace::Inode;
 use async_trait::async_trait;
 use bytes::Bytes;

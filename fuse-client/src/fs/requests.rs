@@ -1,232 +1,306 @@
-//! The FUSE entry points of [`EfcFs`], which route each kernel request to its handler.
+//! The operations of a [`Vfs`], each of which routes a request to its handler.
 //!
-//! These methods run on the kernel session's threads and must not block. They answer from the cache
-//! if the required lease is already held. Otherwise they use the helpers in `dispatch.rs`, which
-//! move a waiting request to a task.
-//!
-//! A lease guard delays the recall of a lease, and must stay alive until the reply is written.
-//! Otherwise the recall could invalidate the kernel's cache first, and the late reply would refill
-//! the cache with stale data. A reply that gives the kernel an inode or file handle must be
-//! journaled first, so that the next mount process knows the id after a crash.
+//! These methods never block. They answer from the cache if the required lease is already held.
+//! Otherwise they leave the work to the [`Answer`].
 
+use super::Vfs;
+use super::answer::{Answer, Held};
 use super::change::NameInDir;
-use super::errno::LockRefusal;
+use super::dispatch::log;
 use super::freshness::RequestGuards;
-use super::io::{regular, seek_by_size};
+use super::io::seek_by_size;
 use super::open::Opening;
-use super::{EfcFs, errno_of, log};
-use crate::kernel::{
-    AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, LockOut, LockRange,
-    LseekOut, Negotiated, OpenOut, Owner, ReadAt, ReadReply, Reply, SetAttr, StatfsOut, WriteAt, WriteOut, XattrReply,
+use crate::fs::{
+    AttrOut, Caller, CreateOut, DirPage, EntryOut, LockRange, LockRefusal, LockResult, OpenOut, ReadAt, WriteAt,
 };
-use crate::namespace::Inode;
+use crate::namespace::ROOT_ID;
 use crate::namespace::listing::Listing;
+use crate::read::ReadTarget;
 use crate::read::activity::ReadCall;
 use crate::write::Ahead;
 use bytes::Bytes;
 use efc_backend::FsStats;
-use efc_backend::tree::{NewKind, NewNode};
+use efc_backend::tree::{Allocate, Change, NewKind, NewNode, RenameMode};
 use efc_common::amount::Amount;
 use efc_common::lease::Mode;
 use efc_common::node::FileKind;
-use efc_common::{Error, Kind, Result};
+use efc_common::{Error, Kind};
 use std::ops::Range;
 use std::sync::Arc;
-use tracing::{info, trace};
+use std::time::{Duration, Instant};
 
-impl FileSystem for EfcFs {
-    fn duplicates(&self) -> Option<Arc<DuplicateRequestCache>> {
-        self.shared.parts.failover.as_ref().map(|f| f.duplicates.clone())
-    }
-
-    fn init(&self, negotiated: &Negotiated) {
-        info!(abi = ?negotiated.abi, adopted = negotiated.adopted, max_readahead = negotiated.max_readahead, "kernel session is up");
-    }
-
-    fn lookup(&self, _ctx: &Caller, parent: u64, name: &[u8], reply: Reply<EntryOut>) {
-        let dir = match self.inode(parent) {
-            Ok(d) if d.dir.is_some() => d,
-            Ok(_) => return reply.error(Errno::ENOTDIR),
-            Err(e) => return reply.error(errno_of(&e)),
+/// Names and attributes.
+impl Vfs {
+    /// Looks up `name` in the directory `parent`. A missing name has an entry with node 0. Any other
+    /// entry counts as one lookup, and its node stays valid until [`Vfs::forget`] undoes them all.
+    pub fn lookup(&self, parent: u64, name: &[u8]) -> Answer<EntryOut> {
+        let s = &self.shared;
+        let dir = match s.inode(parent) {
+            Ok(dir) if dir.dir.is_some() => dir,
+            Ok(_) => return Answer::failed(Error::new(Kind::NotADirectory, "not a directory")),
+            Err(e) => return Answer::failed(e),
         };
         let name = Bytes::copy_from_slice(name);
-        if let Some(guards) = self.shared.try_guard_lookup(&dir, &name) {
-            if let Some((entry, _guards)) = self.shared.lookup_cached(&dir, &name) {
-                self.shared.commit_journal();
-                return reply.ok(entry);
+        if let Some(guards) = s.try_guard_lookup(&dir, &name) {
+            if let Some((entry, own)) = s.lookup_cached(&dir, &name) {
+                own.into_iter().for_each(|own| guards.keep_with(own));
+                s.commit_journal();
+                return Answer::now(entry, guards);
             }
-            if let Some(found) = self.shared.parts.directories.find_cached(&dir, &name)
-                && self.shared.is_newest(&dir, &name, found.seen.since)
+            if let Some(found) = s.parts.directories.find_cached(&dir, &name)
+                && s.is_newest(&dir, &name, found.seen.since)
             {
-                let entry = self.shared.lookup_reply(&guards, &dir, &name, found);
-                self.shared.commit_journal();
-                return reply.ok(entry);
+                let entry = s.lookup_reply(&guards, &dir, &name, found);
+                s.commit_journal();
+                return Answer::now(entry, guards);
             }
         }
-        self.dispatch("lookup", parent, reply, |s, dir| async move {
+        s.dispatch("lookup", parent, |s, dir| async move {
             let guards = s.guard_lookup(&dir, &name).await?;
             let mut found = s.parts.directories.find(&dir, &name, guards.freshness).await?;
             if !guards.is_uncached() && !s.is_newest(&dir, &name, found.seen.since) {
                 found = s.parts.directories.find_at_origin(&dir, &name, guards.freshness).await?;
             }
             Ok((s.lookup_reply(&guards, &dir, &name, found), guards))
-        });
+        })
     }
 
-    fn forget(&self, node: u64, count: u64) {
+    /// Returns an entry for the root, for a user that shows it as a subdirectory. That user may
+    /// cache the name for `ttl`.
+    pub fn lookup_root(&self, ttl: Duration) -> Answer<EntryOut> {
+        self.shared.dispatch("lookup", ROOT_ID, move |s, root| async move {
+            let (AttrOut { attr, ttl: attr_ttl }, guards) =
+                match s.try_guard_inode(&root).filter(|_| s.attr_is_known(&root)) {
+                    Some(guards) => (s.attr_out(&root, &guards), guards),
+                    None => s.getattr(&root).await?,
+                };
+            Ok((EntryOut { node: ROOT_ID, attr, entry_ttl: ttl, attr_ttl }, guards))
+        })
+    }
+
+    /// Undoes `count` lookups of `node`.
+    pub fn forget(&self, node: u64, count: u64) {
         self.shared.forget(node, count);
     }
 
-    fn getattr(&self, _ctx: &Caller, node: u64, reply: Reply<AttrOut>) {
-        let inode = match self.inode(node) {
-            Ok(inode) => inode,
-            Err(e) => return reply.error(errno_of(&e)),
+    /// Returns the attributes of a node.
+    pub fn getattr(&self, node: u64) -> Answer<AttrOut> {
+        let s = &self.shared;
+        s.with_inode(node, |inode| {
+            if s.attr_is_known(&inode)
+                && let Some(guards) = s.try_guard_inode(&inode)
+            {
+                return Answer::now(s.attr_out(&inode, &guards), guards);
+            }
+            s.dispatch("getattr", node, |s, inode| async move { s.getattr(&inode).await })
+        })
+    }
+
+    /// Changes attributes. `fh` is the handle if the call was made on an open file.
+    pub fn setattr(&self, by: &Caller, node: u64, change: Change, fh: Option<u64>) -> Answer<AttrOut> {
+        self.shared.change_once(by, "setattr", node, move |s, inode, request| async move {
+            s.set_attr(&inode, change, fh, request).await
+        })
+    }
+
+    /// Returns the target of a symbolic link.
+    pub fn readlink(&self, node: u64) -> Answer<Bytes> {
+        if self.shared.inode(node).is_ok_and(|inode| inode.kind != FileKind::Symlink) {
+            return Answer::failed(Error::new(Kind::Invalid, "not a symbolic link"));
+        }
+        self.shared.dispatch("readlink", node, |s, inode| async move {
+            let guards = s.guard_inode(&inode, Mode::Shared).await?;
+            Ok((s.parts.source.readlink(&inode.locator()).await?, guards))
+        })
+    }
+
+    /// Creates a node of any kind without opening it. The entry counts as a lookup.
+    pub fn make(&self, by: &Caller, parent: u64, name: &[u8], new: NewNode) -> Answer<EntryOut> {
+        let name = Bytes::copy_from_slice(name);
+        let operation = match new.kind {
+            NewKind::Directory => "mkdir",
+            NewKind::Symlink(_) => "symlink",
+            _ => "mknod",
         };
-        if self.shared.attr_is_known(&inode)
-            && let Some(guards) = self.shared.try_guard_inode(&inode)
-        {
-            return reply.ok(self.shared.attr_out(&inode, &guards));
-        }
-        self.dispatch("getattr", node, reply, |s, inode| async move { s.getattr(&inode).await });
-    }
-
-    fn setattr(&self, ctx: &Caller, node: u64, set: &SetAttr, reply: Reply<AttrOut>) {
-        let set = *set;
-        self.change_once(ctx, "setattr", node, reply, move |s, inode, request| async move {
-            s.set_attr(&inode, set, request).await
-        });
-    }
-
-    fn readlink(&self, _ctx: &Caller, node: u64, reply: Reply<Bytes>) {
-        match self.inode(node) {
-            Ok(i) if i.kind != FileKind::Symlink => reply.error(Errno::EINVAL),
-            _ => self.dispatch("readlink", node, reply, |s, inode| async move {
-                let guards = s.guard_inode(&inode, Mode::Shared).await?;
-                Ok((s.parts.source.readlink(&inode.locator()).await?, guards))
-            }),
-        }
-    }
-
-    fn mknod(
-        &self,
-        ctx: &Caller,
-        parent: u64,
-        name: &[u8],
-        mode: u32,
-        owner: Owner,
-        rdev: u32,
-        reply: Reply<EntryOut>,
-    ) {
-        let name = Bytes::copy_from_slice(name);
-        self.change_once(ctx, "mknod", parent, reply, move |s, dir, request| async move {
-            s.create_node(NameInDir { dir, name }, new_special(mode, rdev, owner)?, request).await
-        });
-    }
-
-    fn mkdir(&self, ctx: &Caller, parent: u64, name: &[u8], mode: u32, owner: Owner, reply: Reply<EntryOut>) {
-        let name = Bytes::copy_from_slice(name);
-        let new = NewNode { kind: NewKind::Directory, mode: mode & 0o7777, uid: owner.uid, gid: owner.gid };
-        self.change_once(ctx, "mkdir", parent, reply, |s, dir, request| async move {
+        self.shared.change_once(by, operation, parent, |s, dir, request| async move {
             s.create_node(NameInDir { dir, name }, new, request).await
-        });
+        })
     }
 
-    fn symlink(&self, ctx: &Caller, parent: u64, name: &[u8], target: &[u8], owner: Owner, reply: Reply<EntryOut>) {
+    /// Removes an empty directory if `is_dir` is set, and otherwise any other node.
+    pub fn remove(&self, by: &Caller, parent: u64, name: &[u8], is_dir: bool) -> Answer<()> {
         let name = Bytes::copy_from_slice(name);
-        let what = NewKind::Symlink(Bytes::copy_from_slice(target));
-        let new = NewNode { kind: what, mode: 0o777, uid: owner.uid, gid: owner.gid };
-        self.change_once(ctx, "symlink", parent, reply, |s, dir, request| async move {
-            s.create_node(NameInDir { dir, name }, new, request).await
-        });
+        self.shared.change_once(
+            by,
+            if is_dir { "rmdir" } else { "unlink" },
+            parent,
+            move |s, dir, request| async move { s.remove(NameInDir { dir, name }, is_dir, request).await },
+        )
     }
 
-    fn unlink(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<()>) {
-        let name = Bytes::copy_from_slice(name);
-        self.change_once(ctx, "unlink", parent, reply, |s, dir, request| async move {
-            s.remove(NameInDir { dir, name }, false, request).await
-        });
-    }
-
-    fn rmdir(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<()>) {
-        let name = Bytes::copy_from_slice(name);
-        self.change_once(ctx, "rmdir", parent, reply, |s, dir, request| async move {
-            s.remove(NameInDir { dir, name }, true, request).await
-        });
-    }
-
-    fn rename(
-        &self,
-        ctx: &Caller,
-        parent: u64,
-        name: &[u8],
-        new_parent: u64,
-        new_name: &[u8],
-        flags: u32,
-        reply: Reply<()>,
-    ) {
-        let (name, new_name) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(new_name));
-        self.change_once(ctx, "rename", parent, reply, move |s, dir, request| async move {
+    /// Renames an entry. `from` and `to` are each a directory and a name in it.
+    pub fn rename(&self, by: &Caller, from: (u64, &[u8]), to: (u64, &[u8]), mode: RenameMode) -> Answer<()> {
+        let (name, new_parent, new_name) = (Bytes::copy_from_slice(from.1), to.0, Bytes::copy_from_slice(to.1));
+        self.shared.change_once(by, "rename", from.0, move |s, dir, request| async move {
             let to = NameInDir { dir: s.inode(new_parent)?, name: new_name };
-            s.rename(NameInDir { dir, name }, to, flags, request).await
-        });
+            s.rename(NameInDir { dir, name }, to, mode, request).await
+        })
     }
 
-    fn link(&self, ctx: &Caller, node: u64, new_parent: u64, new_name: &[u8], reply: Reply<EntryOut>) {
-        let name = Bytes::copy_from_slice(new_name);
-        self.change_once(ctx, "link", node, reply, move |s, inode, request| async move {
-            let at = NameInDir { dir: s.inode(new_parent)?, name };
-            s.link(&inode, at, request).await
-        });
-    }
-
-    fn create(
-        &self,
-        ctx: &Caller,
-        parent: u64,
-        name: &[u8],
-        mode: u32,
-        owner: Owner,
-        flags: i32,
-        reply: Reply<CreateOut>,
-    ) {
+    /// Creates a hard link to `node`. The entry counts as a lookup.
+    pub fn link(&self, by: &Caller, node: u64, parent: u64, name: &[u8]) -> Answer<EntryOut> {
         let name = Bytes::copy_from_slice(name);
-        let new = NewNode { kind: NewKind::File, mode: mode & 0o7777, uid: owner.uid, gid: owner.gid };
-        let how = Opening { flags, by: ctx.pid, direct: false, unique: ctx.unique };
-        self.change_once(ctx, "create", parent, reply, move |s, dir, request| async move {
+        self.shared.change_once(by, "link", node, move |s, inode, request| async move {
+            let at = NameInDir { dir: s.inode(parent)?, name };
+            s.link(&inode, at, request).await
+        })
+    }
+
+    /// Returns the size and usage of the origin, or of the volume that contains `node`.
+    pub fn statfs(&self, node: u64) -> Answer<FsStats> {
+        self.shared.dispatch("statfs", node, |s, inode| async move {
+            let stats = s.parts.source.statfs().await?;
+            Ok((s.volume_usage(&inode).map_or(stats, |usage| apply_quota(stats, usage)), RequestGuards::none()))
+        })
+    }
+
+    /// Returns all extended attributes as names and values.
+    pub fn xattrs(&self, node: u64) -> Answer<Vec<(Bytes, Bytes)>> {
+        self.shared.with_inode(node, |inode| {
+            Answer::later(&self.shared, |s| async move {
+                let all = s.parts.source.xattrs(&inode.locator()).await.inspect_err(|e| log("xattr", &inode, e))?;
+                Ok(Held::new(all, RequestGuards::none()))
+            })
+        })
+    }
+
+    /// Sets an extended attribute. `flags` has the same meaning as in `setxattr(2)`.
+    pub fn set_xattr(&self, by: &Caller, node: u64, name: &[u8], value: &[u8], flags: i32) -> Answer<()> {
+        let (name, value) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(value));
+        self.shared.change_once(by, "setxattr", node, move |s, inode, request| async move {
+            let guards = s.guard_change(&inode).await?;
+            let set =
+                guards.while_valid(request.begin(&s, None)?.set_xattr(&inode.locator(), &name, &value, flags)).await;
+            inode.expire();
+            set.map(|()| ((), guards))
+        })
+    }
+
+    /// Removes an extended attribute.
+    pub fn remove_xattr(&self, by: &Caller, node: u64, name: &[u8]) -> Answer<()> {
+        let name = Bytes::copy_from_slice(name);
+        self.shared.change_once(by, "removexattr", node, move |s, inode, request| async move {
+            let guards = s.guard_change(&inode).await?;
+            let removed = guards.while_valid(request.begin(&s, None)?.remove_xattr(&inode.locator(), &name)).await;
+            inode.expire();
+            removed.map(|()| ((), guards))
+        })
+    }
+}
+
+/// Directory handles.
+impl Vfs {
+    /// Lists a directory, and returns a handle to that listing.
+    pub fn opendir(&self, node: u64) -> Answer<OpenOut> {
+        let s = &self.shared;
+        s.with_inode(node, |dir| {
+            if let Some(guards) = s.try_guard_names(&dir)
+                && let Some(listing) = s.parts.directories.snapshot(&dir)
+            {
+                return Answer::now(s.open_dir(listing), guards);
+            }
+            s.dispatch("opendir", node, |s, dir| async move {
+                let guards = s.guard_names(&dir).await?;
+                let listing = s.parts.directories.list(&dir, guards.freshness).await?;
+                Ok((s.open_dir(listing), guards))
+            })
+        })
+    }
+
+    /// Fills `page` with the entries from `offset` on, which is 0 or the offset of an earlier entry.
+    /// An empty page marks the end.
+    pub fn readdir<P: DirPage>(&self, node: u64, fh: u64, offset: u64, mut page: P) -> Answer<P> {
+        let s = &self.shared;
+        s.with_inode(node, |dir| {
+            let listing = s.open_dirs.lock().get(&fh).cloned();
+            // Reading from offset 0 again (rewinddir) must show the changes since the last listing.
+            let current = |l: &Arc<Listing>| {
+                let seen = l.seen();
+                offset > 0
+                    || s.parts.directories.is_current(&dir, seen.requested_at)
+                        && s.try_guard_names_since(&dir, seen.since).is_some()
+            };
+            if let Some(listing) = listing.filter(current) {
+                let guards = s.fill_page(&dir, &listing, offset, &mut page);
+                return Answer::now(page, guards);
+            }
+            // The listing is outdated or was lost with the previous process, so fetch a new one.
+            Answer::later(s, |s| async move {
+                let failed = |e: &Error| log("readdir", &dir, e);
+                let names = s.guard_names(&dir).await.inspect_err(failed)?;
+                let listing = s.parts.directories.list(&dir, names.freshness).await.inspect_err(failed)?;
+                s.open_dirs.lock().insert(fh, listing.clone());
+                let guards = s.fill_page(&dir, &listing, offset, &mut page);
+                guards.keep_with(names);
+                Ok(Held::new(page, guards))
+            })
+        })
+    }
+
+    /// Waits until the origin has the closed files below a directory.
+    pub fn fsyncdir(&self, node: u64) -> Answer<()> {
+        self.shared.dispatch("fsyncdir", node, |s, dir| async move {
+            s.upload_ahead(Ahead::Below(&dir.locator()), None).await?;
+            Ok(((), RequestGuards::none()))
+        })
+    }
+
+    /// Releases a directory handle.
+    pub fn releasedir(&self, fh: u64) {
+        self.shared.open_dirs.lock().remove(&fh);
+    }
+}
+
+/// File handles. A read-only file system needs none, and ignores the `fh` of a read.
+impl Vfs {
+    /// Creates a file and opens it with the `flags` of `open(2)`. The entry counts as a lookup. If
+    /// the name exists and `O_EXCL` is not set, [`Kind::Stale`] asks for a new lookup.
+    pub fn create(&self, by: &Caller, parent: u64, name: &[u8], new: NewNode, flags: i32) -> Answer<CreateOut> {
+        let name = Bytes::copy_from_slice(name);
+        let how = Opening { flags, by: by.pid, direct: false, unique: by.unique };
+        self.shared.change_once(by, "create", parent, move |s, dir, request| async move {
             s.create(NameInDir { dir, name }, new, how, request).await
-        });
+        })
     }
 
-    fn open(&self, ctx: &Caller, node: u64, flags: i32, reply: Reply<OpenOut>) {
-        if self.read_only() {
-            // After ENOSYS, the kernel stops sending OPEN and keeps a file's pages between opens.
-            return reply.error(Errno::ENOSYS);
-        }
-        let how = Opening { flags, by: ctx.pid, direct: false, unique: ctx.unique };
-        self.dispatch("open", node, reply, move |s, inode| async move { s.open(&inode, how).await });
+    /// Opens a file with the `flags` of `open(2)`. [`Kind::Stale`] asks for a new lookup.
+    pub fn open(&self, by: &Caller, node: u64, flags: i32) -> Answer<OpenOut> {
+        let how = Opening { flags, by: by.pid, direct: false, unique: by.unique };
+        self.shared.dispatch("open", node, move |s, inode| async move { s.open(&inode, how).await })
     }
 
-    fn read(&self, ctx: &Caller, node: u64, fh: u64, at: ReadAt, reply: ReadReply) {
-        let call = ReadCall { id: reply.id(), thread: ctx.pid, begun: std::time::Instant::now(), resent: ctx.resent };
-        let inode = match self.inode(node).map_err(|e| errno_of(&e)).and_then(regular) {
-            Ok(i) => i,
-            Err(errno) => return reply.error(errno),
-        };
-        let Some(volume) = self.shared.volume_with_io_limits(&inode) else {
-            return self.read_node(call, inode, fh, at, reply);
-        };
-        self.spawn(|shared| async move {
-            volume.throttle(inode.size().saturating_sub(at.offset).min(at.size.into())).await;
-            EfcFs { shared }.read_node(call, inode, fh, at, reply);
-        });
+    /// Reads into the form that `to` chooses. Only the end of the file makes the result short.
+    pub fn read<R: ReadTarget>(&self, by: &Caller, node: u64, fh: u64, at: ReadAt, to: R) -> Answer<R::Data> {
+        let call = ReadCall { thread: by.pid, begun: Instant::now(), resent: by.resent };
+        let s = &self.shared;
+        s.with_inode(node, |inode| match (inode.kind, s.volume_with_io_limits(&inode)) {
+            (FileKind::File, None) => s.read((call, to), inode, fh, at),
+            (FileKind::File, Some(volume)) => Answer::later(s, |s| async move {
+                volume.throttle(inode.size().saturating_sub(at.offset).min(at.size.into())).await;
+                s.read((call, to), inode, fh, at).held().await
+            }),
+            (FileKind::Directory, _) => Answer::failed(Error::new(Kind::IsADirectory, "cannot read a directory")),
+            _ => Answer::failed(Error::new(Kind::Invalid, "not a regular file")),
+        })
     }
 
-    fn write(&self, ctx: &Caller, node: u64, fh: u64, at: WriteAt, data: Bytes, reply: Reply<WriteOut>) {
-        self.change_once(ctx, "write", node, reply, move |s, inode, request| async move {
+    /// Writes all of `data`.
+    pub fn write(&self, by: &Caller, node: u64, fh: u64, at: WriteAt, data: Bytes) -> Answer<()> {
+        self.shared.change_once(by, "write", node, move |s, inode, request| async move {
             if let Some(volume) = s.volume_with_io_limits(&inode) {
                 volume.throttle(data.len() as u64).await;
             }
-            let (handle, length) = (s.files.get(fh)?, data.len() as u32);
+            let (handle, range) = (s.files.get(fh)?, at.offset..at.offset + data.len() as u64);
             let write = async |guards: &RequestGuards| {
                 s.check_locks(fh)?;
                 guards.while_valid(s.write(&handle, at.offset, data, guards.freshness, &request)).await
@@ -235,315 +309,99 @@ impl FileSystem for EfcFs {
                 let guards = s.guard_page_writeback(&inode).await?;
                 write(&guards).await.map(|_| guards)?
             } else {
-                let range = at.offset..at.offset + u64::from(length);
                 s.write_with_pages((&inode, handle.opening.direct), range, write).await?
             };
-            Ok((WriteOut(length), guards))
-        });
+            Ok(((), guards))
+        })
     }
 
-    fn flush(&self, ctx: &Caller, node: u64, fh: u64, lock_owner: u64, reply: Reply<()>) {
-        if self.read_only() {
-            return reply.error(Errno::ENOSYS);
-        }
-        let by = ctx.pid;
-        self.dispatch("close", node, reply, move |s, inode| async move {
-            let closed = s.closed_by(&*s.files.get(fh)?, by).await;
-            s.unlock_owner(&inode, lock_owner).await;
-            closed
-        });
-    }
-
-    fn getlk(&self, _ctx: &Caller, node: u64, fh: u64, owner: u64, range: LockRange, reply: Reply<LockOut>) {
-        self.lock("getlk", node, reply, move |s, inode| async move { s.test_lock(&inode, fh, owner, range).await });
-    }
-
-    fn setlk(&self, ctx: &Caller, node: u64, fh: u64, owner: u64, range: LockRange, wait: bool, reply: Reply<()>) {
-        let (ctx, cancelled) = (*ctx, reply.cancelled(wait && range.kind != libc::F_UNLCK));
-        self.lock("setlk", node, reply, move |s, inode| async move {
-            tokio::select! {
-                biased;
-                done = s.set_lock(ctx, &inode, fh, owner, range, wait) => done,
-                () = cancelled => Ok(Err(LockRefusal::Interrupted)),
-            }
-        });
-    }
-
-    fn fsync(&self, _ctx: &Caller, node: u64, fh: u64, datasync: bool, reply: Reply<()>) {
-        if self.read_only() {
-            return reply.error(Errno::ENOSYS);
-        }
-        self.dispatch("fsync", node, reply, move |s, _| async move { s.sync(&*s.files.get(fh)?, datasync).await });
-    }
-
-    fn fsyncdir(&self, _ctx: &Caller, node: u64, _fh: u64, _datasync: bool, reply: Reply<()>) {
-        self.dispatch("fsyncdir", node, reply, |s, dir| async move {
-            s.upload_ahead(Ahead::Below(&dir.locator()), None).await?;
-            Ok(((), RequestGuards::none()))
-        });
-    }
-
-    fn release(&self, _ctx: &Caller, _node: u64, fh: u64, _flags: i32, reply: Reply<()>) {
-        self.spawn(|s| async move {
-            s.unlock_handle(fh).await;
-            s.release(fh).await;
-            reply.ok(());
-        });
-    }
-
-    fn fallocate(&self, _ctx: &Caller, node: u64, fh: u64, offset: u64, length: u64, mode: i32, reply: Reply<()>) {
-        self.change("fallocate", node, reply, move |s, _| async move {
+    /// Reserves or frees space.
+    pub fn allocate(&self, node: u64, fh: u64, range: Range<u64>, how: Allocate) -> Answer<()> {
+        self.shared.dispatch("fallocate", node, move |s, _| async move {
             let handle = s.files.get(fh)?;
             let guards = s.guard_change(&handle.inode).await?;
             s.check_locks(fh)?;
-            guards.while_valid(s.allocate(&handle, offset..offset + length, mode, guards.freshness)).await?;
+            guards.while_valid(s.allocate(&handle, range, how, guards.freshness)).await?;
             Ok(((), guards))
-        });
+        })
     }
 
-    fn copy_file_range(
-        &self,
-        _ctx: &Caller,
-        from: (u64, u64, u64),
-        to: (u64, u64, u64),
-        length: u64,
-        reply: Reply<WriteOut>,
-    ) {
-        self.change("copy_file_range", to.0, reply, move |s, _| async move {
-            let (source, target) = (s.files.get(from.1)?, s.files.get(to.1)?);
+    /// Copies up to `length` bytes into `node`, and returns their number. `from` and `to` are each a
+    /// handle and an offset.
+    pub fn copy(&self, node: u64, from: (u64, u64), to: (u64, u64), length: u64) -> Answer<u32> {
+        self.shared.dispatch("copy_file_range", node, move |s, _| async move {
+            let (source, target) = (s.files.get(from.0)?, s.files.get(to.0)?);
             // Taking the lease makes other mounts flush their changes to the source file.
             drop(s.guard_inode(&source.inode, Mode::Shared).await?);
             let guards = s.guard_change(&target.inode).await?;
-            s.check_locks(from.1).and(s.check_locks(to.1))?;
-            let copying = s.copy((&*source, from.2), (&*target, to.2), length, guards.freshness);
-            let copied = guards.while_valid(copying).await?;
-            Ok((WriteOut(copied), guards))
-        });
+            s.check_locks(from.0).and(s.check_locks(to.0))?;
+            let copying = s.copy((&*source, from.1), (&*target, to.1), length, guards.freshness);
+            Ok((guards.while_valid(copying).await?, guards))
+        })
     }
 
-    fn opendir(&self, _ctx: &Caller, node: u64, _flags: i32, reply: Reply<OpenOut>) {
-        let dir = match self.inode(node) {
-            Ok(i) => i,
-            Err(e) => return reply.error(errno_of(&e)),
-        };
-        if let Some(_guards) = self.shared.try_guard_names(&dir)
-            && let Some(listing) = self.shared.parts.directories.snapshot(&dir)
-        {
-            return reply.ok(self.shared.open_dir(listing));
-        }
-        self.dispatch("opendir", node, reply, |s, dir| async move {
-            let guards = s.guard_names(&dir).await?;
-            let listing = s.parts.directories.list(&dir, guards.freshness).await?;
-            Ok((s.open_dir(listing), guards))
-        });
-    }
-
-    fn readdir(&self, _ctx: &Caller, node: u64, fh: u64, offset: u64, reply: DirReply) {
-        let dir = match self.inode(node) {
-            Ok(i) => i,
-            Err(e) => return reply.error(errno_of(&e)),
-        };
-        let listing = self.shared.open_dirs.lock().get(&fh).cloned();
-        // Reading from offset 0 again (rewinddir) must show the changes since the last listing.
-        let current = |l: &Arc<Listing>| {
-            let seen = l.seen();
-            offset > 0
-                || self.shared.parts.directories.is_current(&dir, seen.requested_at)
-                    && self.shared.try_guard_names_since(&dir, seen.since).is_some()
-        };
-        if let Some(listing) = listing.filter(current) {
-            return self.shared.fill_dir_reply(&dir, &listing, offset, reply);
-        }
-        // The listing is outdated or was lost with the previous mount process, so fetch a new one.
-        self.spawn(|s| async move {
-            let listed = async {
-                let guards = s.guard_names(&dir).await?;
-                Ok((s.parts.directories.list(&dir, guards.freshness).await?, guards))
-            };
-            match listed.await {
-                Ok((listing, _guards)) => {
-                    s.open_dirs.lock().insert(fh, listing.clone());
-                    s.fill_dir_reply(&dir, &listing, offset, reply);
-                }
-                Err(e) => {
-                    log("readdir", &dir, &e);
-                    reply.error(errno_of(&e));
-                }
-            }
-        });
-    }
-
-    fn releasedir(&self, _ctx: &Caller, _node: u64, fh: u64, reply: Reply<()>) {
-        self.shared.open_dirs.lock().remove(&fh);
-        reply.ok(());
-    }
-
-    fn statfs(&self, _ctx: &Caller, node: u64, reply: Reply<StatfsOut>) {
-        self.dispatch("statfs", node, reply, |s, inode| async move {
-            // An object key can be up to 1024 bytes long, and a Linux file name up to 255 bytes.
-            let name_max = if s.parts.source.shared_listing() { 1024 } else { 255 };
-            let mut stats = s.parts.source.statfs().await?;
-            if let Some(usage) = s.volume_usage(&inode) {
-                stats = apply_quota(stats, usage);
-            }
-            Ok((statfs_out(&stats, name_max), RequestGuards::none()))
-        });
-    }
-
-    fn setxattr(&self, ctx: &Caller, node: u64, name: &[u8], value: &[u8], flags: i32, reply: Reply<()>) {
-        let (name, value) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(value));
-        self.change_once(ctx, "setxattr", node, reply, move |s, inode, request| async move {
-            let guards = s.guard_change(&inode).await?;
-            let set =
-                guards.while_valid(request.begin(&s, None)?.set_xattr(&inode.locator(), &name, &value, flags)).await;
-            inode.expire();
-            set.map(|()| ((), guards))
-        });
-    }
-
-    fn removexattr(&self, ctx: &Caller, node: u64, name: &[u8], reply: Reply<()>) {
-        let name = Bytes::copy_from_slice(name);
-        self.change_once(ctx, "removexattr", node, reply, move |s, inode, request| async move {
-            let guards = s.guard_change(&inode).await?;
-            let removed = guards.while_valid(request.begin(&s, None)?.remove_xattr(&inode.locator(), &name)).await;
-            inode.expire();
-            removed.map(|()| ((), guards))
-        });
-    }
-
-    fn getxattr(&self, _ctx: &Caller, node: u64, name: &[u8], reply: XattrReply) {
-        let name = Bytes::copy_from_slice(name);
-        self.with_xattrs(node, reply, move |all| {
-            let value = all.into_iter().find(|(n, _)| *n == name).map(|(_, v)| v);
-            value.ok_or_else(|| Error::new(Kind::NoData, "no such attribute"))
-        });
-    }
-
-    fn listxattr(&self, _ctx: &Caller, node: u64, reply: XattrReply) {
-        self.with_xattrs(node, reply, |all| {
-            let names: Vec<u8> = all.iter().flat_map(|(n, _)| n.iter().copied().chain([0])).collect();
-            Ok(names.into())
-        });
-    }
-
-    fn lseek(&self, _ctx: &Caller, node: u64, fh: u64, offset: i64, whence: i32, reply: Reply<LseekOut>) {
-        let hole = match whence {
-            libc::SEEK_DATA => false,
-            libc::SEEK_HOLE => true,
-            _ => return reply.error(Errno::EINVAL),
-        };
-        let inode = match self.inode(node) {
-            Ok(i) => i,
-            Err(e) => return reply.error(errno_of(&e)),
-        };
-        let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
-        match self.shared.files.get(fh) {
-            Ok(handle) => self.spawn(|s| async move {
-                reply.end(s.seek(&handle, offset, hole).await.map(LseekOut));
+    /// Finds the next hole, or the next data, from `offset` on. Returns `None` if there is none.
+    pub fn seek(&self, node: u64, fh: u64, offset: u64, hole: bool) -> Answer<Option<u64>> {
+        self.shared.with_inode(node, |inode| match self.shared.files.get(fh) {
+            Ok(handle) => Answer::later(&self.shared, |s| async move {
+                Ok(Held::new(s.seek(&handle, offset, hole).await?, RequestGuards::none()))
             }),
-            Err(_) => reply.end(seek_by_size(inode.size(), offset, hole).map(LseekOut)),
-        }
-    }
-}
-
-impl EfcFs {
-    fn read_node(&self, call: ReadCall, inode: Arc<Inode>, fh: u64, at: ReadAt, reply: ReadReply) {
-        let range = at.offset..at.offset + at.size as u64;
-        if !self.shared.parts.namespace.follows() {
-            return self.read_version(call, inode, range, reply);
-        }
-        if let Some(guards) = self.shared.try_guard_inode(&inode)
-            && self.shared.check_locks(fh).is_ok()
-            && let Some(data) = self.shared.read_ready(call, &inode, range.clone(), at.for_cache)
-        {
-            reply.data(data);
-            return drop(guards);
-        }
-        self.spawn(|s| async move {
-            let read = s.read_following(call, &inode, fh, range.clone(), at.for_cache).await;
-            match read.and_then(|read| s.check_locks(fh).map(|()| read)) {
-                Ok((data, guards)) => {
-                    trace!(path = inode.path(), ?range, got = data.bytes(), size = inode.size(), "read");
-                    reply.data(data);
-                    if guards.bypassing {
-                        // This read ran during a recall, so its data must not stay cached. Even a
-                        // direct I/O handle fills the page cache if the file is memory-mapped.
-                        // `guards` delays the release of the lease until this invalidation ends.
-                        s.invalidate_bypassed_pages(&inode, range).await;
-                    }
-                }
-                Err(e) => {
-                    s.report_failure("read", call.thread, &inode, &e);
-                    reply.error(errno_of(&e));
-                }
-            }
-        });
+            Err(_) => Answer::unguarded(seek_by_size(inode.size(), offset, hole)),
+        })
     }
 
-    /// Handles READ for an inode that stands for one immutable version of a file.
-    fn read_version(&self, call: ReadCall, inode: Arc<Inode>, range: Range<u64>, reply: ReadReply) {
-        let range = range.start..range.end.min(inode.size());
-        if range.is_empty() {
-            return reply.bytes(&[]);
-        }
-        let (ready, plan) = self.shared.try_read(call, &inode, range.clone());
-        if let Some(data) = ready {
-            return reply.data(data);
-        }
-        self.spawn(|s| async move {
-            match s.fetch(call, &inode, range, plan).await {
-                Ok(data) => reply.data(data),
-                Err(e) => {
-                    s.report_failure("read", call.thread, &inode, &e);
-                    if e.is(Kind::Stale) {
-                        s.expire_stale_inode(&inode);
-                    }
-                    reply.error(errno_of(&e));
-                }
-            }
-        });
+    /// Makes a file's writes durable.
+    pub fn fsync(&self, node: u64, fh: u64, data_only: bool) -> Answer<()> {
+        self.shared.dispatch("fsync", node, move |s, _| async move { s.sync(&*s.files.get(fh)?, data_only).await })
     }
 
-    fn with_xattrs(
+    /// Handles the close of one descriptor of `fh`, which ends the POSIX locks of `lock_owner`.
+    pub fn flush(&self, by: &Caller, node: u64, fh: u64, lock_owner: u64) -> Answer<()> {
+        let by = by.pid;
+        self.shared.dispatch("close", node, move |s, inode| async move {
+            let closed = s.closed_by(&*s.files.get(fh)?, by).await;
+            s.unlock_owner(&inode, lock_owner).await;
+            closed
+        })
+    }
+
+    /// Releases a handle after its last close.
+    pub fn release(&self, fh: u64) -> Answer<()> {
+        Answer::later(&self.shared, |s| async move {
+            s.unlock_handle(fh).await;
+            s.release(fh).await;
+            Ok(Held::new((), RequestGuards::none()))
+        })
+    }
+
+    /// Returns another owner's lock that conflicts with `range`, or `F_UNLCK` if there is none.
+    pub fn test_lock(&self, node: u64, fh: u64, owner: u64, range: LockRange) -> Answer<LockResult<LockRange>> {
+        self.shared.dispatch("getlk", node, move |s, inode| async move {
+            Ok((s.test_lock(&inode, fh, owner, range).await?, RequestGuards::none()))
+        })
+    }
+
+    /// Locks or unlocks a range for `owner`. If `wait` is set, waits for conflicting locks. The
+    /// request is withdrawn when `cancelled` resolves.
+    pub fn set_lock(
         &self,
-        node: u64,
-        reply: XattrReply,
-        pick: impl FnOnce(Vec<(Bytes, Bytes)>) -> Result<Bytes> + Send + 'static,
-    ) {
-        if !self.shared.parts.source.has_xattrs() {
-            // After ENOSYS, the kernel stops sending this request.
-            return reply.error(Errno::ENOSYS);
-        }
-        let inode = match self.inode(node) {
-            Ok(i) => i,
-            Err(e) => return reply.error(errno_of(&e)),
-        };
-        self.spawn(|s| async move {
-            match s.parts.source.xattrs(&inode.locator()).await.and_then(pick) {
-                Ok(value) => reply.value(&value),
-                Err(e) => {
-                    log("xattr", &inode, &e);
-                    reply.error(errno_of(&e));
-                }
-            }
-        });
+        by: &Caller,
+        (node, fh): (u64, u64),
+        owner: u64,
+        range: LockRange,
+        wait: bool,
+        cancelled: impl Future<Output = ()> + Send + 'static,
+    ) -> Answer<LockResult<()>> {
+        let by = *by;
+        self.shared.dispatch("setlk", node, move |s, inode| async move {
+            let done = tokio::select! {
+                biased;
+                done = s.set_lock(by, &inode, fh, owner, range, wait) => done?,
+                () = cancelled => Err(LockRefusal::Interrupted),
+            };
+            Ok((done, RequestGuards::none()))
+        })
     }
-}
-
-/// Converts the arguments of MKNOD to a description of the new node.
-///
-/// # Errors
-/// Returns [`Kind::Invalid`] if `mode` has a file type that MKNOD cannot create.
-fn new_special(mode: u32, rdev: u32, owner: Owner) -> Result<NewNode> {
-    let what = match mode & libc::S_IFMT {
-        0 | libc::S_IFREG => NewKind::File,
-        libc::S_IFIFO => NewKind::Fifo,
-        libc::S_IFSOCK => NewKind::Socket,
-        libc::S_IFCHR => NewKind::CharDevice(rdev),
-        libc::S_IFBLK => NewKind::BlockDevice(rdev),
-        _ => return Err(Error::new(Kind::Invalid, "invalid file type")),
-    };
-    Ok(NewNode { kind: what, mode: mode & 0o7777, uid: owner.uid, gid: owner.gid })
 }
 
 /// Applies a volume's quota to the origin's statistics. The available space never exceeds that of
@@ -561,18 +419,4 @@ fn apply_quota(origin: FsStats, (limit, used): (Amount, Amount)) -> FsStats {
         stats.free_files = left(limit.files, used.files);
     }
     stats
-}
-
-pub(crate) fn statfs_out(f: &FsStats, name_max: u32) -> StatfsOut {
-    const UNIT: u64 = 4096;
-    StatfsOut {
-        blocks: f.total_bytes / UNIT,
-        blocks_free: f.free_bytes / UNIT,
-        blocks_available: f.available_bytes / UNIT,
-        files: f.total_files,
-        files_free: f.free_files,
-        block_size: super::IO_BYTES,
-        fragment_size: UNIT as u32,
-        name_max,
-    }
 }

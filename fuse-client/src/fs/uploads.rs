@@ -1,12 +1,12 @@
 //! Waits for uploads: before a change that must not overtake them, on `sync`, and at shutdown.
 
-use super::{EfcFs, FsCore, errno_of};
-use crate::kernel::Reply;
+use super::answer::{Answer, Held};
+use super::freshness::RequestGuards;
+use super::{FsCore, Vfs};
 use crate::namespace::Inode;
 use crate::write::Ahead;
 use efc_common::Result;
 use futures::future::join_all;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::warn;
 
@@ -14,19 +14,21 @@ use tracing::warn;
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 const FINAL_FLUSH_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-impl EfcFs {
+impl Vfs {
     /// Uploads all files that have been closed in `sources`.
     ///
     /// # Errors
     /// Returns the first error, after all sources have been tried.
-    pub(crate) async fn upload_closed(sources: &[Arc<EfcFs>]) -> Result<()> {
+    pub async fn upload_closed(sources: &[Vfs]) -> Result<()> {
         join_all(sources.iter().map(|fs| fs.shared.upload_ahead(Ahead::All, None))).await.into_iter().collect()
     }
 
-    /// Handles FSYNCDIR for a directory above several sources.
-    pub(crate) fn sync_sources(sources: Vec<Arc<EfcFs>>, reply: Reply<()>) {
-        let Some(first) = sources.first().cloned() else { return reply.ok(()) };
-        first.spawn(|_| async move { reply.end(EfcFs::upload_closed(&sources).await.map_err(|e| errno_of(&e))) });
+    /// Runs [`Vfs::upload_closed`] as an operation of the first source.
+    pub fn sync_all(sources: Vec<Vfs>) -> Answer<()> {
+        let Some(first) = sources.first().cloned() else { return Answer::unguarded(()) };
+        Answer::later(&first.shared, |_| async move {
+            Ok(Held::new(Vfs::upload_closed(&sources).await?, RequestGuards::none()))
+        })
     }
 }
 

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use efc_backend::tree::{Change, SetTime};
 use efc_common::node::Time;
 use fuser::{FileHandle, INodeNo, LockOwner, OpenFlags, TimeOrNow};
 use parking_lot::Mutex;
@@ -22,7 +23,7 @@ use super::init::{InitRecord, InitRequest};
 use super::interrupts::Access;
 use super::metrics::FuseOp;
 use super::reply::{DirReply, PendingRequest, RESENT, ReadReply, Reply, UnusedReply, XattrReply};
-use super::types::{Caller, Errno, LockRange, Owner, ReadAt, SetAttr, SetTime, WriteAt};
+use super::types::{Caller, Errno, LockRange, Owner, ReadAt, SetAttr, WriteAt};
 
 /// Implements `fuser::Filesystem` on top of a [`FileSystem`].
 pub(super) struct Adapter {
@@ -166,7 +167,7 @@ impl fuser::Filesystem for Adapter {
         size: Option<u64>,
         atime: Option<TimeOrNow>,
         mtime: Option<TimeOrNow>,
-        ctime: Option<SystemTime>,
+        _ctime: Option<SystemTime>,
         fh: Option<FileHandle>,
         _crtime: Option<SystemTime>,
         _chgtime: Option<SystemTime>,
@@ -175,16 +176,8 @@ impl fuser::Filesystem for Adapter {
         _kill_suid_gid: bool,
         reply: fuser::ReplyAttr,
     ) {
-        let set = SetAttr {
-            mode,
-            uid,
-            gid,
-            size,
-            atime: atime.map(set_time),
-            mtime: mtime.map(set_time),
-            ctime: ctime.map(time),
-            fh: fh.map(|f| f.0),
-        };
+        let (mode, atime, mtime) = (mode.map(|m| m & 0o7777), atime.map(set_time), mtime.map(set_time));
+        let set = SetAttr { change: Change { mode, uid, gid, size, atime, mtime }, fh: fh.map(|f| f.0) };
         self.run(req, FuseOp::Setattr, ino, reply, move |fs, c, s| fs.setattr(c, ino.0, &set, Reply::new(s)));
     }
 
@@ -293,6 +286,7 @@ impl fuser::Filesystem for Adapter {
         lock_owner: Option<LockOwner>,
         reply: fuser::ReplyData,
     ) {
+        // The kernel names a lock owner only in direct reads (`fuse_send_read` in fs/fuse/file.c).
         let at = ReadAt { offset, size, for_cache: lock_owner.is_none() };
         self.run(req, FuseOp::Read, ino, reply, move |fs, c, s| fs.read(c, ino.0, fh.0, at, ReadReply::new(s, size)));
     }

@@ -81,7 +81,8 @@ fn ttl(d: Duration) -> (u64, u32) {
 /// Encodes `fuse_entry_out`.
 pub(super) fn entry(out: &mut impl Sink, e: &EntryOut, space: NodeSpace) {
     let ((entry_secs, entry_nanos), (attr_secs, attr_nanos)) = (ttl(e.entry_ttl), ttl(e.attr_ttl));
-    for v in [space.node(e.node), e.generation, entry_secs, attr_secs] {
+    // The generation is zero, because node ids are never reused.
+    for v in [space.node(e.node), 0, entry_secs, attr_secs] {
         out.u64(v);
     }
     out.u32(entry_nanos);
@@ -101,7 +102,8 @@ pub(super) fn attr_out(out: &mut impl Sink, a: &AttrOut, space: NodeSpace) {
 /// Encodes `fuse_open_out`.
 pub(super) fn open(out: &mut impl Sink, o: &OpenOut) {
     out.u64(o.fh);
-    out.u32(o.flags);
+    // FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE and FOPEN_NOFLUSH.
+    out.u32(u32::from(o.direct) | u32::from(o.keeps_pages) << 1 | u32::from(o.skips_flush) << 5);
     out.u32(0);
 }
 

@@ -144,7 +144,7 @@ impl InitRecord {
 }
 
 /// Returns the size of the kernel's pages.
-pub(crate) fn page_bytes() -> u32 {
+pub(super) fn page_bytes() -> u32 {
     // SAFETY: `sysconf` only reads a system constant.
     u32::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4096)
 }

@@ -342,7 +342,7 @@ mod tests {
         }
         assert_eq!(found(FuseOp::Readdirplus, &page), [5, 6, 7].map(Reference::Node));
         let mut created = Vec::new();
-        let open = OpenOut { fh: 9, flags: 0 };
+        let open = OpenOut { fh: 9, ..OpenOut::default() };
         encode::create(&mut created, &CreateOut { entry: entry(5), open }, NodeSpace::default());
         assert_eq!(found(FuseOp::Create, &created), [Reference::File { node: 5, fh: 9 }, Reference::Node(5)]);
         assert_eq!(found(FuseOp::Create, &[]), []);

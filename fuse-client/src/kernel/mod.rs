@@ -42,7 +42,6 @@ pub use adopt::{Predecessor, adopt};
 pub use block::pin_mount_namespace;
 pub use duplicates::{DuplicateRequestCache, ResendCounters};
 pub use features::KernelFeatures;
-pub(crate) use init::page_bytes;
 pub use init::{INIT_RECORD_FORMAT, InitRecord};
 pub(crate) use interrupts::is_killed;
 pub use mount::{
@@ -51,9 +50,9 @@ pub use mount::{
 };
 pub(crate) use mount::{efc_mounts, location_on_host};
 pub(crate) use mountinfo::{mounted_at, mounts_of};
-pub use notify::{Notification, Notifier, NotifyOutcome, SourceNotifier};
+pub use notify::{Notifier, NotifyOutcome};
 pub use relay::NotifyRelay;
-pub use reply::{DirReply, ReadData, ReadReply, Reply, ReplyPayload, RoutableReply, XattrReply};
+pub use reply::{DirReply, EncodedPage, ReadData, ReadReply, Reply, ReplyPayload, RoutableReply, XattrReply};
 pub use session::{Drained, Ended, Session, SessionConfig};
 pub use splice::{PipedReply, ReadId, close_idle_pipes};
 pub use types::*;
@@ -136,7 +135,7 @@ pub trait FileSystem: Send + Sync + 'static {
     fn opendir(&self, ctx: &Caller, node: u64, flags: i32, reply: Reply<OpenOut>);
 
     /// Fills a page with directory entries, starting at `offset`. The offset is 0 or the
-    /// `next_offset` of an earlier entry. An empty page marks the end. With [`DirReply::plus`],
+    /// `next_offset` of an earlier entry. An empty page marks the end. With READDIRPLUS,
     /// each entry except `.` and `..` counts as a lookup.
     fn readdir(&self, ctx: &Caller, node: u64, fh: u64, offset: u64, reply: DirReply);
 

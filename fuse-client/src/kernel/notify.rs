@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
+use crate::fs::{Abilities, Notification};
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
@@ -22,9 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::conn::{Conn, is_gone};
 use super::encode::{Sink, StackBuf};
-use super::init::InitRecord;
-use super::session::Session;
-use super::types::NodeSpace;
+use super::init::{InitRecord, page_bytes};
 
 const INVAL_INODE: i32 = 2;
 const INVAL_ENTRY: i32 = 3;
@@ -43,63 +42,6 @@ const THREADS_MAX: usize = 32;
 const BLOCKED_AFTER: Duration = Duration::from_millis(50);
 /// How long dropping a notifier waits for its threads to finish.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A message that updates the kernel's caches.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Notification {
-    /// Invalidates a node's attributes and, optionally, a range of its cached pages.
-    InvalidateInode {
-        /// The node id.
-        node: u64,
-        /// The start of the range. A negative value invalidates only the attributes.
-        offset: i64,
-        /// The length of the range in bytes. Zero means up to the end of the file.
-        length: i64,
-    },
-    /// Makes the kernel look a name up again on its next use. Open files and mounts below the name
-    /// are unaffected. The kernel locks the directory, so this waits for all in-flight changes in
-    /// it. Requires [`Notifier::has_expire_only`].
-    ExpireEntry {
-        /// The node id of the directory.
-        parent: u64,
-        /// The name in that directory.
-        name: Bytes,
-    },
-    /// Copies data into a file's pages, and extends the file to its end. Without data, it only
-    /// reveals whether the kernel knows the node (see [`Notifier::holds`]).
-    Store {
-        /// The node id.
-        node: u64,
-        /// Where the data starts in the file.
-        offset: u64,
-        /// The data.
-        data: Bytes,
-    },
-    /// Makes the kernel forget the nodes that are unused. It keeps open files, mount points, and
-    /// directories with entries in use. Requires Linux 6.18.
-    Prune {
-        /// The node ids.
-        nodes: Vec<u64>,
-    },
-}
-
-impl Notification {
-    /// Converts the node numbers of one source to the mount-wide ids that the kernel uses.
-    fn within(self, space: NodeSpace) -> Notification {
-        match self {
-            Notification::InvalidateInode { node, offset, length } => {
-                Notification::InvalidateInode { node: space.node(node), offset, length }
-            }
-            Notification::ExpireEntry { parent, name } => {
-                Notification::ExpireEntry { parent: space.node(parent), name }
-            }
-            Notification::Store { node, offset, data } => Notification::Store { node: space.node(node), offset, data },
-            Notification::Prune { nodes } => {
-                Notification::Prune { nodes: nodes.into_iter().map(|id| space.node(id)).collect() }
-            }
-        }
-    }
-}
 
 /// The kernel's response to a notification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,7 +73,7 @@ pub struct Notifier {
     /// Each thread owns a clone, so `stopped` disconnects when the last thread exits.
     running: Option<std::sync::mpsc::Sender<()>>,
     stopped: Mutex<std::sync::mpsc::Receiver<()>>,
-    expire_only: bool,
+    abilities: Abilities,
     prune: bool,
 }
 
@@ -145,7 +87,11 @@ impl Notifier {
             sending: Arc::new(SenderPool { conn, queue: Mutex::new(rx), threads: 0.into(), idle: 0.into() }),
             running: Some(running),
             stopped: Mutex::new(stopped),
-            expire_only: record.granted & fuser::InitFlags::FUSE_HAS_EXPIRE_ONLY.bits() != 0,
+            abilities: Abilities {
+                expires_names: record.granted & fuser::InitFlags::FUSE_HAS_EXPIRE_ONLY.bits() != 0,
+                maps_direct_files: record.granted & fuser::InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP.bits() != 0,
+                page_bytes: page_bytes(),
+            },
             prune: record.abi_minor >= PRUNE_ABI_MINOR,
         };
         notifier.start_thread()?;
@@ -177,9 +123,9 @@ impl Notifier {
         }
     }
 
-    /// Returns whether the kernel supports [`Notification::ExpireEntry`] (Linux 6.2).
-    pub fn has_expire_only(&self) -> bool {
-        self.expire_only
+    /// Returns what this kernel's caches can do.
+    pub fn abilities(&self) -> Abilities {
+        self.abilities
     }
 
     /// Returns whether the kernel has this node in its inode cache.
@@ -244,59 +190,11 @@ impl Notifier {
 
     fn check(&self, notification: &Notification) -> Result<()> {
         let missing = match notification {
-            Notification::ExpireEntry { .. } if !self.expire_only => "EXPIRE_ONLY (Linux 6.2)",
+            Notification::ExpireEntry { .. } if !self.abilities.expires_names => "EXPIRE_ONLY (Linux 6.2)",
             Notification::Prune { .. } if !self.prune => "PRUNE (Linux 6.18)",
             _ => return Ok(()),
         };
         Err(Error::new(Kind::Unsupported, format!("this kernel has no {missing}")))
-    }
-}
-
-/// A mount's [`Notifier`] as seen by one of its sources (such as a bucket or an NFS export). It
-/// accepts that source's own node numbers.
-pub struct SourceNotifier {
-    session: Arc<Session>,
-    space: NodeSpace,
-}
-
-impl SourceNotifier {
-    /// Creates a notifier for the source whose nodes are in `space`.
-    pub fn new(session: Arc<Session>, space: NodeSpace) -> SourceNotifier {
-        SourceNotifier { session, space }
-    }
-
-    /// Returns whether the kernel allows shared mappings of files that use direct I/O (Linux 6.6).
-    pub fn maps_direct_files(&self) -> bool {
-        self.session.init_record().granted & fuser::InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP.bits() != 0
-    }
-
-    /// See [`Notifier::has_expire_only`].
-    pub fn has_expire_only(&self) -> bool {
-        self.session.notifier().has_expire_only()
-    }
-
-    /// Returns whether the kernel has this node in its inode cache.
-    ///
-    /// # Errors
-    /// See [`Notifier::holds`].
-    pub fn holds(&self, node: u64) -> Result<bool> {
-        self.session.notifier().holds(self.space.node(node))
-    }
-
-    /// Queues a notification without waiting.
-    ///
-    /// # Errors
-    /// See [`Notifier::try_notify`].
-    pub fn try_notify(&self, notification: Notification) -> Result<()> {
-        self.session.notifier().try_notify(notification.within(self.space))
-    }
-
-    /// Queues a notification and waits for the kernel to apply it.
-    ///
-    /// # Errors
-    /// See [`Notifier::notify`].
-    pub async fn notify(&self, notification: Notification, timeout: Duration) -> Result<NotifyOutcome> {
-        self.session.notifier().notify(notification.within(self.space), timeout).await
     }
 }
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
+use crate::fs::DirPage;
 use bytes::Bytes;
 
 use super::conn::Conn;
@@ -310,16 +311,6 @@ pub enum ReadData {
     Piped(PipedReply),
 }
 
-impl ReadData {
-    /// Returns the length in bytes.
-    pub fn bytes(&self) -> usize {
-        match self {
-            ReadData::Buffers(pieces) => pieces.iter().map(Bytes::len).sum(),
-            ReadData::Piped(reply) => reply.bytes,
-        }
-    }
-}
-
 /// The reply to READ.
 pub struct ReadReply {
     slot: PendingRequest,
@@ -410,55 +401,59 @@ impl XattrReply {
     }
 }
 
-/// The reply to READDIR and READDIRPLUS. It collects one page of entries.
+/// The reply to READDIR and READDIRPLUS.
 pub struct DirReply {
     slot: PendingRequest,
-    page: Vec<u8>,
     size: usize,
     plus: bool,
 }
 
 impl DirReply {
     pub(super) fn new(slot: PendingRequest, size: usize, plus: bool) -> DirReply {
-        DirReply { slot, page: Vec::with_capacity(size.min(64 << 10)), size, plus }
+        DirReply { slot, size, plus }
     }
 
-    /// Returns whether this is READDIRPLUS, whose entries carry attributes and count as lookups.
-    pub fn plus(&self) -> bool {
+    /// Returns an empty page of the requested size and form.
+    pub fn page(&self) -> EncodedPage {
+        let bytes = Vec::with_capacity(self.size.min(64 << 10));
+        EncodedPage { bytes, size: self.size, plus: self.plus, space: self.slot.space }
+    }
+
+    /// Sends a page. An empty page marks the end of the directory.
+    pub fn finish(self, page: EncodedPage) {
+        self.slot.bytes(&page.bytes);
+    }
+
+    /// Replies with an error.
+    pub fn error(self, errno: Errno) {
+        self.slot.error(errno);
+    }
+}
+
+/// Directory entries in the kernel's format.
+pub struct EncodedPage {
+    bytes: Vec<u8>,
+    size: usize,
+    plus: bool,
+    space: NodeSpace,
+}
+
+impl DirPage for EncodedPage {
+    fn plus(&self) -> bool {
         self.plus
     }
 
-    /// Returns whether an entry with this name fits in the page. Check this before counting a
-    /// lookup.
-    pub fn fits(&self, name: &[u8]) -> bool {
+    fn fits(&self, name: &[u8]) -> bool {
         let head = if self.plus { ENTRY_BYTES + DIRENT_BYTES } else { DIRENT_BYTES };
-        self.page.len() + (head + name.len()).next_multiple_of(8) <= self.size
+        self.bytes.len() + (head + name.len()).next_multiple_of(8) <= self.size
     }
 
-    /// Adds an entry, or returns `false` if the page is full. `next_offset` is the offset at which
-    /// a listing resumes after this entry.
-    ///
-    /// Without [`DirReply::plus`], only the inode number and file type in `entry.attr` are used.
-    /// The kernel expects `.` and `..` without a node id, so they never count as lookups.
-    pub fn add(&mut self, name: &[u8], next_offset: u64, entry: &EntryOut) -> bool {
-        if !self.fits(name) {
-            return false;
-        }
+    fn add(&mut self, name: &[u8], next_offset: u64, entry: &EntryOut) {
         if self.plus {
+            // The kernel expects `.` and `..` without a node id.
             let node = if matches!(name, b"." | b"..") { 0 } else { entry.node };
-            encode::entry(&mut self.page, &EntryOut { node, ..*entry }, self.slot.space);
+            encode::entry(&mut self.bytes, &EntryOut { node, ..*entry }, self.space);
         }
-        encode::dirent(&mut self.page, self.slot.space.node(entry.attr.ino), next_offset, entry.attr.mode, name);
-        true
-    }
-
-    /// Sends the page. An empty page marks the end of the directory.
-    pub fn finish(self) {
-        self.slot.bytes(&self.page);
-    }
-
-    /// Replies with an error and discards the entries added so far.
-    pub fn error(self, errno: Errno) {
-        self.slot.error(errno);
+        encode::dirent(&mut self.bytes, self.space.node(entry.attr.ino), next_offset, entry.attr.mode, name);
     }
 }

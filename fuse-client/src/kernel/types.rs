@@ -1,9 +1,9 @@
 //! The request and reply types of the [`super::FileSystem`] trait. They do not depend on `fuser`,
 //! so the protocol layer can be replaced without changing any file system.
 
-use std::time::Duration;
+use efc_backend::tree::Change;
 
-use efc_common::node::Time;
+pub use crate::fs::{AttrOut, Caller, CreateOut, EntryOut, LockRange, NodeAttr, OpenOut, ReadAt, WriteAt};
 
 /// The node id of the root of every mount.
 pub const ROOT_NODE: u64 = 1;
@@ -53,18 +53,6 @@ impl Errno {
             known => format!("{known:?}"),
         }
     }
-}
-
-/// Identifies a request and the process that made it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Caller {
-    /// The caller's pid, or 0 if the caller is the kernel or this process cannot look it up.
-    pub pid: u32,
-    /// The request id without the resend bit. It stays the same when a new process takes over.
-    pub unique: u64,
-    /// Whether the kernel is resending a request that an earlier mount process did not answer. That
-    /// process may have executed it.
-    pub resent: bool,
 }
 
 /// The owner of a new file. On an idmapped mount, these are the caller's ids after mapping, which
@@ -119,126 +107,8 @@ pub struct Negotiated {
     pub adopted: bool,
 }
 
-/// Attributes of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct NodeAttr {
-    /// The inode number (`st_ino`).
-    pub ino: u64,
-    /// The size in bytes.
-    pub size: u64,
-    /// The allocated size in 512-byte units (`st_blocks`).
-    pub blocks: u64,
-    /// The time of the last access.
-    pub atime: Time,
-    /// The time of the last content change.
-    pub mtime: Time,
-    /// The time of the last attribute change.
-    pub ctime: Time,
-    /// Type and permission bits (`st_mode`).
-    pub mode: u32,
-    /// The number of hard links.
-    pub nlink: u32,
-    /// The owner's user id.
-    pub uid: u32,
-    /// The group id.
-    pub gid: u32,
-    /// The device number, if this is a device file.
-    pub rdev: u32,
-    /// The preferred I/O size in bytes (`st_blksize`).
-    pub blksize: u32,
-}
-
-/// An advisory lock on a range of bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct LockRange {
-    /// The offset of the first byte.
-    pub start: u64,
-    /// The offset of the last byte (inclusive).
-    pub end: u64,
-    /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
-    pub kind: i32,
-    /// The pid of the lock's holder, or 0 if it is unknown.
-    pub pid: u32,
-}
-
 /// The reply to GETLK: the conflicting lock, or `F_UNLCK` if there is none.
 pub type LockOut = LockRange;
-
-/// The reply to a lookup. Each reply increments the lookup count of `node`, and FORGET decrements
-/// it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct EntryOut {
-    /// The node id. Zero marks a *negative* entry, which caches "no such name" for `entry_ttl`.
-    pub node: u64,
-    /// Distinguishes files that reuse a node id. It can be 0 if ids are never reused.
-    pub generation: u64,
-    /// The node's attributes. They are ignored in a negative entry.
-    pub attr: NodeAttr,
-    /// How long the kernel may cache the name.
-    pub entry_ttl: Duration,
-    /// How long the kernel may cache the attributes.
-    pub attr_ttl: Duration,
-}
-
-/// The reply to GETATTR and SETATTR.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct AttrOut {
-    /// The node's attributes.
-    pub attr: NodeAttr,
-    /// How long the kernel may cache the attributes.
-    pub ttl: Duration,
-}
-
-/// The reply to OPEN and OPENDIR.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct OpenOut {
-    /// The handle that the kernel passes in all later requests for this open file.
-    pub fh: u64,
-    /// A combination of [`open_flags`] that controls how the kernel treats the open file.
-    pub flags: u32,
-}
-
-/// Bits of [`OpenOut::flags`].
-pub mod open_flags {
-    /// Bypass the page cache.
-    pub const DIRECT_IO: u32 = 1 << 0;
-    /// Keep the pages cached by earlier opens.
-    pub const KEEP_CACHE: u32 = 1 << 1;
-    /// Do not send FLUSH on close.
-    pub const NOFLUSH: u32 = 1 << 5;
-}
-
-/// The parameters of a READ.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReadAt {
-    /// The offset of the first byte.
-    pub offset: u64,
-    /// The number of bytes to read.
-    pub size: u32,
-    /// Whether the read fills the page cache, in which case the pages stay locked until the reply.
-    /// Such reads have no lock owner, because the kernel sets `FUSE_READ_LOCKOWNER` only on direct
-    /// reads (see `fuse_send_read` in fs/fuse/file.c).
-    pub for_cache: bool,
-}
-
-/// The parameters of a WRITE.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WriteAt {
-    /// The offset of the first byte.
-    pub offset: u64,
-    /// Whether the kernel is writing back pages that were changed through a memory mapping. It
-    /// holds those pages until the write completes.
-    pub from_cache: bool,
-}
-
-/// The reply to CREATE.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct CreateOut {
-    /// The new directory entry.
-    pub entry: EntryOut,
-    /// The open file.
-    pub open: OpenOut,
-}
 
 /// The reply to STATFS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -273,32 +143,11 @@ pub struct PollOut(pub u32);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteOut(pub u32);
 
-/// The changes that SETATTR requests. A field that is `None` stays unchanged.
+/// The changes that SETATTR requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SetAttr {
-    /// The new permission bits.
-    pub mode: Option<u32>,
-    /// The new owner's user id.
-    pub uid: Option<u32>,
-    /// The new group id.
-    pub gid: Option<u32>,
-    /// The size in bytes to which the file is truncated or extended.
-    pub size: Option<u64>,
-    /// The new access time.
-    pub atime: Option<SetTime>,
-    /// The new modification time.
-    pub mtime: Option<SetTime>,
-    /// The new change time. The kernel sends it only if its write-back cache is enabled.
-    pub ctime: Option<Time>,
+    /// The new attributes.
+    pub change: Change,
     /// The handle, if the call was made on an open file (ftruncate, fchmod).
     pub fh: Option<u64>,
-}
-
-/// A time to set.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SetTime {
-    /// A specific time.
-    At(Time),
-    /// The file server's current time.
-    Now,
 }

@@ -1,7 +1,7 @@
 //! Serves several sources as the directories of one mount.
 //!
 //! The kernel sees a single file system. Each source has its own range of node ids (a
-//! [`NodeSpace`]) and its own [`EfcFs`](crate::fs::EfcFs), and requests are routed by node id.
+//! [`NodeSpace`]) and its own file system, and requests are routed by node id.
 //! Space 0 holds the *virtual directories*, which are the root and any other directories above the
 //! sources. Renames and links between sources fail with EXDEV, as they do between mounts.
 //!
@@ -12,6 +12,7 @@
 mod requests;
 
 use crate::cluster::Cluster;
+use crate::fs::InheritedSource;
 use crate::kernel::{
     DuplicateRequestCache, Errno, FileSystem, NodeAttr, NodeSpace, RoutableReply, Session, drop_thread_fds,
 };
@@ -19,7 +20,7 @@ use crate::resolve::check_submounts;
 use crate::source::{ConnectedSource, Source, SourceContext};
 use crate::spec::{MountSpec, ResolvedSource, SourceList, Submount};
 use crate::supervisor::channel::Item;
-use crate::supervisor::{InheritedSource, SourceLink, SupervisorLink};
+use crate::supervisor::{SourceLink, SupervisorLink};
 use efc_common::node::Time;
 use efc_common::policy::Consistency;
 use efc_common::source::{SecretRef, SourceSpec};
@@ -307,7 +308,7 @@ impl MultiSourceFs {
                     // The previous source at this path keeps serving.
                     Err(e) if record.space_at(&path).is_some() => drop(missing.insert(path, e)),
                     Err(e) => {
-                        shown.insert(path.clone(), Errno(crate::fs::errno::errno(e.kind())));
+                        shown.insert(path.clone(), Errno(crate::fuse::errno::errno(e.kind())));
                         missing.insert(path, e);
                     }
                 }
@@ -402,8 +403,8 @@ impl MultiSourceFs {
             let nameless = state.record.sources.iter().filter(|(_, s)| s.path.is_none());
             nameless.filter_map(|(space, _)| Some((*space, state.sources.get(space)?.clone()))).collect()
         };
-        for (space, source) in unused.into_iter().filter(|(_, source)| source.fs.is_unused()) {
-            if let Err(e) = source.end().await {
+        for (space, source) in unused.into_iter().filter(|(_, source)| source.vfs.is_unused()) {
+            if let Err(e) = source.vfs.shut_down().await {
                 error!(error = %e, "unflushed writes to a removed source are lost");
             }
             source.stop().await;
@@ -453,7 +454,7 @@ impl MultiSourceFs {
     async fn rebalance_memory(&self) {
         let sources = self.sources();
         for (_, source) in &sources {
-            if let Err(e) = source.live.set_source_count(sources.len() as u64, &source.fs).await {
+            if let Err(e) = source.live.set_source_count(sources.len() as u64).await {
                 warn!(error = %e, "cannot resize the memory budget of a source");
             }
         }

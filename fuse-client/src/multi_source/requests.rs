@@ -5,8 +5,8 @@
 //! `route` or `route_write` returns `None`, it has already replied with an error.
 
 use super::{MultiSourceFs, NAME_TTL, ROOT, VirtualEntry};
-use crate::fs::EfcFs;
-use crate::fs::requests::statfs_out;
+use crate::fs::{DirPage, Vfs};
+use crate::fuse::{send, statfs_out};
 use crate::kernel::{
     AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, LockOut, LockRange,
     LseekOut, Negotiated, NodeAttr, NodeSpace, OpenOut, Owner, ReadAt, ReadReply, Reply, RoutableReply, SetAttr,
@@ -54,12 +54,12 @@ impl FileSystem for MultiSourceFs {
             Some(VirtualEntry::Missing(errno)) => reply.error(errno),
             Some(VirtualEntry::Dir(node)) => {
                 let (attr, ttl) = (state.attr(node), NAME_TTL);
-                reply.ok(EntryOut { node, generation: 0, attr, entry_ttl: ttl, attr_ttl: ttl });
+                reply.ok(EntryOut { node, attr, entry_ttl: ttl, attr_ttl: ttl });
             }
             Some(VirtualEntry::Source(space)) => match state.sources.get(&space).cloned() {
                 Some(source) => {
                     drop(state);
-                    source.fs.lookup_root(NAME_TTL, reply.within(NodeSpace(space)));
+                    send(source.vfs.lookup_root(NAME_TTL), reply.within(NodeSpace(space)));
                 }
                 None => reply.error(Errno::EIO),
             },
@@ -199,8 +199,8 @@ impl FileSystem for MultiSourceFs {
 
     fn fsyncdir(&self, ctx: &Caller, node: u64, fh: u64, datasync: bool, reply: Reply<()>) {
         if is_virtual(node) {
-            let sources: Vec<_> = self.sources().into_iter().map(|(_, source)| source.fs.clone()).collect();
-            return EfcFs::sync_sources(sources, reply);
+            let sources: Vec<_> = self.sources().into_iter().map(|(_, source)| source.vfs.clone()).collect();
+            return send(Vfs::sync_all(sources), reply);
         }
         if let Some((source, node, reply)) = self.route(node, Errno::ESTALE, reply) {
             source.fs.fsyncdir(ctx, node, fh, datasync, reply);
@@ -228,7 +228,7 @@ impl FileSystem for MultiSourceFs {
         }
     }
 
-    fn readdir(&self, ctx: &Caller, node: u64, fh: u64, offset: u64, mut reply: DirReply) {
+    fn readdir(&self, ctx: &Caller, node: u64, fh: u64, offset: u64, reply: DirReply) {
         if !is_virtual(node) {
             if let Some((source, node, reply)) = self.route(node, Errno::ESTALE, reply) {
                 source.fs.readdir(ctx, node, fh, offset, reply);
@@ -245,14 +245,16 @@ impl FileSystem for MultiSourceFs {
             // An unavailable source has no inode, so use a number that no inode has.
             VirtualEntry::Missing(_) => (name, u64::MAX),
         });
+        let mut page = reply.page();
         for (at, (name, ino)) in dots.into_iter().chain(named).enumerate().skip(offset as usize) {
             let entry =
                 EntryOut { attr: NodeAttr { ino, mode: libc::S_IFDIR, ..NodeAttr::default() }, ..EntryOut::default() };
-            if !reply.add(name.as_bytes(), at as u64 + 1, &entry) {
+            if !page.fits(name.as_bytes()) {
                 break;
             }
+            page.add(name.as_bytes(), at as u64 + 1, &entry);
         }
-        reply.finish();
+        reply.finish(page);
     }
 
     fn releasedir(&self, ctx: &Caller, node: u64, fh: u64, reply: Reply<()>) {
@@ -273,7 +275,7 @@ impl FileSystem for MultiSourceFs {
         }
         let sources = self.sources();
         self.runtime.spawn(async move {
-            let all = join_all(sources.iter().map(|(_, source)| source.data.statfs())).await;
+            let all = join_all(sources.iter().map(|(_, source)| source.vfs.source().statfs())).await;
             // Sources whose statfs fails are left out of the sum.
             let sum = all.into_iter().flatten().fold(FsStats::default(), |sum, one| FsStats {
                 total_bytes: sum.total_bytes.saturating_add(one.total_bytes),

@@ -31,8 +31,6 @@ pub const THREADS_MAX: usize = 4096;
 /// One READ request from the kernel.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadCall {
-    /// The kernel's id for the request.
-    pub id: crate::kernel::ReadId,
     /// The thread that reads, or 0 if it is not visible in the mount's pid namespace.
     pub thread: u32,
     /// When this process received the request.

@@ -17,9 +17,9 @@ pub mod prefetch;
 pub mod source;
 pub mod stream;
 
-use crate::kernel::{PipedReply, ReadData};
 use crate::namespace::Inode;
 use activity::{FetchTrace, Miss, ReadCall};
+use bytes::Bytes;
 use efc_client::peers::{DirectRead, FileRef, Payload};
 use efc_common::block::split_blocks;
 use efc_common::id::ContentId;
@@ -44,6 +44,32 @@ use tokio::runtime::Handle;
 pub const CLOCK_TICK: Duration = Duration::from_secs(1);
 /// When the kernel retries a failed read, the retry gets 1/N of the read timeout.
 const RETRY_TIMEOUT_DIVISOR: u32 = 10;
+
+/// Chooses the form in which a read returns its data.
+pub trait ReadTarget: Copy + Send + Sync + 'static {
+    /// The result of a read.
+    type Data: Send + 'static;
+
+    /// Wraps consecutive pieces that are in this process's memory.
+    fn copied(buffers: Vec<Bytes>) -> Self::Data;
+
+    /// Takes the data from a local worker with [`Payload::splice`]. After `None`, it is copied.
+    fn spliced(self, _payloads: &[Payload]) -> Option<Self::Data> {
+        None
+    }
+}
+
+/// The [`ReadTarget`] that returns consecutive buffers.
+#[derive(Debug, Clone, Copy)]
+pub struct Buffers;
+
+impl ReadTarget for Buffers {
+    type Data = Vec<Bytes>;
+
+    fn copied(buffers: Vec<Bytes>) -> Vec<Bytes> {
+        buffers
+    }
+}
 
 /// The settings of a [`Reader`].
 #[derive(Debug, Clone, Copy)]
@@ -95,14 +121,14 @@ impl Reader {
     ///
     /// Copies from shared memory are not charged to the budget. They only last for one reply, and
     /// each kernel thread handles one request at a time.
-    pub fn try_read(
+    pub fn try_read<R: ReadTarget>(
         &self,
-        call: ReadCall,
+        (call, to): (ReadCall, R),
         inode: &Inode,
         range: Range<u64>,
         readahead: Option<u64>,
         on_served: impl FnOnce(Option<&FetchTrace>),
-    ) -> (Option<ReadData>, ReadPlan) {
+    ) -> (Option<R::Data>, ReadPlan) {
         let size = inode.size();
         let plan = {
             let used = inode.active();
@@ -126,7 +152,7 @@ impl Reader {
             }
         }
         if plan == ReadPlan::Random {
-            let direct = self.source.peers().read_shared(file.content, &range, |payloads| reply_data(call, payloads));
+            let direct = self.source.peers().read_shared(file.content, &range, |payloads| reply_data(to, payloads));
             let Some(DirectRead { data, prefetched }) = direct else { return (None, plan) };
             if prefetched {
                 let key = RingKey::block(file.content, range.start);
@@ -160,7 +186,7 @@ impl Reader {
         if let ReadPlan::Sequential { ahead } = &plan {
             self.load(&file, ahead.clone(), call.thread);
         }
-        match reply_data(call, pieces) {
+        match reply_data(to, pieces) {
             Some(data) => {
                 count(ReadTier::Client);
                 on_served(None);
@@ -177,14 +203,14 @@ impl Reader {
     /// # Errors
     /// Returns [`Kind::Stale`] if the file has changed at the origin, [`Kind::Timeout`] if the read
     /// times out, or the error from the workers or the origin.
-    pub async fn read(
+    pub async fn read<R: ReadTarget>(
         &self,
-        call: ReadCall,
+        (call, to): (ReadCall, R),
         inode: &Inode,
         range: Range<u64>,
         plan: ReadPlan,
         on_served: impl FnOnce(Option<&FetchTrace>),
-    ) -> Result<ReadData> {
+    ) -> Result<R::Data> {
         let file = self.source.file(inode);
         let mut read = PartialRead { thread: call.thread, pieces: Vec::with_capacity(1), slowest: None };
         let work = async {
@@ -192,12 +218,12 @@ impl Reader {
                 ReadPlan::Sequential { ahead } => self.read_sequential(&file, range.clone(), ahead, &mut read).await?,
                 ReadPlan::Random => self.read_exact(&file, range.clone(), true, &mut read).await?,
             }
-            if let Some(data) = reply_data(call, std::mem::take(&mut read.pieces)) {
+            if let Some(data) = reply_data(to, std::mem::take(&mut read.pieces)) {
                 return Ok(data);
             }
             // The local worker has evicted the data in the meantime.
             self.read_exact(&file, range.clone(), false, &mut read).await?;
-            reply_data(call, std::mem::take(&mut read.pieces))
+            reply_data(to, std::mem::take(&mut read.pieces))
                 .ok_or_else(|| Error::new(Kind::Io, "fetched data is missing"))
         };
         let used = inode.active();
@@ -397,30 +423,11 @@ async fn load_run(source: Arc<DataSource>, file: FileRef, mut guard: LoadGuard, 
     }
 }
 
-/// Turns `payloads` into the reply to `call`. Returns `None` if a local worker no longer has some
+/// Turns `payloads` into the result of a read. Returns `None` if a local worker no longer has some
 /// of the data.
-fn reply_data(call: ReadCall, payloads: Vec<Payload>) -> Option<ReadData> {
-    match piped(call, &payloads) {
-        Some(reply) => Some(ReadData::Piped(reply)),
-        None => payloads.into_iter().map(Payload::into_buffer).collect::<Option<_>>().map(ReadData::Buffers),
-    }
-}
-
-/// Builds the reply to `call` in a pipe, if all of `payloads` can be spliced.
-fn piped(call: ReadCall, payloads: &[Payload]) -> Option<PipedReply> {
-    if !payloads.iter().all(Payload::can_splice) {
-        return None;
-    }
-    let bytes = payloads.iter().map(Payload::bytes).sum();
-    let (mut head, mut tails) = (Vec::new(), Vec::with_capacity(payloads.len()));
-    for payload in payloads {
-        let split = payload.bytes().min(PipedReply::head_bytes(bytes) - head.len());
-        if split > 0 {
-            head.extend_from_slice(&payload.slice(0..split).into_buffer()?);
-        }
-        tails.push(payload.slice(split..payload.bytes()));
-    }
-    PipedReply::new(call.id, bytes, &head, |pipe| tails.iter().all(|tail| tail.splice(pipe)))
+fn reply_data<R: ReadTarget>(to: R, payloads: Vec<Payload>) -> Option<R::Data> {
+    let spliced = if payloads.iter().all(Payload::can_splice) { to.spliced(&payloads) } else { None };
+    spliced.or_else(|| payloads.into_iter().map(Payload::into_buffer).collect::<Option<_>>().map(R::copied))
 }
 
 /// Splits a range at part boundaries. Yields each part's index and the range within that part.

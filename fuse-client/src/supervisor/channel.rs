@@ -26,6 +26,7 @@
 //! sidecar carries the socket for relaying kernel notifications (see
 //! [`crate::kernel::NotifyRelay`]).
 
+use crate::fs::SourceItem;
 use efc_common::error::Gist;
 use efc_common::{Error, Kind, Result};
 use nix::errno::Errno;
@@ -70,24 +71,6 @@ pub enum Item {
     /// The supervisor's own state, as text. The supervisor stores this item with its service
     /// manager (systemd or `efc supervisor`), and never sends it to a mount process.
     Memory,
-}
-
-/// Names a piece of state that a supervisor keeps for each source.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum SourceItem {
-    /// The journal ([`crate::journal`]).
-    Nodes,
-    /// The session with the masters, as text.
-    Session,
-    /// An open but unlinked file that cannot be reopened at the origin, identified by its node id.
-    File(u64),
-    /// The memory that holds unflushed data of dirty files.
-    Staging,
-    /// The disk file that holds the unflushed data of the dirty file with this number.
-    Staged(u64),
-    /// The record of how much of each volume's quota was used (see [`crate::volumes`]).
-    Volumes,
 }
 
 impl Item {

@@ -7,10 +7,11 @@
 //! The link retains a copy of every item. If the supervisor dies, the mount process can therefore
 //! start a new one and send it the complete state.
 
-use super::channel::{Channel, Event, FailoverHistory, Item, Message, SourceItem, Upgrade};
+use super::channel::{Channel, Event, FailoverHistory, Item, Message, Upgrade};
 use super::child::{inherited_channel, reap_later, start};
 use super::sidecar::VolumeSocket;
 use super::{KeptItems, UPTIME_MIN, manager, send_state};
+use crate::fs::{InheritedSource, SourceItem};
 use crate::kernel::{NodeSpace, NotifyRelay};
 use crate::options;
 use crate::program;
@@ -126,23 +127,6 @@ pub struct Orphaned {
     pub lock: OwnedFd,
     /// The master's address and the children's process ids, as JSON.
     pub running: String,
-}
-
-/// The inherited state of one source.
-#[derive(Debug, Default)]
-pub struct InheritedSource {
-    /// The failover journal, which records inodes, open files and locks.
-    pub nodes: Option<File>,
-    /// The session with the masters.
-    pub session: Option<String>,
-    /// Open files that have been unlinked, keyed by node id.
-    pub files: HashMap<u64, OwnedFd>,
-    /// The memory that holds unflushed data of dirty files.
-    pub staging: Option<File>,
-    /// The staging files of dirty files whose data is on disk, keyed by dirty file number.
-    pub staged: HashMap<u64, OwnedFd>,
-    /// The record of how much of each volume's quota was used.
-    pub volumes: Option<File>,
 }
 
 /// Stores the items of one source with the supervisor.

@@ -10,7 +10,8 @@
 //! stored before the old one is removed, so if an item appears twice, the higher COUNT wins.
 
 use super::KeptItems;
-use super::channel::{FailoverHistory, Item, SourceItem};
+use super::channel::{FailoverHistory, Item};
+use crate::fs::SourceItem;
 use efc_common::{Error, Kind, Result};
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 use rustix::fs::{MemfdFlags, memfd_create};

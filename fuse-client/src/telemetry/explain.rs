@@ -30,7 +30,7 @@ impl ControlHandler {
 
     /// Returns why a source's reads are slow. Reads that have ended get no diagnosis.
     pub(super) fn diagnosis(&self, source: &Source) -> Option<Diagnosis> {
-        let activity = Some(&source.data.activity).filter(|activity| activity.is_reading())?;
+        let activity = Some(&source.vfs.source().activity).filter(|activity| activity.is_reading())?;
         diagnose(&source.cluster.who.dataset, &activity.fetches(), activity.stalled_for(), &self.former_ring(source))
     }
 
@@ -49,7 +49,9 @@ impl ControlHandler {
         for (at, source, _) in self.sources_at(&path) {
             why.diagnoses.extend(self.diagnosis(&source));
             let ring = self.former_ring(&source);
-            for (shown, reads) in [&mut why.slowest, &mut why.misses].into_iter().zip(source.data.activity.samples()) {
+            for (shown, reads) in
+                [&mut why.slowest, &mut why.misses].into_iter().zip(source.vfs.source().activity.samples())
+            {
                 let samples = reads.into_iter().map(|read| sample(read, &at, &ring, pause_us));
                 shown.extend(samples.filter(|sample| Path::new(&sample.path).starts_with(&path)));
             }

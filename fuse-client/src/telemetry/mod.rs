@@ -117,7 +117,8 @@ impl ControlHandler {
                 tokio::time::sleep(ATTRIBUTE_EVERY).await;
                 handler.attribute().await;
                 // Withdraw a diagnosis as soon as its reads end, and not with the next report.
-                let is_reading = handler.sources.all().iter().any(|(_, source)| source.data.activity.is_reading());
+                let is_reading =
+                    handler.sources.all().iter().any(|(_, source)| source.vfs.source().activity.is_reading());
                 if !is_reading && handler.telemetry.is_diagnosed.swap(false, Relaxed) {
                     handler.telemetry.flush(false).await;
                 }
@@ -127,7 +128,7 @@ impl ControlHandler {
 
     async fn attribute(&self) {
         for (_, source) in self.sources.all() {
-            let mut threads = source.data.activity.take_threads();
+            let mut threads = source.vfs.source().activity.take_threads();
             threads.extend(self.new_takeover().map(|counted| (0, counted)));
             if !threads.is_empty() {
                 let attribution = self.telemetry.attribution.clone();
@@ -159,7 +160,7 @@ impl ControlHandler {
             version: env!("CARGO_PKG_VERSION").into(),
             options: self.telemetry.options(),
             leases: self.leases().map_or(0, |(held, _)| held),
-            dirty_files: sources.iter().map(|(_, source)| source.fs.dirty_count() as u64).sum(),
+            dirty_files: sources.iter().map(|(_, source)| source.vfs.dirty_count() as u64).sum(),
             failovers,
             last_failover_us: last.as_ref().map_or(0, |e| e.at * 1_000_000),
             last_pause_ms: last.map_or(0, |e| e.pause_ms),

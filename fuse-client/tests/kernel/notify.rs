@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::*;
 use efc_common::Kind;
-use efc_fuse::kernel::{Notification, NotifyOutcome};
+use efc_fuse::fs::Notification;
+use efc_fuse::kernel::NotifyOutcome;
 use parking_lot::Mutex;
 
 const SOON: Duration = Duration::from_secs(10);
@@ -119,7 +120,7 @@ fn expired_names_are_looked_up_again_if_the_kernel_supports_it() {
     let m = TestMount::new(MemFs::new());
     let parent = m.fs.node("files");
     let expire = |n: &'static str| notify(&m, Notification::ExpireEntry { parent, name: n.into() });
-    if !m.session().notifier().has_expire_only() {
+    if !m.session().notifier().abilities().expires_names {
         assert_eq!(expire("1").expect_err("unknown").kind(), Kind::Unsupported);
         return;
     }

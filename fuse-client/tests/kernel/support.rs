@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use efc_common::node::Time;
+use efc_fuse::fs::DirPage;
 use efc_fuse::kernel::{
     AttrOut, Caller, DirReply, EntryOut, Errno, FileSystem, Mount, MountConfig, NodeAttr, OpenOut, ROOT_NODE, ReadAt,
     ReadReply, Reply, Session, SessionConfig, StatfsOut, XattrReply, serve,
@@ -153,7 +154,7 @@ impl MemFs {
     }
 
     fn entry(&self, node: u64) -> Option<EntryOut> {
-        Some(EntryOut { node, generation: 0, attr: self.attr(node)?, entry_ttl: DAY, attr_ttl: DAY })
+        Some(EntryOut { node, attr: self.attr(node)?, entry_ttl: DAY, attr_ttl: DAY })
     }
 }
 
@@ -216,13 +217,14 @@ impl FileSystem for MemFs {
 
     fn opendir(&self, _: &Caller, _: u64, _: i32, reply: Reply<OpenOut>) {
         self.bump("opendir");
-        reply.ok(OpenOut { fh: 7, flags: 0 });
+        reply.ok(OpenOut { fh: 7, ..OpenOut::default() });
     }
 
-    fn readdir(&self, _: &Caller, node: u64, fh: u64, offset: u64, mut reply: DirReply) {
+    fn readdir(&self, _: &Caller, node: u64, fh: u64, offset: u64, reply: DirReply) {
         self.bump("readdir");
         assert_eq!(fh, 7, "readdir should get the handle that opendir returned");
-        if !reply.plus() {
+        let mut page = reply.page();
+        if !page.plus() {
             self.plain_pages.fetch_add(1, SeqCst);
         }
         let entries = match self.nodes.lock().get(&node) {
@@ -232,14 +234,15 @@ impl FileSystem for MemFs {
         let dots = [(".".to_string(), node), ("..".to_string(), ROOT_NODE)];
         for (i, (name, child)) in dots.iter().chain(&entries).enumerate().skip(offset as usize) {
             let entry = self.entry(*child).expect("node");
-            if !reply.add(name.as_bytes(), i as u64 + 1, &entry) {
+            if !page.fits(name.as_bytes()) {
                 break;
             }
-            if reply.plus() && i >= 2 {
+            page.add(name.as_bytes(), i as u64 + 1, &entry);
+            if page.plus() && i >= 2 {
                 self.lookups.fetch_add(1, SeqCst);
             }
         }
-        reply.finish();
+        reply.finish(page);
     }
 
     fn statfs(&self, _: &Caller, _: u64, reply: Reply<StatfsOut>) {

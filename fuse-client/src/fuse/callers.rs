@@ -5,22 +5,11 @@
 //!
 //! A thread that is not visible in the mount's pid namespace has id 0 and cannot be inspected.
 
-use crate::lock::Descriptor;
+use crate::fs::{Descriptor, Locking};
 use std::time::Duration;
 
 /// How many times to check whether a thread has blocked after sending its request.
 const BLOCKED_POLLS_MAX: usize = 100;
-
-/// The kind of lock that a thread requested. `fuser` delivers all three kinds in the same form.
-#[derive(Debug, PartialEq)]
-pub(super) enum Locking {
-    /// A POSIX `fcntl` lock, which the process loses when it closes the file.
-    Process(Descriptor),
-    /// An `fcntl` lock that belongs to the open file description (OFD).
-    OpenFile,
-    /// A `flock` lock.
-    Flock,
-}
 
 /// Determines the kind of lock from the thread's current system call. Returns `None` if that fails.
 pub(super) async fn locking(thread: u32) -> Option<Locking> {
@@ -46,14 +35,9 @@ pub(super) async fn locking(thread: u32) -> Option<Locking> {
     }
 }
 
-/// Returns whether both threads are alive and belong to different processes.
-pub(super) fn in_different_processes(one: u32, other: u32) -> bool {
-    one != other && matches!((process_of(one), process_of(other)), (Some(a), Some(b)) if a != b)
-}
-
-/// Returns whether both threads are known to belong to one process.
-pub(super) fn in_one_process(one: u32, other: u32) -> bool {
-    one != 0 && (one == other || process_of(one).is_some_and(|process| Some(process) == process_of(other)))
+/// Returns whether two threads belong to one process, or `None` if either cannot be inspected.
+pub(super) fn is_same_process(one: u32, other: u32) -> Option<bool> {
+    if one == other { (one != 0).then_some(true) } else { Some(process_of(one)? == process_of(other)?) }
 }
 
 fn process_of(thread: u32) -> Option<u32> {
@@ -85,6 +69,7 @@ mod tests {
 
     #[test]
     fn threads_are_compared_by_their_process() {
+        let in_different_processes = |one, other| is_same_process(one, other) == Some(false);
         let me = std::process::id();
         let thread = std::thread::spawn(|| nix::unistd::gettid().as_raw() as u32);
         assert!(!in_different_processes(me, 0) && !in_different_processes(me, me));

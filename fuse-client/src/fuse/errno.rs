@@ -1,9 +1,15 @@
 //! Maps error kinds to the errno values that applications see. This is the only such mapping.
 
-use efc_common::Kind;
+use crate::fs::LockRefusal;
+use crate::kernel::Errno;
+use efc_common::{Error, Kind};
+
+pub(super) fn errno_of(e: Error) -> Errno {
+    Errno(errno(e.kind()))
+}
 
 /// Returns the errno for an error kind.
-pub fn errno(kind: Kind) -> i32 {
+pub(crate) fn errno(kind: Kind) -> i32 {
     match kind {
         Kind::NotFound => libc::ENOENT,
         Kind::AlreadyExists => libc::EEXIST,
@@ -39,27 +45,14 @@ pub fn errno(kind: Kind) -> i32 {
     }
 }
 
-/// The reason why an advisory lock was not granted. These outcomes are not logged as failures.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LockRefusal {
-    /// Another owner holds a conflicting lock.
-    Held,
-    /// Waiting would cause a deadlock.
-    Deadlock,
-    /// The waiting thread received a signal.
-    Interrupted,
-    /// The masters are unreachable, or there are too many locks.
-    Unavailable,
-}
-
 /// Returns the errno for a refused lock.
-pub fn lock_errno(why: LockRefusal) -> i32 {
-    match why {
+pub(super) fn lock_errno(why: LockRefusal) -> Errno {
+    Errno(match why {
         LockRefusal::Held => libc::EAGAIN,
         LockRefusal::Deadlock => libc::EDEADLK,
         LockRefusal::Interrupted => libc::EINTR,
         LockRefusal::Unavailable => libc::ENOLCK,
-    }
+    })
 }
 
 #[cfg(test)]

@@ -1,0 +1,97 @@
+//! Lets a source's file system update the kernel's caches.
+
+use super::callers;
+use crate::fs::{Abilities, Downstream, Locking, Notification};
+use crate::kernel::{NodeSpace, Session, drop_thread_fds};
+use async_trait::async_trait;
+use efc_common::{Error, Kind, Result};
+use fs_err::File;
+use fs_err::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+use tracing::warn;
+
+/// The kernel as seen by one source, which uses its own node numbers.
+pub(crate) struct KernelCache {
+    /// The reference is weak, because the session owns the file system.
+    session: OnceLock<(Weak<Session>, Abilities)>,
+    space: NodeSpace,
+    mountpoint: PathBuf,
+}
+
+impl KernelCache {
+    /// Creates the cache of the source that appears at `mountpoint`, with its nodes in `space`.
+    pub(crate) fn new(space: NodeSpace, mountpoint: PathBuf) -> KernelCache {
+        KernelCache { session: OnceLock::new(), space, mountpoint }
+    }
+
+    pub(super) fn attach(&self, session: &Arc<Session>) {
+        if self.session.set((Arc::downgrade(session), session.notifier().abilities())).is_err() {
+            warn!("ignoring a second kernel session");
+        }
+    }
+
+    fn session(&self) -> Result<Arc<Session>> {
+        let session = self.session.get().and_then(|(session, _)| session.upgrade());
+        session.ok_or_else(|| Error::new(Kind::Unavailable, "the kernel session is not running"))
+    }
+
+    /// Converts the source's node numbers to the mount-wide ids that the kernel uses.
+    fn for_kernel(&self, mut what: Notification) -> Notification {
+        let nodes = match &mut what {
+            Notification::InvalidateInode { node, .. }
+            | Notification::ExpireEntry { parent: node, .. }
+            | Notification::Store { node, .. } => std::slice::from_mut(node),
+            Notification::Prune { nodes } => &mut nodes[..],
+        };
+        nodes.iter_mut().for_each(|node| *node = self.space.node(*node));
+        what
+    }
+}
+
+#[async_trait]
+impl Downstream for KernelCache {
+    fn abilities(&self) -> Option<Abilities> {
+        self.session.get().filter(|(session, _)| session.strong_count() > 0).map(|(_, abilities)| *abilities)
+    }
+
+    fn try_notify(&self, what: Notification) -> Result<()> {
+        self.session()?.notifier().try_notify(self.for_kernel(what))
+    }
+
+    async fn notify(&self, what: Notification, timeout: Duration) -> Result<()> {
+        self.session()?.notifier().notify(self.for_kernel(what), timeout).await.map(drop)
+    }
+
+    fn holds(&self, node: u64) -> Result<bool> {
+        self.session()?.notifier().holds(self.space.node(node))
+    }
+
+    fn follow_rename(&self, path: PathBuf, rename: Box<dyn FnOnce() + Send>) {
+        let path = self.mountpoint.join(path);
+        // The lookup blocks until this same process answers it, so it needs its own thread.
+        if let Err(e) = std::thread::Builder::new().name("efc-lookup".into()).spawn(move || look_up(&path, rename)) {
+            warn!(error = %e, "cannot start a thread to look up a renamed directory");
+        }
+    }
+
+    fn is_same_process(&self, one: u32, other: u32) -> Option<bool> {
+        callers::is_same_process(one, other)
+    }
+
+    async fn locking(&self, thread: u32) -> Option<Locking> {
+        callers::locking(thread).await
+    }
+}
+
+/// Looks up a directory's new path through the mount, which makes the kernel move its dentry. Until
+/// then, `getcwd` returns the old name.
+fn look_up(path: &Path, rename: impl FnOnce()) -> std::io::Result<()> {
+    drop_thread_fds()?;
+    // Keep the new parent open, so that the kernel cannot forget its inode.
+    let parent = path.parent().unwrap_or(path);
+    let _open = File::options().read(true).custom_flags(libc::O_PATH | libc::O_DIRECTORY).open(parent)?;
+    rename();
+    fs_err::symlink_metadata(path).map(drop)
+}

@@ -1,0 +1,57 @@
+//! Connects the file system of one source to the kernel.
+//!
+//! [`FuseFs`] turns each FUSE request into a call of [`Vfs`], and its answer into a reply. It also
+//! gives the file system what that needs from the mount: the kernel as its downstream cache, and
+//! the supervisor as its keeper.
+
+mod callers;
+mod downstream;
+pub(crate) mod errno;
+mod keeper;
+mod requests;
+
+pub(crate) use downstream::KernelCache;
+pub(crate) use keeper::{SourceKeeper, report_resent};
+pub(crate) use requests::statfs_out;
+
+use crate::fs::{Answer, Vfs};
+use crate::kernel::{DuplicateRequestCache, Errno, Reply, ReplyPayload, Session};
+use errno::errno_of;
+use std::sync::Arc;
+
+/// The file system of one source, as the kernel sees it.
+pub(crate) struct FuseFs {
+    pub(crate) vfs: Vfs,
+    /// The downstream of `vfs`.
+    pub(crate) kernel: Arc<KernelCache>,
+    /// The duplicate request cache of the connection, if failover is enabled.
+    pub(crate) duplicates: Option<Arc<DuplicateRequestCache>>,
+}
+
+impl FuseFs {
+    /// Attaches the kernel session, which carries notifications, and starts the background tasks.
+    /// Call this once, when the session is running.
+    pub(crate) fn set_session(&self, session: &Arc<Session>) {
+        self.kernel.attach(session);
+        self.vfs.begin();
+    }
+
+    /// Replies with the answer of `change`, or with EROFS on a read-only mount.
+    fn change<T: ReplyPayload + Send + 'static>(&self, reply: Reply<T>, change: impl FnOnce(&Vfs) -> Answer<T>) {
+        if self.vfs.is_read_only() { reply.error(Errno::EROFS) } else { send(change(&self.vfs), reply) }
+    }
+}
+
+/// Sends `answer` to the kernel as soon as it is ready.
+pub(crate) fn send<T: ReplyPayload + Send + 'static>(answer: Answer<T>, reply: Reply<T>) {
+    send_as(answer, reply, Ok);
+}
+
+/// Like [`send`], but converts a successful result first.
+fn send_as<T: Send + 'static, U: ReplyPayload + 'static>(
+    answer: Answer<T>,
+    reply: Reply<U>,
+    convert: impl FnOnce(T) -> Result<U, Errno> + Send + 'static,
+) {
+    answer.deliver(|result| reply.end(result.map_err(errno_of).and_then(convert)));
+}

@@ -1,0 +1,274 @@
+//! Translates FUSE requests into operations of the file system.
+//!
+//! These methods run on the kernel session's threads and must not block. After ENOSYS, the kernel
+//! stops sending a request.
+
+use super::errno::{errno_of, lock_errno};
+use super::{FuseFs, send, send_as};
+use crate::fs::{IO_BYTES, ReadTarget};
+use crate::kernel::{
+    AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, LockOut, LockRange,
+    LseekOut, Negotiated, OpenOut, Owner, PipedReply, ReadAt, ReadData, ReadId, ReadReply, Reply, SetAttr, StatfsOut,
+    WriteAt, WriteOut, XattrReply,
+};
+use bytes::Bytes;
+use efc_backend::FsStats;
+use efc_backend::tree::{Allocate, NewKind, NewNode, RenameMode};
+use efc_client::peers::Payload;
+use std::sync::Arc;
+use tracing::info;
+
+impl FileSystem for FuseFs {
+    fn duplicates(&self) -> Option<Arc<DuplicateRequestCache>> {
+        self.duplicates.clone()
+    }
+
+    fn init(&self, negotiated: &Negotiated) {
+        info!(abi = ?negotiated.abi, adopted = negotiated.adopted, max_readahead = negotiated.max_readahead, "kernel session is up");
+    }
+
+    fn lookup(&self, _ctx: &Caller, parent: u64, name: &[u8], reply: Reply<EntryOut>) {
+        send(self.vfs.lookup(parent, name), reply);
+    }
+
+    fn forget(&self, node: u64, count: u64) {
+        self.vfs.forget(node, count);
+    }
+
+    fn getattr(&self, _ctx: &Caller, node: u64, reply: Reply<AttrOut>) {
+        send(self.vfs.getattr(node), reply);
+    }
+
+    fn setattr(&self, ctx: &Caller, node: u64, set: &SetAttr, reply: Reply<AttrOut>) {
+        self.change(reply, |vfs| vfs.setattr(ctx, node, set.change, set.fh));
+    }
+
+    fn readlink(&self, _ctx: &Caller, node: u64, reply: Reply<Bytes>) {
+        send(self.vfs.readlink(node), reply);
+    }
+
+    fn mknod(&self, ctx: &Caller, dir: u64, name: &[u8], mode: u32, owner: Owner, rdev: u32, reply: Reply<EntryOut>) {
+        let kind = match mode & libc::S_IFMT {
+            0 | libc::S_IFREG => NewKind::File,
+            libc::S_IFIFO => NewKind::Fifo,
+            libc::S_IFSOCK => NewKind::Socket,
+            libc::S_IFCHR => NewKind::CharDevice(rdev),
+            libc::S_IFBLK => NewKind::BlockDevice(rdev),
+            _ => return reply.error(Errno::EINVAL),
+        };
+        self.change(reply, |vfs| vfs.make(ctx, dir, name, new_node(kind, mode, owner)));
+    }
+
+    fn mkdir(&self, ctx: &Caller, dir: u64, name: &[u8], mode: u32, owner: Owner, reply: Reply<EntryOut>) {
+        self.change(reply, |vfs| vfs.make(ctx, dir, name, new_node(NewKind::Directory, mode, owner)));
+    }
+
+    fn symlink(&self, ctx: &Caller, dir: u64, name: &[u8], target: &[u8], owner: Owner, reply: Reply<EntryOut>) {
+        let kind = NewKind::Symlink(Bytes::copy_from_slice(target));
+        self.change(reply, |vfs| vfs.make(ctx, dir, name, new_node(kind, 0o777, owner)));
+    }
+
+    fn unlink(&self, ctx: &Caller, dir: u64, name: &[u8], reply: Reply<()>) {
+        self.change(reply, |vfs| vfs.remove(ctx, dir, name, false));
+    }
+
+    fn rmdir(&self, ctx: &Caller, dir: u64, name: &[u8], reply: Reply<()>) {
+        self.change(reply, |vfs| vfs.remove(ctx, dir, name, true));
+    }
+
+    fn rename(&self, ctx: &Caller, dir: u64, name: &[u8], to: u64, new_name: &[u8], flags: u32, reply: Reply<()>) {
+        let mode = match flags {
+            0 => RenameMode::Replace,
+            libc::RENAME_NOREPLACE => RenameMode::NoReplace,
+            libc::RENAME_EXCHANGE => RenameMode::Exchange,
+            _ => return reply.error(Errno::EINVAL),
+        };
+        self.change(reply, |vfs| vfs.rename(ctx, (dir, name), (to, new_name), mode));
+    }
+
+    fn link(&self, ctx: &Caller, node: u64, dir: u64, name: &[u8], reply: Reply<EntryOut>) {
+        self.change(reply, |vfs| vfs.link(ctx, node, dir, name));
+    }
+
+    fn create(&self, ctx: &Caller, dir: u64, name: &[u8], mode: u32, by: Owner, flags: i32, reply: Reply<CreateOut>) {
+        self.change(reply, |vfs| vfs.create(ctx, dir, name, new_node(NewKind::File, mode, by), flags));
+    }
+
+    fn open(&self, ctx: &Caller, node: u64, flags: i32, reply: Reply<OpenOut>) {
+        // Without OPEN, the kernel keeps a file's pages between opens.
+        if self.vfs.is_read_only() { reply.error(Errno::ENOSYS) } else { send(self.vfs.open(ctx, node, flags), reply) }
+    }
+
+    fn read(&self, ctx: &Caller, node: u64, fh: u64, at: ReadAt, reply: ReadReply) {
+        self.vfs.read(ctx, node, fh, at, reply.id()).deliver(|result| match result {
+            Ok(data) => reply.data(data),
+            Err(e) => reply.error(errno_of(e)),
+        });
+    }
+
+    fn write(&self, ctx: &Caller, node: u64, fh: u64, at: WriteAt, data: Bytes, reply: Reply<WriteOut>) {
+        let length = data.len() as u32;
+        send_as(self.vfs.write(ctx, node, fh, at, data), reply, move |()| Ok(WriteOut(length)));
+    }
+
+    fn flush(&self, ctx: &Caller, node: u64, fh: u64, lock_owner: u64, reply: Reply<()>) {
+        if self.vfs.is_read_only() {
+            return reply.error(Errno::ENOSYS);
+        }
+        send(self.vfs.flush(ctx, node, fh, lock_owner), reply);
+    }
+
+    fn getlk(&self, _ctx: &Caller, node: u64, fh: u64, owner: u64, range: LockRange, reply: Reply<LockOut>) {
+        send_as(self.vfs.test_lock(node, fh, owner, range), reply, |had| had.map_err(lock_errno));
+    }
+
+    fn setlk(&self, ctx: &Caller, node: u64, fh: u64, owner: u64, range: LockRange, wait: bool, reply: Reply<()>) {
+        let cancelled = reply.cancelled(wait && range.kind != libc::F_UNLCK);
+        send_as(self.vfs.set_lock(ctx, (node, fh), owner, range, wait, cancelled), reply, |had| {
+            had.map_err(lock_errno)
+        });
+    }
+
+    fn fsync(&self, _ctx: &Caller, node: u64, fh: u64, datasync: bool, reply: Reply<()>) {
+        if self.vfs.is_read_only() {
+            return reply.error(Errno::ENOSYS);
+        }
+        send(self.vfs.fsync(node, fh, datasync), reply);
+    }
+
+    fn fsyncdir(&self, _ctx: &Caller, node: u64, _fh: u64, _datasync: bool, reply: Reply<()>) {
+        send(self.vfs.fsyncdir(node), reply);
+    }
+
+    fn release(&self, _ctx: &Caller, _node: u64, fh: u64, _flags: i32, reply: Reply<()>) {
+        send(self.vfs.release(fh), reply);
+    }
+
+    fn fallocate(&self, _ctx: &Caller, node: u64, fh: u64, offset: u64, length: u64, mode: i32, reply: Reply<()>) {
+        let keep_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
+        let how = match mode & !libc::FALLOC_FL_KEEP_SIZE {
+            0 => Allocate::Reserve { keep_size },
+            libc::FALLOC_FL_ZERO_RANGE => Allocate::Zero { keep_size },
+            libc::FALLOC_FL_PUNCH_HOLE if keep_size => Allocate::PunchHole,
+            _ => return reply.error(Errno::EOPNOTSUPP),
+        };
+        self.change(reply, |vfs| vfs.allocate(node, fh, offset..offset + length, how));
+    }
+
+    fn copy_file_range(
+        &self,
+        _: &Caller,
+        from: (u64, u64, u64),
+        to: (u64, u64, u64),
+        length: u64,
+        reply: Reply<WriteOut>,
+    ) {
+        send_as(self.vfs.copy(to.0, (from.1, from.2), (to.1, to.2), length), reply, |copied| Ok(WriteOut(copied)));
+    }
+
+    fn opendir(&self, _ctx: &Caller, node: u64, _flags: i32, reply: Reply<OpenOut>) {
+        send(self.vfs.opendir(node), reply);
+    }
+
+    fn readdir(&self, _ctx: &Caller, node: u64, fh: u64, offset: u64, reply: DirReply) {
+        self.vfs.readdir(node, fh, offset, reply.page()).deliver(|result| match result {
+            Ok(page) => reply.finish(page),
+            Err(e) => reply.error(errno_of(e)),
+        });
+    }
+
+    fn releasedir(&self, _ctx: &Caller, _node: u64, fh: u64, reply: Reply<()>) {
+        self.vfs.releasedir(fh);
+        reply.ok(());
+    }
+
+    fn statfs(&self, _ctx: &Caller, node: u64, reply: Reply<StatfsOut>) {
+        // An object key can be up to 1024 bytes long, and a Linux file name up to 255 bytes.
+        let name_max = if self.vfs.source().shared_listing() { 1024 } else { 255 };
+        send_as(self.vfs.statfs(node), reply, move |stats| Ok(statfs_out(&stats, name_max)));
+    }
+
+    fn setxattr(&self, ctx: &Caller, node: u64, name: &[u8], value: &[u8], flags: i32, reply: Reply<()>) {
+        self.change(reply, |vfs| vfs.set_xattr(ctx, node, name, value, flags));
+    }
+
+    fn removexattr(&self, ctx: &Caller, node: u64, name: &[u8], reply: Reply<()>) {
+        self.change(reply, |vfs| vfs.remove_xattr(ctx, node, name));
+    }
+
+    fn getxattr(&self, _ctx: &Caller, node: u64, name: &[u8], reply: XattrReply) {
+        let name = name.to_vec();
+        self.with_xattrs(node, reply, move |all| all.into_iter().find(|(n, _)| *n == name).map(|(_, value)| value));
+    }
+
+    fn listxattr(&self, _ctx: &Caller, node: u64, reply: XattrReply) {
+        self.with_xattrs(node, reply, |all| Some(all.iter().flat_map(|(n, _)| n.iter().copied().chain([0])).collect()));
+    }
+
+    fn lseek(&self, _ctx: &Caller, node: u64, fh: u64, offset: i64, whence: i32, reply: Reply<LseekOut>) {
+        let hole = match whence {
+            libc::SEEK_DATA => false,
+            libc::SEEK_HOLE => true,
+            _ => return reply.error(Errno::EINVAL),
+        };
+        let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
+        send_as(self.vfs.seek(node, fh, offset, hole), reply, |found| found.map(LseekOut).ok_or(Errno::ENXIO));
+    }
+}
+
+impl FuseFs {
+    fn with_xattrs(
+        &self,
+        node: u64,
+        reply: XattrReply,
+        pick: impl FnOnce(Vec<(Bytes, Bytes)>) -> Option<Bytes> + Send + 'static,
+    ) {
+        if !self.vfs.source().has_xattrs() {
+            return reply.error(Errno::ENOSYS);
+        }
+        self.vfs.xattrs(node).deliver(|all| match all.map(pick) {
+            Ok(Some(value)) => reply.value(&value),
+            Ok(None) => reply.error(Errno::ENODATA),
+            Err(e) => reply.error(errno_of(e)),
+        });
+    }
+}
+
+impl ReadTarget for ReadId {
+    type Data = ReadData;
+
+    fn copied(buffers: Vec<Bytes>) -> ReadData {
+        ReadData::Buffers(buffers)
+    }
+
+    fn spliced(self, payloads: &[Payload]) -> Option<ReadData> {
+        let bytes = payloads.iter().map(Payload::bytes).sum();
+        let (mut head, mut tails) = (Vec::new(), Vec::with_capacity(payloads.len()));
+        for payload in payloads {
+            let split = payload.bytes().min(PipedReply::head_bytes(bytes) - head.len());
+            if split > 0 {
+                head.extend_from_slice(&payload.slice(0..split).into_buffer()?);
+            }
+            tails.push(payload.slice(split..payload.bytes()));
+        }
+        PipedReply::new(self, bytes, &head, |pipe| tails.iter().all(|tail| tail.splice(pipe))).map(ReadData::Piped)
+    }
+}
+
+fn new_node(kind: NewKind, mode: u32, Owner { uid, gid }: Owner) -> NewNode {
+    NewNode { kind, mode: mode & 0o7777, uid, gid }
+}
+
+pub(crate) fn statfs_out(f: &FsStats, name_max: u32) -> StatfsOut {
+    const UNIT: u64 = 4096;
+    StatfsOut {
+        blocks: f.total_bytes / UNIT,
+        blocks_free: f.free_bytes / UNIT,
+        blocks_available: f.available_bytes / UNIT,
+        files: f.total_files,
+        files_free: f.free_files,
+        block_size: IO_BYTES,
+        fragment_size: UNIT as u32,
+        name_max,
+    }
+}
