@@ -1,7 +1,7 @@
 //! The write interface of object stores: whole objects, multipart uploads, server-side copies and
 //! metadata.
 //!
-//! The FUSE client (`fuse-client/src/write/`) translates POSIX writes into these calls. Most calls
+//! The file system (`vfs/src/pending/`) translates POSIX writes into these calls. Most calls
 //! correspond to one request.
 //!
 //! A node returned by a change has the same locator and version as in a later listing. If the store

@@ -8,7 +8,7 @@
 //! A directory lease also covers the files in the directory. The leader can *split off* a contended
 //! file, which then has leases of its own and is an *exception* to the directory lease.
 //!
-//! `master/src/lease` and `fuse-client/src/lease` implement the two sides, and
+//! `master/src/lease` and `vfs/src/lease` implement the two sides, and
 //! docs/design/leases.md explains the design.
 
 use crate::id::SourceId;

@@ -57,7 +57,7 @@ pub fn tail() -> String {
 
 fn filter(level: &str) -> Result<Targets> {
     level.parse().map_err(|e: ParseError| {
-        let text = format!("log level `{level}` is not a filter; use a value such as info or info,efc_fuse=debug");
+        let text = format!("log level `{level}` is not a filter; use a value such as info or info,efc_vfs=debug");
         Error::new(Kind::Invalid, text).caused_by(e)
     })
 }

@@ -5,7 +5,6 @@
 //! metrics over HTTP.
 
 use crate::control::{self, Handler, Request};
-use crate::fs::{Dirty, Vfs};
 use crate::multi_source::Sources;
 use crate::program;
 use crate::source::Source;
@@ -22,6 +21,7 @@ use efc_common::metrics::{PrometheusHandle, counter, gauge};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_trust::Trust;
+use efc_vfs::{Dirty, Vfs};
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use std::path::PathBuf;

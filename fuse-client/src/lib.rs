@@ -1,11 +1,6 @@
 //! The mount process, which answers FUSE requests with data from the cache workers or the origin.
 //!
-//! The request path:
-//!
-//! - [`kernel`] talks to `/dev/fuse`, `fuse` translates its requests, and [`fs`] executes them.
-//! - [`namespace`] stores inodes and directory listings.
-//! - [`read`] fetches file data, and [`mod@write`] stages writes to object stores.
-//! - [`lease`] tracks what the mount may cache and change, and [`volumes`] enforces quotas.
+//! [`kernel`] talks to `/dev/fuse`, `fuse` translates its requests, and [`efc_vfs`] executes them.
 //!
 //! Starting and running a mount:
 //!
@@ -32,20 +27,14 @@ pub mod control_handler;
 mod dirs;
 pub mod embedded;
 pub mod fluid;
-pub mod fs;
 mod fuse;
-pub mod journal;
 pub mod kernel;
 pub mod launch;
-pub mod lease;
 mod live;
-mod lock;
 mod multi_source;
-pub mod namespace;
 pub mod options;
 pub mod process;
 mod program;
-pub mod read;
 pub mod remembered;
 pub mod resolve;
 pub mod shared;
@@ -55,8 +44,6 @@ pub mod stats;
 pub mod supervisor;
 pub mod telemetry;
 pub mod upgrade;
-pub mod volumes;
-pub mod write;
 
 #[global_allocator]
 static ALLOCATOR: kernel::buffers::InboxAllocator = kernel::buffers::InboxAllocator;

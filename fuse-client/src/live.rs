@@ -5,7 +5,6 @@
 //! passes it to the affected components.
 
 use crate::embedded::TierSizes;
-use crate::fs::Vfs;
 use crate::options::{self, MountOptions};
 use crate::resolve::{MountLayout, resolve};
 use crate::spec::{MountSpec, SourceArg, parse_source};
@@ -16,6 +15,7 @@ use efc_client::peers::Peers;
 use efc_common::error::Context as _;
 use efc_common::source::{SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result, log};
+use efc_vfs::Vfs;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;

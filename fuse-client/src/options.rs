@@ -3,7 +3,6 @@
 //! Both `--help` and the parser read the [`OPTIONS`] table. Options marked as live can be changed
 //! on a running mount. Changing any other option requires a new mount process.
 
-use crate::fs::Ownership;
 use crate::kernel::buffers::THREADS_MAX;
 use crate::kernel::is_efc;
 use efc_common::cli::absolute_path;
@@ -13,6 +12,7 @@ use efc_common::source::{self, SecretRef, StaticKeys};
 use efc_common::units::{parse_bytes, parse_duration, show_bytes};
 use efc_common::{Error, Kind, Result};
 use efc_trust::TrustArgs;
+use efc_vfs::Ownership;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;

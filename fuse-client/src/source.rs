@@ -8,11 +8,9 @@
 //! predecessor) stored with the supervisor.
 
 use crate::cluster::{Cluster, ClusterLink};
-use crate::fs::{self as vfs, Config, Failover, InheritedSource, Origin, Vfs};
 use crate::fuse::{FuseFs, KernelCache, SourceKeeper, report_resent};
 use crate::kernel::{DuplicateRequestCache, NodeSpace};
 use crate::live::{LiveOptions, LiveTargets};
-use crate::options::MountOptions;
 use crate::spec::{MountSpec, ResolvedSource};
 use crate::supervisor::{SourceLink, SupervisorLink};
 use efc_backend::connect::connect_counted;
@@ -21,6 +19,7 @@ use efc_backend::object::Signer;
 use efc_common::Result;
 use efc_common::policy::Consistency;
 use efc_common::task::TaskGroup;
+use efc_vfs::{Config, Failover, InheritedSource, Origin, Vfs};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -148,7 +147,7 @@ impl Source {
         let has_staging = config.read_write && origin.objects.is_some();
         let (peers, kernel) = (cluster.peers.clone(), Arc::new(KernelCache::new(context.space, at.into())));
         let members =
-            vfs::Cluster { peers: peers.clone(), masters: Some((cluster.master.clone(), cluster.who.clone())) };
+            efc_vfs::Cluster { peers: peers.clone(), masters: Some((cluster.master.clone(), cluster.who.clone())) };
         let vfs = Vfs::new(&config, origin, members, kernel.clone(), context.failover(saved), &tasks).await?;
         if let Some(duplicates) = context.duplicates.clone().filter(|_| is_successor) {
             tasks.spawn(report_resent(duplicates));

@@ -6,9 +6,9 @@
 //! the masters, prints its [`MountContract`] in one line of JSON, and exits. If it fails or its
 //! contract differs, the upgrade is refused and the old process keeps serving.
 
-use crate::journal;
 use crate::kernel::INIT_RECORD_FORMAT;
 use efc_common::{Error, Kind, Result};
+use efc_vfs::journal;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::process::Stdio;

@@ -21,7 +21,6 @@ use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::options::MountOptions;
 use efc_fuse::resolve::resolve_single;
-use efc_fuse::volumes::origin::{VolumeOrigin, no_archive};
 use efc_proto::control::{Volume as Record, WorkerState};
 use efc_proto::convert::{amount, amount_wire, io_limits_from_wire, io_limits_to_wire};
 use efc_proto::csi::controller_server::Controller;
@@ -33,6 +32,7 @@ use efc_proto::csi::{
     ControllerServiceCapability, CreateVolumeRequest, CreateVolumeResponse, DeleteVolumeRequest, DeleteVolumeResponse,
     ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse, Volume, VolumeCapability,
 };
+use efc_vfs::volumes::origin::{VolumeOrigin, no_archive};
 use std::collections::HashMap;
 use std::time::Duration;
 use tonic::{Request, Response, Status};

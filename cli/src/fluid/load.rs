@@ -14,7 +14,7 @@ use efc_common::task::TaskGroup;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::fluid::{Config, FluidMount};
-use efc_fuse::read::source::DataSource;
+use efc_vfs::read::source::DataSource;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

@@ -2,10 +2,10 @@
 
 use super::DirtyArgs;
 use crate::control::{self, Request};
-use crate::fs::Dirty;
 use efc_common::cli::{Output, absolute_path};
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
+use efc_vfs::Dirty;
 use std::path::PathBuf;
 
 /// Prints the dirty files of a mount, after discarding one if `--discard` is given.

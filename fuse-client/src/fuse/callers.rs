@@ -5,7 +5,7 @@
 //!
 //! A thread that is not visible in the mount's pid namespace has id 0 and cannot be inspected.
 
-use crate::fs::{Descriptor, Locking};
+use efc_vfs::{Descriptor, Locking};
 use std::time::Duration;
 
 /// How many times to check whether a thread has blocked after sending its request.

@@ -1,10 +1,10 @@
 //! Lets a source's file system update the kernel's caches.
 
 use super::callers;
-use crate::fs::{Abilities, Downstream, Locking, Notification};
 use crate::kernel::{NodeSpace, Session, drop_thread_fds};
 use async_trait::async_trait;
 use efc_common::{Error, Kind, Result};
+use efc_vfs::{Abilities, Downstream, Locking, Notification};
 use fs_err::File;
 use fs_err::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! Maps error kinds to the errno values that applications see. This is the only such mapping.
 
-use crate::fs::LockRefusal;
 use crate::kernel::Errno;
 use efc_common::{Error, Kind};
+use efc_vfs::LockRefusal;
 
 pub(super) fn errno_of(e: Error) -> Errno {
     Errno(errno(e.kind()))

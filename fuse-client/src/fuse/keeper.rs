@@ -1,11 +1,11 @@
 //! Keeps a source's state with the supervisor, and its attempts in the duplicate request cache.
 
-use crate::fs::{Keeper, SourceItem};
 use crate::kernel::{DuplicateRequestCache, NodeSpace, ResendCounters};
 use crate::supervisor::SourceLink;
 use efc_common::Result;
 use efc_common::metrics::counter;
 use efc_proto::state::Attempt;
+use efc_vfs::{Keeper, SourceItem};
 use prost::Message as _;
 use std::collections::HashSet;
 use std::os::fd::BorrowedFd;

@@ -14,8 +14,8 @@ pub(crate) use downstream::KernelCache;
 pub(crate) use keeper::{SourceKeeper, report_resent};
 pub(crate) use requests::statfs_out;
 
-use crate::fs::{Answer, Vfs};
 use crate::kernel::{DuplicateRequestCache, Errno, Reply, ReplyPayload, Session};
+use efc_vfs::{Answer, Vfs};
 use errno::errno_of;
 use std::sync::Arc;
 

@@ -5,7 +5,6 @@
 
 use super::errno::{errno_of, lock_errno};
 use super::{FuseFs, send, send_as};
-use crate::fs::{IO_BYTES, ReadTarget};
 use crate::kernel::{
     AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, LockOut, LockRange,
     LseekOut, Negotiated, OpenOut, Owner, PipedReply, ReadAt, ReadData, ReadId, ReadReply, Reply, SetAttr, StatfsOut,
@@ -15,6 +14,7 @@ use bytes::Bytes;
 use efc_backend::FsStats;
 use efc_backend::tree::{Allocate, NewKind, NewNode, RenameMode};
 use efc_client::peers::Payload;
+use efc_vfs::{IO_BYTES, ReadTarget};
 use std::sync::Arc;
 use tracing::info;
 

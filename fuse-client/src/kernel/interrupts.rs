@@ -27,9 +27,10 @@ use super::FileSystem;
 use super::conn::Conn;
 use super::encode::{DIRENT_BYTES, ENTRY_BYTES};
 use super::metrics::FuseOp;
-use super::notify::{Notification, Notifier};
+use super::notify::Notifier;
 use super::reply::{PendingRequest, Reply};
 use super::types::Caller;
+use efc_vfs::Notification;
 
 /// The interval between checks of the waiting threads.
 const TICK: Duration = Duration::from_millis(100);
@@ -240,7 +241,7 @@ impl Interrupts {
             if let Err(e) = conn.reply(unique, libc::EINTR, &[]) {
                 tracing::error!(error = %e, "the kernel refused EINTR; a killed process cannot exit");
             }
-            if let Some(name) = request.new_name.filter(|_| notifier.has_expire_only())
+            if let Some(name) = request.new_name.filter(|_| notifier.abilities().expires_names)
                 && let Err(e) = notifier.try_notify(name)
             {
                 tracing::warn!(error = %e, "cannot expire a name; it may look absent until its TTL expires");

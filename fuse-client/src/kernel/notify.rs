@@ -15,9 +15,9 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
-use crate::fs::{Abilities, Notification};
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result};
+use efc_vfs::{Abilities, Notification};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 

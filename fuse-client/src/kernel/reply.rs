@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use crate::fs::DirPage;
 use bytes::Bytes;
+use efc_vfs::DirPage;
 
 use super::conn::Conn;
 use super::duplicates::RecordedReply;

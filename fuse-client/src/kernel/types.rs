@@ -3,7 +3,7 @@
 
 use efc_backend::tree::Change;
 
-pub use crate::fs::{AttrOut, Caller, CreateOut, EntryOut, LockRange, NodeAttr, OpenOut, ReadAt, WriteAt};
+pub use efc_vfs::{AttrOut, Caller, CreateOut, EntryOut, LockRange, NodeAttr, OpenOut, ReadAt, WriteAt};
 
 /// The node id of the root of every mount.
 pub const ROOT_NODE: u64 = 1;

@@ -12,7 +12,6 @@
 mod requests;
 
 use crate::cluster::Cluster;
-use crate::fs::InheritedSource;
 use crate::kernel::{
     DuplicateRequestCache, Errno, FileSystem, NodeAttr, NodeSpace, RoutableReply, Session, drop_thread_fds,
 };
@@ -25,6 +24,7 @@ use efc_common::node::Time;
 use efc_common::policy::Consistency;
 use efc_common::source::{SecretRef, SourceSpec};
 use efc_common::{Error, Kind, Result};
+use efc_vfs::InheritedSource;
 use futures::future::{join_all, try_join_all};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};

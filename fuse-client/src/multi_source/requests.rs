@@ -5,7 +5,6 @@
 //! `route` or `route_write` returns `None`, it has already replied with an error.
 
 use super::{MultiSourceFs, NAME_TTL, ROOT, VirtualEntry};
-use crate::fs::{DirPage, Vfs};
 use crate::fuse::{send, statfs_out};
 use crate::kernel::{
     AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, LockOut, LockRange,
@@ -14,6 +13,7 @@ use crate::kernel::{
 };
 use bytes::Bytes;
 use efc_backend::FsStats;
+use efc_vfs::{DirPage, Vfs};
 use futures::future::join_all;
 use std::sync::Arc;
 

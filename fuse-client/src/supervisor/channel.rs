@@ -26,9 +26,9 @@
 //! sidecar carries the socket for relaying kernel notifications (see
 //! [`crate::kernel::NotifyRelay`]).
 
-use crate::fs::SourceItem;
 use efc_common::error::Gist;
 use efc_common::{Error, Kind, Result};
+use efc_vfs::SourceItem;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};

@@ -11,8 +11,8 @@
 
 use super::KeptItems;
 use super::channel::{FailoverHistory, Item};
-use crate::fs::SourceItem;
 use efc_common::{Error, Kind, Result};
+use efc_vfs::SourceItem;
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! The watchdog with which a supervisor detects that its mount hangs.
 //!
 //! A thread calls statfs on the mount every second. The mount process answers from memory (see
-//! [`crate::read::source::DataSource::statfs`]), so a slow reply means that the process hangs. The
+//! [`efc_vfs::read::source::DataSource::statfs`]), so a slow reply means that the process hangs. The
 //! supervisor then replaces the process. The new process answers the pending call, so the probe
 //! needs no timeout.
 

@@ -3,13 +3,13 @@
 //! A slow origin, a small cache and a dead worker have the same symptom: reads wait for the origin.
 //! They differ in why each fetch missed the cache, so the rules count those reasons.
 
-use crate::read::activity::{FetchTrace, Miss};
 use efc_client::ring::member_of;
 use efc_common::id::WorkerId;
 use efc_common::ring::Ring;
 use efc_common::units::show_micros;
 use efc_proto::control::WorkerInfo;
 use efc_proto::telemetry::{DepartedWorker, Diagnosis, Stages};
+use efc_vfs::read::activity::{FetchTrace, Miss};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 

@@ -4,7 +4,6 @@
 use super::diagnose::{FormerRing, describe, diagnose};
 use super::threads::openers;
 use crate::control_handler::ControlHandler;
-use crate::read::activity::RememberedRead;
 use crate::source::Source;
 use efc_client::peers::FileRef;
 use efc_client::warm::WarmTarget;
@@ -12,6 +11,7 @@ use efc_common::node::FileKind;
 use efc_common::{Error, Kind, Result, log};
 use efc_proto::data::manage::Action;
 use efc_proto::telemetry::{Diagnosis, Explanation, Placement, ReadSample, Stages};
+use efc_vfs::read::activity::RememberedRead;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::path::Path;

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::*;
 use efc_common::Kind;
-use efc_fuse::fs::Notification;
 use efc_fuse::kernel::NotifyOutcome;
+use efc_vfs::Notification;
 use parking_lot::Mutex;
 
 const SOON: Duration = Duration::from_secs(10);

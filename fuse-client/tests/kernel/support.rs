@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use efc_common::node::Time;
-use efc_fuse::fs::DirPage;
 use efc_fuse::kernel::{
     AttrOut, Caller, DirReply, EntryOut, Errno, FileSystem, Mount, MountConfig, NodeAttr, OpenOut, ROOT_NODE, ReadAt,
     ReadReply, Reply, Session, SessionConfig, StatfsOut, XattrReply, serve,
 };
+use efc_vfs::DirPage;
 use parking_lot::Mutex;
 
 /// A timeout that no operation should reach, even on a busy machine.

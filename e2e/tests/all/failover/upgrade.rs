@@ -130,7 +130,7 @@ fn an_upgrade_to_a_broken_program_leaves_the_old_one_serving() {
         let agreed = serde_json::json!({"journal": journal, "init": init, "read_write": true, "strict": true});
         serde_json::json!({"version": "9", "agreed": agreed}).to_string()
     };
-    let ours = efc_fuse::journal::FORMAT;
+    let ours = efc_vfs::journal::FORMAT;
     let (ours, other) = (preflight_reply(ours), preflight_reply(ours + 1));
     // The preflight check leaves the old process untouched. It rejects a binary that exits
     // immediately, uses another journal format, hangs or does not exist.

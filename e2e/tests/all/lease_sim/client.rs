@@ -5,7 +5,7 @@ use super::net::{Clock, SimRng};
 use super::origin::{DIRS, Unit, dir, units};
 use efc_common::id::Incarnation;
 use efc_common::lease::{LeaseSpec, LeaseTimings, Mode, Moment, Scope};
-use efc_fuse::lease::{Config, LeaseTable, OpId};
+use efc_vfs::lease::{Config, LeaseTable, OpId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -1,0 +1,182 @@
+//! The settings of a file system, and the origin and cluster that it works with.
+
+use crate::attr::Ownership;
+use efc_backend::DynBackend;
+use efc_backend::connect::{Connected, connect_counted};
+use efc_backend::objects::DynObjects;
+use efc_backend::tree::DynTree;
+use efc_client::lease::SessionIdentity;
+use efc_client::master::MasterClient;
+use efc_client::peers::{Peers, PeersOptions};
+use efc_client::ring::RingWatch;
+use efc_common::Result;
+use efc_common::node::Node;
+use efc_common::policy::Consistency;
+use efc_common::source::{SourceSpec, StaticKeys};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Directory listings get 1/N of the `memory` budget.
+const LISTING_SHARE: u64 = 4;
+/// Inodes and dentries get at least 1/N of the budget.
+const NAMES_SHARE: u64 = 8;
+/// The locations of data in a local worker's memory get 1/N of the budget.
+const LOCATION_SHARE: u64 = 32;
+/// Staged writes to an object store get 1/N of the budget.
+const STAGING_SHARE: u64 = 4;
+
+/// The settings of a file system. The default is read-only.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Config {
+    /// How long metadata may be cached, and whether that needs leases.
+    pub consistency: Consistency,
+    /// Whether files can be changed.
+    pub read_write: bool,
+    /// Whether a bucket's closed files are flushed in the background.
+    pub writeback: bool,
+    /// Whether leases keep other mounts from removing open files, even without strict consistency.
+    pub protects_open_files: bool,
+    /// Whether the masters' volume limits apply.
+    pub has_volumes: bool,
+    /// Whether reads must never bypass the workers.
+    pub workers_only: bool,
+    /// Overrides for file owners and modes.
+    pub ownership: Ownership,
+    /// The memory budget (see [`MemoryShares`]).
+    pub memory_bytes: u64,
+    /// The directory for dirty data that does not fit in memory.
+    pub staging_dir: PathBuf,
+    /// The capacity of that directory.
+    pub staging_bytes: u64,
+    /// The maximum read-ahead of a sequential stream.
+    pub readahead_bytes: u64,
+    /// The timeout for a read, and for the wait for a lease.
+    pub read_timeout: Duration,
+}
+
+impl Default for Config {
+    fn default() -> Config {
+        Config {
+            consistency: Consistency::default(),
+            read_write: false,
+            writeback: false,
+            protects_open_files: false,
+            has_volumes: false,
+            workers_only: false,
+            ownership: Ownership::default(),
+            memory_bytes: 1 << 30,
+            staging_dir: "/var/tmp/efc".into(),
+            staging_bytes: 10 << 30,
+            readahead_bytes: 128 << 20,
+            read_timeout: Duration::from_secs(150),
+        }
+    }
+}
+
+impl Config {
+    /// Returns whether a file system of `origin` takes leases. It then keeps its own session with
+    /// the masters.
+    pub fn takes_leases(&self, origin: &Origin) -> bool {
+        self.consistency.is_strict() || self.protects_open_files && self.needs_open_leases(origin)
+    }
+
+    /// Returns whether this file system could lose an open file to another mount's unlink.
+    pub(crate) fn needs_open_leases(&self, origin: &Origin) -> bool {
+        self.read_write && origin.tree.as_ref().is_none_or(|tree| !tree.keeps_removed())
+    }
+
+    /// Returns how a file system of `origin` divides its memory.
+    pub fn shares(&self, origin: &Origin) -> MemoryShares {
+        MemoryShares::of(self.memory_bytes, self.read_write && origin.objects.is_some())
+    }
+}
+
+/// The directory tree that a file system shows.
+#[derive(Clone)]
+pub struct Origin {
+    /// Where the tree is, and its options.
+    pub spec: SourceSpec,
+    /// The top directory.
+    pub root: Node,
+    /// The interface for reads.
+    pub backend: DynBackend,
+    /// The interface for changes to a NAS or a directory.
+    pub tree: Option<DynTree>,
+    /// The interface for changes to an object store.
+    pub objects: Option<DynObjects>,
+}
+
+impl Origin {
+    /// Connects to the source `spec`. `keys` replace the credentials that it names.
+    ///
+    /// # Errors
+    /// Fails if an option or credential is invalid, or with the origin's error.
+    pub async fn connect(spec: SourceSpec, keys: Option<&StaticKeys>) -> Result<Origin> {
+        let connected = connect_counted(&spec, keys).await?;
+        Origin::of(spec, connected).await
+    }
+
+    /// Fetches the top directory through an existing connection.
+    ///
+    /// # Errors
+    /// Returns the origin's error.
+    pub async fn of(spec: SourceSpec, Connected { backend, tree, objects, .. }: Connected) -> Result<Origin> {
+        Ok(Origin { spec, root: backend.root().await?, backend, tree, objects })
+    }
+}
+
+/// The connections from one file system to its cluster.
+pub struct Cluster {
+    /// The client for the workers.
+    pub peers: Peers,
+    /// The client for the masters, and the identity of the session. Leases and volumes need it.
+    pub masters: Option<(MasterClient, SessionIdentity)>,
+}
+
+impl Cluster {
+    /// Returns a cluster without members, which leaves all reads to `origin`.
+    pub fn empty(origin: &Origin) -> Cluster {
+        let ring = RingWatch::fixed(Default::default());
+        let peers = Peers::new(ring, origin.spec.clone(), None, Default::default(), PeersOptions::default());
+        Cluster { peers, masters: None }
+    }
+}
+
+/// The division of a memory budget, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MemoryShares {
+    /// For directory listings.
+    pub listings: u64,
+    /// For the inodes and dentries that the kernel knows. They may also use memory that listings
+    /// and reads leave unused.
+    pub names: u64,
+    /// For the locations of data in a local worker's memory. This part is fixed at mount time.
+    pub locations: u64,
+    /// For the staged data of dirty files.
+    pub staged: u64,
+    /// For data that has been read but not yet delivered to the kernel.
+    pub read: u64,
+}
+
+impl MemoryShares {
+    /// Divides `memory` bytes. `stages` is true if the mount stages writes to an object store.
+    pub(crate) fn of(memory: u64, stages: bool) -> MemoryShares {
+        let (listings, names, locations) = (memory / LISTING_SHARE, memory / NAMES_SHARE, memory / LOCATION_SHARE);
+        let staged = if stages { memory / STAGING_SHARE } else { 0 };
+        MemoryShares { listings, names, locations, staged, read: memory - listings - names - locations - staged }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shares_add_up_to_the_budget() {
+        for (memory, stages) in [(32 << 20, true), ((1 << 30) + 7, false), (1 << 40, true)] {
+            let s = MemoryShares::of(memory, stages);
+            assert_eq!(s.listings + s.names + s.locations + s.staged + s.read, memory);
+            assert_eq!(s.staged > 0, stages);
+        }
+    }
+}

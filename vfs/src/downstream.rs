@@ -1,0 +1,126 @@
+//! What the file system needs from its user, whose cache it must keep correct.
+//!
+//! The user is normally a kernel, and the comments in this crate call it so. It caches names,
+//! attributes and pages for as long as the answers allow, and cannot check them by itself.
+
+use crate::lock::Descriptor;
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_common::Result;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// A message that updates the kernel's caches.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Notification {
+    /// Invalidates a node's attributes and, optionally, a range of its cached pages.
+    InvalidateInode {
+        /// The node id.
+        node: u64,
+        /// The start of the range. A negative value invalidates only the attributes.
+        offset: i64,
+        /// The length of the range in bytes. Zero means up to the end of the file.
+        length: i64,
+    },
+    /// Makes the kernel look a name up again on its next use. Open files and mounts below the name
+    /// are unaffected. The kernel locks the directory, so this waits for all in-flight changes in
+    /// it. Requires [`Abilities::expires_names`].
+    ExpireEntry {
+        /// The node id of the directory.
+        parent: u64,
+        /// The name in that directory.
+        name: Bytes,
+    },
+    /// Copies data into a file's pages, and extends the file to its end.
+    Store {
+        /// The node id.
+        node: u64,
+        /// Where the data starts in the file.
+        offset: u64,
+        /// The data.
+        data: Bytes,
+    },
+    /// Makes the kernel forget the nodes that are unused. It keeps open files, mount points, and
+    /// directories with entries in use. Requires Linux 6.18.
+    Prune {
+        /// The node ids.
+        nodes: Vec<u64>,
+    },
+}
+
+/// What a downstream cache can do.
+#[derive(Debug, Clone, Copy)]
+pub struct Abilities {
+    /// Whether it supports [`Notification::ExpireEntry`] (Linux 6.2).
+    pub expires_names: bool,
+    /// Whether it allows shared mappings of files that use direct I/O (Linux 6.6).
+    pub maps_direct_files: bool,
+    /// The unit in which it locks and invalidates data, in bytes.
+    pub page_bytes: u32,
+}
+
+/// The system call with which a thread requests an advisory lock.
+#[derive(Debug, PartialEq)]
+pub enum Locking {
+    /// A POSIX `fcntl` lock, which the process loses when it closes the file.
+    Process(Descriptor),
+    /// An `fcntl` lock that belongs to the open file description (OFD).
+    OpenFile,
+    /// A `flock` lock.
+    Flock,
+}
+
+/// The cache and the callers that a file system serves.
+///
+/// The default methods describe a user that caches nothing, and `()` is such a user.
+#[async_trait]
+pub trait Downstream: Send + Sync + 'static {
+    /// Returns `None` while there is no cache. The file system then sends no notifications.
+    fn abilities(&self) -> Option<Abilities> {
+        None
+    }
+
+    /// Queues a notification without waiting.
+    ///
+    /// # Errors
+    /// Returns `Exhausted` if the queue is full, or any error of [`Downstream::notify`].
+    fn try_notify(&self, _what: Notification) -> Result<()> {
+        Ok(())
+    }
+
+    /// Waits up to `timeout` for the cache to apply a notification. The cache may in turn wait for
+    /// the answers to its own requests.
+    ///
+    /// # Errors
+    /// Returns `Timeout`, `Unsupported` for an unknown notification, or `Unavailable` if the cache
+    /// is gone.
+    async fn notify(&self, _what: Notification, _timeout: Duration) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns whether the cache still refers to `node`. This must not wait.
+    ///
+    /// # Errors
+    /// Fails if the cache cannot be asked.
+    fn holds(&self, _node: u64) -> Result<bool> {
+        Ok(true)
+    }
+
+    /// Makes the cache find a directory that another mount has moved to `path`, which is relative
+    /// to the root. This must not wait. It calls `rename` while it holds the new parent, and then
+    /// looks the path up.
+    fn follow_rename(&self, _path: PathBuf, _rename: Box<dyn FnOnce() + Send>) {}
+
+    /// Returns whether two calling threads belong to one process, or `None` if that is unknown.
+    fn is_same_process(&self, _one: u32, _other: u32) -> Option<bool> {
+        None
+    }
+
+    /// Returns how `thread` has requested the lock for which it waits, or `None` if that is
+    /// unknown.
+    async fn locking(&self, _thread: u32) -> Option<Locking> {
+        None
+    }
+}
+
+impl Downstream for () {}

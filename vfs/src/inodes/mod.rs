@@ -1,0 +1,564 @@
+//! Maps the kernel's node ids to the files and directories of the origin.
+//!
+//! On a read-only mount ([`InodeMode::Versions`]), an inode stands for one *version* of a file. A
+//! file that changes at the origin gets a new inode, as if it had been replaced by a rename. The
+//! kernel's pages therefore never mix versions and need no invalidation. An open file keeps reading
+//! its old content or gets ESTALE.
+//!
+//! On a read-write mount ([`InodeMode::Follow`]), an inode *follows* the file across all its names
+//! and versions. In both modes, a directory keeps its inode when its entries change.
+//!
+//! The file system calls [`Namespace::intern`] for each entry that it sends to the kernel, which
+//! increments the inode's lookup count. FORGET decrements the count, and the inode is removed at
+//! zero. An unknown id indicates a bug or a late request, and gets ESTALE.
+//!
+//! Most inodes are listed once and never used, so they are stored packed (see [`InodeState`]).
+//! [`Namespace::in_use`] unpacks the inode of each request, and the last [`UNPACKED_MAX`] stay
+//! unpacked.
+//!
+//! The lock order is a directory's `children`, then a shard of the table, then the state of an
+//! inode. Two directories are locked in id order. No lock is held across an await.
+
+pub mod change;
+pub mod checkpoint;
+mod children;
+mod dir;
+mod known;
+pub mod listing;
+mod seen;
+mod state;
+mod table;
+#[cfg(test)]
+pub(crate) mod tests;
+mod times;
+
+use crate::journal::Journal;
+use bytes::Bytes;
+use change::Update;
+use checkpoint::{wire, wire_new};
+use children::Children;
+pub use dir::DirState;
+use efc_common::node::{Attr, FileKind, Node};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+pub use seen::{Freshness, Seen};
+use state::InodeState;
+pub use state::{ActiveState, Content, PendingWrite};
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use table::InodeTable;
+
+/// The node id of the mount's root, as defined by the FUSE protocol.
+pub const ROOT_ID: u64 = 1;
+const SHARDS: u64 = 32;
+/// The maximum number of inodes that stay unpacked.
+const UNPACKED_MAX: usize = 1024;
+
+/// Selects what the inode of a file stands for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InodeMode {
+    /// One version of the file (read-only mounts).
+    Versions,
+    /// The file itself, across all its versions (read-write mounts).
+    Follow {
+        /// Whether locators (the origin's addresses of files) are paths, so that each name has its
+        /// own. Otherwise, a file has a single locator that is never reused.
+        paths: bool,
+    },
+    /// Like `Follow`, for the objects of a bucket. An inode follows whatever its key holds, unless
+    /// the file system takes its name away (see `ops/replaced.rs`).
+    Objects,
+}
+
+/// A name of an inode in a directory.
+#[derive(Debug, Clone)]
+pub struct Dentry {
+    /// The parent directory.
+    pub parent: Arc<Inode>,
+    /// The name within the parent.
+    pub name: Bytes,
+}
+
+impl Dentry {
+    fn is(&self, dir: &Inode, name: &[u8]) -> bool {
+        self.parent.id == dir.id && self.name == name
+    }
+}
+
+/// A file or directory that the kernel knows by a node id.
+#[derive(Debug)]
+pub struct Inode {
+    /// The node id, which applications see as the inode number.
+    pub id: u64,
+    /// The file type.
+    pub kind: FileKind,
+    state: RwLock<InodeState>,
+    lookups: AtomicU64,
+    /// A combination of [`STALE`], [`LOST`] and [`READ`].
+    flags: AtomicU8,
+    /// Whether the kernel may hold pages of an older version, which the next open must invalidate.
+    pub pages_stale: AtomicBool,
+    /// Whether the file's name or file id has been confirmed since its lease was acquired.
+    pub name_verified: AtomicBool,
+    /// The generation of the parent's name cache in which this inode was last seen (see
+    /// `known.rs`).
+    name_generation: AtomicU32,
+    /// The directory state, or `None` if the inode is not a directory.
+    pub dir: Option<Box<DirState>>,
+}
+
+/// The origin no longer has this version of the file. If the inode follows its file, another
+/// client has removed or replaced that file.
+const STALE: u8 = 1;
+/// Another client has moved the file to an unknown location.
+const LOST: u8 = 2;
+/// A read has returned data, which applications or the kernel's pages may still hold.
+const READ: u8 = 4;
+
+impl Inode {
+    fn new(id: u64, name: Option<Dentry>, node: Node, fresh_until: Instant, lookups: u64) -> Self {
+        let kind = node.attr.kind;
+        Inode {
+            id,
+            kind,
+            state: RwLock::new(InodeState::new(name, node, fresh_until)),
+            lookups: AtomicU64::new(lookups),
+            flags: AtomicU8::new(0),
+            pages_stale: AtomicBool::new(false),
+            name_verified: AtomicBool::new(false),
+            name_generation: AtomicU32::new(0),
+            dir: (kind == FileKind::Directory).then(Box::default),
+        }
+    }
+
+    /// Returns a snapshot of the current locator, version and attributes.
+    pub fn current(&self) -> Arc<Content> {
+        self.state.read().content()
+    }
+
+    /// Returns the cached attributes.
+    pub fn attr(&self) -> Attr {
+        self.current().attr.clone()
+    }
+
+    /// Returns the size in bytes.
+    pub fn size(&self) -> u64 {
+        self.current().attr.size
+    }
+
+    /// Returns the locator with which the backend finds the file.
+    pub fn locator(&self) -> Bytes {
+        self.current().locator.clone()
+    }
+
+    /// Returns the inode's primary name and parent, or `None` for the root and for unlinked inodes.
+    pub fn dentry(&self) -> Option<Dentry> {
+        self.state.read().first()
+    }
+
+    /// Replaces the attributes and marks them as valid until `fresh_until`.
+    pub fn set_attr(&self, attr: Attr, fresh_until: Instant) {
+        let mut state = self.state.write();
+        let node = Node { attr, ..state.content().node() };
+        state.set(node, fresh_until);
+    }
+
+    /// Returns all names of the inode.
+    pub fn dentries(&self) -> Vec<Dentry> {
+        self.state.read().names().collect()
+    }
+
+    /// Returns the path components from the mount point to this inode.
+    pub fn names_from_root(&self) -> Vec<Bytes> {
+        let mut names = Vec::new();
+        let mut at = self.dentry();
+        while let Some(d) = at {
+            names.push(d.name);
+            at = d.parent.dentry();
+        }
+        names.reverse();
+        names
+    }
+
+    /// Returns the path within the mount, for use in messages. Invalid UTF-8 becomes U+FFFD.
+    pub fn path(&self) -> String {
+        let names = self.names_from_root();
+        if names.is_empty() && self.id != ROOT_ID {
+            return format!("(removed node {})", self.id);
+        }
+        let names: Vec<_> = names.iter().map(|name| String::from_utf8_lossy(name)).collect();
+        format!("/{}", names.join("/"))
+    }
+
+    /// Returns the state for I/O on this inode, allocating it on first use.
+    pub fn active(&self) -> Arc<ActiveState> {
+        if let Some(active) = &self.state.read().active {
+            return active.clone();
+        }
+        self.state.write().active()
+    }
+
+    /// Returns whether this inode has the same version as `node` and is not stale. `now` is the
+    /// inode's current content.
+    fn is_version(&self, now: &Content, node: &Node) -> bool {
+        self.kind == node.attr.kind && now.locator == node.locator && now.version == node.version && !self.has(STALE)
+    }
+
+    fn has(&self, flag: u8) -> bool {
+        self.flags.load(Ordering::Acquire) & flag != 0
+    }
+
+    /// Sets a flag and returns true if it was not set before.
+    fn set(&self, flag: u8) -> bool {
+        self.flags.fetch_or(flag, Ordering::AcqRel) & flag == 0
+    }
+
+    /// Records that the kernel has read from the file.
+    pub fn note_read(&self) {
+        self.set(READ);
+    }
+
+    /// Records that the kernel has dropped the file's pages while nobody had it open.
+    pub fn forget_reads(&self) {
+        self.flags.fetch_and(!READ, Ordering::AcqRel);
+    }
+
+    /// Returns whether [`Namespace::mark_stale`] was called for this inode.
+    pub fn is_stale(&self) -> bool {
+        self.has(STALE)
+    }
+
+    /// Returns whether the kernel may hold pages of the file.
+    pub fn was_read(&self) -> bool {
+        self.has(READ)
+    }
+
+    /// Returns whether another client has moved the file to an unknown location.
+    pub fn is_lost(&self) -> bool {
+        self.has(LOST)
+    }
+
+    /// Increments the lookup count. Returns false if the count has already reached zero.
+    fn try_add_lookup(&self) -> bool {
+        self.lookups.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n > 0).then_some(n + 1)).is_ok()
+    }
+}
+
+/// All inodes that the kernel may refer to.
+#[derive(Debug)]
+pub struct Namespace {
+    mode: InodeMode,
+    shards: Vec<RwLock<InodeTable>>,
+    /// Maps the origin's file ids to the node ids of hard-linked and [`LOST`] files, so that all
+    /// names of a file share one inode.
+    linked: Mutex<HashMap<u64, u64>>,
+    in_use: Mutex<VecDeque<Arc<Inode>>>,
+    next_id: AtomicU64,
+    count: AtomicU64,
+    journal: Option<Arc<Journal>>,
+}
+
+impl Namespace {
+    /// Creates a namespace that contains only the root.
+    pub fn new(root: Node, nodes: InodeMode) -> Self {
+        let ns = Namespace::empty(ROOT_ID + 1, nodes);
+        // The kernel never forgets the root.
+        ns.insert(Arc::new(Inode::new(ROOT_ID, None, root, Instant::now(), 1)));
+        ns
+    }
+
+    fn empty(next_id: u64, nodes: InodeMode) -> Self {
+        let shards = (0..SHARDS).map(|_| RwLock::default()).collect();
+        Namespace {
+            mode: nodes,
+            shards,
+            linked: Mutex::default(),
+            in_use: Mutex::default(),
+            next_id: AtomicU64::new(next_id),
+            count: AtomicU64::new(0),
+            journal: None,
+        }
+    }
+
+    /// Records all future changes in `journal`.
+    pub fn set_journal(&mut self, journal: Arc<Journal>) {
+        self.journal = Some(journal);
+    }
+
+    /// Returns the guard to hold while changing and journaling state.
+    fn changing(&self) -> Option<RwLockReadGuard<'_, ()>> {
+        self.journal.as_ref().map(|j| j.changing())
+    }
+
+    /// Journals the current state of a changed inode.
+    fn record(&self, inode: &Inode) {
+        if let Some(journal) = &self.journal {
+            journal.moved(&wire(inode));
+        }
+    }
+
+    /// Returns the shard for a node id, and the id's index in that shard.
+    fn shard(&self, id: u64) -> (&RwLock<InodeTable>, u64) {
+        (&self.shards[(id % SHARDS) as usize], id / SHARDS)
+    }
+
+    fn insert(&self, inode: Arc<Inode>) {
+        let (shard, number) = self.shard(inode.id);
+        shard.write().insert(number, inode);
+        self.count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the inode with this id.
+    pub fn get(&self, id: u64) -> Option<Arc<Inode>> {
+        let (shard, number) = self.shard(id);
+        shard.read().get(number).cloned()
+    }
+
+    /// Returns the inode for a request and unpacks it. This may pack the oldest unpacked inode.
+    pub fn in_use(&self, id: u64) -> Option<Arc<Inode>> {
+        let inode = self.get(id)?;
+        let is_open = inode.state.read().is_unpacked();
+        if !is_open && inode.state.write().unpack() {
+            let mut in_use = self.in_use.lock();
+            in_use.push_back(inode.clone());
+            let last = if in_use.len() > UNPACKED_MAX { in_use.pop_front() } else { None };
+            drop(in_use);
+            if let Some(last) = last {
+                last.state.write().pack();
+            }
+        }
+        Some(inode)
+    }
+
+    /// Scans up to `count` ids, starting at `first`. Returns the ids that exist and the next id to
+    /// scan.
+    pub fn ids_from(&self, first: u64, count: u64) -> (Vec<u64>, u64) {
+        let end = first.saturating_add(count).min(self.next_id.load(Ordering::Relaxed));
+        let is_node = |id: &u64| {
+            let (shard, number) = self.shard(*id);
+            shard.read().get(number).is_some()
+        };
+        ((first..end).filter(is_node).collect(), end)
+    }
+
+    /// Returns the root inode.
+    pub fn root(&self) -> Arc<Inode> {
+        match self.get(ROOT_ID) {
+            Some(root) => root,
+            None => unreachable!("the root is inserted at construction and never forgotten"),
+        }
+    }
+
+    /// Returns the number of inodes.
+    pub fn len(&self) -> u64 {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    /// Always returns false, because the root is never removed.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns whether inodes follow their files across versions.
+    pub fn follows(&self) -> bool {
+        self.mode != InodeMode::Versions
+    }
+
+    /// Returns whether `inode` follows the file `node`, in any version.
+    pub fn is_same_file(&self, inode: &Inode, node: &Node) -> bool {
+        let now = inode.current();
+        let has_id = self.mode == InodeMode::Objects || now.attr.fileid == node.attr.fileid;
+        inode.kind == node.attr.kind && now.locator == node.locator && has_id
+    }
+
+    /// Returns the inode for `name` in `dir`, which the origin describes as `node`. An existing
+    /// inode is reused if it still matches.
+    ///
+    /// This increments the lookup count, so call it once for each entry sent to the kernel. The
+    /// returned flag is true if the version has changed, which makes the kernel's pages stale.
+    pub fn intern(&self, dir: &Arc<Inode>, name: &Bytes, node: &Node, seen: Seen) -> (Arc<Inode>, bool) {
+        let Some(state) = &dir.dir else {
+            unreachable!("names are interned in directories only");
+        };
+        let _changing = self.changing();
+        let mut children = state.children.lock();
+        let seen = if state.outdates(seen) { seen.expired() } else { seen };
+        let known = children.get(name).and_then(|id| self.get(id));
+        if let Some(known) = known {
+            let now = known.current();
+            let same = if self.follows() { self.is_same_file(&known, node) } else { known.is_version(&now, node) };
+            if same && known.try_add_lookup() {
+                if let Some(journal) = &self.journal {
+                    journal.seen(known.id);
+                }
+                let moved = match self.mode {
+                    InodeMode::Follow { .. } | InodeMode::Objects => {
+                        self.refresh(&known, node, seen) == Update::NewVersion
+                    }
+                    InodeMode::Versions => {
+                        if known.dir.is_some() || now.attr != node.attr {
+                            known.set_attr(node.attr.clone(), seen.fresh_until);
+                        }
+                        false
+                    }
+                };
+                return (known, moved);
+            }
+            // An inode that stands for an old version keeps its name, because it may still be open.
+            if self.follows() {
+                known.state.write().remove_name(dir, name);
+                self.record(&known);
+            }
+        }
+        if let Some(other) = self.find_by_fileid(node)
+            && other.try_add_lookup()
+        {
+            other.state.write().add_name(Dentry { parent: dir.clone(), name: name.clone() });
+            other.flags.fetch_and(!LOST, Ordering::AcqRel);
+            children.insert(name, other.id);
+            if !self.follows() {
+                // The path of the first name may be gone, for example after its parent was renamed.
+                other.relocate(node.locator.clone());
+            }
+            let moved = self.refresh(&other, node, seen) == Update::NewVersion;
+            if let Some(journal) = &self.journal {
+                journal.seen(other.id);
+            }
+            self.record(&other);
+            return (other, moved);
+        }
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let dentry = Dentry { parent: dir.clone(), name: name.clone() };
+        let inode = Arc::new(Inode::new(id, Some(dentry), node.clone(), seen.fresh_until, 1));
+        self.insert(inode.clone());
+        children.insert(name, id);
+        if let Some(journal) = &self.journal {
+            journal.node(&wire_new(id, dir.id, name, node));
+        }
+        drop(children);
+        self.note_links(&inode, &node.attr);
+        (inode, false)
+    }
+
+    /// Returns the inode of a name if the name cache is still valid for it. Increments the lookup
+    /// count, like [`Namespace::intern`].
+    pub fn find_known(&self, dir: &Inode, name: &[u8], ttl: Duration) -> Option<Arc<Inode>> {
+        let state = dir.dir.as_ref()?;
+        let _changing = self.changing();
+        let children = state.children.lock();
+        let inode = self.get(children.get(name)?)?;
+        if inode.has(STALE) || !state.is_known(&inode, ttl) || !inode.try_add_lookup() {
+            return None;
+        }
+        if let Some(journal) = &self.journal {
+            journal.seen(inode.id);
+        }
+        Some(inode)
+    }
+
+    /// Returns the inode of a name, if the kernel knows it.
+    pub fn child(&self, dir: &Inode, name: &[u8]) -> Option<Arc<Inode>> {
+        let id = dir.dir.as_ref()?.children.lock().get(name)?;
+        self.get(id)
+    }
+
+    /// Returns the present and absent names that the kernel may have cached for a directory.
+    pub fn names(&self, dir: &Inode) -> Vec<Bytes> {
+        let mut names = dir.dir.as_ref().map_or_else(Vec::new, |state| state.absent());
+        for child in self.children(dir) {
+            names.extend(child.state.read().names().filter(|d| d.parent.id == dir.id).map(|d| d.name));
+        }
+        names
+    }
+
+    /// Returns the directory at `locator`, if the kernel knows it. This scans all inodes.
+    pub fn dir_at(&self, locator: &Bytes) -> Option<Arc<Inode>> {
+        let is_it = |inode: &&Arc<Inode>| inode.dir.is_some() && inode.locator() == *locator;
+        self.shards.iter().find_map(|shard| shard.read().iter().find(is_it).cloned())
+    }
+
+    /// Returns the children of a directory that the kernel knows.
+    pub fn children(&self, dir: &Inode) -> Vec<Arc<Inode>> {
+        let Some(state) = &dir.dir else { return Vec::new() };
+        let ids = state.children.lock().ids();
+        ids.into_iter().filter_map(|id| self.get(id)).collect()
+    }
+
+    /// Calls [`DirState::refresh`] for `top` and all directories below it. Returns `top` and all
+    /// its descendants that the kernel knows.
+    pub fn refresh_below(&self, top: &Arc<Inode>) -> Vec<Arc<Inode>> {
+        let mut all = vec![top.clone()];
+        let mut next = 0;
+        while let Some(at) = all.get(next).cloned() {
+            next += 1;
+            at.dir.iter().for_each(|state| state.refresh());
+            all.extend(self.children(&at));
+        }
+        all
+    }
+
+    /// Subtracts `count` from the inode's lookup count, and returns the remaining count.
+    pub fn forget(&self, id: u64, count: u64) -> u64 {
+        self.forget_some(id, count, |known| {
+            debug_assert!(known >= count, "kernel forgot {count} of {known} look-ups of node {id}");
+            true
+        })
+        .unwrap_or(0)
+    }
+
+    /// Removes an inode that the kernel no longer holds and will not send FORGET for. Returns false
+    /// and keeps the inode if its lookup count is no longer `count`.
+    pub fn forget_all(&self, id: u64, count: u64) -> bool {
+        self.forget_some(id, count, |known| known == count).is_some()
+    }
+
+    fn forget_some(&self, id: u64, count: u64, may: impl Fn(u64) -> bool) -> Option<u64> {
+        let inode = self.get(id).filter(|_| id != ROOT_ID)?;
+        let _changing = self.changing();
+        let take = |n: u64| (n > 0 && may(n)).then(|| n.saturating_sub(count));
+        let before = inode.lookups.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).ok()?;
+        if let Some(journal) = &self.journal {
+            journal.forgotten(id, count);
+        }
+        if before > count {
+            return Some(before - count);
+        }
+        // The count is zero, so `try_add_lookup` cannot hand the inode out during its removal.
+        let names: Vec<Dentry> = inode.state.read().names().collect();
+        for d in names {
+            if let Some(dir) = &d.parent.dir {
+                dir.children.lock().remove_node(&d.name, id);
+            }
+        }
+        if !self.linked.lock().is_empty() {
+            let fileid = inode.current().attr.fileid;
+            let mut linked = self.linked.lock();
+            if linked.get(&fileid) == Some(&id) {
+                linked.remove(&fileid);
+            }
+        }
+        let (shard, number) = self.shard(id);
+        if shard.write().remove(number) {
+            self.count.fetch_sub(1, Ordering::Relaxed);
+        }
+        Some(0)
+    }
+
+    /// Records that the origin no longer has this version. The next lookup creates a new inode,
+    /// even if the listing is unchanged. Returns true on the first call.
+    pub fn mark_stale(&self, inode: &Inode) -> bool {
+        let first = inode.set(STALE);
+        if first && let Some(journal) = &self.journal {
+            journal.stale(inode.id);
+        }
+        first
+    }
+
+    /// Returns all inodes, sorted by id.
+    pub fn all(&self) -> Vec<Arc<Inode>> {
+        let mut all: Vec<_> = self.shards.iter().flat_map(|s| s.read().iter().cloned().collect::<Vec<_>>()).collect();
+        all.sort_by_key(|i| i.id);
+        all
+    }
+}

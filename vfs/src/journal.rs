@@ -1,0 +1,693 @@
+//! The journal records the state that a new mount process needs to resume the mount if this process
+//! is killed. That state consists of open files, locks, the inodes known to the kernel, and dirty
+//! files (files with changes that the object store does not have yet).
+//!
+//! The journal is an in-memory file (memfd). The supervisor, which restarts the mount process,
+//! keeps it open. The file system must call [`Journal::commit`] before it sends a reply that
+//! reveals new state to the kernel. FORGET has no reply, so its records may stay buffered.
+//! When the file grows to several times the size of its snapshot, it is replaced by a file that
+//! starts with a new snapshot.
+//!
+//! ```text
+//! file     "EFCN", format u32, frames
+//! frame    length u32, records, !length u32
+//! record   kind u8, length u32, content
+//!
+//! kind content                              meaning
+//! 1    efc.state.Checkpoint                 snapshot of all earlier state
+//! 2    efc.state.Inode                      new inode with a lookup count of 1
+//! 3    id u64                               the inode was looked up again
+//! 4    id u64, count u64                    the kernel forgot `count` lookups
+//! 5    id u64                               the origin no longer has this version
+//! 6    efc.state.Inode                      the inode changed, except for its lookup count
+//! 7    efc.state.Handle                     a file was opened
+//! 8    fh u64                               a file was closed
+//! 9    efc.state.SillyRenamed               an open file has a hidden name until its last close
+//! 10   id u64                               the inode's last handle was closed
+//! 11   efc.state.Locks                      one owner's current locks on one file
+//! 12   efc.state.DirtyFile                  the current state of a dirty file
+//! 13   number, start, end, secs, nanos u64  a range of a dirty file was written at this time
+//! 14   number u64                           the dirty file was flushed or discarded
+//! 15   (none)                               this file is obsolete; a newer one replaced it
+//! ```
+//! Integers are little-endian. An incomplete last frame is ignored, because the process died while
+//! writing it and sent no reply that depends on it.
+//!
+//! Later versions can extend the format. Readers ignore extra bytes at the end of a record and skip
+//! unknown kinds from 128 up. Any other unknown kind is an error.
+
+use bytes::Bytes;
+use efc_common::node::Time;
+use efc_common::{Error, Kind, Result};
+use efc_proto::state;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::ops::Range;
+use std::os::fd::BorrowedFd;
+use std::os::unix::fs::FileExt;
+
+const MAGIC: &[u8; 4] = b"EFCN";
+/// The format version of the journal and its records. A program with a different format cannot take
+/// the mount over.
+pub const FORMAT: u32 = 5;
+const HEAD_BYTES: u64 = 8;
+const SNAPSHOT: u8 = 1;
+const NODE: u8 = 2;
+const SEEN: u8 = 3;
+const FORGOTTEN: u8 = 4;
+const STALE: u8 = 5;
+const MOVED: u8 = 6;
+const OPENED: u8 = 7;
+const CLOSED: u8 = 8;
+const SILLY_RENAMED: u8 = 9;
+const UNUSED: u8 = 10;
+const LOCKED: u8 = 11;
+const DIRTY_FILE: u8 = 12;
+const WROTE: u8 = 13;
+const CLEAN: u8 = 14;
+const SUPERSEDED: u8 = 15;
+/// The first record kind that a reader may skip if it does not know the kind.
+const OPTIONAL: u8 = 128;
+/// The journal is replaced once it exceeds both this many bytes and three times the size of its
+/// snapshot.
+const LENGTH_MIN: u64 = 4 << 20;
+/// The inodes of a snapshot are written in frames of about this many bytes.
+const FRAME_BYTES: usize = 64 << 10;
+/// FORGET records are written once more than this many bytes are buffered, which limits how many a
+/// crash can lose.
+const WAITING_MAX: usize = 256;
+
+/// A callback that passes a new journal file to the supervisor, replacing the previous one.
+pub type KeepJournalFn = Box<dyn Fn(BorrowedFd<'_>) -> Result<()> + Send + Sync>;
+
+/// The state with which a new journal file starts.
+pub struct Snapshot {
+    /// All state except the inodes in `nodes`.
+    pub whole: state::Checkpoint,
+    /// Further inodes. There can be millions, so they are streamed rather than collected. An inode
+    /// with a lookup count of N takes N records.
+    pub nodes: Box<dyn Iterator<Item = state::Inode>>,
+}
+
+/// The writer of a journal. Records are buffered until [`Journal::commit`].
+pub struct Journal {
+    keep: KeepJournalFn,
+    log: Mutex<Log>,
+    /// Locked for reading while journaled state changes, and for writing while a snapshot is taken.
+    gate: RwLock<()>,
+}
+
+impl std::fmt::Debug for Journal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Journal").field("end", &self.log.lock().end).finish_non_exhaustive()
+    }
+}
+
+struct Log {
+    file: File,
+    end: u64,
+    /// The length of the file when it contained only the snapshot.
+    snapshot_end: u64,
+    /// Records that are not in the file yet.
+    waiting: Vec<u8>,
+}
+
+impl Log {
+    /// Creates a file that starts with `snapshot` and `nodes`, and passes it to `keep`.
+    fn begin(
+        snapshot: &state::Checkpoint,
+        nodes: impl Iterator<Item = state::Inode>,
+        keep: &KeepJournalFn,
+    ) -> Result<Log> {
+        use std::os::fd::AsFd;
+        let fd =
+            rustix::fs::memfd_create("efc-nodes", rustix::fs::MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?;
+        let file = File::from(fd);
+        file.write_all_at(&[&MAGIC[..], &FORMAT.to_le_bytes()].concat(), 0)?;
+        let mut log = Log { file, end: HEAD_BYTES, snapshot_end: 0, waiting: Vec::new() };
+        log.message(SNAPSHOT, snapshot);
+        for node in nodes {
+            log.message(NODE, &node);
+            (1..node.lookups).for_each(|_| log.numbers(SEEN, &[node.id]));
+            if log.waiting.len() > FRAME_BYTES {
+                log.write()?;
+            }
+        }
+        log.write()?;
+        log.snapshot_end = log.end;
+        keep(log.file.as_fd())?;
+        Ok(log)
+    }
+
+    fn message(&mut self, kind: u8, message: &impl prost::Message) {
+        self.waiting.push(kind);
+        self.waiting.extend((message.encoded_len() as u32).to_le_bytes());
+        // Encoding fails only if the buffer is full, and a `Vec` grows as needed.
+        let _ = message.encode(&mut self.waiting);
+    }
+
+    fn numbers(&mut self, kind: u8, numbers: &[u64]) {
+        self.waiting.push(kind);
+        self.waiting.extend((size_of_val(numbers) as u32).to_le_bytes());
+        numbers.iter().for_each(|n| self.waiting.extend(n.to_le_bytes()));
+    }
+
+    fn write(&mut self) -> Result<()> {
+        if self.waiting.is_empty() {
+            return Ok(());
+        }
+        let length = self.waiting.len() as u32;
+        let mut frame = Vec::with_capacity(self.waiting.len() + 8);
+        frame.extend(length.to_le_bytes());
+        frame.extend_from_slice(&self.waiting);
+        frame.extend((!length).to_le_bytes());
+        self.file.write_all_at(&frame, self.end)?;
+        self.waiting.clear();
+        self.end += frame.len() as u64;
+        Ok(())
+    }
+}
+
+impl Journal {
+    /// Creates a journal that starts with `snapshot`.
+    ///
+    /// # Errors
+    /// Fails if there is no memory for the file or if `keep` fails.
+    pub fn new(snapshot: &state::Checkpoint, keep: KeepJournalFn) -> Result<Journal> {
+        let log = Log::begin(snapshot, std::iter::empty(), &keep)?;
+        Ok(Journal { keep, log: Mutex::new(log), gate: RwLock::default() })
+    }
+
+    /// Returns a guard that blocks snapshots. Hold it while changing state and recording the
+    /// change.
+    pub fn changing(&self) -> RwLockReadGuard<'_, ()> {
+        self.gate.read()
+    }
+
+    /// Records that an inode was returned to the kernel for the first time.
+    pub fn node(&self, node: &state::Inode) {
+        self.log.lock().message(NODE, node);
+    }
+
+    /// Records the new state of a known inode. Its lookup count stays the same.
+    pub fn moved(&self, node: &state::Inode) {
+        self.log.lock().message(MOVED, node);
+    }
+
+    /// Records another lookup of an inode.
+    pub fn seen(&self, id: u64) {
+        self.log.lock().numbers(SEEN, &[id]);
+    }
+
+    /// Records that a file was opened.
+    pub fn opened(&self, handle: &state::Handle) {
+        self.log.lock().message(OPENED, handle);
+    }
+
+    /// Records that a file handle was closed.
+    pub fn closed(&self, fh: u64) {
+        self.log.lock().numbers(CLOSED, &[fh]);
+    }
+
+    /// Records that an open file is about to be silly-renamed, which hides it until its last close.
+    pub fn silly_renamed(&self, renamed: &state::SillyRenamed) {
+        self.log.lock().message(SILLY_RENAMED, renamed);
+    }
+
+    /// Records that an inode has no open handles and no silly-renamed names left.
+    pub fn unused(&self, node: u64) {
+        self.log.lock().numbers(UNUSED, &[node]);
+    }
+
+    /// Records the locks that one owner now holds on one file.
+    pub fn locks(&self, locks: &state::Locks) {
+        self.log.lock().message(LOCKED, locks);
+    }
+
+    /// Records the current state of a dirty file.
+    pub fn dirty_file(&self, dirty_file: &state::DirtyFile) {
+        self.log.lock().message(DIRTY_FILE, dirty_file);
+    }
+
+    /// Records a write to the dirty file `number`.
+    pub fn wrote(&self, number: u64, range: &Range<u64>, time: Time) {
+        let numbers = [number, range.start, range.end, time.secs.cast_unsigned(), time.nanos.into()];
+        self.log.lock().numbers(WROTE, &numbers);
+    }
+
+    /// Records that the dirty file `number` was flushed or is no longer needed.
+    pub fn mark_clean(&self, number: u64) {
+        self.log.lock().numbers(CLEAN, &[number]);
+    }
+
+    /// Records that the kernel forgot `count` lookups of an inode.
+    pub fn forgotten(&self, id: u64, count: u64) {
+        let mut log = self.log.lock();
+        log.numbers(FORGOTTEN, &[id, count]);
+        if log.waiting.len() > WAITING_MAX
+            && let Err(e) = log.write()
+        {
+            tracing::error!(error = %e, "cannot write forgotten inodes to the journal; a successor would keep them");
+        }
+    }
+
+    /// Records that the origin now has a different version of an inode.
+    pub fn stale(&self, id: u64) {
+        self.log.lock().numbers(STALE, &[id]);
+    }
+
+    /// Writes all buffered records to the file. Call this before sending a reply that depends on
+    /// them. Returns `true` if the file has grown enough to need [`Journal::renew`].
+    ///
+    /// # Errors
+    /// Fails if there is no memory to extend the file.
+    pub fn commit(&self) -> Result<bool> {
+        let mut log = self.log.lock();
+        log.write()?;
+        Ok(log.end > LENGTH_MIN.max(3 * log.snapshot_end))
+    }
+
+    /// Switches to a new file that starts with a snapshot, and marks the old file as obsolete.
+    ///
+    /// # Errors
+    /// Fails for the same reasons as [`Journal::new`]. If the new file cannot be set up, the old
+    /// one stays in use.
+    pub fn renew(&self, snapshot: impl FnOnce() -> Snapshot) -> Result<()> {
+        let _alone = self.gate.write();
+        let mut log = self.log.lock();
+        let Snapshot { whole, nodes } = snapshot();
+        let next = Log::begin(&whole, nodes, &self.keep)?;
+        let mut before = std::mem::replace(&mut *log, next);
+        before.numbers(SUPERSEDED, &[]);
+        before.write()
+    }
+}
+
+/// Updates the extents, size and timestamps of a dirty file for a write to `range`.
+pub fn apply_write(file: &mut state::DirtyFile, range: &Range<u64>, time: Time) {
+    let time = Some(state::Time { secs: time.secs, nanos: time.nanos });
+    let metadata = file.metadata.get_or_insert_default();
+    (metadata.mtime, metadata.ctime, file.changed) = (time, None, time);
+    file.data_dirty = true;
+    file.size = file.size.max(range.end);
+    file.extents.extend([range.start, range.end]);
+}
+
+fn corrupt(what: &'static str) -> Error {
+    Error::new(Kind::Corrupt, format!("cannot read the predecessor's journal: {what}"))
+}
+
+/// Replays a journal file and returns the resulting state.
+///
+/// # Errors
+/// Returns [`Kind::Corrupt`] if the file is not a journal of this format or is inconsistent.
+pub fn read(file: &File) -> Result<state::Checkpoint> {
+    let length = file.metadata()?.len();
+    let mut bytes = vec![0; usize::try_from(length).map_err(|_| corrupt("the file is too large"))?];
+    file.read_exact_at(&mut bytes, 0)?;
+    parse(&bytes)
+}
+
+fn parse(bytes: &[u8]) -> Result<state::Checkpoint> {
+    let mut rest = bytes.strip_prefix(MAGIC).ok_or_else(|| corrupt("wrong magic number"))?;
+    let format = take_u32(&mut rest)?;
+    if format != FORMAT {
+        return Err(corrupt("unknown format").with("format", format));
+    }
+    let mut replay = ReplayState::default();
+    while let Some(mut records) = take_frame(&mut rest)? {
+        while let Some((kind, after)) = records.split_first() {
+            records = after;
+            let length = take_u32(&mut records)? as usize;
+            let (content, after) = records.split_at_checked(length).ok_or_else(|| corrupt("truncated record"))?;
+            records = after;
+            replay.apply(*kind, content)?;
+        }
+    }
+    replay.checkpoint()
+}
+
+/// The state built from the records that have been replayed so far.
+#[derive(Default)]
+struct ReplayState {
+    format: Option<u32>,
+    next_id: u64,
+    /// Each inode with its lookup count. The count can be negative for a moment, because threads
+    /// may record a lookup and a FORGET out of order.
+    nodes: BTreeMap<u64, (state::Inode, i128)>,
+    handles: BTreeMap<u64, state::Handle>,
+    silly_renamed: BTreeMap<u64, Vec<state::SillyRenamed>>,
+    locks: BTreeMap<(Vec<u8>, u64), state::Locks>,
+    dirty_files: BTreeMap<u64, state::DirtyFile>,
+    owner: u64,
+    staging_secret: Bytes,
+}
+
+impl ReplayState {
+    fn apply(&mut self, kind: u8, mut content: &[u8]) -> Result<()> {
+        match kind {
+            SNAPSHOT if self.format.is_none() => {
+                let c: state::Checkpoint = decode(content)?;
+                (self.next_id, self.format) = (c.next_id, Some(c.format));
+                self.nodes.extend(c.inodes.into_iter().map(|i| (i.id, (i.clone(), i.lookups.into()))));
+                self.handles.extend(c.handles.into_iter().map(|h| (h.fh, h)));
+                c.silly_renamed.into_iter().for_each(|p| self.silly_renamed.entry(p.node).or_default().push(p));
+                c.locks.into_iter().for_each(|l| self.lock(l));
+                self.dirty_files.extend(c.dirty_files.into_iter().map(|d| (d.number, d)));
+                (self.owner, self.staging_secret) = (c.owner, c.staging_secret);
+            }
+            NODE => {
+                let node: state::Inode = decode(content)?;
+                self.next_id =
+                    self.next_id.max(node.id.checked_add(1).ok_or_else(|| corrupt("node id is out of range"))?);
+                self.nodes.insert(node.id, (node, 1));
+            }
+            SEEN => self.known(take_u64(&mut content)?)?.1 += 1,
+            FORGOTTEN => {
+                let (id, count) = (take_u64(&mut content)?, take_u64(&mut content)?);
+                self.known(id)?.1 -= i128::from(count);
+            }
+            STALE => self.known(take_u64(&mut content)?)?.0.stale = true,
+            MOVED => {
+                let node: state::Inode = decode(content)?;
+                // An operation can still update an inode that the kernel has already forgotten.
+                if let Some((known, _)) = self.nodes.get_mut(&node.id) {
+                    *known = node;
+                }
+            }
+            OPENED => {
+                let handle: state::Handle = decode(content)?;
+                self.handles.insert(handle.fh, handle);
+            }
+            CLOSED => drop(self.handles.remove(&take_u64(&mut content)?)),
+            SILLY_RENAMED => {
+                let renamed: state::SillyRenamed = decode(content)?;
+                self.silly_renamed.entry(renamed.node).or_default().push(renamed);
+            }
+            UNUSED => drop(self.silly_renamed.remove(&take_u64(&mut content)?)),
+            LOCKED => {
+                let locks = decode(content)?;
+                self.lock(locks);
+            }
+            DIRTY_FILE => {
+                let file: state::DirtyFile = decode(content)?;
+                self.dirty_files.insert(file.number, file);
+            }
+            WROTE => {
+                let file =
+                    self.dirty_files.get_mut(&take_u64(&mut content)?).ok_or_else(|| corrupt("unknown dirty file"))?;
+                let (start, end) = (take_u64(&mut content)?, take_u64(&mut content)?);
+                let (secs, nanos) = (take_u64(&mut content)?.cast_signed(), take_u64(&mut content)? as u32);
+                apply_write(file, &(start..end), Time { secs, nanos });
+            }
+            CLEAN => drop(self.dirty_files.remove(&take_u64(&mut content)?)),
+            SUPERSEDED => return Err(corrupt("it continues in another file, which is lost")),
+            OPTIONAL.. => {}
+            _ => return Err(corrupt("unknown record")),
+        }
+        Ok(())
+    }
+
+    fn known(&mut self, id: u64) -> Result<&mut (state::Inode, i128)> {
+        self.nodes.get_mut(&id).ok_or_else(|| corrupt("unknown node"))
+    }
+
+    fn lock(&mut self, locks: state::Locks) {
+        let Some(state) = &locks.state else { return };
+        let key = (state.file.to_vec(), state.owner);
+        if state.held.is_empty() {
+            self.locks.remove(&key);
+        } else {
+            self.locks.insert(key, locks);
+        }
+    }
+
+    fn checkpoint(self) -> Result<state::Checkpoint> {
+        let format = self.format.ok_or_else(|| corrupt("the snapshot is missing"))?;
+        let held = self.nodes.into_values().filter(|(_, lookups)| *lookups > 0);
+        let inodes = held.map(|(i, lookups)| state::Inode { lookups: u64::try_from(lookups).unwrap_or(u64::MAX), ..i });
+        Ok(state::Checkpoint {
+            format,
+            next_id: self.next_id,
+            inodes: inodes.collect(),
+            handles: self.handles.into_values().collect(),
+            silly_renamed: self.silly_renamed.into_values().flatten().collect(),
+            locks: self.locks.into_values().collect(),
+            dirty_files: self.dirty_files.into_values().collect(),
+            owner: self.owner,
+            staging_secret: self.staging_secret,
+        })
+    }
+}
+
+/// Consumes the next frame and returns its records, or `None` if no complete frame is left.
+fn take_frame<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>> {
+    let mut at = *rest;
+    let Ok(length) = take_u32(&mut at) else { return Ok(None) };
+    let Some((records, mut end)) = at.split_at_checked(length as usize) else { return Ok(None) };
+    let Ok(check) = take_u32(&mut end) else { return Ok(None) };
+    if check != !length {
+        return Err(corrupt("broken frame"));
+    }
+    *rest = end;
+    Ok(Some(records))
+}
+
+fn decode<T: prost::Message + Default>(content: &[u8]) -> Result<T> {
+    T::decode(content).map_err(|e| corrupt("cannot decode a record").caused_by(e))
+}
+
+fn take_u32(rest: &mut &[u8]) -> Result<u32> {
+    let (number, after) = rest.split_first_chunk().ok_or_else(|| corrupt("truncated record"))?;
+    *rest = after;
+    Ok(u32::from_le_bytes(*number))
+}
+
+fn take_u64(rest: &mut &[u8]) -> Result<u64> {
+    let (number, after) = rest.split_first_chunk().ok_or_else(|| corrupt("truncated record"))?;
+    *rest = after;
+    Ok(u64::from_le_bytes(*number))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::inodes::tests::{dir, file, seen};
+    use crate::inodes::{InodeMode, Namespace};
+    use bytes::Bytes;
+    use proptest::prelude::*;
+    use std::sync::Arc;
+
+    /// Returns a fake supervisor that keeps the last file it receives.
+    fn supervisor() -> (KeepJournalFn, Arc<Mutex<Option<File>>>) {
+        let kept: Arc<Mutex<Option<File>>> = Arc::default();
+        let keep = {
+            let kept = kept.clone();
+            Box::new(move |fd: BorrowedFd<'_>| {
+                *kept.lock() = Some(File::from(fd.try_clone_to_owned()?));
+                Ok(())
+            })
+        };
+        (keep, kept)
+    }
+
+    /// Returns an empty namespace, its journal, and the supervisor's copy of the file.
+    fn journaled_namespace(nodes: InodeMode) -> (Namespace, Arc<Journal>, Arc<Mutex<Option<File>>>) {
+        let mut ns = Namespace::new(dir(""), nodes);
+        let (keep, kept) = supervisor();
+        let journal = Arc::new(Journal::new(&ns.checkpoint(), keep).expect("journal"));
+        ns.set_journal(journal.clone());
+        (ns, journal, kept)
+    }
+
+    fn contents(kept: &Mutex<Option<File>>) -> Vec<u8> {
+        let file = kept.lock();
+        let file = file.as_ref().expect("journal file");
+        let mut bytes = vec![0; file.metadata().expect("length").len() as usize];
+        file.read_exact_at(&mut bytes, 0).expect("read");
+        bytes
+    }
+
+    proptest! {
+        /// After any sequence of lookups and forgets, a replay restores the namespace. A truncated
+        /// last frame is ignored.
+        #[test]
+        fn replay_restores_the_namespace(
+            ops in proptest::collection::vec((0u8..6, 0u8..3, 0u8..4, any::<bool>()), 0..120),
+            cut in 0usize..40,
+        ) {
+            let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+            let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
+            let mut held = std::collections::BTreeMap::from([(d.id, 1u64)]);
+            for (n, version, what, renew) in ops {
+                match what {
+                    0 => {
+                        if let Some((&id, &count)) = held.iter().next_back() {
+                            ns.forget(id, count);
+                            held.remove(&id);
+                        }
+                    }
+                    1 => {
+                        if let Some(i) = held.keys().next_back().and_then(|id| ns.get(*id)) {
+                            ns.mark_stale(&i);
+                        }
+                    }
+                    _ => {
+                        let parent = if what == 2 { ns.root() } else { d.clone() };
+                        let name = Bytes::from(vec![b'a' + n]);
+                        let i = ns.intern(&parent, &name, &file(&format!("{n}"), &format!("{version}")), seen()).0;
+                        *held.entry(i.id).or_default() += 1;
+                    }
+                }
+                if renew {
+                    journal.renew(|| ns.snapshot()).expect("renew");
+                }
+            }
+            journal.commit().expect("commit");
+            let whole = contents(&kept);
+            let back = Namespace::restore(&parse(&whole).expect("parse"), InodeMode::Versions).expect("restore");
+            prop_assert_eq!(back.len(), ns.len());
+            for (a, b) in ns.checkpoint().inodes.into_iter().zip(back.checkpoint().inodes) {
+                prop_assert_eq!((a.id, a.lookups, a.stale, a.node), (b.id, b.lookups, b.stale, b.node));
+            }
+            // The journal stays readable wherever its last frame is truncated.
+            ns.intern(&ns.root(), &Bytes::from_static(b"late"), &file("late", "1"), seen());
+            journal.commit().expect("commit");
+            let longer = contents(&kept);
+            let cut = longer.len() - cut.min(longer.len() - whole.len() - 1) - 1;
+            if longer.starts_with(&whole) {
+                prop_assert_eq!(parse(&longer[..cut]).expect("parse a truncated journal").inodes.len(), ns.all().len() - 1);
+            }
+        }
+
+        #[test]
+        fn garbage_is_refused_without_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+            let _ = parse(&bytes);
+            let frame = [&(bytes.len() as u32).to_le_bytes(), &bytes[..], &(!(bytes.len() as u32)).to_le_bytes()].concat();
+            let _ = parse(&[&MAGIC[..], &FORMAT.to_le_bytes(), &bytes].concat());
+            let _ = parse(&[&MAGIC[..], &FORMAT.to_le_bytes(), &frame].concat());
+        }
+    }
+
+    /// Parses a journal that consists of a snapshot followed by `records`.
+    fn with_records(records: &[u8]) -> Result<state::Checkpoint> {
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+        journal.renew(|| ns.snapshot()).expect("renew");
+        let length = records.len() as u32;
+        parse(&[&contents(&kept), &length.to_le_bytes()[..], records, &(!length).to_le_bytes()].concat())
+    }
+
+    #[test]
+    fn optional_records_and_trailing_bytes_are_ignored() {
+        let record = |kind: u8, content: &[u8]| [&[kind][..], &(content.len() as u32).to_le_bytes(), content].concat();
+        let plain = with_records(&[]).expect("parse");
+        assert_eq!(with_records(&record(200, b"what is this")).expect("skip an optional record"), plain);
+        assert_eq!(with_records(&record(CLEAN, &[7; 24])).expect("ignore trailing bytes"), plain);
+        assert!(with_records(&record(50, b"what is this")).is_err_and(|e| e.is(Kind::Corrupt)));
+        assert!(with_records(&record(CLEAN, &[7; 4])).is_err_and(|e| e.is(Kind::Corrupt)));
+        assert!(with_records(&record(200, b"what is this")[..9]).is_err_and(|e| e.is(Kind::Corrupt)));
+    }
+
+    #[test]
+    fn a_renewed_journal_supersedes_the_old_file() {
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+        let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
+        journal.commit().expect("commit");
+        let old = kept.lock().take();
+        journal.renew(|| ns.snapshot()).expect("renew");
+        assert!(read(&old.expect("journal file")).is_err_and(|e| e.to_string().contains("another file")));
+        ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), seen());
+        journal.commit().expect("commit");
+        assert_eq!(parse(&contents(&kept)).expect("parse").inodes, ns.checkpoint().inodes);
+    }
+
+    #[test]
+    fn children_of_a_forgotten_directory_are_restored() {
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+        let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
+        let f = ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), seen()).0;
+        ns.forget(d.id, 1);
+        journal.commit().expect("commit");
+        let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Versions).expect("restore");
+        assert_eq!(back.get(f.id).expect("restored inode").locator(), f.locator());
+        // The restored namespace can itself be checkpointed and restored.
+        assert!(Namespace::restore(&back.checkpoint(), InodeMode::Versions).expect("restore").get(f.id).is_some());
+    }
+
+    #[test]
+    fn renamed_inodes_are_restored_with_their_paths_and_locators() {
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Follow { paths: true });
+        let root = ns.root();
+        let name = |n: &'static str| Bytes::from_static(n.as_bytes());
+        let numbered = |locator: &str, fileid, nlink| {
+            let mut node = file(locator, "1");
+            (node.attr.fileid, node.attr.nlink) = (fileid, nlink);
+            node
+        };
+        let f = ns.intern(&root, &name("f"), &numbered("/f", 7, 1), seen()).0;
+        let old = ns.intern(&root, &name("g"), &numbered("/g", 8, 1), seen()).0;
+        // Move one file into a newer directory. Rename a second file over a third, then add a hard
+        // link to it.
+        let d = ns.intern(&root, &name("d"), &dir("/d"), seen()).0;
+        let e = ns.intern(&d, &name("e"), &numbered("/d/e", 9, 1), seen()).0;
+        ns.renamed((&root, b"f"), (&d, &name("f")), name("/d/f"));
+        ns.renamed((&root, b"g"), (&d, &name("e")), name("/d/e"));
+        ns.intern(&root, &name("link"), &numbered("/link", 8, 2), seen());
+        ns.refresh(&old, &numbered("/d/e", 8, 2), seen());
+        ns.intern(&root, &name("link"), &numbered("/link", 8, 2), seen());
+        ns.renamed((&root, b"d"), (&root, &name("h")), name("/h"));
+        journal.commit().expect("commit");
+        let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Follow { paths: true })
+            .expect("restore");
+        assert_eq!(back.checkpoint(), ns.checkpoint());
+        let again = |id| back.get(id).expect("restored inode");
+        assert_eq!((again(f.id).path(), again(f.id).locator()), ("/h/f".into(), name("/h/f")));
+        assert_eq!((again(old.id).path(), again(old.id).locator()), ("/h/e".into(), name("/h/e")));
+        assert!(again(e.id).is_nameless() && !again(e.id).is_lost());
+        assert_eq!(back.child(&again(d.id), b"f").map(|i| i.id), Some(f.id));
+        // Once its directory is forgotten, the location of a file is no longer valid.
+        ns.forget(d.id, 1);
+        journal.commit().expect("commit");
+        let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Follow { paths: true })
+            .expect("restore");
+        assert!(back.get(f.id).expect("restored inode").is_lost());
+    }
+
+    #[test]
+    fn replay_yields_the_latest_open_files_and_locks() {
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Follow { paths: true });
+        let handle = |fh| state::Handle { fh, node: 1, flags: 2, by: 3, direct: true, unique: fh, dirty_file: 0 };
+        let locks = |owner, held: usize| {
+            let range = efc_proto::control::LockRange { start: 0, end: 9, exclusive: true };
+            let state = efc_proto::control::LockState { owner, held: vec![range; held], ..Default::default() };
+            state::Locks { state: Some(state), handles: vec![owner], descriptor: 3, inode: owner }
+        };
+        let renamed = |node| state::SillyRenamed { node, dir: "/".into(), name: format!("p{node}").into() };
+        (1..4).for_each(|fh| journal.opened(&handle(fh)));
+        journal.closed(2);
+        (1..3).for_each(|owner| journal.locks(&locks(owner, 1)));
+        journal.locks(&locks(1, 0));
+        (5..7).for_each(|node| journal.silly_renamed(&renamed(node)));
+        journal.unused(5);
+        journal.commit().expect("commit");
+        let c = parse(&contents(&kept)).expect("parse");
+        assert_eq!(c.handles, [handle(1), handle(3)]);
+        assert_eq!((c.silly_renamed.clone(), c.locks.clone()), (vec![renamed(6)], vec![locks(2, 1)]));
+        let whole = state::Checkpoint { inodes: ns.checkpoint().inodes, ..c.clone() };
+        journal.renew(|| Snapshot { whole, nodes: Box::new(std::iter::empty()) }).expect("renew");
+        assert_eq!(parse(&contents(&kept)).expect("parse"), c);
+    }
+
+    #[test]
+    fn a_failed_commit_keeps_its_records() {
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+        ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen());
+        let full = File::options().write(true).open("/dev/full").expect("open");
+        let healthy = std::mem::replace(&mut journal.log.lock().file, full);
+        journal.commit().expect_err("no space");
+        journal.log.lock().file = healthy;
+        journal.commit().expect("commit");
+        assert_eq!(parse(&contents(&kept)).expect("parse").inodes, ns.checkpoint().inodes);
+    }
+}

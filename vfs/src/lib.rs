@@ -1,0 +1,38 @@
+//! The file system of one source, as a library that knows nothing of FUSE.
+//!
+//! [`Vfs::new`] builds it from a [`Config`], an [`Origin`] and a [`Cluster`]. Each operation is a
+//! method that returns an [`Answer`]. A user with its own cache implements [`Downstream`], and a
+//! user that outlives its process implements [`Keeper`].
+//!
+//! Each of these modules uses only those below it:
+//!
+//! - `ops` takes the leases for an operation, calls the other modules and handles recalls.
+//! - [`read`] fetches file data, and [`pending`] stages changes to object stores.
+//! - [`lease`] tracks what may be cached and changed, and [`volumes`] enforces quotas.
+//! - [`inodes`] maps node ids to names and attributes.
+//! - [`journal`] records what a successor needs.
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+mod attr;
+mod config;
+mod downstream;
+pub mod inodes;
+pub mod journal;
+mod keeper;
+pub mod lease;
+mod lock;
+mod ops;
+pub mod pending;
+pub mod read;
+mod types;
+pub mod volumes;
+
+pub use attr::Ownership;
+pub use config::{Cluster, Config, MemoryShares, Origin};
+pub use downstream::{Abilities, Downstream, Locking, Notification};
+pub use keeper::{Failover, InheritedSource, Keeper, SourceItem};
+pub use lock::Descriptor;
+pub use ops::{Answer, Dirty, Vfs};
+pub use read::{Buffers, ReadTarget};
+pub use types::*;

@@ -1,0 +1,105 @@
+//! Delivers the result of an operation in the order that keeps a downstream cache correct.
+//!
+//! An operation commits the journal first, so that a successor knows every id that the caller
+//! knows. The caller then gets the result. The lease guards are dropped last. Giving up a lease
+//! waits for its guards, so the invalidation that follows covers whatever the caller has cached.
+
+use super::freshness::RequestGuards;
+use super::{FsCore, inline};
+use efc_common::{Error, Kind, Result};
+use futures::FutureExt;
+use futures::future::{BoxFuture, OptionFuture};
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// A result together with the guards that must outlive its delivery.
+pub(super) struct Held<T> {
+    pub(super) value: T,
+    pub(super) guards: RequestGuards,
+    /// Runs after the delivery, and before the guards are dropped.
+    pub(super) afterwards: Option<BoxFuture<'static, ()>>,
+}
+
+impl<T> Held<T> {
+    pub(super) fn new(value: T, guards: RequestGuards) -> Held<T> {
+        Held { value, guards, afterwards: None }
+    }
+}
+
+/// The result of an operation, which is either at hand or needs a wait.
+///
+/// A caller with a [`Downstream`](crate::Downstream) cache must fill that cache inside
+/// [`Answer::deliver`]. Other callers can simply `await` the answer. Either way, an operation that
+/// has started runs to its end unless the file system stops.
+#[must_use = "an operation does nothing until its answer is delivered or awaited"]
+pub struct Answer<T>(State<T>);
+
+enum State<T> {
+    Now(Result<(T, RequestGuards)>),
+    Later(Arc<FsCore>, BoxFuture<'static, Result<Held<T>>>),
+}
+
+impl<T: Send + 'static> Answer<T> {
+    /// Calls `reply` with the result, and never blocks. `reply` runs on this thread unless the
+    /// operation has to wait. It is dropped without a call if the file system stops first.
+    ///
+    /// No recall can invalidate the result before `reply` returns.
+    pub fn deliver(self, reply: impl FnOnce(Result<T>) + Send + 'static) {
+        match self.0 {
+            State::Now(Ok((value, _guards))) => reply(Ok(value)),
+            State::Now(Err(e)) => reply(Err(e)),
+            State::Later(core, work) => {
+                let work = async move {
+                    match work.await {
+                        Ok(Held { value, guards: _guards, afterwards }) => {
+                            reply(Ok(value));
+                            OptionFuture::from(afterwards).await;
+                        }
+                        Err(e) => reply(Err(e)),
+                    }
+                };
+                let _entered = core.runtime.enter();
+                inline::start(work.boxed(), &core.runtime, &core.parts.tasks);
+            }
+        }
+    }
+
+    pub(super) fn now(value: T, guards: RequestGuards) -> Answer<T> {
+        Answer(State::Now(Ok((value, guards))))
+    }
+
+    /// Returns a result that depends on no lease.
+    pub(super) fn unguarded(value: T) -> Answer<T> {
+        Answer::now(value, RequestGuards::none())
+    }
+
+    pub(super) fn failed(e: Error) -> Answer<T> {
+        Answer(State::Now(Err(e)))
+    }
+
+    pub(super) fn later<F>(core: &Arc<FsCore>, work: impl FnOnce(Arc<FsCore>) -> F) -> Answer<T>
+    where
+        F: Future<Output = Result<Held<T>>> + Send + 'static,
+    {
+        Answer(State::Later(core.clone(), work(core.clone()).boxed()))
+    }
+
+    /// Completes the operation as a part of another one, which then owns the guards.
+    pub(super) async fn held(self) -> Result<Held<T>> {
+        match self.0 {
+            State::Now(result) => result.map(|(value, guards)| Held::new(value, guards)),
+            State::Later(_, work) => work.await,
+        }
+    }
+}
+
+impl<T: Send + 'static> IntoFuture for Answer<T> {
+    type Output = Result<T>;
+    type IntoFuture = BoxFuture<'static, Result<T>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let (reply, result) = oneshot::channel();
+        self.deliver(|result| drop(reply.send(result)));
+        result.map(|r| r.unwrap_or_else(|_| Err(Error::new(Kind::Cancelled, "the file system has stopped")))).boxed()
+    }
+}

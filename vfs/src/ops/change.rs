@@ -1,0 +1,573 @@
+//! Implements the operations that change names and attributes on read-write mounts.
+//!
+//! Each operation acquires its lease guards and applies the change at the origin. It then records
+//! the result in the namespace and invalidates the affected listings. A guard keeps a lease from
+//! passing to another mount, so the operation returns its guards for the caller to hold until the
+//! reply is written.
+//!
+//! The kernel resends unanswered requests when a new mount process takes over. A [`TrackedRequest`]
+//! is *in doubt* if the previous process may already have applied it. Such a request skips any
+//! check that would fail if the first attempt had succeeded.
+
+use super::FsCore;
+use super::failover::TrackedRequest;
+use super::freshness::{LeaseContext, RequestGuards};
+use super::open::Opening;
+use super::quota::ONE_FILE;
+use super::removed::remove_silly_renamed;
+use super::replaced::gone;
+use crate::inodes::{Inode, ROOT_ID};
+use crate::pending::{Ahead, split};
+use crate::{AttrOut, CreateOut, EntryOut};
+use bytes::Bytes;
+use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode};
+use efc_common::amount::Amount;
+use efc_common::lease::LeaseSpec;
+use efc_common::node::{FileKind, Node};
+use efc_common::{Error, Kind, Result};
+use efc_proto::state::attempt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+/// How long to hold the leases while the kernel repeats a lookup. If another mount changes the name
+/// again before that lookup, the application gets ESTALE.
+const RELOOKUP_GRACE: Duration = Duration::from_millis(20);
+
+/// A name in a directory.
+pub(super) struct NameInDir {
+    pub(super) dir: Arc<Inode>,
+    pub(super) name: Bytes,
+}
+
+impl FsCore {
+    /// Adds a newly created or found node to the namespace and builds its entry for the kernel.
+    fn add_entry(&self, guards: &RequestGuards, at: &NameInDir, node: &Node) -> (Arc<Inode>, EntryOut) {
+        if let Some(state) = &at.dir.dir {
+            state.created(&at.name);
+        }
+        self.entry(guards, &at.dir, (&at.name, node), guards.freshness.seen())
+    }
+
+    /// Acquires the guards for adding a name.
+    async fn guard_new_name(&self, at: &NameInDir) -> Result<RequestGuards> {
+        self.acquire(&[], &|b| Ok(vec![self.names_lease(b, &at.dir)?])).await
+    }
+
+    /// Invalidates a directory's listing and attributes after an attempt to change its names. An
+    /// error leaves the outcome unknown, so it also invalidates the individually cached names.
+    fn dir_changed<T>(&self, dir: &Inode, outcome: &Result<T>) {
+        self.parts.directories.changed(dir);
+        if let (Err(_), Some(state)) = (outcome, &dir.dir) {
+            state.forget_names();
+        }
+        if let (Ok(_), Some(state)) = (outcome, self.bucket_dir(dir)) {
+            state.times.lock().touch();
+        }
+        dir.expire();
+    }
+
+    /// Handles MKNOD, MKDIR and SYMLINK.
+    pub(super) async fn create_node(
+        &self,
+        at: NameInDir,
+        new: NewNode,
+        request: TrackedRequest,
+    ) -> Result<(EntryOut, RequestGuards)> {
+        self.upload_ahead(Ahead::Large, None).await?;
+        self.ensure_root(&at.dir).await?;
+        let guards = self.guard_new_name(&at).await?;
+        if !request.is_in_doubt() && self.needs_lookup_first() && self.is_taken(&at, &guards).await? {
+            return Err(already_exists());
+        }
+        let reservation = self.reserve_entry(&at.dir).await?;
+        let tree = request.begin(self, None)?;
+        let made = guards.while_valid(tree.create(&at.dir.locator(), &at.name, &new)).await;
+        self.dir_changed(&at.dir, &made);
+        let mut node = made?;
+        reservation.commit(ONE_FILE);
+        if new.kind == NewKind::File && tree.stages_changes() {
+            // A new object is normally uploaded on close, but MKNOD does not open the file.
+            let file = tree.open(&node.locator, true).await?;
+            node = guards.while_valid(file.sync(false)).await?;
+        }
+        Ok((self.add_entry(&guards, &at, &node).1, guards))
+    }
+
+    /// Creates the mounted directory of a bucket if it does not exist yet.
+    ///
+    /// Creating the first file would create the directory implicitly, but mounts of its ancestors
+    /// would keep their old listings. Taking exclusive leases on the ancestors makes those mounts
+    /// invalidate their listings.
+    async fn ensure_root(&self, dir: &Inode) -> Result<()> {
+        let Some(leasing) = self.leasing.as_ref().filter(|_| dir.id == ROOT_ID && self.stages_writes()) else {
+            return Ok(());
+        };
+        let make = async || {
+            let mut wants = Vec::new();
+            let mut below = dir.locator();
+            while !below.is_empty() {
+                let (above, name) = split(&below);
+                match self.parts.source.lookup(&above, &name).await {
+                    Err(e) if e.is(Kind::NotFound) => wants.push(LeaseSpec::change(leasing.key_of(&above)?)),
+                    // The access key may be restricted to the mounted directory.
+                    Err(e) if !e.is(Kind::PermissionDenied) => return Err(e),
+                    _ => break,
+                }
+                below = above;
+            }
+            if wants.is_empty() {
+                return Ok(());
+            }
+            self.wait_for_leases(leasing, wants).await?.while_valid(self.tree()?.keep_root()).await
+        };
+        self.root_exists.get_or_try_init(make).await.copied()
+    }
+
+    /// Returns whether a name must be looked up before it is created or removed.
+    ///
+    /// An object store cannot report EEXIST or ENOENT here. It sees a new file only on close, and
+    /// does not say whether a deleted object existed. A lookup fills that gap, but is reliable only
+    /// while a lease keeps other mounts from changing the name.
+    fn needs_lookup_first(&self) -> bool {
+        self.leasing.is_some() && self.stages_writes()
+    }
+
+    async fn is_taken(&self, at: &NameInDir, guards: &RequestGuards) -> Result<bool> {
+        Ok(self.parts.directories.find(&at.dir, &at.name, guards.freshness).await?.node.is_some())
+    }
+
+    /// Returns whether an object store already has the file that is about to be created. Other
+    /// origins detect the conflict themselves.
+    ///
+    /// Without leases, this bypasses the cache, which may be as old as the `ttl`. Another client's
+    /// file must not be mistaken for a new one.
+    async fn object_exists(&self, at: &NameInDir, guards: &RequestGuards) -> Result<bool> {
+        if self.needs_lookup_first() {
+            return self.is_taken(at, guards).await;
+        }
+        if !self.stages_writes() {
+            return Ok(false);
+        }
+        match self.parts.source.lookup(&at.dir.locator(), &at.name).await {
+            Err(e) if e.is(Kind::NotFound) => Ok(false),
+            found => found.map(|_| true),
+        }
+    }
+
+    /// Handles CREATE, which creates a file and opens it.
+    ///
+    /// The kernel sends CREATE when it assumes that the name is free, and does not check the
+    /// permissions of the returned file. An existing file must therefore not be opened here.
+    /// Returning ESTALE makes the kernel look the name up, check permissions and open the file
+    /// normally.
+    pub(super) async fn create(
+        &self,
+        at: NameInDir,
+        new: NewNode,
+        how: Opening,
+        request: TrackedRequest,
+    ) -> Result<(CreateOut, RequestGuards)> {
+        self.ensure_root(&at.dir).await?;
+        let guards = self.guard_create(&at).await?;
+        let must_be_new = how.flags & libc::O_EXCL != 0;
+        let sure = !(request.is_in_doubt() && must_be_new);
+        let is_taken = sure && self.object_exists(&at, &guards).await?;
+        let reservation = self.reserve_entry(&at.dir).await?;
+        let tree = request.begin(self, None)?;
+        let made = match is_taken {
+            true => Err(already_exists()),
+            false => guards.while_valid(tree.create(&at.dir.locator(), &at.name, &new)).await,
+        };
+        self.dir_changed(&at.dir, &made);
+        if made.is_ok() {
+            reservation.commit(ONE_FILE);
+        }
+        let mut node = match made {
+            Err(e) if e.is(Kind::AlreadyExists) && !must_be_new => {
+                let there = match request.is_in_doubt() {
+                    true => Some(self.parts.source.lookup(&at.dir.locator(), &at.name).await?),
+                    false => None,
+                };
+                match there.filter(|node| matches_new_file(node, &new)) {
+                    Some(node) => node,
+                    None => return Err(self.retry_lookup(&at.dir, guards)),
+                }
+            }
+            other => other?,
+        };
+        if node.attr.kind != FileKind::File {
+            return Err(already_exists());
+        }
+        // The creator gets the requested access even if the new file's mode forbids it.
+        let write = how.writes();
+        let file = tree.open(&node.locator, write).await?;
+        if !write && let Some(made) = file.close().await? {
+            // A read-only handle does not flush when it is closed, so the call above flushed the
+            // new file right away.
+            node = made;
+        }
+        let (inode, mut entry) = self.add_entry(&guards, &at, &node);
+        let how = Opening { direct: self.is_direct(&inode, how, false), ..how };
+        if how.reads_directly() {
+            entry.attr_ttl = Duration::ZERO;
+        }
+        let file = self.files.share(inode.id, write).unwrap_or(file);
+        Ok((CreateOut { entry, open: self.register_handle(&inode, how, file) }, guards))
+    }
+
+    /// Returns an ESTALE error, which makes the kernel repeat its lookup and retry once. `guards`
+    /// are held briefly, so that no other mount changes `dir` before the retry.
+    fn retry_lookup(&self, dir: &Inode, guards: RequestGuards) -> Error {
+        self.parts.directories.forget(dir);
+        self.parts.tasks.spawn(async move {
+            tokio::time::sleep(RELOOKUP_GRACE).await;
+            drop(guards);
+        });
+        Error::new(Kind::Stale, "the file has changed at the origin since it was looked up")
+    }
+
+    /// Verifies that the kernel based its permission check on the current name, owner and mode of
+    /// `inode`. Changes made outside EFC or without leases can otherwise go unnoticed for the
+    /// `ttl`.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Stale`] if any of them has changed, which makes the kernel check again.
+    pub(super) async fn check_permissions(&self, inode: &Arc<Inode>, guards: &RequestGuards) -> Result<()> {
+        let permissions = || {
+            let attr = inode.attr();
+            (attr.mode, attr.uid, attr.gid)
+        };
+        let before = permissions();
+        if self.revalidate(inode, guards.freshness).await? && permissions() == before {
+            return Ok(());
+        }
+        let dir = inode.dentry().map_or_else(|| inode.clone(), |d| d.parent);
+        Err(self.retry_lookup(&dir, RequestGuards::none()))
+    }
+
+    /// Runs [`FsCore::check_permissions`] on a sticky directory and its entry, if the mount has no
+    /// leases. The right to remove or replace the entry depends on the owners of both.
+    async fn check_sticky(&self, at: &NameInDir, guards: &RequestGuards) -> Result<()> {
+        if self.leasing.is_some() || at.dir.attr().mode.is_none_or(|mode| mode & libc::S_ISVTX == 0) {
+            return Ok(());
+        }
+        self.check_permissions(&at.dir, guards).await?;
+        match self.parts.namespace.child(&at.dir, &at.name) {
+            Some(inode) => self.check_permissions(&inode, guards).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Handles LINK.
+    pub(super) async fn link(
+        &self,
+        inode: &Arc<Inode>,
+        at: NameInDir,
+        request: TrackedRequest,
+    ) -> Result<(EntryOut, RequestGuards)> {
+        let needs = |b: &LeaseContext| {
+            let mut wants = self.inode_leases(b, inode)?;
+            wants.push(self.names_lease(b, &at.dir)?);
+            Ok(wants)
+        };
+        self.check_same_volume(inode, &at.dir)?;
+        let guards = self.acquire(std::slice::from_ref(inode), &needs).await?;
+        let change = inode.begin_change();
+        let (file, dir) = (inode.locator(), at.dir.locator());
+        let linked = guards.while_valid(request.begin(self, None)?.link(&file, &dir, &at.name)).await;
+        self.dir_changed(&at.dir, &linked);
+        let node = linked?;
+        change.finish(node.clone(), guards.freshness.ttl);
+        self.parts.namespace.note_links(inode, &node.attr);
+        let entry = self.add_entry(&guards, &at, &node).1;
+        if self.leasing.is_some() {
+            // A hard-linked file has its own lease key, so the old lease no longer covers it.
+            inode.invalidate();
+        }
+        Ok((entry, guards))
+    }
+
+    /// Returns the leases needed to change both a name and the node that it refers to.
+    fn entry_leases(&self, b: &LeaseContext, at: &NameInDir) -> Result<Vec<LeaseSpec>> {
+        let mut wants = self.child_leases(b, &at.dir, &at.name)?;
+        wants.push(self.names_lease(b, &at.dir)?);
+        Ok(wants)
+    }
+
+    async fn guard_name_change(&self, at: &NameInDir) -> Result<RequestGuards> {
+        self.acquire(&self.file_at(&at.dir, &at.name), &|b| self.entry_leases(b, at)).await
+    }
+
+    /// Acquires the guards for creating and opening a file.
+    async fn guard_create(&self, at: &NameInDir) -> Result<RequestGuards> {
+        let needs = |b: &LeaseContext| {
+            let mut wants = self.entry_leases(b, at)?;
+            wants.extend(b.open_lease_at(&self.parts.namespace, &at.dir, &at.name));
+            Ok(wants)
+        };
+        self.acquire(&self.file_at(&at.dir, &at.name), &needs).await
+    }
+
+    /// Acquires the guards for removing a file, which other mounts may have open.
+    async fn guard_unlink(&self, at: &NameInDir) -> Result<RequestGuards> {
+        let needs = |b: &LeaseContext| {
+            let mut wants = self.entry_leases(b, at)?;
+            wants.extend(b.unlink_lease(&self.parts.namespace, &at.dir, &at.name));
+            Ok(wants)
+        };
+        self.acquire(&self.file_at(&at.dir, &at.name), &needs).await
+    }
+
+    async fn guard_rename(&self, from: &NameInDir, to: &NameInDir) -> Result<RequestGuards> {
+        let needs = |b: &LeaseContext| {
+            let mut wants = Vec::new();
+            for at in [from, to] {
+                wants.push(self.names_lease(b, &at.dir)?);
+                wants.extend(self.child_leases(b, &at.dir, &at.name)?);
+                wants.extend(self.subtree_leases(b, &at.dir, &at.name)?);
+            }
+            wants.extend(b.unlink_lease(&self.parts.namespace, &to.dir, &to.name));
+            Ok(wants)
+        };
+        let mut files = self.file_at(&from.dir, &from.name);
+        files.extend(self.file_at(&to.dir, &to.name));
+        self.acquire(&files, &needs).await
+    }
+
+    /// Handles UNLINK and RMDIR.
+    pub(super) async fn remove(
+        &self,
+        at: NameInDir,
+        directory: bool,
+        request: TrackedRequest,
+    ) -> Result<((), RequestGuards)> {
+        self.upload_ahead(Ahead::Large, Some((&at.dir, &at.name))).await?;
+        let guards = if directory { self.guard_name_change(&at).await? } else { self.guard_unlink(&at).await? };
+        if !request.is_in_doubt() && self.needs_lookup_first() && !self.is_taken(&at, &guards).await? {
+            return Err(Error::new(Kind::NotFound, "the name no longer exists"));
+        }
+        if !request.is_in_doubt() {
+            self.check_sticky(&at, &guards).await?;
+        }
+        if directory {
+            self.check_no_volume(&at)?;
+        }
+        let freed = self.freed_usage_at(&at);
+        let known = self.parts.namespace.child(&at.dir, &at.name);
+        let open = known.as_ref().filter(|i| !directory && self.files.is_open(i.id));
+        if let Some(inode) = open {
+            self.keep_file(inode.id);
+        }
+        let tree = request.begin(self, None)?;
+        let removed = match open {
+            Some(inode) if !tree.keeps_removed() && inode.attr().nlink < 2 => {
+                self.silly_rename(&tree, &guards, &at, inode).await
+            }
+            _ => guards.while_valid(tree.remove(&at.dir.locator(), &at.name, directory)).await,
+        };
+        let removed = match removed {
+            Err(e) if directory && e.is(Kind::NotEmpty) && self.needs_silly_rename() => {
+                match self.clear_hidden(&tree, &at).await {
+                    Ok(true) => guards.while_valid(tree.remove(&at.dir.locator(), &at.name, directory)).await,
+                    _ => Err(e),
+                }
+            }
+            other => other,
+        };
+        self.dir_changed(&at.dir, &removed);
+        match removed {
+            // The previous mount process already moved the open file to a hidden name (a silly
+            // rename).
+            Err(e) if e.is(Kind::NotFound) && request.is_in_doubt() => {}
+            Err(e) if e.is(Kind::Stale) && self.parts.directories.is_removed(&at.dir).await => {
+                return Err(Error::new(Kind::NotFound, "another client has removed the directory").caused_by(e));
+            }
+            other => other?,
+        }
+        self.credit_removal(&at.dir, freed);
+        let gone = self.parts.namespace.removed(&at.dir, &at.name, |dir, name| tree.child(dir, name));
+        if let Some(inode) = gone {
+            // The link count and ctime have changed, and the lease key may have changed too.
+            inode.invalidate();
+        }
+        Ok(((), guards))
+    }
+
+    /// Handles RENAME.
+    pub(super) async fn rename(
+        &self,
+        from: NameInDir,
+        to: NameInDir,
+        mode: RenameMode,
+        request: TrackedRequest,
+    ) -> Result<((), RequestGuards)> {
+        self.upload_ahead(Ahead::All, Some((&from.dir, &from.name))).await?;
+        if self.was_renamed(&request) {
+            let guards = self.guard_rename(&from, &to).await?;
+            self.dir_changed(&from.dir, &Ok(()));
+            self.dir_changed(&to.dir, &Ok(()));
+            return Ok(((), guards));
+        }
+        self.check_one_volume(&from, &to)?;
+        let _prepared = self.prepare_rename(&from, &to).await;
+        let (guards, has_parents) = match self.guard_subtrees(&from, &to).await? {
+            Some(guards) => (guards, false),
+            None => (self.guard_rename(&from, &to).await?, true),
+        };
+        let replaced = if mode == RenameMode::Replace { self.freed_usage_at(&to) } else { Amount::ZERO };
+        if !request.is_in_doubt() {
+            self.check_sticky(&from, &guards).await?;
+            self.check_sticky(&to, &guards).await?;
+        }
+        let (from_dir, to_dir) = (from.dir.locator(), to.dir.locator());
+        let target = self.parts.namespace.child(&to.dir, &to.name);
+        if let Some(t) = target.as_ref().filter(|_| mode == RenameMode::Replace) {
+            self.keep_file(t.id);
+        }
+        let moved = self.parts.namespace.child(&from.dir, &from.name).filter(|i| i.dir.is_some()).map(|i| i.locator());
+        let tree = self.begin_rename(&request, (&from, &to), mode)?;
+        let kept = match &target {
+            Some(t) if mode == RenameMode::Replace && !tree.keeps_removed() && self.files.is_open(t.id) => {
+                self.keep_replaced(&tree, &guards, t, &to_dir).await?
+            }
+            _ => None,
+        };
+        let enter = |node: &Node| {
+            // Do this first, so that a lookup in flight cannot cache the old name again.
+            self.parts.directories.changed(&from.dir);
+            if let Some(state) = &to.dir.dir {
+                state.created(&to.name);
+            }
+            if mode != RenameMode::Exchange {
+                self.parts.namespace.renamed((&from.dir, &from.name), (&to.dir, &to.name), node.locator.clone());
+            }
+        };
+        let renamed = tree.rename_then((&from_dir, &from.name), (&to_dir, &to.name), mode, moved.is_some(), &enter);
+        let renamed = guards.while_valid(renamed).await;
+        if !has_parents {
+            self.add_parent_guards(&guards, &from, &to).await;
+        }
+        self.dir_changed(&from.dir, &renamed);
+        self.dir_changed(&to.dir, &renamed);
+        let node = match (renamed, kept, &target) {
+            (Ok(node), Some(hidden), Some(t)) => {
+                self.finish_silly_rename(&tree, t, &hidden, true).await?;
+                node
+            }
+            (Err(e), Some(hidden), Some(t)) => {
+                // The rename failed, so the open target does not need the hidden link that
+                // `keep_replaced` added. If the removal fails, the link stays until the last close.
+                let _ = remove_silly_renamed(&tree, &hidden).await;
+                let _ = self.finish_silly_rename(&tree, t, &hidden, false).await;
+                return Err(e);
+            }
+            (outcome, ..) => outcome?,
+        };
+        self.credit_removal(&to.dir, replaced);
+        if mode == RenameMode::Exchange {
+            let back = self.parts.source.lookup(&from_dir, &from.name).await?;
+            self.parts.namespace.exchanged((&from.dir, &from.name, back.locator), (&to.dir, &to.name, node.locator));
+        } else if let Some(moved) = moved {
+            self.announce_rename(moved, node.locator, (&to.dir, &to.name)).await;
+        }
+        self.invalidate_renamed(target, &to);
+        Ok(((), guards))
+    }
+
+    /// Invalidates the attributes of a rename's previous target and of the node that is now at
+    /// `to`.
+    fn invalidate_renamed(&self, target: Option<Arc<Inode>>, to: &NameInDir) {
+        if let Some(t) = target {
+            t.invalidate();
+        }
+        if let Some(moved) = self.parts.namespace.child(&to.dir, &to.name) {
+            // A rename updates the ctime, and therefore the version.
+            moved.invalidate();
+        }
+    }
+
+    /// Records a rename attempt for failover and returns the tree to run it on.
+    ///
+    /// [`FsCore::was_renamed`] detects renames that were complete when this process took over. An
+    /// attempt by the previous process can still reach the origin later, so such a request remains
+    /// in doubt.
+    fn begin_rename(
+        &self,
+        request: &TrackedRequest,
+        (from, to): (&NameInDir, &NameInDir),
+        mode: RenameMode,
+    ) -> Result<DynTree> {
+        let moved = self.parts.namespace.child(&from.dir, &from.name);
+        let what = attempt::Rename {
+            from: from.dir.id,
+            name: from.name.clone(),
+            to: to.dir.id,
+            new_name: to.name.clone(),
+            fileid: moved.map_or(0, |i| i.attr().fileid),
+            exchange: mode == RenameMode::Exchange,
+        };
+        request.begin(self, Some(attempt::What::Rename(what)))
+    }
+
+    /// Handles SETATTR.
+    pub(super) async fn set_attr(
+        &self,
+        inode: &Arc<Inode>,
+        change: Change,
+        fh: Option<u64>,
+        request: TrackedRequest,
+    ) -> Result<(AttrOut, RequestGuards)> {
+        if change == Change::default() {
+            return self.getattr(inode).await;
+        }
+        self.ensure_root(inode).await?;
+        let (active, waits) = (inode.active(), usize::from(change.size.is_some()));
+        active.waiting_resizes.fetch_add(waits, SeqCst);
+        self.page_activity.notify_waiters();
+        let guards = self.guard_change(inode).await;
+        active.waiting_resizes.fetch_sub(waits, SeqCst);
+        let guards = guards?;
+        fh.map_or(Ok(()), |fh| self.check_locks(fh))?;
+        let _content_lock = if change.size.is_some() { self.lock_content(inode).await } else { None };
+        let reservation = match change.size {
+            Some(size) => Some(self.reserve_growth(inode, inode.size(), size).await?),
+            None => None,
+        };
+        let tree = request.begin(self, None)?;
+        let guard = inode.begin_change();
+        let node = match self.files.direct(inode) {
+            Some(file) if needs_open_file(&change) || inode.is_nameless() => {
+                guards.while_valid(file.set_attr(&change)).await?
+            }
+            _ => guards.while_valid(tree.set_attr(&inode.locator(), &change)).await?,
+        };
+        if let Some(reservation) = reservation {
+            reservation.commit(&node);
+        }
+        if self.is_other_file(inode, &node) {
+            // The kernel's pages belong to the old file, so the inode must not take this version.
+            return gone();
+        }
+        guard.finish(node, guards.freshness.ttl);
+        if let Some(state) = self.bucket_dir(inode).filter(|_| change.mtime.is_some()) {
+            state.times.lock().reset();
+        }
+        Ok((self.attr_out(inode, &guards), guards))
+    }
+}
+
+/// Returns whether the previous mount process could have created `node` for the request `new`.
+fn matches_new_file(node: &Node, new: &NewNode) -> bool {
+    let (attr, mode) = (&node.attr, node.attr.mode.map(|mode| mode & 0o777));
+    attr.kind == FileKind::File && attr.size == 0 && attr.uid == Some(new.uid) && mode == Some(new.mode & 0o777)
+}
+
+fn already_exists() -> Error {
+    Error::new(Kind::AlreadyExists, "the name already exists")
+}
+
+/// Returns whether a change must go through the open file to stay ordered with its writes.
+fn needs_open_file(change: &Change) -> bool {
+    change.size.is_some() || change.mtime.is_some()
+}

@@ -1,0 +1,388 @@
+//! Caches directory listings and resolves names for LOOKUP and READDIR.
+//!
+//! A listing is an immutable snapshot of a directory. On a cache miss, listings of object stores
+//! come from the workers, which share them between mounts. Other listings (NAS, `file`) come from
+//! the origin.
+//!
+//! A read-write mount of an object store keeps a listing after its own changes. The *tree*, through
+//! which the mount writes to the origin, records those changes in an *overlay*. Applying the
+//! overlay to an older listing adds the changes that the listing missed.
+//!
+//! Object listings can lack modes, owners and symbolic link types. The mount fetches the missing
+//! attributes of an entry when its name is looked up. For read-only mounts, the workers have
+//! already fetched these attributes for most entries.
+
+use crate::inodes::listing::Listing;
+use crate::inodes::{DirState, Freshness, Inode, ROOT_ID, Seen};
+use crate::pending::RESERVED_PREFIX;
+use crate::read::source::DataSource;
+use bytes::Bytes;
+use efc_backend::tree::DynTree;
+use efc_common::node::{Entry, FileKind, Node};
+use efc_common::{Error, Kind, Result};
+use moka::sync::Cache;
+use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The minimum interval between two relistings of a directory that are triggered by stale files.
+const RELIST_PAUSE: Duration = Duration::from_secs(1);
+/// The maximum number of refreshed directories that are tracked individually.
+const REFRESHED_MAX: usize = 1024;
+
+/// The result of a lookup.
+pub(super) struct LookupResult {
+    /// The node, or `None` if the name does not exist.
+    pub(super) node: Option<Node>,
+    /// When the result was fetched and how long it is valid.
+    pub(super) seen: Seen,
+}
+
+/// The cache of directory listings.
+pub(super) struct Directories {
+    source: Arc<DataSource>,
+    tree: Option<DynTree>,
+    /// Listings by inode id. A resize replaces the whole cache. Every access holds the lock, so an
+    /// invalidation cannot go to one cache while lookups use the other.
+    cache: RwLock<Cache<u64, CachedListing>>,
+    ttl: Duration,
+    refreshed: Mutex<Vec<Refreshed>>,
+}
+
+/// Marks the listings of a directory that were fetched before `at` as stale.
+struct Refreshed {
+    locator: Bytes,
+    /// Whether descendants are included. This works only if locators are paths.
+    below: bool,
+    at: Instant,
+}
+
+impl Refreshed {
+    fn covers(&self, locator: &[u8]) -> bool {
+        if self.below { locator.starts_with(&self.locator) } else { locator == &self.locator[..] }
+    }
+}
+
+/// A listing and the locator (key, file handle or path) that it was fetched from. A rename can
+/// change a directory's locator.
+type CachedListing = (Bytes, Arc<Listing>);
+
+fn cache(bytes: u64) -> Cache<u64, CachedListing> {
+    let weigh = |_: &u64, (_, l): &CachedListing| u32::try_from(l.bytes() + 256).unwrap_or(u32::MAX);
+    Cache::builder().weigher(weigh).max_capacity(bytes).build()
+}
+
+impl Directories {
+    /// Creates a cache for up to `bytes` of listings, each valid for `ttl` after it was fetched.
+    /// `tree` is `None` on a read-only mount.
+    pub(super) fn new(source: Arc<DataSource>, tree: Option<DynTree>, bytes: u64, ttl: Duration) -> Self {
+        // A new mount must not use older listings that workers fetched for other mounts.
+        let begun = Refreshed { locator: Bytes::new(), below: true, at: Instant::now() };
+        // Only a tree that keeps changes in this process has anything to add to listings.
+        Directories {
+            source,
+            tree: tree.filter(|t| t.stages_changes()),
+            cache: RwLock::new(cache(bytes)),
+            ttl,
+            refreshed: Mutex::new(vec![begun]),
+        }
+    }
+
+    /// Sets the capacity in bytes. Changing it discards all cached listings.
+    pub(super) fn resize(&self, bytes: u64) {
+        let mut current = self.cache.write();
+        if current.policy().max_capacity() != Some(bytes) {
+            *current = cache(bytes);
+        }
+    }
+
+    /// Returns the unused capacity in bytes.
+    pub(super) fn free_bytes(&self) -> u64 {
+        let cache = self.cache.read();
+        cache.policy().max_capacity().unwrap_or_default().saturating_sub(cache.weighted_size())
+    }
+
+    /// Returns the cached listing if it is still valid, without applying the overlay.
+    fn cached(&self, dir: &Inode) -> Option<Arc<Listing>> {
+        let (locator, listing) = self.cache.read().get(&dir.id)?;
+        (locator == dir.locator() && self.is_valid(dir, listing.seen())).then_some(listing)
+    }
+
+    /// Returns whether a listing of `dir` has neither expired nor been invalidated.
+    pub(super) fn is_valid(&self, dir: &Inode, seen: Seen) -> bool {
+        let (current, asked) = (dir.locator(), seen.requested_at);
+        let replaced = self.tree.as_ref().and_then(|t| t.replaced(&current));
+        seen.fresh_until > Instant::now()
+            && replaced.is_none_or(|at| asked > at)
+            && self.refreshed(&current).is_none_or(|at| asked >= at)
+            && dir.dir.as_ref().is_some_and(|d| d.is_newer_than_changes(asked))
+    }
+
+    /// Returns the cached listing of a directory, even if it is stale.
+    pub(super) fn latest(&self, dir: &Inode) -> Option<Arc<Listing>> {
+        self.cache.read().get(&dir.id).map(|(_, listing)| listing)
+    }
+
+    /// Returns whether `name` is internal to EFC and must be hidden.
+    fn is_internal(&self, dir: &Inode, name: &[u8]) -> bool {
+        dir.id == ROOT_ID && name.starts_with(RESERVED_PREFIX) && self.source.shared_listing()
+    }
+
+    /// Applies this mount's own changes to a listing and removes internal names.
+    fn with_overlay(&self, dir: &Inode, listing: Arc<Listing>) -> Arc<Listing> {
+        let asked = listing.seen().requested_at;
+        let changes = self.tree.as_ref().map_or(Vec::new(), |t| t.overlay(&dir.locator(), asked));
+        let has_own = dir.id == ROOT_ID && listing.names().any(|name| self.is_internal(dir, &name));
+        if changes.is_empty() && !has_own {
+            return listing;
+        }
+        let changes: BTreeMap<Bytes, Option<Node>> = changes.into_iter().collect();
+        let kept = |e: &Entry| !changes.contains_key(&e.name) && !self.is_internal(dir, &e.name);
+        let mut entries: Vec<Entry> = listing.entries().filter(kept).collect();
+        entries.extend(changes.into_iter().filter_map(|(name, node)| Some(Entry { name, node: node? })));
+        Arc::new(Listing::new(entries, listing.version, listing.seen()))
+    }
+
+    /// Looks up a name in the overlay, falling back to `listing`.
+    fn find_in(&self, dir: &Inode, name: &[u8], listing: &Listing) -> LookupResult {
+        let (seen, listed) = (listing.seen(), listing.find(name).map(|e| e.node));
+        let node = match self.tree.as_ref().and_then(|t| t.find_overlay(&dir.locator(), name, seen.requested_at)) {
+            // If a file and a directory share a name, the directory keeps it and the file appears
+            // under another name.
+            Some(Some(ours)) if ours.attr.kind != FileKind::Directory => match listed {
+                Some(listed) if listed.attr.kind == FileKind::Directory => Some(listed),
+                _ => Some(ours),
+            },
+            Some(ours) => ours,
+            None => listed,
+        };
+        LookupResult { node: node.filter(|_| !self.is_internal(dir, name)), seen }
+    }
+
+    /// Looks up a name without I/O. Returns `None` if there is no valid listing or attributes are
+    /// missing.
+    pub(super) fn find_cached(&self, dir: &Inode, name: &[u8]) -> Option<LookupResult> {
+        let found = self.find_in(dir, name, &*self.cached(dir)?);
+        let node = match found.node {
+            Some(node) => Some(self.complete_now(node)?),
+            None => None,
+        };
+        Some(LookupResult { node, seen: found.seen })
+    }
+
+    /// Returns the cached listing with the overlay applied, if it is still valid.
+    pub(super) fn snapshot(&self, dir: &Inode) -> Option<Arc<Listing>> {
+        Some(self.with_overlay(dir, self.cached(dir)?))
+    }
+
+    /// Returns whether a listing requested at `asked` includes all known changes. Always false if
+    /// there is an overlay.
+    pub(super) fn is_current(&self, dir: &Inode, asked: Instant) -> bool {
+        self.tree.is_none() && dir.dir.as_ref().is_some_and(|d| d.is_newer_than_changes(asked))
+    }
+
+    /// Like [`Directories::complete_now`], for an entry of a snapshot that may lack this mount's
+    /// latest changes.
+    pub(super) fn complete_listed(&self, dir: &Inode, entry: Entry, seen: Seen) -> Option<Node> {
+        let ours = self.tree.as_ref().and_then(|t| t.find_overlay(&dir.locator(), &entry.name, seen.requested_at));
+        let is_dir = |node: &Node| node.attr.kind == FileKind::Directory;
+        let node = match ours {
+            Some(ours) => ours.filter(|ours| is_dir(ours) == is_dir(&entry.node))?,
+            None => entry.node,
+        };
+        self.complete_now(node)
+    }
+
+    /// Returns the node with all its attributes, or `None` if they have to be fetched by a lookup.
+    fn complete_now(&self, node: Node) -> Option<Node> {
+        match &self.tree {
+            Some(tree) => tree.complete_now(&node),
+            None => Some(node).filter(|node| !node.attr.partial),
+        }
+    }
+
+    async fn complete(&self, found: LookupResult) -> Result<LookupResult> {
+        let Some(node) = found.node else { return Ok(found) };
+        let whole = match &self.tree {
+            Some(tree) => tree.complete(node).await,
+            None => self.source.complete(node).await,
+        };
+        let node = match whole {
+            Ok(node) => Some(node),
+            Err(e) if e.is(Kind::NotFound) => None,
+            Err(e) => return Err(e),
+        };
+        Ok(LookupResult { node, seen: found.seen })
+    }
+
+    /// Returns a fresh listing with the overlay applied. Concurrent callers share one fetch.
+    ///
+    /// # Errors
+    /// Returns the error of the worker or origin, or [`Kind::Exhausted`] if the directory is too
+    /// large to list.
+    pub(super) async fn list(&self, dir: &Inode, freshness: Freshness) -> Result<Arc<Listing>> {
+        let listing = self.get_or_fetch(dir, freshness).await?;
+        Ok(self.with_overlay(dir, listing))
+    }
+
+    async fn get_or_fetch(&self, dir: &Inode, freshness: Freshness) -> Result<Arc<Listing>> {
+        let Some(state) = &dir.dir else {
+            return Err(Error::new(Kind::NotADirectory, "not a directory").with("path", dir.path()));
+        };
+        let leased = dir.locator();
+        let cached = || self.cached(dir).filter(|_| !freshness.ttl.is_zero());
+        if let Some(l) = cached() {
+            return Ok(l);
+        }
+        let _only_one = state.refresh.lock().await;
+        if let Some(l) = cached() {
+            return Ok(l);
+        }
+        // A rename of this directory or an ancestor deletes the old keys before it updates the
+        // locator. The listing is therefore valid only if no such rename overlapped it.
+        loop {
+            let begun = Instant::now();
+            if let Some(tree) = &self.tree {
+                tree.wait_for_renames(&dir.locator()).await;
+            }
+            let locator = dir.locator();
+            // The caller's lease does not cover the new location of a renamed directory.
+            let freshness = if locator == leased { freshness } else { Freshness::NONE };
+            let listing = self.fetch(dir, state, &locator, freshness).await;
+            if self.tree.as_ref().and_then(|t| t.replaced(&locator)).is_none_or(|at| at < begun) {
+                let listing = Arc::new(listing?);
+                if !freshness.ttl.is_zero() {
+                    self.cache.read().insert(dir.id, (locator, listing.clone()));
+                }
+                return Ok(listing);
+            }
+        }
+    }
+
+    /// Fetches a listing that is newer than all known changes to the directory.
+    async fn fetch(&self, dir: &Inode, state: &DirState, locator: &Bytes, freshness: Freshness) -> Result<Listing> {
+        let known = self.cache.read().get(&dir.id).filter(|(l, _)| l == locator).map(|(_, listing)| listing);
+        let mut max_age = state.max_age(freshness.max_age);
+        if let Some(at) = self.tree.as_ref().and_then(|t| t.replaced(locator)) {
+            max_age = max_age.min(at.elapsed());
+        }
+        if let Some(at) = self.refreshed(locator) {
+            max_age = max_age.min(at.elapsed());
+        }
+        match self.source.list(locator, freshness, max_age, known.as_deref()).await {
+            Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => {
+                Err(Error::new(Kind::NotFound, "another client has removed the directory").caused_by(e))
+            }
+            listing => listing,
+        }
+    }
+
+    /// Looks up a name, using a listing if possible.
+    ///
+    /// # Errors
+    /// Fails like [`Directories::list`]. A missing name is not an error.
+    pub(super) async fn find(&self, dir: &Inode, name: &[u8], freshness: Freshness) -> Result<LookupResult> {
+        if !freshness.ttl.is_zero()
+            && let Some(found) = self.find_cached(dir, name)
+        {
+            return Ok(found);
+        }
+        if self.source.shared_listing() && !freshness.ttl.is_zero() {
+            match self.get_or_fetch(dir, freshness).await {
+                Ok(l) => return self.complete(self.find_in(dir, name, &l)).await,
+                // The directory is too large to list, so look up only this name.
+                Err(e) if e.is(Kind::Exhausted) => {}
+                Err(e) => return Err(e),
+            }
+        }
+        self.find_at_origin(dir, name, freshness).await
+    }
+
+    /// Looks up a name at the origin, bypassing the cache.
+    ///
+    /// # Errors
+    /// Returns the origin's error. A missing name is not an error.
+    pub(super) async fn find_at_origin(&self, dir: &Inode, name: &[u8], freshness: Freshness) -> Result<LookupResult> {
+        let seen = freshness.seen();
+        match self.source.lookup(&dir.locator(), name).await {
+            Ok(node) => Ok(LookupResult { node: Some(node), seen }),
+            Err(e) if e.is(Kind::NotFound) => Ok(LookupResult { node: None, seen }),
+            Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => Ok(LookupResult { node: None, seen }),
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Returns whether a directory that the origin reports as stale was removed, as opposed to
+    /// replaced.
+    ///
+    /// A removed directory has no entries. For a replaced one, callers return ESTALE, which makes
+    /// the kernel look the name up again.
+    pub(super) async fn is_removed(&self, dir: &Inode) -> bool {
+        let mut at = dir.dentry();
+        while let Some(d) = at {
+            match self.source.lookup(&d.parent.locator(), &d.name).await {
+                Err(e) if e.is(Kind::Stale) => at = d.parent.dentry(),
+                found => return found.is_err_and(|e| e.is(Kind::NotFound)),
+            }
+        }
+        false
+    }
+
+    /// Marks all existing listings of `dir` as stale. If `below` is set and locators are paths, the
+    /// listings of its descendants are marked too.
+    ///
+    /// The mark is stored by locator, so it still applies if the directory later gets a new inode.
+    pub(super) fn refresh(&self, dir: &Inode, below: bool) {
+        let new = Refreshed { locator: dir.locator(), below, at: Instant::now() };
+        let mut all = self.refreshed.lock();
+        all.retain(|old| old.at.elapsed() < self.ttl && !(new.covers(&old.locator) && new.below >= old.below));
+        if all.len() >= REFRESHED_MAX {
+            // Invalidating everything is slower, but still correct.
+            all.clear();
+            all.push(Refreshed { locator: Bytes::new(), below: true, ..new });
+        } else {
+            all.push(new);
+        }
+    }
+
+    /// Returns when the listings of this directory were last marked as stale.
+    fn refreshed(&self, locator: &[u8]) -> Option<Instant> {
+        let all = self.refreshed.lock();
+        all.iter().filter(|r| r.covers(locator)).map(|r| r.at).max()
+    }
+
+    /// Invalidates the listing of `dir` after this mount changed it, unless the overlay covers the
+    /// change.
+    pub(super) fn changed(&self, dir: &Inode) {
+        if self.tree.is_none()
+            && let Some(state) = &dir.dir
+        {
+            self.forget_listing(dir, state);
+        }
+    }
+
+    /// Invalidates the listing and the individually cached names of `dir`.
+    pub(super) fn forget(&self, dir: &Inode) {
+        if let Some(state) = &dir.dir {
+            state.forget_names();
+            self.forget_listing(dir, state);
+        }
+    }
+
+    fn forget_listing(&self, dir: &Inode, state: &DirState) {
+        state.changed();
+        self.cache.read().invalidate(&dir.id);
+    }
+
+    /// Invalidates `dir` because one of its files no longer has the listed version. This takes
+    /// effect at most once per [`RELIST_PAUSE`].
+    pub(super) fn invalidate_throttled(&self, dir: &Inode) {
+        if let Some(state) = &dir.dir
+            && state.invalidate_throttled(RELIST_PAUSE)
+        {
+            state.forget_names();
+            self.cache.read().invalidate(&dir.id);
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! Decides where the data for a READ comes from.
+//!
+//! Reads normally use the caches, which are keyed by version. While a file is being written, reads
+//! skip the caches and use the same [`OpenFile`] as the writes.
+
+use super::FsCore;
+use super::answer::{Answer, Held};
+use super::freshness::RequestGuards;
+use super::io::VERSIONS_MAX;
+use crate::ReadAt;
+use crate::inodes::{Freshness, Inode};
+use crate::pending::is_dirty_version;
+use crate::read::activity::{FetchTrace, ReadCall};
+use crate::read::stream::ReadPlan;
+use crate::read::{CLOCK_TICK, ReadTarget};
+use efc_backend::tree::OpenFile;
+use efc_common::lease::Mode;
+use efc_common::{Kind, Result};
+use futures::FutureExt;
+use std::ops::Range;
+use std::sync::Arc;
+use tracing::trace;
+
+impl FsCore {
+    /// Handles READ for a regular file.
+    pub(super) fn read<R: ReadTarget>(
+        self: &Arc<Self>,
+        call: (ReadCall, R),
+        inode: Arc<Inode>,
+        fh: u64,
+        at: ReadAt,
+    ) -> Answer<R::Data> {
+        let range = at.offset..at.offset + at.size as u64;
+        if !self.parts.namespace.follows() {
+            return self.read_version(call, inode, range);
+        }
+        if let Some(guards) = self.try_guard_inode(&inode)
+            && self.check_locks(fh).is_ok()
+            && let Some(data) = self.read_ready(call, &inode, range.clone(), at.for_cache)
+        {
+            return Answer::now(data, guards);
+        }
+        Answer::later(self, |s| async move {
+            let read = s.read_following(call, &inode, fh, range.clone(), at.for_cache).await;
+            let read = read.and_then(|read| s.check_locks(fh).map(|()| read));
+            let (value, guards) = read.inspect_err(|e| s.report_failure("read", call.0.thread, &inode, e))?;
+            trace!(path = inode.path(), ?range, size = inode.size(), "read");
+            // A read that ran during a recall must not leave its data cached. Even a direct I/O
+            // handle fills the page cache if the file is memory-mapped. `guards` delays the release
+            // of the lease until this invalidation ends.
+            let invalidate = || async move { s.invalidate_bypassed_pages(&inode, range).await }.boxed();
+            Ok(Held { value, afterwards: guards.bypassing.then(invalidate), guards })
+        })
+    }
+
+    /// Handles READ for an inode that stands for one immutable version of a file.
+    fn read_version<R: ReadTarget>(
+        self: &Arc<Self>,
+        call: (ReadCall, R),
+        inode: Arc<Inode>,
+        range: Range<u64>,
+    ) -> Answer<R::Data> {
+        let range = range.start..range.end.min(inode.size());
+        if range.is_empty() {
+            return Answer::unguarded(R::copied(Vec::new()));
+        }
+        let (ready, plan) = self.try_read(call, &inode, range.clone());
+        if let Some(data) = ready {
+            return Answer::unguarded(data);
+        }
+        Answer::later(self, |s| async move {
+            let data = s.fetch(call, &inode, range, plan).await.inspect_err(|e| {
+                s.report_failure("read", call.0.thread, &inode, e);
+                if e.is(Kind::Stale) {
+                    s.expire_stale_inode(&inode);
+                }
+            })?;
+            Ok(Held::new(data, RequestGuards::none()))
+        })
+    }
+
+    /// Handles READ for an inode that follows its file. `for_cache` means that the kernel has
+    /// locked pages for this read.
+    async fn read_following<R: ReadTarget>(
+        &self,
+        call: (ReadCall, R),
+        inode: &Arc<Inode>,
+        fh: u64,
+        range: Range<u64>,
+        for_cache: bool,
+    ) -> Result<(R::Data, RequestGuards)> {
+        let active = inode.active();
+        if for_cache {
+            active.waiting_reads.lock().push(range.clone());
+        }
+        let guards = self.guard_inode(inode, Mode::Shared).await;
+        if for_cache {
+            let mut waiting = active.waiting_reads.lock();
+            if let Some(at) = waiting.iter().position(|r| *r == range) {
+                waiting.swap_remove(at);
+            }
+        }
+        let guards = guards?;
+        if for_cache {
+            self.filling_pages(inode, &range);
+        }
+        let direct = self.files.get(fh).is_ok_and(|h| h.opening.direct);
+        let _whole = if direct { Some(active.content.read().await) } else { None };
+        let data = self.read_now(call, inode, fh, range, guards.freshness).await?;
+        inode.note_read();
+        Ok((data, guards))
+    }
+
+    async fn read_now<R: ReadTarget>(
+        &self,
+        call: (ReadCall, R),
+        inode: &Arc<Inode>,
+        fh: u64,
+        range: Range<u64>,
+        freshness: Freshness,
+    ) -> Result<R::Data> {
+        if let Some(file) = self.uncached(inode) {
+            return Ok(R::copied(vec![file.read(range).await?]));
+        }
+        for _ in 0..VERSIONS_MAX {
+            if self.stages_writes() && is_dirty_version(&inode.current().version) {
+                // The cached version is a local placeholder for a dirty file. Write-back or a
+                // previous mount process has flushed the file since.
+                self.refresh(inode, freshness).await?;
+            }
+            let end = range.end.min(inode.size());
+            if range.start >= end {
+                return Ok(R::copied(Vec::new()));
+            }
+            let fileid = inode.current().attr.fileid;
+            let (ready, plan) = self.try_read(call, inode, range.start..end);
+            let outcome = match ready {
+                Some(data) => Ok(data),
+                None => self.fetch(call, inode, range.start..end, plan).await,
+            };
+            match outcome {
+                // A concurrent read has made the inode another file (see `replaced.rs`).
+                Ok(_) if inode.current().attr.fileid != fileid => {}
+                Err(e) if e.is(Kind::Stale) && !inode.is_stale() => self.refresh(inode, freshness).await?,
+                other => return other,
+            }
+        }
+        // The file changes too fast to read a fixed version, so read it without the caches.
+        let handle = self.files.get(fh)?;
+        Ok(R::copied(vec![handle.file.read(range).await?]))
+    }
+
+    /// Returns the open file to read from if current or recent writes rule out the caches.
+    ///
+    /// On a NAS, two writes within one [`CLOCK_TICK`] can produce the same version.
+    fn uncached(&self, inode: &Inode) -> Option<Arc<dyn OpenFile>> {
+        if self.stages_writes() {
+            // Object versions do not depend on a clock, so only dirty files bypass the caches.
+            let any = || self.files.any(inode.id);
+            return self.files.direct(inode).or_else(any).filter(|f| !f.is_clean());
+        }
+        let racy = || inode.is_racy(CLOCK_TICK).then(|| self.files.any(inode.id)).flatten();
+        self.files.direct(inode).or_else(racy)
+    }
+
+    /// Calls [`crate::read::Reader::try_read`] with the read-ahead size of the file's volume.
+    fn try_read<R: ReadTarget>(
+        &self,
+        call: (ReadCall, R),
+        inode: &Inode,
+        range: Range<u64>,
+    ) -> (Option<R::Data>, ReadPlan) {
+        let readahead = self.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
+        let start = range.start;
+        self.parts
+            .reader
+            .try_read(call, inode, range, readahead, |miss| self.tell_prefetcher(call.0, inode, start, miss))
+    }
+
+    /// Reads through the caches.
+    async fn fetch<R: ReadTarget>(
+        &self,
+        call: (ReadCall, R),
+        inode: &Inode,
+        range: Range<u64>,
+        plan: ReadPlan,
+    ) -> Result<R::Data> {
+        let start = range.start;
+        self.parts.reader.read(call, inode, range, plan, |miss| self.tell_prefetcher(call.0, inode, start, miss)).await
+    }
+
+    /// Tells the prefetcher about a hit or miss, if it was at the start of the file.
+    fn tell_prefetcher(&self, call: ReadCall, inode: &Inode, offset: u64, miss: Option<&FetchTrace>) {
+        if offset > 0 {
+            return;
+        }
+        let listing_of = |dir: &Inode| self.parts.directories.latest(dir);
+        match miss {
+            Some(fetch) => self.parts.prefetcher.missed(inode, fetch, call.thread, listing_of),
+            None => self.parts.prefetcher.hit(inode, listing_of),
+        }
+    }
+
+    /// Returns the data if it is already in memory and the file is not being written.
+    fn read_ready<R: ReadTarget>(
+        &self,
+        call: (ReadCall, R),
+        inode: &Inode,
+        range: Range<u64>,
+        for_cache: bool,
+    ) -> Option<R::Data> {
+        if self.uncached(inode).is_some() {
+            return None;
+        }
+        let end = range.end.min(inode.size());
+        if range.start >= end {
+            return None;
+        }
+        if for_cache {
+            self.filling_pages(inode, &range);
+        }
+        self.try_read(call, inode, range.start..end).0.inspect(|_| inode.note_read())
+    }
+}

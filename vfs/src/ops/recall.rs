@@ -1,0 +1,313 @@
+//! Flushes and invalidates the data that a lease covers before the lease is released.
+//!
+//! A lease is a mount's right to cache or change part of the file system. The masters recall it
+//! when another mount needs it. The lease driver, which manages this mount's leases, calls
+//! [`RecallHandler`] on a recall, and when the mount loses its session with the masters. The
+//! handler flushes pending writes to the origin, and invalidates the caches of both this process
+//! and the kernel. A lease's *scope* is the directory, file or subtree that it covers.
+//!
+//! Names, attributes and the pages of open files are invalidated individually. A closed file keeps
+//! its pages until the next open compares versions. On a read-write mount, the kernel caches no
+//! names (see `inodes/known.rs`).
+
+use super::freshness::{LeaseContext, LeaseTarget};
+use super::pages::KERNEL_TIMEOUT;
+use super::{FileKind, FsCore};
+use crate::Notification;
+use crate::inodes::Inode;
+use crate::lease::LeasedCache;
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_backend::tree::OpenFile;
+use efc_common::hint::{Hint, Renamed};
+use efc_common::lease::Scope;
+use efc_common::{Kind, Result, Retry};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+use tracing::warn;
+
+/// How long to retry a flush while the origin does not respond. The masters end the session of a
+/// mount that does not release a recalled lease within 30 s.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
+const FLUSH_PAUSE: Duration = Duration::from_millis(500);
+/// A delay longer than one tick of a server's clock. It ensures that the next writer's change gets
+/// a different timestamp, and therefore a different version.
+const CLOCK_TICK: Duration = Duration::from_millis(12);
+const UNFLUSHED: &str = "cannot flush changes to the origin; other mounts will continue without them";
+
+/// Connects the lease driver to the file system's caches.
+pub(super) struct RecallHandler {
+    /// The reference is weak, because the file system owns the leases.
+    shared: Weak<FsCore>,
+}
+
+impl RecallHandler {
+    pub(super) fn new(shared: Weak<FsCore>) -> RecallHandler {
+        RecallHandler { shared }
+    }
+}
+
+#[async_trait]
+impl LeasedCache for RecallHandler {
+    async fn flush(&self, scope: &Scope) {
+        let Some(shared) = self.shared.upgrade() else { return };
+        if let Some(leasing) = shared.leasing.as_ref().filter(|b| !b.is_open_lease(scope)) {
+            shared.flush(leasing, scope).await;
+        }
+    }
+
+    async fn invalidate(&self, scope: &Scope) {
+        let Some(shared) = self.shared.upgrade() else { return };
+        if let Some(leasing) = shared.leasing.as_ref().filter(|b| !b.is_open_lease(scope)) {
+            shared.invalidate_scope(leasing, scope).await;
+        }
+    }
+
+    async fn preserve(&self, scope: &Scope) {
+        let Some(shared) = self.shared.upgrade() else { return };
+        if let Some(leasing) = shared.any_leasing().filter(|b| b.is_open_lease(scope)) {
+            shared.preserve_open_files(leasing, scope).await;
+        }
+    }
+
+    async fn yielded(&self, scope: &Scope) {
+        let Some(shared) = self.shared.upgrade() else { return };
+        if shared.any_leasing().is_some_and(|b| b.is_open_lease(scope)) {
+            shared.hold_open_leases(Some(scope)).await;
+        }
+    }
+
+    async fn invalidate_bypassed(&self, scope: &Scope) {
+        let Some(shared) = self.shared.upgrade() else { return };
+        if let Some(leasing) = shared.leasing.as_ref().filter(|b| !b.is_open_lease(scope)) {
+            shared.invalidate_tree(leasing, scope).await;
+        }
+    }
+
+    async fn apply_hints(&self, hints: Vec<Hint>) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.apply_hints(hints).await;
+        }
+    }
+
+    fn renamed(&self, renamed: &Renamed) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.apply_remote_rename(renamed);
+        }
+    }
+
+    async fn invalidate_all(&self) {
+        if let Some(shared) = self.shared.upgrade().filter(|shared| shared.leasing.is_some()) {
+            shared.invalidate_everything().await;
+        }
+    }
+}
+
+/// A batch of invalidations to send to the kernel.
+#[derive(Default)]
+struct Invalidations {
+    /// Pairs of a parent's node id and a name.
+    names: Vec<(u64, Bytes)>,
+    attributes: Vec<Arc<Inode>>,
+    pages: Vec<Arc<Inode>>,
+}
+
+impl FsCore {
+    async fn flush(&self, leasing: &LeaseContext, scope: &Scope) {
+        let begun = Instant::now();
+        let mut changed = false;
+        for (inode, file) in self.files.writers() {
+            if !self.is_in(leasing, &inode, scope) {
+                continue;
+            }
+            changed |= inode.is_racy(CLOCK_TICK);
+            while let Err(e) = self.flush_file(&inode, &*file).await {
+                if !self.files.is_open(inode.id) {
+                    // The file was either closed, which reported the outcome, or removed, which
+                    // makes a flush unnecessary.
+                    break;
+                }
+                if e.retry() != Retry::Later || begun.elapsed() > FLUSH_TIMEOUT {
+                    // The data stays with the open file. The next fsync or close reports the error.
+                    warn!(path = inode.path(), error = %e, "{UNFLUSHED}");
+                    break;
+                }
+                tokio::time::sleep(FLUSH_PAUSE).await;
+            }
+        }
+        for (dir, name) in self.locations(leasing, scope) {
+            if let Ok(tree) = self.tree()
+                && let Err(e) = tree.flush(&dir, name.as_deref()).await
+            {
+                warn!(error = %e, "{UNFLUSHED}");
+            }
+        }
+        if !changed {
+            changed = self.nodes_in(leasing, scope).iter().any(|i| i.is_racy(CLOCK_TICK));
+        }
+        if changed && !self.stages_writes() {
+            tokio::time::sleep(CLOCK_TICK).await;
+        }
+    }
+
+    async fn flush_file(&self, inode: &Arc<Inode>, file: &dyn OpenFile) -> Result<()> {
+        if self.stages_writes() && file.is_clean() {
+            return Ok(());
+        }
+        let change = inode.begin_change();
+        // Do not cache the attributes, because they may depend on a lease other than the recalled
+        // one, and that lease may be gone by now.
+        change.finish(file.sync(true).await?, Duration::ZERO);
+        Ok(())
+    }
+
+    /// Returns whether an inode is within `scope`.
+    fn is_in(&self, leasing: &LeaseContext, inode: &Inode, scope: &Scope) -> bool {
+        let Ok(own) = leasing.target(&self.parts.namespace, inode) else { return false };
+        match (own, scope) {
+            (LeaseTarget::InDir(dir, file), Scope::File(in_dir, in_file)) => dir == *in_dir && file == *in_file,
+            (LeaseTarget::InDir(dir, _) | LeaseTarget::Key(dir), Scope::Dir(key)) => dir == *key,
+            (LeaseTarget::InDir(dir, _) | LeaseTarget::Key(dir), Scope::Subtree(prefix)) => dir.is_in(prefix),
+            _ => false,
+        }
+    }
+
+    /// Returns whether a file is covered by the directory lease `scope` and has no separate lease.
+    fn is_covered(&self, leasing: &LeaseContext, inode: &Inode, scope: &Scope) -> bool {
+        let own = match leasing.target(&self.parts.namespace, inode) {
+            Ok(LeaseTarget::InDir(dir, file)) => Scope::File(dir, file),
+            _ => return false,
+        };
+        own.dir() == scope.dir() && !leasing.leases.has(&own)
+    }
+
+    /// Returns the locators of the directories in a scope. For a file scope, each locator comes
+    /// with the file's name.
+    fn locations(&self, leasing: &LeaseContext, scope: &Scope) -> Vec<(Bytes, Option<Bytes>)> {
+        let name = match scope {
+            Scope::File(_, file) => Some(file.as_bytes().clone()),
+            Scope::Dir(_) => None,
+            Scope::Subtree(_) => return Vec::new(),
+        };
+        let dirs = leasing.nodes(&self.parts.namespace, scope.dir());
+        dirs.into_iter().filter(|d| d.dir.is_some()).map(|d| (d.locator(), name.clone())).collect()
+    }
+
+    /// Returns the inodes whose attributes a scope covers.
+    fn nodes_in(&self, leasing: &LeaseContext, scope: &Scope) -> Vec<Arc<Inode>> {
+        let namespace = &self.parts.namespace;
+        let of_key = leasing.nodes(namespace, scope.dir());
+        match scope {
+            Scope::File(_, file) => of_key.iter().filter_map(|d| namespace.child(d, file.as_bytes())).collect(),
+            Scope::Dir(_) => {
+                let below = of_key.iter().flat_map(|d| namespace.children(d)).filter(|c| c.dir.is_none());
+                let below: Vec<_> = below.filter(|c| self.is_covered(leasing, c, scope)).collect();
+                of_key.into_iter().chain(below).collect()
+            }
+            // A subtree lease only permits moving the subtree. It gives no right to cache.
+            Scope::Subtree(_) => Vec::new(),
+        }
+    }
+
+    async fn invalidate_scope(&self, leasing: &LeaseContext, scope: &Scope) {
+        let mut invalidations = Invalidations::default();
+        for dir in leasing.nodes(&self.parts.namespace, scope.dir()) {
+            match scope {
+                Scope::File(_, file) => invalidations.names.push((dir.id, file.as_bytes().clone())),
+                _ => self.forget_names(&dir, &mut invalidations),
+            }
+        }
+        for inode in self.nodes_in(leasing, scope) {
+            let was_valid = inode.name_verified.load(Ordering::Acquire) || inode.current().fresh_until > Instant::now();
+            self.invalidate_inode(inode, was_valid, &mut invalidations);
+        }
+        self.invalidate_tree(leasing, scope).await;
+        self.invalidate_in_kernel(invalidations).await;
+    }
+
+    /// Invalidates the metadata that the write path has cached for `scope`.
+    async fn invalidate_tree(&self, leasing: &LeaseContext, scope: &Scope) {
+        let Ok(tree) = self.tree() else { return };
+        for (dir, name) in self.locations(leasing, scope) {
+            tree.forget(&dir, name.as_deref()).await;
+        }
+    }
+
+    fn forget_names(&self, dir: &Inode, invalidations: &mut Invalidations) {
+        if self.can_expire_names() {
+            invalidations.names.extend(self.parts.namespace.names(dir).into_iter().map(|name| (dir.id, name)));
+        }
+        self.parts.directories.forget(dir);
+    }
+
+    /// Invalidates an inode. If the kernel's copy can become stale, also queues its invalidation.
+    fn invalidate_inode(&self, inode: Arc<Inode>, was_valid: bool, invalidations: &mut Invalidations) {
+        inode.invalidate();
+        if !self.parts.namespace.follows() && inode.dir.is_none() {
+            // The inode stands for one immutable version, so the kernel's copy stays valid.
+            return;
+        }
+        // A read-only mount gets no OPEN requests, so any file that was read may be open.
+        let may_be_open = match self.parts.tree {
+            Some(_) => self.files.is_open(inode.id),
+            None => inode.was_read(),
+        };
+        match inode.kind {
+            _ if !was_valid => {}
+            FileKind::File if may_be_open => invalidations.pages.push(inode),
+            _ => invalidations.attributes.push(inode),
+        }
+    }
+
+    async fn invalidate_everything(&self) {
+        let mut invalidations = Invalidations::default();
+        for inode in self.parts.namespace.all() {
+            self.forget_names(&inode, &mut invalidations);
+            // Notify the kernel even if the inode is already invalid. This function runs twice when
+            // the session with the masters is lost, and a late reply may have refilled the kernel's
+            // cache in between.
+            self.invalidate_inode(inode, true, &mut invalidations);
+        }
+        if let Ok(tree) = self.tree() {
+            tree.forget(&self.parts.namespace.root().locator(), None).await;
+        }
+        self.invalidate_in_kernel(invalidations).await;
+    }
+
+    async fn invalidate_in_kernel(&self, invalidations: Invalidations) {
+        let Some(notifier) = self.notifier() else { return };
+        if self.can_expire_names() {
+            for (parent, name) in invalidations.names {
+                let name = Notification::ExpireEntry { parent, name };
+                if is_unmounted(notifier.notify(name, KERNEL_TIMEOUT).await) {
+                    return;
+                }
+            }
+        }
+        for inode in &invalidations.attributes {
+            let attributes = Notification::InvalidateInode { node: inode.id, offset: -1, length: 0 };
+            if is_unmounted(notifier.notify(attributes, KERNEL_TIMEOUT).await) {
+                return;
+            }
+        }
+        for inode in &invalidations.pages {
+            if is_unmounted(self.invalidate_all_pages(notifier, inode).await) {
+                return;
+            }
+        }
+    }
+}
+
+/// Returns whether a notification failed because the kernel session has ended. Logs any other
+/// failure.
+fn is_unmounted(result: Result<()>) -> bool {
+    match result {
+        Err(e) if e.is(Kind::Unavailable) => true,
+        Err(e) => {
+            warn!(error = %e, "cannot invalidate the kernel's cache; it may be stale until its TTL expires");
+            false
+        }
+        Ok(()) => false,
+    }
+}

@@ -1,0 +1,122 @@
+//! Keeps an open object from turning into the object that has taken its key.
+//!
+//! A store replaces the whole object both when a file is changed in place and when another file
+//! takes its name. An open file must follow the first kind of change only. The two differ in the
+//! file id, which the write path keeps in the object's metadata.
+//!
+//! Other mounts announce a replacement (see `open_leases.rs`), so that the content can be saved in
+//! time. This module handles the rest, where the old content survives only in caches.
+
+use super::FsCore;
+use crate::Notification;
+use crate::inodes::Inode;
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_backend::tree::{Allocate, Change, OpenFile};
+use efc_common::node::{Attr, Node};
+use efc_common::{Error, Kind, Result};
+use std::ops::Range;
+use std::sync::Arc;
+
+impl FsCore {
+    /// Returns whether `node` is another file than the one that `inode` last stood for. A file id
+    /// of zero is unknown.
+    pub(super) fn is_other_file(&self, inode: &Inode, node: &Node) -> bool {
+        let now = inode.current();
+        let (ours, theirs) = (now.attr.fileid, node.attr.fileid);
+        ours != 0 && theirs != 0 && ours != theirs && now.version != node.version
+    }
+
+    /// Separates an open inode from its key if the key now holds another file, `node`. Returns
+    /// whether it did so.
+    ///
+    /// An inode whose content nobody has seen becomes the new file instead. Its readers opened it
+    /// through an outdated listing, and must not fail for that.
+    pub(super) fn notice_replacement(&self, inode: &Arc<Inode>, node: &Node) -> bool {
+        let is_replaced = self.stages_writes() && self.is_other_file(inode, node);
+        let Some(file) = self.files.any(inode.id).filter(|_| is_replaced) else { return false };
+        if !inode.was_read() && self.files.direct(inode).is_none() && file.is_clean() {
+            self.invalidate_path(inode);
+            return false;
+        }
+        // A file that is not clean has its own content, or knows that it is removed.
+        if file.is_clean() {
+            self.files.replace(inode.id, Arc::new(LostFile::like(inode)));
+        }
+        self.give_up_name(inode);
+        true
+    }
+
+    /// Takes the name from an open object, because another client removes or replaces it.
+    pub(super) fn give_up_name(&self, inode: &Inode) {
+        // The kernel may open the inode again through a cached name.
+        self.parts.namespace.mark_stale(inode);
+        let Some(d) = inode.dentry() else { return };
+        self.parts.namespace.removed(&d.parent, &d.name, |_, _| None);
+        self.parts.directories.forget(&d.parent);
+        if self.can_expire_names() {
+            self.notify_kernel(Notification::ExpireEntry { parent: d.parent.id, name: d.name });
+        }
+    }
+}
+
+/// Stands in for an open file that the origin no longer has. I/O on it fails with ESTALE.
+///
+/// If its last node is known, it keeps those attributes, and reads can still use the caches.
+pub(super) struct LostFile(pub(super) Option<Node>);
+
+impl LostFile {
+    pub(super) fn like(inode: &Inode) -> LostFile {
+        let now = inode.current();
+        let attr = Attr { nlink: 0, ..now.attr.clone() };
+        LostFile(Some(Node { locator: now.locator.clone(), version: now.version.clone(), attr }))
+    }
+}
+
+pub(super) fn gone<T>() -> Result<T> {
+    Err(Error::new(Kind::Stale, "the file was removed or replaced while it was open"))
+}
+
+#[async_trait]
+impl OpenFile for LostFile {
+    async fn read(&self, _range: Range<u64>) -> Result<Bytes> {
+        gone()
+    }
+
+    async fn write(&self, _offset: u64, _data: Bytes) -> Result<Node> {
+        gone()
+    }
+
+    /// A file with a known node was clean when it was lost, so it has nothing to flush.
+    async fn sync(&self, _data_only: bool) -> Result<Node> {
+        self.attr().await
+    }
+
+    fn is_clean(&self) -> bool {
+        self.0.is_some()
+    }
+
+    async fn attr(&self) -> Result<Node> {
+        self.0.clone().map_or_else(gone, Ok)
+    }
+
+    async fn set_attr(&self, _change: &Change) -> Result<Node> {
+        gone()
+    }
+
+    async fn allocate(&self, _range: Range<u64>, _how: Allocate) -> Result<Node> {
+        gone()
+    }
+
+    async fn copy(&self, _source: &dyn OpenFile, _from: Range<u64>, _offset: u64) -> Result<(u64, Node)> {
+        gone()
+    }
+
+    async fn seek(&self, _offset: u64, _hole: bool) -> Result<u64> {
+        gone()
+    }
+
+    fn as_any(&self) -> &dyn std::any::Any {
+        self
+    }
+}

@@ -1,0 +1,423 @@
+//! The operations of a [`Vfs`], each of which routes a request to its handler.
+//!
+//! These methods never block. They answer from the cache if the required lease is already held.
+//! Otherwise they leave the work to the [`Answer`].
+
+use super::Vfs;
+use super::answer::{Answer, Held};
+use super::change::NameInDir;
+use super::dispatch::log;
+use super::freshness::RequestGuards;
+use super::io::seek_by_size;
+use super::open::Opening;
+use crate::inodes::ROOT_ID;
+use crate::inodes::listing::Listing;
+use crate::pending::Ahead;
+use crate::read::ReadTarget;
+use crate::read::activity::ReadCall;
+use crate::{
+    AttrOut, Caller, CreateOut, DirPage, EntryOut, LockRange, LockRefusal, LockResult, OpenOut, ReadAt, WriteAt,
+};
+use bytes::Bytes;
+use efc_backend::FsStats;
+use efc_backend::tree::{Allocate, Change, NewKind, NewNode, RenameMode};
+use efc_common::amount::Amount;
+use efc_common::lease::Mode;
+use efc_common::node::FileKind;
+use efc_common::{Error, Kind};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Names and attributes.
+impl Vfs {
+    /// Looks up `name` in the directory `parent`. A missing name has an entry with node 0. Any
+    /// other entry counts as one lookup, and its node stays valid until [`Vfs::forget`] undoes them
+    /// all.
+    pub fn lookup(&self, parent: u64, name: &[u8]) -> Answer<EntryOut> {
+        let s = &self.shared;
+        let dir = match s.inode(parent) {
+            Ok(dir) if dir.dir.is_some() => dir,
+            Ok(_) => return Answer::failed(Error::new(Kind::NotADirectory, "not a directory")),
+            Err(e) => return Answer::failed(e),
+        };
+        let name = Bytes::copy_from_slice(name);
+        if let Some(guards) = s.try_guard_lookup(&dir, &name) {
+            if let Some((entry, own)) = s.lookup_cached(&dir, &name) {
+                own.into_iter().for_each(|own| guards.keep_with(own));
+                s.commit_journal();
+                return Answer::now(entry, guards);
+            }
+            if let Some(found) = s.parts.directories.find_cached(&dir, &name)
+                && s.is_newest(&dir, &name, found.seen.since)
+            {
+                let entry = s.lookup_reply(&guards, &dir, &name, found);
+                s.commit_journal();
+                return Answer::now(entry, guards);
+            }
+        }
+        s.dispatch("lookup", parent, |s, dir| async move {
+            let guards = s.guard_lookup(&dir, &name).await?;
+            let mut found = s.parts.directories.find(&dir, &name, guards.freshness).await?;
+            if !guards.is_uncached() && !s.is_newest(&dir, &name, found.seen.since) {
+                found = s.parts.directories.find_at_origin(&dir, &name, guards.freshness).await?;
+            }
+            Ok((s.lookup_reply(&guards, &dir, &name, found), guards))
+        })
+    }
+
+    /// Returns an entry for the root, for a user that shows it as a subdirectory. That user may
+    /// cache the name for `ttl`.
+    pub fn lookup_root(&self, ttl: Duration) -> Answer<EntryOut> {
+        self.shared.dispatch("lookup", ROOT_ID, move |s, root| async move {
+            let (AttrOut { attr, ttl: attr_ttl }, guards) =
+                match s.try_guard_inode(&root).filter(|_| s.attr_is_known(&root)) {
+                    Some(guards) => (s.attr_out(&root, &guards), guards),
+                    None => s.getattr(&root).await?,
+                };
+            Ok((EntryOut { node: ROOT_ID, attr, entry_ttl: ttl, attr_ttl }, guards))
+        })
+    }
+
+    /// Undoes `count` lookups of `node`.
+    pub fn forget(&self, node: u64, count: u64) {
+        self.shared.forget(node, count);
+    }
+
+    /// Returns the attributes of a node.
+    pub fn getattr(&self, node: u64) -> Answer<AttrOut> {
+        let s = &self.shared;
+        s.with_inode(node, |inode| {
+            if s.attr_is_known(&inode)
+                && let Some(guards) = s.try_guard_inode(&inode)
+            {
+                return Answer::now(s.attr_out(&inode, &guards), guards);
+            }
+            s.dispatch("getattr", node, |s, inode| async move { s.getattr(&inode).await })
+        })
+    }
+
+    /// Changes attributes. `fh` is the handle if the call was made on an open file.
+    pub fn setattr(&self, by: &Caller, node: u64, change: Change, fh: Option<u64>) -> Answer<AttrOut> {
+        self.shared.change_once(by, "setattr", node, move |s, inode, request| async move {
+            s.set_attr(&inode, change, fh, request).await
+        })
+    }
+
+    /// Returns the target of a symbolic link.
+    pub fn readlink(&self, node: u64) -> Answer<Bytes> {
+        if self.shared.inode(node).is_ok_and(|inode| inode.kind != FileKind::Symlink) {
+            return Answer::failed(Error::new(Kind::Invalid, "not a symbolic link"));
+        }
+        self.shared.dispatch("readlink", node, |s, inode| async move {
+            let guards = s.guard_inode(&inode, Mode::Shared).await?;
+            Ok((s.parts.source.readlink(&inode.locator()).await?, guards))
+        })
+    }
+
+    /// Creates a node of any kind without opening it. The entry counts as a lookup.
+    pub fn make(&self, by: &Caller, parent: u64, name: &[u8], new: NewNode) -> Answer<EntryOut> {
+        let name = Bytes::copy_from_slice(name);
+        let operation = match new.kind {
+            NewKind::Directory => "mkdir",
+            NewKind::Symlink(_) => "symlink",
+            _ => "mknod",
+        };
+        self.shared.change_once(by, operation, parent, |s, dir, request| async move {
+            s.create_node(NameInDir { dir, name }, new, request).await
+        })
+    }
+
+    /// Removes an empty directory if `is_dir` is set, and otherwise any other node.
+    pub fn remove(&self, by: &Caller, parent: u64, name: &[u8], is_dir: bool) -> Answer<()> {
+        let name = Bytes::copy_from_slice(name);
+        self.shared.change_once(
+            by,
+            if is_dir { "rmdir" } else { "unlink" },
+            parent,
+            move |s, dir, request| async move { s.remove(NameInDir { dir, name }, is_dir, request).await },
+        )
+    }
+
+    /// Renames an entry. `from` and `to` are each a directory and a name in it.
+    pub fn rename(&self, by: &Caller, from: (u64, &[u8]), to: (u64, &[u8]), mode: RenameMode) -> Answer<()> {
+        let (name, new_parent, new_name) = (Bytes::copy_from_slice(from.1), to.0, Bytes::copy_from_slice(to.1));
+        self.shared.change_once(by, "rename", from.0, move |s, dir, request| async move {
+            let to = NameInDir { dir: s.inode(new_parent)?, name: new_name };
+            s.rename(NameInDir { dir, name }, to, mode, request).await
+        })
+    }
+
+    /// Creates a hard link to `node`. The entry counts as a lookup.
+    pub fn link(&self, by: &Caller, node: u64, parent: u64, name: &[u8]) -> Answer<EntryOut> {
+        let name = Bytes::copy_from_slice(name);
+        self.shared.change_once(by, "link", node, move |s, inode, request| async move {
+            let at = NameInDir { dir: s.inode(parent)?, name };
+            s.link(&inode, at, request).await
+        })
+    }
+
+    /// Returns the size and usage of the origin, or of the volume that contains `node`.
+    pub fn statfs(&self, node: u64) -> Answer<FsStats> {
+        self.shared.dispatch("statfs", node, |s, inode| async move {
+            let stats = s.parts.source.statfs().await?;
+            Ok((s.volume_usage(&inode).map_or(stats, |usage| apply_quota(stats, usage)), RequestGuards::none()))
+        })
+    }
+
+    /// Returns all extended attributes as names and values.
+    pub fn xattrs(&self, node: u64) -> Answer<Vec<(Bytes, Bytes)>> {
+        self.shared.with_inode(node, |inode| {
+            Answer::later(&self.shared, |s| async move {
+                let all = s.parts.source.xattrs(&inode.locator()).await.inspect_err(|e| log("xattr", &inode, e))?;
+                Ok(Held::new(all, RequestGuards::none()))
+            })
+        })
+    }
+
+    /// Sets an extended attribute. `flags` has the same meaning as in `setxattr(2)`.
+    pub fn set_xattr(&self, by: &Caller, node: u64, name: &[u8], value: &[u8], flags: i32) -> Answer<()> {
+        let (name, value) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(value));
+        self.shared.change_once(by, "setxattr", node, move |s, inode, request| async move {
+            let guards = s.guard_change(&inode).await?;
+            let set =
+                guards.while_valid(request.begin(&s, None)?.set_xattr(&inode.locator(), &name, &value, flags)).await;
+            inode.expire();
+            set.map(|()| ((), guards))
+        })
+    }
+
+    /// Removes an extended attribute.
+    pub fn remove_xattr(&self, by: &Caller, node: u64, name: &[u8]) -> Answer<()> {
+        let name = Bytes::copy_from_slice(name);
+        self.shared.change_once(by, "removexattr", node, move |s, inode, request| async move {
+            let guards = s.guard_change(&inode).await?;
+            let removed = guards.while_valid(request.begin(&s, None)?.remove_xattr(&inode.locator(), &name)).await;
+            inode.expire();
+            removed.map(|()| ((), guards))
+        })
+    }
+}
+
+/// Directory handles.
+impl Vfs {
+    /// Lists a directory, and returns a handle to that listing.
+    pub fn opendir(&self, node: u64) -> Answer<OpenOut> {
+        let s = &self.shared;
+        s.with_inode(node, |dir| {
+            if let Some(guards) = s.try_guard_names(&dir)
+                && let Some(listing) = s.parts.directories.snapshot(&dir)
+            {
+                return Answer::now(s.open_dir(listing), guards);
+            }
+            s.dispatch("opendir", node, |s, dir| async move {
+                let guards = s.guard_names(&dir).await?;
+                let listing = s.parts.directories.list(&dir, guards.freshness).await?;
+                Ok((s.open_dir(listing), guards))
+            })
+        })
+    }
+
+    /// Fills `page` with the entries from `offset` on, which is 0 or the offset of an earlier
+    /// entry. An empty page marks the end.
+    pub fn readdir<P: DirPage>(&self, node: u64, fh: u64, offset: u64, mut page: P) -> Answer<P> {
+        let s = &self.shared;
+        s.with_inode(node, |dir| {
+            let listing = s.open_dirs.lock().get(&fh).cloned();
+            // Reading from offset 0 again (rewinddir) must show the changes since the last listing.
+            let current = |l: &Arc<Listing>| {
+                let seen = l.seen();
+                offset > 0
+                    || s.parts.directories.is_current(&dir, seen.requested_at)
+                        && s.try_guard_names_since(&dir, seen.since).is_some()
+            };
+            if let Some(listing) = listing.filter(current) {
+                let guards = s.fill_page(&dir, &listing, offset, &mut page);
+                return Answer::now(page, guards);
+            }
+            // The listing is outdated or was lost with the previous process, so fetch a new one.
+            Answer::later(s, |s| async move {
+                let failed = |e: &Error| log("readdir", &dir, e);
+                let names = s.guard_names(&dir).await.inspect_err(failed)?;
+                let listing = s.parts.directories.list(&dir, names.freshness).await.inspect_err(failed)?;
+                s.open_dirs.lock().insert(fh, listing.clone());
+                let guards = s.fill_page(&dir, &listing, offset, &mut page);
+                guards.keep_with(names);
+                Ok(Held::new(page, guards))
+            })
+        })
+    }
+
+    /// Waits until the origin has the closed files below a directory.
+    pub fn fsyncdir(&self, node: u64) -> Answer<()> {
+        self.shared.dispatch("fsyncdir", node, |s, dir| async move {
+            s.upload_ahead(Ahead::Below(&dir.locator()), None).await?;
+            Ok(((), RequestGuards::none()))
+        })
+    }
+
+    /// Releases a directory handle.
+    pub fn releasedir(&self, fh: u64) {
+        self.shared.open_dirs.lock().remove(&fh);
+    }
+}
+
+/// File handles. A read-only file system needs none, and ignores the `fh` of a read.
+impl Vfs {
+    /// Creates a file and opens it with the `flags` of `open(2)`. The entry counts as a lookup. If
+    /// the name exists and `O_EXCL` is not set, [`Kind::Stale`] asks for a new lookup.
+    pub fn create(&self, by: &Caller, parent: u64, name: &[u8], new: NewNode, flags: i32) -> Answer<CreateOut> {
+        let name = Bytes::copy_from_slice(name);
+        let how = Opening { flags, by: by.pid, direct: false, unique: by.unique };
+        self.shared.change_once(by, "create", parent, move |s, dir, request| async move {
+            s.create(NameInDir { dir, name }, new, how, request).await
+        })
+    }
+
+    /// Opens a file with the `flags` of `open(2)`. [`Kind::Stale`] asks for a new lookup.
+    pub fn open(&self, by: &Caller, node: u64, flags: i32) -> Answer<OpenOut> {
+        let how = Opening { flags, by: by.pid, direct: false, unique: by.unique };
+        self.shared.dispatch("open", node, move |s, inode| async move { s.open(&inode, how).await })
+    }
+
+    /// Reads into the form that `to` chooses. Only the end of the file makes the result short.
+    pub fn read<R: ReadTarget>(&self, by: &Caller, node: u64, fh: u64, at: ReadAt, to: R) -> Answer<R::Data> {
+        let call = ReadCall { thread: by.pid, begun: Instant::now(), resent: by.resent };
+        let s = &self.shared;
+        s.with_inode(node, |inode| match (inode.kind, s.volume_with_io_limits(&inode)) {
+            (FileKind::File, None) => s.read((call, to), inode, fh, at),
+            (FileKind::File, Some(volume)) => Answer::later(s, |s| async move {
+                volume.throttle(inode.size().saturating_sub(at.offset).min(at.size.into())).await;
+                s.read((call, to), inode, fh, at).held().await
+            }),
+            (FileKind::Directory, _) => Answer::failed(Error::new(Kind::IsADirectory, "cannot read a directory")),
+            _ => Answer::failed(Error::new(Kind::Invalid, "not a regular file")),
+        })
+    }
+
+    /// Writes all of `data`.
+    pub fn write(&self, by: &Caller, node: u64, fh: u64, at: WriteAt, data: Bytes) -> Answer<()> {
+        self.shared.change_once(by, "write", node, move |s, inode, request| async move {
+            if let Some(volume) = s.volume_with_io_limits(&inode) {
+                volume.throttle(data.len() as u64).await;
+            }
+            let (handle, range) = (s.files.get(fh)?, at.offset..at.offset + data.len() as u64);
+            let write = async |guards: &RequestGuards| {
+                s.check_locks(fh)?;
+                guards.while_valid(s.write(&handle, at.offset, data, guards.freshness, &request)).await
+            };
+            let guards = if at.from_cache {
+                let guards = s.guard_page_writeback(&inode).await?;
+                write(&guards).await.map(|_| guards)?
+            } else {
+                s.write_with_pages((&inode, handle.opening.direct), range, write).await?
+            };
+            Ok(((), guards))
+        })
+    }
+
+    /// Reserves or frees space.
+    pub fn allocate(&self, node: u64, fh: u64, range: Range<u64>, how: Allocate) -> Answer<()> {
+        self.shared.dispatch("fallocate", node, move |s, _| async move {
+            let handle = s.files.get(fh)?;
+            let guards = s.guard_change(&handle.inode).await?;
+            s.check_locks(fh)?;
+            guards.while_valid(s.allocate(&handle, range, how, guards.freshness)).await?;
+            Ok(((), guards))
+        })
+    }
+
+    /// Copies up to `length` bytes into `node`, and returns their number. `from` and `to` are each
+    /// a handle and an offset.
+    pub fn copy(&self, node: u64, from: (u64, u64), to: (u64, u64), length: u64) -> Answer<u32> {
+        self.shared.dispatch("copy_file_range", node, move |s, _| async move {
+            let (source, target) = (s.files.get(from.0)?, s.files.get(to.0)?);
+            // Taking the lease makes other mounts flush their changes to the source file.
+            drop(s.guard_inode(&source.inode, Mode::Shared).await?);
+            let guards = s.guard_change(&target.inode).await?;
+            s.check_locks(from.0).and(s.check_locks(to.0))?;
+            let copying = s.copy((&*source, from.1), (&*target, to.1), length, guards.freshness);
+            Ok((guards.while_valid(copying).await?, guards))
+        })
+    }
+
+    /// Finds the next hole, or the next data, from `offset` on. Returns `None` if there is none.
+    pub fn seek(&self, node: u64, fh: u64, offset: u64, hole: bool) -> Answer<Option<u64>> {
+        self.shared.with_inode(node, |inode| match self.shared.files.get(fh) {
+            Ok(handle) => Answer::later(&self.shared, |s| async move {
+                Ok(Held::new(s.seek(&handle, offset, hole).await?, RequestGuards::none()))
+            }),
+            Err(_) => Answer::unguarded(seek_by_size(inode.size(), offset, hole)),
+        })
+    }
+
+    /// Makes a file's writes durable.
+    pub fn fsync(&self, node: u64, fh: u64, data_only: bool) -> Answer<()> {
+        self.shared.dispatch("fsync", node, move |s, _| async move { s.sync(&*s.files.get(fh)?, data_only).await })
+    }
+
+    /// Handles the close of one descriptor of `fh`, which ends the POSIX locks of `lock_owner`.
+    pub fn flush(&self, by: &Caller, node: u64, fh: u64, lock_owner: u64) -> Answer<()> {
+        let by = by.pid;
+        self.shared.dispatch("close", node, move |s, inode| async move {
+            let closed = s.closed_by(&*s.files.get(fh)?, by).await;
+            s.unlock_owner(&inode, lock_owner).await;
+            closed
+        })
+    }
+
+    /// Releases a handle after its last close.
+    pub fn release(&self, fh: u64) -> Answer<()> {
+        Answer::later(&self.shared, |s| async move {
+            s.unlock_handle(fh).await;
+            s.release(fh).await;
+            Ok(Held::new((), RequestGuards::none()))
+        })
+    }
+
+    /// Returns another owner's lock that conflicts with `range`, or `F_UNLCK` if there is none.
+    pub fn test_lock(&self, node: u64, fh: u64, owner: u64, range: LockRange) -> Answer<LockResult<LockRange>> {
+        self.shared.dispatch("getlk", node, move |s, inode| async move {
+            Ok((s.test_lock(&inode, fh, owner, range).await?, RequestGuards::none()))
+        })
+    }
+
+    /// Locks or unlocks a range for `owner`. If `wait` is set, waits for conflicting locks. The
+    /// request is withdrawn when `cancelled` resolves.
+    pub fn set_lock(
+        &self,
+        by: &Caller,
+        (node, fh): (u64, u64),
+        owner: u64,
+        range: LockRange,
+        wait: bool,
+        cancelled: impl Future<Output = ()> + Send + 'static,
+    ) -> Answer<LockResult<()>> {
+        let by = *by;
+        self.shared.dispatch("setlk", node, move |s, inode| async move {
+            let done = tokio::select! {
+                biased;
+                done = s.set_lock(by, &inode, fh, owner, range, wait) => done?,
+                () = cancelled => Err(LockRefusal::Interrupted),
+            };
+            Ok((done, RequestGuards::none()))
+        })
+    }
+}
+
+/// Applies a volume's quota to the origin's statistics. The available space never exceeds that of
+/// the origin.
+fn apply_quota(origin: FsStats, (limit, used): (Amount, Amount)) -> FsStats {
+    let left = |limit: i64, used: i64| (limit - used).max(0) as u64;
+    let mut stats = origin;
+    if limit.bytes > 0 {
+        stats.total_bytes = limit.bytes as u64;
+        stats.free_bytes = left(limit.bytes, used.bytes);
+        stats.available_bytes = stats.free_bytes.min(stats.available_bytes);
+    }
+    if limit.files > 0 {
+        stats.total_files = limit.files as u64;
+        stats.free_files = left(limit.files, used.files);
+    }
+    stats
+}

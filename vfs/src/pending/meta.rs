@@ -1,0 +1,207 @@
+//! Caches object metadata (mode, owner and times) and applies attribute changes to it.
+//!
+//! Files are cached by locator (object key) and version, and directories by locator alone. A
+//! directory's metadata is stored in an empty *marker* object, whose absence is cached too. Other
+//! clients can change metadata without changing the version, so entries expire after the mount's
+//! `ttl`.
+
+use bytes::Bytes;
+use efc_backend::objects::Metadata;
+use efc_backend::tree::{Change, SetTime};
+use efc_common::node::{FileKind, Node, Time};
+use moka::sync::Cache;
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+/// The memory limit of the cache.
+const CACHE_BYTES_MAX: u64 = 32 << 20;
+/// The number of invalidations that are remembered individually.
+const FLOORS_MAX: usize = 256;
+/// The metadata key of a file's id. Changes in place and renames keep the id, so an object with
+/// another id is another file.
+const FILE_ID: &str = "efc-file";
+
+/// The cache entry for one file or directory.
+#[derive(Debug, Clone)]
+pub(super) struct CachedMetadata {
+    /// Empty for a directory without a marker.
+    pub(super) metadata: Metadata,
+    /// Whether the object exists. For a directory, this refers to its marker.
+    pub(super) exists: bool,
+    /// When the request was sent.
+    asked: Instant,
+}
+
+/// A bounded cache keyed by locator and version. Directories have an empty version.
+pub(super) struct MetadataCache {
+    cache: Cache<(Bytes, Bytes), Arc<CachedMetadata>>,
+    /// The locator prefixes of the latest invalidations and their times, oldest first.
+    floors: Mutex<VecDeque<(Bytes, Instant)>>,
+}
+
+impl MetadataCache {
+    pub(super) fn new(ttl: Duration) -> MetadataCache {
+        let weigh = |(locator, version): &(Bytes, Bytes), known: &Arc<CachedMetadata>| {
+            let m = &known.metadata;
+            let texts: usize = m.other.iter().chain(&m.headers).map(|(k, v)| k.len() + v.len() + 64).sum();
+            u32::try_from(locator.len() + version.len() + texts + 400).unwrap_or(u32::MAX)
+        };
+        let builder = Cache::builder().weigher(weigh).max_capacity(CACHE_BYTES_MAX);
+        MetadataCache {
+            cache: builder.time_to_live(ttl.max(Duration::from_secs(1))).support_invalidation_closures().build(),
+            floors: Mutex::default(),
+        }
+    }
+
+    pub(super) fn get(&self, locator: &Bytes, version: &Bytes) -> Option<Arc<CachedMetadata>> {
+        self.cache.get(&(locator.clone(), version.clone()))
+    }
+
+    /// Returns the entry for a directory.
+    pub(super) fn dir(&self, locator: &Bytes) -> Option<Arc<CachedMetadata>> {
+        self.get(locator, &Bytes::new())
+    }
+
+    /// Caches the result of a change that this mount has just made.
+    pub(super) fn insert(&self, node: &Node, metadata: &Metadata, exists: bool) {
+        self.insert_fetched(node, metadata, exists, Instant::now());
+    }
+
+    /// Caches the reply to a request that was sent at `asked`, unless the entry has been replaced
+    /// or invalidated since.
+    pub(super) fn insert_fetched(&self, node: &Node, metadata: &Metadata, exists: bool, asked: Instant) {
+        let key = (node.locator.clone(), node.version.clone());
+        let floors = self.floors.lock();
+        let mut later = floors.iter().rev().take_while(|(_, at)| *at >= asked);
+        let is_outdated = later.any(|(prefix, _)| node.locator.starts_with(prefix));
+        if !is_outdated && self.cache.get(&key).is_none_or(|known| known.asked <= asked) {
+            self.cache.insert(key, Arc::new(CachedMetadata { metadata: metadata.clone(), exists, asked }));
+        }
+    }
+
+    /// Invalidates everything below `dir`, or just one locator if `only` is set.
+    pub(super) fn invalidate(&self, dir: &Bytes, only: Option<Bytes>) {
+        let dir = dir.clone();
+        let mut floors = self.floors.lock();
+        floors.push_back((only.clone().unwrap_or_else(|| dir.clone()), Instant::now()));
+        if floors.len() > FLOORS_MAX {
+            // The oldest remaining floor takes over, by covering every locator.
+            floors.pop_front();
+            floors[0].0 = Bytes::new();
+        }
+        let of = move |(key, _): &(Bytes, Bytes), _: &Arc<CachedMetadata>| match &only {
+            Some(only) => key == only,
+            None => key.starts_with(&dir),
+        };
+        if let Err(e) = self.cache.invalidate_entries_if(of) {
+            // This should not happen, because the cache is built with invalidation closures
+            // enabled.
+            tracing::error!(error = %e, "selective invalidation failed; clearing the metadata cache");
+            self.cache.invalidate_all();
+        }
+    }
+
+    pub(super) fn invalidate_node(&self, node: &Node) {
+        self.cache.invalidate(&(node.locator.clone(), node.version.clone()));
+    }
+
+    pub(super) fn invalidate_dir(&self, locator: &Bytes) {
+        self.cache.invalidate(&(locator.clone(), Bytes::new()));
+    }
+}
+
+/// Returns a new number that is unique in this process, to identify one state of a file's content.
+pub(super) fn edition() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    NEXT.fetch_add(1, Relaxed)
+}
+
+pub(super) fn now() -> Time {
+    Time::now()
+}
+
+/// Returns `node` with the attributes from `m`.
+pub(super) fn apply(mut node: Node, m: &Metadata) -> Node {
+    node.attr.fileid = m.other.get(FILE_ID).and_then(|id| u64::from_str_radix(id, 16).ok()).unwrap_or(0);
+    m.apply(node)
+}
+
+/// Returns `m` with the id of a new file.
+pub(super) fn with_new_id(mut m: Metadata) -> Metadata {
+    m.other.insert(FILE_ID.into(), format!("{:016x}", rand::random::<u64>()));
+    m
+}
+
+/// Gives an id to an object that another program has stored. All mounts derive the same one from
+/// the version, and the first change in place stores it.
+pub(super) fn ensure_id(node: &Node, m: &mut Metadata) {
+    if node.attr.kind != FileKind::Directory {
+        m.other.entry(FILE_ID.into()).or_insert_with(|| format!("{:016x}", xxhash_rust::xxh3::xxh3_64(&node.version)));
+    }
+}
+
+/// Returns whether `change` sets attributes that a listing of the store does not include. Read-only
+/// mounts only fetch such attributes if the parent directory's marker has a flag, so the caller
+/// must then set that flag.
+///
+/// Setting the modification time to now does not count, because the store's own timestamp is almost
+/// the same.
+pub(super) fn sets_custom_attributes(change: &Change) -> bool {
+    let has_owner = change.uid.or(change.gid).is_some();
+    change.mode.is_some() || has_owner || matches!(change.mtime, Some(SetTime::At(_)))
+}
+
+/// Returns whether `change` sets nothing but timestamps.
+pub(super) fn sets_only_times(change: &Change) -> bool {
+    let Change { mode, uid, gid, size, atime: _, mtime: _ } = change;
+    mode.or(*uid).or(*gid).is_none() && size.is_none()
+}
+
+/// Applies everything in `change` except the size, and returns whether the store must be updated. A
+/// new access time alone does not justify copying the object.
+pub(super) fn change(m: &mut Metadata, kind: u32, change: &Change) -> bool {
+    let time = |t: SetTime| match t {
+        SetTime::At(t) => t,
+        SetTime::Now => now(),
+    };
+    m.atime = change.atime.map(time).or(m.atime);
+    let before = m.clone();
+    if let Some(mode) = change.mode {
+        let kind = m.mode.map(|m| m & libc::S_IFMT).filter(|k| *k != 0).unwrap_or(kind);
+        m.mode = Some(kind | mode & 0o7777);
+    }
+    m.uid = change.uid.or(m.uid);
+    m.gid = change.gid.or(m.gid);
+    m.mtime = change.mtime.map(time).or(m.mtime);
+    let changed = *m != before;
+    if changed {
+        m.ctime = Some(now());
+    }
+    changed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::inodes::tests::file;
+
+    #[test]
+    fn a_reply_in_flight_undoes_neither_an_invalidation_nor_a_change() {
+        let cache = MetadataCache::new(Duration::from_secs(60));
+        let mode = |mode| Metadata { mode: Some(mode), ..Metadata::default() };
+        let (refreshed, changed, other) = (file("d/f", "1"), file("e/changed", "1"), file("e/other", "1"));
+        let asked = Instant::now();
+        let arrive = |node: &Node| {
+            cache.insert_fetched(node, &mode(0o644), true, asked);
+            cache.get(&node.locator, &node.version).and_then(|known| known.metadata.mode)
+        };
+        cache.invalidate(&"d/".into(), None);
+        cache.insert_fetched(&changed, &mode(0o600), true, asked + Duration::from_millis(1));
+        assert_eq!([&refreshed, &changed, &other].map(arrive), [None, Some(0o600), Some(0o644)]);
+        (0..FLOORS_MAX).for_each(|_| cache.invalidate(&"x/".into(), None));
+        assert_eq!(arrive(&refreshed), None, "an invalidation counts after it has left the list");
+    }
+}

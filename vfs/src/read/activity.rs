@@ -1,0 +1,274 @@
+//! Records the recent reads of one source for the dashboard and `efc why`. This includes per-thread
+//! counters, the latest fetches, and samples of slow reads and cache misses.
+//!
+//! This code runs on the read path, so it holds its lock only briefly and uses bounded memory.
+
+use crate::inodes::Inode;
+use efc_common::Kind;
+use efc_common::id::WorkerId;
+use efc_common::metrics::{Counter, counter};
+use efc_common::ring::RingKey;
+use efc_common::units::now_us;
+use efc_common::usage::{ReadTier, Usage};
+use efc_proto::telemetry::{ReadSample, Stages};
+use foldhash::HashMap;
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+/// Fetches and slow reads are forgotten after this time.
+const RECENT: Duration = Duration::from_secs(300);
+/// Reads have ended once nothing was fetched for this long.
+const ENDED_AFTER: Duration = Duration::from_secs(3);
+/// Fetches say nothing about the reads that follow a pause of this length.
+const UNRELATED_AFTER: Duration = Duration::from_secs(30);
+const FETCHES_MAX: usize = 256;
+const SAMPLES_MAX: usize = 32;
+/// The maximum number of tracked threads. Any others count as thread 0, which belongs to no pod.
+pub const THREADS_MAX: usize = 4096;
+
+/// One READ request from the kernel.
+#[derive(Debug, Clone, Copy)]
+pub struct ReadCall {
+    /// The thread that reads, or 0 if it is not visible in the mount's pid namespace.
+    pub thread: u32,
+    /// When this process received the request.
+    pub begun: Instant,
+    /// Whether the kernel resent the request after the mount process was replaced.
+    pub resent: bool,
+}
+
+/// Why bytes came from the origin.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Miss {
+    /// The worker had never fetched the data before.
+    First,
+    /// The data was prefetched in time, so the read did not wait for the origin.
+    Prefetched,
+    /// The worker had fetched the data before, but no longer had it.
+    Evicted,
+    /// The worker that owns the data is unreachable or has left the ring.
+    OwnerDown(WorkerId),
+    /// No worker could serve the read, so the mount read directly from the origin.
+    Bypassed,
+    /// The read failed.
+    Failed(Kind),
+}
+
+/// The timing and outcome of one fetch.
+#[derive(Debug, Clone)]
+pub struct FetchTrace {
+    /// When the fetch started.
+    pub begun: Instant,
+    /// The block's position on the hash ring, which determines the worker that caches it.
+    pub key: RingKey,
+    /// The slowest tier that delivered any of the data.
+    pub tier: ReadTier,
+    /// The time until the first bytes arrived.
+    pub latency: Duration,
+    /// The time until the last bytes arrived. It is only set if the origin sent a whole 4 MiB block
+    /// for this fetch.
+    pub block_time: Option<Duration>,
+    /// The time spent in each stage.
+    pub stages: Stages,
+    /// The reason for the cache miss, if there was one.
+    pub miss: Option<Miss>,
+}
+
+impl FetchTrace {
+    /// Starts the trace of a new fetch.
+    pub fn new(key: RingKey) -> FetchTrace {
+        let (tier, latency, stages, miss) = Default::default();
+        FetchTrace { begun: Instant::now(), key, tier, latency, block_time: None, stages, miss }
+    }
+}
+
+/// A read that was sampled because it was slow or missed the cache.
+#[derive(Debug, Clone)]
+pub struct RememberedRead {
+    /// The request.
+    pub call: ReadCall,
+    /// The fetch that the read waited for.
+    pub fetch: Option<FetchTrace>,
+    /// The stages and the miss reason are only filled in when the sample is shown.
+    pub sample: ReadSample,
+}
+
+/// The counters of one thread since the last call to `take_threads`.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct ThreadUsage {
+    /// The requests, bytes and waits of each tier.
+    pub usage: Usage,
+    /// The bytes returned to the kernel for this thread.
+    pub served_bytes: u64,
+    /// The end of the last counted wait. The kernel sends a thread's reads concurrently, and
+    /// overlapping waits must only count once.
+    waited_until: Option<Instant>,
+}
+
+#[derive(Default)]
+struct Recent {
+    threads: HashMap<u32, ThreadUsage>,
+    fetches: VecDeque<FetchTrace>,
+    /// When the newest of `fetches` ended.
+    fetched_at: Option<Instant>,
+    /// The number of fetches in flight.
+    running: usize,
+    /// When a fetch last ended, or when the first of the running ones began.
+    progress: Option<Instant>,
+    /// The slowest reads, in descending order of duration.
+    slowest: Vec<RememberedRead>,
+    misses: VecDeque<RememberedRead>,
+}
+
+impl Recent {
+    fn thread(&mut self, thread: u32) -> &mut ThreadUsage {
+        let fits = self.threads.len() < THREADS_MAX || self.threads.contains_key(&thread);
+        self.threads.entry(if fits { thread } else { 0 }).or_default()
+    }
+}
+
+/// The recent reads of one source.
+pub struct Activity {
+    recent: Mutex<Recent>,
+    /// Requests and bytes of each tier, for the mount's own `/metrics` and for `efc stats`.
+    exported: [(Counter, Counter); ReadTier::ALL.len()],
+}
+
+impl Default for Activity {
+    fn default() -> Activity {
+        let export = |tier: ReadTier| match tier {
+            ReadTier::PageCache => (Counter::noop(), Counter::noop()),
+            _ => (
+                counter!("efc_read_hits_total", "tier" => tier.name()),
+                counter!("efc_read_bytes_total", "tier" => tier.name()),
+            ),
+        };
+        Activity { recent: Mutex::default(), exported: ReadTier::ALL.map(export) }
+    }
+}
+
+impl Activity {
+    /// Counts bytes that a tier delivered for a thread.
+    pub fn delivered(&self, thread: u32, tier: ReadTier, bytes: u64) {
+        let (requests, total) = &self.exported[tier as usize];
+        requests.increment(1);
+        total.increment(bytes);
+        let mut recent = self.recent.lock();
+        let counters = &mut recent.thread(thread).usage[tier];
+        counters.requests += 1;
+        counters.bytes += bytes;
+    }
+
+    /// Counts an operation that failed.
+    pub fn failed(&self, thread: u32) {
+        self.recent.lock().thread(thread).usage.errors += 1;
+    }
+
+    /// Notes that a fetch begins. [`Activity::fetch_ends`] must follow.
+    pub fn fetch_begins(&self, at: Instant) {
+        let mut recent = self.recent.lock();
+        recent.running += 1;
+        recent.progress.get_or_insert(at);
+    }
+
+    /// Notes that a fetch is over, whatever its outcome.
+    pub fn fetch_ends(&self) {
+        let mut recent = self.recent.lock();
+        recent.running -= 1;
+        recent.progress = (recent.running > 0).then(Instant::now);
+    }
+
+    /// Returns how long fetches have been in flight without any of them finishing.
+    pub fn stalled_for(&self) -> Duration {
+        self.recent.lock().progress.map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
+    /// Remembers a fetch that has ended.
+    pub fn fetched(&self, trace: FetchTrace) {
+        let mut recent = self.recent.lock();
+        let is_related = recent.fetched_at.replace(Instant::now()).is_some_and(|at| trace.begun < at + UNRELATED_AFTER);
+        recent.fetches.truncate(if is_related { FETCHES_MAX - 1 } else { 0 });
+        recent.fetches.push_front(trace);
+    }
+
+    /// Counts the time that a read waited for `tier`, and returns it in microseconds.
+    pub fn answered(&self, call: ReadCall, tier: ReadTier, bytes: u64) -> u64 {
+        let now = Instant::now();
+        let total_us = (now - call.begun).as_micros() as u64;
+        let mut recent = self.recent.lock();
+        let thread = recent.thread(call.thread);
+        let since = thread.waited_until.replace(now).map_or(call.begun, |until| until.max(call.begun));
+        thread.usage[tier].wait_us += (now - since).as_micros() as u64;
+        thread.usage.stall_us = thread.usage.stall_us.max(total_us);
+        thread.served_bytes += bytes;
+        total_us
+    }
+
+    /// Counts a read whose `fetch` had all the data without sending a request.
+    pub fn fetched_at_once(&self, call: ReadCall, inode: &Inode, range: Range<u64>, fetch: FetchTrace) {
+        self.delivered(call.thread, fetch.tier, range.end - range.start);
+        self.fetched(fetch.clone());
+        self.waited(call, inode, range, Some(fetch));
+    }
+
+    /// Counts a read that waited for `fetch`, and remembers it if it was slow or a miss.
+    pub fn waited(&self, call: ReadCall, inode: &Inode, range: Range<u64>, fetch: Option<FetchTrace>) {
+        let bytes = range.end - range.start;
+        let total_us = self.answered(call, fetch.as_ref().map_or(ReadTier::Client, |f| f.tier), bytes);
+        let is_miss = fetch.as_ref().is_some_and(|f| f.miss.is_some());
+        let is_slow = self.recent.lock().slowest.get(SAMPLES_MAX - 1).is_none_or(|r| r.sample.total_us < total_us);
+        if !is_miss && !is_slow {
+            return;
+        }
+        let sample = ReadSample {
+            at_us: now_us(),
+            path: inode.path(),
+            offset: range.start,
+            bytes,
+            total_us,
+            ..Default::default()
+        };
+        let read = RememberedRead { call, fetch, sample };
+        let mut recent = self.recent.lock();
+        if is_slow {
+            let index = recent.slowest.partition_point(|r| r.sample.total_us >= total_us);
+            recent.slowest.insert(index, read.clone());
+            recent.slowest.truncate(SAMPLES_MAX);
+        }
+        if is_miss {
+            recent.misses.truncate(SAMPLES_MAX - 1);
+            recent.misses.push_front(read);
+        }
+    }
+
+    /// Returns and resets the counters of all threads, and expires old fetches and slow reads.
+    pub fn take_threads(&self) -> Vec<(u32, ThreadUsage)> {
+        let mut recent = self.recent.lock();
+        recent.fetches.retain(|f| f.begun.elapsed() < RECENT);
+        recent.slowest.retain(|r| r.call.begun.elapsed() < RECENT);
+        recent.threads.retain(|_, t| t.usage != Usage::default());
+        let take = |t: &mut ThreadUsage| {
+            std::mem::replace(t, ThreadUsage { waited_until: t.waited_until, ..Default::default() })
+        };
+        recent.threads.iter_mut().map(|(id, thread)| (*id, take(thread))).collect()
+    }
+
+    /// Returns whether a fetch is running or has just ended.
+    pub fn is_reading(&self) -> bool {
+        let recent = self.recent.lock();
+        recent.running > 0 || recent.fetched_at.is_some_and(|at| at.elapsed() < ENDED_AFTER)
+    }
+
+    /// Returns the latest fetches, newest first.
+    pub fn fetches(&self) -> Vec<FetchTrace> {
+        self.recent.lock().fetches.iter().cloned().collect()
+    }
+
+    /// Returns the slowest reads and the latest misses.
+    pub fn samples(&self) -> [Vec<RememberedRead>; 2] {
+        let recent = self.recent.lock();
+        [recent.slowest.clone(), recent.misses.iter().cloned().collect()]
+    }
+}

@@ -1,0 +1,446 @@
+//! Serves READ requests from read-ahead memory, the cache workers or the origin, in that order.
+//!
+//! The file system first calls [`Reader::try_read`], which never waits, and falls back to
+//! [`Reader::read`]. Random reads fetch exactly the requested range. Sequential reads load whole
+//! *parts*, the 1 MiB units of read-ahead.
+//!
+//! One [`ByteBudget`] covers both the parts and the data being sent to the kernel. When it runs
+//! out, loaded parts are evicted. If that is not enough, reads wait and read-ahead stops. Data is
+//! copied into this process at most once. If it is in the memory of a worker on this host, it
+//! usually goes from there straight to the kernel (decision 0021).
+
+pub mod activity;
+mod capacity;
+mod fetch;
+pub mod parts;
+pub mod prefetch;
+pub mod source;
+pub mod stream;
+
+use crate::inodes::Inode;
+use activity::{FetchTrace, Miss, ReadCall};
+use bytes::Bytes;
+use efc_client::peers::{DirectRead, FileRef, Payload};
+use efc_common::block::split_blocks;
+use efc_common::id::ContentId;
+use efc_common::limit::ByteBudget;
+use efc_common::ring::RingKey;
+use efc_common::task::TaskGroup;
+use efc_common::usage::ReadTier;
+use efc_common::{Error, Kind, Result};
+use fetch::Fetch;
+use parking_lot::Mutex;
+use parts::{PART_BYTES, Parts, ReadAheadPart};
+use source::DataSource;
+use std::collections::HashSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use stream::ReadPlan;
+use tokio::runtime::Handle;
+
+/// An upper bound on the timestamp granularity of an origin, with a margin for scheduling delays.
+/// Linux NFS servers tick every 1 to 10 ms.
+pub const CLOCK_TICK: Duration = Duration::from_secs(1);
+/// When the kernel retries a failed read, the retry gets 1/N of the read timeout.
+const RETRY_TIMEOUT_DIVISOR: u32 = 10;
+
+/// Chooses the form in which a read returns its data.
+pub trait ReadTarget: Copy + Send + Sync + 'static {
+    /// The result of a read.
+    type Data: Send + 'static;
+
+    /// Wraps consecutive pieces that are in this process's memory.
+    fn copied(buffers: Vec<Bytes>) -> Self::Data;
+
+    /// Takes the data from a local worker with [`Payload::splice`]. After `None`, it is copied.
+    fn spliced(self, _payloads: &[Payload]) -> Option<Self::Data> {
+        None
+    }
+}
+
+/// The [`ReadTarget`] that returns consecutive buffers.
+#[derive(Debug, Clone, Copy)]
+pub struct Buffers;
+
+impl ReadTarget for Buffers {
+    type Data = Vec<Bytes>;
+
+    fn copied(buffers: Vec<Bytes>) -> Vec<Bytes> {
+        buffers
+    }
+}
+
+/// The settings of a [`Reader`].
+#[derive(Debug, Clone, Copy)]
+pub struct ReadConfig {
+    /// The maximum read-ahead of a stream. Zero disables read-ahead.
+    pub readahead_bytes: u64,
+    /// The timeout for a read. The kernel's retry of a failed read gets a tenth of it.
+    pub deadline: Duration,
+}
+
+/// Serves the reads of one source.
+pub struct Reader {
+    source: Arc<DataSource>,
+    parts: Arc<Parts>,
+    /// The small files that the prefetcher may yet load into `parts`. A read removes its file, so
+    /// that a prefetcher that has fallen behind does not fetch the file a second time.
+    guessed: Mutex<HashSet<ContentId>>,
+    budget: ByteBudget,
+    tasks: TaskGroup,
+    runtime: Handle,
+    config: Mutex<ReadConfig>,
+}
+
+impl Reader {
+    /// Creates a reader whose buffers are limited by `budget`. Call this inside the runtime on
+    /// which read-ahead should run.
+    pub fn new(source: Arc<DataSource>, budget: ByteBudget, tasks: TaskGroup, config: ReadConfig) -> Self {
+        let parts = Arc::new(Parts::new(budget.clone()));
+        let (guessed, config) = (Mutex::default(), Mutex::new(config));
+        Reader { source, parts, guessed, budget, tasks, runtime: Handle::current(), config }
+    }
+
+    /// Changes the settings for subsequent reads.
+    pub fn configure(&self, change: impl FnOnce(&mut ReadConfig)) {
+        change(&mut self.config.lock());
+    }
+
+    /// Returns the memory budget for reads.
+    pub fn budget(&self) -> &ByteBudget {
+        &self.budget
+    }
+
+    /// Returns the data at `range` if it is in read-ahead memory or a local worker's shared memory.
+    ///
+    /// This never waits. Hit or miss, it records the read in order to detect sequential streams. On
+    /// a miss, pass the returned plan to [`Reader::read`]. `readahead` overrides the configured
+    /// limit, in bytes. If there is data, calls `on_served` as [`Reader::read`] does. The first
+    /// read of prefetched data counts as a miss.
+    ///
+    /// Copies from shared memory are not charged to the budget. They only last for one reply, and
+    /// each kernel thread handles one request at a time.
+    pub fn try_read<R: ReadTarget>(
+        &self,
+        (call, to): (ReadCall, R),
+        inode: &Inode,
+        range: Range<u64>,
+        readahead: Option<u64>,
+        on_served: impl FnOnce(Option<&FetchTrace>),
+    ) -> (Option<R::Data>, ReadPlan) {
+        let size = inode.size();
+        let plan = {
+            let used = inode.active();
+            let readahead = readahead.unwrap_or_else(|| self.config.lock().readahead_bytes);
+            // Read ahead by at most half of the budget. Otherwise, loading distant parts would
+            // evict the parts that are needed next.
+            used.streams.lock().plan(range.clone(), size, readahead.min(self.budget.total() / 2))
+        };
+        let file = self.source.file(inode);
+        let bytes = range.end - range.start;
+        let count = |tier| {
+            self.source.activity.delivered(call.thread, tier, bytes);
+            self.source.activity.answered(call, tier, bytes);
+        };
+        if range.start == 0 && size <= PART_BYTES {
+            self.guessed.lock().remove(&file.content);
+            // The prefetcher may have loaded this small file, and must learn that its guess was
+            // used. Only `read` reports that for a part, so make the caller call `read`.
+            if self.parts.get(&(file.content, 0)).is_some() {
+                return (None, ReadPlan::Sequential { ahead: 0..0 });
+            }
+        }
+        if plan == ReadPlan::Random {
+            let direct = self.source.peers().read_shared(file.content, &range, |payloads| reply_data(to, payloads));
+            let Some(DirectRead { data, prefetched }) = direct else { return (None, plan) };
+            if prefetched {
+                let key = RingKey::block(file.content, range.start);
+                let fetch = FetchTrace { tier: ReadTier::Origin, miss: Some(Miss::Prefetched), ..FetchTrace::new(key) };
+                on_served(Some(&fetch));
+                self.source.activity.fetched_at_once(call, inode, range, fetch);
+            } else {
+                count(ReadTier::LocalWorker);
+                on_served(None);
+            }
+            return (Some(data), plan);
+        }
+        let mut pieces = Vec::new();
+        let mut parts = Vec::new();
+        for (index, inside) in split_parts(range.clone()) {
+            // Check all parts before reading any, because reading counts their bytes as served.
+            let part = self.parts.get(&(file.content, index)).filter(|part| part.is_loaded());
+            let Some(part) = part else { return (None, plan) };
+            parts.push((part, inside));
+        }
+        for (part, inside) in &parts {
+            match part.try_read(inside.clone()) {
+                Some(bytes) => pieces.extend(bytes),
+                None => return (None, plan),
+            }
+        }
+        for (part, _) in &parts {
+            self.parts.remove_if_done(part);
+            part.trace.get().inspect(|fetch| measure_origin(inode, range.start, fetch));
+        }
+        if let ReadPlan::Sequential { ahead } = &plan {
+            self.load(&file, ahead.clone(), call.thread);
+        }
+        match reply_data(to, pieces) {
+            Some(data) => {
+                count(ReadTier::Client);
+                on_served(None);
+                (Some(data), plan)
+            }
+            // The local worker has evicted the data since it was read ahead.
+            None => (None, ReadPlan::Random),
+        }
+    }
+
+    /// Reads `range`, which must be within the file. On success, calls `on_served` with the trace
+    /// of the miss if data came from the origin, and with `None` after a cache hit.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Stale`] if the file has changed at the origin, [`Kind::Timeout`] if the read
+    /// times out, or the error from the workers or the origin.
+    pub async fn read<R: ReadTarget>(
+        &self,
+        (call, to): (ReadCall, R),
+        inode: &Inode,
+        range: Range<u64>,
+        plan: ReadPlan,
+        on_served: impl FnOnce(Option<&FetchTrace>),
+    ) -> Result<R::Data> {
+        let file = self.source.file(inode);
+        let mut read = PartialRead { thread: call.thread, pieces: Vec::with_capacity(1), slowest: None };
+        let work = async {
+            match plan {
+                ReadPlan::Sequential { ahead } => self.read_sequential(&file, range.clone(), ahead, &mut read).await?,
+                ReadPlan::Random => self.read_exact(&file, range.clone(), true, &mut read).await?,
+            }
+            if let Some(data) = reply_data(to, std::mem::take(&mut read.pieces)) {
+                return Ok(data);
+            }
+            // The local worker has evicted the data in the meantime.
+            self.read_exact(&file, range.clone(), false, &mut read).await?;
+            reply_data(to, std::mem::take(&mut read.pieces))
+                .ok_or_else(|| Error::new(Kind::Io, "fetched data is missing"))
+        };
+        let used = inode.active();
+        let second = used.streams.lock().is_retry();
+        let whole = self.config.lock().deadline;
+        let deadline = if second { whole / RETRY_TIMEOUT_DIVISOR } else { whole };
+        let outcome = tokio::time::timeout(deadline, work).await.unwrap_or_else(|_| {
+            let e = Error::new(Kind::Timeout, "read timed out");
+            Err(e.with("seconds", deadline.as_secs_f32()))
+        });
+        if outcome.is_err() && !second {
+            used.streams.lock().read_failed();
+        }
+        if let Some(e) = outcome.as_ref().err().filter(|e| !e.is(Kind::Stale)) {
+            let mut trace = FetchTrace::new(RingKey::block(file.content, range.start));
+            (trace.tier, trace.miss, trace.latency) =
+                (ReadTier::Origin, Some(Miss::Failed(e.kind())), call.begun.elapsed());
+            trace.stages.retries_us = trace.latency.as_micros() as u64;
+            self.source.activity.fetched(read.slowest.insert(trace).clone());
+        }
+        if outcome.is_ok() {
+            let miss = read.slowest.as_ref().filter(|fetch| fetch.miss.is_some());
+            on_served(miss.inspect(|fetch| measure_origin(inode, range.start, fetch)));
+        }
+        self.source.activity.waited(call, inode, range, read.slowest);
+        outcome
+    }
+
+    /// Fetches exactly `range`. With `may_defer`, the data may stay in a local worker's memory.
+    async fn read_exact(
+        &self,
+        file: &FileRef,
+        range: Range<u64>,
+        may_defer: bool,
+        read: &mut PartialRead,
+    ) -> Result<()> {
+        let _reservation = self.parts.reserve(range.end - range.start).await;
+        for piece in split_blocks(range) {
+            let mut fetch = Fetch::new(&self.source, file, piece, read.thread);
+            while let Some(chunk) = fetch.next(may_defer).await? {
+                read.pieces.push(chunk);
+            }
+            read.waited_for(&fetch.trace);
+        }
+        Ok(())
+    }
+
+    async fn read_sequential(
+        &self,
+        file: &FileRef,
+        range: Range<u64>,
+        ahead: Range<u64>,
+        read: &mut PartialRead,
+    ) -> Result<()> {
+        // Load whole parts, because the next read will need the rest of the last one.
+        self.load(file, range.start..range.end.max(ahead.end), read.thread);
+        for (index, inside) in split_parts(range) {
+            match self.parts.get(&(file.content, index)) {
+                Some(part) => {
+                    let bytes = part.read(inside).await;
+                    self.parts.remove_if_done(&part);
+                    read.pieces.extend(bytes?);
+                    part.trace.get().inspect(|trace| read.waited_for(trace));
+                }
+                // The part did not fit in the budget, or another reader consumed it. Fetch only the
+                // requested bytes.
+                None => {
+                    let start = index as u64 * PART_BYTES;
+                    self.read_exact(file, start + inside.start..start + inside.end, false, read).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts loading the missing parts of `range`. Consecutive parts in the same 4 MiB block share
+    /// a request.
+    fn load(&self, file: &FileRef, range: Range<u64>, thread: u32) {
+        let range = range.start..range.end.min(file.size);
+        // An empty range at the end of the file would be rounded down and load the last part again.
+        if range.is_empty() {
+            return;
+        }
+        for block in split_blocks(range.start / PART_BYTES * PART_BYTES..range.end.next_multiple_of(PART_BYTES)) {
+            let mut run: Vec<Arc<ReadAheadPart>> = Vec::new();
+            for (index, _) in split_parts(block) {
+                let len = (file.size - (index as u64 * PART_BYTES).min(file.size)).min(PART_BYTES);
+                match (len > 0).then(|| self.parts.try_insert((file.content, index), len)).flatten() {
+                    Some(part) => run.push(part),
+                    None => self.start(file, std::mem::take(&mut run), thread),
+                }
+            }
+            self.start(file, run, thread);
+        }
+    }
+
+    /// Loads a guessed file into read-ahead memory, if it is still unread and the budget allows.
+    async fn load_guess(&self, file: FileRef, thread: u32) {
+        // Insert the part under the lock, so that a read either cancels the guess or finds it.
+        let part = {
+            let mut guessed = self.guessed.lock();
+            guessed.take(&file.content).and_then(|content| self.parts.try_insert((content, 0), file.size))
+        };
+        if let Some(part) = part {
+            let guard = LoadGuard { run: vec![part], done: 0, parts: self.parts.clone() };
+            load_run(self.source.clone(), file, guard, thread).await;
+        }
+    }
+
+    fn start(&self, file: &FileRef, run: Vec<Arc<ReadAheadPart>>, thread: u32) {
+        if run.is_empty() {
+            return;
+        }
+        let (source, parts, file) = (self.source.clone(), self.parts.clone(), file.clone());
+        let guard = LoadGuard { run, done: 0, parts };
+        // This also runs on kernel request threads, which are outside the runtime.
+        let _entered = self.runtime.enter();
+        self.tasks.spawn(load_run(source, file, guard, thread));
+    }
+}
+
+/// Tells the stream at `offset` how long the origin took, so that it can size its window.
+fn measure_origin(inode: &Inode, offset: u64, fetch: &FetchTrace) {
+    if let Some(block_time) = fetch.block_time {
+        inode.active().streams.lock().measured(offset, block_time, Instant::now());
+    }
+}
+
+/// The data that one read has received so far.
+struct PartialRead {
+    thread: u32,
+    pieces: Vec<Payload>,
+    /// Of the fetches that this read waited for, the trace of the one from the slowest tier.
+    slowest: Option<FetchTrace>,
+}
+
+impl PartialRead {
+    fn waited_for(&mut self, trace: &FetchTrace) {
+        if self.slowest.as_ref().is_none_or(|slowest| slowest.tier <= trace.tier) {
+            self.slowest = Some(trace.clone());
+        }
+    }
+}
+
+/// The parts that one task is loading. Dropping the guard fails all incomplete parts, so that
+/// readers wake up even if the task is cancelled.
+struct LoadGuard {
+    run: Vec<Arc<ReadAheadPart>>,
+    done: usize,
+    parts: Arc<Parts>,
+}
+
+impl LoadGuard {
+    fn fail(&mut self, e: &Error) {
+        for part in &self.run[self.done..] {
+            part.fail(e);
+            self.parts.forget(part);
+        }
+        self.done = self.run.len();
+    }
+}
+
+impl Drop for LoadGuard {
+    fn drop(&mut self) {
+        if self.done < self.run.len() {
+            self.fail(&Error::new(Kind::Cancelled, "read-ahead was abandoned"));
+        }
+    }
+}
+
+/// Fetches consecutive parts with one request, and completes each part as its data arrives.
+async fn load_run(source: Arc<DataSource>, file: FileRef, mut guard: LoadGuard, thread: u32) {
+    let start = guard.run[0].key().1 as u64 * PART_BYTES;
+    let len: u64 = guard.run.iter().map(|p| p.len()).sum();
+    let mut fetch = Fetch::new(&source, &file, start..start + len, thread);
+    let mut have: Vec<Payload> = Vec::new();
+    let mut have_len = 0u64;
+    while let Some(chunk) = fetch.next(true).await.transpose() {
+        let mut chunk = match chunk {
+            Ok(c) => c,
+            Err(e) => return guard.fail(&e),
+        };
+        while guard.done < guard.run.len() && chunk.bytes() > 0 {
+            let want = guard.run[guard.done].len() - have_len;
+            let take = (want as usize).min(chunk.bytes());
+            have_len += take as u64;
+            have.push(chunk.slice(0..take));
+            chunk = chunk.slice(take..chunk.bytes());
+            if have_len == guard.run[guard.done].len() {
+                guard.run[guard.done].trace.get_or_init(|| fetch.trace.clone());
+                guard.run[guard.done].complete(std::mem::take(&mut have));
+                guard.parts.notify_loaded();
+                guard.done += 1;
+                have_len = 0;
+            }
+        }
+    }
+}
+
+/// Turns `payloads` into the result of a read. Returns `None` if a local worker no longer has some
+/// of the data.
+fn reply_data<R: ReadTarget>(to: R, payloads: Vec<Payload>) -> Option<R::Data> {
+    let spliced = if payloads.iter().all(Payload::can_splice) { to.spliced(&payloads) } else { None };
+    spliced.or_else(|| payloads.into_iter().map(Payload::into_buffer).collect::<Option<_>>().map(R::copied))
+}
+
+/// Splits a range at part boundaries. Yields each part's index and the range within that part.
+fn split_parts(range: Range<u64>) -> impl Iterator<Item = (u32, Range<u64>)> {
+    let mut at = range.start;
+    std::iter::from_fn(move || {
+        if at >= range.end {
+            return None;
+        }
+        let index = at / PART_BYTES;
+        let end = ((index + 1) * PART_BYTES).min(range.end);
+        let inside = at - index * PART_BYTES..end - index * PART_BYTES;
+        at = end;
+        Some((index as u32, inside))
+    })
+}

@@ -1,0 +1,246 @@
+//! Routes the read-only requests of one source to the cache workers or the origin.
+//!
+//! File data and object store listings come from the workers, with the origin as a fallback. All
+//! other metadata comes directly from the origin.
+
+use super::activity::Activity;
+use super::capacity::Capacity;
+use crate::inodes::listing::Listing;
+use crate::inodes::{Freshness, Inode, Seen};
+use bytes::Bytes;
+use efc_backend::{DynBackend, FsStats, ListPage};
+use efc_client::peers::{FileRef, Peers};
+use efc_client::warm::DirReader;
+use efc_common::id::SourceId;
+use efc_common::metrics::counter;
+use efc_common::node::{Entry, Node};
+use efc_common::{Error, Kind, Result};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+use tracing::{info, warn};
+
+/// The maximum number of entries in a directory that is listed directly at the origin.
+const ENTRIES_MAX: usize = 2_000_000;
+/// How many hidden names are logged per listing. The rest are only counted.
+const HIDDEN_LOGGED_MAX: usize = 10;
+
+/// Provides the metadata and file data of one source.
+pub struct DataSource {
+    pub(super) backend: DynBackend,
+    peers: Peers,
+    workers_only: bool,
+    /// Telemetry about recent reads.
+    pub activity: Activity,
+    /// Whether reads currently bypass the workers. Used to log only when this changes.
+    degraded: AtomicBool,
+    capacity: Capacity,
+}
+
+impl DataSource {
+    /// Creates a source that reads through `peers`. `workers_only` disables the fallback to the
+    /// origin.
+    pub fn new(backend: DynBackend, peers: Peers, workers_only: bool) -> Self {
+        DataSource {
+            capacity: Capacity::of(backend.clone()),
+            backend,
+            peers,
+            workers_only,
+            activity: Activity::default(),
+            degraded: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns the client for the workers.
+    pub fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
+    /// Returns whether the workers cache this source's listings, as they do for object stores.
+    pub fn shared_listing(&self) -> bool {
+        self.backend.capabilities().shared_listing
+    }
+
+    /// Returns whether the origin supports extended attributes.
+    pub fn has_xattrs(&self) -> bool {
+        self.backend.capabilities().xattr
+    }
+
+    /// Returns the file version to which `inode` currently refers.
+    pub fn file(&self, inode: &Inode) -> FileRef {
+        let now = inode.current();
+        let content = now.id(self.backend.source_id());
+        FileRef { content, locator: now.locator.clone(), version: now.version.clone(), size: now.attr.size }
+    }
+
+    /// Decides whether a read goes to the origin after the workers failed with `e`.
+    ///
+    /// # Errors
+    /// Returns `e` if the file is stale, which the origin cannot fix, or if `workers_only` is set.
+    pub(super) fn bypass_workers(&self, e: Error) -> Result<()> {
+        if e.is(Kind::Stale) || self.workers_only {
+            return Err(e);
+        }
+        if !self.degraded.swap(true, Relaxed) {
+            warn!(error = %e, "reads bypass the workers and go to the origin");
+        }
+        Ok(())
+    }
+
+    pub(super) fn note_worker_reply(&self) {
+        if self.degraded.load(Relaxed) && self.degraded.swap(false, Relaxed) {
+            info!("the workers are reachable again");
+        }
+    }
+
+    /// Returns whether this backend's locators (its identifiers for files and directories) are
+    /// paths.
+    pub fn path_locators(&self) -> bool {
+        self.backend.capabilities().path_locators
+    }
+
+    /// Returns the id of the origin.
+    pub fn id(&self) -> SourceId {
+        self.backend.source_id()
+    }
+
+    /// Lists a directory.
+    ///
+    /// A worker may return a cached listing that is up to `max_age` old. The TTL in `freshness`
+    /// counts from the time when the origin was queried. `known` is the caller's previous listing,
+    /// which is reused if the directory has not changed.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Exhausted`] if the directory is too large, or the error from the workers or
+    /// the origin.
+    pub async fn list(
+        &self,
+        dir: &Bytes,
+        freshness: Freshness,
+        max_age: Duration,
+        known: Option<&Listing>,
+    ) -> Result<Listing> {
+        let seen = freshness.seen();
+        if self.shared_listing() {
+            match self.peers.list(dir, max_age, known.map_or(0, |k| k.version)).await {
+                Ok(reply) => {
+                    // Backdate the listing by its age. The reported age includes the time that the
+                    // worker spent on this request, so it can exceed `max_age`. Capping it is safe,
+                    // because the listing was at most `max_age` old when the request arrived.
+                    let asked = seen.requested_at.checked_sub(reply.age.min(max_age)).unwrap_or(seen.requested_at);
+                    let seen = Seen { requested_at: asked, fresh_until: asked + freshness.ttl, ..seen };
+                    report_hidden(&reply.hidden);
+                    return Ok(match known {
+                        Some(known) if reply.unchanged => known.renewed(seen),
+                        _ => Listing::new(reply.entries, reply.version, seen),
+                    });
+                }
+                Err(e)
+                    if self.workers_only
+                        || matches!(e.kind(), Kind::NotFound | Kind::NotADirectory | Kind::Exhausted) =>
+                {
+                    return Err(e);
+                }
+                Err(e) => info!(error = %e, "bypassing the workers to list at the origin"),
+            }
+        }
+        let seen = freshness.seen();
+        Ok(Listing::new(self.list_origin(dir).await?, 0, seen))
+    }
+
+    async fn list_origin(&self, dir: &Bytes) -> Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        let mut from = None;
+        loop {
+            let ListPage { entries: page, next, hidden } = self.backend.list(dir, from).await?;
+            entries.extend(page);
+            report_hidden(&hidden);
+            if entries.len() > ENTRIES_MAX {
+                return Err(
+                    Error::new(Kind::Exhausted, "directory has too many entries to list").with("max", ENTRIES_MAX)
+                );
+            }
+            match next {
+                Some(n) => from = Some(n),
+                None => return Ok(entries),
+            }
+        }
+    }
+
+    /// Looks up one name at the origin.
+    ///
+    /// # Errors
+    /// Returns [`Kind::NotFound`] if the name does not exist, or the origin's error.
+    pub async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
+        self.complete(self.backend.lookup(dir, name).await?).await
+    }
+
+    /// Fetches any attributes that `node` is missing.
+    ///
+    /// # Errors
+    /// Returns the origin's error.
+    pub async fn complete(&self, node: Node) -> Result<Node> {
+        if !node.attr.partial {
+            return Ok(node);
+        }
+        let fetched = self.getattr(&node.locator).await?;
+        Ok(node.with_attributes(fetched))
+    }
+
+    /// Fetches the current attributes from the origin.
+    ///
+    /// # Errors
+    /// Returns the origin's error.
+    pub async fn getattr(&self, locator: &Bytes) -> Result<Node> {
+        self.backend.getattr(locator).await
+    }
+
+    /// Returns the target of a symbolic link.
+    ///
+    /// # Errors
+    /// Returns the origin's error.
+    pub async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
+        self.backend.readlink(locator).await
+    }
+
+    /// Returns all extended attributes as names and values.
+    ///
+    /// # Errors
+    /// Returns the origin's error.
+    pub async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
+        self.backend.xattrs(locator).await
+    }
+
+    /// Returns the origin's recent space usage. Object stores have no limit and report 1 PiB free.
+    ///
+    /// # Errors
+    /// Returns the origin's error.
+    pub async fn statfs(&self) -> Result<FsStats> {
+        self.capacity.get().await
+    }
+}
+
+/// Counts and logs names that exist at the origin but cannot be shown as directory entries.
+fn report_hidden(hidden: &[(Bytes, impl AsRef<str>)]) {
+    for (i, (name, reason)) in hidden.iter().enumerate() {
+        counter!("efc_fuse_hidden_names_total", "reason" => reason.as_ref().to_string()).increment(1);
+        if i < HIDDEN_LOGGED_MAX {
+            warn!(name = %name.escape_ascii(), reason = reason.as_ref(), "a name of the origin cannot be shown");
+        }
+    }
+}
+
+/// A warm-up never uses cached listings, because its files may have just been written.
+#[async_trait::async_trait]
+impl DirReader for DataSource {
+    async fn entries(&self, dir: &Bytes) -> Result<Vec<Entry>> {
+        Ok(self.list(dir, Freshness::NONE, Duration::ZERO, None).await?.entries().collect())
+    }
+
+    async fn child(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
+        if !self.shared_listing() {
+            return self.lookup(dir, name).await;
+        }
+        let found = self.list(dir, Freshness::NONE, Duration::ZERO, None).await?.find(name);
+        found.map(|e| e.node).ok_or_else(|| Error::new(Kind::NotFound, "no such file or directory"))
+    }
+}
