@@ -17,7 +17,7 @@ use efc_common::{Error, Result};
 use std::ops::Range;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// A description of a node to create.
 #[derive(Debug, Clone, PartialEq, Eq)]

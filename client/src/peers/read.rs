@@ -113,8 +113,8 @@ impl ReadStream {
 
     /// Returns the time of the most recent failed attempt. Callers use it to tell the time lost to
     /// retries from the time that the successful attempt took.
-    pub fn failed_at(&self) -> Option<std::time::Instant> {
-        self.failed_at.map(Instant::into_std)
+    pub fn failed_at(&self) -> Option<Instant> {
+        self.failed_at
     }
 
     /// Returns the range that has not been read yet. After an error, the caller must read that

@@ -11,7 +11,8 @@ use efc_proto::control::WorkerInfo;
 use efc_proto::telemetry::{DepartedWorker, Diagnosis, Stages};
 use efc_vfs::read::activity::{FetchTrace, Miss};
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The minimum number of fetches that counts as evidence.
 const EVIDENCE_MIN: usize = 4;

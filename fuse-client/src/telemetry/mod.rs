@@ -32,9 +32,10 @@ use parking_lot::Mutex;
 use serde_json::json;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use threads::Attribution;
 use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 
 /// How often counters are attributed to pods. This is frequent because a thread's pod can only be
 /// found while the thread is alive.

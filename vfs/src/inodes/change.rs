@@ -16,7 +16,8 @@ use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// An upper bound on how long a reply from the origin can take.
 const REPLY_DELAY_MAX: Duration = Duration::from_secs(600);

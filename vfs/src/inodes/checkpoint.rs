@@ -12,7 +12,7 @@ use efc_proto::{convert, state};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use tokio::time::Instant;
 
 const FORMAT: u32 = 2;
 /// A snapshot streams the inodes whose lookup count is at most this value. Streaming saves memory

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use efc_common::lease::DirKey;
 use parking_lot::Mutex;
 use std::sync::Weak;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The additional state of a directory's inode.
 #[derive(Debug, Default)]

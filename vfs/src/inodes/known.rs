@@ -20,7 +20,8 @@ use super::Inode;
 use bytes::Bytes;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The maximum number of absent names cached for one directory.
 const ABSENT_MAX: usize = 4096;

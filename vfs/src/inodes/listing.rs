@@ -12,7 +12,8 @@ use bytes::Bytes;
 use efc_common::node::{Entry, FileKind};
 use efc_common::packed::{base_of, pack, peek, put_bytes, take_bytes, unpack};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A snapshot of a directory.
 #[derive(Debug)]

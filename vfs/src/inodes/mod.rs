@@ -46,8 +46,9 @@ pub use state::{ActiveState, Content, PendingWrite};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use table::InodeTable;
+use tokio::time::Instant;
 
 /// The node id of the mount's root, as defined by the FUSE protocol.
 pub const ROOT_ID: u64 = 1;

@@ -4,7 +4,8 @@
 //! with the reply, and records when the request was sent and how long the reply is valid.
 
 use crate::lease::GrantCount;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Records when metadata was requested from the origin and how long it is valid.
 #[derive(Debug, Clone, Copy)]

@@ -15,10 +15,11 @@ use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, LazyLock, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
-/// The instant from which packed times are measured.
-static TIME_BASE: LazyLock<Instant> = LazyLock::new(Instant::now);
+/// The instant from which packed times are measured. It lies in the past of a paused clock too.
+static TIME_BASE: LazyLock<Instant> = LazyLock::new(|| (std::time::Instant::now() - Duration::from_secs(3600)).into());
 
 /// An immutable snapshot of an inode's metadata. An update replaces the whole snapshot.
 #[derive(Debug)]

@@ -24,7 +24,8 @@ use moka::sync::Cache;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The minimum interval between two relistings of a directory that are triggered by stale files.
 const RELIST_PAUSE: Duration = Duration::from_secs(1);

@@ -26,7 +26,8 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The maximum number of attempts to acquire a request's leases. A new link or a rename during the
 /// wait can change which leases are needed.
@@ -50,7 +51,7 @@ pub(super) struct LeaseContext {
     /// How long an operation waits for a lease.
     pub(super) timeout: Duration,
     pub(super) others: RenameChannel,
-    pub(super) started: tokio::time::Instant,
+    pub(super) started: Instant,
     nodes: Mutex<KeyIndex>,
 }
 
@@ -100,7 +101,7 @@ impl LeaseContext {
         let links = SourceId::of(&[b"links", &source.0]);
         let opens = opens.then(|| SourceId::of(&[b"opens", &source.0]));
         let nodes = Mutex::new(KeyIndex { by_key: HashMap::new(), sweep_at: KEYS_MIN });
-        let started = tokio::time::Instant::now();
+        let started = Instant::now();
         LeaseContext { leases, source, links, opens, bucket, paths, timeout, others, started, nodes }
     }
 

@@ -25,8 +25,9 @@ use efc_proto::state::attempt;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::OwnedRwLockWriteGuard;
+use tokio::time::Instant;
 use tracing::{debug, warn};
 
 /// The maximum number of attempts to read or refresh a file whose version keeps changing.

@@ -68,8 +68,9 @@ use removed::SillyDirs;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{Notify, OnceCell};
+use tokio::time::Instant;
 use tracing::warn;
 
 /// The attribute TTL for an inode that stands for one version of a NAS file. It can be long,

@@ -24,7 +24,8 @@ use efc_common::lease::Scope;
 use efc_common::{Kind, Result, Retry};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tracing::warn;
 
 /// How long to retry a flush while the origin does not respond. The masters end the session of a

@@ -14,7 +14,8 @@ use efc_common::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tracing::{debug, info};
 
 /// How long to wait for the kernel to process one invalidation.

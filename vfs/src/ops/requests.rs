@@ -27,7 +27,8 @@ use efc_common::node::FileKind;
 use efc_common::{Error, Kind};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Names and attributes.
 impl Vfs {

@@ -7,7 +7,8 @@ use crate::inodes::Inode;
 use crate::pending::Ahead;
 use efc_common::Result;
 use futures::future::join_all;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tracing::warn;
 
 /// How long shutdown keeps retrying while no dirty file reaches the origin.

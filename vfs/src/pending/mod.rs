@@ -76,8 +76,9 @@ use std::collections::HashMap;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{Notify, OnceCell, Semaphore};
+use tokio::time::Instant;
 use writeback::WritebackQueue;
 
 /// Names with this prefix in the mount's root are reserved for EFC and hidden from listings.

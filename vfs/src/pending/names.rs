@@ -16,7 +16,8 @@ use efc_common::node::Node;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Expired entries are purged after this many changes.
 const SWEEP_EVERY: usize = 1024;

@@ -16,7 +16,8 @@ use efc_backend::tree::{Change, NewKind, NewNode};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tracing::warn;
 
 /// Applies set-group-id inheritance from the parent's metadata `dir`. If the parent has that bit,

@@ -12,7 +12,8 @@ use efc_common::{Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How long a writer waits for space before it commits another writer's file.
 const PAUSE: Duration = Duration::from_millis(100);

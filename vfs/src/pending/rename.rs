@@ -21,7 +21,7 @@ use futures::{StreamExt, stream};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Instant;
+use tokio::time::Instant;
 
 fn not_empty() -> Error {
     Error::new(Kind::NotEmpty, "the target is a directory that is not empty")

@@ -11,7 +11,8 @@ use efc_backend::tree::{Change, DynTree, NewKind, NewNode, OpenFile, Pending, Re
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tracing::warn;
 
 /// How long an unmount waits for the upload ledger to be deleted.

@@ -15,7 +15,7 @@ use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
 use std::ops::Range;
-use std::time::Instant;
+use tokio::time::Instant;
 
 #[async_trait]
 impl Backend for ObjectTree {

@@ -15,7 +15,8 @@ use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Fetches and slow reads are forgotten after this time.
 const RECENT: Duration = Duration::from_secs(300);

@@ -8,7 +8,8 @@ use efc_backend::{DynBackend, FsStats};
 use efc_common::Result;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A result younger than this is returned without contacting the origin.
 const FRESH_AGE: Duration = Duration::from_secs(2);

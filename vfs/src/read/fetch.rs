@@ -14,7 +14,7 @@ use efc_common::usage::ReadTier;
 use efc_common::{Error, Kind, Result};
 use futures::StreamExt;
 use std::ops::Range;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// Where a fetch is currently reading from.
 enum FetchPhase {

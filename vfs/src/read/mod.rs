@@ -35,9 +35,10 @@ use source::DataSource;
 use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use stream::ReadPlan;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 
 /// An upper bound on the timestamp granularity of an origin, with a margin for scheduling delays.
 /// Linux NFS servers tick every 1 to 10 ms.

@@ -14,7 +14,8 @@
 use super::parts::PART_BYTES;
 use efc_common::block::{BLOCK_BYTES, SEGMENT_BYTES};
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The number of streams tracked per inode. The least recently used one is replaced.
 const STREAMS_MAX: usize = 8;

@@ -14,7 +14,8 @@ use std::any::Any;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// An unlinked open file is downloaded in chunks of this size.
 const CHUNK_BYTES: u64 = 8 << 20;
