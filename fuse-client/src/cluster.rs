@@ -1,9 +1,9 @@
 //! Connects a mount to its cluster.
 //!
-//! A mount process has one [`Cluster`]. This is either the cluster named by the `master` option or
-//! an embedded cluster, whose master and worker the mount starts itself. Each source of the mount
-//! has a [`ClusterLink`], which holds its connections and can keep its session with the masters
-//! alive.
+//! A mount process has one [`MountCluster`]. This is either the cluster named by the `master`
+//! option or an embedded cluster, whose master and worker the mount starts itself. Each source of
+//! the mount has a [`ClusterLink`], which holds its connections and can keep its session with the
+//! masters alive.
 
 use crate::dirs::default_data_dir;
 use crate::embedded::{Embedded, EmbeddedConfig, TierSizes};
@@ -33,7 +33,7 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(15);
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The external or embedded cluster that a mount uses.
-pub struct Cluster {
+pub struct MountCluster {
     pub(crate) masters: Vec<String>,
     /// The certificate that this mount presents, and the authority that it trusts.
     pub trust: Trust,
@@ -44,7 +44,7 @@ pub struct Cluster {
     remembered: Arc<Remembered>,
 }
 
-impl Cluster {
+impl MountCluster {
     /// Uses the cluster in `options.masters`, or starts an embedded cluster if that is empty.
     ///
     /// The processes of an embedded cluster are registered with `supervisor`. If this process takes
@@ -58,11 +58,11 @@ impl Cluster {
         log_level: &str,
         (supervisor, orphaned): (Option<Arc<SupervisorLink>>, Option<Orphaned>),
         remembered: Arc<Remembered>,
-    ) -> Result<Cluster> {
+    ) -> Result<MountCluster> {
         let trust = options.trust.load()?;
         if !options.masters.is_empty() {
             check_may_mount(&trust)?;
-            return Ok(Cluster {
+            return Ok(MountCluster {
                 masters: options.masters.clone(),
                 http_trust: trust.clone(),
                 trust,
@@ -77,7 +77,7 @@ impl Cluster {
             log_level: log_level.to_string(),
         };
         let embedded = Embedded::start(&config, supervisor, orphaned).await?;
-        Ok(Cluster {
+        Ok(MountCluster {
             masters: vec![embedded.master.clone()],
             trust: Trust::host_only(),
             http_trust: trust,
@@ -140,7 +140,7 @@ impl ClusterLink {
     /// Returns [`Kind::Unavailable`] or [`Kind::Timeout`] if no master replies, and
     /// [`Kind::PermissionDenied`] if the certificate is rejected.
     pub async fn new(
-        cluster: &Cluster,
+        cluster: &MountCluster,
         options: &MountOptions,
         source: &ResolvedSource,
         mountpoint: &Path,

@@ -11,7 +11,7 @@
 //! The process may run as a *sidecar*, in an unprivileged container of an application's pod. A
 //! supervisor on the host then creates the mount and passes the connection in.
 
-use crate::cluster::Cluster;
+use crate::cluster::MountCluster;
 use crate::control::{self, SocketFile};
 use crate::control_handler::ControlHandler;
 use crate::embedded;
@@ -170,7 +170,7 @@ struct MountProcess {
     sync_socket: Option<PathBuf>,
     control_handler: Arc<ControlHandler>,
     supervisor: Option<Arc<SupervisorLink>>,
-    cluster: Arc<Cluster>,
+    cluster: Arc<MountCluster>,
     tasks: TaskGroup,
     /// The task that watches the list of sources and applies changes to it.
     source_watcher: TaskGroup,
@@ -208,7 +208,7 @@ impl MountStartup<'_> {
     async fn start_sources(
         &self,
         tree: OpenedLayout,
-        cluster: &Arc<Cluster>,
+        cluster: &Arc<MountCluster>,
         inherited: &mut Option<InheritedState>,
     ) -> Result<Sources> {
         let MountStartup { spec, consistency, supervisor, .. } = *self;
@@ -330,7 +330,8 @@ impl MountProcess {
         // A master and worker that a sidecar starts exit with its container. No successor could
         // adopt them, so they are not registered with the supervisor.
         let orphaned = (supervisor.clone().filter(|_| !is_sidecar), inherited.as_mut().and_then(|l| l.cluster.take()));
-        let cluster = Arc::new(Cluster::start(options, &spec.mountpoint, &spec.log.log_level, orphaned, known).await?);
+        let cluster =
+            Arc::new(MountCluster::start(options, &spec.mountpoint, &spec.log.log_level, orphaned, known).await?);
         let sources = startup.start_sources(tree, &cluster, &mut inherited).await?;
         let (session, mount) = startup.start_session(&sources, inherited)?;
         let session = Arc::new(session);

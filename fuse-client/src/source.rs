@@ -7,7 +7,7 @@
 //! After a crash or an upgrade, a source starts from the state that the previous mount process (the
 //! predecessor) stored with the supervisor.
 
-use crate::cluster::{Cluster, ClusterLink};
+use crate::cluster::{ClusterLink, MountCluster};
 use crate::fuse::{FuseFs, KernelCache, SourceKeeper, report_resent};
 use crate::kernel::{DuplicateRequestCache, NodeSpace};
 use crate::live::{LiveOptions, LiveTargets};
@@ -61,7 +61,7 @@ impl ConnectedSource {
 pub(crate) struct SourceContext<'a> {
     pub(crate) spec: &'a MountSpec,
     pub(crate) consistency: Consistency,
-    pub(crate) cluster: &'a Cluster,
+    pub(crate) cluster: &'a MountCluster,
     pub(crate) supervisor: Option<Arc<SupervisorLink>>,
     /// The duplicate request cache of the FUSE connection, if failover is enabled.
     pub(crate) duplicates: Option<Arc<DuplicateRequestCache>>,

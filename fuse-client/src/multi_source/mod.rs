@@ -11,7 +11,7 @@
 
 mod requests;
 
-use crate::cluster::Cluster;
+use crate::cluster::MountCluster;
 use crate::kernel::{
     DuplicateRequestCache, Errno, FileSystem, NodeAttr, NodeSpace, RoutableReply, Session, drop_thread_fds,
 };
@@ -80,7 +80,7 @@ impl Sources {
 pub(crate) struct MountContext {
     pub(crate) spec: MountSpec,
     pub(crate) consistency: Consistency,
-    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) cluster: Arc<MountCluster>,
     pub(crate) supervisor: Option<Arc<SupervisorLink>>,
     pub(crate) duplicates: Option<Arc<DuplicateRequestCache>>,
 }

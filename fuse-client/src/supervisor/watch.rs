@@ -1,8 +1,8 @@
 //! The watchdog with which a supervisor detects that its mount hangs.
 //!
 //! A thread calls statfs on the mount every second. The mount process answers from memory (see
-//! [`efc_vfs::read::source::DataSource::statfs`]), so a slow reply means that the process hangs. The
-//! supervisor then replaces the process. The new process answers the pending call, so the probe
+//! [`efc_vfs::read::source::DataSource::statfs`]), so a slow reply means that the process hangs.
+//! The supervisor then replaces the process. The new process answers the pending call, so the probe
 //! needs no timeout.
 
 use crate::kernel::drop_thread_fds;

@@ -9,7 +9,7 @@
 //! each recalled lease and a limit on overall concurrency.
 
 use super::event::{Admission, AdmissionFailure, Effect, Event, GrantCount, InvalidationTarget, OpId, RecallId};
-use super::table::{Config, Counts, LeaseTable, LeaseUse};
+use super::table::{Counts, LeaseTable, LeaseUse, TableConfig};
 use crate::journal::Journal;
 use crate::lock::{InheritedLocks, LockTracker};
 use async_trait::async_trait;
@@ -160,7 +160,7 @@ impl Leases {
     pub fn start(
         master: MasterClient,
         who: SessionIdentity,
-        config: Config,
+        config: TableConfig,
         cache: Arc<dyn LeasedCache>,
         tasks: &TaskGroup,
         succession: Option<Succession>,

@@ -42,7 +42,7 @@ mod table;
 
 pub use driver::{CacheAccess, LeaseGuard, LeasedCache, Leases, Succession};
 pub use event::{Admission, AdmissionFailure, Effect, Event, GrantCount, InvalidationTarget, OpId, RecallId};
-pub use table::{Config, Counts, LeaseTable, LeaseUse};
+pub use table::{Counts, LeaseTable, LeaseUse, TableConfig};
 
 #[cfg(test)]
 mod tests;

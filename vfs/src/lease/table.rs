@@ -22,7 +22,7 @@ use std::time::Duration;
 
 /// The settings of a [`LeaseTable`].
 #[derive(Debug, Clone, Copy)]
-pub struct Config {
+pub struct TableConfig {
     /// The protocol timings agreed with the masters.
     pub times: LeaseTimings,
     /// How long a lease may be unused before it is released.
@@ -38,9 +38,9 @@ pub struct Config {
     pub pin: Duration,
 }
 
-impl Default for Config {
+impl Default for TableConfig {
     fn default() -> Self {
-        Config {
+        TableConfig {
             times: LeaseTimings::default(),
             idle: Duration::from_secs(60),
             leases_max: 50_000,
@@ -122,7 +122,7 @@ pub(super) enum SessionPhase {
 
 /// Tracks the leases that a mount holds or waits for. [`crate::lease`] explains how to drive it.
 pub struct LeaseTable {
-    pub(super) config: Config,
+    pub(super) config: TableConfig,
     pub(super) phase: SessionPhase,
     /// Increases whenever a session is lost, so that guards from old sessions can be recognized.
     pub(super) generation: u64,
@@ -162,7 +162,7 @@ pub struct LeaseTable {
 
 impl LeaseTable {
     /// Creates a table without a session.
-    pub fn new(config: Config) -> Self {
+    pub fn new(config: TableConfig) -> Self {
         LeaseTable {
             config,
             phase: SessionPhase::None,

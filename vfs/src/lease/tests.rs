@@ -3,7 +3,7 @@
 //!
 //! `e2e/tests/all/lease_sim` tests the table together with the masters' lease engine.
 
-use super::{Admission, Config, Effect, Event, InvalidationTarget, LeaseTable, OpId};
+use super::{Admission, Effect, Event, InvalidationTarget, LeaseTable, OpId, TableConfig};
 use efc_common::id::{Incarnation, SourceId};
 use efc_common::lease::{
     DirKey, FileKey, GrantNumber, LeaseNotice, LeaseRequest, LeaseSpec, Mode, Moment, RefusalReason, RequestId, Scope,
@@ -31,7 +31,8 @@ struct TableFixture {
 impl TableFixture {
     /// Creates a table whose session was opened at second 100 by a leader of term 1.
     fn new() -> Self {
-        let mut s = TableFixture { table: LeaseTable::new(Config::default()), now: Duration::from_secs(100), ops: 0 };
+        let mut s =
+            TableFixture { table: LeaseTable::new(TableConfig::default()), now: Duration::from_secs(100), ops: 0 };
         let sent = s.now;
         assert_eq!(s.on(Event::SessionUp { incarnation: Incarnation(1), term: 1, sent }), []);
         s
@@ -315,7 +316,7 @@ fn idle_and_least_recently_used_leases_are_released() {
         s.on(Event::Renewed { incarnation: Incarnation(1), term: 1, sent });
         assert_eq!(s.on(Event::Tick).len(), usize::from(i == 11), "an idle lease should be dropped after a minute");
     }
-    let config = Config { leases_max: 1, ..Config::default() };
+    let config = TableConfig { leases_max: 1, ..TableConfig::default() };
     let mut s = TableFixture { table: LeaseTable::new(config), ..TableFixture::new() };
     let sent = s.now;
     s.on(Event::SessionUp { incarnation: Incarnation(1), term: 1, sent });

@@ -32,9 +32,9 @@ impl<T> Held<T> {
 /// [`Answer::deliver`]. Other callers can simply `await` the answer. Either way, an operation that
 /// has started runs to its end unless the file system stops.
 #[must_use = "an operation does nothing until its answer is delivered or awaited"]
-pub struct Answer<T>(State<T>);
+pub struct Answer<T>(Progress<T>);
 
-enum State<T> {
+enum Progress<T> {
     Now(Result<(T, RequestGuards)>),
     Later(Arc<FsCore>, BoxFuture<'static, Result<Held<T>>>),
 }
@@ -46,9 +46,9 @@ impl<T: Send + 'static> Answer<T> {
     /// No recall can invalidate the result before `reply` returns.
     pub fn deliver(self, reply: impl FnOnce(Result<T>) + Send + 'static) {
         match self.0 {
-            State::Now(Ok((value, _guards))) => reply(Ok(value)),
-            State::Now(Err(e)) => reply(Err(e)),
-            State::Later(core, work) => {
+            Progress::Now(Ok((value, _guards))) => reply(Ok(value)),
+            Progress::Now(Err(e)) => reply(Err(e)),
+            Progress::Later(core, work) => {
                 let work = async move {
                     match work.await {
                         Ok(Held { value, guards: _guards, afterwards }) => {
@@ -65,7 +65,7 @@ impl<T: Send + 'static> Answer<T> {
     }
 
     pub(super) fn now(value: T, guards: RequestGuards) -> Answer<T> {
-        Answer(State::Now(Ok((value, guards))))
+        Answer(Progress::Now(Ok((value, guards))))
     }
 
     /// Returns a result that depends on no lease.
@@ -74,21 +74,21 @@ impl<T: Send + 'static> Answer<T> {
     }
 
     pub(super) fn failed(e: Error) -> Answer<T> {
-        Answer(State::Now(Err(e)))
+        Answer(Progress::Now(Err(e)))
     }
 
     pub(super) fn later<F>(core: &Arc<FsCore>, work: impl FnOnce(Arc<FsCore>) -> F) -> Answer<T>
     where
         F: Future<Output = Result<Held<T>>> + Send + 'static,
     {
-        Answer(State::Later(core.clone(), work(core.clone()).boxed()))
+        Answer(Progress::Later(core.clone(), work(core.clone()).boxed()))
     }
 
     /// Completes the operation as a part of another one, which then owns the guards.
     pub(super) async fn held(self) -> Result<Held<T>> {
         match self.0 {
-            State::Now(result) => result.map(|(value, guards)| Held::new(value, guards)),
-            State::Later(_, work) => work.await,
+            Progress::Now(result) => result.map(|(value, guards)| Held::new(value, guards)),
+            Progress::Later(_, work) => work.await,
         }
     }
 }

@@ -9,7 +9,7 @@ use super::renamed::RenameChannel;
 use super::{FsCore, FsParts, Vfs, names};
 use crate::inodes::{InodeMode, Namespace};
 use crate::journal;
-use crate::lease::{self, Leases};
+use crate::lease::Leases;
 use crate::lock::InheritedLocks;
 use crate::pending::{ObjectTree, StagingSpace};
 use crate::read::prefetch::Prefetcher;
@@ -180,7 +180,7 @@ impl FsCore {
                 let succession = parts.failover.as_ref().map(|f| f.succession(last, locks));
                 let others = RenameChannel::new(master.clone());
                 LeaseContext::new(
-                    Leases::start(master, who, lease::Config::default(), holder, &parts.tasks, succession),
+                    Leases::start(master, who, Default::default(), holder, &parts.tasks, succession),
                     parts.source.id(),
                     Some(origin.spec.bucket.clone()).filter(|bucket| !bucket.is_empty()),
                     parts.source.path_locators(),

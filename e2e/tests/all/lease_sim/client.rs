@@ -5,7 +5,7 @@ use super::net::{Clock, SimRng};
 use super::origin::{DIRS, Unit, dir, units};
 use efc_common::id::Incarnation;
 use efc_common::lease::{LeaseSpec, LeaseTimings, Mode, Moment, Scope};
-use efc_vfs::lease::{Config, LeaseTable, OpId};
+use efc_vfs::lease::{LeaseTable, OpId, TableConfig};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -53,13 +53,13 @@ pub(crate) struct SimClient {
     pub(crate) next_op: u64,
 }
 
-pub(crate) fn config(times: LeaseTimings, chance: &mut SimRng) -> Config {
-    Config {
+pub(crate) fn config(times: LeaseTimings, chance: &mut SimRng) -> TableConfig {
+    TableConfig {
         times,
         idle: chance.ms(500, 20_000),
         leases_max: if chance.percent(30) { 3 } else { 100 },
         claims_max: 2,
-        ..Config::default()
+        ..TableConfig::default()
     }
 }
 

@@ -12,7 +12,7 @@ use efc_proto::control::LeaseClientMessage;
 use efc_proto::control::leases_client::LeasesClient;
 use efc_proto::lease::{ClientMessage, up_to_wire};
 use efc_proto::status::from_status;
-use efc_testkit::{assert_in_time};
+use efc_testkit::assert_in_time;
 use efc_vfs::lease::{CacheAccess, LeaseGuard, LeasedCache, Leases};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
