@@ -1,9 +1,8 @@
 //! The write interface of object stores: whole objects, multipart uploads, server-side copies and
 //! metadata.
 //!
-//! The FUSE client (`fuse-client/src/write/`) translates POSIX writes into these calls. Most calls
-//! correspond to one request. The submodules are decorators that add counters, faults, limits and
-//! retries.
+//! The file system (`vfs/src/pending/`) translates POSIX writes into these calls. Most calls
+//! correspond to one request.
 //!
 //! A node returned by a change has the same locator and version as in a later listing. If the store
 //! reports no modification time, the node uses the time of the response, which may be off by a
@@ -11,11 +10,6 @@
 //!
 //! Errors are final unless they are marked [`efc_common::Retry::Later`].
 //! [`efc_common::Kind::Conflict`] means that a condition failed and nothing was changed.
-
-pub(crate) mod count;
-pub(crate) mod fault;
-pub(crate) mod limit;
-pub(crate) mod retry;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -31,7 +25,7 @@ use std::sync::Arc;
 ///
 /// The retry layer adds a mark so that it can recognize its own change after a lost reply. It
 /// strips the mark from the [`Metadata`] that it returns. A caller that must recognize a change
-/// even after a crash supplies its own mark ([`new_mark`]) and checks it with [`Objects::made_by`].
+/// even after a crash supplies its own mark ([`new_mark`]) and checks it with `made_by`.
 pub const MARK: &str = "efc-write";
 
 /// A pseudo-header in [`Metadata::headers`] for multipart copies. Its value is the percent-encoded
@@ -315,16 +309,6 @@ pub trait Objects: Send + Sync + 'static {
         Ok((node, metadata, mark))
     }
 
-    /// Returns the object if it was created by a change with one of these write marks. See
-    /// [`MARK`].
-    async fn made_by(&self, locator: &Bytes, marks: &[String]) -> Result<Option<(Node, Metadata)>> {
-        match self.head_marked(locator).await {
-            Ok((node, metadata, mark)) => Ok(mark.is_some_and(|m| marks.contains(&m)).then_some((node, metadata))),
-            Err(e) if e.is(Kind::NotFound) => Ok(None),
-            Err(e) => Err(e),
-        }
-    }
-
     /// Returns one page of a recursive listing in the store's order, for renaming or removing a
     /// directory.
     ///
@@ -332,6 +316,18 @@ pub trait Objects: Send + Sync + 'static {
     /// An entry's name is only the last segment of its key, so locators are unique but names are
     /// not.
     async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<crate::ListPage>;
+}
+
+impl dyn Objects {
+    /// Returns the object if it was created by a change with one of these write marks. See
+    /// [`MARK`].
+    pub async fn made_by(&self, locator: &Bytes, marks: &[String]) -> Result<Option<(Node, Metadata)>> {
+        match self.head_marked(locator).await {
+            Ok((node, metadata, mark)) => Ok(mark.is_some_and(|m| marks.contains(&m)).then_some((node, metadata))),
+            Err(e) if e.is(Kind::NotFound) => Ok(None),
+            Err(e) => Err(e),
+        }
+    }
 }
 
 /// An object store shared by many callers.

@@ -14,11 +14,16 @@
 //! [`Backend::root`] is retried only for the source's `timeout` rather than its `retry_timeout`,
 //! because a mount calls it at startup while a user waits for the result.
 
-use crate::count::{Counters, Request};
-use crate::tree::around::Around;
+pub(crate) mod objects;
+pub(crate) mod tree;
+
+use crate::around::{Around, Call, Request};
+use crate::count::Counters;
+use crate::object::{AFTER_BREAK, is_break};
 use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, progress};
 use async_trait::async_trait;
 use bytes::Bytes;
+use efc_common::backoff::Backoff;
 use efc_common::id::SourceId;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result, Retry as Verdict};
@@ -38,16 +43,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const POSTPONING_ATTEMPTS: u32 = 3;
 /// The minimum interval between warnings about one source.
 const WARN_EVERY: Duration = Duration::from_secs(60);
-
-tokio::task_local! {
-    /// Whether the current attempt follows a broken connection.
-    pub(crate) static AFTER_BREAK: bool;
-}
-
-/// Returns whether a request failed in the network, without any answer from the origin.
-pub(crate) fn is_break(e: &Error) -> bool {
-    e.is(Kind::Unavailable) && e.context("status").is_none()
-}
 
 /// A [`Backend`] decorator that retries transient errors.
 pub(crate) struct Retry {
@@ -70,6 +65,7 @@ pub(crate) struct Outage {
     end: Instant,
     patience: Duration,
     attempts: u32,
+    backoff: Backoff,
     last: Option<Error>,
 }
 
@@ -77,7 +73,8 @@ impl Outage {
     /// Starts a series of attempts that may last up to `deadline` without progress.
     pub(crate) fn new(deadline: Duration) -> Outage {
         let now = Instant::now();
-        Outage { began: now, end: now + deadline, patience: deadline, attempts: 0, last: None }
+        let backoff = Backoff::new(PAUSE_START, PAUSE_MAX);
+        Outage { began: now, end: now + deadline, patience: deadline, attempts: 0, backoff, last: None }
     }
 
     /// Runs one attempt, and cancels it if the deadline passes and it makes no progress.
@@ -110,8 +107,7 @@ impl Outage {
         }
         policy.warn(&e);
         policy.counters.retried(request);
-        let most = PAUSE_MAX.min(PAUSE_START * 2u32.pow(self.attempts.saturating_sub(1).min(10)));
-        let pause = most.mul_f64(rand::random::<f64>()).min(self.end - now);
+        let pause = self.backoff.pause().mul_f64(rand::random::<f64>()).min(self.end - now);
         self.last = Some(e);
         sleep(pause).await;
         Ok(())
@@ -160,12 +156,7 @@ impl Policy {
 }
 
 impl Around for Policy {
-    async fn around<T, F, C>(&self, request: Request, call: F) -> Result<T>
-    where
-        T: Send,
-        F: FnMut() -> C + Send,
-        C: Future<Output = Result<T>> + Send,
-    {
+    async fn around<T: Send>(&self, request: Request, call: impl Call<T>) -> Result<T> {
         self.retry(request, call).await
     }
 }

@@ -16,9 +16,12 @@
 //! has no origin operations in flight. The masters resume a session only if the request names its
 //! latest incarnation. That incarnation may belong to a predecessor, an earlier mount process that
 //! crashed. If the session has ended or is unknown, the task opens a new session.
+//!
+//! A mount that takes no leases needs no stream. It calls [`SessionIdentity::keep_session`].
 
 use crate::channel::error_from_status;
 use crate::master::MasterClient;
+use efc_common::backoff::Backoff;
 use efc_common::hint::Hint;
 use efc_common::id::{Incarnation, SessionId};
 use efc_common::lease::{LeaseNotice, LeaseRequest};
@@ -50,6 +53,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// the maximum number of consecutive incarnations that can be missed in that way.
 const UNRECORDED_MAX: u32 = 3;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a mount without leases waits before it repeats a failed session call.
+const SESSION_PAUSE: Duration = Duration::from_secs(2);
 
 /// An event from the lease task. The mount receives events in order.
 #[derive(Debug, Clone)]
@@ -107,6 +112,57 @@ pub struct SessionIdentity {
     pub client: String,
     /// The mounted dataset.
     pub dataset: String,
+}
+
+impl SessionIdentity {
+    /// Opens the session of a mount that takes no leases, and renews it until `tasks` stops.
+    ///
+    /// Reads do not depend on the session, so a failure is only logged, once per outage.
+    pub async fn keep_session(self, master: MasterClient, tasks: TaskGroup) {
+        let mut session: Option<(SessionId, Incarnation, Duration)> = None;
+        let mut failing = false;
+        loop {
+            let outcome = match session {
+                None => master.open_session(&self.client, &self.dataset, None, false).await.map(|s| {
+                    // Allow three renewal attempts before the session expires.
+                    let every = Duration::from_millis(s.expire_ms.max(300)) / 3;
+                    Some((SessionId(s.session), Incarnation(s.incarnation), every))
+                }),
+                Some((id, incarnation, _)) => match master.keep_session(id, incarnation).await {
+                    // The session expired while the masters were unreachable. Open a new one.
+                    Err(e) if matches!(e.kind(), Kind::Stale | Kind::NotFound) => Ok(None),
+                    renewed => renewed.map(|_| session),
+                },
+            };
+            let pause = match outcome {
+                Ok(current) => {
+                    if std::mem::take(&mut failing) {
+                        tracing::info!("the masters are reachable again");
+                    }
+                    session = current;
+                    session.map_or(Duration::ZERO, |(_, _, every)| every)
+                }
+                Err(e) => {
+                    if !std::mem::replace(&mut failing, true) {
+                        tracing::warn!(error = %e, "masters do not answer; reads continue");
+                    }
+                    SESSION_PAUSE
+                }
+            };
+            tokio::select! {
+                _ = tasks.stopped() => break,
+                _ = sleep(pause) => {}
+            }
+        }
+        close_session(&master, session.map(|(id, incarnation, _)| (id, incarnation))).await;
+    }
+}
+
+/// Closes a session, if there is one. If the call is lost, the session expires later.
+async fn close_session(master: &MasterClient, session: Option<(SessionId, Incarnation)>) {
+    if let Some((session, incarnation)) = session {
+        let _ = timeout(CLOSE_TIMEOUT, master.close_session(session, incarnation)).await;
+    }
 }
 
 /// A mount's handle to its lease task.
@@ -237,24 +293,6 @@ struct LeaseTask {
     unrecorded: u32,
 }
 
-/// Exponential backoff with jitter. A new leader only waits one lease duration for sessions to
-/// reconnect. Once that duration is known, the delay is capped at a fraction of it.
-struct Backoff {
-    next: Duration,
-    max: Duration,
-}
-
-impl Backoff {
-    fn new(max: Duration) -> Backoff {
-        Backoff { next: BACKOFF_MIN, max: max.clamp(BACKOFF_MIN, BACKOFF_MAX) }
-    }
-
-    async fn wait(&mut self) {
-        sleep(self.next.mul_f64(rand::random_range(0.5..1.0))).await;
-        self.next = (self.next * 2).min(self.max);
-    }
-}
-
 /// An open lease stream to the leader.
 struct LeaderStream {
     up: mpsc::Sender<LeaseClientMessage>,
@@ -271,9 +309,9 @@ impl LeaseTask {
     async fn run(mut self) {
         while self.control_rx.changed().await.is_ok() && !self.events.is_closed() {
             if self.control_rx.borrow_and_update().close {
-                return self.close_session().await;
+                return close_session(&self.master, self.last).await;
             }
-            let mut pause = Backoff::new(BACKOFF_MAX);
+            let mut pause = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
             let mut warned = false;
             let current = loop {
                 match self.open().await {
@@ -287,7 +325,7 @@ impl LeaseTask {
                             tracing::warn!(error = %e, "cannot open a session with the masters; retrying");
                         }
                         tokio::select! {
-                            () = pause.wait() => {}
+                            () = sleep(pause.jittered()) => {}
                             () = interrupted(&self.control_rx) => break None,
                         }
                     }
@@ -296,12 +334,6 @@ impl LeaseTask {
             let Some(current) = current else { continue };
             self.last = Some((current.session, current.incarnation));
             self.stay_connected(current).await;
-        }
-    }
-
-    async fn close_session(&self) {
-        if let Some((session, incarnation)) = self.last {
-            let _ = timeout(CLOSE_TIMEOUT, self.master.close_session(session, incarnation)).await;
         }
     }
 
@@ -342,11 +374,13 @@ impl LeaseTask {
 
     /// Keeps a stream open to the current leader until the incarnation ends.
     async fn stay_connected(&mut self, current: SessionIncarnation) {
-        let mut pause = Backoff::new(current.lease / 20);
+        // A new leader waits only one lease duration for sessions to reconnect.
+        let pause_max = (current.lease / 20).clamp(BACKOFF_MIN, BACKOFF_MAX);
+        let mut pause = Backoff::new(BACKOFF_MIN, pause_max);
         loop {
             let ended = match self.connect(current).await {
                 Ok(stream) => {
-                    pause = Backoff::new(current.lease / 20);
+                    pause = Backoff::new(BACKOFF_MIN, pause_max);
                     self.exchange(current, stream).await
                 }
                 Err(end) => end,
@@ -360,7 +394,7 @@ impl LeaseTask {
                 StreamEnd::Failed(e) => tracing::debug!(error = %e, "the lease stream failed; reconnecting"),
             }
             tokio::select! {
-                () = pause.wait() => {}
+                () = sleep(pause.jittered()) => {}
                 _ = interrupted(&self.control_rx) => return,
             }
         }

@@ -1,15 +1,11 @@
 //! The mount process, which answers FUSE requests with data from the cache workers or the origin.
 //!
-//! The request path:
-//!
-//! - [`kernel`] talks to `/dev/fuse`, and [`fs`] has one function per FUSE operation.
-//! - [`namespace`] stores inodes and directory listings.
-//! - [`read`] fetches file data, and [`mod@write`] stages writes to object stores.
-//! - [`lease`] tracks what the mount may cache and change, and [`volumes`] enforces quotas.
+//! [`kernel`] talks to `/dev/fuse`, `fuse` translates its requests, and [`efc_vfs`] executes them.
 //!
 //! Starting and running a mount:
 //!
-//! - [`cli`] defines the command line, and [`resolve`] interprets its SOURCE argument.
+//! - [`cli`] defines the command line, and [`spec`] turns it into a validated description.
+//! - [`launch`] starts a mount in the background, and [`resolve`] finds the sources to serve.
 //! - `source` assembles the components that serve one source. `multi_source` combines several
 //!   sources into one mount, and [`process`] runs the mount.
 //! - [`cluster`] connects a source to the masters and workers. [`embedded`] starts a private
@@ -31,28 +27,23 @@ pub mod control_handler;
 mod dirs;
 pub mod embedded;
 pub mod fluid;
-pub mod fs;
-pub mod journal;
+mod fuse;
 pub mod kernel;
-pub mod lease;
+pub mod launch;
 mod live;
-mod lock;
 mod multi_source;
-pub mod namespace;
 pub mod options;
 pub mod process;
 mod program;
-pub mod read;
 pub mod remembered;
 pub mod resolve;
 pub mod shared;
 mod source;
+pub mod spec;
 pub mod stats;
 pub mod supervisor;
 pub mod telemetry;
 pub mod upgrade;
-pub mod volumes;
-pub mod write;
 
 #[global_allocator]
 static ALLOCATOR: kernel::buffers::InboxAllocator = kernel::buffers::InboxAllocator;

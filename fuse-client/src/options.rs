@@ -3,10 +3,8 @@
 //! Both `--help` and the parser read the [`OPTIONS`] table. Options marked as live can be changed
 //! on a running mount. Changing any other option requires a new mount process.
 
-use crate::fs::attr::Ownership;
 use crate::kernel::buffers::THREADS_MAX;
 use crate::kernel::is_efc;
-use crate::telemetry::pods::PodLabels;
 use efc_common::cli::absolute_path;
 use efc_common::error::Context as _;
 use efc_common::policy::Consistency;
@@ -14,6 +12,8 @@ use efc_common::source::{self, SecretRef, StaticKeys};
 use efc_common::units::{parse_bytes, parse_duration, show_bytes};
 use efc_common::{Error, Kind, Result};
 use efc_trust::TrustArgs;
+use efc_vfs::Ownership;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub struct MountOption {
     pub name: &'static str,
     /// The placeholder for the value in help text. Empty for a flag.
     pub value: &'static str,
-    /// One line of help.
+    /// One line of help. It is empty for an option that only tests use, which `--help` omits.
     pub help: &'static str,
     /// Whether the option can be changed on a running mount.
     live: bool,
@@ -117,7 +117,8 @@ pub const OPTIONS: &[MountOption] = &[
          oidc, anonymous",
     ),
     live("passwd_file", "FILE", "file with KEY_ID:KEY_SECRET[:TOKEN], mode 0600; reread when it changes"),
-    o("workers_only", "", "for testing only: never bypass the workers to read from the origin"),
+    // Makes a read fail where it would bypass the workers.
+    o("workers_only", "", ""),
 ];
 
 /// Generic options from mount(8) and /etc/fstab, which are accepted and ignored. Some are meant for
@@ -237,6 +238,36 @@ pub struct MountOptions {
     pub workers_only: bool,
     /// Options of the source.
     pub source: BTreeMap<String, String>,
+}
+
+/// The Kubernetes labels of a workload. Unknown ones are empty.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodLabels {
+    /// The namespace of the pod.
+    pub namespace: String,
+    /// The name of the pod.
+    pub pod: String,
+    /// The name of the PersistentVolume.
+    pub pv: String,
+}
+
+impl PodLabels {
+    /// Sets one label from the value of the `label` mount option.
+    fn set(&mut self, label: &str) -> Result<()> {
+        match label.split_once('=') {
+            Some(("namespace", value)) => self.namespace = value.into(),
+            Some(("pod", value)) => self.pod = value.into(),
+            Some(("pv", value)) => self.pv = value.into(),
+            _ => return Err(Error::new(Kind::Invalid, "write label=pod=NAME, label=namespace=NAME or label=pv=NAME")),
+        }
+        Ok(())
+    }
+
+    /// Returns the mount options that set these labels.
+    pub fn options(&self) -> [String; 3] {
+        let labels = [("namespace", &self.namespace), ("pod", &self.pod), ("pv", &self.pv)];
+        labels.map(|(name, value)| format!("label={name}={}", escaped(value)))
+    }
 }
 
 /// Splits `-o` arguments at commas into names and values. `\,` escapes a comma.
@@ -366,7 +397,7 @@ impl MountOptions {
             fsname: None,
             subtype: "efc".into(),
             known_as: None,
-            labels: PodLabels::of_environment(),
+            labels: PodLabels::default(),
             writeback: false,
             source: BTreeMap::new(),
         };

@@ -7,19 +7,20 @@
 //! times out, and a retry finds it done.
 
 use crate::alibaba::translated;
+use crate::attributes::{KUBERNETES_PREFIXES, unknown};
 use crate::identity::{CloudRole, PROVIDER, ROLE};
 use crate::profile::{Profile, ProfileInputs};
-use crate::volume::{KUBERNETES_PREFIXES, key_in, mount_of, mount_options, unknown, with_key};
+use crate::volume::{key_in, mount_of, mount_options, with_key};
 use crate::{ControllerArgs, InFlight, required, status};
 use efc_client::master::MasterClient;
 use efc_common::amount::{Amount, IoLimits};
 use efc_common::error::Context;
+use efc_common::source::kind_of;
 use efc_common::source::{SecretRef, SourceSpec};
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::options::MountOptions;
 use efc_fuse::resolve::resolve_single;
-use efc_fuse::volumes::origin::{VolumeOrigin, no_archive};
 use efc_proto::control::{Volume as Record, WorkerState};
 use efc_proto::convert::{amount, amount_wire, io_limits_from_wire, io_limits_to_wire};
 use efc_proto::csi::controller_server::Controller;
@@ -31,6 +32,7 @@ use efc_proto::csi::{
     ControllerServiceCapability, CreateVolumeRequest, CreateVolumeResponse, DeleteVolumeRequest, DeleteVolumeResponse,
     ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse, Volume, VolumeCapability,
 };
+use efc_vfs::volumes::origin::{VolumeOrigin, no_archive};
 use std::collections::HashMap;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
@@ -84,8 +86,9 @@ impl ClassParameters {
                 found.map(|(_, value)| value.as_str())
             };
             let is_shared = matches!(value("volumeAs"), Some("sharepath" | "direct"));
+            let is_nas = kind_of(&theirs.source).is_some_and(|kind| kind.is_nas());
             // Like Alibaba's drivers, archive NAS directories by default but delete objects.
-            let archives = theirs.source.starts_with("nfs://") && value("archiveOnDelete") != Some("false");
+            let archives = is_nas && value("archiveOnDelete") != Some("false");
             return Ok(ClassParameters {
                 source: theirs.source,
                 options: theirs.options,
@@ -106,7 +109,7 @@ impl ClassParameters {
             invalid("the StorageClass has no parameter `source`: set it to a URL such as nfs://server/export".into())
         })?;
         let on_delete = value("onDelete").unwrap_or("delete");
-        if on_delete == "archive" && (source.starts_with("s3://") || source.starts_with("oss://")) {
+        if on_delete == "archive" && kind_of(source).is_some_and(|kind| kind.is_object_store()) {
             return Err(no_archive());
         }
         let files = value("files").unwrap_or("0");

@@ -7,15 +7,20 @@
 //! calls after a timeout or after either side restarts.
 
 use crate::keys::{self, Credential};
+use crate::pod::{Pod, TOKENS};
 use crate::volume::{VolumeSpec, key_in};
 use crate::{InFlight, NodeArgs, access, certificate, required, status};
+use efc_common::cli::LogArgs;
+use efc_common::error::Reason;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::cli::MountArgs;
-use efc_fuse::cli::mount::{mount, shared_location};
+use efc_fuse::fluid::Fluid;
 use efc_fuse::kernel::{Mount, detach_all, usage};
-use efc_fuse::options;
+use efc_fuse::launch;
+use efc_fuse::options::{self, PodLabels};
+use efc_fuse::spec::MountSpec;
+use efc_fuse::supervisor::node::NodeSupervisor;
 use efc_fuse::supervisor::sidecar::VOLUME;
-use efc_fuse::telemetry::pods::{PodLabels, PodNote};
+use efc_fuse::telemetry::pods::PodNote;
 use efc_proto::csi::node_server::Node;
 use efc_proto::csi::node_service_capability::{Rpc, Type, rpc};
 use efc_proto::csi::volume_capability::access_mode::Mode;
@@ -27,7 +32,6 @@ use efc_proto::csi::{
     NodeUnpublishVolumeResponse, NodeUnstageVolumeRequest, NodeUnstageVolumeResponse, VolumeCapability, VolumeUsage,
 };
 use nix::mount::MsFlags;
-use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -72,49 +76,6 @@ impl NodeService {
             done.map_err(|e| Error::new(Kind::Io, "the driver failed").caused_by(e))?
         };
         self.in_flight.run(key, CALL_TIMEOUT, work).await
-    }
-}
-
-/// Builds the `efc mount` arguments for a volume.
-fn mount_args(args: &NodeArgs, volume: &VolumeSpec, target: &Path) -> MountArgs {
-    MountArgs {
-        source: volume.source.clone(),
-        mountpoint: target.into(),
-        options: volume.options.clone(),
-        foreground: false,
-        supervisor: Some(args.supervisor.clone()),
-        memory_limit: args.memory_limit.clone(),
-        http: None,
-        log: efc_common::cli::LogArgs { log_file: None, ..args.log.clone() },
-        no_mtab: false,
-        verbose: false,
-        sloppy: false,
-        fstype: None,
-        daemon_child: false,
-    }
-}
-
-/// What kubelet says about a volume's pod. It overwrites volume attributes of the same names.
-#[derive(Clone, Copy)]
-pub(crate) struct Pod<'a>(&'a HashMap<String, String>);
-
-impl<'a> Pod<'a> {
-    /// Returns an attribute, which is empty if it is missing.
-    pub(crate) fn attribute(self, name: &str) -> &'a str {
-        self.0.get(name).map_or("", String::as_str)
-    }
-
-    pub(crate) fn namespace(self) -> &'a str {
-        self.attribute("csi.storage.k8s.io/pod.namespace")
-    }
-
-    /// Returns the name of the pod's service account.
-    pub(crate) fn account(self) -> &'a str {
-        self.attribute("csi.storage.k8s.io/serviceAccount.name")
-    }
-
-    fn has_inline_volume(self) -> bool {
-        self.attribute("csi.storage.k8s.io/ephemeral") == "true"
     }
 }
 
@@ -175,7 +136,8 @@ impl Publication<'_> {
             volume.options.extend(self.labels().options());
             volume.options.push(format!("sidecar={}", options::escaped(&sidecar_socket(self.target)?)));
         }
-        let credential = volume.credential(key_in(&self.request.secrets)?.or(keys::staged(&self.request.volume_id)));
+        let credential =
+            Credential::of(&volume, key_in(&self.request.secrets)?.or(keys::staged(&self.request.volume_id)));
         Ok((volume, credential))
     }
 
@@ -193,50 +155,55 @@ impl Publication<'_> {
             let file = credential.install(&volume, self.pod, target)?;
             volume.default_option("passwd_file", &file.to_string_lossy());
         }
-        let args = mount_args(self.node, &volume, target);
-        if let Err(e) = self.mount(&args, is_dead) {
+        if let Err(e) = self.mount(&volume, is_dead) {
             // Clean up now, because kubelet might never unpublish a volume that failed to mount.
             if let Err(e) = unpublish(target) {
                 warn!(target = %target.display(), error = %e, "cannot clean up a volume that failed to mount");
             }
-            if credential.is_some() || !e.to_string().contains("no credentials from") {
+            if credential.is_some() || e.reason() != Some(Reason::NoCredentials) {
                 return Err(e);
             }
             let text = "the volume has no access key: name a Secret that has one in its nodePublishSecretRef, or a \
                         role in `roleArn`";
             return Err(Error::new(e.kind(), text).caused_by(e));
         }
-        if !volume.by_sidecar
-            && let Err(e) = note_pod(args, self.pod.attribute(POD_UID).into(), self.labels())
-        {
-            warn!(target = %target.display(), error = %e, "the dashboard will not know the pod of this volume");
-        }
         info!(volume = self.request.volume_id, source = volume.source, target = %target.display(), "published");
         Ok(())
     }
 
-    fn mount(&self, args: &MountArgs, is_dead: bool) -> Result<()> {
-        let target = self.target;
+    fn mount(&self, volume: &VolumeSpec, is_dead: bool) -> Result<()> {
+        let (node, target) = (self.node, self.target);
         if is_dead {
             detach_all(target)?;
         }
+        let log = LogArgs { log_file: None, ..node.log.clone() };
+        let spec = MountSpec::new(&volume.source, target, &volume.options, log, &Fluid)?;
+        let mountpoint = spec.shared_dir().mountpoint();
         if self.capability.access_mode.unwrap_or_default().mode() == Mode::SingleNodeSingleWriter
-            && let Ok(shared) = Mount::existing(&shared_location(args.clone())?.mountpoint())
+            && let Ok(shared) = Mount::existing(&mountpoint)
             && shared.mountpoints()?.iter().any(|(place, _)| volume_of(place) == volume_of(target))
         {
             return Err(Error::new(Kind::Unsupported, "the volume is ReadWriteOncePod and another pod is using it"));
         }
         match fs_err::create_dir(target) {
-            Err(e) if e.kind() != ErrorKind::AlreadyExists => Err(Error::from(e).with("target", target.display())),
-            _ => mount(args.clone()).and_then(|()| if self.request.readonly { make_read_only(target) } else { Ok(()) }),
+            Err(e) if e.kind() != ErrorKind::AlreadyExists => {
+                return Err(Error::from(e).with("target", target.display()));
+            }
+            _ => {}
         }
+        let supervisor = NodeSupervisor { socket: node.supervisor.clone(), memory_limit: node.memory_limit.clone() };
+        launch::mount(&spec, Some(&supervisor))?;
+        if self.request.readonly {
+            make_read_only(target)?;
+        }
+        if !volume.by_sidecar {
+            let note = PodNote { uid: self.pod.attribute(POD_UID).into(), mountpoint, labels: self.labels() };
+            if let Err(e) = note.write(target) {
+                warn!(target = %target.display(), error = %e, "the dashboard will not know the pod of this volume");
+            }
+        }
+        Ok(())
     }
-}
-
-/// Records which pod uses the volume's shared mount, for the dashboard.
-fn note_pod(args: MountArgs, uid: String, labels: PodLabels) -> Result<()> {
-    let target = args.mountpoint.clone();
-    Ok(PodNote { uid, mountpoint: shared_location(args)?.mountpoint(), labels }.write(&target)?)
 }
 
 /// Extracts the PersistentVolume name from a target path of the form
@@ -344,7 +311,7 @@ impl Node for NodeService {
             return Err(Status::failed_precondition("staging_target_path is missing: the volume was not staged"));
         }
         // The tokens are among the secrets if the CSIDriver has `serviceAccountTokenInSecrets`.
-        request.volume_context.extend(request.secrets.remove_entry(access::TOKENS));
+        request.volume_context.extend(request.secrets.remove_entry(TOKENS));
         let node = self.args.clone();
         self.run_exclusive(&target, move |target| {
             let pod = Pod(&request.volume_context);

@@ -1,9 +1,9 @@
 //! Turns the attributes of a PersistentVolume or an inline volume into a source and mount options.
 
 use crate::alibaba::{Translated, translated, without_kernel_nfs};
+use crate::attributes::{KUBERNETES_PREFIXES, unknown};
 use crate::identity::{CloudRole, PROVIDER, ROLE};
-use crate::keys::Credential;
-use efc_common::source::{SecretRef, SourceSpec, StaticKeys};
+use efc_common::source::{SecretRef, SourceSpec, StaticKeys, dataset_of, kind_of};
 use efc_common::{Error, Kind, Result};
 use efc_fuse::options;
 use efc_proto::csi::VolumeCapability;
@@ -19,8 +19,6 @@ const ACCESS_OPTIONS: [&str; 3] = ["ro", "rw", "writable"];
 /// masters, which decide what the node mounts.
 const PRIVILEGED_OPTIONS: [&str; 8] =
     ["passwd_file", "ca_file", "data_dir", "cache_dir", "staging", "sidecar", "master", "pki"];
-/// The prefixes of the attributes that Kubernetes adds itself.
-pub(crate) const KUBERNETES_PREFIXES: [&str; 2] = ["csi.storage.k8s.io/", "storage.kubernetes.io/"];
 /// The accepted field names in a Secret, as [key id, key secret, optional session token].
 const KEY_NAMES: [[&str; 3]; 5] = [
     ["akId", "akSecret", "securityToken"],
@@ -30,18 +28,10 @@ const KEY_NAMES: [[&str; 3]; 5] = [
     ["key_id", "access_key", "session_token"],
 ];
 
-/// Returns the error for a `name` that is not in `known`, with a suggestion.
-pub(crate) fn unknown(section: &str, name: &str, known: &[&str]) -> Error {
-    let meant = known.iter().find(|k| k.eq_ignore_ascii_case(name));
-    let cure =
-        meant.map_or_else(|| format!("valid names are {}", known.join(", ")), |k| format!("did you mean `{k}`?"));
-    Error::new(Kind::Invalid, format!("{section}: `{name}` is unknown; {cure}"))
-}
-
 /// Returns the options needed to resolve `source`. The `masters` option is only added for a
 /// dataset.
 pub(crate) fn mount_options(source: &str, options: &[String], masters: &str) -> Vec<String> {
-    let masters = source.starts_with("dataset://").then(|| masters.to_string());
+    let masters = dataset_of(source).map(|_| masters.to_string());
     options.iter().cloned().chain(masters).collect()
 }
 
@@ -97,7 +87,7 @@ impl VolumeSpec {
             None => parse_native(attributes)?,
         };
         let mount = mount_of(capability)?;
-        if source.starts_with("nfs://") {
+        if kind_of(&source).is_some_and(|kind| kind.is_nas()) {
             all.extend(without_kernel_nfs(&mount.mount_flags)?);
         } else {
             all.extend(mount.mount_flags.iter().cloned());
@@ -146,7 +136,7 @@ impl VolumeSpec {
             let text = format!("{what} is not allowed in an inline volume; use a PersistentVolume");
             Err(Error::new(Kind::PermissionDenied, text))
         };
-        if !["s3://", "oss://", "nfs://", "dataset://"].iter().any(|scheme| self.source.starts_with(scheme)) {
+        if self.dataset().is_none() && kind_of(&self.source).is_none_or(|kind| kind.is_local()) {
             return refused("a source on the node (file://, fluid://) or of an unknown kind");
         }
         for (name, value) in options::split(&self.options) {
@@ -162,7 +152,12 @@ impl VolumeSpec {
 
     /// Returns the name of the dataset, if the source is a dataset or a part of one.
     pub(crate) fn dataset(&self) -> Option<&str> {
-        self.source.strip_prefix("dataset://")?.split('/').next()
+        dataset_of(&self.source).map(|(name, _)| name)
+    }
+
+    /// Returns whether the source may need an access key.
+    pub(crate) fn takes_key(&self) -> bool {
+        self.dataset().is_some() || kind_of(&self.source).is_some_and(|kind| kind.is_object_store())
     }
 
     /// Returns whether the options make the mount writable.
@@ -176,16 +171,6 @@ impl VolumeSpec {
         if !options::split(&self.options).iter().any(|(n, _)| n == name) {
             self.options.push(format!("{name}={}", options::escaped(value)));
         }
-    }
-
-    /// Returns what opens the volume's store: its role, the key from its Secret, or the key in its
-    /// attributes. Returns `None` if the source takes no key or `passwd_file` is set.
-    pub(crate) fn credential(&self, from_secret: Option<String>) -> Option<Credential> {
-        let takes_key = ["s3://", "oss://", "dataset://"].iter().any(|scheme| self.source.starts_with(scheme));
-        if !takes_key || options::split(&self.options).iter().any(|(name, _)| name == "passwd_file") {
-            return None;
-        }
-        self.role.clone().map(Credential::Role).or(from_secret.or(self.key.clone()).map(Credential::Key))
     }
 }
 

@@ -11,6 +11,7 @@ pub mod upgrade;
 
 use crate::control::Request;
 use crate::options;
+use crate::spec::Orchestrator;
 use crate::supervisor::{node, sidecar};
 use clap::{Args, Subcommand};
 use efc_common::cli::{LogArgs, Output};
@@ -98,9 +99,9 @@ impl MountCommand {
     ///
     /// # Errors
     /// Returns the error of the subcommand.
-    pub fn run(self) -> Result<()> {
+    pub fn run(self, orchestrator: &'static dyn Orchestrator) -> Result<()> {
         match self {
-            MountCommand::Mount(a) => mount::mount(a),
+            MountCommand::Mount(a) => mount::mount(&a, orchestrator),
             MountCommand::Umount(a) => mount::umount(&a.mountpoint, a.lazy, a.force),
             MountCommand::Stats(a) => stats::stats(&a),
             MountCommand::Dirty(a) => dirty::dirty(&a),
@@ -126,7 +127,7 @@ impl MountCommand {
 }
 
 /// Arguments of `efc mount`.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Args)]
 #[command(
     long_about = "Mount SOURCE at MOUNTPOINT, read-only by default or read-write with -o rw.\n\nSOURCE is \
         s3://bucket/prefix, oss://bucket/prefix, nfs://host[:port]/export/path, file:///dir or, with -o \
@@ -336,8 +337,8 @@ fn mount_options_help() -> String {
             writeln!(text, "  {left:24} {help}")
         };
     };
-    options::OPTIONS.iter().for_each(|o| line(o.name, o.value, o.help));
-    source::OPTIONS.iter().for_each(|o| {
+    options::OPTIONS.iter().filter(|o| !o.help.is_empty()).for_each(|o| line(o.name, o.value, o.help));
+    source::OPTIONS.iter().filter(|o| !o.help.is_empty()).for_each(|o| {
         let kinds: Vec<&str> = o.kinds.iter().map(|k| k.scheme()).collect();
         line(o.name, "VALUE", &format!("{} [{}]", o.help, kinds.join(" ")));
     });
@@ -349,10 +350,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_help_lists_every_option() {
+    fn the_help_lists_every_option_that_is_meant_for_users() {
         let help = mount_options_help();
         for o in options::OPTIONS.iter().map(|o| o.name).chain(source::OPTIONS.iter().map(|o| o.name)) {
-            assert!(help.contains(o), "{o}");
+            let is_listed = [" ", "="].iter().any(|end| help.contains(&format!("\n  {o}{end}")));
+            assert_eq!(is_listed, !["workers_only", "fault"].contains(&o), "{o}");
         }
     }
 }

@@ -262,7 +262,7 @@ impl Conn {
 }
 
 /// Writes a notification to the connection `fd`. If its header announces one more byte than it has,
-/// an unreadable byte follows (see [`super::Notification::RaiseSize`]).
+/// an unreadable byte follows, with which `notify.rs` raises a file's size.
 ///
 /// # Errors
 /// Returns the error of writev(2), except for the fault that was asked for.

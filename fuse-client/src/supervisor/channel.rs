@@ -19,14 +19,16 @@
 //!   upgrade { ... }           replace this process with another program
 //!   options                   start successors with these options as well
 //!   left                      all state is recorded and the process is exiting
-//!   bye { code, text }        the process is exiting on request or after an error
+//!   bye { code, text, gist }  the process is exiting on request or after an error
 //! ```
 //! Before `kept`, a pod's sidecar receives its `certificate`, if any, and then
 //! `serve { source, options }` with the access key (see [`super::pod`]). The `kept` message to a
 //! sidecar carries the socket for relaying kernel notifications (see
 //! [`crate::kernel::NotifyRelay`]).
 
+use efc_common::error::Gist;
 use efc_common::{Error, Kind, Result};
+use efc_vfs::SourceItem;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
@@ -69,24 +71,6 @@ pub enum Item {
     /// The supervisor's own state, as text. The supervisor stores this item with its service
     /// manager (systemd or `efc supervisor`), and never sends it to a mount process.
     Memory,
-}
-
-/// Names a piece of state that a supervisor keeps for each source.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum SourceItem {
-    /// The journal ([`crate::journal`]).
-    Nodes,
-    /// The session with the masters, as text.
-    Session,
-    /// An open but unlinked file that cannot be reopened at the origin, identified by its node id.
-    File(u64),
-    /// The memory that holds unflushed data of dirty files.
-    Staging,
-    /// The disk file that holds the unflushed data of the dirty file with this number.
-    Staged(u64),
-    /// The record of how much of each volume's quota was used (see [`crate::volumes`]).
-    Volumes,
 }
 
 impl Item {
@@ -230,6 +214,9 @@ pub enum Message {
         code: u8,
         /// The error message, if the process failed.
         text: Option<String>,
+        /// Older versions send none.
+        #[serde(default)]
+        gist: Gist,
     },
 }
 

@@ -7,18 +7,18 @@
 //! The link retains a copy of every item. If the supervisor dies, the mount process can therefore
 //! start a new one and send it the complete state.
 
-use super::channel::{Channel, Event, FailoverHistory, Item, Message, SourceItem, Upgrade};
+use super::channel::{Channel, Event, FailoverHistory, Item, Message, Upgrade};
 use super::child::{inherited_channel, reap_later, start};
 use super::sidecar::VolumeSocket;
 use super::{KeptItems, UPTIME_MIN, manager, send_state};
-use crate::embedded::Orphaned;
 use crate::kernel::{NodeSpace, NotifyRelay};
 use crate::options;
 use crate::program;
 use efc_common::metrics::{counter, histogram};
 use efc_common::{Error, Kind, Result};
+use efc_vfs::{InheritedSource, SourceItem};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
@@ -118,21 +118,15 @@ pub struct InheritedState {
     pub cluster: Option<Orphaned>,
 }
 
-/// The inherited state of one source.
-#[derive(Debug, Default)]
-pub struct InheritedSource {
-    /// The failover journal, which records inodes, open files and locks.
-    pub nodes: Option<File>,
-    /// The session with the masters.
-    pub session: Option<String>,
-    /// Open files that have been unlinked, keyed by node id.
-    pub files: HashMap<u64, OwnedFd>,
-    /// The memory that holds unflushed data of dirty files.
-    pub staging: Option<File>,
-    /// The staging files of dirty files whose data is on disk, keyed by dirty file number.
-    pub staged: HashMap<u64, OwnedFd>,
-    /// The record of how much of each volume's quota was used.
-    pub volumes: Option<File>,
+/// An embedded cluster that has outlived the mount process that started it.
+#[derive(Debug)]
+pub struct Orphaned {
+    /// The write end of the pipe that keeps the children running.
+    pub lifeline: OwnedFd,
+    /// The lock file of the data directory, still locked.
+    pub lock: OwnedFd,
+    /// The master's address and the children's process ids, as JSON.
+    pub running: String,
 }
 
 /// Stores the items of one source with the supervisor.
@@ -389,10 +383,14 @@ impl SupervisorLink {
         self.keep(MASTERS_ANSWERS, "", Some(manager::in_memory(text)?.as_fd()))
     }
 
-    /// Returns the descriptor that was last passed to [`Self::keep_file`].
-    pub(crate) fn kept_file(&self, file: MountFile) -> Result<Option<OwnedFd>> {
-        let kept = self.kept.lock();
-        Ok(kept.get(&file.item()).and_then(|(_, fd)| fd.as_ref()).map(OwnedFd::try_clone).transpose()?)
+    /// Returns a predecessor's descriptor, or else creates one and asks the supervisor to keep it.
+    pub(crate) fn inherit_or_create(&self, file: MountFile, create: fn() -> Result<OwnedFd>) -> Result<OwnedFd> {
+        if let Some((_, Some(fd))) = self.kept.lock().get(&file.item()) {
+            return Ok(fd.try_clone()?);
+        }
+        let fd = create()?;
+        self.keep_file(file, fd.as_fd())?;
+        Ok(fd)
     }
 
     /// Asks the supervisor to keep a descriptor for the next process.
@@ -469,10 +467,13 @@ impl SupervisorLink {
         }
     }
 
-    /// Reports that this process is exiting deliberately, with its exit code and error message.
-    pub fn report_exit(&self, code: u8, text: Option<String>) {
+    /// Reports that this process is exiting deliberately, possibly after an error, and exits.
+    pub fn exit(&self, error: Option<Error>) -> ! {
         self.exiting.store(true, SeqCst);
+        let code = error.as_ref().map_or(0, |e| e.kind().exit_code());
+        let (text, gist) = error.map(|e| (e.to_string(), e.gist())).unzip();
         // The error can be ignored, because a dead supervisor cannot mistake the exit for a crash.
-        let _ = self.channel.lock().send(&Message::Bye { code, text }, None);
+        let _ = self.channel.lock().send(&Message::Bye { code, text, gist: gist.unwrap_or_default() }, None);
+        std::process::exit(code.into())
     }
 }

@@ -19,23 +19,27 @@ mod link;
 mod manager;
 pub mod node;
 pub(crate) mod pod;
+pub mod replace;
+mod report;
 pub mod sidecar;
 mod signal;
 mod spawn;
 mod watch;
 
 pub(crate) use link::MountFile;
-pub use link::{InheritedSource, InheritedState, SourceLink, SupervisorLink, SupervisorRequest};
+pub use link::{InheritedState, Orphaned, SourceLink, SupervisorLink, SupervisorRequest};
 pub use manager::{MANAGER_ENV_VARS, has_inherited_mount};
+pub(crate) use report::StartupReport;
 
-use crate::cli::MountArgs;
 use crate::control;
 use crate::kernel::Mount;
 use crate::options;
 use crate::program;
 use crate::shared::UsageMonitor;
+use crate::spec::MountSpec;
 use channel::{Channel, Event, FailoverHistory, Item, Message, Upgrade};
 use child::{inherited_channel, reap_later, start, terminate};
+use efc_common::backoff::Backoff;
 use efc_common::cli::set_process_name;
 use efc_common::{Error, Kind, Result};
 use manager::{Manager, SupervisorState};
@@ -82,8 +86,8 @@ struct ProcessRun {
     /// `pid` in the form needed to send signals.
     process: rustix::process::Pid,
     begun: Instant,
-    /// The exit code and error message, once the process has reported them.
-    bye: Option<(u8, Option<String>)>,
+    /// The result with which the process exits, once it has reported that.
+    bye: Option<Result<()>>,
     handed_over: bool,
     /// Whether the supervisor has already sent SIGKILL.
     killed: bool,
@@ -91,8 +95,8 @@ struct ProcessRun {
 
 /// The way in which a mount process exited.
 enum ProcessExit {
-    /// The process reported its exit code and, on failure, an error message.
-    Reported(u8, Option<String>),
+    /// The process reported its result.
+    Reported(Result<()>),
     /// The process handed the mount over for an upgrade.
     HandedOver,
     /// The process crashed or was killed. The string describes its exit status.
@@ -104,8 +108,8 @@ enum ProcessExit {
 ///
 /// # Errors
 /// Returns the error that the mount process reported, or an error if it keeps crashing.
-pub fn run(args: &MountArgs, ready: impl FnOnce()) -> Result<()> {
-    Supervisor::new(args, None)?.supervise(ready)
+pub(crate) fn run(spec: &MountSpec, ready: impl FnOnce()) -> Result<()> {
+    Supervisor::new(spec, None)?.supervise(ready)
 }
 
 /// Runs a replacement supervisor for a mount process whose supervisor has died. Returns `None` if
@@ -113,30 +117,16 @@ pub fn run(args: &MountArgs, ready: impl FnOnce()) -> Result<()> {
 ///
 /// # Errors
 /// See [`run`].
-pub fn run_replacement(args: &MountArgs) -> Option<Result<()>> {
+pub(crate) fn run_replacement(spec: &MountSpec) -> Option<Result<()>> {
     let pid = std::env::var(ADOPT_PID_VAR).ok()?.parse().ok()?;
     let again = || {
-        args.log.install()?;
+        spec.log.install()?;
         let channel = inherited_channel()?.ok_or_else(|| {
             Error::new(Kind::Invalid, "the replacement supervisor has no channel to its mount process")
         })?;
-        Supervisor::new(args, Some((pid, channel)))?.supervise(|| {})
+        Supervisor::new(spec, Some((pid, channel)))?.supervise(|| {})
     };
     Some(again())
-}
-
-/// Reconstructs another process's error from its exit code and message.
-pub(crate) fn error_from_exit(code: u8, text: Option<String>) -> Error {
-    let kind = match code {
-        2 => Kind::Invalid,
-        3 => Kind::NotFound,
-        4 => Kind::PermissionDenied,
-        5 => Kind::Unavailable,
-        6 => Kind::Busy,
-        7 => Kind::Unsupported,
-        _ => Kind::Io,
-    };
-    Error::new(kind, text.unwrap_or_else(|| "the mount process exited with an error".into()))
 }
 
 /// Counts consecutive early exits to slow down, and eventually stop, a crash loop.
@@ -151,8 +141,9 @@ impl RestartBackoff {
         if self.0 >= EARLY_EXITS_MAX {
             return false;
         }
-        if self.0 > 1 {
-            std::thread::sleep(PAUSE_MAX.min(PAUSE * (1 << (self.0 - 2))));
+        let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
+        if let Some(pause) = (1..self.0).map(|_| backoff.pause()).last() {
+            std::thread::sleep(pause);
         }
         true
     }
@@ -197,7 +188,7 @@ struct Supervisor {
 }
 
 impl Supervisor {
-    fn new(args: &MountArgs, adopted: Option<(u32, Channel)>) -> Result<Supervisor> {
+    fn new(spec: &MountSpec, adopted: Option<(u32, Channel)>) -> Result<Supervisor> {
         set_process_name(c"efc-supervisor");
         host::enter()?;
         let signals = signals(&[Signal::SIGTERM, Signal::SIGINT, Signal::SIGUSR2])?;
@@ -207,7 +198,7 @@ impl Supervisor {
         let program = program::to_start();
         let (manager, kept) = Manager::of_this_process()?.unzip();
         let mut supervisor = Supervisor {
-            mountpoint: args.mountpoint.clone(),
+            mountpoint: spec.mountpoint.clone(),
             adopted,
             program,
             running: None,
@@ -224,7 +215,7 @@ impl Supervisor {
             watch: None,
             hung: None,
             stopping: false,
-            users: UsageMonitor::for_mountpoint(&args.mountpoint)?,
+            users: UsageMonitor::for_mountpoint(&spec.mountpoint)?,
         };
         supervisor.restore()?;
         Ok(supervisor)
@@ -280,7 +271,7 @@ impl Supervisor {
                 }
             })?;
             let (reason, text) = match end {
-                ProcessExit::Reported(0, _) => return Ok(()),
+                ProcessExit::Reported(Ok(())) => return Ok(()),
                 // A stop was requested before the process had any state for a successor to flush.
                 _ if self.stopping && !self.can_resume() => {
                     // Close the connection first, because the unmount may wait for a reply.
@@ -292,7 +283,7 @@ impl Supervisor {
                 }
                 ProcessExit::HandedOver => ("upgrade", String::new()),
                 // The new program never served, so the previous process's state is intact.
-                ProcessExit::Reported(_, text) if self.trial.is_some() => ("upgrade_failed", text.unwrap_or_default()),
+                ProcessExit::Reported(Err(e)) if self.trial.is_some() => ("upgrade_failed", e.to_string()),
                 ProcessExit::Died(_) if self.trial.is_some() && self.hung.take().is_some() => {
                     ("upgrade_failed", format!("it did not serve within {} s", TRIAL_TIMEOUT.as_secs()))
                 }
@@ -300,10 +291,8 @@ impl Supervisor {
                 // The error is final if the process was serving or no takeover is possible.
                 // Otherwise a successor failed to start. The next arm retries, because the dying
                 // predecessor may still have held a resource that the successor needed.
-                ProcessExit::Reported(code, text) if self.is_ready || !self.can_resume() => {
-                    return Err(error_from_exit(code, text));
-                }
-                ProcessExit::Reported(_, text) => ("failed", text.unwrap_or_default()),
+                ProcessExit::Reported(Err(e)) if self.is_ready || !self.can_resume() => return Err(e),
+                ProcessExit::Reported(Err(e)) => ("failed", e.to_string()),
                 ProcessExit::Died(status) if !self.can_resume() => {
                     let text =
                         format!("the mount process is gone and did not save enough state for a takeover ({status})");
@@ -382,7 +371,7 @@ impl Supervisor {
             Some((pid, channel)) => (pid, None, channel),
             None => match self.start() {
                 Ok((child, channel)) => (child.pid, Some(child), channel),
-                Err(e) if self.can_resume() => return Ok(ProcessExit::Reported(1, Some(e.to_string()))),
+                Err(e) if self.can_resume() => return Ok(ProcessExit::Reported(Err(e))),
                 Err(e) => return Err(e),
             },
         };
@@ -488,7 +477,11 @@ impl Supervisor {
                 self.save();
             }
             Message::Left => run.handed_over = true,
-            Message::Bye { code, text } => run.bye = Some((code, text)),
+            Message::Bye { code: 0, .. } => run.bye = Some(Ok(())),
+            Message::Bye { code, text, gist } => {
+                let text = text.unwrap_or_else(|| "the mount process exited with an error".into());
+                run.bye = Some(Err(Error::from_exit(code, text, gist)));
+            }
             // An adopted process passes on the history of its previous supervisor.
             Message::Kept { past, .. } => self.history = past,
             Message::Event(_) | Message::Leave | Message::Certificate | Message::Serve { .. } => {}
@@ -506,7 +499,7 @@ impl Supervisor {
             None => "it was not started by this supervisor".into(),
         };
         Ok(match run.bye {
-            Some((code, text)) => ProcessExit::Reported(code, text),
+            Some(result) => ProcessExit::Reported(result),
             // Dying during a handover is equivalent to completing it.
             None if run.handed_over || self.is_ready && self.trial.is_some() => ProcessExit::HandedOver,
             None => ProcessExit::Died(status),

@@ -3,15 +3,16 @@
 //! A slow origin, a small cache and a dead worker have the same symptom: reads wait for the origin.
 //! They differ in why each fetch missed the cache, so the rules count those reasons.
 
-use super::activity::{FetchTrace, Miss};
 use efc_client::ring::member_of;
 use efc_common::id::WorkerId;
 use efc_common::ring::Ring;
 use efc_common::units::show_micros;
 use efc_proto::control::WorkerInfo;
 use efc_proto::telemetry::{DepartedWorker, Diagnosis, Stages};
+use efc_vfs::read::activity::{FetchTrace, Miss};
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The minimum number of fetches that counts as evidence.
 const EVIDENCE_MIN: usize = 4;
@@ -46,7 +47,7 @@ impl FormerRing {
     /// them as first reads, so those misses are attributed to the departed worker instead.
     pub(super) fn reason(&self, fetch: &FetchTrace) -> Option<Miss> {
         let lost_with = || {
-            let owner = &self.ring.owners(fetch.key, 1).pop()?.id;
+            let owner = &efc_client::placement::first_owner(&self.ring, fetch.key)?.id;
             let had_left = self.departed.iter().any(|(id, at)| id == owner && *at <= Some(fetch.begun));
             had_left.then(|| Miss::OwnerDown(owner.clone()))
         };

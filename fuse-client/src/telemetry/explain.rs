@@ -1,7 +1,6 @@
 //! Builds the replies to `efc why`, which explains slow reads, and `efc bundle`, which collects
 //! diagnostics. Both work even if the masters are down.
 
-use super::activity::RememberedRead;
 use super::diagnose::{FormerRing, describe, diagnose};
 use super::threads::openers;
 use crate::control_handler::ControlHandler;
@@ -12,6 +11,7 @@ use efc_common::node::FileKind;
 use efc_common::{Error, Kind, Result, log};
 use efc_proto::data::manage::Action;
 use efc_proto::telemetry::{Diagnosis, Explanation, Placement, ReadSample, Stages};
+use efc_vfs::read::activity::RememberedRead;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::path::Path;
@@ -30,7 +30,7 @@ impl ControlHandler {
 
     /// Returns why a source's reads are slow. Reads that have ended get no diagnosis.
     pub(super) fn diagnosis(&self, source: &Source) -> Option<Diagnosis> {
-        let activity = Some(&source.data.activity).filter(|activity| activity.is_reading())?;
+        let activity = Some(&source.vfs.source().activity).filter(|activity| activity.is_reading())?;
         diagnose(&source.cluster.who.dataset, &activity.fetches(), activity.stalled_for(), &self.former_ring(source))
     }
 
@@ -49,7 +49,9 @@ impl ControlHandler {
         for (at, source, _) in self.sources_at(&path) {
             why.diagnoses.extend(self.diagnosis(&source));
             let ring = self.former_ring(&source);
-            for (shown, reads) in [&mut why.slowest, &mut why.misses].into_iter().zip(source.data.activity.samples()) {
+            for (shown, reads) in
+                [&mut why.slowest, &mut why.misses].into_iter().zip(source.vfs.source().activity.samples())
+            {
                 let samples = reads.into_iter().map(|read| sample(read, &at, &ring, pause_us));
                 shown.extend(samples.filter(|sample| Path::new(&sample.path).starts_with(&path)));
             }

@@ -5,16 +5,15 @@
 //! *orders*, which are commands from the dashboard. `diagnose` and `explain` determine why reads
 //! are slow.
 
-pub mod activity;
 mod diagnose;
 mod explain;
 pub mod pods;
 mod threads;
 
-use crate::cli::MountArgs;
 use crate::cluster::visible_path;
 use crate::control_handler::ControlHandler;
-use crate::options::{self, MountOptions};
+use crate::options::{self, PodLabels};
+use crate::spec::MountSpec;
 use crate::supervisor::channel::Event;
 use async_trait::async_trait;
 use efc_client::agent::{Agent, Subject};
@@ -22,20 +21,21 @@ use efc_client::master::MasterClient;
 use efc_client::peers::host_name;
 use efc_client::warm::WarmTarget;
 use efc_common::events::{self, EventKind};
-use efc_common::source::RATES;
+use efc_common::source::{RATES, dataset_of};
 use efc_common::task::TaskGroup;
 use efc_common::usage::Workload;
 use efc_common::{Error, Kind, Result, log};
 use efc_proto::telemetry::order::Action;
 use efc_proto::telemetry::{DepartedWorker, Job, MountStatus, ReportReply, ReportRequest, Reporter};
+use efc_vfs::read::activity;
 use parking_lot::Mutex;
-use pods::PodLabels;
 use serde_json::json;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use threads::Attribution;
 use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 
 /// How often counters are attributed to pods. This is frequent because a thread's pod can only be
 /// found while the thread is alive.
@@ -64,22 +64,17 @@ pub(crate) struct Telemetry {
 impl Telemetry {
     /// Creates the state for the mount whose device number is `device`. `takeover` is the latest
     /// takeover by an earlier process, which must not be reported again.
-    pub(crate) fn new(
-        args: &MountArgs,
-        options: &MountOptions,
-        device: (u32, u32),
-        takeover: Option<Event>,
-    ) -> Telemetry {
-        let (node, mountpoint) = (host_name(), visible_path(&args.mountpoint, options).display().to_string());
-        let PodLabels { namespace, pod, pv } = options.labels.clone();
+    pub(crate) fn new(spec: &MountSpec, device: (u32, u32), takeover: Option<Event>) -> Telemetry {
+        let (node, mountpoint) = (host_name(), visible_path(&spec.mountpoint, &spec.options).display().to_string());
+        let PodLabels { namespace, pod, pv } = spec.options.labels.clone();
         let workload =
             Workload { dataset: String::new(), node: node.clone(), mountpoint: mountpoint.clone(), namespace, pod, pv };
         let pod = if workload.pod.is_empty() { String::new() } else { workload.title() };
         Telemetry {
             reporter: Reporter { node, mountpoint, pod, ..Reporter::default() },
             device,
-            options: Mutex::new(args.options.clone()),
-            attribution: Arc::new(Mutex::new(Attribution::new(workload, args.mountpoint.clone()))),
+            options: Mutex::new(spec.option_texts.clone()),
+            attribution: Arc::new(Mutex::new(Attribution::new(workload, spec.mountpoint.clone()))),
             departed: Mutex::new((Vec::new(), Instant::now())),
             takeover: Mutex::new(takeover),
             is_diagnosed: AtomicBool::new(false),
@@ -123,7 +118,8 @@ impl ControlHandler {
                 tokio::time::sleep(ATTRIBUTE_EVERY).await;
                 handler.attribute().await;
                 // Withdraw a diagnosis as soon as its reads end, and not with the next report.
-                let is_reading = handler.sources.all().iter().any(|(_, source)| source.data.activity.is_reading());
+                let is_reading =
+                    handler.sources.all().iter().any(|(_, source)| source.vfs.source().activity.is_reading());
                 if !is_reading && handler.telemetry.is_diagnosed.swap(false, Relaxed) {
                     handler.telemetry.flush(false).await;
                 }
@@ -133,7 +129,7 @@ impl ControlHandler {
 
     async fn attribute(&self) {
         for (_, source) in self.sources.all() {
-            let mut threads = source.data.activity.take_threads();
+            let mut threads = source.vfs.source().activity.take_threads();
             threads.extend(self.new_takeover().map(|counted| (0, counted)));
             if !threads.is_empty() {
                 let attribution = self.telemetry.attribution.clone();
@@ -165,7 +161,7 @@ impl ControlHandler {
             version: env!("CARGO_PKG_VERSION").into(),
             options: self.telemetry.options(),
             leases: self.leases().map_or(0, |(held, _)| held),
-            dirty_files: sources.iter().map(|(_, source)| source.fs.dirty_count() as u64).sum(),
+            dirty_files: sources.iter().map(|(_, source)| source.vfs.dirty_count() as u64).sum(),
             failovers,
             last_failover_us: last.as_ref().map_or(0, |e| e.at * 1_000_000),
             last_pause_ms: last.map_or(0, |e| e.pause_ms),
@@ -224,7 +220,7 @@ impl Subject for ControlHandler {
     }
 
     async fn trees(&self, job: &Job, _: &TaskGroup) -> Result<Vec<WarmTarget>> {
-        if self.source.starts_with("dataset://") {
+        if dataset_of(&self.source).is_some() {
             return Ok(self.trees_at(&job.path));
         }
         // The job names one source by its URL, and its path is relative to that source.

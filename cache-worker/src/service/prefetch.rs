@@ -1,0 +1,179 @@
+//! Prefetches small files that mounts expect to read soon (decision 0019).
+//!
+//! Prefetching must not slow down real reads. It only uses free space in the slowest tier, three
+//! quarters of the fetch slots, and three eighths of the memory for data in flight. It is disabled
+//! for rate-limited sources, where it would compete with real reads for the limit.
+//!
+//! On its way to a disk, a file passes through the memory tier like any other. The default eviction
+//! policy keeps hot data there, whereas `lru` moves it to the disk.
+
+use super::Service;
+use crate::flight::{FileVersion, SegmentSource};
+use efc_backend::limit::Rates;
+use efc_common::block::{PREFETCH_FILE_BYTES_MAX, segments};
+use efc_common::id::ContentId;
+use efc_common::limit::ByteBudget;
+use efc_common::metrics::{Total, counter};
+use efc_common::{Error, Kind, Result};
+use efc_proto::data::{FileLocation, PrefetchStats};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
+
+/// Prefetched files are grouped into generations of this length. A file counts as wasted if it is
+/// still unread when the next generation ends.
+const GENERATION: Duration = Duration::from_secs(1800);
+/// The maximum number of files tracked per generation. Tracking this many takes about 50 MiB.
+const UNREAD_MAX: usize = 1 << 20;
+
+/// The sizes of the prefetched files that have not been read yet, in two generations.
+struct Unread {
+    young: HashMap<ContentId, u64>,
+    old: HashMap<ContentId, u64>,
+    since: Instant,
+}
+
+/// The limits and statistics of a worker's prefetches.
+pub(crate) struct Prefetches {
+    slots: Arc<Semaphore>,
+    /// The share of the memory for data in flight that prefetches may use.
+    buffers: ByteBudget,
+    running_bytes: AtomicU64,
+    unread: Mutex<Unread>,
+    fetched: Total,
+    used: Total,
+    wasted: Total,
+}
+
+/// Subtracts a file's size from `running_bytes` when its prefetch ends.
+struct RunningPrefetch<'a>(&'a AtomicU64, u64);
+
+impl Drop for RunningPrefetch<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Relaxed);
+    }
+}
+
+impl Prefetches {
+    /// Creates the state for a worker that sends up to `concurrency` concurrent requests to
+    /// origins, and has `inflight_bytes` of memory for data in flight.
+    pub(crate) fn new(concurrency: usize, inflight_bytes: u64) -> Prefetches {
+        let total = |outcome: &'static str| Total::new(counter!("efc_prefetch_bytes_total", "outcome" => outcome));
+        let [fetched, used, wasted] = ["fetched", "used", "wasted"].map(total);
+        let unread = Mutex::new(Unread { young: HashMap::new(), old: HashMap::new(), since: Instant::now() });
+        Prefetches {
+            slots: Arc::new(Semaphore::new((concurrency * 3 / 4).max(1))),
+            buffers: ByteBudget::new(inflight_bytes / 4 * 3),
+            running_bytes: 0.into(),
+            unread,
+            fetched,
+            used,
+            wasted,
+        }
+    }
+
+    pub(crate) fn stats(&self) -> PrefetchStats {
+        PrefetchStats {
+            fetched_bytes: self.fetched.get(),
+            used_bytes: self.used.get(),
+            wasted_bytes: self.wasted.get(),
+        }
+    }
+
+    /// Records a read and returns whether it is the first read of a prefetched file. `still_cached`
+    /// means that the read did not have to start its own fetch.
+    pub(crate) fn record_read(&self, content: &ContentId, still_cached: bool) -> bool {
+        let mut unread = self.unread.lock();
+        let size = unread.young.remove(content).or_else(|| unread.old.remove(content));
+        size.inspect(|size| if still_cached { &self.used } else { &self.wasted }.increment(*size)).is_some()
+    }
+
+    /// Starts a new generation when one is due, and counts the files of the oldest one as wasted.
+    pub(crate) fn expire(&self) {
+        let mut unread = self.unread.lock();
+        if unread.since.elapsed() >= GENERATION {
+            let next = Unread { old: std::mem::take(&mut unread.young), young: HashMap::new(), since: Instant::now() };
+            let expired = std::mem::replace(&mut *unread, next).old;
+            drop(unread);
+            self.wasted.increment(expired.values().sum());
+        }
+    }
+}
+
+impl Service {
+    /// Records a read request, and returns whether it is the first read of a prefetched file. See
+    /// [`Prefetches::record_read`].
+    pub(crate) fn record_request(&self, file: &FileVersion, still_cached: bool) -> bool {
+        let is_first = file.size <= PREFETCH_FILE_BYTES_MAX && self.prefetches.record_read(&file.content, still_cached);
+        if is_first {
+            // The mount that prefetched the file may know its location, and would count its own
+            // read as the first one too.
+            segments(0..file.size).for_each(|index| self.store.revoke_location(&file.key(index)));
+        }
+        is_first
+    }
+
+    /// Returns the location of a prefetched file, if it is in shared memory and still unread.
+    pub(crate) fn unread_location(&self, file: &FileVersion) -> Option<FileLocation> {
+        let locate = |index| self.store.location(&file.key(index));
+        let locations = segments(0..file.size).map(locate).collect::<Option<_>>()?;
+        // Check last, so that a concurrent first read either is seen here or revokes the locations.
+        let is_unread = self.prefetches.unread.lock().young.contains_key(&file.content);
+        is_unread.then(|| FileLocation { locations, content: file.content.0.to_vec().into(), was_cached: false })
+    }
+
+    /// Fetches a whole small file unless it is cached or being fetched, and returns whether it did.
+    /// This does not count as a hit for the eviction policy. With `needs_memory`, free disk space
+    /// is not enough.
+    ///
+    /// # Errors
+    /// Returns [`Kind::NoSpace`] if the cache is full, too many prefetched files are unread, or the
+    /// file would be pinned. Returns [`Kind::Busy`] if the source is rate-limited. Errors from the
+    /// origin are passed on.
+    pub(crate) async fn prefetch(&self, file: &Arc<FileVersion>, needs_memory: bool) -> Result<bool> {
+        let all = &self.prefetches;
+        if !(1..=PREFETCH_FILE_BYTES_MAX).contains(&file.size) {
+            return Err(Error::new(Kind::Invalid, "only non-empty files of up to 1 MiB are prefetched"));
+        }
+        if Rates::of(&file.source.spec)? != Rates::default() {
+            return Err(Error::new(Kind::Busy, "prefetch is disabled for a source with a rate limit"));
+        }
+        if file.keep.pinned {
+            return Err(Error::new(Kind::NoSpace, "a wrong guess in a pinned dataset could never be evicted"));
+        }
+        let slot = all.slots.clone().acquire_owned().await.ok();
+        // A file counts twice, because its connection's read buffer is up to twice as large.
+        let buffers = all.buffers.reserve(2 * file.size).await;
+        if self.store.contains(&file.key(0)) {
+            return Ok(false);
+        }
+        let running = all.running_bytes.fetch_add(file.size, Relaxed) + file.size;
+        let _running = RunningPrefetch(&all.running_bytes, file.size);
+        let mut pieces = vec![None; segments(0..file.size).len()];
+        let has_space =
+            self.store.has_space(&file.key(0), running) && (!needs_memory || self.store.has_memory(running));
+        let is_started = {
+            // Start the fetch under this lock, so that any reader joining the fetch also finds the
+            // file in `unread`.
+            let mut unread = all.unread.lock();
+            if !has_space || unread.young.len() >= UNREAD_MAX {
+                return Err(Error::new(Kind::NoSpace, "the cache is full, or too many prefetched files are unread"));
+            }
+            // A fetch outlives this request if the client gives up, so it must own the permits.
+            self.fetcher.fetch_missing(file, 0, &mut pieces, Arc::new((slot, buffers)));
+            let is_started = pieces[0].as_ref().and_then(SegmentSource::own_flight).is_some();
+            if is_started {
+                all.fetched.increment(file.size);
+                all.wasted.increment(unread.young.insert(file.content, file.size).unwrap_or(0));
+            }
+            is_started
+        };
+        for flight in pieces.iter().flatten().filter_map(SegmentSource::own_flight) {
+            flight.ended().await.inspect_err(|_| _ = all.record_read(&file.content, false))?;
+        }
+        Ok(is_started)
+    }
+}

@@ -1,0 +1,93 @@
+//! Inspects the threads that send FUSE requests, using `/proc`.
+//!
+//! Lock and close handling need facts that requests do not carry. For example, a POSIX lock and an
+//! OFD lock arrive in the same form.
+//!
+//! A thread that is not visible in the mount's pid namespace has id 0 and cannot be inspected.
+
+use efc_vfs::{Descriptor, Locking};
+use std::time::Duration;
+
+/// How many times to check whether a thread has blocked after sending its request.
+const BLOCKED_POLLS_MAX: usize = 100;
+
+/// Determines the kind of lock from the thread's current system call. Returns `None` if that fails.
+pub(super) async fn locking(thread: u32) -> Option<Locking> {
+    let path = format!("/proc/{thread}/syscall");
+    let mut call = fs_err::read_to_string(&path).ok()?;
+    // The thread has sent its request, but may not have blocked yet.
+    for _ in 0..BLOCKED_POLLS_MAX {
+        if !call.starts_with("running") {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        call = fs_err::read_to_string(&path).ok()?;
+    }
+    let mut words = call.split_whitespace();
+    let number: i64 = words.next()?.parse().ok()?;
+    let mut argument = || u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok();
+    let (descriptor, command) = (argument()? as u32, argument()? as i32);
+    match (number, command) {
+        (libc::SYS_flock, _) => Some(Locking::Flock),
+        (libc::SYS_fcntl, libc::F_SETLK | libc::F_SETLKW) => Descriptor::of(thread, descriptor).map(Locking::Process),
+        (libc::SYS_fcntl, libc::F_OFD_SETLK | libc::F_OFD_SETLKW) => Some(Locking::OpenFile),
+        _ => None,
+    }
+}
+
+/// Returns whether two threads belong to one process, or `None` if either cannot be inspected.
+pub(super) fn is_same_process(one: u32, other: u32) -> Option<bool> {
+    if one == other { (one != 0).then_some(true) } else { Some(process_of(one)? == process_of(other)?) }
+}
+
+fn process_of(thread: u32) -> Option<u32> {
+    let status = fs_err::read_to_string(format!("/proc/{thread}/status")).ok()?;
+    status.lines().find_map(|line| line.strip_prefix("Tgid:"))?.trim().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn flock_is_detected_from_the_system_call() {
+        let file = tempfile::NamedTempFile::new().expect("file");
+        let held = std::fs::File::open(file.path()).expect("open");
+        held.lock().expect("flock");
+        let waits = std::process::Command::new("flock").arg(file.path()).arg("true").spawn();
+        let mut waits = waits.expect("flock(1)");
+        let asked = async {
+            while locking(waits.id()).await != Some(Locking::Flock) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), asked).await.expect("the child should block in flock(2)");
+        held.unlock().expect("unlock");
+        waits.wait().expect("wait");
+        assert_eq!(locking(waits.id()).await, None);
+    }
+
+    #[test]
+    fn threads_are_compared_by_their_process() {
+        let in_different_processes = |one, other| is_same_process(one, other) == Some(false);
+        let me = std::process::id();
+        let thread = std::thread::spawn(|| nix::unistd::gettid().as_raw() as u32);
+        assert!(!in_different_processes(me, 0) && !in_different_processes(me, me));
+        let (sender, receiver) = std::sync::mpsc::channel::<()>();
+        let (tx, rx) = std::sync::mpsc::channel();
+        let living = std::thread::spawn(move || {
+            tx.send(nix::unistd::gettid().as_raw() as u32).expect("send the thread id");
+            let _ = receiver.recv();
+        });
+        let tid = rx.recv().expect("tid");
+        assert!(tid != me && !in_different_processes(me, tid));
+        drop(sender);
+        living.join().expect("thread");
+        let gone = thread.join().expect("thread");
+        assert!(!in_different_processes(me, gone), "an exited thread must not count as another process");
+        let mut child = std::process::Command::new("sleep").arg("100").spawn().expect("sleep");
+        assert!(in_different_processes(me, child.id()));
+        child.kill().expect("kill");
+        child.wait().expect("wait");
+    }
+}

@@ -1,0 +1,573 @@
+//! Updates the namespace after local changes and after replies from the origin.
+//!
+//! This mainly serves read-write mounts, where an inode *follows* its file: the file keeps the same
+//! inode when it is modified or renamed.
+//!
+//! Replies from the origin can arrive out of order, and an older reply must not undo a newer
+//! change. Each local change is therefore bracketed by [`Inode::begin_change`] and
+//! [`ChangeGuard::finish`]. Once a change has finished, replies to earlier requests are ignored. If
+//! changes to one inode overlap, its attributes expire and must be fetched again. A refresh makes
+//! the mount ignore earlier requests too (see [`super::DirState::refresh`]).
+
+use super::state::InodeState;
+use super::{Children, Dentry, Inode, InodeMode, LOST, Namespace, Seen};
+use bytes::{BufMut, Bytes, BytesMut};
+use efc_common::node::{Attr, FileKind, Node};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// An upper bound on how long a reply from the origin can take.
+const REPLY_DELAY_MAX: Duration = Duration::from_secs(600);
+
+/// Tracks the local changes to one inode.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    pub(super) running: u32,
+    overlapped: bool,
+    /// When the last change ended.
+    pub(super) ended: Option<Instant>,
+}
+
+impl Changes {
+    /// Returns whether this record can be discarded. It is needed while replies from before the
+    /// last change may still arrive.
+    pub(super) fn can_discard(&self) -> bool {
+        self.running == 0 && self.ended.is_none_or(|t| t.elapsed() > REPLY_DELAY_MAX)
+    }
+}
+
+/// The result of applying a reply from the origin to an inode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Update {
+    /// The reply was ignored, because the cached state may be newer.
+    Ignored,
+    /// The version is unchanged.
+    SameVersion,
+    /// The version has changed, so the kernel's pages are stale.
+    NewVersion,
+}
+
+/// Marks a local change as in flight. Dropping the guard unfinished expires the inode's attributes,
+/// because a failed change may still have taken effect.
+#[derive(Debug)]
+pub struct ChangeGuard {
+    inode: Arc<Inode>,
+    finished: bool,
+}
+
+impl ChangeGuard {
+    /// Completes the change with the node that the origin returned, which is valid for `ttl`.
+    pub fn finish(mut self, node: Node, ttl: Duration) {
+        self.finished = true;
+        self.end(Some((node, ttl)));
+    }
+
+    /// Ends a change that turned out to modify nothing.
+    pub fn finish_unchanged(mut self) {
+        self.finished = true;
+        let active = self.inode.active();
+        let mut changes = active.changes.lock();
+        changes.running -= 1;
+        if changes.running == 0 {
+            changes.overlapped = false;
+        }
+    }
+
+    fn end(&self, outcome: Option<(Node, Duration)>) {
+        let mut state = self.inode.state.write();
+        let active = state.active();
+        let mut changes = active.changes.lock();
+        let now = Instant::now();
+        changes.running -= 1;
+        changes.ended = Some(now);
+        let alone = !changes.overlapped;
+        if changes.running == 0 {
+            changes.overlapped = false;
+        }
+        let before = state.content();
+        match outcome {
+            Some((mut node, ttl)) => {
+                if !alone && node.attr.ctime < before.attr.ctime {
+                    node = before.node();
+                }
+                // Keep the inode's locator, because a concurrent rename may have updated it.
+                node.locator = before.locator.clone();
+                state.set(node, if alone { now + ttl } else { now });
+            }
+            None => state.set(before.node(), now),
+        }
+    }
+}
+
+impl Drop for ChangeGuard {
+    fn drop(&mut self) {
+        if !self.finished {
+            self.end(None);
+        }
+    }
+}
+
+/// Locks the children of two directories in id order. `first` is `None` if they are the same
+/// directory.
+struct LockedPair<'a> {
+    first: Option<MutexGuard<'a, Children>>,
+    second: MutexGuard<'a, Children>,
+}
+
+impl<'a> LockedPair<'a> {
+    fn lock(first: (u64, &'a Mutex<Children>), second: (u64, &'a Mutex<Children>)) -> LockedPair<'a> {
+        if first.0 == second.0 {
+            return LockedPair { first: None, second: second.1.lock() };
+        }
+        if first.0 < second.0 {
+            let low = first.1.lock();
+            return LockedPair { first: Some(low), second: second.1.lock() };
+        }
+        let low = second.1.lock();
+        LockedPair { first: Some(first.1.lock()), second: low }
+    }
+
+    fn first(&mut self) -> &mut Children {
+        self.first.as_deref_mut().unwrap_or(&mut self.second)
+    }
+
+    fn second(&mut self) -> &mut Children {
+        &mut self.second
+    }
+}
+
+impl Inode {
+    /// Starts a local change to this inode.
+    pub fn begin_change(self: &Arc<Self>) -> ChangeGuard {
+        let active = self.active();
+        let mut changes = active.changes.lock();
+        changes.running += 1;
+        changes.overlapped |= changes.running > 1;
+        drop(changes);
+        ChangeGuard { inode: self.clone(), finished: false }
+    }
+
+    /// Returns whether a reply from the origin may be older than what is already known.
+    pub fn is_outdated(&self, seen: Seen) -> bool {
+        self.outdates(&self.state.read(), seen)
+    }
+
+    fn outdates(&self, state: &InodeState, seen: Seen) -> bool {
+        let (running, ended) = state.changes();
+        let is_refreshed = |dir: &Inode| dir.dir.as_ref().is_some_and(|d| d.outdates(seen));
+        if ended.is_some_and(|t| seen.requested_at <= t) || is_refreshed(self) || state.any_parent(is_refreshed) {
+            return true;
+        }
+        // Valid cached attributes win over three kinds of reply: one that may have missed a change
+        // that is still running, one that must not be cached, and one that was requested earlier.
+        let until = state.content().fresh_until;
+        until > Instant::now() && (running > 0 || seen.fresh_until <= seen.requested_at || seen.fresh_until < until)
+    }
+
+    /// Applies a reply from the origin, unless it is outdated.
+    pub(super) fn update(&self, node: &Node, seen: Seen) -> Update {
+        let mut state = self.state.write();
+        if self.outdates(&state, seen) {
+            return Update::Ignored;
+        }
+        let now = state.content();
+        let fresh_until = if state.changes().0 > 0 { seen.requested_at } else { seen.fresh_until };
+        let moved = now.version != node.version;
+        let same = !moved && now.attr == node.attr && now.locator == node.locator;
+        if !same || fresh_until > now.fresh_until {
+            state.set(Node { locator: now.locator.clone(), ..node.clone() }, fresh_until);
+        }
+        if moved { Update::NewVersion } else { Update::SameVersion }
+    }
+
+    /// Returns whether this mount changed the inode less than `pause` ago.
+    ///
+    /// File system clocks are coarse, so two changes within one tick can produce the same version.
+    /// Content must not be cached by version until the tick has passed.
+    pub fn is_racy(&self, pause: Duration) -> bool {
+        let state = self.state.read();
+        state.active.as_ref().is_some_and(|u| u.changes.lock().ended.is_some_and(|t| t.elapsed() < pause))
+    }
+
+    /// Returns whether the inode has the same type and nonzero file id as `node`.
+    pub fn has_same_fileid(&self, node: &Node) -> bool {
+        let fileid = self.current().attr.fileid;
+        fileid != 0 && fileid == node.attr.fileid && self.kind == node.attr.kind
+    }
+
+    /// Replaces the locator, which is the file's key, handle or path at the origin.
+    pub(super) fn relocate(&self, locator: Bytes) {
+        let mut state = self.state.write();
+        let now = state.content();
+        state.set(Node { locator, ..now.node() }, now.fresh_until);
+    }
+
+    /// Forgets the file id of an object, so that the next reply is taken for the same file.
+    pub(super) fn forget_fileid(&self) {
+        let mut state = self.state.write();
+        let now = state.content();
+        state.set(Node { attr: Attr { fileid: 0, ..now.attr.clone() }, ..now.node() }, now.fresh_until);
+    }
+
+    /// Returns whether the inode has no name left. Always false for the root.
+    pub fn is_nameless(&self) -> bool {
+        self.id != super::ROOT_ID && !self.state.read().has_name()
+    }
+
+    /// Expires the attributes, so that their next use fetches them again.
+    pub fn expire(&self) {
+        let mut state = self.state.write();
+        let now = state.content();
+        state.set(now.node(), Instant::now());
+    }
+
+    /// Invalidates both the attributes and the cached name, for example when the lease is recalled.
+    pub fn invalidate(&self) {
+        self.name_verified.store(false, Ordering::Release);
+        self.name_generation.store(0, Ordering::Release);
+        self.expire();
+    }
+}
+
+impl Namespace {
+    /// Applies a reply from the origin to an inode that follows its file.
+    pub fn refresh(&self, inode: &Arc<Inode>, node: &Node, seen: Seen) -> Update {
+        let update = inode.update(node, seen);
+        self.note_links(inode, &node.attr);
+        update
+    }
+
+    /// Replaces an inode's locator and journals the change.
+    pub fn relocate(&self, inode: &Inode, locator: Bytes) {
+        let _changing = self.changing();
+        inode.relocate(locator);
+        self.record(inode);
+    }
+
+    /// Removes an inode's primary name after another client moved or replaced the file. If no name
+    /// remains, the inode is marked as lost until a lookup finds it under its new name.
+    pub fn detach_name(&self, inode: &Arc<Inode>) {
+        let _changing = self.changing();
+        let Some(d) = inode.dentry() else { return };
+        inode.state.write().remove_name(&d.parent, &d.name);
+        if let Some(dir) = &d.parent.dir {
+            dir.children.lock().remove_node(&d.name, inode.id);
+        }
+        let fileid = inode.attr().fileid;
+        if inode.is_nameless() {
+            inode.set(LOST);
+            if fileid != 0 && self.mode != InodeMode::Objects {
+                self.linked.lock().insert(fileid, inode.id);
+            }
+        }
+        self.record(inode);
+    }
+
+    /// Returns the existing inode of `node` if it is known under another hard link, or if it lost
+    /// its name because another client moved it.
+    ///
+    /// Origins reuse the file ids of removed files, so the locators must also match unless they are
+    /// paths. An inode that stands for one version must also have the same version.
+    pub(super) fn find_by_fileid(&self, node: &Node) -> Option<Arc<Inode>> {
+        if node.attr.kind == FileKind::Directory || node.attr.fileid == 0 {
+            return None;
+        }
+        let id = *self.linked.lock().get(&node.attr.fileid)?;
+        let may = |i: &Arc<Inode>| i.kind == node.attr.kind && (node.attr.nlink > 1 || i.is_lost());
+        self.get(id).filter(may).filter(|i| match self.mode {
+            InodeMode::Follow { paths } => paths || i.locator() == node.locator,
+            InodeMode::Versions => !i.is_stale() && i.current().version == node.version,
+            InodeMode::Objects => false,
+        })
+    }
+
+    /// Indexes a file by its file id if it has several hard links.
+    pub fn note_links(&self, inode: &Inode, attr: &Attr) {
+        if attr.nlink > 1 && attr.kind != FileKind::Directory && attr.fileid != 0 {
+            let before = self.linked.lock().insert(attr.fileid, inode.id);
+            if before != Some(inode.id) {
+                self.record(inode);
+            }
+        }
+    }
+
+    /// Removes a name and returns its inode, if the kernel knows it. If locators are paths,
+    /// `locate` computes the locator of a remaining hard link.
+    pub fn removed(
+        &self,
+        dir: &Inode,
+        name: &[u8],
+        locate: impl Fn(&Bytes, &[u8]) -> Option<Bytes>,
+    ) -> Option<Arc<Inode>> {
+        let _changing = self.changing();
+        let id = dir.dir.as_ref()?.children.lock().remove(name)?;
+        let inode = self.get(id)?;
+        let next = {
+            let mut state = inode.state.write();
+            state.remove_name(dir, name);
+            state.first()
+        };
+        if let Some(d) = next
+            && let Some(locator) = locate(&d.parent.locator(), &d.name)
+        {
+            inode.relocate(locator);
+        }
+        self.record(&inode);
+        Some(inode)
+    }
+
+    /// Applies a rename, replacing any entry at the target. If locators are paths, those of all
+    /// descendants are updated too.
+    pub fn renamed(&self, from: (&Arc<Inode>, &[u8]), to: (&Arc<Inode>, &Bytes), locator: Bytes) {
+        let _changing = self.changing();
+        let (Some(from_dir), Some(to_dir)) = (&from.0.dir, &to.0.dir) else { return };
+        let mut both = LockedPair::lock((from.0.id, &from_dir.children), (to.0.id, &to_dir.children));
+        let moved = both.first().remove(from.1);
+        let replaced = match moved {
+            Some(id) => both.second().insert(to.1, id),
+            None => both.second().remove(to.1),
+        };
+        drop(both);
+        if let Some(old) = replaced.filter(|id| Some(*id) != moved).and_then(|id| self.get(id)) {
+            old.state.write().remove_name(to.0, to.1);
+            self.record(&old);
+        }
+        if let Some(inode) = moved.and_then(|id| self.get(id)) {
+            {
+                let mut state = inode.state.write();
+                state.remove_name(from.0, from.1);
+                state.add_name(Dentry { parent: to.0.clone(), name: to.1.clone() });
+            }
+            self.move_tree(&inode, locator);
+            self.record(&inode);
+        }
+    }
+
+    /// Swaps two names. Each tuple holds a directory, a name and the locator of the node that now
+    /// has this name.
+    pub fn exchanged(&self, a: (&Arc<Inode>, &Bytes, Bytes), b: (&Arc<Inode>, &Bytes, Bytes)) {
+        let _changing = self.changing();
+        let (Some(a_dir), Some(b_dir)) = (&a.0.dir, &b.0.dir) else { return };
+        let mut both = LockedPair::lock((a.0.id, &a_dir.children), (b.0.id, &b_dir.children));
+        let was_a = both.first().remove(a.1);
+        let was_b = both.second().remove(b.1);
+        if let Some(id) = was_a {
+            both.second().insert(b.1, id);
+        }
+        if let Some(id) = was_b {
+            both.first().insert(a.1, id);
+        }
+        drop(both);
+        for (id, from, to) in [(was_a, (a.0, a.1), &b), (was_b, (b.0, b.1), &a)] {
+            if let Some(inode) = id.and_then(|id| self.get(id)) {
+                {
+                    let mut state = inode.state.write();
+                    state.remove_name(from.0, from.1);
+                    state.add_name(Dentry { parent: to.0.clone(), name: to.1.clone() });
+                }
+                self.move_tree(&inode, to.2.clone());
+                self.record(&inode);
+            }
+        }
+    }
+
+    /// Updates the locators after another mount moved a directory. [`Namespace::renamed`] updates
+    /// the names.
+    pub fn moved_away(&self, inode: &Arc<Inode>, locator: Bytes) {
+        let _changing = self.changing();
+        self.move_tree(inode, locator);
+        self.record(inode);
+    }
+
+    /// Replaces an inode's locator, and those of its descendants if locators are paths.
+    fn move_tree(&self, inode: &Arc<Inode>, locator: Bytes) {
+        let old = inode.locator();
+        if old == locator {
+            return;
+        }
+        inode.relocate(locator.clone());
+        if self.mode == InodeMode::Objects {
+            // A rename copies the object, which can change the ETag that its file id is made from.
+            inode.forget_fileid();
+        }
+        let Some(state) = &inode.dir else { return };
+        let below = state.children.lock().ids();
+        for child in below.into_iter().filter_map(|id| self.get(id)) {
+            let at = child.locator();
+            // Match whole path components, because the child's locator may be that of a hard link
+            // elsewhere.
+            let below = |rest: &&[u8]| old.ends_with(b"/") || rest.starts_with(b"/");
+            if let Some(rest) = at.strip_prefix(&old[..]).filter(below) {
+                let mut moved = BytesMut::with_capacity(locator.len() + rest.len());
+                moved.put_slice(&locator);
+                moved.put_slice(rest);
+                self.move_tree(&child, moved.freeze());
+                self.record(&child);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{dir, file, seen};
+    use super::super::{InodeMode, Seen};
+    use super::*;
+    use efc_common::node::Time;
+
+    fn name(n: &'static str) -> Bytes {
+        Bytes::from_static(n.as_bytes())
+    }
+
+    fn following() -> Namespace {
+        Namespace::new(dir("/o"), InodeMode::Follow { paths: true })
+    }
+
+    fn numbered(locator: &str, version: &str, fileid: u64, nlink: u32) -> Node {
+        let mut node = file(locator, version);
+        (node.attr.fileid, node.attr.nlink) = (fileid, nlink);
+        node
+    }
+
+    const TTL: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn an_inode_follows_its_file_and_reports_version_changes() {
+        let ns = following();
+        let root = ns.root();
+        let (a, moved) = ns.intern(&root, &name("f"), &numbered("/o/f", "1", 7, 1), seen());
+        assert!(!moved);
+        let (b, moved) = ns.intern(&root, &name("f"), &numbered("/o/f", "2", 7, 1), seen());
+        assert!(moved && b.id == a.id && a.current().version == "2");
+        // A different file with the same name gets a new inode.
+        let (c, _) = ns.intern(&root, &name("f"), &numbered("/o/f", "3", 8, 1), seen());
+        assert!(c.id != a.id && a.is_nameless() && !c.is_nameless());
+    }
+
+    #[test]
+    fn a_reply_requested_before_a_change_does_not_undo_it() {
+        let ns = following();
+        let root = ns.root();
+        let (f, _) = ns.intern(&root, &name("f"), &file("/o/f", "1"), seen());
+        let asked_before = seen();
+        let change = f.begin_change();
+        assert!(!ns.intern(&root, &name("f"), &file("/o/f", "old"), seen()).1, "ignored during a change");
+        change.finish(file("/o/f", "2"), TTL);
+        assert!(!ns.intern(&root, &name("f"), &file("/o/f", "1"), asked_before).1);
+        assert_eq!(f.current().version, "2");
+        assert!(ns.intern(&root, &name("f"), &file("/o/f", "3"), Seen::at(Instant::now() + TTL, TTL)).1);
+    }
+
+    #[test]
+    fn a_reply_requested_before_a_refresh_is_not_cached() {
+        let ns = following();
+        let root = ns.root();
+        let (d, _) = ns.intern(&root, &name("d"), &dir("/o/d"), seen());
+        let (f, _) = ns.intern(&d, &name("f"), &file("/o/d/f", "1"), seen());
+        let in_flight = Seen::at(Instant::now(), TTL);
+        ns.refresh_below(&root).iter().for_each(|inode| inode.expire());
+        assert_eq!(ns.refresh(&f, &file("/o/d/f", "1"), in_flight), Update::Ignored);
+        assert_eq!(ns.refresh(&root, &dir("/o"), in_flight), Update::Ignored);
+        ns.intern(&root, &name("d"), &dir("/o/d"), in_flight);
+        let (new, _) = ns.intern(&d, &name("new"), &file("/o/d/new", "1"), in_flight);
+        assert!([&root, &d, &f, &new].iter().all(|inode| inode.current().fresh_until <= Instant::now()));
+        assert_eq!(ns.refresh(&f, &file("/o/d/f", "2"), seen()), Update::NewVersion);
+    }
+
+    #[test]
+    fn an_older_listing_does_not_undo_a_newer_reply() {
+        let ns = following();
+        let listed = Seen::at(Instant::now() - Duration::from_secs(1), TTL);
+        let (f, _) = ns.intern(&ns.root(), &name("f"), &file("/o/f", "1"), listed);
+        ns.refresh(&f, &file("/o/f", "2"), Seen::at(Instant::now(), TTL));
+        ns.intern(&ns.root(), &name("f"), &file("/o/f", "1"), listed);
+        assert_eq!(f.current().version, "2");
+    }
+
+    #[test]
+    fn hard_links_of_one_version_share_an_inode() {
+        let ns = Namespace::new(dir("/o"), InodeMode::Versions);
+        let id = |n, version| ns.intern(&ns.root(), &name(n), &numbered(n, version, 7, 2), seen()).0.id;
+        let old = id("a", "1");
+        assert_eq!((id("b", "1"), id("a", "1")), (old, old));
+        let new = id("b", "2");
+        assert!(new != old && id("a", "2") == new);
+    }
+
+    #[test]
+    fn overlapping_changes_keep_the_newest_version_and_expire_it() {
+        let ns = following();
+        let (f, _) = ns.intern(&ns.root(), &name("f"), &file("/o/f", "1"), seen());
+        let at = |version: &str, secs| {
+            let mut node = file("/o/f", version);
+            node.attr.ctime = Time { secs, nanos: 0 };
+            node
+        };
+        let (a, b) = (f.begin_change(), f.begin_change());
+        b.finish(at("b", 20), TTL);
+        a.finish(at("a", 10), TTL);
+        assert_eq!(f.current().version, "b");
+        assert!(f.current().fresh_until <= Instant::now());
+        f.begin_change().finish(at("c", 30), TTL);
+        assert!(f.current().fresh_until > Instant::now());
+        drop(f.begin_change());
+        assert!(f.current().fresh_until <= Instant::now(), "a failed change should expire the attributes");
+        assert!(f.is_racy(TTL) && !f.is_racy(Duration::ZERO));
+    }
+
+    #[test]
+    fn hard_links_share_one_inode() {
+        let ns = following();
+        let root = ns.root();
+        let (d, _) = ns.intern(&root, &name("d"), &dir("/o/d"), seen());
+        let (a, _) = ns.intern(&root, &name("a"), &numbered("/o/a", "1", 7, 2), seen());
+        let (b, _) = ns.intern(&d, &name("b"), &numbered("/o/d/b", "1", 7, 2), seen());
+        assert_eq!(a.id, b.id);
+        let join = |dir: &Bytes, name: &[u8]| Some([dir, &b"/"[..], name].concat().into());
+        assert_eq!(ns.removed(&root, b"a", join).map(|i| i.id), Some(a.id));
+        assert_eq!((a.locator(), a.path()), (name("/o/d/b"), "/d/b".into()));
+        ns.removed(&d, b"b", join);
+        assert!(a.is_nameless());
+        ns.forget(a.id, 2);
+        assert!(ns.get(a.id).is_none());
+        let (again, _) = ns.intern(&root, &name("a"), &numbered("/o/a", "9", 7, 2), seen());
+        assert_ne!(again.id, a.id);
+    }
+
+    #[test]
+    fn a_reused_file_id_gets_a_new_inode() {
+        let ns = Namespace::new(dir("root"), InodeMode::Follow { paths: false });
+        let root = ns.root();
+        let (old, _) = ns.intern(&root, &name("a"), &numbered("handle 7.1", "1", 7, 1), seen());
+        ns.detach_name(&old);
+        let (new, _) = ns.intern(&root, &name("b"), &numbered("handle 7.2", "1", 7, 1), seen());
+        assert!(new.id != old.id && new.locator() == name("handle 7.2"));
+        // A file that another client moved is recognized under its new name.
+        ns.detach_name(&new);
+        assert_eq!(ns.intern(&root, &name("c"), &numbered("handle 7.2", "1", 7, 1), seen()).0.id, new.id);
+        // Its hard links share the inode, but a later file with the same file id does not.
+        assert_eq!(ns.intern(&root, &name("d"), &numbered("handle 7.2", "1", 7, 2), seen()).0.id, new.id);
+        assert_ne!(ns.intern(&root, &name("e"), &numbered("handle 7.3", "1", 7, 2), seen()).0.id, new.id);
+    }
+
+    #[test]
+    fn renaming_a_directory_updates_its_descendants() {
+        let ns = following();
+        let root = ns.root();
+        let (d, _) = ns.intern(&root, &name("d"), &dir("/o/d"), seen());
+        let (e, _) = ns.intern(&d, &name("e"), &dir("/o/d/e"), seen());
+        let (f, _) = ns.intern(&e, &name("f"), &file("/o/d/e/f", "1"), seen());
+        let (old, _) = ns.intern(&root, &name("x"), &dir("/o/x"), seen());
+        ns.renamed((&root, b"d"), (&root, &name("x")), name("/o/x"));
+        assert_eq!((f.locator(), f.path()), (name("/o/x/e/f"), "/x/e/f".into()));
+        assert!(old.is_nameless() && ns.child(&root, b"d").is_none());
+        assert_eq!(ns.child(&root, b"x").map(|i| i.id), Some(d.id));
+        // Rename across directories, then exchange two names.
+        ns.renamed((&e, b"f"), (&root, &name("g")), name("/o/g"));
+        ns.exchanged((&root, &name("g"), name("/o/g")), (&root, &name("x"), name("/o/x")));
+        assert_eq!((f.path(), e.path(), e.locator()), ("/x".into(), "/g/e".into(), name("/o/g/e")));
+    }
+}

@@ -1,0 +1,214 @@
+//! Saves and restores the namespace for a takeover by a new mount process.
+//!
+//! The kernel keeps using its node ids, so each id must refer to the same file in the new process.
+//! `proto/efc/state.proto` defines the format.
+
+use super::{Dentry, Inode, InodeMode, LOST, Namespace, ROOT_ID, STALE};
+use crate::journal::Snapshot;
+use bytes::Bytes;
+use efc_common::node::Node;
+use efc_common::{Error, Kind, Result};
+use efc_proto::{convert, state};
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::time::Instant;
+
+const FORMAT: u32 = 2;
+/// A snapshot streams the inodes whose lookup count is at most this value. Streaming saves memory
+/// but costs one journal record per lookup, so the other inodes are encoded up front.
+const LOOKUPS_FEW: u64 = 4;
+
+/// Returns the journal record of an inode.
+pub(super) fn wire(inode: &Inode) -> state::Inode {
+    let (now, dir, links) = {
+        let state = inode.state.read();
+        (state.content(), state.dir(), state.links())
+    };
+    state::Inode {
+        id: inode.id,
+        parent: dir.unwrap_or_default(),
+        name: now.name.clone(),
+        node: Some(convert::node_to_wire(&now.node())),
+        lookups: inode.lookups.load(Ordering::Acquire),
+        stale: inode.has(STALE),
+        more: links.into_iter().map(|d| state::Name { parent: d.parent.id, name: d.name }).collect(),
+        lost: inode.is_lost(),
+    }
+}
+
+/// Returns the journal record of a newly created inode.
+pub(super) fn wire_new(id: u64, parent: u64, name: &Bytes, node: &Node) -> state::Inode {
+    let (name, node) = (name.clone(), Some(convert::node_to_wire(node)));
+    state::Inode { id, parent, name, node, lookups: 1, ..state::Inode::default() }
+}
+
+fn corrupt(what: &'static str) -> Error {
+    Error::new(Kind::Corrupt, format!("invalid checkpoint from the previous mount process: {what}"))
+}
+
+impl Namespace {
+    /// Journals which object an open inode stands for, so that a successor does not take another
+    /// one for it.
+    pub fn record_identity(&self, inode: &Inode) {
+        if self.mode == InodeMode::Objects {
+            let _changing = self.changing();
+            self.record(inode);
+        }
+    }
+
+    /// Returns a checkpoint of all inodes. The namespace must not change during the call.
+    pub fn checkpoint(&self) -> state::Checkpoint {
+        self.checkpoint_of(&self.all())
+    }
+
+    /// Like [`Namespace::checkpoint`], but uses less memory. Only inodes with a high lookup count
+    /// are encoded immediately, and the rest come from an iterator.
+    pub fn snapshot(&self) -> Snapshot {
+        let often = |i: &Arc<Inode>| i.lookups.load(Ordering::Acquire) > LOOKUPS_FEW;
+        let (often, seldom): (Vec<_>, Vec<_>) = self.all().into_iter().partition(often);
+        Snapshot { whole: self.checkpoint_of(&often), nodes: Box::new(seldom.into_iter().map(|i| wire(&i))) }
+    }
+
+    fn checkpoint_of(&self, nodes: &[Arc<Inode>]) -> state::Checkpoint {
+        state::Checkpoint {
+            format: FORMAT,
+            next_id: self.next_id.load(Ordering::Relaxed),
+            inodes: nodes.iter().map(|i| wire(i)).collect(),
+            ..state::Checkpoint::default()
+        }
+    }
+
+    /// Rebuilds a namespace from a checkpoint.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Corrupt`] for an unknown format, duplicate ids or an inconsistent tree.
+    pub fn restore(c: &state::Checkpoint, nodes: InodeMode) -> Result<Self> {
+        if c.format != FORMAT {
+            return Err(corrupt("unknown format").with("format", c.format));
+        }
+        let mut known: HashMap<u64, Arc<Inode>> = HashMap::with_capacity(c.inodes.len());
+        let open: HashSet<u64> = c.handles.iter().map(|handle| handle.node).collect();
+        let mut last = 0;
+        for saved in &c.inodes {
+            if saved.id <= last || saved.id >= c.next_id {
+                return Err(corrupt("node id used twice, or out of order"));
+            }
+            last = saved.id;
+            let node = convert::node_from_wire(saved.node.clone().ok_or_else(|| corrupt("node without content"))?)?;
+            let inode = Inode::new(saved.id, None, node, Instant::now(), saved.lookups);
+            for (_, flag) in [(saved.stale, STALE), (saved.lost, LOST)].into_iter().filter(|(is, _)| *is) {
+                inode.set(flag);
+            }
+            if nodes == InodeMode::Objects && !open.contains(&saved.id) {
+                // The journal follows the file id of an object only while it is open.
+                inode.forget_fileid();
+            }
+            known.insert(saved.id, Arc::new(inode));
+        }
+        if !known.contains_key(&ROOT_ID) {
+            return Err(corrupt("no root"));
+        }
+        let ns = Namespace::empty(c.next_id, nodes);
+        // Restore in id order, so that a name with several versions resolves to the newest one.
+        for saved in &c.inodes {
+            let Some(inode) = known.get(&saved.id) else { continue };
+            if inode.id != ROOT_ID {
+                ns.restore_names(&known, inode, saved)?;
+            }
+            ns.note_links(inode, &inode.attr());
+            ns.insert(inode.clone());
+        }
+        check_no_cycles(&known)?;
+        Ok(ns)
+    }
+
+    /// Links an inode into its parent directories under its saved names.
+    fn restore_names(&self, known: &HashMap<u64, Arc<Inode>>, inode: &Arc<Inode>, saved: &state::Inode) -> Result<()> {
+        let first = Some((saved.parent, &saved.name)).filter(|(parent, _)| *parent != 0);
+        let mut lost = false;
+        for (parent, name) in first.into_iter().chain(saved.more.iter().map(|n| (n.parent, &n.name))) {
+            // The kernel can forget a directory but keep its child. That name cannot be restored.
+            let Some(parent) = known.get(&parent) else {
+                lost = true;
+                continue;
+            };
+            let Some(dir) = &parent.dir else { return Err(corrupt("a node's parent is not a directory")) };
+            dir.children.lock().insert(name, inode.id);
+            inode.state.write().add_name(Dentry { parent: parent.clone(), name: name.clone() });
+        }
+        lost &= inode.is_nameless();
+        let fileid = inode.attr().fileid;
+        if self.follows() && (lost || inode.is_lost()) {
+            inode.set(LOST);
+            if fileid != 0 {
+                self.linked.lock().insert(fileid, inode.id);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks that no directory is its own ancestor.
+fn check_no_cycles(known: &HashMap<u64, Arc<Inode>>) -> Result<()> {
+    let dirs = known.values().filter(|i| i.dir.is_some());
+    for dir in dirs {
+        let (mut at, mut steps) = (dir.dentry(), 0);
+        while let Some(d) = at {
+            steps += 1;
+            if steps > known.len() {
+                return Err(corrupt("a directory is its own ancestor"));
+            }
+            at = d.parent.dentry();
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{dir, file, seen};
+    use super::*;
+
+    #[test]
+    fn a_successor_finds_the_same_nodes_under_the_same_ids() {
+        let ns = Namespace::new(dir("p/"), InodeMode::Versions);
+        let name = |n: &'static str| Bytes::from_static(n.as_bytes());
+        let d = ns.intern(&ns.root(), &name("d"), &dir("p/d/"), seen()).0;
+        let old = ns.intern(&d, &name("f"), &file("p/d/f", "1"), seen()).0;
+        let new = ns.intern(&d, &name("f"), &file("p/d/f", "2"), seen()).0;
+        let back = Namespace::restore(&ns.checkpoint(), InodeMode::Versions).expect("restore");
+        assert_eq!(back.len(), ns.len());
+        for i in [&d, &old, &new] {
+            let j = back.get(i.id).expect("known");
+            assert_eq!(
+                (j.path(), &j.current().locator, &j.current().version),
+                (i.path(), &i.current().locator, &i.current().version)
+            );
+        }
+        let d2 = back.get(d.id).expect("dir");
+        assert_eq!(back.intern(&d2, &name("f"), &file("p/d/f", "2"), seen()).0.id, new.id);
+        assert!(back.intern(&d2, &name("g"), &file("p/d/g", "1"), seen()).0.id > new.id);
+        back.forget(old.id, 1);
+        assert!(back.get(old.id).is_none());
+    }
+
+    #[test]
+    fn broken_checkpoints_are_refused() {
+        let ns = Namespace::new(dir(""), InodeMode::Versions);
+        ns.intern(&ns.root(), &Bytes::from_static(b"f"), &file("f", "1"), seen());
+        let good = ns.checkpoint();
+        let refuse = |change: &dyn Fn(&mut state::Checkpoint)| {
+            let mut c = good.clone();
+            change(&mut c);
+            assert!(Namespace::restore(&c, InodeMode::Versions).is_err_and(|e| e.is(Kind::Corrupt)));
+        };
+        refuse(&|c| c.format = 9);
+        refuse(&|c| c.inodes.reverse());
+        refuse(&|c| c.inodes.push(c.inodes[1].clone()));
+        refuse(&|c| (c.inodes[1].parent, c.inodes[1].node) = (2, c.inodes[0].node.clone()));
+        refuse(&|c| c.inodes.clear());
+        refuse(&|c| c.next_id = 2);
+        refuse(&|c| c.inodes[1].node = None);
+    }
+}

@@ -1,0 +1,128 @@
+//! Caches the results of lookups in a directory, for both existing and absent names.
+//!
+//! This cache exists because the kernel's dentries are hard to revoke. Invalidating an entry or
+//! advancing the FUSE epoch also detaches any mount at or below the name. Expiring an entry
+//! detaches nothing, but needs the directory's lock. That can deadlock on a read-write mount:
+//!
+//! 1. The masters recall the directory's lease, which is the right to cache its names.
+//! 2. The kernel locks the directory for a CREATE, and the CREATE waits for the recall to finish.
+//! 3. The recall expires the directory's entries, and waits for the lock.
+//!
+//! A read-write mount with leases therefore does not let the kernel cache names. This cache answers
+//! the resulting lookups without a request to the origin. Read-only mounts and mounts without
+//! leases do let the kernel cache names, and expire them one by one. This cache tells those mounts
+//! which absent names to expire.
+//!
+//! Each result belongs to a *generation* of its directory. A lease recall ends the generation. So
+//! does the `ttl`, because names can also change outside EFC.
+
+use super::Inode;
+use bytes::Bytes;
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The maximum number of absent names cached for one directory.
+const ABSENT_MAX: usize = 4096;
+/// How long the kernel may take to handle a reply. A dentry's timeout only starts at that point.
+const REPLY_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// The next generation number. It is global, so that an inode that moves to another directory
+/// cannot match the generation there. Zero means that nothing is cached.
+static NEXT_GENERATION: AtomicU32 = AtomicU32::new(1);
+
+/// The name cache of one directory. Only absent names are stored here. A name that exists counts as
+/// cached while its inode's `name_generation` equals the current `generation`.
+#[derive(Debug, Default)]
+pub(super) struct KnownNames {
+    generation: u32,
+    since: Option<Instant>,
+    absent: HashSet<Bytes>,
+    /// The names that the kernel may have cached as absent (negative dentries). The kernel knows
+    /// nothing of generations, so these names are kept when a generation ends.
+    negative: HashSet<Bytes>,
+    /// When the last of the negative dentries times out.
+    negative_until: Option<Instant>,
+}
+
+impl KnownNames {
+    /// Returns the negative dentries, after discarding them if all have timed out.
+    fn live_negative(&mut self) -> &HashSet<Bytes> {
+        if self.negative_until.take_if(|until| until.elapsed() > REPLY_DELAY_MAX).is_some() {
+            self.negative = HashSet::new();
+        }
+        &self.negative
+    }
+
+    /// Returns the current generation, starting a new one if it is older than `ttl`.
+    fn current(&mut self, ttl: Duration) -> u32 {
+        if self.since.is_none_or(|since| since.elapsed() >= ttl) {
+            self.generation = NEXT_GENERATION.fetch_add(1, Ordering::Relaxed).max(1);
+            (self.since, self.absent) = (Some(Instant::now()), HashSet::new());
+        }
+        self.generation
+    }
+}
+
+impl super::DirState {
+    /// Clears the absent names, because one of them may have been created.
+    pub(super) fn forget_absent(&self) {
+        self.known.lock().absent.clear();
+    }
+
+    /// Invalidates all cached names by ending the generation.
+    pub fn forget_names(&self) {
+        let mut known = self.known.lock();
+        (known.since, known.absent) = (None, HashSet::new());
+    }
+
+    /// Caches the name of `inode`, unless the directory has changed since the lookup was sent at
+    /// `asked`. The caller must hold the directory's lease.
+    pub fn cache_present(&self, inode: &Inode, asked: Instant, ttl: Duration) {
+        let mut known = self.known.lock();
+        if self.is_newer_than_changes(asked) {
+            inode.name_generation.store(known.current(ttl), Ordering::Release);
+        }
+    }
+
+    /// Records that a lookup sent at `asked` did not find `name`, and returns how long the kernel
+    /// may cache the absence. The result is `kernel_ttl`, or zero if the directory has changed or
+    /// the cache is full.
+    pub fn cache_absent(&self, name: &Bytes, asked: Instant, ttl: Duration, kernel_ttl: Duration) -> Duration {
+        let mut known = self.known.lock();
+        known.current(ttl);
+        if !self.is_newer_than_changes(asked) || known.absent.len() >= ABSENT_MAX {
+            return Duration::ZERO;
+        }
+        known.absent.insert(name.clone());
+        if kernel_ttl.is_zero() || known.live_negative().len() >= ABSENT_MAX {
+            return Duration::ZERO;
+        }
+        known.negative.insert(name.clone());
+        known.negative_until = known.negative_until.max(Some(Instant::now() + kernel_ttl));
+        kernel_ttl
+    }
+
+    /// Records that this mount has created `name`, which replaces the kernel's negative dentry.
+    pub fn created(&self, name: &[u8]) {
+        self.known.lock().negative.remove(name);
+    }
+
+    /// Returns the names that the kernel may have cached as absent.
+    pub fn absent(&self) -> Vec<Bytes> {
+        self.known.lock().live_negative().iter().cloned().collect()
+    }
+
+    /// Returns whether `name` is cached as absent.
+    pub fn is_absent(&self, name: &[u8], ttl: Duration) -> bool {
+        let mut known = self.known.lock();
+        known.current(ttl);
+        known.absent.contains(name)
+    }
+
+    /// Returns whether the name of `inode` was cached in this directory's current generation.
+    pub fn is_known(&self, inode: &Inode, ttl: Duration) -> bool {
+        inode.name_generation.load(Ordering::Acquire) == self.known.lock().current(ttl)
+    }
+}

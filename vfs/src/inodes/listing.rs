@@ -1,0 +1,240 @@
+//! An immutable, compact snapshot of a directory's entries, sorted by name.
+//!
+//! An open directory keeps reading the snapshot that it started with, so concurrent changes do not
+//! affect its offsets.
+//!
+//! An entry's *index* is its rank in name order, and its *position* is its READDIR offset. On
+//! read-write mounts, positions are hashes of the names. A reader can then resume in a different
+//! snapshot, for example after a new mount process takes over.
+
+use super::Seen;
+use bytes::Bytes;
+use efc_common::node::{Entry, FileKind};
+use efc_common::packed::{base_of, pack, peek, put_bytes, take_bytes, unpack};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A snapshot of a directory.
+#[derive(Debug)]
+pub struct Listing {
+    entries: Arc<Entries>,
+    /// The version that the worker assigned, or 0 if the listing came directly from the origin.
+    pub version: u64,
+    seen: Seen,
+}
+
+/// The entries in name order, encoded with [`efc_common::packed`].
+#[derive(Debug)]
+struct Entries {
+    /// The common prefix of all names. Entries store only the part between `head` and `tail`.
+    head: Bytes,
+    /// The common suffix of all names.
+    tail: Bytes,
+    /// The common prefix of the entries' locators (their keys or paths at the origin). Packed
+    /// entries omit it.
+    base: Bytes,
+    packed: Box<[u8]>,
+    /// The offset of each entry in `packed`. `u32` is enough, because a listing has at most two
+    /// million entries of under 2 KiB each.
+    starts: Box<[u32]>,
+    /// The entry indexes sorted by name hash. Built on first use.
+    by_position: OnceLock<Box<[u32]>>,
+    /// A hash of all names. Computed on first use.
+    digest: OnceLock<u64>,
+}
+
+impl Entries {
+    /// Splits the entry at offset `start` into the stored part of its name and its packed node.
+    fn rest(&self, start: u32) -> (&[u8], &[u8]) {
+        let mut from = &self.packed[start as usize..];
+        (take_bytes(&mut from), from)
+    }
+
+    fn name(&self, start: u32) -> Bytes {
+        [&self.head[..], self.rest(start).0, &self.tail[..]].concat().into()
+    }
+
+    fn get(&self, i: usize) -> Entry {
+        let (middle, mut node) = self.rest(self.starts[i]);
+        unpack(&mut node, &self.base, &[&self.head, middle, &self.tail])
+    }
+}
+
+impl Listing {
+    /// Creates a listing. The entries may be in any order, but their names must be unique.
+    pub fn new(mut entries: Vec<Entry>, version: u64, seen: Seen) -> Self {
+        entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        let base = entries.first().map_or(&[][..], |e| base_of(&e.node.locator, &e.name));
+        let (head, tail) = common_affixes(&entries);
+        let (mut packed, mut starts) = (Vec::new(), Vec::with_capacity(entries.len()));
+        for e in &entries {
+            starts.push(packed.len() as u32);
+            put_bytes(&mut packed, &e.name[head.len()..e.name.len() - tail.len()]);
+            pack(&mut packed, base, &e.name, &e.node);
+        }
+        let entries = Entries {
+            head,
+            tail,
+            base: Bytes::copy_from_slice(base),
+            packed: packed.into(),
+            starts: starts.into(),
+            by_position: OnceLock::new(),
+            digest: OnceLock::new(),
+        };
+        Listing { entries: Arc::new(entries), version, seen }
+    }
+
+    /// Returns the same entries with a new validity period, after the origin has confirmed them.
+    pub fn renewed(&self, seen: Seen) -> Self {
+        Listing { entries: self.entries.clone(), version: self.version, seen }
+    }
+
+    /// Returns the entry with the given name.
+    pub fn find(&self, wanted: &[u8]) -> Option<Entry> {
+        self.index_of(wanted).map(|index| self.get(index))
+    }
+
+    /// Returns the number of entries.
+    pub fn count(&self) -> usize {
+        self.entries.starts.len()
+    }
+
+    /// Returns the index of the entry with the given name.
+    pub fn index_of(&self, wanted: &[u8]) -> Option<usize> {
+        let Entries { head, tail, starts, .. } = &*self.entries;
+        let wanted = wanted.strip_prefix(&head[..])?.strip_suffix(&tail[..])?;
+        let order = |start: &u32| self.entries.rest(*start).0.iter().chain(tail).cmp(wanted.iter().chain(tail));
+        starts.binary_search_by(order).ok()
+    }
+
+    /// Returns all names in sorted order.
+    pub fn names(&self) -> impl Iterator<Item = Bytes> {
+        self.entries.starts.iter().map(|start| self.entries.name(*start))
+    }
+
+    /// Returns a hash of the names, which is the same for all listings with these names.
+    pub fn digest(&self) -> u64 {
+        *self.entries.digest.get_or_init(|| self.names().fold(0, |sum, name| sum.wrapping_add(position_of(&name))))
+    }
+
+    /// Returns all entries in name order.
+    pub fn entries(&self) -> impl Iterator<Item = Entry> {
+        (0..self.entries.starts.len()).map(|i| self.entries.get(i))
+    }
+
+    /// Returns the entry at `index`.
+    pub fn get(&self, index: usize) -> Entry {
+        self.entries.get(index)
+    }
+
+    /// Returns an entry's kind, size and [`efc_common::node::Attr::partial`] flag, and writes its
+    /// name to `name`. This is much faster than [`Listing::get`].
+    pub fn peek(&self, index: usize, name: &mut Vec<u8>) -> (FileKind, u64, bool) {
+        let Entries { head, tail, starts, .. } = &*self.entries;
+        let (middle, node) = self.entries.rest(starts[index]);
+        name.clear();
+        [head, middle, tail].into_iter().for_each(|part| name.extend(part));
+        peek(node)
+    }
+
+    /// Returns the position and index of each entry after `position`. Pass 0 to start at the
+    /// beginning.
+    ///
+    /// With `by_name`, positions are name hashes, which are the same in every snapshot. Otherwise
+    /// they count up from 1.
+    pub fn after(&self, position: u64, by_name: bool) -> Box<dyn Iterator<Item = (u64, usize)> + '_> {
+        let entries = &*self.entries;
+        if !by_name {
+            let first = usize::try_from(position).unwrap_or(usize::MAX);
+            return Box::new((first..entries.starts.len()).map(|i| (i as u64 + 1, i)));
+        }
+        let order = entries.by_position.get_or_init(|| {
+            let mut all: Vec<_> = (0u32..).zip(self.names()).map(|(i, name)| (position_of(&name), i)).collect();
+            all.sort_unstable();
+            all.into_iter().map(|(_, i)| i).collect()
+        });
+        let position_at = |i: &u32| position_of(&entries.name(entries.starts[*i as usize]));
+        let first = order.partition_point(|i| position_at(i) <= position);
+        Box::new(order[first..].iter().map(move |i| (position_at(i), *i as usize)))
+    }
+
+    /// Returns when the listing was fetched and when it expires.
+    pub fn seen(&self) -> Seen {
+        self.seen
+    }
+
+    /// Returns the time until the listing expires, or zero if it has expired.
+    pub fn freshness(&self) -> Duration {
+        self.seen.fresh_until.saturating_duration_since(Instant::now())
+    }
+
+    /// Returns the approximate heap usage in bytes.
+    pub fn bytes(&self) -> u64 {
+        (self.entries.packed.len() + 2 * size_of_val(&*self.entries.starts)) as u64
+    }
+}
+
+/// Returns the common prefix and suffix of all names. `entries` must be sorted.
+fn common_affixes(entries: &[Entry]) -> (Bytes, Bytes) {
+    let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Default::default() };
+    let alike = |a: &mut dyn Iterator<Item = (&u8, &u8)>| a.take_while(|(a, b)| a == b).count();
+    let head = alike(&mut first.name.iter().zip(&last.name));
+    let shortest = entries.iter().map(|e| e.name.len()).min().unwrap_or_default();
+    let same = |e: &Entry| alike(&mut first.name.iter().rev().zip(e.name.iter().rev()));
+    let tail = entries.iter().map(same).min().unwrap_or_default().min(shortest - head);
+    // Copy the bytes, because a slice could keep a large reply buffer alive.
+    (Bytes::copy_from_slice(&first.name[..head]), Bytes::copy_from_slice(&first.name[first.name.len() - tail..]))
+}
+
+/// Hashes a name to a position from 1 to 2^62, which leaves space to add the offsets of `.` and
+/// `..`.
+///
+/// About one in 8 billion directories of 2^15 names has a collision. One of the two names is then
+/// skipped if a READDIR reply ends between them.
+fn position_of(name: &[u8]) -> u64 {
+    (xxhash_rust::xxh3::xxh3_64(name) >> 2) + 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listing_finds_entries_by_name_and_expires() {
+        let entry =
+            |n: &'static str| Entry { name: Bytes::from_static(n.as_bytes()), node: super::super::tests::file(n, "1") };
+        let l = Listing::new(
+            vec![entry("b"), entry("a"), entry("c-d")],
+            1,
+            Seen::at(Instant::now(), Duration::from_secs(60)),
+        );
+        assert!(l.find(b"a").is_some() && l.find(b"c-d").is_some() && l.find(b"c").is_none());
+        assert_eq!(l.names().collect::<Vec<_>>(), ["a", "b", "c-d"]);
+        assert!(l.entries().all(|e| e.node.locator == e.name));
+        let nested = ["a", "aa", "aab", "aaba"].map(entry).to_vec();
+        let nested = Listing::new(nested, 1, l.seen());
+        assert!(["a", "aa", "aab", "aaba"].iter().all(|n| nested.find(n.as_bytes()).is_some_and(|e| e.name == *n)));
+        assert!(["", "b", "aaa", "aabaa"].iter().all(|n| nested.find(n.as_bytes()).is_none()));
+        assert!(l.freshness() > Duration::from_secs(50));
+        assert_eq!(l.renewed(Seen::at(Instant::now(), Duration::ZERO)).freshness(), Duration::ZERO);
+    }
+
+    #[test]
+    fn hashed_positions_resume_in_another_snapshot() {
+        let entry = |n: usize| Entry { name: format!("f{n}").into(), node: super::super::tests::file("f", "1") };
+        let seen = Seen::at(Instant::now(), Duration::ZERO);
+        let all = Listing::new((0..100).map(entry).collect(), 1, seen);
+        let mut first: Vec<_> = all.after(0, true).take(40).map(|(p, i)| (p, all.get(i).name)).collect();
+        let (position, _) = first.last().cloned().expect("the first page should not be empty");
+        // The entries that were already read are removed before the second snapshot.
+        let rest = (0..100).map(entry).filter(|e| !first.iter().any(|(_, n)| *n == e.name));
+        let rest = Listing::new(rest.collect(), 2, seen);
+        first.extend(rest.after(position, true).map(|(p, i)| (p, rest.get(i).name)));
+        let mut names: Vec<_> = first.into_iter().map(|(_, n)| n).collect();
+        names.sort();
+        names.dedup();
+        assert_eq!(names.len(), 100);
+        assert_eq!(all.after(98, false).map(|(p, _)| p).collect::<Vec<_>>(), [99, 100]);
+    }
+}

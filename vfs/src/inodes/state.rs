@@ -1,0 +1,283 @@
+//! Stores the mutable state of an inode: its names, locator, version and attributes.
+//!
+//! A mount can have millions of inodes, so the state is normally packed (see
+//! [`efc_common::packed`]). The namespace unpacks the inodes that requests are using. State that
+//! only I/O or hard links need is allocated on demand, in [`ActiveState`].
+
+use super::change::Changes;
+use super::{Dentry, Inode};
+use crate::read::stream::Streams;
+use bytes::Bytes;
+use efc_common::id::{ContentId, SourceId};
+use efc_common::node::{Attr, Entry, Node};
+use efc_common::packed::{base_of, pack, put, put_bytes, take, take_bytes, unpack};
+use parking_lot::Mutex;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The instant from which packed times are measured. It lies in the past of a paused clock too.
+static TIME_BASE: LazyLock<Instant> = LazyLock::new(|| (std::time::Instant::now() - Duration::from_secs(3600)).into());
+
+/// An immutable snapshot of an inode's metadata. An update replaces the whole snapshot.
+#[derive(Debug)]
+pub struct Content {
+    /// The locator with which the backend finds the file.
+    pub locator: Bytes,
+    /// The version of the file's content. Empty for directories.
+    pub version: Bytes,
+    /// The file's attributes.
+    pub attr: Attr,
+    /// When the cached attributes expire.
+    pub fresh_until: Instant,
+    /// The primary name, which is empty if the inode has no name.
+    pub(super) name: Bytes,
+    id: OnceLock<ContentId>,
+}
+
+impl Content {
+    fn new(name: Bytes, node: Node, fresh_until: Instant) -> Arc<Content> {
+        let Node { locator, version, attr } = node;
+        Arc::new(Content { locator, version, attr, fresh_until, name, id: OnceLock::new() })
+    }
+
+    /// Returns the id of this content in the cache, computing it on first use.
+    pub fn id(&self, source: SourceId) -> ContentId {
+        *self.id.get_or_init(|| ContentId::new(source, &self.locator, &self.version))
+    }
+
+    /// Converts the snapshot to the origin's representation.
+    pub(super) fn node(&self) -> Node {
+        Node { locator: self.locator.clone(), version: self.version.clone(), attr: self.attr.clone() }
+    }
+}
+
+/// A parent directory and the locator prefix of its children. Siblings share it to save memory.
+#[derive(Debug)]
+pub(super) struct ParentDir {
+    dir: Arc<Inode>,
+    base: Bytes,
+}
+
+impl ParentDir {
+    fn of(d: &Dentry, locator: &[u8]) -> Arc<ParentDir> {
+        let base = base_of(locator, &d.name);
+        let new = || Arc::new(ParentDir { dir: d.parent.clone(), base: Bytes::copy_from_slice(base) });
+        let Some(state) = &d.parent.dir else { return new() };
+        let mut last = state.shared_parent.lock();
+        if let Some(parent) = last.upgrade().filter(|p| p.base == base) {
+            return parent;
+        }
+        let parent = new();
+        *last = Arc::downgrade(&parent);
+        parent
+    }
+}
+
+#[derive(Debug)]
+enum Form {
+    /// The expiry time in milliseconds since [`TIME_BASE`], followed by the name and the node.
+    Packed(Box<[u8]>),
+    Unpacked(Arc<Content>),
+}
+
+/// The metadata and names of an inode.
+#[derive(Debug)]
+pub(super) struct InodeState {
+    /// The parent of the primary name, or `None` if the inode has no name.
+    parent: Option<Arc<ParentDir>>,
+    form: Form,
+    pub(super) active: Option<Arc<ActiveState>>,
+}
+
+/// An application's write that the kernel's pages may not reflect yet.
+#[derive(Debug)]
+pub struct PendingWrite {
+    /// The bytes that it writes.
+    pub range: Range<u64>,
+    /// Whether it waits for a lease, and may keep a page locked meanwhile.
+    pub blocks_recalls: bool,
+    /// The part of `range` that reads have put into the page cache since the write began.
+    pub refilled: Option<Range<u64>>,
+}
+
+/// The state that an inode needs only while it is in use or has several names.
+#[derive(Debug, Default)]
+pub struct ActiveState {
+    /// The sequential read streams of the file.
+    pub streams: Mutex<Streams>,
+    /// The ranges of reads that wait for a lease. The kernel keeps empty pages locked for them.
+    pub waiting_reads: Mutex<Vec<Range<u64>>>,
+    /// With leases, writers lock this exclusively and direct readers share it. Readers thus see
+    /// only complete changes that the attributes already reflect.
+    pub content: Arc<tokio::sync::RwLock<()>>,
+    pub(super) changes: Mutex<Changes>,
+    /// The number of size changes that wait for a lease. Until they finish, the kernel can neither
+    /// write back nor invalidate dirty pages.
+    pub waiting_resizes: AtomicUsize,
+    /// The number of page invalidations in flight. Each one waits for the kernel to write back
+    /// dirty mapped pages.
+    pub invalidating: AtomicUsize,
+    /// Whether the kernel has cached no data since its pages were last invalidated.
+    pub has_no_pages: AtomicBool,
+    /// The write in progress, on mounts with leases.
+    pub write: Mutex<Option<PendingWrite>>,
+    /// The inode's names other than the primary one.
+    links: Mutex<Vec<Dentry>>,
+}
+
+impl ActiveState {
+    /// Returns whether this state can be discarded without losing anything. The caller must prevent
+    /// new references to it.
+    fn can_discard(self: &Arc<Self>, size: u64) -> bool {
+        Arc::strong_count(self) == 1
+            && Arc::strong_count(&self.content) == 1
+            && self.waiting_reads.lock().is_empty()
+            && self.changes.lock().can_discard()
+            && self.links.lock().is_empty()
+            && self.streams.lock().are_finished(size)
+    }
+}
+
+impl InodeState {
+    pub(super) fn new(first: Option<Dentry>, node: Node, fresh_until: Instant) -> InodeState {
+        let mut state = InodeState { parent: None, form: Form::Packed(Box::default()), active: None };
+        state.put(first, node, fresh_until);
+        state
+    }
+
+    pub(super) fn content(&self) -> Arc<Content> {
+        match &self.form {
+            Form::Unpacked(content) => content.clone(),
+            Form::Packed(packed) => {
+                let mut from = &packed[..];
+                let fresh_until = *TIME_BASE + Duration::from_millis(take(&mut from));
+                let name = take_bytes(&mut from);
+                let base = self.parent.as_ref().map_or(&[][..], |p| &p.base[..]);
+                let Entry { name, node } = unpack(&mut from, base, &[name]);
+                Content::new(name, node, fresh_until)
+            }
+        }
+    }
+
+    /// Replaces the metadata and keeps the names.
+    pub(super) fn set(&mut self, node: Node, fresh_until: Instant) {
+        self.put(self.first(), node, fresh_until);
+    }
+
+    fn put(&mut self, first: Option<Dentry>, node: Node, fresh_until: Instant) {
+        self.parent = first.as_ref().map(|d| ParentDir::of(d, &node.locator));
+        let name = first.map_or_else(Bytes::new, |d| d.name);
+        self.form = match self.form {
+            Form::Unpacked(_) => Form::Unpacked(Content::new(name, node, fresh_until)),
+            Form::Packed(_) => Form::Packed(self.packed(&name, &node, fresh_until)),
+        };
+    }
+
+    fn packed(&self, name: &[u8], node: &Node, fresh_until: Instant) -> Box<[u8]> {
+        // Copy the result into an exact allocation. Shrinking the buffer would fragment the heap.
+        let mut out = Vec::with_capacity(512);
+        put(&mut out, fresh_until.saturating_duration_since(*TIME_BASE).as_millis() as u64);
+        let base = self.parent.as_ref().map_or(&[][..], |p| &p.base[..]);
+        put_bytes(&mut out, name);
+        pack(&mut out, base, name, node);
+        Box::from(&out[..])
+    }
+
+    /// Unpacks the state for fast access. Returns false if it was already unpacked.
+    pub(super) fn unpack(&mut self) -> bool {
+        let is_packed = matches!(self.form, Form::Packed(_));
+        if is_packed {
+            self.form = Form::Unpacked(self.content());
+        }
+        is_packed
+    }
+
+    pub(super) fn is_unpacked(&self) -> bool {
+        matches!(self.form, Form::Unpacked(_))
+    }
+
+    /// Packs the state, and frees the [`ActiveState`] if it is no longer needed.
+    pub(super) fn pack(&mut self) {
+        let content = self.content();
+        self.form = Form::Packed(self.packed(&content.name, &content.node(), content.fresh_until));
+        if self.active.as_ref().is_some_and(|u| u.can_discard(content.attr.size)) {
+            self.active = None;
+        }
+    }
+
+    pub(super) fn active(&mut self) -> Arc<ActiveState> {
+        self.active.get_or_insert_default().clone()
+    }
+
+    /// Returns the primary name.
+    pub(super) fn first(&self) -> Option<Dentry> {
+        let parent = self.parent.as_ref()?;
+        let name = match &self.form {
+            Form::Unpacked(content) => content.name.clone(),
+            Form::Packed(packed) => {
+                let mut from = &packed[..];
+                take(&mut from);
+                Bytes::copy_from_slice(take_bytes(&mut from))
+            }
+        };
+        Some(Dentry { parent: parent.dir.clone(), name })
+    }
+
+    pub(super) fn has_name(&self) -> bool {
+        self.parent.is_some()
+    }
+
+    /// Returns the node id of the primary name's parent.
+    pub(super) fn dir(&self) -> Option<u64> {
+        self.parent.as_ref().map(|p| p.dir.id)
+    }
+
+    /// Returns whether `test` holds for the parent of any name.
+    pub(super) fn any_parent(&self, test: impl Fn(&Inode) -> bool) -> bool {
+        self.parent.as_ref().is_some_and(|p| test(&p.dir)) || self.links().iter().any(|d| test(&d.parent))
+    }
+
+    /// Returns the number of running local changes, and when the last one ended.
+    pub(super) fn changes(&self) -> (u32, Option<Instant>) {
+        let changes = self.active.as_ref().map(|u| u.changes.lock());
+        changes.map_or((0, None), |c| (c.running, c.ended))
+    }
+
+    pub(super) fn links(&self) -> Vec<Dentry> {
+        self.active.as_ref().map_or_else(Vec::new, |u| u.links.lock().clone())
+    }
+
+    /// Returns all names, starting with the primary one.
+    pub(super) fn names(&self) -> impl Iterator<Item = Dentry> {
+        self.first().into_iter().chain(self.links())
+    }
+
+    pub(super) fn add_name(&mut self, new: Dentry) {
+        if self.names().any(|d| d.is(&new.parent, &new.name)) {
+            return;
+        }
+        if self.has_name() {
+            self.active().links.lock().push(new);
+        } else {
+            self.set_first(Some(new));
+        }
+    }
+
+    pub(super) fn remove_name(&mut self, dir: &Inode, name: &[u8]) {
+        if let Some(active) = &self.active {
+            active.links.lock().retain(|d| !d.is(dir, name));
+        }
+        if self.first().is_some_and(|d| d.is(dir, name)) {
+            let next = self.active.as_ref().and_then(|u| u.links.lock().pop());
+            self.set_first(next);
+        }
+    }
+
+    fn set_first(&mut self, first: Option<Dentry>) {
+        let content = self.content();
+        self.put(first, content.node(), content.fresh_until);
+    }
+}

@@ -1,0 +1,562 @@
+//! Drives the [`LeaseTable`] state machine and performs its I/O.
+//!
+//! File operations get a [`LeaseGuard`] from [`Leases`] before they use cached data or change the
+//! origin. When the masters recall a lease, the table waits for its guards. The driver then flushes
+//! and invalidates the lease's data through [`LeasedCache`].
+//!
+//! One mutex protects the table. The effects of each event are applied in order under that mutex,
+//! and none of them blocks. Flushes and invalidations run as separate tasks, with at most one for
+//! each recalled lease and a limit on overall concurrency.
+
+use super::event::{Admission, AdmissionFailure, Effect, Event, GrantCount, InvalidationTarget, OpId, RecallId};
+use super::table::{Counts, LeaseTable, LeaseUse, TableConfig};
+use crate::journal::Journal;
+use crate::lock::{InheritedLocks, LockTracker};
+use async_trait::async_trait;
+use efc_client::lease::{LeaseLink, LinkEvent, SessionIdentity};
+use efc_client::master::MasterClient;
+use efc_common::hint::{Hint, Renamed};
+use efc_common::id::{Incarnation, SessionId};
+use efc_common::lease::{LeaseRequest, LeaseSpec, Moment, RequestId, Scope};
+use efc_common::task::TaskGroup;
+use efc_common::{Error, Kind, Result};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+use tokio::time::{Instant, MissedTickBehavior};
+
+const TICK: Duration = Duration::from_millis(100);
+/// The maximum number of queued hints (reports of changed paths). Further hints are discarded.
+const HINT_QUEUE_LEN: usize = 1024;
+/// How long hints are collected into one batch.
+const HINT_BATCH_DELAY: Duration = Duration::from_millis(100);
+/// The maximum number of concurrent flushes and invalidations.
+const CONCURRENT_RECALLS: usize = 64;
+
+/// The data that leases protect: the caches of this process and the kernel, and unflushed changes.
+#[async_trait]
+pub trait LeasedCache: Send + Sync + 'static {
+    /// Flushes all changes in `scope`, or gives up on them. No such change may reach the origin
+    /// after this returns.
+    async fn flush(&self, scope: &Scope);
+    /// Invalidates the names, attributes and pages in `scope`.
+    async fn invalidate(&self, scope: &Scope);
+    /// Runs before [`LeasedCache::invalidate`] if another mount may be about to change `scope`.
+    async fn preserve(&self, scope: &Scope) {
+        let _ = scope;
+    }
+    /// Runs after the mount has given up `scope` although no other mount wants to change it.
+    async fn yielded(&self, scope: &Scope) {
+        let _ = scope;
+    }
+    /// Invalidates what readers loaded while they bypassed the recall of `scope`. This must not
+    /// wait for the kernel.
+    async fn invalidate_bypassed(&self, scope: &Scope) {
+        let _ = scope;
+    }
+    /// Invalidates the paths that an object store reports as changed.
+    async fn apply_hints(&self, hints: Vec<Hint>) {
+        drop(hints);
+    }
+    /// Applies a directory rename by another mount. This runs before later messages are handled.
+    fn renamed(&self, renamed: &Renamed) {
+        let _ = renamed;
+    }
+    /// Invalidates everything, because the session has ended. This is called a second time if
+    /// operations of that session were still running.
+    async fn invalidate_all(&self);
+}
+
+/// Whether an operation may use the caches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CacheAccess {
+    /// The operation runs under leases until its guard is dropped. Its changes must finish before
+    /// the leases expire.
+    Leased {
+        /// When the leases expire unless they are renewed. [`Leases::valid_until`] returns the
+        /// current value.
+        until: Instant,
+    },
+    /// The operation must read from the origin and must not cache the result.
+    Uncached,
+}
+
+struct DriverState {
+    table: LeaseTable,
+    /// The reply channels of the operations that wait for admission.
+    waiters: HashMap<OpId, oneshot::Sender<Result<GuardState>>>,
+    ops: u64,
+    /// The incarnation (one lifetime of the session) to name in outgoing messages, if there is a
+    /// session.
+    incarnation: Option<Incarnation>,
+    closed: bool,
+}
+
+/// Carries the session and its locks from one mount process to the next.
+pub struct Succession {
+    /// The session and last incarnation of the previous process, if there was one.
+    pub last: Option<(SessionId, Incarnation)>,
+    /// Saves the current session and incarnation for a successor.
+    pub keep: Box<dyn Fn(SessionId, Incarnation) + Send + Sync>,
+    /// The journal for advisory locks.
+    pub journal: Arc<Journal>,
+    /// The locks that the previous process held.
+    pub locks: Vec<InheritedLocks>,
+}
+
+struct LeaseDriver {
+    /// The instant from which every [`Moment`] is measured.
+    base: Instant,
+    inner: Mutex<DriverState>,
+    link: Arc<LeaseLink>,
+    locks: LockTracker,
+    last: Option<(SessionId, Incarnation)>,
+    keep: Option<Box<dyn Fn(SessionId, Incarnation) + Send + Sync>>,
+    cache: Arc<dyn LeasedCache>,
+    hints: mpsc::Sender<Hint>,
+    tasks: TaskGroup,
+    /// Needed to spawn tasks when a guard is dropped on a FUSE request thread.
+    runtime: tokio::runtime::Handle,
+    recall_slots: Semaphore,
+    /// Signalled when a guard is dropped during shutdown.
+    idle: Notify,
+}
+
+/// A cloneable handle to the leases of a mount.
+#[derive(Clone)]
+pub struct Leases {
+    shared: Arc<LeaseDriver>,
+}
+
+/// Whether a guard came from the fast path or from a queued operation.
+enum GuardKind {
+    Quick(Option<LeaseUse>),
+    Op(OpId),
+}
+
+/// The state that a waiting operation receives when it is admitted.
+struct GuardState {
+    how: Admission,
+    generation: u64,
+    grants: GrantCount,
+}
+
+/// An operation's permission to run. Recalls wait until the guard is dropped.
+#[must_use = "the lease can be released as soon as the guard is dropped"]
+pub struct LeaseGuard {
+    shared: Arc<LeaseDriver>,
+    kind: GuardKind,
+    how: Admission,
+    /// The value of [`LeaseTable::generation`] when the guard was issued.
+    generation: u64,
+    grants: GrantCount,
+}
+
+impl Leases {
+    /// Spawns the tasks that maintain the session on the current runtime. Operations wait until
+    /// [`Leases::begin`] has opened the session.
+    pub fn start(
+        master: MasterClient,
+        who: SessionIdentity,
+        config: TableConfig,
+        cache: Arc<dyn LeasedCache>,
+        tasks: &TaskGroup,
+        succession: Option<Succession>,
+    ) -> Leases {
+        let (last, keep, journal, locks) = match succession {
+            Some(s) => (s.last, Some(s.keep), Some(s.journal), s.locks),
+            None => (None, None, None, Vec::new()),
+        };
+        let (link, news) = LeaseLink::start(master, who, last, tasks);
+        let link = Arc::new(link);
+        let table = LeaseTable::new(config);
+        let inner = DriverState { table, waiters: HashMap::new(), ops: 0, incarnation: None, closed: false };
+        let (hints, hinted) = mpsc::channel(HINT_QUEUE_LEN);
+        let shared = Arc::new(LeaseDriver {
+            base: Instant::now(),
+            inner: Mutex::new(inner),
+            locks: LockTracker::new(link.clone(), journal, locks),
+            link,
+            last,
+            keep,
+            cache,
+            hints,
+            tasks: tasks.clone(),
+            runtime: tokio::runtime::Handle::current(),
+            recall_slots: Semaphore::new(CONCURRENT_RECALLS),
+            idle: Notify::new(),
+        });
+        tasks.spawn(listen(shared.clone(), news));
+        tasks.spawn(process_hints(shared.cache.clone(), hinted));
+        Leases { shared }
+    }
+
+    /// Opens the session. Call this once invalidations can be sent to the kernel.
+    ///
+    /// If this process replaced an earlier mount process, all caches are invalidated first. The
+    /// kernel still caches data under the leases of the previous process. Reopening the session
+    /// ends those leases, and other mounts may then change the data.
+    pub fn begin(&self) {
+        match self.shared.last {
+            None => self.shared.link.open(),
+            Some((_, incarnation)) => {
+                let mut inner = self.shared.inner.lock();
+                self.shared.feed(&mut inner, Event::Inherited { incarnation });
+            }
+        }
+    }
+
+    /// Acquires one guard for all of `needs`.
+    ///
+    /// This can wait indefinitely for a session or for other mounts, so callers should add a
+    /// timeout. Dropping the future cancels the request.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Exhausted`] if too many operations are waiting, and [`Kind::Cancelled`] if
+    /// the mount shuts down.
+    pub async fn guard(&self, needs: Vec<LeaseSpec>) -> Result<LeaseGuard> {
+        if let [need] = &needs[..]
+            && let Some(guard) = self.try_guard(need)
+        {
+            return Ok(guard);
+        }
+        let mut wait = {
+            let mut inner = self.shared.inner.lock();
+            if inner.closed {
+                return Err(closed());
+            }
+            inner.ops += 1;
+            let op = OpId(inner.ops);
+            let (tx, rx) = oneshot::channel();
+            inner.waiters.insert(op, tx);
+            let wait = LeaseWaiter { shared: self.shared.clone(), op, reply: rx, finished: false };
+            self.shared.feed(&mut inner, Event::Acquire { op, needs });
+            wait
+        };
+        let answer = (&mut wait.reply).await;
+        wait.finished = true;
+        let GuardState { how, generation, grants } = answer.map_err(|_| closed())??;
+        Ok(LeaseGuard { shared: self.shared.clone(), kind: GuardKind::Op(wait.op), how, generation, grants })
+    }
+
+    /// Returns a guard if the lease is already held. Never waits or sends a request.
+    pub fn try_guard(&self, need: &LeaseSpec) -> Option<LeaseGuard> {
+        self.try_guard_since(need, None)
+    }
+
+    /// Like [`Leases::try_guard`], but also checks that data cached earlier is still valid. `since`
+    /// is the value of [`LeaseGuard::grants`] when the data was cached. The lease must have been
+    /// held continuously from then on.
+    pub fn try_guard_since(&self, need: &LeaseSpec, since: Option<GrantCount>) -> Option<LeaseGuard> {
+        let mut inner = self.shared.inner.lock();
+        if inner.closed {
+            return None;
+        }
+        let guard = inner.table.try_admit(self.shared.now(), need)?;
+        let (how, known) =
+            (Admission::Leased { until: inner.table.valid_until() }, since.is_none_or(|n| guard.since() <= n));
+        let (generation, grants) = (inner.table.generation(), inner.table.grants());
+        drop(inner);
+        let guard =
+            LeaseGuard { shared: self.shared.clone(), kind: GuardKind::Quick(Some(guard)), how, generation, grants };
+        known.then_some(guard)
+    }
+
+    /// Returns when the held leases expire. A time in the past means that none is valid.
+    pub fn valid_until(&self) -> Instant {
+        self.shared.base + self.shared.inner.lock().table.valid_until()
+    }
+
+    /// Returns whether exactly this scope is leased. For a file, its directory's lease does not
+    /// count.
+    pub fn has(&self, scope: &Scope) -> bool {
+        self.shared.inner.lock().table.has(scope)
+    }
+
+    /// Returns the tracker of advisory locks.
+    pub(crate) fn locks(&self) -> &LockTracker {
+        &self.shared.locks
+    }
+
+    /// Returns the numbers of leases and operations.
+    pub fn counts(&self) -> Counts {
+        self.shared.inner.lock().table.counts()
+    }
+
+    /// Closes the session at shutdown. All changes must already be flushed.
+    ///
+    /// Rejects new operations, waits for running ones and invalidates the caches. It then notifies
+    /// the masters, so that they can reassign the leases immediately. If operations are still
+    /// running after `timeout`, the session is left to expire instead.
+    pub async fn close(&self, timeout: Duration) {
+        {
+            let mut inner = self.shared.inner.lock();
+            inner.closed = true;
+            self.shared.feed(&mut inner, Event::Close);
+        }
+        let ended = async {
+            while self.counts().running > 0 {
+                self.shared.idle.notified().await;
+            }
+        };
+        if tokio::time::timeout(timeout, ended).await.is_ok() {
+            self.shared.cache.invalidate_all().await;
+            self.shared.link.close().await;
+        }
+    }
+}
+
+fn closed() -> Error {
+    Error::new(Kind::Cancelled, "the mount is shutting down")
+}
+
+/// Cancels a waiting operation if its future is dropped before the reply arrives.
+struct LeaseWaiter {
+    shared: Arc<LeaseDriver>,
+    op: OpId,
+    reply: oneshot::Receiver<Result<GuardState>>,
+    finished: bool,
+}
+
+impl Drop for LeaseWaiter {
+    fn drop(&mut self) {
+        if self.finished {
+            return;
+        }
+        let mut inner = self.shared.inner.lock();
+        let event = match inner.waiters.remove(&self.op) {
+            Some(_) => Event::GiveUp { op: self.op },
+            // The reply raced with the cancellation. `Done` is harmless if the operation failed.
+            None => Event::Done { op: self.op },
+        };
+        self.shared.feed(&mut inner, event);
+    }
+}
+
+impl LeaseDriver {
+    fn now(&self) -> Moment {
+        self.base.elapsed()
+    }
+
+    fn moment(&self, at: Instant) -> Moment {
+        at.saturating_duration_since(self.base)
+    }
+
+    fn feed(self: &Arc<Self>, inner: &mut DriverState, event: Event) {
+        let mut effects = Vec::new();
+        inner.table.on(self.now(), event, &mut effects);
+        self.apply_effects(inner, effects);
+    }
+
+    fn apply_effects(self: &Arc<Self>, inner: &mut DriverState, effects: Vec<Effect>) {
+        let _entered = self.runtime.enter();
+        for effect in effects {
+            match effect {
+                Effect::Send(message) => {
+                    if let Some(incarnation) = inner.incarnation {
+                        // Send failures are ignored, because the protocol repeats lost messages.
+                        match message {
+                            LeaseRequest::Reclaim { .. } => self.locks.send_with_locks(incarnation, message),
+                            _ => drop(self.link.send(incarnation, message)),
+                        }
+                    }
+                }
+                // If the waiter was cancelled, `LeaseWaiter::drop` finishes the operation.
+                Effect::Admit { op, how } => {
+                    let (generation, grants) = (inner.table.generation(), inner.table.grants());
+                    drop(inner.waiters.remove(&op).map(|w| w.send(Ok(GuardState { how, generation, grants }))));
+                }
+                Effect::Fail { op, why } => {
+                    let error = match why {
+                        AdmissionFailure::TooMany => {
+                            Error::new(Kind::Exhausted, "too many operations are waiting for leases")
+                        }
+                        AdmissionFailure::Closed => closed(),
+                    };
+                    drop(inner.waiters.remove(&op).map(|w| w.send(Err(error))));
+                }
+                Effect::Flush { recall, scope } => self.tasks.spawn(self.clone().flush(recall, scope)),
+                Effect::Invalidate { recall, target: what } => self.tasks.spawn(self.clone().invalidate(recall, what)),
+                Effect::SessionLost { incarnation } => {
+                    if inner.incarnation.take().is_some() {
+                        tracing::warn!(%incarnation, "the session with the masters was lost; all cached data \
+                            was invalidated");
+                        self.locks.doubt();
+                    }
+                    if !inner.closed {
+                        self.link.open();
+                    }
+                }
+            }
+        }
+    }
+
+    async fn flush(self: Arc<Self>, recall: RecallId, scope: Scope) {
+        // The semaphore is never closed.
+        let _turn = self.recall_slots.acquire().await;
+        self.cache.flush(&scope).await;
+        let mut inner = self.inner.lock();
+        self.feed(&mut inner, Event::Flushed { recall, scope });
+    }
+
+    async fn invalidate(self: Arc<Self>, recall: RecallId, target: InvalidationTarget) {
+        let mut yielded = None;
+        match &target {
+            InvalidationTarget::Scope(scope) => {
+                self.inner.lock().table.preparing += 1;
+                let _turn = self.recall_slots.acquire().await;
+                let demanded = self.inner.lock().table.recall_mut(recall, scope).is_some_and(|r| r.demanded);
+                if demanded {
+                    self.cache.preserve(scope).await;
+                } else {
+                    yielded = Some(scope.clone());
+                }
+                self.inner.lock().table.preparing -= 1;
+                self.cache.invalidate(scope).await;
+            }
+            InvalidationTarget::Bypassed(scope) => self.cache.invalidate_bypassed(scope).await,
+            // Bypass the concurrency limit, because the leases have already expired.
+            InvalidationTarget::All => self.cache.invalidate_all().await,
+        }
+        self.feed(&mut self.inner.lock(), Event::Invalidated { recall, target });
+        if let Some(scope) = yielded {
+            self.cache.yielded(&scope).await;
+        }
+    }
+
+    fn on_message(self: &Arc<Self>, news: LinkEvent) {
+        if let LinkEvent::Hint(Hint { renamed: Some(renamed), .. }) = &news {
+            return self.cache.renamed(renamed);
+        }
+        let mut inner = self.inner.lock();
+        let event = match news {
+            LinkEvent::Opened { session, incarnation, welcome, sent, resumed } => {
+                inner.incarnation = Some(incarnation);
+                if let Some(keep) = &self.keep {
+                    keep(session, incarnation);
+                }
+                if !resumed {
+                    self.locks.lost();
+                }
+                self.locks.opened(incarnation);
+                if resumed {
+                    // A new leader waits for every surviving session to reclaim (report) its
+                    // leases. A new incarnation holds no leases, so it reports only its locks.
+                    let (request, term) = (RequestId(0), welcome.term);
+                    let message =
+                        LeaseRequest::Reclaim { request, term, claims: vec![], part: 0, parts: 1, locks: vec![] };
+                    self.locks.send_with_locks(incarnation, message);
+                }
+                inner.table.set_timings(welcome.times());
+                Event::SessionUp { incarnation, term: welcome.term, sent: self.moment(sent) }
+            }
+            LinkEvent::Renewed { incarnation, term, sent } => {
+                Event::Renewed { incarnation, term, sent: self.moment(sent) }
+            }
+            LinkEvent::Refused { incarnation } => Event::SessionRefused { incarnation },
+            LinkEvent::Lease { incarnation, notice } => Event::Notice { incarnation, notice },
+            LinkEvent::Lock { incarnation, notice } => return self.locks.on_notice(incarnation, notice),
+            // If the queue is full, the hint is lost and the change is noticed later.
+            LinkEvent::Hint(hint) => return drop(self.hints.try_send(hint)),
+        };
+        self.feed(&mut inner, event);
+    }
+}
+
+/// Applies hints in batches, because each batch can invalidate many of the kernel's cached names.
+async fn process_hints(cache: Arc<dyn LeasedCache>, mut hinted: mpsc::Receiver<Hint>) {
+    while let Some(first) = hinted.recv().await {
+        tokio::time::sleep(HINT_BATCH_DELAY).await;
+        let mut all = vec![first];
+        while let Ok(more) = hinted.try_recv() {
+            all.push(more);
+        }
+        cache.apply_hints(all).await;
+    }
+}
+
+/// Feeds messages from the masters and timer ticks to the table until the link closes.
+async fn listen(shared: Arc<LeaseDriver>, mut news: mpsc::Receiver<LinkEvent>) {
+    let mut ticks = tokio::time::interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            // Handle messages first, so that a tick cannot expire a session whose renewal has
+            // arrived.
+            biased;
+            message = news.recv() => match message {
+                Some(message) => shared.on_message(message),
+                None => return,
+            },
+            _ = ticks.tick() => {
+                shared.locks.tick();
+                let mut inner = shared.inner.lock();
+                shared.feed(&mut inner, Event::Tick);
+            }
+        }
+    }
+}
+
+impl LeaseGuard {
+    /// Returns whether the operation may use the caches.
+    pub fn access(&self) -> CacheAccess {
+        match self.how {
+            Admission::Uncached => CacheAccess::Uncached,
+            Admission::Leased { until } => CacheAccess::Leased { until: self.shared.base + until },
+        }
+    }
+
+    /// Waits until the guard's leases expire or the session is lost. Never returns for an uncached
+    /// operation.
+    pub async fn expired(&self) {
+        if self.how == Admission::Uncached {
+            return std::future::pending().await;
+        }
+        loop {
+            let until = {
+                let inner = self.shared.inner.lock();
+                if inner.table.generation() == self.generation { inner.table.valid_until() } else { Moment::ZERO }
+            };
+            if until <= self.shared.now() {
+                return;
+            }
+            tokio::time::sleep_until(self.shared.base + until).await;
+        }
+    }
+
+    /// Returns the mount's grant count at the time when the guard was issued.
+    pub fn grants(&self) -> GrantCount {
+        self.grants
+    }
+
+    /// Returns whether the guard's leases are still valid, so that data read under them may be
+    /// cached. Cache the data before dropping the guard.
+    pub fn holds(&self) -> bool {
+        if self.how == Admission::Uncached {
+            return false;
+        }
+        let inner = self.shared.inner.lock();
+        inner.table.generation() == self.generation && self.shared.now() < inner.table.valid_until()
+    }
+}
+
+impl Drop for LeaseGuard {
+    fn drop(&mut self) {
+        let mut inner = self.shared.inner.lock();
+        match &mut self.kind {
+            GuardKind::Quick(guard) => {
+                let mut effects = Vec::new();
+                if let Some(guard) = guard.take() {
+                    inner.table.done(self.shared.now(), guard, &mut effects);
+                }
+                self.shared.apply_effects(&mut inner, effects);
+            }
+            GuardKind::Op(op) => self.shared.feed(&mut inner, Event::Done { op: *op }),
+        }
+        if inner.closed {
+            self.shared.idle.notify_one();
+        }
+    }
+}

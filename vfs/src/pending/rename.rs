@@ -1,0 +1,286 @@
+//! Renames directories on an object store by copying every key and then deleting the originals.
+//!
+//! A copy never replaces an object, and only the versions that were copied are deleted. If another
+//! client writes below the target during the rename, the rename fails or merges with those keys. If
+//! it writes below the source, its keys stay there. `rename_journal` explains how a rename that
+//! breaks off leaves either the old tree or the new one.
+
+use super::file::{FileInner, FileState, ObjectHandle};
+use super::journal::DEAD_AFTER;
+use super::paths::exists;
+use super::rename_gate::RenameGuard;
+use super::rename_journal::{
+    CONCURRENT_KEYS, Originals, RenameJournal, Stamp, common_directory, marked_directory, moved_key,
+};
+use super::{Core, absent_is_none, directory, meta};
+use bytes::Bytes;
+use efc_backend::objects::{Condition, MARK};
+use efc_common::node::Node;
+use efc_common::{Error, Kind, Result};
+use futures::{StreamExt, stream};
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use tokio::time::Instant;
+
+fn not_empty() -> Error {
+    Error::new(Kind::NotEmpty, "the target is a directory that is not empty")
+}
+
+impl Core {
+    /// Renames a directory. Returns its new node and a guard that blocks operations below its old
+    /// location. Drop the guard once the new location has been recorded.
+    pub(super) async fn rename_directory(
+        self: &Arc<Self>,
+        from: (&Bytes, &[u8]),
+        to: (&Bytes, &[u8]),
+        no_replace: bool,
+    ) -> Result<(Node, Option<RenameGuard<'_>>)> {
+        let (source, target) = (self.objects.child(from.0, from.1, true)?, self.objects.child(to.0, to.1, true)?);
+        if source == target {
+            return Ok((directory(&source), None));
+        }
+        if target.starts_with(&source) {
+            return Err(Error::new(Kind::Invalid, "a directory cannot be moved below itself"));
+        }
+        let mut replaces = absent_is_none(self.backend.getattr(&target).await)?.is_some();
+        let mut is_empty = self.is_empty(&target).await?;
+        if !is_empty {
+            // The target may only hold the copies of an earlier attempt that broke off.
+            if let Err(e) = self.recover_between(from.0, to.0, Some(DEAD_AFTER)).await {
+                tracing::warn!(error = %e, "cannot recover an interrupted rename");
+            }
+            replaces = absent_is_none(self.backend.getattr(&target).await)?.is_some();
+            is_empty = self.is_empty(&target).await?;
+        }
+        self.backend.getattr(&source).await?;
+        if no_replace && replaces {
+            return Err(exists());
+        }
+        if !is_empty {
+            return Err(not_empty());
+        }
+        self.commit_all(self.names.dirty_files_below(&source)).await?;
+        self.keep_dir(from.0).await?;
+        let journal = self.begin_journal((from.0, to.0), (&source, &target), replaces).await?;
+        let closed = self.move_keys(&journal).await?;
+        let marker = self.marker(&target).await?.unwrap_or_default();
+        let node = meta::apply(directory(&target), &marker);
+        self.names.set_removed(from.0, &Bytes::copy_from_slice(from.1));
+        self.names.set_present(to.0, &Bytes::copy_from_slice(to.1), node.clone());
+        Ok((node, Some(closed)))
+    }
+
+    async fn begin_journal(
+        &self,
+        (from, to): (&Bytes, &Bytes),
+        names: (&Bytes, &Bytes),
+        replaces: bool,
+    ) -> Result<RenameJournal<'_>> {
+        let home = common_directory(from, to);
+        let begun = match RenameJournal::begin(self, &self.root, names, replaces).await {
+            Err(e) if e.is(Kind::PermissionDenied) && home != self.root => {
+                RenameJournal::begin(self, &home, names, replaces).await
+            }
+            begun => begun,
+        };
+        // EXDEV makes `mv` and its like copy the files themselves.
+        begun.map_err(|e| match e.is(Kind::PermissionDenied) && from != to {
+            true => Error::new(Kind::CrossDevice, "no directory above both names can hold the rename's journal")
+                .caused_by(e),
+            false => e,
+        })
+    }
+
+    async fn move_keys(self: &Arc<Self>, journal: &RenameJournal<'_>) -> Result<RenameGuard<'_>> {
+        let moved = async {
+            let (mut closed, copied) = self.copy_and_follow(journal).await?;
+            let left = journal.delete_originals(&copied).await?;
+            if left > 0 {
+                let source = journal.source.escape_ascii();
+                tracing::warn!(%source, left, "other clients changed keys during a rename; they keep their old names");
+            }
+            closed.is_moved = true;
+            Ok(closed)
+        };
+        let moved: Result<_> = journal.keep_alive(moved).await;
+        if moved.is_ok() {
+            journal.end().await?;
+        } else if !journal.may_be_committed().await {
+            // If this fails too, the journal stays for a later recovery.
+            if journal.keep_alive(journal.roll_back(journal.check_owned().is_ok())).await.is_ok() {
+                journal.end().await?;
+            }
+            journal.invalidate();
+        }
+        moved
+    }
+
+    /// Copies everything below the source, commits the journal and points all open files at the
+    /// copies.
+    ///
+    /// Copying a large directory is slow, so the first pass allows concurrent changes. The
+    /// directory is then blocked, and a second pass copies the keys that changed in the meantime.
+    async fn copy_and_follow(self: &Arc<Self>, journal: &RenameJournal<'_>) -> Result<(RenameGuard<'_>, Originals)> {
+        let (source, target) = (&journal.source, &journal.target);
+        let (begun, mut copied) = (Instant::now(), Originals::new());
+        let is_whole = self.copy_below(journal, &mut copied, &HashSet::new()).await?;
+        let closed = self.rename_gate.close(source, target).await;
+        let files = self.files_below(source);
+        let mut locked = Vec::with_capacity(files.len());
+        for file in &files {
+            let mut inner = file.state.inner.lock().await;
+            // A writer may hold the next file's lock while it waits for local staging space. Commit
+            // (upload) this file first to free its space, or both tasks would be stuck.
+            file.commit(&mut inner).await?;
+            locked.push(inner);
+        }
+        let changed = self.names.changed_below(source, begun);
+        if (changed.is_some() || !is_whole)
+            && !self.copy_below(journal, &mut copied, &changed.unwrap_or_default()).await?
+        {
+            return Err(Error::new(Kind::Busy, "other mounts are changing files below the directory"));
+        }
+        journal.commit().await?;
+        for dir in [source, target] {
+            self.metadata_cache.invalidate_dir(dir);
+            self.names.invalidate_subtree(dir);
+        }
+        for (file, mut inner) in files.iter().zip(locked) {
+            self.follow(&file.state, &mut inner, source, target);
+        }
+        Ok((closed, copied))
+    }
+
+    /// Updates the keys of an open or dirty file after its directory was renamed.
+    fn follow(&self, file: &Arc<FileState>, inner: &mut FileInner, source: &Bytes, target: &Bytes) {
+        if inner.removed || !inner.locator.starts_with(source) {
+            return;
+        }
+        let was = inner.locator.clone();
+        inner.locator = moved_key(&was, source, target);
+        inner.dir = moved_key(&inner.dir, source, target);
+        let now = inner.locator.clone();
+        inner.base.iter_mut().for_each(|base| base.locator = now.clone());
+        // A clean file reloads the copy's metadata on its next use.
+        inner.loaded = inner.is_dirty();
+        self.rekey(&was, file, inner);
+    }
+
+    /// Updates caches and open files after another mount renamed a directory.
+    pub(super) fn renamed_elsewhere(self: &Arc<Self>, source: &Bytes, target: &Bytes) {
+        for dir in [source, target] {
+            self.metadata_cache.invalidate(dir, None);
+            self.names.invalidate_subtree(dir);
+        }
+        for file in self.files_below(source) {
+            if let Ok(mut inner) = file.state.inner.try_lock() {
+                self.follow(&file.state, &mut inner, source, target);
+                continue;
+            }
+            let (core, source, target) = (self.clone(), source.clone(), target.clone());
+            tokio::spawn(async move {
+                let mut inner = file.state.inner.lock().await;
+                core.follow(&file.state, &mut inner, &source, &target);
+            });
+        }
+    }
+
+    /// Returns handles to the open or dirty files below `dir`, in key order.
+    fn files_below(self: &Arc<Self>, dir: &Bytes) -> Vec<ObjectHandle> {
+        let files = self.files.lock();
+        let mut below: Vec<_> = files.iter().filter(|(key, _)| key.starts_with(dir)).collect();
+        below.sort_by_key(|(key, _)| *key);
+        below.into_iter().map(|(_, file)| ObjectHandle::new(self.clone(), file.clone())).collect()
+    }
+
+    /// Copies the keys below the source and records them in `copied`. The versions that it already
+    /// lists are skipped, unless their key is in `changed`.
+    ///
+    /// Earlier copies of keys that no longer exist are deleted. Returns false if a file was missed
+    /// because it changed concurrently.
+    async fn copy_below(
+        &self,
+        journal: &RenameJournal<'_>,
+        copied: &mut Originals,
+        changed: &HashSet<Bytes>,
+    ) -> Result<bool> {
+        let (mut before, mut is_whole, mut from) = (std::mem::take(copied), true, None);
+        loop {
+            let page = self.objects.keys_below(&journal.source, from).await?;
+            if let Some((key, why)) = page.hidden.first() {
+                let text = format!("a key in the directory cannot be moved: {}: {why}", key.escape_ascii());
+                return Err(Error::new(Kind::Unsupported, text));
+            }
+            let (mut missing, mut outdated) = (Vec::new(), Vec::new());
+            for node in page.entries.into_iter().map(|e| e.node) {
+                let is_changed = changed.contains(&marked_directory(&node).unwrap_or_else(|| node.locator.clone()));
+                match before.remove(&node.locator) {
+                    Some(stamp) if stamp == Stamp::of(&node) && !is_changed => {
+                        copied.insert(node.locator, stamp);
+                        continue;
+                    }
+                    Some(_) if marked_directory(&node).is_none() => outdated.push(journal.copy_of(&node.locator)),
+                    _ => {}
+                }
+                missing.push(node);
+            }
+            journal.delete_copies(&outdated).await?;
+            is_whole &= self.copy_all(journal, missing, copied).await?;
+            from = page.next;
+            if from.is_none() {
+                break;
+            }
+        }
+        let gone: Vec<Bytes> = before.keys().rev().map(|key| journal.copy_of(key)).collect();
+        journal.delete_copies(&gone).await?;
+        Ok(is_whole)
+    }
+
+    /// Copies `nodes` and adds them to `copied`. Returns false if one of them has been replaced.
+    async fn copy_all(&self, journal: &RenameJournal<'_>, nodes: Vec<Node>, copied: &mut Originals) -> Result<bool> {
+        let has_failed = &AtomicBool::new(false);
+        let copy = |node: Node| async move {
+            if has_failed.load(Relaxed) {
+                return Ok(None);
+            }
+            self.copy_key(journal, &node).await.map(|()| Some((node.locator.clone(), Stamp::of(&node))))
+        };
+        let mut copies = stream::iter(nodes).map(copy).buffer_unordered(CONCURRENT_KEYS);
+        let (mut is_whole, mut failed) = (true, None);
+        // After a failure, wait for the copies in flight. The rollback would miss a copy that
+        // completes later.
+        while let Some(done) = copies.next().await {
+            match done.and_then(|original| journal.check_owned().map(|()| original)) {
+                Ok(original) => copied.extend(original),
+                Err(e) if e.is(Kind::Stale) || e.is(Kind::NotFound) => is_whole = false,
+                Err(e) => {
+                    has_failed.store(true, Relaxed);
+                    failed.get_or_insert(e);
+                }
+            }
+        }
+        failed.map_or(Ok(is_whole), Err)
+    }
+
+    async fn copy_key(&self, journal: &RenameJournal<'_>, node: &Node) -> Result<()> {
+        let (from, to) = ((&node.locator, &node.version), journal.copy_of(&node.locator));
+        let dir = marked_directory(node);
+        let mut metadata = match &dir {
+            Some(dir) => self.marker(dir).await?.unwrap_or_default(),
+            None => self.objects.head(from.0).await?.1,
+        };
+        metadata.other.insert(MARK.into(), journal.mark(Stamp::of(node)));
+        if dir.is_some() {
+            // SeaweedFS cannot copy markers, so write a new marker instead.
+            return self.objects.put(&to, Vec::new(), &metadata, &Condition::Any).await.map(drop);
+        }
+        metadata.keep_tags_of(from.0);
+        let copied = match self.objects.copy(from, &to, Some(&metadata), &Condition::Absent).await {
+            // The metadata may leave no room for the mark. A recovery then keeps both objects.
+            Err(e) if e.is(Kind::Invalid) => self.objects.copy(from, &to, None, &Condition::Absent).await,
+            copied => copied,
+        };
+        copied.map(drop).map_err(|e| if e.is(Kind::Conflict) { not_empty().caused_by(e) } else { e })
+    }
+}

@@ -1,0 +1,93 @@
+//! The read interface of [`ObjectTree`].
+//!
+//! A read-write mount reads an object store through this [`Backend`], which adds POSIX metadata,
+//! symbolic links and uncommitted local changes. Metadata requests wait for any directory rename
+//! that affects their key.
+
+use super::{ObjectTree, RESERVED_PREFIX, directory, is_dirty_version, meta};
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_backend::objects::is_forbidden;
+use efc_backend::tree::{OpenFile, Tree};
+use efc_backend::{Backend, ByteStream, Capabilities, FsStats, ListPage};
+use efc_common::id::SourceId;
+use efc_common::node::Node;
+use efc_common::{Error, Kind, Result};
+use futures::{StreamExt, stream};
+use std::ops::Range;
+use tokio::time::Instant;
+
+#[async_trait]
+impl Backend for ObjectTree {
+    fn source_id(&self) -> SourceId {
+        self.core.backend.source_id()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities { symlinks: true, posix_attr: true, ..self.core.backend.capabilities() }
+    }
+
+    async fn root(&self) -> Result<Node> {
+        self.core.backend.root().await
+    }
+
+    async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
+        let absent = || Error::new(Kind::NotFound, "no such name in this directory");
+        if *dir == self.core.root && name.starts_with(RESERVED_PREFIX) {
+            return Err(absent());
+        }
+        let dir = &self.core.rename_gate.resolve(dir).await;
+        match self.find_overlay(dir, name, Instant::now()) {
+            Some(node) => node.ok_or_else(absent),
+            None => self.complete(self.core.backend.lookup(dir, name).await?).await,
+        }
+    }
+
+    async fn getattr(&self, locator: &Bytes) -> Result<Node> {
+        let locator = &self.core.rename_gate.resolve(locator).await;
+        if let Some(file) = self.core.file(locator).filter(|f| f.is_dirty()) {
+            return Ok(file.node());
+        }
+        if !locator.is_empty() && !locator.ends_with(b"/") {
+            match self.core.head(locator).await {
+                Err(e) if is_forbidden(&e) => {}
+                found => return found.map(|(node, metadata)| meta::apply(node, &metadata)),
+            }
+        } else if let Some(metadata) = self.core.visible_marker(locator).await? {
+            return Ok(meta::apply(directory(locator), &metadata));
+        }
+        self.core.backend.getattr(locator).await
+    }
+
+    async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
+        let dir = &self.core.rename_gate.resolve(dir).await;
+        self.core.backend.list(dir, from).await
+    }
+
+    async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
+        if !is_dirty_version(version) {
+            return self.core.backend.read(locator, version, range).await;
+        }
+        // This is reached for a dirty file without an open handle, such as after a failed commit.
+        let changed = || Error::new(Kind::Stale, "the file was changed");
+        let open = self.core.file(locator).map(|_| self.core.open_handle(locator)).ok_or_else(changed)?;
+        let wanted = range.end - range.start;
+        let data = open.read(range).await?;
+        if open.state.node().version != *version || data.len() as u64 != wanted {
+            return Err(changed());
+        }
+        Ok(stream::once(async { Ok(data) }).boxed())
+    }
+
+    async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
+        self.core.backend.readlink(&self.core.rename_gate.resolve(locator).await).await
+    }
+
+    async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
+        self.core.backend.xattrs(locator).await
+    }
+
+    async fn statfs(&self) -> Result<FsStats> {
+        self.core.backend.statfs().await
+    }
+}

@@ -1,0 +1,335 @@
+//! Read-ahead memory, organized in 1 MiB *parts* of files.
+//!
+//! Each part is loaded once, shared by all reads that need it, and charged to the read budget. A
+//! part is removed as soon as all its bytes have been served, because the kernel's page cache has
+//! them by then. Unread parts are evicted, oldest first, when the budget runs out.
+
+use super::activity::FetchTrace;
+use efc_client::peers::Payload;
+use efc_common::id::ContentId;
+use efc_common::limit::{ByteBudget, Reservation};
+use efc_common::{Error, Kind, Result};
+use parking_lot::Mutex;
+use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use tokio::sync::{Notify, watch};
+
+/// The size of a part. Only the last part of a file is shorter.
+pub const PART_BYTES: u64 = 1 << 20;
+
+/// Identifies a part by the file version and the part's index in the file.
+pub type PartKey = (ContentId, u32);
+
+#[derive(Debug, Clone)]
+enum PartState {
+    Loading,
+    Ready(Arc<Vec<Payload>>),
+    Failed(Kind, String),
+}
+
+/// A part of a file that is loading or loaded.
+#[derive(Debug)]
+pub struct ReadAheadPart {
+    key: PartKey,
+    len: u64,
+    state: watch::Sender<PartState>,
+    served: AtomicU64,
+    /// The trace of the fetch that loaded this part.
+    pub(super) trace: OnceLock<FetchTrace>,
+    _reservation: Reservation,
+}
+
+impl ReadAheadPart {
+    /// Waits for the part to load and returns `range`, which is relative to the part's start.
+    ///
+    /// # Errors
+    /// Returns the error with which the load failed.
+    pub async fn read(&self, range: Range<u64>) -> Result<Vec<Payload>> {
+        let mut rx = self.state.subscribe();
+        let state = rx.wait_for(|s| !matches!(s, PartState::Loading)).await;
+        match state.map(|s| s.clone()) {
+            Ok(PartState::Ready(pieces)) => Ok(self.slice(&pieces, range)),
+            Ok(PartState::Failed(kind, message)) => Err(Error::new(kind, message)),
+            _ => Err(Error::new(Kind::Cancelled, "read-ahead was abandoned")),
+        }
+    }
+
+    /// Returns whether the part has been loaded.
+    pub fn is_loaded(&self) -> bool {
+        matches!(*self.state.borrow(), PartState::Ready(_))
+    }
+
+    /// Returns `range` if the part has been loaded.
+    pub fn try_read(&self, range: Range<u64>) -> Option<Vec<Payload>> {
+        match &*self.state.borrow() {
+            PartState::Ready(pieces) => Some(self.slice(pieces, range)),
+            _ => None,
+        }
+    }
+
+    fn slice(&self, pieces: &[Payload], range: Range<u64>) -> Vec<Payload> {
+        self.served.fetch_add(range.end - range.start, Relaxed);
+        let mut out = Vec::with_capacity(1);
+        let mut at = 0u64;
+        for p in pieces {
+            let end = at + p.bytes() as u64;
+            let (a, b) = (range.start.max(at), range.end.min(end));
+            if a < b {
+                out.push(p.slice((a - at) as usize..(b - at) as usize));
+            }
+            at = end;
+        }
+        out
+    }
+
+    /// Stores the loaded data and wakes the readers. `pieces` must be in order and cover the part
+    /// exactly.
+    pub fn complete(&self, pieces: Vec<Payload>) {
+        debug_assert_eq!(pieces.iter().map(|p| p.bytes() as u64).sum::<u64>(), self.len);
+        self.state.send_replace(PartState::Ready(Arc::new(pieces)));
+    }
+
+    /// Marks the load as failed and passes the error to the waiting readers.
+    pub fn fail(&self, e: &Error) {
+        self.state.send_replace(PartState::Failed(e.kind(), e.to_string()));
+    }
+
+    /// Returns whether as many bytes have been served as the part contains.
+    fn used_up(&self) -> bool {
+        self.served.load(Relaxed) >= self.len
+    }
+
+    /// Returns the part's key.
+    pub fn key(&self) -> PartKey {
+        self.key
+    }
+
+    /// Returns the part's length in bytes.
+    pub fn len(&self) -> u64 {
+        self.len
+    }
+
+    /// Always returns false, because a part holds at least one byte.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+}
+
+#[derive(Debug, Default)]
+struct PartTable {
+    map: HashMap<PartKey, Arc<ReadAheadPart>>,
+    order: VecDeque<PartKey>,
+}
+
+/// All read-ahead parts of one source.
+#[derive(Debug)]
+pub struct Parts {
+    table: Mutex<PartTable>,
+    budget: ByteBudget,
+    /// Notified when a part finishes loading, which makes it evictable.
+    loaded: Notify,
+}
+
+impl Parts {
+    /// Creates an empty table that reserves its memory from `budget`.
+    pub fn new(budget: ByteBudget) -> Self {
+        Parts { table: Mutex::default(), budget, loaded: Notify::new() }
+    }
+
+    /// Returns the part with this key, which may still be loading.
+    pub fn get(&self, key: &PartKey) -> Option<Arc<ReadAheadPart>> {
+        self.table.lock().map.get(key).cloned()
+    }
+
+    /// Inserts a new part. The caller must load it and then call `complete` or `fail`.
+    ///
+    /// Returns `None` if the part already exists, or if eviction cannot free enough of the budget.
+    pub fn try_insert(&self, key: PartKey, len: u64) -> Option<Arc<ReadAheadPart>> {
+        let mut table = self.table.lock();
+        if table.map.contains_key(&key) {
+            return None;
+        }
+        let hold = loop {
+            match self.budget.try_reserve(len) {
+                Some(hold) => break hold,
+                None => {
+                    if !table.evict_oldest() {
+                        return None;
+                    }
+                }
+            }
+        };
+        let state = watch::Sender::new(PartState::Loading);
+        let part = Arc::new(ReadAheadPart {
+            key,
+            len,
+            state,
+            served: AtomicU64::new(0),
+            trace: OnceLock::new(),
+            _reservation: hold,
+        });
+        table.map.insert(key, part.clone());
+        table.order.push_back(key);
+        Some(part)
+    }
+
+    /// Reserves `len` bytes of the budget for a read that does not use parts.
+    ///
+    /// This evicts loaded parts, oldest first, so it only waits if all memory is in use or loading.
+    pub async fn reserve(&self, len: u64) -> Reservation {
+        loop {
+            // Register before checking the budget, so that no notification is missed.
+            let mut loaded = std::pin::pin!(self.loaded.notified());
+            loaded.as_mut().enable();
+            loop {
+                if let Some(hold) = self.budget.try_reserve(len) {
+                    return hold;
+                }
+                if !self.table.lock().evict_oldest() {
+                    break;
+                }
+            }
+            tokio::select! {
+                hold = self.budget.reserve(len) => return hold,
+                () = loaded => {}
+            }
+        }
+    }
+
+    /// Wakes the readers that wait for memory. Call this after completing a part.
+    pub fn notify_loaded(&self) {
+        self.loaded.notify_waiters();
+    }
+
+    /// Removes `part` if it has been fully served or failed to load. Call this after each read.
+    pub fn remove_if_done(&self, part: &Arc<ReadAheadPart>) {
+        let failed = matches!(*part.state.borrow(), PartState::Failed(..));
+        if failed || part.used_up() {
+            self.forget(part);
+        }
+    }
+
+    /// Removes `part` from the table.
+    pub fn forget(&self, part: &Arc<ReadAheadPart>) {
+        let mut table = self.table.lock();
+        if table.map.get(&part.key).is_some_and(|p| Arc::ptr_eq(p, part)) {
+            table.map.remove(&part.key);
+        }
+        // Eviction skips the keys of removed parts. Purge them here if too many accumulate.
+        if table.order.len() > 64 + 2 * table.map.len() {
+            let PartTable { map, order } = &mut *table;
+            order.retain(|k| map.contains_key(k));
+        }
+    }
+
+    /// Returns the number of parts.
+    pub fn len(&self) -> usize {
+        self.table.lock().map.len()
+    }
+
+    /// Returns whether the table is empty.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+impl PartTable {
+    /// Evicts the oldest loaded part, and returns false if there is none. Parts that are still
+    /// loading stay, because readers may be waiting for them.
+    fn evict_oldest(&mut self) -> bool {
+        for _ in 0..self.order.len() {
+            let Some(key) = self.order.pop_front() else { return false };
+            match self.map.get(&key) {
+                Some(p) if matches!(*p.state.borrow(), PartState::Loading) => self.order.push_back(key),
+                Some(_) => {
+                    self.map.remove(&key);
+                    return true;
+                }
+                None => {}
+            }
+        }
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn buffer(bytes: Vec<u8>) -> Payload {
+        Payload::Buffer(bytes.into())
+    }
+
+    fn key(i: u32) -> PartKey {
+        (ContentId::of(&[b"x"]), i)
+    }
+
+    #[tokio::test]
+    async fn waiters_get_the_data_and_a_fully_served_part_is_removed() {
+        let parts = Arc::new(Parts::new(ByteBudget::new(4 << 20)));
+        let part = parts.try_insert(key(0), PART_BYTES).expect("room");
+        assert!(parts.try_insert(key(0), PART_BYTES).is_none(), "a part must not be inserted twice");
+        let waiter = tokio::spawn({
+            let part = part.clone();
+            async move { part.read(100..200).await }
+        });
+        part.complete(vec![buffer(vec![1u8; 150]), buffer(vec![2u8; PART_BYTES as usize - 150])]);
+        let got = waiter.await.expect("task").expect("bytes");
+        assert_eq!(got.iter().map(|b| b.bytes()).collect::<Vec<_>>(), [50, 50]);
+        parts.remove_if_done(&part);
+        assert_eq!(parts.len(), 1);
+        part.try_read(0..PART_BYTES).expect("ready");
+        parts.remove_if_done(&part);
+        assert_eq!(parts.len(), 0);
+    }
+
+    #[tokio::test]
+    async fn a_failed_load_reaches_the_reader_and_is_not_kept() {
+        let parts = Parts::new(ByteBudget::new(4 << 20));
+        let part = parts.try_insert(key(0), 10).expect("room");
+        part.fail(&Error::new(Kind::Stale, "gone"));
+        assert!(part.read(0..1).await.is_err_and(|e| e.is(Kind::Stale)));
+        parts.remove_if_done(&part);
+        assert!(parts.try_insert(key(0), 10).is_some());
+    }
+
+    #[test]
+    fn eviction_takes_the_oldest_loaded_part_and_skips_loading_parts() {
+        let parts = Parts::new(ByteBudget::new(2 << 20));
+        let a = parts.try_insert(key(0), PART_BYTES).expect("first");
+        let _b = parts.try_insert(key(1), PART_BYTES).expect("second");
+        drop(a.clone());
+        assert!(parts.try_insert(key(2), PART_BYTES).is_none(), "parts that are loading must not be evicted");
+        a.complete(vec![buffer(vec![0u8; PART_BYTES as usize])]);
+        drop(a);
+        assert!(parts.try_insert(key(2), PART_BYTES).is_some());
+        assert!(parts.get(&key(0)).is_none() && parts.get(&key(1)).is_some());
+    }
+
+    #[tokio::test]
+    async fn reserve_evicts_unread_parts() {
+        let parts = Arc::new(Parts::new(ByteBudget::new(2 << 20)));
+        let first = parts.try_insert(key(0), PART_BYTES).expect("first");
+        let second = parts.try_insert(key(1), PART_BYTES).expect("second");
+        first.complete(vec![buffer(vec![0u8; PART_BYTES as usize])]);
+        drop(first);
+        let timeout = std::time::Duration::from_secs(10);
+        let hold = tokio::time::timeout(timeout, parts.reserve(PART_BYTES)).await.expect("a part should be evicted");
+        assert!(parts.get(&key(0)).is_none() && parts.get(&key(1)).is_some());
+
+        // Nothing can be evicted until the second part has loaded.
+        let waiter = tokio::spawn({
+            let parts = parts.clone();
+            async move { parts.reserve(4096).await.bytes() }
+        });
+        tokio::task::yield_now().await;
+        assert!(!waiter.is_finished());
+        second.complete(vec![buffer(vec![0u8; PART_BYTES as usize])]);
+        drop(second);
+        parts.notify_loaded();
+        assert_eq!(tokio::time::timeout(timeout, waiter).await.expect("room").expect("task"), 4096);
+        drop(hold);
+    }
+}

@@ -1,0 +1,360 @@
+//! Detects sequential streams in the reads of one file and decides how far to read ahead. This
+//! module does no I/O.
+//!
+//! The kernel sends no OPEN on a read-only mount, so streams are tracked per inode rather than per
+//! file handle. An inode can have several streams, for example one per reading process. Offsets are
+//! matched with some tolerance, because the kernel sends the reads of a stream in parallel and
+//! slightly out of order. A read that matches no stream fetches only the bytes it needs.
+//!
+//! A stream keeps an origin busy only if its read-ahead window covers the bandwidth-delay product.
+//! The delay is the time for a whole 4 MiB block, because object stores limit the speed of each
+//! connection. As in BBR (Cardwell et al., 2016), the estimate uses the shortest delay seen. Longer
+//! delays come from queues, which a larger window would only lengthen.
+
+use super::parts::PART_BYTES;
+use efc_common::block::{BLOCK_BYTES, SEGMENT_BYTES};
+use std::ops::Range;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The number of streams tracked per inode. The least recently used one is replaced.
+const STREAMS_MAX: usize = 8;
+/// How far a read may be from the expected offset and still belong to the stream.
+const TOLERANCE_BYTES: u64 = 2 << 20;
+/// A stream may skip this much, because it then still needs every segment from the origin.
+const SKIP_BYTES: u64 = SEGMENT_BYTES as u64;
+/// A stream must advance this far before it counts as sequential. A few adjacent requests prove
+/// nothing, because the kernel enlarges a random read and splits it around the pages that it has.
+const EVIDENCE_BYTES: u64 = 512 << 10;
+/// Replaces [`EVIDENCE_BYTES`] at the start of a file, where most sequential readers begin.
+const EAGER_BYTES: u64 = 128 << 10;
+/// A read that starts this soon after a failure is assumed to be the kernel's retry.
+const RETRY_WINDOW: Duration = Duration::from_secs(1);
+/// The initial size of the read-ahead window.
+const WINDOW_MIN_BYTES: u64 = PART_BYTES;
+/// The window grows by this many bytes for each byte read. A stream then has its base window after
+/// three round trips to the origin, at the price that a reader of only 1 MiB fetches 8 MiB.
+const WINDOW_GROWTH: u64 = 4;
+/// The window grows to this size without any measurement.
+const WINDOW_BASE_BYTES: u64 = 32 << 20;
+/// If the origin sends a block within this time, the window may shrink to half of its base size.
+/// The data is then more likely to be in the CPU's cache when the application reads it.
+const FAST_BLOCK_TIME: Duration = Duration::from_millis(5);
+/// The window is this multiple of the bandwidth-delay product, so that the rate has room to rise.
+/// A larger window only opens more connections, which costs CPU time.
+const WINDOW_GAIN: f64 = 2.0;
+
+/// How much data to fetch for a read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReadPlan {
+    /// Fetch only the requested bytes.
+    Random,
+    /// The read belongs to a stream. Load whole 1 MiB parts and read ahead.
+    Sequential {
+        /// The range to read ahead, which may be empty. The caller clamps it to the file size.
+        ahead: Range<u64>,
+    },
+}
+
+#[derive(Debug)]
+struct SequentialStream {
+    /// Where the next read is expected.
+    next: u64,
+    /// The offset that the stream must reach to count as sequential.
+    proven_at: u64,
+    /// The offset up to which read-ahead has been requested.
+    ahead: u64,
+    /// The size of the read-ahead window. Zero until the stream is known to be sequential.
+    window: u64,
+    /// Present once the stream has read a whole block from the origin.
+    estimate: Option<Box<WindowEstimate>>,
+    /// The value of `Streams::clock` at the last read.
+    used: u64,
+}
+
+/// The window that a stream needs, and the measurements behind it.
+#[derive(Debug)]
+struct WindowEstimate {
+    bytes: u64,
+    shortest_delay: Duration,
+    /// The time and the file offset at which the current measurement of the rate began.
+    since: (Instant, u64),
+}
+
+/// The streams of one inode.
+#[derive(Debug, Default)]
+pub struct Streams {
+    list: Vec<SequentialStream>,
+    clock: u64,
+    /// The time of the last failed read. The next read clears it.
+    failed: Option<Instant>,
+}
+
+impl Streams {
+    /// Records that a read failed.
+    pub fn read_failed(&mut self) {
+        self.failed = Some(Instant::now());
+    }
+
+    /// Returns whether this state can be discarded, because all streams have reached the end of the
+    /// file and no retry is expected.
+    pub fn are_finished(&self, file_bytes: u64) -> bool {
+        self.list.iter().all(|s| s.next >= file_bytes) && self.failed.is_none_or(|at| at.elapsed() >= RETRY_WINDOW)
+    }
+
+    /// Returns whether the current read is the kernel's retry of a failed read.
+    ///
+    /// When its own read-ahead fails, the kernel requests the page again, so one application read
+    /// arrives twice. This returns true at most once per failure.
+    pub fn is_retry(&mut self) -> bool {
+        self.failed.take().is_some_and(|at| at.elapsed() < RETRY_WINDOW)
+    }
+
+    /// Records a read and returns its plan. `window_max_bytes` limits read-ahead, and 0 disables
+    /// it.
+    pub fn plan(&mut self, read: Range<u64>, file_bytes: u64, window_max_bytes: u64) -> ReadPlan {
+        self.clock += 1;
+        let clock = self.clock;
+        // Scale the tolerance with the read, so that small random reads rarely look like a stream.
+        let least = EAGER_BYTES.min(2 * (read.end - read.start));
+        let near = |s: &SequentialStream| {
+            let tolerance = TOLERANCE_BYTES.min(s.window.max(least));
+            (s.next.saturating_sub(tolerance)..=s.next + tolerance.max(SKIP_BYTES)).contains(&read.start)
+        };
+        let Some(s) = self.list.iter_mut().filter(|s| near(s)).min_by_key(|s| read.start.abs_diff(s.next)) else {
+            return self.start(read, file_bytes, window_max_bytes);
+        };
+        s.used = clock;
+        if read.end <= s.next {
+            // This read arrived out of order and does not advance the stream.
+            return if s.window > 0 { ReadPlan::Sequential { ahead: 0..0 } } else { ReadPlan::Random };
+        }
+        s.next = read.end;
+        if window_max_bytes == 0 || (s.window == 0 && s.next < s.proven_at) {
+            return ReadPlan::Random;
+        }
+        let needed = s.estimate.as_ref().map_or(WINDOW_BASE_BYTES, |estimate| estimate.bytes);
+        let grown = s.window.max(WINDOW_MIN_BYTES) + WINDOW_GROWTH * (read.end - read.start);
+        s.window = grown.min(needed).min(window_max_bytes);
+        Self::refill(s)
+    }
+
+    /// Records that the read at `offset` got a block that took `delay` to fetch from the origin.
+    ///
+    /// The window size is re-estimated each time the stream has read a full window.
+    pub fn measured(&mut self, offset: u64, delay: Duration, now: Instant) {
+        let nearest = self.list.iter_mut().min_by_key(|s| offset.abs_diff(s.next));
+        let Some(stream) = nearest.filter(|s| s.window > WINDOW_MIN_BYTES) else { return };
+        let first = || WindowEstimate { bytes: WINDOW_BASE_BYTES, shortest_delay: delay, since: (now, offset) };
+        let estimate = stream.estimate.get_or_insert_with(|| first().into());
+        estimate.shortest_delay = estimate.shortest_delay.min(delay);
+        let (elapsed, bytes) = (now - estimate.since.0, offset.saturating_sub(estimate.since.1));
+        if bytes >= stream.window.max(WINDOW_BASE_BYTES) {
+            let product = bytes as f64 * estimate.shortest_delay.div_duration_f64(elapsed);
+            let least = WINDOW_BASE_BYTES / if estimate.shortest_delay < FAST_BLOCK_TIME { 2 } else { 1 };
+            estimate.bytes = least.max((WINDOW_GAIN * product) as u64);
+            estimate.since = (now, offset);
+        }
+    }
+
+    fn start(&mut self, read: Range<u64>, file_bytes: u64, window_max_bytes: u64) -> ReadPlan {
+        // An application that reads the header of a small file will probably read the rest, so
+        // fetch all of it.
+        let eager = read.start == 0 && (read.end >= EAGER_BYTES || file_bytes <= PART_BYTES);
+        let window = if eager { WINDOW_MIN_BYTES.min(window_max_bytes) } else { 0 };
+        if self.list.len() == STREAMS_MAX
+            && let Some(oldest) = self.list.iter().enumerate().min_by_key(|(_, s)| s.used).map(|(i, _)| i)
+        {
+            self.list.swap_remove(oldest);
+        }
+        let (next, proven_at) = (read.end, if read.start == 0 { EAGER_BYTES } else { read.start + EVIDENCE_BYTES });
+        self.list.push(SequentialStream { next, proven_at, ahead: next, window, estimate: None, used: self.clock });
+        if window == 0 || read.end >= file_bytes { ReadPlan::Random } else { ReadPlan::Sequential { ahead: 0..0 } }
+    }
+
+    /// Refills the window once a 4 MiB block or half of the window is used up, so that a distant
+    /// origin always has requests to work on.
+    fn refill(s: &mut SequentialStream) -> ReadPlan {
+        let left = s.ahead.saturating_sub(s.next);
+        let step = (s.window / 2).min(BLOCK_BYTES as u64);
+        if s.window == 0 || left + step > s.window {
+            return ReadPlan::Sequential { ahead: 0..0 };
+        }
+        let from = s.ahead.max(s.next);
+        // Align to parts, so that none is requested twice. Once the window is large enough, align
+        // to blocks, so that each block takes one request.
+        let unit = if s.window >= BLOCK_BYTES as u64 { BLOCK_BYTES as u64 } else { PART_BYTES };
+        s.ahead = (s.next + s.window).next_multiple_of(unit).max(from);
+        ReadPlan::Sequential { ahead: from..s.ahead }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::HashMap;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn read_ahead_grows_up_to_the_maximum_window() {
+        let mut s = Streams::default();
+        let (file, step) = (1 << 30, 128 << 10);
+        let mut ahead_end = 0;
+        for i in 0..2000u64 {
+            let at = i * step;
+            match s.plan(at..at + step, file, 16 * MIB) {
+                ReadPlan::Sequential { ahead } => {
+                    if !ahead.is_empty() {
+                        assert!(ahead.start >= ahead_end, "a range was fetched twice");
+                        let whole = ahead.end.is_multiple_of(BLOCK_BYTES as u64);
+                        assert!(whole || i < 100, "read-ahead should end on a block boundary: {ahead:?}");
+                        ahead_end = ahead.end;
+                    }
+                    assert!(ahead_end <= at + step + 20 * MIB, "read-ahead is over a block beyond the window");
+                    assert!(i < 200 || ahead_end >= at + step + 12 * MIB, "over a block of the window is unfilled");
+                }
+                ReadPlan::Random => panic!("read {i} of a sequential reader taken as random"),
+            }
+        }
+    }
+
+    /// Reads the first `bytes` of a large file in steps of 256 KiB. Returns how often the reader
+    /// waited for a round trip to the origin, and how many MiB it requested.
+    fn round_trips_and_mib(bytes: u64) -> (u32, u64) {
+        let (mut streams, mut requested, mut arrived, mut trips) = (Streams::default(), MIB, 0, 0);
+        for at in (0..bytes).step_by(MIB as usize / 4) {
+            if let ReadPlan::Sequential { ahead } = streams.plan(at..at + MIB / 4, u64::MAX, 256 * MIB) {
+                requested = requested.max(ahead.end);
+            }
+            if at >= arrived {
+                (arrived, trips) = (requested, trips + 1);
+            }
+        }
+        (trips, requested / MIB)
+    }
+
+    #[test]
+    fn a_new_stream_needs_few_round_trips_and_a_short_one_wastes_little() {
+        assert_eq!(round_trips_and_mib(32 * MIB).0, 3);
+        assert_eq!(round_trips_and_mib(MIB / 4).1, 1);
+        assert_eq!(round_trips_and_mib(MIB / 2).1, 3);
+        assert_eq!(round_trips_and_mib(MIB).1, 8);
+    }
+
+    /// Simulates a reader that is limited by its origin, and returns its final window in MiB. The
+    /// rates are in MiB/s, for the whole line and for each connection.
+    fn window_for(latency_ms: u64, line_rate: u32, connection_rate: u32) -> u64 {
+        const BLOCK: u64 = BLOCK_BYTES as u64;
+        let block_at = |rate: u32| Duration::from_secs(BLOCK / MIB) / rate;
+        let (mut streams, mut now) = (Streams::default(), Instant::now());
+        let mut line_free = now;
+        let mut fetches = HashMap::new();
+        for at in (0..4000 * MIB).step_by(MIB as usize) {
+            if let ReadPlan::Sequential { ahead } = streams.plan(at..at + MIB, u64::MAX, 256 * MIB) {
+                for block in (ahead.start.next_multiple_of(BLOCK)..ahead.end).step_by(BLOCK as usize) {
+                    let first_byte = now + Duration::from_millis(latency_ms);
+                    line_free = line_free.max(first_byte) + block_at(line_rate);
+                    let arrival = line_free.max(first_byte + block_at(connection_rate));
+                    fetches.insert(block, (arrival, arrival - now));
+                }
+            }
+            if let Some((arrival, delay)) = fetches.remove(&(at / BLOCK * BLOCK)) {
+                now = now.max(arrival);
+                streams.measured(at, delay, now);
+            }
+        }
+        streams.list[0].window / MIB
+    }
+
+    #[test]
+    fn the_window_follows_the_bandwidth_delay_product() {
+        assert_eq!(window_for(1, 2000, 2000), 16);
+        assert_eq!(window_for(50, 20, 20), 32, "queueing on a slow link should not enlarge the window");
+        assert!((100..120).contains(&window_for(50, 1000, 1000)));
+        assert_eq!(window_for(200, 1000, 1000), 256);
+    }
+
+    #[test]
+    fn the_window_grows_when_each_connection_is_slow() {
+        // A block takes 60 ms, so filling the line needs a window of 60 MiB.
+        assert!((108..132).contains(&window_for(10, 1000, 80)));
+    }
+
+    #[test]
+    fn random_reads_fetch_nothing_ahead() {
+        let mut s = Streams::default();
+        let mut x = 12345u64;
+        let mut sequential = 0;
+        for _ in 0..10_000 {
+            x = x.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+            let at = (x >> 20) % (1 << 30) / 4096 * 4096;
+            if !matches!(s.plan(at..at + 4096, 1 << 30, 16 * MIB), ReadPlan::Random) {
+                sequential += 1;
+            }
+        }
+        assert!(sequential < 10, "{sequential} of 10,000 random reads taken as sequential");
+    }
+
+    #[test]
+    fn a_small_read_that_the_kernel_splits_around_cached_pages_is_not_a_stream() {
+        let mut streams = Streams::default();
+        // A trace of the requests for one random read of a mostly cached file, in pages.
+        for (page, pages) in [(15_552, 5), (15_560, 2), (15_563, 1), (15_567, 1), (15_571, 1), (15_574, 2)] {
+            assert_eq!(streams.plan(page * 4096..(page + pages) * 4096, 1 << 30, 16 * MIB), ReadPlan::Random);
+        }
+    }
+
+    #[test]
+    fn a_scan_becomes_a_stream_unless_it_skips_segments() {
+        let kib_until_stream = |start: u64, stride_kib: usize| {
+            let mut streams = Streams::default();
+            let is_stream = |at: &u64| streams.plan(*at..at + 4096, 1 << 30, 16 * MIB) != ReadPlan::Random;
+            (start..start + 64 * MIB).step_by(stride_kib << 10).find(is_stream).map(|at| (at - start) >> 10)
+        };
+        assert_eq!(
+            [4, 32, 256, 512].map(|stride| kib_until_stream(0, stride)),
+            [Some(124), Some(128), Some(256), None]
+        );
+        assert_eq!(
+            [4, 32, 256, 512].map(|stride| kib_until_stream(MIB, stride)),
+            [Some(508), Some(512), Some(512), None]
+        );
+    }
+
+    #[test]
+    fn slightly_reordered_reads_stay_in_one_stream() {
+        let mut s = Streams::default();
+        let order = [0u64, 2, 1, 3, 5, 4, 6, 8, 7];
+        for i in order {
+            let at = i * 256 * 1024;
+            assert!(matches!(s.plan(at..at + 256 * 1024, 1 << 30, 16 * MIB), ReadPlan::Sequential { .. }), "{i}");
+        }
+        assert_eq!(s.list.len(), 1);
+    }
+
+    #[test]
+    fn two_readers_of_one_file_are_two_streams() {
+        let mut s = Streams::default();
+        for i in 0..50u64 {
+            for base in [0, 512 * MIB] {
+                s.plan(base + i * 131072..base + (i + 1) * 131072, 1 << 30, 8 * MIB);
+            }
+        }
+        assert_eq!(s.list.len(), 2);
+        assert!(s.list.iter().all(|s| s.window == 8 * MIB));
+    }
+
+    #[test]
+    fn reading_a_whole_small_file_needs_no_read_ahead() {
+        assert_eq!(Streams::default().plan(0..112_000, 112_000, 16 * MIB), ReadPlan::Random);
+    }
+
+    #[test]
+    fn window_zero_switches_read_ahead_off() {
+        let mut s = Streams::default();
+        for i in 0..20u64 {
+            assert_eq!(s.plan(i * 131072..(i + 1) * 131072, 1 << 30, 0), ReadPlan::Random);
+        }
+    }
+}
