@@ -2,17 +2,15 @@
 //! jobs for datasets that are not mounted anywhere.
 
 use crate::server::Server;
-use crate::source::AttachedSource;
 use async_trait::async_trait;
-use bytes::Bytes;
+use efc_catalog::Catalog;
+use efc_catalog::warm::{WarmTarget, part_of, run_job};
 use efc_client::agent::Subject;
 use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_client::ring::{RingWatch, ring_of};
-use efc_client::warm::{DirReader, WarmTarget, part_of};
 use efc_client::wire::Identity;
 use efc_common::id::RingEpoch;
-use efc_common::node::{Entry, Node};
 use efc_common::source::SourceSpec;
 use efc_common::task::TaskGroup;
 use efc_common::usage::{Usage, Workload};
@@ -23,9 +21,6 @@ use efc_proto::telemetry::{Job, ReportRequest};
 use efc_proto::usage::UsageSums;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The maximum number of entries per directory. A warm-up holds a whole listing in memory.
-const ENTRIES_MAX: usize = 2_000_000;
 
 /// The worker's side of the dashboard agent.
 pub(crate) struct WorkerSubject {
@@ -47,6 +42,15 @@ impl Subject for WorkerSubject {
         Err(Error::new(Kind::Unsupported, "a worker only runs jobs"))
     }
 
+    async fn run(&self, job: Job, master: &MasterClient) {
+        let tasks = TaskGroup::new();
+        let _stop = tasks.token().drop_guard();
+        run_job(master, &job, self.trees(&job, &tasks)).await;
+    }
+}
+
+impl WorkerSubject {
+    /// Returns the trees that `job` must walk.
     async fn trees(&self, job: &Job, tasks: &TaskGroup) -> Result<Vec<WarmTarget>> {
         let dataset = self.master.get_dataset(&job.dataset).await?;
         let first = self.master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
@@ -68,28 +72,9 @@ impl Subject for WorkerSubject {
             let source = self.server.service().sources.attach(spec, "", false).await?;
             let options = PeersOptions { cache: cache_policy(&dataset), ..PeersOptions::default() };
             let peers = Peers::new(ring.clone(), source.spec.clone(), None, me.clone(), options);
-            trees.push(WarmTarget { root: source.backend.root().await?, names: source, peers, at: at.into(), path });
+            let names = Catalog::at_origin(source.backend.clone());
+            trees.push(WarmTarget { root: source.backend.root().await?, names, peers, at: at.into(), path });
         }
         Ok(trees)
-    }
-}
-
-#[async_trait]
-impl DirReader for AttachedSource {
-    async fn entries(&self, dir: &Bytes) -> Result<Vec<Entry>> {
-        let mut page = self.backend.list(dir, None).await?;
-        let mut entries = page.entries;
-        while page.next.is_some() {
-            if entries.len() > ENTRIES_MAX {
-                return Err(Error::new(Kind::Exhausted, "the directory has too many entries").with("max", ENTRIES_MAX));
-            }
-            page = self.backend.list(dir, page.next).await?;
-            entries.extend(page.entries);
-        }
-        Ok(entries)
-    }
-
-    async fn child(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
-        self.backend.lookup(dir, name).await
     }
 }

@@ -5,10 +5,9 @@
 //! in the process and are reported later.
 
 use crate::master::MasterClient;
-use crate::warm::{self, WarmTarget};
 use async_trait::async_trait;
 use efc_common::task::TaskGroup;
-use efc_common::{Error, Kind, Result, Retry, events};
+use efc_common::{Result, Retry, events};
 use efc_proto::telemetry::order::Action;
 use efc_proto::telemetry::{Event, Job, Order, OrderResult, ReportReply, ReportRequest, Reporter};
 use std::sync::Arc;
@@ -34,8 +33,8 @@ pub trait Subject: Send + Sync + 'static {
     /// Executes an order and returns the text to show in the dashboard.
     async fn execute(&self, action: Action, argument: &str) -> Result<String>;
 
-    /// Returns the directory trees that `job` must walk.
-    async fn trees(&self, job: &Job, tasks: &TaskGroup) -> Result<Vec<WarmTarget>>;
+    /// Runs a job, such as a warm-up, and reports its progress to `master`.
+    async fn run(&self, job: Job, master: &MasterClient);
 }
 
 /// Sends reports and executes orders on behalf of a [`Subject`].
@@ -112,7 +111,8 @@ impl Agent {
     async fn execute(self: Arc<Self>, mut order: Order, tasks: &TaskGroup) {
         let outcome = match order.job.take() {
             Some(job) => {
-                tasks.spawn(self.clone().run(job));
+                let agent = self.clone();
+                tasks.spawn(async move { agent.subject.run(job, &agent.master).await });
                 Ok(String::new())
             }
             None => self.subject.execute(order.action(), &order.argument).await,
@@ -122,21 +122,5 @@ impl Agent {
         if let Err(e) = self.master.finish_order(&result).await {
             tracing::debug!(error = %e, "the result of an order was not delivered");
         }
-    }
-
-    async fn run(self: Arc<Self>, job: Job) {
-        let tasks = TaskGroup::new();
-        let _stop = tasks.token().drop_guard();
-        let walk = warm::Walk::for_job(&job);
-        let work = async {
-            match self.subject.trees(&job, &tasks).await {
-                Ok(trees) if trees.is_empty() => {
-                    walk.fail(&job.path, &Error::new(Kind::NotFound, "the dataset has no such path"))
-                }
-                Ok(trees) => walk.run(&trees).await,
-                Err(e) => walk.fail(&job.dataset, &e),
-            }
-        };
-        warm::track(&self.master, job.clone(), || walk.progress(), work).await;
     }
 }

@@ -14,5 +14,4 @@ pub mod peers;
 pub mod placement;
 pub mod ring;
 pub mod shared;
-pub mod warm;
 pub mod wire;

@@ -235,11 +235,6 @@ impl Peers {
         self.inner.pool.remote(&ring, owner).check_circuit().is_err().then(|| owner.id.clone())
     }
 
-    /// Returns whether the ring has any workers.
-    pub fn has_workers(&self) -> bool {
-        !self.inner.ring.current().is_empty()
-    }
-
     /// Returns a stream that yields the data of `range` in order, as it arrives. No request is sent
     /// until the stream is polled.
     ///

@@ -15,7 +15,7 @@ use crate::telemetry::Telemetry;
 use crate::upgrade::{self, MountContract};
 use axum::Router;
 use axum::routing::get;
-use efc_client::warm::{Walk, WarmTarget, part_of};
+use efc_catalog::warm::{Walk, WarmTarget, part_of};
 use efc_common::error::Context as _;
 use efc_common::metrics::{PrometheusHandle, counter, gauge};
 use efc_common::task::TaskGroup;
@@ -161,7 +161,7 @@ impl ControlHandler {
     /// Returns the trees that a warm-up of `path` must walk.
     pub(crate) fn trees_at(&self, path: &str) -> Vec<WarmTarget> {
         let trees = self.sources_at(path).into_iter().map(|(at, source, path)| WarmTarget {
-            names: source.vfs.source().clone(),
+            names: source.vfs.source().catalog().clone(),
             peers: source.cluster.peers.clone(),
             root: source.vfs.root(),
             at,

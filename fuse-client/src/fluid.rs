@@ -9,7 +9,7 @@
 
 use crate::options::PodLabels;
 use crate::spec::{Orchestrator, ResolvedSource, Submount};
-use efc_client::warm::part_of;
+use efc_catalog::warm::part_of;
 use efc_common::source::{self, Secret, SecretRef, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use serde::Deserialize;

@@ -12,7 +12,7 @@ use crate::dataset::{DatasetFile, DatasetPath, each_file};
 use crate::mounts::{self, WarmupUpdate};
 use crate::progress::{Failure, Progress};
 use clap::Args;
-use efc_client::warm::{Loaded, track};
+use efc_catalog::warm::{Loaded, track};
 use efc_common::block::split_blocks;
 use efc_common::error::Context as _;
 use efc_common::units::show_bytes;

@@ -4,16 +4,16 @@
 //! *origin* is the storage behind the source, and a *locator* is the opaque handle by which its
 //! backend finds a file.
 
-use super::show;
+use super::{CONCURRENT_LISTINGS, show};
 use crate::context::Cluster;
-use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::connect::connect_counted;
+use efc_catalog::{Catalog, Walker};
 use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_client::ring::RingWatch;
 use efc_common::id::SourceId;
-use efc_common::node::{Entry, Node};
+use efc_common::node::Node;
 use efc_common::policy::{CachePolicy, Consistency};
 use efc_common::source::{SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
@@ -32,10 +32,12 @@ pub(crate) struct ConnectedSource {
     pub(crate) backend: DynBackend,
     /// The client for the workers.
     pub(crate) peers: Peers,
+    /// Lists through the workers, or at the origin if none responds.
+    pub(super) catalog: Catalog,
     /// Whether the dataset's policy requires pinning the files that a warm-up loads.
     pub(crate) pin: bool,
     /// The maximum age of a cached listing under the dataset's consistency setting.
-    max_age: Duration,
+    pub(super) max_age: Duration,
 }
 
 /// Fetches the definition of the dataset `name` from the masters.
@@ -99,6 +101,7 @@ impl ConnectedSource {
         Ok(Arc::new(ConnectedSource {
             path: mount.path.split('/').filter(|p| !p.is_empty()).map(|p| p.as_bytes().to_vec()).collect(),
             id,
+            catalog: Catalog::shared(backend.clone(), &peers, false),
             backend,
             peers,
             pin: cache.pin,
@@ -106,36 +109,8 @@ impl ConnectedSource {
         }))
     }
 
-    /// Returns whether directories are listed through the workers.
-    pub(crate) fn shares_listings(&self) -> bool {
-        self.backend.capabilities().shared_listing && self.peers.has_workers()
-    }
-
-    /// Returns all entries of the directory `dir`. Uses the workers if they share listings for this
-    /// source, and falls back to the origin if none responds.
-    ///
-    /// # Errors
-    /// Returns the origin's error.
-    pub(crate) async fn list(&self, dir: &Bytes) -> Result<Vec<Entry>> {
-        if self.shares_listings() {
-            match self.peers.list(dir, self.max_age, 0).await {
-                Ok(l) => return Ok(l.entries),
-                Err(e) if e.is(Kind::Unavailable) => {
-                    tracing::warn!(error = %e, "no worker could list a directory; falling back to the origin");
-                }
-                Err(e) => return Err(e),
-            }
-        }
-        let mut entries = Vec::new();
-        let mut from = None;
-        loop {
-            let page = self.backend.list(dir, from).await?;
-            entries.extend(page.entries);
-            match page.next {
-                Some(next) => from = Some(next),
-                None => return Ok(entries),
-            }
-        }
+    pub(super) fn walker(&self) -> Walker<'_> {
+        Walker { catalog: &self.catalog, max_age: self.max_age, concurrency: CONCURRENT_LISTINGS }
     }
 
     /// Looks up the path `parts`, relative to the root of the source.

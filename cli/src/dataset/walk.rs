@@ -5,17 +5,17 @@
 //! finds a file or directory.
 
 use super::origin::lookup_error;
-use super::{CONCURRENT_LISTINGS, ConnectedSource, DatasetPath, get, show};
+use super::{ConnectedSource, DatasetPath, get, show};
 use crate::context::Cluster;
 use crate::progress::Progress;
 use bytes::Bytes;
 use efc_client::peers::FileRef;
 use efc_client::ring::RingWatch;
-use efc_common::node::{Entry, FileKind, Node};
+use efc_common::node::{FileKind, Node};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use futures::StreamExt;
-use futures::stream::{BoxStream, FuturesUnordered, unfold};
+use futures::stream::{BoxStream, unfold};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry as Slot;
 use std::sync::Arc;
@@ -57,14 +57,6 @@ pub(crate) struct DatasetTree {
 struct CachedListing {
     key: (usize, Vec<Vec<u8>>),
     nodes: HashMap<Bytes, Node>,
-}
-
-/// A directory still to be listed.
-struct Directory {
-    origin: Arc<ConnectedSource>,
-    /// Path in the dataset.
-    parts: Vec<Vec<u8>>,
-    locator: Bytes,
 }
 
 /// Walks `paths` and streams the files to `work`.
@@ -134,15 +126,14 @@ impl DatasetTree {
         let Some((name, parent)) = below.split_last() else {
             return Ok((origin.clone(), origin.backend.root().await?));
         };
-        if !origin.shares_listings() {
-            let dir = self.directory(at, parent).await?;
-            let node = origin.backend.lookup(&dir, name).await.map_err(|e| lookup_error(e, below))?;
-            return Ok((origin, node));
-        }
         if self.last.as_ref().is_none_or(|l| l.key.0 != at || l.key.1 != parent) {
             let dir = self.directory(at, parent).await?;
-            let entries = origin.list(&dir).await.map_err(|e| lookup_error(e, parent))?;
-            let nodes = entries.into_iter().map(|e| (e.name, e.node)).collect();
+            let listing = origin.catalog.list_at_workers(&dir, origin.max_age, 0).await;
+            let Some(listing) = listing.map_err(|e| lookup_error(e, parent))? else {
+                let node = origin.backend.lookup(&dir, name).await.map_err(|e| lookup_error(e, below))?;
+                return Ok((origin, node));
+            };
+            let nodes = listing.entries.into_iter().map(|e| (e.name, e.node)).collect();
             self.last = Some(CachedListing { key: (at, parent.to_vec()), nodes });
         }
         let node = self.last.as_ref().and_then(|l| l.nodes.get(name.as_slice())).cloned();
@@ -164,7 +155,6 @@ impl DatasetTree {
 
     /// Sends all files at or under `path` to `out`. Stops early if the receiver is dropped.
     async fn walk(&mut self, path: &DatasetPath, out: &WalkOutput<'_>) {
-        let mut todo = Vec::new();
         // Mounts under the path are visible even if the path itself does not exist.
         let below: Vec<Arc<ConnectedSource>> = self
             .origins
@@ -173,59 +163,41 @@ impl DatasetTree {
             .cloned()
             .collect();
         match self.resolve(&path.parts).await {
-            Ok((origin, node)) => self.visit(&origin, path.parts.clone(), node, &mut todo, out).await,
+            Ok((origin, node)) => self.visit(&origin, &path.parts, node, out).await,
             Err(e) if e.is(Kind::NotFound) && !below.is_empty() => {}
             Err(e) => out.progress.fail(&self.url(&path.parts), &e),
         }
         for origin in below {
             match origin.backend.root().await {
-                Ok(node) => self.visit(&origin, origin.path.clone(), node, &mut todo, out).await,
+                Ok(node) => self.visit(&origin, &origin.path, node, out).await,
                 Err(e) => out.progress.fail(&self.url(&origin.path), &e),
             }
         }
-        let mut listings = FuturesUnordered::new();
-        while !out.files.is_closed() {
-            while listings.len() < CONCURRENT_LISTINGS
-                && let Some(dir) = todo.pop()
-            {
-                listings.push(async move { (dir.origin.list(&dir.locator).await, dir) });
-            }
-            match listings.next().await {
-                None => return,
-                Some((Err(e), dir)) => out.progress.fail(&self.url(&dir.parts), &e),
-                Some((Ok(entries), dir)) => self.enter(&dir, entries, &mut todo, out).await,
-            }
-        }
     }
 
-    async fn enter(&self, dir: &Directory, entries: Vec<Entry>, todo: &mut Vec<Directory>, out: &WalkOutput<'_>) {
-        for e in entries {
-            let mut parts = dir.parts.clone();
-            parts.push(e.name.to_vec());
-            if self.origins.iter().any(|o| o.path == parts) {
-                continue;
+    /// Sends the files at or under `top`, whose path is `parts`, unless a deeper mount hides them.
+    async fn visit(&self, origin: &Arc<ConnectedSource>, parts: &[Vec<u8>], top: Node, out: &WalkOutput<'_>) {
+        let deeper = self.origins.iter().filter_map(|o| o.path.strip_prefix(parts));
+        let hidden = Vec::from_iter(deeper.map(|below| [b"/".to_vec(), below.join(&b'/')].concat()));
+        let mut names = origin.walker().walk_except(top, |path| hidden.iter().any(|mount| mount == path));
+        let url = self.url(parts);
+        while !out.files.is_closed()
+            && let Some((below, node)) = names.next().await
+        {
+            let path = match String::from_utf8_lossy(&below) {
+                below if below.is_empty() => url.clone(),
+                below => format!("{}{below}", url.trim_end_matches('/')),
+            };
+            match node {
+                Ok(node) if node.attr.kind == FileKind::File => {
+                    let file = FileRef::new(origin.backend.source_id(), node);
+                    out.progress.found(file.size);
+                    // Sending fails if the receiver was dropped, and then the loop stops.
+                    let _ = out.files.send(DatasetFile { path, origin: origin.clone(), file }).await;
+                }
+                Ok(_) => {}
+                Err(e) => out.progress.fail(&path, &e),
             }
-            self.visit(&dir.origin, parts, e.node, todo, out).await;
-        }
-    }
-
-    async fn visit(
-        &self,
-        origin: &Arc<ConnectedSource>,
-        parts: Vec<Vec<u8>>,
-        node: Node,
-        todo: &mut Vec<Directory>,
-        out: &WalkOutput<'_>,
-    ) {
-        match node.attr.kind {
-            FileKind::Directory => todo.push(Directory { origin: origin.clone(), parts, locator: node.locator }),
-            FileKind::File => {
-                let file = FileRef::new(origin.backend.source_id(), node);
-                out.progress.found(file.size);
-                // Sending fails if the receiver was dropped. The loop in `walk` then stops.
-                let _ = out.files.send(DatasetFile { path: self.url(&parts), origin: origin.clone(), file }).await;
-            }
-            _ => {}
         }
     }
 

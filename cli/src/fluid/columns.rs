@@ -9,6 +9,7 @@ use super::count::{amount, files, recount_delay};
 use super::summary::{Summary, summary, worker_stats};
 use crate::context::{Cluster, Context};
 use crate::dataset::connect;
+use efc_catalog::Catalog;
 use efc_client::peers::{FileRef, host_name};
 use efc_common::Result;
 use efc_common::amount::Amount;
@@ -118,8 +119,8 @@ impl ColumnUpdater {
                 // the total at the size of the file.
                 Ok((amount, found.bytes.min(file.size)))
             };
-            let mut replies =
-                std::pin::pin!(files(&backend).await?.map_ok(stat).try_buffer_unordered(CONCURRENT_FILES));
+            let (catalog, root) = (Catalog::at_origin(backend.clone()), backend.root().await?);
+            let mut replies = std::pin::pin!(files(&catalog, root).map_ok(stat).try_buffer_unordered(CONCURRENT_FILES));
             while let Some((file, here)) = replies.try_next().await? {
                 total += file;
                 cached += here;

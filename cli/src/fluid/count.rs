@@ -5,12 +5,12 @@
 //! `efc fluid report-summary` reads. For a ThinRuntime, [`super::columns`] uses the same walk.
 
 use efc_backend::DynBackend;
+use efc_catalog::{Catalog, Walker};
 use efc_common::amount::Amount;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::run_dir;
 use efc_fuse::fluid::{Config, FluidMount};
-use futures::stream::{self, FuturesUnordered};
 use futures::{Stream, StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -102,7 +102,8 @@ async fn keep_counting(path: &Path) {
 }
 
 async fn count(backend: &DynBackend) -> Result<Amount> {
-    files(backend).await?.try_fold(Amount::ZERO, async |sum, file| Ok(sum + amount(&file))).await
+    let catalog = Catalog::at_origin(backend.clone());
+    files(&catalog, backend.root().await?).try_fold(Amount::ZERO, async |sum, file| Ok(sum + amount(&file))).await
 }
 
 /// Returns what one file adds to a count.
@@ -110,42 +111,15 @@ pub(super) fn amount(file: &Node) -> Amount {
     Amount { files: 1, bytes: file.attr.size as i64 }
 }
 
-/// Streams all files of a source in arbitrary order.
-///
-/// # Errors
-/// Fails if the root cannot be read. Later errors appear in the stream.
-pub(super) async fn files(backend: &DynBackend) -> Result<impl Stream<Item = Result<Node>>> {
-    // The directories left to list, each with the cursor of its next page.
-    let todo = vec![(backend.root().await?.locator, None)];
-    let pages = stream::try_unfold((todo, FuturesUnordered::new()), move |(mut todo, mut listings)| async move {
-        loop {
-            while listings.len() < CONCURRENT_LISTINGS
-                && let Some((dir, from)) = todo.pop()
-            {
-                listings.push(async move { (backend.list(&dir, from).await, dir) });
-            }
-            let page = match listings.next().await {
-                None => return Ok::<_, Error>(None),
-                // The directory was removed during the walk.
-                Some((Err(e), _)) if e.is(Kind::NotFound) => continue,
-                Some((page, dir)) => {
-                    let page = page?;
-                    todo.extend(page.next.map(|next| (dir, Some(next))));
-                    page.entries
-                }
-            };
-            let mut files = Vec::new();
-            for node in page.into_iter().map(|entry| entry.node) {
-                match node.attr.kind {
-                    FileKind::Directory => todo.push((node.locator, None)),
-                    FileKind::File => files.push(node),
-                    _ => {}
-                }
-            }
-            return Ok(Some((stream::iter(files).map(Ok::<_, Error>), (todo, listings))));
-        }
-    });
-    Ok(pages.try_flatten())
+/// Streams all files below `root` in arbitrary order.
+pub(super) fn files(catalog: &Catalog, root: Node) -> impl Stream<Item = Result<Node>> {
+    let walker = Walker { catalog, max_age: Duration::ZERO, concurrency: CONCURRENT_LISTINGS };
+    walker.walk(root).filter_map(async |(_, found)| match found {
+        Ok(node) => (node.attr.kind == FileKind::File).then_some(Ok(node)),
+        // The directory was removed during the walk.
+        Err(e) if e.is(Kind::NotFound) => None,
+        Err(e) => Some(Err(e)),
+    })
 }
 
 #[cfg(test)]

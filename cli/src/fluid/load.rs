@@ -7,16 +7,15 @@ use crate::cmd::WarmupTracker;
 use crate::mounts::WarmupUpdate;
 use crate::progress::Progress;
 use bytes::Bytes;
+use efc_catalog::Catalog;
+use efc_catalog::warm::{Walk, WarmTarget};
 use efc_client::peers::{Peers, PeersOptions};
-use efc_client::warm::{Walk, WarmTarget};
 use efc_common::node::{Attr, Node, Time};
 use efc_common::task::TaskGroup;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::fluid::{Config, FluidMount};
-use efc_vfs::read::source::DataSource;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// The environment variable with the colon-separated dataset paths to load.
@@ -44,7 +43,7 @@ pub(super) async fn load(config: &Config) -> Result<()> {
             let backend = efc_backend::connect(&spec, keys.as_ref()).await?;
             let root = if spec.kind.is_object_store() { directory(spec.path.clone()) } else { backend.root().await? };
             let peers = Peers::new(ring.clone(), spec, keys, cluster.me.clone(), PeersOptions::default());
-            let names = Arc::new(DataSource::new(backend, peers.clone(), true));
+            let names = Catalog::shared(backend, &peers, true);
             trees.push(WarmTarget { names, peers, root, at: mount.dataset_path(), path: below });
         }
         if trees.len() == before {

@@ -16,10 +16,10 @@ use crate::options::{self, PodLabels};
 use crate::spec::MountSpec;
 use crate::supervisor::channel::Event;
 use async_trait::async_trait;
+use efc_catalog::warm::run_job;
 use efc_client::agent::{Agent, Subject};
 use efc_client::master::MasterClient;
 use efc_client::peers::host_name;
-use efc_client::warm::WarmTarget;
 use efc_common::events::{self, EventKind};
 use efc_common::source::{RATES, dataset_of};
 use efc_common::task::TaskGroup;
@@ -219,12 +219,14 @@ impl Subject for ControlHandler {
         })
     }
 
-    async fn trees(&self, job: &Job, _: &TaskGroup) -> Result<Vec<WarmTarget>> {
-        if dataset_of(&self.source).is_some() {
-            return Ok(self.trees_at(&job.path));
-        }
-        // The job names one source by its URL, and its path is relative to that source.
-        let source = self.sources_at("").into_iter().find(|(_, source, _)| source.cluster.who.dataset == job.dataset);
-        Ok(source.map(|(at, ..)| self.trees_at(&format!("{at}{}", job.path))).unwrap_or_default())
+    async fn run(&self, job: Job, master: &MasterClient) {
+        let trees = if dataset_of(&self.source).is_some() {
+            self.trees_at(&job.path)
+        } else {
+            // The job names one source by its URL, and its path is relative to that source.
+            let source = self.sources_at("").into_iter().find(|(_, s, _)| s.cluster.who.dataset == job.dataset);
+            source.map(|(at, ..)| self.trees_at(&format!("{at}{}", job.path))).unwrap_or_default()
+        };
+        run_job(master, &job, async { Ok(trees) }).await;
     }
 }

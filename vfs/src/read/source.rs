@@ -8,25 +8,24 @@ use super::capacity::Capacity;
 use crate::inodes::listing::Listing;
 use crate::inodes::{Freshness, Inode, Seen};
 use bytes::Bytes;
-use efc_backend::{DynBackend, FsStats, ListPage};
+use efc_backend::{DynBackend, FsStats};
+use efc_catalog::Catalog;
 use efc_client::peers::{FileRef, Peers};
-use efc_client::warm::DirReader;
 use efc_common::id::SourceId;
 use efc_common::metrics::counter;
-use efc_common::node::{Entry, Node};
+use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tracing::{info, warn};
 
-/// The maximum number of entries in a directory that is listed directly at the origin.
-const ENTRIES_MAX: usize = 2_000_000;
 /// How many hidden names are logged per listing. The rest are only counted.
 const HIDDEN_LOGGED_MAX: usize = 10;
 
 /// Provides the metadata and file data of one source.
 pub struct DataSource {
     pub(super) backend: DynBackend,
+    catalog: Catalog,
     peers: Peers,
     workers_only: bool,
     /// Telemetry about recent reads.
@@ -42,12 +41,18 @@ impl DataSource {
     pub fn new(backend: DynBackend, peers: Peers, workers_only: bool) -> Self {
         DataSource {
             capacity: Capacity::of(backend.clone()),
+            catalog: Catalog::shared(backend.clone(), &peers, workers_only),
             backend,
             peers,
             workers_only,
             activity: Activity::default(),
             degraded: AtomicBool::new(false),
         }
+    }
+
+    /// Returns the source's names, without any cache of this process.
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
     }
 
     /// Returns the client for the workers.
@@ -120,50 +125,22 @@ impl DataSource {
         known: Option<&Listing>,
     ) -> Result<Listing> {
         let seen = freshness.seen();
-        if self.shared_listing() {
-            match self.peers.list(dir, max_age, known.map_or(0, |k| k.version)).await {
-                Ok(reply) => {
-                    // Backdate the listing by its age. The reported age includes the time that the
-                    // worker spent on this request, so it can exceed `max_age`. Capping it is safe,
-                    // because the listing was at most `max_age` old when the request arrived.
-                    let asked = seen.requested_at.checked_sub(reply.age.min(max_age)).unwrap_or(seen.requested_at);
-                    let seen = Seen { requested_at: asked, fresh_until: asked + freshness.ttl, ..seen };
-                    report_hidden(&reply.hidden);
-                    return Ok(match known {
-                        Some(known) if reply.unchanged => known.renewed(seen),
-                        _ => Listing::new(reply.entries, reply.version, seen),
-                    });
-                }
-                Err(e)
-                    if self.workers_only
-                        || matches!(e.kind(), Kind::NotFound | Kind::NotADirectory | Kind::Exhausted) =>
-                {
-                    return Err(e);
-                }
-                Err(e) => info!(error = %e, "bypassing the workers to list at the origin"),
-            }
+        if let Some(reply) = self.catalog.list_at_workers(dir, max_age, known.map_or(0, |k| k.version)).await? {
+            // Backdate the listing by its age. The reported age includes the time that the worker
+            // spent on this request, so it can exceed `max_age`. Capping it is safe, because the
+            // listing was at most `max_age` old when the request arrived.
+            let asked = seen.requested_at.checked_sub(reply.age.min(max_age)).unwrap_or(seen.requested_at);
+            let seen = Seen { requested_at: asked, fresh_until: asked + freshness.ttl, ..seen };
+            report_hidden(&reply.hidden);
+            return Ok(match known {
+                Some(known) if reply.unchanged => known.renewed(seen),
+                _ => Listing::new(reply.entries, reply.version, seen),
+            });
         }
         let seen = freshness.seen();
-        Ok(Listing::new(self.list_origin(dir).await?, 0, seen))
-    }
-
-    async fn list_origin(&self, dir: &Bytes) -> Result<Vec<Entry>> {
-        let mut entries = Vec::new();
-        let mut from = None;
-        loop {
-            let ListPage { entries: page, next, hidden } = self.backend.list(dir, from).await?;
-            entries.extend(page);
-            report_hidden(&hidden);
-            if entries.len() > ENTRIES_MAX {
-                return Err(
-                    Error::new(Kind::Exhausted, "directory has too many entries to list").with("max", ENTRIES_MAX)
-                );
-            }
-            match next {
-                Some(n) => from = Some(n),
-                None => return Ok(entries),
-            }
-        }
+        let all = self.catalog.list_at_origin(dir).await?;
+        report_hidden(&all.hidden);
+        Ok(Listing::new(all.entries, 0, seen))
     }
 
     /// Looks up one name at the origin.
@@ -226,21 +203,5 @@ fn report_hidden(hidden: &[(Bytes, impl AsRef<str>)]) {
         if i < HIDDEN_LOGGED_MAX {
             warn!(name = %name.escape_ascii(), reason = reason.as_ref(), "a name of the origin cannot be shown");
         }
-    }
-}
-
-/// A warm-up never uses cached listings, because its files may have just been written.
-#[async_trait::async_trait]
-impl DirReader for DataSource {
-    async fn entries(&self, dir: &Bytes) -> Result<Vec<Entry>> {
-        Ok(self.list(dir, Freshness::NONE, Duration::ZERO, None).await?.entries().collect())
-    }
-
-    async fn child(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
-        if !self.shared_listing() {
-            return self.lookup(dir, name).await;
-        }
-        let found = self.list(dir, Freshness::NONE, Duration::ZERO, None).await?.find(name);
-        found.map(|e| e.node).ok_or_else(|| Error::new(Kind::NotFound, "no such file or directory"))
     }
 }

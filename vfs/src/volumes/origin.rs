@@ -10,6 +10,7 @@ use efc_backend::DynBackend;
 use efc_backend::connect::connect_counted;
 use efc_backend::objects::{Condition, DynObjects, Metadata, marker_of};
 use efc_backend::tree::{DynTree, NewKind, NewNode, RenameMode};
+use efc_catalog::{Catalog, Walker};
 use efc_common::amount::Amount;
 use efc_common::node::{FileKind, Node};
 use efc_common::source::{SourceSpec, StaticKeys};
@@ -17,6 +18,7 @@ use efc_common::{Error, Kind, Result};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::HashSet;
+use std::time::Duration;
 
 /// The number of entries that are removed concurrently in each directory.
 const CONCURRENT_REMOVALS: usize = 32;
@@ -157,7 +159,7 @@ impl VolumeOrigin {
             },
         };
         match &self.writer {
-            OriginWriter::Tree(_) => self.count_below(dir.locator).await,
+            OriginWriter::Tree(_) => self.count_below(dir).await,
             OriginWriter::Objects(objects) => {
                 // Start at -1 to exclude the marker object that represents the directory itself.
                 let mut sum = Amount { bytes: 0, files: -1 };
@@ -176,29 +178,16 @@ impl VolumeOrigin {
         }
     }
 
-    async fn count_below(&self, top: Bytes) -> Result<Amount> {
-        let (mut sum, mut dirs, mut linked) = (Amount::ZERO, vec![top], HashSet::new());
-        while let Some(dir) = dirs.pop() {
-            let mut from = None;
-            loop {
-                let page = self.backend.list(&dir, from).await?;
-                for entry in page.entries {
-                    let attr = &entry.node.attr;
-                    let is_directory = attr.kind == FileKind::Directory;
-                    // A file counts once, however many names it has.
-                    if attr.nlink > 1 && !is_directory && !linked.insert(attr.fileid) {
-                        continue;
-                    }
-                    let bytes = if attr.kind == FileKind::File { attr.size as i64 } else { 0 };
-                    sum += Amount { bytes, files: 1 };
-                    if is_directory {
-                        dirs.push(entry.node.locator);
-                    }
-                }
-                from = page.next;
-                if from.is_none() {
-                    break;
-                }
+    async fn count_below(&self, top: Node) -> Result<Amount> {
+        let (mut sum, mut linked) = (Amount::ZERO, HashSet::new());
+        let catalog = Catalog::at_origin(self.backend.clone());
+        // The first name is that of the directory itself.
+        let mut names = Walker { catalog: &catalog, max_age: Duration::ZERO, concurrency: 1 }.walk(top).skip(1);
+        while let Some((_, node)) = names.next().await {
+            let attr = node?.attr;
+            // A file counts once, however many names it has.
+            if attr.nlink <= 1 || attr.kind == FileKind::Directory || linked.insert(attr.fileid) {
+                sum += Amount { bytes: if attr.kind == FileKind::File { attr.size as i64 } else { 0 }, files: 1 };
             }
         }
         Ok(sum)

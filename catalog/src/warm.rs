@@ -6,12 +6,11 @@
 //! progress to the dashboard, and [`Loaded`] checks that a warm-up's data is still cached when it
 //! ends.
 
-use crate::master::MasterClient;
-use crate::peers::{FileRef, Peers};
-use async_trait::async_trait;
-use bytes::Bytes;
+use crate::{Catalog, Walker};
+use efc_client::master::MasterClient;
+use efc_client::peers::{FileRef, Peers};
 use efc_common::block::split_blocks;
-use efc_common::node::{Entry, FileKind, Node};
+use efc_common::node::{FileKind, Node};
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::manage::Action;
@@ -21,7 +20,6 @@ use futures::future::{BoxFuture, join};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -39,20 +37,10 @@ const CHECKS: usize = 64;
 /// How often a job's progress is sent to the masters.
 const UPDATE_EVERY: Duration = Duration::from_secs(1);
 
-/// Reads the directories of a source for a walk.
-#[async_trait]
-pub trait DirReader: Send + Sync {
-    /// Returns the current entries of the directory with locator `dir`.
-    async fn entries(&self, dir: &Bytes) -> Result<Vec<Entry>>;
-
-    /// Looks up `name` in the directory with locator `dir`.
-    async fn child(&self, dir: &Bytes, name: &[u8]) -> Result<Node>;
-}
-
 /// A file or directory tree to walk, within one source.
 pub struct WarmTarget {
     /// Reads the source's directories.
-    pub names: Arc<dyn DirReader>,
+    pub names: Catalog,
     /// The workers that cache the source.
     pub peers: Peers,
     /// The root of the source.
@@ -75,7 +63,7 @@ impl WarmTarget {
             if name == ".." {
                 return Err(Error::new(Kind::Invalid, "write the path without `..`"));
             }
-            node = self.names.child(&node.locator, name.as_bytes()).await?;
+            node = self.names.lookup(&node.locator, name.as_bytes()).await?;
         }
         Ok(node)
     }
@@ -170,18 +158,12 @@ pub struct Walk {
 }
 
 impl Walk {
-    /// Creates a walk with the settings of `job`.
-    pub fn for_job(job: &Job) -> Walk {
-        Walk { measure: job.measure, files_max: Some(job.files_max).filter(|n| *n > 0), ..Walk::default() }
-    }
-
     /// Returns a snapshot of the progress.
     pub fn progress(&self) -> JobProgress {
         self.progress.lock().clone()
     }
 
-    /// Records a failure for `path`.
-    pub fn fail(&self, path: &str, e: &Error) {
+    fn fail(&self, path: &str, e: &Error) {
         let mut progress = self.progress.lock();
         progress.failed += 1;
         if progress.errors.len() < ERRORS_LISTED {
@@ -189,8 +171,7 @@ impl Walk {
         }
     }
 
-    /// Walks the trees. A failed path is recorded and does not stop the walk.
-    pub fn run<'a>(&'a self, trees: &'a [WarmTarget]) -> BoxFuture<'a, ()> {
+    fn run<'a>(&'a self, trees: &'a [WarmTarget]) -> BoxFuture<'a, ()> {
         let (queue, mut queued) = mpsc::channel(QUEUE_FILES);
         let list = async move {
             for tree in trees {
@@ -221,7 +202,8 @@ impl Walk {
         join(list, fill).then(|_| check).boxed()
     }
 
-    /// Like [`Walk::run`], but also calls `show` with the progress five times per second.
+    /// Walks the trees, and calls `show` with the progress five times per second. A failed path is
+    /// recorded and does not stop the walk.
     pub async fn run_showing(&self, trees: &[WarmTarget], mut show: impl FnMut(JobProgress)) {
         let mut work = self.run(trees);
         while tokio::time::timeout(Duration::from_millis(200), &mut work).await.is_err() {
@@ -235,26 +217,25 @@ impl Walk {
 
     async fn list(&self, tree: &WarmTarget, queue: &mpsc::Sender<Queued>) {
         let top = format!("{}{}", tree.at, tree.path.trim_end_matches('/'));
-        let mut todo = match tree.resolve().await {
-            Ok(node) => vec![(top, node)],
+        // The files may have just been written, so no cached listing will do.
+        let walker = Walker { catalog: &tree.names, max_age: Duration::ZERO, concurrency: 1 };
+        let mut names = match tree.resolve().await {
+            Ok(node) => walker.walk(node),
             Err(e) => return self.fail(&top, &e),
         };
-        while let Some((path, node)) = todo.pop().filter(|_| !self.has_enough()) {
-            match node.attr.kind {
-                FileKind::Directory => match tree.names.entries(&node.locator).await {
-                    Ok(entries) => {
-                        let below = |e: Entry| (format!("{path}/{}", String::from_utf8_lossy(&e.name)), e.node);
-                        todo.extend(entries.into_iter().rev().map(below));
-                    }
-                    Err(e) => self.fail(&path, &e),
-                },
-                FileKind::File => {
+        while !self.has_enough()
+            && let Some((below, node)) = names.next().await
+        {
+            let path = format!("{top}{}", String::from_utf8_lossy(&below));
+            match node {
+                Ok(node) if node.attr.kind == FileKind::File => {
                     self.found(node.attr.size);
-                    // The receiver lives until this sender is dropped.
                     let file = FileRef::new(tree.peers.source(), node);
+                    // The receiver lives until this sender is dropped.
                     let _ = queue.send(Queued { path, peers: tree.peers.clone(), file }).await;
                 }
-                _ => {}
+                Ok(_) => {}
+                Err(e) => self.fail(&path, &e),
             }
         }
     }
@@ -283,6 +264,21 @@ impl Walk {
         });
         fill.await
     }
+}
+
+/// Runs a job from the dashboard over `trees`, and reports its progress to the masters.
+pub async fn run_job(master: &MasterClient, job: &Job, trees: impl Future<Output = Result<Vec<WarmTarget>>>) {
+    let walk = Walk { measure: job.measure, files_max: Some(job.files_max).filter(|n| *n > 0), ..Walk::default() };
+    let work = async {
+        match trees.await {
+            Ok(trees) if trees.is_empty() => {
+                walk.fail(&job.path, &Error::new(Kind::NotFound, "the dataset has no such path"))
+            }
+            Ok(trees) => walk.run(&trees).await,
+            Err(e) => walk.fail(&job.dataset, &e),
+        }
+    };
+    track(master, job.clone(), || walk.progress(), work).await;
 }
 
 /// Runs `work` while reporting its `progress` to the masters. Returns `None` if an operator cancels
