@@ -54,6 +54,17 @@ pub struct Connected {
     pub counters: Arc<Counters>,
 }
 
+impl Connected {
+    /// Returns the keys that workers need to read from the origin, if it takes any.
+    ///
+    /// # Errors
+    /// Fails if the keys cannot be loaded.
+    pub async fn keys_to_send(&self) -> Result<Option<StaticKeys>> {
+        let Some(signer) = &self.signer else { return Ok(None) };
+        signer.keys_to_send().await
+    }
+}
+
 /// Creates the backend for `spec`.
 ///
 /// This sends no requests, so an unreachable origin shows up only on the first call. For a mount,

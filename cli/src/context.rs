@@ -1,19 +1,13 @@
 //! The options and connections shared by all commands that talk to a cluster.
 
 use crate::output;
+use efc_client::cluster::Cluster;
 use efc_client::master::MasterClient;
-use efc_client::ring::{RingWatch, ring_of};
-use efc_client::wire::Identity;
 use efc_common::cli::Output;
-use efc_common::id::RingEpoch;
-use efc_common::ring::Ring;
-use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_trust::{Trust, TrustArgs};
 use serde::Serialize;
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
 
 /// The options shared by all commands that talk to a cluster.
 #[derive(Debug, clap::Args)]
@@ -28,22 +22,7 @@ pub(crate) struct Context {
     output: Output,
 }
 
-/// Everything that a command needs to talk to both masters and workers.
-pub(crate) struct Cluster {
-    /// The client for the masters.
-    pub(crate) master: MasterClient,
-    /// A snapshot of the ring, which assigns blocks to workers.
-    pub(crate) ring: Ring,
-    /// The identity that this process presents to workers.
-    pub(crate) me: Identity,
-}
-
 impl Context {
-    /// Creates a context for `masters`, with JSON output and TLS settings from the environment.
-    pub(crate) fn for_masters(masters: Vec<String>) -> Context {
-        Context { masters, trust: TrustArgs::from_env(), output: Output::Json }
-    }
-
     /// Returns the individual master addresses. Also splits at `;`, which mount options use because
     /// a comma would end the option.
     fn addresses(&self) -> Vec<String> {
@@ -93,20 +72,7 @@ impl Context {
     /// # Errors
     /// Fails if no master responds.
     pub(crate) async fn cluster(&self) -> Result<Cluster> {
-        let master = self.master()?;
-        let reply = master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
-        let ring = ring_of(&reply);
-        let peer = format!("efc:{}", std::process::id());
-        let trust = master.trust().clone();
-        let me = Identity { cluster: reply.cluster, peer, epoch: reply.epoch, trust };
-        Ok(Cluster { master, ring, me })
-    }
-}
-
-impl Cluster {
-    /// Watches the ring for changes until `tasks` is stopped.
-    pub(crate) fn watch(&self, tasks: &TaskGroup) -> Arc<RingWatch> {
-        RingWatch::start(self.master.clone(), tasks, Some((self.ring.clone(), self.me.cluster.clone())))
+        Cluster::connect(self.master()?).await
     }
 }
 
@@ -118,7 +84,7 @@ mod tests {
     fn masters_are_split_at_commas_semicolons_and_spaces() {
         let addresses = |masters: &[&str]| {
             let masters = masters.iter().map(ToString::to_string).collect();
-            Context::for_masters(masters).addresses()
+            Context { masters, trust: TrustArgs::from_env(), output: Output::Json }.addresses()
         };
         assert_eq!(addresses(&["a:1,b:2", "c:3"]), ["a:1", "b:2", "c:3"]);
         assert_eq!(addresses(&["a:1;b:2 c:3;"]), ["a:1", "b:2", "c:3"]);

@@ -14,7 +14,7 @@
 mod origin;
 mod walk;
 
-pub(crate) use origin::{ConnectedSource, connect, get, source_of};
+pub(crate) use origin::{ConnectedSource, get, source_of};
 pub(crate) use walk::{DatasetFile, DatasetTree, each_file};
 
 use efc_common::{Error, Kind, Result};

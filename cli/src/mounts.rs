@@ -8,7 +8,6 @@ use efc_common::error::Context as _;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::{self, Request};
 use efc_fuse::kernel::is_efc;
-use efc_proto::telemetry::JobProgress;
 use serde::Deserialize;
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -130,15 +129,6 @@ pub(crate) struct WarmupUpdate {
     pub(crate) errors: Vec<serde_json::Value>,
     /// Whether this is the final update.
     pub(crate) done: bool,
-}
-
-impl From<JobProgress> for WarmupUpdate {
-    fn from(
-        JobProgress { files, files_total, bytes, bytes_total, origin_bytes, failed, errors, .. }: JobProgress,
-    ) -> WarmupUpdate {
-        let errors = errors.into_iter().map(Into::into).collect();
-        WarmupUpdate { files, files_total, bytes, bytes_total, origin_bytes, failed, errors, done: false }
-    }
 }
 
 /// Requests a warm-up of `paths` from the process that serves `mountpoint`, and passes each

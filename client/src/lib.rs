@@ -8,6 +8,7 @@
 
 pub mod agent;
 pub mod channel;
+pub mod cluster;
 pub mod lease;
 pub mod master;
 pub mod peers;

@@ -3,31 +3,23 @@
 //! Files are specified as `dataset://` paths, and directories are processed recursively. Workers
 //! store files as 256 KiB *segments* in memory and disk *tiers*.
 
-use crate::context::{Cluster, Context};
+use crate::context::Context;
 use crate::dataset::{DatasetFile, DatasetPath, each_file};
 use crate::output::{percent, warn};
 use crate::progress::{Failure, Progress};
 use crate::table::TextTable;
 use clap::{Args, Subcommand};
-use efc_client::wire::{Connection, Endpoint, Identity};
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
-use efc_proto::control::{WorkerInfo, WorkerState};
+use efc_proto::control::WorkerInfo;
 use efc_proto::data::{self, manage::Action};
 use efc_proto::frame::Message;
-use efc_proto::status::from_fail;
 use futures::StreamExt;
-use futures::future::join_all;
 use futures::stream::BoxStream;
 use serde::Serialize;
 use std::ffi::OsString;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
 
-/// The time limit for connecting to a worker.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time limit for a request to a worker. It must cover `evict --all`, the slowest request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of files to process concurrently. Each file takes one request to every worker.
 const CONCURRENT_FILES: usize = 32;
 
@@ -160,27 +152,10 @@ pub(crate) async fn run(context: &Context, command: CacheCommand) -> Result<()> 
     }
 }
 
-/// Returns the counters of every running worker, including those outside the ring.
-///
-/// # Errors
-/// Fails if no master responds.
-pub(crate) async fn worker_stats(context: &Context) -> Result<Vec<Result<data::CacheStats>>> {
-    Ok(request_from_all(context, &data::CacheStat {}.into()).await?.into_iter().map(|(_, reply)| reply).collect())
-}
-
-async fn request_from_all(context: &Context, request: &Message) -> Result<Vec<(WorkerInfo, Result<data::CacheStats>)>> {
-    let Cluster { master, me, .. } = context.cluster().await?;
-    let mut known = master.list_workers().await?.workers;
-    known.retain(|w| matches!(w.state(), WorkerState::WorkerLive | WorkerState::WorkerDraining));
-    known.sort_by(|a, b| a.id.cmp(&b.id));
-    let replies = join_all(known.iter().map(|w| request_from(w, &me, request))).await;
-    Ok(known.into_iter().zip(replies).collect())
-}
-
 /// Sends `request` to every running worker, and prints the counters in the replies.
 async fn run_on_workers(context: &Context, request: Message) -> Result<()> {
     let all: Vec<WorkerCache> =
-        request_from_all(context, &request).await?.into_iter().map(|(w, a)| worker(&w, a)).collect();
+        context.cluster().await?.ask_workers(&request).await?.into_iter().map(|(w, a)| worker(&w, a)).collect();
     let sum = |of: fn(&Tier) -> u64| all.iter().flat_map(|w| &w.tiers).map(of).sum();
     let report = CacheReport {
         capacity_bytes: sum(|t| t.capacity_bytes),
@@ -200,16 +175,6 @@ async fn run_on_workers(context: &Context, request: Message) -> Result<()> {
         )),
         (n, all, false) if n == all => Err(Error::new(Kind::Unavailable, "no worker responds")),
         _ => Ok(()),
-    }
-}
-
-async fn request_from(w: &WorkerInfo, me: &Identity, request: &Message) -> Result<data::CacheStats> {
-    let conn = Connection::open(&Endpoint::Tcp(w.addr.clone()), me, CONNECT_TIMEOUT).await?;
-    let mut replies = conn.request(request.clone(), REQUEST_TIMEOUT, 0).await?;
-    match replies.next().await?.message {
-        Message::CacheStats(s) => Ok(s),
-        Message::Fail(f) => Err(from_fail(&f)),
-        m => Err(Error::new(Kind::Corrupt, "the worker sent an unexpected reply").with("message", m.name())),
     }
 }
 

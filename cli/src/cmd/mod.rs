@@ -22,9 +22,6 @@ use clap::Subcommand;
 use efc_common::cli::LogArgs;
 use efc_common::{Result, log};
 
-pub(crate) use cache::worker_stats;
-pub(crate) use warmup::WarmupTracker;
-
 /// Commands for administrators of a cluster.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AdminCommand {

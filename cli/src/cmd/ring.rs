@@ -3,11 +3,12 @@
 //! The ring assigns each 4 MiB block of a file, and each directory listing of an object store, to
 //! the workers that *own* it. The ring's epoch increases with every change.
 
-use crate::context::{Cluster, Context};
+use crate::context::Context;
 use crate::dataset::{DatasetPath, DatasetTree};
 use crate::output::{fields, percent};
 use crate::table::TextTable;
 use clap::{Args, Subcommand};
+use efc_client::cluster::Cluster;
 use efc_client::placement;
 use efc_client::ring::RingWatch;
 use efc_common::block::{BLOCK_BYTES, split_blocks};

@@ -227,7 +227,7 @@ async fn warm_mounted(mountpoint: &Path, paths: &[String], progress: &Progress) 
 
 /// Applies the cumulative updates of one warm-up to a [`Progress`], which may cover several
 /// warm-ups.
-pub(crate) struct WarmupTracker<'a> {
+struct WarmupTracker<'a> {
     mountpoint: &'a Path,
     progress: &'a Progress,
     before: WarmupUpdate,
@@ -235,12 +235,12 @@ pub(crate) struct WarmupTracker<'a> {
 
 impl WarmupTracker<'_> {
     /// Creates a tracker that reports failed paths under `mountpoint`.
-    pub(crate) fn new<'a>(mountpoint: &'a Path, progress: &'a Progress) -> WarmupTracker<'a> {
+    fn new<'a>(mountpoint: &'a Path, progress: &'a Progress) -> WarmupTracker<'a> {
         WarmupTracker { mountpoint, progress, before: WarmupUpdate::default() }
     }
 
     /// Adds the progress made since the previous update.
-    pub(crate) fn add(&mut self, update: WarmupUpdate) {
+    fn add(&mut self, update: WarmupUpdate) {
         let (progress, before) = (self.progress, &self.before);
         let add = |to: &AtomicU64, now: u64, then: u64| to.fetch_add(now.saturating_sub(then), Ordering::Relaxed);
         // These two fall at the end of a warm-up whose data was evicted again.

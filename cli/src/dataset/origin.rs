@@ -5,17 +5,17 @@
 //! backend finds a file.
 
 use super::{CONCURRENT_LISTINGS, show};
-use crate::context::Cluster;
 use efc_backend::DynBackend;
 use efc_backend::connect::connect_counted;
 use efc_catalog::{Catalog, Walker};
+use efc_client::cluster::Cluster;
 use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_client::ring::RingWatch;
 use efc_common::id::SourceId;
 use efc_common::node::Node;
-use efc_common::policy::{CachePolicy, Consistency};
-use efc_common::source::{SourceSpec, StaticKeys};
+use efc_common::policy::Consistency;
+use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::{Dataset, Mount};
 use efc_proto::convert::cache_policy;
@@ -62,26 +62,6 @@ pub(crate) fn source_of(dataset: &str, mount: &Mount) -> Result<SourceSpec> {
     SourceSpec::from_record(&mount.source_json).map_err(|e| e.with("dataset", dataset).with("mount", &mount.path))
 }
 
-/// Connects to a source's origin and to the workers that cache it.
-///
-/// # Errors
-/// Fails if the backend rejects the options or credentials.
-pub(crate) async fn connect(
-    cluster: &Cluster,
-    ring: &Arc<RingWatch>,
-    spec: SourceSpec,
-    keys: Option<&StaticKeys>,
-    cache: CachePolicy,
-) -> Result<(DynBackend, Peers)> {
-    let connected = connect_counted(&spec, keys).await?;
-    let keys = match &connected.signer {
-        Some(signer) => signer.keys_to_send().await?,
-        None => None,
-    };
-    let options = PeersOptions { cache, ..Default::default() };
-    Ok((connected.backend, Peers::new(ring.clone(), spec, keys, cluster.me.clone(), options)))
-}
-
 impl ConnectedSource {
     /// Connects to the origin of `mount`.
     ///
@@ -97,7 +77,10 @@ impl ConnectedSource {
         let consistency: Consistency = dataset.consistency.parse()?;
         let cache = cache_policy(dataset);
         let id = spec.id();
-        let (backend, peers) = connect(cluster, ring, spec, None, cache).await?;
+        let connected = connect_counted(&spec, None).await?;
+        let (keys, backend) = (connected.keys_to_send().await?, connected.backend);
+        let peers =
+            Peers::new(ring.clone(), spec, keys, cluster.me.clone(), PeersOptions { cache, ..Default::default() });
         Ok(Arc::new(ConnectedSource {
             path: mount.path.split('/').filter(|p| !p.is_empty()).map(|p| p.as_bytes().to_vec()).collect(),
             id,

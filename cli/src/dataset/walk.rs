@@ -6,9 +6,9 @@
 
 use super::origin::lookup_error;
 use super::{ConnectedSource, DatasetPath, get, show};
-use crate::context::Cluster;
 use crate::progress::Progress;
 use bytes::Bytes;
+use efc_client::cluster::Cluster;
 use efc_client::peers::FileRef;
 use efc_client::ring::RingWatch;
 use efc_common::node::{FileKind, Node};

@@ -7,13 +7,12 @@
 
 use super::count::{amount, files, recount_delay};
 use super::summary::{Summary, summary, worker_stats};
-use crate::context::{Cluster, Context};
-use crate::dataset::connect;
+use efc_backend::connect::connect_counted;
 use efc_catalog::Catalog;
-use efc_client::peers::{FileRef, host_name};
+use efc_client::cluster::Cluster;
+use efc_client::peers::{FileRef, Peers, PeersOptions, host_name};
 use efc_common::Result;
 use efc_common::amount::Amount;
-use efc_common::policy::CachePolicy;
 use efc_common::task::TaskGroup;
 use efc_fuse::fluid::Config;
 use efc_k8s::api::Api;
@@ -39,8 +38,8 @@ pub(super) struct ColumnUpdater {
     pub(super) namespace: String,
     /// The name of both the runtime and its dataset.
     pub(super) name: String,
-    /// The cluster that the runtime's clients join.
-    pub(super) cluster: Context,
+    /// The masters of the cluster that the runtime's clients join.
+    pub(super) masters: Vec<String>,
 }
 
 impl ColumnUpdater {
@@ -76,7 +75,7 @@ impl ColumnUpdater {
     }
 
     async fn write(&self, api: &Api) -> Result<()> {
-        let cluster = self.cluster.cluster().await?;
+        let cluster = super::cluster(self.masters.clone()).await?;
         if !self.is_first(&cluster.master.list_sessions().await?, &host_name()) {
             return Ok(());
         }
@@ -111,7 +110,9 @@ impl ColumnUpdater {
         let (mut total, mut cached) = (Amount::ZERO, 0);
         for mount in Config::read(&self.config)?.sources() {
             let (spec, keys) = mount.source()?;
-            let (backend, peers) = connect(cluster, &ring, spec, keys.as_ref(), CachePolicy::default()).await?;
+            let connected = connect_counted(&spec, keys.as_ref()).await?;
+            let (keys, backend) = (connected.keys_to_send().await?, connected.backend);
+            let peers = Peers::new(ring.clone(), spec, keys, cluster.me.clone(), PeersOptions::default());
             let stat = async |node| {
                 let (amount, file) = (amount(&node), FileRef::new(backend.source_id(), node));
                 let found = peers.manage(&file, Action::Stat).await?;
@@ -126,7 +127,7 @@ impl ColumnUpdater {
                 cached += here;
             }
         }
-        Ok(summary(&worker_stats(&self.cluster).await?, cached, Some(total)))
+        Ok(summary(&worker_stats(cluster).await?, cached, Some(total)))
     }
 }
 
@@ -140,7 +141,7 @@ mod tests {
             config: PathBuf::new(),
             namespace: "ns".into(),
             name: name.into(),
-            cluster: Context::for_masters(Vec::new()),
+            masters: Vec::new(),
         };
         let session = |session, client: &str| Session { session, client: client.into(), ..Default::default() };
         let sessions = [

@@ -346,8 +346,7 @@ fn mount_args(source: &str, mountpoint: &Path, raw_options: &str, master: Option
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Cli;
-    use clap::Parser;
+    use crate::fluid::run::parse;
 
     #[test]
     fn a_mount_has_the_type_and_source_that_fluid_expects() {
@@ -363,7 +362,7 @@ mod tests {
             "mount --foreground nfs://fs1-a.cn-hangzhou.nas.aliyuncs.com/data /efc/efc-fuse -o rw -o subtype=aliyun-alinas-efc \
              -o fsname=alifuse.aliyun-alinas-efc:fs1-a.cn-hangzhou.nas.aliyuncs.com/data/ -o master=10.0.0.7:7480 -o readahead=64MiB"
         );
-        Cli::try_parse_from(["efc".into()].iter().chain(&args)).expect("the arguments should parse");
+        parse(args).expect("the arguments should parse");
     }
 
     #[test]

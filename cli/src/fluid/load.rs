@@ -2,10 +2,7 @@
 //!
 //! The DataLoad's Pod has no credentials, so it also gets directory listings from the workers.
 
-use super::cluster;
-use crate::cmd::WarmupTracker;
-use crate::mounts::WarmupUpdate;
-use crate::progress::Progress;
+use super::{cluster, masters};
 use bytes::Bytes;
 use efc_catalog::Catalog;
 use efc_catalog::warm::{Walk, WarmTarget};
@@ -15,11 +12,12 @@ use efc_common::task::TaskGroup;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::fluid::{Config, FluidMount};
-use std::path::Path;
-use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 /// The environment variable with the colon-separated dataset paths to load.
 const PATHS: &str = "FLUID_DATALOAD_DATA_PATH";
+/// How often the progress goes to the Pod's log.
+const PRINT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Loads the paths, and returns once all their files are cached.
 ///
@@ -32,7 +30,7 @@ pub(super) async fn load(config: &Config) -> Result<()> {
     if paths.is_empty() {
         paths.push("/");
     }
-    let cluster = cluster(config).cluster().await?;
+    let cluster = cluster(masters(config)).await?;
     let tasks = TaskGroup::new();
     let ring = cluster.watch(&tasks);
     let mut trees = Vec::new();
@@ -52,17 +50,22 @@ pub(super) async fn load(config: &Config) -> Result<()> {
             return Err(Error::new(Kind::NotFound, text));
         }
     }
-    let progress = Progress::new();
-    let work = async {
-        let (walk, mut tracker) = (Walk::default(), WarmupTracker::new(Path::new("/"), &progress));
-        walk.run_showing(&trees, |so_far| tracker.add(so_far.into())).await;
-        tracker.add(WarmupUpdate { done: true, ..walk.progress().into() });
-        Ok(())
-    };
-    let cancelled = progress.drive(work).await?;
-    let (files, bytes) = (progress.files.load(Relaxed), progress.bytes.load(Relaxed));
-    eprintln!("efc: {files} files ({}) are cached", show_bytes(bytes));
-    progress.verdict(cancelled, "loaded")
+    let (walk, mut printed) = (Walk::default(), Instant::now());
+    walk.run_showing(&trees, |so_far| {
+        if printed.elapsed() >= PRINT_INTERVAL {
+            printed = Instant::now();
+            let (bytes, total) = (show_bytes(so_far.bytes), show_bytes(so_far.bytes_total));
+            eprintln!("efc: {} of {} files, {bytes} of {total}", so_far.files, so_far.files_total);
+        }
+    })
+    .await;
+    let done = walk.progress();
+    eprintln!("efc: {} files ({}) are cached", done.files, show_bytes(done.bytes));
+    done.errors.iter().for_each(|error| eprintln!("efc: failed: {}", error.escape_debug()));
+    match done.failed {
+        0 => Ok(()),
+        n => Err(Error::new(Kind::Io, format!("{n} paths could not be loaded, for the reasons above"))),
+    }
 }
 
 fn directory(path: String) -> Node {

@@ -21,12 +21,14 @@ mod load;
 mod run;
 mod summary;
 
-use crate::context::Context;
 use clap::Subcommand;
+use efc_client::cluster::Cluster;
+use efc_client::master::MasterClient;
 use efc_common::cli::LogArgs;
 use efc_common::{Result, log};
 use efc_fuse::fluid::{Component, Config};
 use efc_fuse::supervisor::container::clear_mounts;
+use efc_trust::TrustArgs;
 use std::path::PathBuf;
 
 /// Port of the masters in their Pods.
@@ -127,7 +129,7 @@ fn address(master: &Component, number: u32) -> String {
     format!("{}-{number}.{}:{MASTER_PORT}", master.name, master.service.name)
 }
 
-/// Returns the context for talking to this CacheRuntime's cluster.
-fn cluster(config: &Config) -> Context {
-    Context::for_masters(masters(config))
+/// Connects to the cluster of `masters`, with the TLS settings from the environment.
+async fn cluster(masters: Vec<String>) -> Result<Cluster> {
+    Cluster::connect(MasterClient::new(masters, &TrustArgs::from_env().load()?)?).await
 }

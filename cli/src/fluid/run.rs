@@ -6,14 +6,11 @@
 
 use super::columns::ColumnUpdater;
 use super::{address, count, masters};
-use crate::context::Context;
-use crate::output::warn;
-use crate::{Cli, TopLevelCommand};
 use clap::Parser;
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::run_dir;
-use efc_fuse::fluid::{Component, Config};
+use efc_fuse::fluid::{Component, Config, Fluid};
 use efc_fuse::kernel::{Mount, usage};
 use efc_fuse::supervisor::container;
 use efc_worker::ConfiguredSources;
@@ -27,6 +24,25 @@ use std::time::Duration;
 const MASTER_DIR: &str = "/var/lib/efc/master";
 /// The time limit for querying the size of a file system.
 const STATFS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The `efc` commands that a runtime's Pods run.
+#[derive(Debug, Parser)]
+pub(super) enum Role {
+    #[command(flatten)]
+    Client(efc_fuse::cli::MountCommand),
+    Master(Box<efc_master::cli::MasterArgs>),
+    Worker(Box<efc_worker::cli::WorkerArgs>),
+}
+
+impl Role {
+    fn run(self) -> Result<()> {
+        match self {
+            Role::Client(command) => command.run(&Fluid),
+            Role::Master(args) => efc_master::cli::run(*args),
+            Role::Worker(args) => efc_worker::cli::run(*args),
+        }
+    }
+}
 
 /// The environment variables that Fluid and Kubernetes set for this Pod.
 #[derive(Debug, Default)]
@@ -95,7 +111,7 @@ pub(super) fn run(path: &Path, config: &Config) -> Result<()> {
         }
     }
     let mut command = parse(args)?;
-    if let TopLevelCommand::Worker(worker) = &mut command {
+    if let Role::Worker(worker) = &mut command {
         worker.configured_sources = Some(sources_in(path.into()));
     }
     command.run()
@@ -117,10 +133,10 @@ fn start_column_updates(pod: &PodEnv, path: &Path, args: &[String]) {
         config: path.into(),
         namespace: pod.namespace.clone(),
         name: pod.runtime.clone(),
-        cluster: Context::for_masters(vec![masters.into()]),
+        masters: masters.split([',', ';', ' ']).filter(|master| !master.is_empty()).map(Into::into).collect(),
     };
     if let Err(e) = columns.start() {
-        warn(&format!("`kubectl get dataset` will show no numbers: {e}"));
+        eprintln!("efc: warning: `kubectl get dataset` will show no numbers: {e}");
     }
 }
 
@@ -138,9 +154,9 @@ pub(super) fn command(args: Vec<String>) -> Result<()> {
     parse(args)?.run()
 }
 
-fn parse(args: Vec<String>) -> Result<TopLevelCommand> {
+pub(super) fn parse(args: Vec<String>) -> Result<Role> {
     let invalid = |e: clap::Error| Error::new(Kind::Invalid, format!("invalid options for this runtime: {e}"));
-    Ok(Cli::try_parse_from(std::iter::once("efc".into()).chain(args)).map_err(invalid)?.command)
+    Role::try_parse_from(std::iter::once("efc".into()).chain(args)).map_err(invalid)
 }
 
 fn target<'a>(pod: &'a PodEnv, config: &'a Config) -> &'a Path {
@@ -281,7 +297,7 @@ mod tests {
         // The disk at /a is smaller than its quota.
         let fs_size = |dir: &Path| Ok((dir == Path::new("/a")).then_some(1 << 30));
         let args = arguments(&pod, Path::new("/etc/fluid/config/runtime.json"), &config, fs_size).expect("arguments");
-        Cli::try_parse_from(["efc".into()].iter().chain(&args)).expect("a command");
+        parse(args.clone()).expect("a command");
         args
     }
 

@@ -3,9 +3,8 @@
 //!
 //! The controller parses stdout as one JSON object, and expects all numbers to be strings.
 
-use super::{cluster, count};
-use crate::context::Context;
-use crate::output::warn;
+use super::{cluster, count, masters};
+use efc_client::cluster::Cluster;
 use efc_common::amount::Amount;
 use efc_common::units::scaled;
 use efc_common::{Error, Kind, Result};
@@ -37,8 +36,8 @@ pub(super) async fn report_reachable(config: &Config) -> Result<()> {
     for (mount, result) in probes.await {
         match result {
             Ok(Ok(())) => mounted.push(mount.dataset_path()),
-            Ok(Err(e)) => warn(&format!("{} at {}: {e}", mount.mount_point, mount.dataset_path())),
-            Err(_) => warn(&format!("{} at {} does not answer", mount.mount_point, mount.dataset_path())),
+            Ok(Err(e)) => eprintln!("efc: warning: {} at {}: {e}", mount.mount_point, mount.dataset_path()),
+            Err(_) => eprintln!("efc: warning: {} at {} does not answer", mount.mount_point, mount.dataset_path()),
         }
     }
     print(&MountUfsReply { mounted })
@@ -69,7 +68,7 @@ pub(super) struct Summary {
 /// # Errors
 /// Returns [`Kind::Unavailable`] if no master or no worker responds.
 pub(super) async fn report(config: &Config) -> Result<()> {
-    let stats = worker_stats(&cluster(config)).await?;
+    let stats = worker_stats(&cluster(masters(config)).await?).await?;
     // A CacheRuntime's workers cache only this dataset, so their totals can be used.
     print(&summary(&stats, stats.iter().map(cached).sum(), count::total(config)))
 }
@@ -78,10 +77,10 @@ pub(super) async fn report(config: &Config) -> Result<()> {
 ///
 /// # Errors
 /// Returns [`Kind::Unavailable`] if no master or no worker responds.
-pub(super) async fn worker_stats(cluster: &Context) -> Result<Vec<data::CacheStats>> {
-    let all = crate::cmd::worker_stats(cluster).await?;
+pub(super) async fn worker_stats(cluster: &Cluster) -> Result<Vec<data::CacheStats>> {
+    let all = cluster.ask_workers(&data::CacheStat {}.into()).await?;
     let count = all.len();
-    let stats: Vec<data::CacheStats> = all.into_iter().flatten().collect();
+    let stats: Vec<data::CacheStats> = all.into_iter().filter_map(|(_, reply)| reply.ok()).collect();
     if stats.is_empty() && count > 0 {
         return Err(Error::new(Kind::Unavailable, "no worker responds"));
     }
