@@ -5,7 +5,6 @@
 //! cmd/       commands that talk to a cluster
 //! context    options and connections shared by those commands
 //! dataset    parses dataset:// paths and walks the files under them
-//! fluid/     runtimes for Fluid, a dataset orchestrator for Kubernetes
 //! glibc      functions that older C libraries lack
 //! help       builds `efc --help`
 //! pki        creates certificates
@@ -25,7 +24,6 @@
 mod cmd;
 mod context;
 mod dataset;
-mod fluid;
 mod glibc;
 mod help;
 mod mounts;
@@ -66,7 +64,7 @@ enum TopLevelCommand {
     Place(efc_k8s::PlaceArgs),
     /// Run EFC as a Fluid runtime
     #[command(subcommand)]
-    Fluid(fluid::FluidCommand),
+    Fluid(efc_k8s::FluidCommand),
     /// Create and revoke the certificates of a cluster
     #[command(subcommand)]
     Pki(pki::PkiCommand),
@@ -90,7 +88,7 @@ enum TopLevelCommand {
 impl TopLevelCommand {
     fn run(self) -> Result<()> {
         match self {
-            TopLevelCommand::Mount(command) => command.run(&efc_fuse::fluid::Fluid),
+            TopLevelCommand::Mount(command) => command.run(&efc_k8s::Fluid),
             TopLevelCommand::Master(args) => efc_master::cli::run(*args),
             TopLevelCommand::Worker(args) => efc_worker::cli::run(*args),
             TopLevelCommand::Csi(command) => command.run(),

@@ -26,7 +26,6 @@ pub mod control;
 pub mod control_handler;
 mod dirs;
 pub mod embedded;
-pub mod fluid;
 mod fuse;
 pub mod kernel;
 pub mod launch;

@@ -16,6 +16,7 @@
 //! inject       is the admission webhook that adds sidecars to pods
 //! https        is the server for that webhook
 //! place        keeps the masters' pods on the nodes that have their state
+//! fluid        runs EFC as a runtime of Fluid, a dataset orchestrator
 //! api          is a client for the Kubernetes API
 //! ```
 //! The driver can be restarted at any time. It finds existing mounts in `/proc/self/mountinfo`, and
@@ -32,6 +33,7 @@ pub mod api;
 mod attributes;
 mod certificate;
 mod controller;
+mod fluid;
 pub mod https;
 mod identity;
 mod inject;
@@ -43,6 +45,7 @@ mod profile;
 mod register;
 mod volume;
 
+pub use fluid::{Fluid, FluidCommand};
 pub use inject::InjectArgs;
 pub use place::PlaceArgs;
 

@@ -6,6 +6,7 @@
 //! Every call must be idempotent. Kubelet retries until a call succeeds, and it repeats completed
 //! calls after a timeout or after either side restarts.
 
+use crate::fluid::Fluid;
 use crate::keys::{self, Credential};
 use crate::pod::{Pod, TOKENS};
 use crate::volume::{VolumeSpec, key_in};
@@ -13,7 +14,6 @@ use crate::{InFlight, NodeArgs, access, certificate, required, status};
 use efc_common::cli::LogArgs;
 use efc_common::error::Reason;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::fluid::Fluid;
 use efc_fuse::kernel::{Mount, detach_all, usage};
 use efc_fuse::launch;
 use efc_fuse::options::{self, PodLabels};

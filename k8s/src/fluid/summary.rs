@@ -3,12 +3,12 @@
 //!
 //! The controller parses stdout as one JSON object, and expects all numbers to be strings.
 
+use super::config::{Config, FluidMount};
 use super::{cluster, count, masters};
 use efc_client::cluster::Cluster;
 use efc_common::amount::Amount;
 use efc_common::units::scaled;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::fluid::{Config, FluidMount};
 use efc_proto::data;
 use futures::future::join_all;
 use serde::Serialize;

@@ -1,17 +1,17 @@
 //! Parses the configuration files of Fluid, a Kubernetes operator for datasets.
 //!
 //! Fluid writes `runtime.json` for a CacheRuntime and `config.json` for a ThinRuntime. It replaces
-//! the file whenever the Dataset changes, so a mount rereads it (see [`crate::multi_source`]).
+//! the file whenever the Dataset changes, so a mount rereads it.
 //!
 //! The fields follow Fluid's `api/v1alpha1` and `pkg/ddc` (v1.0.8 and v1.1.0-alpha). Both files
 //! describe mounts in the same way, except that a ThinRuntime lists the paths of secrets among the
 //! options and omits `path` if it is `/NAME`.
 
-use crate::options::PodLabels;
-use crate::spec::{Orchestrator, ResolvedSource, Submount};
 use efc_catalog::warm::part_of;
 use efc_common::source::{self, Secret, SecretRef, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
+use efc_fuse::options::PodLabels;
+use efc_fuse::spec::{Orchestrator, ResolvedSource, Submount};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -52,74 +52,74 @@ impl Orchestrator for Fluid {
 /// The configuration of a Fluid runtime.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Config {
+pub(super) struct Config {
     /// The sources that make up the dataset.
-    pub mounts: Vec<FluidMount>,
+    pub(super) mounts: Vec<FluidMount>,
     /// The dataset's access modes, such as `ReadOnlyMany`.
-    pub access_modes: Vec<String>,
+    pub(super) access_modes: Vec<String>,
     /// Where the file system is to be mounted.
-    pub target_path: PathBuf,
+    pub(super) target_path: PathBuf,
     /// The masters of a CacheRuntime.
-    pub master: Option<Component>,
+    pub(super) master: Option<Component>,
     /// The workers of a CacheRuntime.
-    pub worker: Option<Component>,
+    pub(super) worker: Option<Component>,
     /// The clients of a CacheRuntime.
-    pub client: Option<Component>,
+    pub(super) client: Option<Component>,
 }
 
 /// One entry in the `mounts` list of a Fluid Dataset.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct FluidMount {
+pub(super) struct FluidMount {
     /// The source, as a URL.
-    pub mount_point: String,
+    pub(super) mount_point: String,
     /// The source options.
-    pub options: BTreeMap<String, String>,
+    pub(super) options: BTreeMap<String, String>,
     /// Files that hold the values of further options.
-    pub encrypt_options: BTreeMap<String, String>,
+    pub(super) encrypt_options: BTreeMap<String, String>,
     /// The name of this entry.
-    pub name: String,
+    pub(super) name: String,
     /// The path of the source within the dataset. If empty, it is `/NAME`.
-    pub path: String,
+    pub(super) path: String,
     /// Whether the source is read-only.
-    pub read_only: bool,
+    pub(super) read_only: bool,
 }
 
 /// The masters, workers or clients of a CacheRuntime.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Component {
+pub(super) struct Component {
     /// The name prefix of the component's pods. Each pod appends its ordinal.
-    pub name: String,
+    pub(super) name: String,
     /// The merged options of the runtime class, the runtime and the component. The component's
     /// options take precedence.
-    pub options: BTreeMap<String, String>,
+    pub(super) options: BTreeMap<String, String>,
     /// The desired number of pods.
-    pub replicas: u32,
+    pub(super) replicas: u32,
     /// The component's headless Service.
-    pub service: Service,
+    pub(super) service: Service,
     /// The cache tiers that the component may use.
-    pub tiered_store_levels: Vec<Level>,
+    pub(super) tiered_store_levels: Vec<Level>,
 }
 
 /// A reference to a Kubernetes Service.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub struct Service {
+pub(super) struct Service {
     /// The name of the Service.
-    pub name: String,
+    pub(super) name: String,
 }
 
 /// A tier of a cache.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Level {
+pub(super) struct Level {
     /// The directories that store the tier.
-    pub mount_paths: Vec<PathBuf>,
+    pub(super) mount_paths: Vec<PathBuf>,
     /// `MEM` or `HDD`. Fluid reports SSDs as `HDD`.
-    pub medium_type: String,
+    pub(super) medium_type: String,
     /// The size of each directory, as a Kubernetes quantity.
-    pub quotas: Vec<String>,
+    pub(super) quotas: Vec<String>,
 }
 
 impl Config {
@@ -127,7 +127,7 @@ impl Config {
     ///
     /// # Errors
     /// Returns [`Kind::NotFound`] if the file is missing, or [`Kind::Corrupt`] if it is invalid.
-    pub fn read(path: &Path) -> Result<Config> {
+    pub(super) fn read(path: &Path) -> Result<Config> {
         use std::io::Read;
         let mut text = String::new();
         fs_err::File::open(path)?.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
@@ -138,14 +138,14 @@ impl Config {
     ///
     /// # Errors
     /// Returns [`Kind::Corrupt`] if `text` is not a valid configuration.
-    pub fn parse(text: &str) -> Result<Config> {
+    pub(super) fn parse(text: &str) -> Result<Config> {
         serde_json::from_str(text).map_err(|e| {
             Error::new(Kind::Corrupt, "not a valid configuration for a Fluid CacheRuntime or ThinRuntime").caused_by(e)
         })
     }
 
     /// Returns the mounts that EFC serves. Fluid mounts `local://` and `pvc://` volumes itself.
-    pub fn sources(&self) -> impl Iterator<Item = &FluidMount> {
+    pub(super) fn sources(&self) -> impl Iterator<Item = &FluidMount> {
         let is_fluids = |mount: &FluidMount| ["local://", "pvc://"].iter().any(|s| mount.mount_point.starts_with(s));
         self.mounts.iter().filter(move |mount| !is_fluids(mount))
     }
@@ -154,7 +154,7 @@ impl Config {
     ///
     /// # Errors
     /// Returns [`Kind::Invalid`] with the name of the first invalid mount.
-    pub(crate) fn submounts(&self) -> Result<Vec<Submount>> {
+    fn submounts(&self) -> Result<Vec<Submount>> {
         let submount = |mount: &FluidMount| {
             let (spec, keys) = mount.source().map_err(|e| e.with("mount", &mount.name))?;
             let mounted = ResolvedSource::new(spec, keys);
@@ -166,7 +166,7 @@ impl Config {
 
 impl FluidMount {
     /// Returns this mount's absolute path within the dataset. Only the root ends with a slash.
-    pub fn dataset_path(&self) -> String {
+    pub(super) fn dataset_path(&self) -> String {
         let path = if self.path.is_empty() { &self.name } else { &self.path };
         format!("/{}", path.trim_matches('/'))
     }
@@ -174,7 +174,7 @@ impl FluidMount {
     /// Translates a path in the dataset into a path within this source.
     ///
     /// Returns an empty string if `path` covers the whole source, or `None` if they do not overlap.
-    pub fn part_of(&self, path: &str) -> Option<String> {
+    pub(super) fn part_of(&self, path: &str) -> Option<String> {
         part_of(self.dataset_path().trim_end_matches('/'), path)
     }
 
@@ -182,7 +182,7 @@ impl FluidMount {
     ///
     /// # Errors
     /// Returns [`Kind::Invalid`] if an option is unknown or invalid.
-    pub fn source(&self) -> Result<(SourceSpec, Option<StaticKeys>)> {
+    pub(super) fn source(&self) -> Result<(SourceSpec, Option<StaticKeys>)> {
         let mut options = BTreeMap::new();
         let [mut id, mut secret, mut token] = [const { String::new() }; 3];
         for (name, value) in self.options.iter().chain(&self.encrypt_options) {
@@ -218,7 +218,7 @@ impl FluidMount {
 
 /// Returns the error for an option that is not valid on a dataset's mount.
 fn unknown(name: &str) -> Error {
-    let text = if crate::options::OPTIONS.iter().any(|o| o.name == name) {
+    let text = if efc_fuse::options::OPTIONS.iter().any(|o| o.name == name) {
         format!(
             "option `{name}` applies to the whole dataset; move it to the options of `client` in the \
              CacheRuntime, or of `fuse` in the ThinRuntime"

@@ -4,13 +4,13 @@
 //! therefore counts in the background and saves the result in a file, which
 //! `efc fluid report-summary` reads. For a ThinRuntime, [`super::columns`] uses the same walk.
 
+use super::config::{Config, FluidMount};
 use efc_backend::DynBackend;
 use efc_catalog::{Catalog, Walker};
 use efc_common::amount::Amount;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::run_dir;
-use efc_fuse::fluid::{Config, FluidMount};
 use futures::{Stream, StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

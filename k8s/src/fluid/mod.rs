@@ -10,23 +10,26 @@
 //! load         runs a DataLoad, which warms up the cache
 //! efc_runtime  implements the EFCRuntime, which passes arguments instead of an environment
 //! ```
-//! Fluid mounts a configuration file ([`efc_fuse::fluid`]) into every Pod, and replaces it when the
+//! Fluid mounts a configuration file (`config`) into every Pod, and replaces it when the
 //! Dataset changes. It runs `mount-ufs` and `report-summary` in the first master's Pod. Both
 //! commands print one JSON object to stdout.
 
 mod columns;
+mod config;
 mod count;
 mod efc_runtime;
 mod load;
 mod run;
 mod summary;
 
+pub use config::Fluid;
+
 use clap::Subcommand;
+use config::{Component, Config};
 use efc_client::cluster::Cluster;
 use efc_client::master::MasterClient;
 use efc_common::cli::LogArgs;
 use efc_common::{Result, log};
-use efc_fuse::fluid::{Component, Config};
 use efc_fuse::supervisor::container::clear_mounts;
 use efc_trust::TrustArgs;
 use std::path::PathBuf;
@@ -42,7 +45,7 @@ const CONFIG_PATHS: [&str; 3] =
 
 /// The subcommands of `efc fluid`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum FluidCommand {
+pub enum FluidCommand {
     /// Run this Pod's component of a CacheRuntime or ThinRuntime
     #[command(after_help = "Example (container of a CacheRuntimeClass):\n  args: [fluid, run]")]
     Run,
@@ -80,7 +83,7 @@ impl FluidCommand {
     ///
     /// # Errors
     /// Returns the command's error.
-    pub(crate) fn run(self) -> Result<()> {
+    pub fn run(self) -> Result<()> {
         if let FluidCommand::Entrypoint { words } = &self {
             return efc_runtime::run(words);
         }

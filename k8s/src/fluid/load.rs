@@ -2,6 +2,7 @@
 //!
 //! The DataLoad's Pod has no credentials, so it also gets directory listings from the workers.
 
+use super::config::{Config, FluidMount};
 use super::{cluster, masters};
 use bytes::Bytes;
 use efc_catalog::Catalog;
@@ -11,7 +12,6 @@ use efc_common::node::{Attr, Node, Time};
 use efc_common::task::TaskGroup;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::fluid::{Config, FluidMount};
 use std::time::{Duration, Instant};
 
 /// The environment variable with the colon-separated dataset paths to load.

@@ -5,8 +5,10 @@
 //! masters first. That client lists the sources and queries the workers about each file. The
 //! workers' totals cannot be used, because they may include other datasets.
 
+use super::config::Config;
 use super::count::{amount, files, recount_delay};
 use super::summary::{Summary, summary, worker_stats};
+use crate::api::Api;
 use efc_backend::connect::connect_counted;
 use efc_catalog::Catalog;
 use efc_client::cluster::Cluster;
@@ -14,8 +16,6 @@ use efc_client::peers::{FileRef, Peers, PeersOptions, host_name};
 use efc_common::Result;
 use efc_common::amount::Amount;
 use efc_common::task::TaskGroup;
-use efc_fuse::fluid::Config;
-use efc_k8s::api::Api;
 use efc_proto::control::Session;
 use efc_proto::data::manage::Action;
 use futures::TryStreamExt;

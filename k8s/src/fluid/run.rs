@@ -5,12 +5,12 @@
 //! ThinRuntime has only clients.
 
 use super::columns::ColumnUpdater;
+use super::config::{Component, Config, Fluid};
 use super::{address, count, masters};
 use clap::Parser;
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::run_dir;
-use efc_fuse::fluid::{Component, Config, Fluid};
 use efc_fuse::kernel::{Mount, usage};
 use efc_fuse::supervisor::container;
 use efc_worker::ConfiguredSources;
@@ -29,7 +29,7 @@ const STATFS_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Parser)]
 pub(super) enum Role {
     #[command(flatten)]
-    Client(efc_fuse::cli::MountCommand),
+    Client(Box<efc_fuse::cli::MountCommand>),
     Master(Box<efc_master::cli::MasterArgs>),
     Worker(Box<efc_worker::cli::WorkerArgs>),
 }
