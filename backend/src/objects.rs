@@ -13,6 +13,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use efc_common::error::Reason;
 use efc_common::node::{FileKind, Node, Time};
 use efc_common::{Error, Kind, Result};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -337,7 +338,7 @@ pub type DynObjects = Arc<dyn Objects>;
 /// object may belong to another account, or need an encryption key that we lack.
 pub fn is_forbidden(e: &Error) -> bool {
     match e.context("code") {
-        Some("InvalidRequest") => e.message().contains("Server Side Encryption"),
+        Some("InvalidRequest") => e.reason() == Some(Reason::CustomerKey),
         Some(code) if code != "AccessDenied" && !code.starts_with("KMS") => false,
         _ => e.is(Kind::PermissionDenied) && e.context("status").is_some(),
     }

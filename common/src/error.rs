@@ -147,6 +147,8 @@ pub enum Retry {
 pub enum Reason {
     /// No access key for an object store could be loaded.
     NoCredentials,
+    /// An object is encrypted with a key that only its writer has.
+    CustomerKey,
     /// A code from a newer version.
     #[serde(other)]
     Unknown,

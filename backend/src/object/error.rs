@@ -5,6 +5,7 @@
 //! suggest a fix.
 
 use super::list::{Element, each_element};
+use efc_common::error::Reason;
 use efc_common::{Error, Kind, Retry};
 use http::{HeaderMap, StatusCode};
 use parking_lot::RwLock;
@@ -111,6 +112,9 @@ pub(crate) fn refused(about: &StoreInfo, status: StatusCode, headers: &HeaderMap
     error = error.with("status", status.as_u16());
     if !d.code.is_empty() {
         error = error.with("code", &d.code);
+    }
+    if d.code == "InvalidRequest" && d.message.contains("Server Side Encryption") {
+        error = error.because(Reason::CustomerKey);
     }
     if !d.request_id.is_empty() {
         error = error.with("request_id", &d.request_id);
