@@ -1,7 +1,7 @@
 //! The options and connections shared by all commands that talk to a cluster.
 
 use crate::output;
-use efc_client::cluster::Cluster;
+use efc_client::cluster::ClusterView;
 use efc_client::master::MasterClient;
 use efc_common::cli::Output;
 use efc_common::{Error, Kind, Result};
@@ -71,8 +71,8 @@ impl Context {
     ///
     /// # Errors
     /// Fails if no master responds.
-    pub(crate) async fn cluster(&self) -> Result<Cluster> {
-        Cluster::connect(self.master()?).await
+    pub(crate) async fn cluster(&self) -> Result<ClusterView> {
+        ClusterView::connect(self.master()?).await
     }
 }
 

@@ -21,7 +21,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Everything that a command needs to talk to both masters and workers.
-pub struct Cluster {
+pub struct ClusterView {
     /// The client for the masters.
     pub master: MasterClient,
     /// A snapshot of the ring, which assigns blocks to workers.
@@ -30,17 +30,17 @@ pub struct Cluster {
     pub me: Identity,
 }
 
-impl Cluster {
+impl ClusterView {
     /// Fetches the current ring.
     ///
     /// # Errors
     /// Fails if no master responds.
-    pub async fn connect(master: MasterClient) -> Result<Cluster> {
+    pub async fn connect(master: MasterClient) -> Result<ClusterView> {
         let reply = master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
         let ring = ring_of(&reply);
         let peer = format!("efc:{}", std::process::id());
         let me = Identity { cluster: reply.cluster, peer, epoch: reply.epoch, trust: master.trust().clone() };
-        Ok(Cluster { master, ring, me })
+        Ok(ClusterView { master, ring, me })
     }
 
     /// Watches the ring for changes until `tasks` is stopped.

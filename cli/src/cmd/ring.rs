@@ -8,7 +8,7 @@ use crate::dataset::{DatasetPath, DatasetTree};
 use crate::output::{fields, percent};
 use crate::table::TextTable;
 use clap::{Args, Subcommand};
-use efc_client::cluster::Cluster;
+use efc_client::cluster::ClusterView;
 use efc_client::placement;
 use efc_client::ring::RingWatch;
 use efc_common::block::{BLOCK_BYTES, split_blocks};
@@ -115,7 +115,7 @@ pub(crate) async fn run(context: &Context, command: RingCommand) -> Result<()> {
     }
 }
 
-fn members(cluster: &Cluster) -> RingReport {
+fn members(cluster: &ClusterView) -> RingReport {
     let ring = &cluster.ring;
     let total: u64 = ring.members().iter().map(|m| m.weight).sum();
     let member = |m: &efc_common::ring::Member| Member {
@@ -141,7 +141,7 @@ fn parse_key(text: &OsStr) -> Result<(DatasetPath, Option<u64>)> {
     }
 }
 
-async fn key(cluster: &Cluster, path: &DatasetPath, offset: Option<u64>) -> Result<KeyReport> {
+async fn key(cluster: &ClusterView, path: &DatasetPath, offset: Option<u64>) -> Result<KeyReport> {
     let ring = &cluster.ring;
     let mut tree = DatasetTree::open(cluster, &RingWatch::fixed(ring.clone()), &path.name).await?;
     let (origin, node) = tree.resolve(&path.parts).await?;

@@ -8,7 +8,7 @@ use super::{CONCURRENT_LISTINGS, show};
 use efc_backend::DynBackend;
 use efc_backend::connect::connect_counted;
 use efc_catalog::{Catalog, Walker};
-use efc_client::cluster::Cluster;
+use efc_client::cluster::ClusterView;
 use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_client::ring::RingWatch;
@@ -68,7 +68,7 @@ impl ConnectedSource {
     /// # Errors
     /// Fails if the backend rejects the options or credentials.
     pub(crate) async fn open(
-        cluster: &Cluster,
+        cluster: &ClusterView,
         ring: &Arc<RingWatch>,
         dataset: &Dataset,
         mount: &Mount,

@@ -8,7 +8,7 @@ use super::origin::lookup_error;
 use super::{ConnectedSource, DatasetPath, get, show};
 use crate::progress::Progress;
 use bytes::Bytes;
-use efc_client::cluster::Cluster;
+use efc_client::cluster::ClusterView;
 use efc_client::peers::FileRef;
 use efc_client::ring::RingWatch;
 use efc_common::node::{FileKind, Node};
@@ -63,7 +63,7 @@ struct CachedListing {
 ///
 /// `work` runs concurrently with the walk, at most [`QUEUE_CAPACITY`] files behind it. If a path
 /// cannot be opened or listed, the walk records a failure in `progress` and continues.
-pub(crate) async fn each_file<F>(cluster: &Cluster, paths: &[DatasetPath], progress: &Progress, work: F)
+pub(crate) async fn each_file<F>(cluster: &ClusterView, paths: &[DatasetPath], progress: &Progress, work: F)
 where
     F: AsyncFnOnce(BoxStream<'static, DatasetFile>),
 {
@@ -98,7 +98,7 @@ impl DatasetTree {
     ///
     /// # Errors
     /// Returns [`Kind::NotFound`] for an unknown dataset, or the error from connecting to a source.
-    pub(crate) async fn open(cluster: &Cluster, ring: &Arc<RingWatch>, name: &str) -> Result<DatasetTree> {
+    pub(crate) async fn open(cluster: &ClusterView, ring: &Arc<RingWatch>, name: &str) -> Result<DatasetTree> {
         let dataset = get(&cluster.master, name).await?;
         let mut origins = Vec::with_capacity(dataset.mounts.len());
         for mount in &dataset.mounts {

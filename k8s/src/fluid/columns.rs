@@ -5,13 +5,13 @@
 //! masters first. That client lists the sources and queries the workers about each file. The
 //! workers' totals cannot be used, because they may include other datasets.
 
-use super::config::Config;
+use super::config::RuntimeConfig;
 use super::count::{amount, files, recount_delay};
 use super::summary::{Summary, summary, worker_stats};
 use crate::api::Api;
 use efc_backend::connect::connect_counted;
 use efc_catalog::Catalog;
-use efc_client::cluster::Cluster;
+use efc_client::cluster::ClusterView;
 use efc_client::peers::{FileRef, Peers, PeersOptions, host_name};
 use efc_common::Result;
 use efc_common::amount::Amount;
@@ -103,12 +103,12 @@ impl ColumnUpdater {
         first.is_some_and(|session| session.client.split(':').next() == Some(host))
     }
 
-    async fn count(&self, cluster: &Cluster) -> Result<Summary> {
+    async fn count(&self, cluster: &ClusterView) -> Result<Summary> {
         let tasks = TaskGroup::new();
         let _stop = tasks.token().drop_guard();
         let ring = cluster.watch(&tasks);
         let (mut total, mut cached) = (Amount::ZERO, 0);
-        for mount in Config::read(&self.config)?.sources() {
+        for mount in RuntimeConfig::read(&self.config)?.sources() {
             let (spec, keys) = mount.source()?;
             let connected = connect_counted(&spec, keys.as_ref()).await?;
             let (keys, backend) = (connected.keys_to_send().await?, connected.backend);

@@ -37,7 +37,7 @@ impl Orchestrator for Fluid {
     }
 
     fn sources(&self, file: &Path) -> Result<Vec<Submount>> {
-        Config::read(file)?.submounts()
+        RuntimeConfig::read(file)?.submounts()
     }
 
     /// Fluid names a dataset's volume `NAMESPACE-NAME`.
@@ -52,7 +52,7 @@ impl Orchestrator for Fluid {
 /// The configuration of a Fluid runtime.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct Config {
+pub(super) struct RuntimeConfig {
     /// The sources that make up the dataset.
     pub(super) mounts: Vec<FluidMount>,
     /// The dataset's access modes, such as `ReadOnlyMany`.
@@ -122,23 +122,23 @@ pub(super) struct Level {
     pub(super) quotas: Vec<String>,
 }
 
-impl Config {
+impl RuntimeConfig {
     /// Reads a configuration.
     ///
     /// # Errors
     /// Returns [`Kind::NotFound`] if the file is missing, or [`Kind::Corrupt`] if it is invalid.
-    pub(super) fn read(path: &Path) -> Result<Config> {
+    pub(super) fn read(path: &Path) -> Result<RuntimeConfig> {
         use std::io::Read;
         let mut text = String::new();
         fs_err::File::open(path)?.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
-        Config::parse(&text).map_err(|e| e.with("path", path.display()))
+        RuntimeConfig::parse(&text).map_err(|e| e.with("path", path.display()))
     }
 
     /// Parses a configuration.
     ///
     /// # Errors
     /// Returns [`Kind::Corrupt`] if `text` is not a valid configuration.
-    pub(super) fn parse(text: &str) -> Result<Config> {
+    pub(super) fn parse(text: &str) -> Result<RuntimeConfig> {
         serde_json::from_str(text).map_err(|e| {
             Error::new(Kind::Corrupt, "not a valid configuration for a Fluid CacheRuntime or ThinRuntime").caused_by(e)
         })
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn cache_runtime_mounts_become_directories() {
-        let config = Config::parse(CACHE).expect("config");
+        let config = RuntimeConfig::parse(CACHE).expect("config");
         let places = config.submounts().expect("submounts");
         let seen: Vec<_> = places.iter().map(|p| (p.path.as_str(), p.read_only, p.mounted.spec.url())).collect();
         assert_eq!(
@@ -280,7 +280,7 @@ mod tests {
     fn a_thin_runtime_has_secrets_among_the_options() {
         let text =
             |options: &str| format!(r#"{{"mounts":[{{"mountPoint":"s3://b","options":{options},"name":"data"}}]}}"#);
-        let source = |options: &str| Config::parse(&text(options)).expect("config").submounts();
+        let source = |options: &str| RuntimeConfig::parse(&text(options)).expect("config").submounts();
         let files =
             r#"{"fs.s3.accessKeyId":"/etc/fluid/secrets/s/ak","fs.s3.accessKeySecret":"/etc/fluid/secrets/s/sk"}"#;
         let places = source(files).expect("files");
@@ -317,7 +317,7 @@ mod tests {
 
     #[test]
     fn invalid_or_missing_config_is_rejected() {
-        assert!(Config::parse("{\"mounts\":3}").is_err_and(|e| e.is(Kind::Corrupt)));
-        assert!(Config::read(Path::new("/none")).is_err_and(|e| e.is(Kind::NotFound)));
+        assert!(RuntimeConfig::parse("{\"mounts\":3}").is_err_and(|e| e.is(Kind::Corrupt)));
+        assert!(RuntimeConfig::read(Path::new("/none")).is_err_and(|e| e.is(Kind::NotFound)));
     }
 }

@@ -4,7 +4,7 @@
 //! therefore counts in the background and saves the result in a file, which
 //! `efc fluid report-summary` reads. For a ThinRuntime, [`super::columns`] uses the same walk.
 
-use super::config::{Config, FluidMount};
+use super::config::{FluidMount, RuntimeConfig};
 use efc_backend::DynBackend;
 use efc_catalog::{Catalog, Walker};
 use efc_common::amount::Amount;
@@ -39,12 +39,12 @@ fn file() -> PathBuf {
 }
 
 /// Returns the sum of the latest counts, or `None` until every source has been counted.
-pub(super) fn total(config: &Config) -> Option<Amount> {
+pub(super) fn total(config: &RuntimeConfig) -> Option<Amount> {
     let text = fs_err::read(file()).ok()?;
     sum(config, &serde_json::from_slice(&text).ok()?)
 }
 
-fn sum(config: &Config, counts: &Counts) -> Option<Amount> {
+fn sum(config: &RuntimeConfig, counts: &Counts) -> Option<Amount> {
     let count = |mount: &FluidMount| Some(*counts.get(&mount.source().ok()?.0.url())?);
     config.sources().try_fold(Amount::ZERO, |sum, mount| Some(sum + count(mount)?))
 }
@@ -72,7 +72,7 @@ async fn keep_counting(path: &Path) {
     let mut counts = Counts::new();
     let mut due: BTreeMap<String, Instant> = BTreeMap::new();
     loop {
-        let config = Config::read(path).unwrap_or_default();
+        let config = RuntimeConfig::read(path).unwrap_or_default();
         let sources = config.sources().filter_map(|m| m.source().ok());
         let sources: BTreeMap<String, _> = sources.map(|(spec, keys)| (spec.url(), (spec, keys))).collect();
         let before = counts.clone();
@@ -130,7 +130,7 @@ mod tests {
     fn a_sum_needs_every_source() {
         let config = r#"{"mounts":[{"mountPoint":"file:///a","name":"a"},{"mountPoint":"pvc://p","name":"p"},
             {"mountPoint":"file:///b","name":"b"}]}"#;
-        let config = Config::parse(config).expect("config");
+        let config = RuntimeConfig::parse(config).expect("config");
         let mut counts = Counts::from([("file:///a".into(), Amount { files: 3, bytes: 5 })]);
         assert_eq!(sum(&config, &counts), None);
         counts.insert("file:///b".into(), Amount { files: 4, bytes: 7 });

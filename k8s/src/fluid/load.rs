@@ -2,7 +2,7 @@
 //!
 //! The DataLoad's Pod has no credentials, so it also gets directory listings from the workers.
 
-use super::config::{Config, FluidMount};
+use super::config::{FluidMount, RuntimeConfig};
 use super::{cluster, masters};
 use bytes::Bytes;
 use efc_catalog::Catalog;
@@ -24,7 +24,7 @@ const PRINT_INTERVAL: Duration = Duration::from_secs(5);
 /// # Errors
 /// Returns [`Kind::NotFound`] for a path outside the dataset. Also fails if any file cannot be
 /// cached.
-pub(super) async fn load(config: &Config) -> Result<()> {
+pub(super) async fn load(config: &RuntimeConfig) -> Result<()> {
     let path_list = std::env::var(PATHS).unwrap_or_default();
     let mut paths: Vec<&str> = path_list.split(':').filter(|path| !path.is_empty()).collect();
     if paths.is_empty() {

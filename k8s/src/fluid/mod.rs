@@ -25,8 +25,8 @@ mod summary;
 pub use config::Fluid;
 
 use clap::Subcommand;
-use config::{Component, Config};
-use efc_client::cluster::Cluster;
+use config::{Component, RuntimeConfig};
+use efc_client::cluster::ClusterView;
 use efc_client::master::MasterClient;
 use efc_common::cli::LogArgs;
 use efc_common::{Result, log};
@@ -92,7 +92,7 @@ impl FluidCommand {
             return clear_mounts(top);
         }
         let path = config_path();
-        let config = Config::read(&path)?;
+        let config = RuntimeConfig::read(&path)?;
         if matches!(self, FluidCommand::Run) {
             return run::run(&path, &config);
         }
@@ -123,7 +123,7 @@ fn config_path() -> PathBuf {
 
 /// Returns the addresses of a CacheRuntime's masters. Each master has a DNS name in the masters'
 /// headless Service.
-fn masters(config: &Config) -> Vec<String> {
+fn masters(config: &RuntimeConfig) -> Vec<String> {
     let of = |master: &Component| (0..master.replicas).map(|i| address(master, i)).collect();
     config.master.as_ref().map(of).unwrap_or_default()
 }
@@ -133,6 +133,6 @@ fn address(master: &Component, number: u32) -> String {
 }
 
 /// Connects to the cluster of `masters`, with the TLS settings from the environment.
-async fn cluster(masters: Vec<String>) -> Result<Cluster> {
-    Cluster::connect(MasterClient::new(masters, &TrustArgs::from_env().load()?)?).await
+async fn cluster(masters: Vec<String>) -> Result<ClusterView> {
+    ClusterView::connect(MasterClient::new(masters, &TrustArgs::from_env().load()?)?).await
 }

@@ -5,7 +5,7 @@
 //! ThinRuntime has only clients.
 
 use super::columns::ColumnUpdater;
-use super::config::{Component, Config, Fluid};
+use super::config::{Component, Fluid, RuntimeConfig};
 use super::{address, count, masters};
 use clap::Parser;
 use efc_common::units::parse_bytes;
@@ -91,7 +91,7 @@ impl PodEnv {
 /// # Errors
 /// Returns [`Kind::Invalid`] if the configuration lacks the component, or the error of the
 /// underlying command.
-pub(super) fn run(path: &Path, config: &Config) -> Result<()> {
+pub(super) fn run(path: &Path, config: &RuntimeConfig) -> Result<()> {
     let pod = PodEnv::current();
     let fs_size = |dir: &Path| Ok(usage(dir, STATFS_TIMEOUT)?.map(|stat| stat.f_blocks * stat.f_frsize));
     let mut args = arguments(&pod, path, config, fs_size)?;
@@ -120,8 +120,8 @@ pub(super) fn run(path: &Path, config: &Config) -> Result<()> {
 /// Returns the dataset's sources. A DataLoad has no keys, so workers read these with their own. The
 /// file is read each time, because Fluid updates it when the dataset changes.
 fn sources_in(path: PathBuf) -> ConfiguredSources {
-    let specs = |config: Config| config.sources().filter_map(|mount| Some(mount.source().ok()?.0)).collect();
-    ConfiguredSources(Arc::new(move || Config::read(&path).map(specs).unwrap_or_default()))
+    let specs = |config: RuntimeConfig| config.sources().filter_map(|mount| Some(mount.source().ok()?.0)).collect();
+    ConfiguredSources(Arc::new(move || RuntimeConfig::read(&path).map(specs).unwrap_or_default()))
 }
 
 /// Starts updating the columns of `kubectl get dataset`, if this is a ThinRuntime that joins an EFC
@@ -159,7 +159,7 @@ pub(super) fn parse(args: Vec<String>) -> Result<Role> {
     Role::try_parse_from(std::iter::once("efc".into()).chain(args)).map_err(invalid)
 }
 
-fn target<'a>(pod: &'a PodEnv, config: &'a Config) -> &'a Path {
+fn target<'a>(pod: &'a PodEnv, config: &'a RuntimeConfig) -> &'a Path {
     match config.target_path.as_os_str().is_empty() {
         true => pod.target.as_deref().unwrap_or(Path::new("")),
         false => &config.target_path,
@@ -171,7 +171,7 @@ fn target<'a>(pod: &'a PodEnv, config: &'a Config) -> &'a Path {
 fn arguments(
     pod: &PodEnv,
     path: &Path,
-    config: &Config,
+    config: &RuntimeConfig,
     fs_size: impl Fn(&Path) -> Result<Option<u64>>,
 ) -> Result<Vec<String>> {
     let needed = |component: &Option<Component>| {
@@ -248,7 +248,7 @@ fn source(path: &Path) -> String {
     format!("fluid://{}", path.display())
 }
 
-fn client(pod: &PodEnv, path: &Path, config: &Config) -> Vec<String> {
+fn client(pod: &PodEnv, path: &Path, config: &RuntimeConfig) -> Vec<String> {
     let subtype = if pod.component.is_empty() { "efc-thin" } else { "efc-cache" };
     let writes = ["ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
     let is_writable = config.access_modes.iter().any(|mode| writes.contains(&mode.as_str()));
@@ -293,7 +293,7 @@ mod tests {
             options: options.into(),
             role: String::new(),
         };
-        let config = Config::parse(CONFIG).expect("config");
+        let config = RuntimeConfig::parse(CONFIG).expect("config");
         // The disk at /a is smaller than its quota.
         let fs_size = |dir: &Path| Ok((dir == Path::new("/a")).then_some(1 << 30));
         let args = arguments(&pod, Path::new("/etc/fluid/config/runtime.json"), &config, fs_size).expect("arguments");
@@ -342,7 +342,7 @@ mod tests {
     #[test]
     fn real_fluid_configurations_produce_the_expected_arguments() {
         let run = |text: &str, component: &str, name: &str| {
-            let config = Config::parse(text).expect("config");
+            let config = RuntimeConfig::parse(text).expect("config");
             let sources: Vec<_> = config.mounts.iter().map(|m| (m.name.as_str(), m.mount_point.as_str())).collect();
             assert_eq!(sources, [("train", "s3://demo"), ("labels", "nfs://10.88.0.1/srv/nas/labels")]);
             let pod = PodEnv {

@@ -3,9 +3,9 @@
 //!
 //! The controller parses stdout as one JSON object, and expects all numbers to be strings.
 
-use super::config::{Config, FluidMount};
+use super::config::{FluidMount, RuntimeConfig};
 use super::{cluster, count, masters};
-use efc_client::cluster::Cluster;
+use efc_client::cluster::ClusterView;
 use efc_common::amount::Amount;
 use efc_common::units::scaled;
 use efc_common::{Error, Kind, Result};
@@ -29,7 +29,7 @@ struct MountUfsReply {
 ///
 /// # Errors
 /// Fails if stdout cannot be written.
-pub(super) async fn report_reachable(config: &Config) -> Result<()> {
+pub(super) async fn report_reachable(config: &RuntimeConfig) -> Result<()> {
     let probes =
         join_all(config.sources().map(async |mount| (mount, tokio::time::timeout(SOURCE_TIMEOUT, probe(mount)).await)));
     let mut mounted = Vec::new();
@@ -67,7 +67,7 @@ pub(super) struct Summary {
 ///
 /// # Errors
 /// Returns [`Kind::Unavailable`] if no master or no worker responds.
-pub(super) async fn report(config: &Config) -> Result<()> {
+pub(super) async fn report(config: &RuntimeConfig) -> Result<()> {
     let stats = worker_stats(&cluster(masters(config)).await?).await?;
     // A CacheRuntime's workers cache only this dataset, so their totals can be used.
     print(&summary(&stats, stats.iter().map(cached).sum(), count::total(config)))
@@ -77,7 +77,7 @@ pub(super) async fn report(config: &Config) -> Result<()> {
 ///
 /// # Errors
 /// Returns [`Kind::Unavailable`] if no master or no worker responds.
-pub(super) async fn worker_stats(cluster: &Cluster) -> Result<Vec<data::CacheStats>> {
+pub(super) async fn worker_stats(cluster: &ClusterView) -> Result<Vec<data::CacheStats>> {
     let all = cluster.ask_workers(&data::CacheStat {}.into()).await?;
     let count = all.len();
     let stats: Vec<data::CacheStats> = all.into_iter().filter_map(|(_, reply)| reply.ok()).collect();
