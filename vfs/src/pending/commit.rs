@@ -14,6 +14,7 @@
 //! the object's metadata.
 
 use super::file::{Base, FileInner, ObjectHandle};
+use super::store::check_deleted;
 use super::stream::{PUT_BYTES_MAX, StreamingUpload};
 use super::{Core, absent_is_none, meta};
 use bytes::Bytes;
@@ -54,7 +55,7 @@ impl ObjectHandle {
     /// Marks the file as clean after it has been stored as `node`.
     pub(super) fn committed(&self, inner: &mut FileInner, node: &Node) {
         let metadata = inner.metadata.clone();
-        self.core.metadata_cache.insert(node, &metadata, true);
+        self.core.entries.metadata_cache.insert(node, &metadata, true);
         inner.reset_to(node, metadata);
     }
 
@@ -65,7 +66,7 @@ impl ObjectHandle {
             Err(gone) if gone.is(Kind::NotFound) => {
                 inner.removed = true;
                 self.state.publish(&self.core, inner);
-                self.core.names.set_removed(&inner.dir, &inner.name);
+                self.core.entries.names.set_removed(&inner.dir, &inner.name);
             }
             Err(other) => return other,
             Ok(()) => {}
@@ -105,8 +106,8 @@ impl ObjectHandle {
         let name = copy_name(&inner.name, reason);
         let before = (inner.locator.clone(), inner.name.clone(), inner.base.clone());
         let stored = async {
-            inner.locator = self.core.objects.child(&inner.dir, &name, false)?;
-            let theirs = absent_is_none(self.core.head(&before.0).await)?;
+            inner.locator = self.core.store.objects.child(&inner.dir, &name, false)?;
+            let theirs = absent_is_none(self.core.entries.head(&before.0).await)?;
             if inner.copied.is_some() {
                 // This file is an uncommitted copy. Its base is the object being copied, which the
                 // conflict does not affect.
@@ -128,8 +129,10 @@ impl ObjectHandle {
                 self.committed(inner, &node);
                 self.core.rekey(&before.0, &self.state, inner);
                 match theirs {
-                    Some((node, m)) => self.core.names.set_present(&inner.dir, &before.1, meta::apply(node, &m)),
-                    None => self.core.names.set_removed(&inner.dir, &before.1),
+                    Some((node, m)) => {
+                        self.core.entries.names.set_present(&inner.dir, &before.1, meta::apply(node, &m))
+                    }
+                    None => self.core.entries.names.set_removed(&inner.dir, &before.1),
                 }
                 Ok(name)
             }
@@ -163,7 +166,7 @@ impl Core {
         if attempts.is_empty() {
             return Ok(false);
         }
-        let Some((node, _)) = self.objects.made_by(&inner.locator, attempts).await? else { return Ok(false) };
+        let Some((node, _)) = self.store.objects.made_by(&inner.locator, attempts).await? else { return Ok(false) };
         tracing::info!(key = %inner.locator.escape_ascii(), "an earlier commit of this file had succeeded");
         inner.base = Some(Base { locator: node.locator, version: node.version, mtime: node.attr.mtime });
         inner.copied = None;
@@ -184,10 +187,13 @@ impl Core {
         let outcome = match inner.base.clone() {
             Some(base) if !inner.data_dirty || inner.is_copy() => {
                 let metadata = self.mark(inner);
-                self.objects.copy((&base.locator, &base.version), &inner.locator, Some(&metadata), condition).await
+                self.store
+                    .objects
+                    .copy((&base.locator, &base.version), &inner.locator, Some(&metadata), condition)
+                    .await
             }
             _ if inner.extents.size() <= PUT_BYTES_MAX => {
-                self.abort_upload(inner).await;
+                self.uploads.abort(inner).await;
                 let metadata = self.mark(inner);
                 self.put(inner, &metadata, condition).await
             }
@@ -206,9 +212,9 @@ impl Core {
 
     async fn put(&self, inner: &FileInner, metadata: &Metadata, condition: &Condition) -> Result<Node> {
         let size = inner.extents.size();
-        let _permit = self.upload_permit(size).await?;
+        let _permit = self.uploads.permit(size).await?;
         let body = if size > 0 { inner.content(self, 0..size).await? } else { Vec::new() };
-        self.objects.put(&inner.locator, body, metadata, condition).await
+        self.store.objects.put(&inner.locator, body, metadata, condition).await
     }
 
     async fn upload(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
@@ -228,29 +234,33 @@ impl Core {
         } else if given != wanted {
             let ours = Condition::Version(node.version.clone());
             let metadata = self.mark(inner);
-            return self.objects.copy((&node.locator, &node.version), &inner.locator, Some(&metadata), &ours).await;
+            return self
+                .store
+                .objects
+                .copy((&node.locator, &node.version), &inner.locator, Some(&metadata), &ours)
+                .await;
         }
         Ok(node)
     }
 
     async fn upload_once(&self, inner: &mut FileInner, condition: &Condition) -> Result<(Node, Metadata)> {
-        self.abort_outgrown_upload(inner).await;
+        self.uploads.abort_outgrown(inner).await;
         if inner.stream.is_none() {
             let metadata = inner.begin_attempt();
-            let upload = self.begin_upload(&inner.locator, &metadata).await?;
+            let upload = self.uploads.ledger.begin(&inner.locator, &metadata).await?;
             inner.stream = Some(StreamingUpload::new(upload, inner.metadata.clone(), inner.extents.size()));
         }
         self.record_now(inner);
         let outcome = self.upload_parts(inner, condition).await;
         match &outcome {
-            Ok(_) => drop(inner.stream.take().map(|s| self.forget_upload(&s.upload))),
-            Err(_) => self.abort_upload(inner).await,
+            Ok(_) => drop(inner.stream.take().map(|s| self.uploads.ledger.forget(&s.upload))),
+            Err(_) => self.uploads.abort(inner).await,
         }
         outcome
     }
 
     async fn upload_parts(&self, inner: &mut FileInner, condition: &Condition) -> Result<(Node, Metadata)> {
-        let limits = self.limits().await?;
+        let limits = self.store.limits().await?;
         let Some(mut upload) = inner.stream.take() else {
             return Err(Error::new(Kind::Io, "no upload is in progress"));
         };
@@ -271,18 +281,18 @@ impl Core {
             return Err(e);
         }
         let shared = &*inner;
-        let zeros = self.upload_zero_object(&shared.extents, &open).await?;
+        let zeros = self.store.upload_zero_object(&shared.extents, &open).await?;
         let sent = open.into_iter().map(|(number, range)| {
             let compose = limits.compose && (range.end - range.start >= limits.part_bytes_min);
             self.part(shared, &id, number, range, compose, zeros.as_ref())
         });
         let sent: Result<Vec<UploadedPart>> = stream::iter(sent).buffered(CONCURRENT_PARTS).try_collect().await;
         if let Some(zeros) = zeros {
-            Core::check_deleted(self.objects.delete(&[zeros.locator]).await?)?;
+            check_deleted(self.store.objects.delete(&[zeros.locator]).await?)?;
         }
         done.extend(sent?);
         done.sort_by_key(|part| part.number);
-        let node = self.objects.complete(&inner.locator, &id, &done, condition).await?;
+        let node = self.store.objects.complete(&inner.locator, &id, &done, condition).await?;
         Ok((node, given))
     }
 
@@ -297,17 +307,17 @@ impl Core {
     ) -> Result<UploadedPart> {
         if let Some(base) = inner.base.as_ref().filter(|_| compose && inner.extents.is_base(&range)) {
             let from = (&base.locator, &base.version);
-            return self.objects.part_copy(&inner.locator, upload, number, from, range).await;
+            return self.store.objects.part_copy(&inner.locator, upload, number, from, range).await;
         }
         let len = range.end - range.start;
         let is_hole = inner.extents.is_hole(&range);
         if let Some(zeros) = zeros.filter(|_| is_hole)
-            && let Some(part) = self.part_of_zeros((&inner.locator, upload, number), zeros, len).await?
+            && let Some(part) = self.store.part_of_zeros((&inner.locator, upload, number), zeros, len).await?
         {
             return Ok(part);
         }
-        let _permit = if is_hole { None } else { Some(self.upload_permit(len).await?) };
+        let _permit = if is_hole { None } else { Some(self.uploads.permit(len).await?) };
         let body = inner.content(self, range).await?;
-        self.objects.part(&inner.locator, upload, number, body).await
+        self.store.objects.part(&inner.locator, upload, number, body).await
     }
 }

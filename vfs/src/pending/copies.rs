@@ -64,9 +64,9 @@ impl ObjectHandle {
         let metadata = inner.begin_attempt();
         self.core.record_now(&inner);
         let from = (&base.locator, &base.version);
-        let node = match self.core.objects.copy(from, &inner.locator, Some(&metadata), &condition).await {
+        let node = match self.core.store.objects.copy(from, &inner.locator, Some(&metadata), &condition).await {
             Err(e) if e.is(Kind::Conflict) => {
-                self.core.objects.made_by(&inner.locator, &earlier).await?.map(|(node, _)| node).ok_or(e)?
+                self.core.store.objects.made_by(&inner.locator, &earlier).await?.map(|(node, _)| node).ok_or(e)?
             }
             other => other?,
         };
@@ -81,9 +81,14 @@ impl Core {
         if self.copies.load(Relaxed) == 0 {
             return Ok(());
         }
-        let sources: Vec<Bytes> = [false, true].iter().filter_map(|d| self.objects.child(dir, name, *d).ok()).collect();
-        let copies =
-            self.names.dirty_files_below(b"").into_iter().filter(|file| sources.iter().any(|s| file.is_copy_of(s)));
+        let sources: Vec<Bytes> =
+            [false, true].iter().filter_map(|d| self.store.objects.child(dir, name, *d).ok()).collect();
+        let copies = self
+            .entries
+            .names
+            .dirty_files_below(b"")
+            .into_iter()
+            .filter(|file| sources.iter().any(|s| file.is_copy_of(s)));
         self.commit_all(copies.collect()).await
     }
 }

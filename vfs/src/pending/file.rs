@@ -220,7 +220,7 @@ impl FileState {
         self.opens.load(Relaxed) > 1
     }
 
-    /// Publishes the current state to the journal, the snapshot and `Core::names`, which overlays
+    /// Publishes the current state to the journal, the snapshot and `Entries::names`, which overlays
     /// this mount's changes on the store's listings. Returns the file's node.
     pub(super) fn publish(self: &Arc<Self>, core: &Core, inner: &FileInner) -> Node {
         core.record(inner);
@@ -255,8 +255,8 @@ impl FileState {
             return node;
         }
         match (inner.is_dirty(), was) {
-            (true, _) => core.names.set_dirty(&inner.dir, &inner.name, self.clone()),
-            (false, true) => core.names.set_present(&inner.dir, &inner.name, node.clone()),
+            (true, _) => core.entries.names.set_dirty(&inner.dir, &inner.name, self.clone()),
+            (false, true) => core.entries.names.set_present(&inner.dir, &inner.name, node.clone()),
             (false, false) => {}
         }
         node
@@ -331,7 +331,7 @@ impl FileInner {
                     let Some(base) = &self.base else {
                         return Err(Error::new(Kind::Stale, "the base object of the file is gone"));
                     };
-                    let stream = core.backend.read(&base.locator, &base.version, r).await;
+                    let stream = core.store.backend.read(&base.locator, &base.version, r).await;
                     out.extend(stream.map_err(gone_is_stale)?.try_collect::<Vec<_>>().await.map_err(gone_is_stale)?);
                 }
             }

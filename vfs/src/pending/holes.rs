@@ -4,9 +4,9 @@
 //! multipart upload that is a hole. If the store refuses, each part is uploaded from a small static
 //! buffer.
 
-use super::Core;
 use super::extents::DirtyExtents;
 use super::journal::TEMPORARY;
+use super::store::Store;
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata, UploadId, UploadedPart};
 use efc_common::node::Node;
@@ -24,7 +24,7 @@ pub(super) fn zeros(len: u64) -> impl Iterator<Item = Bytes> {
     (0..len).step_by(ZEROS.len()).map(move |at| Bytes::from_static(&ZEROS[..piece.min(len - at) as usize]))
 }
 
-impl Core {
+impl Store {
     /// Uploads a temporary object of zeros that is as large as the largest hole among `parts`.
     /// Returns `None` if there are too few holes to benefit, or the credentials forbid it.
     pub(super) async fn upload_zero_object(

@@ -12,14 +12,14 @@
 //! The store's clock can differ from ours by any amount. A journal's age is therefore measured
 //! against the time that the store gives to a new object.
 
-use super::{Core, ObjectTree, RESERVED_PREFIX, absent_is_none};
+use super::store::{Store, check_deleted};
+use super::{ObjectTree, absent_is_none};
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata};
 use efc_common::node::{Node, Time};
 use efc_common::task::TaskGroup;
-use efc_common::{Error, Kind, Result};
+use efc_common::{Kind, Result};
 use futures::TryStreamExt;
-use serde::Serialize;
 use std::time::Duration;
 use tokio::sync::{OnceCell, oneshot};
 
@@ -47,14 +47,9 @@ pub(super) enum JournalStatus {
     },
 }
 
-/// Returns the key prefix of the journals of this kind that are kept in the directory `home`.
-pub(super) fn journals(home: &[u8], kind: &str) -> Bytes {
-    [home, RESERVED_PREFIX, b"/", kind.as_bytes()].concat().into()
-}
-
 /// Decides which of the journals in one directory are abandoned, for one round of recovery.
 pub(super) struct Expiry<'a> {
-    core: &'a Core,
+    store: &'a Store,
     home: &'a Bytes,
     dead_after: Duration,
     /// The store's time. Most rounds find no journal, so it is read on first use.
@@ -62,8 +57,8 @@ pub(super) struct Expiry<'a> {
 }
 
 impl<'a> Expiry<'a> {
-    pub(super) fn new(core: &'a Core, home: &'a Bytes, dead_after: Duration) -> Expiry<'a> {
-        Expiry { core, home, dead_after, now: OnceCell::new() }
+    pub(super) fn new(store: &'a Store, home: &'a Bytes, dead_after: Duration) -> Expiry<'a> {
+        Expiry { store, home, dead_after, now: OnceCell::new() }
     }
 
     /// Returns whether `time`, which is on the store's clock, is at least `dead_after` ago.
@@ -77,63 +72,23 @@ impl<'a> Expiry<'a> {
 
     /// The `Date` header would be cheaper, but it may come from a proxy with yet another clock.
     async fn read_clock(&self) -> Result<Time> {
-        let (objects, locator) = (&self.core.objects, self.core.new_journal(self.home, TEMPORARY));
+        let (objects, locator) = (&self.store.objects, self.store.new_journal(self.home, TEMPORARY));
         objects.put(&locator, Vec::new(), &Metadata::default(), &Condition::Any).await?;
         let found = objects.head(&locator).await;
-        Core::check_deleted(objects.delete(&[locator]).await?)?;
+        check_deleted(objects.delete(&[locator]).await?)?;
         Ok(found?.0.attr.mtime)
     }
 
     /// Returns the status of a journal.
     pub(super) async fn find_journal(&self, locator: &Bytes) -> Result<JournalStatus> {
-        let found = absent_is_none(self.core.objects.head(locator).await)?;
+        let found = absent_is_none(self.store.objects.head(locator).await)?;
         let Some((node, _)) = found else { return Ok(JournalStatus::Gone) };
         if !self.has_passed(node.attr.mtime).await? {
             return Ok(JournalStatus::Alive);
         }
-        let read = self.core.backend.read(locator, &node.version, 0..node.attr.size).await?;
+        let read = self.store.backend.read(locator, &node.version, 0..node.attr.size).await?;
         let text = read.try_collect::<Vec<_>>().await?.concat();
         Ok(JournalStatus::Dead { version: node.version, written: node.attr.mtime.secs, text })
-    }
-}
-
-impl Core {
-    /// Returns a unique key that starts with [`Core::own_journals`].
-    pub(super) fn new_journal(&self, home: &Bytes, kind: &str) -> Bytes {
-        let own = self.own_journals(home, kind);
-        [&own[..], format!("{:016x}", rand::random::<u64>()).as_bytes()].concat().into()
-    }
-
-    /// Returns the key prefix of this mount's journals. The prefix stays the same when the mount
-    /// process is replaced.
-    pub(super) fn own_journals(&self, home: &Bytes, kind: &str) -> Bytes {
-        journals(home, &format!("{kind}{:016x}-", self.owner))
-    }
-
-    /// Writes a journal and returns its new version. Fails with [`Kind::Conflict`] if another mount
-    /// has claimed it.
-    pub(super) async fn put_journal(
-        &self,
-        locator: &Bytes,
-        record: &impl Serialize,
-        condition: &Condition,
-    ) -> Result<Bytes> {
-        let text = serde_json::to_vec(record)
-            .map_err(|e| Error::new(Kind::Corrupt, "a journal cannot be written").caused_by(e))?;
-        Ok(self.objects.put(locator, vec![text.into()], &Metadata::default(), condition).await?.version)
-    }
-
-    /// Lists all objects below a directory, recursively.
-    pub(super) async fn nodes_below(&self, dir: &Bytes) -> Result<Vec<Node>> {
-        let (mut all, mut from) = (Vec::new(), None);
-        loop {
-            let page = self.objects.keys_below(dir, from).await?;
-            all.extend(page.entries.into_iter().map(|e| e.node));
-            from = page.next;
-            if from.is_none() {
-                return Ok(all);
-            }
-        }
     }
 }
 
@@ -149,7 +104,7 @@ impl ObjectTree {
             drop(first_round);
             loop {
                 if is_done {
-                    tree.core.rename_abandoned.notified().await;
+                    tree.core.renames.abandoned.notified().await;
                 }
                 tokio::time::sleep(DEAD_AFTER).await;
                 is_done = tree.recover_once().await;

@@ -12,8 +12,9 @@
 //!
 //! A mount whose credentials do not allow writing below `.efc/` uploads without a ledger.
 
-use super::journal::{Expiry, JournalStatus, TEMPORARY, journals};
-use super::{Core, ObjectTree};
+use super::ObjectTree;
+use super::journal::{Expiry, JournalStatus, TEMPORARY};
+use super::store::{Store, check_deleted, journals};
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata, UploadId};
 use efc_common::node::Node;
@@ -21,6 +22,7 @@ use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The name prefix of ledgers.
@@ -60,8 +62,8 @@ struct StoredLedger {
 }
 
 /// The ledger of this mount.
-#[derive(Default)]
 pub(super) struct Ledger {
+    store: Arc<Store>,
     open: Mutex<OpenUploads>,
     written: tokio::sync::Mutex<StoredLedger>,
 }
@@ -73,28 +75,32 @@ pub(super) struct Upload {
     ticket: u64,
 }
 
-impl Core {
+impl Ledger {
+    pub(super) fn new(store: Arc<Store>) -> Ledger {
+        Ledger { store, open: Mutex::default(), written: Default::default() }
+    }
+
     /// Records `locator` in the ledger, then starts a multipart upload.
-    pub(super) async fn begin_upload(&self, locator: &Bytes, metadata: &Metadata) -> Result<Upload> {
+    pub(super) async fn begin(&self, locator: &Bytes, metadata: &Metadata) -> Result<Upload> {
         let ticket = {
-            let mut open = self.ledger.open.lock();
+            let mut open = self.open.lock();
             open.tickets += 1;
             let ticket = open.tickets;
             open.entries.insert(ticket, LedgerEntry { key: locator.to_vec(), upload: None });
             ticket
         };
         let begun = async {
-            let mut written = self.ledger.written.lock().await;
+            let mut written = self.written.lock().await;
             // Another task may have stored a ledger with this entry during the wait for the lock.
             if written.tickets < ticket {
                 self.write_ledger(&mut written).await?;
             }
             drop(written);
-            self.objects.begin(locator, metadata).await
+            self.store.objects.begin(locator, metadata).await
         };
         match begun.await {
             Ok(id) => {
-                if let Some(entry) = self.ledger.open.lock().entries.get_mut(&ticket) {
+                if let Some(entry) = self.open.lock().entries.get_mut(&ticket) {
                     entry.upload = Some(id.0.clone());
                 }
                 Ok(Upload { id, ticket })
@@ -104,7 +110,7 @@ impl Core {
                 // mount cleans it up.
                 let unclear = matches!(e.kind(), Kind::Timeout | Kind::Unavailable | Kind::Io | Kind::Cancelled);
                 if !unclear {
-                    self.ledger.open.lock().entries.remove(&ticket);
+                    self.open.lock().entries.remove(&ticket);
                 }
                 Err(e)
             }
@@ -112,13 +118,13 @@ impl Core {
     }
 
     /// Removes a completed or aborted upload from the ledger.
-    pub(super) fn forget_upload(&self, upload: &Upload) {
-        self.ledger.open.lock().entries.remove(&upload.ticket);
+    pub(super) fn forget(&self, upload: &Upload) {
+        self.open.lock().entries.remove(&upload.ticket);
     }
 
     /// Returns whether an upload has been neither completed nor aborted.
-    pub(super) fn is_open_upload(&self, upload: &Upload) -> bool {
-        self.ledger.open.lock().entries.contains_key(&upload.ticket)
+    pub(super) fn is_open(&self, upload: &Upload) -> bool {
+        self.open.lock().entries.contains_key(&upload.ticket)
     }
 
     async fn write_ledger(&self, written: &mut StoredLedger) -> Result<()> {
@@ -138,20 +144,20 @@ impl Core {
 
     async fn put_ledger(&self, written: &mut StoredLedger) -> Result<()> {
         let (uploads, tickets) = {
-            let open = self.ledger.open.lock();
+            let open = self.open.lock();
             (open.entries.values().cloned().collect(), open.tickets)
         };
         let record = LedgerRecord { uploads, beat: rand::random() };
-        let fresh = || (self.new_journal(&self.root, KIND), Condition::Absent);
+        let fresh = || (self.store.new_journal(&self.store.root, KIND), Condition::Absent);
         let ours = written.at.clone().map(|(locator, version)| (locator, Condition::Version(version)));
         let (mut locator, condition) = ours.unwrap_or_else(fresh);
-        let version = match self.put_journal(&locator, &record, &condition).await {
+        let version = match self.store.put_journal(&locator, &record, &condition).await {
             Err(e) if e.is(Kind::Conflict) => {
                 tracing::warn!(error = %e, "another mount assumed that this one had died; uploads in flight \
                     will be sent again");
                 let condition;
                 (locator, condition) = fresh();
-                self.put_journal(&locator, &record, &condition).await?
+                self.store.put_journal(&locator, &record, &condition).await?
             }
             other => other?,
         };
@@ -160,13 +166,13 @@ impl Core {
     }
 
     /// Rewrites the ledger as a heartbeat, or deletes it if it is empty.
-    pub(super) async fn beat_ledger(&self) -> Result<()> {
-        let mut written = self.ledger.written.lock().await;
-        if !self.ledger.open.lock().entries.is_empty() {
+    pub(super) async fn beat(&self) -> Result<()> {
+        let mut written = self.written.lock().await;
+        if !self.open.lock().entries.is_empty() {
             return self.write_ledger(&mut written).await;
         }
         match written.at.take() {
-            Some((locator, _)) => Core::check_deleted(self.objects.delete(&[locator]).await?),
+            Some((locator, _)) => check_deleted(self.store.objects.delete(&[locator]).await?),
             None => Ok(()),
         }
     }
@@ -174,16 +180,16 @@ impl Core {
     /// Deletes the temporary objects and uploads that dead mounts left behind, for example while
     /// probing the store's features. `own` lists all objects below `.efc/`.
     async fn sweep_probes(&self, own: &[Node], expiry: &Expiry<'_>) -> Result<()> {
-        let (prefix, mut probes) = (journals(&self.root, TEMPORARY), Vec::new());
+        let (prefix, mut probes) = (journals(&self.store.root, TEMPORARY), Vec::new());
         for node in own {
             if node.locator.starts_with(&prefix) && expiry.has_passed(node.attr.mtime).await? {
                 probes.push(node.locator.clone());
             }
         }
         if !probes.is_empty() {
-            Core::check_deleted(self.objects.delete(&probes).await?)?;
+            check_deleted(self.store.objects.delete(&probes).await?)?;
         }
-        let open = match self.objects.open_uploads().await {
+        let open = match self.store.objects.open_uploads().await {
             Err(e) if e.is(Kind::PermissionDenied) || e.is(Kind::Unsupported) => {
                 tracing::debug!(error = %e, "open uploads cannot be listed");
                 return Ok(());
@@ -192,7 +198,7 @@ impl Core {
         };
         for upload in open {
             if upload.locator.starts_with(&prefix) && expiry.has_passed(upload.begun).await? {
-                self.objects.abort(&upload.locator, &upload.id).await?;
+                self.store.objects.abort(&upload.locator, &upload.id).await?;
             }
         }
         Ok(())
@@ -208,11 +214,11 @@ impl Core {
         };
         let mut record: LedgerRecord = serde_json::from_slice(&text)
             .map_err(|e| Error::new(Kind::Corrupt, "cannot parse an upload ledger").caused_by(e))?;
-        if !record.uploads.iter().all(|u| u.key.starts_with(&self.root)) {
+        if !record.uploads.iter().all(|u| u.key.starts_with(&self.store.root)) {
             return Err(Error::new(Kind::Corrupt, "a ledger names keys outside the mount"));
         }
         record.beat = rand::random();
-        match self.put_journal(locator, &record, &Condition::Version(version)).await {
+        match self.store.put_journal(locator, &record, &Condition::Version(version)).await {
             // Another mount claimed the ledger first, or its owner is alive.
             Err(e) if e.is(Kind::Conflict) => return Ok(false),
             taken => drop(taken?),
@@ -222,7 +228,7 @@ impl Core {
             record.uploads.into_iter().partition(|u| u.upload.is_some());
         for entry in known {
             let id = UploadId(entry.upload.unwrap_or_default());
-            self.objects.abort(&entry.key.into(), &id).await?;
+            self.store.objects.abort(&entry.key.into(), &id).await?;
             aborted += 1;
         }
         if !unknown.is_empty() {
@@ -230,9 +236,9 @@ impl Core {
             // of the ledger.
             let from = written - HEARTBEAT_INTERVAL.as_secs() as i64;
             let keys: BTreeSet<Vec<u8>> = unknown.into_iter().map(|u| u.key).collect();
-            for open in self.objects.open_uploads().await? {
+            for open in self.store.objects.open_uploads().await? {
                 if keys.contains(&open.locator[..]) && open.begun.secs >= from {
-                    self.objects.abort(&open.locator, &open.id).await?;
+                    self.store.objects.abort(&open.locator, &open.id).await?;
                     aborted += 1;
                 }
             }
@@ -240,7 +246,7 @@ impl Core {
         if aborted > 0 {
             tracing::info!(aborted, "aborted the uploads of a dead mount");
         }
-        Core::check_deleted(self.objects.delete(std::slice::from_ref(locator)).await?)?;
+        check_deleted(self.store.objects.delete(std::slice::from_ref(locator)).await?)?;
         Ok(true)
     }
 }
@@ -252,14 +258,14 @@ impl ObjectTree {
     /// # Errors
     /// Returns the store's error, or [`Kind::Corrupt`] for an invalid ledger.
     pub async fn sweep_uploads(&self, dead_after: Duration) -> Result<usize> {
-        let core = &self.core;
-        let ours = core.ledger.written.lock().await.at.as_ref().map(|(locator, _)| locator.clone());
-        let own = core.nodes_below(&journals(&core.root, "")).await?;
-        let expiry = Expiry::new(core, &core.root, dead_after);
-        core.sweep_probes(&own, &expiry).await?;
-        let (ledgers, mut left) = (journals(&core.root, KIND), 0);
+        let (store, ledger) = (&*self.core.store, &self.core.uploads.ledger);
+        let ours = ledger.written.lock().await.at.as_ref().map(|(locator, _)| locator.clone());
+        let own = store.nodes_below(&journals(&store.root, "")).await?;
+        let expiry = Expiry::new(store, &store.root, dead_after);
+        ledger.sweep_probes(&own, &expiry).await?;
+        let (ledgers, mut left) = (journals(&store.root, KIND), 0);
         for locator in own.iter().map(|n| &n.locator).filter(|k| k.starts_with(&ledgers) && Some(*k) != ours.as_ref()) {
-            left += usize::from(!core.sweep(locator, &expiry).await?);
+            left += usize::from(!ledger.sweep(locator, &expiry).await?);
         }
         Ok(left)
     }
@@ -267,7 +273,7 @@ impl ObjectTree {
     pub(super) async fn run_ledger_heartbeat(self) {
         loop {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-            if let Err(e) = self.core.beat_ledger().await {
+            if let Err(e) = self.core.uploads.ledger.beat().await {
                 tracing::warn!(error = %e, "the ledger of open uploads cannot be written");
             }
         }
@@ -276,10 +282,10 @@ impl ObjectTree {
 
 /// Simulates a mount that dies with an open upload.
 #[cfg(test)]
-pub(super) async fn leave_open(core: &Core, key: &Bytes, begun: bool) {
-    core.begin_upload(key, &Metadata::default()).await.expect("begin");
+pub(super) async fn leave_open(ledger: &Ledger, key: &Bytes, begun: bool) {
+    ledger.begin(key, &Metadata::default()).await.expect("begin");
     // Until the next heartbeat, the ledger has the key but not the upload id.
     if begun {
-        core.beat_ledger().await.expect("write the ledger heartbeat");
+        ledger.beat().await.expect("write the ledger heartbeat");
     }
 }

@@ -14,7 +14,8 @@
 //! - `holes` and `copies` use server-side copies for sparse files and for whole-file copies.
 //! - `names` tracks local changes that listings may not show yet, and `meta` caches modes, owners
 //!   and times. `view` combines both with the contents of the store.
-//! - `paths` creates, removes and renames entries. `prepared` copies large files ahead of that.
+//! - `store` is the bucket, and `entries` changes its directories and links.
+//! - `paths` creates, removes and renames files. `prepared` copies large files ahead of that.
 //! - `rename` moves directories, while `rename_gate` blocks conflicting operations. Its
 //!   `rename_journal` and the `ledger` are each a `journal` at the store, for crash recovery.
 //! - `dirty_journal` records dirty files, so that the next mount process (the successor) can resume
@@ -29,6 +30,7 @@
 mod commit;
 mod copies;
 mod dirty_journal;
+mod entries;
 mod extents;
 mod file;
 mod holes;
@@ -45,6 +47,7 @@ mod rename_gate;
 mod rename_journal;
 mod staged_file;
 mod staging;
+mod store;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -58,27 +61,27 @@ pub use staging::StagingSpace;
 
 use bytes::Bytes;
 use efc_backend::DynBackend;
-use efc_backend::objects::{Condition, DynObjects, Metadata, ObjectLimits, is_forbidden};
+use efc_backend::objects::DynObjects;
 use efc_backend::tree::OpenFile;
 use efc_common::node::Node;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state;
+use entries::Entries;
 use file::{FileInner, FileState, ObjectHandle};
-use ledger::Ledger;
-use meta::MetadataCache;
-use names::Overlay;
 use parking_lot::Mutex;
-use prepared::PreparedCopy;
+use prepared::PreparedCopies;
 use rename_gate::RenameGate;
+use rename_journal::Renames;
 use staging::StagedLocation;
 use std::collections::HashMap;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
-use tokio::sync::{Notify, OnceCell, Semaphore};
-use tokio::time::Instant;
+use store::Store;
+use stream::Uploads;
+use tokio::sync::Notify;
 use writeback::WritebackQueue;
 
 /// Names with this prefix in the mount's root are reserved for EFC and hidden from listings.
@@ -86,10 +89,6 @@ pub const RESERVED_PREFIX: &[u8] = b".efc";
 /// How long a new mount process waits for inherited dirty files to be committed. The predecessor's
 /// leases keep other mounts from changing those files, but expire 10 s after their last renewal.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(4);
-/// The number of bytes in flight that one permit of `Core::uploads` allows.
-const UPLOAD_UNIT: u64 = 1 << 20;
-/// The number of upload permits, which allows 64 MiB in flight.
-const UPLOAD_UNITS: usize = 64;
 /// The prefix of a dirty file's version. No store produces versions that start with it.
 const DIRTY_VERSION_PREFIX: &[u8] = b"\xffdraft-";
 
@@ -98,32 +97,22 @@ pub fn is_dirty_version(version: &Bytes) -> bool {
     version.starts_with(DIRTY_VERSION_PREFIX)
 }
 
-/// The state shared by all files and directories of an [`ObjectTree`].
-pub(crate) struct Core {
-    objects: DynObjects,
-    backend: DynBackend,
-    root: Bytes,
-    names: Overlay,
-    metadata_cache: MetadataCache,
+/// The open and dirty files of an [`ObjectTree`], and the parts that take them to the store.
+struct Core {
+    store: Arc<Store>,
+    entries: Arc<Entries>,
+    uploads: Arc<Uploads>,
+    renames: Renames,
+    prepared: Arc<PreparedCopies>,
     /// The files that are open or dirty, by key.
     files: Mutex<HashMap<Bytes, Arc<FileState>>>,
     rename_gate: RenameGate,
-    /// Signalled when a rename of this mount leaves its journal behind.
-    rename_abandoned: Notify,
-    /// The large files that are about to be renamed, by their new key.
-    prepared: Mutex<HashMap<Bytes, PreparedCopy>>,
-    tasks: TaskGroup,
     space: Arc<StagingSpace>,
-    uploads: Arc<Semaphore>,
     writeback: WritebackQueue,
     /// The number of files with a pending server-side copy.
     copies: AtomicUsize,
-    limits: OnceCell<ObjectLimits>,
-    ledger: Ledger,
     /// A random id of this process, which makes dirty versions unique.
     instance: u64,
-    /// A random id of the mount, which is preserved across takeovers.
-    owner: u64,
     next_number: AtomicU64,
     /// The predecessor's files by number, kept until its handles have been reopened.
     inherited: Mutex<HashMap<u64, Arc<FileState>>>,
@@ -138,14 +127,13 @@ pub struct ObjectTree {
 }
 
 impl ObjectTree {
-    /// Creates a tree for the directory `root`, which writes through `objects` and reads through
-    /// `backend`.
+    /// Creates a tree for the directory `root`, which writes and reads through `interfaces`.
     ///
     /// Names and metadata are cached for `ttl`. Background commits run in `tasks`, and
     /// `writes_back` enables them for every closed file. `owner` identifies the mount across
     /// takeovers.
     pub fn new(
-        (objects, backend): (DynObjects, DynBackend),
+        interfaces: (DynObjects, DynBackend),
         root: Bytes,
         space: Arc<StagingSpace>,
         ttl: Duration,
@@ -153,25 +141,20 @@ impl ObjectTree {
         writes_back: bool,
         owner: u64,
     ) -> ObjectTree {
+        let store = Arc::new(Store::new(interfaces, root, owner));
+        let (entries, uploads) = (Arc::new(Entries::new(store.clone(), ttl)), Arc::new(Uploads::new(store.clone())));
         let core = Core {
-            objects,
-            backend,
-            root,
-            names: Overlay::new(ttl),
-            metadata_cache: MetadataCache::new(ttl),
+            renames: Renames { store: store.clone(), entries: entries.clone(), abandoned: Notify::new() },
+            prepared: Arc::new(PreparedCopies::new(store.clone(), uploads.clone(), tasks.clone())),
+            store,
+            entries,
+            uploads,
             files: Mutex::default(),
             rename_gate: RenameGate::default(),
-            rename_abandoned: Notify::new(),
-            prepared: Mutex::default(),
-            tasks: tasks.clone(),
             space,
-            uploads: Arc::new(Semaphore::new(UPLOAD_UNITS)),
             writeback: WritebackQueue::new(tasks.clone(), writes_back),
             copies: AtomicUsize::new(0),
-            limits: OnceCell::new(),
-            ledger: Ledger::default(),
             instance: rand::random(),
-            owner,
             next_number: AtomicU64::new(1),
             inherited: Mutex::default(),
         };
@@ -197,7 +180,7 @@ impl ObjectTree {
         let records = &before.dirty_files;
         if !records.is_empty() {
             // Cached listings may predate the predecessor's last changes, so invalidate them.
-            core.names.invalidate_subtree(&core.root);
+            core.entries.names.invalidate_subtree(&core.store.root);
         }
         for record in records {
             core.next_number.fetch_max(record.number + 1, Relaxed);
@@ -206,7 +189,7 @@ impl ObjectTree {
                 Ok(file) => {
                     if file.is_dirty() {
                         core.files.lock().insert(record.locator.clone(), file.clone());
-                        core.names.set_dirty(&record.dir, &record.name, file.clone());
+                        core.entries.names.set_dirty(&record.dir, &record.name, file.clone());
                     }
                     core.inherited.lock().insert(record.number, file);
                 }
@@ -263,7 +246,7 @@ impl ObjectTree {
         let space = &self.core.space;
         state::Checkpoint {
             dirty_files: space.journal().map(|journal| journal.checkpoint()).unwrap_or_default(),
-            owner: self.core.owner,
+            owner: self.core.store.owner,
             staging_secret: Bytes::copy_from_slice(space.secret().bytes()),
             ..state
         }
@@ -272,7 +255,7 @@ impl ObjectTree {
     /// Returns the directories that this mount has changed and not yet reported. A directory is
     /// held back until it has been idle for `quiet`. The flag is true if the whole subtree changed.
     pub fn take_changed(&self, quiet: Duration) -> Vec<(Bytes, bool)> {
-        self.core.names.take_unreported(quiet)
+        self.core.entries.names.take_unreported(quiet)
     }
 
     /// Returns the staging space.
@@ -302,74 +285,11 @@ impl Core {
         }
     }
 
-    async fn limits(&self) -> Result<ObjectLimits> {
-        self.limits.get_or_try_init(|| self.objects.limits()).await.copied()
-    }
-
     /// Returns the version of a dirty file. `edition` is a number that identifies its current
     /// content.
     fn dirty_version(&self, edition: u64) -> Bytes {
         let text = format!("{:016x}-{edition}", self.instance);
         [DIRTY_VERSION_PREFIX, text.as_bytes()].concat().into()
-    }
-
-    /// Fetches an object's current node and metadata, and caches the metadata.
-    async fn head(&self, locator: &Bytes) -> Result<(Node, Metadata)> {
-        let asked = Instant::now();
-        let (node, mut metadata) = self.objects.head(locator).await?;
-        meta::ensure_id(&node, &mut metadata);
-        if let Some(known) = self.metadata_cache.get(&node.locator, &node.version) {
-            // A change to only the access time is never uploaded, so preserve the cached value.
-            let with_ours = Metadata { atime: known.metadata.atime, ..metadata.clone() };
-            metadata = if with_ours == known.metadata { with_ours } else { metadata };
-        }
-        self.metadata_cache.insert_fetched(&node, &metadata, true, asked);
-        Ok((node, metadata))
-    }
-
-    /// Returns the metadata of a directory's marker, or `None` if it has no marker.
-    async fn marker(&self, dir: &Bytes) -> Result<Option<Metadata>> {
-        if let Some(known) = self.metadata_cache.dir(dir) {
-            return Ok(known.exists.then(|| known.metadata.clone()));
-        }
-        let asked = Instant::now();
-        let found = if dir.is_empty() { None } else { absent_is_none(self.objects.head(dir).await)? };
-        let (metadata, there) = found.map_or((Metadata::default(), false), |(_, m)| (m, true));
-        self.metadata_cache.insert_fetched(&directory(dir), &metadata, there, asked);
-        Ok(there.then_some(metadata))
-    }
-
-    /// Like `marker`, for callers that do not write the marker. One that we may not read counts as
-    /// having no attributes.
-    async fn visible_marker(&self, dir: &Bytes) -> Result<Option<Metadata>> {
-        match self.marker(dir).await {
-            Err(e) if is_forbidden(&e) => Ok(None),
-            marker => marker,
-        }
-    }
-
-    /// Ensures that a directory below the root has a marker, so that it does not vanish when its
-    /// last entry is deleted.
-    async fn keep_dir(&self, dir: &Bytes) -> Result<()> {
-        if dir.len() <= self.root.len() { Ok(()) } else { self.ensure_marker(dir).await }
-    }
-
-    /// Creates a marker without attributes for `dir`, unless one exists.
-    async fn ensure_marker(&self, dir: &Bytes) -> Result<()> {
-        if self.metadata_cache.dir(dir).is_some_and(|k| k.exists) {
-            return Ok(());
-        }
-        let metadata = Metadata::default();
-        let absent = Condition::Absent;
-        match self.objects.put(dir, Vec::new(), &metadata, &absent).await {
-            Ok(_) => self.metadata_cache.insert(&directory(dir), &metadata, true),
-            Err(e) if e.is(Kind::Conflict) => {
-                self.metadata_cache.invalidate_dir(dir);
-                self.visible_marker(dir).await?;
-            }
-            Err(e) => return Err(e),
-        }
-        Ok(())
     }
 
     /// Returns a handle to the file at `locator`, and adds the file to the table if necessary.
@@ -382,14 +302,6 @@ impl Core {
     /// Returns the state of the file at `locator`, if it is open or dirty.
     fn file(&self, locator: &Bytes) -> Option<Arc<FileState>> {
         self.files.lock().get(locator).cloned()
-    }
-
-    /// Turns the per-key failures of a batch delete into a single result.
-    fn check_deleted(mut failures: Vec<(usize, Error)>) -> Result<()> {
-        match failures.pop() {
-            Some((_, e)) => Err(e),
-            None => Ok(()),
-        }
     }
 }
 

@@ -46,15 +46,15 @@ struct OverlayState {
 }
 
 /// The locally changed entries of all directories in a source.
-pub(super) struct Overlay {
+pub(super) struct ChangedNames {
     inner: Mutex<OverlayState>,
     ttl: Duration,
 }
 
-impl Overlay {
+impl ChangedNames {
     /// Creates an overlay for listings that are cached for `ttl`.
-    pub(super) fn new(ttl: Duration) -> Overlay {
-        Overlay { inner: Mutex::default(), ttl }
+    pub(super) fn new(ttl: Duration) -> ChangedNames {
+        ChangedNames { inner: Mutex::default(), ttl }
     }
 
     /// Records that `name` is a dirty file.

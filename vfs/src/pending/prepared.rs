@@ -5,13 +5,17 @@
 //! they can be copied without any lease. The rename then only completes the upload. If the file
 //! has changed meanwhile, the rename copies it as usual.
 
-use super::Core;
 use super::ledger::Upload;
+use super::store::Store;
+use super::stream::Uploads;
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata, UploadedPart};
 use efc_common::Result;
 use efc_common::node::Node;
+use efc_common::task::TaskGroup;
 use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 /// The smallest size of a copied part. A store copies a smaller file within about a second.
@@ -19,7 +23,7 @@ pub(super) const PART_BYTES: u64 = 64 << 20;
 const CONCURRENT_PARTS: usize = 8;
 
 /// An upload to the new name that has all its parts.
-pub(super) struct PreparedCopy {
+struct PreparedCopy {
     original: (Node, Metadata),
     upload: Upload,
     parts: Vec<UploadedPart>,
@@ -27,54 +31,68 @@ pub(super) struct PreparedCopy {
 
 /// Aborts an upload to `target` when it is dropped, unless the rename has completed it.
 pub(super) struct PreparedRename {
-    core: Arc<Core>,
+    all: Arc<PreparedCopies>,
     target: Bytes,
     upload: Upload,
 }
 
 impl Drop for PreparedRename {
     fn drop(&mut self) {
-        let (core, target, upload) = (self.core.clone(), self.target.clone(), self.upload.clone());
-        core.prepared.lock().retain(|_, copy| copy.upload.id != upload.id);
-        if core.is_open_upload(&upload) {
+        let (all, target, upload) = (self.all.clone(), self.target.clone(), self.upload.clone());
+        all.copies.lock().retain(|_, copy| copy.upload.id != upload.id);
+        if all.uploads.ledger.is_open(&upload) {
             // After a failure, the upload stays in the ledger, and a later mount aborts it.
-            self.core.tasks.spawn(async move {
-                if core.objects.abort(&target, &upload.id).await.is_ok() {
-                    core.forget_upload(&upload);
+            self.all.tasks.spawn(async move {
+                if all.store.objects.abort(&target, &upload.id).await.is_ok() {
+                    all.uploads.ledger.forget(&upload);
                 }
             });
         }
     }
 }
 
-impl Core {
+/// The large files that are about to be renamed.
+pub(super) struct PreparedCopies {
+    store: Arc<Store>,
+    uploads: Arc<Uploads>,
+    tasks: TaskGroup,
+    /// The copies by their new key.
+    copies: Mutex<HashMap<Bytes, PreparedCopy>>,
+}
+
+impl PreparedCopies {
+    pub(super) fn new(store: Arc<Store>, uploads: Arc<Uploads>, tasks: TaskGroup) -> PreparedCopies {
+        PreparedCopies { store, uploads, tasks, copies: Mutex::default() }
+    }
+
     /// Copies the object at `source` into an upload to `target`. Returns `None` if the file is
     /// dirty, or if the store cannot guarantee that all parts come from one version.
     pub(super) async fn prepare_copy(
         self: &Arc<Self>,
         source: &Bytes,
         target: Bytes,
+        is_dirty: impl FnOnce() -> bool,
     ) -> Result<Option<PreparedRename>> {
-        let limits = self.limits().await?;
-        if !limits.compose || self.file(source).is_some_and(|file| file.is_dirty()) {
+        let limits = self.store.limits().await?;
+        if !limits.compose || is_dirty() {
             return Ok(None);
         }
-        let original = self.objects.head(source).await?;
+        let original = self.store.objects.head(source).await?;
         let mut metadata = original.1.clone();
         metadata.keep_tags_of(source);
-        let upload = self.begin_upload(&target, &metadata).await?;
-        let prepared = PreparedRename { core: self.clone(), target: target.clone(), upload: upload.clone() };
+        let upload = self.uploads.ledger.begin(&target, &metadata).await?;
+        let prepared = PreparedRename { all: self.clone(), target: target.clone(), upload: upload.clone() };
         let size = original.0.attr.size;
         let length = PART_BYTES.max(size.div_ceil(limits.parts_max.into()));
         let copy = |number: u32| {
             let start = u64::from(number - 1) * length;
             let from = (source, &original.0.version);
-            self.objects.part_copy(&target, &upload.id, number, from, start..size.min(start + length))
+            self.store.objects.part_copy(&target, &upload.id, number, from, start..size.min(start + length))
         };
         let copies: Vec<_> =
             (1..=limits.parts_max).take_while(|n| u64::from(n - 1) * length < size).map(copy).collect();
         let parts = stream::iter(copies).buffered(CONCURRENT_PARTS).try_collect().await?;
-        self.prepared.lock().insert(target, PreparedCopy { original, upload, parts });
+        self.copies.lock().insert(target, PreparedCopy { original, upload, parts });
         Ok(Some(prepared))
     }
 
@@ -85,15 +103,15 @@ impl Core {
         target: &Bytes,
         condition: &Condition,
     ) -> Result<Node> {
-        let prepared = self.prepared.lock().remove(target);
+        let prepared = self.copies.lock().remove(target);
         if let Some(PreparedCopy { original, upload, parts }) = prepared
             && (&original.0.locator, &original.0.version) == from
-            && self.objects.head(from.0).await? == original
+            && self.store.objects.head(from.0).await? == original
         {
-            let node = self.objects.complete(target, &upload.id, &parts, condition).await?;
-            self.forget_upload(&upload);
+            let node = self.store.objects.complete(target, &upload.id, &parts, condition).await?;
+            self.uploads.ledger.forget(&upload);
             return Ok(node);
         }
-        self.objects.copy(from, target, None, condition).await
+        self.store.objects.copy(from, target, None, condition).await
     }
 }

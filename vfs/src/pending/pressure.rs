@@ -64,6 +64,11 @@ impl ObjectHandle {
 }
 
 impl Core {
+    /// Returns whether content is on its way to the store, and no commit is failing.
+    fn is_uploading(&self) -> bool {
+        self.uploads.is_busy() && self.files.lock().values().all(|file| file.failed.lock().is_none())
+    }
+
     /// Returns the other dirty files and their staged sizes, largest first. Files whose last commit
     /// failed are skipped.
     fn staged(&self, except: &Arc<FileState>) -> Vec<(u64, Arc<FileState>)> {

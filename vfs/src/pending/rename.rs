@@ -5,13 +5,11 @@
 //! it writes below the source, its keys stay there. `rename_journal` explains how a rename that
 //! breaks off leaves either the old tree or the new one.
 
+use super::entries::exists;
 use super::file::{FileInner, FileState, ObjectHandle};
 use super::journal::DEAD_AFTER;
-use super::paths::exists;
 use super::rename_gate::RenameGuard;
-use super::rename_journal::{
-    CONCURRENT_KEYS, Originals, RenameJournal, Stamp, common_directory, marked_directory, moved_key,
-};
+use super::rename_journal::{CONCURRENT_KEYS, Originals, RenameJournal, Stamp, marked_directory, moved_key};
 use super::{Core, absent_is_none, directory, meta};
 use bytes::Bytes;
 use efc_backend::objects::{Condition, MARK};
@@ -36,60 +34,40 @@ impl Core {
         to: (&Bytes, &[u8]),
         no_replace: bool,
     ) -> Result<(Node, Option<RenameGuard<'_>>)> {
-        let (source, target) = (self.objects.child(from.0, from.1, true)?, self.objects.child(to.0, to.1, true)?);
+        let (source, target) =
+            (self.store.objects.child(from.0, from.1, true)?, self.store.objects.child(to.0, to.1, true)?);
         if source == target {
             return Ok((directory(&source), None));
         }
         if target.starts_with(&source) {
             return Err(Error::new(Kind::Invalid, "a directory cannot be moved below itself"));
         }
-        let mut replaces = absent_is_none(self.backend.getattr(&target).await)?.is_some();
-        let mut is_empty = self.is_empty(&target).await?;
+        let mut replaces = absent_is_none(self.store.backend.getattr(&target).await)?.is_some();
+        let mut is_empty = self.entries.is_empty(&target).await?;
         if !is_empty {
             // The target may only hold the copies of an earlier attempt that broke off.
-            if let Err(e) = self.recover_between(from.0, to.0, Some(DEAD_AFTER)).await {
+            if let Err(e) = self.renames.recover_between(from.0, to.0, Some(DEAD_AFTER)).await {
                 tracing::warn!(error = %e, "cannot recover an interrupted rename");
             }
-            replaces = absent_is_none(self.backend.getattr(&target).await)?.is_some();
-            is_empty = self.is_empty(&target).await?;
+            replaces = absent_is_none(self.store.backend.getattr(&target).await)?.is_some();
+            is_empty = self.entries.is_empty(&target).await?;
         }
-        self.backend.getattr(&source).await?;
+        self.store.backend.getattr(&source).await?;
         if no_replace && replaces {
             return Err(exists());
         }
         if !is_empty {
             return Err(not_empty());
         }
-        self.commit_all(self.names.dirty_files_below(&source)).await?;
-        self.keep_dir(from.0).await?;
-        let journal = self.begin_journal((from.0, to.0), (&source, &target), replaces).await?;
+        self.commit_all(self.entries.names.dirty_files_below(&source)).await?;
+        self.entries.keep_dir(from.0).await?;
+        let journal = self.renames.begin_journal((from.0, to.0), (&source, &target), replaces).await?;
         let closed = self.move_keys(&journal).await?;
-        let marker = self.marker(&target).await?.unwrap_or_default();
+        let marker = self.entries.marker(&target).await?.unwrap_or_default();
         let node = meta::apply(directory(&target), &marker);
-        self.names.set_removed(from.0, &Bytes::copy_from_slice(from.1));
-        self.names.set_present(to.0, &Bytes::copy_from_slice(to.1), node.clone());
+        self.entries.names.set_removed(from.0, &Bytes::copy_from_slice(from.1));
+        self.entries.names.set_present(to.0, &Bytes::copy_from_slice(to.1), node.clone());
         Ok((node, Some(closed)))
-    }
-
-    async fn begin_journal(
-        &self,
-        (from, to): (&Bytes, &Bytes),
-        names: (&Bytes, &Bytes),
-        replaces: bool,
-    ) -> Result<RenameJournal<'_>> {
-        let home = common_directory(from, to);
-        let begun = match RenameJournal::begin(self, &self.root, names, replaces).await {
-            Err(e) if e.is(Kind::PermissionDenied) && home != self.root => {
-                RenameJournal::begin(self, &home, names, replaces).await
-            }
-            begun => begun,
-        };
-        // EXDEV makes `mv` and its like copy the files themselves.
-        begun.map_err(|e| match e.is(Kind::PermissionDenied) && from != to {
-            true => Error::new(Kind::CrossDevice, "no directory above both names can hold the rename's journal")
-                .caused_by(e),
-            false => e,
-        })
     }
 
     async fn move_keys(self: &Arc<Self>, journal: &RenameJournal<'_>) -> Result<RenameGuard<'_>> {
@@ -124,7 +102,7 @@ impl Core {
     async fn copy_and_follow(self: &Arc<Self>, journal: &RenameJournal<'_>) -> Result<(RenameGuard<'_>, Originals)> {
         let (source, target) = (&journal.source, &journal.target);
         let (begun, mut copied) = (Instant::now(), Originals::new());
-        let is_whole = self.copy_below(journal, &mut copied, &HashSet::new()).await?;
+        let is_whole = journal.copy_below(&mut copied, &HashSet::new()).await?;
         let closed = self.rename_gate.close(source, target).await;
         let files = self.files_below(source);
         let mut locked = Vec::with_capacity(files.len());
@@ -135,16 +113,14 @@ impl Core {
             file.commit(&mut inner).await?;
             locked.push(inner);
         }
-        let changed = self.names.changed_below(source, begun);
-        if (changed.is_some() || !is_whole)
-            && !self.copy_below(journal, &mut copied, &changed.unwrap_or_default()).await?
-        {
+        let changed = self.entries.names.changed_below(source, begun);
+        if (changed.is_some() || !is_whole) && !journal.copy_below(&mut copied, &changed.unwrap_or_default()).await? {
             return Err(Error::new(Kind::Busy, "other mounts are changing files below the directory"));
         }
         journal.commit().await?;
         for dir in [source, target] {
-            self.metadata_cache.invalidate_dir(dir);
-            self.names.invalidate_subtree(dir);
+            self.entries.metadata_cache.invalidate_dir(dir);
+            self.entries.names.invalidate_subtree(dir);
         }
         for (file, mut inner) in files.iter().zip(locked) {
             self.follow(&file.state, &mut inner, source, target);
@@ -170,8 +146,8 @@ impl Core {
     /// Updates caches and open files after another mount renamed a directory.
     pub(super) fn renamed_elsewhere(self: &Arc<Self>, source: &Bytes, target: &Bytes) {
         for dir in [source, target] {
-            self.metadata_cache.invalidate(dir, None);
-            self.names.invalidate_subtree(dir);
+            self.entries.metadata_cache.invalidate(dir, None);
+            self.entries.names.invalidate_subtree(dir);
         }
         for file in self.files_below(source) {
             if let Ok(mut inner) = file.state.inner.try_lock() {
@@ -193,21 +169,18 @@ impl Core {
         below.sort_by_key(|(key, _)| *key);
         below.into_iter().map(|(_, file)| ObjectHandle::new(self.clone(), file.clone())).collect()
     }
+}
 
+impl RenameJournal<'_> {
     /// Copies the keys below the source and records them in `copied`. The versions that it already
     /// lists are skipped, unless their key is in `changed`.
     ///
     /// Earlier copies of keys that no longer exist are deleted. Returns false if a file was missed
     /// because it changed concurrently.
-    async fn copy_below(
-        &self,
-        journal: &RenameJournal<'_>,
-        copied: &mut Originals,
-        changed: &HashSet<Bytes>,
-    ) -> Result<bool> {
+    async fn copy_below(&self, copied: &mut Originals, changed: &HashSet<Bytes>) -> Result<bool> {
         let (mut before, mut is_whole, mut from) = (std::mem::take(copied), true, None);
         loop {
-            let page = self.objects.keys_below(&journal.source, from).await?;
+            let page = self.renames.store.objects.keys_below(&self.source, from).await?;
             if let Some((key, why)) = page.hidden.first() {
                 let text = format!("a key in the directory cannot be moved: {}: {why}", key.escape_ascii());
                 return Err(Error::new(Kind::Unsupported, text));
@@ -220,38 +193,38 @@ impl Core {
                         copied.insert(node.locator, stamp);
                         continue;
                     }
-                    Some(_) if marked_directory(&node).is_none() => outdated.push(journal.copy_of(&node.locator)),
+                    Some(_) if marked_directory(&node).is_none() => outdated.push(self.copy_of(&node.locator)),
                     _ => {}
                 }
                 missing.push(node);
             }
-            journal.delete_copies(&outdated).await?;
-            is_whole &= self.copy_all(journal, missing, copied).await?;
+            self.delete_copies(&outdated).await?;
+            is_whole &= self.copy_all(missing, copied).await?;
             from = page.next;
             if from.is_none() {
                 break;
             }
         }
-        let gone: Vec<Bytes> = before.keys().rev().map(|key| journal.copy_of(key)).collect();
-        journal.delete_copies(&gone).await?;
+        let gone: Vec<Bytes> = before.keys().rev().map(|key| self.copy_of(key)).collect();
+        self.delete_copies(&gone).await?;
         Ok(is_whole)
     }
 
     /// Copies `nodes` and adds them to `copied`. Returns false if one of them has been replaced.
-    async fn copy_all(&self, journal: &RenameJournal<'_>, nodes: Vec<Node>, copied: &mut Originals) -> Result<bool> {
+    async fn copy_all(&self, nodes: Vec<Node>, copied: &mut Originals) -> Result<bool> {
         let has_failed = &AtomicBool::new(false);
         let copy = |node: Node| async move {
             if has_failed.load(Relaxed) {
                 return Ok(None);
             }
-            self.copy_key(journal, &node).await.map(|()| Some((node.locator.clone(), Stamp::of(&node))))
+            self.copy_key(&node).await.map(|()| Some((node.locator.clone(), Stamp::of(&node))))
         };
         let mut copies = stream::iter(nodes).map(copy).buffer_unordered(CONCURRENT_KEYS);
         let (mut is_whole, mut failed) = (true, None);
         // After a failure, wait for the copies in flight. The rollback would miss a copy that
         // completes later.
         while let Some(done) = copies.next().await {
-            match done.and_then(|original| journal.check_owned().map(|()| original)) {
+            match done.and_then(|original| self.check_owned().map(|()| original)) {
                 Ok(original) => copied.extend(original),
                 Err(e) if e.is(Kind::Stale) || e.is(Kind::NotFound) => is_whole = false,
                 Err(e) => {
@@ -263,22 +236,22 @@ impl Core {
         failed.map_or(Ok(is_whole), Err)
     }
 
-    async fn copy_key(&self, journal: &RenameJournal<'_>, node: &Node) -> Result<()> {
-        let (from, to) = ((&node.locator, &node.version), journal.copy_of(&node.locator));
+    async fn copy_key(&self, node: &Node) -> Result<()> {
+        let (from, to) = ((&node.locator, &node.version), self.copy_of(&node.locator));
         let dir = marked_directory(node);
         let mut metadata = match &dir {
-            Some(dir) => self.marker(dir).await?.unwrap_or_default(),
-            None => self.objects.head(from.0).await?.1,
+            Some(dir) => self.renames.entries.marker(dir).await?.unwrap_or_default(),
+            None => self.renames.store.objects.head(from.0).await?.1,
         };
-        metadata.other.insert(MARK.into(), journal.mark(Stamp::of(node)));
+        metadata.other.insert(MARK.into(), self.mark(Stamp::of(node)));
         if dir.is_some() {
             // SeaweedFS cannot copy markers, so write a new marker instead.
-            return self.objects.put(&to, Vec::new(), &metadata, &Condition::Any).await.map(drop);
+            return self.renames.store.objects.put(&to, Vec::new(), &metadata, &Condition::Any).await.map(drop);
         }
         metadata.keep_tags_of(from.0);
-        let copied = match self.objects.copy(from, &to, Some(&metadata), &Condition::Absent).await {
+        let copied = match self.renames.store.objects.copy(from, &to, Some(&metadata), &Condition::Absent).await {
             // The metadata may leave no room for the mark. A recovery then keeps both objects.
-            Err(e) if e.is(Kind::Invalid) => self.objects.copy(from, &to, None, &Condition::Absent).await,
+            Err(e) if e.is(Kind::Invalid) => self.renames.store.objects.copy(from, &to, None, &Condition::Absent).await,
             copied => copied,
         };
         copied.map(drop).map_err(|e| if e.is(Kind::Conflict) { not_empty().caused_by(e) } else { e })

@@ -17,8 +17,10 @@
 //! The journal lives in the mount's root. If the credentials forbid that, it lives in the deepest
 //! directory that contains both names. It can only name keys below the directory that it lives in.
 
-use super::journal::{DEAD_AFTER, Expiry, JournalStatus, journals};
-use super::{Core, ObjectTree, absent_is_none};
+use super::entries::Entries;
+use super::journal::{DEAD_AFTER, Expiry, JournalStatus};
+use super::store::{Store, check_deleted, journals};
+use super::{ObjectTree, absent_is_none};
 use bytes::Bytes;
 use efc_backend::objects::Condition;
 use efc_common::node::Node;
@@ -26,9 +28,10 @@ use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::{Mutex, Notify, oneshot};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -96,7 +99,7 @@ pub(super) fn moved_key(key: &Bytes, from: &[u8], to: &[u8]) -> Bytes {
 }
 
 /// Returns the deepest directory that contains the directories `a` and `b`, or is one of them.
-pub(super) fn common_directory(a: &Bytes, b: &Bytes) -> Bytes {
+fn common_directory(a: &Bytes, b: &Bytes) -> Bytes {
     let shared = a.iter().zip(b).take_while(|(a, b)| a == b).count();
     a.slice(..a[..shared].iter().rposition(|b| *b == b'/').map_or(0, |at| at + 1))
 }
@@ -110,7 +113,7 @@ struct StoredJournal {
 
 /// A rename journal that this mount owns.
 pub(super) struct RenameJournal<'a> {
-    core: &'a Core,
+    pub(super) renames: &'a Renames,
     pub(super) source: Bytes,
     pub(super) target: Bytes,
     id: u64,
@@ -126,27 +129,27 @@ pub(super) struct RenameJournal<'a> {
 impl Drop for RenameJournal<'_> {
     fn drop(&mut self) {
         if *self.is_open.get_mut() {
-            self.core.rename_abandoned.notify_one();
+            self.renames.abandoned.notify_one();
         }
     }
 }
 
 impl<'a> RenameJournal<'a> {
     /// Writes the journal of a new rename into the directory `home`.
-    pub(super) async fn begin(
-        core: &'a Core,
+    async fn begin(
+        renames: &'a Renames,
         home: &Bytes,
         (source, target): (&Bytes, &Bytes),
         replaces: bool,
     ) -> Result<RenameJournal<'a>> {
         let (source, target) = (source.to_vec(), target.to_vec());
         let record = RenameRecord { source, target, phase: Phase::Copy, id: rand::random(), replaces, beat: 0 };
-        RenameJournal::claim(core, core.new_journal(home, KIND), record, Condition::Absent).await
+        RenameJournal::claim(renames, renames.store.new_journal(home, KIND), record, Condition::Absent).await
     }
 
-    async fn claim(core: &'a Core, locator: Bytes, record: RenameRecord, condition: Condition) -> Result<Self> {
+    async fn claim(renames: &'a Renames, locator: Bytes, record: RenameRecord, condition: Condition) -> Result<Self> {
         let journal = RenameJournal {
-            core,
+            renames,
             source: record.source.clone().into(),
             target: record.target.clone().into(),
             id: record.id,
@@ -167,8 +170,9 @@ impl<'a> RenameJournal<'a> {
         stored.record.beat = rand::random();
         let sent = Instant::now();
         let written = async {
-            let version = self.core.put_journal(&self.locator, &stored.record, &stored.condition).await?;
-            let is_fenced = stored.sent.elapsed() < SILENCE_MAX || self.core.limits().await?.conditional_version;
+            let version = self.renames.store.put_journal(&self.locator, &stored.record, &stored.condition).await?;
+            let is_fenced =
+                stored.sent.elapsed() < SILENCE_MAX || self.renames.store.limits().await?.conditional_version;
             if is_fenced { Ok(version) } else { Err(taken_over()) }
         };
         let version = written.await.inspect_err(|_| self.is_lost.store(true, Relaxed))?;
@@ -213,7 +217,7 @@ impl<'a> RenameJournal<'a> {
     /// Deletes the journal, unless another mount may be working on it.
     pub(super) async fn end(&self) -> Result<()> {
         if self.check_owned().is_ok() {
-            Core::check_deleted(self.core.objects.delete(std::slice::from_ref(&self.locator)).await?)?;
+            check_deleted(self.renames.store.objects.delete(std::slice::from_ref(&self.locator)).await?)?;
             self.is_open.store(false, Relaxed);
         }
         Ok(())
@@ -237,7 +241,7 @@ impl<'a> RenameJournal<'a> {
     /// returns the copies whose original has since been changed or removed.
     async fn find_copies(&self, keys: &[Bytes], originals: &Originals, outdated: bool) -> Result<Vec<Node>> {
         let find = async |key: &Bytes| {
-            let Some((node, _, mark)) = absent_is_none(self.core.objects.head_marked(key).await)? else {
+            let Some((node, _, mark)) = absent_is_none(self.renames.store.objects.head_marked(key).await)? else {
                 return Ok(None);
             };
             let original = originals.get(&moved_key(key, &self.target, &self.source));
@@ -256,9 +260,10 @@ impl<'a> RenameJournal<'a> {
 
     /// Deletes these versions, and returns how many of the objects have changed and therefore stay.
     async fn delete(&self, nodes: &[Node]) -> Result<usize> {
-        let failed = if nodes.is_empty() { Vec::new() } else { self.core.objects.delete_unchanged(nodes).await? };
+        let failed =
+            if nodes.is_empty() { Vec::new() } else { self.renames.store.objects.delete_unchanged(nodes).await? };
         let (changed, failed): (Vec<_>, Vec<_>) = failed.into_iter().partition(|(_, e)| e.is(Kind::Conflict));
-        Core::check_deleted(failed).map(|()| changed.len())
+        check_deleted(failed).map(|()| changed.len())
     }
 
     /// Deletes whichever copies this rename has made at `keys`.
@@ -270,14 +275,15 @@ impl<'a> RenameJournal<'a> {
     }
 
     async fn list_originals(&self) -> Result<Originals> {
-        let nodes = self.core.nodes_below(&self.source).await?;
+        let nodes = self.renames.store.nodes_below(&self.source).await?;
         Ok(nodes.into_iter().map(|node| (node.locator.clone(), Stamp::of(&node))).collect())
     }
 
     /// Lists the keys below the target. Entries come before their directories, because stores with
     /// real directories only delete the marker of an empty one.
     async fn list_target(&self) -> Result<Vec<Bytes>> {
-        let mut keys: Vec<_> = self.core.nodes_below(&self.target).await?.into_iter().map(|n| n.locator).collect();
+        let mut keys: Vec<_> =
+            self.renames.store.nodes_below(&self.target).await?.into_iter().map(|n| n.locator).collect();
         keys.sort_by_key(|key| std::cmp::Reverse(key.len()));
         Ok(keys)
     }
@@ -298,7 +304,7 @@ impl<'a> RenameJournal<'a> {
 
     /// Returns whether the target holds a file that this rename has not put there.
     async fn has_foreign_file(&self) -> Result<bool> {
-        let mut nodes = self.core.nodes_below(&self.target).await?;
+        let mut nodes = self.renames.store.nodes_below(&self.target).await?;
         nodes.retain(|node| marked_directory(node).is_none());
         let keys: Vec<Bytes> = nodes.into_iter().map(|node| node.locator).collect();
         Ok(self.find_copies(&keys, &Originals::new(), true).await?.len() < keys.len())
@@ -313,7 +319,7 @@ impl<'a> RenameJournal<'a> {
         };
         let (mut left, mut markers, mut from) = (0, Vec::new(), None);
         loop {
-            let page = self.core.objects.keys_below(&self.source, from).await?;
+            let page = self.renames.store.objects.keys_below(&self.source, from).await?;
             let (mut moved, kept): (Vec<_>, Vec<_>) = page.entries.into_iter().map(|e| e.node).partition(is_moved);
             from = page.next;
             markers.extend(moved.extract_if(.., |node| marked_directory(node).is_some()));
@@ -340,8 +346,8 @@ impl<'a> RenameJournal<'a> {
     /// Invalidates what this mount and the workers have cached about both trees.
     pub(super) fn invalidate(&self) {
         for dir in [&self.source, &self.target] {
-            self.core.metadata_cache.invalidate(dir, None);
-            self.core.names.invalidate_listings(dir);
+            self.renames.entries.metadata_cache.invalidate(dir, None);
+            self.renames.entries.names.invalidate_listings(dir);
         }
     }
 }
@@ -352,7 +358,36 @@ fn taken_over() -> Error {
     Error::new(Kind::Conflict, text)
 }
 
-impl Core {
+/// Begins the journals of directory renames, and recovers those that broke off.
+pub(super) struct Renames {
+    pub(super) store: Arc<Store>,
+    pub(super) entries: Arc<Entries>,
+    /// Signalled when a rename of this mount leaves its journal behind.
+    pub(super) abandoned: Notify,
+}
+
+impl Renames {
+    pub(super) async fn begin_journal(
+        &self,
+        (from, to): (&Bytes, &Bytes),
+        names: (&Bytes, &Bytes),
+        replaces: bool,
+    ) -> Result<RenameJournal<'_>> {
+        let home = common_directory(from, to);
+        let begun = match RenameJournal::begin(self, &self.store.root, names, replaces).await {
+            Err(e) if e.is(Kind::PermissionDenied) && home != self.store.root => {
+                RenameJournal::begin(self, &home, names, replaces).await
+            }
+            begun => begun,
+        };
+        // EXDEV makes `mv` and its like copy the files themselves.
+        begun.map_err(|e| match e.is(Kind::PermissionDenied) && from != to {
+            true => Error::new(Kind::CrossDevice, "no directory above both names can hold the rename's journal")
+                .caused_by(e),
+            false => e,
+        })
+    }
+
     /// Completes or rolls back the rename in an abandoned journal. Returns false if its owner
     /// appears to be alive.
     async fn recover(&self, home: &Bytes, locator: &Bytes, expiry: &Expiry<'_>, is_running: bool) -> Result<bool> {
@@ -406,10 +441,10 @@ impl Core {
     /// `dead_after`, or all of this mount's own if that is `None`. Returns the number of renames
     /// that were skipped because they may still be running.
     pub(super) async fn recover_renames(&self, home: &Bytes, dead_after: Option<Duration>) -> Result<usize> {
-        let prefix = if dead_after.is_some() { journals(home, KIND) } else { self.own_journals(home, KIND) };
-        let expiry = Expiry::new(self, home, dead_after.unwrap_or_default());
+        let prefix = if dead_after.is_some() { journals(home, KIND) } else { self.store.own_journals(home, KIND) };
+        let expiry = Expiry::new(&self.store, home, dead_after.unwrap_or_default());
         let (mut left, mut failed) = (0, None);
-        for node in self.nodes_below(&journals(home, "")).await? {
+        for node in self.store.nodes_below(&journals(home, "")).await? {
             if node.locator.starts_with(&prefix) {
                 match self.recover(home, &node.locator, &expiry, dead_after.is_none()).await {
                     Ok(is_done) => left += usize::from(!is_done),
@@ -423,7 +458,7 @@ impl Core {
     /// Like `recover_renames`, but looks wherever a rename between the directories `from` and `to`
     /// may have left its journal.
     pub(super) async fn recover_between(&self, from: &Bytes, to: &Bytes, dead_after: Option<Duration>) -> Result<()> {
-        let mut homes = vec![self.root.clone(), common_directory(from, to)];
+        let mut homes = vec![self.store.root.clone(), common_directory(from, to)];
         homes.dedup();
         for home in homes {
             match self.recover_renames(&home, dead_after).await {
@@ -442,7 +477,7 @@ impl ObjectTree {
     /// # Errors
     /// Returns the store's error, or [`Kind::Corrupt`] for an invalid journal.
     pub async fn recover_own_renames(&self, from: &Bytes, to: &Bytes) -> Result<()> {
-        self.core.recover_between(from, to, None).await
+        self.core.renames.recover_between(from, to, None).await
     }
 
     /// Recovers the directory renames that have had no heartbeat for `dead_after`. Returns the
@@ -451,6 +486,6 @@ impl ObjectTree {
     /// # Errors
     /// Returns the store's error, or [`Kind::Corrupt`] for an invalid journal.
     pub async fn recover_renames(&self, dead_after: Duration) -> Result<usize> {
-        self.core.recover_renames(&self.core.root, Some(dead_after)).await
+        self.core.renames.recover_renames(&self.core.store.root, Some(dead_after)).await
     }
 }

@@ -12,13 +12,14 @@
 
 use super::file::ObjectHandle;
 use super::file::{FILE_BYTES_MAX, FileInner};
-use super::ledger::Upload;
-use super::{Core, UPLOAD_UNIT};
+use super::ledger::{Ledger, Upload};
+use super::store::Store;
 use efc_backend::objects::{Metadata, UploadedPart};
 use efc_common::{Error, Kind, Result};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use tokio::sync::OwnedSemaphorePermit;
+use std::sync::Arc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 
 /// Files up to this size are uploaded with a single PUT.
@@ -28,8 +29,12 @@ pub(super) const PARTS_MAX: u64 = 10_000;
 /// Each part costs a request, so a file that would need more parts gets longer ones.
 const PARTS_WANTED: u64 = 1000;
 const PART_BYTES_MIN: u64 = 8 << 20;
+/// The number of bytes in flight that one permit of [`Uploads`] allows.
+const UPLOAD_UNIT: u64 = 1 << 20;
+/// The number of upload permits, which allows 64 MiB in flight.
+const UPLOAD_UNITS: usize = 64;
 /// A part is held in memory while it is sent, so it must fit in the budget for uploads.
-pub(super) const PART_BYTES_MAX: u64 = super::UPLOAD_UNITS as u64 * UPLOAD_UNIT;
+pub(super) const PART_BYTES_MAX: u64 = UPLOAD_UNITS as u64 * UPLOAD_UNIT;
 
 /// The division of a file into parts of one length.
 #[derive(Debug, Clone, Copy)]
@@ -112,33 +117,43 @@ impl StreamingUpload {
     }
 }
 
-impl Core {
+/// The uploads of one mount.
+pub(super) struct Uploads {
+    store: Arc<Store>,
+    pub(super) ledger: Ledger,
+    permits: Arc<Semaphore>,
+}
+
+impl Uploads {
+    pub(super) fn new(store: Arc<Store>) -> Uploads {
+        Uploads { ledger: Ledger::new(store.clone()), store, permits: Arc::new(Semaphore::new(UPLOAD_UNITS)) }
+    }
+
+    /// Returns whether content is on its way to the store.
+    pub(super) fn is_busy(&self) -> bool {
+        self.permits.available_permits() < UPLOAD_UNITS
+    }
+
     /// Waits until the limit on in-flight uploads has room for another `bytes` bytes.
-    pub(super) async fn upload_permit(&self, bytes: u64) -> Result<OwnedSemaphorePermit> {
-        let units = bytes.div_ceil(UPLOAD_UNIT).clamp(1, super::UPLOAD_UNITS as u64) as u32;
-        let permit = self.uploads.clone().acquire_many_owned(units).await;
+    pub(super) async fn permit(&self, bytes: u64) -> Result<OwnedSemaphorePermit> {
+        let units = bytes.div_ceil(UPLOAD_UNIT).clamp(1, UPLOAD_UNITS as u64) as u32;
+        let permit = self.permits.clone().acquire_many_owned(units).await;
         permit.map_err(|e| Error::new(Kind::Cancelled, "the mount is stopping").caused_by(e))
     }
 
     /// Aborts the file's multipart upload if its parts are too short for the file's size.
-    pub(super) async fn abort_outgrown_upload(&self, inner: &mut FileInner) {
+    pub(super) async fn abort_outgrown(&self, inner: &mut FileInner) {
         if inner.stream.as_ref().is_some_and(|s| !s.layout.holds(inner.extents.size())) {
-            self.abort_upload(inner).await;
+            self.abort(inner).await;
         }
     }
 
-    /// Returns whether content is on its way to the store, and no commit is failing.
-    pub(super) fn is_uploading(&self) -> bool {
-        self.uploads.available_permits() < super::UPLOAD_UNITS
-            && self.files.lock().values().all(|file| file.failed.lock().is_none())
-    }
-
     /// Aborts the file's multipart upload, if it has one.
-    pub(super) async fn abort_upload(&self, inner: &mut FileInner) {
+    pub(super) async fn abort(&self, inner: &mut FileInner) {
         let Some(mut stream) = inner.stream.take() else { return };
         stream.cancel_parts().await;
-        match self.objects.abort(&inner.locator, &stream.upload.id).await {
-            Ok(()) => self.forget_upload(&stream.upload),
+        match self.store.objects.abort(&inner.locator, &stream.upload.id).await {
+            Ok(()) => self.ledger.forget(&stream.upload),
             // The upload stays in the ledger (the record of open uploads), so a later mount will
             // abort it.
             Err(e) => tracing::debug!(error = %e, "cannot abort an upload"),
@@ -156,20 +171,20 @@ impl ObjectHandle {
         }
         if let Err(e) = self.send_full(inner, staged).await {
             tracing::info!(error = %e, "streaming upload failed; the commit will upload the whole file");
-            self.core.abort_upload(inner).await;
+            self.core.uploads.abort(inner).await;
         }
     }
 
     async fn send_full(&self, inner: &mut FileInner, staged: u64) -> Result<()> {
         let core = &self.core;
-        core.abort_outgrown_upload(inner).await;
+        core.uploads.abort_outgrown(inner).await;
         if inner.stream.is_none() {
-            if PART_BYTES_MIN < core.limits().await?.part_bytes_min {
+            if PART_BYTES_MIN < core.store.limits().await?.part_bytes_min {
                 return Ok(());
             }
             // The final modification time is not known yet, so rely on the store's timestamp.
             let marked = Metadata { mtime: None, ..inner.begin_attempt() };
-            let upload = core.begin_upload(&inner.locator, &marked).await?;
+            let upload = core.uploads.ledger.begin(&inner.locator, &marked).await?;
             let metadata = Metadata { mtime: None, ..inner.metadata.clone() };
             inner.stream = Some(StreamingUpload::new(upload, metadata, inner.extents.size()));
         }
@@ -177,10 +192,11 @@ impl ObjectHandle {
             if range.end > staged {
                 break;
             }
-            let permit = core.upload_permit(range.end - range.start).await?;
+            let permit = core.uploads.permit(range.end - range.start).await?;
             let data = inner.staging.pieces(range).await?;
             let Some(stream) = &mut inner.stream else { break };
-            let (objects, locator, upload) = (core.objects.clone(), inner.locator.clone(), stream.upload.id.clone());
+            let (objects, locator, upload) =
+                (core.store.objects.clone(), inner.locator.clone(), stream.upload.id.clone());
             let send = async move {
                 let _permit = permit;
                 objects.part(&locator, &upload, next, data).await

@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::Backend;
 use efc_backend::connect::connect_counted;
+use efc_backend::objects::{Condition, Metadata};
 use efc_backend::tree::{Allocate, Change, NewKind, NewNode, RenameMode, Tree};
 use efc_common::source::{Secret, SecretRef, SourceSpec, StaticKeys};
 use efc_testkit::{Action, Fault, OssOptions, OssServer};
@@ -17,6 +18,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use std::fs::File;
+use tokio::time::Instant;
 
 const TTL: Duration = Duration::from_secs(60);
 
@@ -121,7 +123,7 @@ async fn rig_with(s3: bool, memory: u64, disk: u64) -> TreeFixture {
     let dir = tempfile::tempdir().expect("dir");
     let space = StagingSpace::new(dir.path().join("staging"), memory, disk).expect("space");
     let tree = tree(&server, s3, &region, space).await;
-    let root = tree.core.root.clone();
+    let root = tree.core.store.root.clone();
     TreeFixture { server, tree, root, s3, quotas: (memory, disk), dir }
 }
 
@@ -309,7 +311,7 @@ async fn a_file_is_copied_once_with_its_attributes() {
         }
         to.close().await.expect("close");
         assert_eq!(rig.stored(name).as_deref(), Some(&b"content"[..]), "{name}");
-        let (_, now) = tree.core.objects.head(&locator).await.expect("head");
+        let (_, now) = tree.core.store.objects.head(&locator).await.expect("head");
         assert_eq!(now.mode, Some(0o100_640));
     }
     assert_eq!(copies(), 2);
@@ -332,14 +334,14 @@ async fn metadata_that_describes_old_content_is_removed_with_it() {
     ] {
         let locator = Bytes::from(format!("m/{name}"));
         let any = efc_backend::objects::Condition::Any;
-        tree.core.objects.put(&locator, vec!["former".into()], &former, &any).await.expect("put");
+        tree.core.store.objects.put(&locator, vec!["former".into()], &former, &any).await.expect("put");
         let file = tree.open(&locator, true).await.expect("open");
         file.set_attr(&change).await.expect("set_attr");
         if name != "mode" {
             file.write(if change.size.is_some() { 0 } else { 6 }, "new".into()).await.expect("write");
         }
         file.sync(false).await.expect("sync");
-        let (_, now) = tree.core.objects.head(&locator).await.expect("head");
+        let (_, now) = tree.core.store.objects.head(&locator).await.expect("head");
         assert_eq!(now.headers.get("content-encoding").map(String::as_str), encoding, "{name}");
         assert_eq!(now.other.contains_key("md5chksum"), name == "mode", "{name}");
         assert_eq!(now.other["author"], "me", "{name}");
@@ -498,7 +500,7 @@ async fn a_large_hole_uploads_only_one_part() {
         let rig = rig(s3).await;
         let file = rig.create("f", b"begin").await;
         // Probe the store's limits now, because the probe uploads parts too.
-        rig.tree.core.limits().await.expect("limits");
+        rig.tree.core.store.limits().await.expect("limits");
         rig.server.reset_stats();
         file.set_attr(&Change { size: Some(100 << 20), ..Change::default() }).await.expect("truncate");
         file.close().await.expect("close");
@@ -515,36 +517,43 @@ async fn sweep_aborts_only_the_uploads_of_dead_mounts() {
     for begun in [true, false] {
         let rig = rig(true).await;
         let key = Bytes::from_static(b"m/big");
-        ledger::leave_open(&rig.tree.core, &key, begun).await;
+        ledger::leave_open(&rig.tree.core.uploads.ledger, &key, begun).await;
         // Start an unrelated upload, and one that belongs to the sweeping mount.
-        let theirs =
-            rig.tree.core.objects.begin(&Bytes::from_static(b"m/theirs"), &Metadata::default()).await.expect("begin");
+        let theirs = rig
+            .tree
+            .core
+            .store
+            .objects
+            .begin(&Bytes::from_static(b"m/theirs"), &Metadata::default())
+            .await
+            .expect("begin");
         let space = StagingSpace::new("/nonexistent".into(), 1 << 20, 0).expect("space");
         let next = tree(&rig.server, true, &OssOptions::s3().region, space).await;
-        let own = next.core.begin_upload(&Bytes::from_static(b"m/own"), &Metadata::default()).await.expect("begin");
+        let own =
+            next.core.uploads.ledger.begin(&Bytes::from_static(b"m/own"), &Metadata::default()).await.expect("begin");
         assert_eq!(
             next.sweep_uploads(super::journal::DEAD_AFTER).await.expect("sweep"),
             1,
             "a recent ledger should be kept"
         );
-        assert_eq!(next.core.objects.open_uploads().await.expect("list").len(), 3);
+        assert_eq!(next.core.store.objects.open_uploads().await.expect("list").len(), 3);
         assert_eq!(next.sweep_uploads(Duration::ZERO).await.expect("sweep"), 0);
         let mut left: Vec<_> =
-            next.core.objects.open_uploads().await.expect("list").into_iter().map(|u| u.id).collect();
+            next.core.store.objects.open_uploads().await.expect("list").into_iter().map(|u| u.id).collect();
         let mut wanted = vec![theirs, own.id.clone()];
         left.sort_by(|a, b| a.0.cmp(&b.0));
         wanted.sort_by(|a, b| a.0.cmp(&b.0));
         assert_eq!(left, wanted, "begun: {begun}");
         // The first mount was only suspended. It notices the sweep and starts a new ledger (its
         // record of open uploads).
-        rig.tree.core.beat_ledger().await.expect("beat");
+        rig.tree.core.uploads.ledger.beat().await.expect("beat");
         let file = rig.create("big", &vec![7; 30 << 20]).await;
-        let open = rig.tree.core.objects.open_uploads().await.expect("list");
+        let open = rig.tree.core.store.objects.open_uploads().await.expect("list");
         let upload = open.into_iter().find(|u| u.locator == key).expect("the upload should start before close").id;
-        rig.tree.core.objects.abort(&key, &upload).await.expect("abort");
+        rig.tree.core.store.objects.abort(&key, &upload).await.expect("abort");
         file.close().await.expect("close should upload the file again");
         assert!(rig.stored("big").is_some_and(|b| b == vec![7; 30 << 20]));
-        next.core.forget_upload(&own);
+        next.core.uploads.ledger.forget(&own);
         next.flush_all().await.expect("end");
         rig.tree.flush_all().await.expect("end");
         let journals = rig.server.keys("b").into_iter().filter(|k| k.starts_with(b"m/.efc/")).count();

@@ -2,7 +2,7 @@
 
 use super::file::FileState;
 use super::{Ahead, ObjectTree, RESERVED_PREFIX, absent_is_none, directory, is_dirty_version, not_supported, split};
-use super::{meta, paths, prepared};
+use super::{entries, meta, prepared};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::Backend as _;
@@ -20,7 +20,7 @@ const LEDGER_CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ObjectTree {
     fn check_not_reserved(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
-        if *dir == self.core.root && name.starts_with(RESERVED_PREFIX) {
+        if *dir == self.core.store.root && name.starts_with(RESERVED_PREFIX) {
             let text = "names that begin with .efc are reserved at the root of a mount";
             return Err(Error::new(Kind::NotPermitted, text));
         }
@@ -28,8 +28,8 @@ impl ObjectTree {
     }
 
     async fn is_at_store(&self, dir: &Bytes, name: &[u8]) -> Result<bool> {
-        let locator = self.core.objects.child(dir, name, false)?;
-        Ok(absent_is_none(self.core.head(&locator).await)?.is_some())
+        let locator = self.core.store.objects.child(dir, name, false)?;
+        Ok(absent_is_none(self.core.entries.head(&locator).await)?.is_some())
     }
 
     /// Returns whether `node` looks like the result of creating `new`.
@@ -55,7 +55,7 @@ impl Tree for ObjectTree {
     }
 
     fn child(&self, dir: &Bytes, name: &[u8]) -> Option<Bytes> {
-        self.core.objects.child(dir, name, false).ok()
+        self.core.store.objects.child(dir, name, false).ok()
     }
 
     fn stages_changes(&self) -> bool {
@@ -63,11 +63,11 @@ impl Tree for ObjectTree {
     }
 
     async fn keep_root(&self) -> Result<()> {
-        let (core, root) = (&self.core, &self.core.root);
-        match core.ensure_marker(root).await {
+        let (core, root) = (&self.core, &self.core.store.root);
+        match core.entries.ensure_marker(root).await {
             Ok(()) => {
                 let (above, name) = split(root);
-                core.names.set_present(&above, &name, directory(root));
+                core.entries.names.set_present(&above, &name, directory(root));
                 Ok(())
             }
             // The credentials may allow writing files but not this marker, so carry on without it.
@@ -86,11 +86,11 @@ impl Tree for ObjectTree {
     }
 
     fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)> {
-        self.core.names.all(dir, requested_at)
+        self.core.entries.names.all(dir, requested_at)
     }
 
     fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
-        self.core.names.find(dir, name, requested_at)
+        self.core.entries.names.find(dir, name, requested_at)
     }
 
     async fn wait_for_renames(&self, dir: &Bytes) {
@@ -98,14 +98,14 @@ impl Tree for ObjectTree {
     }
 
     fn replaced(&self, dir: &Bytes) -> Option<Instant> {
-        self.core.names.floor(dir)
+        self.core.entries.names.floor(dir)
     }
 
     fn complete_now(&self, node: &Node) -> Option<Node> {
         if is_dirty_version(&node.version) {
             return Some(node.clone());
         }
-        let known = self.core.metadata_cache.get(&node.locator, &node.version)?;
+        let known = self.core.entries.metadata_cache.get(&node.locator, &node.version)?;
         Some(meta::apply(node.clone(), &known.metadata))
     }
 
@@ -114,12 +114,12 @@ impl Tree for ObjectTree {
             return Ok(node);
         }
         if node.attr.kind == FileKind::Directory {
-            return match self.core.marker(&node.locator).await {
-                Err(e) if is_forbidden(&e) => self.core.backend.getattr(&node.locator).await,
+            return match self.core.entries.marker(&node.locator).await {
+                Err(e) if is_forbidden(&e) => self.core.store.backend.getattr(&node.locator).await,
                 marker => Ok(meta::apply(node, &marker?.unwrap_or_default())),
             };
         }
-        match self.core.head(&node.locator).await {
+        match self.core.entries.head(&node.locator).await {
             // The listing is all that we may know about this object.
             Err(e) if is_forbidden(&e) => Ok(with_private_mode(node)),
             found => found.map(|(node, metadata)| meta::apply(node, &metadata)),
@@ -127,56 +127,56 @@ impl Tree for ObjectTree {
     }
 
     async fn flush(&self, dir: &Bytes, name: Option<&[u8]>) -> Result<()> {
-        self.core.commit_all(self.core.names.dirty_files_in(dir, name)).await
+        self.core.commit_all(self.core.entries.names.dirty_files_in(dir, name)).await
     }
 
     fn pending(&self) -> Vec<Pending> {
         let pending = |file: Arc<FileState>| {
             let node = file.node();
-            let path = node.locator.strip_prefix(&self.core.root[..]).unwrap_or(&node.locator);
+            let path = node.locator.strip_prefix(&self.core.store.root[..]).unwrap_or(&node.locator);
             let error = file.failed.lock().clone();
             Pending { path: Bytes::copy_from_slice(path), bytes: node.attr.size, error }
         };
-        self.core.names.dirty_files_below(b"").into_iter().map(pending).collect()
+        self.core.entries.names.dirty_files_below(b"").into_iter().map(pending).collect()
     }
 
     async fn discard(&self, path: &[u8]) -> Result<()> {
-        let key = [&self.core.root[..], path].concat();
-        let file = self.core.names.dirty_files_below(b"").into_iter().find(|f| f.node().locator == key);
+        let key = [&self.core.store.root[..], path].concat();
+        let file = self.core.entries.names.dirty_files_below(b"").into_iter().find(|f| f.node().locator == key);
         let file = file.ok_or_else(|| Error::new(Kind::NotFound, "no file of this name has pending changes"))?;
         let (dir, name) = split(&file.node().locator);
         if self.core.open_again(&file).discard().await? {
             self.core.files.lock().remove(&key[..]);
-            self.core.names.set_removed(&dir, &name);
+            self.core.entries.names.set_removed(&dir, &name);
         }
         Ok(())
     }
 
     async fn flush_all(&self) -> Result<()> {
         let closed = self.core.commit_ahead(None, Ahead::All, None).await;
-        let mut rest = self.core.names.dirty_files_below(b"");
+        let mut rest = self.core.entries.names.dirty_files_below(b"");
         rest.retain(|file| closed.is_ok() || !self.core.writeback.order.is_blocked(file));
         closed.and(self.core.commit_all(rest).await)?;
         // If the ledger cannot be deleted now, the next mount cleans it up.
-        let _ = tokio::time::timeout(LEDGER_CLEANUP_TIMEOUT, self.core.beat_ledger()).await;
+        let _ = tokio::time::timeout(LEDGER_CLEANUP_TIMEOUT, self.core.uploads.ledger.beat()).await;
         Ok(())
     }
 
     async fn detach_file(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
-        self.core.detach_file(&self.core.objects.child(dir, name, false)?).await
+        self.core.detach_file(&self.core.store.objects.child(dir, name, false)?).await
     }
 
     fn forget_attributes(&self, node: &Node) {
-        self.core.metadata_cache.invalidate_node(node);
+        self.core.entries.metadata_cache.invalidate_node(node);
     }
 
     fn forget_attributes_below(&self, prefix: &Bytes) {
-        self.core.metadata_cache.invalidate(prefix, None);
+        self.core.entries.metadata_cache.invalidate(prefix, None);
     }
 
     async fn forget(&self, dir: &Bytes, name: Option<&[u8]>) {
         let only = name.and_then(|name| self.child(dir, name));
-        self.core.metadata_cache.invalidate(dir, only.clone());
+        self.core.entries.metadata_cache.invalidate(dir, only.clone());
         let files: Vec<_> = self.core.files.lock().iter().map(|(key, file)| (key.clone(), file.clone())).collect();
         for (_, file) in files.iter().filter(|(key, _)| only.as_ref().map_or(key.starts_with(dir), |o| o == key)) {
             file.invalidate().await;
@@ -187,17 +187,17 @@ impl Tree for ObjectTree {
         self.check_not_reserved(dir, name)?;
         let ([dir], guard) = self.core.rename_gate.enter([dir.clone()]).await;
         let dir = &dir;
-        let new = &paths::inherit_group(new, self.core.visible_marker(dir).await?);
-        if !paths::has_default_attributes(new) {
-            self.core.mark_dir(dir).await?;
+        let new = &entries::inherit_group(new, self.core.entries.visible_marker(dir).await?);
+        if !entries::has_default_attributes(new) {
+            self.core.entries.mark_dir(dir).await?;
         }
         let created = match &new.kind {
             // The predecessor may have created this file and died before replying. If
             // `finish_resume` then committed the file, it exists as an empty object.
-            NewKind::File if self.is_in_doubt && self.is_at_store(dir, name).await? => Err(paths::exists()),
+            NewKind::File if self.is_in_doubt && self.is_at_store(dir, name).await? => Err(entries::exists()),
             NewKind::File => self.core.create_file(dir, name, new).await,
-            NewKind::Directory => self.core.create_directory(dir, name, new).await,
-            NewKind::Symlink(target) => self.core.create_link(dir, name, target, new).await,
+            NewKind::Directory => self.core.entries.create_directory(dir, name, new).await,
+            NewKind::Symlink(target) => self.core.entries.create_link(dir, name, target, new).await,
             NewKind::Fifo => Err(not_supported("FIFOs")),
             NewKind::Socket => Err(not_supported("sockets")),
             NewKind::CharDevice(_) | NewKind::BlockDevice(_) => Err(not_supported("device nodes")),
@@ -219,7 +219,11 @@ impl Tree for ObjectTree {
     async fn remove(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<()> {
         self.core.flush_copies(dir, name).await?;
         let ([dir], _guard) = self.core.rename_gate.enter([dir.clone()]).await;
-        if directory { self.core.remove_directory(&dir, name).await } else { self.core.remove_file(&dir, name).await }
+        if directory {
+            self.core.entries.remove_directory(&dir, name).await
+        } else {
+            self.core.remove_file(&dir, name).await
+        }
     }
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
@@ -228,7 +232,8 @@ impl Tree for ObjectTree {
 
     async fn prepare_rename(&self, (file, size): (&Bytes, u64), to: (&Bytes, &[u8])) -> Option<Box<dyn Send + Sync>> {
         let target = self.child(to.0, to.1).filter(|_| size > prepared::PART_BYTES)?;
-        let prepared = self.core.prepare_copy(file, target).await;
+        let prepared =
+            self.core.prepared.prepare_copy(file, target, || self.core.file(file).is_some_and(|f| f.is_dirty())).await;
         let prepared = prepared.inspect_err(|e| tracing::debug!(error = %e, "cannot prepare a rename")).ok()??;
         Some(Box::new(prepared))
     }
@@ -250,7 +255,7 @@ impl Tree for ObjectTree {
         let ([from_dir, to_dir], guard) = self.core.rename_gate.enter([from.0.clone(), to.0.clone()]).await;
         let (from, to) = ((&from_dir, from.1), (&to_dir, to.1));
         if from_dir != to_dir {
-            self.core.mark_dir(&to_dir).await?;
+            self.core.entries.mark_dir(&to_dir).await?;
         }
         let renamed = self.core.rename(from, to, mode == RenameMode::NoReplace, is_dir, self.is_in_doubt).await;
         drop(guard);
@@ -271,7 +276,7 @@ impl Tree for ObjectTree {
         let locator = &locator;
         if locator.is_empty() || locator.ends_with(b"/") {
             self.core.commit_ahead(None, Ahead::Large, None).await?;
-            return self.core.set_directory(locator, change).await;
+            return self.core.entries.set_directory(locator, change).await;
         }
         if change.size.is_some() {
             let (dir, name) = split(locator);

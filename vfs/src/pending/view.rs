@@ -20,26 +20,26 @@ use tokio::time::Instant;
 #[async_trait]
 impl Backend for ObjectTree {
     fn source_id(&self) -> SourceId {
-        self.core.backend.source_id()
+        self.core.store.backend.source_id()
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities { symlinks: true, posix_attr: true, ..self.core.backend.capabilities() }
+        Capabilities { symlinks: true, posix_attr: true, ..self.core.store.backend.capabilities() }
     }
 
     async fn root(&self) -> Result<Node> {
-        self.core.backend.root().await
+        self.core.store.backend.root().await
     }
 
     async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
         let absent = || Error::new(Kind::NotFound, "no such name in this directory");
-        if *dir == self.core.root && name.starts_with(RESERVED_PREFIX) {
+        if *dir == self.core.store.root && name.starts_with(RESERVED_PREFIX) {
             return Err(absent());
         }
         let dir = &self.core.rename_gate.resolve(dir).await;
         match self.find_overlay(dir, name, Instant::now()) {
             Some(node) => node.ok_or_else(absent),
-            None => self.complete(self.core.backend.lookup(dir, name).await?).await,
+            None => self.complete(self.core.store.backend.lookup(dir, name).await?).await,
         }
     }
 
@@ -49,24 +49,24 @@ impl Backend for ObjectTree {
             return Ok(file.node());
         }
         if !locator.is_empty() && !locator.ends_with(b"/") {
-            match self.core.head(locator).await {
+            match self.core.entries.head(locator).await {
                 Err(e) if is_forbidden(&e) => {}
                 found => return found.map(|(node, metadata)| meta::apply(node, &metadata)),
             }
-        } else if let Some(metadata) = self.core.visible_marker(locator).await? {
+        } else if let Some(metadata) = self.core.entries.visible_marker(locator).await? {
             return Ok(meta::apply(directory(locator), &metadata));
         }
-        self.core.backend.getattr(locator).await
+        self.core.store.backend.getattr(locator).await
     }
 
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
         let dir = &self.core.rename_gate.resolve(dir).await;
-        self.core.backend.list(dir, from).await
+        self.core.store.backend.list(dir, from).await
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
         if !is_dirty_version(version) {
-            return self.core.backend.read(locator, version, range).await;
+            return self.core.store.backend.read(locator, version, range).await;
         }
         // This is reached for a dirty file without an open handle, such as after a failed commit.
         let changed = || Error::new(Kind::Stale, "the file was changed");
@@ -80,14 +80,14 @@ impl Backend for ObjectTree {
     }
 
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
-        self.core.backend.readlink(&self.core.rename_gate.resolve(locator).await).await
+        self.core.store.backend.readlink(&self.core.rename_gate.resolve(locator).await).await
     }
 
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
-        self.core.backend.xattrs(locator).await
+        self.core.store.backend.xattrs(locator).await
     }
 
     async fn statfs(&self) -> Result<FsStats> {
-        self.core.backend.statfs().await
+        self.core.store.backend.statfs().await
     }
 }

@@ -62,7 +62,7 @@ impl ObjectTree {
     /// # Errors
     /// Fails if one of the files cannot be committed.
     pub async fn commit_ahead(&self, ahead: Ahead<'_>, own: Option<(Bytes, &[u8])>) -> Result<()> {
-        let own = own.and_then(|(dir, name)| self.core.file(&self.core.objects.child(&dir, name, false).ok()?));
+        let own = own.and_then(|(dir, name)| self.core.file(&self.core.store.objects.child(&dir, name, false).ok()?));
         // Removing a file that the store never had changes nothing there.
         let is_local = |file: &Arc<FileState>| {
             file.inner.try_lock().is_ok_and(|inner| inner.loaded && inner.base.is_none() && inner.attempts.is_empty())
@@ -77,7 +77,7 @@ impl ObjectTree {
     /// stored under a new name, because their own would break the order.
     pub async fn abandon_dirty_files(&self) {
         let mut is_reachable = true;
-        for file in self.core.names.dirty_files_below(b"") {
+        for file in self.core.entries.names.dirty_files_below(b"") {
             let (is_held_back, open) = (self.core.writeback.order.is_blocked(&file), self.core.open_again(&file));
             let mut inner = file.inner.lock().await;
             let key = inner.locator.escape_ascii().to_string();

@@ -58,7 +58,7 @@ impl ObjectHandle {
     /// exists.
     pub(in crate::pending) async fn discard(&self) -> Result<bool> {
         let mut inner = self.state.inner.lock().await;
-        self.core.abort_upload(&mut inner).await;
+        self.core.uploads.abort(&mut inner).await;
         tracing::warn!(key = %inner.locator.escape_ascii(), "discarding the changes of a file");
         if inner.base.is_some() && absent_is_none(self.load(&mut inner).await)?.is_some() {
             return Ok(false);
@@ -71,7 +71,7 @@ impl ObjectHandle {
 
     /// Resets the file to the store's current object, which discards any local changes.
     pub(in crate::pending) async fn load(&self, inner: &mut FileInner) -> Result<()> {
-        let (node, metadata) = self.core.head(&inner.locator).await?;
+        let (node, metadata) = self.core.entries.head(&inner.locator).await?;
         let same = inner.base.as_ref().is_some_and(|b| b.version == node.version);
         if !same || inner.metadata != metadata {
             inner.changed = None;
@@ -114,7 +114,7 @@ impl ObjectHandle {
         }
         let mut inner = self.lock_loaded().await?;
         let defer_to_close = inner.is_dirty() || (!by_path && change.size.is_some());
-        let may_delay = meta::sets_only_times(change) && !inner.data_dirty && self.core.has_written(&inner);
+        let may_delay = meta::sets_only_times(change) && !inner.data_dirty && self.core.entries.has_written(&inner);
         if let Some(size) = change.size {
             if size > FILE_BYTES_MAX {
                 return Err(too_large());
@@ -128,7 +128,7 @@ impl ObjectHandle {
             }
         }
         if meta::sets_custom_attributes(change) {
-            self.core.mark_dir(&inner.dir).await?;
+            self.core.entries.mark_dir(&inner.dir).await?;
         }
         if meta::change(&mut inner.metadata, libc::S_IFREG, change) {
             (inner.meta_dirty, inner.changed) = (true, Some(now()));
@@ -145,7 +145,7 @@ impl ObjectHandle {
         }
         let node = self.state.publish(&self.core, &inner);
         if !inner.is_dirty() {
-            self.core.metadata_cache.insert(&node, &inner.metadata, true);
+            self.core.entries.metadata_cache.insert(&node, &inner.metadata, true);
         }
         Ok(node)
     }

@@ -120,7 +120,7 @@ impl TreeFixture {
     /// Starts to rename `d` to `g`, and runs `then` once a request of the kind `op` for a key that
     /// starts with `keys` is held up. The rename ends or is abandoned, whichever `is_killed` says.
     async fn rename_until(&self, (op, keys): (&str, &str), is_killed: bool, then: impl FnOnce()) -> Result<()> {
-        self.tree.core.limits().await?;
+        self.tree.core.store.limits().await?;
         self.server.reset_stats();
         let ms = if is_killed { 600_000 } else { 1500 };
         self.server.fault(Fault::on(op, Action::Latency { ms }).keys(keys).times(1));
@@ -191,7 +191,7 @@ async fn a_slow_deletion_spares_what_another_client_wrote() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_that_rejects_conditions_on_copies_and_deletions_can_rename() {
     let rig = rig_with_directory(true).await;
-    rig.tree.core.limits().await.expect("probe");
+    rig.tree.core.store.limits().await.expect("probe");
     for op in ["copy", "delete_many"] {
         rig.server.fault(Fault::on(op, Action::Status { status: 501, code: "NotImplemented".into() }).times(1));
     }
@@ -221,7 +221,7 @@ async fn credentials_for_one_directory_can_upload_and_rename_in_it() {
 async fn a_prepared_rename_is_used_only_if_the_file_is_unchanged() {
     let rig = rig(true).await;
     let (tree, root, key) = (&rig.tree, &rig.root, Bytes::from_static(b"m/f"));
-    tree.core.limits().await.expect("probe");
+    tree.core.store.limits().await.expect("probe");
     for content in ["prepared", "replaced"] {
         rig.server.put("b", "m/f", "prepared");
         let prepared = tree.prepare_rename((&key, u64::MAX), (root, b"g")).await.expect("an upload");

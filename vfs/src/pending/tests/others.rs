@@ -14,7 +14,7 @@ fn times() -> Change {
 impl TreeFixture {
     /// Returns the modification time in the object's metadata.
     async fn stored_mtime(&self, locator: &Bytes) -> Option<Time> {
-        self.tree.core.objects.head(locator).await.expect("head").1.mtime
+        self.tree.core.store.objects.head(locator).await.expect("head").1.mtime
     }
 }
 

@@ -1,0 +1,288 @@
+//! Reads and changes the entries that need no staging: directories, links and stored objects.
+//!
+//! A directory is a key prefix with an optional empty *marker* object, which holds its attributes.
+
+use super::file::FileInner;
+use super::meta::{self, MetadataCache};
+use super::names::ChangedNames;
+use super::store::{Store, check_deleted};
+use super::{absent_is_none, directory, not_supported, split};
+use bytes::Bytes;
+use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, Metadata, is_forbidden, marker_of};
+use efc_backend::tree::{Change, NewKind, NewNode};
+use efc_common::node::Node;
+use efc_common::{Error, Kind, Result};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tracing::warn;
+
+/// What this mount knows about the store's entries beyond their listings.
+pub(super) struct Entries {
+    store: Arc<Store>,
+    pub(super) names: ChangedNames,
+    pub(super) metadata_cache: MetadataCache,
+}
+
+impl Entries {
+    /// Creates an empty record, in which names and metadata stay for `ttl`.
+    pub(super) fn new(store: Arc<Store>, ttl: Duration) -> Entries {
+        Entries { store, names: ChangedNames::new(ttl), metadata_cache: MetadataCache::new(ttl) }
+    }
+
+    /// Fetches an object's current node and metadata, and caches the metadata.
+    pub(super) async fn head(&self, locator: &Bytes) -> Result<(Node, Metadata)> {
+        let asked = Instant::now();
+        let (node, mut metadata) = self.store.objects.head(locator).await?;
+        meta::ensure_id(&node, &mut metadata);
+        if let Some(known) = self.metadata_cache.get(&node.locator, &node.version) {
+            // A change to only the access time is never uploaded, so preserve the cached value.
+            let with_ours = Metadata { atime: known.metadata.atime, ..metadata.clone() };
+            metadata = if with_ours == known.metadata { with_ours } else { metadata };
+        }
+        self.metadata_cache.insert_fetched(&node, &metadata, true, asked);
+        Ok((node, metadata))
+    }
+
+    /// Returns the metadata of a directory's marker, or `None` if it has no marker.
+    pub(super) async fn marker(&self, dir: &Bytes) -> Result<Option<Metadata>> {
+        if let Some(known) = self.metadata_cache.dir(dir) {
+            return Ok(known.exists.then(|| known.metadata.clone()));
+        }
+        let asked = Instant::now();
+        let found = if dir.is_empty() { None } else { absent_is_none(self.store.objects.head(dir).await)? };
+        let (metadata, there) = found.map_or((Metadata::default(), false), |(_, m)| (m, true));
+        self.metadata_cache.insert_fetched(&directory(dir), &metadata, there, asked);
+        Ok(there.then_some(metadata))
+    }
+
+    /// Like `marker`, for callers that do not write the marker. One that we may not read counts as
+    /// having no attributes.
+    pub(super) async fn visible_marker(&self, dir: &Bytes) -> Result<Option<Metadata>> {
+        match self.marker(dir).await {
+            Err(e) if is_forbidden(&e) => Ok(None),
+            marker => marker,
+        }
+    }
+
+    /// Ensures that a directory below the root has a marker, so that it does not vanish when its
+    /// last entry is deleted.
+    pub(super) async fn keep_dir(&self, dir: &Bytes) -> Result<()> {
+        if dir.len() <= self.store.root.len() { Ok(()) } else { self.ensure_marker(dir).await }
+    }
+
+    /// Creates a marker without attributes for `dir`, unless one exists.
+    pub(super) async fn ensure_marker(&self, dir: &Bytes) -> Result<()> {
+        if self.metadata_cache.dir(dir).is_some_and(|k| k.exists) {
+            return Ok(());
+        }
+        let metadata = Metadata::default();
+        let absent = Condition::Absent;
+        match self.store.objects.put(dir, Vec::new(), &metadata, &absent).await {
+            Ok(_) => self.metadata_cache.insert(&directory(dir), &metadata, true),
+            Err(e) if e.is(Kind::Conflict) => {
+                self.metadata_cache.invalidate_dir(dir);
+                self.visible_marker(dir).await?;
+            }
+            Err(e) => return Err(e),
+        }
+        Ok(())
+    }
+
+    /// Returns whether this mount recently wrote the file, which implies permission to change it.
+    pub(super) fn has_written(&self, inner: &FileInner) -> bool {
+        matches!(self.names.find(&inner.dir, &inner.name, long_ago()), Some(Some(_)))
+    }
+
+    /// Fails if a dirty file (one with uncommitted local changes) has this name.
+    ///
+    /// Files that this mount has already committed are ignored, because another mount may have
+    /// removed them since. If such a file still exists, the kernel's preceding lookup finds it, or
+    /// the conditional write of the new entry fails.
+    pub(super) fn check_name_free(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
+        match self.names.find(dir, name, Instant::now()) {
+            Some(Some(_)) => Err(exists()),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn create_directory(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
+        let locator = self.store.objects.child(dir, name, true)?;
+        self.check_name_free(dir, name)?;
+        let metadata = metadata(new, libc::S_IFDIR);
+        self.store
+            .objects
+            .put(&locator, Vec::new(), &metadata, &Condition::Absent)
+            .await
+            .map_err(conflict_is_exists)?;
+        let node = directory(&locator);
+        // Invalidate the listings of any earlier directory with the same name.
+        self.names.invalidate_subtree(&locator);
+        self.record_created(dir, name, node, &metadata)
+    }
+
+    pub(super) async fn create_link(&self, dir: &Bytes, name: &[u8], target: &Bytes, new: &NewNode) -> Result<Node> {
+        let locator = self.store.objects.child(dir, name, false)?;
+        self.check_name_free(dir, name)?;
+        let metadata = metadata(new, libc::S_IFLNK);
+        let body = vec![target.clone()];
+        let node =
+            self.store.objects.put(&locator, body, &metadata, &Condition::Absent).await.map_err(conflict_is_exists)?;
+        self.record_created(dir, name, node, &metadata)
+    }
+
+    fn record_created(&self, dir: &Bytes, name: &[u8], node: Node, metadata: &Metadata) -> Result<Node> {
+        self.metadata_cache.insert(&node, metadata, true);
+        let node = meta::apply(node, metadata);
+        self.names.set_present(dir, &Bytes::copy_from_slice(name), node.clone());
+        Ok(node)
+    }
+
+    pub(super) async fn delete_one(&self, dir: &Bytes, locator: &Bytes) -> Result<()> {
+        // Give the parent a marker so that it outlives its last entry. Skip this if the object is
+        // already gone, because another client may have removed the parent too.
+        let is_kept = self.metadata_cache.dir(dir).is_some_and(|k| k.exists);
+        if !is_kept {
+            match self.store.objects.head(locator).await {
+                Err(e) if e.is(Kind::NotFound) => {}
+                Err(e) if !is_forbidden(&e) => return Err(e),
+                _ => self.keep_dir(dir).await?,
+            }
+        }
+        check_deleted(self.store.objects.delete(std::slice::from_ref(locator)).await?)?;
+        Ok(())
+    }
+
+    /// Returns whether `dir` has neither local dirty files nor entries at the store.
+    pub(super) async fn is_empty(&self, dir: &Bytes) -> Result<bool> {
+        if !self.names.dirty_files_in(dir, None).is_empty() {
+            return Ok(false);
+        }
+        let mut from = None;
+        loop {
+            let Some(page) = absent_is_none(self.store.backend.list(dir, from).await)? else { return Ok(true) };
+            if !page.entries.is_empty() || !page.hidden.is_empty() {
+                return Ok(false);
+            }
+            from = page.next;
+            if from.is_none() {
+                return Ok(true);
+            }
+        }
+    }
+
+    pub(super) async fn remove_directory(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
+        let locator = self.store.objects.child(dir, name, true)?;
+        if !self.is_empty(&locator).await? {
+            return Err(Error::new(Kind::NotEmpty, "the directory is not empty"));
+        }
+        self.delete_one(dir, &locator).await?;
+        self.metadata_cache.invalidate_dir(&locator);
+        self.names.invalidate_subtree(&locator);
+        self.names.set_removed(dir, &Bytes::copy_from_slice(name));
+        Ok(())
+    }
+
+    /// Flags a directory's marker, so that readers fetch the POSIX attributes of its objects (see
+    /// [`Metadata::signals_attributes`]). Call this before storing attributes that differ from the
+    /// defaults.
+    pub(super) async fn mark_dir(&self, dir: &Bytes) -> Result<()> {
+        let locator = marker_of(dir);
+        let there = self.marker(&locator).await?;
+        if there.as_ref().is_some_and(Metadata::signals_attributes) {
+            return Ok(());
+        }
+        let condition = if there.is_some() { Condition::Any } else { Condition::Absent };
+        let mut metadata = there.unwrap_or_default();
+        metadata.other.insert(ATTRIBUTES_FLAG.into(), "1".into());
+        match self.store.objects.put(&locator, Vec::new(), &metadata, &condition).await {
+            Ok(_) => self.metadata_cache.insert(&directory(&locator), &metadata, true),
+            // Another mount created the marker first.
+            Err(e) if e.is(Kind::Conflict) => self.metadata_cache.invalidate_dir(&locator),
+            // The credentials may allow writing files but not this marker, so carry on without it.
+            Err(e) if e.is(Kind::PermissionDenied) => {
+                let key = locator.escape_ascii();
+                warn!(%key, error = %e, "cannot write the directory marker, so read-only mounts will not show \
+                    modes, owners or links in its directory");
+                self.metadata_cache.insert(&directory(&locator), &metadata, true);
+            }
+            Err(e) => return Err(e),
+        }
+        Ok(())
+    }
+
+    /// Changes a directory's attributes by rewriting its marker.
+    pub(super) async fn set_directory(&self, locator: &Bytes, change: &Change) -> Result<Node> {
+        let kept = self.marker(locator).await?;
+        let mut there = kept.is_some();
+        let mut metadata = kept.unwrap_or_default();
+        if meta::change(&mut metadata, libc::S_IFDIR, change) {
+            if !locator.is_empty() {
+                let (dir, name) = split(locator);
+                if meta::sets_custom_attributes(change) && dir.len() >= self.store.root.len() {
+                    self.mark_dir(&dir).await?;
+                }
+                self.store.objects.put(locator, Vec::new(), &metadata, &Condition::Any).await?;
+                self.names.set_present(&dir, &name, meta::apply(directory(locator), &metadata));
+            } else if change.mode.is_some() || change.uid.is_some() || change.gid.is_some() {
+                return Err(not_supported("attributes for a bucket's root; mount a subdirectory instead"));
+            }
+            there = true;
+        }
+        // Any access time, and any time of a bucket's root, is only cached locally. The call must
+        // still succeed, because tools that copy a tree set these times as their last step.
+        self.metadata_cache.insert(&directory(locator), &metadata, there);
+        Ok(meta::apply(directory(locator), &metadata))
+    }
+}
+
+/// Applies set-group-id inheritance from the parent's metadata `dir`. If the parent has that bit,
+/// new entries get its group, and new directories also get the bit.
+pub(super) fn inherit_group(new: &NewNode, dir: Option<Metadata>) -> NewNode {
+    let mut new = new.clone();
+    if let Some(Metadata { mode: Some(mode), gid: Some(gid), .. }) = dir
+        && mode & libc::S_ISGID != 0
+    {
+        new.gid = gid;
+        if new.kind == NewKind::Directory {
+            new.mode |= libc::S_ISGID;
+        }
+    }
+    new
+}
+
+/// Returns whether `new` has the mode and owner that readers assume for an object without metadata.
+pub(super) fn has_default_attributes(new: &NewNode) -> bool {
+    let mode = match new.kind {
+        NewKind::File => 0o644,
+        NewKind::Directory => 0o755,
+        _ => return false,
+    };
+    let ours = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
+    new.mode & 0o7777 == mode && (new.uid, new.gid) == ours
+}
+
+pub(super) fn metadata(new: &NewNode, kind: u32) -> Metadata {
+    Metadata {
+        mode: Some(kind | new.mode & 0o7777),
+        uid: Some(new.uid),
+        gid: Some(new.gid),
+        mtime: Some(meta::now()),
+        ..Metadata::default()
+    }
+}
+
+pub(super) fn exists() -> Error {
+    Error::new(Kind::AlreadyExists, "an entry with this name already exists")
+}
+
+pub(super) fn conflict_is_exists(e: Error) -> Error {
+    if e.is(Kind::Conflict) { exists().caused_by(e) } else { e }
+}
+
+/// Returns an instant one day ago. With this cutoff, the overlay (`names.find`) returns the changes
+/// that this mount has committed, as well as its dirty files.
+fn long_ago() -> Instant {
+    let now = Instant::now();
+    now.checked_sub(Duration::from_secs(86400)).unwrap_or(now)
+}

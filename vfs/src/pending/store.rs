@@ -1,0 +1,81 @@
+//! The object store as one mount uses it.
+
+use super::RESERVED_PREFIX;
+use bytes::Bytes;
+use efc_backend::DynBackend;
+use efc_backend::objects::{Condition, DynObjects, Metadata, ObjectLimits};
+use efc_common::node::Node;
+use efc_common::{Error, Kind, Result};
+use serde::Serialize;
+use tokio::sync::OnceCell;
+
+/// The interfaces of a bucket, and the mount's place in it.
+pub(super) struct Store {
+    pub(super) objects: DynObjects,
+    pub(super) backend: DynBackend,
+    pub(super) root: Bytes,
+    /// A random id of the mount, which is preserved across takeovers.
+    pub(super) owner: u64,
+    limits: OnceCell<ObjectLimits>,
+}
+
+impl Store {
+    pub(super) fn new((objects, backend): (DynObjects, DynBackend), root: Bytes, owner: u64) -> Store {
+        Store { objects, backend, root, owner, limits: OnceCell::new() }
+    }
+
+    pub(super) async fn limits(&self) -> Result<ObjectLimits> {
+        self.limits.get_or_try_init(|| self.objects.limits()).await.copied()
+    }
+
+    /// Returns a unique key that starts with [`Store::own_journals`].
+    pub(super) fn new_journal(&self, home: &Bytes, kind: &str) -> Bytes {
+        let own = self.own_journals(home, kind);
+        [&own[..], format!("{:016x}", rand::random::<u64>()).as_bytes()].concat().into()
+    }
+
+    /// Returns the key prefix of this mount's journals. The prefix stays the same when the mount
+    /// process is replaced.
+    pub(super) fn own_journals(&self, home: &Bytes, kind: &str) -> Bytes {
+        journals(home, &format!("{kind}{:016x}-", self.owner))
+    }
+
+    /// Writes a journal and returns its new version. Fails with [`Kind::Conflict`] if another mount
+    /// has claimed it.
+    pub(super) async fn put_journal(
+        &self,
+        locator: &Bytes,
+        record: &impl Serialize,
+        condition: &Condition,
+    ) -> Result<Bytes> {
+        let text = serde_json::to_vec(record)
+            .map_err(|e| Error::new(Kind::Corrupt, "a journal cannot be written").caused_by(e))?;
+        Ok(self.objects.put(locator, vec![text.into()], &Metadata::default(), condition).await?.version)
+    }
+
+    /// Lists all objects below a directory, recursively.
+    pub(super) async fn nodes_below(&self, dir: &Bytes) -> Result<Vec<Node>> {
+        let (mut all, mut from) = (Vec::new(), None);
+        loop {
+            let page = self.objects.keys_below(dir, from).await?;
+            all.extend(page.entries.into_iter().map(|e| e.node));
+            from = page.next;
+            if from.is_none() {
+                return Ok(all);
+            }
+        }
+    }
+}
+
+/// Returns the key prefix of the journals of this kind that are kept in the directory `home`.
+pub(super) fn journals(home: &[u8], kind: &str) -> Bytes {
+    [home, RESERVED_PREFIX, b"/", kind.as_bytes()].concat().into()
+}
+
+/// Turns the per-key failures of a batch delete into a single result.
+pub(super) fn check_deleted(mut failures: Vec<(usize, Error)>) -> Result<()> {
+    match failures.pop() {
+        Some((_, e)) => Err(e),
+        None => Ok(()),
+    }
+}
