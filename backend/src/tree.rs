@@ -1,9 +1,7 @@
 //! The write interface of origins that behave like a POSIX directory tree.
 //!
 //! The `nfs` and `file` backends implement [`Tree`] by writing through to the origin. Object store
-//! backends offer [`crate::objects`] instead, on which the FUSE client builds its own [`Tree`]. The
-//! client's tree *stages* changes: it holds them locally until they are flushed to the origin. The
-//! trait methods that deal with staging do nothing by default.
+//! backends offer [`crate::objects`] instead, on which a mount builds its own [`Tree`].
 //!
 //! Callers hold a lease, an exclusive right among EFC mounts, on whatever they change
 //! (docs/design/leases.md). Only writers outside EFC can therefore change a directory concurrently.
@@ -17,7 +15,6 @@ use efc_common::{Error, Result};
 use std::ops::Range;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
-use tokio::time::Instant;
 
 /// A description of a node to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -110,17 +107,6 @@ pub enum Allocate {
     },
 }
 
-/// A dirty file, which has changes that have not reached the origin yet.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pending {
-    /// The path relative to the mounted directory.
-    pub path: Bytes,
-    /// The file's size in bytes.
-    pub bytes: u64,
-    /// The error from the last failed flush.
-    pub error: Option<String>,
-}
-
 /// POSIX-style write access to an origin. It uses the same locators as [`crate::Backend`].
 #[async_trait]
 pub trait Tree: Send + Sync + 'static {
@@ -135,117 +121,6 @@ pub trait Tree: Send + Sync + 'static {
     fn child(&self, dir: &Bytes, name: &[u8]) -> Option<Bytes> {
         let _ = (dir, name);
         None
-    }
-
-    /// Returns whether the tree stages changes in this process before they reach the origin (object
-    /// stores).
-    ///
-    /// If so, callers must correct listings with [`Tree::overlay`] and flush files with
-    /// [`OpenFile::close`] or [`OpenFile::sync`].
-    fn stages_changes(&self) -> bool {
-        false
-    }
-
-    /// Ensures that the mounted directory exists even when it is empty. This matters only for
-    /// object stores, where a directory otherwise vanishes with its last object.
-    ///
-    /// # Errors
-    /// Returns the origin's error. It is not an error if the directory already exists or the access
-    /// key may not create it.
-    async fn keep_root(&self) -> Result<()> {
-        Ok(())
-    }
-
-    /// Returns the local changes that the origin's listing of `dir` may lack. `requested_at` is
-    /// when that listing was requested. Each name maps to its current node, or to `None` if it has
-    /// been removed.
-    fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)> {
-        let _ = (dir, requested_at);
-        Vec::new()
-    }
-
-    /// Like [`Tree::overlay`], but for one name. The outer `None` means that the origin's reply
-    /// needs no correction.
-    fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
-        let _ = (dir, name, requested_at);
-        None
-    }
-
-    /// Waits while a rename of `dir` or one of its ancestors has left its entries incomplete.
-    async fn wait_for_renames(&self, dir: &Bytes) {
-        let _ = dir;
-    }
-
-    /// Returns the time at which `dir` was replaced, if any. Older listings of it are entirely
-    /// invalid.
-    fn replaced(&self, dir: &Bytes) -> Option<Instant> {
-        let _ = dir;
-        None
-    }
-
-    /// Returns `node` with the attributes that listings omit: mode, owner, times and whether it is
-    /// a symbolic link. Returns `None` if this would need a request to the origin.
-    fn complete_now(&self, node: &Node) -> Option<Node> {
-        Some(node.clone())
-    }
-
-    /// Like [`Tree::complete_now`], but queries the origin if necessary. Fails with
-    /// [`efc_common::Kind::NotFound`] if the node no longer exists.
-    async fn complete(&self, node: Node) -> Result<Node> {
-        Ok(node)
-    }
-
-    /// Flushes the dirty files in `dir`, or only the file `name`, so that other mounts can see the
-    /// changes.
-    async fn flush(&self, dir: &Bytes, name: Option<&[u8]>) -> Result<()> {
-        let _ = (dir, name);
-        Ok(())
-    }
-
-    /// Returns all dirty files.
-    fn pending(&self) -> Vec<Pending> {
-        Vec::new()
-    }
-
-    /// Discards a dirty file's changes. The file reverts to the origin's version, or disappears if
-    /// the origin has none. Fails with [`efc_common::Kind::NotFound`] if the file has no local
-    /// changes.
-    async fn discard(&self, path: &[u8]) -> Result<()> {
-        let _ = path;
-        Err(Error::new(
-            efc_common::Kind::NotFound,
-            "this source is written through, so there are no local changes to discard",
-        ))
-    }
-
-    /// Flushes all dirty files, for example before shutdown.
-    async fn flush_all(&self) -> Result<()> {
-        Ok(())
-    }
-
-    /// Invalidates the cached attributes of one node, because other mounts may change them.
-    fn forget_attributes(&self, node: &Node) {
-        let _ = node;
-    }
-
-    /// Invalidates the cached attributes of all nodes whose locators start with `prefix`. This
-    /// includes the attributes that are being fetched.
-    fn forget_attributes_below(&self, prefix: &Bytes) {
-        let _ = prefix;
-    }
-
-    /// Invalidates cached state for the files in `dir`, or only for the file `name`, because other
-    /// mounts may now change them.
-    async fn forget(&self, dir: &Bytes, name: Option<&[u8]>) {
-        let _ = (dir, name);
-    }
-
-    /// Detaches the file `name` from `dir` because another mount is about to remove or replace it.
-    /// Local open handles keep its content, as for an unlinked file. This applies only to trees
-    /// that stage changes.
-    async fn detach_file(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
-        let _ = (dir, name);
-        Ok(())
     }
 
     /// Returns a view of this tree for crash recovery, or `None` if the tree has no such view. Use
@@ -273,35 +148,6 @@ pub trait Tree: Send + Sync + 'static {
     /// Renames an entry. `from` and `to` are each a directory and a name. Returns the updated node,
     /// with the locator of the new name.
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node>;
-
-    /// Does the part of a rename that other clients cannot see, and that therefore needs no lease.
-    /// `file` is a locator and a size. Keep the result until the rename has ended.
-    async fn prepare_rename(&self, file: (&Bytes, u64), to: (&Bytes, &[u8])) -> Option<Box<dyn Send + Sync>> {
-        let _ = (file, to);
-        None
-    }
-
-    /// Like [`Tree::rename`], but calls `then` on success, before other operations on the renamed
-    /// node resume. `is_dir` says that `from` was a directory when it was looked up. That matters
-    /// in an object store, where a file can have the same name.
-    async fn rename_then(
-        &self,
-        from: (&Bytes, &[u8]),
-        to: (&Bytes, &[u8]),
-        mode: RenameMode,
-        is_dir: bool,
-        then: &(dyn for<'n> Fn(&'n Node) + Send + Sync),
-    ) -> Result<Node> {
-        let _ = is_dir;
-        let node = self.rename(from, to, mode).await?;
-        then(&node);
-        Ok(node)
-    }
-
-    /// Redirects open files under the directory `from` to `to`, after another mount has renamed it.
-    fn renamed_elsewhere(&self, from: &Bytes, to: &Bytes) {
-        let _ = (from, to);
-    }
 
     /// Changes attributes and returns the updated node. If the origin needs several steps, they run
     /// in the order size, owner, mode, times.

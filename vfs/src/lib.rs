@@ -7,7 +7,7 @@
 //! Each of these modules uses only those below it:
 //!
 //! - `ops` takes the leases for an operation, calls the other modules and handles recalls.
-//! - [`read`] fetches file data, and [`pending`] stages changes to object stores.
+//! - [`read`] fetches file data, and `pending` owns the changes that the origin lacks.
 //! - [`lease`] tracks what may be cached and changed, and [`volumes`] enforces quotas.
 //! - [`inodes`] maps node ids to names and attributes.
 //! - [`journal`] records what a successor needs.
@@ -23,7 +23,7 @@ mod keeper;
 pub mod lease;
 mod lock;
 mod ops;
-pub mod pending;
+mod pending;
 pub mod read;
 mod types;
 pub mod volumes;

@@ -1,7 +1,4 @@
 //! Applies a policy to a [`Tree`] and its open files.
-//!
-//! The inner tree must write directly to the origin, because the methods for staged (locally
-//! buffered) changes are not forwarded.
 
 use super::{Around, Decorated, Request};
 use crate::tree::{Allocate, Change, NewNode, OpenFile, RenameMode, Tree};

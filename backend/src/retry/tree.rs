@@ -38,9 +38,6 @@ const ROOT: u32 = 0;
 const EXCLUSIVE_MODE: u32 = 0o600;
 
 /// The outermost decorator of a tree. It retries all calls and verifies those that are in doubt.
-///
-/// The inner tree must write directly to the origin, because the methods for staged (locally
-/// buffered) changes are not forwarded.
 pub(crate) struct RetryTree {
     inner: DynTree,
     /// `inner` with plain retries, for idempotent calls.

@@ -17,7 +17,7 @@ use super::quota::ONE_FILE;
 use super::removed::remove_silly_renamed;
 use super::replaced::gone;
 use crate::inodes::{Inode, ROOT_ID};
-use crate::pending::{Ahead, split};
+use crate::pending::{Ahead, Rename, split};
 use crate::{AttrOut, CreateOut, EntryOut};
 use bytes::Bytes;
 use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode};
@@ -86,9 +86,10 @@ impl FsCore {
         self.dir_changed(&at.dir, &made);
         let mut node = made?;
         reservation.commit(ONE_FILE);
-        if new.kind == NewKind::File && tree.stages_changes() {
-            // A new object is normally uploaded on close, but MKNOD does not open the file.
-            let file = tree.open(&node.locator, true).await?;
+        // A new object is normally uploaded on close, but MKNOD does not open the file.
+        if new.kind == NewKind::File
+            && let Some(file) = self.parts.changes.open_unflushed(&node).await?
+        {
             node = guards.while_valid(file.sync(false)).await?;
         }
         Ok((self.add_entry(&guards, &at, &node).1, guards))
@@ -100,7 +101,9 @@ impl FsCore {
     /// would keep their old listings. Taking exclusive leases on the ancestors makes those mounts
     /// invalidate their listings.
     async fn ensure_root(&self, dir: &Inode) -> Result<()> {
-        let Some(leasing) = self.leasing.as_ref().filter(|_| dir.id == ROOT_ID && self.stages_writes()) else {
+        let Some(leasing) =
+            self.leasing.as_ref().filter(|_| dir.id == ROOT_ID && self.parts.quirks.implies_directories)
+        else {
             return Ok(());
         };
         let make = async || {
@@ -119,7 +122,7 @@ impl FsCore {
             if wants.is_empty() {
                 return Ok(());
             }
-            self.wait_for_leases(leasing, wants).await?.while_valid(self.tree()?.keep_root()).await
+            self.wait_for_leases(leasing, wants).await?.while_valid(self.parts.changes.keep_root()).await
         };
         self.root_exists.get_or_try_init(make).await.copied()
     }
@@ -130,7 +133,7 @@ impl FsCore {
     /// does not say whether a deleted object existed. A lookup fills that gap, but is reliable only
     /// while a lease keeps other mounts from changing the name.
     fn needs_lookup_first(&self) -> bool {
-        self.leasing.is_some() && self.stages_writes()
+        self.leasing.is_some() && self.parts.quirks.ignores_name_conflicts
     }
 
     async fn is_taken(&self, at: &NameInDir, guards: &RequestGuards) -> Result<bool> {
@@ -146,7 +149,7 @@ impl FsCore {
         if self.needs_lookup_first() {
             return self.is_taken(at, guards).await;
         }
-        if !self.stages_writes() {
+        if !self.parts.quirks.ignores_name_conflicts {
             return Ok(false);
         }
         match self.parts.source.lookup(&at.dir.locator(), &at.name).await {
@@ -443,8 +446,9 @@ impl FsCore {
                 self.parts.namespace.renamed((&from.dir, &from.name), (&to.dir, &to.name), node.locator.clone());
             }
         };
-        let renamed = tree.rename_then((&from_dir, &from.name), (&to_dir, &to.name), mode, moved.is_some(), &enter);
-        let renamed = guards.while_valid(renamed).await;
+        let (is_dir, is_in_doubt) = (moved.is_some(), request.is_in_doubt());
+        let rename = Rename { from: (&from_dir, &from.name), to: (&to_dir, &to.name), mode, is_dir, is_in_doubt };
+        let renamed = guards.while_valid(self.parts.changes.rename_then(rename, &enter)).await;
         if !has_parents {
             self.add_parent_guards(&guards, &from, &to).await;
         }

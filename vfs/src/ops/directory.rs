@@ -14,10 +14,9 @@
 
 use crate::inodes::listing::Listing;
 use crate::inodes::{DirState, Freshness, Inode, ROOT_ID, Seen};
-use crate::pending::RESERVED_PREFIX;
+use crate::pending::{Overlay, RESERVED_PREFIX};
 use crate::read::source::DataSource;
 use bytes::Bytes;
-use efc_backend::tree::DynTree;
 use efc_common::node::{Entry, FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use moka::sync::Cache;
@@ -43,7 +42,7 @@ pub(super) struct LookupResult {
 /// The cache of directory listings.
 pub(super) struct Directories {
     source: Arc<DataSource>,
-    tree: Option<DynTree>,
+    overlay: Option<Arc<dyn Overlay>>,
     /// Listings by inode id. A resize replaces the whole cache. Every access holds the lock, so an
     /// invalidation cannot go to one cache while lookups use the other.
     cache: RwLock<Cache<u64, CachedListing>>,
@@ -76,18 +75,10 @@ fn cache(bytes: u64) -> Cache<u64, CachedListing> {
 
 impl Directories {
     /// Creates a cache for up to `bytes` of listings, each valid for `ttl` after it was fetched.
-    /// `tree` is `None` on a read-only mount.
-    pub(super) fn new(source: Arc<DataSource>, tree: Option<DynTree>, bytes: u64, ttl: Duration) -> Self {
+    pub(super) fn new(source: Arc<DataSource>, overlay: Option<Arc<dyn Overlay>>, bytes: u64, ttl: Duration) -> Self {
         // A new mount must not use older listings that workers fetched for other mounts.
         let begun = Refreshed { locator: Bytes::new(), below: true, at: Instant::now() };
-        // Only a tree that keeps changes in this process has anything to add to listings.
-        Directories {
-            source,
-            tree: tree.filter(|t| t.stages_changes()),
-            cache: RwLock::new(cache(bytes)),
-            ttl,
-            refreshed: Mutex::new(vec![begun]),
-        }
+        Directories { source, overlay, cache: RwLock::new(cache(bytes)), ttl, refreshed: Mutex::new(vec![begun]) }
     }
 
     /// Sets the capacity in bytes. Changing it discards all cached listings.
@@ -113,7 +104,7 @@ impl Directories {
     /// Returns whether a listing of `dir` has neither expired nor been invalidated.
     pub(super) fn is_valid(&self, dir: &Inode, seen: Seen) -> bool {
         let (current, asked) = (dir.locator(), seen.requested_at);
-        let replaced = self.tree.as_ref().and_then(|t| t.replaced(&current));
+        let replaced = self.overlay.as_ref().and_then(|o| o.replaced(&current));
         seen.fresh_until > Instant::now()
             && replaced.is_none_or(|at| asked > at)
             && self.refreshed(&current).is_none_or(|at| asked >= at)
@@ -133,7 +124,7 @@ impl Directories {
     /// Applies this mount's own changes to a listing and removes internal names.
     fn with_overlay(&self, dir: &Inode, listing: Arc<Listing>) -> Arc<Listing> {
         let asked = listing.seen().requested_at;
-        let changes = self.tree.as_ref().map_or(Vec::new(), |t| t.overlay(&dir.locator(), asked));
+        let changes = self.overlay.as_ref().map_or(Vec::new(), |o| o.overlay(&dir.locator(), asked));
         let has_own = dir.id == ROOT_ID && listing.names().any(|name| self.is_internal(dir, &name));
         if changes.is_empty() && !has_own {
             return listing;
@@ -148,7 +139,7 @@ impl Directories {
     /// Looks up a name in the overlay, falling back to `listing`.
     fn find_in(&self, dir: &Inode, name: &[u8], listing: &Listing) -> LookupResult {
         let (seen, listed) = (listing.seen(), listing.find(name).map(|e| e.node));
-        let node = match self.tree.as_ref().and_then(|t| t.find_overlay(&dir.locator(), name, seen.requested_at)) {
+        let node = match self.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), name, seen.requested_at)) {
             // If a file and a directory share a name, the directory keeps it and the file appears
             // under another name.
             Some(Some(ours)) if ours.attr.kind != FileKind::Directory => match listed {
@@ -180,13 +171,13 @@ impl Directories {
     /// Returns whether a listing requested at `asked` includes all known changes. Always false if
     /// there is an overlay.
     pub(super) fn is_current(&self, dir: &Inode, asked: Instant) -> bool {
-        self.tree.is_none() && dir.dir.as_ref().is_some_and(|d| d.is_newer_than_changes(asked))
+        self.overlay.is_none() && dir.dir.as_ref().is_some_and(|d| d.is_newer_than_changes(asked))
     }
 
     /// Like [`Directories::complete_now`], for an entry of a snapshot that may lack this mount's
     /// latest changes.
     pub(super) fn complete_listed(&self, dir: &Inode, entry: Entry, seen: Seen) -> Option<Node> {
-        let ours = self.tree.as_ref().and_then(|t| t.find_overlay(&dir.locator(), &entry.name, seen.requested_at));
+        let ours = self.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), &entry.name, seen.requested_at));
         let is_dir = |node: &Node| node.attr.kind == FileKind::Directory;
         let node = match ours {
             Some(ours) => ours.filter(|ours| is_dir(ours) == is_dir(&entry.node))?,
@@ -197,16 +188,16 @@ impl Directories {
 
     /// Returns the node with all its attributes, or `None` if they have to be fetched by a lookup.
     fn complete_now(&self, node: Node) -> Option<Node> {
-        match &self.tree {
-            Some(tree) => tree.complete_now(&node),
+        match &self.overlay {
+            Some(overlay) => overlay.complete_now(&node),
             None => Some(node).filter(|node| !node.attr.partial),
         }
     }
 
     async fn complete(&self, found: LookupResult) -> Result<LookupResult> {
         let Some(node) = found.node else { return Ok(found) };
-        let whole = match &self.tree {
-            Some(tree) => tree.complete(node).await,
+        let whole = match &self.overlay {
+            Some(overlay) => overlay.complete(node).await,
             None => self.source.complete(node).await,
         };
         let node = match whole {
@@ -244,14 +235,14 @@ impl Directories {
         // locator. The listing is therefore valid only if no such rename overlapped it.
         loop {
             let begun = Instant::now();
-            if let Some(tree) = &self.tree {
-                tree.wait_for_renames(&dir.locator()).await;
+            if let Some(overlay) = &self.overlay {
+                overlay.wait_for_renames(&dir.locator()).await;
             }
             let locator = dir.locator();
             // The caller's lease does not cover the new location of a renamed directory.
             let freshness = if locator == leased { freshness } else { Freshness::NONE };
             let listing = self.fetch(dir, state, &locator, freshness).await;
-            if self.tree.as_ref().and_then(|t| t.replaced(&locator)).is_none_or(|at| at < begun) {
+            if self.overlay.as_ref().and_then(|o| o.replaced(&locator)).is_none_or(|at| at < begun) {
                 let listing = Arc::new(listing?);
                 if !freshness.ttl.is_zero() {
                     self.cache.read().insert(dir.id, (locator, listing.clone()));
@@ -265,7 +256,7 @@ impl Directories {
     async fn fetch(&self, dir: &Inode, state: &DirState, locator: &Bytes, freshness: Freshness) -> Result<Listing> {
         let known = self.cache.read().get(&dir.id).filter(|(l, _)| l == locator).map(|(_, listing)| listing);
         let mut max_age = state.max_age(freshness.max_age);
-        if let Some(at) = self.tree.as_ref().and_then(|t| t.replaced(locator)) {
+        if let Some(at) = self.overlay.as_ref().and_then(|o| o.replaced(locator)) {
             max_age = max_age.min(at.elapsed());
         }
         if let Some(at) = self.refreshed(locator) {
@@ -356,7 +347,7 @@ impl Directories {
     /// Invalidates the listing of `dir` after this mount changed it, unless the overlay covers the
     /// change.
     pub(super) fn changed(&self, dir: &Inode) {
-        if self.tree.is_none()
+        if self.overlay.is_none()
             && let Some(state) = &dir.dir
         {
             self.forget_listing(dir, state);

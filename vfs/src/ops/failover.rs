@@ -19,7 +19,7 @@ use crate::inodes::{Freshness, Inode, Namespace};
 use crate::journal::{Journal, Snapshot};
 use crate::lease::Succession;
 use crate::lock::InheritedLocks;
-use crate::pending::{DirtyJournal, ObjectTree};
+use crate::pending::ChangeLog;
 use crate::{Caller, Keeper, SourceItem};
 use bytes::Bytes;
 use efc_backend::tree::{DynTree, OpenFile};
@@ -112,32 +112,23 @@ impl TrackedRequest {
 }
 
 impl Journaling {
-    /// Starts the journal of `namespace` and `tree`. After a takeover, it continues from
+    /// Starts the journal of `namespace` and `changes`. After a takeover, it continues from
     /// `inherited`, and `staged` holds the predecessor's staging files.
     pub(super) fn start(
         keeper: Arc<dyn Keeper>,
         namespace: &mut Namespace,
-        tree: Option<&ObjectTree>,
+        changes: &dyn ChangeLog,
         inherited: Option<&state::Checkpoint>,
         staged: HashMap<u64, OwnedFd>,
     ) -> Result<Journaling> {
-        let (state, staged) = match (inherited, tree) {
-            (Some(state), _) => (state, staged),
-            (None, Some(tree)) => (&tree.checkpoint(namespace.checkpoint()), HashMap::new()),
-            (None, None) => (&namespace.checkpoint(), HashMap::new()),
+        let (state, staged) = match inherited {
+            Some(state) => (state, staged),
+            None => (&changes.checkpoint(namespace.checkpoint()), HashMap::new()),
         };
         let nodes = keeper.clone();
         let keep = move |fd: BorrowedFd<'_>| nodes.keep(SourceItem::Nodes, "", Some(fd));
         let journal = Arc::new(Journal::new(state, Box::new(keep))?);
-        if let Some(tree) = tree {
-            keeper.keep(SourceItem::Staging, "", Some(tree.staging()))?;
-            let files = keeper.clone();
-            let keep_file = move |number, file: Option<BorrowedFd<'_>>| match file {
-                Some(_) => files.keep(SourceItem::Staged(number), "", file),
-                None => files.discard(SourceItem::Staged(number)),
-            };
-            tree.start_journal(Arc::new(DirtyJournal::new(journal.clone(), Box::new(keep_file))), state, staged);
-        }
+        changes.preserve(&keeper, &journal, (state, staged))?;
         namespace.set_journal(journal.clone());
         Ok(Journaling { journal, keeper })
     }
@@ -192,9 +183,8 @@ impl FsCore {
         *self.recovery.nodes.lock() = held.map(|i| (i.id, i.lookups)).collect();
         let last = state.inodes.iter().map(|inode| inode.id).max();
         self.recovery.last_inherited.store(last.unwrap_or(0), Relaxed);
-        let is_remote = self.parts.object_tree.is_some() || self.tree().is_ok_and(|t| !t.keeps_removed());
         let begun = failover.keeper.unfinished();
-        if is_remote && !begun.is_empty() {
+        if self.parts.quirks.is_remote && !begun.is_empty() {
             tokio::time::sleep(ORIGIN_DRAIN_DELAY).await;
         }
         for (unique, attempt) in begun {
@@ -205,9 +195,7 @@ impl FsCore {
             }
         }
         self.restore_files(state, files).await;
-        if let Some(object_tree) = &self.parts.object_tree {
-            object_tree.finish_resume(self.leasing.is_some()).await;
-        }
+        self.parts.changes.finish_resume(self.leasing.is_some()).await;
         Ok(())
     }
 
@@ -272,11 +260,7 @@ impl FsCore {
         let locks = self.leasing.as_ref().map(|b| b.leases.locks().checkpoint()).unwrap_or_default();
         let Snapshot { whole, nodes } = self.parts.namespace.snapshot();
         let whole = state::Checkpoint { handles, silly_renamed: hidden, locks, ..whole };
-        let whole = match &self.parts.object_tree {
-            Some(tree) => tree.checkpoint(whole),
-            None => whole,
-        };
-        Snapshot { whole, nodes }
+        Snapshot { whole: self.parts.changes.checkpoint(whole), nodes }
     }
 
     /// Commits the journal, and compacts it if necessary. Call this before a reply, so that a
@@ -297,11 +281,9 @@ impl FsCore {
     async fn recover_rename(&self, unique: u64, r: &attempt::Rename) -> Result<()> {
         let namespace = &self.parts.namespace;
         let (Some(from), Some(to)) = (namespace.get(r.from), namespace.get(r.to)) else { return Ok(()) };
-        if let Some(object_tree) = &self.parts.object_tree {
-            object_tree.recover_own_renames(&from.locator(), &to.locator()).await?;
-        }
+        self.parts.changes.recover_own_renames(&from.locator(), &to.locator()).await?;
         // A rename can change an object's file id, so it is enough that only the new name exists.
-        let has_id = |n: &Node, id| self.stages_writes() || id != 0 && n.attr.fileid == id;
+        let has_id = |n: &Node, id| self.parts.quirks.identifies_by_key || id != 0 && n.attr.fileid == id;
         let is_it = |n: &Node| has_id(n, r.fileid);
         let at_target = self.lookup_if_exists(&to, &r.new_name).await?;
         let Some(moved) = at_target.filter(is_it) else { return Ok(()) };
@@ -396,7 +378,7 @@ impl FsCore {
             let inode = self.parts.namespace.get(node)?;
             let write = handles.iter().any(|h| h.flags & libc::O_ACCMODE != libc::O_RDONLY);
             let kept = fd.is_some();
-            let file = match handles.iter().find_map(|h| self.resume_dirty_file(h.dirty_file)) {
+            let file = match handles.iter().find_map(|h| self.parts.changes.resume(h.dirty_file)) {
                 Some(file) => Ok(file),
                 None => self.open_again(&inode, fd, write).await,
             };
@@ -435,11 +417,6 @@ impl FsCore {
         files.into_keys().for_each(|node| self.drop_file(node));
     }
 
-    /// Resumes the dirty file that the predecessor journaled under `number`.
-    fn resume_dirty_file(&self, number: u64) -> Option<Arc<dyn OpenFile>> {
-        self.parts.object_tree.as_ref()?.resume(number)
-    }
-
     /// Reopens an inherited file, using the descriptor from the supervisor if there is one.
     async fn open_again(&self, inode: &Arc<Inode>, fd: Option<OwnedFd>, write: bool) -> Result<Arc<dyn OpenFile>> {
         let tree = self.tree()?;
@@ -461,7 +438,7 @@ impl FsCore {
         }
         let file = tree.open(&inode.locator(), write).await?;
         let node = file.attr().await?;
-        let is_other = match self.stages_writes() {
+        let is_other = match self.parts.quirks.identifies_by_key {
             true => self.is_other_file(inode, &node),
             false => inode.attr().fileid != 0 && !inode.has_same_fileid(&node),
         };

@@ -15,6 +15,7 @@ use super::replaced::gone;
 use super::{FsCore, log};
 use crate::inodes::change::Update;
 use crate::inodes::{Freshness, Inode};
+use crate::pending::Content;
 use crate::{Notification, OpenOut};
 use bytes::Bytes;
 use efc_backend::tree::{Allocate, DynTree, OpenFile};
@@ -127,7 +128,7 @@ impl FsCore {
         match &found {
             Some(_) => inode.name_verified.store(!freshness.ttl.is_zero(), Ordering::Release),
             // The file was created here and has not been flushed yet.
-            None if self.files.direct(inode).is_some_and(|f| !f.is_clean()) && self.stages_writes() => {}
+            None if self.files.direct(inode).is_some_and(|f| self.is_dirty(&*f)) => {}
             None => {
                 // A cached listing would give the name back to this inode.
                 self.invalidate_path(inode);
@@ -139,7 +140,7 @@ impl FsCore {
 
     /// Refreshes an inode from the origin. Returns false if its name no longer refers to it.
     pub(super) async fn revalidate(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<bool> {
-        if inode.dentry().is_none() || self.stages_writes() {
+        if inode.dentry().is_none() || self.parts.quirks.identifies_by_key {
             self.refresh(inode, freshness).await?;
             return Ok(true);
         }
@@ -151,9 +152,9 @@ impl FsCore {
         Ok(true)
     }
 
-    /// Returns whether writes are staged locally until a flush, as they are for object stores.
-    pub(super) fn stages_writes(&self) -> bool {
-        self.tree().is_ok_and(|t| t.stages_changes())
+    /// Returns whether only this mount has the latest changes to `file`.
+    fn is_dirty(&self, file: &dyn OpenFile) -> bool {
+        self.parts.changes.content(file) == Content::Dirty
     }
 
     /// Acquires the lease guards for changing an inode, and verifies its name if necessary.
@@ -208,7 +209,7 @@ impl FsCore {
     /// name up again, and then open or create the right file.
     pub(super) async fn open(self: &Arc<Self>, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
         self.open_inode(inode, how).await.map_err(|e| match e.kind() {
-            Kind::NotFound if self.stages_writes() => {
+            Kind::NotFound if self.parts.quirks.identifies_by_key => {
                 Error::new(Kind::Stale, "the file was removed since it was looked up").caused_by(e)
             }
             _ => e,
@@ -218,7 +219,7 @@ impl FsCore {
     async fn open_inode(self: &Arc<Self>, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
         let write = how.writes();
         let guards = self.guard_open(inode).await?;
-        if write && (self.leasing.is_none() || !self.stages_writes()) {
+        if write && (self.leasing.is_none() || !self.parts.quirks.refreshes_on_open) {
             self.check_permissions(inode, &guards).await?;
         } else if self.leasing.is_none() && inode.current().fresh_until <= Instant::now() {
             self.refresh(inode, guards.freshness).await?;
@@ -232,7 +233,7 @@ impl FsCore {
             return gone();
         }
         // A local directory opens whatever the path holds now, which must match the cached pages.
-        let is_by_path = !self.stages_writes() && self.parts.source.path_locators();
+        let is_by_path = !self.parts.quirks.identifies_by_key && self.parts.source.path_locators();
         if is_by_path && !write && inode.was_read() && self.is_other_file(inode, &file.attr().await?) {
             return gone();
         }
@@ -361,7 +362,7 @@ impl FsCore {
     /// flushes need no lease, but the attributes that they return are cached only under a lease.
     async fn guard_flush(&self, handle: &Handle) -> Result<RequestGuards> {
         let inode = &handle.inode;
-        if self.stages_writes() && !handle.file.is_clean() {
+        if self.is_dirty(&*handle.file) {
             return self.guard_change(inode).await;
         }
         Ok(self.guard_if_held(inode).unwrap_or_else(RequestGuards::none))
@@ -374,7 +375,7 @@ impl FsCore {
     /// alive, closes by other processes are therefore ignored. RELEASE reports the final close.
     pub(super) async fn closed_by(&self, handle: &Handle, by: u32) -> Result<((), RequestGuards)> {
         let is_inherited = || self.parts.downstream.is_same_process(handle.opening.by, by) == Some(false);
-        if self.stages_writes() && !handle.file.is_clean() && is_inherited() {
+        if self.is_dirty(&*handle.file) && is_inherited() {
             return Ok(((), RequestGuards::none()));
         }
         self.close(handle).await
@@ -395,8 +396,8 @@ impl FsCore {
 
     /// Handles RELEASE. The last handle of an unlinked file also removes its hidden names.
     pub(super) async fn release(&self, fh: u64) {
-        if self.stages_writes()
-            && let Ok(handle) = self.files.get(fh)
+        if let Ok(handle) = self.files.get(fh)
+            && self.parts.changes.content(&*handle.file) != Content::Sent
             && let Err(e) = self.close(&handle).await
         {
             // No caller can receive this error. The data was written after the last flush, for

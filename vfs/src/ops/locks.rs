@@ -22,7 +22,7 @@ impl FsCore {
         let now = inode.current();
         let source = self.parts.source.id();
         match now.attr.fileid {
-            id if id != 0 && !self.stages_writes() => LockFile::new(source, &id.to_be_bytes()),
+            id if id != 0 && !self.parts.quirks.identifies_by_key => LockFile::new(source, &id.to_be_bytes()),
             _ => LockFile::new(source, &now.locator),
         }
     }

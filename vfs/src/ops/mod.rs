@@ -46,7 +46,7 @@ use crate::attr::{self, Ownership};
 use crate::inodes::listing::Listing;
 use crate::inodes::{Inode, Namespace, ROOT_ID, Seen};
 use crate::lease;
-use crate::pending::ObjectTree;
+use crate::pending::{ChangeLog, Overlay, Quirks};
 use crate::read::Reader;
 use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
@@ -93,12 +93,14 @@ struct FsParts {
     prefetcher: Prefetcher,
     /// Enforces volume limits. `None` with an embedded cluster, which has no volumes.
     volumes: Option<Arc<Volumes>>,
-    /// Applies changes to the origin. `None` on a read-only mount.
+    /// Decides when changes reach the origin.
+    changes: Arc<dyn ChangeLog>,
+    /// The tree of `changes`. `None` on a read-only mount.
     tree: Option<DynTree>,
-    /// The same tree, if the origin is an object store.
-    object_tree: Option<ObjectTree>,
-    /// The same tree, if it uploads closed files in the background.
-    write_back: Option<ObjectTree>,
+    /// The overlay of `changes`.
+    overlay: Option<Arc<dyn Overlay>>,
+    /// The quirks of `tree`.
+    quirks: Quirks,
     /// Owner and mode options.
     ownership: Ownership,
     /// How long metadata may be cached.
@@ -233,15 +235,15 @@ impl FsCore {
         seen: Seen,
     ) -> (Arc<Inode>, EntryOut) {
         let cacheable = self.guard_entry(guards, dir, (name, node), seen.since);
-        // The tree caches an object's attributes too. If this request does not hold the entry's
+        // The overlay caches an object's attributes too. If this request does not hold the entry's
         // lease, no recall would invalidate them.
-        if let Some(tree) = self.parts.tree.as_ref().filter(|t| !cacheable && t.stages_changes())
+        if let Some(overlay) = self.parts.overlay.as_ref().filter(|_| !cacheable)
             && !self.guard_entry(guards, dir, (name, node), guards.freshness.since)
         {
-            tree.forget_attributes(node);
+            overlay.forget_attributes(node);
         }
         let of_attr = if cacheable { seen } else { seen.expired() };
-        if self.stages_writes()
+        if self.parts.quirks.identifies_by_key
             && let Some(known) = self.parts.namespace.child(dir, name).filter(|known| self.files.is_open(known.id))
             && !known.is_outdated(of_attr)
         {

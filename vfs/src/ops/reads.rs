@@ -9,7 +9,6 @@ use super::freshness::RequestGuards;
 use super::io::VERSIONS_MAX;
 use crate::ReadAt;
 use crate::inodes::{Freshness, Inode};
-use crate::pending::is_dirty_version;
 use crate::read::activity::{FetchTrace, ReadCall};
 use crate::read::stream::ReadPlan;
 use crate::read::{CLOCK_TICK, ReadTarget};
@@ -123,7 +122,7 @@ impl FsCore {
             return Ok(R::copied(vec![file.read(range).await?]));
         }
         for _ in 0..VERSIONS_MAX {
-            if self.stages_writes() && is_dirty_version(&inode.current().version) {
+            if self.parts.changes.is_placeholder(&inode.current().version) {
                 // The cached version is a local placeholder for a dirty file. Write-back or a
                 // previous mount process has flushed the file since.
                 self.refresh(inode, freshness).await?;
@@ -154,7 +153,7 @@ impl FsCore {
     ///
     /// On a NAS, two writes within one [`CLOCK_TICK`] can produce the same version.
     fn uncached(&self, inode: &Inode) -> Option<Arc<dyn OpenFile>> {
-        if self.stages_writes() {
+        if self.parts.quirks.has_exact_versions {
             // Object versions do not depend on a clock, so only dirty files bypass the caches.
             let any = || self.files.any(inode.id);
             return self.files.direct(inode).or_else(any).filter(|f| !f.is_clean());

@@ -16,6 +16,7 @@ use super::{FileKind, FsCore};
 use crate::Notification;
 use crate::inodes::Inode;
 use crate::lease::LeasedCache;
+use crate::pending::Content;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::tree::OpenFile;
@@ -138,22 +139,20 @@ impl FsCore {
             }
         }
         for (dir, name) in self.locations(leasing, scope) {
-            if let Ok(tree) = self.tree()
-                && let Err(e) = tree.flush(&dir, name.as_deref()).await
-            {
+            if let Err(e) = self.parts.changes.flush(&dir, name.as_deref()).await {
                 warn!(error = %e, "{UNFLUSHED}");
             }
         }
         if !changed {
             changed = self.nodes_in(leasing, scope).iter().any(|i| i.is_racy(CLOCK_TICK));
         }
-        if changed && !self.stages_writes() {
+        if changed && !self.parts.quirks.has_exact_versions {
             tokio::time::sleep(CLOCK_TICK).await;
         }
     }
 
     async fn flush_file(&self, inode: &Arc<Inode>, file: &dyn OpenFile) -> Result<()> {
-        if self.stages_writes() && file.is_clean() {
+        if self.parts.changes.content(file) == Content::Clean {
             return Ok(());
         }
         let change = inode.begin_change();
@@ -229,9 +228,9 @@ impl FsCore {
 
     /// Invalidates the metadata that the write path has cached for `scope`.
     async fn invalidate_tree(&self, leasing: &LeaseContext, scope: &Scope) {
-        let Ok(tree) = self.tree() else { return };
+        let Some(overlay) = &self.parts.overlay else { return };
         for (dir, name) in self.locations(leasing, scope) {
-            tree.forget(&dir, name.as_deref()).await;
+            overlay.forget(&dir, name.as_deref()).await;
         }
     }
 
@@ -270,8 +269,8 @@ impl FsCore {
             // cache in between.
             self.invalidate_inode(inode, true, &mut invalidations);
         }
-        if let Ok(tree) = self.tree() {
-            tree.forget(&self.parts.namespace.root().locator(), None).await;
+        if let Some(overlay) = &self.parts.overlay {
+            overlay.forget(&self.parts.namespace.root().locator(), None).await;
         }
         self.invalidate_in_kernel(invalidations).await;
     }

@@ -7,7 +7,7 @@
 use super::{FALLBACK_NAME_TTL, FsCore, Vfs};
 use crate::Notification;
 use crate::inodes::{Inode, ROOT_ID};
-use efc_backend::tree::Pending;
+use crate::pending::Pending;
 use efc_common::hint::Hint;
 use efc_common::node::Attr;
 use efc_common::{Error, Kind, Result};
@@ -39,7 +39,7 @@ impl Vfs {
 
     /// Returns the number of dirty files.
     pub fn dirty_count(&self) -> usize {
-        self.shared.tree().map_or(0, |tree| tree.pending().len())
+        self.shared.parts.changes.pending().len()
     }
 
     /// Lists the dirty files. If `discard` names a file, its changes are discarded first.
@@ -48,14 +48,15 @@ impl Vfs {
     /// Returns [`Kind::NotFound`] if that file is not dirty, and [`Kind::Unsupported`] on a
     /// read-only mount.
     pub async fn dirty(&self, discard: Option<&str>) -> Result<Vec<Dirty>> {
-        let tree = self.shared.tree()?;
+        self.shared.tree()?;
+        let changes = &self.shared.parts.changes;
         if let Some(path) = discard {
-            tree.discard(path.trim_start_matches('/').as_bytes()).await?;
+            changes.discard(path.trim_start_matches('/').as_bytes()).await?;
             self.shared.forget_below(path.as_bytes()).await?;
         }
         let shown =
             |p: Pending| Dirty { path: String::from_utf8_lossy(&p.path).into_owned(), bytes: p.bytes, error: p.error };
-        let mut files: Vec<Dirty> = tree.pending().into_iter().map(shown).collect();
+        let mut files: Vec<Dirty> = changes.pending().into_iter().map(shown).collect();
         files.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(files)
     }
@@ -105,9 +106,9 @@ impl FsCore {
         }
         let mut at = namespace.root();
         // This comes first, so that no request that counts as current can use the old attributes.
-        if let Ok(tree) = self.tree() {
+        if let Some(overlay) = &self.parts.overlay {
             let path = names().collect::<Vec<_>>().join(&b'/');
-            tree.forget_attributes_below(&[&at.locator()[..], &path].concat().into());
+            overlay.forget_attributes_below(&[&at.locator()[..], &path].concat().into());
         }
         for name in names() {
             if namespace.child(&at, name).is_none() {

@@ -260,8 +260,7 @@ impl FsCore {
 
     async fn preserve_open_file(&self, tree: &DynTree, dir: &Arc<Inode>, inode: &Arc<Inode>) -> Result<()> {
         let Some(name) = inode.dentry().map(|d| d.name) else { return Ok(()) };
-        if self.stages_writes() {
-            tree.detach_file(&dir.locator(), &name).await?;
+        if self.parts.changes.detach_file(&dir.locator(), &name).await? {
             match self.leasing {
                 // The kernel caches no names, and the directory's lease is recalled too.
                 Some(_) => drop(self.parts.namespace.removed(dir, &name, |_, _| None)),

@@ -48,14 +48,14 @@ impl FsCore {
     /// Lets the tree copy a large file before its rename keeps other mounts out.
     pub(super) async fn prepare_rename(&self, from: &NameInDir, to: &NameInDir) -> Option<Box<dyn Send + Sync>> {
         let file = self.file_at(&from.dir, &from.name).pop()?;
-        self.tree().ok()?.prepare_rename((&file.locator(), file.size()), (&to.dir.locator(), &to.name)).await
+        self.parts.changes.prepare_rename((&file.locator(), file.size()), (&to.dir.locator(), &to.name)).await
     }
 
     /// Acquires the guards for moving a directory of a bucket, and returns `None` for any other
     /// rename. They cover both trees, so that no other mount sees either of them half done.
     pub(super) async fn guard_subtrees(&self, from: &NameInDir, to: &NameInDir) -> Result<Option<RequestGuards>> {
         let is_directory = self.parts.namespace.child(&from.dir, &from.name).is_some_and(|moved| moved.dir.is_some());
-        if !is_directory || self.leasing.is_none() || !self.stages_writes() {
+        if !is_directory || self.leasing.is_none() || !self.parts.quirks.identifies_by_key {
             return Ok(None);
         }
         let tree = self.tree()?;
@@ -83,7 +83,7 @@ impl FsCore {
         if self.leasing.is_some() && inode.dir.is_some() && self.parts.source.shared_listing() {
             tokio::time::sleep(STAT_PATIENCE).await;
             if let Ok(node) = self.parts.source.getattr(&inode.locator()).await {
-                self.parts.tree.iter().for_each(|tree| tree.forget_attributes(&node));
+                self.parts.overlay.iter().for_each(|overlay| overlay.forget_attributes(&node));
                 let attr = self.dir_times(inode, &node.attr).map_or(node.attr, |(attr, _)| attr);
                 return AttrOut { attr: self.node_attr(inode.id, &attr), ttl: Duration::ZERO };
             }
@@ -111,9 +111,7 @@ impl FsCore {
         if renamed.source != self.parts.source.id() || renamed.by == leasing.others.me {
             return;
         }
-        if let Ok(tree) = self.tree() {
-            tree.renamed_elsewhere(&renamed.from, &renamed.to);
-        }
+        self.parts.changes.renamed_elsewhere(&renamed.from, &renamed.to);
         let namespace = &self.parts.namespace;
         let moved = leasing.dir_at(namespace, &renamed.from).filter(|dir| dir.id != ROOT_ID);
         let Some(moved) = moved else { return };

@@ -33,7 +33,7 @@ impl FsCore {
     /// An inode whose content nobody has seen becomes the new file instead. Its readers opened it
     /// through an outdated listing, and must not fail for that.
     pub(super) fn notice_replacement(&self, inode: &Arc<Inode>, node: &Node) -> bool {
-        let is_replaced = self.stages_writes() && self.is_other_file(inode, node);
+        let is_replaced = self.parts.quirks.identifies_by_key && self.is_other_file(inode, node);
         let Some(file) = self.files.any(inode.id).filter(|_| is_replaced) else { return false };
         if !inode.was_read() && self.files.direct(inode).is_none() && file.is_clean() {
             self.invalidate_path(inode);

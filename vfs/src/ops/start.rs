@@ -11,36 +11,24 @@ use crate::inodes::{InodeMode, Namespace};
 use crate::journal;
 use crate::lease::Leases;
 use crate::lock::InheritedLocks;
-use crate::pending::{ObjectTree, StagingSpace};
+use crate::pending;
 use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
 use crate::read::{ReadConfig, Reader};
 use crate::volumes::Volumes;
-use crate::{Cluster, Config, Downstream, Failover, InheritedSource, Keeper, MemoryShares, Origin, SourceItem};
-use bytes::Bytes;
-use efc_backend::DynBackend;
-use efc_backend::tree::DynTree;
+use crate::{Cluster, Config, Downstream, Failover, InheritedSource, Keeper, Origin, SourceItem};
 use efc_client::lease::SessionIdentity;
 use efc_client::master::MasterClient;
-use efc_client::peers::Peers;
 use efc_common::limit::ByteBudget;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::Checkpoint;
-use futures::{StreamExt, stream};
-use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// How long shutdown waits for the operations that still use a lease.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long shutdown may take to report the last changes to the workers.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a directory must stay unchanged before its changes are reported to the workers.
-const QUIET_PERIOD: Duration = Duration::from_secs(1);
-/// How many directories are reported at the same time.
-const REPORT_CONCURRENCY: usize = 16;
 
 impl Vfs {
     /// Builds a file system whose background work runs in `tasks`, on the current runtime. After a
@@ -63,8 +51,12 @@ impl Vfs {
         let masters =
             || cluster.masters.as_ref().ok_or_else(|| Error::new(Kind::Invalid, "the cluster has no masters"));
         let lessor = config.takes_leases(&origin).then(masters).transpose()?.cloned();
-        let object_tree = object_tree(config, &origin, saved.staging.as_ref().zip(state.as_ref()), tasks)?;
-        let (backend, tree, mode) = interfaces(config, &origin, object_tree.as_ref());
+        let (changes, backend) = pending::open(config, &origin, saved.staging.as_ref().zip(state.as_ref()), tasks)?;
+        let mode = match config.read_write {
+            true if changes.quirks().identifies_by_key => InodeMode::Objects,
+            true => InodeMode::Follow { paths: origin.backend.capabilities().path_locators },
+            false => InodeMode::Versions,
+        };
         let volumes = match config.has_volumes {
             true => Some(Volumes::new(&masters()?.0, &origin.spec, saved.volumes.take())?),
             false => None,
@@ -79,28 +71,23 @@ impl Vfs {
             None => Namespace::new(origin.root.clone(), mode),
         };
         let staged = std::mem::take(&mut saved.staged);
-        let journaling =
-            |keeper| Journaling::start(keeper, &mut namespace, object_tree.as_ref(), state.as_ref(), staged);
+        let journaling = |keeper| Journaling::start(keeper, &mut namespace, &*changes, state.as_ref(), staged);
         let failover = keeper.map(journaling).transpose()?;
-        if let Some(tree) = &object_tree {
-            tree.recover(tasks).await;
-            // A predecessor may have died before it reported its changes.
-            let changed = state.is_some().then(|| origin.root.locator.clone());
-            tasks.spawn(keep_reporting_changes(tree.clone(), cluster.peers.clone(), changed));
-        }
+        changes.start(&cluster.peers, state.is_some(), tasks).await;
         let source = Arc::new(DataSource::new(backend, cluster.peers, config.workers_only));
         let read = ReadConfig { readahead_bytes: config.readahead_bytes, deadline: config.read_timeout };
         let reader = Arc::new(Reader::new(source.clone(), ByteBudget::new(shares.read), tasks.clone(), read));
         let parts = FsParts {
             namespace: Arc::new(namespace),
-            directories: Directories::new(source.clone(), tree.clone(), shares.listings, ttl),
+            directories: Directories::new(source.clone(), changes.as_overlay(), shares.listings, ttl),
             source,
             prefetcher: Prefetcher::start(reader.clone(), origin.spec.prefetch_bytes()?, tasks),
             reader,
             volumes,
-            tree,
-            write_back: object_tree.clone().filter(|_| config.writeback),
-            object_tree,
+            tree: changes.tree(),
+            overlay: changes.as_overlay(),
+            quirks: changes.quirks(),
+            changes,
             ownership: config.ownership.clone(),
             ttl,
             tasks: tasks.clone(),
@@ -132,13 +119,10 @@ impl Vfs {
     /// Changes [`Config::memory_bytes`] and [`Config::staging_bytes`].
     pub fn resize(&self, memory_bytes: u64, staging_bytes: u64) {
         let parts = &self.shared.parts;
-        let shares = MemoryShares::of(memory_bytes, parts.object_tree.is_some());
+        let shares = parts.changes.resize(memory_bytes, staging_bytes);
         parts.reader.budget().resize(shares.read);
         parts.directories.resize(shares.listings);
         self.shared.names_bytes.store(shares.names, Relaxed);
-        if let Some(tree) = &parts.object_tree {
-            tree.space().resize(shares.staged, staging_bytes);
-        }
     }
 
     /// Flushes all dirty files and then releases the leases. Call this after the last operation,
@@ -149,16 +133,14 @@ impl Vfs {
     pub async fn shut_down(&self) -> Result<()> {
         let (shared, peers) = (&self.shared, self.source().peers());
         peers.report_reads();
-        let flushed = shared.flush_before_exit().await;
+        let flushed = shared.parts.changes.flush_before_exit().await;
         if let Some(tree) = shared.parts.tree.as_ref().filter(|_| shared.needs_silly_rename()) {
             shared.remove_empty_silly_dirs(tree).await;
         }
         if let Some(leasing) = shared.any_leasing() {
             leasing.leases.close(LEASE_TIMEOUT).await;
         }
-        if let Some(tree) = &shared.parts.object_tree {
-            let _ = tokio::time::timeout(REPORT_TIMEOUT, report_changes(tree, peers, Duration::ZERO)).await;
-        }
+        shared.parts.changes.report_before_exit(peers).await;
         flushed
     }
 }
@@ -207,44 +189,6 @@ impl FsCore {
     }
 }
 
-/// Creates the tree that stages changes to an object store, if the file system needs one. After a
-/// takeover, `before` holds the predecessor's staging memory and the checkpoint that describes it.
-fn object_tree(
-    config: &Config,
-    origin: &Origin,
-    before: Option<(&File, &Checkpoint)>,
-    tasks: &TaskGroup,
-) -> Result<Option<ObjectTree>> {
-    if !config.read_write || origin.tree.is_some() {
-        return Ok(None);
-    }
-    let Some(objects) = origin.objects.clone() else {
-        return Err(Error::new(Kind::Unsupported, "sources of this kind cannot be written to; mount with -o ro"));
-    };
-    let (dir, memory) = (config.staging_dir.clone(), config.shares(origin).staged);
-    let space = match before {
-        Some((file, state)) => StagingSpace::inherited(dir, memory, config.staging_bytes, file.try_clone()?, state)?,
-        None => StagingSpace::new(dir, memory, config.staging_bytes)?,
-    };
-    let owner = before.map_or_else(rand::random, |(_, state)| state.owner);
-    let (stores, root) = ((objects, origin.backend.clone()), origin.root.locator.clone());
-    Ok(Some(ObjectTree::new(stores, root, space, config.consistency.ttl(), tasks, config.writeback, owner)))
-}
-
-/// Returns the interfaces for reads and for changes, and what an inode stands for with them.
-fn interfaces(
-    config: &Config,
-    origin: &Origin,
-    staging: Option<&ObjectTree>,
-) -> (DynBackend, Option<DynTree>, InodeMode) {
-    let paths = origin.backend.capabilities().path_locators;
-    match staging {
-        Some(tree) => (Arc::new(tree.clone()), Some(Arc::new(tree.clone())), InodeMode::Objects),
-        None if config.read_write => (origin.backend.clone(), origin.tree.clone(), InodeMode::Follow { paths }),
-        None => (origin.backend.clone(), None, InodeMode::Versions),
-    }
-}
-
 async fn start_volumes(
     volumes: &Arc<Volumes>,
     waits: bool,
@@ -257,29 +201,6 @@ async fn start_volumes(
     }
     tasks.spawn_graceful(volumes.clone().run_reports(tasks.clone()));
     Ok(())
-}
-
-/// Periodically reports changed directories to the workers. If `changed` is set, this first reports
-/// that directory and everything below it.
-async fn keep_reporting_changes(tree: ObjectTree, peers: Peers, changed: Option<Bytes>) {
-    if let Some(root) = changed {
-        peers.changed(&root, true).await;
-    }
-    loop {
-        tokio::time::sleep(QUIET_PERIOD).await;
-        report_changes(&tree, &peers, QUIET_PERIOD).await;
-    }
-}
-
-/// Tells the workers which directories this mount has changed, once each has been idle for `quiet`.
-///
-/// Workers cache listings. Without these reports, they would serve stale listings to mounts that do
-/// not use `consistency=strict` until the `ttl` expires.
-async fn report_changes(tree: &ObjectTree, peers: &Peers, quiet: Duration) {
-    let changed = stream::iter(tree.take_changed(quiet));
-    changed
-        .for_each_concurrent(REPORT_CONCURRENCY, |(dir, below)| async move { peers.changed(&dir, below).await })
-        .await;
 }
 
 /// Returns the first handle number, which is the current time in microseconds.

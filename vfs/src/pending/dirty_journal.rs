@@ -42,7 +42,7 @@ struct JournaledFiles {
 }
 
 /// Writes the state of dirty files to the failover journal, and keeps a copy for checkpoints.
-pub struct DirtyJournal {
+pub(super) struct DirtyJournal {
     journal: Arc<Journal>,
     keep_file: KeepFile,
     all: Mutex<JournaledFiles>,
@@ -56,12 +56,12 @@ impl std::fmt::Debug for DirtyJournal {
 
 impl DirtyJournal {
     /// Wraps `journal`, which must already contain the records of the previous mount process.
-    pub fn new(journal: Arc<Journal>, keep_file: KeepFile) -> DirtyJournal {
+    pub(super) fn new(journal: Arc<Journal>, keep_file: KeepFile) -> DirtyJournal {
         DirtyJournal { journal, keep_file, all: Mutex::default() }
     }
 
     /// Returns the current record of every journaled file.
-    pub fn checkpoint(&self) -> Vec<state::DirtyFile> {
+    pub(super) fn checkpoint(&self) -> Vec<state::DirtyFile> {
         self.all.lock().records.values().map(JournaledFile::to_record).collect()
     }
 

@@ -220,8 +220,8 @@ impl FileState {
         self.opens.load(Relaxed) > 1
     }
 
-    /// Publishes the current state to the journal, the snapshot and `Entries::names`, which overlays
-    /// this mount's changes on the store's listings. Returns the file's node.
+    /// Publishes the current state to the journal, the snapshot and `Entries::names`, which
+    /// overlays this mount's changes on the store's listings. Returns the file's node.
     pub(super) fn publish(self: &Arc<Self>, core: &Core, inner: &FileInner) -> Node {
         core.record(inner);
         self.update_snapshot(core, inner)

@@ -16,7 +16,7 @@ use super::store::{Store, check_deleted};
 use super::{ObjectTree, absent_is_none};
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata};
-use efc_common::node::{Node, Time};
+use efc_common::node::Time;
 use efc_common::task::TaskGroup;
 use efc_common::{Kind, Result};
 use futures::TryStreamExt;
@@ -96,7 +96,7 @@ impl ObjectTree {
     /// Recovers abandoned renames and uploads at mount time, and starts the heartbeat of the ledger
     /// (this mount's record of open uploads). Recovery repeats in the background until no journals
     /// remain, and starts again if one of this mount's own renames breaks off.
-    pub async fn recover(&self, tasks: &TaskGroup) {
+    pub(super) async fn recover(&self, tasks: &TaskGroup) {
         tasks.spawn(self.clone().run_ledger_heartbeat());
         let (tree, (first_round, first_round_ended)) = (self.clone(), oneshot::channel::<()>());
         tasks.spawn(async move {

@@ -257,7 +257,7 @@ impl ObjectTree {
     ///
     /// # Errors
     /// Returns the store's error, or [`Kind::Corrupt`] for an invalid ledger.
-    pub async fn sweep_uploads(&self, dead_after: Duration) -> Result<usize> {
+    pub(super) async fn sweep_uploads(&self, dead_after: Duration) -> Result<usize> {
         let (store, ledger) = (&*self.core.store, &self.core.uploads.ledger);
         let ours = ledger.written.lock().await.at.as_ref().map(|(locator, _)| locator.clone());
         let own = store.nodes_below(&journals(&store.root, "")).await?;

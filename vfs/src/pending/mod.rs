@@ -1,11 +1,14 @@
-//! The write path for object stores (see docs/design/leases.md).
+//! Owns every change that the origin lacks (see docs/design/leases.md).
+//!
+//! The rest of the file system sees only the [`ChangeLog`] in `log`, which `lifecycle` chooses. A
+//! NAS takes each change at once. The other modules are the log for object stores.
 //!
 //! An object store can only replace whole objects. [`ObjectTree`] builds a writable directory tree
 //! on top of that for read-write mounts of `s3://` and `oss://`. Writes are *staged* in local
 //! memory or on local disk, and the file is *dirty* until a *commit* turns it into an object. A
 //! directory is a key prefix, and its attributes are stored in an optional empty *marker* object.
 //!
-//! - `tree` is the interface that the rest of the mount uses.
+//! - `tree` takes the changes.
 //! - `file` implements the operations on a file, and `extents` tracks which bytes have changed.
 //! - `staging` stores those bytes, and `pressure` frees staging space when it runs out.
 //! - `commit` uploads a file on `close` or `fsync`. `writeback` does so in the background,
@@ -36,6 +39,8 @@ mod file;
 mod holes;
 mod journal;
 mod ledger;
+mod lifecycle;
+mod log;
 mod meta;
 mod names;
 mod order;
@@ -55,29 +60,26 @@ mod tree;
 mod view;
 mod writeback;
 
-pub use dirty_journal::DirtyJournal;
-pub use order::Ahead;
-pub use staging::StagingSpace;
+pub(crate) use lifecycle::open;
+pub(crate) use log::{ChangeLog, Content, Lifecycle, Overlay, Pending, Quirks, Rename};
+pub(crate) use order::Ahead;
 
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::objects::DynObjects;
-use efc_backend::tree::OpenFile;
 use efc_common::node::Node;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
-use efc_proto::state;
 use entries::Entries;
 use file::{FileInner, FileState, ObjectHandle};
 use parking_lot::Mutex;
 use prepared::PreparedCopies;
 use rename_gate::RenameGate;
 use rename_journal::Renames;
-use staging::StagedLocation;
+use staging::StagingSpace;
 use std::collections::HashMap;
-use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 use store::Store;
 use stream::Uploads;
@@ -85,15 +87,12 @@ use tokio::sync::Notify;
 use writeback::WritebackQueue;
 
 /// Names with this prefix in the mount's root are reserved for EFC and hidden from listings.
-pub const RESERVED_PREFIX: &[u8] = b".efc";
-/// How long a new mount process waits for inherited dirty files to be committed. The predecessor's
-/// leases keep other mounts from changing those files, but expire 10 s after their last renewal.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const RESERVED_PREFIX: &[u8] = b".efc";
 /// The prefix of a dirty file's version. No store produces versions that start with it.
 const DIRTY_VERSION_PREFIX: &[u8] = b"\xffdraft-";
 
 /// Returns whether `version` identifies local content that the store does not have yet.
-pub fn is_dirty_version(version: &Bytes) -> bool {
+fn is_dirty_version(version: &Bytes) -> bool {
     version.starts_with(DIRTY_VERSION_PREFIX)
 }
 
@@ -120,7 +119,7 @@ struct Core {
 
 /// A writable directory tree on an object store. Reads through it include local changes.
 #[derive(Clone)]
-pub struct ObjectTree {
+struct ObjectTree {
     core: Arc<Core>,
     /// Whether operations may already have been applied by a mount process that died.
     is_in_doubt: bool,
@@ -132,7 +131,7 @@ impl ObjectTree {
     /// Names and metadata are cached for `ttl`. Background commits run in `tasks`, and
     /// `writes_back` enables them for every closed file. `owner` identifies the mount across
     /// takeovers.
-    pub fn new(
+    fn new(
         interfaces: (DynObjects, DynBackend),
         root: Bytes,
         space: Arc<StagingSpace>,
@@ -159,113 +158,6 @@ impl ObjectTree {
             inherited: Mutex::default(),
         };
         ObjectTree { core: Arc::new(core), is_in_doubt: false }
-    }
-
-    /// Starts recording dirty files in `journal`, and restores those of the predecessor.
-    ///
-    /// `before` is the predecessor's checkpoint, and `files` holds its staging files by file
-    /// number. Call this before making any change. Then call [`ObjectTree::resume`] for each
-    /// inherited handle, and finally [`ObjectTree::finish_resume`].
-    pub fn start_journal(
-        &self,
-        journal: Arc<DirtyJournal>,
-        before: &state::Checkpoint,
-        mut files: HashMap<u64, OwnedFd>,
-    ) {
-        let core = &self.core;
-        core.space.set_journal(journal.clone());
-        // Journaled handles still refer to the predecessor's file numbers, so do not reuse them.
-        let last = before.handles.iter().map(|h| h.dirty_file).max().unwrap_or(0);
-        core.next_number.fetch_max(last.saturating_add(1), Relaxed);
-        let records = &before.dirty_files;
-        if !records.is_empty() {
-            // Cached listings may predate the predecessor's last changes, so invalidate them.
-            core.entries.names.invalidate_subtree(&core.store.root);
-        }
-        for record in records {
-            core.next_number.fetch_max(record.number + 1, Relaxed);
-            let file = files.remove(&record.number).map(StagedLocation::File);
-            match FileState::inherited(core, record, record.slot.map(StagedLocation::Slot).or(file)) {
-                Ok(file) => {
-                    if file.is_dirty() {
-                        core.files.lock().insert(record.locator.clone(), file.clone());
-                        core.entries.names.set_dirty(&record.dir, &record.name, file.clone());
-                    }
-                    core.inherited.lock().insert(record.number, file);
-                }
-                Err(e) => {
-                    tracing::error!(key = %record.locator.escape_ascii(), error = %e, "cannot restore a dirty \
-                        file; its changes are lost");
-                    journal.remove_lost(record.number);
-                }
-            }
-        }
-        files.into_keys().for_each(|number| journal.remove_lost(number));
-    }
-
-    /// Reopens the inherited file with this number. Returns `None` if the journal did not have it.
-    pub fn resume(&self, number: u64) -> Option<Arc<dyn OpenFile>> {
-        let file = self.core.inherited.lock().get(&number).cloned()?;
-        Some(Arc::new(self.core.open_again(&file)))
-    }
-
-    /// Finishes a takeover after all inherited handles have been reopened.
-    ///
-    /// If `all` is set, every dirty file is committed now. A mount that uses leases needs this: the
-    /// new process holds none yet, so other mounts can change the files once the predecessor's
-    /// leases expire. If `all` is not set, only write-back commits them, in the background.
-    pub async fn finish_resume(&self, all: bool) {
-        let inherited = std::mem::take(&mut *self.core.inherited.lock());
-        let dirty: Vec<_> = inherited.into_values().filter(|f| f.is_dirty()).collect();
-        self.core.requeue(dirty.clone());
-        let (now, later): (Vec<_>, Vec<_>) = dirty.into_iter().partition(|_| all);
-        for file in later.iter().filter(|f| !f.is_open()) {
-            // Without write-back, dirty content stays staged until the file is opened again, as it
-            // would have without the takeover.
-            if !self.core.writeback.writes_back && file.has_only_attributes() {
-                self.core.commit_times_later(file);
-            }
-        }
-        if now.is_empty() {
-            return;
-        }
-        let files = now.len();
-        match tokio::time::timeout(RESUME_TIMEOUT, self.core.commit_all_to_the_end(now)).await {
-            Ok(Ok(())) => tracing::info!(files, "committed the inherited dirty files"),
-            Ok(Err(e)) => tracing::warn!(error = %e, "an inherited dirty file is not at the store yet"),
-            Err(_) => tracing::warn!(
-                files,
-                "files that were being written are slow to upload; other mounts may change them before they are \
-                 committed"
-            ),
-        }
-    }
-
-    /// Adds the state that a successor needs for this tree to a checkpoint.
-    pub fn checkpoint(&self, state: state::Checkpoint) -> state::Checkpoint {
-        let space = &self.core.space;
-        state::Checkpoint {
-            dirty_files: space.journal().map(|journal| journal.checkpoint()).unwrap_or_default(),
-            owner: self.core.store.owner,
-            staging_secret: Bytes::copy_from_slice(space.secret().bytes()),
-            ..state
-        }
-    }
-
-    /// Returns the directories that this mount has changed and not yet reported. A directory is
-    /// held back until it has been idle for `quiet`. The flag is true if the whole subtree changed.
-    pub fn take_changed(&self, quiet: Duration) -> Vec<(Bytes, bool)> {
-        self.core.entries.names.take_unreported(quiet)
-    }
-
-    /// Returns the staging space.
-    pub fn space(&self) -> &StagingSpace {
-        &self.core.space
-    }
-
-    /// Returns the memfd that holds the staged data of small files, for the supervisor to keep.
-    pub fn staging(&self) -> BorrowedFd<'_> {
-        self.core.space.fd()
     }
 }
 

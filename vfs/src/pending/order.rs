@@ -26,7 +26,7 @@ pub(super) const SMALL_BYTES_MAX: u64 = 1 << 20;
 
 /// The closed files that a change waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ahead<'a> {
+pub(crate) enum Ahead<'a> {
     /// The files above 1 MiB.
     Large,
     /// All files.

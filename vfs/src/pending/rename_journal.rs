@@ -471,21 +471,12 @@ impl Renames {
 }
 
 impl ObjectTree {
-    /// Recovers a rename from the directory `from` to the directory `to` that a previous process of
-    /// this mount left unfinished.
-    ///
-    /// # Errors
-    /// Returns the store's error, or [`Kind::Corrupt`] for an invalid journal.
-    pub async fn recover_own_renames(&self, from: &Bytes, to: &Bytes) -> Result<()> {
-        self.core.renames.recover_between(from, to, None).await
-    }
-
     /// Recovers the directory renames that have had no heartbeat for `dead_after`. Returns the
     /// number of renames that were skipped because they may still be running.
     ///
     /// # Errors
     /// Returns the store's error, or [`Kind::Corrupt`] for an invalid journal.
-    pub async fn recover_renames(&self, dead_after: Duration) -> Result<usize> {
+    pub(super) async fn recover_renames(&self, dead_after: Duration) -> Result<usize> {
         self.core.renames.recover_renames(&self.core.store.root, Some(dead_after)).await
     }
 }

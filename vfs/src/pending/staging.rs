@@ -44,7 +44,7 @@ const FULL_PAUSE: Duration = Duration::from_secs(1);
 
 /// The memory and disk space that all dirty files of a source share.
 #[derive(Debug)]
-pub struct StagingSpace {
+pub(super) struct StagingSpace {
     dir: PathBuf,
     /// The secret that encrypts staging files. The next mount process inherits it.
     secret: Secret,
@@ -137,7 +137,7 @@ impl StagingSpace {
     ///
     /// # Errors
     /// Fails if the memfd cannot be created.
-    pub fn new(dir: PathBuf, memory: u64, disk: u64) -> Result<Arc<StagingSpace>> {
+    pub(super) fn new(dir: PathBuf, memory: u64, disk: u64) -> Result<Arc<StagingSpace>> {
         Ok(Arc::new(StagingSpace::with(dir, memory, disk, Slots::new()?, Secret::random())))
     }
 
@@ -145,7 +145,7 @@ impl StagingSpace {
     ///
     /// # Errors
     /// Fails if the checkpoint's secret is invalid or the memfd cannot be resized.
-    pub fn inherited(
+    pub(super) fn inherited(
         dir: PathBuf,
         memory: u64,
         disk: u64,
@@ -172,7 +172,7 @@ impl StagingSpace {
     }
 
     /// Changes the quotas, in bytes. Data that is already staged stays until it is committed.
-    pub fn resize(&self, memory: u64, disk: u64) {
+    pub(super) fn resize(&self, memory: u64, disk: u64) {
         self.memory.total.store(memory, Relaxed);
         self.disk.total.store(disk, Relaxed);
         self.freed.send_replace(());
@@ -184,7 +184,7 @@ impl StagingSpace {
     }
 
     /// Returns the secret that the next mount process needs to decrypt the staging files.
-    pub fn secret(&self) -> &Secret {
+    pub(super) fn secret(&self) -> &Secret {
         &self.secret
     }
 

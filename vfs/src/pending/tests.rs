@@ -4,6 +4,7 @@ mod directories;
 mod others;
 mod rename_model;
 
+use super::dirty_journal::DirtyJournal;
 use super::*;
 use crate::journal::{self, Journal};
 use async_trait::async_trait;
@@ -11,13 +12,15 @@ use bytes::Bytes;
 use efc_backend::Backend;
 use efc_backend::connect::connect_counted;
 use efc_backend::objects::{Condition, Metadata};
-use efc_backend::tree::{Allocate, Change, NewKind, NewNode, RenameMode, Tree};
+use efc_backend::tree::{Allocate, Change, NewKind, NewNode, OpenFile, RenameMode, Tree};
 use efc_common::source::{Secret, SecretRef, SourceSpec, StaticKeys};
+use efc_proto::state;
 use efc_testkit::{Action, Fault, OssOptions, OssServer};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use std::fs::File;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use tokio::time::Instant;
 
 const TTL: Duration = Duration::from_secs(60);
@@ -90,7 +93,7 @@ impl FakeMountProcess {
     }
 
     async fn start_successor(&self, rig: &TreeFixture, state: &state::Checkpoint) -> FakeMountProcess {
-        let memory = File::from(self.tree.staging().try_clone_to_owned().expect("fd"));
+        let memory = File::from(self.tree.core.space.fd().try_clone_to_owned().expect("fd"));
         let space =
             StagingSpace::inherited(rig.dir.path().into(), rig.quotas.0, rig.quotas.1, memory, state).expect("space");
         let (supervisor, tree) = (self.supervisor.clone(), rig.tree(space).await);

@@ -1,22 +1,16 @@
-//! Implements [`Tree`] for [`ObjectTree`], which is how the rest of the mount uses the write path.
+//! Implements [`Tree`] and [`ChangeLog`] for [`ObjectTree`].
 
 use super::file::FileState;
 use super::{Ahead, ObjectTree, RESERVED_PREFIX, absent_is_none, directory, is_dirty_version, not_supported, split};
-use super::{entries, meta, prepared};
+use super::{ChangeLog, Content, Overlay, Pending, Quirks, Rename, entries, prepared};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::Backend as _;
-use efc_backend::objects::{is_forbidden, with_private_mode};
-use efc_backend::tree::{Change, DynTree, NewKind, NewNode, OpenFile, Pending, RenameMode, Tree};
+use efc_backend::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, Tree};
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::Instant;
 use tracing::warn;
-
-/// How long an unmount waits for the upload ledger to be deleted.
-const LEDGER_CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ObjectTree {
     fn check_not_reserved(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
@@ -58,129 +52,8 @@ impl Tree for ObjectTree {
         self.core.store.objects.child(dir, name, false).ok()
     }
 
-    fn stages_changes(&self) -> bool {
-        true
-    }
-
-    async fn keep_root(&self) -> Result<()> {
-        let (core, root) = (&self.core, &self.core.store.root);
-        match core.entries.ensure_marker(root).await {
-            Ok(()) => {
-                let (above, name) = split(root);
-                core.entries.names.set_present(&above, &name, directory(root));
-                Ok(())
-            }
-            // The credentials may allow writing files but not this marker, so carry on without it.
-            Err(e) if e.is(Kind::PermissionDenied) => {
-                let key = root.escape_ascii();
-                warn!(%key, error = %e, "cannot write the directory marker, so mounts of parent directories will see \
-                    this directory late");
-                Ok(())
-            }
-            Err(e) => Err(e),
-        }
-    }
-
     fn in_doubt(&self) -> Option<DynTree> {
         Some(Arc::new(ObjectTree { core: self.core.clone(), is_in_doubt: true }))
-    }
-
-    fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)> {
-        self.core.entries.names.all(dir, requested_at)
-    }
-
-    fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
-        self.core.entries.names.find(dir, name, requested_at)
-    }
-
-    async fn wait_for_renames(&self, dir: &Bytes) {
-        self.core.rename_gate.resolve(dir).await;
-    }
-
-    fn replaced(&self, dir: &Bytes) -> Option<Instant> {
-        self.core.entries.names.floor(dir)
-    }
-
-    fn complete_now(&self, node: &Node) -> Option<Node> {
-        if is_dirty_version(&node.version) {
-            return Some(node.clone());
-        }
-        let known = self.core.entries.metadata_cache.get(&node.locator, &node.version)?;
-        Some(meta::apply(node.clone(), &known.metadata))
-    }
-
-    async fn complete(&self, node: Node) -> Result<Node> {
-        if let Some(node) = self.complete_now(&node) {
-            return Ok(node);
-        }
-        if node.attr.kind == FileKind::Directory {
-            return match self.core.entries.marker(&node.locator).await {
-                Err(e) if is_forbidden(&e) => self.core.store.backend.getattr(&node.locator).await,
-                marker => Ok(meta::apply(node, &marker?.unwrap_or_default())),
-            };
-        }
-        match self.core.entries.head(&node.locator).await {
-            // The listing is all that we may know about this object.
-            Err(e) if is_forbidden(&e) => Ok(with_private_mode(node)),
-            found => found.map(|(node, metadata)| meta::apply(node, &metadata)),
-        }
-    }
-
-    async fn flush(&self, dir: &Bytes, name: Option<&[u8]>) -> Result<()> {
-        self.core.commit_all(self.core.entries.names.dirty_files_in(dir, name)).await
-    }
-
-    fn pending(&self) -> Vec<Pending> {
-        let pending = |file: Arc<FileState>| {
-            let node = file.node();
-            let path = node.locator.strip_prefix(&self.core.store.root[..]).unwrap_or(&node.locator);
-            let error = file.failed.lock().clone();
-            Pending { path: Bytes::copy_from_slice(path), bytes: node.attr.size, error }
-        };
-        self.core.entries.names.dirty_files_below(b"").into_iter().map(pending).collect()
-    }
-
-    async fn discard(&self, path: &[u8]) -> Result<()> {
-        let key = [&self.core.store.root[..], path].concat();
-        let file = self.core.entries.names.dirty_files_below(b"").into_iter().find(|f| f.node().locator == key);
-        let file = file.ok_or_else(|| Error::new(Kind::NotFound, "no file of this name has pending changes"))?;
-        let (dir, name) = split(&file.node().locator);
-        if self.core.open_again(&file).discard().await? {
-            self.core.files.lock().remove(&key[..]);
-            self.core.entries.names.set_removed(&dir, &name);
-        }
-        Ok(())
-    }
-
-    async fn flush_all(&self) -> Result<()> {
-        let closed = self.core.commit_ahead(None, Ahead::All, None).await;
-        let mut rest = self.core.entries.names.dirty_files_below(b"");
-        rest.retain(|file| closed.is_ok() || !self.core.writeback.order.is_blocked(file));
-        closed.and(self.core.commit_all(rest).await)?;
-        // If the ledger cannot be deleted now, the next mount cleans it up.
-        let _ = tokio::time::timeout(LEDGER_CLEANUP_TIMEOUT, self.core.uploads.ledger.beat()).await;
-        Ok(())
-    }
-
-    async fn detach_file(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
-        self.core.detach_file(&self.core.store.objects.child(dir, name, false)?).await
-    }
-
-    fn forget_attributes(&self, node: &Node) {
-        self.core.entries.metadata_cache.invalidate_node(node);
-    }
-
-    fn forget_attributes_below(&self, prefix: &Bytes) {
-        self.core.entries.metadata_cache.invalidate(prefix, None);
-    }
-
-    async fn forget(&self, dir: &Bytes, name: Option<&[u8]>) {
-        let only = name.and_then(|name| self.child(dir, name));
-        self.core.entries.metadata_cache.invalidate(dir, only.clone());
-        let files: Vec<_> = self.core.files.lock().iter().map(|(key, file)| (key.clone(), file.clone())).collect();
-        for (_, file) in files.iter().filter(|(key, _)| only.as_ref().map_or(key.starts_with(dir), |o| o == key)) {
-            file.invalidate().await;
-        }
     }
 
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
@@ -227,48 +100,7 @@ impl Tree for ObjectTree {
     }
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
-        self.rename_then(from, to, mode, false, &|_| ()).await
-    }
-
-    async fn prepare_rename(&self, (file, size): (&Bytes, u64), to: (&Bytes, &[u8])) -> Option<Box<dyn Send + Sync>> {
-        let target = self.child(to.0, to.1).filter(|_| size > prepared::PART_BYTES)?;
-        let prepared =
-            self.core.prepared.prepare_copy(file, target, || self.core.file(file).is_some_and(|f| f.is_dirty())).await;
-        let prepared = prepared.inspect_err(|e| tracing::debug!(error = %e, "cannot prepare a rename")).ok()??;
-        Some(Box::new(prepared))
-    }
-
-    async fn rename_then(
-        &self,
-        from: (&Bytes, &[u8]),
-        to: (&Bytes, &[u8]),
-        mode: RenameMode,
-        is_dir: bool,
-        then: &(dyn for<'n> Fn(&'n Node) + Send + Sync),
-    ) -> Result<Node> {
-        if mode == RenameMode::Exchange {
-            return Err(Error::new(Kind::Unsupported, "object stores cannot swap two names"));
-        }
-        self.check_not_reserved(to.0, to.1)?;
-        self.core.flush_copies(from.0, from.1).await?;
-        self.core.flush_copies(to.0, to.1).await?;
-        let ([from_dir, to_dir], guard) = self.core.rename_gate.enter([from.0.clone(), to.0.clone()]).await;
-        let (from, to) = ((&from_dir, from.1), (&to_dir, to.1));
-        if from_dir != to_dir {
-            self.core.entries.mark_dir(&to_dir).await?;
-        }
-        let renamed = self.core.rename(from, to, mode == RenameMode::NoReplace, is_dir, self.is_in_doubt).await;
-        drop(guard);
-        let (node, _closed) = match renamed {
-            Err(e) if self.is_in_doubt && e.is(Kind::NotFound) => (self.lookup(to.0, to.1).await.map_err(|_| e)?, None),
-            other => other?,
-        };
-        then(&node);
-        Ok(node)
-    }
-
-    fn renamed_elsewhere(&self, from: &Bytes, to: &Bytes) {
-        self.core.renamed_elsewhere(from, to);
+        self.rename_then(Rename { from, to, mode, is_dir: false, is_in_doubt: self.is_in_doubt }, &|_| ()).await
     }
 
     async fn set_attr(&self, locator: &Bytes, change: &Change) -> Result<Node> {
@@ -306,5 +138,138 @@ impl Tree for ObjectTree {
             open.refresh().await?;
         }
         Ok(Arc::new(open))
+    }
+}
+
+#[async_trait]
+impl ChangeLog for ObjectTree {
+    fn tree(&self) -> Option<DynTree> {
+        Some(Arc::new(self.clone()))
+    }
+
+    fn quirks(&self) -> Quirks {
+        Quirks {
+            identifies_by_key: true,
+            ignores_name_conflicts: true,
+            implies_directories: true,
+            has_exact_versions: true,
+            refreshes_on_open: true,
+            is_remote: true,
+        }
+    }
+
+    fn as_overlay(&self) -> Option<Arc<dyn Overlay>> {
+        Some(Arc::new(self.clone()))
+    }
+
+    fn content(&self, file: &dyn OpenFile) -> Content {
+        if file.is_clean() { Content::Clean } else { Content::Dirty }
+    }
+
+    fn is_placeholder(&self, version: &Bytes) -> bool {
+        is_dirty_version(version)
+    }
+
+    async fn open_unflushed(&self, new: &Node) -> Result<Option<Arc<dyn OpenFile>>> {
+        self.open(&new.locator, true).await.map(Some)
+    }
+
+    async fn keep_root(&self) -> Result<()> {
+        let (core, root) = (&self.core, &self.core.store.root);
+        match core.entries.ensure_marker(root).await {
+            Ok(()) => {
+                let (above, name) = split(root);
+                core.entries.names.set_present(&above, &name, directory(root));
+                Ok(())
+            }
+            // The credentials may allow writing files but not this marker, so carry on without it.
+            Err(e) if e.is(Kind::PermissionDenied) => {
+                let key = root.escape_ascii();
+                warn!(%key, error = %e, "cannot write the directory marker, so mounts of parent directories will see \
+                    this directory late");
+                Ok(())
+            }
+            Err(e) => Err(e),
+        }
+    }
+
+    async fn prepare_rename(&self, (file, size): (&Bytes, u64), to: (&Bytes, &[u8])) -> Option<Box<dyn Send + Sync>> {
+        let target = self.child(to.0, to.1).filter(|_| size > prepared::PART_BYTES)?;
+        let prepared =
+            self.core.prepared.prepare_copy(file, target, || self.core.file(file).is_some_and(|f| f.is_dirty())).await;
+        let prepared = prepared.inspect_err(|e| tracing::debug!(error = %e, "cannot prepare a rename")).ok()??;
+        Some(Box::new(prepared))
+    }
+
+    async fn rename_then(&self, rename: Rename<'_>, then: &(dyn for<'n> Fn(&'n Node) + Send + Sync)) -> Result<Node> {
+        let Rename { from, to, mode, is_dir, is_in_doubt } = rename;
+        if mode == RenameMode::Exchange {
+            return Err(Error::new(Kind::Unsupported, "object stores cannot swap two names"));
+        }
+        self.check_not_reserved(to.0, to.1)?;
+        self.core.flush_copies(from.0, from.1).await?;
+        self.core.flush_copies(to.0, to.1).await?;
+        let ([from_dir, to_dir], guard) = self.core.rename_gate.enter([from.0.clone(), to.0.clone()]).await;
+        let (from, to) = ((&from_dir, from.1), (&to_dir, to.1));
+        if from_dir != to_dir {
+            self.core.entries.mark_dir(&to_dir).await?;
+        }
+        let renamed = self.core.rename(from, to, mode == RenameMode::NoReplace, is_dir, is_in_doubt).await;
+        drop(guard);
+        let (node, _closed) = match renamed {
+            Err(e) if is_in_doubt && e.is(Kind::NotFound) => (self.lookup(to.0, to.1).await.map_err(|_| e)?, None),
+            other => other?,
+        };
+        then(&node);
+        Ok(node)
+    }
+
+    async fn flush(&self, dir: &Bytes, name: Option<&[u8]>) -> Result<()> {
+        self.core.commit_all(self.core.entries.names.dirty_files_in(dir, name)).await
+    }
+
+    fn pending(&self) -> Vec<Pending> {
+        let pending = |file: Arc<FileState>| {
+            let node = file.node();
+            let path = node.locator.strip_prefix(&self.core.store.root[..]).unwrap_or(&node.locator);
+            let error = file.failed.lock().clone();
+            Pending { path: Bytes::copy_from_slice(path), bytes: node.attr.size, error }
+        };
+        self.core.entries.names.dirty_files_below(b"").into_iter().map(pending).collect()
+    }
+
+    async fn discard(&self, path: &[u8]) -> Result<()> {
+        let key = [&self.core.store.root[..], path].concat();
+        let file = self.core.entries.names.dirty_files_below(b"").into_iter().find(|f| f.node().locator == key);
+        let file = file.ok_or_else(|| Error::new(Kind::NotFound, "no file of this name has pending changes"))?;
+        let (dir, name) = split(&file.node().locator);
+        if self.core.open_again(&file).discard().await? {
+            self.core.files.lock().remove(&key[..]);
+            self.core.entries.names.set_removed(&dir, &name);
+        }
+        Ok(())
+    }
+
+    async fn detach_file(&self, dir: &Bytes, name: &[u8]) -> Result<bool> {
+        self.core.detach_file(&self.core.store.objects.child(dir, name, false)?).await.map(|()| true)
+    }
+
+    fn renamed_elsewhere(&self, from: &Bytes, to: &Bytes) {
+        self.core.renamed_elsewhere(from, to);
+    }
+
+    async fn flush_ahead(&self, ahead: Ahead<'_>, own: Option<(Bytes, &[u8])>) -> Result<()> {
+        if !self.core.writeback.writes_back {
+            return Ok(());
+        }
+        let own = own.and_then(|(dir, name)| self.core.file(&self.core.store.objects.child(&dir, name, false).ok()?));
+        // Removing a file that the store never had changes nothing there.
+        let is_local = |file: &Arc<FileState>| {
+            file.inner.try_lock().is_ok_and(|inner| inner.loaded && inner.base.is_none() && inner.attempts.is_empty())
+        };
+        if ahead == Ahead::Large && own.as_ref().is_some_and(is_local) {
+            return Ok(());
+        }
+        self.core.commit_ahead(None, ahead, own.as_deref()).await
     }
 }

@@ -4,14 +4,14 @@
 //! symbolic links and uncommitted local changes. Metadata requests wait for any directory rename
 //! that affects their key.
 
-use super::{ObjectTree, RESERVED_PREFIX, directory, is_dirty_version, meta};
+use super::{ObjectTree, Overlay, RESERVED_PREFIX, directory, is_dirty_version, meta};
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_backend::objects::is_forbidden;
+use efc_backend::objects::{is_forbidden, with_private_mode};
 use efc_backend::tree::{OpenFile, Tree};
 use efc_backend::{Backend, ByteStream, Capabilities, FsStats, ListPage};
 use efc_common::id::SourceId;
-use efc_common::node::Node;
+use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
 use std::ops::Range;
@@ -89,5 +89,66 @@ impl Backend for ObjectTree {
 
     async fn statfs(&self) -> Result<FsStats> {
         self.core.store.backend.statfs().await
+    }
+}
+
+#[async_trait]
+impl Overlay for ObjectTree {
+    fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)> {
+        self.core.entries.names.all(dir, requested_at)
+    }
+
+    fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
+        self.core.entries.names.find(dir, name, requested_at)
+    }
+
+    async fn wait_for_renames(&self, dir: &Bytes) {
+        self.core.rename_gate.resolve(dir).await;
+    }
+
+    fn replaced(&self, dir: &Bytes) -> Option<Instant> {
+        self.core.entries.names.floor(dir)
+    }
+
+    fn complete_now(&self, node: &Node) -> Option<Node> {
+        if is_dirty_version(&node.version) {
+            return Some(node.clone());
+        }
+        let known = self.core.entries.metadata_cache.get(&node.locator, &node.version)?;
+        Some(meta::apply(node.clone(), &known.metadata))
+    }
+
+    async fn complete(&self, node: Node) -> Result<Node> {
+        if let Some(node) = self.complete_now(&node) {
+            return Ok(node);
+        }
+        if node.attr.kind == FileKind::Directory {
+            return match self.core.entries.marker(&node.locator).await {
+                Err(e) if is_forbidden(&e) => self.core.store.backend.getattr(&node.locator).await,
+                marker => Ok(meta::apply(node, &marker?.unwrap_or_default())),
+            };
+        }
+        match self.core.entries.head(&node.locator).await {
+            // The listing is all that we may know about this object.
+            Err(e) if is_forbidden(&e) => Ok(with_private_mode(node)),
+            found => found.map(|(node, metadata)| meta::apply(node, &metadata)),
+        }
+    }
+
+    fn forget_attributes(&self, node: &Node) {
+        self.core.entries.metadata_cache.invalidate_node(node);
+    }
+
+    fn forget_attributes_below(&self, prefix: &Bytes) {
+        self.core.entries.metadata_cache.invalidate(prefix, None);
+    }
+
+    async fn forget(&self, dir: &Bytes, name: Option<&[u8]>) {
+        let only = name.and_then(|name| self.child(dir, name));
+        self.core.entries.metadata_cache.invalidate(dir, only.clone());
+        let files: Vec<_> = self.core.files.lock().iter().map(|(key, file)| (key.clone(), file.clone())).collect();
+        for (_, file) in files.iter().filter(|(key, _)| only.as_ref().map_or(key.starts_with(dir), |o| o == key)) {
+            file.invalidate().await;
+        }
     }
 }

@@ -11,9 +11,8 @@
 //! full, callers commit their files themselves.
 
 use super::file::{FileState, ObjectHandle};
-use super::order::{Ahead, CloseOrder, SMALL_BYTES_MAX};
+use super::order::{CloseOrder, SMALL_BYTES_MAX};
 use super::{Core, ObjectTree};
-use bytes::Bytes;
 use efc_backend::tree::OpenFile;
 use efc_common::backoff::Backoff;
 use efc_common::task::TaskGroup;
@@ -56,26 +55,9 @@ impl WritebackQueue {
 }
 
 impl ObjectTree {
-    /// Commits the closed files that a change must not overtake. `own` is the directory and name of
-    /// the file that the change moves or removes, which need not reach the store under that name.
-    ///
-    /// # Errors
-    /// Fails if one of the files cannot be committed.
-    pub async fn commit_ahead(&self, ahead: Ahead<'_>, own: Option<(Bytes, &[u8])>) -> Result<()> {
-        let own = own.and_then(|(dir, name)| self.core.file(&self.core.store.objects.child(&dir, name, false).ok()?));
-        // Removing a file that the store never had changes nothing there.
-        let is_local = |file: &Arc<FileState>| {
-            file.inner.try_lock().is_ok_and(|inner| inner.loaded && inner.base.is_none() && inner.attempts.is_empty())
-        };
-        if ahead == Ahead::Large && own.as_ref().is_some_and(is_local) {
-            return Ok(());
-        }
-        self.core.commit_ahead(None, ahead, own.as_deref()).await
-    }
-
     /// Gives up on the dirty files, and logs each one. Those that only wait for another file are
     /// stored under a new name, because their own would break the order.
-    pub async fn abandon_dirty_files(&self) {
+    pub(super) async fn abandon_dirty_files(&self) {
         let mut is_reachable = true;
         for file in self.core.entries.names.dirty_files_below(b"") {
             let (is_held_back, open) = (self.core.writeback.order.is_blocked(&file), self.core.open_again(&file));

@@ -6,6 +6,7 @@
 
 use super::*;
 use crate::pending::journal::DEAD_AFTER;
+use efc_backend::objects::ObjectLimits;
 use efc_backend::objects::{Body, MARK, Objects, OpenUpload, UploadId, UploadedPart};
 use efc_backend::{ByteStream, Capabilities, FsStats, ListPage};
 use efc_common::id::SourceId;

@@ -1,0 +1,276 @@
+//! The interface through which the file system changes an origin.
+//!
+//! A [`ChangeLog`] decides when a change reaches the origin. The default methods suit a log that
+//! holds nothing back, such as [`WriteThrough`].
+
+use super::Ahead;
+use crate::journal::Journal;
+use crate::{Keeper, MemoryShares};
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_backend::tree::{DynTree, OpenFile, RenameMode};
+use efc_client::peers::Peers;
+use efc_common::node::Node;
+use efc_common::task::TaskGroup;
+use efc_common::{Error, Kind, Result};
+use efc_proto::state::Checkpoint;
+use std::collections::HashMap;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// The ways in which a tree differs from a local file system. Its callers must make up for them.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Quirks {
+    /// Only its key identifies a file. Its id can change, and renaming a directory moves its keys
+    /// one by one.
+    pub identifies_by_key: bool,
+    /// Creating a name that exists, or removing one that does not, may succeed.
+    pub ignores_name_conflicts: bool,
+    /// A new file brings its missing ancestors into existence.
+    pub implies_directories: bool,
+    /// Versions do not depend on a clock, so even two quick writes never share one.
+    pub has_exact_versions: bool,
+    /// Opening a file for writing fetches its attributes from the origin.
+    pub refreshes_on_open: bool,
+    /// A request may take effect after the process that sent it has died.
+    pub is_remote: bool,
+}
+
+/// Where the latest changes to an open file are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// The origin has them, but may not have made them durable.
+    Sent,
+    /// Only this mount has them, so a flush changes the origin.
+    Dirty,
+    /// The log has flushed them.
+    Clean,
+}
+
+/// A dirty file, which has changes that have not reached the origin yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Pending {
+    /// The path relative to the mounted directory.
+    pub path: Bytes,
+    /// The file's size in bytes.
+    pub bytes: u64,
+    /// The error from the last failed flush.
+    pub error: Option<String>,
+}
+
+/// A request to rename an entry.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Rename<'a> {
+    /// The old directory and name.
+    pub from: (&'a Bytes, &'a [u8]),
+    /// The new directory and name.
+    pub to: (&'a Bytes, &'a [u8]),
+    /// What happens to an existing target.
+    pub mode: RenameMode,
+    /// Whether `from` was a directory when it was looked up. In an object store, a file can have
+    /// the same name.
+    pub is_dir: bool,
+    /// Whether a previous process may already have made the request.
+    pub is_in_doubt: bool,
+}
+
+/// Takes the changes to one source, and owns those that the origin lacks.
+#[async_trait]
+pub(crate) trait ChangeLog: Lifecycle {
+    /// Returns the tree that takes the changes, or `None` if the source is read-only.
+    fn tree(&self) -> Option<DynTree>;
+
+    /// Returns what the callers of that tree must allow for.
+    fn quirks(&self) -> Quirks;
+
+    /// Renames an entry, and calls `then` on success, before other operations on it resume.
+    async fn rename_then(&self, rename: Rename<'_>, then: &(dyn for<'n> Fn(&'n Node) + Send + Sync)) -> Result<Node>;
+
+    /// Returns the corrections to the origin's replies, if they can need any.
+    fn as_overlay(&self) -> Option<Arc<dyn Overlay>> {
+        None
+    }
+
+    /// Returns where the changes to one of the tree's open files are.
+    fn content(&self, _file: &dyn OpenFile) -> Content {
+        Content::Sent
+    }
+
+    /// Returns whether `version` stands for local content, and so means nothing to the origin.
+    fn is_placeholder(&self, _version: &Bytes) -> bool {
+        false
+    }
+
+    /// Ensures that the mounted directory exists even when it is empty. This matters only for
+    /// object stores, where a directory otherwise vanishes with its last object.
+    ///
+    /// # Errors
+    /// Returns the origin's error. It is not an error if the directory already exists or the access
+    /// key may not create it.
+    async fn keep_root(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Opens a new file if it reaches the origin only when it is flushed.
+    async fn open_unflushed(&self, _new: &Node) -> Result<Option<Arc<dyn OpenFile>>> {
+        Ok(None)
+    }
+
+    /// Does the part of a rename that other clients cannot see, and that therefore needs no lease.
+    /// `file` is a locator and a size. Keep the result until the rename has ended.
+    async fn prepare_rename(&self, _file: (&Bytes, u64), _to: (&Bytes, &[u8])) -> Option<Box<dyn Send + Sync>> {
+        None
+    }
+
+    /// Flushes the dirty files in `dir`, or only the file `name`, so that other mounts can see the
+    /// changes.
+    async fn flush(&self, _dir: &Bytes, _name: Option<&[u8]>) -> Result<()> {
+        Ok(())
+    }
+
+    /// Flushes the closed files that a change must not overtake. `own` is the directory and name of
+    /// the file that the change moves or removes, which need not reach the origin under that name.
+    async fn flush_ahead(&self, _ahead: Ahead<'_>, _own: Option<(Bytes, &[u8])>) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns all dirty files.
+    fn pending(&self) -> Vec<Pending> {
+        Vec::new()
+    }
+
+    /// Discards a dirty file's changes. The file reverts to the origin's version, or disappears if
+    /// the origin has none. Fails with [`Kind::NotFound`] if the file has no local
+    /// changes.
+    async fn discard(&self, _path: &[u8]) -> Result<()> {
+        Err(Error::new(Kind::NotFound, "this source is written through, so there are no local changes to discard"))
+    }
+
+    /// Detaches the file `name` from `dir` because another mount is about to remove or replace it.
+    /// Open handles keep its content. Returns false if only the origin can keep that content.
+    async fn detach_file(&self, _dir: &Bytes, _name: &[u8]) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Redirects open files under the directory `from` to `to`, after another mount has renamed it.
+    fn renamed_elsewhere(&self, _from: &Bytes, _to: &Bytes) {}
+}
+
+/// What a [`ChangeLog`] does when its process starts, takes over from another, or ends.
+#[async_trait]
+pub(crate) trait Lifecycle: Send + Sync + 'static {
+    /// Adds the state that a successor needs to a checkpoint.
+    fn checkpoint(&self, state: Checkpoint) -> Checkpoint {
+        state
+    }
+
+    /// Starts to record pending changes in `journal`, and to leave their data with `keeper`. Also
+    /// restores the predecessor's changes from its checkpoint and its staging files.
+    ///
+    /// Call this before making any change. Then call [`Lifecycle::resume`] for each inherited
+    /// handle, and finally [`Lifecycle::finish_resume`].
+    fn preserve(
+        &self,
+        _keeper: &Arc<dyn Keeper>,
+        _journal: &Arc<Journal>,
+        _before: (&Checkpoint, HashMap<u64, OwnedFd>),
+    ) -> Result<()> {
+        Ok(())
+    }
+
+    /// Recovers what dead mounts left at the origin, and starts the background work.
+    async fn start(&self, _peers: &Peers, _has_predecessor: bool, _tasks: &TaskGroup) {}
+
+    /// Reopens the inherited file with this number. Returns `None` if the journal did not have it.
+    fn resume(&self, _number: u64) -> Option<Arc<dyn OpenFile>> {
+        None
+    }
+
+    /// Finishes or undoes a rename from the directory `from` to the directory `to` that the
+    /// predecessor left half done.
+    async fn recover_own_renames(&self, _from: &Bytes, _to: &Bytes) -> Result<()> {
+        Ok(())
+    }
+
+    /// Finishes a takeover after all inherited handles have been reopened.
+    ///
+    /// If `all` is set, every dirty file is committed now. A mount that uses leases needs this: the
+    /// new process holds none yet, so other mounts can change the files once the predecessor's
+    /// leases expire. If `all` is not set, only write-back commits them, in the background.
+    async fn finish_resume(&self, _all: bool) {}
+
+    /// Takes the log's share of new budgets, and returns how the memory is divided.
+    fn resize(&self, memory_bytes: u64, _staging_bytes: u64) -> MemoryShares {
+        MemoryShares::of(memory_bytes, false)
+    }
+
+    /// Flushes all dirty files, and retries for as long as that makes progress.
+    async fn flush_before_exit(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Tells the workers about the last changes.
+    async fn report_before_exit(&self, _peers: &Peers) {}
+}
+
+/// Corrects and completes what the origin says about names and attributes.
+#[async_trait]
+pub(crate) trait Overlay: Send + Sync + 'static {
+    /// Returns the local changes that the origin's listing of `dir` may lack. `requested_at` is
+    /// when that listing was requested. Each name maps to its current node, or to `None` if it has
+    /// been removed.
+    fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)>;
+
+    /// Like [`Overlay::overlay`], but for one name. The outer `None` means that the origin's reply
+    /// needs no correction.
+    fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>>;
+
+    /// Waits while a rename of `dir` or one of its ancestors has left its entries incomplete.
+    async fn wait_for_renames(&self, dir: &Bytes);
+
+    /// Returns the time at which `dir` was replaced, if any. Older listings of it are entirely
+    /// invalid.
+    fn replaced(&self, dir: &Bytes) -> Option<Instant>;
+
+    /// Returns `node` with the attributes that listings omit: mode, owner, times and whether it is
+    /// a symbolic link. Returns `None` if this would need a request to the origin.
+    fn complete_now(&self, node: &Node) -> Option<Node>;
+
+    /// Like [`Overlay::complete_now`], but queries the origin if necessary. Fails with
+    /// [`Kind::NotFound`] if the node no longer exists.
+    async fn complete(&self, node: Node) -> Result<Node>;
+
+    /// Invalidates the cached attributes of one node, because other mounts may change them.
+    fn forget_attributes(&self, node: &Node);
+
+    /// Invalidates the cached attributes of all nodes whose locators start with `prefix`. This
+    /// includes the attributes that are being fetched.
+    fn forget_attributes_below(&self, prefix: &Bytes);
+
+    /// Invalidates cached state for the files in `dir`, or only for the file `name`, because other
+    /// mounts may now change them.
+    async fn forget(&self, dir: &Bytes, name: Option<&[u8]>);
+}
+
+/// Sends every change to the origin before it returns. A read-only source has no tree.
+pub(super) struct WriteThrough(pub(super) Option<DynTree>);
+
+impl Lifecycle for WriteThrough {}
+
+#[async_trait]
+impl ChangeLog for WriteThrough {
+    fn tree(&self) -> Option<DynTree> {
+        self.0.clone()
+    }
+
+    fn quirks(&self) -> Quirks {
+        Quirks { is_remote: self.0.as_ref().is_some_and(|tree| !tree.keeps_removed()), ..Quirks::default() }
+    }
+
+    async fn rename_then(&self, rename: Rename<'_>, then: &(dyn for<'n> Fn(&'n Node) + Send + Sync)) -> Result<Node> {
+        let tree = self.0.as_ref().ok_or_else(|| Error::new(Kind::Unsupported, "the mount is read-only"))?;
+        let doubtful = if rename.is_in_doubt { tree.in_doubt() } else { None };
+        doubtful.as_ref().unwrap_or(tree).rename(rename.from, rename.to, rename.mode).await.inspect(then)
+    }
+}
