@@ -27,7 +27,7 @@ use tracing::warn;
 
 /// How long a new mount process waits for inherited dirty files to be committed. The predecessor's
 /// leases keep other mounts from changing those files, but expire 10 s after their last renewal.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(4);
+pub(super) const RESUME_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long shutdown keeps retrying while no dirty file reaches the origin.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 const FINAL_FLUSH_RETRY_DELAY: Duration = Duration::from_secs(2);

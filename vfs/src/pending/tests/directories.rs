@@ -2,11 +2,6 @@
 
 use super::*;
 
-/// Returns the request to rename the directory `d` in `root`.
-fn move_directory<'a>(root: &'a Bytes, to: &'a [u8]) -> Rename<'a> {
-    Rename { from: (root, b"d"), to: (root, to), mode: RenameMode::Replace, is_dir: true, is_in_doubt: false }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_moves_with_everything_below() {
     for s3 in [true, false] {
@@ -85,7 +80,7 @@ async fn files_written_during_a_rename_move_with_the_directory() {
         };
         let moved = |node: &Node| *location.lock() = node.locator.clone();
         let rename = async {
-            tree.rename_then(move_directory(root, b"e"), &moved).await.expect("rename");
+            tree.rename_then(move_directory(root, b"d", b"e"), &moved).await.expect("rename");
         };
         let (written, made, ()) = tokio::join!(writer, maker, rename);
         log.close().await.expect("close");
@@ -129,7 +124,7 @@ impl TreeFixture {
         self.server.reset_stats();
         let ms = if is_killed { 600_000 } else { 1500 };
         self.server.fault(Fault::on(op, Action::Latency { ms }).keys(keys).times(1));
-        let rename = self.tree.rename_then(move_directory(&self.root, b"g"), &|_| ());
+        let rename = self.tree.rename_then(move_directory(&self.root, b"d", b"g"), &|_| ());
         let meanwhile = async {
             while self.server.stats().faults == 0 || self.stored("g/0").is_none() || self.stored("g/1").is_none() {
                 tokio::time::sleep(Duration::from_millis(10)).await;

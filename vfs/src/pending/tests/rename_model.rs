@@ -399,7 +399,7 @@ async fn run_seed(seed: u64, (at, mishap): (u64, Mishap), space: Arc<StagingSpac
     let returned = has_returned.clone();
     tasks.spawn(async move {
         let root = Bytes::new();
-        let renamed = renamer.rename_then((&root, b"from"), (&root, b"to"), RenameMode::Replace, true, &|_| ()).await;
+        let renamed = renamer.rename_then(move_directory(&root, b"from", b"to"), &|_| ()).await;
         returned.get_or_init(|| renamed.is_ok());
     });
     // No client can be safe from a request in flight if the store ignores its condition, or if the
