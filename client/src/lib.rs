@@ -8,11 +8,11 @@
 
 pub mod agent;
 pub mod channel;
+pub mod cluster;
 pub mod lease;
 pub mod master;
 pub mod peers;
 pub mod placement;
 pub mod ring;
 pub mod shared;
-pub mod warm;
 pub mod wire;

@@ -4,18 +4,18 @@
 //! *origin* is the storage behind the source, and a *locator* is the opaque handle by which its
 //! backend finds a file.
 
-use super::show;
-use crate::context::Cluster;
-use bytes::Bytes;
+use super::{CONCURRENT_LISTINGS, show};
 use efc_backend::DynBackend;
 use efc_backend::connect::connect_counted;
+use efc_catalog::{Catalog, Walker};
+use efc_client::cluster::ClusterView;
 use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_client::ring::RingWatch;
 use efc_common::id::SourceId;
-use efc_common::node::{Entry, Node};
-use efc_common::policy::{CachePolicy, Consistency};
-use efc_common::source::{SourceSpec, StaticKeys};
+use efc_common::node::Node;
+use efc_common::policy::Consistency;
+use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::{Dataset, Mount};
 use efc_proto::convert::cache_policy;
@@ -32,10 +32,12 @@ pub(crate) struct ConnectedSource {
     pub(crate) backend: DynBackend,
     /// The client for the workers.
     pub(crate) peers: Peers,
+    /// Lists through the workers, or at the origin if none responds.
+    pub(super) catalog: Catalog,
     /// Whether the dataset's policy requires pinning the files that a warm-up loads.
     pub(crate) pin: bool,
     /// The maximum age of a cached listing under the dataset's consistency setting.
-    max_age: Duration,
+    pub(super) max_age: Duration,
 }
 
 /// Fetches the definition of the dataset `name` from the masters.
@@ -60,33 +62,13 @@ pub(crate) fn source_of(dataset: &str, mount: &Mount) -> Result<SourceSpec> {
     SourceSpec::from_record(&mount.source_json).map_err(|e| e.with("dataset", dataset).with("mount", &mount.path))
 }
 
-/// Connects to a source's origin and to the workers that cache it.
-///
-/// # Errors
-/// Fails if the backend rejects the options or credentials.
-pub(crate) async fn connect(
-    cluster: &Cluster,
-    ring: &Arc<RingWatch>,
-    spec: SourceSpec,
-    keys: Option<&StaticKeys>,
-    cache: CachePolicy,
-) -> Result<(DynBackend, Peers)> {
-    let connected = connect_counted(&spec, keys).await?;
-    let keys = match &connected.signer {
-        Some(signer) => signer.keys_to_send().await?,
-        None => None,
-    };
-    let options = PeersOptions { cache, ..Default::default() };
-    Ok((connected.backend, Peers::new(ring.clone(), spec, keys, cluster.me.clone(), options)))
-}
-
 impl ConnectedSource {
     /// Connects to the origin of `mount`.
     ///
     /// # Errors
     /// Fails if the backend rejects the options or credentials.
     pub(crate) async fn open(
-        cluster: &Cluster,
+        cluster: &ClusterView,
         ring: &Arc<RingWatch>,
         dataset: &Dataset,
         mount: &Mount,
@@ -95,10 +77,14 @@ impl ConnectedSource {
         let consistency: Consistency = dataset.consistency.parse()?;
         let cache = cache_policy(dataset);
         let id = spec.id();
-        let (backend, peers) = connect(cluster, ring, spec, None, cache).await?;
+        let connected = connect_counted(&spec, None).await?;
+        let (keys, backend) = (connected.keys_to_send().await?, connected.backend);
+        let peers =
+            Peers::new(ring.clone(), spec, keys, cluster.me.clone(), PeersOptions { cache, ..Default::default() });
         Ok(Arc::new(ConnectedSource {
             path: mount.path.split('/').filter(|p| !p.is_empty()).map(|p| p.as_bytes().to_vec()).collect(),
             id,
+            catalog: Catalog::shared(backend.clone(), &peers, false),
             backend,
             peers,
             pin: cache.pin,
@@ -106,36 +92,8 @@ impl ConnectedSource {
         }))
     }
 
-    /// Returns whether directories are listed through the workers.
-    pub(crate) fn shares_listings(&self) -> bool {
-        self.backend.capabilities().shared_listing && self.peers.has_workers()
-    }
-
-    /// Returns all entries of the directory `dir`. Uses the workers if they share listings for this
-    /// source, and falls back to the origin if none responds.
-    ///
-    /// # Errors
-    /// Returns the origin's error.
-    pub(crate) async fn list(&self, dir: &Bytes) -> Result<Vec<Entry>> {
-        if self.shares_listings() {
-            match self.peers.list(dir, self.max_age, 0).await {
-                Ok(l) => return Ok(l.entries),
-                Err(e) if e.is(Kind::Unavailable) => {
-                    tracing::warn!(error = %e, "no worker could list a directory; falling back to the origin");
-                }
-                Err(e) => return Err(e),
-            }
-        }
-        let mut entries = Vec::new();
-        let mut from = None;
-        loop {
-            let page = self.backend.list(dir, from).await?;
-            entries.extend(page.entries);
-            match page.next {
-                Some(next) => from = Some(next),
-                None => return Ok(entries),
-            }
-        }
+    pub(super) fn walker(&self) -> Walker<'_> {
+        Walker { catalog: &self.catalog, max_age: self.max_age, concurrency: CONCURRENT_LISTINGS }
     }
 
     /// Looks up the path `parts`, relative to the root of the source.

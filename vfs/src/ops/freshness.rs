@@ -458,8 +458,7 @@ impl FsCore {
             let guards = self.guard_inode(inode, Mode::Shared).await?;
             let is_cleaning =
                 |b: &LeaseContext| b.leases.valid_until() <= Instant::now() && begun.elapsed() < b.timeout;
-            let may_miss_writes = guards.bypassing && self.stages_writes() && inode.dir.is_none();
-            if !may_miss_writes || !self.leasing.as_ref().is_some_and(is_cleaning) {
+            if !guards.bypassing || inode.dir.is_some() || !self.leasing.as_ref().is_some_and(is_cleaning) {
                 return Ok(guards);
             }
             drop(guards);

@@ -4,14 +4,14 @@
 //! symbolic links and uncommitted local changes. Metadata requests wait for any directory rename
 //! that affects their key.
 
-use super::{ObjectTree, RESERVED_PREFIX, directory, is_dirty_version, meta};
+use super::{ObjectTree, Overlay, RESERVED_PREFIX, directory, is_dirty_version, meta};
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_backend::objects::is_forbidden;
+use efc_backend::objects::{is_forbidden, with_private_mode};
 use efc_backend::tree::{OpenFile, Tree};
 use efc_backend::{Backend, ByteStream, Capabilities, FsStats, ListPage};
 use efc_common::id::SourceId;
-use efc_common::node::Node;
+use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
 use std::ops::Range;
@@ -20,26 +20,26 @@ use tokio::time::Instant;
 #[async_trait]
 impl Backend for ObjectTree {
     fn source_id(&self) -> SourceId {
-        self.core.backend.source_id()
+        self.core.store.backend.source_id()
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities { symlinks: true, posix_attr: true, ..self.core.backend.capabilities() }
+        Capabilities { symlinks: true, posix_attr: true, ..self.core.store.backend.capabilities() }
     }
 
     async fn root(&self) -> Result<Node> {
-        self.core.backend.root().await
+        self.core.store.backend.root().await
     }
 
     async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
         let absent = || Error::new(Kind::NotFound, "no such name in this directory");
-        if *dir == self.core.root && name.starts_with(RESERVED_PREFIX) {
+        if *dir == self.core.store.root && name.starts_with(RESERVED_PREFIX) {
             return Err(absent());
         }
         let dir = &self.core.rename_gate.resolve(dir).await;
         match self.find_overlay(dir, name, Instant::now()) {
             Some(node) => node.ok_or_else(absent),
-            None => self.complete(self.core.backend.lookup(dir, name).await?).await,
+            None => self.complete(self.core.store.backend.lookup(dir, name).await?).await,
         }
     }
 
@@ -49,24 +49,24 @@ impl Backend for ObjectTree {
             return Ok(file.node());
         }
         if !locator.is_empty() && !locator.ends_with(b"/") {
-            match self.core.head(locator).await {
+            match self.core.entries.head(locator).await {
                 Err(e) if is_forbidden(&e) => {}
                 found => return found.map(|(node, metadata)| meta::apply(node, &metadata)),
             }
-        } else if let Some(metadata) = self.core.visible_marker(locator).await? {
+        } else if let Some(metadata) = self.core.entries.visible_marker(locator).await? {
             return Ok(meta::apply(directory(locator), &metadata));
         }
-        self.core.backend.getattr(locator).await
+        self.core.store.backend.getattr(locator).await
     }
 
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
         let dir = &self.core.rename_gate.resolve(dir).await;
-        self.core.backend.list(dir, from).await
+        self.core.store.backend.list(dir, from).await
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
         if !is_dirty_version(version) {
-            return self.core.backend.read(locator, version, range).await;
+            return self.core.store.backend.read(locator, version, range).await;
         }
         // This is reached for a dirty file without an open handle, such as after a failed commit.
         let changed = || Error::new(Kind::Stale, "the file was changed");
@@ -80,14 +80,75 @@ impl Backend for ObjectTree {
     }
 
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
-        self.core.backend.readlink(&self.core.rename_gate.resolve(locator).await).await
+        self.core.store.backend.readlink(&self.core.rename_gate.resolve(locator).await).await
     }
 
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
-        self.core.backend.xattrs(locator).await
+        self.core.store.backend.xattrs(locator).await
     }
 
     async fn statfs(&self) -> Result<FsStats> {
-        self.core.backend.statfs().await
+        self.core.store.backend.statfs().await
+    }
+}
+
+#[async_trait]
+impl Overlay for ObjectTree {
+    fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)> {
+        self.core.entries.names.all(dir, requested_at)
+    }
+
+    fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
+        self.core.entries.names.find(dir, name, requested_at)
+    }
+
+    async fn wait_for_renames(&self, dir: &Bytes) {
+        self.core.rename_gate.resolve(dir).await;
+    }
+
+    fn replaced(&self, dir: &Bytes) -> Option<Instant> {
+        self.core.entries.names.floor(dir)
+    }
+
+    fn complete_now(&self, node: &Node) -> Option<Node> {
+        if is_dirty_version(&node.version) {
+            return Some(node.clone());
+        }
+        let known = self.core.entries.metadata_cache.get(&node.locator, &node.version)?;
+        Some(meta::apply(node.clone(), &known.metadata))
+    }
+
+    async fn complete(&self, node: Node) -> Result<Node> {
+        if let Some(node) = self.complete_now(&node) {
+            return Ok(node);
+        }
+        if node.attr.kind == FileKind::Directory {
+            return match self.core.entries.marker(&node.locator).await {
+                Err(e) if is_forbidden(&e) => self.core.store.backend.getattr(&node.locator).await,
+                marker => Ok(meta::apply(node, &marker?.unwrap_or_default())),
+            };
+        }
+        match self.core.entries.head(&node.locator).await {
+            // The listing is all that we may know about this object.
+            Err(e) if is_forbidden(&e) => Ok(with_private_mode(node)),
+            found => found.map(|(node, metadata)| meta::apply(node, &metadata)),
+        }
+    }
+
+    fn forget_attributes(&self, node: &Node) {
+        self.core.entries.metadata_cache.invalidate_node(node);
+    }
+
+    fn forget_attributes_below(&self, prefix: &Bytes) {
+        self.core.entries.metadata_cache.invalidate(prefix, None);
+    }
+
+    async fn forget(&self, dir: &Bytes, name: Option<&[u8]>) {
+        let only = name.and_then(|name| self.child(dir, name));
+        self.core.entries.metadata_cache.invalidate(dir, only.clone());
+        let files: Vec<_> = self.core.files.lock().iter().map(|(key, file)| (key.clone(), file.clone())).collect();
+        for (_, file) in files.iter().filter(|(key, _)| only.as_ref().map_or(key.starts_with(dir), |o| o == key)) {
+            file.invalidate().await;
+        }
     }
 }

@@ -14,7 +14,7 @@ fn times() -> Change {
 impl TreeFixture {
     /// Returns the modification time in the object's metadata.
     async fn stored_mtime(&self, locator: &Bytes) -> Option<Time> {
-        self.tree.core.objects.head(locator).await.expect("head").1.mtime
+        self.tree.core.store.objects.head(locator).await.expect("head").1.mtime
     }
 }
 
@@ -96,7 +96,7 @@ async fn a_slow_commit_outlasts_the_takeover() {
     let process = FakeMountProcess::first(&rig).await;
     let file = rig.create_in(&process.tree, "f", b"content").await;
     let next = process.die(&rig, vec![file]).await;
-    let ms = crate::pending::RESUME_TIMEOUT.as_millis() as u64 + 200;
+    let ms = lifecycle::RESUME_TIMEOUT.as_millis() as u64 + 200;
     rig.server.fault(Fault::on("put", Action::Latency { ms }).keys("m/f"));
     next.tree.finish_resume(true).await;
     let committed = async {

@@ -10,23 +10,28 @@
 //! load         runs a DataLoad, which warms up the cache
 //! efc_runtime  implements the EFCRuntime, which passes arguments instead of an environment
 //! ```
-//! Fluid mounts a configuration file ([`efc_fuse::fluid`]) into every Pod, and replaces it when the
+//! Fluid mounts a configuration file (`config`) into every Pod, and replaces it when the
 //! Dataset changes. It runs `mount-ufs` and `report-summary` in the first master's Pod. Both
 //! commands print one JSON object to stdout.
 
 mod columns;
+mod config;
 mod count;
 mod efc_runtime;
 mod load;
 mod run;
 mod summary;
 
-use crate::context::Context;
+pub use config::Fluid;
+
 use clap::Subcommand;
+use config::{Component, RuntimeConfig};
+use efc_client::cluster::ClusterView;
+use efc_client::master::MasterClient;
 use efc_common::cli::LogArgs;
 use efc_common::{Result, log};
-use efc_fuse::fluid::{Component, Config};
 use efc_fuse::supervisor::container::clear_mounts;
+use efc_trust::TrustArgs;
 use std::path::PathBuf;
 
 /// Port of the masters in their Pods.
@@ -40,7 +45,7 @@ const CONFIG_PATHS: [&str; 3] =
 
 /// The subcommands of `efc fluid`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum FluidCommand {
+pub enum FluidCommand {
     /// Run this Pod's component of a CacheRuntime or ThinRuntime
     #[command(after_help = "Example (container of a CacheRuntimeClass):\n  args: [fluid, run]")]
     Run,
@@ -78,7 +83,7 @@ impl FluidCommand {
     ///
     /// # Errors
     /// Returns the command's error.
-    pub(crate) fn run(self) -> Result<()> {
+    pub fn run(self) -> Result<()> {
         if let FluidCommand::Entrypoint { words } = &self {
             return efc_runtime::run(words);
         }
@@ -87,7 +92,7 @@ impl FluidCommand {
             return clear_mounts(top);
         }
         let path = config_path();
-        let config = Config::read(&path)?;
+        let config = RuntimeConfig::read(&path)?;
         if matches!(self, FluidCommand::Run) {
             return run::run(&path, &config);
         }
@@ -118,7 +123,7 @@ fn config_path() -> PathBuf {
 
 /// Returns the addresses of a CacheRuntime's masters. Each master has a DNS name in the masters'
 /// headless Service.
-fn masters(config: &Config) -> Vec<String> {
+fn masters(config: &RuntimeConfig) -> Vec<String> {
     let of = |master: &Component| (0..master.replicas).map(|i| address(master, i)).collect();
     config.master.as_ref().map(of).unwrap_or_default()
 }
@@ -127,7 +132,7 @@ fn address(master: &Component, number: u32) -> String {
     format!("{}-{number}.{}:{MASTER_PORT}", master.name, master.service.name)
 }
 
-/// Returns the context for talking to this CacheRuntime's cluster.
-fn cluster(config: &Config) -> Context {
-    Context::for_masters(masters(config))
+/// Connects to the cluster of `masters`, with the TLS settings from the environment.
+async fn cluster(masters: Vec<String>) -> Result<ClusterView> {
+    ClusterView::connect(MasterClient::new(masters, &TrustArgs::from_env().load()?)?).await
 }

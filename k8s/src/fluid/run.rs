@@ -5,15 +5,12 @@
 //! ThinRuntime has only clients.
 
 use super::columns::ColumnUpdater;
+use super::config::{Component, Fluid, RuntimeConfig};
 use super::{address, count, masters};
-use crate::context::Context;
-use crate::output::warn;
-use crate::{Cli, TopLevelCommand};
 use clap::Parser;
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::run_dir;
-use efc_fuse::fluid::{Component, Config};
 use efc_fuse::kernel::{Mount, usage};
 use efc_fuse::supervisor::container;
 use efc_worker::ConfiguredSources;
@@ -27,6 +24,25 @@ use std::time::Duration;
 const MASTER_DIR: &str = "/var/lib/efc/master";
 /// The time limit for querying the size of a file system.
 const STATFS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The `efc` commands that a runtime's Pods run.
+#[derive(Debug, Parser)]
+pub(super) enum Role {
+    #[command(flatten)]
+    Client(Box<efc_fuse::cli::MountCommand>),
+    Master(Box<efc_master::cli::MasterArgs>),
+    Worker(Box<efc_worker::cli::WorkerArgs>),
+}
+
+impl Role {
+    fn run(self) -> Result<()> {
+        match self {
+            Role::Client(command) => command.run(&Fluid),
+            Role::Master(args) => efc_master::cli::run(*args),
+            Role::Worker(args) => efc_worker::cli::run(*args),
+        }
+    }
+}
 
 /// The environment variables that Fluid and Kubernetes set for this Pod.
 #[derive(Debug, Default)]
@@ -75,7 +91,7 @@ impl PodEnv {
 /// # Errors
 /// Returns [`Kind::Invalid`] if the configuration lacks the component, or the error of the
 /// underlying command.
-pub(super) fn run(path: &Path, config: &Config) -> Result<()> {
+pub(super) fn run(path: &Path, config: &RuntimeConfig) -> Result<()> {
     let pod = PodEnv::current();
     let fs_size = |dir: &Path| Ok(usage(dir, STATFS_TIMEOUT)?.map(|stat| stat.f_blocks * stat.f_frsize));
     let mut args = arguments(&pod, path, config, fs_size)?;
@@ -95,7 +111,7 @@ pub(super) fn run(path: &Path, config: &Config) -> Result<()> {
         }
     }
     let mut command = parse(args)?;
-    if let TopLevelCommand::Worker(worker) = &mut command {
+    if let Role::Worker(worker) = &mut command {
         worker.configured_sources = Some(sources_in(path.into()));
     }
     command.run()
@@ -104,8 +120,8 @@ pub(super) fn run(path: &Path, config: &Config) -> Result<()> {
 /// Returns the dataset's sources. A DataLoad has no keys, so workers read these with their own. The
 /// file is read each time, because Fluid updates it when the dataset changes.
 fn sources_in(path: PathBuf) -> ConfiguredSources {
-    let specs = |config: Config| config.sources().filter_map(|mount| Some(mount.source().ok()?.0)).collect();
-    ConfiguredSources(Arc::new(move || Config::read(&path).map(specs).unwrap_or_default()))
+    let specs = |config: RuntimeConfig| config.sources().filter_map(|mount| Some(mount.source().ok()?.0)).collect();
+    ConfiguredSources(Arc::new(move || RuntimeConfig::read(&path).map(specs).unwrap_or_default()))
 }
 
 /// Starts updating the columns of `kubectl get dataset`, if this is a ThinRuntime that joins an EFC
@@ -117,10 +133,10 @@ fn start_column_updates(pod: &PodEnv, path: &Path, args: &[String]) {
         config: path.into(),
         namespace: pod.namespace.clone(),
         name: pod.runtime.clone(),
-        cluster: Context::for_masters(vec![masters.into()]),
+        masters: masters.split([',', ';', ' ']).filter(|master| !master.is_empty()).map(Into::into).collect(),
     };
     if let Err(e) = columns.start() {
-        warn(&format!("`kubectl get dataset` will show no numbers: {e}"));
+        eprintln!("efc: warning: `kubectl get dataset` will show no numbers: {e}");
     }
 }
 
@@ -138,12 +154,12 @@ pub(super) fn command(args: Vec<String>) -> Result<()> {
     parse(args)?.run()
 }
 
-fn parse(args: Vec<String>) -> Result<TopLevelCommand> {
+pub(super) fn parse(args: Vec<String>) -> Result<Role> {
     let invalid = |e: clap::Error| Error::new(Kind::Invalid, format!("invalid options for this runtime: {e}"));
-    Ok(Cli::try_parse_from(std::iter::once("efc".into()).chain(args)).map_err(invalid)?.command)
+    Role::try_parse_from(std::iter::once("efc".into()).chain(args)).map_err(invalid)
 }
 
-fn target<'a>(pod: &'a PodEnv, config: &'a Config) -> &'a Path {
+fn target<'a>(pod: &'a PodEnv, config: &'a RuntimeConfig) -> &'a Path {
     match config.target_path.as_os_str().is_empty() {
         true => pod.target.as_deref().unwrap_or(Path::new("")),
         false => &config.target_path,
@@ -155,7 +171,7 @@ fn target<'a>(pod: &'a PodEnv, config: &'a Config) -> &'a Path {
 fn arguments(
     pod: &PodEnv,
     path: &Path,
-    config: &Config,
+    config: &RuntimeConfig,
     fs_size: impl Fn(&Path) -> Result<Option<u64>>,
 ) -> Result<Vec<String>> {
     let needed = |component: &Option<Component>| {
@@ -232,7 +248,7 @@ fn source(path: &Path) -> String {
     format!("fluid://{}", path.display())
 }
 
-fn client(pod: &PodEnv, path: &Path, config: &Config) -> Vec<String> {
+fn client(pod: &PodEnv, path: &Path, config: &RuntimeConfig) -> Vec<String> {
     let subtype = if pod.component.is_empty() { "efc-thin" } else { "efc-cache" };
     let writes = ["ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
     let is_writable = config.access_modes.iter().any(|mode| writes.contains(&mode.as_str()));
@@ -277,11 +293,11 @@ mod tests {
             options: options.into(),
             role: String::new(),
         };
-        let config = Config::parse(CONFIG).expect("config");
+        let config = RuntimeConfig::parse(CONFIG).expect("config");
         // The disk at /a is smaller than its quota.
         let fs_size = |dir: &Path| Ok((dir == Path::new("/a")).then_some(1 << 30));
         let args = arguments(&pod, Path::new("/etc/fluid/config/runtime.json"), &config, fs_size).expect("arguments");
-        Cli::try_parse_from(["efc".into()].iter().chain(&args)).expect("a command");
+        parse(args.clone()).expect("a command");
         args
     }
 
@@ -326,7 +342,7 @@ mod tests {
     #[test]
     fn real_fluid_configurations_produce_the_expected_arguments() {
         let run = |text: &str, component: &str, name: &str| {
-            let config = Config::parse(text).expect("config");
+            let config = RuntimeConfig::parse(text).expect("config");
             let sources: Vec<_> = config.mounts.iter().map(|m| (m.name.as_str(), m.mount_point.as_str())).collect();
             assert_eq!(sources, [("train", "s3://demo"), ("labels", "nfs://10.88.0.1/srv/nas/labels")]);
             let pod = PodEnv {

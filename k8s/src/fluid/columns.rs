@@ -5,17 +5,17 @@
 //! masters first. That client lists the sources and queries the workers about each file. The
 //! workers' totals cannot be used, because they may include other datasets.
 
+use super::config::RuntimeConfig;
 use super::count::{amount, files, recount_delay};
 use super::summary::{Summary, summary, worker_stats};
-use crate::context::{Cluster, Context};
-use crate::dataset::connect;
-use efc_client::peers::{FileRef, host_name};
+use crate::api::Api;
+use efc_backend::connect::connect_counted;
+use efc_catalog::Catalog;
+use efc_client::cluster::ClusterView;
+use efc_client::peers::{FileRef, Peers, PeersOptions, host_name};
 use efc_common::Result;
 use efc_common::amount::Amount;
-use efc_common::policy::CachePolicy;
 use efc_common::task::TaskGroup;
-use efc_fuse::fluid::Config;
-use efc_k8s::api::Api;
 use efc_proto::control::Session;
 use efc_proto::data::manage::Action;
 use futures::TryStreamExt;
@@ -38,8 +38,8 @@ pub(super) struct ColumnUpdater {
     pub(super) namespace: String,
     /// The name of both the runtime and its dataset.
     pub(super) name: String,
-    /// The cluster that the runtime's clients join.
-    pub(super) cluster: Context,
+    /// The masters of the cluster that the runtime's clients join.
+    pub(super) masters: Vec<String>,
 }
 
 impl ColumnUpdater {
@@ -75,7 +75,7 @@ impl ColumnUpdater {
     }
 
     async fn write(&self, api: &Api) -> Result<()> {
-        let cluster = self.cluster.cluster().await?;
+        let cluster = super::cluster(self.masters.clone()).await?;
         if !self.is_first(&cluster.master.list_sessions().await?, &host_name()) {
             return Ok(());
         }
@@ -103,14 +103,16 @@ impl ColumnUpdater {
         first.is_some_and(|session| session.client.split(':').next() == Some(host))
     }
 
-    async fn count(&self, cluster: &Cluster) -> Result<Summary> {
+    async fn count(&self, cluster: &ClusterView) -> Result<Summary> {
         let tasks = TaskGroup::new();
         let _stop = tasks.token().drop_guard();
         let ring = cluster.watch(&tasks);
         let (mut total, mut cached) = (Amount::ZERO, 0);
-        for mount in Config::read(&self.config)?.sources() {
+        for mount in RuntimeConfig::read(&self.config)?.sources() {
             let (spec, keys) = mount.source()?;
-            let (backend, peers) = connect(cluster, &ring, spec, keys.as_ref(), CachePolicy::default()).await?;
+            let connected = connect_counted(&spec, keys.as_ref()).await?;
+            let (keys, backend) = (connected.keys_to_send().await?, connected.backend);
+            let peers = Peers::new(ring.clone(), spec, keys, cluster.me.clone(), PeersOptions::default());
             let stat = async |node| {
                 let (amount, file) = (amount(&node), FileRef::new(backend.source_id(), node));
                 let found = peers.manage(&file, Action::Stat).await?;
@@ -118,14 +120,14 @@ impl ColumnUpdater {
                 // the total at the size of the file.
                 Ok((amount, found.bytes.min(file.size)))
             };
-            let mut replies =
-                std::pin::pin!(files(&backend).await?.map_ok(stat).try_buffer_unordered(CONCURRENT_FILES));
+            let (catalog, root) = (Catalog::at_origin(backend.clone()), backend.root().await?);
+            let mut replies = std::pin::pin!(files(&catalog, root).map_ok(stat).try_buffer_unordered(CONCURRENT_FILES));
             while let Some((file, here)) = replies.try_next().await? {
                 total += file;
                 cached += here;
             }
         }
-        Ok(summary(&worker_stats(&self.cluster).await?, cached, Some(total)))
+        Ok(summary(&worker_stats(cluster).await?, cached, Some(total)))
     }
 }
 
@@ -139,7 +141,7 @@ mod tests {
             config: PathBuf::new(),
             namespace: "ns".into(),
             name: name.into(),
-            cluster: Context::for_masters(Vec::new()),
+            masters: Vec::new(),
         };
         let session = |session, client: &str| Session { session, client: client.into(), ..Default::default() };
         let sessions = [
