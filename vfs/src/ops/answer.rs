@@ -59,7 +59,7 @@ impl<T: Send + 'static> Answer<T> {
                     }
                 };
                 let _entered = core.runtime.enter();
-                inline::start(work.boxed(), &core.runtime, &core.parts.tasks);
+                inline::start(work.boxed(), &core.runtime, &core.tasks);
             }
         }
     }

@@ -9,15 +9,22 @@
 //! is *in doubt* if the previous process may already have applied it. Such a request skips any
 //! check that would fail if the first attempt had succeeded.
 
-use super::FsCore;
-use super::failover::TrackedRequest;
-use super::freshness::{LeaseContext, RequestGuards};
-use super::open::Opening;
-use super::quota::ONE_FILE;
-use super::removed::remove_silly_renamed;
+use super::directory::Directories;
+use super::failover::{Handover, TrackedRequest};
+use super::freshness::{LeaseContext, Leasing, RequestGuards};
+use super::io::FileIo;
+use super::locks::Locks;
+use super::meta::Metadata;
+use super::open::{OpenFiles, Opening};
+use super::pages::KernelView;
+use super::quota::{ONE_FILE, Quota};
+use super::recovery::Recovery;
+use super::removed::{SillyDirs, remove_silly_renamed};
 use super::replaced::gone;
-use crate::inodes::{Inode, ROOT_ID};
+use super::uploads::WritePath;
+use crate::inodes::{Inode, Namespace, ROOT_ID};
 use crate::pending::{Ahead, Rename, split};
+use crate::read::source::DataSource;
 use crate::{AttrOut, CreateOut, EntryOut};
 use bytes::Bytes;
 use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode};
@@ -29,10 +36,7 @@ use efc_proto::state::attempt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
-
-/// How long to hold the leases while the kernel repeats a lookup. If another mount changes the name
-/// again before that lookup, the application gets ESTALE.
-const RELOOKUP_GRACE: Duration = Duration::from_millis(20);
+use tokio::sync::OnceCell;
 
 /// A name in a directory.
 pub(super) struct NameInDir {
@@ -40,28 +44,48 @@ pub(super) struct NameInDir {
     pub(super) name: Bytes,
 }
 
-impl FsCore {
+/// Changes names and attributes.
+pub(super) struct Edits {
+    /// Set once the mounted directory of a bucket has been found or created.
+    pub(super) root_exists: OnceCell<()>,
+    pub(super) namespace: Arc<Namespace>,
+    pub(super) source: Arc<DataSource>,
+    pub(super) files: Arc<OpenFiles>,
+    pub(super) directories: Arc<Directories>,
+    pub(super) writes: Arc<WritePath>,
+    pub(super) quota: Arc<Quota>,
+    pub(super) leasing: Arc<Leasing>,
+    pub(super) handover: Arc<Handover>,
+    pub(super) kernel: Arc<KernelView>,
+    pub(super) locks: Arc<Locks>,
+    pub(super) meta: Arc<Metadata>,
+    pub(super) silly: Arc<SillyDirs>,
+    pub(super) recovery: Arc<Recovery>,
+    pub(super) io: Arc<FileIo>,
+}
+
+impl Edits {
     /// Adds a newly created or found node to the namespace and builds its entry for the kernel.
     fn add_entry(&self, guards: &RequestGuards, at: &NameInDir, node: &Node) -> (Arc<Inode>, EntryOut) {
         if let Some(state) = &at.dir.dir {
             state.created(&at.name);
         }
-        self.entry(guards, &at.dir, (&at.name, node), guards.freshness.seen())
+        self.meta.entry(guards, &at.dir, (&at.name, node), guards.freshness.seen())
     }
 
     /// Acquires the guards for adding a name.
     async fn guard_new_name(&self, at: &NameInDir) -> Result<RequestGuards> {
-        self.acquire(&[], &|b| Ok(vec![self.names_lease(b, &at.dir)?])).await
+        self.meta.acquire(&[], &|b| Ok(vec![self.leasing.names_lease(b, &at.dir)?])).await
     }
 
     /// Invalidates a directory's listing and attributes after an attempt to change its names. An
     /// error leaves the outcome unknown, so it also invalidates the individually cached names.
     fn dir_changed<T>(&self, dir: &Inode, outcome: &Result<T>) {
-        self.parts.directories.changed(dir);
+        self.directories.changed(dir);
         if let (Err(_), Some(state)) = (outcome, &dir.dir) {
             state.forget_names();
         }
-        if let (Ok(_), Some(state)) = (outcome, self.bucket_dir(dir)) {
+        if let (Ok(_), Some(state)) = (outcome, self.meta.bucket_dir(dir)) {
             state.times.lock().touch();
         }
         dir.expire();
@@ -74,21 +98,21 @@ impl FsCore {
         new: NewNode,
         request: TrackedRequest,
     ) -> Result<(EntryOut, RequestGuards)> {
-        self.upload_ahead(Ahead::Large, None).await?;
+        self.writes.upload_ahead(Ahead::Large, None).await?;
         self.ensure_root(&at.dir).await?;
         let guards = self.guard_new_name(&at).await?;
         if !request.is_in_doubt() && self.needs_lookup_first() && self.is_taken(&at, &guards).await? {
             return Err(already_exists());
         }
-        let reservation = self.reserve_entry(&at.dir).await?;
-        let tree = request.begin(self, None)?;
+        let reservation = self.quota.reserve_entry(&at.dir).await?;
+        let tree = request.begin(&self.handover, None)?;
         let made = guards.while_valid(tree.create(&at.dir.locator(), &at.name, &new)).await;
         self.dir_changed(&at.dir, &made);
         let mut node = made?;
         reservation.commit(ONE_FILE);
         // A new object is normally uploaded on close, but MKNOD does not open the file.
         if new.kind == NewKind::File
-            && let Some(file) = self.parts.changes.open_unflushed(&node).await?
+            && let Some(file) = self.writes.changes.open_unflushed(&node).await?
         {
             node = guards.while_valid(file.sync(false)).await?;
         }
@@ -102,7 +126,7 @@ impl FsCore {
     /// invalidate their listings.
     async fn ensure_root(&self, dir: &Inode) -> Result<()> {
         let Some(leasing) =
-            self.leasing.as_ref().filter(|_| dir.id == ROOT_ID && self.parts.quirks.implies_directories)
+            self.leasing.strict.as_ref().filter(|_| dir.id == ROOT_ID && self.writes.quirks.implies_directories)
         else {
             return Ok(());
         };
@@ -111,7 +135,7 @@ impl FsCore {
             let mut below = dir.locator();
             while !below.is_empty() {
                 let (above, name) = split(&below);
-                match self.parts.source.lookup(&above, &name).await {
+                match self.source.lookup(&above, &name).await {
                     Err(e) if e.is(Kind::NotFound) => wants.push(LeaseSpec::change(leasing.key_of(&above)?)),
                     // The access key may be restricted to the mounted directory.
                     Err(e) if !e.is(Kind::PermissionDenied) => return Err(e),
@@ -122,7 +146,7 @@ impl FsCore {
             if wants.is_empty() {
                 return Ok(());
             }
-            self.wait_for_leases(leasing, wants).await?.while_valid(self.parts.changes.keep_root()).await
+            self.leasing.wait_for_leases(leasing, wants).await?.while_valid(self.writes.changes.keep_root()).await
         };
         self.root_exists.get_or_try_init(make).await.copied()
     }
@@ -133,11 +157,11 @@ impl FsCore {
     /// does not say whether a deleted object existed. A lookup fills that gap, but is reliable only
     /// while a lease keeps other mounts from changing the name.
     fn needs_lookup_first(&self) -> bool {
-        self.leasing.is_some() && self.parts.quirks.ignores_name_conflicts
+        self.leasing.strict.is_some() && self.writes.quirks.ignores_name_conflicts
     }
 
     async fn is_taken(&self, at: &NameInDir, guards: &RequestGuards) -> Result<bool> {
-        Ok(self.parts.directories.find(&at.dir, &at.name, guards.freshness).await?.node.is_some())
+        Ok(self.directories.find(&at.dir, &at.name, guards.freshness).await?.node.is_some())
     }
 
     /// Returns whether an object store already has the file that is about to be created. Other
@@ -149,10 +173,10 @@ impl FsCore {
         if self.needs_lookup_first() {
             return self.is_taken(at, guards).await;
         }
-        if !self.parts.quirks.ignores_name_conflicts {
+        if !self.writes.quirks.ignores_name_conflicts {
             return Ok(false);
         }
-        match self.parts.source.lookup(&at.dir.locator(), &at.name).await {
+        match self.source.lookup(&at.dir.locator(), &at.name).await {
             Err(e) if e.is(Kind::NotFound) => Ok(false),
             found => found.map(|_| true),
         }
@@ -176,8 +200,8 @@ impl FsCore {
         let must_be_new = how.flags & libc::O_EXCL != 0;
         let sure = !(request.is_in_doubt() && must_be_new);
         let is_taken = sure && self.object_exists(&at, &guards).await?;
-        let reservation = self.reserve_entry(&at.dir).await?;
-        let tree = request.begin(self, None)?;
+        let reservation = self.quota.reserve_entry(&at.dir).await?;
+        let tree = request.begin(&self.handover, None)?;
         let made = match is_taken {
             true => Err(already_exists()),
             false => guards.while_valid(tree.create(&at.dir.locator(), &at.name, &new)).await,
@@ -189,12 +213,12 @@ impl FsCore {
         let mut node = match made {
             Err(e) if e.is(Kind::AlreadyExists) && !must_be_new => {
                 let there = match request.is_in_doubt() {
-                    true => Some(self.parts.source.lookup(&at.dir.locator(), &at.name).await?),
+                    true => Some(self.source.lookup(&at.dir.locator(), &at.name).await?),
                     false => None,
                 };
                 match there.filter(|node| matches_new_file(node, &new)) {
                     Some(node) => node,
-                    None => return Err(self.retry_lookup(&at.dir, guards)),
+                    None => return Err(self.meta.retry_lookup(&at.dir, guards)),
                 }
             }
             other => other?,
@@ -211,53 +235,23 @@ impl FsCore {
             node = made;
         }
         let (inode, mut entry) = self.add_entry(&guards, &at, &node);
-        let how = Opening { direct: self.is_direct(&inode, how, false), ..how };
+        let how = Opening { direct: self.kernel.is_direct(&inode, how, false), ..how };
         if how.reads_directly() {
             entry.attr_ttl = Duration::ZERO;
         }
         let file = self.files.share(inode.id, write).unwrap_or(file);
-        Ok((CreateOut { entry, open: self.register_handle(&inode, how, file) }, guards))
+        Ok((CreateOut { entry, open: self.io.register_handle(&inode, how, file) }, guards))
     }
 
-    /// Returns an ESTALE error, which makes the kernel repeat its lookup and retry once. `guards`
-    /// are held briefly, so that no other mount changes `dir` before the retry.
-    fn retry_lookup(&self, dir: &Inode, guards: RequestGuards) -> Error {
-        self.parts.directories.forget(dir);
-        self.parts.tasks.spawn(async move {
-            tokio::time::sleep(RELOOKUP_GRACE).await;
-            drop(guards);
-        });
-        Error::new(Kind::Stale, "the file has changed at the origin since it was looked up")
-    }
-
-    /// Verifies that the kernel based its permission check on the current name, owner and mode of
-    /// `inode`. Changes made outside EFC or without leases can otherwise go unnoticed for the
-    /// `ttl`.
-    ///
-    /// # Errors
-    /// Returns [`Kind::Stale`] if any of them has changed, which makes the kernel check again.
-    pub(super) async fn check_permissions(&self, inode: &Arc<Inode>, guards: &RequestGuards) -> Result<()> {
-        let permissions = || {
-            let attr = inode.attr();
-            (attr.mode, attr.uid, attr.gid)
-        };
-        let before = permissions();
-        if self.revalidate(inode, guards.freshness).await? && permissions() == before {
-            return Ok(());
-        }
-        let dir = inode.dentry().map_or_else(|| inode.clone(), |d| d.parent);
-        Err(self.retry_lookup(&dir, RequestGuards::none()))
-    }
-
-    /// Runs [`FsCore::check_permissions`] on a sticky directory and its entry, if the mount has no
-    /// leases. The right to remove or replace the entry depends on the owners of both.
+    /// Runs [`Metadata::check_permissions`] on a sticky directory and its entry, if the mount has
+    /// no leases. The right to remove or replace the entry depends on the owners of both.
     async fn check_sticky(&self, at: &NameInDir, guards: &RequestGuards) -> Result<()> {
-        if self.leasing.is_some() || at.dir.attr().mode.is_none_or(|mode| mode & libc::S_ISVTX == 0) {
+        if self.leasing.strict.is_some() || at.dir.attr().mode.is_none_or(|mode| mode & libc::S_ISVTX == 0) {
             return Ok(());
         }
-        self.check_permissions(&at.dir, guards).await?;
-        match self.parts.namespace.child(&at.dir, &at.name) {
-            Some(inode) => self.check_permissions(&inode, guards).await,
+        self.meta.check_permissions(&at.dir, guards).await?;
+        match self.namespace.child(&at.dir, &at.name) {
+            Some(inode) => self.meta.check_permissions(&inode, guards).await,
             None => Ok(()),
         }
     }
@@ -270,21 +264,21 @@ impl FsCore {
         request: TrackedRequest,
     ) -> Result<(EntryOut, RequestGuards)> {
         let needs = |b: &LeaseContext| {
-            let mut wants = self.inode_leases(b, inode)?;
-            wants.push(self.names_lease(b, &at.dir)?);
+            let mut wants = self.leasing.inode_leases(b, inode)?;
+            wants.push(self.leasing.names_lease(b, &at.dir)?);
             Ok(wants)
         };
-        self.check_same_volume(inode, &at.dir)?;
-        let guards = self.acquire(std::slice::from_ref(inode), &needs).await?;
+        self.quota.check_same_volume(inode, &at.dir)?;
+        let guards = self.meta.acquire(std::slice::from_ref(inode), &needs).await?;
         let change = inode.begin_change();
         let (file, dir) = (inode.locator(), at.dir.locator());
-        let linked = guards.while_valid(request.begin(self, None)?.link(&file, &dir, &at.name)).await;
+        let linked = guards.while_valid(request.begin(&self.handover, None)?.link(&file, &dir, &at.name)).await;
         self.dir_changed(&at.dir, &linked);
         let node = linked?;
         change.finish(node.clone(), guards.freshness.ttl);
-        self.parts.namespace.note_links(inode, &node.attr);
+        self.namespace.note_links(inode, &node.attr);
         let entry = self.add_entry(&guards, &at, &node).1;
-        if self.leasing.is_some() {
+        if self.leasing.strict.is_some() {
             // A hard-linked file has its own lease key, so the old lease no longer covers it.
             inode.invalidate();
         }
@@ -293,49 +287,49 @@ impl FsCore {
 
     /// Returns the leases needed to change both a name and the node that it refers to.
     fn entry_leases(&self, b: &LeaseContext, at: &NameInDir) -> Result<Vec<LeaseSpec>> {
-        let mut wants = self.child_leases(b, &at.dir, &at.name)?;
-        wants.push(self.names_lease(b, &at.dir)?);
+        let mut wants = self.leasing.child_leases(b, &at.dir, &at.name)?;
+        wants.push(self.leasing.names_lease(b, &at.dir)?);
         Ok(wants)
     }
 
     async fn guard_name_change(&self, at: &NameInDir) -> Result<RequestGuards> {
-        self.acquire(&self.file_at(&at.dir, &at.name), &|b| self.entry_leases(b, at)).await
+        self.meta.acquire(&self.leasing.file_at(&at.dir, &at.name), &|b| self.entry_leases(b, at)).await
     }
 
     /// Acquires the guards for creating and opening a file.
     async fn guard_create(&self, at: &NameInDir) -> Result<RequestGuards> {
         let needs = |b: &LeaseContext| {
             let mut wants = self.entry_leases(b, at)?;
-            wants.extend(b.open_lease_at(&self.parts.namespace, &at.dir, &at.name));
+            wants.extend(b.open_lease_at(&self.namespace, &at.dir, &at.name));
             Ok(wants)
         };
-        self.acquire(&self.file_at(&at.dir, &at.name), &needs).await
+        self.meta.acquire(&self.leasing.file_at(&at.dir, &at.name), &needs).await
     }
 
     /// Acquires the guards for removing a file, which other mounts may have open.
     async fn guard_unlink(&self, at: &NameInDir) -> Result<RequestGuards> {
         let needs = |b: &LeaseContext| {
             let mut wants = self.entry_leases(b, at)?;
-            wants.extend(b.unlink_lease(&self.parts.namespace, &at.dir, &at.name));
+            wants.extend(b.unlink_lease(&self.namespace, &at.dir, &at.name));
             Ok(wants)
         };
-        self.acquire(&self.file_at(&at.dir, &at.name), &needs).await
+        self.meta.acquire(&self.leasing.file_at(&at.dir, &at.name), &needs).await
     }
 
     async fn guard_rename(&self, from: &NameInDir, to: &NameInDir) -> Result<RequestGuards> {
         let needs = |b: &LeaseContext| {
             let mut wants = Vec::new();
             for at in [from, to] {
-                wants.push(self.names_lease(b, &at.dir)?);
-                wants.extend(self.child_leases(b, &at.dir, &at.name)?);
-                wants.extend(self.subtree_leases(b, &at.dir, &at.name)?);
+                wants.push(self.leasing.names_lease(b, &at.dir)?);
+                wants.extend(self.leasing.child_leases(b, &at.dir, &at.name)?);
+                wants.extend(self.leasing.subtree_leases(b, &at.dir, &at.name)?);
             }
-            wants.extend(b.unlink_lease(&self.parts.namespace, &to.dir, &to.name));
+            wants.extend(b.unlink_lease(&self.namespace, &to.dir, &to.name));
             Ok(wants)
         };
-        let mut files = self.file_at(&from.dir, &from.name);
-        files.extend(self.file_at(&to.dir, &to.name));
-        self.acquire(&files, &needs).await
+        let mut files = self.leasing.file_at(&from.dir, &from.name);
+        files.extend(self.leasing.file_at(&to.dir, &to.name));
+        self.meta.acquire(&files, &needs).await
     }
 
     /// Handles UNLINK and RMDIR.
@@ -345,7 +339,7 @@ impl FsCore {
         directory: bool,
         request: TrackedRequest,
     ) -> Result<((), RequestGuards)> {
-        self.upload_ahead(Ahead::Large, Some((&at.dir, &at.name))).await?;
+        self.writes.upload_ahead(Ahead::Large, Some((&at.dir, &at.name))).await?;
         let guards = if directory { self.guard_name_change(&at).await? } else { self.guard_unlink(&at).await? };
         if !request.is_in_doubt() && self.needs_lookup_first() && !self.is_taken(&at, &guards).await? {
             return Err(Error::new(Kind::NotFound, "the name no longer exists"));
@@ -354,24 +348,24 @@ impl FsCore {
             self.check_sticky(&at, &guards).await?;
         }
         if directory {
-            self.check_no_volume(&at)?;
+            self.quota.check_no_volume(&at)?;
         }
-        let freed = self.freed_usage_at(&at);
-        let known = self.parts.namespace.child(&at.dir, &at.name);
+        let freed = self.quota.freed_usage_at(&at);
+        let known = self.namespace.child(&at.dir, &at.name);
         let open = known.as_ref().filter(|i| !directory && self.files.is_open(i.id));
         if let Some(inode) = open {
-            self.keep_file(inode.id);
+            self.handover.keep_file(inode.id);
         }
-        let tree = request.begin(self, None)?;
+        let tree = request.begin(&self.handover, None)?;
         let removed = match open {
             Some(inode) if !tree.keeps_removed() && inode.attr().nlink < 2 => {
-                self.silly_rename(&tree, &guards, &at, inode).await
+                self.silly.silly_rename(&tree, &guards, &at, inode).await
             }
             _ => guards.while_valid(tree.remove(&at.dir.locator(), &at.name, directory)).await,
         };
         let removed = match removed {
-            Err(e) if directory && e.is(Kind::NotEmpty) && self.needs_silly_rename() => {
-                match self.clear_hidden(&tree, &at).await {
+            Err(e) if directory && e.is(Kind::NotEmpty) && self.writes.needs_silly_rename() => {
+                match self.silly.clear_hidden(&tree, &at).await {
                     Ok(true) => guards.while_valid(tree.remove(&at.dir.locator(), &at.name, directory)).await,
                     _ => Err(e),
                 }
@@ -383,13 +377,13 @@ impl FsCore {
             // The previous mount process already moved the open file to a hidden name (a silly
             // rename).
             Err(e) if e.is(Kind::NotFound) && request.is_in_doubt() => {}
-            Err(e) if e.is(Kind::Stale) && self.parts.directories.is_removed(&at.dir).await => {
+            Err(e) if e.is(Kind::Stale) && self.directories.is_removed(&at.dir).await => {
                 return Err(Error::new(Kind::NotFound, "another client has removed the directory").caused_by(e));
             }
             other => other?,
         }
-        self.credit_removal(&at.dir, freed);
-        let gone = self.parts.namespace.removed(&at.dir, &at.name, |dir, name| tree.child(dir, name));
+        self.quota.credit_removal(&at.dir, freed);
+        let gone = self.namespace.removed(&at.dir, &at.name, |dir, name| tree.child(dir, name));
         if let Some(inode) = gone {
             // The link count and ctime have changed, and the lease key may have changed too.
             inode.invalidate();
@@ -405,50 +399,50 @@ impl FsCore {
         mode: RenameMode,
         request: TrackedRequest,
     ) -> Result<((), RequestGuards)> {
-        self.upload_ahead(Ahead::All, Some((&from.dir, &from.name))).await?;
-        if self.was_renamed(&request) {
+        self.writes.upload_ahead(Ahead::All, Some((&from.dir, &from.name))).await?;
+        if self.recovery.was_renamed(&request) {
             let guards = self.guard_rename(&from, &to).await?;
             self.dir_changed(&from.dir, &Ok(()));
             self.dir_changed(&to.dir, &Ok(()));
             return Ok(((), guards));
         }
-        self.check_one_volume(&from, &to)?;
+        self.quota.check_one_volume(&from, &to)?;
         let _prepared = self.prepare_rename(&from, &to).await;
         let (guards, has_parents) = match self.guard_subtrees(&from, &to).await? {
             Some(guards) => (guards, false),
             None => (self.guard_rename(&from, &to).await?, true),
         };
-        let replaced = if mode == RenameMode::Replace { self.freed_usage_at(&to) } else { Amount::ZERO };
+        let replaced = if mode == RenameMode::Replace { self.quota.freed_usage_at(&to) } else { Amount::ZERO };
         if !request.is_in_doubt() {
             self.check_sticky(&from, &guards).await?;
             self.check_sticky(&to, &guards).await?;
         }
         let (from_dir, to_dir) = (from.dir.locator(), to.dir.locator());
-        let target = self.parts.namespace.child(&to.dir, &to.name);
+        let target = self.namespace.child(&to.dir, &to.name);
         if let Some(t) = target.as_ref().filter(|_| mode == RenameMode::Replace) {
-            self.keep_file(t.id);
+            self.handover.keep_file(t.id);
         }
-        let moved = self.parts.namespace.child(&from.dir, &from.name).filter(|i| i.dir.is_some()).map(|i| i.locator());
+        let moved = self.namespace.child(&from.dir, &from.name).filter(|i| i.dir.is_some()).map(|i| i.locator());
         let tree = self.begin_rename(&request, (&from, &to), mode)?;
         let kept = match &target {
             Some(t) if mode == RenameMode::Replace && !tree.keeps_removed() && self.files.is_open(t.id) => {
-                self.keep_replaced(&tree, &guards, t, &to_dir).await?
+                self.silly.keep_replaced(&tree, &guards, t, &to_dir).await?
             }
             _ => None,
         };
         let enter = |node: &Node| {
             // Do this first, so that a lookup in flight cannot cache the old name again.
-            self.parts.directories.changed(&from.dir);
+            self.directories.changed(&from.dir);
             if let Some(state) = &to.dir.dir {
                 state.created(&to.name);
             }
             if mode != RenameMode::Exchange {
-                self.parts.namespace.renamed((&from.dir, &from.name), (&to.dir, &to.name), node.locator.clone());
+                self.namespace.renamed((&from.dir, &from.name), (&to.dir, &to.name), node.locator.clone());
             }
         };
         let (is_dir, is_in_doubt) = (moved.is_some(), request.is_in_doubt());
         let rename = Rename { from: (&from_dir, &from.name), to: (&to_dir, &to.name), mode, is_dir, is_in_doubt };
-        let renamed = guards.while_valid(self.parts.changes.rename_then(rename, &enter)).await;
+        let renamed = guards.while_valid(self.writes.changes.rename_then(rename, &enter)).await;
         if !has_parents {
             self.add_parent_guards(&guards, &from, &to).await;
         }
@@ -456,22 +450,22 @@ impl FsCore {
         self.dir_changed(&to.dir, &renamed);
         let node = match (renamed, kept, &target) {
             (Ok(node), Some(hidden), Some(t)) => {
-                self.finish_silly_rename(&tree, t, &hidden, true).await?;
+                self.silly.finish_silly_rename(&tree, t, &hidden, true).await?;
                 node
             }
             (Err(e), Some(hidden), Some(t)) => {
                 // The rename failed, so the open target does not need the hidden link that
                 // `keep_replaced` added. If the removal fails, the link stays until the last close.
                 let _ = remove_silly_renamed(&tree, &hidden).await;
-                let _ = self.finish_silly_rename(&tree, t, &hidden, false).await;
+                let _ = self.silly.finish_silly_rename(&tree, t, &hidden, false).await;
                 return Err(e);
             }
             (outcome, ..) => outcome?,
         };
-        self.credit_removal(&to.dir, replaced);
+        self.quota.credit_removal(&to.dir, replaced);
         if mode == RenameMode::Exchange {
-            let back = self.parts.source.lookup(&from_dir, &from.name).await?;
-            self.parts.namespace.exchanged((&from.dir, &from.name, back.locator), (&to.dir, &to.name, node.locator));
+            let back = self.source.lookup(&from_dir, &from.name).await?;
+            self.namespace.exchanged((&from.dir, &from.name, back.locator), (&to.dir, &to.name, node.locator));
         } else if let Some(moved) = moved {
             self.announce_rename(moved, node.locator, (&to.dir, &to.name)).await;
         }
@@ -485,7 +479,7 @@ impl FsCore {
         if let Some(t) = target {
             t.invalidate();
         }
-        if let Some(moved) = self.parts.namespace.child(&to.dir, &to.name) {
+        if let Some(moved) = self.namespace.child(&to.dir, &to.name) {
             // A rename updates the ctime, and therefore the version.
             moved.invalidate();
         }
@@ -493,7 +487,7 @@ impl FsCore {
 
     /// Records a rename attempt for failover and returns the tree to run it on.
     ///
-    /// [`FsCore::was_renamed`] detects renames that were complete when this process took over. An
+    /// [`Recovery::was_renamed`] detects renames that were complete when this process took over. An
     /// attempt by the previous process can still reach the origin later, so such a request remains
     /// in doubt.
     fn begin_rename(
@@ -502,7 +496,7 @@ impl FsCore {
         (from, to): (&NameInDir, &NameInDir),
         mode: RenameMode,
     ) -> Result<DynTree> {
-        let moved = self.parts.namespace.child(&from.dir, &from.name);
+        let moved = self.namespace.child(&from.dir, &from.name);
         let what = attempt::Rename {
             from: from.dir.id,
             name: from.name.clone(),
@@ -511,7 +505,7 @@ impl FsCore {
             fileid: moved.map_or(0, |i| i.attr().fileid),
             exchange: mode == RenameMode::Exchange,
         };
-        request.begin(self, Some(attempt::What::Rename(what)))
+        request.begin(&self.handover, Some(attempt::What::Rename(what)))
     }
 
     /// Handles SETATTR.
@@ -523,22 +517,22 @@ impl FsCore {
         request: TrackedRequest,
     ) -> Result<(AttrOut, RequestGuards)> {
         if change == Change::default() {
-            return self.getattr(inode).await;
+            return self.meta.getattr(inode).await;
         }
         self.ensure_root(inode).await?;
         let (active, waits) = (inode.active(), usize::from(change.size.is_some()));
         active.waiting_resizes.fetch_add(waits, SeqCst);
-        self.page_activity.notify_waiters();
-        let guards = self.guard_change(inode).await;
+        self.kernel.page_activity.notify_waiters();
+        let guards = self.meta.guard_change(inode).await;
         active.waiting_resizes.fetch_sub(waits, SeqCst);
         let guards = guards?;
-        fh.map_or(Ok(()), |fh| self.check_locks(fh))?;
-        let _content_lock = if change.size.is_some() { self.lock_content(inode).await } else { None };
+        fh.map_or(Ok(()), |fh| self.locks.check_locks(fh))?;
+        let _content_lock = if change.size.is_some() { self.io.lock_content(inode).await } else { None };
         let reservation = match change.size {
-            Some(size) => Some(self.reserve_growth(inode, inode.size(), size).await?),
+            Some(size) => Some(self.quota.reserve_growth(inode, inode.size(), size).await?),
             None => None,
         };
-        let tree = request.begin(self, None)?;
+        let tree = request.begin(&self.handover, None)?;
         let guard = inode.begin_change();
         let node = match self.files.direct(inode) {
             Some(file) if needs_open_file(&change) || inode.is_nameless() => {
@@ -549,15 +543,15 @@ impl FsCore {
         if let Some(reservation) = reservation {
             reservation.commit(&node);
         }
-        if self.is_other_file(inode, &node) {
+        if self.meta.is_other_file(inode, &node) {
             // The kernel's pages belong to the old file, so the inode must not take this version.
             return gone();
         }
         guard.finish(node, guards.freshness.ttl);
-        if let Some(state) = self.bucket_dir(inode).filter(|_| change.mtime.is_some()) {
+        if let Some(state) = self.meta.bucket_dir(inode).filter(|_| change.mtime.is_some()) {
             state.times.lock().reset();
         }
-        Ok((self.attr_out(inode, &guards), guards))
+        Ok((self.meta.attr_out(inode, &guards), guards))
     }
 }
 

@@ -26,13 +26,13 @@ impl FsCore {
             Answer::later(self, |s| async move {
                 match work(s.clone(), inode.clone()).await {
                     Ok((value, guards)) => {
-                        s.commit_journal();
+                        s.handover.commit_journal();
                         Ok(Held::new(value, guards))
                     }
                     Err(e) => {
                         s.report_failure(operation, 0, &inode, &e);
-                        if e.is(Kind::Stale) && s.parts.namespace.follows() {
-                            s.invalidate_path(&inode);
+                        if e.is(Kind::Stale) && s.namespace.follows() {
+                            s.meta.invalidate_path(&inode);
                         }
                         Err(e)
                     }
@@ -53,7 +53,7 @@ impl FsCore {
         T: Send + 'static,
         F: Future<Output = Result<(T, RequestGuards)>> + Send + 'static,
     {
-        let request = self.track(by);
+        let request = self.handover.track(by);
         self.dispatch(operation, node, |s, inode| work(s, inode, request))
     }
 
@@ -72,7 +72,7 @@ impl FsCore {
         // The kernel handles ESTALE by looking the name up again.
         let is_ordinary = e.is(Kind::Stale) || (e.is(Kind::PermissionDenied) && operation != "read");
         if !is_callers_fault(e.kind()) && !is_ordinary {
-            self.parts.source.activity.failed(thread);
+            self.source.activity.failed(thread);
         }
     }
 }

@@ -13,14 +13,17 @@
 //! With `consistency=ttl`, a request needs no other leases, and its results are cached for the
 //! `ttl`. See `docs/design/leases.md`.
 
-use super::FsCore;
+use super::open::OpenFiles;
 use super::renamed::RenameChannel;
 use crate::inodes::{Freshness, Inode, Namespace};
 use crate::lease::{CacheAccess, GrantCount, LeaseGuard, Leases};
+use crate::read::source::DataSource;
+use crate::{Config, Origin};
 use bytes::Bytes;
 use efc_common::id::SourceId;
 use efc_common::lease::{DirKey, FileKey, LeaseSpec, Mode, Scope};
 use efc_common::node::{Attr, FileKind, Node};
+use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -29,11 +32,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The maximum number of attempts to acquire a request's leases. A new link or a rename during the
-/// wait can change which leases are needed.
-const ATTEMPTS: usize = 16;
-/// How often a request checks whether the cleanup of a session has ended.
-const CLEANUP_POLL: Duration = Duration::from_millis(20);
 /// Unused keys are not removed from the key index until it exceeds this size.
 const KEYS_MIN: usize = 4096;
 
@@ -78,7 +76,7 @@ pub(super) enum LeaseTarget {
 }
 
 impl LeaseTarget {
-    fn spec(&self, mode: Mode) -> Option<LeaseSpec> {
+    pub(super) fn spec(&self, mode: Mode) -> Option<LeaseSpec> {
         let scope = match self {
             LeaseTarget::Key(key) => Scope::Dir(key.clone()),
             LeaseTarget::InDir(dir, file) => Scope::File(dir.clone(), file.clone()),
@@ -89,19 +87,17 @@ impl LeaseTarget {
 }
 
 impl LeaseContext {
-    /// Creates the context for one source. Set `opens` if the origin loses an open file when its
-    /// name is removed. An operation waits at most `timeout` for its leases.
     pub(super) fn new(
         leases: Leases,
-        source: SourceId,
-        bucket: Option<String>,
-        paths: bool,
-        opens: bool,
-        timeout: Duration,
+        data: &DataSource,
+        config: &Config,
+        origin: &Origin,
         others: RenameChannel,
     ) -> LeaseContext {
+        let (source, paths, timeout) = (data.id(), data.path_locators(), config.read_timeout);
+        let bucket = Some(origin.spec.bucket.clone()).filter(|bucket| !bucket.is_empty());
         let links = SourceId::of(&[b"links", &source.0]);
-        let opens = opens.then(|| SourceId::of(&[b"opens", &source.0]));
+        let opens = config.needs_open_leases(origin).then(|| SourceId::of(&[b"opens", &source.0]));
         let nodes = Mutex::new(KeyIndex { by_key: HashMap::new(), sweep_at: KEYS_MIN });
         let started = Instant::now();
         LeaseContext { leases, source, links, opens, bucket, paths, timeout, others, started, nodes }
@@ -256,6 +252,11 @@ impl RequestGuards {
         RequestGuards::unleased(Freshness::NONE)
     }
 
+    /// Like [`RequestGuards::none`], but the kernel must not keep the pages that it reads either.
+    pub(super) fn bypassing() -> RequestGuards {
+        RequestGuards { bypassing: true, ..RequestGuards::none() }
+    }
+
     pub(super) fn keep(&self, guard: LeaseGuard) {
         self.entries.lock().push(guard);
     }
@@ -295,17 +296,29 @@ impl RequestGuards {
 /// Computes the leases that a request needs from the current state of the namespace.
 pub(super) type Needs<'a> = dyn Fn(&LeaseContext) -> Result<Vec<LeaseSpec>> + Send + Sync + 'a;
 
-impl FsCore {
+/// Finds the leases that a request needs, and guards them.
+pub(super) struct Leasing {
+    /// `None` unless the mount is strict.
+    pub(super) strict: Option<LeaseContext>,
+    /// The leases of a mount that is not strict, which are all open leases (see `open_leases.rs`).
+    pub(super) opens_only: Option<LeaseContext>,
+    pub(super) namespace: Arc<Namespace>,
+    pub(super) files: Arc<OpenFiles>,
+    pub(super) ttl: Duration,
+    pub(super) tasks: TaskGroup,
+}
+
+impl Leasing {
     /// Returns an empty set of guards that allows caching for the `ttl`.
     pub(super) fn ttl_only(&self) -> RequestGuards {
-        RequestGuards::unleased(Freshness::from_ttl(self.parts.ttl))
+        RequestGuards::unleased(Freshness::from_ttl(self.ttl))
     }
 
     /// Returns whether a file must be looked up again before it is changed. A file's lease is keyed
     /// by its name. Another mount may have renamed the file while this mount held no lease, and a
     /// lease on the old name would protect nothing.
     pub(super) fn needs_name_check(&self, inode: &Inode) -> bool {
-        self.leasing.is_some() && inode.dir.is_none() && !inode.name_verified.load(Ordering::Acquire)
+        self.strict.is_some() && inode.dir.is_none() && !inode.name_verified.load(Ordering::Acquire)
     }
 
     /// Guards the lease that `need` returns, if that is possible without waiting.
@@ -313,22 +326,22 @@ impl FsCore {
         &self,
         need: impl FnOnce(&LeaseContext) -> Result<Option<LeaseSpec>>,
     ) -> Option<RequestGuards> {
-        let Some(leasing) = &self.leasing else { return Some(self.ttl_only()) };
+        let Some(leasing) = &self.strict else { return Some(self.ttl_only()) };
         match need(leasing).ok()? {
-            Some(want) => Some(RequestGuards::from_guard(leasing.leases.try_guard(&want)?, self.parts.ttl)),
+            Some(want) => Some(RequestGuards::from_guard(leasing.leases.try_guard(&want)?, self.ttl)),
             None => None,
         }
     }
 
     /// Tries to guard a read of a directory's names without waiting.
     pub(super) fn try_guard_names(&self, dir: &Inode) -> Option<RequestGuards> {
-        self.try_guard(|b| Ok(Some(LeaseSpec::read(b.dir(&self.parts.namespace, dir)?))))
+        self.try_guard(|b| Ok(Some(LeaseSpec::read(b.dir(&self.namespace, dir)?))))
     }
 
     /// Tries to guard a lookup without waiting.
     pub(super) fn try_guard_lookup(&self, dir: &Inode, name: &Bytes) -> Option<RequestGuards> {
         let guards = self.try_guard_names(dir)?;
-        if let Some(leasing) = &self.leasing
+        if let Some(leasing) = &self.strict
             && let Some(want) = self.version_lease(leasing, dir, name).ok()?
         {
             guards.keep(leasing.leases.try_guard(&want)?);
@@ -336,24 +349,15 @@ impl FsCore {
         Some(guards)
     }
 
-    /// Acquires the guards for a lookup.
-    pub(super) async fn guard_lookup(&self, dir: &Inode, name: &Bytes) -> Result<RequestGuards> {
-        let needs = |b: &LeaseContext| {
-            let names = LeaseSpec::read(b.dir(&self.parts.namespace, dir)?);
-            Ok(std::iter::once(names).chain(self.version_lease(b, dir, name)?).collect())
-        };
-        self.acquire(&[], &needs).await
-    }
-
     /// Returns the file lease that a lookup needs in addition to the directory's lease.
     ///
     /// On a read-only mount, each version of a file has its own inode. A write by another mount
     /// then changes the result of the lookup, although that mount leases only the file.
-    fn version_lease(&self, leasing: &LeaseContext, dir: &Inode, name: &Bytes) -> Result<Option<LeaseSpec>> {
-        if self.parts.namespace.follows() {
+    pub(super) fn version_lease(&self, leasing: &LeaseContext, dir: &Inode, name: &Bytes) -> Result<Option<LeaseSpec>> {
+        if self.namespace.follows() {
             return Ok(None);
         }
-        let dir = leasing.dir(&self.parts.namespace, dir)?;
+        let dir = leasing.dir(&self.namespace, dir)?;
         Ok(Some(LeaseSpec::read_file(dir, FileKey::new(name.clone())?)))
     }
 
@@ -361,7 +365,7 @@ impl FsCore {
     /// of lease grants at the time of the lookup. False means that another mount may have written
     /// to the file.
     pub(super) fn is_newest(&self, dir: &Inode, name: &Bytes, since: GrantCount) -> bool {
-        let Some(leasing) = &self.leasing else { return true };
+        let Some(leasing) = &self.strict else { return true };
         match self.version_lease(leasing, dir, name) {
             Ok(Some(want)) => leasing.leases.try_guard_since(&want, Some(since)).is_some(),
             _ => true,
@@ -374,43 +378,20 @@ impl FsCore {
         if self.is_version(inode) {
             return Some(self.ttl_only());
         }
-        if self.leasing.is_some() && inode.current().fresh_until <= Instant::now() {
+        if self.strict.is_some() && inode.current().fresh_until <= Instant::now() {
             return None;
         }
         self.guard_if_held(inode)
     }
 
     /// Returns whether the inode stands for one immutable version of a file.
-    fn is_version(&self, inode: &Inode) -> bool {
-        !self.parts.namespace.follows() && inode.dir.is_none()
+    pub(super) fn is_version(&self, inode: &Inode) -> bool {
+        !self.namespace.follows() && inode.dir.is_none()
     }
 
     /// Guards the inode's shared lease if the mount already holds it.
     pub(super) fn guard_if_held(&self, inode: &Inode) -> Option<RequestGuards> {
-        self.try_guard(|b| Ok(b.target(&self.parts.namespace, inode)?.spec(Mode::Shared)))
-    }
-
-    /// Acquires guards for the leases that `needs` returns, and retries if that set changes during
-    /// the wait. `changed` lists the files that the request will change. They are refreshed if
-    /// necessary, because their names and link counts determine which leases are needed.
-    pub(super) async fn acquire(&self, changed: &[Arc<Inode>], needs: &Needs<'_>) -> Result<RequestGuards> {
-        let Some(leasing) = &self.leasing else {
-            return Ok(self.ttl_with_open_leases(|b| needs(b).unwrap_or_default()).await);
-        };
-        for _ in 0..ATTEMPTS {
-            let wants = needs(leasing)?;
-            let guards = self.wait_for_leases(leasing, wants.clone()).await?;
-            for inode in changed.iter().filter(|i| self.needs_name_check(i)) {
-                match self.refresh(inode, guards.freshness).await {
-                    Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
-                    _ => {}
-                }
-            }
-            if needs(leasing)? == wants {
-                return Ok(guards);
-            }
-        }
-        Err(Error::new(Kind::Unavailable, "cannot acquire a lease because the file keeps being moved"))
+        self.try_guard(|b| Ok(b.target(&self.namespace, inode)?.spec(Mode::Shared)))
     }
 
     pub(super) async fn wait_for_leases(&self, leasing: &LeaseContext, wants: Vec<LeaseSpec>) -> Result<RequestGuards> {
@@ -423,90 +404,17 @@ impl FsCore {
             Error::new(Kind::Timeout, text).with("seconds", leasing.timeout.as_secs())
         };
         let guard = tokio::time::timeout(leasing.timeout, leasing.leases.guard(wants)).await.map_err(late)??;
-        Ok(RequestGuards::from_guard(guard, self.parts.ttl))
+        Ok(RequestGuards::from_guard(guard, self.ttl))
     }
 
     /// Returns whether a file is leased separately from its directory because several mounts use
     /// the file. A file that was moved to an unknown location also counts as contended.
     pub(super) fn is_contended(&self, inode: &Inode) -> bool {
-        self.leasing.as_ref().is_some_and(|b| match b.target(&self.parts.namespace, inode) {
+        self.strict.as_ref().is_some_and(|b| match b.target(&self.namespace, inode) {
             Ok(LeaseTarget::InDir(dir, file)) => b.leases.has(&Scope::File(dir, file)),
             Ok(LeaseTarget::Lost) => true,
             _ => false,
         })
-    }
-
-    /// Acquires the guards for reading a directory's names.
-    pub(super) async fn guard_names(&self, dir: &Inode) -> Result<RequestGuards> {
-        self.acquire(&[], &|b| Ok(vec![LeaseSpec::read(b.dir(&self.parts.namespace, dir)?)])).await
-    }
-
-    /// Acquires the guards for reading or changing an inode. With leases, a read also refreshes
-    /// stale attributes, whereas a change only verifies the file's name.
-    pub(super) async fn guard_inode(&self, inode: &Arc<Inode>, mode: Mode) -> Result<RequestGuards> {
-        self.guard_inode_with(inode, mode, |_| None).await
-    }
-
-    /// Acquires the guards for reading an inode, for a request that holds no locked page.
-    ///
-    /// Readers bypass the leases while a lost or inherited session is cleaned up. On a bucket, they
-    /// would miss another mount's unflushed writes. This request cannot block the cleanup, so it
-    /// waits for the next session instead.
-    pub(super) async fn guard_without_pages(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
-        let begun = Instant::now();
-        loop {
-            let guards = self.guard_inode(inode, Mode::Shared).await?;
-            let is_cleaning =
-                |b: &LeaseContext| b.leases.valid_until() <= Instant::now() && begun.elapsed() < b.timeout;
-            if !guards.bypassing || inode.dir.is_some() || !self.leasing.as_ref().is_some_and(is_cleaning) {
-                return Ok(guards);
-            }
-            drop(guards);
-            tokio::time::sleep(CLEANUP_POLL).await;
-        }
-    }
-
-    /// Acquires the guards for reading an inode, together with its open lease.
-    pub(super) async fn guard_open(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
-        self.guard_inode_with(inode, Mode::Shared, |b| b.open_lease(&self.parts.namespace, inode)).await
-    }
-
-    async fn guard_inode_with(
-        &self,
-        inode: &Arc<Inode>,
-        mode: Mode,
-        more: impl Fn(&LeaseContext) -> Option<LeaseSpec>,
-    ) -> Result<RequestGuards> {
-        let Some(leasing) = self.leasing.as_ref().filter(|_| !self.is_version(inode)) else {
-            return Ok(self.ttl_with_open_leases(|b| more(b).into_iter().collect()).await);
-        };
-        let fresh = |freshness: Freshness| !freshness.ttl.is_zero() && inode.current().fresh_until > Instant::now();
-        for _ in 0..ATTEMPTS {
-            let target = leasing.target(&self.parts.namespace, inode)?;
-            let guards = match target.spec(mode) {
-                Some(want) => {
-                    self.wait_for_leases(leasing, std::iter::once(want).chain(more(leasing)).collect()).await?
-                }
-                None if target == LeaseTarget::Lost => {
-                    RequestGuards { bypassing: true, ..RequestGuards::unleased(Freshness::NONE) }
-                }
-                None => self.ttl_only(),
-            };
-            let needs_refresh = match mode {
-                Mode::Shared => !fresh(guards.freshness),
-                Mode::Exclusive => {
-                    self.needs_name_check(inode) && matches!(target, LeaseTarget::Key(_) | LeaseTarget::InDir(..))
-                }
-            };
-            if needs_refresh {
-                self.refresh(inode, guards.freshness).await?;
-            }
-            if leasing.target(&self.parts.namespace, inode)? == target {
-                return Ok(guards);
-            }
-        }
-        Err(Error::new(Kind::Unavailable, "cannot acquire a lease because the file keeps being moved")
-            .with("path", inode.path()))
     }
 
     /// Returns whether the attributes of a directory entry may be cached. `since` is the mount's
@@ -519,11 +427,11 @@ impl FsCore {
         (name, node): (&Bytes, &Node),
         since: GrantCount,
     ) -> bool {
-        let Some(leasing) = &self.leasing else { return true };
+        let Some(leasing) = &self.strict else { return true };
         if guards.is_uncached() {
             return false;
         }
-        let key = leasing.dir(&self.parts.namespace, dir);
+        let key = leasing.dir(&self.namespace, dir);
         let Ok(want) = key.and_then(|key| leasing.child(&key, name, node)) else { return false };
         match leasing.leases.try_guard_since(&want, Some(since)) {
             Some(guard) => {
@@ -537,29 +445,29 @@ impl FsCore {
     /// Guards a directory's lease if it has been held continuously since grant count `since`. No
     /// other mount can then have changed its names.
     pub(super) fn try_guard_names_since(&self, dir: &Inode, since: GrantCount) -> Option<RequestGuards> {
-        let Some(leasing) = &self.leasing else { return Some(self.ttl_only()) };
-        let want = LeaseSpec::read(leasing.dir(&self.parts.namespace, dir).ok()?);
+        let Some(leasing) = &self.strict else { return Some(self.ttl_only()) };
+        let want = LeaseSpec::read(leasing.dir(&self.namespace, dir).ok()?);
         let guard = leasing.leases.try_guard_since(&want, Some(since))?;
-        Some(RequestGuards::from_guard(guard, self.parts.ttl))
+        Some(RequestGuards::from_guard(guard, self.ttl))
     }
 
     /// Returns the lease needed to change the names in a directory.
     pub(super) fn names_lease(&self, b: &LeaseContext, dir: &Inode) -> Result<LeaseSpec> {
-        Ok(LeaseSpec::change(b.dir(&self.parts.namespace, dir)?))
+        Ok(LeaseSpec::change(b.dir(&self.namespace, dir)?))
     }
 
     /// Returns the leases needed to change an inode.
     pub(super) fn inode_leases(&self, b: &LeaseContext, inode: &Inode) -> Result<Vec<LeaseSpec>> {
-        Ok(b.target(&self.parts.namespace, inode)?.spec(Mode::Exclusive).into_iter().collect())
+        Ok(b.target(&self.namespace, inode)?.spec(Mode::Exclusive).into_iter().collect())
     }
 
     /// Returns the leases needed to change the child `name`. They include the child's own key if it
     /// is a known directory or hard-linked file.
     pub(super) fn child_leases(&self, b: &LeaseContext, dir: &Inode, name: &Bytes) -> Result<Vec<LeaseSpec>> {
-        let key = b.dir(&self.parts.namespace, dir)?;
+        let key = b.dir(&self.namespace, dir)?;
         let mut wants = vec![LeaseSpec::change_file(key, FileKey::new(name.clone())?)];
-        if let Some(child) = self.parts.namespace.child(dir, name)
-            && let LeaseTarget::Key(key) = b.target(&self.parts.namespace, &child)?
+        if let Some(child) = self.namespace.child(dir, name)
+            && let LeaseTarget::Key(key) = b.target(&self.namespace, &child)?
         {
             wants.push(LeaseSpec::change(key));
         }
@@ -568,15 +476,15 @@ impl FsCore {
 
     /// Returns the subtree lease needed to move a directory if lease keys are paths.
     pub(super) fn subtree_leases(&self, b: &LeaseContext, dir: &Inode, name: &Bytes) -> Result<Vec<LeaseSpec>> {
-        match self.parts.namespace.child(dir, name).filter(|c| c.dir.is_some() && b.paths) {
-            Some(child) => Ok(vec![LeaseSpec::subtree(b.dir(&self.parts.namespace, &child)?)]),
+        match self.namespace.child(dir, name).filter(|c| c.dir.is_some() && b.paths) {
+            Some(child) => Ok(vec![LeaseSpec::subtree(b.dir(&self.namespace, &child)?)]),
             None => Ok(Vec::new()),
         }
     }
 
     /// Returns the file `name` if the kernel knows it and the mount uses leases.
     pub(super) fn file_at(&self, dir: &Inode, name: &Bytes) -> Vec<Arc<Inode>> {
-        let child = self.parts.namespace.child(dir, name).filter(|c| c.dir.is_none());
-        child.filter(|_| self.leasing.is_some()).into_iter().collect()
+        let child = self.namespace.child(dir, name).filter(|c| c.dir.is_none());
+        child.filter(|_| self.strict.is_some()).into_iter().collect()
     }
 }

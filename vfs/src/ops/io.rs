@@ -7,161 +7,67 @@
 //! file's pages. The kernel keeps pages locked until their READ or WRITE is answered, so such a
 //! request would deadlock if it waited for the recall. See `pages.rs` for how that is avoided.
 
-use super::failover::TrackedRequest;
-use super::freshness::RequestGuards;
-use super::open::{Handle, Opening};
+use super::dispatch::log;
+use super::failover::{Handover, TrackedRequest};
+use super::freshness::{Leasing, RequestGuards};
+use super::locks::Locks;
+use super::meta::Metadata;
+use super::open::{Handle, OpenFiles, Opening};
+use super::pages::KernelView;
+use super::quota::Quota;
+use super::recovery::Recovery;
 use super::removed::remove_silly_renamed;
 use super::replaced::gone;
-use super::{FsCore, log};
-use crate::inodes::change::Update;
-use crate::inodes::{Freshness, Inode};
+use super::uploads::WritePath;
+use crate::inodes::{ActiveState, Freshness, Inode, Namespace, PendingWrite};
 use crate::pending::Content;
+use crate::read::source::DataSource;
 use crate::{Notification, OpenOut, WriteAt};
 use bytes::Bytes;
-use efc_backend::tree::{Allocate, DynTree, OpenFile};
-use efc_common::lease::Mode;
+use efc_backend::tree::{Allocate, OpenFile};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::attempt;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::Ordering::{self, SeqCst};
 use std::time::Duration;
 use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::time::Instant;
-use tracing::{debug, warn};
 
 /// The maximum number of attempts to read or refresh a file whose version keeps changing.
 pub(super) const VERSIONS_MAX: usize = 8;
 /// How long the kernel's write-back of memory-mapped pages waits for a lease.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait for the kernel to invalidate pages that were read during a lease recall. A
-/// timeout means that another read has locked the pages and is waiting for the lease.
-const BYPASS_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(300);
-
-/// How long to wait for the kernel to invalidate a file's size. This invalidation takes no lock.
-const SIZE_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most bytes that one COPY_FILE_RANGE copies, so that it cannot starve other requests.
 const COPY_BYTES_MAX: u64 = 64 << 20;
 
-impl FsCore {
-    /// Returns the writable tree, or an error on a read-only mount.
-    pub(super) fn tree(&self) -> Result<&DynTree> {
-        self.parts.tree.as_ref().ok_or_else(|| Error::new(Kind::Unsupported, "the mount is read-only"))
-    }
+/// Clears [`ActiveState::write`] when a write ends. The kernel sends one at a time for each file.
+struct Registration(Arc<ActiveState>);
 
-    /// Fetches an inode's attributes from the origin. A new version invalidates the inode's pages.
-    pub(super) async fn refresh(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<()> {
-        let was_expired = inode.current().fresh_until <= Instant::now();
-        for _ in 0..VERSIONS_MAX {
-            match self.refresh_once(inode, freshness).await? {
-                // The fetch raced with a local change, so try again.
-                Update::Ignored if inode.current().fresh_until <= Instant::now() => {}
-                Update::Ignored | Update::SameVersion => return Ok(()),
-                Update::NewVersion if was_expired && self.leasing.is_some() => {
-                    // The kernel's attributes have expired too, and the next open drops the pages.
-                    // A needless invalidation would make the kernel discard the new size.
-                    inode.pages_stale.store(true, Ordering::SeqCst);
-                    if self.files.is_open(inode.id) && !inode.active().has_no_pages.load(Ordering::SeqCst) {
-                        self.mark_pages_stale(inode);
-                    }
-                    return Ok(());
-                }
-                Update::NewVersion => {
-                    self.mark_pages_stale(inode);
-                    return Ok(());
-                }
-            }
-        }
-        Ok(())
+impl Drop for Registration {
+    fn drop(&mut self) {
+        *self.0.write.lock() = None;
     }
+}
 
-    async fn refresh_once(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<Update> {
-        let seen = freshness.seen();
-        let placed = if self.needs_name_check(inode) { self.verify_name(inode, freshness).await? } else { None };
-        let node = match (placed, self.files.direct(inode)) {
-            (_, Some(file)) => file.attr().await?,
-            (Some(node), None) => node,
-            (None, None) => match self.parts.source.getattr(&inode.locator()).await {
-                Ok(node) if !self.parts.namespace.is_same_file(inode, &node) => match self.files.any(inode.id) {
-                    Some(file) => file.attr().await?,
-                    None => return Err(Error::new(Kind::Stale, "the file has been replaced by another file")),
-                },
-                Err(e) if e.is(Kind::NotFound) || e.is(Kind::Stale) => match self.files.any(inode.id) {
-                    // Another client removed the file, but it is still open here.
-                    Some(file) => file.attr().await?,
-                    None => return Err(e),
-                },
-                other => other?,
-            },
-        };
-        // An open file has just moved on to `node`, so that reply counts even if it is outdated.
-        let counts = self.files.direct(inode).is_some() || !inode.is_outdated(seen);
-        if counts && self.notice_replacement(inode, &node) {
-            return Ok(Update::Ignored);
-        }
-        let before = inode.attr().fileid;
-        let update = self.parts.namespace.refresh(inode, &node, seen);
-        if inode.attr().fileid != before && self.files.is_open(inode.id) {
-            self.parts.namespace.record_identity(inode);
-            self.commit_journal();
-        }
-        Ok(update)
-    }
+/// Opens, writes and closes files.
+pub(super) struct FileIo {
+    pub(super) namespace: Arc<Namespace>,
+    pub(super) source: Arc<DataSource>,
+    pub(super) files: Arc<OpenFiles>,
+    pub(super) writes: Arc<WritePath>,
+    pub(super) quota: Arc<Quota>,
+    pub(super) leasing: Arc<Leasing>,
+    pub(super) handover: Arc<Handover>,
+    pub(super) kernel: Arc<KernelView>,
+    pub(super) locks: Arc<Locks>,
+    pub(super) meta: Arc<Metadata>,
+    pub(super) recovery: Arc<Recovery>,
+}
 
-    /// Looks up a file by its known name, and returns `None` if it is no longer there. The file's
-    /// lease depends on that name, and another client may have moved it.
-    async fn verify_name(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<Option<Node>> {
-        let Some(d) = inode.dentry() else { return Ok(None) };
-        let found = match self.parts.source.lookup(&d.parent.locator(), &d.name).await {
-            Ok(node) if self.parts.namespace.is_same_file(inode, &node) => Some(node),
-            Ok(node) if self.parts.source.path_locators() && inode.has_same_fileid(&node) => {
-                // The stored locator is the path of another hard link, which has been removed.
-                self.parts.namespace.relocate(inode, node.locator.clone());
-                Some(node)
-            }
-            Ok(_) => None,
-            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotADirectory) => None,
-            Err(e) => return Err(e),
-        };
-        match &found {
-            Some(_) => inode.name_verified.store(!freshness.ttl.is_zero(), Ordering::Release),
-            // The file was created here and has not been flushed yet.
-            None if self.files.direct(inode).is_some_and(|f| self.is_dirty(&*f)) => {}
-            None => {
-                // A cached listing would give the name back to this inode.
-                self.invalidate_path(inode);
-                self.parts.namespace.detach_name(inode);
-            }
-        }
-        Ok(found)
-    }
-
-    /// Refreshes an inode from the origin. Returns false if its name no longer refers to it.
-    pub(super) async fn revalidate(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<bool> {
-        if inode.dentry().is_none() || self.parts.quirks.identifies_by_key {
-            self.refresh(inode, freshness).await?;
-            return Ok(true);
-        }
-        let seen = freshness.seen();
-        let Some(node) = self.verify_name(inode, freshness).await? else { return Ok(false) };
-        if self.parts.namespace.refresh(inode, &node, seen) == Update::NewVersion {
-            self.mark_pages_stale(inode);
-        }
-        Ok(true)
-    }
-
-    /// Returns whether only this mount has the latest changes to `file`.
-    fn is_dirty(&self, file: &dyn OpenFile) -> bool {
-        self.parts.changes.content(file) == Content::Dirty
-    }
-
-    /// Acquires the lease guards for changing an inode, and verifies its name if necessary.
-    pub(super) async fn guard_change(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
-        self.guard_inode(inode, Mode::Exclusive).await
-    }
-
+impl FileIo {
     /// Acquires the guards for the kernel's write-back of memory-mapped pages.
     ///
     /// A recall's page invalidation may be waiting for this write. To avoid a deadlock, the write
@@ -170,99 +76,64 @@ impl FsCore {
         let active = inode.active();
         tokio::select! {
             biased;
-            guards = self.guard_change(inode) => guards,
-            () = self.wait_for(|| (active.invalidating.load(Ordering::SeqCst) > 0).then_some(())) => Ok(RequestGuards::none()),
+            guards = self.meta.guard_change(inode) => guards,
+            () = self.kernel.wait_for(|| (active.invalidating.load(Ordering::SeqCst) > 0).then_some(())) => Ok(RequestGuards::none()),
             () = tokio::time::sleep(WRITE_BACK_TIMEOUT) => Ok(RequestGuards::none()),
         }
-    }
-
-    /// Invalidates pages that a read has filled during a recall, or that a write has bypassed.
-    ///
-    /// Does nothing if an overlapping read is waiting for the lease. The kernel only requests pages
-    /// that are not cached, so the old pages are already gone. The waiting read also holds page
-    /// locks, which would block this call.
-    pub(super) async fn invalidate_bypassed_pages(&self, inode: &Inode, range: Range<u64>) {
-        if inode.active().waiting_reads.lock().iter().any(|r| r.start < range.end && range.start < r.end) {
-            return;
-        }
-        let Some(notifier) = self.notifier() else { return };
-        let length = (range.end - range.start) as i64;
-        let pages = Notification::InvalidateInode { node: inode.id, offset: range.start as i64, length };
-        match notifier.notify(pages, BYPASS_INVALIDATION_TIMEOUT).await {
-            // Another read is refilling the pages, so their old content is gone.
-            Err(e) if e.is(Kind::Timeout) => debug!(path = inode.path(), "pages are held by another reader"),
-            Err(e) => warn!(path = inode.path(), error = %e, "cannot invalidate the kernel's pages; they may be stale"),
-            Ok(()) => {}
-        }
-    }
-
-    /// Asks the kernel to invalidate an inode's pages. The next open invalidates them too, in case
-    /// the notification is late or lost.
-    pub(super) fn mark_pages_stale(&self, inode: &Inode) {
-        inode.pages_stale.store(true, Ordering::Release);
-        self.notify_kernel(Notification::InvalidateInode { node: inode.id, offset: 0, length: 0 });
     }
 
     /// Handles OPEN.
     ///
     /// The kernel may have found the inode under a name that is outdated. ESTALE makes it look the
     /// name up again, and then open or create the right file.
-    pub(super) async fn open(self: &Arc<Self>, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
+    pub(super) async fn open(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
         self.open_inode(inode, how).await.map_err(|e| match e.kind() {
-            Kind::NotFound if self.parts.quirks.identifies_by_key => {
+            Kind::NotFound if self.writes.quirks.identifies_by_key => {
                 Error::new(Kind::Stale, "the file was removed since it was looked up").caused_by(e)
             }
             _ => e,
         })
     }
 
-    async fn open_inode(self: &Arc<Self>, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
+    async fn open_inode(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
         let write = how.writes();
-        let guards = self.guard_open(inode).await?;
-        if write && (self.leasing.is_none() || !self.parts.quirks.refreshes_on_open) {
-            self.check_permissions(inode, &guards).await?;
-        } else if self.leasing.is_none() && inode.current().fresh_until <= Instant::now() {
-            self.refresh(inode, guards.freshness).await?;
+        let guards = self.meta.guard_open(inode).await?;
+        if write && (self.leasing.strict.is_none() || !self.writes.quirks.refreshes_on_open) {
+            self.meta.check_permissions(inode, &guards).await?;
+        } else if self.leasing.strict.is_none() && inode.current().fresh_until <= Instant::now() {
+            self.meta.refresh(inode, guards.freshness).await?;
         }
         let file = match self.files.share(inode.id, write) {
             Some(file) => file,
-            None => self.tree()?.open(&inode.locator(), write).await?,
+            None => self.writes.tree()?.open(&inode.locator(), write).await?,
         };
-        let is_other = |node: Node| self.is_other_file(inode, &node) || node.attr.nlink == 0 && !inode.is_nameless();
+        let is_other =
+            |node: Node| self.meta.is_other_file(inode, &node) || node.attr.nlink == 0 && !inode.is_nameless();
         if inode.is_stale() || write && file.staged_node().is_some_and(is_other) {
             return gone();
         }
         // A local directory opens whatever the path holds now, which must match the cached pages.
-        let is_by_path = !self.parts.quirks.identifies_by_key && self.parts.source.path_locators();
-        if is_by_path && !write && inode.was_read() && self.is_other_file(inode, &file.attr().await?) {
+        let is_by_path = !self.writes.quirks.identifies_by_key && self.source.path_locators();
+        if is_by_path && !write && inode.was_read() && self.meta.is_other_file(inode, &file.attr().await?) {
             return gone();
         }
         if inode.pages_stale.load(Ordering::Acquire) && !self.files.is_open(inode.id) {
             inode.forget_reads();
         }
-        let how = Opening { direct: self.is_direct(inode, how, guards.bypassing), ..how };
+        let how = Opening { direct: self.kernel.is_direct(inode, how, guards.bypassing), ..how };
         // A direct reader must not see a cached size. The kernel has no cached size if several
         // mounts contend for the file, or if the file already has a direct reader.
         if how.reads_directly()
             && !guards.bypassing
-            && !self.is_contended(inode)
+            && !self.leasing.is_contended(inode)
             && !self.files.is_read_directly(inode.id)
         {
-            self.invalidate_size(inode).await;
+            self.kernel.invalidate_size(inode).await;
         }
         if guards.bypassing {
-            self.hold_open_lease_later(inode);
+            self.leasing.hold_open_lease_later(inode);
         }
         Ok((self.register_handle(inode, how, file), guards))
-    }
-
-    /// Invalidates the kernel's cached attributes, so that it requests the file size again.
-    async fn invalidate_size(&self, inode: &Inode) {
-        let Some(notifier) = self.notifier() else { return };
-        let attributes = Notification::InvalidateInode { node: inode.id, offset: -1, length: 0 };
-        if let Err(e) = notifier.notify(attributes, SIZE_INVALIDATION_TIMEOUT).await {
-            warn!(path = inode.path(), error = %e, "cannot invalidate the kernel's cached file size; it may be stale");
-        }
     }
 
     /// Registers a handle and returns it with its flags for the kernel. A resent request gets the
@@ -271,8 +142,8 @@ impl FsCore {
         let (fh, how) = match self.files.opened_by(how.unique) {
             Some(handle) if handle.inode.id == inode.id => (handle.fh, handle.opening),
             _ => {
-                let fh = self.next_handle.fetch_add(1, Ordering::Relaxed);
-                self.parts.namespace.record_identity(inode);
+                let fh = self.files.next_handle.fetch_add(1, Ordering::Relaxed);
+                self.namespace.record_identity(inode);
                 self.files.insert(fh, inode.clone(), how, file);
                 (fh, how)
             }
@@ -286,7 +157,7 @@ impl FsCore {
     /// Hold the guard until the inode has its new attributes. Direct readers then see data and
     /// attributes change together, even if they open the file during the change.
     pub(super) async fn lock_content(&self, inode: &Inode) -> Option<OwnedRwLockWriteGuard<()>> {
-        if self.leasing.is_some() { Some(inode.active().content.clone().write_owned().await) } else { None }
+        if self.leasing.strict.is_some() { Some(inode.active().content.clone().write_owned().await) } else { None }
     }
 
     /// Handles WRITE and returns the range that it has written. Writes are never partial.
@@ -304,12 +175,12 @@ impl FsCore {
         let len = data.len() as u64;
         let inode = &handle.inode;
         if appends {
-            self.wait_for_inherited_appends(request, inode.id).await;
+            self.recovery.wait_for_inherited_appends(request, inode.id).await;
         }
         let _only_one = if appends { Some(handle.append.lock().await) } else { None };
         let _content_lock = self.lock_content(inode).await;
         if !appends {
-            let reservation = self.reserve_growth(inode, inode.size(), offset + len).await?;
+            let reservation = self.quota.reserve_growth(inode, inode.size(), offset + len).await?;
             let change = inode.begin_change();
             let node = handle.file.write(offset, data).await?;
             reservation.commit(&node);
@@ -317,26 +188,28 @@ impl FsCore {
             return Ok(offset..offset + len);
         }
         let now = handle.file.attr().await?;
-        if self.notice_replacement(inode, &now) {
+        if self.meta.notice_replacement(inode, &now) {
             return gone();
         }
         let mut end = now.attr.size;
-        let reservation = self.reserve_growth(inode, end, end + len).await?;
+        let reservation = self.quota.reserve_growth(inode, end, end + len).await?;
         let change = inode.begin_change();
         if let Some(at) = request.appended_at()
             && can_repeat_append(&*handle.file, at, &data, end).await?
         {
             end = at;
         }
-        request
-            .begin(self, Some(attempt::What::Append(attempt::Append { node: inode.id, offset: end, length: len })))?;
+        request.begin(
+            &self.handover,
+            Some(attempt::What::Append(attempt::Append { node: inode.id, offset: end, length: len })),
+        )?;
         let node = handle.file.write(end, data).await?;
         reservation.commit(&node);
         change.finish(node, freshness.ttl);
-        self.appended(request);
+        self.recovery.appended(request);
         if end != offset {
             // The data was appended at a different offset than the kernel assumed.
-            self.notify_kernel(Notification::InvalidateInode {
+            self.kernel.notify(Notification::InvalidateInode {
                 node: inode.id,
                 offset: offset.min(end) as i64,
                 length: 0,
@@ -348,7 +221,7 @@ impl FsCore {
     /// Handles FSYNC.
     pub(super) async fn sync(&self, handle: &Handle, data_only: bool) -> Result<((), RequestGuards)> {
         let guards = self.guard_flush(handle).await?;
-        self.check_locks(handle.fh)?;
+        self.locks.check_locks(handle.fh)?;
         let change = handle.inode.begin_change();
         change.finish(handle.file.sync(data_only).await?, guards.freshness.ttl);
         Ok(((), guards))
@@ -361,10 +234,10 @@ impl FsCore {
     /// flushes need no lease, but the attributes that they return are cached only under a lease.
     async fn guard_flush(&self, handle: &Handle) -> Result<RequestGuards> {
         let inode = &handle.inode;
-        if self.is_dirty(&*handle.file) {
-            return self.guard_change(inode).await;
+        if self.writes.is_dirty(&*handle.file) {
+            return self.meta.guard_change(inode).await;
         }
-        Ok(self.guard_if_held(inode).unwrap_or_else(RequestGuards::none))
+        Ok(self.leasing.guard_if_held(inode).unwrap_or_else(RequestGuards::none))
     }
 
     /// Handles FLUSH, which reports that thread `by` closed a descriptor.
@@ -373,14 +246,14 @@ impl FsCore {
     /// its parent is still writing, which must not upload a partial file. As long as the opener is
     /// alive, closes by other processes are therefore ignored. RELEASE reports the final close.
     pub(super) async fn closed_by(&self, handle: &Handle, by: u32) -> Result<((), RequestGuards)> {
-        let is_inherited = || self.parts.downstream.is_same_process(handle.opening.by, by) == Some(false);
-        if self.is_dirty(&*handle.file) && is_inherited() {
+        let is_inherited = || self.kernel.downstream.is_same_process(handle.opening.by, by) == Some(false);
+        if self.writes.is_dirty(&*handle.file) && is_inherited() {
             return Ok(((), RequestGuards::none()));
         }
         self.close(handle).await
     }
 
-    async fn close(&self, handle: &Handle) -> Result<((), RequestGuards)> {
+    pub(super) async fn close(&self, handle: &Handle) -> Result<((), RequestGuards)> {
         if !handle.writes() {
             return Ok(((), RequestGuards::none()));
         }
@@ -396,7 +269,7 @@ impl FsCore {
     /// Handles RELEASE. The last handle of an unlinked file also removes its hidden names.
     pub(super) async fn release(&self, fh: u64) {
         if let Ok(handle) = self.files.get(fh)
-            && self.parts.changes.content(&*handle.file) != Content::Sent
+            && self.writes.changes.content(&*handle.file) != Content::Sent
             && let Err(e) = self.close(&handle).await
         {
             // No caller can receive this error. The data was written after the last flush, for
@@ -404,11 +277,11 @@ impl FsCore {
             log("release", &handle.inode, &e);
         }
         let (handle, left) = self.files.remove(fh);
-        let (Some(handle), Ok(tree)) = (handle, self.tree()) else { return };
+        let (Some(handle), Ok(tree)) = (handle, self.writes.tree()) else { return };
         if !left.hidden.is_empty() || left.kept.is_some() {
             // Journal the close before deleting the file. The next mount process would otherwise
             // report an open file as lost.
-            self.commit_journal();
+            self.handover.commit_journal();
         }
         for hidden in &left.hidden {
             if let Err(e) = remove_silly_renamed(tree, hidden).await {
@@ -419,9 +292,9 @@ impl FsCore {
             self.files.cleared(handle.inode.id);
         }
         if let Some(node) = left.kept {
-            self.drop_file(node);
+            self.handover.drop_file(node);
         }
-        self.commit_journal();
+        self.handover.commit_journal();
     }
 
     /// Handles FALLOCATE.
@@ -435,7 +308,7 @@ impl FsCore {
         let _content_lock = self.lock_content(&handle.inode).await;
         let grows = matches!(how, Allocate::Reserve { keep_size: false } | Allocate::Zero { keep_size: false });
         let reservation =
-            self.reserve_growth(&handle.inode, handle.inode.size(), if grows { range.end } else { 0 }).await?;
+            self.quota.reserve_growth(&handle.inode, handle.inode.size(), if grows { range.end } else { 0 }).await?;
         let change = handle.inode.begin_change();
         let node = handle.file.allocate(range, how).await?;
         reservation.commit(&node);
@@ -454,7 +327,8 @@ impl FsCore {
         let length = length.min(COPY_BYTES_MAX);
         let _content_lock = self.lock_content(&to.0.inode).await;
         let range = from.1..from.1 + length.min(from.0.inode.size().saturating_sub(from.1));
-        let reservation = self.reserve_growth(&to.0.inode, to.0.inode.size(), to.1 + (range.end - range.start)).await?;
+        let reservation =
+            self.quota.reserve_growth(&to.0.inode, to.0.inode.size(), to.1 + (range.end - range.start)).await?;
         let change = to.0.inode.begin_change();
         let (copied, node) = to.0.file.copy(&*from.0.file, from.1..from.1 + length, to.1).await?;
         reservation.commit(&node);
@@ -470,6 +344,42 @@ impl FsCore {
             Err(e) if e.is(Kind::Unsupported) => Ok(seek_by_size(handle.inode.size(), offset, hole)),
             Err(e) => Err(e),
         }
+    }
+
+    /// Acquires the guards for an application's write of `range`, and runs `write`, which returns
+    /// the range that it has written. Afterwards, the kernel has no older data in that range.
+    pub(super) async fn write_with_pages(
+        &self,
+        (inode, is_direct): (&Arc<Inode>, bool),
+        range: Range<u64>,
+        write: impl AsyncFnOnce(&RequestGuards) -> Result<Range<u64>>,
+    ) -> Result<RequestGuards> {
+        if self.leasing.strict.is_none() {
+            let guards = self.meta.guard_change(inode).await?;
+            return write(&guards).await.map(|_| guards);
+        }
+        let active = Registration(inode.active());
+        *active.0.write.lock() =
+            Some(PendingWrite { range: range.clone(), blocks_recalls: !is_direct, refilled: None });
+        if !is_direct {
+            self.kernel.page_activity.notify_waiters();
+        } else if self.files.uses_pages(inode.id) && !self.kernel.maps_direct_files() {
+            // A dirty mapped page would later overwrite this write, so have it written back now.
+            self.kernel.invalidate_bypassed_pages(inode, range).await;
+        }
+        let guards = self.meta.guard_change(inode).await?;
+        active.0.write.lock().iter_mut().for_each(|pending| pending.blocks_recalls = false);
+        let written = write(&guards).await?;
+        let outdated = if is_direct {
+            self.files.uses_pages(inode.id).then_some(written)
+        } else {
+            active.0.has_no_pages.store(false, SeqCst);
+            active.0.write.lock().as_ref().and_then(|pending| pending.refilled.clone())
+        };
+        if let Some(outdated) = outdated {
+            self.kernel.invalidate_bypassed_pages(inode, outdated).await;
+        }
+        Ok(guards)
     }
 }
 

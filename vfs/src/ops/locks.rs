@@ -8,21 +8,35 @@
 //! [`Opening::needs_flush`](super::open::Opening::needs_flush)). If a process does lock one, the
 //! lock tracker polls its descriptor to detect the close.
 
-use super::FsCore;
+use super::freshness::Leasing;
+use super::open::OpenFiles;
+use super::pages::KernelView;
+use super::uploads::WritePath;
 use crate::inodes::Inode;
 use crate::lock::Requester;
+use crate::read::source::DataSource;
 use crate::{Caller, LockRange, LockRefusal, LockResult, Locking};
 use efc_common::lock::{Lock, LockFile, LockOwner, Verdict, WaitMode};
 use efc_common::{Error, Kind, Result};
+use std::sync::Arc;
 
-impl FsCore {
+/// Takes and releases advisory locks.
+pub(super) struct Locks {
+    pub(super) source: Arc<DataSource>,
+    pub(super) files: Arc<OpenFiles>,
+    pub(super) writes: Arc<WritePath>,
+    pub(super) leasing: Arc<Leasing>,
+    pub(super) kernel: Arc<KernelView>,
+}
+
+impl Locks {
     /// Returns the identity of a file for locking. The origin's file id is preferred, because it
     /// survives renames. An object uses its key, because other programs drop its id.
     fn lock_file(&self, inode: &Inode) -> Result<LockFile> {
         let now = inode.current();
-        let source = self.parts.source.id();
+        let source = self.source.id();
         match now.attr.fileid {
-            id if id != 0 && !self.parts.quirks.identifies_by_key => LockFile::new(source, &id.to_be_bytes()),
+            id if id != 0 && !self.writes.quirks.identifies_by_key => LockFile::new(source, &id.to_be_bytes()),
             _ => LockFile::new(source, &now.locator),
         }
     }
@@ -46,7 +60,7 @@ impl FsCore {
         owner: u64,
         range: LockRange,
     ) -> Result<LockResult<LockRange>> {
-        let Some(leasing) = self.leasing.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
+        let Some(leasing) = self.leasing.strict.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
         let lock = lock_from_range(range);
         let by = self.requester(inode, owner, fh, range.pid)?;
         let asked = tokio::time::timeout(leasing.timeout, leasing.leases.locks().lock(&by, lock, WaitMode::Test)).await;
@@ -71,7 +85,7 @@ impl FsCore {
         range: LockRange,
         wait: bool,
     ) -> Result<LockResult<()>> {
-        let Some(leasing) = self.leasing.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
+        let Some(leasing) = self.leasing.strict.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
         let mut by = self.requester(inode, owner, fh, range.pid)?;
         if range.kind == libc::F_UNLCK {
             self.losses_of(fh).into_iter().for_each(|lost| leasing.leases.locks().forget_loss(lost));
@@ -82,7 +96,7 @@ impl FsCore {
         // Finding the kind of lock requires reading `/proc`, so do it only when it matters.
         let skips_flush = self.files.get(fh).is_ok_and(|handle| !handle.opening.needs_flush());
         if skips_flush || leasing.leases.locks().is_upgrade(&by, &lock) {
-            match self.parts.downstream.locking(caller.pid).await {
+            match self.kernel.downstream.locking(caller.pid).await {
                 Some(Locking::Process(descriptor)) => by.watched = Some(descriptor).filter(|_| skips_flush),
                 Some(Locking::Flock) => by.release_first = leasing.leases.locks().is_upgrade(&by, &lock),
                 Some(Locking::OpenFile) | None => {}
@@ -107,12 +121,12 @@ impl FsCore {
     /// Returns the handles with a lost lock among `fh` and the other handles that its process has
     /// of the same file. A POSIX lock covers I/O through all of them.
     fn losses_of(&self, fh: u64) -> Vec<u64> {
-        let mut lost = self.leasing.as_ref().map(|l| l.leases.locks().lost_handles()).unwrap_or_default();
+        let mut lost = self.leasing.strict.as_ref().map(|l| l.leases.locks().lost_handles()).unwrap_or_default();
         lost.retain(|other| {
             let (Ok(a), Ok(b)) = (self.files.get(fh), self.files.get(*other)) else { return false };
             a.fh == b.fh
                 || a.inode.id == b.inode.id
-                    && self.parts.downstream.is_same_process(a.opening.by, b.opening.by) == Some(true)
+                    && self.kernel.downstream.is_same_process(a.opening.by, b.opening.by) == Some(true)
         });
         lost
     }
@@ -129,7 +143,7 @@ impl FsCore {
 
     /// Releases a process's POSIX locks on a file when FLUSH reports a close.
     pub(super) async fn unlock_owner(&self, inode: &Inode, owner: u64) {
-        let Some(leasing) = self.leasing.as_ref().filter(|b| !b.leases.locks().is_empty()) else { return };
+        let Some(leasing) = self.leasing.strict.as_ref().filter(|b| !b.leases.locks().is_empty()) else { return };
         if let Ok(file) = self.lock_file(inode) {
             leasing.leases.locks().unlock(&file, LockOwner(owner), 0, u64::MAX).await;
         }
@@ -137,7 +151,7 @@ impl FsCore {
 
     /// Releases the locks tied to a handle when RELEASE reports its final close.
     pub(super) async fn unlock_handle(&self, fh: u64) {
-        let Some(leasing) = &self.leasing else { return };
+        let Some(leasing) = &self.leasing.strict else { return };
         leasing.leases.locks().forget_loss(fh);
         if !leasing.leases.locks().is_empty()
             && let Ok(handle) = self.files.get(fh)

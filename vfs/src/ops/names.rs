@@ -27,10 +27,10 @@ const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
 impl FsCore {
     /// Returns the number of names that exceed the budget.
     fn surplus(&self) -> u64 {
-        let (reads, directories) = (self.parts.reader.budget(), &self.parts.directories);
+        let (reads, directories) = (self.reads.reader.budget(), &self.directories);
         let free = reads.total().saturating_sub(reads.used()) + directories.free_bytes();
         let most = (self.names_bytes.load(Relaxed) + free) / NAME_BYTES;
-        self.parts.namespace.len().saturating_sub(most)
+        self.namespace.len().saturating_sub(most)
     }
 }
 
@@ -41,13 +41,13 @@ pub(super) async fn keep_within_budget(shared: Weak<FsCore>) {
     loop {
         tokio::time::sleep(std::mem::replace(&mut pause, CHECK_INTERVAL)).await;
         let Some(s) = shared.upgrade() else { return };
-        let Some(notifier) = s.notifier() else { return };
+        let Some(notifier) = s.kernel.notifier() else { return };
         let mut surplus = s.surplus();
         if surplus > 0 && !std::mem::replace(&mut has_logged, true) {
             info!("cached names have filled the `memory` budget; the oldest will be looked up again when needed");
         }
         while surplus > 0 {
-            let (nodes, after) = s.parts.namespace.ids_from(next, BATCH);
+            let (nodes, after) = s.namespace.ids_from(next, BATCH);
             if after == next {
                 (next, pause) = (first, FULL_PASS_DELAY);
                 break;

@@ -17,6 +17,8 @@ use efc_proto::state;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// How a file is opened, and by whom.
 #[derive(Debug, Clone, Copy)]
@@ -152,16 +154,17 @@ pub(super) struct Leftover {
 }
 
 /// All handles of a mount.
-#[derive(Default)]
 pub(super) struct OpenFiles {
     tables: Mutex<Tables>,
     journal: Option<Arc<Journal>>,
+    /// The number of the next handle, for files and directories.
+    pub(super) next_handle: AtomicU64,
 }
 
 impl OpenFiles {
     /// Creates an empty table that records its changes in `journal`.
     pub(super) fn new(journal: Option<Arc<Journal>>) -> OpenFiles {
-        OpenFiles { tables: Mutex::default(), journal }
+        OpenFiles { tables: Mutex::default(), journal, next_handle: first_handle().into() }
     }
 
     /// Restores a handle of the previous mount process.
@@ -389,4 +392,14 @@ fn wire(handle: &Handle) -> state::Handle {
     let Opening { flags, by, direct, unique } = handle.opening;
     let dirty_file = handle.file.number();
     state::Handle { fh: handle.fh, node: handle.inode.id, flags, by, direct, unique, dirty_file }
+}
+
+/// Returns the first handle number, which is the current time in microseconds.
+///
+/// The kernel may still send RELEASE for any handle of a previous mount process, so those numbers
+/// must not be reused. That process also counted up from its start time. It opened fewer than one
+/// file per microsecond, so its counter never caught up with the clock.
+fn first_handle() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_micros()).unwrap_or(1)
 }

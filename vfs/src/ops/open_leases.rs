@@ -9,8 +9,7 @@
 //! A strict mount acquires open leases together with its other leases. Any other read-write mount
 //! must keep working without the masters, so it stops waiting for them and goes on unprotected.
 
-use super::FsCore;
-use super::freshness::{LeaseContext, RequestGuards};
+use super::freshness::{LeaseContext, Leasing, RequestGuards};
 use crate::inodes::Inode;
 use crate::lease::CacheAccess;
 use efc_common::lease::{LeaseSpec, Mode, Scope};
@@ -24,10 +23,10 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-impl FsCore {
+impl Leasing {
     /// Returns the mount's leases, whether or not it is strict.
-    pub(super) fn any_leasing(&self) -> Option<&LeaseContext> {
-        self.leasing.as_ref().or(self.opens_only.as_ref())
+    pub(super) fn any(&self) -> Option<&LeaseContext> {
+        self.strict.as_ref().or(self.opens_only.as_ref())
     }
 
     /// Returns guards that allow caching for the `ttl`. If the masters are reachable, they include
@@ -61,14 +60,14 @@ impl FsCore {
     /// Marks the open leases as in use so that they are not released as idle, and reacquires lost
     /// ones. `only` limits this to one file or directory.
     pub(super) async fn hold_open_leases(&self, only: Option<&Scope>) {
-        let Some(leasing) = self.any_leasing() else { return };
+        let Some(leasing) = self.any() else { return };
         let is_wanted = |want: &LeaseSpec| match only {
             Some(Scope::Dir(dir)) => want.scope.dir() == dir,
             Some(scope) => want.scope == *scope,
             None => true,
         };
         for inode in self.files.inodes() {
-            let Some(want) = leasing.open_lease(&self.parts.namespace, &inode).filter(is_wanted) else { continue };
+            let Some(want) = leasing.open_lease(&self.namespace, &inode).filter(is_wanted) else { continue };
             if !hold(leasing, want).await {
                 // The masters are not responding. The next heartbeat tries again.
                 return;
@@ -78,10 +77,10 @@ impl FsCore {
 
     /// Acquires the open lease of a file that had to be opened without it.
     pub(super) fn hold_open_lease_later(self: &Arc<Self>, inode: &Inode) {
-        let Some(want) = self.any_leasing().and_then(|l| l.open_lease(&self.parts.namespace, inode)) else { return };
+        let Some(want) = self.any().and_then(|l| l.open_lease(&self.namespace, inode)) else { return };
         let this = self.clone();
-        self.parts.tasks.spawn(async move {
-            if let Some(leasing) = this.any_leasing() {
+        self.tasks.spawn(async move {
+            if let Some(leasing) = this.any() {
                 hold(leasing, want).await;
             }
         });

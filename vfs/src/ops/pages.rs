@@ -13,36 +13,101 @@
 //! A direct write leaves old pages behind on those kernels. On newer ones, a concurrent reader can
 //! refill them.
 
-use super::FsCore;
-use super::freshness::RequestGuards;
-use super::open::Opening;
-use crate::inodes::{ActiveState, Inode, PendingWrite};
+use super::freshness::Leasing;
+use super::open::{OpenFiles, Opening};
+use super::uploads::WritePath;
+use crate::inodes::Inode;
 use crate::{Downstream, Notification};
-use efc_common::Result;
+use efc_common::{Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::Ordering::{self, SeqCst};
 use std::time::Duration;
-use tracing::debug;
+use tokio::sync::Notify;
+use tracing::{debug, warn};
 
 /// How long to wait for the kernel to process one invalidation.
 pub(super) const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a page invalidation before a waiting request may cut the wait short. This
 /// is normally enough for a file without dirty pages.
 const CLEAN_INVALIDATION_TIME: Duration = Duration::from_millis(50);
+/// How long to wait for the kernel to invalidate pages that were read during a lease recall. A
+/// timeout means that another read has locked the pages and is waiting for the lease.
+const BYPASS_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long to wait for the kernel to invalidate a file's size. This invalidation takes no lock.
+const SIZE_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Clears [`ActiveState::write`] when a write ends. The kernel sends one at a time for each file.
-struct Registration(Arc<ActiveState>);
-
-impl Drop for Registration {
-    fn drop(&mut self) {
-        *self.0.write.lock() = None;
-    }
+/// Keeps the kernel's caches in line with this file system.
+pub(super) struct KernelView {
+    pub(super) downstream: Arc<dyn Downstream>,
+    /// Wakes [`KernelView::wait_for`] when a page invalidation starts or may have become blocked.
+    pub(super) page_activity: Notify,
+    pub(super) files: Arc<OpenFiles>,
+    pub(super) writes: Arc<WritePath>,
+    pub(super) leasing: Arc<Leasing>,
 }
 
-impl FsCore {
-    fn maps_direct_files(&self) -> bool {
-        self.parts.downstream.abilities().is_none_or(|can| can.maps_direct_files)
+impl KernelView {
+    /// Invalidates pages that a read has filled during a recall, or that a write has bypassed.
+    ///
+    /// Does nothing if an overlapping read is waiting for the lease. The kernel only requests pages
+    /// that are not cached, so the old pages are already gone. The waiting read also holds page
+    /// locks, which would block this call.
+    pub(super) async fn invalidate_bypassed_pages(&self, inode: &Inode, range: Range<u64>) {
+        if inode.active().waiting_reads.lock().iter().any(|r| r.start < range.end && range.start < r.end) {
+            return;
+        }
+        let Some(notifier) = self.notifier() else { return };
+        let length = (range.end - range.start) as i64;
+        let pages = Notification::InvalidateInode { node: inode.id, offset: range.start as i64, length };
+        match notifier.notify(pages, BYPASS_INVALIDATION_TIMEOUT).await {
+            // Another read is refilling the pages, so their old content is gone.
+            Err(e) if e.is(Kind::Timeout) => debug!(path = inode.path(), "pages are held by another reader"),
+            Err(e) => warn!(path = inode.path(), error = %e, "cannot invalidate the kernel's pages; they may be stale"),
+            Ok(()) => {}
+        }
+    }
+
+    /// Asks the kernel to invalidate an inode's pages. The next open invalidates them too, in case
+    /// the notification is late or lost.
+    pub(super) fn mark_pages_stale(&self, inode: &Inode) {
+        inode.pages_stale.store(true, Ordering::Release);
+        self.notify(Notification::InvalidateInode { node: inode.id, offset: 0, length: 0 });
+    }
+
+    /// Invalidates the kernel's cached attributes, so that it requests the file size again.
+    pub(super) async fn invalidate_size(&self, inode: &Inode) {
+        let Some(notifier) = self.notifier() else { return };
+        let attributes = Notification::InvalidateInode { node: inode.id, offset: -1, length: 0 };
+        if let Err(e) = notifier.notify(attributes, SIZE_INVALIDATION_TIMEOUT).await {
+            warn!(path = inode.path(), error = %e, "cannot invalidate the kernel's cached file size; it may be stale");
+        }
+    }
+
+    /// Returns the downstream, or `None` if it has no cache to notify.
+    pub(super) fn notifier(&self) -> Option<&dyn Downstream> {
+        self.downstream.abilities().map(|_| &*self.downstream)
+    }
+
+    /// Returns whether the kernel can be asked to expire a name without risking a deadlock.
+    pub(super) fn can_expire_names(&self) -> bool {
+        (self.leasing.strict.is_none() || self.writes.tree.is_none())
+            && self.downstream.abilities().is_some_and(|can| can.expires_names)
+    }
+
+    /// Sends a notification to the kernel without waiting for it.
+    pub(super) fn notify(&self, what: Notification) {
+        if let Some(notifier) = self.notifier()
+            && let Err(e) = notifier.try_notify(what)
+            // Kernels that lack this notification get short TTLs instead.
+            && !e.is(Kind::Unsupported)
+        {
+            warn!(error = %e, "cannot invalidate the kernel's cache; it may be stale until its TTL expires");
+        }
+    }
+
+    pub(super) fn maps_direct_files(&self) -> bool {
+        self.downstream.abilities().is_none_or(|can| can.maps_direct_files)
     }
 
     /// Returns whether a handle must bypass the kernel's page cache. This applies only with leases.
@@ -52,54 +117,18 @@ impl FsCore {
     /// would forbid mappings, only write-only and appending handles do. The kernel would cache an
     /// append at the size that it last knew.
     pub(super) fn is_direct(&self, inode: &Inode, how: Opening, bypassing: bool) -> bool {
-        if self.leasing.is_none() {
+        if self.leasing.strict.is_none() {
             false
         } else if self.maps_direct_files() {
-            bypassing || how.writes() || self.is_contended(inode)
+            bypassing || how.writes() || self.leasing.is_contended(inode)
         } else {
             how.flags & libc::O_ACCMODE == libc::O_WRONLY || how.writes() && how.flags & libc::O_APPEND != 0
         }
     }
 
-    /// Acquires the guards for an application's write of `range`, and runs `write`, which returns
-    /// the range that it has written. Afterwards, the kernel has no older data in that range.
-    pub(super) async fn write_with_pages(
-        &self,
-        (inode, is_direct): (&Arc<Inode>, bool),
-        range: Range<u64>,
-        write: impl AsyncFnOnce(&RequestGuards) -> Result<Range<u64>>,
-    ) -> Result<RequestGuards> {
-        if self.leasing.is_none() {
-            let guards = self.guard_change(inode).await?;
-            return write(&guards).await.map(|_| guards);
-        }
-        let active = Registration(inode.active());
-        *active.0.write.lock() =
-            Some(PendingWrite { range: range.clone(), blocks_recalls: !is_direct, refilled: None });
-        if !is_direct {
-            self.page_activity.notify_waiters();
-        } else if self.files.uses_pages(inode.id) && !self.maps_direct_files() {
-            // A dirty mapped page would later overwrite this write, so have it written back now.
-            self.invalidate_bypassed_pages(inode, range).await;
-        }
-        let guards = self.guard_change(inode).await?;
-        active.0.write.lock().iter_mut().for_each(|pending| pending.blocks_recalls = false);
-        let written = write(&guards).await?;
-        let outdated = if is_direct {
-            self.files.uses_pages(inode.id).then_some(written)
-        } else {
-            active.0.has_no_pages.store(false, SeqCst);
-            active.0.write.lock().as_ref().and_then(|pending| pending.refilled.clone())
-        };
-        if let Some(outdated) = outdated {
-            self.invalidate_bypassed_pages(inode, outdated).await;
-        }
-        Ok(guards)
-    }
-
     /// Records that a READ is about to fill the pages of `range`.
     pub(super) fn filling_pages(&self, inode: &Inode, range: &Range<u64>) {
-        if self.leasing.is_none() {
+        if self.leasing.strict.is_none() {
             return;
         }
         let active = inode.active();
@@ -116,9 +145,9 @@ impl FsCore {
     /// Returns whether an invalidation could make the kernel discard the size in a reply. It would
     /// then use the old size for reads, mappings and `SEEK_END`.
     pub(super) fn may_lose_size(&self, inode: &Inode) -> bool {
-        self.leasing.is_some()
+        self.leasing.strict.is_some()
             && self.files.is_open(inode.id)
-            && (inode.pages_stale.load(SeqCst) || self.is_contended(inode))
+            && (inode.pages_stale.load(SeqCst) || self.leasing.is_contended(inode))
     }
 
     /// Raises the kernel's size of a file to the current one, which no invalidation can undo.
@@ -190,7 +219,7 @@ impl FsCore {
         result
     }
 
-    /// Waits until `check` returns a value, calling it whenever [`FsCore::page_activity`] is
+    /// Waits until `check` returns a value, calling it whenever [`KernelView::page_activity`] is
     /// signalled.
     pub(super) async fn wait_for<T>(&self, check: impl Fn() -> Option<T>) -> T {
         loop {

@@ -7,9 +7,9 @@
 //! Files and subdirectories count towards the quota, but the volume's own directory does not. A
 //! file with several hard links counts once.
 
-use super::FsCore;
 use super::change::NameInDir;
-use crate::inodes::Inode;
+use super::freshness::Leasing;
+use crate::inodes::{Inode, Namespace};
 use crate::volumes::{QuotaReservation, VolumeAccount, Volumes};
 use efc_common::amount::Amount;
 use efc_common::node::{FileKind, Node};
@@ -34,16 +34,24 @@ fn freed_usage(inode: &Inode) -> Amount {
     }
 }
 
-impl FsCore {
+/// Charges changes to the volumes that contain them.
+pub(super) struct Quota {
+    /// `None` with an embedded cluster, which has no volumes.
+    pub(super) volumes: Option<Arc<Volumes>>,
+    pub(super) namespace: Arc<Namespace>,
+    pub(super) leasing: Arc<Leasing>,
+}
+
+impl Quota {
     /// Returns the volume that the contents of `dir` count towards.
     fn volume(&self, dir: &Inode) -> Option<(&Arc<Volumes>, Arc<VolumeAccount>)> {
-        let volumes = self.parts.volumes.as_ref()?;
+        let volumes = self.volumes.as_ref()?;
         Some((volumes, volumes.at(|| dir.names_from_root())?))
     }
 
     /// Returns the volume that contains a file, if it sets rate limits or a read-ahead size.
     pub(super) fn volume_with_io_limits(&self, inode: &Inode) -> Option<Arc<VolumeAccount>> {
-        self.parts.volumes.as_ref()?.with_io_limits_at(|| inode.names_from_root())
+        self.volumes.as_ref()?.with_io_limits_at(|| inode.names_from_root())
     }
 
     /// Returns the limits and usage of the volume that contains an inode.
@@ -54,7 +62,7 @@ impl FsCore {
     /// Returns how long a change may wait for quota. It holds a lease, which runs out while the
     /// masters are down, and would then fail.
     fn quota_deadline(&self) -> Option<Instant> {
-        self.leasing.as_ref()?.leases.valid_until().checked_sub(TIME_FOR_CHANGE)
+        self.leasing.strict.as_ref()?.leases.valid_until().checked_sub(TIME_FOR_CHANGE)
     }
 
     /// Reserves quota for a new entry in `dir`. Commit the reservation with [`ONE_FILE`].
@@ -86,13 +94,13 @@ impl FsCore {
 
     /// Returns the quota that removing or replacing `at` frees.
     pub(super) fn freed_usage_at(&self, at: &NameInDir) -> Amount {
-        self.parts.namespace.child(&at.dir, &at.name).map_or(Amount::ZERO, |inode| freed_usage(&inode))
+        self.namespace.child(&at.dir, &at.name).map_or(Amount::ZERO, |inode| freed_usage(&inode))
     }
 
     /// Fails if `at` is a volume's directory or contains one. A volume's directory must not be
     /// removed or renamed.
     pub(super) fn check_no_volume(&self, at: &NameInDir) -> Result<()> {
-        let Some(volumes) = &self.parts.volumes else { return Ok(()) };
+        let Some(volumes) = &self.volumes else { return Ok(()) };
         let mut path = at.dir.names_from_root();
         path.push(at.name.clone());
         match volumes.below(&path) {

@@ -1,11 +1,11 @@
 //! Builds the replies to OPENDIR, READDIR and READDIRPLUS from a directory's listing.
 
+use super::FsCore;
 use super::freshness::RequestGuards;
 use super::removed::HIDDEN_PREFIX;
-use super::{FsCore, attr};
 use crate::inodes::Inode;
 use crate::inodes::listing::Listing;
-use crate::{DirPage, EntryOut, NodeAttr, OpenOut};
+use crate::{DirPage, EntryOut, NodeAttr, OpenOut, attr};
 use efc_common::node::FileKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,7 +19,7 @@ const UNKNOWN_INO: u64 = u32::MAX as u64;
 
 impl FsCore {
     pub(super) fn open_dir(&self, listing: Arc<Listing>) -> OpenOut {
-        let fh = self.next_handle.fetch_add(1, Ordering::Relaxed);
+        let fh = self.files.next_handle.fetch_add(1, Ordering::Relaxed);
         self.open_dirs.lock().insert(fh, listing);
         OpenOut { fh, ..OpenOut::default() }
     }
@@ -35,8 +35,8 @@ impl FsCore {
     ) -> RequestGuards {
         let seen = listing.seen();
         let is_outdated = dir.dir.as_ref().is_some_and(|state| state.outdates(seen));
-        let guards = self.try_guard_names_since(dir, seen.since).filter(|_| !is_outdated);
-        if let Some(state) = self.bucket_dir(dir).filter(|_| offset == 0) {
+        let guards = self.leasing.try_guard_names_since(dir, seen.since).filter(|_| !is_outdated);
+        if let Some(state) = self.meta.bucket_dir(dir).filter(|_| offset == 0) {
             state.times.lock().compare(listing);
         }
         let parent = dir.dentry().map_or(dir.id, |d| d.parent.id);
@@ -54,11 +54,11 @@ impl FsCore {
             page.add(name, i as u64 + 1, &dot(id));
         }
         let hint = |name: &[u8], mode| {
-            let ino = self.parts.namespace.child(dir, name).map_or(UNKNOWN_INO, |known| known.id);
+            let ino = self.namespace.child(dir, name).map_or(UNKNOWN_INO, |known| known.id);
             EntryOut { attr: NodeAttr { ino, mode, ..NodeAttr::default() }, ..EntryOut::default() }
         };
         let mut name = Vec::new();
-        for (next, index) in listing.after(offset.saturating_sub(DOTS), self.parts.namespace.follows()) {
+        for (next, index) in listing.after(offset.saturating_sub(DOTS), self.namespace.follows()) {
             let (kind, size, partial) = listing.peek(index, &mut name);
             if name.starts_with(HIDDEN_PREFIX) {
                 continue;
@@ -67,10 +67,10 @@ impl FsCore {
             if !page.fits(&name) {
                 break;
             }
-            let entry = if page.plus() || self.parts.tree.is_some() {
+            let entry = if page.plus() || self.writes.tree.is_some() {
                 let e = listing.get(index);
-                match (self.parts.directories.complete_listed(dir, e.clone(), seen), &guards) {
-                    (Some(node), Some(guards)) if page.plus() => self.entry(guards, dir, (&e.name, &node), seen).1,
+                match (self.directories.complete_listed(dir, e.clone(), seen), &guards) {
+                    (Some(node), Some(guards)) if page.plus() => self.meta.entry(guards, dir, (&e.name, &node), seen).1,
                     (whole, _) => hint(&name, type_hint((kind, size), whole.map(|node| node.attr.kind))),
                 }
             } else {
@@ -78,7 +78,7 @@ impl FsCore {
             };
             page.add(&name, next + DOTS, &entry);
         }
-        self.commit_journal();
+        self.handover.commit_journal();
         guards.unwrap_or_else(RequestGuards::none)
     }
 }

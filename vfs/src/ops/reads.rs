@@ -5,13 +5,20 @@
 
 use super::FsCore;
 use super::answer::{Answer, Held};
+use super::directory::Directories;
 use super::freshness::RequestGuards;
 use super::io::VERSIONS_MAX;
+use super::meta::Metadata;
+use super::open::OpenFiles;
+use super::pages::KernelView;
+use super::quota::Quota;
+use super::uploads::WritePath;
 use crate::ReadAt;
 use crate::inodes::{Freshness, Inode};
 use crate::read::activity::{FetchTrace, ReadCall};
+use crate::read::prefetch::Prefetcher;
 use crate::read::stream::ReadPlan;
-use crate::read::{CLOCK_TICK, ReadTarget};
+use crate::read::{CLOCK_TICK, ReadTarget, Reader};
 use efc_backend::tree::OpenFile;
 use efc_common::lease::Mode;
 use efc_common::{Kind, Result};
@@ -20,64 +27,19 @@ use std::ops::Range;
 use std::sync::Arc;
 use tracing::trace;
 
-impl FsCore {
-    /// Handles READ for a regular file.
-    pub(super) fn read<R: ReadTarget>(
-        self: &Arc<Self>,
-        call: (ReadCall, R),
-        inode: Arc<Inode>,
-        fh: u64,
-        at: ReadAt,
-    ) -> Answer<R::Data> {
-        let range = at.offset..at.offset + at.size as u64;
-        if !self.parts.namespace.follows() {
-            return self.read_version(call, inode, range);
-        }
-        if let Some(guards) = self.try_guard_inode(&inode)
-            && self.check_locks(fh).is_ok()
-            && let Some(data) = self.read_ready(call, &inode, range.clone(), at.for_cache)
-        {
-            return Answer::now(data, guards);
-        }
-        Answer::later(self, |s| async move {
-            let read = s.read_following(call, &inode, fh, range.clone(), at.for_cache).await;
-            let read = read.and_then(|read| s.check_locks(fh).map(|()| read));
-            let (value, guards) = read.inspect_err(|e| s.report_failure("read", call.0.thread, &inode, e))?;
-            trace!(path = inode.path(), ?range, size = inode.size(), "read");
-            // A read that ran during a recall must not leave its data cached. Even a direct I/O
-            // handle fills the page cache if the file is memory-mapped. `guards` delays the release
-            // of the lease until this invalidation ends.
-            let invalidate = || async move { s.invalidate_bypassed_pages(&inode, range).await }.boxed();
-            Ok(Held { value, afterwards: guards.bypassing.then(invalidate), guards })
-        })
-    }
+/// Reads file data.
+pub(super) struct Reads {
+    pub(super) reader: Arc<Reader>,
+    pub(super) prefetcher: Prefetcher,
+    pub(super) files: Arc<OpenFiles>,
+    pub(super) directories: Arc<Directories>,
+    pub(super) writes: Arc<WritePath>,
+    pub(super) quota: Arc<Quota>,
+    pub(super) kernel: Arc<KernelView>,
+    pub(super) meta: Arc<Metadata>,
+}
 
-    /// Handles READ for an inode that stands for one immutable version of a file.
-    fn read_version<R: ReadTarget>(
-        self: &Arc<Self>,
-        call: (ReadCall, R),
-        inode: Arc<Inode>,
-        range: Range<u64>,
-    ) -> Answer<R::Data> {
-        let range = range.start..range.end.min(inode.size());
-        if range.is_empty() {
-            return Answer::unguarded(R::copied(Vec::new()));
-        }
-        let (ready, plan) = self.try_read(call, &inode, range.clone());
-        if let Some(data) = ready {
-            return Answer::unguarded(data);
-        }
-        Answer::later(self, |s| async move {
-            let data = s.fetch(call, &inode, range, plan).await.inspect_err(|e| {
-                s.report_failure("read", call.0.thread, &inode, e);
-                if e.is(Kind::Stale) {
-                    s.expire_stale_inode(&inode);
-                }
-            })?;
-            Ok(Held::new(data, RequestGuards::none()))
-        })
-    }
-
+impl Reads {
     /// Handles READ for an inode that follows its file. `for_cache` means that the kernel has
     /// locked pages for this read.
     async fn read_following<R: ReadTarget>(
@@ -93,8 +55,8 @@ impl FsCore {
             active.waiting_reads.lock().push(range.clone());
         }
         let guards = match for_cache {
-            true => self.guard_inode(inode, Mode::Shared).await,
-            false => self.guard_without_pages(inode).await,
+            true => self.meta.guard_inode(inode, Mode::Shared).await,
+            false => self.meta.guard_without_pages(inode).await,
         };
         if for_cache {
             let mut waiting = active.waiting_reads.lock();
@@ -104,7 +66,7 @@ impl FsCore {
         }
         let guards = guards?;
         if for_cache {
-            self.filling_pages(inode, &range);
+            self.kernel.filling_pages(inode, &range);
         }
         let direct = self.files.get(fh).is_ok_and(|h| h.opening.direct);
         let _whole = if direct { Some(active.content.read().await) } else { None };
@@ -125,10 +87,10 @@ impl FsCore {
             return Ok(R::copied(vec![file.read(range).await?]));
         }
         for _ in 0..VERSIONS_MAX {
-            if self.parts.changes.is_placeholder(&inode.current().version) {
+            if self.writes.changes.is_placeholder(&inode.current().version) {
                 // The cached version is a local placeholder for a dirty file. Write-back or a
                 // previous mount process has flushed the file since.
-                self.refresh(inode, freshness).await?;
+                self.meta.refresh(inode, freshness).await?;
             }
             let end = range.end.min(inode.size());
             if range.start >= end {
@@ -143,7 +105,7 @@ impl FsCore {
             match outcome {
                 // A concurrent read has made the inode another file (see `replaced.rs`).
                 Ok(_) if inode.current().attr.fileid != fileid => {}
-                Err(e) if e.is(Kind::Stale) && !inode.is_stale() => self.refresh(inode, freshness).await?,
+                Err(e) if e.is(Kind::Stale) && !inode.is_stale() => self.meta.refresh(inode, freshness).await?,
                 other => return other,
             }
         }
@@ -156,7 +118,7 @@ impl FsCore {
     ///
     /// On a NAS, two writes within one [`CLOCK_TICK`] can produce the same version.
     fn uncached(&self, inode: &Inode) -> Option<Arc<dyn OpenFile>> {
-        if self.parts.quirks.has_exact_versions {
+        if self.writes.quirks.has_exact_versions {
             // Object versions do not depend on a clock, so only dirty files bypass the caches.
             let any = || self.files.any(inode.id);
             return self.files.direct(inode).or_else(any).filter(|f| !f.is_clean());
@@ -172,15 +134,13 @@ impl FsCore {
         inode: &Inode,
         range: Range<u64>,
     ) -> (Option<R::Data>, ReadPlan) {
-        let readahead = self.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
+        let readahead = self.quota.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
         let start = range.start;
-        self.parts
-            .reader
-            .try_read(call, inode, range, readahead, |miss| self.tell_prefetcher(call.0, inode, start, miss))
+        self.reader.try_read(call, inode, range, readahead, |miss| self.tell_prefetcher(call.0, inode, start, miss))
     }
 
     /// Reads through the caches.
-    async fn fetch<R: ReadTarget>(
+    pub(super) async fn fetch<R: ReadTarget>(
         &self,
         call: (ReadCall, R),
         inode: &Inode,
@@ -188,7 +148,7 @@ impl FsCore {
         plan: ReadPlan,
     ) -> Result<R::Data> {
         let start = range.start;
-        self.parts.reader.read(call, inode, range, plan, |miss| self.tell_prefetcher(call.0, inode, start, miss)).await
+        self.reader.read(call, inode, range, plan, |miss| self.tell_prefetcher(call.0, inode, start, miss)).await
     }
 
     /// Tells the prefetcher about a hit or miss, if it was at the start of the file.
@@ -196,10 +156,10 @@ impl FsCore {
         if offset > 0 {
             return;
         }
-        let listing_of = |dir: &Inode| self.parts.directories.latest(dir);
+        let listing_of = |dir: &Inode| self.directories.latest(dir);
         match miss {
-            Some(fetch) => self.parts.prefetcher.missed(inode, fetch, call.thread, listing_of),
-            None => self.parts.prefetcher.hit(inode, listing_of),
+            Some(fetch) => self.prefetcher.missed(inode, fetch, call.thread, listing_of),
+            None => self.prefetcher.hit(inode, listing_of),
         }
     }
 
@@ -219,8 +179,67 @@ impl FsCore {
             return None;
         }
         if for_cache {
-            self.filling_pages(inode, &range);
+            self.kernel.filling_pages(inode, &range);
         }
         self.try_read(call, inode, range.start..end).0.inspect(|_| inode.note_read())
+    }
+}
+
+impl FsCore {
+    /// Handles READ for a regular file.
+    pub(super) fn read<R: ReadTarget>(
+        self: &Arc<Self>,
+        call: (ReadCall, R),
+        inode: Arc<Inode>,
+        fh: u64,
+        at: ReadAt,
+    ) -> Answer<R::Data> {
+        let range = at.offset..at.offset + at.size as u64;
+        if !self.namespace.follows() {
+            return self.read_version(call, inode, range);
+        }
+        if let Some(guards) = self.leasing.try_guard_inode(&inode)
+            && self.locks.check_locks(fh).is_ok()
+            && let Some(data) = self.reads.read_ready(call, &inode, range.clone(), at.for_cache)
+        {
+            return Answer::now(data, guards);
+        }
+        Answer::later(self, |s| async move {
+            let read = s.reads.read_following(call, &inode, fh, range.clone(), at.for_cache).await;
+            let read = read.and_then(|read| s.locks.check_locks(fh).map(|()| read));
+            let (value, guards) = read.inspect_err(|e| s.report_failure("read", call.0.thread, &inode, e))?;
+            trace!(path = inode.path(), ?range, size = inode.size(), "read");
+            // A read that ran during a recall must not leave its data cached. Even a direct I/O
+            // handle fills the page cache if the file is memory-mapped. `guards` delays the release
+            // of the lease until this invalidation ends.
+            let invalidate = || async move { s.kernel.invalidate_bypassed_pages(&inode, range).await }.boxed();
+            Ok(Held { value, afterwards: guards.bypassing.then(invalidate), guards })
+        })
+    }
+
+    /// Handles READ for an inode that stands for one immutable version of a file.
+    fn read_version<R: ReadTarget>(
+        self: &Arc<Self>,
+        call: (ReadCall, R),
+        inode: Arc<Inode>,
+        range: Range<u64>,
+    ) -> Answer<R::Data> {
+        let range = range.start..range.end.min(inode.size());
+        if range.is_empty() {
+            return Answer::unguarded(R::copied(Vec::new()));
+        }
+        let (ready, plan) = self.reads.try_read(call, &inode, range.clone());
+        if let Some(data) = ready {
+            return Answer::unguarded(data);
+        }
+        Answer::later(self, |s| async move {
+            let data = s.reads.fetch(call, &inode, range, plan).await.inspect_err(|e| {
+                s.report_failure("read", call.0.thread, &inode, e);
+                if e.is(Kind::Stale) {
+                    s.meta.expire_stale_inode(&inode);
+                }
+            })?;
+            Ok(Held::new(data, RequestGuards::none()))
+        })
     }
 }

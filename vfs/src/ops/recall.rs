@@ -10,18 +10,26 @@
 //! its pages until the next open compares versions. On a read-write mount, the kernel caches no
 //! names (see `inodes/known.rs`).
 
-use super::freshness::{LeaseContext, LeaseTarget};
-use super::pages::KERNEL_TIMEOUT;
-use super::{FileKind, FsCore};
+use super::FsCore;
+use super::directory::Directories;
+use super::failover::Handover;
+use super::freshness::{LeaseContext, LeaseTarget, Leasing, RequestGuards};
+use super::meta::Metadata;
+use super::open::OpenFiles;
+use super::pages::{KERNEL_TIMEOUT, KernelView};
+use super::removed::SillyDirs;
+use super::uploads::WritePath;
 use crate::Notification;
-use crate::inodes::Inode;
+use crate::inodes::{Inode, Namespace};
 use crate::lease::LeasedCache;
 use crate::pending::Content;
+use crate::read::source::DataSource;
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_backend::tree::OpenFile;
+use efc_backend::tree::{DynTree, OpenFile};
 use efc_common::hint::{Hint, Renamed};
 use efc_common::lease::Scope;
+use efc_common::node::FileKind;
 use efc_common::{Kind, Result, Retry};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -54,54 +62,54 @@ impl RecallHandler {
 impl LeasedCache for RecallHandler {
     async fn flush(&self, scope: &Scope) {
         let Some(shared) = self.shared.upgrade() else { return };
-        if let Some(leasing) = shared.leasing.as_ref().filter(|b| !b.is_open_lease(scope)) {
-            shared.flush(leasing, scope).await;
+        if let Some(leasing) = shared.leasing.strict.as_ref().filter(|b| !b.is_open_lease(scope)) {
+            shared.recalls.flush(leasing, scope).await;
         }
     }
 
     async fn invalidate(&self, scope: &Scope) {
         let Some(shared) = self.shared.upgrade() else { return };
-        if let Some(leasing) = shared.leasing.as_ref().filter(|b| !b.is_open_lease(scope)) {
-            shared.invalidate_scope(leasing, scope).await;
+        if let Some(leasing) = shared.leasing.strict.as_ref().filter(|b| !b.is_open_lease(scope)) {
+            shared.recalls.invalidate_scope(leasing, scope).await;
         }
     }
 
     async fn preserve(&self, scope: &Scope) {
         let Some(shared) = self.shared.upgrade() else { return };
-        if let Some(leasing) = shared.any_leasing().filter(|b| b.is_open_lease(scope)) {
-            shared.preserve_open_files(leasing, scope).await;
+        if let Some(leasing) = shared.leasing.any().filter(|b| b.is_open_lease(scope)) {
+            shared.recalls.preserve_open_files(leasing, scope).await;
         }
     }
 
     async fn yielded(&self, scope: &Scope) {
         let Some(shared) = self.shared.upgrade() else { return };
-        if shared.any_leasing().is_some_and(|b| b.is_open_lease(scope)) {
-            shared.hold_open_leases(Some(scope)).await;
+        if shared.leasing.any().is_some_and(|b| b.is_open_lease(scope)) {
+            shared.leasing.hold_open_leases(Some(scope)).await;
         }
     }
 
     async fn invalidate_bypassed(&self, scope: &Scope) {
         let Some(shared) = self.shared.upgrade() else { return };
-        if let Some(leasing) = shared.leasing.as_ref().filter(|b| !b.is_open_lease(scope)) {
-            shared.invalidate_tree(leasing, scope).await;
+        if let Some(leasing) = shared.leasing.strict.as_ref().filter(|b| !b.is_open_lease(scope)) {
+            shared.recalls.invalidate_tree(leasing, scope).await;
         }
     }
 
     async fn apply_hints(&self, hints: Vec<Hint>) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.apply_hints(hints).await;
+            shared.recalls.apply_hints(hints).await;
         }
     }
 
     fn renamed(&self, renamed: &Renamed) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.apply_remote_rename(renamed);
+            shared.recalls.apply_remote_rename(renamed);
         }
     }
 
     async fn invalidate_all(&self) {
-        if let Some(shared) = self.shared.upgrade().filter(|shared| shared.leasing.is_some()) {
-            shared.invalidate_everything().await;
+        if let Some(shared) = self.shared.upgrade().filter(|shared| shared.leasing.strict.is_some()) {
+            shared.recalls.invalidate_everything().await;
         }
     }
 }
@@ -115,7 +123,21 @@ struct Invalidations {
     pages: Vec<Arc<Inode>>,
 }
 
-impl FsCore {
+/// Reacts to recalls, and to the news of changes that others have made.
+pub(super) struct Recalls {
+    pub(super) namespace: Arc<Namespace>,
+    pub(super) source: Arc<DataSource>,
+    pub(super) files: Arc<OpenFiles>,
+    pub(super) directories: Arc<Directories>,
+    pub(super) writes: Arc<WritePath>,
+    pub(super) leasing: Arc<Leasing>,
+    pub(super) handover: Arc<Handover>,
+    pub(super) kernel: Arc<KernelView>,
+    pub(super) meta: Arc<Metadata>,
+    pub(super) silly: Arc<SillyDirs>,
+}
+
+impl Recalls {
     async fn flush(&self, leasing: &LeaseContext, scope: &Scope) {
         let begun = Instant::now();
         let mut changed = false;
@@ -139,20 +161,20 @@ impl FsCore {
             }
         }
         for (dir, name) in self.locations(leasing, scope) {
-            if let Err(e) = self.parts.changes.flush(&dir, name.as_deref()).await {
+            if let Err(e) = self.writes.changes.flush(&dir, name.as_deref()).await {
                 warn!(error = %e, "{UNFLUSHED}");
             }
         }
         if !changed {
             changed = self.nodes_in(leasing, scope).iter().any(|i| i.is_racy(CLOCK_TICK));
         }
-        if changed && !self.parts.quirks.has_exact_versions {
+        if changed && !self.writes.quirks.has_exact_versions {
             tokio::time::sleep(CLOCK_TICK).await;
         }
     }
 
     async fn flush_file(&self, inode: &Arc<Inode>, file: &dyn OpenFile) -> Result<()> {
-        if self.parts.changes.content(file) == Content::Clean {
+        if self.writes.changes.content(file) == Content::Clean {
             return Ok(());
         }
         let change = inode.begin_change();
@@ -164,7 +186,7 @@ impl FsCore {
 
     /// Returns whether an inode is within `scope`.
     fn is_in(&self, leasing: &LeaseContext, inode: &Inode, scope: &Scope) -> bool {
-        let Ok(own) = leasing.target(&self.parts.namespace, inode) else { return false };
+        let Ok(own) = leasing.target(&self.namespace, inode) else { return false };
         match (own, scope) {
             (LeaseTarget::InDir(dir, file), Scope::File(in_dir, in_file)) => dir == *in_dir && file == *in_file,
             (LeaseTarget::InDir(dir, _) | LeaseTarget::Key(dir), Scope::Dir(key)) => dir == *key,
@@ -175,7 +197,7 @@ impl FsCore {
 
     /// Returns whether a file is covered by the directory lease `scope` and has no separate lease.
     fn is_covered(&self, leasing: &LeaseContext, inode: &Inode, scope: &Scope) -> bool {
-        let own = match leasing.target(&self.parts.namespace, inode) {
+        let own = match leasing.target(&self.namespace, inode) {
             Ok(LeaseTarget::InDir(dir, file)) => Scope::File(dir, file),
             _ => return false,
         };
@@ -190,13 +212,13 @@ impl FsCore {
             Scope::Dir(_) => None,
             Scope::Subtree(_) => return Vec::new(),
         };
-        let dirs = leasing.nodes(&self.parts.namespace, scope.dir());
+        let dirs = leasing.nodes(&self.namespace, scope.dir());
         dirs.into_iter().filter(|d| d.dir.is_some()).map(|d| (d.locator(), name.clone())).collect()
     }
 
     /// Returns the inodes whose attributes a scope covers.
     fn nodes_in(&self, leasing: &LeaseContext, scope: &Scope) -> Vec<Arc<Inode>> {
-        let namespace = &self.parts.namespace;
+        let namespace = &self.namespace;
         let of_key = leasing.nodes(namespace, scope.dir());
         match scope {
             Scope::File(_, file) => of_key.iter().filter_map(|d| namespace.child(d, file.as_bytes())).collect(),
@@ -212,7 +234,7 @@ impl FsCore {
 
     async fn invalidate_scope(&self, leasing: &LeaseContext, scope: &Scope) {
         let mut invalidations = Invalidations::default();
-        for dir in leasing.nodes(&self.parts.namespace, scope.dir()) {
+        for dir in leasing.nodes(&self.namespace, scope.dir()) {
             match scope {
                 Scope::File(_, file) => invalidations.names.push((dir.id, file.as_bytes().clone())),
                 _ => self.forget_names(&dir, &mut invalidations),
@@ -228,28 +250,28 @@ impl FsCore {
 
     /// Invalidates the metadata that the write path has cached for `scope`.
     async fn invalidate_tree(&self, leasing: &LeaseContext, scope: &Scope) {
-        let Some(overlay) = &self.parts.overlay else { return };
+        let Some(overlay) = &self.writes.overlay else { return };
         for (dir, name) in self.locations(leasing, scope) {
             overlay.forget(&dir, name.as_deref()).await;
         }
     }
 
     fn forget_names(&self, dir: &Inode, invalidations: &mut Invalidations) {
-        if self.can_expire_names() {
-            invalidations.names.extend(self.parts.namespace.names(dir).into_iter().map(|name| (dir.id, name)));
+        if self.kernel.can_expire_names() {
+            invalidations.names.extend(self.namespace.names(dir).into_iter().map(|name| (dir.id, name)));
         }
-        self.parts.directories.forget(dir);
+        self.directories.forget(dir);
     }
 
     /// Invalidates an inode. If the kernel's copy can become stale, also queues its invalidation.
     fn invalidate_inode(&self, inode: Arc<Inode>, was_valid: bool, invalidations: &mut Invalidations) {
         inode.invalidate();
-        if !self.parts.namespace.follows() && inode.dir.is_none() {
+        if !self.namespace.follows() && inode.dir.is_none() {
             // The inode stands for one immutable version, so the kernel's copy stays valid.
             return;
         }
         // A read-only mount gets no OPEN requests, so any file that was read may be open.
-        let may_be_open = match self.parts.tree {
+        let may_be_open = match self.writes.tree {
             Some(_) => self.files.is_open(inode.id),
             None => inode.was_read(),
         };
@@ -262,7 +284,7 @@ impl FsCore {
 
     async fn invalidate_everything(&self) {
         let mut invalidations = Invalidations::default();
-        for inode in self.parts.namespace.all() {
+        for inode in self.namespace.all() {
             self.forget_names(&inode, &mut invalidations);
             if self.files.is_open(inode.id) {
                 // The kernel will discard the size in the reply to a GETATTR that is waiting now.
@@ -273,15 +295,15 @@ impl FsCore {
             // cache in between.
             self.invalidate_inode(inode, true, &mut invalidations);
         }
-        if let Some(overlay) = &self.parts.overlay {
-            overlay.forget(&self.parts.namespace.root().locator(), None).await;
+        if let Some(overlay) = &self.writes.overlay {
+            overlay.forget(&self.namespace.root().locator(), None).await;
         }
         self.invalidate_in_kernel(invalidations).await;
     }
 
     async fn invalidate_in_kernel(&self, invalidations: Invalidations) {
-        let Some(notifier) = self.notifier() else { return };
-        if self.can_expire_names() {
+        let Some(notifier) = self.kernel.notifier() else { return };
+        if self.kernel.can_expire_names() {
             for (parent, name) in invalidations.names {
                 let name = Notification::ExpireEntry { parent, name };
                 if is_unmounted(notifier.notify(name, KERNEL_TIMEOUT).await) {
@@ -296,10 +318,64 @@ impl FsCore {
             }
         }
         for inode in &invalidations.pages {
-            if is_unmounted(self.invalidate_all_pages(notifier, inode).await) {
+            if is_unmounted(self.kernel.invalidate_all_pages(notifier, inode).await) {
                 return;
             }
         }
+    }
+
+    /// Preserves the content of the open files in `scope`, which another mount is about to remove
+    /// or replace.
+    pub(super) async fn preserve_open_files(&self, leasing: &LeaseContext, scope: &Scope) {
+        let Ok(tree) = self.writes.tree() else { return };
+        for dir in leasing.nodes(&self.namespace, &leasing.regular_key(scope.dir())) {
+            let open = match scope {
+                Scope::File(_, file) => self.find_open_file(&dir, file.as_bytes()).await.into_iter().collect(),
+                _ => self.namespace.children(&dir),
+            };
+            for inode in open.into_iter().filter(|i| i.kind == FileKind::File && self.files.is_open(i.id)) {
+                if let Err(e) = self.preserve_open_file(tree, &dir, &inode).await {
+                    warn!(path = inode.path(), error = %e, "cannot preserve an open file that another mount is \
+                        removing; its readers may lose access");
+                }
+            }
+        }
+        self.handover.commit_journal();
+    }
+
+    /// Returns the open file that `name` in `dir` refers to.
+    async fn find_open_file(&self, dir: &Inode, name: &[u8]) -> Option<Arc<Inode>> {
+        let known = self.namespace.child(dir, name);
+        if known.as_ref().is_some_and(|i| self.files.is_open(i.id)) {
+            return known;
+        }
+        // Other mounts may have renamed a file since it was opened here.
+        let lost: Vec<_> = self.files.inodes().into_iter().filter(|i| i.is_lost()).collect();
+        if lost.is_empty() {
+            return None;
+        }
+        let node = self.source.lookup(&dir.locator(), name).await.ok()?;
+        lost.into_iter().find(|i| self.namespace.is_same_file(i, &node))
+    }
+
+    async fn preserve_open_file(&self, tree: &DynTree, dir: &Arc<Inode>, inode: &Arc<Inode>) -> Result<()> {
+        let Some(name) = inode.dentry().map(|d| d.name) else { return Ok(()) };
+        if self.writes.changes.detach_file(&dir.locator(), &name).await? {
+            match self.leasing.strict {
+                // The kernel caches no names, and the directory's lease is recalled too.
+                Some(_) => drop(self.namespace.removed(dir, &name, |_, _| None)),
+                None => self.meta.give_up_name(inode),
+            }
+            return Ok(());
+        }
+        if self.files.hidden_names(inode.id) > 0 {
+            return Ok(());
+        }
+        if let Some(hidden) = self.silly.keep_replaced(tree, &RequestGuards::none(), inode, &dir.locator()).await? {
+            self.silly.finish_silly_rename(tree, inode, &hidden, true).await?;
+        }
+        inode.invalidate();
+        Ok(())
     }
 }
 

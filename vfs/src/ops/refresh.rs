@@ -4,7 +4,9 @@
 //! then become visible before the `ttl` expires. A hint is a notice that some objects have changed,
 //! and has the same effect on their paths. `efc dirty` lists the files with unflushed changes.
 
-use super::{FALLBACK_NAME_TTL, FsCore, Vfs};
+use super::Vfs;
+use super::meta::FALLBACK_NAME_TTL;
+use super::recall::Recalls;
 use crate::Notification;
 use crate::inodes::{Inode, ROOT_ID};
 use crate::pending::Pending;
@@ -29,17 +31,17 @@ impl Vfs {
     /// Returns [`Kind::Invalid`] if the path contains `.` or `..`, and [`Kind::Timeout`] if the
     /// kernel does not invalidate its cache in time.
     pub async fn forget_below(&self, path: &[u8]) -> Result<usize> {
-        if let Some(volumes) = &self.shared.parts.volumes {
+        if let Some(volumes) = &self.shared.quota.volumes {
             // A refresh also runs just before a subdirectory is bind-mounted. That directory may be
             // a new volume, so reload the quotas in time for its first write.
             volumes.refresh().await;
         }
-        self.shared.forget_below(path).await
+        self.shared.recalls.forget_below(path).await
     }
 
     /// Returns the number of dirty files.
     pub fn dirty_count(&self) -> usize {
-        self.shared.parts.changes.pending().len()
+        self.shared.writes.changes.pending().len()
     }
 
     /// Lists the dirty files. If `discard` names a file, its changes are discarded first.
@@ -48,11 +50,11 @@ impl Vfs {
     /// Returns [`Kind::NotFound`] if that file is not dirty, and [`Kind::Unsupported`] on a
     /// read-only mount.
     pub async fn dirty(&self, discard: Option<&str>) -> Result<Vec<Dirty>> {
-        self.shared.tree()?;
-        let changes = &self.shared.parts.changes;
+        self.shared.writes.tree()?;
+        let changes = &self.shared.writes.changes;
         if let Some(path) = discard {
             changes.discard(path.trim_start_matches('/').as_bytes()).await?;
-            self.shared.forget_below(path.as_bytes()).await?;
+            self.shared.recalls.forget_below(path.as_bytes()).await?;
         }
         let shown =
             |p: Pending| Dirty { path: String::from_utf8_lossy(&p.path).into_owned(), bytes: p.bytes, error: p.error };
@@ -73,11 +75,11 @@ pub struct Dirty {
     pub error: Option<String>,
 }
 
-impl FsCore {
+impl Recalls {
     /// Invalidates, in one batch, the paths that an object store reports as changed.
     pub(super) async fn apply_hints(&self, hints: Vec<Hint>) {
-        let Some(bucket) = self.leasing.as_ref().and_then(|b| b.bucket.as_deref()) else { return };
-        let root = self.parts.namespace.root().locator();
+        let Some(bucket) = self.leasing.strict.as_ref().and_then(|b| b.bucket.as_deref()) else { return };
+        let root = self.namespace.root().locator();
         let ours = hints.iter().filter(|h| h.bucket == bucket).flat_map(|h| &h.keys);
         let mut nodes = HashMap::new();
         for path in ours.filter_map(|key| key.strip_prefix(&root[..])) {
@@ -99,14 +101,14 @@ impl FsCore {
     /// Marks the listings of `path`, its parent and all directories below `path` as stale. Returns
     /// the affected inodes.
     fn mark_listings_stale(&self, path: &[u8]) -> Result<Vec<Arc<Inode>>> {
-        let (namespace, directories) = (&self.parts.namespace, &self.parts.directories);
+        let (namespace, directories) = (&self.namespace, &self.directories);
         let names = || path.split(|b| *b == b'/').filter(|n| !n.is_empty());
         if names().any(|name| matches!(name, b"." | b"..")) {
             return Err(Error::new(Kind::Invalid, "the path to refresh must not contain `.` or `..`"));
         }
         let mut at = namespace.root();
         // This comes first, so that no request that counts as current can use the old attributes.
-        if let Some(overlay) = &self.parts.overlay {
+        if let Some(overlay) = &self.writes.overlay {
             let path = names().collect::<Vec<_>>().join(&b'/');
             overlay.forget_attributes_below(&[&at.locator()[..], &path].concat().into());
         }
@@ -141,20 +143,20 @@ impl FsCore {
                 names.extend(dir.absent().into_iter().map(|name| (node.id, name)));
                 dir.forget_names();
             }
-            self.parts.directories.changed(node);
-            if self.parts.namespace.follows() {
+            self.directories.changed(node);
+            if self.namespace.follows() {
                 node.expire();
-            } else if node.id == ROOT_ID && self.bucket_dir(node).is_some() && !node.locator().is_empty() {
+            } else if node.id == ROOT_ID && self.meta.bucket_dir(node).is_some() && !node.locator().is_empty() {
                 // No lookup ever renews the attributes of the root.
                 node.set_attr(Attr { partial: true, ..node.attr() }, Instant::now());
             }
         }
-        if let Some(notifier) = self.notifier() {
-            if self.can_expire_names() {
+        if let Some(notifier) = self.kernel.notifier() {
+            if self.kernel.can_expire_names() {
                 for (parent, name) in names {
                     notifier.notify(Notification::ExpireEntry { parent, name }, KERNEL_TIMEOUT).await?;
                 }
-            } else if self.leasing.is_none() {
+            } else if self.leasing.strict.is_none() {
                 tokio::time::sleep(FALLBACK_NAME_TTL).await;
             }
             for node in &nodes {

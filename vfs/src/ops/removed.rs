@@ -13,21 +13,24 @@
 
 use super::FsCore;
 use super::change::NameInDir;
-use super::freshness::{LeaseContext, RequestGuards};
-use super::open::SillyRenamed;
-use crate::inodes::{Freshness, Inode};
+use super::failover::Handover;
+use super::freshness::RequestGuards;
+use super::open::{OpenFiles, SillyRenamed};
+use super::uploads::WritePath;
+use crate::inodes::{Freshness, Inode, Namespace};
+use crate::read::source::DataSource;
 use bytes::Bytes;
 use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode, SetTime};
-use efc_common::lease::Scope;
-use efc_common::node::{FileKind, Time};
+use efc_common::node::Time;
 use efc_common::{Error, Kind, Result};
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 /// The prefix of hidden names, which never appear in listings.
 pub(super) const HIDDEN_PREFIX: &[u8] = b".efc-removed-";
@@ -40,31 +43,14 @@ const DEAD_AFTER: Duration = Duration::from_secs(60);
 /// The number of fallback locations: a new silly-rename directory, then the file's own directory.
 const FALLBACKS_MAX: usize = 2;
 
-/// Tracks the silly-rename directories of this mount and of other mounts.
-pub(super) struct SillyDirs {
-    /// The name and locator of this mount's directory, once it has been created.
-    own: Mutex<Option<(Bytes, Bytes)>>,
-    /// For each directory of another mount, its mtime and the local time when that mtime was first
-    /// seen.
-    others: parking_lot::Mutex<HashMap<Bytes, (Time, Instant)>>,
-    /// Whether this or a previous mount process may have left an empty directory behind.
-    needs_cleanup: AtomicBool,
-}
-
-impl Default for SillyDirs {
-    fn default() -> SillyDirs {
-        SillyDirs { own: Mutex::default(), others: Default::default(), needs_cleanup: AtomicBool::new(true) }
-    }
-}
-
 fn directory() -> NewNode {
     NewNode { kind: NewKind::Directory, mode: 0o700, uid: 0, gid: 0 }
 }
 
 /// Creates a directory unless it exists, and returns its locator.
-async fn ensure_directory(tree: &DynTree, shared: &FsCore, dir: &Bytes, name: &[u8]) -> Result<Bytes> {
+async fn ensure_directory(tree: &DynTree, source: &DataSource, dir: &Bytes, name: &[u8]) -> Result<Bytes> {
     match tree.create(dir, name, &directory()).await {
-        Err(e) if e.is(Kind::AlreadyExists) => Ok(shared.parts.source.lookup(dir, name).await?.locator),
+        Err(e) if e.is(Kind::AlreadyExists) => Ok(source.lookup(dir, name).await?.locator),
         made => Ok(made?.locator),
     }
 }
@@ -86,25 +72,43 @@ impl SillyRenamed {
     }
 }
 
-impl FsCore {
-    /// Returns whether the origin deletes an open file when its last name is removed.
-    pub(super) fn needs_silly_rename(&self) -> bool {
-        self.tree().is_ok_and(|tree| !tree.keeps_removed())
-    }
+/// The silly-rename directories that this mount knows.
+#[derive(Default)]
+pub(super) struct SillyState {
+    /// The name and locator of this mount's directory, once it has been created.
+    own: Mutex<Option<(Bytes, Bytes)>>,
+    /// For each directory of another mount, its mtime and the local time when that mtime was first
+    /// seen.
+    others: parking_lot::Mutex<HashMap<Bytes, (Time, Instant)>>,
+    /// Whether neither this nor a previous mount process has left an empty directory behind.
+    is_clean: AtomicBool,
+}
 
+/// Manages the silly-rename directories of this mount, and watches those of other mounts.
+pub(super) struct SillyDirs {
+    pub(super) state: SillyState,
+    pub(super) namespace: Arc<Namespace>,
+    pub(super) source: Arc<DataSource>,
+    pub(super) files: Arc<OpenFiles>,
+    pub(super) ttl: Duration,
+    pub(super) writes: Arc<WritePath>,
+    pub(super) handover: Arc<Handover>,
+}
+
+impl SillyDirs {
     /// Returns this mount's silly-rename directory, creating it if necessary. Returns `None` if
     /// that fails, in which case files are hidden in their own directories.
     async fn silly_dir(&self, tree: &DynTree) -> Option<Bytes> {
-        let mut own = self.silly_dirs.own.lock().await;
+        let mut own = self.state.own.lock().await;
         if let Some((_, locator)) = &*own {
             return Some(locator.clone());
         }
         let name = Bytes::from(format!("{:016x}", rand::random::<u64>()));
         let made = async {
-            let all = ensure_directory(tree, self, &self.parts.namespace.root().locator(), SILLY_ROOT).await?;
-            ensure_directory(tree, self, &all, &name).await
+            let all = ensure_directory(tree, &self.source, &self.namespace.root().locator(), SILLY_ROOT).await?;
+            ensure_directory(tree, &self.source, &all, &name).await
         };
-        self.silly_dirs.needs_cleanup.store(true, Relaxed);
+        self.state.is_clean.store(false, Relaxed);
         match made.await {
             Ok(locator) => {
                 *own = Some((name, locator.clone()));
@@ -142,8 +146,8 @@ impl FsCore {
     /// `old` was removed. Otherwise, for example if `old` is on another file system, returns
     /// `None`, which selects the file's own directory.
     async fn replace_silly_dir(&self, tree: &DynTree, old: Option<Bytes>) -> Option<Bytes> {
-        let gone = self.parts.source.getattr(&old?).await.is_err();
-        self.silly_dirs.own.lock().await.take_if(|_| gone)?;
+        let gone = self.source.getattr(&old?).await.is_err();
+        self.state.own.lock().await.take_if(|_| gone)?;
         self.silly_dir(tree).await
     }
 
@@ -160,11 +164,11 @@ impl FsCore {
         let moved = tree.rename((&dir, &at.name), (&hidden.dir, &hidden.name), RenameMode::NoReplace);
         let moved = guards.while_valid(moved).await;
         let removed = self.finish_silly_rename(tree, inode, &hidden, moved.is_ok()).await;
-        inode.begin_change().finish(moved?, self.parts.ttl);
+        inode.begin_change().finish(moved?, self.ttl);
         removed
     }
 
-    /// Chooses a hidden name and journals it. [`FsCore::finish_silly_rename`] must follow.
+    /// Chooses a hidden name and journals it. [`SillyDirs::finish_silly_rename`] must follow.
     fn begin_silly_rename(&self, inode: &Inode, silly_dir: Option<&Bytes>, dir: &Bytes) -> SillyRenamed {
         let name = format!("{:x}-{:016x}", inode.id, rand::random::<u64>());
         let hidden = match silly_dir {
@@ -172,7 +176,7 @@ impl FsCore {
             None => SillyRenamed { dir: dir.clone(), name: [HIDDEN_PREFIX, name.as_bytes()].concat().into() },
         };
         self.files.begin_silly_rename(inode.id, &hidden);
-        self.commit_journal();
+        self.handover.commit_journal();
         hidden
     }
 
@@ -224,73 +228,19 @@ impl FsCore {
         }
     }
 
-    /// Preserves the content of the open files in `scope`, which another mount is about to remove
-    /// or replace.
-    pub(super) async fn preserve_open_files(&self, leasing: &LeaseContext, scope: &Scope) {
-        let Ok(tree) = self.tree() else { return };
-        for dir in leasing.nodes(&self.parts.namespace, &leasing.regular_key(scope.dir())) {
-            let open = match scope {
-                Scope::File(_, file) => self.find_open_file(&dir, file.as_bytes()).await.into_iter().collect(),
-                _ => self.parts.namespace.children(&dir),
-            };
-            for inode in open.into_iter().filter(|i| i.kind == FileKind::File && self.files.is_open(i.id)) {
-                if let Err(e) = self.preserve_open_file(tree, &dir, &inode).await {
-                    warn!(path = inode.path(), error = %e, "cannot preserve an open file that another mount is \
-                        removing; its readers may lose access");
-                }
-            }
-        }
-        self.commit_journal();
-    }
-
-    /// Returns the open file that `name` in `dir` refers to.
-    async fn find_open_file(&self, dir: &Inode, name: &[u8]) -> Option<Arc<Inode>> {
-        let known = self.parts.namespace.child(dir, name);
-        if known.as_ref().is_some_and(|i| self.files.is_open(i.id)) {
-            return known;
-        }
-        // Other mounts may have renamed a file since it was opened here.
-        let lost: Vec<_> = self.files.inodes().into_iter().filter(|i| i.is_lost()).collect();
-        if lost.is_empty() {
-            return None;
-        }
-        let node = self.parts.source.lookup(&dir.locator(), name).await.ok()?;
-        lost.into_iter().find(|i| self.parts.namespace.is_same_file(i, &node))
-    }
-
-    async fn preserve_open_file(&self, tree: &DynTree, dir: &Arc<Inode>, inode: &Arc<Inode>) -> Result<()> {
-        let Some(name) = inode.dentry().map(|d| d.name) else { return Ok(()) };
-        if self.parts.changes.detach_file(&dir.locator(), &name).await? {
-            match self.leasing {
-                // The kernel caches no names, and the directory's lease is recalled too.
-                Some(_) => drop(self.parts.namespace.removed(dir, &name, |_, _| None)),
-                None => self.give_up_name(inode),
-            }
-            return Ok(());
-        }
-        if self.files.hidden_names(inode.id) > 0 {
-            return Ok(());
-        }
-        if let Some(hidden) = self.keep_replaced(tree, &RequestGuards::none(), inode, &dir.locator()).await? {
-            self.finish_silly_rename(tree, inode, &hidden, true).await?;
-        }
-        inode.invalidate();
-        Ok(())
-    }
-
     /// If a directory contains only hidden names, empties it by moving them elsewhere. Returns true
     /// if a failed RMDIR should be retried.
     pub(super) async fn clear_hidden(&self, tree: &DynTree, at: &NameInDir) -> Result<bool> {
-        let dir = self.parts.source.lookup(&at.dir.locator(), &at.name).await?.locator;
+        let dir = self.source.lookup(&at.dir.locator(), &at.name).await?.locator;
         let names = self.names_in(&dir).await?;
         if names.is_empty() || !names.iter().all(|name| name.starts_with(HIDDEN_PREFIX)) {
             return Ok(false);
         }
-        let all = ensure_directory(tree, self, &self.parts.namespace.root().locator(), SILLY_ROOT).await?;
+        let all = ensure_directory(tree, &self.source, &self.namespace.root().locator(), SILLY_ROOT).await?;
         for name in names {
             // Moving is safe, because open files are accessed by their NFS file handles.
             if name == SILLY_ROOT {
-                let inner = self.parts.source.lookup(&dir, &name).await?.locator;
+                let inner = self.source.lookup(&dir, &name).await?.locator;
                 for silly_dir in self.names_in(&inner).await? {
                     move_aside(tree, (&inner, &silly_dir), (&all, &silly_dir)).await?;
                 }
@@ -299,7 +249,7 @@ impl FsCore {
                 // The new silly-rename directory gets no heartbeat, so it is removed with the file
                 // after a minute or two.
                 let silly_dir = Bytes::from(format!("{:016x}", rand::random::<u64>()));
-                let silly_dir = ensure_directory(tree, self, &all, &silly_dir).await?;
+                let silly_dir = ensure_directory(tree, &self.source, &all, &silly_dir).await?;
                 move_aside(tree, (&dir, &name), (&silly_dir, &name)).await?;
             }
         }
@@ -307,28 +257,12 @@ impl FsCore {
     }
 
     async fn names_in(&self, dir: &Bytes) -> Result<Vec<Bytes>> {
-        let listing = self.parts.source.list(dir, Freshness::NONE, Duration::ZERO, None).await?;
+        let listing = self.source.list(dir, Freshness::NONE, Duration::ZERO, None).await?;
         Ok(listing.names().collect())
     }
 
-    /// Maintains the open leases, sends heartbeats and cleans up after dead mounts until shutdown.
-    pub(super) async fn maintain_open_files(this: Weak<FsCore>) {
-        let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            let Some(shared) = this.upgrade() else { return };
-            shared.hold_open_leases(None).await;
-            if shared.needs_silly_rename()
-                && let Err(e) = shared.heartbeat().await
-            {
-                debug!(error = %e, "cannot maintain the silly-rename directories");
-            }
-        }
-    }
-
     async fn heartbeat(&self) -> Result<()> {
-        let tree = self.tree()?;
+        let tree = self.writes.tree()?;
         let now = Change { mtime: Some(SetTime::Now), ..Change::default() };
         for silly_dir in self.files.silly_dirs() {
             tree.set_attr(&silly_dir, &now).await?;
@@ -339,8 +273,8 @@ impl FsCore {
 
     /// Removes this mount's silly-rename directory once it is empty.
     async fn remove_own_silly_dir(&self, tree: &DynTree) {
-        let mut own = self.silly_dirs.own.lock().await;
-        if self.files.silly_dirs().is_empty() && self.silly_dirs.needs_cleanup.swap(false, Relaxed) {
+        let mut own = self.state.own.lock().await;
+        if self.files.silly_dirs().is_empty() && !self.state.is_clean.swap(true, Relaxed) {
             *own = None;
             self.remove_empty_silly_dirs(tree).await;
         }
@@ -349,9 +283,9 @@ impl FsCore {
     /// Removes all empty silly-rename directories, including those of previous mount processes. If
     /// a live mount loses its directory this way, its next silly rename creates another.
     pub(super) async fn remove_empty_silly_dirs(&self, tree: &DynTree) {
-        let root = self.parts.namespace.root().locator();
+        let root = self.namespace.root().locator();
         let removed = async {
-            let all = self.parts.source.lookup(&root, SILLY_ROOT).await?.locator;
+            let all = self.source.lookup(&root, SILLY_ROOT).await?.locator;
             for name in self.names_in(&all).await? {
                 match tree.remove(&all, &name, true).await {
                     Err(e) if !matches!(e.kind(), Kind::NotEmpty | Kind::NotFound) => return Err(e),
@@ -368,15 +302,15 @@ impl FsCore {
     }
 
     async fn remove_dead_silly_dirs(&self, tree: &DynTree) -> Result<()> {
-        let all = match self.parts.source.lookup(&self.parts.namespace.root().locator(), SILLY_ROOT).await {
+        let all = match self.source.lookup(&self.namespace.root().locator(), SILLY_ROOT).await {
             Err(e) if e.is(Kind::NotFound) => return Ok(()),
             found => found?.locator,
         };
-        let listing = self.parts.source.list(&all, Freshness::NONE, Duration::ZERO, None).await?;
+        let listing = self.source.list(&all, Freshness::NONE, Duration::ZERO, None).await?;
         let mine = self.files.silly_dirs();
         let mut dead = Vec::new();
         {
-            let mut known = self.silly_dirs.others.lock();
+            let mut known = self.state.others.lock();
             known.retain(|name, _| listing.find(name).is_some());
             for entry in listing.entries().filter(|e| !mine.contains(&e.node.locator)) {
                 let touched = entry.node.attr.mtime;
@@ -399,17 +333,35 @@ impl FsCore {
         }
         if is_last {
             // This fails harmlessly if another mount has just created its directory.
-            let _ = tree.remove(&self.parts.namespace.root().locator(), SILLY_ROOT, true).await;
+            let _ = tree.remove(&self.namespace.root().locator(), SILLY_ROOT, true).await;
         }
         Ok(())
     }
 
     async fn remove_silly_dir(&self, tree: &DynTree, all: &Bytes, name: &Bytes) -> Result<()> {
-        let silly_dir = self.parts.source.lookup(all, name).await?.locator;
+        let silly_dir = self.source.lookup(all, name).await?.locator;
         for file in self.names_in(&silly_dir).await? {
             remove_silly_renamed(tree, &SillyRenamed { dir: silly_dir.clone(), name: file }).await?;
         }
         tree.remove(all, name, true).await
+    }
+}
+
+impl FsCore {
+    /// Maintains the open leases, sends heartbeats and cleans up after dead mounts until shutdown.
+    pub(super) async fn maintain_open_files(this: Weak<FsCore>) {
+        let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let Some(shared) = this.upgrade() else { return };
+            shared.leasing.hold_open_leases(None).await;
+            if shared.writes.needs_silly_rename()
+                && let Err(e) = shared.silly.heartbeat().await
+            {
+                debug!(error = %e, "cannot maintain the silly-rename directories");
+            }
+        }
     }
 }
 

@@ -7,7 +7,7 @@
 //! Other mounts announce a replacement (see `open_leases.rs`), so that the content can be saved in
 //! time. This module handles the rest, where the old content survives only in caches.
 
-use super::FsCore;
+use super::meta::Metadata;
 use crate::Notification;
 use crate::inodes::Inode;
 use async_trait::async_trait;
@@ -18,7 +18,7 @@ use efc_common::{Error, Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
 
-impl FsCore {
+impl Metadata {
     /// Returns whether `node` is another file than the one that `inode` last stood for. A file id
     /// of zero is unknown.
     pub(super) fn is_other_file(&self, inode: &Inode, node: &Node) -> bool {
@@ -33,7 +33,7 @@ impl FsCore {
     /// An inode whose content nobody has seen becomes the new file instead. Its readers opened it
     /// through an outdated listing, and must not fail for that.
     pub(super) fn notice_replacement(&self, inode: &Arc<Inode>, node: &Node) -> bool {
-        let is_replaced = self.parts.quirks.identifies_by_key && self.is_other_file(inode, node);
+        let is_replaced = self.writes.quirks.identifies_by_key && self.is_other_file(inode, node);
         let Some(file) = self.files.any(inode.id).filter(|_| is_replaced) else { return false };
         if !inode.was_read() && self.files.direct(inode).is_none() && file.is_clean() {
             self.invalidate_path(inode);
@@ -50,12 +50,12 @@ impl FsCore {
     /// Takes the name from an open object, because another client removes or replaces it.
     pub(super) fn give_up_name(&self, inode: &Inode) {
         // The kernel may open the inode again through a cached name.
-        self.parts.namespace.mark_stale(inode);
+        self.namespace.mark_stale(inode);
         let Some(d) = inode.dentry() else { return };
-        self.parts.namespace.removed(&d.parent, &d.name, |_, _| None);
-        self.parts.directories.forget(&d.parent);
-        if self.can_expire_names() {
-            self.notify_kernel(Notification::ExpireEntry { parent: d.parent.id, name: d.name });
+        self.namespace.removed(&d.parent, &d.name, |_, _| None);
+        self.directories.forget(&d.parent);
+        if self.kernel.can_expire_names() {
+            self.kernel.notify(Notification::ExpireEntry { parent: d.parent.id, name: d.name });
         }
     }
 }

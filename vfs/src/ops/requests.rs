@@ -43,27 +43,27 @@ impl Vfs {
             Err(e) => return Answer::failed(e),
         };
         let name = Bytes::copy_from_slice(name);
-        if let Some(guards) = s.try_guard_lookup(&dir, &name) {
-            if let Some((entry, own)) = s.lookup_cached(&dir, &name) {
+        if let Some(guards) = s.leasing.try_guard_lookup(&dir, &name) {
+            if let Some((entry, own)) = s.meta.lookup_cached(&dir, &name) {
                 own.into_iter().for_each(|own| guards.keep_with(own));
-                s.commit_journal();
+                s.handover.commit_journal();
                 return Answer::now(entry, guards);
             }
-            if let Some(found) = s.parts.directories.find_cached(&dir, &name)
-                && s.is_newest(&dir, &name, found.seen.since)
+            if let Some(found) = s.directories.find_cached(&dir, &name)
+                && s.leasing.is_newest(&dir, &name, found.seen.since)
             {
-                let entry = s.lookup_reply(&guards, &dir, &name, found);
-                s.commit_journal();
+                let entry = s.meta.lookup_reply(&guards, &dir, &name, found);
+                s.handover.commit_journal();
                 return Answer::now(entry, guards);
             }
         }
         s.dispatch("lookup", parent, |s, dir| async move {
-            let guards = s.guard_lookup(&dir, &name).await?;
-            let mut found = s.parts.directories.find(&dir, &name, guards.freshness).await?;
-            if !guards.is_uncached() && !s.is_newest(&dir, &name, found.seen.since) {
-                found = s.parts.directories.find_at_origin(&dir, &name, guards.freshness).await?;
+            let guards = s.meta.guard_lookup(&dir, &name).await?;
+            let mut found = s.directories.find(&dir, &name, guards.freshness).await?;
+            if !guards.is_uncached() && !s.leasing.is_newest(&dir, &name, found.seen.since) {
+                found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;
             }
-            Ok((s.lookup_reply(&guards, &dir, &name, found), guards))
+            Ok((s.meta.lookup_reply(&guards, &dir, &name, found), guards))
         })
     }
 
@@ -72,9 +72,9 @@ impl Vfs {
     pub fn lookup_root(&self, ttl: Duration) -> Answer<EntryOut> {
         self.shared.dispatch("lookup", ROOT_ID, move |s, root| async move {
             let (AttrOut { attr, ttl: attr_ttl }, guards) =
-                match s.try_guard_inode(&root).filter(|_| s.attr_is_known(&root)) {
-                    Some(guards) => (s.attr_out(&root, &guards), guards),
-                    None => s.getattr(&root).await?,
+                match s.leasing.try_guard_inode(&root).filter(|_| s.meta.attr_is_known(&root)) {
+                    Some(guards) => (s.meta.attr_out(&root, &guards), guards),
+                    None => s.meta.getattr(&root).await?,
                 };
             Ok((EntryOut { node: ROOT_ID, attr, entry_ttl: ttl, attr_ttl }, guards))
         })
@@ -82,26 +82,26 @@ impl Vfs {
 
     /// Undoes `count` lookups of `node`.
     pub fn forget(&self, node: u64, count: u64) {
-        self.shared.forget(node, count);
+        self.shared.recovery.forget(node, count);
     }
 
     /// Returns the attributes of a node.
     pub fn getattr(&self, node: u64) -> Answer<AttrOut> {
         let s = &self.shared;
         s.with_inode(node, |inode| {
-            if s.attr_is_known(&inode)
-                && let Some(guards) = s.try_guard_inode(&inode)
+            if s.meta.attr_is_known(&inode)
+                && let Some(guards) = s.leasing.try_guard_inode(&inode)
             {
-                return Answer::now(s.attr_out(&inode, &guards), guards);
+                return Answer::now(s.meta.attr_out(&inode, &guards), guards);
             }
-            s.dispatch("getattr", node, |s, inode| async move { s.getattr(&inode).await })
+            s.dispatch("getattr", node, |s, inode| async move { s.meta.getattr(&inode).await })
         })
     }
 
     /// Changes attributes. `fh` is the handle if the call was made on an open file.
     pub fn setattr(&self, by: &Caller, node: u64, change: Change, fh: Option<u64>) -> Answer<AttrOut> {
         self.shared.change_once(by, "setattr", node, move |s, inode, request| async move {
-            s.set_attr(&inode, change, fh, request).await
+            s.edits.set_attr(&inode, change, fh, request).await
         })
     }
 
@@ -111,8 +111,8 @@ impl Vfs {
             return Answer::failed(Error::new(Kind::Invalid, "not a symbolic link"));
         }
         self.shared.dispatch("readlink", node, |s, inode| async move {
-            let guards = s.guard_inode(&inode, Mode::Shared).await?;
-            Ok((s.parts.source.readlink(&inode.locator()).await?, guards))
+            let guards = s.meta.guard_inode(&inode, Mode::Shared).await?;
+            Ok((s.source.readlink(&inode.locator()).await?, guards))
         })
     }
 
@@ -125,7 +125,7 @@ impl Vfs {
             _ => "mknod",
         };
         self.shared.change_once(by, operation, parent, |s, dir, request| async move {
-            s.create_node(NameInDir { dir, name }, new, request).await
+            s.edits.create_node(NameInDir { dir, name }, new, request).await
         })
     }
 
@@ -136,7 +136,7 @@ impl Vfs {
             by,
             if is_dir { "rmdir" } else { "unlink" },
             parent,
-            move |s, dir, request| async move { s.remove(NameInDir { dir, name }, is_dir, request).await },
+            move |s, dir, request| async move { s.edits.remove(NameInDir { dir, name }, is_dir, request).await },
         )
     }
 
@@ -145,7 +145,7 @@ impl Vfs {
         let (name, new_parent, new_name) = (Bytes::copy_from_slice(from.1), to.0, Bytes::copy_from_slice(to.1));
         self.shared.change_once(by, "rename", from.0, move |s, dir, request| async move {
             let to = NameInDir { dir: s.inode(new_parent)?, name: new_name };
-            s.rename(NameInDir { dir, name }, to, mode, request).await
+            s.edits.rename(NameInDir { dir, name }, to, mode, request).await
         })
     }
 
@@ -154,15 +154,15 @@ impl Vfs {
         let name = Bytes::copy_from_slice(name);
         self.shared.change_once(by, "link", node, move |s, inode, request| async move {
             let at = NameInDir { dir: s.inode(parent)?, name };
-            s.link(&inode, at, request).await
+            s.edits.link(&inode, at, request).await
         })
     }
 
     /// Returns the size and usage of the origin, or of the volume that contains `node`.
     pub fn statfs(&self, node: u64) -> Answer<FsStats> {
         self.shared.dispatch("statfs", node, |s, inode| async move {
-            let stats = s.parts.source.statfs().await?;
-            Ok((s.volume_usage(&inode).map_or(stats, |usage| apply_quota(stats, usage)), RequestGuards::none()))
+            let stats = s.source.statfs().await?;
+            Ok((s.quota.volume_usage(&inode).map_or(stats, |usage| apply_quota(stats, usage)), RequestGuards::none()))
         })
     }
 
@@ -170,7 +170,7 @@ impl Vfs {
     pub fn xattrs(&self, node: u64) -> Answer<Vec<(Bytes, Bytes)>> {
         self.shared.with_inode(node, |inode| {
             Answer::later(&self.shared, |s| async move {
-                let all = s.parts.source.xattrs(&inode.locator()).await.inspect_err(|e| log("xattr", &inode, e))?;
+                let all = s.source.xattrs(&inode.locator()).await.inspect_err(|e| log("xattr", &inode, e))?;
                 Ok(Held::new(all, RequestGuards::none()))
             })
         })
@@ -180,9 +180,10 @@ impl Vfs {
     pub fn set_xattr(&self, by: &Caller, node: u64, name: &[u8], value: &[u8], flags: i32) -> Answer<()> {
         let (name, value) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(value));
         self.shared.change_once(by, "setxattr", node, move |s, inode, request| async move {
-            let guards = s.guard_change(&inode).await?;
-            let set =
-                guards.while_valid(request.begin(&s, None)?.set_xattr(&inode.locator(), &name, &value, flags)).await;
+            let guards = s.meta.guard_change(&inode).await?;
+            let set = guards
+                .while_valid(request.begin(&s.handover, None)?.set_xattr(&inode.locator(), &name, &value, flags))
+                .await;
             inode.expire();
             set.map(|()| ((), guards))
         })
@@ -192,8 +193,9 @@ impl Vfs {
     pub fn remove_xattr(&self, by: &Caller, node: u64, name: &[u8]) -> Answer<()> {
         let name = Bytes::copy_from_slice(name);
         self.shared.change_once(by, "removexattr", node, move |s, inode, request| async move {
-            let guards = s.guard_change(&inode).await?;
-            let removed = guards.while_valid(request.begin(&s, None)?.remove_xattr(&inode.locator(), &name)).await;
+            let guards = s.meta.guard_change(&inode).await?;
+            let removed =
+                guards.while_valid(request.begin(&s.handover, None)?.remove_xattr(&inode.locator(), &name)).await;
             inode.expire();
             removed.map(|()| ((), guards))
         })
@@ -206,14 +208,14 @@ impl Vfs {
     pub fn opendir(&self, node: u64) -> Answer<OpenOut> {
         let s = &self.shared;
         s.with_inode(node, |dir| {
-            if let Some(guards) = s.try_guard_names(&dir)
-                && let Some(listing) = s.parts.directories.snapshot(&dir)
+            if let Some(guards) = s.leasing.try_guard_names(&dir)
+                && let Some(listing) = s.directories.snapshot(&dir)
             {
                 return Answer::now(s.open_dir(listing), guards);
             }
             s.dispatch("opendir", node, |s, dir| async move {
-                let guards = s.guard_names(&dir).await?;
-                let listing = s.parts.directories.list(&dir, guards.freshness).await?;
+                let guards = s.meta.guard_names(&dir).await?;
+                let listing = s.directories.list(&dir, guards.freshness).await?;
                 Ok((s.open_dir(listing), guards))
             })
         })
@@ -229,8 +231,8 @@ impl Vfs {
             let current = |l: &Arc<Listing>| {
                 let seen = l.seen();
                 offset > 0
-                    || s.parts.directories.is_current(&dir, seen.requested_at)
-                        && s.try_guard_names_since(&dir, seen.since).is_some()
+                    || s.directories.is_current(&dir, seen.requested_at)
+                        && s.leasing.try_guard_names_since(&dir, seen.since).is_some()
             };
             if let Some(listing) = listing.filter(current) {
                 let guards = s.fill_page(&dir, &listing, offset, &mut page);
@@ -239,8 +241,8 @@ impl Vfs {
             // The listing is outdated or was lost with the previous process, so fetch a new one.
             Answer::later(s, |s| async move {
                 let failed = |e: &Error| log("readdir", &dir, e);
-                let names = s.guard_names(&dir).await.inspect_err(failed)?;
-                let listing = s.parts.directories.list(&dir, names.freshness).await.inspect_err(failed)?;
+                let names = s.meta.guard_names(&dir).await.inspect_err(failed)?;
+                let listing = s.directories.list(&dir, names.freshness).await.inspect_err(failed)?;
                 s.open_dirs.lock().insert(fh, listing.clone());
                 let guards = s.fill_page(&dir, &listing, offset, &mut page);
                 guards.keep_with(names);
@@ -252,7 +254,7 @@ impl Vfs {
     /// Waits until the origin has the closed files below a directory.
     pub fn fsyncdir(&self, node: u64) -> Answer<()> {
         self.shared.dispatch("fsyncdir", node, |s, dir| async move {
-            s.upload_ahead(Ahead::Below(&dir.locator()), None).await?;
+            s.writes.upload_ahead(Ahead::Below(&dir.locator()), None).await?;
             Ok(((), RequestGuards::none()))
         })
     }
@@ -271,21 +273,21 @@ impl Vfs {
         let name = Bytes::copy_from_slice(name);
         let how = Opening { flags, by: by.pid, direct: false, unique: by.unique };
         self.shared.change_once(by, "create", parent, move |s, dir, request| async move {
-            s.create(NameInDir { dir, name }, new, how, request).await
+            s.edits.create(NameInDir { dir, name }, new, how, request).await
         })
     }
 
     /// Opens a file with the `flags` of `open(2)`. [`Kind::Stale`] asks for a new lookup.
     pub fn open(&self, by: &Caller, node: u64, flags: i32) -> Answer<OpenOut> {
         let how = Opening { flags, by: by.pid, direct: false, unique: by.unique };
-        self.shared.dispatch("open", node, move |s, inode| async move { s.open(&inode, how).await })
+        self.shared.dispatch("open", node, move |s, inode| async move { s.io.open(&inode, how).await })
     }
 
     /// Reads into the form that `to` chooses. Only the end of the file makes the result short.
     pub fn read<R: ReadTarget>(&self, by: &Caller, node: u64, fh: u64, at: ReadAt, to: R) -> Answer<R::Data> {
         let call = ReadCall { thread: by.pid, begun: Instant::now(), resent: by.resent };
         let s = &self.shared;
-        s.with_inode(node, |inode| match (inode.kind, s.volume_with_io_limits(&inode)) {
+        s.with_inode(node, |inode| match (inode.kind, s.quota.volume_with_io_limits(&inode)) {
             (FileKind::File, None) => s.read((call, to), inode, fh, at),
             (FileKind::File, Some(volume)) => Answer::later(s, |s| async move {
                 volume.throttle(inode.size().saturating_sub(at.offset).min(at.size.into())).await;
@@ -299,19 +301,19 @@ impl Vfs {
     /// Writes all of `data`.
     pub fn write(&self, by: &Caller, node: u64, fh: u64, at: WriteAt, data: Bytes) -> Answer<()> {
         self.shared.change_once(by, "write", node, move |s, inode, request| async move {
-            if let Some(volume) = s.volume_with_io_limits(&inode) {
+            if let Some(volume) = s.quota.volume_with_io_limits(&inode) {
                 volume.throttle(data.len() as u64).await;
             }
             let (handle, range) = (s.files.get(fh)?, at.offset..at.offset + data.len() as u64);
             let write = async |guards: &RequestGuards| {
-                s.check_locks(fh)?;
-                guards.while_valid(s.write(&handle, at, data, guards.freshness, &request)).await
+                s.locks.check_locks(fh)?;
+                guards.while_valid(s.io.write(&handle, at, data, guards.freshness, &request)).await
             };
             let guards = if at.from_cache {
-                let guards = s.guard_page_writeback(&inode).await?;
+                let guards = s.io.guard_page_writeback(&inode).await?;
                 write(&guards).await.map(|_| guards)?
             } else {
-                s.write_with_pages((&inode, handle.opening.direct), range, write).await?
+                s.io.write_with_pages((&inode, handle.opening.direct), range, write).await?
             };
             Ok(((), guards))
         })
@@ -321,9 +323,9 @@ impl Vfs {
     pub fn allocate(&self, node: u64, fh: u64, range: Range<u64>, how: Allocate) -> Answer<()> {
         self.shared.dispatch("fallocate", node, move |s, _| async move {
             let handle = s.files.get(fh)?;
-            let guards = s.guard_change(&handle.inode).await?;
-            s.check_locks(fh)?;
-            guards.while_valid(s.allocate(&handle, range, how, guards.freshness)).await?;
+            let guards = s.meta.guard_change(&handle.inode).await?;
+            s.locks.check_locks(fh)?;
+            guards.while_valid(s.io.allocate(&handle, range, how, guards.freshness)).await?;
             Ok(((), guards))
         })
     }
@@ -334,10 +336,10 @@ impl Vfs {
         self.shared.dispatch("copy_file_range", node, move |s, _| async move {
             let (source, target) = (s.files.get(from.0)?, s.files.get(to.0)?);
             // Taking the lease makes other mounts flush their changes to the source file.
-            drop(s.guard_inode(&source.inode, Mode::Shared).await?);
-            let guards = s.guard_change(&target.inode).await?;
-            s.check_locks(from.0).and(s.check_locks(to.0))?;
-            let copying = s.copy((&*source, from.1), (&*target, to.1), length, guards.freshness);
+            drop(s.meta.guard_inode(&source.inode, Mode::Shared).await?);
+            let guards = s.meta.guard_change(&target.inode).await?;
+            s.locks.check_locks(from.0).and(s.locks.check_locks(to.0))?;
+            let copying = s.io.copy((&*source, from.1), (&*target, to.1), length, guards.freshness);
             Ok((guards.while_valid(copying).await?, guards))
         })
     }
@@ -346,7 +348,7 @@ impl Vfs {
     pub fn seek(&self, node: u64, fh: u64, offset: u64, hole: bool) -> Answer<Option<u64>> {
         self.shared.with_inode(node, |inode| match self.shared.files.get(fh) {
             Ok(handle) => Answer::later(&self.shared, |s| async move {
-                Ok(Held::new(s.seek(&handle, offset, hole).await?, RequestGuards::none()))
+                Ok(Held::new(s.io.seek(&handle, offset, hole).await?, RequestGuards::none()))
             }),
             Err(_) => Answer::unguarded(seek_by_size(inode.size(), offset, hole)),
         })
@@ -354,15 +356,15 @@ impl Vfs {
 
     /// Makes a file's writes durable.
     pub fn fsync(&self, node: u64, fh: u64, data_only: bool) -> Answer<()> {
-        self.shared.dispatch("fsync", node, move |s, _| async move { s.sync(&*s.files.get(fh)?, data_only).await })
+        self.shared.dispatch("fsync", node, move |s, _| async move { s.io.sync(&*s.files.get(fh)?, data_only).await })
     }
 
     /// Handles the close of one descriptor of `fh`, which ends the POSIX locks of `lock_owner`.
     pub fn flush(&self, by: &Caller, node: u64, fh: u64, lock_owner: u64) -> Answer<()> {
         let by = by.pid;
         self.shared.dispatch("close", node, move |s, inode| async move {
-            let closed = s.closed_by(&*s.files.get(fh)?, by).await;
-            s.unlock_owner(&inode, lock_owner).await;
+            let closed = s.io.closed_by(&*s.files.get(fh)?, by).await;
+            s.locks.unlock_owner(&inode, lock_owner).await;
             closed
         })
     }
@@ -370,8 +372,8 @@ impl Vfs {
     /// Releases a handle after its last close.
     pub fn release(&self, fh: u64) -> Answer<()> {
         Answer::later(&self.shared, |s| async move {
-            s.unlock_handle(fh).await;
-            s.release(fh).await;
+            s.locks.unlock_handle(fh).await;
+            s.io.release(fh).await;
             Ok(Held::new((), RequestGuards::none()))
         })
     }
@@ -379,7 +381,7 @@ impl Vfs {
     /// Returns another owner's lock that conflicts with `range`, or `F_UNLCK` if there is none.
     pub fn test_lock(&self, node: u64, fh: u64, owner: u64, range: LockRange) -> Answer<LockResult<LockRange>> {
         self.shared.dispatch("getlk", node, move |s, inode| async move {
-            Ok((s.test_lock(&inode, fh, owner, range).await?, RequestGuards::none()))
+            Ok((s.locks.test_lock(&inode, fh, owner, range).await?, RequestGuards::none()))
         })
     }
 
@@ -398,7 +400,7 @@ impl Vfs {
         self.shared.dispatch("setlk", node, move |s, inode| async move {
             let done = tokio::select! {
                 biased;
-                done = s.set_lock(by, &inode, fh, owner, range, wait) => done?,
+                done = s.locks.set_lock(by, &inode, fh, owner, range, wait) => done?,
                 () = cancelled => Err(LockRefusal::Interrupted),
             };
             Ok((done, RequestGuards::none()))

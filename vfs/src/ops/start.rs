@@ -1,31 +1,38 @@
 //! Assembles a file system from its components, and shuts it down.
 
+use super::change::Edits;
 use super::directory::Directories;
-use super::failover::{Journaling, session_from};
-use super::freshness::LeaseContext;
+use super::failover::{Handover, Journaling, session_from};
+use super::freshness::{LeaseContext, Leasing};
+use super::io::FileIo;
+use super::locks::Locks;
+use super::meta::Metadata;
 use super::open::OpenFiles;
-use super::recall::RecallHandler;
+use super::pages::KernelView;
+use super::quota::Quota;
+use super::reads::Reads;
+use super::recall::{RecallHandler, Recalls};
+use super::recovery::Recovery;
+use super::removed::SillyDirs;
 use super::renamed::RenameChannel;
-use super::{FsCore, FsParts, Vfs, names};
+use super::uploads::WritePath;
+use super::{FsCore, Vfs, names};
 use crate::inodes::{InodeMode, Namespace};
-use crate::journal;
 use crate::lease::Leases;
 use crate::lock::InheritedLocks;
-use crate::pending;
 use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
 use crate::read::{ReadConfig, Reader};
 use crate::volumes::Volumes;
-use crate::{Cluster, Config, Downstream, Failover, InheritedSource, Keeper, Origin, SourceItem};
-use efc_client::lease::SessionIdentity;
-use efc_client::master::MasterClient;
+use crate::{Cluster, Config, Downstream, Failover, Keeper, MemoryShares, Origin, SourceItem, journal, pending};
 use efc_common::limit::ByteBudget;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
-use efc_proto::state::Checkpoint;
+use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::sync::{Notify, OnceCell};
 
 /// How long shutdown waits for the operations that still use a lease.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,7 +54,7 @@ impl Vfs {
     ) -> Result<Vfs> {
         let (keeper, mut saved) = failover.map_or_else(Default::default, |f| (Some(f.keeper), f.inherited));
         let state = saved.nodes.as_ref().map(journal::read).transpose()?;
-        let (ttl, shares) = (config.consistency.ttl(), config.shares(&origin));
+        let shares = config.shares(&origin);
         let masters =
             || cluster.masters.as_ref().ok_or_else(|| Error::new(Kind::Invalid, "the cluster has no masters"));
         let lessor = config.takes_leases(&origin).then(masters).transpose()?.cloned();
@@ -77,26 +84,23 @@ impl Vfs {
         let source = Arc::new(DataSource::new(backend, cluster.peers, config.workers_only));
         let read = ReadConfig { readahead_bytes: config.readahead_bytes, deadline: config.read_timeout };
         let reader = Arc::new(Reader::new(source.clone(), ByteBudget::new(shares.read), tasks.clone(), read));
-        let parts = FsParts {
-            namespace: Arc::new(namespace),
-            directories: Directories::new(source.clone(), changes.as_overlay(), shares.listings, ttl),
-            source,
-            prefetcher: Prefetcher::start(reader.clone(), origin.spec.prefetch_bytes()?, tasks),
-            reader,
-            volumes,
-            tree: changes.tree(),
-            overlay: changes.as_overlay(),
-            quirks: changes.quirks(),
-            changes,
-            ownership: config.ownership.clone(),
-            ttl,
-            tasks: tasks.clone(),
-            downstream,
-            failover,
-        };
-        let shared = FsCore::new(parts, config, &origin, lessor, (&saved, state.as_ref()))?;
+        let prefetcher = Prefetcher::start(reader.clone(), origin.spec.prefetch_bytes()?, tasks);
+        let writes =
+            WritePath { tree: changes.tree(), overlay: changes.as_overlay(), quirks: changes.quirks(), changes };
+        let last = saved.session.as_deref().map(session_from).transpose()?;
+        let locks = state.iter().flat_map(|s| &s.locks).map(InheritedLocks::new).collect::<Result<_>>()?;
+        let succession = failover.as_ref().map(|f| f.succession(last, locks));
+        let shared = Arc::new_cyclic(|shared| {
+            let leases = lessor.map(|(master, who)| {
+                let holder = Arc::new(RecallHandler::new(shared.clone()));
+                let leases = Leases::start(master.clone(), who, Default::default(), holder, tasks, succession);
+                LeaseContext::new(leases, &source, config, &origin, RenameChannel::new(master))
+            });
+            let base = Base { namespace, source, writes, volumes, leases, failover, downstream, reader, prefetcher };
+            FsCore::new(base, config, shares, tasks.clone())
+        });
         if let Some(state) = state {
-            shared.restore(state, saved.files).await?;
+            shared.recovery.restore(state, saved.files).await?;
         }
         Ok(Vfs { shared })
     }
@@ -105,24 +109,24 @@ impl Vfs {
     /// as the [`Downstream`] can take notifications.
     pub fn begin(&self) {
         let shared = &self.shared;
-        shared.forget_lost_nodes();
+        shared.recovery.forget_lost_nodes();
         let _entered = shared.runtime.enter();
-        shared.parts.tasks.spawn(names::keep_within_budget(Arc::downgrade(shared)));
-        if let Some(leasing) = shared.any_leasing() {
+        shared.tasks.spawn(names::keep_within_budget(Arc::downgrade(shared)));
+        if let Some(leasing) = shared.leasing.any() {
             leasing.leases.begin();
         }
         if !self.is_read_only() {
-            shared.parts.tasks.spawn(FsCore::maintain_open_files(Arc::downgrade(shared)));
+            shared.tasks.spawn(FsCore::maintain_open_files(Arc::downgrade(shared)));
         }
     }
 
     /// Changes [`Config::memory_bytes`] and [`Config::staging_bytes`].
     pub fn resize(&self, memory_bytes: u64, staging_bytes: u64) {
-        let parts = &self.shared.parts;
-        let shares = parts.changes.resize(memory_bytes, staging_bytes);
-        parts.reader.budget().resize(shares.read);
-        parts.directories.resize(shares.listings);
-        self.shared.names_bytes.store(shares.names, Relaxed);
+        let shared = &self.shared;
+        let shares = shared.writes.changes.resize(memory_bytes, staging_bytes);
+        self.reader().budget().resize(shares.read);
+        shared.directories.resize(shares.listings);
+        shared.names_bytes.store(shares.names, Relaxed);
     }
 
     /// Flushes all dirty files and then releases the leases. Call this after the last operation,
@@ -133,59 +137,88 @@ impl Vfs {
     pub async fn shut_down(&self) -> Result<()> {
         let (shared, peers) = (&self.shared, self.source().peers());
         peers.report_reads();
-        let flushed = shared.parts.changes.flush_before_exit().await;
-        if let Some(tree) = shared.parts.tree.as_ref().filter(|_| shared.needs_silly_rename()) {
-            shared.remove_empty_silly_dirs(tree).await;
+        let flushed = shared.writes.changes.flush_before_exit().await;
+        if let Some(tree) = shared.writes.tree.as_ref().filter(|_| shared.writes.needs_silly_rename()) {
+            shared.silly.remove_empty_silly_dirs(tree).await;
         }
-        if let Some(leasing) = shared.any_leasing() {
+        if let Some(leasing) = shared.leasing.any() {
             leasing.leases.close(LEASE_TIMEOUT).await;
         }
-        shared.parts.changes.report_before_exit(peers).await;
+        shared.writes.changes.report_before_exit(peers).await;
         flushed
     }
 }
 
+/// What the parts of [`FsCore`] are built on.
+struct Base {
+    namespace: Namespace,
+    source: Arc<DataSource>,
+    writes: WritePath,
+    volumes: Option<Arc<Volumes>>,
+    leases: Option<LeaseContext>,
+    failover: Option<Journaling>,
+    downstream: Arc<dyn Downstream>,
+    reader: Arc<Reader>,
+    prefetcher: Prefetcher,
+}
+
+/// Builds a part from the fields that it owns, and from clones of the parts that it `uses`.
+macro_rules! part {
+    ($name:ident { $($own:ident $(: $value:expr)?),* } uses $($other:ident),*) => {
+        Arc::new($name { $($own $(: $value)?,)* $($other: $other.clone()),* })
+    };
+}
+
 impl FsCore {
-    /// Joins the parts. With a `lessor`, this also prepares the session that [`Vfs::begin`] opens.
-    fn new(
-        parts: FsParts,
-        config: &Config,
-        origin: &Origin,
-        lessor: Option<(MasterClient, SessionIdentity)>,
-        (saved, state): (&InheritedSource, Option<&Checkpoint>),
-    ) -> Result<Arc<FsCore>> {
-        let last = saved.session.as_deref().map(session_from).transpose()?;
-        let locks = state.iter().flat_map(|s| &s.locks).map(InheritedLocks::new).collect::<Result<_>>()?;
-        Ok(Arc::new_cyclic(|shared| {
-            let mut context = lessor.map(|(master, who)| {
-                let holder = Arc::new(RecallHandler::new(shared.clone()));
-                let succession = parts.failover.as_ref().map(|f| f.succession(last, locks));
-                let others = RenameChannel::new(master.clone());
-                LeaseContext::new(
-                    Leases::start(master, who, Default::default(), holder, &parts.tasks, succession),
-                    parts.source.id(),
-                    Some(origin.spec.bucket.clone()).filter(|bucket| !bucket.is_empty()),
-                    parts.source.path_locators(),
-                    config.needs_open_leases(origin),
-                    config.read_timeout,
-                    others,
-                )
-            });
-            FsCore {
-                leasing: context.take_if(|_| config.consistency.is_strict()),
-                opens_only: context,
-                files: OpenFiles::new(parts.failover.as_ref().map(|f| f.journal.clone())),
-                parts,
-                runtime: tokio::runtime::Handle::current(),
-                open_dirs: Default::default(),
-                recovery: Default::default(),
-                page_activity: Default::default(),
-                silly_dirs: Default::default(),
-                root_exists: Default::default(),
-                names_bytes: AtomicU64::new(config.shares(origin).names),
-                next_handle: AtomicU64::new(first_handle()),
-            }
-        }))
+    fn new(base: Base, config: &Config, shares: MemoryShares, tasks: TaskGroup) -> FsCore {
+        let Base { namespace, source, writes, volumes, mut leases, failover, downstream, reader, prefetcher } = base;
+        let (ttl, runtime) = (config.consistency.ttl(), tokio::runtime::Handle::current());
+        let (namespace, writes) = (Arc::new(namespace), Arc::new(writes));
+        let files = Arc::new(OpenFiles::new(failover.as_ref().map(|f| f.journal.clone())));
+        let directories = Arc::new(Directories::new(source.clone(), writes.overlay.clone(), shares.listings, ttl));
+        let strict = leases.take_if(|_| config.consistency.is_strict());
+        let leasing = part!(Leasing { strict, opens_only: leases } uses namespace, files, ttl, tasks);
+        let quota = part!(Quota { volumes } uses namespace, leasing);
+        let handover = part!(Handover { failover } uses namespace, files, writes, leasing);
+        let kernel = part!(KernelView { downstream, page_activity: Notify::new() } uses files, writes, leasing);
+        let locks = part!(Locks {} uses source, files, writes, leasing, kernel);
+        let meta = part!(Metadata { ownership: config.ownership.clone() }
+            uses namespace, source, files, directories, ttl, tasks, writes, leasing, handover, kernel);
+        let silly = part!(SillyDirs { state: Default::default() }
+            uses namespace, source, files, ttl, writes, handover);
+        let recovery = part!(Recovery { left: Default::default() }
+            uses namespace, source, files, runtime, writes, leasing, handover, kernel, meta);
+        let reads = part!(Reads { reader, prefetcher } uses files, directories, writes, quota, kernel, meta);
+        let io = part!(FileIo {}
+            uses namespace, source, files, writes, quota, leasing, handover, kernel, locks, meta, recovery);
+        let edits = part!(Edits { root_exists: OnceCell::new() }
+            uses namespace, source, files, directories, writes, quota, leasing, handover, kernel, locks, meta, silly,
+            recovery, io);
+        let recalls = part!(Recalls {}
+            uses namespace, source, files, directories, writes, leasing, handover, kernel, meta, silly);
+        FsCore {
+            runtime,
+            tasks,
+            namespace,
+            source,
+            files,
+            directories,
+            writes,
+            quota,
+            leasing,
+            handover,
+            kernel,
+            locks,
+            meta,
+            silly,
+            recovery,
+            reads,
+            io,
+            edits,
+            recalls,
+            open_dirs: Mutex::default(),
+            names_bytes: shares.names.into(),
+        }
     }
 }
 
@@ -201,14 +234,4 @@ async fn start_volumes(
     }
     tasks.spawn_graceful(volumes.clone().run_reports(tasks.clone()));
     Ok(())
-}
-
-/// Returns the first handle number, which is the current time in microseconds.
-///
-/// The kernel may still send RELEASE for any handle of a previous mount process, so those numbers
-/// must not be reused. That process also counted up from its start time. It opened fewer than one
-/// file per microsecond, so its counter never caught up with the clock.
-fn first_handle() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_micros()).unwrap_or(1)
 }

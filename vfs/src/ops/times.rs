@@ -1,7 +1,8 @@
 //! Keeps the modification times of a bucket's directories current (see `inodes/times.rs`).
 
 use super::freshness::RequestGuards;
-use super::{FsCore, time_left};
+use super::meta::Metadata;
+use super::time_left;
 use crate::inodes::{DirState, Inode};
 use efc_common::node::Attr;
 use std::time::Duration;
@@ -9,10 +10,10 @@ use std::time::Duration;
 /// How long `stat` waits for a listing. If that takes longer, the time moves as a precaution.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl FsCore {
+impl Metadata {
     /// Returns the state of `inode` if it is a directory in a bucket.
     pub(super) fn bucket_dir<'a>(&self, inode: &'a Inode) -> Option<&'a DirState> {
-        inode.dir.as_deref().filter(|_| self.parts.source.shared_listing())
+        inode.dir.as_deref().filter(|_| self.source.shared_listing())
     }
 
     /// For a directory in a bucket, returns `attr` with the times to show and how long they hold.
@@ -24,7 +25,7 @@ impl FsCore {
     /// Returns how much longer the names of a directory count as unchanged.
     fn compared_for(&self, inode: &Inode) -> Duration {
         match self.bucket_dir(inode).and_then(|state| state.times.lock().compared()) {
-            Some(seen) if self.parts.directories.is_valid(inode, seen) => time_left(seen.fresh_until),
+            Some(seen) if self.directories.is_valid(inode, seen) => time_left(seen.fresh_until),
             Some(_) => Duration::ZERO,
             None => Duration::MAX,
         }
@@ -38,7 +39,7 @@ impl FsCore {
     /// Moves a directory's time if its names have changed since an application listed them.
     pub(super) async fn compare_names(&self, inode: &Inode, guards: &RequestGuards) {
         let Some(state) = self.bucket_dir(inode).filter(|_| self.needs_comparing(inode)) else { return };
-        let listed = tokio::time::timeout(LIST_TIMEOUT, self.parts.directories.list(inode, guards.freshness)).await;
+        let listed = tokio::time::timeout(LIST_TIMEOUT, self.directories.list(inode, guards.freshness)).await;
         let mut times = state.times.lock();
         match listed {
             // A local change has moved or set the time in the meantime.

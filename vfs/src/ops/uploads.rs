@@ -1,12 +1,14 @@
 //! Waits for uploads: before a change that must not overtake them, and on `sync`.
 
+use super::Vfs;
 use super::answer::{Answer, Held};
 use super::freshness::RequestGuards;
-use super::{FsCore, Vfs};
 use crate::inodes::Inode;
-use crate::pending::Ahead;
-use efc_common::Result;
+use crate::pending::{Ahead, ChangeLog, Content, Overlay, Quirks};
+use efc_backend::tree::{DynTree, OpenFile};
+use efc_common::{Error, Kind, Result};
 use futures::future::join_all;
+use std::sync::Arc;
 
 impl Vfs {
     /// Uploads all files that have been closed in `sources`.
@@ -14,7 +16,7 @@ impl Vfs {
     /// # Errors
     /// Returns the first error, after all sources have been tried.
     pub async fn upload_closed(sources: &[Vfs]) -> Result<()> {
-        join_all(sources.iter().map(|fs| fs.shared.upload_ahead(Ahead::All, None))).await.into_iter().collect()
+        join_all(sources.iter().map(|fs| fs.shared.writes.upload_ahead(Ahead::All, None))).await.into_iter().collect()
     }
 
     /// Runs [`Vfs::upload_closed`] as an operation of the first source.
@@ -26,12 +28,39 @@ impl Vfs {
     }
 }
 
-impl FsCore {
+/// The way by which changes reach the origin.
+pub(super) struct WritePath {
+    /// Decides when changes reach the origin.
+    pub(super) changes: Arc<dyn ChangeLog>,
+    /// The tree of `changes`. `None` on a read-only mount.
+    pub(super) tree: Option<DynTree>,
+    /// The overlay of `changes`.
+    pub(super) overlay: Option<Arc<dyn Overlay>>,
+    /// The quirks of `tree`.
+    pub(super) quirks: Quirks,
+}
+
+impl WritePath {
+    /// Returns the writable tree, or an error on a read-only mount.
+    pub(super) fn tree(&self) -> Result<&DynTree> {
+        self.tree.as_ref().ok_or_else(|| Error::new(Kind::Unsupported, "the mount is read-only"))
+    }
+
+    /// Returns whether only this mount has the latest changes to `file`.
+    pub(super) fn is_dirty(&self, file: &dyn OpenFile) -> bool {
+        self.changes.content(file) == Content::Dirty
+    }
+
     /// Uploads the closed files that a change must not overtake. `own` is the directory and name of
     /// the file that the change moves or removes.
     ///
     /// Call this before acquiring leases, so that the wait does not delay a recall.
     pub(super) async fn upload_ahead(&self, ahead: Ahead<'_>, own: Option<(&Inode, &[u8])>) -> Result<()> {
-        self.parts.changes.flush_ahead(ahead, own.map(|(dir, name)| (dir.locator(), name))).await
+        self.changes.flush_ahead(ahead, own.map(|(dir, name)| (dir.locator(), name))).await
+    }
+
+    /// Returns whether the origin deletes an open file when its last name is removed.
+    pub(super) fn needs_silly_rename(&self) -> bool {
+        self.tree().is_ok_and(|tree| !tree.keeps_removed())
     }
 }

@@ -1,0 +1,551 @@
+//! Builds the entries and attributes that operations return, and keeps them current.
+//!
+//! With leases, current attributes and the right lease depend on each other. A file's name and link
+//! count decide which lease covers it, and only that lease makes them reliable.
+
+use super::directory::{Directories, LookupResult};
+use super::failover::Handover;
+use super::freshness::{LeaseContext, LeaseTarget, Leasing, Needs, RequestGuards};
+use super::io::VERSIONS_MAX;
+use super::open::OpenFiles;
+use super::pages::KernelView;
+use super::time_left;
+use super::uploads::WritePath;
+use crate::inodes::change::Update;
+use crate::inodes::{Freshness, Inode, Namespace, ROOT_ID, Seen};
+use crate::read::source::DataSource;
+use crate::{AttrOut, EntryOut, IO_BYTES, NodeAttr, Notification, Ownership, attr};
+use bytes::Bytes;
+use efc_common::lease::{LeaseSpec, Mode};
+use efc_common::node::{Attr, FileKind, Node};
+use efc_common::task::TaskGroup;
+use efc_common::{Error, Kind, Result};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The attribute TTL for an inode that stands for one version of a NAS file. It can be long,
+/// because those attributes never change.
+const FILE_ATTR_TTL: Duration = Duration::from_secs(30 * 86400);
+/// How long to hold the leases while the kernel repeats a lookup. If another mount changes the name
+/// again before that lookup, the application gets ESTALE.
+const RELOOKUP_GRACE: Duration = Duration::from_millis(20);
+/// The name TTL for kernels that cannot expire a cached name on request (before Linux 6.2).
+pub(super) const FALLBACK_NAME_TTL: Duration = Duration::from_secs(1);
+/// The maximum number of attempts to acquire a request's leases. A new link or a rename during the
+/// wait can change which leases are needed.
+const ATTEMPTS: usize = 16;
+/// How long `stat` waits for the lease of a bucket's directory before it asks the store instead.
+const STAT_PATIENCE: Duration = Duration::from_millis(250);
+/// How often a request checks whether the cleanup of a session has ended.
+const CLEANUP_POLL: Duration = Duration::from_millis(20);
+
+/// Answers what is known about names and attributes, and fetches it again when it is outdated.
+pub(super) struct Metadata {
+    pub(super) ownership: Ownership,
+    pub(super) namespace: Arc<Namespace>,
+    pub(super) source: Arc<DataSource>,
+    pub(super) files: Arc<OpenFiles>,
+    pub(super) directories: Arc<Directories>,
+    pub(super) ttl: Duration,
+    pub(super) tasks: TaskGroup,
+    pub(super) writes: Arc<WritePath>,
+    pub(super) leasing: Arc<Leasing>,
+    pub(super) handover: Arc<Handover>,
+    pub(super) kernel: Arc<KernelView>,
+}
+
+impl Metadata {
+    fn node_attr(&self, id: u64, attr: &Attr) -> NodeAttr {
+        let own = &self.ownership;
+        let has_hidden = attr.kind == FileKind::File && self.writes.tree.is_some();
+        let hidden = if has_hidden { self.files.hidden_names(id) } else { 0 };
+        NodeAttr {
+            ino: id,
+            size: attr.size,
+            blocks: attr::blocks(attr),
+            atime: attr.atime.unwrap_or(attr.mtime),
+            mtime: attr.mtime,
+            ctime: attr.ctime,
+            mode: attr::type_bits(attr.kind) | own.permissions(attr),
+            nlink: attr.nlink.saturating_sub(hidden),
+            uid: own.uid(attr),
+            gid: own.gid(attr),
+            rdev: attr.rdev,
+            blksize: IO_BYTES,
+        }
+    }
+
+    /// Builds a directory entry for the kernel and counts one lookup of its inode.
+    pub(super) fn entry(
+        &self,
+        guards: &RequestGuards,
+        dir: &Arc<Inode>,
+        (name, node): (&Bytes, &Node),
+        seen: Seen,
+    ) -> (Arc<Inode>, EntryOut) {
+        let cacheable = self.leasing.guard_entry(guards, dir, (name, node), seen.since);
+        // The overlay caches an object's attributes too. If this request does not hold the entry's
+        // lease, no recall would invalidate them.
+        if let Some(overlay) = self.writes.overlay.as_ref().filter(|_| !cacheable)
+            && !self.leasing.guard_entry(guards, dir, (name, node), guards.freshness.since)
+        {
+            overlay.forget_attributes(node);
+        }
+        let of_attr = if cacheable { seen } else { seen.expired() };
+        if self.writes.quirks.identifies_by_key
+            && let Some(known) = self.namespace.child(dir, name).filter(|known| self.files.is_open(known.id))
+            && !known.is_outdated(of_attr)
+        {
+            self.notice_replacement(&known, node);
+        }
+        let (inode, moved) = self.namespace.intern(dir, name, node, of_attr);
+        if moved {
+            self.kernel.mark_pages_stale(&inode);
+        }
+        if let Some(leasing) = self.leasing.strict.as_ref().filter(|_| cacheable) {
+            inode.name_verified.store(true, Ordering::Release);
+            // `target` indexes the inode by its lease key, which lets a recall find the inode.
+            drop(leasing.target(&self.namespace, &inode));
+        }
+        // If an inode stands for one version, any write makes the name refer to a new inode. The
+        // name can then be cached only under a lease on the file.
+        let holds = cacheable || inode.dir.is_some() || self.namespace.follows();
+        if holds
+            && !guards.is_uncached()
+            && self.remembers_names()
+            && let Some(state) = &dir.dir
+        {
+            state.cache_present(&inode, seen.requested_at, self.ttl);
+        }
+        let mut entry = self.entry_out(&inode, cacheable || self.guard_cached_attr(guards, &inode), seen.fresh_until);
+        if !holds {
+            entry.entry_ttl = Duration::ZERO;
+        }
+        if dir.dir.as_ref().is_some_and(|state| state.outdates(seen)) {
+            (entry.entry_ttl, entry.attr_ttl) = (Duration::ZERO, Duration::ZERO);
+        }
+        (inode, entry)
+    }
+
+    /// Returns whether the inode's cached attributes are still valid. If so, adds the guard of its
+    /// lease to `guards`.
+    fn guard_cached_attr(&self, guards: &RequestGuards, inode: &Inode) -> bool {
+        if guards.is_uncached() || inode.current().fresh_until <= Instant::now() {
+            return false;
+        }
+        self.leasing.guard_if_held(inode).map(|own| guards.keep_with(own)).is_some()
+    }
+
+    fn entry_out(&self, inode: &Inode, cacheable: bool, fresh_until: Instant) -> EntryOut {
+        let (attr, attr_ttl) = self.attr_and_ttl(inode, time_left(fresh_until));
+        let attr_ttl = if cacheable { attr_ttl } else { Duration::ZERO };
+        EntryOut { node: inode.id, attr, entry_ttl: self.name_ttl(fresh_until), attr_ttl }
+    }
+
+    /// Returns how long the kernel may cache a name. `inodes/known.rs` explains the cases.
+    fn name_ttl(&self, fresh_until: Instant) -> Duration {
+        match (&self.leasing.strict, self.kernel.can_expire_names()) {
+            (_, true) => time_left(fresh_until),
+            (Some(_), false) => Duration::ZERO,
+            (None, false) => time_left(fresh_until).min(FALLBACK_NAME_TTL),
+        }
+    }
+
+    /// Returns whether lookups use individually cached names. Sources whose listings are shared
+    /// between mounts use the listings instead.
+    fn remembers_names(&self) -> bool {
+        self.leasing.strict.is_some() && !self.source.shared_listing()
+    }
+
+    /// Answers a lookup from the names cached under the lease on `dir`. The caller must hold the
+    /// returned guards until the reply is written.
+    pub(super) fn lookup_cached(&self, dir: &Inode, name: &[u8]) -> Option<(EntryOut, Option<RequestGuards>)> {
+        if !self.remembers_names() {
+            return None;
+        }
+        let ttl = self.ttl;
+        if let Some(inode) = self.namespace.find_known(dir, name, ttl) {
+            let guards = self.leasing.guard_if_held(&inode);
+            return Some((self.entry_out(&inode, guards.is_some(), inode.current().fresh_until), guards));
+        }
+        dir.dir.as_ref()?.is_absent(name, ttl).then(|| (EntryOut::default(), None))
+    }
+
+    /// Returns the attributes for the kernel and how long it may cache them. On a read-only mount,
+    /// `dir_ttl` applies to directories and to everything in an object store.
+    fn attr_and_ttl(&self, inode: &Inode, dir_ttl: Duration) -> (NodeAttr, Duration) {
+        let now = inode.current();
+        let ttl = match (self.namespace.follows(), inode.kind) {
+            // Other mounts' writes can outdate the size of a file that several mounts use, or that
+            // is read with direct I/O. The kernel must not cache that size.
+            (true, FileKind::File) if self.files.is_read_directly(inode.id) || self.leasing.is_contended(inode) => {
+                Duration::ZERO
+            }
+            (true, _) => time_left(now.fresh_until),
+            // An object's attributes can change while its version stays the same.
+            (false, kind) if kind == FileKind::Directory || self.source.shared_listing() => dir_ttl,
+            (false, _) => FILE_ATTR_TTL,
+        };
+        match self.dir_times(inode, &now.attr) {
+            Some((attr, valid)) => (self.node_attr(inode.id, &attr), ttl.min(valid)),
+            None => (self.node_attr(inode.id, &now.attr), ttl),
+        }
+    }
+
+    /// Builds the reply to a lookup. The caller must commit the failover journal before sending it.
+    pub(super) fn lookup_reply(
+        &self,
+        guards: &RequestGuards,
+        dir: &Arc<Inode>,
+        name: &Bytes,
+        found: LookupResult,
+    ) -> EntryOut {
+        match found.node {
+            Some(node) => self.entry(guards, dir, (name, &node), found.seen).1,
+            None => {
+                let (asked, ttl) = (found.seen.requested_at, self.name_ttl(found.seen.fresh_until));
+                let names = dir.dir.as_ref().filter(|_| !guards.is_uncached());
+                let entry_ttl = names.map_or(Duration::ZERO, |names| names.cache_absent(name, asked, self.ttl, ttl));
+                EntryOut { entry_ttl, ..EntryOut::default() }
+            }
+        }
+    }
+
+    /// Returns whether GETATTR can be answered without a request to the origin.
+    pub(super) fn attr_is_known(&self, inode: &Inode) -> bool {
+        self.has_stored_attr(inode) && !self.needs_comparing(inode) && !self.kernel.may_lose_size(inode)
+    }
+
+    /// Returns whether the cached copy of the origin's attributes is complete and valid.
+    fn has_stored_attr(&self, inode: &Inode) -> bool {
+        if self.namespace.follows() {
+            return inode.current().fresh_until > Instant::now();
+        }
+        // One version of a file never changes, but a NAS directory can. A directory in an object
+        // store has all its attributes after a lookup. The root is never looked up, so its
+        // attributes may still be partial.
+        inode.kind != FileKind::Directory || self.source.shared_listing() && !inode.current().attr.partial
+    }
+
+    pub(super) async fn getattr(&self, inode: &Arc<Inode>) -> Result<(AttrOut, RequestGuards)> {
+        let guards = tokio::select! {
+            biased;
+            guards = self.guard_without_pages(inode) => guards,
+            attr = self.attributes_without_lease(inode) => return Ok((attr, RequestGuards::none())),
+        };
+        let guards = match guards {
+            // Another client removed the file after the lookup. Report a link count of zero, as
+            // other file systems do for an unlinked file.
+            Err(e)
+                if matches!(e.kind(), Kind::NotFound | Kind::Stale)
+                    && self.leasing.strict.is_some()
+                    && inode.id != ROOT_ID =>
+            {
+                let attr = Attr { nlink: 0, ..inode.attr() };
+                let gone = AttrOut { attr: self.node_attr(inode.id, &attr), ttl: Duration::ZERO };
+                return Ok((gone, RequestGuards::none()));
+            }
+            guards => guards?,
+        };
+        if self.has_stored_attr(inode) {
+            // Only the time of a directory can be outdated.
+        } else if !self.namespace.follows() {
+            let fresh = self.source.getattr(&inode.locator()).await?;
+            if fresh.attr.kind == FileKind::Directory {
+                inode.set_attr(fresh.attr, guards.freshness.seen().fresh_until);
+            }
+        } else if self.leasing.strict.is_none() {
+            self.refresh(inode, guards.freshness).await?;
+        }
+        self.compare_names(inode, &guards).await;
+        if self.kernel.may_lose_size(inode) {
+            self.kernel.push_size(inode).await;
+        }
+        Ok((self.attr_out(inode, &guards), guards))
+    }
+
+    pub(super) fn attr_out(&self, inode: &Inode, guards: &RequestGuards) -> AttrOut {
+        let (attr, ttl) = self.attr_and_ttl(inode, self.ttl);
+        AttrOut { attr, ttl: if guards.is_uncached() { Duration::ZERO } else { ttl } }
+    }
+
+    /// Invalidates the names cached in `inode` and in its parent after another client replaced
+    /// `inode`. The kernel retries the path lookup before it reports ESTALE, and that retry must
+    /// not hit the cache.
+    pub(super) fn invalidate_path(&self, inode: &Inode) {
+        self.directories.forget(inode);
+        if let Some(d) = inode.dentry() {
+            self.directories.forget(&d.parent);
+        }
+    }
+
+    /// Marks an inode whose version no longer exists at the origin. The kernel's entry is expired,
+    /// so that the next open finds the new version.
+    pub(super) fn expire_stale_inode(&self, inode: &Arc<Inode>) {
+        if !self.namespace.mark_stale(inode) {
+            return;
+        }
+        for d in inode.dentries() {
+            self.directories.invalidate_throttled(&d.parent);
+            self.kernel.notify(Notification::ExpireEntry { parent: d.parent.id, name: d.name });
+        }
+    }
+
+    /// Returns the attributes of a bucket's directory whose lease is slow to come, because `ls -l`
+    /// must not wait for another mount's rename. No mount stages changes to a directory, so the
+    /// store is up to date. Never returns for other inodes, or if the store has no answer.
+    pub(super) async fn attributes_without_lease(&self, inode: &Inode) -> AttrOut {
+        if self.leasing.strict.is_some() && inode.dir.is_some() && self.source.shared_listing() {
+            tokio::time::sleep(STAT_PATIENCE).await;
+            if let Ok(node) = self.source.getattr(&inode.locator()).await {
+                self.writes.overlay.iter().for_each(|overlay| overlay.forget_attributes(&node));
+                let attr = self.dir_times(inode, &node.attr).map_or(node.attr, |(attr, _)| attr);
+                return AttrOut { attr: self.node_attr(inode.id, &attr), ttl: Duration::ZERO };
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Returns an ESTALE error, which makes the kernel repeat its lookup and retry once. `guards`
+    /// are held briefly, so that no other mount changes `dir` before the retry.
+    pub(super) fn retry_lookup(&self, dir: &Inode, guards: RequestGuards) -> Error {
+        self.directories.forget(dir);
+        self.tasks.spawn(async move {
+            tokio::time::sleep(RELOOKUP_GRACE).await;
+            drop(guards);
+        });
+        Error::new(Kind::Stale, "the file has changed at the origin since it was looked up")
+    }
+
+    /// Verifies that the kernel based its permission check on the current name, owner and mode of
+    /// `inode`. Changes made outside EFC or without leases can otherwise go unnoticed for the
+    /// `ttl`.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Stale`] if any of them has changed, which makes the kernel check again.
+    pub(super) async fn check_permissions(&self, inode: &Arc<Inode>, guards: &RequestGuards) -> Result<()> {
+        let permissions = || {
+            let attr = inode.attr();
+            (attr.mode, attr.uid, attr.gid)
+        };
+        let before = permissions();
+        if self.revalidate(inode, guards.freshness).await? && permissions() == before {
+            return Ok(());
+        }
+        let dir = inode.dentry().map_or_else(|| inode.clone(), |d| d.parent);
+        Err(self.retry_lookup(&dir, RequestGuards::none()))
+    }
+
+    /// Fetches an inode's attributes from the origin. A new version invalidates the inode's pages.
+    pub(super) async fn refresh(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<()> {
+        let was_expired = inode.current().fresh_until <= Instant::now();
+        for _ in 0..VERSIONS_MAX {
+            match self.refresh_once(inode, freshness).await? {
+                // The fetch raced with a local change, so try again.
+                Update::Ignored if inode.current().fresh_until <= Instant::now() => {}
+                Update::Ignored | Update::SameVersion => return Ok(()),
+                Update::NewVersion if was_expired && self.leasing.strict.is_some() => {
+                    // The kernel's attributes have expired too, and the next open drops the pages.
+                    // A needless invalidation would make the kernel discard the new size.
+                    inode.pages_stale.store(true, Ordering::SeqCst);
+                    if self.files.is_open(inode.id) && !inode.active().has_no_pages.load(Ordering::SeqCst) {
+                        self.kernel.mark_pages_stale(inode);
+                    }
+                    return Ok(());
+                }
+                Update::NewVersion => {
+                    self.kernel.mark_pages_stale(inode);
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn refresh_once(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<Update> {
+        let seen = freshness.seen();
+        let placed =
+            if self.leasing.needs_name_check(inode) { self.verify_name(inode, freshness).await? } else { None };
+        let node = match (placed, self.files.direct(inode)) {
+            (_, Some(file)) => file.attr().await?,
+            (Some(node), None) => node,
+            (None, None) => match self.source.getattr(&inode.locator()).await {
+                Ok(node) if !self.namespace.is_same_file(inode, &node) => match self.files.any(inode.id) {
+                    Some(file) => file.attr().await?,
+                    None => return Err(Error::new(Kind::Stale, "the file has been replaced by another file")),
+                },
+                Err(e) if e.is(Kind::NotFound) || e.is(Kind::Stale) => match self.files.any(inode.id) {
+                    // Another client removed the file, but it is still open here.
+                    Some(file) => file.attr().await?,
+                    None => return Err(e),
+                },
+                other => other?,
+            },
+        };
+        // An open file has just moved on to `node`, so that reply counts even if it is outdated.
+        let counts = self.files.direct(inode).is_some() || !inode.is_outdated(seen);
+        if counts && self.notice_replacement(inode, &node) {
+            return Ok(Update::Ignored);
+        }
+        let before = inode.attr().fileid;
+        let update = self.namespace.refresh(inode, &node, seen);
+        if inode.attr().fileid != before && self.files.is_open(inode.id) {
+            self.namespace.record_identity(inode);
+            self.handover.commit_journal();
+        }
+        Ok(update)
+    }
+
+    /// Looks up a file by its known name, and returns `None` if it is no longer there. The file's
+    /// lease depends on that name, and another client may have moved it.
+    async fn verify_name(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<Option<Node>> {
+        let Some(d) = inode.dentry() else { return Ok(None) };
+        let found = match self.source.lookup(&d.parent.locator(), &d.name).await {
+            Ok(node) if self.namespace.is_same_file(inode, &node) => Some(node),
+            Ok(node) if self.source.path_locators() && inode.has_same_fileid(&node) => {
+                // The stored locator is the path of another hard link, which has been removed.
+                self.namespace.relocate(inode, node.locator.clone());
+                Some(node)
+            }
+            Ok(_) => None,
+            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotADirectory) => None,
+            Err(e) => return Err(e),
+        };
+        match &found {
+            Some(_) => inode.name_verified.store(!freshness.ttl.is_zero(), Ordering::Release),
+            // The file was created here and has not been flushed yet.
+            None if self.files.direct(inode).is_some_and(|f| self.writes.is_dirty(&*f)) => {}
+            None => {
+                // A cached listing would give the name back to this inode.
+                self.invalidate_path(inode);
+                self.namespace.detach_name(inode);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Refreshes an inode from the origin. Returns false if its name no longer refers to it.
+    pub(super) async fn revalidate(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<bool> {
+        if inode.dentry().is_none() || self.writes.quirks.identifies_by_key {
+            self.refresh(inode, freshness).await?;
+            return Ok(true);
+        }
+        let seen = freshness.seen();
+        let Some(node) = self.verify_name(inode, freshness).await? else { return Ok(false) };
+        if self.namespace.refresh(inode, &node, seen) == Update::NewVersion {
+            self.kernel.mark_pages_stale(inode);
+        }
+        Ok(true)
+    }
+
+    /// Acquires the lease guards for changing an inode, and verifies its name if necessary.
+    pub(super) async fn guard_change(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
+        self.guard_inode(inode, Mode::Exclusive).await
+    }
+
+    /// Acquires the guards for a lookup.
+    pub(super) async fn guard_lookup(&self, dir: &Inode, name: &Bytes) -> Result<RequestGuards> {
+        let needs = |b: &LeaseContext| {
+            let names = LeaseSpec::read(b.dir(&self.namespace, dir)?);
+            Ok(std::iter::once(names).chain(self.leasing.version_lease(b, dir, name)?).collect())
+        };
+        self.acquire(&[], &needs).await
+    }
+
+    /// Acquires guards for the leases that `needs` returns, and retries if that set changes during
+    /// the wait. `changed` lists the files that the request will change. They are refreshed if
+    /// necessary, because their names and link counts determine which leases are needed.
+    pub(super) async fn acquire(&self, changed: &[Arc<Inode>], needs: &Needs<'_>) -> Result<RequestGuards> {
+        let Some(leasing) = &self.leasing.strict else {
+            return Ok(self.leasing.ttl_with_open_leases(|b| needs(b).unwrap_or_default()).await);
+        };
+        for _ in 0..ATTEMPTS {
+            let wants = needs(leasing)?;
+            let guards = self.leasing.wait_for_leases(leasing, wants.clone()).await?;
+            for inode in changed.iter().filter(|i| self.leasing.needs_name_check(i)) {
+                match self.refresh(inode, guards.freshness).await {
+                    Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
+                    _ => {}
+                }
+            }
+            if needs(leasing)? == wants {
+                return Ok(guards);
+            }
+        }
+        Err(Error::new(Kind::Unavailable, "cannot acquire a lease because the file keeps being moved"))
+    }
+
+    /// Acquires the guards for reading a directory's names.
+    pub(super) async fn guard_names(&self, dir: &Inode) -> Result<RequestGuards> {
+        self.acquire(&[], &|b| Ok(vec![LeaseSpec::read(b.dir(&self.namespace, dir)?)])).await
+    }
+
+    /// Acquires the guards for reading or changing an inode. With leases, a read also refreshes
+    /// stale attributes, whereas a change only verifies the file's name.
+    pub(super) async fn guard_inode(&self, inode: &Arc<Inode>, mode: Mode) -> Result<RequestGuards> {
+        self.guard_inode_with(inode, mode, |_| None).await
+    }
+
+    /// Acquires the guards for reading an inode, for a request that holds no locked page.
+    ///
+    /// Readers bypass the leases while a lost or inherited session is cleaned up. On a bucket, they
+    /// would miss another mount's unflushed writes. This request cannot block the cleanup, so it
+    /// waits for the next session instead.
+    pub(super) async fn guard_without_pages(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
+        let begun = Instant::now();
+        loop {
+            let guards = self.guard_inode(inode, Mode::Shared).await?;
+            let is_cleaning =
+                |b: &LeaseContext| b.leases.valid_until() <= Instant::now() && begun.elapsed() < b.timeout;
+            if !guards.bypassing || inode.dir.is_some() || !self.leasing.strict.as_ref().is_some_and(is_cleaning) {
+                return Ok(guards);
+            }
+            drop(guards);
+            tokio::time::sleep(CLEANUP_POLL).await;
+        }
+    }
+
+    /// Acquires the guards for reading an inode, together with its open lease.
+    pub(super) async fn guard_open(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
+        self.guard_inode_with(inode, Mode::Shared, |b| b.open_lease(&self.namespace, inode)).await
+    }
+
+    async fn guard_inode_with(
+        &self,
+        inode: &Arc<Inode>,
+        mode: Mode,
+        more: impl Fn(&LeaseContext) -> Option<LeaseSpec>,
+    ) -> Result<RequestGuards> {
+        let Some(leasing) = self.leasing.strict.as_ref().filter(|_| !self.leasing.is_version(inode)) else {
+            return Ok(self.leasing.ttl_with_open_leases(|b| more(b).into_iter().collect()).await);
+        };
+        let fresh = |freshness: Freshness| !freshness.ttl.is_zero() && inode.current().fresh_until > Instant::now();
+        for _ in 0..ATTEMPTS {
+            let target = leasing.target(&self.namespace, inode)?;
+            let guards = match target.spec(mode) {
+                Some(want) => {
+                    self.leasing.wait_for_leases(leasing, std::iter::once(want).chain(more(leasing)).collect()).await?
+                }
+                None if target == LeaseTarget::Lost => RequestGuards::bypassing(),
+                None => self.leasing.ttl_only(),
+            };
+            let needs_refresh = match mode {
+                Mode::Shared => !fresh(guards.freshness),
+                Mode::Exclusive => {
+                    self.leasing.needs_name_check(inode)
+                        && matches!(target, LeaseTarget::Key(_) | LeaseTarget::InDir(..))
+                }
+            };
+            if needs_refresh {
+                self.refresh(inode, guards.freshness).await?;
+            }
+            if leasing.target(&self.namespace, inode)? == target {
+                return Ok(guards);
+            }
+        }
+        Err(Error::new(Kind::Unavailable, "cannot acquire a lease because the file keeps being moved")
+            .with("path", inode.path()))
+    }
+}
