@@ -473,7 +473,7 @@ fn take_u64(rest: &mut &[u8]) -> Result<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::inodes::tests::{dir, file, seen};
+    use crate::inodes::tests::{dir, file, stamp};
     use crate::inodes::{InodeMode, Namespace};
     use bytes::Bytes;
     use proptest::prelude::*;
@@ -518,7 +518,7 @@ mod tests {
             cut in 0usize..40,
         ) {
             let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
-            let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
+            let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
             let mut held = std::collections::BTreeMap::from([(d.id, 1u64)]);
             for (n, version, what, renew) in ops {
                 match what {
@@ -536,7 +536,7 @@ mod tests {
                     _ => {
                         let parent = if what == 2 { ns.root() } else { d.clone() };
                         let name = Bytes::from(vec![b'a' + n]);
-                        let i = ns.intern(&parent, &name, &file(&format!("{n}"), &format!("{version}")), seen()).0;
+                        let i = ns.intern(&parent, &name, &file(&format!("{n}"), &format!("{version}")), stamp()).0;
                         *held.entry(i.id).or_default() += 1;
                     }
                 }
@@ -552,7 +552,7 @@ mod tests {
                 prop_assert_eq!((a.id, a.lookups, a.stale, a.node), (b.id, b.lookups, b.stale, b.node));
             }
             // The journal stays readable wherever its last frame is truncated.
-            ns.intern(&ns.root(), &Bytes::from_static(b"late"), &file("late", "1"), seen());
+            ns.intern(&ns.root(), &Bytes::from_static(b"late"), &file("late", "1"), stamp());
             journal.commit().expect("commit");
             let longer = contents(&kept);
             let cut = longer.len() - cut.min(longer.len() - whole.len() - 1) - 1;
@@ -592,12 +592,12 @@ mod tests {
     #[test]
     fn a_renewed_journal_supersedes_the_old_file() {
         let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
-        let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
+        let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
         journal.commit().expect("commit");
         let old = kept.lock().take();
         journal.renew(|| ns.snapshot()).expect("renew");
         assert!(read(&old.expect("journal file")).is_err_and(|e| e.to_string().contains("another file")));
-        ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), seen());
+        ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), stamp());
         journal.commit().expect("commit");
         assert_eq!(parse(&contents(&kept)).expect("parse").inodes, ns.checkpoint().inodes);
     }
@@ -605,8 +605,8 @@ mod tests {
     #[test]
     fn children_of_a_forgotten_directory_are_restored() {
         let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
-        let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
-        let f = ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), seen()).0;
+        let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
+        let f = ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), stamp()).0;
         ns.forget(d.id, 1);
         journal.commit().expect("commit");
         let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Versions).expect("restore");
@@ -625,17 +625,17 @@ mod tests {
             (node.attr.fileid, node.attr.nlink) = (fileid, nlink);
             node
         };
-        let f = ns.intern(&root, &name("f"), &numbered("/f", 7, 1), seen()).0;
-        let old = ns.intern(&root, &name("g"), &numbered("/g", 8, 1), seen()).0;
+        let f = ns.intern(&root, &name("f"), &numbered("/f", 7, 1), stamp()).0;
+        let old = ns.intern(&root, &name("g"), &numbered("/g", 8, 1), stamp()).0;
         // Move one file into a newer directory. Rename a second file over a third, then add a hard
         // link to it.
-        let d = ns.intern(&root, &name("d"), &dir("/d"), seen()).0;
-        let e = ns.intern(&d, &name("e"), &numbered("/d/e", 9, 1), seen()).0;
+        let d = ns.intern(&root, &name("d"), &dir("/d"), stamp()).0;
+        let e = ns.intern(&d, &name("e"), &numbered("/d/e", 9, 1), stamp()).0;
         ns.renamed((&root, b"f"), (&d, &name("f")), name("/d/f"));
         ns.renamed((&root, b"g"), (&d, &name("e")), name("/d/e"));
-        ns.intern(&root, &name("link"), &numbered("/link", 8, 2), seen());
-        ns.refresh(&old, &numbered("/d/e", 8, 2), seen());
-        ns.intern(&root, &name("link"), &numbered("/link", 8, 2), seen());
+        ns.intern(&root, &name("link"), &numbered("/link", 8, 2), stamp());
+        ns.refresh(&old, &numbered("/d/e", 8, 2), stamp());
+        ns.intern(&root, &name("link"), &numbered("/link", 8, 2), stamp());
         ns.renamed((&root, b"d"), (&root, &name("h")), name("/h"));
         journal.commit().expect("commit");
         let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Follow { paths: true })
@@ -682,7 +682,7 @@ mod tests {
     #[test]
     fn a_failed_commit_keeps_its_records() {
         let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
-        ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen());
+        ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp());
         let full = File::options().write(true).open("/dev/full").expect("open");
         let healthy = std::mem::replace(&mut journal.log.lock().file, full);
         journal.commit().expect_err("no space");

@@ -25,7 +25,9 @@ mod lock;
 mod ops;
 mod pending;
 pub mod read;
+pub mod streams;
 mod types;
+pub mod validity;
 pub mod volumes;
 
 pub use attr::Ownership;

@@ -10,7 +10,8 @@
 //! the mount ignore earlier requests too (see [`super::DirState::refresh`]).
 
 use super::state::InodeState;
-use super::{Children, Dentry, Inode, InodeMode, LOST, Namespace, Seen};
+use super::{Children, Dentry, Inode, InodeMode, LOST, Namespace};
+use crate::validity::Stamp;
 use bytes::{BufMut, Bytes, BytesMut};
 use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, MutexGuard};
@@ -151,30 +152,30 @@ impl Inode {
     }
 
     /// Returns whether a reply from the origin may be older than what is already known.
-    pub fn is_outdated(&self, seen: Seen) -> bool {
-        self.outdates(&self.state.read(), seen)
+    pub fn is_outdated(&self, stamp: Stamp) -> bool {
+        self.outdates(&self.state.read(), stamp)
     }
 
-    fn outdates(&self, state: &InodeState, seen: Seen) -> bool {
+    fn outdates(&self, state: &InodeState, stamp: Stamp) -> bool {
         let (running, ended) = state.changes();
-        let is_refreshed = |dir: &Inode| dir.dir.as_ref().is_some_and(|d| d.outdates(seen));
-        if ended.is_some_and(|t| seen.requested_at <= t) || is_refreshed(self) || state.any_parent(is_refreshed) {
+        let is_refreshed = |dir: &Inode| dir.dir.as_ref().is_some_and(|d| d.outdates(stamp));
+        if ended.is_some_and(|t| stamp.requested_at <= t) || is_refreshed(self) || state.any_parent(is_refreshed) {
             return true;
         }
         // Valid cached attributes win over three kinds of reply: one that may have missed a change
         // that is still running, one that must not be cached, and one that was requested earlier.
         let until = state.content().fresh_until;
-        until > Instant::now() && (running > 0 || seen.fresh_until <= seen.requested_at || seen.fresh_until < until)
+        until > Instant::now() && (running > 0 || stamp.fresh_until <= stamp.requested_at || stamp.fresh_until < until)
     }
 
     /// Applies a reply from the origin, unless it is outdated.
-    pub(super) fn update(&self, node: &Node, seen: Seen) -> Update {
+    pub(super) fn update(&self, node: &Node, stamp: Stamp) -> Update {
         let mut state = self.state.write();
-        if self.outdates(&state, seen) {
+        if self.outdates(&state, stamp) {
             return Update::Ignored;
         }
         let now = state.content();
-        let fresh_until = if state.changes().0 > 0 { seen.requested_at } else { seen.fresh_until };
+        let fresh_until = if state.changes().0 > 0 { stamp.requested_at } else { stamp.fresh_until };
         let moved = now.version != node.version;
         let same = !moved && now.attr == node.attr && now.locator == node.locator;
         if !same || fresh_until > now.fresh_until {
@@ -234,8 +235,8 @@ impl Inode {
 
 impl Namespace {
     /// Applies a reply from the origin to an inode that follows its file.
-    pub fn refresh(&self, inode: &Arc<Inode>, node: &Node, seen: Seen) -> Update {
-        let update = inode.update(node, seen);
+    pub fn refresh(&self, inode: &Arc<Inode>, node: &Node, stamp: Stamp) -> Update {
+        let update = inode.update(node, stamp);
         self.note_links(inode, &node.attr);
         update
     }
@@ -413,9 +414,10 @@ impl Namespace {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{dir, file, seen};
-    use super::super::{InodeMode, Seen};
+    use super::super::InodeMode;
+    use super::super::tests::{dir, file, stamp};
     use super::*;
+    use crate::validity::Stamp;
     use efc_common::node::Time;
 
     fn name(n: &'static str) -> Bytes {
@@ -438,12 +440,12 @@ mod tests {
     fn an_inode_follows_its_file_and_reports_version_changes() {
         let ns = following();
         let root = ns.root();
-        let (a, moved) = ns.intern(&root, &name("f"), &numbered("/o/f", "1", 7, 1), seen());
+        let (a, moved) = ns.intern(&root, &name("f"), &numbered("/o/f", "1", 7, 1), stamp());
         assert!(!moved);
-        let (b, moved) = ns.intern(&root, &name("f"), &numbered("/o/f", "2", 7, 1), seen());
+        let (b, moved) = ns.intern(&root, &name("f"), &numbered("/o/f", "2", 7, 1), stamp());
         assert!(moved && b.id == a.id && a.current().version == "2");
         // A different file with the same name gets a new inode.
-        let (c, _) = ns.intern(&root, &name("f"), &numbered("/o/f", "3", 8, 1), seen());
+        let (c, _) = ns.intern(&root, &name("f"), &numbered("/o/f", "3", 8, 1), stamp());
         assert!(c.id != a.id && a.is_nameless() && !c.is_nameless());
     }
 
@@ -451,38 +453,38 @@ mod tests {
     fn a_reply_requested_before_a_change_does_not_undo_it() {
         let ns = following();
         let root = ns.root();
-        let (f, _) = ns.intern(&root, &name("f"), &file("/o/f", "1"), seen());
-        let asked_before = seen();
+        let (f, _) = ns.intern(&root, &name("f"), &file("/o/f", "1"), stamp());
+        let asked_before = stamp();
         let change = f.begin_change();
-        assert!(!ns.intern(&root, &name("f"), &file("/o/f", "old"), seen()).1, "ignored during a change");
+        assert!(!ns.intern(&root, &name("f"), &file("/o/f", "old"), stamp()).1, "ignored during a change");
         change.finish(file("/o/f", "2"), TTL);
         assert!(!ns.intern(&root, &name("f"), &file("/o/f", "1"), asked_before).1);
         assert_eq!(f.current().version, "2");
-        assert!(ns.intern(&root, &name("f"), &file("/o/f", "3"), Seen::at(Instant::now() + TTL, TTL)).1);
+        assert!(ns.intern(&root, &name("f"), &file("/o/f", "3"), Stamp::at(Instant::now() + TTL, TTL)).1);
     }
 
     #[test]
     fn a_reply_requested_before_a_refresh_is_not_cached() {
         let ns = following();
         let root = ns.root();
-        let (d, _) = ns.intern(&root, &name("d"), &dir("/o/d"), seen());
-        let (f, _) = ns.intern(&d, &name("f"), &file("/o/d/f", "1"), seen());
-        let in_flight = Seen::at(Instant::now(), TTL);
+        let (d, _) = ns.intern(&root, &name("d"), &dir("/o/d"), stamp());
+        let (f, _) = ns.intern(&d, &name("f"), &file("/o/d/f", "1"), stamp());
+        let in_flight = Stamp::at(Instant::now(), TTL);
         ns.refresh_below(&root).iter().for_each(|inode| inode.expire());
         assert_eq!(ns.refresh(&f, &file("/o/d/f", "1"), in_flight), Update::Ignored);
         assert_eq!(ns.refresh(&root, &dir("/o"), in_flight), Update::Ignored);
         ns.intern(&root, &name("d"), &dir("/o/d"), in_flight);
         let (new, _) = ns.intern(&d, &name("new"), &file("/o/d/new", "1"), in_flight);
         assert!([&root, &d, &f, &new].iter().all(|inode| inode.current().fresh_until <= Instant::now()));
-        assert_eq!(ns.refresh(&f, &file("/o/d/f", "2"), seen()), Update::NewVersion);
+        assert_eq!(ns.refresh(&f, &file("/o/d/f", "2"), stamp()), Update::NewVersion);
     }
 
     #[test]
     fn an_older_listing_does_not_undo_a_newer_reply() {
         let ns = following();
-        let listed = Seen::at(Instant::now() - Duration::from_secs(1), TTL);
+        let listed = Stamp::at(Instant::now() - Duration::from_secs(1), TTL);
         let (f, _) = ns.intern(&ns.root(), &name("f"), &file("/o/f", "1"), listed);
-        ns.refresh(&f, &file("/o/f", "2"), Seen::at(Instant::now(), TTL));
+        ns.refresh(&f, &file("/o/f", "2"), Stamp::at(Instant::now(), TTL));
         ns.intern(&ns.root(), &name("f"), &file("/o/f", "1"), listed);
         assert_eq!(f.current().version, "2");
     }
@@ -490,7 +492,7 @@ mod tests {
     #[test]
     fn hard_links_of_one_version_share_an_inode() {
         let ns = Namespace::new(dir("/o"), InodeMode::Versions);
-        let id = |n, version| ns.intern(&ns.root(), &name(n), &numbered(n, version, 7, 2), seen()).0.id;
+        let id = |n, version| ns.intern(&ns.root(), &name(n), &numbered(n, version, 7, 2), stamp()).0.id;
         let old = id("a", "1");
         assert_eq!((id("b", "1"), id("a", "1")), (old, old));
         let new = id("b", "2");
@@ -500,7 +502,7 @@ mod tests {
     #[test]
     fn overlapping_changes_keep_the_newest_version_and_expire_it() {
         let ns = following();
-        let (f, _) = ns.intern(&ns.root(), &name("f"), &file("/o/f", "1"), seen());
+        let (f, _) = ns.intern(&ns.root(), &name("f"), &file("/o/f", "1"), stamp());
         let at = |version: &str, secs| {
             let mut node = file("/o/f", version);
             node.attr.ctime = Time { secs, nanos: 0 };
@@ -522,9 +524,9 @@ mod tests {
     fn hard_links_share_one_inode() {
         let ns = following();
         let root = ns.root();
-        let (d, _) = ns.intern(&root, &name("d"), &dir("/o/d"), seen());
-        let (a, _) = ns.intern(&root, &name("a"), &numbered("/o/a", "1", 7, 2), seen());
-        let (b, _) = ns.intern(&d, &name("b"), &numbered("/o/d/b", "1", 7, 2), seen());
+        let (d, _) = ns.intern(&root, &name("d"), &dir("/o/d"), stamp());
+        let (a, _) = ns.intern(&root, &name("a"), &numbered("/o/a", "1", 7, 2), stamp());
+        let (b, _) = ns.intern(&d, &name("b"), &numbered("/o/d/b", "1", 7, 2), stamp());
         assert_eq!(a.id, b.id);
         let join = |dir: &Bytes, name: &[u8]| Some([dir, &b"/"[..], name].concat().into());
         assert_eq!(ns.removed(&root, b"a", join).map(|i| i.id), Some(a.id));
@@ -533,7 +535,7 @@ mod tests {
         assert!(a.is_nameless());
         ns.forget(a.id, 2);
         assert!(ns.get(a.id).is_none());
-        let (again, _) = ns.intern(&root, &name("a"), &numbered("/o/a", "9", 7, 2), seen());
+        let (again, _) = ns.intern(&root, &name("a"), &numbered("/o/a", "9", 7, 2), stamp());
         assert_ne!(again.id, a.id);
     }
 
@@ -541,26 +543,26 @@ mod tests {
     fn a_reused_file_id_gets_a_new_inode() {
         let ns = Namespace::new(dir("root"), InodeMode::Follow { paths: false });
         let root = ns.root();
-        let (old, _) = ns.intern(&root, &name("a"), &numbered("handle 7.1", "1", 7, 1), seen());
+        let (old, _) = ns.intern(&root, &name("a"), &numbered("handle 7.1", "1", 7, 1), stamp());
         ns.detach_name(&old);
-        let (new, _) = ns.intern(&root, &name("b"), &numbered("handle 7.2", "1", 7, 1), seen());
+        let (new, _) = ns.intern(&root, &name("b"), &numbered("handle 7.2", "1", 7, 1), stamp());
         assert!(new.id != old.id && new.locator() == name("handle 7.2"));
         // A file that another client moved is recognized under its new name.
         ns.detach_name(&new);
-        assert_eq!(ns.intern(&root, &name("c"), &numbered("handle 7.2", "1", 7, 1), seen()).0.id, new.id);
+        assert_eq!(ns.intern(&root, &name("c"), &numbered("handle 7.2", "1", 7, 1), stamp()).0.id, new.id);
         // Its hard links share the inode, but a later file with the same file id does not.
-        assert_eq!(ns.intern(&root, &name("d"), &numbered("handle 7.2", "1", 7, 2), seen()).0.id, new.id);
-        assert_ne!(ns.intern(&root, &name("e"), &numbered("handle 7.3", "1", 7, 2), seen()).0.id, new.id);
+        assert_eq!(ns.intern(&root, &name("d"), &numbered("handle 7.2", "1", 7, 2), stamp()).0.id, new.id);
+        assert_ne!(ns.intern(&root, &name("e"), &numbered("handle 7.3", "1", 7, 2), stamp()).0.id, new.id);
     }
 
     #[test]
     fn renaming_a_directory_updates_its_descendants() {
         let ns = following();
         let root = ns.root();
-        let (d, _) = ns.intern(&root, &name("d"), &dir("/o/d"), seen());
-        let (e, _) = ns.intern(&d, &name("e"), &dir("/o/d/e"), seen());
-        let (f, _) = ns.intern(&e, &name("f"), &file("/o/d/e/f", "1"), seen());
-        let (old, _) = ns.intern(&root, &name("x"), &dir("/o/x"), seen());
+        let (d, _) = ns.intern(&root, &name("d"), &dir("/o/d"), stamp());
+        let (e, _) = ns.intern(&d, &name("e"), &dir("/o/d/e"), stamp());
+        let (f, _) = ns.intern(&e, &name("f"), &file("/o/d/e/f", "1"), stamp());
+        let (old, _) = ns.intern(&root, &name("x"), &dir("/o/x"), stamp());
         ns.renamed((&root, b"d"), (&root, &name("x")), name("/o/x"));
         assert_eq!((f.locator(), f.path()), (name("/o/x/e/f"), "/x/e/f".into()));
         assert!(old.is_nameless() && ns.child(&root, b"d").is_none());

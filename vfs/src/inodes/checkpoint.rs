@@ -167,16 +167,16 @@ fn check_no_cycles(known: &HashMap<u64, Arc<Inode>>) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{dir, file, seen};
+    use super::super::tests::{dir, file, stamp};
     use super::*;
 
     #[test]
     fn a_successor_finds_the_same_nodes_under_the_same_ids() {
         let ns = Namespace::new(dir("p/"), InodeMode::Versions);
         let name = |n: &'static str| Bytes::from_static(n.as_bytes());
-        let d = ns.intern(&ns.root(), &name("d"), &dir("p/d/"), seen()).0;
-        let old = ns.intern(&d, &name("f"), &file("p/d/f", "1"), seen()).0;
-        let new = ns.intern(&d, &name("f"), &file("p/d/f", "2"), seen()).0;
+        let d = ns.intern(&ns.root(), &name("d"), &dir("p/d/"), stamp()).0;
+        let old = ns.intern(&d, &name("f"), &file("p/d/f", "1"), stamp()).0;
+        let new = ns.intern(&d, &name("f"), &file("p/d/f", "2"), stamp()).0;
         let back = Namespace::restore(&ns.checkpoint(), InodeMode::Versions).expect("restore");
         assert_eq!(back.len(), ns.len());
         for i in [&d, &old, &new] {
@@ -187,8 +187,8 @@ mod tests {
             );
         }
         let d2 = back.get(d.id).expect("dir");
-        assert_eq!(back.intern(&d2, &name("f"), &file("p/d/f", "2"), seen()).0.id, new.id);
-        assert!(back.intern(&d2, &name("g"), &file("p/d/g", "1"), seen()).0.id > new.id);
+        assert_eq!(back.intern(&d2, &name("f"), &file("p/d/f", "2"), stamp()).0.id, new.id);
+        assert!(back.intern(&d2, &name("g"), &file("p/d/g", "1"), stamp()).0.id > new.id);
         back.forget(old.id, 1);
         assert!(back.get(old.id).is_none());
     }
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn broken_checkpoints_are_refused() {
         let ns = Namespace::new(dir(""), InodeMode::Versions);
-        ns.intern(&ns.root(), &Bytes::from_static(b"f"), &file("f", "1"), seen());
+        ns.intern(&ns.root(), &Bytes::from_static(b"f"), &file("f", "1"), stamp());
         let good = ns.checkpoint();
         let refuse = |change: &dyn Fn(&mut state::Checkpoint)| {
             let mut c = good.clone();

@@ -2,7 +2,8 @@
 
 use super::children::Children;
 use super::state::ParentDir;
-use super::{Seen, known, times};
+use super::{known, times};
+use crate::validity::Stamp;
 use bytes::Bytes;
 use efc_common::lease::DirKey;
 use parking_lot::Mutex;
@@ -56,8 +57,8 @@ impl DirState {
     }
 
     /// Returns whether [`DirState::refresh`] has outdated the reply to a request.
-    pub fn outdates(&self, seen: Seen) -> bool {
-        self.refreshed_at.lock().is_some_and(|at| seen.requested_at <= at)
+    pub fn outdates(&self, stamp: Stamp) -> bool {
+        self.refreshed_at.lock().is_some_and(|at| stamp.requested_at <= at)
     }
 
     /// Returns whether a request sent to the origin at `asked` is newer than all known changes.

@@ -7,7 +7,7 @@
 //! read-write mounts, positions are hashes of the names. A reader can then resume in a different
 //! snapshot, for example after a new mount process takes over.
 
-use super::Seen;
+use crate::validity::Stamp;
 use bytes::Bytes;
 use efc_common::node::{Entry, FileKind};
 use efc_common::packed::{base_of, pack, peek, put_bytes, take_bytes, unpack};
@@ -21,7 +21,7 @@ pub struct Listing {
     entries: Arc<Entries>,
     /// The version that the worker assigned, or 0 if the listing came directly from the origin.
     pub version: u64,
-    seen: Seen,
+    stamp: Stamp,
 }
 
 /// The entries in name order, encoded with [`efc_common::packed`].
@@ -63,7 +63,7 @@ impl Entries {
 
 impl Listing {
     /// Creates a listing. The entries may be in any order, but their names must be unique.
-    pub fn new(mut entries: Vec<Entry>, version: u64, seen: Seen) -> Self {
+    pub fn new(mut entries: Vec<Entry>, version: u64, stamp: Stamp) -> Self {
         entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         let base = entries.first().map_or(&[][..], |e| base_of(&e.node.locator, &e.name));
         let (head, tail) = common_affixes(&entries);
@@ -82,12 +82,12 @@ impl Listing {
             by_position: OnceLock::new(),
             digest: OnceLock::new(),
         };
-        Listing { entries: Arc::new(entries), version, seen }
+        Listing { entries: Arc::new(entries), version, stamp }
     }
 
     /// Returns the same entries with a new validity period, after the origin has confirmed them.
-    pub fn renewed(&self, seen: Seen) -> Self {
-        Listing { entries: self.entries.clone(), version: self.version, seen }
+    pub fn renewed(&self, stamp: Stamp) -> Self {
+        Listing { entries: self.entries.clone(), version: self.version, stamp }
     }
 
     /// Returns the entry with the given name.
@@ -160,13 +160,13 @@ impl Listing {
     }
 
     /// Returns when the listing was fetched and when it expires.
-    pub fn seen(&self) -> Seen {
-        self.seen
+    pub fn stamp(&self) -> Stamp {
+        self.stamp
     }
 
     /// Returns the time until the listing expires, or zero if it has expired.
     pub fn freshness(&self) -> Duration {
-        self.seen.fresh_until.saturating_duration_since(Instant::now())
+        self.stamp.fresh_until.saturating_duration_since(Instant::now())
     }
 
     /// Returns the approximate heap usage in bytes.
@@ -207,29 +207,29 @@ mod tests {
         let l = Listing::new(
             vec![entry("b"), entry("a"), entry("c-d")],
             1,
-            Seen::at(Instant::now(), Duration::from_secs(60)),
+            Stamp::at(Instant::now(), Duration::from_secs(60)),
         );
         assert!(l.find(b"a").is_some() && l.find(b"c-d").is_some() && l.find(b"c").is_none());
         assert_eq!(l.names().collect::<Vec<_>>(), ["a", "b", "c-d"]);
         assert!(l.entries().all(|e| e.node.locator == e.name));
         let nested = ["a", "aa", "aab", "aaba"].map(entry).to_vec();
-        let nested = Listing::new(nested, 1, l.seen());
+        let nested = Listing::new(nested, 1, l.stamp());
         assert!(["a", "aa", "aab", "aaba"].iter().all(|n| nested.find(n.as_bytes()).is_some_and(|e| e.name == *n)));
         assert!(["", "b", "aaa", "aabaa"].iter().all(|n| nested.find(n.as_bytes()).is_none()));
         assert!(l.freshness() > Duration::from_secs(50));
-        assert_eq!(l.renewed(Seen::at(Instant::now(), Duration::ZERO)).freshness(), Duration::ZERO);
+        assert_eq!(l.renewed(Stamp::at(Instant::now(), Duration::ZERO)).freshness(), Duration::ZERO);
     }
 
     #[test]
     fn hashed_positions_resume_in_another_snapshot() {
         let entry = |n: usize| Entry { name: format!("f{n}").into(), node: super::super::tests::file("f", "1") };
-        let seen = Seen::at(Instant::now(), Duration::ZERO);
-        let all = Listing::new((0..100).map(entry).collect(), 1, seen);
+        let stamp = Stamp::at(Instant::now(), Duration::ZERO);
+        let all = Listing::new((0..100).map(entry).collect(), 1, stamp);
         let mut first: Vec<_> = all.after(0, true).take(40).map(|(p, i)| (p, all.get(i).name)).collect();
         let (position, _) = first.last().cloned().expect("the first page should not be empty");
         // The entries that were already read are removed before the second snapshot.
         let rest = (0..100).map(entry).filter(|e| !first.iter().any(|(_, n)| *n == e.name));
-        let rest = Listing::new(rest.collect(), 2, seen);
+        let rest = Listing::new(rest.collect(), 2, stamp);
         first.extend(rest.after(position, true).map(|(p, i)| (p, rest.get(i).name)));
         let mut names: Vec<_> = first.into_iter().map(|(_, n)| n).collect();
         names.sort();

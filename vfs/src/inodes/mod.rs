@@ -25,7 +25,6 @@ mod children;
 mod dir;
 mod known;
 pub mod listing;
-mod seen;
 mod state;
 mod table;
 #[cfg(test)]
@@ -33,6 +32,7 @@ pub(crate) mod tests;
 mod times;
 
 use crate::journal::Journal;
+use crate::validity::Stamp;
 use bytes::Bytes;
 use change::Update;
 use checkpoint::{wire, wire_new};
@@ -40,7 +40,6 @@ use children::Children;
 pub use dir::DirState;
 use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-pub use seen::{Freshness, Seen};
 use state::InodeState;
 pub use state::{ActiveState, Content, PendingWrite};
 use std::collections::{HashMap, VecDeque};
@@ -378,13 +377,13 @@ impl Namespace {
     ///
     /// This increments the lookup count, so call it once for each entry sent to the kernel. The
     /// returned flag is true if the version has changed, which makes the kernel's pages stale.
-    pub fn intern(&self, dir: &Arc<Inode>, name: &Bytes, node: &Node, seen: Seen) -> (Arc<Inode>, bool) {
+    pub fn intern(&self, dir: &Arc<Inode>, name: &Bytes, node: &Node, stamp: Stamp) -> (Arc<Inode>, bool) {
         let Some(state) = &dir.dir else {
             unreachable!("names are interned in directories only");
         };
         let _changing = self.changing();
         let mut children = state.children.lock();
-        let seen = if state.outdates(seen) { seen.expired() } else { seen };
+        let stamp = if state.outdates(stamp) { stamp.expired() } else { stamp };
         let known = children.get(name).and_then(|id| self.get(id));
         if let Some(known) = known {
             let now = known.current();
@@ -395,11 +394,11 @@ impl Namespace {
                 }
                 let moved = match self.mode {
                     InodeMode::Follow { .. } | InodeMode::Objects => {
-                        self.refresh(&known, node, seen) == Update::NewVersion
+                        self.refresh(&known, node, stamp) == Update::NewVersion
                     }
                     InodeMode::Versions => {
                         if known.dir.is_some() || now.attr != node.attr {
-                            known.set_attr(node.attr.clone(), seen.fresh_until);
+                            known.set_attr(node.attr.clone(), stamp.fresh_until);
                         }
                         false
                     }
@@ -422,7 +421,7 @@ impl Namespace {
                 // The path of the first name may be gone, for example after its parent was renamed.
                 other.relocate(node.locator.clone());
             }
-            let moved = self.refresh(&other, node, seen) == Update::NewVersion;
+            let moved = self.refresh(&other, node, stamp) == Update::NewVersion;
             if let Some(journal) = &self.journal {
                 journal.seen(other.id);
             }
@@ -431,7 +430,7 @@ impl Namespace {
         }
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let dentry = Dentry { parent: dir.clone(), name: name.clone() };
-        let inode = Arc::new(Inode::new(id, Some(dentry), node.clone(), seen.fresh_until, 1));
+        let inode = Arc::new(Inode::new(id, Some(dentry), node.clone(), stamp.fresh_until, 1));
         self.insert(inode.clone());
         children.insert(name, id);
         if let Some(journal) = &self.journal {

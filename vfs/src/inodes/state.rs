@@ -6,7 +6,7 @@
 
 use super::change::Changes;
 use super::{Dentry, Inode};
-use crate::read::stream::Streams;
+use crate::streams::Streams;
 use bytes::Bytes;
 use efc_common::id::{ContentId, SourceId};
 use efc_common::node::{Attr, Entry, Node};

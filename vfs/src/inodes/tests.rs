@@ -12,8 +12,8 @@ pub(crate) fn file(locator: &str, version: &str) -> Node {
     }
 }
 
-pub(crate) fn seen() -> Seen {
-    Seen::at(Instant::now(), Duration::from_secs(1))
+pub(crate) fn stamp() -> Stamp {
+    Stamp::at(Instant::now(), Duration::from_secs(1))
 }
 
 pub(crate) fn dir(locator: &str) -> Node {
@@ -29,32 +29,32 @@ fn the_same_version_keeps_its_node_and_a_new_one_gets_another() {
     let ns = Namespace::new(dir(""), InodeMode::Versions);
     let root = ns.root();
     let name = Bytes::from_static(b"f");
-    let a = ns.intern(&root, &name, &file("f", "1"), seen()).0;
-    assert_eq!(ns.intern(&root, &name, &file("f", "1"), seen()).0.id, a.id);
-    let b = ns.intern(&root, &name, &file("f", "2"), seen()).0;
+    let a = ns.intern(&root, &name, &file("f", "1"), stamp()).0;
+    assert_eq!(ns.intern(&root, &name, &file("f", "1"), stamp()).0.id, a.id);
+    let b = ns.intern(&root, &name, &file("f", "2"), stamp()).0;
     assert_ne!(a.id, b.id);
     // The old inode lives until the kernel forgets it. Its removal must not affect the new
     // inode's name.
     assert!(ns.get(a.id).is_some());
     ns.forget(a.id, 2);
     assert!(ns.get(a.id).is_none());
-    assert_eq!(ns.intern(&root, &name, &file("f", "2"), seen()).0.id, b.id);
+    assert_eq!(ns.intern(&root, &name, &file("f", "2"), stamp()).0.id, b.id);
 }
 
 #[test]
 fn a_stale_node_is_replaced_even_if_the_listing_is_old() {
     let ns = Namespace::new(dir(""), InodeMode::Versions);
     let name = Bytes::from_static(b"f");
-    let a = ns.intern(&ns.root(), &name, &file("f", "1"), seen()).0;
+    let a = ns.intern(&ns.root(), &name, &file("f", "1"), stamp()).0;
     assert!(ns.mark_stale(&a) && !ns.mark_stale(&a));
-    assert_ne!(ns.intern(&ns.root(), &name, &file("f", "1"), seen()).0.id, a.id);
+    assert_ne!(ns.intern(&ns.root(), &name, &file("f", "1"), stamp()).0.id, a.id);
 }
 
 #[test]
 fn paths_start_at_the_mount_root() {
     let ns = Namespace::new(dir(""), InodeMode::Versions);
-    let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
-    let f = ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), seen()).0;
+    let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
+    let f = ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), stamp()).0;
     assert_eq!((ns.root().path(), f.path()), ("/".into(), "/d/f".into()));
 }
 
@@ -63,10 +63,10 @@ fn only_recently_used_inodes_stay_unpacked() {
     // Reference counts and the allocator add 24 bytes, and a typical name adds another 100.
     assert!(size_of::<Inode>() <= 72);
     let ns = Namespace::new(dir(""), InodeMode::Follow { paths: true });
-    let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), seen()).0;
+    let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
     let name = |n: usize| Bytes::from(format!("f{n}"));
     let node = |n: usize| file(&format!("d/f{n}"), &n.to_string());
-    let all: Vec<_> = (0..2 * UNPACKED_MAX).map(|n| ns.intern(&d, &name(n), &node(n), seen()).0).collect();
+    let all: Vec<_> = (0..2 * UNPACKED_MAX).map(|n| ns.intern(&d, &name(n), &node(n), stamp()).0).collect();
     let change = all[0].begin_change();
     let whole = all[1].active().content.clone();
     let _held = whole.try_write().expect("the lock should be free");
@@ -99,7 +99,7 @@ proptest! {
                 }
             } else {
                 let name = Bytes::from(vec![b'a' + n]);
-                let i = ns.intern(&root, &name, &file(&format!("{n}"), &format!("{version}")), seen()).0;
+                let i = ns.intern(&root, &name, &file(&format!("{n}"), &format!("{version}")), stamp()).0;
                 *held.entry(i.id).or_default() += 1;
             }
             prop_assert_eq!(ns.len(), held.len() as u64 + 1);

@@ -5,8 +5,8 @@
 //! remembers a digest of the names that it has shown, and moves the time when a later listing
 //! differs. Directories that nobody has listed cost nothing.
 
-use super::Seen;
 use super::listing::Listing;
+use crate::validity::Stamp;
 use efc_common::node::{Attr, Time};
 
 /// The time of a directory that has none at the store: 1 January 2000. ZIP files cannot hold a time
@@ -23,7 +23,7 @@ pub struct DirTimes {
     /// The latest known change of any kind.
     changed: Time,
     /// The digest of the names that applications have seen, and when it was last confirmed.
-    shown: Option<(u64, Seen)>,
+    shown: Option<(u64, Stamp)>,
 }
 
 impl DirTimes {
@@ -43,12 +43,12 @@ impl DirTimes {
         if self.shown.is_some_and(|(digest, _)| digest != listing.digest()) {
             self.touch();
         }
-        self.shown = Some((listing.digest(), listing.seen()));
+        self.shown = Some((listing.digest(), listing.stamp()));
     }
 
     /// Returns when the names were last compared, or `None` if their changes need not be noticed.
-    pub fn compared(&self) -> Option<Seen> {
-        self.shown.map(|(_, seen)| seen)
+    pub fn compared(&self) -> Option<Stamp> {
+        self.shown.map(|(_, stamp)| stamp)
     }
 
     /// Returns the store's attributes `attr` with the times that applications see.

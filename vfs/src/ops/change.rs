@@ -70,7 +70,7 @@ impl Edits {
         if let Some(state) = &at.dir.dir {
             state.created(&at.name);
         }
-        self.meta.entry(guards, &at.dir, (&at.name, node), guards.freshness.seen())
+        self.meta.entry(guards, &at.dir, (&at.name, node), guards.freshness.stamp())
     }
 
     /// Acquires the guards for adding a name.

@@ -13,9 +13,10 @@
 //! already fetched these attributes for most entries.
 
 use crate::inodes::listing::Listing;
-use crate::inodes::{DirState, Freshness, Inode, ROOT_ID, Seen};
+use crate::inodes::{DirState, Inode, ROOT_ID};
 use crate::pending::{Overlay, RESERVED_PREFIX};
 use crate::read::source::DataSource;
+use crate::validity::{Freshness, Stamp};
 use bytes::Bytes;
 use efc_common::node::{Entry, FileKind, Node};
 use efc_common::{Error, Kind, Result};
@@ -36,7 +37,7 @@ pub(super) struct LookupResult {
     /// The node, or `None` if the name does not exist.
     pub(super) node: Option<Node>,
     /// When the result was fetched and how long it is valid.
-    pub(super) seen: Seen,
+    pub(super) stamp: Stamp,
 }
 
 /// The cache of directory listings.
@@ -98,14 +99,14 @@ impl Directories {
     /// Returns the cached listing if it is still valid, without applying the overlay.
     fn cached(&self, dir: &Inode) -> Option<Arc<Listing>> {
         let (locator, listing) = self.cache.read().get(&dir.id)?;
-        (locator == dir.locator() && self.is_valid(dir, listing.seen())).then_some(listing)
+        (locator == dir.locator() && self.is_valid(dir, listing.stamp())).then_some(listing)
     }
 
     /// Returns whether a listing of `dir` has neither expired nor been invalidated.
-    pub(super) fn is_valid(&self, dir: &Inode, seen: Seen) -> bool {
-        let (current, asked) = (dir.locator(), seen.requested_at);
+    pub(super) fn is_valid(&self, dir: &Inode, stamp: Stamp) -> bool {
+        let (current, asked) = (dir.locator(), stamp.requested_at);
         let replaced = self.overlay.as_ref().and_then(|o| o.replaced(&current));
-        seen.fresh_until > Instant::now()
+        stamp.fresh_until > Instant::now()
             && replaced.is_none_or(|at| asked > at)
             && self.refreshed(&current).is_none_or(|at| asked >= at)
             && dir.dir.as_ref().is_some_and(|d| d.is_newer_than_changes(asked))
@@ -123,7 +124,7 @@ impl Directories {
 
     /// Applies this mount's own changes to a listing and removes internal names.
     fn with_overlay(&self, dir: &Inode, listing: Arc<Listing>) -> Arc<Listing> {
-        let asked = listing.seen().requested_at;
+        let asked = listing.stamp().requested_at;
         let changes = self.overlay.as_ref().map_or(Vec::new(), |o| o.overlay(&dir.locator(), asked));
         let has_own = dir.id == ROOT_ID && listing.names().any(|name| self.is_internal(dir, &name));
         if changes.is_empty() && !has_own {
@@ -133,13 +134,13 @@ impl Directories {
         let kept = |e: &Entry| !changes.contains_key(&e.name) && !self.is_internal(dir, &e.name);
         let mut entries: Vec<Entry> = listing.entries().filter(kept).collect();
         entries.extend(changes.into_iter().filter_map(|(name, node)| Some(Entry { name, node: node? })));
-        Arc::new(Listing::new(entries, listing.version, listing.seen()))
+        Arc::new(Listing::new(entries, listing.version, listing.stamp()))
     }
 
     /// Looks up a name in the overlay, falling back to `listing`.
     fn find_in(&self, dir: &Inode, name: &[u8], listing: &Listing) -> LookupResult {
-        let (seen, listed) = (listing.seen(), listing.find(name).map(|e| e.node));
-        let node = match self.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), name, seen.requested_at)) {
+        let (stamp, listed) = (listing.stamp(), listing.find(name).map(|e| e.node));
+        let node = match self.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), name, stamp.requested_at)) {
             // If a file and a directory share a name, the directory keeps it and the file appears
             // under another name.
             Some(Some(ours)) if ours.attr.kind != FileKind::Directory => match listed {
@@ -149,7 +150,7 @@ impl Directories {
             Some(ours) => ours,
             None => listed,
         };
-        LookupResult { node: node.filter(|_| !self.is_internal(dir, name)), seen }
+        LookupResult { node: node.filter(|_| !self.is_internal(dir, name)), stamp }
     }
 
     /// Looks up a name without I/O. Returns `None` if there is no valid listing or attributes are
@@ -160,7 +161,7 @@ impl Directories {
             Some(node) => Some(self.complete_now(node)?),
             None => None,
         };
-        Some(LookupResult { node, seen: found.seen })
+        Some(LookupResult { node, stamp: found.stamp })
     }
 
     /// Returns the cached listing with the overlay applied, if it is still valid.
@@ -176,8 +177,8 @@ impl Directories {
 
     /// Like [`Directories::complete_now`], for an entry of a snapshot that may lack this mount's
     /// latest changes.
-    pub(super) fn complete_listed(&self, dir: &Inode, entry: Entry, seen: Seen) -> Option<Node> {
-        let ours = self.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), &entry.name, seen.requested_at));
+    pub(super) fn complete_listed(&self, dir: &Inode, entry: Entry, stamp: Stamp) -> Option<Node> {
+        let ours = self.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), &entry.name, stamp.requested_at));
         let is_dir = |node: &Node| node.attr.kind == FileKind::Directory;
         let node = match ours {
             Some(ours) => ours.filter(|ours| is_dir(ours) == is_dir(&entry.node))?,
@@ -205,7 +206,7 @@ impl Directories {
             Err(e) if e.is(Kind::NotFound) => None,
             Err(e) => return Err(e),
         };
-        Ok(LookupResult { node, seen: found.seen })
+        Ok(LookupResult { node, stamp: found.stamp })
     }
 
     /// Returns a fresh listing with the overlay applied. Concurrent callers share one fetch.
@@ -296,11 +297,11 @@ impl Directories {
     /// # Errors
     /// Returns the origin's error. A missing name is not an error.
     pub(super) async fn find_at_origin(&self, dir: &Inode, name: &[u8], freshness: Freshness) -> Result<LookupResult> {
-        let seen = freshness.seen();
+        let stamp = freshness.stamp();
         match self.source.lookup(&dir.locator(), name).await {
-            Ok(node) => Ok(LookupResult { node: Some(node), seen }),
-            Err(e) if e.is(Kind::NotFound) => Ok(LookupResult { node: None, seen }),
-            Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => Ok(LookupResult { node: None, seen }),
+            Ok(node) => Ok(LookupResult { node: Some(node), stamp }),
+            Err(e) if e.is(Kind::NotFound) => Ok(LookupResult { node: None, stamp }),
+            Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => Ok(LookupResult { node: None, stamp }),
             Err(e) => Err(e),
         }
     }

@@ -15,9 +15,10 @@
 
 use super::open::OpenFiles;
 use super::renamed::RenameChannel;
-use crate::inodes::{Freshness, Inode, Namespace};
+use crate::inodes::{Inode, Namespace};
 use crate::lease::{CacheAccess, GrantCount, LeaseGuard, Leases};
 use crate::read::source::DataSource;
+use crate::validity::Freshness;
 use crate::{Config, Origin};
 use bytes::Bytes;
 use efc_common::id::SourceId;

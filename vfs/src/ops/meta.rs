@@ -12,8 +12,9 @@ use super::pages::KernelView;
 use super::time_left;
 use super::uploads::WritePath;
 use crate::inodes::change::Update;
-use crate::inodes::{Freshness, Inode, Namespace, ROOT_ID, Seen};
+use crate::inodes::{Inode, Namespace, ROOT_ID};
 use crate::read::source::DataSource;
+use crate::validity::{Freshness, Stamp};
 use crate::{AttrOut, EntryOut, IO_BYTES, NodeAttr, Notification, Ownership, attr};
 use bytes::Bytes;
 use efc_common::lease::{LeaseSpec, Mode};
@@ -83,9 +84,9 @@ impl Metadata {
         guards: &RequestGuards,
         dir: &Arc<Inode>,
         (name, node): (&Bytes, &Node),
-        seen: Seen,
+        stamp: Stamp,
     ) -> (Arc<Inode>, EntryOut) {
-        let cacheable = self.leasing.guard_entry(guards, dir, (name, node), seen.since);
+        let cacheable = self.leasing.guard_entry(guards, dir, (name, node), stamp.since);
         // The overlay caches an object's attributes too. If this request does not hold the entry's
         // lease, no recall would invalidate them.
         if let Some(overlay) = self.writes.overlay.as_ref().filter(|_| !cacheable)
@@ -93,7 +94,7 @@ impl Metadata {
         {
             overlay.forget_attributes(node);
         }
-        let of_attr = if cacheable { seen } else { seen.expired() };
+        let of_attr = if cacheable { stamp } else { stamp.expired() };
         if self.writes.quirks.identifies_by_key
             && let Some(known) = self.namespace.child(dir, name).filter(|known| self.files.is_open(known.id))
             && !known.is_outdated(of_attr)
@@ -117,13 +118,13 @@ impl Metadata {
             && self.remembers_names()
             && let Some(state) = &dir.dir
         {
-            state.cache_present(&inode, seen.requested_at, self.ttl);
+            state.cache_present(&inode, stamp.requested_at, self.ttl);
         }
-        let mut entry = self.entry_out(&inode, cacheable || self.guard_cached_attr(guards, &inode), seen.fresh_until);
+        let mut entry = self.entry_out(&inode, cacheable || self.guard_cached_attr(guards, &inode), stamp.fresh_until);
         if !holds {
             entry.entry_ttl = Duration::ZERO;
         }
-        if dir.dir.as_ref().is_some_and(|state| state.outdates(seen)) {
+        if dir.dir.as_ref().is_some_and(|state| state.outdates(stamp)) {
             (entry.entry_ttl, entry.attr_ttl) = (Duration::ZERO, Duration::ZERO);
         }
         (inode, entry)
@@ -203,9 +204,9 @@ impl Metadata {
         found: LookupResult,
     ) -> EntryOut {
         match found.node {
-            Some(node) => self.entry(guards, dir, (name, &node), found.seen).1,
+            Some(node) => self.entry(guards, dir, (name, &node), found.stamp).1,
             None => {
-                let (asked, ttl) = (found.seen.requested_at, self.name_ttl(found.seen.fresh_until));
+                let (asked, ttl) = (found.stamp.requested_at, self.name_ttl(found.stamp.fresh_until));
                 let names = dir.dir.as_ref().filter(|_| !guards.is_uncached());
                 let entry_ttl = names.map_or(Duration::ZERO, |names| names.cache_absent(name, asked, self.ttl, ttl));
                 EntryOut { entry_ttl, ..EntryOut::default() }
@@ -254,7 +255,7 @@ impl Metadata {
         } else if !self.namespace.follows() {
             let fresh = self.source.getattr(&inode.locator()).await?;
             if fresh.attr.kind == FileKind::Directory {
-                inode.set_attr(fresh.attr, guards.freshness.seen().fresh_until);
+                inode.set_attr(fresh.attr, guards.freshness.stamp().fresh_until);
             }
         } else if self.leasing.strict.is_none() {
             self.refresh(inode, guards.freshness).await?;
@@ -365,7 +366,7 @@ impl Metadata {
     }
 
     async fn refresh_once(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<Update> {
-        let seen = freshness.seen();
+        let stamp = freshness.stamp();
         let placed =
             if self.leasing.needs_name_check(inode) { self.verify_name(inode, freshness).await? } else { None };
         let node = match (placed, self.files.direct(inode)) {
@@ -385,12 +386,12 @@ impl Metadata {
             },
         };
         // An open file has just moved on to `node`, so that reply counts even if it is outdated.
-        let counts = self.files.direct(inode).is_some() || !inode.is_outdated(seen);
+        let counts = self.files.direct(inode).is_some() || !inode.is_outdated(stamp);
         if counts && self.notice_replacement(inode, &node) {
             return Ok(Update::Ignored);
         }
         let before = inode.attr().fileid;
-        let update = self.namespace.refresh(inode, &node, seen);
+        let update = self.namespace.refresh(inode, &node, stamp);
         if inode.attr().fileid != before && self.files.is_open(inode.id) {
             self.namespace.record_identity(inode);
             self.handover.commit_journal();
@@ -432,9 +433,9 @@ impl Metadata {
             self.refresh(inode, freshness).await?;
             return Ok(true);
         }
-        let seen = freshness.seen();
+        let stamp = freshness.stamp();
         let Some(node) = self.verify_name(inode, freshness).await? else { return Ok(false) };
-        if self.namespace.refresh(inode, &node, seen) == Update::NewVersion {
+        if self.namespace.refresh(inode, &node, stamp) == Update::NewVersion {
             self.kernel.mark_pages_stale(inode);
         }
         Ok(true)

@@ -33,9 +33,9 @@ impl FsCore {
         offset: u64,
         page: &mut dyn DirPage,
     ) -> RequestGuards {
-        let seen = listing.seen();
-        let is_outdated = dir.dir.as_ref().is_some_and(|state| state.outdates(seen));
-        let guards = self.leasing.try_guard_names_since(dir, seen.since).filter(|_| !is_outdated);
+        let stamp = listing.stamp();
+        let is_outdated = dir.dir.as_ref().is_some_and(|state| state.outdates(stamp));
+        let guards = self.leasing.try_guard_names_since(dir, stamp.since).filter(|_| !is_outdated);
         if let Some(state) = self.meta.bucket_dir(dir).filter(|_| offset == 0) {
             state.times.lock().compare(listing);
         }
@@ -69,8 +69,10 @@ impl FsCore {
             }
             let entry = if page.plus() || self.writes.tree.is_some() {
                 let e = listing.get(index);
-                match (self.directories.complete_listed(dir, e.clone(), seen), &guards) {
-                    (Some(node), Some(guards)) if page.plus() => self.meta.entry(guards, dir, (&e.name, &node), seen).1,
+                match (self.directories.complete_listed(dir, e.clone(), stamp), &guards) {
+                    (Some(node), Some(guards)) if page.plus() => {
+                        self.meta.entry(guards, dir, (&e.name, &node), stamp).1
+                    }
                     (whole, _) => hint(&name, type_hint((kind, size), whole.map(|node| node.attr.kind))),
                 }
             } else {

@@ -10,8 +10,9 @@ use super::removed::remove_silly_renamed;
 use super::replaced::LostFile;
 use super::uploads::WritePath;
 use crate::inodes::change::Update;
-use crate::inodes::{Freshness, Inode, Namespace};
+use crate::inodes::{Inode, Namespace};
 use crate::read::source::DataSource;
+use crate::validity::Freshness;
 use bytes::Bytes;
 use efc_backend::tree::OpenFile;
 use efc_common::node::Node;
@@ -283,7 +284,7 @@ impl Recovery {
         // The journal does not record writes, and a read without a lease trusts the inode's size
         // and version.
         let catch_up = |node: &Node| {
-            if self.namespace.refresh(inode, node, Freshness::NONE.seen()) == Update::NewVersion {
+            if self.namespace.refresh(inode, node, Freshness::NONE.stamp()) == Update::NewVersion {
                 inode.pages_stale.store(true, Release);
             }
         };

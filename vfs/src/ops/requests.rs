@@ -50,7 +50,7 @@ impl Vfs {
                 return Answer::now(entry, guards);
             }
             if let Some(found) = s.directories.find_cached(&dir, &name)
-                && s.leasing.is_newest(&dir, &name, found.seen.since)
+                && s.leasing.is_newest(&dir, &name, found.stamp.since)
             {
                 let entry = s.meta.lookup_reply(&guards, &dir, &name, found);
                 s.handover.commit_journal();
@@ -60,7 +60,7 @@ impl Vfs {
         s.dispatch("lookup", parent, |s, dir| async move {
             let guards = s.meta.guard_lookup(&dir, &name).await?;
             let mut found = s.directories.find(&dir, &name, guards.freshness).await?;
-            if !guards.is_uncached() && !s.leasing.is_newest(&dir, &name, found.seen.since) {
+            if !guards.is_uncached() && !s.leasing.is_newest(&dir, &name, found.stamp.since) {
                 found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;
             }
             Ok((s.meta.lookup_reply(&guards, &dir, &name, found), guards))
@@ -229,10 +229,10 @@ impl Vfs {
             let listing = s.open_dirs.lock().get(&fh).cloned();
             // Reading from offset 0 again (rewinddir) must show the changes since the last listing.
             let current = |l: &Arc<Listing>| {
-                let seen = l.seen();
+                let stamp = l.stamp();
                 offset > 0
-                    || s.directories.is_current(&dir, seen.requested_at)
-                        && s.leasing.try_guard_names_since(&dir, seen.since).is_some()
+                    || s.directories.is_current(&dir, stamp.requested_at)
+                        && s.leasing.try_guard_names_since(&dir, stamp.since).is_some()
             };
             if let Some(listing) = listing.filter(current) {
                 let guards = s.fill_page(&dir, &listing, offset, &mut page);

@@ -25,7 +25,7 @@ impl Metadata {
     /// Returns how much longer the names of a directory count as unchanged.
     fn compared_for(&self, inode: &Inode) -> Duration {
         match self.bucket_dir(inode).and_then(|state| state.times.lock().compared()) {
-            Some(seen) if self.directories.is_valid(inode, seen) => time_left(seen.fresh_until),
+            Some(stamp) if self.directories.is_valid(inode, stamp) => time_left(stamp.fresh_until),
             Some(_) => Duration::ZERO,
             None => Duration::MAX,
         }

@@ -15,9 +15,9 @@ mod fetch;
 pub mod parts;
 pub mod prefetch;
 pub mod source;
-pub mod stream;
 
 use crate::inodes::Inode;
+use crate::streams::{PART_BYTES, ReadPlan};
 use activity::{FetchTrace, Miss, ReadCall};
 use bytes::Bytes;
 use efc_client::peers::{DirectRead, FileRef, Payload};
@@ -30,13 +30,12 @@ use efc_common::usage::ReadTier;
 use efc_common::{Error, Kind, Result};
 use fetch::Fetch;
 use parking_lot::Mutex;
-use parts::{PART_BYTES, Parts, ReadAheadPart};
+use parts::{Parts, ReadAheadPart};
 use source::DataSource;
 use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use stream::ReadPlan;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 

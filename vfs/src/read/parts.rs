@@ -16,9 +16,6 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Notify, watch};
 
-/// The size of a part. Only the last part of a file is shorter.
-pub const PART_BYTES: u64 = 1 << 20;
-
 /// Identifies a part by the file version and the part's index in the file.
 pub type PartKey = (ContentId, u32);
 
@@ -257,6 +254,7 @@ impl PartTable {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::streams::PART_BYTES;
 
     fn buffer(bytes: Vec<u8>) -> Payload {
         Payload::Buffer(bytes.into())

@@ -5,8 +5,9 @@
 
 use super::activity::Activity;
 use super::capacity::Capacity;
+use crate::inodes::Inode;
 use crate::inodes::listing::Listing;
-use crate::inodes::{Freshness, Inode, Seen};
+use crate::validity::{Freshness, Stamp};
 use bytes::Bytes;
 use efc_backend::{DynBackend, FsStats};
 use efc_catalog::Catalog;
@@ -124,23 +125,23 @@ impl DataSource {
         max_age: Duration,
         known: Option<&Listing>,
     ) -> Result<Listing> {
-        let seen = freshness.seen();
+        let stamp = freshness.stamp();
         if let Some(reply) = self.catalog.list_at_workers(dir, max_age, known.map_or(0, |k| k.version)).await? {
             // Backdate the listing by its age. The reported age includes the time that the worker
             // spent on this request, so it can exceed `max_age`. Capping it is safe, because the
             // listing was at most `max_age` old when the request arrived.
-            let asked = seen.requested_at.checked_sub(reply.age.min(max_age)).unwrap_or(seen.requested_at);
-            let seen = Seen { requested_at: asked, fresh_until: asked + freshness.ttl, ..seen };
+            let asked = stamp.requested_at.checked_sub(reply.age.min(max_age)).unwrap_or(stamp.requested_at);
+            let stamp = Stamp { requested_at: asked, fresh_until: asked + freshness.ttl, ..stamp };
             report_hidden(&reply.hidden);
             return Ok(match known {
-                Some(known) if reply.unchanged => known.renewed(seen),
-                _ => Listing::new(reply.entries, reply.version, seen),
+                Some(known) if reply.unchanged => known.renewed(stamp),
+                _ => Listing::new(reply.entries, reply.version, stamp),
             });
         }
-        let seen = freshness.seen();
+        let stamp = freshness.stamp();
         let all = self.catalog.list_at_origin(dir).await?;
         report_hidden(&all.hidden);
-        Ok(Listing::new(all.entries, 0, seen))
+        Ok(Listing::new(all.entries, 0, stamp))
     }
 
     /// Looks up one name at the origin.

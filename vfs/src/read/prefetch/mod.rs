@@ -10,11 +10,11 @@
 
 mod guess;
 
-use super::parts::PART_BYTES;
 use super::{CLOCK_TICK, Reader};
 use crate::inodes::listing::Listing;
 use crate::inodes::{Dentry, Inode};
 use crate::read::activity::{FetchTrace, Miss};
+use crate::streams::PART_BYTES;
 use efc_client::peers::{FileRef, PrefetchItem};
 use efc_common::block::PREFETCH_FILE_BYTES_MAX;
 use efc_common::node::{FileKind, Node, Time};

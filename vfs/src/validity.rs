@@ -1,6 +1,6 @@
 //! Describes how long metadata from the origin may be cached.
 //!
-//! [`Freshness`] is the caching rule for a request that is about to be sent. [`Seen`] is stored
+//! [`Freshness`] is the caching rule for a request that is about to be sent. A [`Stamp`] is stored
 //! with the reply, and records when the request was sent and how long the reply is valid.
 
 use crate::lease::GrantCount;
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 /// Records when metadata was requested from the origin and how long it is valid.
 #[derive(Debug, Clone, Copy)]
-pub struct Seen {
+pub struct Stamp {
     /// When the request was sent. Local changes that finished later take precedence.
     pub requested_at: Instant,
     /// When the metadata expires.
@@ -19,15 +19,15 @@ pub struct Seen {
     pub since: GrantCount,
 }
 
-impl Seen {
+impl Stamp {
     /// Creates a record for a request sent at `asked`, valid for `ttl` from that time.
-    pub fn at(asked: Instant, ttl: Duration) -> Seen {
-        Seen { requested_at: asked, fresh_until: asked + ttl, since: GrantCount::default() }
+    pub fn at(asked: Instant, ttl: Duration) -> Stamp {
+        Stamp { requested_at: asked, fresh_until: asked + ttl, since: GrantCount::default() }
     }
 
     /// Returns a copy that has already expired.
-    pub fn expired(self) -> Seen {
-        Seen { fresh_until: self.requested_at, ..self }
+    pub fn expired(self) -> Stamp {
+        Stamp { fresh_until: self.requested_at, ..self }
     }
 }
 
@@ -52,7 +52,7 @@ impl Freshness {
     pub const NONE: Freshness = Freshness { ttl: Duration::ZERO, max_age: Duration::ZERO, since: GrantCount(0) };
 
     /// Returns the record for a request that is sent now.
-    pub fn seen(self) -> Seen {
-        Seen { since: self.since, ..Seen::at(Instant::now(), self.ttl) }
+    pub fn stamp(self) -> Stamp {
+        Stamp { since: self.since, ..Stamp::at(Instant::now(), self.ttl) }
     }
 }

@@ -11,12 +11,13 @@
 //! connection. As in BBR (Cardwell et al., 2016), the estimate uses the shortest delay seen. Longer
 //! delays come from queues, which a larger window would only lengthen.
 
-use super::parts::PART_BYTES;
 use efc_common::block::{BLOCK_BYTES, SEGMENT_BYTES};
 use std::ops::Range;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// The size of a part, which is the unit of read-ahead. Only the last part of a file is shorter.
+pub const PART_BYTES: u64 = 1 << 20;
 /// The number of streams tracked per inode. The least recently used one is replaced.
 const STREAMS_MAX: usize = 8;
 /// How far a read may be from the expected offset and still belong to the stream.
