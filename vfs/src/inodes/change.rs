@@ -11,14 +11,13 @@
 
 use super::state::InodeState;
 use super::{Children, Dentry, Inode, InodeMode, LOST, Namespace};
-use crate::validity::Stamp;
+use crate::validity::{Floor, Stamp};
 use bytes::{BufMut, Bytes, BytesMut};
 use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// An upper bound on how long a reply from the origin can take.
 const REPLY_DELAY_MAX: Duration = Duration::from_secs(600);
@@ -28,15 +27,15 @@ const REPLY_DELAY_MAX: Duration = Duration::from_secs(600);
 pub(super) struct Changes {
     pub(super) running: u32,
     overlapped: bool,
-    /// When the last change ended.
-    pub(super) ended: Option<Instant>,
+    /// Raised when a change ends.
+    pub(super) ended: Floor,
 }
 
 impl Changes {
     /// Returns whether this record can be discarded. It is needed while replies from before the
     /// last change may still arrive.
     pub(super) fn can_discard(&self) -> bool {
-        self.running == 0 && self.ended.is_none_or(|t| t.elapsed() > REPLY_DELAY_MAX)
+        self.running == 0 && self.ended.age() > REPLY_DELAY_MAX
     }
 }
 
@@ -81,9 +80,8 @@ impl ChangeGuard {
         let mut state = self.inode.state.write();
         let active = state.active();
         let mut changes = active.changes.lock();
-        let now = Instant::now();
         changes.running -= 1;
-        changes.ended = Some(now);
+        changes.ended.raise();
         let alone = !changes.overlapped;
         if changes.running == 0 {
             changes.overlapped = false;
@@ -96,9 +94,9 @@ impl ChangeGuard {
                 }
                 // Keep the inode's locator, because a concurrent rename may have updated it.
                 node.locator = before.locator.clone();
-                state.set(node, if alone { now + ttl } else { now });
+                state.set(node, Stamp::now(if alone { ttl } else { Duration::ZERO }));
             }
-            None => state.set(before.node(), now),
+            None => state.set(before.node(), before.stamp.expired()),
         }
     }
 }
@@ -159,13 +157,12 @@ impl Inode {
     fn outdates(&self, state: &InodeState, stamp: Stamp) -> bool {
         let (running, ended) = state.changes();
         let is_refreshed = |dir: &Inode| dir.dir.as_ref().is_some_and(|d| d.outdates(stamp));
-        if ended.is_some_and(|t| stamp.requested_at <= t) || is_refreshed(self) || state.any_parent(is_refreshed) {
+        if !ended.admits(stamp.asked) || is_refreshed(self) || state.any_parent(is_refreshed) {
             return true;
         }
-        // Valid cached attributes win over three kinds of reply: one that may have missed a change
-        // that is still running, one that must not be cached, and one that was requested earlier.
-        let until = state.content().fresh_until;
-        until > Instant::now() && (running > 0 || stamp.fresh_until <= stamp.requested_at || stamp.fresh_until < until)
+        // Valid cached attributes also win over a reply that may have missed a running change.
+        let cached = state.stamp();
+        cached.is_fresh() && (running > 0 || cached.outranks(stamp))
     }
 
     /// Applies a reply from the origin, unless it is outdated.
@@ -175,11 +172,11 @@ impl Inode {
             return Update::Ignored;
         }
         let now = state.content();
-        let fresh_until = if state.changes().0 > 0 { stamp.requested_at } else { stamp.fresh_until };
+        let stamp = if state.changes().0 > 0 { stamp.expired() } else { stamp };
         let moved = now.version != node.version;
         let same = !moved && now.attr == node.attr && now.locator == node.locator;
-        if !same || fresh_until > now.fresh_until {
-            state.set(Node { locator: now.locator.clone(), ..node.clone() }, fresh_until);
+        if !same || stamp.outlasts(now.stamp) {
+            state.set(Node { locator: now.locator.clone(), ..node.clone() }, stamp);
         }
         if moved { Update::NewVersion } else { Update::SameVersion }
     }
@@ -189,8 +186,7 @@ impl Inode {
     /// File system clocks are coarse, so two changes within one tick can produce the same version.
     /// Content must not be cached by version until the tick has passed.
     pub fn is_racy(&self, pause: Duration) -> bool {
-        let state = self.state.read();
-        state.active.as_ref().is_some_and(|u| u.changes.lock().ended.is_some_and(|t| t.elapsed() < pause))
+        self.state.read().changes().1.age() < pause
     }
 
     /// Returns whether the inode has the same type and nonzero file id as `node`.
@@ -203,14 +199,14 @@ impl Inode {
     pub(super) fn relocate(&self, locator: Bytes) {
         let mut state = self.state.write();
         let now = state.content();
-        state.set(Node { locator, ..now.node() }, now.fresh_until);
+        state.set(Node { locator, ..now.node() }, now.stamp);
     }
 
     /// Forgets the file id of an object, so that the next reply is taken for the same file.
     pub(super) fn forget_fileid(&self) {
         let mut state = self.state.write();
         let now = state.content();
-        state.set(Node { attr: Attr { fileid: 0, ..now.attr.clone() }, ..now.node() }, now.fresh_until);
+        state.set(Node { attr: Attr { fileid: 0, ..now.attr.clone() }, ..now.node() }, now.stamp);
     }
 
     /// Returns whether the inode has no name left. Always false for the root.
@@ -222,7 +218,7 @@ impl Inode {
     pub fn expire(&self) {
         let mut state = self.state.write();
         let now = state.content();
-        state.set(now.node(), Instant::now());
+        state.set(now.node(), now.stamp.expired());
     }
 
     /// Invalidates both the attributes and the cached name, for example when the lease is recalled.
@@ -417,8 +413,8 @@ mod tests {
     use super::super::InodeMode;
     use super::super::tests::{dir, file, stamp};
     use super::*;
-    use crate::validity::Stamp;
     use efc_common::node::Time;
+    use tokio::time::Instant;
 
     fn name(n: &'static str) -> Bytes {
         Bytes::from_static(n.as_bytes())
@@ -475,7 +471,7 @@ mod tests {
         assert_eq!(ns.refresh(&root, &dir("/o"), in_flight), Update::Ignored);
         ns.intern(&root, &name("d"), &dir("/o/d"), in_flight);
         let (new, _) = ns.intern(&d, &name("new"), &file("/o/d/new", "1"), in_flight);
-        assert!([&root, &d, &f, &new].iter().all(|inode| inode.current().fresh_until <= Instant::now()));
+        assert!([&root, &d, &f, &new].iter().all(|inode| !inode.is_fresh()));
         assert_eq!(ns.refresh(&f, &file("/o/d/f", "2"), stamp()), Update::NewVersion);
     }
 
@@ -512,11 +508,11 @@ mod tests {
         b.finish(at("b", 20), TTL);
         a.finish(at("a", 10), TTL);
         assert_eq!(f.current().version, "b");
-        assert!(f.current().fresh_until <= Instant::now());
+        assert!(!f.is_fresh());
         f.begin_change().finish(at("c", 30), TTL);
-        assert!(f.current().fresh_until > Instant::now());
+        assert!(f.is_fresh());
         drop(f.begin_change());
-        assert!(f.current().fresh_until <= Instant::now(), "a failed change should expire the attributes");
+        assert!(!f.is_fresh(), "a failed change should expire the attributes");
         assert!(f.is_racy(TTL) && !f.is_racy(Duration::ZERO));
     }
 

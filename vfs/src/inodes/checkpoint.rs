@@ -5,6 +5,7 @@
 
 use super::{Dentry, Inode, InodeMode, LOST, Namespace, ROOT_ID, STALE};
 use crate::journal::Snapshot;
+use crate::validity::Stamp;
 use bytes::Bytes;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
@@ -12,7 +13,7 @@ use efc_proto::{convert, state};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::time::Instant;
+use std::time::Duration;
 
 const FORMAT: u32 = 2;
 /// A snapshot streams the inodes whose lookup count is at most this value. Streaming saves memory
@@ -96,7 +97,7 @@ impl Namespace {
             }
             last = saved.id;
             let node = convert::node_from_wire(saved.node.clone().ok_or_else(|| corrupt("node without content"))?)?;
-            let inode = Inode::new(saved.id, None, node, Instant::now(), saved.lookups);
+            let inode = Inode::new(saved.id, None, node, Stamp::now(Duration::ZERO), saved.lookups);
             for (_, flag) in [(saved.stale, STALE), (saved.lost, LOST)].into_iter().filter(|(is, _)| *is) {
                 inode.set(flag);
             }

@@ -58,7 +58,7 @@ impl DirState {
 
     /// Returns whether [`DirState::refresh`] has outdated the reply to a request.
     pub fn outdates(&self, stamp: Stamp) -> bool {
-        self.refreshed_at.lock().is_some_and(|at| stamp.requested_at <= at)
+        self.refreshed_at.lock().is_some_and(|at| stamp.asked <= at)
     }
 
     /// Returns whether a request sent to the origin at `asked` is newer than all known changes.

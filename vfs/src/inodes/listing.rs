@@ -12,8 +12,6 @@ use bytes::Bytes;
 use efc_common::node::{Entry, FileKind};
 use efc_common::packed::{base_of, pack, peek, put_bytes, take_bytes, unpack};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// A snapshot of a directory.
 #[derive(Debug)]
@@ -164,11 +162,6 @@ impl Listing {
         self.stamp
     }
 
-    /// Returns the time until the listing expires, or zero if it has expired.
-    pub fn freshness(&self) -> Duration {
-        self.stamp.fresh_until.saturating_duration_since(Instant::now())
-    }
-
     /// Returns the approximate heap usage in bytes.
     pub fn bytes(&self) -> u64 {
         (self.entries.packed.len() + 2 * size_of_val(&*self.entries.starts)) as u64
@@ -199,16 +192,13 @@ fn position_of(name: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     #[test]
     fn a_listing_finds_entries_by_name_and_expires() {
         let entry =
             |n: &'static str| Entry { name: Bytes::from_static(n.as_bytes()), node: super::super::tests::file(n, "1") };
-        let l = Listing::new(
-            vec![entry("b"), entry("a"), entry("c-d")],
-            1,
-            Stamp::at(Instant::now(), Duration::from_secs(60)),
-        );
+        let l = Listing::new(vec![entry("b"), entry("a"), entry("c-d")], 1, Stamp::now(Duration::from_secs(60)));
         assert!(l.find(b"a").is_some() && l.find(b"c-d").is_some() && l.find(b"c").is_none());
         assert_eq!(l.names().collect::<Vec<_>>(), ["a", "b", "c-d"]);
         assert!(l.entries().all(|e| e.node.locator == e.name));
@@ -216,14 +206,14 @@ mod tests {
         let nested = Listing::new(nested, 1, l.stamp());
         assert!(["a", "aa", "aab", "aaba"].iter().all(|n| nested.find(n.as_bytes()).is_some_and(|e| e.name == *n)));
         assert!(["", "b", "aaa", "aabaa"].iter().all(|n| nested.find(n.as_bytes()).is_none()));
-        assert!(l.freshness() > Duration::from_secs(50));
-        assert_eq!(l.renewed(Stamp::at(Instant::now(), Duration::ZERO)).freshness(), Duration::ZERO);
+        assert!(l.stamp().remaining() > Duration::from_secs(50));
+        assert_eq!(l.renewed(Stamp::now(Duration::ZERO)).stamp().remaining(), Duration::ZERO);
     }
 
     #[test]
     fn hashed_positions_resume_in_another_snapshot() {
         let entry = |n: usize| Entry { name: format!("f{n}").into(), node: super::super::tests::file("f", "1") };
-        let stamp = Stamp::at(Instant::now(), Duration::ZERO);
+        let stamp = Stamp::now(Duration::ZERO);
         let all = Listing::new((0..100).map(entry).collect(), 1, stamp);
         let mut first: Vec<_> = all.after(0, true).take(40).map(|(p, i)| (p, all.get(i).name)).collect();
         let (position, _) = first.last().cloned().expect("the first page should not be empty");

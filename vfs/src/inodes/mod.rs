@@ -47,7 +47,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 use table::InodeTable;
-use tokio::time::Instant;
 
 /// The node id of the mount's root, as defined by the FUSE protocol.
 pub const ROOT_ID: u64 = 1;
@@ -117,12 +116,12 @@ const LOST: u8 = 2;
 const READ: u8 = 4;
 
 impl Inode {
-    fn new(id: u64, name: Option<Dentry>, node: Node, fresh_until: Instant, lookups: u64) -> Self {
+    fn new(id: u64, name: Option<Dentry>, node: Node, stamp: Stamp, lookups: u64) -> Self {
         let kind = node.attr.kind;
         Inode {
             id,
             kind,
-            state: RwLock::new(InodeState::new(name, node, fresh_until)),
+            state: RwLock::new(InodeState::new(name, node, stamp)),
             lookups: AtomicU64::new(lookups),
             flags: AtomicU8::new(0),
             pages_stale: AtomicBool::new(false),
@@ -135,6 +134,11 @@ impl Inode {
     /// Returns a snapshot of the current locator, version and attributes.
     pub fn current(&self) -> Arc<Content> {
         self.state.read().content()
+    }
+
+    /// Returns whether the cached attributes are valid, provided that their lease is held.
+    pub fn is_fresh(&self) -> bool {
+        self.state.read().stamp().is_fresh()
     }
 
     /// Returns the cached attributes.
@@ -157,11 +161,11 @@ impl Inode {
         self.state.read().first()
     }
 
-    /// Replaces the attributes and marks them as valid until `fresh_until`.
-    pub fn set_attr(&self, attr: Attr, fresh_until: Instant) {
+    /// Replaces the attributes and their stamp.
+    pub fn set_attr(&self, attr: Attr, stamp: Stamp) {
         let mut state = self.state.write();
         let node = Node { attr, ..state.content().node() };
-        state.set(node, fresh_until);
+        state.set(node, stamp);
     }
 
     /// Returns all names of the inode.
@@ -264,7 +268,7 @@ impl Namespace {
     pub fn new(root: Node, nodes: InodeMode) -> Self {
         let ns = Namespace::empty(ROOT_ID + 1, nodes);
         // The kernel never forgets the root.
-        ns.insert(Arc::new(Inode::new(ROOT_ID, None, root, Instant::now(), 1)));
+        ns.insert(Arc::new(Inode::new(ROOT_ID, None, root, Stamp::now(Duration::ZERO), 1)));
         ns
     }
 
@@ -398,7 +402,7 @@ impl Namespace {
                     }
                     InodeMode::Versions => {
                         if known.dir.is_some() || now.attr != node.attr {
-                            known.set_attr(node.attr.clone(), stamp.fresh_until);
+                            known.set_attr(node.attr.clone(), stamp);
                         }
                         false
                     }
@@ -430,7 +434,7 @@ impl Namespace {
         }
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let dentry = Dentry { parent: dir.clone(), name: name.clone() };
-        let inode = Arc::new(Inode::new(id, Some(dentry), node.clone(), stamp.fresh_until, 1));
+        let inode = Arc::new(Inode::new(id, Some(dentry), node.clone(), stamp, 1));
         self.insert(inode.clone());
         children.insert(name, id);
         if let Some(journal) = &self.journal {

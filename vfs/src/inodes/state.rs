@@ -7,19 +7,15 @@
 use super::change::Changes;
 use super::{Dentry, Inode};
 use crate::streams::Streams;
+use crate::validity::{Floor, Stamp};
 use bytes::Bytes;
 use efc_common::id::{ContentId, SourceId};
 use efc_common::node::{Attr, Entry, Node};
-use efc_common::packed::{base_of, pack, put, put_bytes, take, take_bytes, unpack};
+use efc_common::packed::{base_of, pack, put_bytes, take_bytes, unpack};
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, LazyLock, OnceLock};
-use std::time::Duration;
-use tokio::time::Instant;
-
-/// The instant from which packed times are measured. It lies in the past of a paused clock too.
-static TIME_BASE: LazyLock<Instant> = LazyLock::new(|| (std::time::Instant::now() - Duration::from_secs(3600)).into());
+use std::sync::{Arc, OnceLock};
 
 /// An immutable snapshot of an inode's metadata. An update replaces the whole snapshot.
 #[derive(Debug)]
@@ -30,17 +26,17 @@ pub struct Content {
     pub version: Bytes,
     /// The file's attributes.
     pub attr: Attr,
-    /// When the cached attributes expire.
-    pub fresh_until: Instant,
+    /// When the attributes were requested, and how long they are valid.
+    pub stamp: Stamp,
     /// The primary name, which is empty if the inode has no name.
     pub(super) name: Bytes,
     id: OnceLock<ContentId>,
 }
 
 impl Content {
-    fn new(name: Bytes, node: Node, fresh_until: Instant) -> Arc<Content> {
+    fn new(name: Bytes, node: Node, stamp: Stamp) -> Arc<Content> {
         let Node { locator, version, attr } = node;
-        Arc::new(Content { locator, version, attr, fresh_until, name, id: OnceLock::new() })
+        Arc::new(Content { locator, version, attr, stamp, name, id: OnceLock::new() })
     }
 
     /// Returns the id of this content in the cache, computing it on first use.
@@ -78,7 +74,7 @@ impl ParentDir {
 
 #[derive(Debug)]
 enum Form {
-    /// The expiry time in milliseconds since [`TIME_BASE`], followed by the name and the node.
+    /// The stamp, followed by the name and the node.
     Packed(Box<[u8]>),
     Unpacked(Arc<Content>),
 }
@@ -142,9 +138,9 @@ impl ActiveState {
 }
 
 impl InodeState {
-    pub(super) fn new(first: Option<Dentry>, node: Node, fresh_until: Instant) -> InodeState {
+    pub(super) fn new(first: Option<Dentry>, node: Node, stamp: Stamp) -> InodeState {
         let mut state = InodeState { parent: None, form: Form::Packed(Box::default()), active: None };
-        state.put(first, node, fresh_until);
+        state.put(first, node, stamp);
         state
     }
 
@@ -153,33 +149,40 @@ impl InodeState {
             Form::Unpacked(content) => content.clone(),
             Form::Packed(packed) => {
                 let mut from = &packed[..];
-                let fresh_until = *TIME_BASE + Duration::from_millis(take(&mut from));
+                let stamp = Stamp::unpack(&mut from);
                 let name = take_bytes(&mut from);
                 let base = self.parent.as_ref().map_or(&[][..], |p| &p.base[..]);
                 let Entry { name, node } = unpack(&mut from, base, &[name]);
-                Content::new(name, node, fresh_until)
+                Content::new(name, node, stamp)
             }
         }
     }
 
-    /// Replaces the metadata and keeps the names.
-    pub(super) fn set(&mut self, node: Node, fresh_until: Instant) {
-        self.put(self.first(), node, fresh_until);
+    pub(super) fn stamp(&self) -> Stamp {
+        match &self.form {
+            Form::Unpacked(content) => content.stamp,
+            Form::Packed(packed) => Stamp::unpack(&mut &packed[..]),
+        }
     }
 
-    fn put(&mut self, first: Option<Dentry>, node: Node, fresh_until: Instant) {
+    /// Replaces the metadata and keeps the names.
+    pub(super) fn set(&mut self, node: Node, stamp: Stamp) {
+        self.put(self.first(), node, stamp);
+    }
+
+    fn put(&mut self, first: Option<Dentry>, node: Node, stamp: Stamp) {
         self.parent = first.as_ref().map(|d| ParentDir::of(d, &node.locator));
         let name = first.map_or_else(Bytes::new, |d| d.name);
         self.form = match self.form {
-            Form::Unpacked(_) => Form::Unpacked(Content::new(name, node, fresh_until)),
-            Form::Packed(_) => Form::Packed(self.packed(&name, &node, fresh_until)),
+            Form::Unpacked(_) => Form::Unpacked(Content::new(name, node, stamp)),
+            Form::Packed(_) => Form::Packed(self.packed(&name, &node, stamp)),
         };
     }
 
-    fn packed(&self, name: &[u8], node: &Node, fresh_until: Instant) -> Box<[u8]> {
+    fn packed(&self, name: &[u8], node: &Node, stamp: Stamp) -> Box<[u8]> {
         // Copy the result into an exact allocation. Shrinking the buffer would fragment the heap.
         let mut out = Vec::with_capacity(512);
-        put(&mut out, fresh_until.saturating_duration_since(*TIME_BASE).as_millis() as u64);
+        stamp.pack(&mut out);
         let base = self.parent.as_ref().map_or(&[][..], |p| &p.base[..]);
         put_bytes(&mut out, name);
         pack(&mut out, base, name, node);
@@ -202,7 +205,7 @@ impl InodeState {
     /// Packs the state, and frees the [`ActiveState`] if it is no longer needed.
     pub(super) fn pack(&mut self) {
         let content = self.content();
-        self.form = Form::Packed(self.packed(&content.name, &content.node(), content.fresh_until));
+        self.form = Form::Packed(self.packed(&content.name, &content.node(), content.stamp));
         if self.active.as_ref().is_some_and(|u| u.can_discard(content.attr.size)) {
             self.active = None;
         }
@@ -219,7 +222,7 @@ impl InodeState {
             Form::Unpacked(content) => content.name.clone(),
             Form::Packed(packed) => {
                 let mut from = &packed[..];
-                take(&mut from);
+                Stamp::unpack(&mut from);
                 Bytes::copy_from_slice(take_bytes(&mut from))
             }
         };
@@ -240,10 +243,10 @@ impl InodeState {
         self.parent.as_ref().is_some_and(|p| test(&p.dir)) || self.links().iter().any(|d| test(&d.parent))
     }
 
-    /// Returns the number of running local changes, and when the last one ended.
-    pub(super) fn changes(&self) -> (u32, Option<Instant>) {
+    /// Returns the number of running local changes, and the floor that the last one has left.
+    pub(super) fn changes(&self) -> (u32, Floor) {
         let changes = self.active.as_ref().map(|u| u.changes.lock());
-        changes.map_or((0, None), |c| (c.running, c.ended))
+        changes.map_or_else(Default::default, |c| (c.running, c.ended))
     }
 
     pub(super) fn links(&self) -> Vec<Dentry> {
@@ -278,6 +281,6 @@ impl InodeState {
 
     fn set_first(&mut self, first: Option<Dentry>) {
         let content = self.content();
-        self.put(first, content.node(), content.fresh_until);
+        self.put(first, content.node(), content.stamp);
     }
 }

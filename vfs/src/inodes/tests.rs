@@ -13,7 +13,7 @@ pub(crate) fn file(locator: &str, version: &str) -> Node {
 }
 
 pub(crate) fn stamp() -> Stamp {
-    Stamp::at(Instant::now(), Duration::from_secs(1))
+    Stamp::now(Duration::from_secs(1))
 }
 
 pub(crate) fn dir(locator: &str) -> Node {

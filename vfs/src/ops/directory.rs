@@ -104,9 +104,9 @@ impl Directories {
 
     /// Returns whether a listing of `dir` has neither expired nor been invalidated.
     pub(super) fn is_valid(&self, dir: &Inode, stamp: Stamp) -> bool {
-        let (current, asked) = (dir.locator(), stamp.requested_at);
+        let (current, asked) = (dir.locator(), stamp.asked);
         let replaced = self.overlay.as_ref().and_then(|o| o.replaced(&current));
-        stamp.fresh_until > Instant::now()
+        stamp.is_fresh()
             && replaced.is_none_or(|at| asked > at)
             && self.refreshed(&current).is_none_or(|at| asked >= at)
             && dir.dir.as_ref().is_some_and(|d| d.is_newer_than_changes(asked))
@@ -124,7 +124,7 @@ impl Directories {
 
     /// Applies this mount's own changes to a listing and removes internal names.
     fn with_overlay(&self, dir: &Inode, listing: Arc<Listing>) -> Arc<Listing> {
-        let asked = listing.stamp().requested_at;
+        let asked = listing.stamp().asked;
         let changes = self.overlay.as_ref().map_or(Vec::new(), |o| o.overlay(&dir.locator(), asked));
         let has_own = dir.id == ROOT_ID && listing.names().any(|name| self.is_internal(dir, &name));
         if changes.is_empty() && !has_own {
@@ -140,7 +140,7 @@ impl Directories {
     /// Looks up a name in the overlay, falling back to `listing`.
     fn find_in(&self, dir: &Inode, name: &[u8], listing: &Listing) -> LookupResult {
         let (stamp, listed) = (listing.stamp(), listing.find(name).map(|e| e.node));
-        let node = match self.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), name, stamp.requested_at)) {
+        let node = match self.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), name, stamp.asked)) {
             // If a file and a directory share a name, the directory keeps it and the file appears
             // under another name.
             Some(Some(ours)) if ours.attr.kind != FileKind::Directory => match listed {
@@ -178,7 +178,7 @@ impl Directories {
     /// Like [`Directories::complete_now`], for an entry of a snapshot that may lack this mount's
     /// latest changes.
     pub(super) fn complete_listed(&self, dir: &Inode, entry: Entry, stamp: Stamp) -> Option<Node> {
-        let ours = self.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), &entry.name, stamp.requested_at));
+        let ours = self.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), &entry.name, stamp.asked));
         let is_dir = |node: &Node| node.attr.kind == FileKind::Directory;
         let node = match ours {
             Some(ours) => ours.filter(|ours| is_dir(ours) == is_dir(&entry.node))?,

@@ -379,7 +379,7 @@ impl Leasing {
         if self.is_version(inode) {
             return Some(self.ttl_only());
         }
-        if self.strict.is_some() && inode.current().fresh_until <= Instant::now() {
+        if self.strict.is_some() && !inode.is_fresh() {
             return None;
         }
         self.guard_if_held(inode)

@@ -34,7 +34,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{self, SeqCst};
 use std::time::Duration;
 use tokio::sync::OwnedRwLockWriteGuard;
-use tokio::time::Instant;
 
 /// The maximum number of attempts to read or refresh a file whose version keeps changing.
 pub(super) const VERSIONS_MAX: usize = 8;
@@ -101,7 +100,7 @@ impl FileIo {
         let guards = self.meta.guard_open(inode).await?;
         if write && (self.leasing.strict.is_none() || !self.writes.quirks.refreshes_on_open) {
             self.meta.check_permissions(inode, &guards).await?;
-        } else if self.leasing.strict.is_none() && inode.current().fresh_until <= Instant::now() {
+        } else if self.leasing.strict.is_none() && !inode.is_fresh() {
             self.meta.refresh(inode, guards.freshness).await?;
         }
         let file = match self.files.share(inode.id, write) {

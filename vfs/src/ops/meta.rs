@@ -9,7 +9,6 @@ use super::freshness::{LeaseContext, LeaseTarget, Leasing, Needs, RequestGuards}
 use super::io::VERSIONS_MAX;
 use super::open::OpenFiles;
 use super::pages::KernelView;
-use super::time_left;
 use super::uploads::WritePath;
 use crate::inodes::change::Update;
 use crate::inodes::{Inode, Namespace, ROOT_ID};
@@ -86,7 +85,7 @@ impl Metadata {
         (name, node): (&Bytes, &Node),
         stamp: Stamp,
     ) -> (Arc<Inode>, EntryOut) {
-        let cacheable = self.leasing.guard_entry(guards, dir, (name, node), stamp.since);
+        let cacheable = self.leasing.guard_entry(guards, dir, (name, node), stamp.grants);
         // The overlay caches an object's attributes too. If this request does not hold the entry's
         // lease, no recall would invalidate them.
         if let Some(overlay) = self.writes.overlay.as_ref().filter(|_| !cacheable)
@@ -118,9 +117,9 @@ impl Metadata {
             && self.remembers_names()
             && let Some(state) = &dir.dir
         {
-            state.cache_present(&inode, stamp.requested_at, self.ttl);
+            state.cache_present(&inode, stamp.asked, self.ttl);
         }
-        let mut entry = self.entry_out(&inode, cacheable || self.guard_cached_attr(guards, &inode), stamp.fresh_until);
+        let mut entry = self.entry_out(&inode, cacheable || self.guard_cached_attr(guards, &inode), stamp);
         if !holds {
             entry.entry_ttl = Duration::ZERO;
         }
@@ -133,24 +132,24 @@ impl Metadata {
     /// Returns whether the inode's cached attributes are still valid. If so, adds the guard of its
     /// lease to `guards`.
     fn guard_cached_attr(&self, guards: &RequestGuards, inode: &Inode) -> bool {
-        if guards.is_uncached() || inode.current().fresh_until <= Instant::now() {
+        if guards.is_uncached() || !inode.is_fresh() {
             return false;
         }
         self.leasing.guard_if_held(inode).map(|own| guards.keep_with(own)).is_some()
     }
 
-    fn entry_out(&self, inode: &Inode, cacheable: bool, fresh_until: Instant) -> EntryOut {
-        let (attr, attr_ttl) = self.attr_and_ttl(inode, time_left(fresh_until));
+    fn entry_out(&self, inode: &Inode, cacheable: bool, stamp: Stamp) -> EntryOut {
+        let (attr, attr_ttl) = self.attr_and_ttl(inode, stamp.remaining());
         let attr_ttl = if cacheable { attr_ttl } else { Duration::ZERO };
-        EntryOut { node: inode.id, attr, entry_ttl: self.name_ttl(fresh_until), attr_ttl }
+        EntryOut { node: inode.id, attr, entry_ttl: self.name_ttl(stamp), attr_ttl }
     }
 
     /// Returns how long the kernel may cache a name. `inodes/known.rs` explains the cases.
-    fn name_ttl(&self, fresh_until: Instant) -> Duration {
+    fn name_ttl(&self, stamp: Stamp) -> Duration {
         match (&self.leasing.strict, self.kernel.can_expire_names()) {
-            (_, true) => time_left(fresh_until),
+            (_, true) => stamp.remaining(),
             (Some(_), false) => Duration::ZERO,
-            (None, false) => time_left(fresh_until).min(FALLBACK_NAME_TTL),
+            (None, false) => stamp.remaining().min(FALLBACK_NAME_TTL),
         }
     }
 
@@ -169,7 +168,7 @@ impl Metadata {
         let ttl = self.ttl;
         if let Some(inode) = self.namespace.find_known(dir, name, ttl) {
             let guards = self.leasing.guard_if_held(&inode);
-            return Some((self.entry_out(&inode, guards.is_some(), inode.current().fresh_until), guards));
+            return Some((self.entry_out(&inode, guards.is_some(), inode.current().stamp), guards));
         }
         dir.dir.as_ref()?.is_absent(name, ttl).then(|| (EntryOut::default(), None))
     }
@@ -184,7 +183,7 @@ impl Metadata {
             (true, FileKind::File) if self.files.is_read_directly(inode.id) || self.leasing.is_contended(inode) => {
                 Duration::ZERO
             }
-            (true, _) => time_left(now.fresh_until),
+            (true, _) => now.stamp.remaining(),
             // An object's attributes can change while its version stays the same.
             (false, kind) if kind == FileKind::Directory || self.source.shared_listing() => dir_ttl,
             (false, _) => FILE_ATTR_TTL,
@@ -206,7 +205,7 @@ impl Metadata {
         match found.node {
             Some(node) => self.entry(guards, dir, (name, &node), found.stamp).1,
             None => {
-                let (asked, ttl) = (found.stamp.requested_at, self.name_ttl(found.stamp.fresh_until));
+                let (asked, ttl) = (found.stamp.asked, self.name_ttl(found.stamp));
                 let names = dir.dir.as_ref().filter(|_| !guards.is_uncached());
                 let entry_ttl = names.map_or(Duration::ZERO, |names| names.cache_absent(name, asked, self.ttl, ttl));
                 EntryOut { entry_ttl, ..EntryOut::default() }
@@ -222,7 +221,7 @@ impl Metadata {
     /// Returns whether the cached copy of the origin's attributes is complete and valid.
     fn has_stored_attr(&self, inode: &Inode) -> bool {
         if self.namespace.follows() {
-            return inode.current().fresh_until > Instant::now();
+            return inode.is_fresh();
         }
         // One version of a file never changes, but a NAS directory can. A directory in an object
         // store has all its attributes after a lookup. The root is never looked up, so its
@@ -253,9 +252,10 @@ impl Metadata {
         if self.has_stored_attr(inode) {
             // Only the time of a directory can be outdated.
         } else if !self.namespace.follows() {
+            let stamp = guards.freshness.stamp();
             let fresh = self.source.getattr(&inode.locator()).await?;
             if fresh.attr.kind == FileKind::Directory {
-                inode.set_attr(fresh.attr, guards.freshness.stamp().fresh_until);
+                inode.set_attr(fresh.attr, stamp);
             }
         } else if self.leasing.strict.is_none() {
             self.refresh(inode, guards.freshness).await?;
@@ -341,11 +341,11 @@ impl Metadata {
 
     /// Fetches an inode's attributes from the origin. A new version invalidates the inode's pages.
     pub(super) async fn refresh(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<()> {
-        let was_expired = inode.current().fresh_until <= Instant::now();
+        let was_expired = !inode.is_fresh();
         for _ in 0..VERSIONS_MAX {
             match self.refresh_once(inode, freshness).await? {
                 // The fetch raced with a local change, so try again.
-                Update::Ignored if inode.current().fresh_until <= Instant::now() => {}
+                Update::Ignored if !inode.is_fresh() => {}
                 Update::Ignored | Update::SameVersion => return Ok(()),
                 Update::NewVersion if was_expired && self.leasing.strict.is_some() => {
                     // The kernel's attributes have expired too, and the next open drops the pages.
@@ -522,7 +522,7 @@ impl Metadata {
         let Some(leasing) = self.leasing.strict.as_ref().filter(|_| !self.leasing.is_version(inode)) else {
             return Ok(self.leasing.ttl_with_open_leases(|b| more(b).into_iter().collect()).await);
         };
-        let fresh = |freshness: Freshness| !freshness.ttl.is_zero() && inode.current().fresh_until > Instant::now();
+        let fresh = |freshness: Freshness| !freshness.ttl.is_zero() && inode.is_fresh();
         for _ in 0..ATTEMPTS {
             let target = leasing.target(&self.namespace, inode)?;
             let guards = match target.spec(mode) {

@@ -69,8 +69,6 @@ use removed::SillyDirs;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
-use tokio::time::Instant;
 use uploads::WritePath;
 
 /// The file system of one source, which is a directory tree at an origin. Clones share their state.
@@ -168,9 +166,4 @@ impl FsCore {
     fn inode(&self, id: u64) -> Result<Arc<Inode>> {
         self.namespace.in_use(id).ok_or_else(|| Error::new(Kind::Stale, "unknown node id").with("node", id))
     }
-}
-
-/// Returns the time that remains before `until`.
-fn time_left(until: Instant) -> Duration {
-    until.saturating_duration_since(Instant::now())
 }

@@ -35,7 +35,7 @@ impl FsCore {
     ) -> RequestGuards {
         let stamp = listing.stamp();
         let is_outdated = dir.dir.as_ref().is_some_and(|state| state.outdates(stamp));
-        let guards = self.leasing.try_guard_names_since(dir, stamp.since).filter(|_| !is_outdated);
+        let guards = self.leasing.try_guard_names_since(dir, stamp.grants).filter(|_| !is_outdated);
         if let Some(state) = self.meta.bucket_dir(dir).filter(|_| offset == 0) {
             state.times.lock().compare(listing);
         }

@@ -10,6 +10,7 @@ use super::recall::Recalls;
 use crate::Notification;
 use crate::inodes::{Inode, ROOT_ID};
 use crate::pending::Pending;
+use crate::validity::Stamp;
 use efc_common::hint::Hint;
 use efc_common::node::Attr;
 use efc_common::{Error, Kind, Result};
@@ -17,7 +18,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 use tracing::{debug, info};
 
 /// How long to wait for the kernel to process one invalidation.
@@ -148,7 +148,7 @@ impl Recalls {
                 node.expire();
             } else if node.id == ROOT_ID && self.meta.bucket_dir(node).is_some() && !node.locator().is_empty() {
                 // No lookup ever renews the attributes of the root.
-                node.set_attr(Attr { partial: true, ..node.attr() }, Instant::now());
+                node.set_attr(Attr { partial: true, ..node.attr() }, Stamp::now(Duration::ZERO));
             }
         }
         if let Some(notifier) = self.kernel.notifier() {

@@ -50,7 +50,7 @@ impl Vfs {
                 return Answer::now(entry, guards);
             }
             if let Some(found) = s.directories.find_cached(&dir, &name)
-                && s.leasing.is_newest(&dir, &name, found.stamp.since)
+                && s.leasing.is_newest(&dir, &name, found.stamp.grants)
             {
                 let entry = s.meta.lookup_reply(&guards, &dir, &name, found);
                 s.handover.commit_journal();
@@ -60,7 +60,7 @@ impl Vfs {
         s.dispatch("lookup", parent, |s, dir| async move {
             let guards = s.meta.guard_lookup(&dir, &name).await?;
             let mut found = s.directories.find(&dir, &name, guards.freshness).await?;
-            if !guards.is_uncached() && !s.leasing.is_newest(&dir, &name, found.stamp.since) {
+            if !guards.is_uncached() && !s.leasing.is_newest(&dir, &name, found.stamp.grants) {
                 found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;
             }
             Ok((s.meta.lookup_reply(&guards, &dir, &name, found), guards))
@@ -231,8 +231,8 @@ impl Vfs {
             let current = |l: &Arc<Listing>| {
                 let stamp = l.stamp();
                 offset > 0
-                    || s.directories.is_current(&dir, stamp.requested_at)
-                        && s.leasing.try_guard_names_since(&dir, stamp.since).is_some()
+                    || s.directories.is_current(&dir, stamp.asked)
+                        && s.leasing.try_guard_names_since(&dir, stamp.grants).is_some()
             };
             if let Some(listing) = listing.filter(current) {
                 let guards = s.fill_page(&dir, &listing, offset, &mut page);

@@ -2,7 +2,6 @@
 
 use super::freshness::RequestGuards;
 use super::meta::Metadata;
-use super::time_left;
 use crate::inodes::{DirState, Inode};
 use efc_common::node::Attr;
 use std::time::Duration;
@@ -25,7 +24,7 @@ impl Metadata {
     /// Returns how much longer the names of a directory count as unchanged.
     fn compared_for(&self, inode: &Inode) -> Duration {
         match self.bucket_dir(inode).and_then(|state| state.times.lock().compared()) {
-            Some(stamp) if self.directories.is_valid(inode, stamp) => time_left(stamp.fresh_until),
+            Some(stamp) if self.directories.is_valid(inode, stamp) => stamp.remaining(),
             Some(_) => Duration::ZERO,
             None => Duration::MAX,
         }

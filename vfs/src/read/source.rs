@@ -7,7 +7,7 @@ use super::activity::Activity;
 use super::capacity::Capacity;
 use crate::inodes::Inode;
 use crate::inodes::listing::Listing;
-use crate::validity::{Freshness, Stamp};
+use crate::validity::Freshness;
 use bytes::Bytes;
 use efc_backend::{DynBackend, FsStats};
 use efc_catalog::Catalog;
@@ -130,8 +130,7 @@ impl DataSource {
             // Backdate the listing by its age. The reported age includes the time that the worker
             // spent on this request, so it can exceed `max_age`. Capping it is safe, because the
             // listing was at most `max_age` old when the request arrived.
-            let asked = stamp.requested_at.checked_sub(reply.age.min(max_age)).unwrap_or(stamp.requested_at);
-            let stamp = Stamp { requested_at: asked, fresh_until: asked + freshness.ttl, ..stamp };
+            let stamp = stamp.backdated(reply.age.min(max_age));
             report_hidden(&reply.hidden);
             return Ok(match known {
                 Some(known) if reply.unchanged => known.renewed(stamp),
