@@ -11,7 +11,9 @@
 //! Removing a cached fact is never enough, because a reply in flight would bring it back.
 
 use crate::lease::GrantCount;
+use bytes::Bytes;
 use efc_common::packed::{put, take};
+use std::collections::VecDeque;
 use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -114,6 +116,12 @@ impl Freshness {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Floor(Option<Instant>);
 
+impl From<Option<Instant>> for Floor {
+    fn from(raised: Option<Instant>) -> Floor {
+        Floor(raised)
+    }
+}
+
 impl Floor {
     /// Outdates every request that has been sent so far.
     pub fn raise(&mut self) {
@@ -128,5 +136,78 @@ impl Floor {
     /// Returns the time since the floor was raised, which is the greatest age of a valid fact.
     pub fn age(self) -> Duration {
         self.0.map_or(Duration::MAX, |at| at.elapsed())
+    }
+}
+
+/// Floors for locators, which need no inode. A floor can cover all locators that start with its
+/// own, which is a subtree if locators are paths.
+#[derive(Debug)]
+pub(crate) struct Floors {
+    /// The locator of each floor and whether it is a prefix, oldest first.
+    raised: VecDeque<(Bytes, bool, Floor)>,
+    /// Covers all locators. It stands in for the floors that exceed `capacity`.
+    everything: Floor,
+    /// A floor that is older than this could only reject facts that have expired anyway.
+    ttl: Duration,
+    capacity: usize,
+}
+
+impl Floors {
+    pub(crate) fn new(ttl: Duration, capacity: usize) -> Floors {
+        Floors { raised: VecDeque::new(), everything: Floor::default(), ttl, capacity }
+    }
+
+    /// Raises the floor of `locator`, and with `below` of all locators that start with it.
+    pub(crate) fn raise(&mut self, locator: &Bytes, below: bool) {
+        let mut floor = Floor::default();
+        floor.raise();
+        let oldest = floor.0.and_then(|now| now.checked_sub(self.ttl));
+        self.raised.retain(|(l, b, old)| old.0 >= oldest && (l, *b) != (locator, below));
+        self.raised.push_back((locator.clone(), below, floor));
+        if self.raised.len() > self.capacity {
+            self.everything = self.raised.pop_front().map_or(floor, |(.., oldest)| oldest);
+        }
+    }
+
+    /// Returns the highest floor that covers `locator`.
+    pub(crate) fn of(&self, locator: &[u8]) -> Floor {
+        self.highest(|l, below| if below { locator.starts_with(l) } else { locator == l })
+    }
+
+    fn highest(&self, counts: impl Fn(&[u8], bool) -> bool) -> Floor {
+        self.raised.iter().rfind(|(l, below, _)| counts(l, *below)).map_or(self.everything, |(.., floor)| *floor)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::advance;
+
+    const TTL: Duration = Duration::from_secs(60);
+    const MOMENT: Duration = Duration::from_millis(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn the_ttl_counts_from_the_request() {
+        let stamp = Stamp::now(TTL).backdated(TTL / 4);
+        advance(TTL / 4).await;
+        let mut packed = Vec::new();
+        stamp.pack(&mut packed);
+        assert_eq!([stamp, Stamp::unpack(&mut &packed[..])].map(Stamp::remaining), [TTL / 2; 2]);
+        advance(TTL / 2).await;
+        assert!(!stamp.is_fresh());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_floor_rejects_earlier_requests_even_after_it_has_left_the_list() {
+        let (mut floors, asked) = (Floors::new(TTL, 2), Instant::now());
+        let admitted = |floors: &Floors| ["a/", "a/x/", "b/", "b/x/"].map(|l| floors.of(l.as_bytes()).admits(asked));
+        floors.raise(&"a/".into(), true);
+        floors.raise(&"b/".into(), false);
+        assert_eq!(admitted(&floors), [false, false, false, true]);
+        floors.raise(&"c/".into(), false);
+        assert_eq!(admitted(&floors), [false; 4]);
+        advance(MOMENT).await;
+        assert!(floors.of(b"a/").admits(Instant::now()));
     }
 }

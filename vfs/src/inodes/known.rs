@@ -81,7 +81,7 @@ impl super::DirState {
     /// `asked`. The caller must hold the directory's lease.
     pub fn cache_present(&self, inode: &Inode, asked: Instant, ttl: Duration) {
         let mut known = self.known.lock();
-        if self.is_newer_than_changes(asked) {
+        if self.names_floor().admits(asked) {
             inode.name_generation.store(known.current(ttl), Ordering::Release);
         }
     }
@@ -92,7 +92,7 @@ impl super::DirState {
     pub fn cache_absent(&self, name: &Bytes, asked: Instant, ttl: Duration, kernel_ttl: Duration) -> Duration {
         let mut known = self.known.lock();
         known.current(ttl);
-        if !self.is_newer_than_changes(asked) || known.absent.len() >= ABSENT_MAX {
+        if !self.names_floor().admits(asked) || known.absent.len() >= ABSENT_MAX {
             return Duration::ZERO;
         }
         known.absent.insert(name.clone());

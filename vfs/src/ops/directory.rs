@@ -16,7 +16,7 @@ use crate::inodes::listing::Listing;
 use crate::inodes::{DirState, Inode, ROOT_ID};
 use crate::pending::{Overlay, RESERVED_PREFIX};
 use crate::read::source::DataSource;
-use crate::validity::{Freshness, Stamp};
+use crate::validity::{Floor, Floors, Freshness, Stamp};
 use bytes::Bytes;
 use efc_common::node::{Entry, FileKind, Node};
 use efc_common::{Error, Kind, Result};
@@ -47,22 +47,8 @@ pub(super) struct Directories {
     /// Listings by inode id. A resize replaces the whole cache. Every access holds the lock, so an
     /// invalidation cannot go to one cache while lookups use the other.
     cache: RwLock<Cache<u64, CachedListing>>,
-    ttl: Duration,
-    refreshed: Mutex<Vec<Refreshed>>,
-}
-
-/// Marks the listings of a directory that were fetched before `at` as stale.
-struct Refreshed {
-    locator: Bytes,
-    /// Whether descendants are included. This works only if locators are paths.
-    below: bool,
-    at: Instant,
-}
-
-impl Refreshed {
-    fn covers(&self, locator: &[u8]) -> bool {
-        if self.below { locator.starts_with(&self.locator) } else { locator == &self.locator[..] }
-    }
+    /// These floors outlive inodes, because the workers may still have older listings.
+    refreshed: Mutex<Floors>,
 }
 
 /// A listing and the locator (key, file handle or path) that it was fetched from. A rename can
@@ -78,8 +64,9 @@ impl Directories {
     /// Creates a cache for up to `bytes` of listings, each valid for `ttl` after it was fetched.
     pub(super) fn new(source: Arc<DataSource>, overlay: Option<Arc<dyn Overlay>>, bytes: u64, ttl: Duration) -> Self {
         // A new mount must not use older listings that workers fetched for other mounts.
-        let begun = Refreshed { locator: Bytes::new(), below: true, at: Instant::now() };
-        Directories { source, overlay, cache: RwLock::new(cache(bytes)), ttl, refreshed: Mutex::new(vec![begun]) }
+        let mut refreshed = Floors::new(ttl, REFRESHED_MAX);
+        refreshed.raise(&Bytes::new(), true);
+        Directories { source, overlay, cache: RwLock::new(cache(bytes)), refreshed: Mutex::new(refreshed) }
     }
 
     /// Sets the capacity in bytes. Changing it discards all cached listings.
@@ -104,12 +91,14 @@ impl Directories {
 
     /// Returns whether a listing of `dir` has neither expired nor been invalidated.
     pub(super) fn is_valid(&self, dir: &Inode, stamp: Stamp) -> bool {
-        let (current, asked) = (dir.locator(), stamp.asked);
-        let replaced = self.overlay.as_ref().and_then(|o| o.replaced(&current));
-        stamp.is_fresh()
-            && replaced.is_none_or(|at| asked > at)
-            && self.refreshed(&current).is_none_or(|at| asked >= at)
-            && dir.dir.as_ref().is_some_and(|d| d.is_newer_than_changes(asked))
+        stamp.is_fresh() && dir.dir.as_ref().is_some_and(|state| self.floor(state, &dir.locator()).admits(stamp.asked))
+    }
+
+    /// Returns the highest floor that applies to the listing of a directory.
+    fn floor(&self, state: &DirState, locator: &Bytes) -> Floor {
+        let replaced = Floor::from(self.overlay.as_ref().and_then(|o| o.replaced(locator)));
+        let own = state.names_floor().max(replaced);
+        own.max(self.refreshed.lock().of(locator))
     }
 
     /// Returns the cached listing of a directory, even if it is stale.
@@ -172,7 +161,7 @@ impl Directories {
     /// Returns whether a listing requested at `asked` includes all known changes. Always false if
     /// there is an overlay.
     pub(super) fn is_current(&self, dir: &Inode, asked: Instant) -> bool {
-        self.overlay.is_none() && dir.dir.as_ref().is_some_and(|d| d.is_newer_than_changes(asked))
+        self.overlay.is_none() && dir.dir.as_ref().is_some_and(|d| d.names_floor().admits(asked))
     }
 
     /// Like [`Directories::complete_now`], for an entry of a snapshot that may lack this mount's
@@ -256,13 +245,7 @@ impl Directories {
     /// Fetches a listing that is newer than all known changes to the directory.
     async fn fetch(&self, dir: &Inode, state: &DirState, locator: &Bytes, freshness: Freshness) -> Result<Listing> {
         let known = self.cache.read().get(&dir.id).filter(|(l, _)| l == locator).map(|(_, listing)| listing);
-        let mut max_age = state.max_age(freshness.max_age);
-        if let Some(at) = self.overlay.as_ref().and_then(|o| o.replaced(locator)) {
-            max_age = max_age.min(at.elapsed());
-        }
-        if let Some(at) = self.refreshed(locator) {
-            max_age = max_age.min(at.elapsed());
-        }
+        let max_age = freshness.max_age.min(self.floor(state, locator).age());
         match self.source.list(locator, freshness, max_age, known.as_deref()).await {
             Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => {
                 Err(Error::new(Kind::NotFound, "another client has removed the directory").caused_by(e))
@@ -327,22 +310,7 @@ impl Directories {
     ///
     /// The mark is stored by locator, so it still applies if the directory later gets a new inode.
     pub(super) fn refresh(&self, dir: &Inode, below: bool) {
-        let new = Refreshed { locator: dir.locator(), below, at: Instant::now() };
-        let mut all = self.refreshed.lock();
-        all.retain(|old| old.at.elapsed() < self.ttl && !(new.covers(&old.locator) && new.below >= old.below));
-        if all.len() >= REFRESHED_MAX {
-            // Invalidating everything is slower, but still correct.
-            all.clear();
-            all.push(Refreshed { locator: Bytes::new(), below: true, ..new });
-        } else {
-            all.push(new);
-        }
-    }
-
-    /// Returns when the listings of this directory were last marked as stale.
-    fn refreshed(&self, locator: &[u8]) -> Option<Instant> {
-        let all = self.refreshed.lock();
-        all.iter().filter(|r| r.covers(locator)).map(|r| r.at).max()
+        self.refreshed.lock().raise(&dir.locator(), below);
     }
 
     /// Invalidates the listing of `dir` after this mount changed it, unless the overlay covers the
@@ -371,11 +339,8 @@ impl Directories {
     /// Invalidates `dir` because one of its files no longer has the listed version. This takes
     /// effect at most once per [`RELIST_PAUSE`].
     pub(super) fn invalidate_throttled(&self, dir: &Inode) {
-        if let Some(state) = &dir.dir
-            && state.invalidate_throttled(RELIST_PAUSE)
-        {
-            state.forget_names();
-            self.cache.read().invalidate(&dir.id);
+        if dir.dir.as_ref().is_some_and(|state| state.names_floor().age() >= RELIST_PAUSE) {
+            self.forget(dir);
         }
     }
 }
